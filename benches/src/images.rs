@@ -52,7 +52,10 @@ pub(crate) fn changed_line() {
         command.args(words);
         command
     };
-    let id = run(&mut buildah(&["pull", "-q", "oci:../base:latest"])).ok().trim().to_owned();
+    let id = run(buildah(&["pull", "-q", "oci:base:latest"]).current_dir(cluster.folder()))
+        .ok()
+        .trim()
+        .to_owned();
     write("Dockerfile", &format!("FROM {id}\nCOPY line /\n"));
     let prepare = |line: &str| {
         write("line", line);

@@ -88,7 +88,7 @@ pub(crate) async fn gather(
         std::cell::RefCell::new(session.output.progress(format!("{label}: pulling"), None));
     let ask = || {
         client.gather_layers(&request, |it| {
-            progress.borrow_mut().set(it.done_bytes, Some(it.total_bytes))
+            progress.borrow_mut().set(it.done_bytes, Some(it.total_bytes));
         })
     };
     let mut last = ask().await;

@@ -74,7 +74,7 @@ fn folders_devices_namespaces_and_hooks_work_as_under_docker() {
                 &|name, text| write(&format!("data/{name}"), text),
                 of_node.path(),
                 &cluster,
-            )
+            );
         });
         write("kernel/compose.yaml", &format!("{BASE}{KERNEL}"));
         kernel(&|words| conduct("kernel", words), of_node.path(), &cluster);

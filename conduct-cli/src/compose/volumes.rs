@@ -241,7 +241,7 @@ pub(crate) async fn create_volumes(
             agents.retain(|agent| group.iter().all(|it| allows(it, agent)));
             nodes.retain(|node| agents.iter().any(|it| it.host() == node.host));
             let best = best_nodes(&group, &nodes);
-            agents.retain(|it| nodes.is_empty() || best.contains(&&*it.host()));
+            agents.retain(|it| nodes.is_empty() || best.contains(&it.host()));
             node = agents.first().filter(|_| agents.len() < all).map(|it| it.host().to_string());
         }
         for (name, volume) in &service.volumes {

@@ -28,10 +28,10 @@ impl Service {
             ("pid" | "ipc", "host") => self.add_to_list("host-namespaces", derived(value, key)),
             ("userns_mode", "host") => self.add_to_list("host-namespaces", derived(value, "user")),
             ("security_opt", "seccomp:unconfined") => {
-                self.add_to_list("unconfined", derived(value, "seccomp"))
+                self.add_to_list("unconfined", derived(value, "seccomp"));
             }
             ("security_opt", "systempaths:unconfined") => {
-                self.add_to_list("unconfined", derived(value, "system-paths"))
+                self.add_to_list("unconfined", derived(value, "system-paths"));
             }
             // All containers run so.
             ("ipc", "none" | "private" | "shareable")
@@ -59,7 +59,7 @@ impl Service {
                     .help("remove it for the usual profile, or write seccomp:unconfined"));
             }
             ("security_opt" | "userns_mode", other) => {
-                problems.warn(value, format!("{other} has no effect here"))
+                problems.warn(value, format!("{other} has no effect here"));
             }
             (_, other) => {
                 return Err(Mistake::unsupported(value, &format!("{key}: {other}"))
@@ -132,8 +132,8 @@ impl Service {
     pub(crate) fn add_to_list(&mut self, key: &str, item: Value) {
         let mut all = items(self.component.get("container").and_then(|it| it.get(key))).to_vec();
         if !all.contains(&item) {
-            all.push(item.clone());
-            self.component.set(&["container", key], derived(&item, all));
+            all.push(item);
+            self.component.set(&["container", key], derived(&all[0].clone(), all));
         }
     }
 }

@@ -208,10 +208,10 @@ impl<'d> Mounts<'d> {
         match &mount.source {
             Source::Memory(size) => service.mount_memory(&mount.target, *size, place),
             Source::Private => {
-                service.mount(&mount.target, mapping(place, [("type", "private".into())]))
+                service.mount(&mount.target, mapping(place, [("type", "private".into())]));
             }
             Source::Named { name, key } => {
-                self.add_named((name, key.as_deref()), mount, service, reader)?
+                self.add_named((name, key.as_deref()), mount, service, reader)?;
             }
             Source::Project(path) => self.add_of_project(path, mount, service, reader)?,
             Source::Node(path) => self.add_of_node(path, mount, service, reader)?,
@@ -244,7 +244,7 @@ impl<'d> Mounts<'d> {
             service.volumes.insert(name.to_owned(), volume);
         }
         let subpath = mount.place.at("volume.subpath").map(Value::as_str).transpose()?;
-        mount_volume((name, keys), normal(subpath.unwrap_or_default()), mount, service)
+        mount_volume((name, keys), &normal(subpath.unwrap_or_default()), mount, service)
     }
 
     fn add_of_project(
@@ -281,7 +281,7 @@ impl<'d> Mounts<'d> {
         let (name, is_empty) = (volume_name(FOLDER_PREFIX, path), reader.folder.is_empty(&at)?);
         if is_empty && service.is_global() && !mount.is_read_only {
             let keys = mapping(place, [("per-node", true.into())]);
-            return mount_volume((&name, keys), PathBuf::new(), mount, service);
+            return mount_volume((&name, keys), Path::new(""), mount, service);
         }
         if !mount.is_read_only {
             let message = format!(
@@ -420,7 +420,7 @@ impl<'d> Mounts<'d> {
             keys.set(&["shared"], true);
         }
         service.volumes.insert(name.to_owned(), volume);
-        mount_volume((name, keys), subpath, mount, service)
+        mount_volume((name, keys), &subpath, mount, service)
     }
 
     fn users(&self, is_it: impl Fn(&Source) -> bool) -> impl Iterator<Item = &(&'d Value, Mount)> {
@@ -450,7 +450,7 @@ fn tracked(mount: &Mount) -> TrackedVolume {
 /// `keys` are those of a volume in `bundle.conf`.
 fn mount_volume(
     (name, mut keys): (&str, Value),
-    subpath: PathBuf,
+    subpath: &Path,
     mount: &Mount,
     service: &mut Service,
 ) -> Parsed<()> {
@@ -633,7 +633,7 @@ pub(crate) fn normal(path: &str) -> PathBuf {
                 if normal.has_root()
                     || normal.file_name().is_some() && normal != Path::new("~") =>
             {
-                _ = normal.pop()
+                _ = normal.pop();
             }
             part => normal.push(part),
         }

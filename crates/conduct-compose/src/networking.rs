@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use conduct_bundle::conf::check_network_name;
-use conduct_hocon::Value;
+use conduct_hocon::{Object, Value};
 use conduct_model::{Networking, PortScope, PublishedPort, Transport};
 
 use crate::document::Problems;
@@ -196,7 +196,7 @@ pub(crate) fn read_setting(
         let is_set = |it: &&Value| !matches!(it.as_str(), Ok("" | "."));
         derived(value, Value::list(items(Some(value)).iter().filter(is_set).cloned()))
     };
-    if items(Some(&setting)).is_empty() || setting.as_object().is_ok_and(|it| it.is_empty()) {
+    if items(Some(&setting)).is_empty() || setting.as_object().is_ok_and(Object::is_empty) {
         return Ok(());
     }
     if key != "dns_search" && uses_host_network(definition) {

@@ -440,7 +440,7 @@ impl Service {
             "pids_limit" => self.read_pids(value)?,
             "post_start" | "pre_stop" => self.read_hook(key, value, reader)?,
             "pull_policy" => {
-                self.pull_policy = value.as_str()?.parse().map_err(|it| value.not(it))?
+                self.pull_policy = value.as_str()?.parse().map_err(|it| value.not(it))?;
             }
             "scale" => self.replicas = replicas(value)?,
             "platform" => self.platform = Some(value.clone()),
@@ -458,7 +458,7 @@ impl Service {
                 self.read_kernel_key(key, value, &mut reader.problems)?;
             }
             "dns" | "dns_search" => {
-                networking::read_setting(key, value, &self.definition, &mut self.conf)?
+                networking::read_setting(key, value, &self.definition, &mut self.conf)?;
             }
             "sysctls" => {
                 let mut of_network = value.clone();

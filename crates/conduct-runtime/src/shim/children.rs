@@ -188,7 +188,7 @@ impl Children {
                 match starter.spawn(helper, None, output) {
                     Ok(pid) => child.pre_stop_pid = Some(pid),
                     Err(why) => {
-                        output.log(&format!("could not run the hooks before the stop: {why}"))
+                        output.log(&format!("could not run the hooks before the stop: {why}"));
                     }
                 }
             }

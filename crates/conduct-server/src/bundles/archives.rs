@@ -23,7 +23,6 @@ use crate::base::state_dir::{
 /// Incomplete uploads are removed at the next start, incomplete fetches are continued.
 const UPLOAD: &str = "upload-";
 const FETCH: &str = "fetch-";
-/// A person can look at such a file until the next start.
 
 /// Has archives for state snapshots. The node does not know them, but they can be read.
 pub(crate) const KEPT_FOLDER: &str = "kept-archives";

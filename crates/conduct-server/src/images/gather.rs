@@ -185,7 +185,7 @@ impl Gathering<'_> {
             match self.fetch_from(Source::Node(*node), blob).await {
                 Ok(()) => return Ok(()),
                 Err(error) => {
-                    tracing::info!(peer = %node.short(), why = error.text, "layer not copied")
+                    tracing::info!(peer = %node.short(), why = error.text, "layer not copied");
                 }
             }
         }

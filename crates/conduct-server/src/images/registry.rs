@@ -8,6 +8,7 @@ use std::time::Duration;
 use axum::body::{Body, to_bytes};
 use axum::extract::Request;
 use axum::http::request::Parts;
+use axum::http::uri::Authority;
 use axum::http::{HeaderValue, Method, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bytes::BytesMut;
@@ -246,7 +247,7 @@ impl Call<'_> {
     /// As the client has written it.
     fn image(&self, tag: &str) -> Result<ImageName, ApiError> {
         let host = self.head.headers.get(header::HOST).and_then(|it| it.to_str().ok());
-        let host = host.or(self.head.uri.authority().map(|it| it.as_str())).unwrap_or_default();
+        let host = host.or(self.head.uri.authority().map(Authority::as_str)).unwrap_or_default();
         format!("{host}/{}:{tag}", self.repository).parse().map_err(ApiError::malformed)
     }
 
