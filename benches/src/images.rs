@@ -29,12 +29,11 @@ fn stored_bytes(cluster: &Cluster) -> u64 {
 
 /// Three nodes, and an image of 500 MB. The time of the builder alone is taken off.
 pub(crate) fn changed_line() {
-    if !images::available() || !have("buildah", "buildah") {
+    if !have("busybox", "busybox-static") || !have("buildah", "buildah") {
         return;
     }
     let cluster = Cluster::start(3);
-    let (folder, base) = (cluster.folder().join("app"), cluster.folder().join("base"));
-    images::with_layers(&base, &[("large", 500_000_000)]);
+    let folder = cluster.folder().join("app");
     fs::create_dir(&folder).expect("a folder");
     let write = |name: &str, text: &str| fs::write(folder.join(name), text).expect("a file");
     write("compose.yaml", &format!("services: {{app: {{build: ., {SERVICE}}}}}"));
@@ -52,11 +51,12 @@ pub(crate) fn changed_line() {
         command.args(words);
         command
     };
-    let id = run(buildah(&["pull", "-q", "oci:base:latest"]).current_dir(cluster.folder()))
-        .ok()
-        .trim()
-        .to_owned();
-    write("Dockerfile", &format!("FROM {id}\nCOPY line /\n"));
+    let fill = "cp $(command -v busybox) sleep && head -c 500000000 /dev/urandom > large";
+    run(Command::new("sh").args(["-c", fill]).current_dir(&folder)).ok();
+    write("Dockerfile", "FROM scratch\nCOPY sleep large /bin/\n");
+    run(&mut buildah(&["build", "--format=docker", "--tag=base", "."])).ok();
+    fs::remove_file(folder.join("large")).expect("it is removed");
+    write("Dockerfile", "FROM localhost/base\nCOPY line /\n");
     let prepare = |line: &str| {
         write("line", line);
         let build = || timed(&mut buildah(&["build", "--layers", "--format=docker", "."]));
