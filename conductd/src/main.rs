@@ -69,6 +69,9 @@ fn main() -> ExitCode {
     if let Some(code) = conduct_runtime::run_helper(&words) {
         return code;
     }
+    if let Some(code) = conduct_server::run_ingress_process(&words) {
+        return code;
+    }
     if words.len() == 2 && words[1] == "pull" {
         return conduct_server::pull_main();
     }

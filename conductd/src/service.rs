@@ -158,6 +158,9 @@ impl Setup {
         {
             sources.overrides.push("conduct.ingress.enabled=on".to_owned());
         }
+        if is_new && !args.no_root && effective.is_default("conduct.ingress.public-ip") {
+            sources.overrides.push(r#"conduct.ingress.public-ip="::""#.to_owned());
+        }
         // The service gets neither the options nor the environment of this command.
         let text = add_lines(old, &sources.lines_beside_file()?);
         let mut draft = tempfile::NamedTempFile::new()?;

@@ -435,23 +435,27 @@ impl Effective {
     /// The settings of an ingress are checked also where the node has none.
     fn ingress(&self) -> Result<Option<IngressSettings>, SettingsError> {
         let ip = self.parsed("conduct.ingress.ip", "an IP address of this machine")?;
-        let tls = self.tls("conduct.ingress.tls.certificate", "conduct.ingress.tls.key")?;
         let send_proxy = self.list::<NonZeroU16>("conduct.ingress.send-proxy", "ports")?;
         let settings = IngressSettings {
             ip,
             port: self.port("conduct.ingress.port")?,
-            status_port: self.port("conduct.ingress.status-port")?,
-            https_port: match tls.is_empty() {
-                false => Some(self.port("conduct.ingress.tls.port")?),
-                true => None,
+            https_port: self.port("conduct.ingress.https-port")?,
+            public_ip: match self.text("conduct.ingress.public-ip")? {
+                "none" => None,
+                _ => Some(self.parsed(
+                    "conduct.ingress.public-ip",
+                    r#"none, "::" or an IP address of this machine"#,
+                )?),
             },
+            public_port: self.port("conduct.ingress.public-port")?,
+            public_https_port: self.port("conduct.ingress.public-https-port")?,
             proxy: conduct_ingress::Settings {
-                tls,
+                status_port: self.port("conduct.ingress.status-port")?,
                 accept_proxy: self.one_of("conduct.ingress.accept-proxy", SWITCH)?,
                 send_proxy: send_proxy.into_iter().collect(),
                 trust_forwarded: self.one_of("conduct.ingress.trust-forwarded", SWITCH)?,
                 access_log: self.one_of("conduct.ingress.access-log", SWITCH)?,
-                ..conduct_ingress::Settings::new(ip)
+                ..conduct_ingress::Settings::default()
             },
         };
         let has_role = self.roles()?.iter().any(|it| it.as_str() == INGRESS_ROLE);
@@ -693,7 +697,7 @@ mod tests {
             ("conduct.ingress.send-proxy=[0]", "ports"),
             ("conduct.ingress.access-log=perhaps", "one of on, off"),
             ("conduct.ingress.port=70000", "65535"),
-            ("conduct.ingress.tls.key=/x.pem", "the key needs its certificate"),
+            ("conduct.control.tls.key=/x.pem", "the key needs its certificate"),
             (
                 "conduct.locator.external={ search = \"ftp://10.0.0.9\" }",
                 "by http, https, tcp or udp",
@@ -731,15 +735,10 @@ mod tests {
         let off = ["conduct.ingress.enabled=off", "conduct.roles=[proxy]"];
         assert!(settings(&off).unwrap().ingress.is_none());
         for on in ["conduct.ingress.enabled=on", "conduct.roles=[web, proxy]"] {
-            let certificate = "conduct.ingress.tls.certificate=/x.pem";
             let ingress = settings(&[on, "conduct.ip=127.0.10.1"]).unwrap().ingress;
             let ingress = ingress.unwrap();
             assert_eq!(ingress.ip, IpAddr::from([127, 0, 10, 1]));
-            assert_eq!((ingress.port, ingress.https_port), (9000, None));
-            let ingress = settings(&[on, certificate]).unwrap().ingress.unwrap();
-            assert_eq!(ingress.https_port, Some(9443));
-            let tls = &ingress.proxy.tls[0];
-            assert_eq!(tls.key, tls.certificate);
+            assert_eq!((ingress.port, ingress.https_port, ingress.public_ip), (9000, 9443, None));
         }
     }
 

@@ -108,10 +108,10 @@ impl Suspicions {
             (ingress.proxy.accept_proxy, "conduct.ingress.accept-proxy"),
         ] {
             self.add_if(
-                is_on && is_public(ingress.ip),
+                is_on && (is_public(ingress.ip) || ingress.public_ip.is_some_and(is_public)),
                 setting,
-                "callers that bypass your proxy can forge their address; give conduct.ingress.ip a \
-                 private address",
+                "callers that bypass your proxy can forge their address; give conduct.ingress.ip and \
+                 conduct.ingress.public-ip a private address",
             );
         }
     }
@@ -127,8 +127,8 @@ impl Suspicions {
         ];
         if let Some(it) = &settings.ingress {
             ports.push(("conduct.ingress.port", it.ip, it.port));
-            ports.push(("conduct.ingress.status-port", it.ip, it.status_port));
-            ports.extend(it.https_port.map(|port| ("conduct.ingress.tls.port", it.ip, port)));
+            ports.push(("conduct.ingress.status-port", it.ip, it.proxy.status_port));
+            ports.push(("conduct.ingress.https-port", it.ip, it.https_port));
         }
         let range = &settings.endpoint_ports;
         for (index, &(setting, ip, port)) in ports.iter().enumerate() {
@@ -329,7 +329,7 @@ mod tests {
         network.port=9004
         ingress.port=9005 ingress.enabled=on
         ingress.status-port=9000 ingress.enabled=on
-        ingress.tls.port=9000 ingress.enabled=on ingress.tls.certificate=a.pem
+        ingress.https-port=9000 ingress.enabled=on
         ingress.accept-proxy=on ingress.enabled=on ingress.ip=203.0.113.1
         ingress.trust-forwarded=on ingress.enabled=on ingress.ip=0.0.0.0
         capacity.cpus=0
@@ -364,8 +364,8 @@ mod tests {
     /// These have no suspicious value of their own, or `conductd doctor` tries them on the machine.
     const NEVER_SUSPICIOUS: &str = "duty zone match-roles profile cluster.port control.ip control.tls.certificate \
         network.range \
-        control.tls.key annotations ingress.enabled ingress.ip ingress.tls.certificate \
-        ingress.tls.key ingress.send-proxy ingress.access-log release-key runc docker restic \
+        control.tls.key annotations ingress.enabled ingress.ip ingress.public-ip ingress.public-port \
+        ingress.public-https-port ingress.send-proxy ingress.access-log release-key runc docker restic \
         isolation.mode isolation.exempt locator.external upgrade.min-version log.format";
 
     fn reported(line: &str) -> Vec<&'static str> {

@@ -9,7 +9,9 @@ use std::str::FromStr;
 
 use conduct_terminal::{Exit, Failure};
 
-use crate::record::{CLUSTER_PORT, CONTROL_PORT, INGRESS_STATUS_PORT, LOCATOR_PORT, STATUS_PORT};
+use crate::record::{
+    CLUSTER_PORT, CONTROL_PORT, INGRESS_HTTPS_PORT, INGRESS_STATUS_PORT, LOCATOR_PORT, STATUS_PORT,
+};
 
 /// 127.0.10.0/24 and those after it are tried when no range is given.
 const THIRD_PARTS: std::ops::RangeInclusive<u8> = 10..=250;
@@ -90,7 +92,14 @@ pub(crate) fn check(
     count: usize,
     ingress_port: Option<u16>,
 ) -> Result<Vec<IpAddr>, Failure> {
-    let own = [CLUSTER_PORT, CONTROL_PORT, STATUS_PORT, LOCATOR_PORT, INGRESS_STATUS_PORT];
+    let own = [
+        CLUSTER_PORT,
+        CONTROL_PORT,
+        STATUS_PORT,
+        LOCATOR_PORT,
+        INGRESS_STATUS_PORT,
+        INGRESS_HTTPS_PORT,
+    ];
     if let Some(port) = ingress_port.filter(|port| own.contains(port)) {
         let message = format!("the nodes need port {port} themselves");
         return Err(Failure::new(Exit::Usage, message).hint("Use another --bundle-http-port."));
@@ -118,7 +127,9 @@ pub(crate) fn claim(
     taken: &[IpAddr],
 ) -> Result<Claim, Failure> {
     let mut ports = vec![CONTROL_PORT, STATUS_PORT, LOCATOR_PORT];
-    ports.extend(ingress_port.iter().flat_map(|port| [*port, INGRESS_STATUS_PORT]));
+    ports.extend(
+        ingress_port.iter().flat_map(|port| [*port, INGRESS_STATUS_PORT, INGRESS_HTTPS_PORT]),
+    );
     let mut problem = None;
     let mut free = |addresses: Vec<IpAddr>| -> Vec<IpAddr> {
         let is_free = |address: &IpAddr| match obstacle(*address, &ports, taken) {

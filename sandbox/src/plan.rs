@@ -8,7 +8,7 @@ use clap::{Arg, ArgAction, ArgMatches, Command, FromArgMatches, ValueEnum};
 use conduct_terminal::{Exit, Failure};
 
 use crate::place::Folder;
-use crate::record::{CLUSTER_PORT, Duty, INGRESS_STATUS_PORT, Node};
+use crate::record::{CLUSTER_PORT, Duty, INGRESS_HTTPS_PORT, INGRESS_STATUS_PORT, Node};
 
 /// More are a typing error.
 const NODES_MAX: usize = 60;
@@ -255,6 +255,12 @@ impl NodeOptions {
             set("ingress.enabled", "on");
             set("ingress.port", &port.to_string());
             set("ingress.status-port", &INGRESS_STATUS_PORT.to_string());
+            if node.number == 1 {
+                // Names such as shop.localhost lead here. Of several sandboxes, the first one gets the port.
+                set("ingress.public-ip", "127.0.0.1");
+                set("ingress.public-port", "0");
+                set("ingress.public-https-port", &INGRESS_HTTPS_PORT.to_string());
+            }
         } else {
             set("ingress.enabled", "off");
         }

@@ -14,6 +14,7 @@ pub(crate) const CLUSTER_PORT: u16 = 9004;
 pub(crate) const CONTROL_PORT: u16 = 9005;
 pub(crate) const STATUS_PORT: u16 = 9007;
 pub(crate) const LOCATOR_PORT: u16 = 9008;
+pub(crate) const INGRESS_HTTPS_PORT: u16 = 9443;
 pub(crate) const INGRESS_STATUS_PORT: u16 = 9009;
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -386,6 +386,7 @@ fn bundle(name: &str, acls: &str) -> ExposedEndpoint {
         acls: described.acls.clone(),
         instances: vec![([127, 0, 0, 1], 10_001).into()],
         is_wanted: true,
+        is_awaited: false,
         share: None,
         rate_limit: None,
     }

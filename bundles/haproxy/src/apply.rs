@@ -208,7 +208,8 @@ impl Applier {
 
     fn render(&self, endpoints: &[ExposedEndpoint]) -> anyhow::Result<String> {
         let settings = &self.settings.haproxy;
-        let table = RoutingTable::new(endpoints, &settings.reserved_ports());
+        let table =
+            RoutingTable::new(endpoints, &settings.reserved_ports()).without_protected_instances();
         let clashes: Vec<String> = table.clashes.iter().map(ToString::to_string).collect();
         self.status.send_if_modified(|status| {
             let is_changed = status.clashes != clashes;

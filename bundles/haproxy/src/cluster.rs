@@ -161,6 +161,7 @@ fn exposed_endpoint(endpoint: &conduct_api::ExposedEndpoint) -> anyhow::Result<E
         acls: endpoint.acls.iter().map(Acl::try_from).collect::<Result<_, _>>()?,
         instances: instances.map(|server| SocketAddr::new(server.host, server.port)).collect(),
         is_wanted: endpoint.is_wanted,
+        is_awaited: false,
         rate_limit: endpoint
             .rate_limit
             .as_ref()

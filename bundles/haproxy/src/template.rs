@@ -305,7 +305,8 @@ impl Filler<'_> {
         let handled = self.handled.take().unwrap_or_default();
         let others =
             self.context.endpoints.iter().filter(|exposed| !handled.contains(&key(exposed)));
-        let table = RoutingTable::new(others, &settings.reserved_ports());
+        let table =
+            RoutingTable::new(others, &settings.reserved_ports()).without_protected_instances();
         self.text.push('\n');
         self.text += &render_routes(&table, &settings);
         Ok(())

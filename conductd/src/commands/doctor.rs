@@ -483,8 +483,7 @@ fn check_ports(settings: &Settings) -> Vec<Finding> {
         check_port("cluster", cluster, UdpSocket::bind(cluster).map(drop)),
     ];
     if let Some(ingress) = &settings.ingress {
-        let ports = [ingress.port, ingress.status_port].into_iter().chain(ingress.https_port);
-        findings.extend(ports.map(|port| tcp("ingress", ingress.ip, port)));
+        findings.extend(ingress.own_ports().map(|(port, _)| tcp("ingress", ingress.ip, port)));
     }
     findings
 }

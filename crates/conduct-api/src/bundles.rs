@@ -276,6 +276,9 @@ pub struct Why {
     /// Paths and ports that the bundle claims and that belong to other bundles.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub clashes: Vec<String>,
+    /// Why domains of the bundle have no certificate of their authority, or get no new one.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub domains: Vec<String>,
     /// Why instances keep running on drained nodes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub stays: Vec<WhyNode>,

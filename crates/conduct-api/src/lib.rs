@@ -9,6 +9,7 @@ mod audit;
 mod backups;
 mod bundles;
 mod console;
+mod domains;
 mod images;
 mod instances;
 mod keys;
@@ -44,6 +45,10 @@ pub use bundles::{
 pub use console::{
     ClusterSummary, ComposeChange, ComposeRequest, ComposeResult, LoginState, NodeSummary,
     Overview, ProgramMessage, ReleaseTraffic, RolloutTraffic, UsagePoint, Variable,
+};
+pub use domains::{
+    AcmeSettings, CertificateSource, DnsProvider, Domain, DomainAuthority, ExternalAccount,
+    FloatingAddress, OwnCertificate,
 };
 pub use images::{
     ClusterImages, DiskReport, ImagePart, ImagePartRequest, ImageSource, LAYERS_MISSING,

@@ -68,6 +68,15 @@ pub const SECRET: &str = "/v2/secrets/{*secret}";
 pub const QUOTAS: &str = "/v2/quotas";
 pub const QUOTA: &str = "/v2/quotas/{name}";
 
+pub const DOMAINS: &str = "/v2/domains";
+pub const DOMAIN: &str = "/v2/domains/{name}";
+pub const DOMAIN_RETRY: &str = "/v2/domains/{name}/retry";
+pub const DOMAIN_AUTHORITY: &str = "/v2/domain-authority";
+pub const DOMAIN_AGENT: &str = "/v2/domain-agents/{node}";
+pub const ACME: &str = "/v2/acme";
+pub const ADDRESSES: &str = "/v2/addresses";
+pub const ADDRESS: &str = "/v2/addresses/{address}";
+
 pub const NETWORKS: &str = "/v2/networks";
 pub const NETWORK: &str = "/v2/networks/{name}";
 pub const NETWORK_CHECK: &str = "/v2/network-check";

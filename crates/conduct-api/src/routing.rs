@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::num::NonZeroU16;
 use std::str::FromStr;
 
-use conduct_model::{HttpRule, PathMatch};
+use conduct_model::{HttpRule, Login, PathMatch, RouteOptions};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -54,6 +54,21 @@ pub struct HttpRequest {
     /// Replaces the part of the path that was matched.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub rewrite: Option<String>,
+    /// What the ingress does besides passing requests on: `https`, `redirect`, `headers` and others.
+    #[serde(skip_serializing_if = "RouteOptions::is_empty")]
+    #[schema(value_type = Object)]
+    pub options: RouteOptions,
+}
+
+impl Acl {
+    /// Without the hashes of passwords, which could be guessed.
+    pub fn masked(mut self) -> Acl {
+        for request in self.http.iter_mut().flat_map(|it| &mut it.requests) {
+            let logins = &mut request.options.basic_auth;
+            *logins = logins.iter().map(Login::masked).collect();
+        }
+        self
+    }
 }
 
 impl From<&conduct_model::Acl> for Acl {
@@ -77,6 +92,7 @@ impl From<&HttpRule> for HttpRequest {
             host: rule.host().map(ToString::to_string),
             method: rule.method().map(ToString::to_string),
             rewrite: rule.rewrite().map(ToString::to_string),
+            options: rule.options().clone(),
             ..HttpRequest::default()
         };
         match rule.matcher() {
@@ -134,7 +150,7 @@ impl TryFrom<&HttpRequest> for HttpRule {
         let (method, rewrite) =
             (parsed(request.method.as_ref())?, parsed(request.rewrite.as_ref())?);
         let rule = HttpRule::new(matcher, method, rewrite).map_err(refused)?;
-        Ok(rule.at_host(parsed(request.host.as_ref())?))
+        Ok(rule.at_host(parsed(request.host.as_ref())?).with_options(request.options.clone()))
     }
 }
 

@@ -61,7 +61,7 @@ const DATA_FILES: &[&str] = &[".db", ".log", ".sqlite", ".sqlite3", "acme.json"]
 const SOCKET_REMEDIES: &[(&[&str], &str)] = &[
     (
         &["acme-companion", "caddy-docker", "docker-gen", "nginx-proxy", "traefik"],
-        "remove this service; the ingress routes requests by x-conduct.routes",
+        "remove this service; the ingress serves x-conduct.domains, with certificates",
     ),
     (
         &["diun", "ouroboros", "watchtower", "wud"],

@@ -148,8 +148,28 @@ fn extension(service: &Service, key: &str, problems: &mut Problems) -> Value {
     }
 }
 
-fn routes(service: &Service) -> &[Value] {
-    items(service.definition.at("x-conduct.routes"))
+/// A domain is a route for all paths of a host, with HTTPS.
+fn routes(service: &Service) -> Vec<Value> {
+    let as_route = |domain: &Value| {
+        let mut route = match domain.as_object() {
+            Ok(_) => domain.clone(),
+            Err(_) => mapping(domain, [("host", domain.clone())]),
+        };
+        if let Some(host) = route.get("host").cloned()
+            && let Ok(name) = host.as_str()
+        {
+            route.set(&["host"], derived(&host, name.to_ascii_lowercase()));
+        }
+        if ["path", "path-beg", "path-regex"].iter().all(|key| field(&route, key).is_none()) {
+            route.set(&["path-beg"], derived(domain, "/"));
+        }
+        if field(&route, "https").is_none() {
+            route.set(&["https"], derived(domain, true));
+        }
+        route
+    };
+    let domains = items(service.definition.at("x-conduct.domains")).iter().map(as_route);
+    items(service.definition.at("x-conduct.routes")).iter().cloned().chain(domains).collect()
 }
 
 fn set_image_defaults(
@@ -240,17 +260,19 @@ fn set_endpoints(
         true => names.keys().copied().collect(),
         false => acls.keys().copied().collect(),
     };
-    for route in routes(service) {
-        let mut rule = route.clone();
+    for mut rule in routes(service) {
+        // Images of web servers often name a second port, for their own HTTPS.
+        let is_plain = field(&rule, "protocol").is_none();
         let port = match (rule.remove(&["port"]), candidates.as_slice(), base) {
             (Some(port), ..) => port.as_whole(1..=65_535)? as u16,
             (None, [only], _) => *only,
+            (None, several, _) if is_plain && several.contains(&80) => 80,
+            (None, [8080, 8443], _) if is_plain => 8080,
             (None, [], Base::Unknown) => 0,
             _ => {
-                return Err(Mistake::at(
-                    route,
-                    "this route needs a port: the service does not have exactly one",
-                ));
+                let message = "this route needs a port: the service does not have exactly one";
+                let help = "name the port at which the program listens, as in {host: shop.example.com, port: 3000}";
+                return Err(Mistake::at(&rule, message).help(help));
             }
         };
         acls.entry(port).or_default().push(acl("http", Value::list([rule])));

@@ -491,7 +491,7 @@ impl Service {
             "healthcheck" => self.read_healthcheck(value, reader)?,
             "deploy" => self.read_deploy(value, reader)?,
             "x-conduct" => {
-                let known = ["apart-from", "bundle", "component", "conf", "routes"];
+                let known = ["apart-from", "bundle", "component", "conf", "domains", "routes"];
                 reader.problems.check_keys(value, &known, &[]);
                 let others = field(value, "apart-from").map(Value::as_strings).transpose()?;
                 for other in others.unwrap_or_default() {

@@ -29,6 +29,7 @@ const KEYS_OF_HOST: &[&str] = &[
     "sysctls",
     "x-conduct.apart-from",
     "x-conduct.conf",
+    "x-conduct.domains",
     "x-conduct.routes",
 ];
 

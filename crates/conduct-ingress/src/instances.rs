@@ -6,33 +6,44 @@ use std::net::{IpAddr, SocketAddr};
 use std::ops::Range;
 use std::pin::Pin;
 use std::sync::atomic::{AtomicBool, AtomicU8, AtomicU64, AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::{Context, Poll};
+use std::sync::{Arc, Mutex, MutexGuard};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
+use bytes::Bytes;
+use conduct_model::{Digest, RouteProtocol};
 use conduct_routing::EndpointId;
 use conduct_tasks::spawn_once;
-use hyper::client::conn::http1::{self, SendRequest};
-use hyper_util::rt::TokioIo;
+use h2::client::SendRequest;
+use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
+use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, timeout};
+use tokio_rustls::TlsConnector;
 use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
-use crate::body::RequestBody;
+use crate::certificates::client_config;
 use crate::settings::Limits;
+use crate::stream::{Connection, Stream, lock};
+use crate::threads;
 
-/// How long an instance that refused a connection gets no requests, if there are others.
+/// How long an instance that has failed gets no requests, if there are others. It doubles with each
+/// failure in a row.
 const AVOID_TIME: Duration = Duration::from_secs(1);
-/// How long an unused connection may take to finish its last request.
-const READY_TIME_MAX: Duration = Duration::from_millis(20);
+const AVOID_DOUBLINGS_MAX: u8 = 5;
+/// Requests that have waited for an instance reach it so many at a time. It has only just started.
+const RESUMED_MAX: usize = 8;
+/// What an instance may send over HTTP/2 before the ingress has passed it on. A caller that does not read
+/// must leave room for the other calls on the connection.
+const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
+const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
 /// A probe waits long enough for the kernel to repeat a lost packet. It counts steps, so that an ingress
 /// that had no processor time for a while does not take the others for lost.
 const PROBE_STEP: Duration = Duration::from_millis(250);
 const PROBE_STEPS: u32 = 5;
 /// An answer within this time is prompt.
 pub(crate) const PROMPT_TIME: Duration = Duration::from_secs(1);
-const RESPONSE_HEADERS_MAX: usize = 256;
 /// Tries for one caller, and how many more it gets for those that have met a lost machine.
 const TRIES_MAX: u8 = 2;
 const LOST_TRIES_MAX: u8 = 2;
@@ -56,7 +67,6 @@ impl std::fmt::Debug for Dialer {
 }
 
 /// The ready instances behind a route.
-#[derive(Debug)]
 pub(crate) struct Instances {
     pub(crate) endpoint: EndpointId,
     /// Shared by all routes of the endpoint.
@@ -67,12 +77,38 @@ pub(crate) struct Instances {
     pub(crate) releases: Vec<(Range<u8>, Instances)>,
     pub(crate) is_sticky: bool,
     requests: AtomicUsize,
+    /// There is none, and callers wait for the next one.
+    pub(crate) is_awaited: bool,
+    pub(crate) resumed: Arc<Semaphore>,
 }
 
 impl Instances {
     pub(crate) fn new(endpoint: EndpointId, instances: Vec<Arc<Instance>>) -> Instances {
         let (promptness, next, releases, requests) = Default::default();
-        Instances { endpoint, promptness, instances, next, releases, is_sticky: false, requests }
+        let (is_sticky, is_awaited, resumed) =
+            (false, false, Arc::new(Semaphore::new(RESUMED_MAX)));
+        Instances {
+            endpoint,
+            promptness,
+            instances,
+            next,
+            releases,
+            is_sticky,
+            requests,
+            is_awaited,
+            resumed,
+        }
+    }
+
+    /// Whether there are instances, and the last try at each has failed.
+    pub(crate) fn have_failed(&self) -> bool {
+        !self.instances.is_empty()
+            && self.instances.iter().all(|it| it.failures.load(Ordering::Relaxed) > 0)
+    }
+
+    /// The instance with this [`Instance::tag`], unless it has failed.
+    pub(crate) fn with_tag(&self, tag: &str) -> Option<Arc<Instance>> {
+        self.instances.iter().find(|it| it.tag == tag && !it.is_avoided()).cloned()
     }
 
     /// Whether there are instances, and no packet gets through to the machine of any of them.
@@ -93,11 +129,15 @@ impl Instances {
         let chosen = release.filter(|_| failed.is_none()).and_then(|(_, it)| it.choose(None));
         let chosen = chosen.filter(|it| !it.is_avoided()).or_else(|| self.choose(failed))?;
         let forgiven = if chosen.is_lost() { 0 } else { tries.lost.min(LOST_TRIES_MAX) };
+        if chosen.failures.load(Ordering::Relaxed) > 0 {
+            // One request finds out whether it is well again.
+            chosen.avoid();
+        }
         (tries.count - forgiven < TRIES_MAX).then_some(chosen)
     }
 
     /// The next instance in turn. As long as there are others, not the one that has just `failed`,
-    /// and none that refused a connection a moment ago or has left the routing. A lost machine comes last.
+    /// and none that has failed a moment ago or has left the routing. A lost machine comes last.
     fn choose(&self, failed: Option<&Arc<Instance>>) -> Option<Arc<Instance>> {
         let next = self.next.fetch_add(1, Ordering::Relaxed);
         let count = self.instances.len();
@@ -115,7 +155,7 @@ impl Instances {
 }
 
 /// The failed tries of one caller.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct Tries {
     failed: Option<Arc<Instance>>,
     count: u8,
@@ -127,10 +167,6 @@ impl Tries {
         self.count += 1;
         self.lost += u8::from(instance.is_lost());
         self.failed = Some(instance);
-    }
-
-    pub(crate) fn have_failed(&self) -> bool {
-        self.failed.is_some()
     }
 }
 
@@ -161,18 +197,24 @@ impl Promptness {
     }
 }
 
-#[derive(Debug)]
 pub(crate) struct Instance {
     pub(crate) address: SocketAddr,
+    /// The address as text.
+    pub(crate) name: String,
+    /// Stands for it in a cookie, on all nodes alike.
+    pub(crate) tag: String,
     dialer: Dialer,
-    /// The one that was used last is at the back.
-    unused: Mutex<VecDeque<UnusedConnection>>,
+    /// For each thread. The one that was used last is at the back.
+    unused: Box<[Mutex<VecDeque<UnusedConnection>>]>,
+    /// Tries in a row that got no answer.
+    failures: AtomicU8,
     /// Requests under way.
     requests: AtomicUsize,
     is_removed: AtomicBool,
     known_since: Instant,
     /// Milliseconds after `known_since`.
     avoided_until: AtomicU64,
+    failed_at: AtomicU64,
     /// A connection got no answer at all, and no probe has had one since.
     is_unreachable: AtomicBool,
     is_probed: AtomicBool,
@@ -215,22 +257,32 @@ impl Wait {
     }
 }
 
-#[derive(Debug)]
 struct UnusedConnection {
-    sender: SendRequest<RequestBody>,
+    link: Link,
+    protocol: RouteProtocol,
     since: Instant,
 }
 
+pub(crate) enum Link {
+    Http1(Connection),
+    /// All requests of a thread share it.
+    Http2(SendRequest<Bytes>),
+}
+
 impl Instance {
-    pub(crate) fn new(address: SocketAddr, dialer: Dialer) -> Instance {
+    pub(crate) fn new(address: SocketAddr, dialer: Dialer, threads: usize) -> Instance {
         Instance {
             address,
+            name: address.to_string(),
+            tag: Digest::of(address.to_string().as_bytes()).to_string()[..16].to_owned(),
             dialer,
-            unused: Mutex::default(),
+            unused: (0..threads).map(|_| Mutex::default()).collect(),
+            failures: AtomicU8::new(0),
             requests: AtomicUsize::new(0),
             is_removed: AtomicBool::new(false),
             known_since: Instant::now(),
             avoided_until: AtomicU64::new(0),
+            failed_at: AtomicU64::new(0),
             is_unreachable: AtomicBool::new(false),
             is_probed: AtomicBool::new(false),
             is_cut_off: AtomicBool::new(false),
@@ -247,12 +299,43 @@ impl Instance {
             || (until > 0 && u128::from(until) > self.known_since.elapsed().as_millis())
     }
 
+    fn avoid(&self) {
+        let doublings = self.failures.load(Ordering::Relaxed).saturating_sub(1);
+        let until =
+            self.known_since.elapsed() + AVOID_TIME * (1 << doublings.min(AVOID_DOUBLINGS_MAX));
+        self.avoided_until.store(until.as_millis() as u64, Ordering::Relaxed);
+    }
+
+    /// It has refused or reset a connection. Requests that fail together count once.
+    pub(crate) fn note_failure(&self, begun: Instant) {
+        let millis =
+            |at: Instant| at.saturating_duration_since(self.known_since).as_millis() as u64;
+        if self.failed_at.swap(millis(Instant::now()), Ordering::Relaxed) < millis(begun) + 1 {
+            let failures = self.failures.load(Ordering::Relaxed);
+            self.failures.store(failures.saturating_add(1), Ordering::Relaxed);
+        }
+        self.avoid();
+    }
+
+    /// Each caller that finds out about it again has to wait for long.
+    pub(crate) fn note_timeout(&self) {
+        self.failures.store(AVOID_DOUBLINGS_MAX + 1, Ordering::Relaxed);
+        self.avoid();
+    }
+
+    pub(crate) fn note_answer(&self) {
+        if self.failures.load(Ordering::Relaxed) > 0 {
+            self.failures.store(0, Ordering::Relaxed);
+            self.avoided_until.store(0, Ordering::Relaxed);
+        }
+    }
+
     pub(crate) fn is_lost(&self) -> bool {
         self.is_cut_off.load(Ordering::SeqCst)
     }
 
     fn lost(&self) -> MutexGuard<'_, CancellationToken> {
-        self.lost.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.lost)
     }
 
     /// A machine that is switched off resets no connection, so they are broken here.
@@ -265,7 +348,7 @@ impl Instance {
 
     /// When the first counted request after its last answer began to wait.
     pub(crate) fn silent_since(&self) -> MutexGuard<'_, Option<Instant>> {
-        self.silent_since.lock().unwrap_or_else(PoisonError::into_inner)
+        lock(&self.silent_since)
     }
 
     /// Ends the connections of a removed instance if its machine is gone. If only its daemon is, they go on.
@@ -302,6 +385,9 @@ impl Instance {
         match is_back || self.answers(status_port).await {
             true => self.is_cut_off.store(false, Ordering::SeqCst),
             false => self.lose(),
+        }
+        if is_back {
+            self.note_answer();
         }
         self.is_unreachable.store(!is_back, Ordering::SeqCst);
     }
@@ -350,12 +436,11 @@ impl Instance {
     /// It gets no more requests.
     pub(crate) fn remove(&self) {
         self.is_removed.store(true, Ordering::SeqCst);
-        self.unused().clear();
+        self.unused.iter().for_each(|it| lock(it).clear());
     }
 
     pub(crate) fn close_unused(&self, time_max: Duration) {
-        self.unused()
-            .retain(|unused| unused.since.elapsed() < time_max && !unused.sender.is_closed());
+        self.unused.iter().for_each(|it| lock(it).retain(|it| it.since.elapsed() < time_max));
     }
 
     /// A new connection. An instance that refuses it is avoided for a moment, and one that does not
@@ -377,58 +462,94 @@ impl Instance {
             self.wait.end();
             Ok(InstanceStream { socket, lost, wait: Arc::clone(&self.wait) })
         };
-        let connected = connect.await;
+        let (begun, connected) = (Instant::now(), connect.await);
         if let Err(error) = &connected {
             self.is_unreachable.fetch_or(is_silence(error), Ordering::SeqCst);
-            let until = (self.known_since.elapsed() + AVOID_TIME).as_millis();
-            self.avoided_until.store(until as u64, Ordering::Relaxed);
+            self.note_failure(begun);
         }
         connected
     }
 
-    /// A connection for one request: an unused one, or else a new one.
+    /// A connection for one request: an unused one, or else a new one. `host` is the name for TLS.
     pub(crate) async fn reserve(
         self: &Arc<Instance>,
+        (protocol, host): (RouteProtocol, &str),
         limits: &Limits,
     ) -> io::Result<ReservedConnection> {
         let request = RequestUnderWay::new(self);
-        let sender = match self.take_unused(limits.unused_time_max).await {
-            Some(sender) => sender,
-            None => self.connect_http(limits.connect_time_max).await?,
+        let (link, is_reused) = match self.take_unused(protocol) {
+            Some(link) => (link, true),
+            None => (Box::pin(self.open((protocol, host), limits.connect_time_max)).await?, false),
         };
-        Ok(ReservedConnection { sender, request, unused_max: limits.unused_max })
+        Ok(ReservedConnection { link, is_reused, protocol, request })
     }
 
-    async fn connect_http(&self, time_max: Duration) -> io::Result<SendRequest<RequestBody>> {
-        let socket = TokioIo::new(self.connect(time_max, None).await?);
-        let handshake = http1::Builder::new().max_headers(RESPONSE_HEADERS_MAX).handshake(socket);
-        let (sender, connection) = handshake.await.map_err(io::Error::other)?;
-        let instance = self.address;
-        spawn_once("ingress-connection", async move {
-            if let Err(error) = connection.with_upgrades().await {
-                tracing::debug!(%error, %instance, "connection to an instance ended early");
+    async fn open(
+        &self,
+        (protocol, host): (RouteProtocol, &str),
+        time_max: Duration,
+    ) -> io::Result<Link> {
+        let (begun, socket) = (Instant::now(), self.connect(time_max, None).await?);
+        let handshake = async {
+            let mut stream: Stream = Box::new(socket);
+            if protocol.has_tls() {
+                let name =
+                    ServerName::try_from(host.to_owned()).unwrap_or(self.address.ip().into());
+                let connector = TlsConnector::from(client_config(protocol.is_http2()));
+                stream = Box::new(connector.connect(name, stream).await?);
             }
-        });
-        Ok(sender)
+            if !protocol.is_http2() {
+                return io::Result::Ok(Link::Http1(Connection::new(stream)));
+            }
+            let handshake = h2::client::Builder::new()
+                .enable_push(false)
+                .initial_window_size(STREAM_WINDOW_BYTES)
+                .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
+                .handshake(stream);
+            let (sender, connection) = handshake.await.map_err(io::Error::other)?;
+            // Its requests get the error. It ends when the last of them has, and the sender is dropped.
+            spawn_once("ingress-connection", async { _ = connection.await });
+            self.keep(Link::Http2(sender.clone()), protocol, usize::MAX);
+            Ok(Link::Http2(sender))
+        };
+        let link = timeout(time_max, handshake).await.unwrap_or_else(|late| Err(late.into()));
+        link.inspect_err(|error| {
+            tracing::warn!(instance = %self.address, %error, ?protocol, "the handshake with an instance has failed");
+            self.note_failure(begun);
+        })
     }
 
-    async fn take_unused(&self, time_max: Duration) -> Option<SendRequest<RequestBody>> {
+    fn take_unused(&self, protocol: RouteProtocol) -> Option<Link> {
+        let mut unused = lock(&self.unused[threads::current()]);
         loop {
-            let UnusedConnection { mut sender, since } = self.unused().pop_back()?;
-            if since.elapsed() >= time_max || sender.is_closed() {
-                continue;
-            }
-            let is_ready = sender.is_ready()
-                || matches!(timeout(READY_TIME_MAX, sender.ready()).await, Ok(Ok(())));
-            if is_ready {
-                return Some(sender);
+            let index = unused.iter().rposition(|it| it.protocol == protocol)?;
+            let UnusedConnection { link, since, .. } = &mut unused[index];
+            let is_open = match link {
+                Link::Http1(connection) => connection.reader.is_quiet(),
+                Link::Http2(sender) => {
+                    let mut sender = sender.clone();
+                    if matches!(
+                        sender.poll_ready(&mut Context::from_waker(Waker::noop())),
+                        Poll::Ready(Ok(()))
+                    ) {
+                        *since = Instant::now();
+                        return Some(Link::Http2(sender));
+                    }
+                    false
+                }
+            };
+            if let Some(taken) = unused.remove(index).filter(|_| is_open) {
+                return Some(taken.link);
             }
         }
     }
 
-    fn unused(&self) -> MutexGuard<'_, VecDeque<UnusedConnection>> {
-        // Every change leaves the queue complete, so a panic elsewhere does no harm.
-        self.unused.lock().unwrap_or_else(PoisonError::into_inner)
+    fn keep(&self, link: Link, protocol: RouteProtocol, unused_max: usize) {
+        let mut unused = lock(&self.unused[threads::current()]);
+        // Checked under the lock: `remove` sets the flag before it empties the queue.
+        if !self.is_removed.load(Ordering::SeqCst) && unused.len() < unused_max {
+            unused.push_back(UnusedConnection { link, protocol, since: Instant::now() });
+        }
     }
 }
 
@@ -494,37 +615,25 @@ impl AsyncWrite for InstanceStream {
 }
 
 /// A connection for one request.
-#[derive(Debug)]
 pub(crate) struct ReservedConnection {
-    pub(crate) sender: SendRequest<RequestBody>,
+    pub(crate) link: Link,
+    /// The instance may be closing it at this moment.
+    pub(crate) is_reused: bool,
+    protocol: RouteProtocol,
     request: RequestUnderWay,
-    unused_max: usize,
 }
 
 impl ReservedConnection {
-    pub(crate) fn address(&self) -> SocketAddr {
-        self.request.0.address
-    }
-
-    /// Keeps the connection for something else than requests.
-    pub(crate) fn into_sender(self) -> SendRequest<RequestBody> {
-        self.sender
-    }
-
-    /// Keeps the connection for the next request: the response was read completely.
-    pub(crate) fn release(self) {
-        let RequestUnderWay(instance) = &self.request;
-        let mut unused = instance.unused();
-        // Checked under the lock: `remove` sets the flag before it empties the queue.
-        let is_removed = instance.is_removed.load(Ordering::SeqCst);
-        if !is_removed && !self.sender.is_closed() && unused.len() < self.unused_max {
-            unused.push_back(UnusedConnection { sender: self.sender, since: Instant::now() });
+    /// Keeps the connection for the next request: both messages are complete.
+    pub(crate) fn release(self, unused_max: usize) {
+        if let Link::Http1(mut connection) = self.link {
+            connection.reader.release_buffer();
+            self.request.0.keep(Link::Http1(connection), self.protocol, unused_max);
         }
     }
 }
 
 /// Counts as a request of the instance until it is dropped.
-#[derive(Debug)]
 pub(crate) struct RequestUnderWay(Arc<Instance>);
 
 impl RequestUnderWay {
@@ -550,7 +659,7 @@ mod tests {
         let endpoint =
             EndpointId { bundle: "shop".parse().unwrap(), endpoint: "web".parse().unwrap() };
         let instance =
-            |port| Arc::new(Instance::new(([127, 0, 0, 1], port).into(), Dialer::default()));
+            |port| Arc::new(Instance::new(([127, 0, 0, 1], port).into(), Dialer::default(), 1));
         Instances::new(endpoint, (1..=count).map(instance).collect())
     }
 
@@ -594,7 +703,7 @@ mod tests {
         let socket = tokio::net::TcpSocket::new_v4().unwrap();
         socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
         let full = socket.listen(1).unwrap();
-        let instance = Arc::new(Instance::new(full.local_addr().unwrap(), Dialer::default()));
+        let instance = Arc::new(Instance::new(full.local_addr().unwrap(), Dialer::default(), 1));
         let mut queue = Vec::new();
         for _ in 0..2 {
             queue.push(instance.connect(Duration::from_secs(60), None).await.unwrap());

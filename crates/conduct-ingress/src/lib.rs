@@ -1,211 +1,316 @@
 //! The ingress: one address for callers, and behind it the instances that are ready now.
 //!
-//! It follows a `watch` channel of routing tables ([`Routing`]), and reports which version it has
-//! applied. From then on no request reaches an instance that is not in that version.
+//! It gets its [`Routing`], its [`Ports`] and its certificates from outside, and reports which version of
+//! the routing it has applied. From then on no request reaches an instance that is not in that version.
+//! It opens no file and no port itself, so it can run without any privilege.
 //!
-//! A request goes from [`conduct_listener`] to `proxy.rs`, which finds its route and an instance, to
-//! `instances.rs`, which keeps the connections to instances. Connections to the ports of tcp rules go
+//! A connection is accepted here, within the limits of `clients.rs`. `connections.rs` reads its requests,
+//! and `proxy.rs` finds the route and an instance of each. `head.rs` and `content.rs` are the two parts of
+//! a message. `instances.rs` keeps the connections to instances. Connections to the ports of tcp rules go
 //! through `tcp.rs`. `traffic.rs` counts both for rollouts, with the help of `exchanges.rs`.
 
-mod body;
-mod connection;
+mod caller;
+mod certificates;
+mod clients;
+mod connections;
+mod content;
 mod exchanges;
-mod headers;
+mod head;
 mod instances;
 mod metrics;
+mod options;
+mod ports;
 mod proxy;
-mod response;
 mod routes;
 mod settings;
+mod stream;
 mod tcp;
+mod threads;
 mod traces;
 mod traffic;
 
+use std::collections::BTreeMap;
+use std::io;
+use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
-use conduct_listener::{Listener, WhenFull, serve_status_page};
-use conduct_tasks::supervised;
-use conduct_tls::TlsError;
-use prometheus_client::registry::Registry;
+use conduct_listener::proxy_protocol::{self, Ends};
+use conduct_listener::{accept, serve_status_page};
+use conduct_tasks::{spawn_once, supervised};
+use rustls::ServerConfig;
 use serde_json::json;
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, watch};
-use tokio_util::sync::CancellationToken;
+use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
 pub use instances::Dialer;
+pub use metrics::{Counts, LATENCY_BUCKETS_MICROS, NewCounts};
+pub use ports::{Ports, Purpose, WantedPorts};
 pub use routes::Routing;
 pub use settings::{Limits, Settings};
-pub use tcp::PortSockets;
 pub use traces::{SpanKind, TraceSpan, Tracer};
 pub use traffic::TrafficCounter;
 
-use metrics::Metrics;
-pub use metrics::RequestCounts;
+use caller::Caller;
+use certificates::Certificates;
+use clients::Clients;
+use metrics::AccessLog;
+use options::Logins;
 use proxy::Proxy;
-use routes::Routes;
-use tcp::{OpenPorts, TcpPorts};
+use threads::Threads;
 
-/// Sockets that listen already.
-#[derive(Debug)]
-pub struct Sockets {
-    pub http: TcpListener,
-    pub https: Option<TcpListener>,
-    /// For `GET /status`.
-    pub status: TcpListener,
-    /// For the ports of tcp rules.
-    pub ports: PortSockets,
-    pub dialer: Dialer,
+/// The running ingress. When it is dropped, it accepts no more connections.
+pub struct Ingress {
+    server: Arc<Server>,
+    routing: watch::Sender<Option<Arc<Routing>>>,
+    applied: watch::Receiver<u64>,
+    ports: watch::Sender<Ports>,
+    certificates: Arc<Certificates>,
 }
 
-/// The running ingress.
-#[derive(Debug)]
-pub struct Ingress {
-    applied: watch::Receiver<u64>,
-    traffic: Arc<TrafficCounter>,
-    metrics: Arc<Metrics>,
-    tracer: Arc<Tracer>,
-    tasks: TaskTracker,
+struct Server {
+    proxy: Arc<Proxy>,
+    tls: Arc<ServerConfig>,
+    clients: Arc<Clients>,
+    /// One permit for each connection.
+    places: Arc<Semaphore>,
+    connections: TaskTracker,
+    closing: CancellationToken,
+    is_unattended: AtomicBool,
+    threads: Threads,
 }
 
 impl Ingress {
+    /// New routes are prepared on the runtime of the caller. Callers that come before the first routing
+    /// wait in the kernel's queue.
+    pub fn start(settings: Settings, dialer: Dialer) -> io::Result<Ingress> {
+        let (threads, limits, certificates) =
+            (Threads::start()?, settings.limits, Arc::<Certificates>::default());
+        let (new_routes, routes) = watch::channel(Arc::default());
+        let ((routing, routings), (new_applied, applied)) =
+            (watch::channel(None), watch::channel(0));
+        let proxy = Arc::new(Proxy {
+            routes,
+            traffic: Arc::new(TrafficCounter::new(limits.silence_max)),
+            metrics: Arc::default(),
+            log: AccessLog::new(threads.count()),
+            tracer: Tracer::default(),
+            logins: Logins::new(),
+            waiting: Semaphore::new(limits.waiting_max),
+            settings: settings.clone(),
+        });
+        let closing = CancellationToken::new();
+        let clients = Clients::new(limits, settings.trust_forwarded);
+        let state = (routings, new_routes, new_applied, (settings, threads.count(), dialer));
+        let state = (state, Arc::clone(&proxy.metrics), closing.clone());
+        let follow = supervised("ingress-routes", move || {
+            let ((routings, routes, applied, setup), metrics, closing) = state.clone();
+            routes::follow(routings, routes, applied, setup, metrics, closing)
+        });
+        spawn_once("ingress-routes", follow);
+        let server = Arc::new(Server {
+            proxy,
+            tls: certificates.server_config().map_err(io::Error::other)?,
+            clients,
+            places: Arc::new(Semaphore::new(limits.connections_max)),
+            connections: TaskTracker::new(),
+            closing,
+            is_unattended: AtomicBool::new(false),
+            threads,
+        });
+        let (ports, new_ports) = watch::channel(Ports::default());
+        server.threads.first().spawn(Arc::clone(&server).follow_ports(new_ports));
+        Ok(Ingress { server, routing, applied, ports, certificates })
+    }
+
+    pub fn set_routing(&self, routing: Routing) {
+        self.routing.send_replace(Some(Arc::new(routing)));
+    }
+
+    /// Connections to a port that is not among them go on.
+    pub fn set_ports(&self, ports: Ports) {
+        self.ports.send_replace(ports);
+    }
+
+    /// By name or wildcard: a chain and its key, as PEM.
+    pub fn set_certificates(&self, certificates: BTreeMap<String, String>) {
+        self.certificates.replace(certificates);
+    }
+
+    /// No new routing comes. So other nodes serve better as soon as all instances of a route fail.
+    pub fn set_unattended(&self, is_unattended: bool) {
+        self.server.is_unattended.store(is_unattended, Ordering::Relaxed);
+    }
+
     /// The version of the routing that is applied.
     pub fn applied(&self) -> watch::Receiver<u64> {
         self.applied.clone()
     }
 
-    pub fn traffic(&self) -> Arc<TrafficCounter> {
-        Arc::clone(&self.traffic)
+    pub fn traffic(&self) -> &TrafficCounter {
+        &self.server.proxy.traffic
     }
 
-    pub fn register_metrics(&self, registry: &mut Registry) {
-        self.metrics.register(registry);
+    pub fn take_counts(&self) -> NewCounts {
+        self.server.proxy.metrics.take()
     }
 
-    pub fn request_counts(&self) -> Vec<RequestCounts> {
-        self.metrics.request_counts()
+    pub fn tracer(&self) -> &Tracer {
+        &self.server.proxy.tracer
     }
 
-    pub fn tracer(&self) -> Arc<Tracer> {
-        Arc::clone(&self.tracer)
+    /// Writes the lines since the last call.
+    pub fn write_access_log(&self, file: &mut impl io::Write) -> io::Result<()> {
+        self.server.proxy.log.write_to(file)
     }
 
-    /// Waits until all connections have ended, some seconds after the shutdown began.
+    /// Each connection of HTTP ends after its present request. Web sockets and tcp connections go on.
+    pub fn close_connections(&self) {
+        self.server.closing.cancel();
+    }
+
+    /// Waits until there is no connection. Call it when there is no port any more.
     pub async fn ended(&self) {
-        self.tasks.close();
-        self.tasks.wait().await;
+        self.server.connections.close();
+        self.server.connections.wait().await;
     }
 }
 
-/// What callers of the HTTPS port can choose.
-const PROTOCOLS: &[&[u8]] = &[b"h2", b"http/1.1"];
-
-/// Serves until the shutdown begins. Callers that come before the first routing wait in the kernel's
-/// queue.
-pub fn serve(
-    settings: Settings,
-    sockets: Sockets,
-    routing: watch::Receiver<Option<Arc<Routing>>>,
-    shutdown: &CancellationToken,
-) -> Result<Ingress, TlsError> {
-    let tasks = TaskTracker::new();
-    let tls = match settings.tls.as_slice() {
-        [] => None,
-        files => Some(conduct_tls::watch(files, PROTOCOLS, &tasks, shutdown.clone())?),
-    };
-    let settings = Arc::new(settings);
-    let connections = Arc::new(Semaphore::new(settings.limits.connections_max));
-    let (routes_in, routes) = watch::channel(Arc::new(Routes::default()));
-    let (applied_in, applied) = watch::channel(0);
-    let (open_ports_in, open_ports) = watch::channel(OpenPorts::default());
-
-    let (metrics, tracer) = (Arc::new(Metrics::new()), Arc::new(Tracer::default()));
-
-    let state = (routing, routes_in, applied_in, Arc::clone(&metrics), shutdown.clone());
-    let (limits, dialer) = (settings.limits, sockets.dialer);
-    // Nodes have the same status port. Without one, the refusal of another port is an answer too.
-    let status_port = sockets.status.local_addr().map_or(1, |it| it.port());
-    tasks.spawn(supervised("ingress-routes", move || {
-        let (routing, routes, applied, metrics, shutdown) = state.clone();
-        routes::follow(
-            routing,
-            routes,
-            applied,
-            (limits, status_port, dialer.clone()),
-            metrics,
-            shutdown,
-        )
-    }));
-    let status_routes = routes.clone();
-    tasks.spawn(serve_status_page(sockets.status, shutdown.clone(), move || {
-        status(&status_routes.borrow(), &open_ports.borrow())
-    }));
-    let traffic = Arc::new(TrafficCounter::new(limits.silence_max));
-    let ports = TcpPorts {
-        traffic: Arc::clone(&traffic),
-        settings: Arc::clone(&settings),
-        connections: Arc::clone(&connections),
-        routes: routes.clone(),
-        sockets: sockets.ports,
-        tasks: tasks.clone(),
-        shutdown: shutdown.clone(),
-    };
-    tasks.spawn(supervised("ingress-ports", move || {
-        ports.clone().follow_routes(open_ports_in.clone())
-    }));
-
-    let proxy = Arc::new(Proxy {
-        traffic: Arc::clone(&traffic),
-        metrics: Arc::clone(&metrics),
-        tracer: Arc::clone(&tracer),
-        routes: routes.clone(),
-        settings,
-        tasks: tasks.clone(),
-        shutdown: shutdown.clone(),
-    });
-    let https = sockets.https.zip(tls).map(|(socket, tls)| (socket, Some(tls)));
-    for (socket, tls) in https.into_iter().chain([(sockets.http, None)]) {
-        let listener = Listener {
-            socket,
-            connections: Arc::clone(&connections),
-            when_full: WhenFull::Wait,
-            tasks: tasks.clone(),
-            shutdown: shutdown.clone(),
-        };
-        let (mut routes, proxy) = (routes.clone(), Arc::clone(&proxy));
-        tasks.spawn(async move {
-            if routes.wait_for(|routes| routes.routing.is_some()).await.is_ok() {
-                let serve = |socket, source| {
-                    Arc::clone(&proxy).serve_connection(socket, source, tls.clone())
-                };
-                listener.run(serve).await;
+impl Server {
+    async fn follow_ports(self: Arc<Server>, mut ports: watch::Receiver<Ports>) {
+        let mut listening: BTreeMap<SocketAddr, (Purpose, DropGuard)> = BTreeMap::new();
+        loop {
+            let open = ports.borrow_and_update().open.clone();
+            listening.retain(|address, (purpose, _)| {
+                open.get(address).is_some_and(|it| it.0 == *purpose)
+            });
+            for (address, (purpose, socket)) in open {
+                if listening.contains_key(&address) {
+                    continue;
+                }
+                match socket.try_clone().and_then(TcpListener::from_std) {
+                    Ok(socket) => {
+                        let stop = CancellationToken::new();
+                        listening.insert(address, (purpose, stop.clone().drop_guard()));
+                        let listen =
+                            Arc::clone(&self).listen(socket, purpose, ports.clone(), stop.clone());
+                        // It counts as a connection, so that none is accepted after the last one has ended.
+                        self.connections.spawn(stop.run_until_cancelled_owned(listen));
+                    }
+                    Err(error) => tracing::error!(%address, %error, "could not listen"),
+                }
             }
-        });
+            if ports.changed().await.is_err() {
+                return;
+            }
+        }
     }
-    Ok(Ingress { applied, traffic, metrics, tracer, tasks })
-}
 
-/// The status page: whether load balancers should use this node, and what of the routing could not be done.
-fn status(routes: &Routes, ports: &OpenPorts) -> (bool, Vec<u8>) {
-    let none = Routing::default();
-    let Routing { version, table, problem, .. } = routes.routing.as_deref().unwrap_or(&none);
-    let cut_off = routes.http.iter().chain(routes.tcp.values()).find(|it| it.are_cut_off());
-    let problem = match (&routes.routing, cut_off) {
-        (None, _) => Some("the node is starting".to_owned()),
-        _ if problem.is_some() => problem.clone(),
-        (_, cut_off) => cut_off
-            .map(|it| format!("the node reaches no machine that runs {}", it.endpoint.bundle)),
-    };
-    let failed = ports.failed.iter().map(|(port, error)| json!({ "port": port, "error": error }));
-    let status = json!({
-        "configured": routes.routing.is_some(),
-        "problem": problem,
-        "version": version,
-        "routes": table.http.len() + table.tcp.len(),
-        "instances": table.instances().len(),
-        "ports": ports.open,
-        "failedPorts": failed.collect::<Vec<_>>(),
-        "clashes": table.clashes.iter().map(ToString::to_string).collect::<Vec<_>>(),
-    });
-    (problem.is_none(), status.to_string().into_bytes())
+    async fn listen(
+        self: Arc<Server>,
+        listener: TcpListener,
+        purpose: Purpose,
+        ports: watch::Receiver<Ports>,
+        stop: CancellationToken,
+    ) {
+        if purpose == Purpose::Status {
+            return serve_status_page(listener, stop, move || self.status(&ports.borrow())).await;
+        }
+        if self.proxy.routes.clone().wait_for(|it| it.is_configured).await.is_err() {
+            return;
+        }
+        loop {
+            let (socket, source) = accept(&listener).await;
+            // A permit that is taken before would be missing at the other ports.
+            let Ok(place) = Arc::clone(&self.places).acquire_owned().await else { return };
+            let (server, thread) = (Arc::clone(&self), self.threads.least_busy());
+            // A socket belongs to the event loop that it was registered with.
+            let is_here = std::ptr::eq(&raw const *thread, self.threads.first());
+            let socket = if is_here { Ok(socket) } else { Err(socket.into_std()) };
+            let busy = Arc::clone(&thread);
+            let serve = async move {
+                let served = async {
+                    server
+                        .serve(socket.or_else(|it| TcpStream::from_std(it?))?, source, purpose)
+                        .await
+                };
+                if let Err(error) = served.await {
+                    tracing::debug!(%error, %source, "connection ended early");
+                }
+                drop((place, busy));
+            };
+            self.connections.spawn_on(Box::pin(serve), &thread);
+        }
+    }
+
+    async fn serve(
+        &self,
+        mut socket: TcpStream,
+        source: SocketAddr,
+        purpose: Purpose,
+    ) -> io::Result<()> {
+        let local = socket.local_addr()?;
+        let mut ends = Ends { source, destination: local };
+        if self.proxy.settings.accept_proxy {
+            ends = Box::pin(proxy_protocol::read(&mut socket)).await?.unwrap_or(ends);
+        }
+        let admitted = self.clients.admit(ends.source.ip()).ok_or(io::ErrorKind::QuotaExceeded)?;
+        let closing = self
+            .proxy
+            .routes()
+            .closing
+            .get(&local.ip().to_canonical())
+            .unwrap_or(&self.closing)
+            .child_token();
+        let caller = Caller::new(ends, (local, purpose), admitted, closing);
+        match purpose {
+            Purpose::Tcp => Box::pin(tcp::serve(&self.proxy, &caller, socket)).await,
+            _ => {
+                connections::serve(Arc::clone(&self.proxy), caller, socket, Arc::clone(&self.tls))
+                    .await
+            }
+        }
+    }
+
+    /// Whether load balancers should use this node, and what of the routing could not be done.
+    fn status(&self, ports: &Ports) -> (bool, Vec<u8>) {
+        let routes = self.proxy.routes();
+        let Routing { version, table, problem, .. } = &*routes.routing;
+        let all = || routes.http.iter().chain(routes.tcp.values());
+        let cut_off = || {
+            let service = &all().find(|it| it.are_cut_off())?.endpoint.bundle;
+            Some(format!("the node reaches no machine that runs {service}"))
+        };
+        let outdated = || {
+            let failed =
+                all().find(|it| self.is_unattended.load(Ordering::Relaxed) && it.have_failed())?;
+            Some(format!(
+                "the daemon is away, and the last known instances of {} fail",
+                failed.endpoint.bundle
+            ))
+        };
+        let problem = match routes.is_configured {
+            true => problem.clone().or_else(cut_off).or_else(outdated),
+            false => Some("the node is starting".to_owned()),
+        };
+        let failed = ports
+            .failed
+            .iter()
+            .map(|(at, error)| json!({ "port": at.port(), "address": at.ip(), "error": error }));
+        let open =
+            table.tcp.keys().filter(|port| ports.open.keys().any(|it| it.port() == port.get()));
+        let status = json!({
+            "configured": routes.is_configured,
+            "problem": problem,
+            "version": version,
+            "routes": table.http.len() + table.tcp.len(),
+            "instances": table.instances().len(),
+            "ports": open.collect::<Vec<_>>(),
+            "failedPorts": failed.collect::<Vec<_>>(),
+            "clashes": table.clashes.iter().map(ToString::to_string).collect::<Vec<_>>(),
+        });
+        (problem.is_none(), status.to_string().into_bytes())
+    }
 }

@@ -1,122 +1,185 @@
-//! Counts HTTP requests for `/metrics`.
+//! Counts HTTP requests, and writes the lines of the access log. Both are collected from time to time.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::sync::{Arc, Mutex, PoisonError};
-use std::time::{Duration, Instant};
+use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, SystemTime};
 
 use conduct_routing::RoutingTable;
-use hyper::StatusCode;
-use prometheus_client::metrics::counter::Counter;
-use prometheus_client::metrics::family::Family;
-use prometheus_client::metrics::histogram::Histogram;
-use prometheus_client::registry::{Registry, Unit};
+use serde::{Deserialize, Serialize};
 
-/// Seconds.
-const BUCKETS: [f64; 11] = [0.001, 0.005, 0.01, 0.025, 0.05, 0.1, 0.25, 0.5, 1.0, 2.5, 10.0];
+use crate::stream::lock;
+use crate::threads;
 
-/// The series of a release stay so long after its last instance, so that its last errors are scraped.
-const UNROUTED_TIME_MAX: Duration = Duration::from_secs(10 * 60);
+/// The upper ends of the buckets of [`Counts::latencies`].
+pub const LATENCY_BUCKETS_MICROS: [u64; 12] = [
+    1_000,
+    5_000,
+    10_000,
+    25_000,
+    50_000,
+    100_000,
+    250_000,
+    500_000,
+    1_000_000,
+    2_500_000,
+    10_000_000,
+    u64::MAX,
+];
 
-type Labels = [(&'static str, String); 2];
+/// Lines of one thread that wait for the disk. More are dropped, and the log says how many.
+const LOG_BYTES_MAX: usize = 8 << 20;
 
-#[derive(Debug)]
-pub(crate) struct Metrics {
-    requests: Family<Labels, Counter>,
-    errors: Family<Labels, Counter>,
-    latency: Family<Labels, Histogram, fn() -> Histogram>,
-    refused: Family<[(&'static str, u16); 1], Counter>,
-    /// Since when each release has no instance.
-    unrouted: Mutex<BTreeMap<Labels, Option<Instant>>>,
-}
-
-/// The series of one release.
-#[derive(Debug)]
-pub(crate) struct Meter {
-    requests: Counter,
-    errors: Counter,
-    latency: Histogram,
-}
-
-/// The HTTP requests for one release since the ingress has started.
-#[derive(Debug)]
-pub struct RequestCounts {
-    pub bundle: String,
-    /// The short id of the release.
-    pub digest: String,
-    pub requests: u64,
-    /// Those of them that got a status from 500 on.
+/// The HTTP requests for one release.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Counts {
+    /// The requests in each bucket.
+    pub latencies: [u64; 12],
+    pub micros: u64,
+    /// Those that got a status from 500 on.
     pub errors: u64,
 }
 
+impl Counts {
+    pub fn requests(&self) -> u64 {
+        self.latencies.iter().fold(0, |sum, it| sum.saturating_add(*it))
+    }
+
+    pub fn add(&mut self, more: &Counts) {
+        self.latencies
+            .iter_mut()
+            .zip(more.latencies)
+            .for_each(|(it, more)| *it = it.saturating_add(more));
+        self.micros = self.micros.saturating_add(more.micros);
+        self.errors = self.errors.saturating_add(more.errors);
+    }
+}
+
+/// What was counted since the last time.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct NewCounts {
+    /// By the id of the bundle.
+    pub releases: BTreeMap<String, Counts>,
+    /// Requests that the ingress has answered without an instance, by status.
+    pub refused: BTreeMap<u16, u64>,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Meter {
+    latencies: [AtomicU64; 12],
+    micros: AtomicU64,
+    errors: AtomicU64,
+}
+
+#[derive(Debug, Default)]
+pub(crate) struct Metrics {
+    meters: Mutex<BTreeMap<String, Arc<Meter>>>,
+    refused: Mutex<BTreeMap<u16, u64>>,
+}
+
 impl Metrics {
-    pub(crate) fn new() -> Metrics {
-        Metrics {
-            requests: Family::default(),
-            errors: Family::default(),
-            latency: Family::new_with_constructor(|| Histogram::new(BUCKETS)),
-            refused: Family::default(),
-            unrouted: Mutex::default(),
-        }
-    }
-
-    pub(crate) fn register(&self, registry: &mut Registry) {
-        let registry = registry.sub_registry_with_prefix("conduct_ingress");
-        registry.register("requests", "HTTP requests for instances", self.requests.clone());
-        let help = "Those of them that got a status from 500 on";
-        registry.register("errors", help, self.errors.clone());
-        let help = "Time from the head of a request to the head of its response";
-        registry.register_with_unit("latency", help, Unit::Seconds, self.latency.clone());
-        let help = "HTTP requests that the ingress answered without an instance";
-        registry.register("refused", help, self.refused.clone());
-    }
-
     /// The meter of each instance in a new table.
     pub(crate) fn meters(&self, table: &RoutingTable) -> BTreeMap<SocketAddr, Arc<Meter>> {
-        let mut unrouted = self.unrouted.lock().unwrap_or_else(PoisonError::into_inner);
-        unrouted.values_mut().for_each(|since| _ = since.get_or_insert_with(Instant::now));
-        let mut meters = BTreeMap::new();
-        for (address, (name, id)) in &table.bundles {
-            // The short form, as in all other series.
-            let digest = id.split('-').map(|it| format!("{it:.7}")).collect::<Vec<_>>().join("-");
-            let labels = [("bundle", name.to_string()), ("digest", digest)];
-            let meter = Meter {
-                requests: self.requests.get_or_create_owned(&labels),
-                errors: self.errors.get_or_create_owned(&labels),
-                latency: self.latency.get_or_create_owned(&labels),
-            };
-            meters.insert(*address, Arc::new(meter));
-            unrouted.insert(labels, None);
-        }
-        for (labels, _) in unrouted
-            .extract_if(.., |_, since| since.is_some_and(|it| it.elapsed() > UNROUTED_TIME_MAX))
-        {
-            self.requests.remove(&labels);
-            self.errors.remove(&labels);
-            self.latency.remove(&labels);
-        }
-        meters
-    }
-
-    pub(crate) fn request_counts(&self) -> Vec<RequestCounts> {
-        let releases = self.unrouted.lock().unwrap_or_else(PoisonError::into_inner);
-        let counts = |labels: &Labels| {
-            let [(_, bundle), (_, digest)] = labels.clone();
-            let requests = self.requests.get(labels)?.get();
-            Some(RequestCounts { bundle, digest, requests, errors: self.errors.get(labels)?.get() })
-        };
-        releases.keys().filter_map(counts).collect()
+        let mut meters = lock(&self.meters);
+        let instances = table.bundles.iter();
+        instances
+            .map(|(at, (_, id))| (*at, Arc::clone(meters.entry(id.clone()).or_default())))
+            .collect()
     }
 
     /// `meter` is that of the last instance that was tried.
-    pub(crate) fn count(&self, meter: Option<&Meter>, status: StatusCode, took: Duration) {
-        match meter {
-            Some(meter) => {
-                meter.requests.inc();
-                meter.errors.inc_by(status.is_server_error().into());
-                meter.latency.observe(took.as_secs_f64());
-            }
-            None => _ = self.refused.get_or_create(&[("status", status.as_u16())]).inc(),
+    pub(crate) fn count(&self, meter: Option<&Meter>, status: u16, took: Duration) {
+        let Some(meter) = meter else {
+            *lock(&self.refused).entry(status).or_default() += 1;
+            return;
+        };
+        let micros = took.as_micros() as u64;
+        let bucket = LATENCY_BUCKETS_MICROS.iter().take_while(|it| **it < micros).count();
+        if status >= 500 {
+            meter.errors.fetch_add(1, Ordering::Relaxed);
         }
+        meter.micros.fetch_add(micros, Ordering::Relaxed);
+        meter.latencies[bucket].fetch_add(1, Ordering::Relaxed);
+    }
+
+    pub(crate) fn take(&self) -> NewCounts {
+        let take = |count: &AtomicU64| match count.load(Ordering::Relaxed) {
+            0 => 0,
+            _ => count.swap(0, Ordering::Relaxed),
+        };
+        let mut releases = BTreeMap::new();
+        lock(&self.meters).retain(|id, meter| {
+            let is_used = Arc::strong_count(meter) > 1;
+            let latencies = meter.latencies.each_ref().map(take);
+            let counts =
+                Counts { latencies, micros: take(&meter.micros), errors: take(&meter.errors) };
+            releases.extend((counts != Counts::default()).then(|| (id.clone(), counts)));
+            is_used
+        });
+        NewCounts { releases, refused: std::mem::take(&mut *lock(&self.refused)) }
+    }
+}
+
+/// One part for each thread.
+pub(crate) struct AccessLog(Box<[Mutex<Lines>]>);
+
+#[derive(Default)]
+struct Lines {
+    text: Vec<u8>,
+    dropped: u64,
+    /// The second of the last line, and its text.
+    second: (u64, String),
+}
+
+impl AccessLog {
+    pub(crate) fn new(threads: usize) -> AccessLog {
+        AccessLog((0..threads).map(|_| Mutex::default()).collect())
+    }
+
+    /// A line is the time, the words, the numbers and the end, with blanks between them.
+    pub(crate) fn add(&self, words: &[&str], numbers: &[u64], end: &str) {
+        let Lines { text, dropped, second } = &mut *lock(&self.0[threads::current()]);
+        if text.len() >= LOG_BYTES_MAX {
+            *dropped += 1;
+            return;
+        }
+        let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default().as_secs();
+        if second.0 != now {
+            *second =
+                (now, jiff::Timestamp::from_second(now as i64).unwrap_or_default().to_string());
+        }
+        text.extend_from_slice(second.1.as_bytes());
+        for word in words {
+            text.push(b' ');
+            text.extend_from_slice(if word.is_empty() { b"-" } else { word.as_bytes() });
+        }
+        for number in numbers {
+            text.push(b' ');
+            let (start, mut rest) = (text.len(), *number);
+            while rest > 0 || text.len() == start {
+                text.push(b'0' + (rest % 10) as u8);
+                rest /= 10;
+            }
+            text[start..].reverse();
+        }
+        text.push(b' ');
+        text.extend_from_slice(end.as_bytes());
+        text.push(b'\n');
+    }
+
+    pub(crate) fn write_to(&self, file: &mut impl std::io::Write) -> std::io::Result<()> {
+        for lines in &self.0 {
+            let (text, dropped) = {
+                let mut lines = lock(lines);
+                let room = Vec::with_capacity(lines.text.len() * 5 / 4);
+                (std::mem::replace(&mut lines.text, room), std::mem::take(&mut lines.dropped))
+            };
+            file.write_all(&text)?;
+            if dropped > 0 {
+                writeln!(file, "{dropped} lines were dropped, because the disk did not take them")?;
+            }
+        }
+        Ok(())
     }
 }

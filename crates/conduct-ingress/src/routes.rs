@@ -6,16 +6,17 @@ use std::num::NonZeroU16;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use conduct_model::{BundleName, RateLimit};
+use conduct_model::{BundleName, RateLimit, RouteOptions};
 use conduct_routing::{EndpointId, Limiter, Router, RoutingTable};
 use conduct_tasks::spawn_once;
+use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
 use crate::instances::{Dialer, Instance, Instances, Promptness};
 use crate::metrics::{Meter, Metrics};
-use crate::settings::Limits;
+use crate::settings::Settings;
 
 /// Between two looks at whether removed instances have answered their last requests.
 const DRAIN_CHECK: Duration = Duration::from_millis(5);
@@ -23,19 +24,33 @@ const DRAIN_CHECK: Duration = Duration::from_millis(5);
 const UNUSED_CHECK: Duration = Duration::from_millis(500);
 
 /// Where requests go from now on.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Routing {
     pub version: u64,
     pub table: RoutingTable,
     /// Why load balancers should use other nodes. Requests are served all the same.
     pub problem: Option<String>,
+    /// Of the cluster's account with its authority. With it, any node answers any challenge of ACME.
+    pub acme_thumbprint: String,
+    /// The hosts whose challenges it answers. A host can be here before it has a route.
+    pub domains: BTreeSet<String>,
+    /// At other addresses, a public port serves only domains.
+    pub own_ips: BTreeSet<IpAddr>,
+    /// Each floating address, with whether it moves to another node now.
+    pub floating: BTreeMap<IpAddr, bool>,
+    /// The share of new traces that is recorded, if a log target wants traces.
+    pub trace_percent: Option<u8>,
 }
 
 /// A routing with connections to its instances.
-#[derive(Debug, Default)]
+#[derive(Default)]
 pub(crate) struct Routes {
-    /// None until the first one has come.
-    pub(crate) routing: Option<Arc<Routing>>,
+    /// Until the first routing has come, nothing is served.
+    pub(crate) is_configured: bool,
+    pub(crate) routing: Arc<Routing>,
+    /// For each floating address: its connections end after their present request.
+    pub(crate) closing: BTreeMap<IpAddr, CancellationToken>,
     pub(crate) router: Router,
     /// In the order of [`RoutingTable::http`].
     pub(crate) http: Vec<Instances>,
@@ -62,15 +77,16 @@ impl ServiceLimit {
     }
 }
 
-/// Applies each new routing until the shutdown begins.
+/// Applies each new routing, as long as one can come.
 pub(crate) async fn follow(
     mut routing: watch::Receiver<Option<Arc<Routing>>>,
     routes: watch::Sender<Arc<Routes>>,
     applied: watch::Sender<u64>,
-    (limits, status_port, dialer): (Limits, u16, Dialer),
+    (settings, threads, dialer): (Settings, usize, Dialer),
     metrics: Arc<Metrics>,
     shutdown: CancellationToken,
 ) {
+    let Settings { limits, status_port, .. } = settings;
     let mut instances: BTreeMap<SocketAddr, Arc<Instance>> = BTreeMap::new();
     // Instances that left the routing, and until when their last requests are waited for.
     let mut draining: Vec<(Arc<Instance>, Instant)> = Vec::new();
@@ -90,10 +106,10 @@ pub(crate) async fn follow(
                 version = new.version;
                 let wanted = new.table.instances();
                 for address in &wanted {
-                    let new = || Arc::new(Instance::new(*address, dialer.clone()));
+                    let new = || Arc::new(Instance::new(*address, dialer.clone(), threads));
                     instances.entry(*address).or_insert_with(new);
                 }
-                let next = Routes::new(&new, &instances, &routes.borrow(), &metrics);
+                let next = Routes::new(&new, &instances, &routes.borrow(), (&metrics, &shutdown));
                 routes.send_replace(Arc::new(next));
                 let until = Instant::now() + limits.drain_time_max;
                 instances.retain(|address, instance| {
@@ -116,7 +132,6 @@ pub(crate) async fn follow(
                     instance.probe_if_silent(status_port);
                 }
             }
-            () = shutdown.cancelled() => return,
         }
         let now = Instant::now();
         draining.retain(|(instance, until)| instance.has_requests() && *until > now);
@@ -129,14 +144,18 @@ pub(crate) async fn follow(
 impl Routes {
     /// The id of an instance's bundle, if its requests are counted.
     pub(crate) fn release_at(&self, instance: SocketAddr) -> Option<&str> {
-        Some(&self.routing.as_ref()?.table.releases.get(&instance)?.0)
+        Some(&self.routing.table.releases.get(&instance)?.0)
+    }
+
+    pub(crate) fn options(&self, route: usize) -> &RouteOptions {
+        self.routing.table.http[route].rule.options()
     }
 
     fn new(
         routing: &Arc<Routing>,
         instances: &BTreeMap<SocketAddr, Arc<Instance>>,
         before: &Routes,
-        metrics: &Metrics,
+        (metrics, shutdown): (&Metrics, &CancellationToken),
     ) -> Routes {
         let known = |id: &EndpointId| before.promptness.get(id).cloned().unwrap_or_default();
         let promptness: BTreeMap<EndpointId, Arc<Promptness>> =
@@ -151,9 +170,18 @@ impl Routes {
             all.releases = releases.map(|(numbers, part)| (numbers, of(part))).collect();
             all.promptness = promptness.get(endpoint).cloned().unwrap_or_default();
             all.is_sticky = routing.table.is_sticky(addresses);
+            all.is_awaited = addresses.is_empty() && routing.table.awaited.contains(endpoint);
             all
         };
         let RoutingTable { http, tcp, .. } = &routing.table;
+        let closing = routing.floating.iter().map(|(ip, is_leaving)| {
+            let known = before.closing.get(ip).filter(|it| *is_leaving || !it.is_cancelled());
+            let token = known.cloned().unwrap_or_else(|| shutdown.child_token());
+            if *is_leaving {
+                token.cancel();
+            }
+            (*ip, token)
+        });
         let http = http.iter().map(|route| behind(&route.endpoint, &route.instances));
         let tcp =
             tcp.iter().map(|(port, route)| (*port, behind(&route.endpoint, &route.instances)));
@@ -176,7 +204,9 @@ impl Routes {
             router: Router::new(&routing.table),
             http: http.collect(),
             tcp: tcp.collect(),
-            routing: Some(Arc::clone(routing)),
+            is_configured: true,
+            routing: Arc::clone(routing),
+            closing: closing.collect(),
             promptness,
         }
     }

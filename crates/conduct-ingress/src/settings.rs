@@ -1,18 +1,13 @@
 //! What an operator may choose, and the limits that protect the ingress and its instances.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::num::NonZeroU16;
 use std::time::Duration;
 
-use conduct_tls::TlsFiles;
+use serde::{Deserialize, Serialize};
 
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Settings {
-    /// Where the ports of tcp rules are opened.
-    pub bind_host: IpAddr,
-    /// Needed for [`Sockets::https`](crate::Sockets::https).
-    pub tls: Vec<TlsFiles>,
     /// Connections begin with a header of the PROXY protocol; others are refused.
     pub accept_proxy: bool,
     /// Ports whose instances get a header of the PROXY protocol.
@@ -20,17 +15,27 @@ pub struct Settings {
     /// Passes `X-Forwarded-…` headers of callers on instead of replacing them.
     pub trust_forwarded: bool,
     pub access_log: bool,
+    /// All nodes have the same one, so it tells whether the machine of an instance answers.
+    pub status_port: u16,
+    #[serde(skip)]
     pub limits: Limits,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Limits {
-    /// Connections of callers to all ports together.
+    /// Connections of callers to all ports together. More wait in the kernel.
     pub connections_max: usize,
+    /// Connections of one address, and likewise its requests over HTTP/2. More are refused.
+    pub per_address_max: usize,
+    /// Handshakes, heads and uploads of one address that have taken longer than `slow_time`.
+    pub slow_per_address_max: usize,
+    pub slow_time: Duration,
     /// Size of a request's head.
     pub head_bytes_max: usize,
-    /// From when a connection waits for a request until the request's head is complete.
+    /// For a handshake, until the first request, and from the first byte of a head to its end.
     pub head_time_max: Duration,
+    /// Between two requests of a connection. Load balancers in front keep theirs for 60 s.
+    pub keep_alive_time_max: Duration,
     pub connect_time_max: Duration,
     /// From when a request was sent completely until the head of the response.
     pub answer_time_max: Duration,
@@ -39,49 +44,41 @@ pub struct Limits {
     pub silence_max: Duration,
     /// For the next piece of content, in either direction.
     pub content_idle_max: Duration,
-    /// For the next bytes of a web socket or through a tcp port, in either direction.
+    /// For the next bytes of a web socket, a call of gRPC or a tcp port, in either direction.
     pub tunnel_idle_max: Duration,
     /// How long an unused connection to an instance is kept. Some servers close theirs after five
     /// seconds, so it is less: a request never meets a connection that is being closed.
     pub unused_time_max: Duration,
-    /// Unused connections to one instance.
+    /// Unused connections of one thread to one instance.
     pub unused_max: usize,
     /// How long an instance that left the routing may take for its last requests before the new
     /// routing is reported as applied.
     pub drain_time_max: Duration,
-    /// For requests that are under way when the daemon stops.
-    pub shutdown_time_max: Duration,
-}
-
-impl Settings {
-    pub fn new(bind_host: IpAddr) -> Settings {
-        Settings {
-            bind_host,
-            tls: Vec::new(),
-            accept_proxy: false,
-            send_proxy: BTreeSet::new(),
-            trust_forwarded: false,
-            access_log: true,
-            limits: Limits::default(),
-        }
-    }
+    /// Callers that wait for an instance that is being replaced, and how long each does.
+    pub waiting_max: usize,
+    pub waiting_time_max: Duration,
 }
 
 impl Default for Limits {
     fn default() -> Limits {
         Limits {
-            connections_max: 10_000,
-            head_bytes_max: 16 * 1024,
+            connections_max: 20_000,
+            per_address_max: 10_000,
+            slow_per_address_max: 256,
+            slow_time: Duration::from_secs(3),
+            head_bytes_max: 32 * 1024,
             head_time_max: Duration::from_secs(10),
+            keep_alive_time_max: Duration::from_secs(75),
             connect_time_max: Duration::from_secs(5),
             answer_time_max: Duration::from_secs(50),
             silence_max: Duration::from_secs(5),
             content_idle_max: Duration::from_secs(50),
             tunnel_idle_max: Duration::from_secs(3600),
             unused_time_max: Duration::from_secs(4),
-            unused_max: 256,
+            unused_max: 1024,
             drain_time_max: Duration::from_millis(1500),
-            shutdown_time_max: Duration::from_secs(5),
+            waiting_max: 10_000,
+            waiting_time_max: Duration::from_secs(30),
         }
     }
 }

@@ -1,23 +1,23 @@
 //! Traces of requests, as in W3C Trace Context: a span for the request, and one for each instance that
 //! is tried. Without a log target for traces, the header `traceparent` passes unchanged.
 
+use std::borrow::Cow;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU8, Ordering};
 use std::time::SystemTime;
 
-use hyper::header::{HeaderMap, HeaderName, HeaderValue};
-use hyper::{Request, StatusCode};
+use serde::{Deserialize, Serialize};
 use tokio::sync::broadcast;
 
-const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
+use crate::head::Head;
+
+const TRACEPARENT: &str = "traceparent";
 
 /// Spans that a slow target may be behind. It loses older ones.
 const SPANS_MAX: usize = 4096;
 const PATH_BYTES_MAX: usize = 200;
-const OFF: u8 = u8::MAX;
 
-#[derive(Clone, Debug)]
+#[derive(Clone, Debug, Serialize, Deserialize)]
 pub struct TraceSpan {
     pub trace: u128,
     pub id: u64,
@@ -30,11 +30,11 @@ pub struct TraceSpan {
     pub end: SystemTime,
     pub is_error: bool,
     /// With the names of OpenTelemetry's conventions.
-    pub attributes: Vec<(&'static str, serde_json::Value)>,
+    pub attributes: Vec<(Cow<'static, str>, serde_json::Value)>,
 }
 
 /// With the numbers of OTLP.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum SpanKind {
     Internal = 1,
     Server = 2,
@@ -44,22 +44,16 @@ pub enum SpanKind {
 /// Hands finished spans to all log targets that want them.
 #[derive(Debug)]
 pub struct Tracer {
-    percent: AtomicU8,
     spans: broadcast::Sender<Arc<TraceSpan>>,
 }
 
 impl Default for Tracer {
     fn default() -> Tracer {
-        Tracer { percent: OFF.into(), spans: broadcast::Sender::new(SPANS_MAX) }
+        Tracer { spans: broadcast::Sender::new(SPANS_MAX) }
     }
 }
 
 impl Tracer {
-    /// The share of new traces that is recorded; a caller decides for its own. `None` ends tracing.
-    pub fn set_percent(&self, percent: Option<u8>) {
-        self.percent.store(percent.unwrap_or(OFF), Ordering::Relaxed);
-    }
-
     pub fn subscribe(&self) -> broadcast::Receiver<Arc<TraceSpan>> {
         self.spans.subscribe()
     }
@@ -69,13 +63,13 @@ impl Tracer {
         let _ = self.spans.send(Arc::new(span));
     }
 
-    pub(crate) fn begin<B>(&self, request: &Request<B>) -> Option<Box<RequestTrace<'_>>> {
-        let percent = Some(self.percent.load(Ordering::Relaxed)).filter(|it| *it != OFF)?;
-        let (trace, parent, is_sampled) = match request.headers().get(TRACEPARENT).and_then(parse) {
+    /// `percent` is the share of new traces that is recorded. A caller decides for its own.
+    pub(crate) fn begin(&self, request: &Head, percent: u8) -> Box<RequestTrace<'_>> {
+        let (trace, parent, is_sampled) = match request.get(TRACEPARENT).and_then(parse) {
             Some((trace, parent, is_sampled)) => (trace, Some(parent), is_sampled),
             None => (rand::random_range(1..=u128::MAX), None, rand::random_range(0..100) < percent),
         };
-        let (method, path) = (request.method().as_str(), request.uri().path());
+        let (method, path) = (request.method(), request.path());
         let path = &path[..path.floor_char_boundary(PATH_BYTES_MAX)];
         let span = TraceSpan {
             trace,
@@ -87,9 +81,12 @@ impl Tracer {
             start: SystemTime::now(),
             end: SystemTime::UNIX_EPOCH,
             is_error: false,
-            attributes: vec![("http.request.method", method.into()), ("url.path", path.into())],
+            attributes: vec![
+                ("http.request.method".into(), method.into()),
+                ("url.path".into(), path.into()),
+            ],
         };
-        Some(Box::new(RequestTrace { tracer: self, is_sampled, span, attempt: None, attempts: 0 }))
+        Box::new(RequestTrace { tracer: self, is_sampled, span, attempt: None, attempts: 0 })
     }
 }
 
@@ -108,7 +105,7 @@ impl RequestTrace<'_> {
     }
 
     /// The attempt before has failed, if there was one.
-    pub(crate) fn try_instance(&mut self, address: SocketAddr, headers: &mut HeaderMap) {
+    pub(crate) fn try_instance(&mut self, address: SocketAddr, request: &mut Head) {
         if let Some(failed) = self.attempt.take() {
             self.finish(failed, None);
         }
@@ -120,11 +117,11 @@ impl RequestTrace<'_> {
             ..self.span.clone()
         };
         attempt.attributes.extend([
-            ("server.address", address.ip().to_string().into()),
-            ("server.port", address.port().into()),
+            ("server.address".into(), address.ip().to_string().into()),
+            ("server.port".into(), address.port().into()),
         ]);
         attempt.attributes.extend(
-            (self.attempts > 0).then(|| ("http.request.resend_count", self.attempts.into())),
+            (self.attempts > 0).then(|| ("http.request.resend_count".into(), self.attempts.into())),
         );
         let header = format!(
             "00-{:032x}-{:016x}-{:02x}",
@@ -132,25 +129,21 @@ impl RequestTrace<'_> {
             attempt.id,
             u8::from(self.is_sampled)
         );
-        headers.insert(
-            TRACEPARENT,
-            HeaderValue::try_from(header).expect("it has only digits and dashes"),
-        );
+        request.set(TRACEPARENT, &header);
         (self.attempt, self.attempts) = (Some(attempt), self.attempts + 1);
     }
 
-    pub(crate) fn end(mut self, status: StatusCode) {
+    pub(crate) fn end(mut self, status: u16) {
         for span in self.attempt.take().into_iter().chain([self.span.clone()]) {
             self.finish(span, Some(status));
         }
     }
 
-    fn finish(&self, mut span: TraceSpan, status: Option<StatusCode>) {
+    fn finish(&self, mut span: TraceSpan, status: Option<u16>) {
         if self.is_sampled {
-            (span.end, span.is_error) =
-                (SystemTime::now(), status.is_none_or(|it| it.is_server_error()));
+            (span.end, span.is_error) = (SystemTime::now(), status.is_none_or(|it| it >= 500));
             span.attributes
-                .extend(status.map(|it| ("http.response.status_code", it.as_u16().into())));
+                .extend(status.map(|it| ("http.response.status_code".into(), it.into())));
             self.tracer.record(span);
         }
     }
@@ -161,8 +154,8 @@ fn new_id() -> u64 {
 }
 
 /// The trace, the span of the caller, and whether the caller records them.
-fn parse(header: &HeaderValue) -> Option<(u128, u64, bool)> {
-    let mut parts = header.to_str().ok()?.split('-');
+fn parse(header: &str) -> Option<(u128, u64, bool)> {
+    let mut parts = header.split('-');
     let mut number = |digits| {
         let is_hex = |it: &&str| {
             it.len() == digits && it.bytes().all(|it| matches!(it, b'0'..=b'9' | b'a'..=b'f'))
@@ -184,33 +177,30 @@ mod tests {
 
     #[test]
     fn only_a_valid_header_is_continued() {
-        let read = |text: &str| parse(&text.parse().unwrap());
-        assert_eq!(read(HEADER), Some((10, 11, true)));
+        assert_eq!(parse(HEADER), Some((10, 11, true)));
         for (old, new) in [("a", "0"), ("b", "B"), ("-01", "-1"), ("-01", "-01-00")] {
-            assert_eq!(read(&HEADER.replace(old, new)), None, "{new}");
+            assert_eq!(parse(&HEADER.replace(old, new)), None, "{new}");
         }
     }
 
     #[test]
     fn a_retry_is_a_span_of_its_own() {
-        let (tracer, mut headers) = (Tracer::default(), HeaderMap::new());
-        let request = Request::get("/cart").header(TRACEPARENT, HEADER).body(()).unwrap();
-        assert!(tracer.begin(&request).is_none());
-        tracer.set_percent(Some(0));
-        let (mut spans, mut trace) = (tracer.subscribe(), tracer.begin(&request).unwrap());
+        let (tracer, mut request) = (Tracer::default(), Head::default());
+        request.add(TRACEPARENT, HEADER.as_bytes());
+        let (mut spans, mut trace) = (tracer.subscribe(), tracer.begin(&request, 0));
         for port in [1, 2] {
-            trace.try_instance(([10, 0, 0, 1], port).into(), &mut headers);
+            trace.try_instance(([10, 0, 0, 1], port).into(), &mut request);
         }
-        trace.end(StatusCode::OK);
+        trace.end(200);
         let [first, second, whole] = [(); 3].map(|()| spans.try_recv().unwrap());
         assert_eq!([first.is_error, second.is_error, whole.is_error], [true, false, false]);
         assert_eq!(
             [first.parent, second.parent, whole.parent],
             [Some(whole.id), Some(whole.id), Some(11)]
         );
-        assert_eq!(parse(&headers[TRACEPARENT]), Some((10, second.id, true)));
+        assert_eq!(request.get(TRACEPARENT).and_then(parse), Some((10, second.id, true)));
 
-        tracer.begin(&Request::new(())).unwrap().end(StatusCode::OK);
+        tracer.begin(&Head::default(), 0).end(200);
         assert!(spans.try_recv().is_err());
     }
 }

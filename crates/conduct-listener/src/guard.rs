@@ -7,14 +7,11 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
-use bytes::{Buf, BytesMut};
-use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, ReadBuf};
+use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Sleep;
 
 use crate::framing::Framing;
 
-/// What a connection of HTTP/2 begins with.
-const HTTP2_PREFACE: &[u8] = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n";
 /// What the parser reads instead of refused bytes. No request, chunk size or end of a chunk can hold
 /// the first byte, so it refuses them too; the rest completes a head that it may be waiting for.
 const REFUSED_BYTES: &[u8] = b"\0\r\n\r\n";
@@ -22,10 +19,7 @@ const REFUSED_BYTES: &[u8] = b"\0\r\n\r\n";
 /// Withholds ambiguous requests from the parser, and gives up callers that do not read.
 pub(crate) struct GuardedStream<S> {
     socket: S,
-    /// Bytes that were read to detect the protocol.
-    read_ahead: BytesMut,
-    /// None for HTTP/2, whose frames have lengths.
-    framing: Option<Framing>,
+    framing: Framing,
     /// The rest of [`REFUSED_BYTES`], once the connection is refused. It ends behind them.
     refused: Option<&'static [u8]>,
     stall_time_max: Duration,
@@ -39,8 +33,7 @@ impl<S> GuardedStream<S> {
     pub(crate) fn new(socket: S, framing: Framing, stall_time_max: Duration) -> GuardedStream<S> {
         GuardedStream {
             socket,
-            read_ahead: BytesMut::new(),
-            framing: Some(framing),
+            framing,
             refused: None,
             stall_time_max,
             stall: None,
@@ -54,7 +47,7 @@ impl<S> GuardedStream<S> {
     }
 
     pub(crate) fn is_within_head(&self) -> bool {
-        self.framing.as_ref().is_some_and(Framing::is_within_head)
+        self.framing.is_within_head()
     }
 
     fn limit_stall<T>(
@@ -73,26 +66,6 @@ impl<S> GuardedStream<S> {
     }
 }
 
-impl<S: AsyncRead + Unpin> GuardedStream<S> {
-    /// Waits for the first bytes, and answers whether the caller speaks HTTP/2.
-    pub(crate) async fn detect_http2(&mut self) -> io::Result<bool> {
-        while self.read_ahead.len() < HTTP2_PREFACE.len()
-            && HTTP2_PREFACE.starts_with(&self.read_ahead)
-        {
-            let missing = HTTP2_PREFACE.len() - self.read_ahead.len();
-            let mut socket = (&mut self.socket).take(missing as u64);
-            if socket.read_buf(&mut self.read_ahead).await? == 0 {
-                break;
-            }
-        }
-        let is_http2 = self.read_ahead == HTTP2_PREFACE;
-        if is_http2 {
-            self.framing = None;
-        }
-        Ok(is_http2)
-    }
-}
-
 impl<S: AsyncRead + Unpin> AsyncRead for GuardedStream<S> {
     fn poll_read(
         mut self: Pin<&mut Self>,
@@ -101,18 +74,9 @@ impl<S: AsyncRead + Unpin> AsyncRead for GuardedStream<S> {
     ) -> Poll<io::Result<()>> {
         if self.refused.is_none() {
             let before = buf.filled().len();
-            if self.read_ahead.is_empty() {
-                ready!(Pin::new(&mut self.socket).poll_read(cx, buf))?;
-            } else {
-                let count = self.read_ahead.len().min(buf.remaining());
-                buf.put_slice(&self.read_ahead[..count]);
-                self.read_ahead.advance(count);
-            }
-            let Some(framing) = &mut self.framing else {
-                return Poll::Ready(Ok(()));
-            };
+            ready!(Pin::new(&mut self.socket).poll_read(cx, buf))?;
             let read = &buf.filled()[before..];
-            let accepted = framing.accept(read);
+            let accepted = self.framing.accept(read);
             if accepted == read.len() {
                 return Poll::Ready(Ok(()));
             }

@@ -8,10 +8,10 @@ use std::time::Duration;
 
 use hyper::body::{Body, Incoming};
 use hyper::header::{CONNECTION, HeaderValue, UPGRADE};
-use hyper::server::conn::{http1, http2};
+use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper::{Method, Request, Response, StatusCode, Version};
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper::{Method, Request, Response, StatusCode};
+use hyper_util::rt::{TokioIo, TokioTimer};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -20,8 +20,6 @@ use crate::framing::Framing;
 use crate::guard::GuardedStream;
 use crate::listener::ConnectionError;
 
-/// Requests at a time on one connection of HTTP/2.
-const HTTP2_STREAMS_MAX: u32 = 250;
 /// How long a connection stays open for one more request once the daemon stops.
 const LAST_REQUEST_TIME_MAX: Duration = Duration::from_millis(500);
 
@@ -34,10 +32,7 @@ pub struct SlowRequest;
 /// What a server speaks, and its limits for one connection.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct HttpSettings {
-    /// Besides HTTP/1.1: HTTP/2 without negotiation, and switching to other protocols such as web
-    /// sockets.
-    pub is_proxy: bool,
-    /// The only protocol to which a server that is no proxy switches. After the switch a caller may
+    /// The only protocol to which the server switches. After the switch a caller may
     /// pause reading for as long as it likes.
     pub session_protocol: Option<&'static str>,
     /// Size of a request's head.
@@ -67,15 +62,12 @@ where
     B: Body<Data: Send, Error: Into<ConnectionError>> + Send + 'static,
 {
     let session_protocol = settings.session_protocol;
-    let can_switch = settings.is_proxy || session_protocol.is_some();
-    let mut socket = GuardedStream::new(socket, Framing::new(can_switch), settings.stall_time_max);
-    let is_http2 =
-        settings.is_proxy && timeout(settings.head_time_max, socket.detect_http2()).await??;
+    let can_switch = session_protocol.is_some();
+    let socket = GuardedStream::new(socket, Framing::new(can_switch), settings.stall_time_max);
     let may_stall = socket.may_stall();
     let socket = TokioIo::new(socket);
 
     let service = service_fn(|request: Request<Incoming>| {
-        let is_http1 = request.version() < Version::HTTP_2;
         let asks_to_switch = can_switch
             && (request.method() == Method::CONNECT || request.headers().contains_key(UPGRADE));
         let response = handler(request);
@@ -91,28 +83,12 @@ where
             // Bytes behind a request to switch protocols pass unchecked. If the protocol stays HTTP,
             // they must not be taken for a request.
             let is_last = asks_to_switch || shutdown.is_cancelled();
-            if is_http1 && is_last && response.status() != StatusCode::SWITCHING_PROTOCOLS {
+            if is_last && response.status() != StatusCode::SWITCHING_PROTOCOLS {
                 response.headers_mut().insert(CONNECTION, HeaderValue::from_static("close"));
             }
             Ok::<_, Infallible>(response)
         }
     });
-
-    if is_http2 {
-        let connection = http2::Builder::new(TokioExecutor::new())
-            .timer(TokioTimer::new())
-            .max_concurrent_streams(HTTP2_STREAMS_MAX)
-            .max_header_list_size(u32::try_from(settings.head_bytes_max).unwrap_or(u32::MAX))
-            .keep_alive_interval(settings.stall_time_max)
-            .keep_alive_timeout(settings.head_time_max)
-            .serve_connection(socket, service);
-        let mut connection = pin!(connection);
-        tokio::select! {
-            ended = connection.as_mut() => return Ok(ended?),
-            () = shutdown.cancelled() => connection.as_mut().graceful_shutdown(),
-        }
-        return Ok(timeout(settings.shutdown_time_max, connection).await??);
-    }
 
     let mut connection = http1::Builder::new()
         .timer(TokioTimer::new())

@@ -1,11 +1,12 @@
 //! Accepts connections for every server of the daemon, and guards the parsers behind them.
 //!
-//! A connection to the control API, the status service, the locator or the ingress passes:
+//! A connection to the control API, the status service or the locator passes:
 //!
 //! 1. [`Listener`], which limits how many connections are served at a time;
-//! 2. [`proxy_protocol`], where a load balancer in front tells who called;
-//! 3. [`serve_http`], which refuses ambiguous requests before they are parsed, gives up callers
+//! 2. [`serve_http`], which refuses ambiguous requests before they are parsed, gives up callers
 //!    that are too slow, and answers what is under way when the daemon stops.
+//!
+//! With [`proxy_protocol`], a load balancer in front of the ingress tells who called.
 
 pub mod dns;
 mod framing;
@@ -16,5 +17,5 @@ pub mod proxy_protocol;
 mod status_page;
 
 pub use http::{HttpSettings, SlowRequest, serve_http};
-pub use listener::{ConnectionError, Listener, WhenFull, bind};
+pub use listener::{ConnectionError, Listener, WhenFull, accept, bind};
 pub use status_page::serve_status_page;

@@ -157,7 +157,8 @@ impl Listener {
     }
 }
 
-async fn accept(socket: &TcpListener) -> (TcpStream, SocketAddr) {
+/// Waits for the next connection, however often that fails.
+pub async fn accept(socket: &TcpListener) -> (TcpStream, SocketAddr) {
     use io::ErrorKind::{ConnectionAborted, ConnectionRefused, ConnectionReset, Interrupted};
     loop {
         match socket.accept().await {

@@ -17,7 +17,6 @@ use crate::listener::{Listener, WhenFull};
 
 const CONNECTIONS_MAX: usize = 64;
 const SETTINGS: HttpSettings = HttpSettings {
-    is_proxy: false,
     session_protocol: None,
     head_bytes_max: 16 * 1024,
     headers_max: 64,

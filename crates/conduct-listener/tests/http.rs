@@ -17,7 +17,6 @@ use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
 const SETTINGS: HttpSettings = HttpSettings {
-    is_proxy: false,
     session_protocol: None,
     head_bytes_max: 16 * 1024,
     headers_max: 64,
@@ -84,8 +83,8 @@ async fn a_request_to_switch_protocols_does_not_hide_the_request_behind_it() {
     assert_eq!(answers.matches("HTTP/1.1 200").count(), 1, "{answers}");
     assert_eq!(answers.matches("HTTP/1.1 400").count(), 1, "{answers}");
 
-    let proxy = HttpSettings { is_proxy: true, ..SETTINGS };
-    let (address, _running) = serve(proxy, Duration::ZERO, 0);
+    let sessions = HttpSettings { session_protocol: Some("session"), ..SETTINGS };
+    let (address, _running) = serve(sessions, Duration::ZERO, 0);
     let answers = exchange(address, &request).await;
     assert_eq!(answers.matches("HTTP/1.1 ").count(), 1, "{answers}");
     assert!(answers.contains("connection: close"), "{answers}");

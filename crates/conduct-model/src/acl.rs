@@ -13,8 +13,10 @@ use regex_syntax::ast::{
 };
 use regex_syntax::hir::translate::TranslatorBuilder;
 use regex_syntax::hir::{Hir, HirKind};
+use serde::{Deserialize, Serialize};
 
 use crate::names::text_type;
+use crate::route_options::RouteOptions;
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Acl {
@@ -26,15 +28,16 @@ pub struct Acl {
 }
 
 /// Which requests match, and what the endpoint sees of their path.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct HttpRule {
     matcher: PathMatch,
     host: Option<HostPattern>,
     method: Option<Method>,
     rewrite: Option<Rewrite>,
+    options: Box<RouteOptions>,
 }
 
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum PathMatch {
     /// The whole path. A rewrite replaces it.
     Exact(UriPath),
@@ -73,12 +76,25 @@ impl HttpRule {
         if usize::from(used) > has {
             return Err(GroupError { used, has });
         }
-        Ok(HttpRule { matcher, host: None, method, rewrite })
+        Ok(HttpRule { matcher, host: None, method, rewrite, options: Box::default() })
     }
 
     /// The same rule for requests to this host only.
     pub fn at_host(self, host: Option<HostPattern>) -> HttpRule {
         HttpRule { host, ..self }
+    }
+
+    pub fn with_options(self, options: RouteOptions) -> HttpRule {
+        HttpRule { options: Box::new(options), ..self }
+    }
+
+    pub fn options(&self) -> &RouteOptions {
+        &self.options
+    }
+
+    /// The host, if the cluster gets a certificate for it.
+    pub fn domain(&self) -> Option<&HostPattern> {
+        self.host.as_ref().filter(|_| self.options.https)
     }
 
     pub fn matcher(&self) -> &PathMatch {
@@ -196,6 +212,23 @@ impl HostPattern {
     /// The common ending of all hosts that match, with its dot, if there can be several.
     pub fn suffix(&self) -> Option<&str> {
         self.0.strip_prefix('*')
+    }
+
+    /// Whether no public authority signs certificates for it.
+    pub fn is_private(&self) -> bool {
+        let has_ending = |ending: &str| {
+            self.0.strip_suffix(ending).is_some_and(|it| it.is_empty() || it.ends_with('.'))
+        };
+        let endings = ["home.arpa", "internal", "lan", "local", "localhost"];
+        !self.0.trim_start_matches("*.").contains('.')
+            || self.0.parse::<std::net::IpAddr>().is_ok()
+            || endings.into_iter().any(has_ending)
+    }
+
+    /// The wildcard whose certificate is valid for this host. It stands for one label only.
+    pub fn wildcard(&self) -> Option<HostPattern> {
+        let (_, parent) = self.0.split_once('.').filter(|_| self.suffix().is_none())?;
+        Some(HostPattern(format!("*.{parent}")))
     }
 
     /// `host` has no port, and can have capitals.

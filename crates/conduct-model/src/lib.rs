@@ -15,6 +15,7 @@ mod network;
 mod rates;
 mod resources;
 mod rollouts;
+mod route_options;
 mod secrets;
 mod snapshots;
 mod time;
@@ -54,6 +55,10 @@ pub use network::{
 pub use rates::{Rate, RateError, RateLimit};
 pub use resources::{Constraint, ConstraintError, Resources, Roles, Spread, ZONE, label};
 pub use rollouts::{RolloutPlan, Strategy, Traffic};
+pub use route_options::{
+    Cidr, FieldName, FieldValue, Login, RedirectTarget, RouteOptionError, RouteOptions,
+    RouteProtocol,
+};
 pub use secrets::{SECRET_BYTES_MAX, SecretId, SecretIdError, SecretUse};
 pub use snapshots::SnapshotPolicy;
 pub use time::{Now, Span, Time, Wall};

@@ -27,7 +27,23 @@ macro_rules! text_type {
     ($(#[$attribute:meta])* $name:ident, $error:ty, $check:expr) => {
         $(#[$attribute])*
         #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Hash, Debug)]
+        #[derive(serde::Serialize, serde::Deserialize)]
+        #[serde(try_from = "String")]
         pub struct $name(String);
+
+        impl TryFrom<String> for $name {
+            type Error = $error;
+
+            fn try_from(text: String) -> Result<$name, $error> {
+                text.parse()
+            }
+        }
+
+        impl From<$name> for String {
+            fn from(name: $name) -> String {
+                name.0
+            }
+        }
 
         impl $name {
             pub fn as_str(&self) -> &str {
@@ -133,64 +149,21 @@ name_type!(
     ["services", "service-hosts", "v1", "v2"]
 );
 name_type!(Hostname, "a host name", 63, in_word, begins_word, ["localhost"]);
-name_type!(
-    #[derive(serde::Serialize, serde::Deserialize)]
-    #[serde(try_from = "String", into = "String")]
-    VolumeName,
-    "a volume's name",
-    128,
-    in_word,
-    begins_word,
-    []
-);
+name_type!(VolumeName, "a volume's name", 128, in_word, begins_word, []);
 name_type!(
     /// The name of a secret within its system, or of its file.
-    #[derive(serde::Serialize, serde::Deserialize)]
-    #[serde(try_from = "String", into = "String")]
     SecretName, "a secret's name", 64, in_word, begins_word, []
 );
 name_type!(
     /// The name of an environment variable.
-    #[derive(serde::Serialize, serde::Deserialize)]
-    #[serde(try_from = "String", into = "String")]
     EnvName, "the name of a variable", 128, in_variable,
     |c| c.is_ascii_alphabetic() || c == '_', []
 );
-name_type!(
-    #[derive(serde::Serialize, serde::Deserialize)]
-    #[serde(try_from = "String", into = "String")]
-    SystemName,
-    "a name",
-    128,
-    |c| in_label(c) || c == ':',
-    |_| true,
-    []
-);
+name_type!(SystemName, "a name", 128, |c| in_label(c) || c == ':', |_| true, []);
 name_type!(
     /// A kind of node that a bundle asks for, such as `web`.
-    #[derive(serde::Serialize, serde::Deserialize)]
-    #[serde(try_from = "String", into = "String")]
     Role, "a role", 64, in_word, |_| true, []
 );
-
-macro_rules! stored_as_text {
-    ($($name:ident),+) => {
-        $(impl TryFrom<String> for $name {
-            type Error = WordError;
-
-            fn try_from(text: String) -> Result<$name, WordError> {
-                text.parse()
-            }
-        }
-
-        impl From<$name> for String {
-            fn from(name: $name) -> String {
-                name.0
-            }
-        })+
-    };
-}
-stored_as_text!(VolumeName, SystemName, Role, SecretName, EnvName);
 
 impl SystemName {
     /// In bytes.

@@ -79,6 +79,7 @@ impl Node {
             | Message::ConfirmRequest(_)
             | Message::ConfirmAnswer(_)
             | Message::Copy(_)
+            | Message::Lease(..)
             | Message::Read { .. }
             | Message::ReadAnswer { .. } => self.distrust(from),
         }

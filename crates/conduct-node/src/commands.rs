@@ -144,6 +144,11 @@ impl Node {
                 }
                 Some(Reply::Done)
             }
+            Command::WishLease { name, wish } => {
+                let wish = wish.filter(|_| shared.config.duty.is_core());
+                self.leases.wish(shared, &name, wish);
+                Some(Reply::Done)
+            }
             Command::Fetch { bundle } => Some(match shared.cluster.bundles.get(&bundle) {
                 Some(known) => {
                     let mut needed = known.loaded.archives(&bundle);

@@ -194,6 +194,27 @@ pub enum Effect {
     Arm(Time),
     /// Execute the previous effects, then end the daemon. The node gets no further input.
     End(End),
+    /// This node has got, renewed or lost a lease that it has asked for with [`Command::WishLease`].
+    Lease {
+        name: String,
+        held: Option<HeldLease>,
+    },
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct HeldLease {
+    /// What the lease guards must end by then, also if the daemon does not run any more.
+    /// [`Time::NEVER`] on the only node of a cluster.
+    pub until: Time,
+    /// An eager candidate waits for it.
+    pub has_rival: bool,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
+pub enum LeaseWish {
+    Eager,
+    /// Only if no eager candidate takes it, as for a drained node.
+    Reluctant,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -406,6 +427,8 @@ pub enum Command {
     AwaitRestart { node: NodeKey, voters_epoch: u64 },
     /// The proxy on this node has applied the view of this `routing_version`.
     RoutingApplied { version: u64 },
+    /// This core node wants to hold a lease from now on. `None` gives it up: what it guards has ended.
+    WishLease { name: String, wish: Option<LeaseWish> },
     /// A proxy on this node reports the requests since its last report, for rollouts and autoscaling.
     Traffic(Vec<(BundleId, Traffic)>),
     /// This node has measured the load of an autoscaled bundle.

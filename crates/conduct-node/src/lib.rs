@@ -24,6 +24,7 @@ mod driver;
 mod event;
 #[cfg(feature = "hostile")]
 pub mod hostile;
+mod leases;
 mod local_instances;
 mod local_volumes;
 mod members;
@@ -63,8 +64,8 @@ pub use conduct_state::Pool;
 pub use conduct_state::codec::{DATAGRAM_BYTES_MAX, FRAME_BYTES_MAX};
 pub use driver::{
     ArchiveEvent, ArchiveOrder, ClientHandle, Command, Config, Effect, End, FetchFailure,
-    ForceMajority, GoneWhy, Hint, Input, LinkEvent, LinkOrder, Load, Profile, Quarantined, Refusal,
-    Reply, Request, Write,
+    ForceMajority, GoneWhy, HeldLease, Hint, Input, LeaseWish, LinkEvent, LinkOrder, Load, Profile,
+    Quarantined, Refusal, Reply, Request, Write,
 };
 pub use event::{Event, EventKind, QuarantineReason};
 pub use node::Node;

@@ -2,14 +2,14 @@
 
 use bytes::Bytes;
 use conduct_membership::Delivery;
-use conduct_model::{BundleId, Digest, NodeKey, SystemName, Wall};
+use conduct_model::{BundleId, Digest, NodeKey, Span, SystemName, Wall};
 use conduct_scheduler::Epoch;
 use conduct_state::codec::{DATAGRAM_BYTES_MAX, append_message, finish_packet, new_packet};
 use conduct_state::{Delta, OfNode, Rank, Summary, WriteId};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::{ArchivePage, InstancePage, NodeReport};
-use crate::driver::Effect;
+use crate::driver::{Effect, LeaseWish};
 
 /// The content of one record about an agent.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -72,6 +72,38 @@ pub(crate) enum Message {
         rank: Rank,
         report: Report,
     },
+    /// About the lease with this name.
+    Lease(String, LeaseMessage),
+}
+
+#[derive(Clone, Copy, Debug, Serialize, Deserialize)]
+pub(crate) enum LeaseMessage {
+    Ask {
+        round: Round,
+        voters_epoch: u64,
+        is_renewal: bool,
+        wish: LeaseWish,
+    },
+    Granted {
+        round: Round,
+        has_rival: bool,
+    },
+    Refused {
+        round: Round,
+        free_in: Span,
+    },
+    /// The sender uses no grant of this round or an earlier one any more.
+    Release(Round),
+    /// The voter has refused the receiver before, and would not now.
+    Free,
+}
+
+/// One attempt to get or to renew a lease.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(crate) struct Round {
+    /// Random for each start of the daemon.
+    pub process: u64,
+    pub number: u64,
 }
 
 /// Id of a write that waits for a quorum. Voters repeat it in their answers.

@@ -20,6 +20,7 @@
 //! | another node asks this voter to confirm a write | `records.rs`: `handle_confirm_request` |
 //! | a voter confirms a write of this node | `confirmations.rs`: `handle_answer` |
 //! | another node compares its records with ours | `sync.rs`: `handle_compare` |
+//! | a node asks this voter for a named lease, or a voter answers | `leases.rs`: `handle_message` |
 //! | an agent sends anything | `agents.rs`: `handle_agent_message` |
 //! | an operator has forced voters | `recovery.rs`: `voters_forced` |
 //! | a write is on disk | here: `perform_after_write` |
@@ -46,6 +47,7 @@ use crate::driver::{
     ArchiveEvent, ClientHandle, Config, Effect, End, Hint, Input, LinkEvent, Profile,
 };
 use crate::event::{EventKind, QuarantineReason};
+use crate::leases::Leases;
 use crate::local_instances::LocalInstances;
 use crate::messages::Message;
 use crate::persistence::{
@@ -83,6 +85,7 @@ pub struct Node {
     pub(crate) reads: QuorumReads,
     pub(crate) requests: Requests,
     pub(crate) claims: BTreeMap<RequestId, Claiming>,
+    pub(crate) leases: Leases,
     pub(crate) pending_recovery: Option<PendingRecovery>,
     pub(crate) quarantine: Option<QuarantineReason>,
     /// Since the daemon started.
@@ -239,6 +242,7 @@ impl Node {
             reads: QuorumReads::default(),
             requests: Requests::restore(entries.requests),
             claims: BTreeMap::new(),
+            leases: Leases::default(),
             pending_recovery: entries.recovery,
             quarantine: None,
             has_generation: false,
@@ -392,6 +396,7 @@ impl Node {
             self.remove_idle_assignments();
         }
         self.tick_claims();
+        self.leases.tick(&mut self.shared);
         self.reads.tick(&mut self.shared);
         self.check_departure();
     }
@@ -467,6 +472,7 @@ impl Node {
             self.confirmations.due(),
             self.reads.due(),
             self.claims_due(),
+            self.leases.due(),
             self.own_reports.due(),
             self.archives.due(),
             self.copies.due(),
@@ -678,6 +684,9 @@ impl Node {
             }
             // Core nodes write their own records.
             Message::Report { .. } => {}
+            Message::Lease(name, message) => {
+                self.leases.handle_message(&mut self.shared, from, &name, message);
+            }
             Message::Declined(bundle) => self.copies.declined(self.shared.now.time, from, bundle),
         }
     }

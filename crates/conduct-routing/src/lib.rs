@@ -2,7 +2,7 @@
 //!
 //! A bundle declares in its ACLs which requests its endpoints answer. [`RoutingTable::new`] sorts the
 //! rules of all bundles into one table and settles what two bundles claim ([`Clash`]). Both proxies
-//! follow this table: the ingress of the daemon searches it with a [`Router`], and HAProxy gets a
+//! follow this table: the ingress searches it with a [`Router`], and HAProxy gets a
 //! configuration that is generated from it.
 
 mod balance;
@@ -11,7 +11,7 @@ mod router;
 mod table;
 
 pub use balance::{Candidate, balance};
-pub use limits::Limiter;
+pub use limits::{Limiter, network_of};
 pub use router::{RouteMatch, Router};
 pub use table::{
     Clash, EndpointId, ExposedEndpoint, HttpRoute, Precedence, RequestPattern, RoutingTable, Share,

@@ -58,7 +58,7 @@ fn take(now: Duration, full_at: Duration, rate: Rate) -> Result<Duration, Durati
 }
 
 /// With IPv6, one client has a whole network of 64 bits.
-fn network_of(client: IpAddr) -> IpAddr {
+pub fn network_of(client: IpAddr) -> IpAddr {
     match client.to_canonical() {
         IpAddr::V6(address) => Ipv6Addr::from_bits(address.to_bits() >> 64 << 64).into(),
         address => address,

@@ -1,5 +1,8 @@
 //! Finds the route of a request, and the path that the instance sees.
 
+use std::borrow::Cow;
+use std::collections::BTreeMap;
+
 use conduct_model::{HttpRule, PathMatch, Rewrite, RewritePart};
 use regex::bytes::{Captures, Regex, RegexBuilder};
 
@@ -8,10 +11,33 @@ use crate::table::{HttpRoute, RoutingTable};
 /// Memory of one compiled expression. Those of descriptors are limited to far less than this.
 const REGEX_BYTES_MAX: usize = 16 << 20;
 
-/// The HTTP routes of a table, compiled for searching.
+/// The HTTP routes of a table, compiled for searching. Only expressions are tried one by one.
 #[derive(Debug, Default)]
 pub struct Router {
     routes: Vec<CompiledRoute>,
+    by_host: BTreeMap<String, Paths>,
+    /// By the ending of a wildcard, with its dot.
+    by_ending: BTreeMap<String, Paths>,
+    any_host: Paths,
+    has_protected: bool,
+}
+
+/// The routes for one pattern of hosts. Each list is in the order of the table.
+#[derive(Debug, Default)]
+struct Paths {
+    exact: BTreeMap<String, Vec<usize>>,
+    regexes: Vec<usize>,
+    /// By the length of the prefix.
+    prefixes: BTreeMap<usize, BTreeMap<String, Vec<usize>>>,
+}
+
+impl Paths {
+    /// The routes that may match, in the order of the table.
+    fn candidates(&self, path: &str) -> impl Iterator<Item = &usize> {
+        let prefixes = self.prefixes.iter().rev();
+        let prefixes = prefixes.filter_map(move |(length, all)| all.get(path.get(..*length)?));
+        self.exact.get(path).into_iter().flatten().chain(&self.regexes).chain(prefixes.flatten())
+    }
 }
 
 #[derive(Debug)]
@@ -44,24 +70,96 @@ impl Router {
             };
             CompiledRoute { rule, regex }
         };
-        Router { routes: table.http.iter().map(compile).collect() }
+        let mut router =
+            Router { routes: table.http.iter().map(compile).collect(), ..Router::default() };
+        for (index, HttpRoute { rule, .. }) in table.http.iter().enumerate() {
+            router.has_protected |= rule.options().is_protected();
+            let paths = match rule.host().map(|it| (it, it.suffix())) {
+                Some((_, Some(ending))) => router.by_ending.entry(ending.to_owned()).or_default(),
+                Some((host, None)) => router.by_host.entry(host.to_string()).or_default(),
+                None => &mut router.any_host,
+            };
+            let list = match rule.matcher() {
+                PathMatch::Exact(path) => paths.exact.entry(path.to_string()).or_default(),
+                PathMatch::Regex(_) => &mut paths.regexes,
+                PathMatch::Prefix(path) => {
+                    let of_length = paths.prefixes.entry(path.as_str().len()).or_default();
+                    of_length.entry(path.to_string()).or_default()
+                }
+            };
+            list.push(index);
+        }
+        router
     }
 
     /// The first route that matches. `host` has no port, `path` no query.
     pub fn find(&self, method: &str, host: &str, path: &str) -> Option<RouteMatch> {
-        self.routes.iter().enumerate().find_map(|(index, route)| {
-            let path = route.match_request(method, host, path)?;
-            Some(RouteMatch { route: index, path })
-        })
+        let host = match host.strip_suffix('.').unwrap_or(host) {
+            host if host.bytes().any(|it| it.is_ascii_uppercase()) => {
+                host.to_ascii_lowercase().into()
+            }
+            host => Cow::Borrowed(host),
+        };
+        let find_in = |paths: &Paths| {
+            paths.candidates(path).find_map(|&route| {
+                Some(RouteMatch { route, path: self.routes[route].match_request(method, path)? })
+            })
+        };
+        let by_ending = || {
+            let dots = host.match_indices('.').filter(|(at, _)| *at > 0);
+            dots.filter_map(|(at, _)| self.by_ending.get(&host[at..])).find_map(find_in)
+        };
+        (self.by_host.get(&*host).and_then(find_in))
+            .or_else(|| (!self.by_ending.is_empty()).then(by_ending).flatten())
+            .or_else(|| find_in(&self.any_host))
     }
+
+    /// The protected routes whose requests a server may take this one for. Many servers read
+    /// `//admin`, `/x/../%61dmin` and `/Admin` as `/admin`, and `HEAD` as `GET`.
+    pub fn find_protected(&self, method: &str, host: &str, path: &str) -> Vec<usize> {
+        if !self.has_protected {
+            return Vec::new();
+        }
+        let normal = normal_path(path);
+        let paths = [path, &normal, &normal.to_ascii_lowercase(), normal.trim_end_matches('/')];
+        let methods = [Some(method), (method == "HEAD").then_some("GET")].into_iter().flatten();
+        let found = methods.flat_map(|method| paths.map(|path| self.find(method, host, path)));
+        let mut routes: Vec<usize> = found.flatten().map(|it| it.route).collect();
+        routes.retain(|it| self.routes[*it].rule.options().is_protected());
+        routes.sort_unstable();
+        routes.dedup();
+        routes
+    }
+}
+
+/// Without escapes, empty segments, dots and parameters.
+fn normal_path(path: &str) -> String {
+    let mut pieces = path.split('%');
+    let mut decoded = pieces.next().unwrap_or_default().to_owned();
+    for piece in pieces {
+        match piece.get(..2).and_then(|it| u8::from_str_radix(it, 16).ok()).filter(u8::is_ascii) {
+            Some(byte) => decoded.extend([char::from(byte)].into_iter().chain(piece[2..].chars())),
+            None => decoded.extend(["%", piece]),
+        }
+    }
+    let (mut segments, mut ends_in_slash) = (Vec::new(), false);
+    for segment in decoded.split(['/', '\\']).filter_map(|it| it.split(';').next()) {
+        ends_in_slash = matches!(segment, "" | "." | "..");
+        match segment {
+            ".." => _ = segments.pop(),
+            _ if ends_in_slash => {}
+            _ => segments.push(segment),
+        }
+    }
+    segments.extend(ends_in_slash.then_some(""));
+    format!("/{}", segments.join("/"))
 }
 
 impl CompiledRoute {
     /// The rewritten path, if there is a rewrite, of a request that matches.
-    fn match_request(&self, method: &str, host: &str, path: &str) -> Option<Option<String>> {
+    fn match_request(&self, method: &str, path: &str) -> Option<Option<String>> {
         let CompiledRoute { rule, regex } = self;
-        let is_same_method = rule.method().is_none_or(|known| known.as_str() == method);
-        if !is_same_method || !rule.host().is_none_or(|known| known.matches(host)) {
+        if rule.method().is_some_and(|known| known.as_str() != method) {
             return None;
         }
         let rewrite = rule.rewrite();

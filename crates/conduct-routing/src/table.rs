@@ -11,6 +11,7 @@ use conduct_model::{
     Acl, BundleName, EndpointName, HostPattern, HttpRule, Method, PathMatch, RateLimit, System,
     Wall,
 };
+use serde::{Deserialize, Serialize};
 
 /// An endpoint of a loaded bundle that callers outside of the cluster can reach.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -25,13 +26,15 @@ pub struct ExposedEndpoint {
     pub instances: Vec<SocketAddr>,
     /// The bundle should have instances. Then its requests stay its own while none is ready.
     pub is_wanted: bool,
+    /// Its last instance is being replaced. Callers wait for the next one, also at its ports.
+    pub is_awaited: bool,
     /// While its requests are counted, for a rollout or for autoscaling.
     pub share: Option<Share>,
     pub rate_limit: Option<RateLimit>,
 }
 
 /// Which requests a release gets during a rollout.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Share {
     /// Each request has a number from 0 to 99, and the release gets those with these numbers. `None`:
     /// all instances get equal shares.
@@ -46,13 +49,13 @@ impl Share {
 }
 
 /// Names an endpoint of a bundle in all its releases.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub struct EndpointId {
     pub bundle: BundleName,
     pub endpoint: EndpointName,
 }
 
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct RoutingTable {
     /// The first route that matches a request is taken.
     pub http: Vec<HttpRoute>,
@@ -60,6 +63,8 @@ pub struct RoutingTable {
     pub clashes: Vec<Clash>,
     /// Those that have ready instances, or should have.
     pub endpoints: BTreeSet<EndpointId>,
+    /// Those without a ready instance whose callers wait for the next one.
+    pub awaited: BTreeSet<EndpointId>,
     /// The instances whose requests proxies count, with the ids of their bundles.
     pub releases: BTreeMap<SocketAddr, (String, Share)>,
     /// The name and the id of the bundle of each instance, for metrics.
@@ -68,7 +73,7 @@ pub struct RoutingTable {
     pub rate_limits: BTreeMap<BundleName, RateLimit>,
 }
 
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct HttpRoute {
     pub rule: HttpRule,
     pub endpoint: EndpointId,
@@ -76,15 +81,15 @@ pub struct HttpRoute {
     pub instances: BTreeSet<SocketAddr>,
 }
 
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TcpRoute {
     pub endpoint: EndpointId,
-    /// At least one.
+    /// At least one, unless the endpoint is awaited.
     pub instances: BTreeSet<SocketAddr>,
 }
 
 /// Something that a bundle declares and does not get.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Clash {
     /// Bundles with different names share a system and an endpoint name, so the two cannot be told
     /// apart. None of them is exposed.
@@ -152,9 +157,22 @@ impl RoutingTable {
             for rule in exposed.acls.iter().flat_map(|acl| &acl.http) {
                 http.entry(Precedence::of(rule)).or_insert_with(|| HttpRoute::new(rule, exposed));
             }
+            if exposed.is_awaited {
+                table.awaited.insert(exposed.id.clone());
+                for port in exposed.acls.iter().flat_map(|acl| &acl.tcp) {
+                    table.add_port(exposed, *port, reserved_ports.contains(port));
+                }
+            }
         }
         table.http = http.into_values().collect();
         table
+    }
+
+    /// For a proxy that cannot check logins and addresses: these routes answer with 503.
+    pub fn without_protected_instances(mut self) -> RoutingTable {
+        let protected = self.http.iter_mut().filter(|it| it.rule.options().is_protected());
+        protected.for_each(|it| it.instances.clear());
+        self
     }
 
     /// Every instance that a route leads to.
@@ -241,10 +259,12 @@ impl RoutingTable {
                 kept_by: route.endpoint.clone(),
                 refused: exposed.id.clone(),
             });
-        } else if route.rule.rewrite() == rule.rewrite() {
+        } else if route.rule.rewrite() == rule.rewrite()
+            && route.rule.options().protocol == rule.options().protocol
+        {
             route.instances.extend(&exposed.instances);
         }
-        // A newer release with another rewrite gets requests once the older one has gone. Until then
+        // A newer release with another rewrite or protocol gets requests once the older one has gone. Until then
         // all requests are answered alike.
     }
 

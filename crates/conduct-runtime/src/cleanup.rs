@@ -16,7 +16,7 @@ use crate::config::RuntimeConfig;
 use crate::disk::tree_bytes;
 use crate::error::RuntimeError;
 use crate::folder::{Record, RunFolder, read_json};
-use crate::network::end_router;
+use crate::network::{end_ingress, end_router};
 use crate::processes::{processes_of, reap_orphans, shims_of, signal};
 use crate::protocol::{CONNECT_TIMEOUT, ContainerSpec, ShimSpec, ToShim};
 use crate::secrets::remove_secrets;
@@ -168,7 +168,7 @@ pub fn stop_all(runs: &Path, name: &str, grace: Duration) -> Result<(), RuntimeE
         groups.remove();
     }
     node.remove();
-    end_router(runs).map_err(RuntimeError::Network)
+    end_ingress(runs).and_then(|()| end_router(runs)).map_err(RuntimeError::Network)
 }
 
 /// What systemd runs at a shutdown, for instances that no daemon has stopped. Each gets its own stop

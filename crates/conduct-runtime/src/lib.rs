@@ -58,13 +58,15 @@ pub use instance::renew_leases;
 pub use isolation::test_isolation;
 pub use logs::read_logs;
 pub use network::{
-    DOMAIN, Link, Network, NetworkSupport, Peer, Plan, PlannedEndpoint, PlannedInstance, Readiness,
-    Release, Uplink, colliding_route, connection_owner, detect_network_support, end_router,
-    host_name, tunnel_key,
+    DOMAIN, FloatingIp, InstanceDialer, Link, Network, NetworkSupport, Peer, Plan, PlannedEndpoint,
+    PlannedInstance, Readiness, Release, Uplink, colliding_route, connection_owner,
+    detect_network_support, end_ingress, end_router, host_name, ingress_socket, open_router_link,
+    tunnel_key,
 };
 pub use pause::Pause;
-pub use processes::{listed_children, other_listener};
+pub use processes::{INGRESS_NAMES, listed_children, other_listener, reap_orphans};
 pub use runtime::{Runtime, run_helper};
+pub use seccomp::confine_to_sockets;
 pub use secrets::SecretValue;
 pub use shim::read_checks;
 pub use spool::{Spool, SpoolBatch, SpoolSettings, SpooledOutput, SpooledRecord};

@@ -117,7 +117,7 @@ pub fn listed_children(parent: u32) -> Vec<u32> {
 
 /// Reaps isolated processes that became children of the daemon because their shim was killed. The
 /// kernel keeps their namespace until then.
-pub(crate) fn reap_orphans() {
+pub fn reap_orphans() {
     let namespaces = |pid: u32| {
         let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
         let ids = status.lines().find_map(|line| line.strip_prefix("NSpid:"));
@@ -126,7 +126,7 @@ pub(crate) fn reap_orphans() {
     let own = std::process::id();
     let serves_network = |pid: u32| {
         let name = program_name(pid).unwrap_or_default();
-        name.as_bytes() == ROUTER_NAME.to_bytes()
+        INGRESS_NAMES.iter().chain([&ROUTER_NAME]).any(|it| it.to_bytes() == name.as_bytes())
             || name.starts_with("pasta")
             || name.starts_with("passt")
     };
@@ -267,3 +267,5 @@ pub(crate) const INSTANCE_OOM_SCORE: i32 = 300;
 
 /// The name of the process.
 pub(crate) const ROUTER_NAME: &CStr = c"conduct-router";
+/// The supervisor of the ingress, and the process that serves.
+pub const INGRESS_NAMES: [&CStr; 2] = [c"conduct-sockets", c"conduct-ingress"];

@@ -441,10 +441,69 @@ pub(crate) fn apply() -> Result<(), seccompiler::Error> {
         // What `Sysno` calls `newfstatat` on ARM and RISC-V.
         ("fstatat", Vec::new()),
     ]);
+    seccompiler::apply_filter(&program(by_name)?)
+}
+
+fn program(
+    mut by_name: BTreeMap<&str, Vec<SeccompRule>>,
+) -> Result<BpfProgram, seccompiler::Error> {
     let rules = Sysno::iter().filter_map(|it| Some((it.id().into(), by_name.remove(it.name())?)));
     let (refuse, architecture) = (SeccompAction::Errno(ENOSYS), std::env::consts::ARCH.try_into()?);
     let filter = SeccompFilter::new(rules.collect(), refuse, SeccompAction::Allow, architecture)?;
-    seccompiler::apply_filter(&BpfProgram::try_from(filter)?)
+    Ok(BpfProgram::try_from(filter)?)
+}
+
+/// Leaves all threads of this process only memory, threads, TCP, and the files that it has or is given.
+/// It can open no file, start no program, and reach no other process or Unix socket.
+pub fn confine_to_sockets() -> Result<(), seccompiler::Error> {
+    const ALLOWED: &str = "accept4 brk clock_gettime clock_nanosleep close connect epoll_ctl epoll_pwait \
+        epoll_pwait2 epoll_wait exit exit_group futex getpeername getpid getrandom getsockname getsockopt gettid \
+        gettimeofday lseek madvise membarrier memfd_create mmap mprotect mremap munmap nanosleep pread64 read readv \
+        recvfrom recvmsg restart_syscall rseq rt_sigaction rt_sigprocmask rt_sigreturn sched_getaffinity sched_yield \
+        sendmsg sendto set_robust_list setsockopt shutdown sigaltstack write writev";
+    use nix::libc;
+    let rule = |conditions: &[(u8, SeccompCmpOp, u64)]| {
+        let condition = |(index, operator, value): &(u8, SeccompCmpOp, u64)| {
+            SeccompCondition::new(*index, SeccompCmpArgLen::Dword, operator.clone(), *value)
+        };
+        SeccompRule::new(conditions.iter().map(condition).collect::<Result<_, _>>()?)
+    };
+    let one_of = |index, values: &[i32]| {
+        values
+            .iter()
+            .map(|it| rule(&[(index, SeccompCmpOp::Eq, *it as u64)]))
+            .collect::<Result<Vec<_>, _>>()
+    };
+    let tcp = |family: i32| {
+        rule(&[
+            (0, SeccompCmpOp::Eq, family as u64),
+            (1, SeccompCmpOp::MaskedEq(0xf), libc::SOCK_STREAM as u64),
+        ])
+    };
+    let thread = libc::CLONE_THREAD as u64;
+    let mut by_name: BTreeMap<_, _> = ALLOWED.split(' ').map(|it| (it, Vec::new())).collect();
+    by_name.extend([
+        ("socket", vec![tcp(libc::AF_INET)?, tcp(libc::AF_INET6)?]),
+        ("clone", vec![rule(&[(0, SeccompCmpOp::MaskedEq(NAMESPACES | thread), thread)])?]),
+        // With `F_SETOWN` it could send signals.
+        (
+            "fcntl",
+            one_of(
+                1,
+                &[
+                    libc::F_DUPFD_CLOEXEC,
+                    libc::F_GETFD,
+                    libc::F_GETFL,
+                    libc::F_SETFL,
+                    libc::F_ADD_SEALS,
+                ],
+            )?,
+        ),
+        ("ioctl", one_of(1, &[libc::FIONBIO as i32])?),
+        ("prctl", one_of(0, &[libc::PR_SET_NAME])?),
+        ("tgkill", one_of(0, &[std::process::id() as i32])?),
+    ]);
+    seccompiler::apply_filter_all_threads(&program(by_name)?)
 }
 
 /// Calls that a container can make only if it has a capability.

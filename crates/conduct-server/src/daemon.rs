@@ -7,7 +7,7 @@ use anyhow::Context;
 use axum::http::Extensions;
 use conduct_net::{JoinHandler, Net};
 use conduct_node::{ArchiveEvent, Config};
-use conduct_runtime::{Runtime, end_router};
+use conduct_runtime::{Runtime, end_ingress, end_router};
 use conduct_tasks::supervise;
 use futures_util::FutureExt as _;
 use prometheus_client::registry::Registry;
@@ -44,8 +44,8 @@ use crate::observe::event_store::EventStore;
 use crate::servers::Servers;
 use crate::upgrades::Upgrades;
 use crate::{
-    access, audit, automation, backups, bundles, console, images, instances, nodes, observe,
-    projects, services, upgrades, volumes,
+    access, addresses, audit, automation, backups, bundles, console, domains, images, ingress,
+    instances, nodes, observe, projects, services, upgrades, volumes,
 };
 
 /// Events that wait for the node. When the queue is full, senders wait; datagrams are dropped.
@@ -67,6 +67,8 @@ const FEATURES: &[fn(&mut Setup) -> anyhow::Result<()>] = &[
     instances::start,
     volumes::start,
     services::start,
+    domains::start,
+    addresses::start,
     backups::start,
     projects::start,
     automation::start,
@@ -99,6 +101,7 @@ pub async fn run_node(
     for start in FEATURES {
         start(&mut setup)?;
     }
+    ingress::start(&mut setup).await?;
 
     let (alarm, heartbeat) = (Alarm::new(&loop_runtime)?, Heartbeat::default());
     let node =
@@ -110,12 +113,15 @@ pub async fn run_node(
     process::notify_ready();
 
     let stop_reason = async {
-        tokio::select! {
-            () = signals.stop() => {}
-            () = upgrades.prepared(&mut upgrade_signal) => return StopReason::Upgrade,
+        let reason = tokio::select! {
+            () = signals.stop() => StopReason::Stop,
+            () = upgrades.prepared(&mut upgrade_signal) => StopReason::Upgrade,
+        };
+        addresses::hand_over(&app).await;
+        if reason == StopReason::Stop {
+            shutdown::follow_machine(&state_dir).await;
         }
-        shutdown::follow_machine(&state_dir).await;
-        StopReason::Stop
+        reason
     };
     let (ended, reason) = tokio::select! {
         ended = &mut running => (ended, StopReason::Stop),
@@ -138,8 +144,11 @@ pub async fn run_node(
     app.net.close().await;
     if matches!(ended, Ok(Ended::Left | Ended::Refused(_))) {
         let runs = app.runtime.runs().to_owned();
-        if let Err(error) = tokio::task::spawn_blocking(move || end_router(&runs)).await? {
-            tracing::warn!(%error, "could not remove the network of containers");
+        if let Err(error) =
+            tokio::task::spawn_blocking(move || end_ingress(&runs).and_then(|()| end_router(&runs)))
+                .await?
+        {
+            tracing::warn!(%error, "could not end the ingress and the network of containers");
         }
     }
     drop(state_dir);
@@ -263,6 +272,7 @@ impl Base {
             confirm_archive: Box::new(move |event| for_events.confirm(event)),
             events: ends.events,
             views: ends.views,
+            leases: ends.leases,
         };
         let inputs = Inputs {
             net: net_inputs,

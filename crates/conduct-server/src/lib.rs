@@ -3,6 +3,7 @@
 //! `routes` joins their routes into one table, and `servers` listens.
 
 mod access;
+mod addresses;
 mod audit;
 mod automation;
 mod backups;
@@ -10,7 +11,9 @@ mod base;
 mod bundles;
 mod console;
 mod daemon;
+mod domains;
 mod images;
+mod ingress;
 mod instances;
 mod nodes;
 mod observe;
@@ -41,6 +44,7 @@ pub use base::state_dir::{
 };
 pub use daemon::{Lasting, run_node};
 pub use images::pull::pull_main;
+pub use ingress::run_ingress_process;
 pub use instances::runtime::isolation_gap;
 pub use nodes::admin::{AdminRequest, Outcome, ask_daemon, wait_for_end};
 pub use nodes::identity::{JoinRequest, Keys, KeysError, Welcome, advise_on_names, check_duty};

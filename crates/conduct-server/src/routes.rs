@@ -23,8 +23,8 @@ use crate::base::caller::{ANYONE, Role};
 use crate::base::error::ApiError;
 use crate::base::route::Route;
 use crate::{
-    access, audit, automation, backups, bundles, console, images, instances, nodes, observe,
-    projects, rollouts, services, upgrades, volumes,
+    access, addresses, audit, automation, backups, bundles, console, domains, images, instances,
+    nodes, observe, projects, rollouts, services, upgrades, volumes,
 };
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -75,6 +75,11 @@ fn sections() -> Vec<Section> {
                 nodes::rebalancing::routes(),
             ]
             .concat(),
+        ),
+        section(
+            "Domains and floating addresses",
+            Port::Control,
+            [domains::routes::routes(), addresses::routes()].concat(),
         ),
         section("Networks", Port::Control, services::network_routes::routes()),
         section("Schedules", Port::Control, automation::schedules::routes()),

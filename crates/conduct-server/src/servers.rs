@@ -1,4 +1,4 @@
-//! The servers of this node: its three HTTP ports, the ingress, and the sockets for administrators.
+//! The servers of this node: its three HTTP ports, and the sockets for administrators.
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
@@ -43,7 +43,6 @@ use crate::nodes::identity::Keyring;
 use crate::nodes::keys::name_authorities;
 use crate::observe::metrics::{Metrics, measure};
 use crate::routes::{Port, router};
-use crate::services::ingress;
 
 /// How long callers may take to get their answers when the daemon ends.
 const ANSWERS_TIME_MAX: Duration = Duration::from_secs(3);
@@ -57,17 +56,16 @@ pub(crate) struct Servers {
 impl Servers {
     /// Also starts the tasks of the features.
     pub(crate) fn start(
-        mut setup: Setup,
+        setup: Setup,
         peer_server: &PeerServer,
         sockets: &Sockets,
     ) -> anyhow::Result<Servers> {
         let admin = admin::serve(&setup.app)?;
-        ingress::start(&mut setup, sockets)?;
         let Shared { settings, stopping, .. } = &setup.app;
         let tls = match settings.control_tls.as_slice() {
             [] => setup.app.part::<Keyring>().tls(),
             // It ends with the daemon, and nobody has to wait for it.
-            files => conduct_tls::watch(files, &[], &TaskTracker::new(), stopping.clone())?,
+            files => conduct_tls::watch(files, &TaskTracker::new(), stopping.clone())?,
         };
         let path = settings.state_dir.join(CONTROL_SOCKET);
         let for_admins =
@@ -112,14 +110,8 @@ impl Servers {
     /// Accepts no more callers, and waits until the others have their answers.
     pub(crate) async fn stop(&self) {
         self.app.stopping.cancel();
-        let answered = async {
-            self.tasks.close();
-            self.tasks.wait().await;
-            if let Some(ingress) = ingress::ingress_of(&self.app) {
-                ingress.ended().await;
-            }
-        };
-        if timeout(ANSWERS_TIME_MAX, answered).await.is_err() {
+        self.tasks.close();
+        if timeout(ANSWERS_TIME_MAX, self.tasks.wait()).await.is_err() {
             tracing::warn!("some callers got no answer within the {ANSWERS_TIME_MAX:?} of a stop");
         }
     }
@@ -148,7 +140,6 @@ fn make_router(app: &App, port: Port) -> Router {
 /// Connections to one port.
 const CONNECTIONS_MAX: usize = 10_000;
 const CONNECTION_SETTINGS: HttpSettings = HttpSettings {
-    is_proxy: false,
     session_protocol: None,
     head_bytes_max: 16 * 1024,
     headers_max: 64,

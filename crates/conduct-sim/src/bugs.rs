@@ -51,6 +51,8 @@ pub enum Bug {
     NoRollback,
     /// A claim ignores the claims of others.
     ForcedClaim,
+    /// A floating address has no lifetime, so only its daemon removes it.
+    LastingAddress,
 }
 
 /// The planted bugs of one simulation.

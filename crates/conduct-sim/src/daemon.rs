@@ -54,6 +54,7 @@ impl World {
         self.fact(node, &Fact::DaemonStarted);
         self.step(node, Input::Start);
         self.open_volumes(node);
+        self.wish_address(node);
         let machine = &mut self.machines[node];
         let archives = machine.archives.iter();
         let archives = archives.map(|(digest, archive)| (*digest, archive.bytes));
@@ -215,6 +216,7 @@ impl World {
                 let at = self.machines[node].clock.when(time).max(self.now);
                 self.set_timer(node, at);
             }
+            Effect::Lease { held, .. } => self.hold_address(node, held),
             Effect::End(end) => {
                 self.coverage.count(match end {
                     End::Left => "node left",

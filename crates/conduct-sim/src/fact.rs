@@ -159,6 +159,7 @@ impl Fingerprint {
             Effect::Reply { client, .. } => self.mix(8 << 32 ^ client.0),
             Effect::Arm(time) => self.mix(9 << 32 ^ time.as_millis()),
             Effect::End(_) => self.mix(10 << 32),
+            Effect::Lease { held, .. } => self.mix(11 << 32 ^ u64::from(held.is_some())),
         }
     }
 

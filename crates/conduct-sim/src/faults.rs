@@ -781,7 +781,7 @@ impl World {
         self.node(node).is_some_and(conduct_node::Node::is_departing)
     }
 
-    fn join_any(&mut self) {
+    pub fn join_any(&mut self) {
         let cores = self.staying().into_iter().filter(|node| !self.is_agent(*node));
         self.join_by(&cores.take(3).collect::<Vec<_>>());
     }

@@ -7,6 +7,7 @@
 //! To read on: [`world`] has the cluster and its loop, [`faults`] the faults, [`checkers`] the
 //! rules, [`mod@run`] plays one seed, and [`Sim`] is for scenarios in tests.
 
+mod addresses;
 mod agents;
 mod archives;
 mod bugs;

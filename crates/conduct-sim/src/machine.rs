@@ -54,6 +54,8 @@ pub struct Machine {
     /// Bytes on the wire, except archives.
     pub sent_bytes: u64,
     pub(crate) is_lease_check_planned: bool,
+    /// The floating address: the boot that has added it, its end, and its lease.
+    pub(crate) address: Option<(u32, Moment, conduct_node::HeldLease)>,
     pub(crate) next_port: u16,
     pub(crate) dice: Dice,
 }
@@ -125,6 +127,7 @@ impl Machine {
             settled: None,
             sent_bytes: 0,
             is_lease_check_planned: false,
+            address: None,
             next_port: 0,
             dice,
         }

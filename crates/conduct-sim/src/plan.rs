@@ -25,6 +25,8 @@ pub struct Plan {
     pub faults: Vec<Fault>,
     /// The numbers of the faults that happen; `None` is all.
     pub chosen: Option<Vec<usize>>,
+    /// The cluster has a floating address.
+    pub has_address: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Debug)]
@@ -45,7 +47,17 @@ impl Plan {
         let kinds = kinds.map_or_else(|| draw_kinds(seed), <[FaultKind]>::to_vec);
         let faults = draw_faults(seed, &kinds, nodes, lasts);
         let (bundles, requests) = draw_workload(seed, nodes, lasts, has_volumes(&kinds));
-        Plan { seed, nodes, lasts, kinds, bundles, requests, faults, chosen: None }
+        Plan {
+            seed,
+            nodes,
+            lasts,
+            kinds,
+            bundles,
+            requests,
+            faults,
+            chosen: None,
+            has_address: false,
+        }
     }
 
     /// The faults that happen, with their numbers.

@@ -52,6 +52,9 @@ pub fn run(plan: &Plan, recording: Recording, bug: Option<Bug>) -> Report {
     }
     world.set_up(plan);
     world.gather();
+    if plan.has_address {
+        world.add_address();
+    }
     world.follow(plan);
     if world.run_until(world.now + plan.lasts) {
         recover(&mut world);

@@ -59,6 +59,8 @@ pub struct World {
     pub(crate) moving: BTreeSet<InstanceId>,
     /// The only voter that is left, until an operator has made it a quorum.
     pub(crate) survivor: Option<usize>,
+    /// Whether the core nodes want a floating address.
+    pub(crate) has_address: bool,
 
     rules: Vec<Rule>,
     /// How often the checkers looked at the world.
@@ -172,6 +174,7 @@ impl World {
             profile: Profile::Lan,
             moving: BTreeSet::new(),
             survivor: None,
+            has_address: false,
             rules,
             looks: 0,
             views: Views::new(nodes),

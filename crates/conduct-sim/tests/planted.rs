@@ -477,3 +477,14 @@ fn a_name_that_is_granted_twice_is_noticed() {
         sim.run(secs(10));
     });
 }
+
+#[test]
+fn an_address_that_outlives_its_lease_is_noticed() {
+    assert_caught_by(&["a floating address has at most one holder"], Bug::LastingAddress, |sim| {
+        sim.add_address();
+        sim.run(secs(15));
+        let holder = sim.address_holders()[0];
+        sim.kill_daemon(holder);
+        sim.run(secs(10));
+    });
+}

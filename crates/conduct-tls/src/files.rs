@@ -42,9 +42,6 @@ pub enum TlsError {
 /// Time of the last change and size of each file.
 type FileStates = [Option<(SystemTime, u64)>; 2];
 
-/// The protocols that a server offers, by their names in the handshake.
-type Protocols = &'static [&'static [u8]];
-
 #[derive(Clone, Debug)]
 struct Certificate {
     files: TlsFiles,
@@ -59,7 +56,6 @@ struct Certificates(Vec<Certificate>);
 /// for the name that it asks for (SNI), or else the first of all.
 pub fn watch(
     files: &[TlsFiles],
-    protocols: Protocols,
     tasks: &TaskTracker,
     shutdown: CancellationToken,
 ) -> Result<Tls, TlsError> {
@@ -67,38 +63,33 @@ pub fn watch(
         Ok(Certificate { files: files.clone(), states: file_states(files), loaded: load(files)? })
     };
     let certificates = Certificates(files.iter().map(read).collect::<Result<_, TlsError>>()?);
-    let (config_in, config) = watch::channel(certificates.server_config(protocols));
+    let (config_in, config) = watch::channel(certificates.server_config());
     tasks.spawn(async move {
-        let reload = || reload_changes(certificates.clone(), protocols, config_in.clone());
+        let reload = || reload_changes(certificates.clone(), config_in.clone());
         shutdown.run_until_cancelled(supervised("certificate-files", reload)).await;
     });
     Ok(Tls(config))
 }
 
-async fn reload_changes(
-    mut certificates: Certificates,
-    protocols: Protocols,
-    config: watch::Sender<Arc<ServerConfig>>,
-) {
+async fn reload_changes(mut certificates: Certificates, config: watch::Sender<Arc<ServerConfig>>) {
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
         let mut next = certificates.clone();
         let reload = tokio::task::spawn_blocking(move || next.reload().then_some(next));
         if let Ok(Some(next)) = reload.await {
-            config.send_replace(next.server_config(protocols));
+            config.send_replace(next.server_config());
             certificates = next;
         }
     }
 }
 
 impl Certificates {
-    fn server_config(&self, protocols: Protocols) -> Arc<ServerConfig> {
-        let mut config = ServerConfig::builder_with_provider(provider())
+    fn server_config(&self) -> Arc<ServerConfig> {
+        let config = ServerConfig::builder_with_provider(provider())
             .with_safe_default_protocol_versions()
             .expect("the provider supports the default versions")
             .with_no_client_auth()
             .with_cert_resolver(Arc::new(self.clone()));
-        config.alpn_protocols = protocols.iter().map(|protocol| protocol.to_vec()).collect();
         Arc::new(config)
     }
 

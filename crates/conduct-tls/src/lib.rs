@@ -9,7 +9,11 @@ mod files;
 
 use std::sync::Arc;
 
+use rustls::Error;
 use rustls::crypto::CryptoProvider;
+use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::sign::CertifiedKey;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 use tokio_rustls::TlsAcceptor;
@@ -20,6 +24,16 @@ pub use rustls::ServerConfig;
 
 pub fn provider() -> Arc<CryptoProvider> {
     Arc::new(rustls::crypto::ring::default_provider())
+}
+
+/// Reads a certificate, its chain and its key from one text of PEM. Fails if they do not belong together.
+pub fn certified_key(pem: &str) -> Result<CertifiedKey, Error> {
+    let missing = |what: &str| Error::General(format!("there is no {what} as PEM"));
+    let chain: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
+    let chain = chain.ok().filter(|it| !it.is_empty()).ok_or_else(|| missing("certificate"))?;
+    let key = PrivateKeyDer::from_pem_slice(pem.as_bytes())
+        .map_err(|_| missing("key without a password"))?;
+    CertifiedKey::from_der(chain, key, &provider())
 }
 
 /// The certificate that a server uses now.

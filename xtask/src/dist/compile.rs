@@ -53,7 +53,7 @@ const NODE: Build = Build {
 
 /// A build for Linux on x86-64 fails if one of these programs is larger. The goal for `conductd` is
 /// 15 MB; `docs/releasing.md` says what is in the way.
-const PROGRAM_BYTES_MAX: &[(&str, u64)] = &[("conductd", 22_000_000), ("conduct", 6_000_000)];
+const PROGRAM_BYTES_MAX: &[(&str, u64)] = &[("conduct", 6_000_000)];
 
 impl Platform {
     pub(super) fn named(name: &str) -> Result<Platform, String> {

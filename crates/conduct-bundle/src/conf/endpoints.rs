@@ -5,13 +5,14 @@ use std::num::NonZeroU16;
 
 use conduct_hocon::{Diagnostic, Entry, Span, Value};
 use conduct_model::{
-    Acl, BindProtocol, Endpoint, EndpointName, HostPattern, HttpRule, Method, PathMatch, PathRegex,
-    Rewrite, ServiceName, UriPath,
+    Acl, BindProtocol, Endpoint, EndpointName, FieldName, FieldValue, HostPattern, HttpRule,
+    Method, PathMatch, PathRegex, Rewrite, RouteOptions, RouteProtocol, ServiceName,
+    Span as Duration, UriPath,
 };
 
 use crate::conf::values::{
-    ACL, ENDPOINT, Fields, HTTP_RULE, REQUESTS, Reader, Refusal, choice, items, name, refusal,
-    text, wrong,
+    ACL, ENDPOINT, Fields, HTTP_RULE, REQUESTS, Reader, Refusal, bytes, choice, duration, items,
+    list, name, parsed, refusal, text, wrong,
 };
 
 /// The endpoints so far. Their names, and the environment variables made of them, must be unique in
@@ -179,11 +180,82 @@ fn http_rule(reader: &mut Reader<'_>, value: &Value) -> Option<HttpRule> {
     let method = maybe(reader, fields, "method", method);
     let host = maybe(reader, fields, "host", text::<HostPattern>);
     let rewrite = maybe(reader, fields, "rewrite", text::<Rewrite>);
+    let options = route_options(reader, fields);
     let (host, rewrite) = (host?, rewrite?);
+    if options.https {
+        check_domain(reader, value, host.as_ref());
+    }
     let rule = HttpRule::new(matcher?, method?, rewrite);
     let place = fields.object.get("rewrite").unwrap_or(value);
     let rule = reader.kept(rule.map_err(|error| wrong(place, &error)))?;
-    Some(rule.at_host(host))
+    Some(rule.at_host(host).with_options(options))
+}
+
+fn check_domain(reader: &mut Reader<'_>, rule: &Value, host: Option<&HostPattern>) {
+    /// Records have the domain as their name.
+    const CHARS_MAX: usize = 200;
+    let place = rule.get("host").unwrap_or(rule).span();
+    match host.map(HostPattern::as_str) {
+        None => reader.error(place, "https needs a host"),
+        Some(host) if host.len() > CHARS_MAX => {
+            reader.error(place, format!("a domain has at most {CHARS_MAX} characters"));
+        }
+        Some(_) => {}
+    }
+}
+
+/// A wrong option is reported, which refuses the whole descriptor.
+fn route_options(reader: &mut Reader<'_>, fields: Fields<'_>) -> RouteOptions {
+    const DAY: Duration = Duration::secs(24 * 60 * 60);
+    const PAGE_BYTES_MAX: usize = 8 * 1024;
+    let flag = |value: &Value| value.as_bool().map_err(refusal);
+    let hsts = |value: &Value| match value.as_bool() {
+        Ok(is_on) => Ok(is_on.then_some(DAY.times(365))),
+        Err(_) => duration(Duration::ZERO, DAY.times(730), value).map(Some),
+    };
+    let page = |value: &Value| match value.as_str().map_err(refusal)? {
+        page if page.len() <= PAGE_BYTES_MAX => Ok(page.to_owned()),
+        _ => Err(refusal(value.not("a page of at most 8 KiB"))),
+    };
+    let timeout = |value: &Value| duration(Duration::millis(100), DAY, value);
+    let protocol = |value: &Value| choice("protocol", &RouteProtocol::WORDS, value);
+    RouteOptions {
+        https: reader.optional(fields, "https", flag).unwrap_or_default(),
+        redirect: reader.optional(fields, "redirect", text),
+        headers: reader.optional(fields, "headers", headers).unwrap_or_default(),
+        request_headers: reader.optional(fields, "request-headers", headers).unwrap_or_default(),
+        hsts_seconds: reader
+            .optional(fields, "hsts", hsts)
+            .flatten()
+            .map(|it| it.as_millis() / 1000),
+        compress: reader.optional(fields, "compress", flag).unwrap_or_default(),
+        basic_auth: reader
+            .optional(fields, "basic-auth", |it| some("basic-auth", it))
+            .unwrap_or_default(),
+        allow: reader.optional(fields, "allow", |it| some("allow", it)).unwrap_or_default(),
+        max_body_bytes: reader.optional(fields, "max-body", bytes),
+        timeout_ms: reader.optional(fields, "timeout", timeout).map(Duration::as_millis),
+        sticky: reader.optional(fields, "sticky", flag).unwrap_or_default(),
+        protocol: reader.optional(fields, "protocol", protocol).unwrap_or_default(),
+        error_page: reader.optional(fields, "error-page", page),
+    }
+}
+
+/// An empty list would let everybody in, and its author means the opposite.
+fn some<T: std::str::FromStr<Err: std::error::Error>>(
+    key: &str,
+    value: &Value,
+) -> Result<Vec<T>, Refusal> {
+    let all = list(key, value)?;
+    if all.is_empty() { Err(refusal(value.not("a list with at least one item"))) } else { Ok(all) }
+}
+
+fn headers(value: &Value) -> Result<BTreeMap<FieldName, FieldValue>, Refusal> {
+    let header = |Entry { key, value, .. }| {
+        let text = if value.is_null() { "" } else { value.as_str().map_err(refusal)? };
+        Ok((parsed(value, &key.to_ascii_lowercase())?, parsed(value, text.trim())?))
+    };
+    value.as_object().map_err(refusal)?.entries().map(header).collect()
 }
 
 /// Reads an optional field. The outer `None` means that it exists and is wrong.

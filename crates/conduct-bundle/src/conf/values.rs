@@ -466,8 +466,27 @@ pub(crate) const ENDPOINT: &[&str] =
 
 pub(crate) const ACL: &[&str] = &["http", "tcp", "udp"];
 pub(crate) const REQUESTS: &[&str] = &["requests"];
-pub(crate) const HTTP_RULE: &[&str] =
-    &["host", "method", "path", "path-beg", "path-regex", "rewrite"];
+pub(crate) const HTTP_RULE: &[&str] = &[
+    "allow",
+    "basic-auth",
+    "compress",
+    "error-page",
+    "headers",
+    "host",
+    "hsts",
+    "https",
+    "max-body",
+    "method",
+    "path",
+    "path-beg",
+    "path-regex",
+    "protocol",
+    "redirect",
+    "request-headers",
+    "rewrite",
+    "sticky",
+    "timeout",
+];
 
 /// Examples for missing keys.
 pub(crate) const EXAMPLES: &[(&str, &str)] = &[

@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use conduct_ingress::{PortSockets, Settings};
+use conduct_ingress::{Ports, Settings};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
@@ -36,11 +36,8 @@ async fn a_new_instance_gets_requests_at_once_and_one_that_left_gets_none() {
 async fn callers_that_come_before_the_first_routing_wait_for_it() {
     let one = Instance::start("one").await;
     let port = free_port();
-    let left = std::net::TcpListener::bind(port).unwrap();
-    left.set_nonblocking(true).unwrap();
-    let ports = PortSockets::default();
-    ports.put(port.port().try_into().unwrap(), left);
-    let ingress = embedded_without_routes(settings(), ports).await;
+    let ingress = embedded_without_routes(settings());
+    ingress.listen([port.port()]);
     assert_eq!(get(ingress.status, "/status").await.status, 503);
     let early = [ingress.http, port].map(|at| tokio::spawn(get(at, "/")));
     let tcp = format!("tcp={}", port.port());
@@ -140,13 +137,12 @@ async fn a_port_opens_and_closes_with_its_rule_and_one_that_is_taken_is_told_and
     let rules = [format!("tcp={}", port.port()), format!("tcp={}", rival.port())];
     let rules: Vec<&str> = rules.iter().map(String::as_str).collect();
     let ingress = embedded(&[endpoint("raw", &rules, &[one.at])], settings()).await;
-    within(async { while get(ingress.status, "/status").await.text.contains("\"ports\":[]") {} })
-        .await;
     assert_eq!(get(port, "/").await.line("instance "), Some("one"));
     let status = get(ingress.status, "/status").await;
     let failed = format!("\"failedPorts\":[{{\"port\":{}", rival.port());
     assert!(status.text.contains(&failed), "{status:?}");
     drop(taken);
+    ingress.listen([port.port(), rival.port()]);
     within(async {
         while TcpStream::connect(rival).await.is_err() {
             tokio::time::sleep(Duration::from_millis(20)).await;
@@ -225,21 +221,51 @@ async fn the_proxy_protocol_tells_who_called_and_passes_it_on_where_that_is_aske
 }
 
 #[tokio::test]
-async fn what_is_under_way_when_the_daemon_stops_is_answered() {
+async fn without_ports_connections_go_on_until_they_are_told_to_close() {
     let one = Instance::start("one").await;
-    let mut settings = settings();
-    settings.limits.shutdown_time_max = Duration::from_secs(5);
-    let ingress = embedded(&[endpoint("shop", &["path-beg=/"], &[one.at])], settings).await;
-    let at = ingress.http;
-    let slow = tokio::spawn(async move { get(at, "/slow").await });
-    within(async {
-        while one.seen().is_empty() {
-            tokio::time::sleep(Duration::from_millis(5)).await;
-        }
-    })
-    .await;
-    let ingress = ingress.stop();
-    within(ingress.ended()).await;
-    assert_eq!(slow.await.unwrap().status, 200);
-    assert!(TcpStream::connect(at).await.is_err());
+    let ingress = embedded(&[endpoint("shop", &["path-beg=/"], &[one.at])], settings()).await;
+    let mut socket = TcpStream::connect(ingress.http).await.unwrap();
+    let mut ask_again = async || {
+        socket.write_all(b"HEAD / HTTP/1.1\r\nHost: a\r\n\r\n").await.unwrap();
+        within(head(&mut socket)).await
+    };
+    ask_again().await;
+    *ingress.ports.lock().unwrap() = Ports::default();
+    ingress.ingress.set_ports(Ports::default());
+    within(async { while TcpStream::connect(ingress.http).await.is_ok() {} }).await;
+    assert!(!ask_again().await.contains("connection: close"));
+    ingress.ingress.close_connections();
+    assert!(ask_again().await.contains("connection: close"));
+    within(ingress.ingress.ended()).await;
+}
+
+#[tokio::test]
+async fn callers_wait_for_an_instance_that_is_replaced_but_not_all_and_not_for_ever() {
+    let (one, port) = (Instance::start("one").await, free_port());
+    let rules = ["path-beg=/", &format!("tcp={}", port.port())];
+    let mut awaited = endpoint("shop", &rules, &[]);
+    (awaited.is_wanted, awaited.is_awaited) = (true, true);
+    let mut few = settings();
+    few.limits.waiting_max = 4;
+    let ingress = embedded(std::slice::from_ref(&awaited), few).await;
+    let mut callers = tokio::task::JoinSet::new();
+    for _ in 0..5 {
+        callers.spawn(ask(ingress.http, "POST", "a", "/"));
+    }
+    assert_eq!(callers.join_next().await.unwrap().unwrap().status, 503);
+    ingress.publish(2, &[endpoint("shop", &rules, &[one.at])]);
+    assert!(callers.join_all().await.iter().all(|it| it.status == 200));
+
+    ingress.publish(3, std::slice::from_ref(&awaited));
+    ingress.wait_until_applied(3).await;
+    let mut socket = TcpStream::connect(port).await.unwrap();
+    socket.write_all(b"HEAD / HTTP/1.1\r\nHost: a\r\n\r\n").await.unwrap();
+    // Nothing is to happen meanwhile.
+    assert!(tokio::time::timeout(Duration::from_millis(200), socket.read_u8()).await.is_err());
+    ingress.publish(4, &[endpoint("shop", &rules, &[one.at])]);
+    assert!(within(head(&mut socket)).await.starts_with("HTTP/1.1 200"));
+
+    let mut short = settings();
+    short.limits.waiting_time_max = Duration::from_millis(100);
+    assert_eq!(get(embedded(&[awaited], short).await.http, "/").await.status, 503);
 }

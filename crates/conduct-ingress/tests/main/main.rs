@@ -7,6 +7,8 @@ mod conformance;
 mod contents;
 mod draining;
 mod instance;
+mod limits;
+mod options;
 mod proxy;
 mod retry;
 #[path = "../../../conduct-routing/tests/samples/mod.rs"]

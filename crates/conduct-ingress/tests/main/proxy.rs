@@ -3,17 +3,15 @@
 use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::{Child, Command, Stdio};
-use std::sync::Arc;
+use std::sync::Mutex;
 use std::time::Duration;
 
 use conduct_haproxy::config;
-use conduct_ingress::{Ingress, Limits, PortSockets, Routing, Settings, Sockets};
+use conduct_ingress::{Ingress, Ports, Purpose, Routing, Settings, WantedPorts};
 use conduct_routing::{ExposedEndpoint, RoutingTable};
 pub(crate) use conduct_tests::free_port;
 use tempfile::TempDir;
-use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::watch;
-use tokio_util::sync::{CancellationToken, DropGuard};
+use tokio::net::TcpStream;
 
 use crate::client::within;
 
@@ -23,14 +21,13 @@ pub(crate) struct Proxy {
     _running: Box<dyn std::any::Any + Send>,
 }
 
-/// The ingress of the daemon.
+/// The ingress, with the sockets that its keeper would open.
 pub(crate) struct Embedded {
     pub(crate) http: SocketAddr,
-    pub(crate) https: Option<SocketAddr>,
+    pub(crate) https: SocketAddr,
     pub(crate) status: SocketAddr,
-    pub(crate) routing: watch::Sender<Option<Arc<Routing>>>,
     pub(crate) ingress: Ingress,
-    running: DropGuard,
+    pub(crate) ports: Mutex<Ports>,
 }
 
 struct HaProxy {
@@ -88,57 +85,56 @@ pub(crate) async fn haproxy(endpoints: &[ExposedEndpoint]) -> Option<Proxy> {
     Some(Proxy { name: "haproxy", http, _running: Box::new(running) })
 }
 
-/// The defaults, except that the end of a test waits for nothing.
 pub(crate) fn settings() -> Settings {
-    let shutdown_time_max = Duration::from_millis(500);
-    Settings {
-        limits: Limits { shutdown_time_max, ..Limits::default() },
-        ..Settings::new(Ipv4Addr::LOCALHOST.into())
-    }
+    Settings { access_log: true, ..Settings::default() }
 }
 
 pub(crate) async fn embedded(endpoints: &[ExposedEndpoint], settings: Settings) -> Embedded {
-    let embedded = embedded_without_routes(settings, PortSockets::default()).await;
+    let embedded = embedded_without_routes(settings);
     embedded.publish(1, endpoints);
     embedded.wait_until_applied(1).await;
     embedded
 }
 
-pub(crate) async fn embedded_without_routes(settings: Settings, ports: PortSockets) -> Embedded {
-    let sockets = sockets(&settings, ports).await;
-    let at = |listener: &TcpListener| listener.local_addr().unwrap();
-    let (http, https) = (at(&sockets.http), sockets.https.as_ref().map(at));
-    let status = at(&sockets.status);
-    let (routing, routing_out) = watch::channel(None);
-    let stop = CancellationToken::new();
-    let ingress = conduct_ingress::serve(settings, sockets, routing_out, &stop).unwrap();
-    Embedded { http, https, status, routing, ingress, running: stop.drop_guard() }
-}
-
-pub(crate) async fn sockets(settings: &Settings, ports: PortSockets) -> Sockets {
-    let bind = async || TcpListener::bind("127.0.0.1:0").await.unwrap();
-    let https = match settings.tls.is_empty() {
-        false => Some(bind().await),
-        true => None,
-    };
-    Sockets { http: bind().await, https, status: bind().await, ports, dialer: Default::default() }
+pub(crate) fn embedded_without_routes(settings: Settings) -> Embedded {
+    let [http, https, status] = [(); 3].map(|()| free_port());
+    let settings = Settings { status_port: status.port(), ..settings };
+    let ingress = Ingress::start(settings, Default::default()).unwrap();
+    let embedded = Embedded { http, https, status, ingress, ports: Mutex::default() };
+    embedded.listen([]);
+    embedded
 }
 
 impl Embedded {
+    pub(crate) fn listen(&self, tcp: impl IntoIterator<Item = u16>) {
+        let own = [
+            (self.http, Purpose::Http { https_port: self.https.port(), is_public: false }),
+            (self.https, Purpose::Https { is_public: false }),
+            (self.status, Purpose::Status),
+        ];
+        let tcp = tcp.into_iter().map(|port| ((Ipv4Addr::LOCALHOST, port).into(), Purpose::Tcp));
+        let mut ports = self.ports.lock().unwrap();
+        ports.follow(&WantedPorts { sockets: tcp.chain(own).collect(), ..WantedPorts::default() });
+        self.ingress.set_ports(ports.clone());
+    }
+
     pub(crate) fn publish(&self, version: u64, endpoints: &[ExposedEndpoint]) {
         let table = RoutingTable::new(endpoints, &BTreeSet::new());
-        self.routing.send_replace(Some(Arc::new(Routing { version, table, ..Routing::default() })));
+        let ports: Vec<u16> = table.tcp.keys().map(|it| it.get()).collect();
+        let (acme_thumbprint, domains) = ("thumb".to_owned(), ["shop.example".to_owned()].into());
+        self.ingress.set_routing(Routing {
+            version,
+            table,
+            acme_thumbprint,
+            domains,
+            ..Routing::default()
+        });
+        self.listen(ports);
     }
 
     pub(crate) async fn wait_until_applied(&self, version: u64) {
         let mut applied = self.ingress.applied();
         let waited = within(applied.wait_for(|now| *now == version)).await;
         assert!(waited.is_ok(), "the ingress goes on");
-    }
-
-    /// Begins the shutdown.
-    pub(crate) fn stop(self) -> Ingress {
-        drop(self.running);
-        self.ingress
     }
 }

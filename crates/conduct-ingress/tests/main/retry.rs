@@ -114,7 +114,27 @@ async fn a_request_that_may_be_repeated_is_asked_of_another_instance_and_no_othe
             statuses.push(answer.status.as_u16());
         }
         statuses.sort_unstable();
-        assert_eq!(statuses, [200, 200, 502, 502], "{}", proxy.name);
+        // The ingress leaves out an instance that has just failed.
+        let failures = statuses.iter().filter(|it| **it == 502).count();
+        assert!(failures == 2 || kind == 0 && failures < 2, "{} {statuses:?}", proxy.name);
+    }
+}
+
+#[tokio::test]
+async fn an_instance_that_resets_or_hangs_costs_one_request_and_is_then_left_out() {
+    let shop = Instance::start("shop").await;
+    let hanging = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    for (bad, status) in [(deserter().await.0, 502), (hanging.local_addr().unwrap(), 504)] {
+        let mut settings = settings();
+        settings.limits.answer_time_max = Duration::from_secs(1);
+        let ingress =
+            embedded(&[endpoint("shop", &["path-beg=/"], &[bad, shop.at])], settings).await;
+        let mut failed = Vec::new();
+        for _ in 0..8 {
+            failed.push(ask(ingress.http, "POST", "a", "/").await.status.as_u16());
+        }
+        failed.retain(|it| *it != 200);
+        assert_eq!(failed, [status]);
     }
 }
 

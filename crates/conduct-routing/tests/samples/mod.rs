@@ -12,6 +12,7 @@ pub(crate) fn endpoint(bundle: &str, rules: &[&str], instances: &[SocketAddr]) -
     let http = rules.iter().filter(|rule| !rule.starts_with("tcp="));
     ExposedEndpoint {
         is_wanted: false,
+        is_awaited: false,
         share: None,
         rate_limit: None,
         id: EndpointId { bundle: bundle.parse().unwrap(), endpoint: "web".parse().unwrap() },

@@ -4,10 +4,10 @@
 use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::net::{Ipv4Addr, SocketAddr};
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::os::unix::process::CommandExt;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
@@ -26,7 +26,7 @@ use crate::config::{NetworkMode, RuntimeConfig};
 use crate::expansion::memory_file;
 use crate::folder::{Record, RunFolder, Stage};
 use crate::ids::container_ids;
-use crate::network::forward::{CONNECT_TIME_MAX, connect_as, lock, outside_client};
+use crate::network::forward::{CONNECT_TIME_MAX, connect_as, lock};
 use crate::network::instance::NetworkSpec;
 use crate::network::links::Link;
 use crate::network::plan::{Plan, Setup, Uplink, host_name};
@@ -239,33 +239,9 @@ impl Network {
         lock(&self.addresses).remove(&instance);
     }
 
-    async fn socket(&self, inside: Option<InstanceId>) -> io::Result<Socket> {
+    async fn socket(&self, inside: InstanceId) -> io::Result<Socket> {
         let ((), socket) = self.files.ask(&Request::Socket(inside)).await?;
         Ok(socket.ok_or(ErrorKind::InvalidData)?.into())
-    }
-
-    /// Connects to an instance on any node, at its own address or at that of its node. One with an own
-    /// address sees `client` as its caller. The caller limits the time.
-    pub async fn dial(&self, target: SocketAddr, client: Option<IpAddr>) -> io::Result<TcpStream> {
-        let range = self.config.range;
-        if !matches!(target.ip(), IpAddr::V4(ip) if range.contains(ip)) {
-            return TcpStream::connect(target).await;
-        }
-        let socket = loop {
-            match self.socket(None).await {
-                // The router has more calls than its queue takes, or it is starting.
-                Err(why)
-                    if matches!(
-                        why.kind(),
-                        ErrorKind::WouldBlock | ErrorKind::NotFound | ErrorKind::ConnectionRefused
-                    ) =>
-                {
-                    sleep(RETRY_PAUSE).await;
-                }
-                socket => break socket?,
-            }
-        };
-        connect_as(socket, target, client.and_then(|it| outside_client(range, it))).await
     }
 
     /// Connects to any port in the own network of an instance on this node, also on its loopback. Without
@@ -288,7 +264,7 @@ impl Network {
                 return TcpStream::connect((self.config.host_ip, ports.host)).await;
             };
             let to = async |ip: Ipv4Addr| {
-                connect_as(self.socket(Some(instance)).await?, (ip, port).into(), None).await
+                connect_as(self.socket(instance).await?, (ip, port).into(), None).await
             };
             match to(Ipv4Addr::LOCALHOST).await {
                 Err(_) => to(address).await,
@@ -318,16 +294,31 @@ pub fn connection_owner(
 
 /// Ends the router of the node with this folder of runs, and with it all that the network has in the kernel.
 pub fn end_router(runs: &Path) -> io::Result<()> {
-    let files = Files::beside(runs);
-    match fs::remove_file(files.socket()) {
+    end_helper(&Files::beside(runs).socket())
+}
+
+/// Where the supervisor of the ingress listens, on the node with this folder of runs.
+pub fn ingress_socket(runs: &Path) -> PathBuf {
+    runs.with_file_name("ingress").join("supervisor.sock")
+}
+
+pub fn end_ingress(runs: &Path) -> io::Result<()> {
+    end_helper(&ingress_socket(runs))
+}
+
+/// Such a process ends when its socket is gone, and has a lock on the folder until then.
+fn end_helper(socket: &Path) -> io::Result<()> {
+    match fs::remove_file(socket) {
         Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
         removed => removed?,
     }
-    let (folder, deadline) = (File::open(&files.0)?, Instant::now() + END_TIME_MAX);
+    let (folder, deadline) =
+        (File::open(socket.with_file_name("."))?, Instant::now() + END_TIME_MAX);
     while folder.try_lock().is_err() {
         if Instant::now() > deadline {
+            let socket = socket.display();
             return Err(io::Error::other(format!(
-                "the router did not end within {END_TIME_MAX:?}"
+                "the process of {socket} did not end within {END_TIME_MAX:?}"
             )));
         }
         std::thread::sleep(RETRY_PAUSE);

@@ -18,8 +18,10 @@
 
 mod conntrack;
 mod control;
+mod dialer;
 mod directory;
 mod dns;
+mod floating;
 mod forward;
 mod instance;
 mod ipv6;
@@ -35,7 +37,9 @@ mod sockets;
 mod tunnel;
 mod uplink;
 
-pub use control::{Network, connection_owner, end_router, tunnel_key};
+pub use control::{Network, connection_owner, end_ingress, end_router, ingress_socket, tunnel_key};
+pub use dialer::{InstanceDialer, open_router_link};
+pub use floating::FloatingIp;
 pub use links::Link;
 pub use plan::{
     DOMAIN, Peer, Plan, PlannedEndpoint, PlannedInstance, Readiness, Release, Uplink, host_name,

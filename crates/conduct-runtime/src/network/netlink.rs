@@ -1,4 +1,5 @@
-//! Messages of netlink, for what `ip` and `nft` do not cover: flows, logged packets, offloads and WireGuard.
+//! Messages of netlink, for what `ip` and `nft` do not cover: flows, logged packets, offloads, WireGuard
+//! and floating addresses.
 
 use std::io::{self, Read};
 

@@ -31,8 +31,11 @@ pub(super) enum Request {
     Apply(Box<(Setup, Plan)>),
     /// From a shim that has created its namespace.
     Attach(InstanceId),
-    /// A TCP socket in the router's namespace, or in that of an instance.
-    Socket(Option<InstanceId>),
+    /// A TCP socket in the namespace of an instance.
+    Socket(InstanceId),
+    /// From now on each byte is answered with a TCP socket in the router's namespace. Nothing else can be
+    /// asked, so the ingress may have this call.
+    Sockets,
     /// The instance for which the router has connected from the first address to the second.
     Caller(SocketAddr, SocketAddr),
     Status,

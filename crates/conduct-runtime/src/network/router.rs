@@ -23,8 +23,8 @@ use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::unistd::geteuid;
 use serde::{Deserialize, Serialize};
 use socket2::{Domain, Socket, Type};
-use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
+use tokio::io::{AsyncReadExt as _, Interest};
 use tokio::net::{UdpSocket, UnixListener};
 use tokio::sync::{Notify, watch};
 use tokio::task::spawn_blocking;
@@ -329,6 +329,12 @@ impl Router {
                 let result = socket.as_ref().map(drop).map_err(ToString::to_string);
                 call.send(&result, socket.as_ref().ok().map(AsFd::as_fd)).await
             }
+            Request::Sockets => loop {
+                call.0.read_u8().await?;
+                let socket = tcp_socket();
+                let result = socket.as_ref().map(drop).map_err(ToString::to_string);
+                call.send(&result, socket.as_ref().ok().map(AsFd::as_fd)).await?;
+            },
             Request::Caller(source, target) => {
                 let instance = match self.forwarder.caller((source, target)) {
                     Some(IpAddr::V4(ip)) => {
@@ -368,14 +374,12 @@ impl Router {
         }
     }
 
-    fn socket(&self, instance: Option<InstanceId>) -> io::Result<Socket> {
-        let create = || Socket::new(Domain::IPV4, Type::STREAM.nonblocking(), None);
-        let Some(instance) = instance else { return create() };
+    fn socket(&self, instance: InstanceId) -> io::Result<Socket> {
         let wanted = lock(&self.wanted);
         let found = wanted.instances.values().find(|(it, _)| it.instance == instance);
         within(
             &found.ok_or_else(|| io::Error::other("the instance does not run on this node"))?.1,
-            create,
+            tcp_socket,
         )
     }
 
@@ -657,6 +661,10 @@ impl Router {
         }
         Ok(())
     }
+}
+
+fn tcp_socket() -> io::Result<Socket> {
+    Socket::new(Domain::IPV4, Type::STREAM.nonblocking(), None)
 }
 
 /// Becomes readable when the process ends.

@@ -34,6 +34,9 @@ const UNSAVED_KINDS: &[&str] = &[
     "notifier-status",
     "alerts",
     "pushed-image",
+    "certificate-order",
+    "domain-agent",
+    "floating-address",
 ];
 
 /// The desired state. Secrets are among its objects, encrypted with the key of this cluster.

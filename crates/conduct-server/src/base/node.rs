@@ -1,10 +1,11 @@
 //! [`NodeHandle`]: how everything outside the loop of the node reaches it.
 
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use conduct_model::{BundleId, RequestId};
-use conduct_node::{Command, Event, Move, Reply, View, Why};
+use conduct_node::{Command, Event, HeldLease, LeaseWish, Move, Reply, View, Why};
 use rand::TryRng;
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot, watch};
 
@@ -47,6 +48,7 @@ pub(crate) struct NodeHandle {
     requests: mpsc::Sender<LoopRequest>,
     views: watch::Receiver<Arc<View>>,
     events: broadcast::Sender<Arc<Event>>,
+    leases: watch::Receiver<HeldLeases>,
     questions: Arc<Semaphore>,
 }
 
@@ -56,7 +58,10 @@ pub(crate) struct LoopEnds {
     pub(crate) requests: mpsc::Receiver<LoopRequest>,
     pub(crate) views: watch::Sender<Arc<View>>,
     pub(crate) events: broadcast::Sender<Arc<Event>>,
+    pub(crate) leases: watch::Sender<HeldLeases>,
 }
+
+pub(crate) type HeldLeases = BTreeMap<String, HeldLease>;
 
 impl NodeHandle {
     pub(crate) fn new(first_view: Arc<View>) -> (NodeHandle, LoopEnds) {
@@ -64,8 +69,9 @@ impl NodeHandle {
         let (new_views, views) = watch::channel(first_view);
         let (events, _) = broadcast::channel(EVENTS_MAX);
         let questions = Arc::new(Semaphore::new(QUESTIONS_MAX));
-        let handle = NodeHandle { requests, views, events: events.clone(), questions };
-        (handle, LoopEnds { requests: received, views: new_views, events })
+        let (new_leases, leases) = watch::channel(HeldLeases::new());
+        let handle = NodeHandle { requests, views, events: events.clone(), leases, questions };
+        (handle, LoopEnds { requests: received, views: new_views, events, leases: new_leases })
     }
 
     pub(crate) async fn command(&self, id: RequestId, command: Command) -> Result<Reply, NodeGone> {
@@ -121,6 +127,16 @@ impl NodeHandle {
         let settled = views.wait_for(|view| view.is_settled());
         // When other nodes are late, or the daemon stops, the present view has to do.
         let _ = tokio::time::timeout(SETTLING_TIME_MAX, settled).await;
+    }
+
+    /// The named leases that this node holds.
+    pub(crate) fn leases(&self) -> watch::Receiver<HeldLeases> {
+        self.leases.clone()
+    }
+
+    pub(crate) async fn wish_lease(&self, name: &str, wish: Option<LeaseWish>) {
+        // A node that has ended holds no lease.
+        let _ = self.command(random_id(), Command::WishLease { name: name.to_owned(), wish }).await;
     }
 
     /// Events from now on.

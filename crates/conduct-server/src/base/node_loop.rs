@@ -96,6 +96,7 @@ pub(crate) struct EffectHandlers {
     pub(crate) confirm_archive: Box<dyn Fn(&ArchiveEvent) + Send>,
     pub(crate) events: broadcast::Sender<Arc<Event>>,
     pub(crate) views: watch::Sender<Arc<View>>,
+    pub(crate) leases: watch::Sender<crate::base::node::HeldLeases>,
 }
 
 /// A node after its first step.
@@ -372,6 +373,10 @@ impl NodeLoop {
                     let _ = waiting.send(reply);
                 }
             }
+            Effect::Lease { name, held } => self.handlers.leases.send_modify(|all| match held {
+                Some(held) => _ = all.insert(name, held),
+                None => _ = all.remove(&name),
+            }),
             Effect::Arm(at) => self.timer = at,
             Effect::End(end) => self.end = Some(end),
         }

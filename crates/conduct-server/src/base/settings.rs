@@ -2,13 +2,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::num::NonZeroU16;
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
 use conduct_client::ReleaseKey;
+use conduct_ingress::Purpose;
 use conduct_model::{AddressRange, Roles, Span};
 use conduct_node::{Duty, Profile, RoleMatching};
 use conduct_runtime::{IsolationPolicy, LimitPolicy, NetworkMode};
@@ -103,9 +103,7 @@ impl Settings {
 
     /// The ports that the daemon listens on, which no bundle gets.
     pub fn own_ports(&self) -> BTreeSet<u16> {
-        let ingress = self.ingress.iter();
-        let ingress =
-            ingress.flat_map(|it| [it.port, it.status_port].into_iter().chain(it.https_port));
+        let ingress = self.ingress.iter().flat_map(|it| it.own_ports().map(|(port, _)| port));
         [self.cluster_port, self.control_port, self.status_port, self.locator_port, self.dns_port]
             .into_iter()
             .chain([self.tunnel_port])
@@ -115,10 +113,13 @@ impl Settings {
             .collect()
     }
 
-    /// Ports of this node, which no bundle gets. Only an ingress opens ports for bundles.
-    pub(crate) fn reserved_ports(&self) -> BTreeSet<NonZeroU16> {
-        let own = self.own_ports().into_iter().filter(|_| self.ingress.is_some());
-        own.filter_map(NonZeroU16::new).collect()
+    /// The ports for browsers, which a project can have as long as there is no domain.
+    pub(crate) fn public_ports(&self) -> BTreeSet<u16> {
+        self.ingress
+            .iter()
+            .flat_map(IngressSettings::public_ports)
+            .map(|(at, _)| at.port())
+            .collect()
     }
 
     pub(crate) fn archive_folder(&self) -> PathBuf {
@@ -171,10 +172,44 @@ pub(crate) fn machine_addresses() -> impl Iterator<Item = IpAddr> {
 pub struct IngressSettings {
     pub ip: IpAddr,
     pub port: u16,
-    pub status_port: u16,
-    /// Only with a certificate.
-    pub https_port: Option<u16>,
+    pub https_port: u16,
+    /// Where the ports for browsers are open, if anywhere.
+    pub public_ip: Option<IpAddr>,
+    /// 0 is none.
+    pub public_port: u16,
+    pub public_https_port: u16,
     pub proxy: conduct_ingress::Settings,
+}
+
+impl IngressSettings {
+    /// At its own address, and always open.
+    pub fn own_ports(&self) -> [(u16, Purpose); 3] {
+        [
+            (self.port, Purpose::Http { https_port: self.https_port, is_public: false }),
+            (self.https_port, Purpose::Https { is_public: false }),
+            (self.proxy.status_port, Purpose::Status),
+        ]
+    }
+
+    /// Without those that cannot be open beside an own port.
+    pub(crate) fn public_ports(&self) -> Vec<(SocketAddr, Purpose)> {
+        let Some(ip) = self.public_ip else { return Vec::new() };
+        let overlaps = ip == self.ip || ip.is_unspecified() || self.ip.is_unspecified();
+        let is_free =
+            |port| port != 0 && !(overlaps && self.own_ports().iter().any(|it| it.0 == port));
+        let ports = [
+            (
+                self.public_port,
+                Purpose::Http { https_port: self.public_https_port, is_public: true },
+            ),
+            (self.public_https_port, Purpose::Https { is_public: true }),
+        ];
+        ports
+            .into_iter()
+            .filter(|it| is_free(it.0))
+            .map(|(port, it)| ((ip, port).into(), it))
+            .collect()
+    }
 }
 
 /// What instances may use together. `None` is measured on the machine.

@@ -7,7 +7,6 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use conduct_ingress::{Dialer, PortSockets};
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 
 use crate::base::process::{store_socket, take_stored_sockets};
@@ -37,9 +36,6 @@ pub fn get_from_daemon(state_dir: &Path, path: &str) -> anyhow::Result<String> {
 /// `PID:control=5,status=6,locator=7`. The process number shows that they are meant for this process.
 pub(crate) const SOCKETS_VARIABLE: &str = "CONDUCT_SOCKETS";
 
-/// The names of sockets for TCP ports of bundles begin with this.
-const PORT: &str = "port-";
-
 /// The sockets that callers connect to. During an upgrade, and a restart by systemd, they stay open, and
 /// callers wait in the kernel's queue until the next program accepts them.
 #[derive(Debug)]
@@ -47,27 +43,6 @@ pub struct Sockets {
     pub(crate) control: TcpListener,
     pub(crate) status: TcpListener,
     pub(crate) locator: TcpListener,
-    pub(crate) ingress: Option<IngressSockets>,
-}
-
-#[derive(Debug)]
-pub(crate) struct IngressSockets {
-    http: TcpListener,
-    https: Option<TcpListener>,
-    status: TcpListener,
-    ports: PortSockets,
-}
-
-impl IngressSockets {
-    pub(crate) fn open(&self, dialer: Dialer) -> std::io::Result<conduct_ingress::Sockets> {
-        Ok(conduct_ingress::Sockets {
-            http: async_listener(&self.http)?,
-            https: self.https.as_ref().map(async_listener).transpose()?,
-            status: async_listener(&self.status)?,
-            ports: self.ports.clone(),
-            dialer,
-        })
-    }
 }
 
 pub(crate) fn async_listener(listener: &TcpListener) -> std::io::Result<tokio::net::TcpListener> {
@@ -100,24 +75,8 @@ impl Sockets {
         let ip = settings.local_ip();
         let status = open("status", "status service", ip, settings.status_port)?;
         let locator = open("locator", "service locator", ip, settings.locator_port)?;
-        let ingress = match &settings.ingress {
-            Some(ingress) => {
-                let mut open = |name: &str, port| open(name, "ingress", ingress.ip, port);
-                let https = ingress.https_port.map(|port| open("ingress-tls", port));
-                Some(IngressSockets {
-                    http: open("ingress", ingress.port)?,
-                    https: https.transpose()?,
-                    status: open("ingress-status", ingress.status_port)?,
-                    ports: PortSockets::default(),
-                })
-            }
-            None => None,
-        };
-        if let Some(ingress) = &ingress {
-            inherited.take_ports(&ingress.ports);
-        }
         inherited.close_all();
-        Ok(Sockets { control, status, locator, ingress })
+        Ok(Sockets { control, status, locator })
     }
 
     /// Keeps the sockets open for the next program in this process. Returns the value of
@@ -142,17 +101,7 @@ impl Sockets {
     fn each<E>(&self, mut keep: impl FnMut(&str, &TcpListener) -> Result<(), E>) -> Result<(), E> {
         keep("control", &self.control)?;
         keep("status", &self.status)?;
-        keep("locator", &self.locator)?;
-        if let Some(ingress) = &self.ingress {
-            keep("ingress", &ingress.http)?;
-            keep("ingress-status", &ingress.status)?;
-            if let Some(https) = &ingress.https {
-                keep("ingress-tls", https)?;
-            }
-            let ports = &ingress.ports;
-            ports.each(|port, listener| keep(&format!("{PORT}{port}"), listener))?;
-        }
-        Ok(())
+        keep("locator", &self.locator)
     }
 }
 
@@ -190,16 +139,6 @@ impl Inherited {
         };
         let parts = parts.split(',').map(part);
         parts.collect::<Option<_>>().map(Inherited)
-    }
-
-    fn take_ports(&mut self, ports: &PortSockets) {
-        let names: Vec<String> = self.0.iter().map(|(name, _)| name.clone()).collect();
-        for name in names {
-            let port = name.strip_prefix(PORT).and_then(|port| port.parse().ok());
-            if let Some((port, listener)) = port.zip(self.take(&name)) {
-                ports.put(port, listener);
-            }
-        }
     }
 
     fn close_all(&mut self) {

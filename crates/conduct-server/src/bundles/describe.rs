@@ -107,7 +107,7 @@ fn bundle_config(descriptor: &Descriptor) -> BundleConfig {
         let endpoint = BundleEndpoint {
             bind_protocol: it.protocol.clone(),
             service_name: it.service_name.clone(),
-            acls,
+            acls: acls.map(|it| it.into_iter().map(Acl::masked).collect()),
         };
         (name.clone(), endpoint)
     };

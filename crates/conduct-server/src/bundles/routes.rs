@@ -26,6 +26,7 @@ use crate::base::openapi::{List, Rendered};
 use crate::base::route::Route;
 use crate::bundles::describe::describe_bundle;
 use crate::bundles::transfers::{OpenArchive, Transfers};
+use crate::domains::routes::problems_of;
 use crate::instances::checks::add_checks;
 use crate::services::claims;
 use crate::services::proxies::{clashes_of, held_ports_of};
@@ -315,10 +316,11 @@ fn describe(view: &View, id: BundleId, command: &Command) -> String {
 async fn why(app: App, caller: Caller, Path(name): Path<String>) -> Result<Json<Why>, ApiError> {
     let (view, bundle) = app.bundle(&caller, &name).await?;
     let descriptor = view.bundles.get(&bundle).and_then(|it| it.descriptor.as_deref());
-    let clashes = descriptor.map(|it| clashes_of(&view, it, &app.settings.reserved_ports()));
+    let clashes = descriptor.map(|it| clashes_of(&view, it, &app.settings));
     let mut answer = Why {
         bundle_id: bundle.to_string(),
         clashes: clashes.unwrap_or_default(),
+        domains: descriptor.map(|it| problems_of(&app, &view, it)).unwrap_or_default(),
         ..Why::default()
     };
     // At once: each may wait for a silent node nearly as long as a client waits.

@@ -1,6 +1,6 @@
 //! Loading bundles: from the body of a request to a record that the cluster keeps.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -25,6 +25,7 @@ use crate::base::app::App;
 use crate::base::caller::{Author, Caller, Role};
 use crate::base::error::{ApiError, with_causes};
 use crate::base::route::Route;
+use crate::base::settings::Settings;
 use crate::bundles::multipart::Form;
 use crate::bundles::routes::change_bundle;
 use crate::bundles::transfers::{Transfers, Upload, UploadError};
@@ -109,7 +110,7 @@ async fn receive(
 
     let described = read_confs(form, CONF_BYTES_MAX).await?;
     if let Some(conf) = &described {
-        check_rights(&view, &app.settings.own_ports(), &caller, conf, query)?;
+        check_rights(&view, &app.settings, &caller, conf, query)?;
         check_room(&view, conf)?;
     }
     let archives = receive_archives(app, form).await?;
@@ -186,7 +187,7 @@ pub(crate) async fn store(
     let is_trusted = trusts(&caller, query) || known.is_some_and(|it| it.is_trusted);
     let is_scoped =
         (is_team(&latest, &caller) || query.scoped) && known.is_none_or(|it| it.is_scoped);
-    let (own_ports, staged) = (app.settings.own_ports(), Arc::clone(app.part::<Staged>()));
+    let (settings, staged) = (app.settings.clone(), Arc::clone(app.part::<Staged>()));
     let finish = move || {
         let (texts, layers) = read_archives(&bundle, configuration.as_ref())?;
         let conf = parse(&texts)?;
@@ -194,7 +195,7 @@ pub(crate) async fn store(
             let text = "bundleConf and bundleConfOverlay differ from those in the archives";
             return Err(ApiError::malformed(text));
         }
-        check_rights(&latest, &own_ports, &owner, &conf, query)?;
+        check_rights(&latest, &settings, &owner, &conf, query)?;
         staged.adopt(&Rights::of(&latest, &owner), &layers)?;
         let bundle_bytes = bundle.finish()?;
         let configuration_bytes = configuration.map(Upload::finish).transpose()?;
@@ -252,7 +253,7 @@ fn check_fixed_ports(caller: &Caller, conf: &Conf) -> Result<(), ApiError> {
 
 fn check_rights(
     view: &View,
-    own_ports: &BTreeSet<u16>,
+    settings: &Settings,
     caller: &Caller,
     conf: &Conf,
     query: LoadQuery,
@@ -283,7 +284,7 @@ fn check_rights(
         network_routes::check_team(caller, &conf.networking)?;
     }
     let bundle = descriptor(conf, &[]);
-    network_routes::check_bundle(view, own_ports, &bundle)?;
+    network_routes::check_bundle(view, settings, &bundle)?;
     claims::check(view, caller, &bundle, query.take_over)
 }
 

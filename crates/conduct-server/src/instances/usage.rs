@@ -6,7 +6,6 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::Path;
 use conduct_api::{NodeUsage, ReleaseTraffic, RolloutTraffic, Timestamp, Usage, UsagePoint, paths};
-use conduct_ingress::{Ingress, RequestCounts};
 use conduct_model::{BundleId, NodeKey, Span, Traffic, Wall};
 use conduct_net::Sender;
 use conduct_node::View;
@@ -21,9 +20,9 @@ use crate::base::openapi::List;
 use crate::base::peer_access::Need;
 use crate::base::peers::{PeerRequest, ask_nodes, reachable};
 use crate::base::route::Route;
+use crate::ingress::metrics::{RequestCounts, RequestMetrics};
 use crate::instances::history::{History, HistoryRequest, SLOT_MILLIS, Sample, Slot, Subject};
 use crate::nodes::members;
-use crate::services::ingress::ingress_of;
 use crate::volumes::routes::allowed_id;
 use crate::{projects, rollouts};
 
@@ -95,7 +94,7 @@ pub(crate) async fn record_usage(app: App) {
     loop {
         match app.call(app.own, ReadUsage).await {
             Ok(usage) => {
-                let requests = ingress_of(&app).map(Ingress::request_counts).unwrap_or_default();
+                let requests = app.part::<RequestMetrics>().request_counts();
                 let after = Reading { usage, requests };
                 if let Some(before) = &before {
                     let samples = samples_between(&app.node.latest_view(), before, &after);

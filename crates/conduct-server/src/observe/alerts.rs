@@ -8,7 +8,6 @@ use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
 use conduct_api::{Alert, Timestamp, paths};
-use conduct_ingress::Ingress;
 use conduct_model::Wall;
 use conduct_net::Sender;
 use conduct_node::{Command, Duty, Object, QuarantineReason, Status, View};
@@ -24,11 +23,12 @@ use crate::base::openapi::List;
 use crate::base::peer_access::Need;
 use crate::base::peers::{PeerRequest, reachable};
 use crate::base::route::Route;
+use crate::domains::routes::{DomainAlert, domain_alerts};
+use crate::ingress::metrics::RequestMetrics;
 use crate::nodes::identity::Keyring;
 use crate::nodes::losses::{Risk, risks};
 use crate::observe::log_targets::progress::Progress;
 use crate::observe::metrics::{Metrics, OwnVolume, missing_instances, own_volumes};
-use crate::services::ingress::ingress_of;
 use crate::services::network::broken_tunnels;
 
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -197,6 +197,7 @@ struct Readings {
     volumes: Vec<OwnVolume>,
     failing_log_targets: Vec<String>,
     certificate_end: Wall,
+    domains: Vec<DomainAlert>,
     trends: BTreeMap<Series, f64>,
 }
 
@@ -207,6 +208,7 @@ impl Readings {
             down_members: down.map(|(key, _)| host_of(view, *key)).collect(),
             loss_risks: risks(view),
             certificate_end: app.part::<Keyring>().identity().validity().end(),
+            domains: if view.is_first_voter() { domain_alerts(app, view) } else { Vec::new() },
             ..Readings::default()
         };
         for (id, bundle) in &view.bundles {
@@ -222,7 +224,7 @@ impl Readings {
         own_volumes(app, view, &app.part::<Metrics>().usage())
             .into_iter()
             .for_each(|it| readings.add_volume(it));
-        for it in ingress_of(app).into_iter().flat_map(Ingress::request_counts) {
+        for it in app.part::<RequestMetrics>().request_counts() {
             for (trend, count) in [(Trend::Requests, it.requests), (Trend::Errors, it.errors)] {
                 readings.trends.insert((trend, it.bundle.clone(), it.digest.clone()), count as f64);
             }
@@ -301,6 +303,9 @@ impl Checker {
 
         for member in readings.down_members.iter().map(String::as_str) {
             of_cluster.insert(("NodeDown", member), (30, format!("The node {member} is down.")));
+        }
+        for DomainAlert { name, domain, seconds, message } in &readings.domains {
+            of_cluster.insert((*name, domain.as_str()), (*seconds, message.clone()));
         }
         let mut costs: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
         for (member, risk) in &readings.loss_risks {

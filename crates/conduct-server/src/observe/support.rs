@@ -20,6 +20,7 @@ use crate::base::peers::{PeerRequest, ask_nodes, reachable};
 use crate::base::route::Route;
 use crate::base::secrets_key::SecretsKey;
 use crate::bundles::describe::describe_bundle;
+use crate::domains::store::CERTIFICATES;
 use crate::instances::logs::newest_lines;
 use crate::observe::alerts::firing;
 use crate::observe::event_store::{EventRequest, EventStore};
@@ -123,7 +124,10 @@ async fn collect(app: App, caller: Caller) -> Result<List<SupportFile>, ApiError
 /// The forms in which the secrets of the cluster may appear in a text, the longest first.
 fn secret_texts(view: &View, key: &SecretsKey) -> Vec<String> {
     let mut texts = BTreeSet::new();
-    for (name, secret) in view.objects.iter::<Secret>() {
+    // A certificate has the name of its domain, which the reader needs. No text has its key.
+    for (name, secret) in
+        view.objects.iter::<Secret>().filter(|(name, _)| !name.starts_with(CERTIFICATES))
+    {
         let value =
             Secret::parse_name(name).and_then(|(id, _)| key.decrypt(&id, &secret.encrypted));
         add_forms(&value.unwrap_or_default(), &mut texts);

@@ -4,10 +4,11 @@
 //! A token with a scope can claim only names that its scope covers, or that it has a [`Grant`] for.
 //! Otherwise it could take names before the team comes that they are meant for.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use axum::http::StatusCode;
-use conduct_model::{Acl, BundleId, HttpRule, PathMatch};
+use conduct_model::{Acl, BundleId, HostPattern, HttpRule, PathMatch};
 use conduct_node::{
     Claim, ClaimedName as Name, Command, Descriptor, Endpoint, Owners, Refusal, View, covers,
     matches,
@@ -95,6 +96,31 @@ pub(crate) fn names_of(bundle: &Descriptor) -> Vec<Name> {
         names.extend(acl.tcp.into_iter().map(Name::Port));
     }
     names
+}
+
+/// The rules of a bundle whose hosts get certificates.
+pub(crate) fn domain_rules(bundle: &Descriptor) -> impl Iterator<Item = HttpRule> {
+    // Most bundles have none, and this runs for each view.
+    let endpoints = bundle.endpoints.values().filter(|it| it.acls.contains(r#""https""#));
+    let acls = endpoints.filter_map(|it| read_acls(it).ok()).flatten();
+    acls.flat_map(|it| it.http).filter(|it| it.domain().is_some())
+}
+
+/// The bundles that run or should.
+pub(crate) fn running(view: &View) -> impl Iterator<Item = &Descriptor> {
+    let running = view.bundles.values().filter(|it| it.scale() > 0 || !it.instances.is_empty());
+    running.filter_map(|it| it.descriptor.as_deref())
+}
+
+/// The domains that need a certificate, each with the names of its bundles.
+pub(crate) fn wanted_domains(view: &View) -> BTreeMap<HostPattern, BTreeSet<&str>> {
+    let mut domains: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+    for bundle in running(view) {
+        for host in domain_rules(bundle).filter_map(|it| it.domain().cloned()) {
+            domains.entry(host).or_default().insert(bundle.name.as_str());
+        }
+    }
+    domains
 }
 
 /// The bundles that have claimed their names.

@@ -1,10 +1,9 @@
-//! How callers reach services: the ingress and other proxies, the network of containers, the locator and DNS,
+//! How callers reach services: proxies, the network of containers, the locator and DNS,
 //! and which system owns a name.
 
 pub(crate) mod claims;
 pub(crate) mod dns;
 pub(crate) mod external;
-pub(crate) mod ingress;
 pub(crate) mod locator;
 pub(crate) mod network;
 pub(crate) mod network_routes;
@@ -18,7 +17,6 @@ use crate::base::setup::Setup;
 use crate::services::locator::Locator;
 use crate::services::proxies::{HeldPorts, Proxies};
 
-/// The ingress starts later, with the other servers.
 pub(crate) fn start(setup: &mut Setup) -> anyhow::Result<()> {
     let Shared { settings, node, .. } = &setup.app;
     // The cluster does not need this server, so a port in use must not fail an upgrade.

@@ -33,8 +33,7 @@ use crate::base::peer_server::PeerServer;
 use crate::base::peers::PeerRequest;
 use crate::base::settings::{Settings, machine_addresses};
 use crate::services::claims::read_acls;
-use crate::services::ingress::is_silent;
-use crate::services::proxies::Proxies;
+use crate::services::proxies::{Proxies, reserved_ports};
 
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// The machine can get new addresses, which instances must not reach.
@@ -134,6 +133,11 @@ fn tunnel_endpoint(
     Some(SocketAddr::new(address.ip().to_canonical(), member.tunnel?.port))
 }
 
+/// Whether not even the kernel of its machine answers.
+pub(crate) fn is_silent(member: &MemberView) -> bool {
+    matches!(member.status, Status::Unreachable | Status::Down)
+}
+
 fn is_core(member: &MemberView) -> bool {
     member.duty != Some(Duty::Agent)
 }
@@ -210,12 +214,22 @@ fn plan(
     let mut bundles: Vec<_> = view.bundles.iter().filter(|(id, it)| !is_history(*id, it)).collect();
     // Of two systems that publish the same port, the one that was loaded first keeps it.
     bundles.sort_by_key(|(_, it)| loaded_at(it));
-    let planner = Planner { view, settings, subnets: &subnets, owners: view.owners() };
+    let planner = Planner {
+        view,
+        settings,
+        subnets: &subnets,
+        owners: view.owners(),
+        reserved: reserved_ports(view, settings),
+    };
     let releases =
         bundles.iter().filter_map(|(id, it)| Some(planner.release(**id, it.descriptor.as_ref()?)));
     let releases: Vec<Release> = releases.collect();
 
-    let ingress = settings.ingress.iter().flat_map(|it| [it.port].into_iter().chain(it.https_port));
+    let ingress = settings
+        .ingress
+        .iter()
+        .flat_map(|it| [it.port, it.https_port])
+        .chain(settings.public_ports());
     let mut public_ports: BTreeSet<_> = ingress.map(|it| (Transport::Tcp, it)).collect();
     for descriptor in view
         .bundles
@@ -233,8 +247,7 @@ fn plan(
     }
     // Otherwise a service could open the way to a port of the daemon by publishing its number.
     let ingress = settings.ingress.as_ref();
-    let is_ingress =
-        |port| ingress.is_some_and(|it| it.port == port || it.https_port == Some(port));
+    let is_ingress = |port| ingress.is_some_and(|it| it.port == port || it.https_port == port);
     let own_ports = settings.own_ports();
     public_ports.retain(|(_, port)| {
         is_ingress(*port) || !(own_ports.contains(port) || settings.endpoint_ports.contains(port))
@@ -271,7 +284,7 @@ fn plan(
 }
 
 /// A node that is open to the internet is so over IPv6 too. One with a private address stays private.
-fn public_ips(chosen: IpAddr, machine: &[IpAddr]) -> Vec<IpAddr> {
+pub(crate) fn public_ips(chosen: IpAddr, machine: &[IpAddr]) -> Vec<IpAddr> {
     let others = machine.iter().copied();
     match chosen {
         // A response over UDP has to come from the address that was called, so each has its own socket.
@@ -288,6 +301,7 @@ struct Planner<'a> {
     settings: &'a Settings,
     subnets: &'a BTreeMap<NodeKey, Subnet>,
     owners: Owners<'a>,
+    reserved: BTreeSet<std::num::NonZeroU16>,
 }
 
 impl Planner<'_> {
@@ -371,6 +385,7 @@ impl Planner<'_> {
                 let public = read_acls(endpoint).into_iter().flatten().flat_map(|it| it.tcp);
                 let public = public.filter(|it| {
                     !ingress.proxy.send_proxy.contains(it)
+                        && !self.reserved.contains(it)
                         && self.owners.allow(&ClaimedName::Port(*it), descriptor)
                 });
                 ports.extend(public.map(|it| PublishedPort {

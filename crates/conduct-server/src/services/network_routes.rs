@@ -20,7 +20,8 @@ use crate::base::error::{ApiError, SourceError, with_causes};
 use crate::base::openapi::List;
 use crate::base::peers::reachable;
 use crate::base::route::Route;
-use crate::services::claims::Grant;
+use crate::base::settings::Settings;
+use crate::services::claims::{Grant, domain_rules, running};
 use crate::services::network::Links;
 
 const NETWORKS_MAX: usize = 256;
@@ -51,11 +52,6 @@ pub(crate) fn routes() -> Vec<Route> {
              seconds.",
         ),
     ]
-}
-
-fn running(view: &View) -> impl Iterator<Item = &Descriptor> {
-    let running = view.bundles.values().filter(|it| it.scale() > 0 || !it.instances.is_empty());
-    running.filter_map(|it| it.descriptor.as_deref())
 }
 
 /// The names of the running services in a shared network.
@@ -185,11 +181,10 @@ pub(crate) fn check_team(caller: &Caller, networking: &Networking) -> Result<(),
     })
 }
 
-/// Refuses external networks that the bundle may not join, and ports that are taken. `own_ports` are
-/// those of the daemon.
+/// Refuses external networks that the bundle may not join, and ports that are taken.
 pub(crate) fn check_bundle(
     view: &View,
-    own_ports: &BTreeSet<u16>,
+    settings: &Settings,
     bundle: &Descriptor,
 ) -> Result<(), ApiError> {
     let networks = bundle.networking.networks.iter();
@@ -200,7 +195,9 @@ pub(crate) fn check_bundle(
         let text = format!("port {port}/{transport} belongs to {owner}\npublish another port");
         Err(ApiError::new(StatusCode::CONFLICT, "name-taken", text))
     };
-    let direct: BTreeSet<_> = direct_ports(bundle).collect();
+    check_public_ports(view, &settings.public_ports(), bundle)?;
+    let (direct, own_ports): (BTreeSet<_>, _) =
+        (direct_ports(bundle).collect(), settings.own_ports());
     if let Some(port) = direct.iter().find(|(_, port)| own_ports.contains(port)) {
         return taken(*port, "conductd");
     }
@@ -213,6 +210,44 @@ pub(crate) fn check_bundle(
         }
     }
     Ok(())
+}
+
+/// Either the domains of all projects have the ports for browsers, or the proxy of one project.
+fn check_public_ports(
+    view: &View,
+    ports: &BTreeSet<u16>,
+    bundle: &Descriptor,
+) -> Result<(), ApiError> {
+    let domain = |bundle| domain_rules(bundle).next()?.domain().cloned();
+    let port = |bundle| machine_ports(bundle).find(|it| ports.contains(it));
+    let others = || running(view).filter(|it| it.system.name != bundle.system.name);
+    let publisher = domain(bundle)
+        .and_then(|own| others().find_map(|it| Some((&it.system.name, port(it)?, own.clone()))));
+    let text = if let Some((project, port, domain)) = publisher {
+        format!(
+            "the domain {domain} needs port {port}, which the project {project} publishes\n\
+             give that project x-conduct.domains in the place of this port, and apply it first"
+        )
+    } else if let Some((port, domain)) =
+        port(bundle).and_then(|it| Some((it, others().find_map(domain)?)))
+    {
+        format!(
+            "port {port} serves the domains of the cluster, such as {domain}\n\
+             give the service x-conduct.domains in the place of this port, or publish another port"
+        )
+    } else {
+        return Ok(());
+    };
+    Err(ApiError::new(StatusCode::CONFLICT, "name-taken", text))
+}
+
+/// The TCP ports that a bundle needs on machines, whoever opens them.
+pub(crate) fn machine_ports(bundle: &Descriptor) -> impl Iterator<Item = u16> {
+    let published =
+        direct_ports(bundle).chain(ingress_ports(bundle)).filter(|it| it.0 == Transport::Tcp);
+    let bound =
+        bundle.endpoints.values().filter(|it| !bundle.has_own_network && it.protocol != "udp");
+    published.map(|(_, port)| port).chain(bound.map(|it| it.bind_port))
 }
 
 fn direct_ports(bundle: &Descriptor) -> impl Iterator<Item = (Transport, u16)> {

@@ -32,7 +32,8 @@ use crate::base::node::{NodeHandle, random_id};
 use crate::base::peer_access::Need;
 use crate::base::peers::{PeerRequest, ask_nodes, reachable};
 use crate::base::route::Route;
-use crate::services::claims::{acls_of, name_of_rule, read_acls};
+use crate::base::settings::Settings;
+use crate::services::claims::{acls_of, domain_rules, name_of_rule, read_acls, running};
 
 pub(crate) fn routes() -> Vec<Route> {
     vec![
@@ -69,7 +70,7 @@ async fn list(app: App, caller: Caller) -> Result<Json<Routes>, ApiError> {
     app.settled.cancelled().await;
     let view = app.view().await?;
     let mut endpoints = exposed_endpoints(&view, false);
-    let mut table = RoutingTable::new(&endpoints, &app.settings.reserved_ports());
+    let mut table = RoutingTable::new(&endpoints, &reserved_ports(&view, &app.settings));
     if !caller.sees_all() {
         endpoints.retain(|it| caller.sees(it.id.bundle.as_str()));
         table.clashes.retain(|it| endpoints.iter().any(|own| it.affects(own.id.bundle.as_str())));
@@ -100,7 +101,7 @@ fn render(exposed: &ExposedEndpoint) -> conduct_api::ExposedEndpoint {
         system_version: exposed.system.version.to_string(),
         loaded_at: Timestamp(exposed.loaded_at),
         endpoint: exposed.id.endpoint.to_string(),
-        acls: exposed.acls.iter().map(Acl::from).collect(),
+        acls: exposed.acls.iter().map(|it| Acl::from(it).masked()).collect(),
         servers: servers.collect(),
         is_wanted: exposed.is_wanted,
         rate_limit: exposed.rate_limit.map(|it| conduct_api::RateLimit {
@@ -199,6 +200,7 @@ fn exposed_endpoint(
         acls: read_acls(endpoint)?,
         instances: instances.collect(),
         is_wanted: view.bundles[&id].scale() > 0,
+        is_awaited: false,
         share: share(view, id)
             .or_else(|| view.autoscaling(descriptor)?.request_millis.map(|_| Share::default())),
         rate_limit: view.objects.get(&descriptor.name),
@@ -217,13 +219,19 @@ fn share(view: &View, bundle: BundleId) -> Option<Share> {
     Some(Share { numbers, is_sticky })
 }
 
+/// Ports of this node, which no bundle gets. Only an ingress opens ports for bundles.
+pub(crate) fn reserved_ports(view: &View, settings: &Settings) -> BTreeSet<NonZeroU16> {
+    let own = settings.own_ports().into_iter().filter(|_| settings.ingress.is_some());
+    let mut public = settings.public_ports();
+    if !public.is_empty() && running(view).all(|it| domain_rules(it).next().is_none()) {
+        public.clear();
+    }
+    own.chain(public).filter_map(NonZeroU16::new).collect()
+}
+
 /// What a bundle claims and other bundles have, in sentences.
-pub(crate) fn clashes_of(
-    view: &View,
-    bundle: &Descriptor,
-    reserved: &BTreeSet<NonZeroU16>,
-) -> Vec<String> {
-    let table = RoutingTable::new(&exposed_endpoints(view, false), reserved);
+pub(crate) fn clashes_of(view: &View, bundle: &Descriptor, settings: &Settings) -> Vec<String> {
+    let table = RoutingTable::new(&exposed_endpoints(view, false), &reserved_ports(view, settings));
     let clashes = table.clashes.iter().filter(|clash| clash.affects(&bundle.name));
     clashes
         .map(ToString::to_string)
@@ -275,8 +283,12 @@ impl PeerRequest for HeldPorts {
             let of_ingress = ip.filter(|_| transport == Transport::Tcp).map(|ip| (ip, port).into());
             let address = closed.map(|it| it.1).or(of_ingress);
             let listener = address.and_then(|it| other_listener(transport, it));
-            let listener =
-                listener.filter(|it| closed.is_some() || !it.starts_with("conduct-router"));
+            let is_own = |it: &String| {
+                ["router", "sockets", "ingress"]
+                    .iter()
+                    .any(|own| it.starts_with(&format!("conduct-{own}")))
+            };
+            let listener = listener.filter(|it| closed.is_some() || !is_own(it));
             Some((port, listener.or(closed.map(|it| format!("another program ({})", it.2)))?))
         };
         let ports = self.0.into_iter().take(PORTS_MAX);

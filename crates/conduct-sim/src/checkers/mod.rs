@@ -5,6 +5,7 @@
 //! `rules` there. A new file is added twice below. Then plant a bug that the rule must notice
 //! (`bugs.rs`, `tests/planted.rs`).
 
+mod addresses;
 mod agents;
 mod decisions;
 mod durability;
@@ -31,6 +32,7 @@ use self::rules::Rules;
 use crate::world::Rule;
 
 const PROMISES: &[fn(&mut Rules)] = &[
+    addresses::rules,
     agents::rules,
     decisions::rules,
     durability::rules,

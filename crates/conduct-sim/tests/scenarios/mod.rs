@@ -1,5 +1,6 @@
 //! What a cluster must survive. All rules are checked in every scenario.
 
+mod addresses;
 mod agents;
 mod clocks;
 mod commands;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use conduct_api::{Forwarding, LogContent, LogLevel, LogStream, LogTargetAccess};
-use conduct_ingress::{Ingress, Tracer};
+use conduct_ingress::Tracer;
 use conduct_model::BundleId;
 use conduct_node::{EventKind, View};
 use conduct_runtime::{Spool, SpoolBatch, SpoolSettings};
@@ -29,11 +29,11 @@ use crate::base::app::{App, host_of};
 use crate::base::clock;
 use crate::base::first_voter::{LOOK_INTERVAL, retry_delay};
 use crate::base::log::DaemonLog;
+use crate::ingress::routing::Traces;
 use crate::observe::event_store::{EventStore, StoredEvent};
 use crate::observe::events::{event_line, is_reported_by_all};
 use crate::observe::log_targets::routes::{LogTarget, access_of, secret_version};
 use crate::services::claims::LOG_STORE_SERVICE;
-use crate::services::ingress::ingress_of;
 use crate::services::locator::Locator;
 
 /// Between two looks for new lines.
@@ -48,7 +48,7 @@ const FOLDER: &str = "log-targets";
 
 /// Runs a task for each target, until the daemon stops.
 pub(super) async fn run(app: App) {
-    let tracer = ingress_of(&app).map(Ingress::tracer).unwrap_or_default();
+    let tracer = Arc::clone(&app.part::<Traces>().tracer);
     let state = (app.node.clone(), Arc::clone(&tracer));
     let spans = supervise("spans", state, |(node, tracer)| spans::record(node, tracer));
     let _spans = AbortOnDropHandle::new(spans);
@@ -76,7 +76,10 @@ pub(super) async fn run(app: App) {
             .values()
             .map(|it| &it.settings)
             .filter(|it| it.content.contains(&LogContent::Traces));
-        tracer.set_percent(traced.map(|it| it.trace_percent).max());
+        let percent = traced.map(|it| it.trace_percent).max();
+        app.part::<Traces>()
+            .percent
+            .send_if_modified(|it| std::mem::replace(it, percent) != percent);
         sleep(LOOK_INTERVAL).await;
         app.part::<Progress>().retain(&targets);
         let names = Some(targets.into_keys().collect::<Vec<_>>());

@@ -45,8 +45,8 @@ fn span(view: &View, event: &Event) -> Option<TraceSpan> {
             end: time(event.at),
             is_error,
             attributes: vec![
-                ("conduct.digest", bundle.to_string().into()),
-                ("conduct.instance", instance.to_string().into()),
+                ("conduct.digest".into(), bundle.to_string().into()),
+                ("conduct.instance".into(), instance.to_string().into()),
             ],
         })
     };
@@ -67,8 +67,8 @@ fn span(view: &View, event: &Event) -> Option<TraceSpan> {
                 end: time(event.at),
                 is_error: rollout.stage != Stage::Ended(RolloutResult::Succeeded),
                 attributes: vec![
-                    ("conduct.digest", rollout.new.to_string().into()),
-                    ("user.name", request.by.into()),
+                    ("conduct.digest".into(), rollout.new.to_string().into()),
+                    ("user.name".into(), request.by.into()),
                 ],
             })
         }

@@ -32,7 +32,6 @@ use crate::volumes::snapshots::replicas::{FileName, Kind, Replicas};
 
 const CONNECTIONS_MAX: usize = 64;
 const HTTP: HttpSettings = HttpSettings {
-    is_proxy: false,
     session_protocol: None,
     head_bytes_max: 128 * 1024,
     headers_max: 32,

@@ -1,0 +1,78 @@
+//! The threads that serve connections. Each has its own event loop, and a connection stays on one, with
+//! the connections to instances that it uses. So a request wakes no other thread.
+
+use std::cell::Cell;
+use std::io;
+use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
+
+use tokio::runtime::{Builder, Handle};
+use tokio_util::sync::{CancellationToken, DropGuard};
+
+pub(crate) const THREADS_MAX: usize = 32;
+/// A timer that is earlier than all others costs a system call. With this one, no time-out is.
+const TICK: Duration = Duration::from_millis(900);
+
+thread_local! {
+    static NUMBER: Cell<usize> = const { Cell::new(0) };
+}
+
+/// The number of this thread.
+pub(crate) fn current() -> usize {
+    NUMBER.get()
+}
+
+/// Processors that this process may use now.
+fn processors() -> usize {
+    std::thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX)
+}
+
+/// They end when this is dropped.
+pub(crate) struct Threads {
+    /// The clones of each `Arc` count the connections of the thread.
+    all: Vec<Arc<Handle>>,
+    /// More threads than processors would only interrupt each other.
+    usable: Arc<AtomicUsize>,
+    _running: DropGuard,
+}
+
+impl Threads {
+    pub(crate) fn start() -> io::Result<Threads> {
+        let (end, usable) = (CancellationToken::new(), Arc::new(AtomicUsize::new(processors())));
+        let start = |number| {
+            let runtime = Builder::new_current_thread().enable_all().build()?;
+            let (handle, end, usable) =
+                (runtime.handle().clone(), end.clone(), Arc::clone(&usable));
+            std::thread::Builder::new().name(format!("ingress-{number}")).spawn(move || {
+                NUMBER.set(number);
+                runtime.block_on(end.run_until_cancelled(async {
+                    loop {
+                        tokio::time::sleep(TICK).await;
+                        if number == 0 {
+                            usable.store(processors(), Ordering::Relaxed);
+                        }
+                    }
+                }));
+            })?;
+            Ok(Arc::new(handle))
+        };
+        let all = (0..processors()).map(start).collect::<io::Result<_>>()?;
+        Ok(Threads { all, usable, _running: end.drop_guard() })
+    }
+
+    pub(crate) fn count(&self) -> usize {
+        self.all.len()
+    }
+
+    /// The thread that accepts connections.
+    pub(crate) fn first(&self) -> &Handle {
+        &self.all[0]
+    }
+
+    /// It counts as busy with one more connection until the result is dropped.
+    pub(crate) fn least_busy(&self) -> Arc<Handle> {
+        let usable = self.all.iter().take(self.usable.load(Ordering::Relaxed));
+        Arc::clone(usable.min_by_key(|it| Arc::strong_count(it)).unwrap_or(&self.all[0]))
+    }
+}

@@ -1,0 +1,192 @@
+//! The process that serves callers. It has no privilege and can open no file: all that it has comes from its
+//! supervisor, through its standard input.
+
+use std::collections::BTreeMap;
+use std::fs::File;
+use std::io;
+use std::net::TcpListener;
+use std::os::fd::{AsFd as _, OwnedFd};
+use std::sync::{Arc, mpsc};
+use std::time::Duration;
+
+use conduct_ingress::{Dialer, Ingress, NewCounts, Ports};
+use conduct_runtime::{INGRESS_NAMES, InstanceDialer, confine_to_sockets};
+use futures_util::FutureExt as _;
+use nix::sys::prctl;
+use nix::unistd::{Gid, Uid, geteuid, setgroups, setresgid, setresuid};
+use tokio::sync::{Mutex, watch};
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::ingress::channel::{Channel, Launch, Message, OpenPorts, Report, unpack};
+
+/// Its user and group, if the daemon is root. No account, no instance and no other helper has this id.
+const WORKER_ID: u32 = 65_531;
+const REPORT_INTERVAL: Duration = Duration::from_millis(200);
+pub(super) const SIGN_OF_LIFE_INTERVAL: Duration = Duration::from_secs(2);
+const LINK_TIME_MAX: Duration = Duration::from_secs(1);
+/// How long a worker that was replaced keeps idle connections. Web sockets and tcp connections stay after that.
+const RETIRED_TIME_MAX: Duration = Duration::from_secs(3600);
+/// For requests that are under way when the supervisor ends.
+const END_TIME_MAX: Duration = Duration::from_secs(5);
+
+pub(super) async fn run(launch: Launch) -> anyhow::Result<()> {
+    prctl::set_name(INGRESS_NAMES[1])?;
+    if geteuid().is_root() {
+        let (user, group) = (Uid::from_raw(WORKER_ID), Gid::from_raw(WORKER_ID));
+        setgroups(&[])?;
+        setresgid(group, group, group)?;
+        setresuid(user, user, user)?;
+    }
+    // Other processes of its user must not read the keys of certificates.
+    prctl::set_dumpable(false)?;
+    let channel = Arc::new(Channel::new(io::stdin().as_fd().try_clone_to_owned()?)?);
+    let (new_links, links) = tokio::sync::mpsc::channel(1);
+    let ingress =
+        Arc::new(Ingress::start(launch.settings.clone(), dialer(&launch, &channel, links))?);
+    let (logs, new_logs) = mpsc::channel();
+    let logged = Arc::clone(&ingress);
+    let logger = std::thread::Builder::new()
+        .name("access-log".to_owned())
+        .spawn(move || write_log(&logged, &new_logs))?;
+    confine_to_sockets()?;
+
+    let (is_attended, is_retired) = (watch::Sender::new(false), watch::Sender::new(false));
+    let obey = async {
+        let mut sockets = BTreeMap::new();
+        while let Ok(received) = channel.receive().await {
+            let done = match received {
+                (Message::Socket(..) | Message::Ports, _) if *is_retired.borrow() => Ok(()),
+                (Message::Socket(address, _), Some(file)) => {
+                    sockets.insert(address, Arc::new(TcpListener::from(OwnedFd::from(file))));
+                    Ok(())
+                }
+                (Message::Ports, Some(file)) => unpack(file).map(|OpenPorts { open, failed }| {
+                    sockets.retain(|address, _| open.contains_key(address));
+                    let open =
+                        sockets.iter().map(|(at, socket)| (*at, (open[at], Arc::clone(socket))));
+                    ingress.set_ports(Ports { open: open.collect(), failed });
+                }),
+                (Message::Routes { .. }, Some(file)) => {
+                    unpack(file).map(|it| ingress.set_routing(it))
+                }
+                (Message::Certificates, Some(file)) => {
+                    unpack(file).map(|it| ingress.set_certificates(it))
+                }
+                (Message::AccessLog, Some(file)) => logs.send(file).map_err(io::Error::other),
+                // Nobody waits for a second answer.
+                (Message::RouterLink, file) => new_links.try_send(file).or(Ok(())),
+                (Message::Attended(is_so), _) => {
+                    ingress.set_unattended(!is_so);
+                    is_attended.send_replace(is_so);
+                    Ok(())
+                }
+                (Message::Retire, _) => {
+                    sockets.clear();
+                    ingress.set_ports(Ports::default());
+                    is_retired.send_replace(true);
+                    Ok(())
+                }
+                _ => Ok(()),
+            };
+            if let Err(error) = done {
+                tracing::error!(%error, "could not use a message of the supervisor");
+            }
+        }
+    };
+    let retire = async {
+        // The sender outlives this future.
+        let _ = is_retired.subscribe().wait_for(|it| *it).await;
+        if timeout(RETIRED_TIME_MAX, ingress.ended()).await.is_err() {
+            ingress.close_connections();
+            ingress.ended().await;
+        }
+        // For the last report.
+        sleep(REPORT_INTERVAL * 2).await;
+    };
+    tokio::select! {
+        () = obey => {}
+        () = retire => {}
+        _ = report(&ingress, &channel, &is_attended) => {}
+    }
+    ingress.set_ports(Ports::default());
+    ingress.close_connections();
+    // What takes longer is cut.
+    let _ = timeout(END_TIME_MAX, ingress.ended()).await;
+    drop(logs);
+    logger.join().map_err(|_| anyhow::anyhow!("the access log is incomplete"))
+}
+
+fn dialer(
+    launch: &Launch,
+    channel: &Arc<Channel>,
+    links: tokio::sync::mpsc::Receiver<Option<File>>,
+) -> Dialer {
+    let shared =
+        Arc::new((InstanceDialer::new(launch.range), Arc::clone(channel), Mutex::new(links)));
+    Dialer(Arc::new(move |address, client| {
+        let shared = Arc::clone(&shared);
+        Box::pin(async move {
+            let (dialer, channel, links) = &*shared;
+            let new_link = || async {
+                channel.send(&Message::RouterLink, None).await?;
+                let link = timeout(LINK_TIME_MAX, links.lock().await.recv()).await?;
+                Ok(link.flatten().ok_or(io::ErrorKind::NotConnected)?.into())
+            };
+            dialer.dial((address, client), new_link).await
+        })
+    }))
+}
+
+/// While no daemon takes reports, the counts add up here.
+async fn report(
+    ingress: &Ingress,
+    channel: &Channel,
+    is_attended: &watch::Sender<bool>,
+) -> io::Result<()> {
+    let (mut applied, mut spans) = (ingress.applied(), ingress.tracer().subscribe());
+    let (mut ticks, mut said_at) = (tokio::time::interval(REPORT_INTERVAL), Instant::now());
+    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    loop {
+        let has_changed = tokio::select! {
+            changed = applied.changed() => changed.map(|()| true).map_err(io::Error::other)?,
+            _ = ticks.tick() => false,
+        };
+        if has_changed || said_at.elapsed() >= SIGN_OF_LIFE_INTERVAL {
+            let version = *applied.borrow_and_update();
+            channel.send(&Message::Applied(version), None).await?;
+            said_at = Instant::now();
+        }
+        let traffic = ingress.traffic().take().now_or_never().unwrap_or_default();
+        if *is_attended.borrow() {
+            // A slow daemon loses the oldest spans.
+            let spans =
+                (0..spans.len()).filter_map(|_| spans.try_recv().ok()).map(Arc::unwrap_or_clone);
+            let report = Report { counts: ingress.take_counts(), traffic, spans: spans.collect() };
+            if report.counts != NewCounts::default()
+                || !report.traffic.is_empty()
+                || !report.spans.is_empty()
+            {
+                channel.send_with(&Message::Report, &report).await?;
+            }
+        }
+    }
+}
+
+/// A slow disk holds up only this thread.
+fn write_log(ingress: &Ingress, files: &mpsc::Receiver<File>) {
+    let Ok(mut file) = files.recv() else { return };
+    let mut has_failed = false;
+    loop {
+        let next = files.recv_timeout(REPORT_INTERVAL);
+        let written = ingress.write_access_log(&mut file);
+        if let (Err(error), false) = (&written, has_failed) {
+            tracing::warn!(%error, "could not write the access log");
+        }
+        has_failed = written.is_err();
+        match next {
+            Ok(next) => file = next,
+            Err(mpsc::RecvTimeoutError::Timeout) => {}
+            Err(mpsc::RecvTimeoutError::Disconnected) => return,
+        }
+    }
+}
