@@ -1,112 +1,286 @@
-//! Compares the ingress with HAProxy: same instances, same load, one core for the proxy.
+//! Compares the ingress, with its defaults, with other proxies in plain configurations.
+//!
+//! Each proxy has the first core. The callers and the instance, an nginx, share the second.
 
 use std::fs;
+use std::net::SocketAddr;
 use std::path::Path;
-use std::process::Command;
+use std::process::{Child, Command, Stdio};
 use std::time::Duration;
 
-use conduct_tests::{Bundle, Cluster, Node, eventually, figures, holds, http, run, tools};
+use conduct_tests::{Bundle, Cluster, eventually, figures, holds, run, tools};
 
-use crate::{LOAD_CORE, MEBIBYTE, report, wrk};
+use crate::wrk::{Load, run_h2load, run_wrk_with};
+use crate::{LOAD_CORE, MEBIBYTE, report};
 
-/// The core of the measured proxy.
 const PROXY_CORE: &str = "0";
-/// Both proxies are measured in turn. The median counts.
+/// The proxies are measured in turn. The median counts.
 const ROUNDS: usize = 5;
-const ROUND: Duration = Duration::from_secs(4);
+const ROUND: Duration = Duration::from_secs(2);
 const CONNECTIONS: u32 = 64;
+/// A proxy that uses less of its core was not the bottleneck.
+const BUSY_SHARE_MIN: f64 = 0.9;
+const HOST: &str = "shop.test";
+const DOMAIN: &str = "shop.localhost";
 
-#[derive(Debug, Clone, Copy)]
-struct Round {
-    per_second: f64,
-    p99_millis: f64,
-    /// Processor time of the proxy per request.
-    cpu_micros: f64,
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Way {
+    Http,
+    Https,
+    Http2,
+    Handshakes,
 }
 
-/// Also measures how much memory the ingress needs in an idle daemon.
+const CASES: [(&str, Way, &str); 7] = [
+    ("HTTP/1.1", Way::Http, "/"),
+    ("HTTP/1.1, 100 kB", Way::Http, "/large"),
+    ("HTTPS", Way::Https, "/"),
+    ("HTTPS, 100 kB", Way::Https, "/large"),
+    ("HTTP/2", Way::Http2, "/"),
+    ("HTTP/2, 100 kB", Way::Http2, "/large"),
+    ("new TLS connections", Way::Handshakes, "/"),
+];
+
+const INSTANCE: &str = r#"
+import os
+os.chdir("/tmp")
+open("large", "w").write("x" * 100_000)
+open("nginx.conf", "w").write("""daemon off; master_process off; pid pid; events { worker_connections 4096; }
+http { access_log off; keepalive_requests 1000000000; sendfile on; open_file_cache max=9;
+  client_body_temp_path .; proxy_temp_path .; fastcgi_temp_path .; uwsgi_temp_path .; scgi_temp_path .;
+  server { listen %s:8080; root /tmp; location = / { return 200 hello; } } }""" % os.environ["WEB_BIND_IP"])
+os.execv("/usr/sbin/nginx", ["nginx", "-e", "stderr", "-p", "/tmp", "-c", "nginx.conf"])
+"#;
+
+struct Proxy {
+    name: &'static str,
+    /// Without and with TLS.
+    addresses: [SocketAddr; 2],
+    pids: Vec<u32>,
+    child: Option<Child>,
+}
+
+impl Drop for Proxy {
+    fn drop(&mut self) {
+        // An error means that it has ended already.
+        let _ = self.child.as_mut().map(|it| it.kill().and_then(|()| it.wait()));
+    }
+}
+
+#[derive(Clone, Copy)]
+struct Round {
+    load: Load,
+    /// Of the proxy's core.
+    busy_share: f64,
+}
+
+impl Round {
+    fn micros_each(self) -> f64 {
+        self.busy_share * 1e6 / self.load.per_second
+    }
+}
+
 pub(crate) fn ingress() {
-    if !tools::have("haproxy", "haproxy") || !tools::have("wrk", "wrk") {
+    let needed = [
+        ("haproxy", "haproxy"),
+        ("nginx", "nginx-light"),
+        ("caddy", "caddy"),
+        ("wrk", "wrk"),
+        ("h2load", "nghttp2-client"),
+    ];
+    if !needed.iter().all(|(tool, package)| tools::have(tool, package)) {
         return;
     }
-    let mut cluster = Cluster::with(1, &["conduct.ingress.enabled=on", "conduct.roles=[web]"]);
-    let second = cluster.add();
-    let other = ["conduct.ingress.enabled=off", "conduct.roles=[web,haproxy]"];
-    cluster.start_node_with(second, &other);
-    cluster.settle();
-    let resident = |node: &Node| figures::resident_bytes(node.pid()) as f64 / MEBIBYTE;
-    let extra = resident(&cluster[0]) - resident(&cluster[1]);
-    report("memory of an idle ingress", &format!("{extra:.1} MiB"), "15 MiB");
-
-    let web = cluster.load(0, &Bundle::answerer(cluster.folder(), "web", "1.0.0"));
-    let bundle = cluster.run(0, &web, 2);
-    let haproxy = cluster.load(0, &Bundle::haproxy(cluster.folder()));
-    cluster.run(0, &haproxy, 1);
-    for execution in bundle["bundleExecutions"].as_array().into_iter().flatten() {
-        pin(&execution["pid"].to_string(), LOAD_CORE);
+    let ((cluster, ours), (_crowded, many)) =
+        (start("ingress", 0), start("ingress, 5,000 routes", 50));
+    let mut proxies = vec![ours, many];
+    proxies.extend(start_peers(cluster.folder(), (cluster[0].ip(), 8080).into()));
+    for proxy in &proxies {
+        eventually("the proxy answers", || {
+            let mut curl = Command::new("curl");
+            let url = format!("https://{DOMAIN}/");
+            let ran = run(curl.args([
+                "-fsSk",
+                "--connect-to",
+                &format!("::{}", proxy.addresses[1]),
+                &url,
+            ]));
+            holds(ran.stdout == "hello", (proxy.name, ran))
+        });
+        proxy.pids.iter().for_each(|pid| pin(*pid, PROXY_CORE));
     }
-    let workers = haproxies(cluster.folder());
-    let ours = [cluster[0].pid()];
-    for pid in workers.iter().chain(&ours) {
-        pin(&pid.to_string(), PROXY_CORE);
-    }
-    let (mut ingress, mut haproxy) = (Vec::new(), Vec::new());
-    for _ in 0..ROUNDS {
-        ingress.push(round(&cluster[0], &ours));
-        haproxy.push(round(&cluster[1], &workers));
-    }
-    let (ingress, haproxy) = (median(ingress), median(haproxy));
-    for (name, round) in [("ingress", ingress), ("HAProxy", haproxy)] {
-        let result = format!(
-            "{:.0}/s, p99 {:.1} ms, {:.0} µs of CPU each",
-            round.per_second, round.p99_millis, round.cpu_micros
+    let own = proxies[0].pids.iter().filter(|it| **it != cluster[0].pid());
+    let idle = own.map(|it| figures::resident_bytes(*it)).sum::<u64>() as f64 / MEBIBYTE;
+    report("memory of an idle ingress, with shared pages", &format!("{idle:.1} MiB"), "");
+    for (case, way, path) in CASES {
+        let mut rounds = vec![Vec::new(); proxies.len()];
+        for (number, proxy) in proxies.iter().enumerate().cycle().take(ROUNDS * proxies.len()) {
+            rounds[number].push(round(proxy, way, path));
+        }
+        let medians: Vec<Round> = rounds.iter().map(|it| median(it)).collect();
+        for (proxy, it) in proxies.iter().zip(&medians) {
+            let Load { per_second, p99_millis, .. } = it.load;
+            let result =
+                format!("{per_second:.0}/s, p99 {p99_millis:.1} ms, {:.1} µs", it.micros_each());
+            let doubt = if it.busy_share < BUSY_SHARE_MIN { ", callers are the limit" } else { "" };
+            report(&format!("{case}: {}{doubt}", proxy.name), &result, "");
+        }
+        let [ours, many, haproxy, ..] = medians[..] else { unreachable!("there are five proxies") };
+        let compare = |what: &str, ratio: f64, target| {
+            report(&format!("{case}: {what}"), &format!("{ratio:.2} ×"), target)
+        };
+        compare("requests, to HAProxy", ours.load.per_second / haproxy.load.per_second, "0.9 ×");
+        compare(
+            "… for the same processor time",
+            haproxy.micros_each() / ours.micros_each(),
+            "0.9 ×",
         );
-        report(&format!("requests through {name}"), &result, "-");
+        compare("p99, to HAProxy", ours.load.p99_millis / haproxy.load.p99_millis, "1.2 ×");
+        compare("5,000 routes, to 2", ours.micros_each() / many.micros_each(), "0.9 ×");
     }
-    let share = ingress.per_second / haproxy.per_second * 100.0;
-    report("requests, ingress to HAProxy", &format!("{share:.0} %"), "70 %");
-    let times = ingress.p99_millis / haproxy.p99_millis;
-    report("p99, ingress to HAProxy", &format!("{times:.1} ×"), "2 ×");
 }
 
-fn round(node: &Node, proxy: &[u32]) -> Round {
-    let to = node.ingress();
-    eventually("the proxy has the route", || {
-        let response = http::request(to, "GET", "/web", &[], b"")?;
-        holds(response.status == 200, response.text())
+/// A node with the instance, and with so many other services. Each has 100 hosts, and 20 of them are domains.
+fn start(name: &'static str, others: usize) -> (Cluster, Proxy) {
+    // A process has a thread for each core that it may use when it starts.
+    let begin = || {
+        let thread = fs::read_link("/proc/thread-self").expect("/proc is mounted");
+        run(Command::new("taskset").args(["-cp", PROXY_CORE]).args(thread.file_name())).ok();
+        Cluster::with(1, &["conduct.ingress.enabled=on"])
+    };
+    let cluster = std::thread::spawn(begin).join().expect("the node starts");
+    let rule = |host: &str| {
+        format!(r#"{{ host = "{host}", path-beg = "/", https = {} }}"#, host.ends_with("localhost"))
+    };
+    let acls = |rules: String| {
+        format!("components.web.endpoints.web.acls = [{{ http.requests = [{rules}] }}]")
+    };
+    let port = "components.web { health.start.type = none, endpoints.web.bind-port = 8080 }";
+    let conf = format!("{port}\n{}", acls([HOST, DOMAIN].map(rule).join(",")));
+    let id = cluster.load(0, &Bundle::python(cluster.folder(), "shop", INSTANCE, &conf));
+    let instance = cluster.run(0, &id, 1)["bundleExecutions"][0]["pid"].as_u64();
+    pin(instance.expect("it runs") as u32, LOAD_CORE);
+    for other in 0..others {
+        let host =
+            |it| rule(&format!("h{it}.s{other}.{}", if it < 20 { "localhost" } else { "test" }));
+        let bundle = Bundle::answerer(cluster.folder(), &format!("s{other}"), "1");
+        let rules = acls((0..100).map(host).collect::<Vec<_>>().join(","));
+        cluster.run(0, &cluster.load(0, &bundle.with(&rules)), 1);
+    }
+    eventually("all domains have certificates", || {
+        let domains = cluster[0].json("/v2/domains")?;
+        let ready =
+            domains.as_array().into_iter().flatten().filter(|it| it["isReady"] == true).count();
+        holds(ready == 1 + others * 20, ready)
     });
-    let cpu = || -> Duration { proxy.iter().map(|pid| figures::processor_time(*pid)).sum() };
-    let before = cpu();
-    let load = wrk::run_wrk(to, "/web", CONNECTIONS, ROUND);
-    assert_eq!(load.failed, 0, "{load:?}");
-    let used = cpu().saturating_sub(before);
-    let requests = load.per_second * ROUND.as_secs_f64();
-    Round {
-        per_second: load.per_second,
-        p99_millis: load.p99_millis,
-        cpu_micros: used.as_secs_f64() * 1e6 / requests,
-    }
+    let is_proxy = |pid: &u32| {
+        let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+        *pid == cluster[0].pid() || ["conduct-ingress", "conduct-sockets"].contains(&name.trim())
+    };
+    let pids = cluster[0].processes().into_iter().filter(is_proxy).collect();
+    let addresses = [9000, 9443].map(|port| (cluster[0].ip(), port).into());
+    (cluster, Proxy { name, addresses, pids, child: None })
 }
 
-fn median(mut rounds: Vec<Round>) -> Round {
-    rounds.sort_by(|a, b| a.per_second.total_cmp(&b.per_second));
-    rounds[rounds.len() / 2]
+/// They log no requests, which the ingress does.
+fn start_peers(folder: &Path, instance: SocketAddr) -> [Proxy; 3] {
+    let ip = instance.ip();
+    let script = format!(
+        r#"openssl req -x509 -newkey ec -pkeyopt ec_paramgen_curve:P-256 -nodes -subj /CN={DOMAIN} \
+            -addext subjectAltName=DNS:{DOMAIN} -keyout shop.pem.key -out shop.pem
+        echo 'global
+            maxconn 4000
+        defaults
+            mode http
+            option forwardfor
+            timeout connect 5s
+            timeout client 50s
+            timeout server 50s
+        listen shop
+            bind {ip}:8100
+            bind {ip}:8101 ssl crt shop.pem alpn h2,http/1.1
+            server one {instance}' > haproxy.cfg
+        echo 'daemon off; master_process off; pid nginx.pid; events {{ worker_connections 4096; }}
+        http {{ access_log off; keepalive_requests 1000000;
+            upstream shop {{ server {instance}; keepalive 128; keepalive_requests 1000000; }}
+            server {{ listen {ip}:8200; listen {ip}:8201 ssl http2; ssl_protocols TLSv1.2 TLSv1.3;
+                ssl_certificate shop.pem; ssl_certificate_key shop.pem.key;
+                location / {{ proxy_pass http://shop; proxy_http_version 1.1; proxy_set_header Connection "";
+                    proxy_set_header X-Forwarded-For $remote_addr; }} }} }}' > nginx.conf
+        echo '{{
+            admin off
+            auto_https off
+            default_sni {DOMAIN}
+        }}
+        :8300 {{
+            bind {ip}
+            reverse_proxy {instance}
+        }}
+        :8301 {{
+            bind {ip}
+            tls shop.pem shop.pem.key
+            reverse_proxy {instance}
+        }}' > Caddyfile"#
+    );
+    run(Command::new("sh").args(["-ec", &script]).current_dir(folder)).ok();
+    let peers = [
+        ("HAProxy", 8100, "haproxy -f haproxy.cfg"),
+        ("nginx", 8200, "nginx -e stderr -p . -c nginx.conf"),
+        ("Caddy", 8300, "caddy run --config Caddyfile"),
+    ];
+    peers.map(|(name, port, line)| {
+        let mut command = Command::new("taskset");
+        command
+            .args(["-c", PROXY_CORE])
+            .args(line.split(' '))
+            .current_dir(folder)
+            .env("HOME", folder);
+        let child = command.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("it starts");
+        Proxy {
+            name,
+            addresses: [port, port + 1].map(|it| (ip, it).into()),
+            pids: vec![child.id()],
+            child: Some(child),
+        }
+    })
+}
+
+fn round(proxy: &Proxy, way: Way, path: &str) -> Round {
+    let time = || proxy.pids.iter().map(|pid| figures::processor_time(*pid)).sum::<Duration>();
+    let (before, [plain, secure]) = (time(), proxy.addresses);
+    let wrk = |url: String, host: &str| {
+        run_wrk_with(&["-H", &format!("Host: {host}"), &url], CONNECTIONS, ROUND)
+    };
+    let h2load = |options: &[&str]| {
+        let target = [&format!("--connect-to={secure}"), &format!("https://{DOMAIN}{path}")];
+        run_h2load(&[options, &target.map(String::as_str)].concat(), ROUND)
+    };
+    let load = match way {
+        Way::Http => wrk(format!("http://{plain}{path}"), HOST),
+        Way::Https => wrk(format!("https://{secure}{path}"), DOMAIN),
+        Way::Http2 => h2load(&["-c8", "-m8"]),
+        Way::Handshakes => h2load(&["--h1", "-c16", "-H", "Connection: close"]),
+    };
+    assert_eq!(load.failed, 0, "{}: {load:?}", proxy.name);
+    Round { load, busy_share: time().saturating_sub(before).div_duration_f64(ROUND) }
+}
+
+/// Of each figure by itself.
+fn median(rounds: &[Round]) -> Round {
+    let of = |figure: fn(&Round) -> f64| {
+        let mut all: Vec<f64> = rounds.iter().map(figure).collect();
+        all.sort_by(f64::total_cmp);
+        all[all.len() / 2]
+    };
+    let load = Load {
+        per_second: of(|it| it.load.per_second),
+        p99_millis: of(|it| it.load.p99_millis),
+        failed: 0,
+    };
+    Round { load, busy_share: of(|it| it.busy_share) }
 }
 
 /// Binds all threads of a process to a core, also those that it starts later.
-fn pin(pid: &str, core: &str) {
-    run(Command::new("taskset").args(["-acp", core, pid])).ok();
-}
-
-/// The HAProxy processes with a working directory in this folder.
-fn haproxies(folder: &Path) -> Vec<u32> {
-    let entries = fs::read_dir("/proc").expect("/proc is there");
-    let pids = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
-    let is_ours = |pid: &u32| {
-        let process = Path::new("/proc").join(pid.to_string());
-        let name = fs::read_to_string(process.join("comm")).unwrap_or_default();
-        let directory = fs::read_link(process.join("cwd")).unwrap_or_default();
-        name.trim() == "haproxy" && directory.starts_with(folder)
-    };
-    pids.filter(is_ours).collect()
+fn pin(pid: u32, core: &str) {
+    run(Command::new("taskset").args(["-acp", core, &pid.to_string()])).ok();
 }

@@ -1,4 +1,4 @@
-//! Load from the program `wrk`.
+//! Load from the programs `wrk` and `h2load`.
 
 use std::net::SocketAddr;
 use std::process::Command;
@@ -15,14 +15,35 @@ pub(crate) struct Load {
 
 /// Sends requests on all connections as fast as responses arrive. `wrk` runs on the second core.
 pub(crate) fn run_wrk(to: SocketAddr, path: &str, connections: u32, span: Duration) -> Load {
-    let url = format!("http://{to}{path}");
+    run_wrk_with(&[&format!("http://{to}{path}")], connections, span)
+}
+
+pub(crate) fn run_wrk_with(arguments: &[&str], connections: u32, span: Duration) -> Load {
     let mut wrk = Command::new("taskset");
     wrk.args(["-c", crate::LOAD_CORE, "wrk", "-t1", "--latency"])
         .arg(format!("-c{connections}"))
         .arg(format!("-d{}s", span.as_secs()))
-        .arg(url);
+        .args(arguments);
     let ran = run(&mut wrk);
     parse(ran.ok()).unwrap_or_else(|| panic!("unexpected output of wrk: {ran:?}"))
+}
+
+/// The same with `h2load`, which also speaks HTTP/2 and never resumes a session of TLS.
+pub(crate) fn run_h2load(arguments: &[&str], span: Duration) -> Load {
+    let log = tempfile::NamedTempFile::new_in("/dev/shm").expect("a file");
+    let mut h2load = Command::new("taskset");
+    h2load.args(["-c", crate::LOAD_CORE, "h2load", &format!("-D{}", span.as_secs()), "--log-file"]);
+    run(h2load.arg(log.path()).args(arguments)).ok();
+    // A line has the start of a request, its status and its microseconds.
+    let text = std::fs::read_to_string(&log).expect("the log");
+    let micros = |line: &str| line.split_once("\t200\t")?.1.parse::<u32>().ok();
+    let mut times: Vec<u32> = text.lines().filter_map(micros).collect();
+    times.sort_unstable();
+    Load {
+        per_second: times.len() as f64 / span.as_secs_f64(),
+        p99_millis: f64::from(*times.get(times.len() * 99 / 100).expect("an answer")) / 1000.0,
+        failed: (text.lines().count() - times.len()) as u64,
+    }
 }
 
 fn value<'a>(output: &'a str, label: &str) -> Option<&'a str> {

@@ -263,18 +263,36 @@ impl Session<'_> {
         Ok(self.command(&format!("{verb} {}", self.id(id))))
     }
 
-    /// The URL of an ingress. Nodes do not report theirs, so outside of a sandbox this assumes the defaults.
-    pub(crate) async fn ingress(&mut self) -> Result<String, Error> {
+    /// Nodes do not report the port of their ingress, so outside of a sandbox this assumes the default.
+    pub(crate) async fn ingress(&mut self, bundles: &[Bundle]) -> Result<Ingress, Error> {
         let cluster = self.cluster()?;
-        if let Some(known) = cluster.ingress {
-            return Ok(known);
+        let domains = match bundles.iter().flat_map(domain_names).next() {
+            Some(_) => cluster.client.list(conduct_api::paths::DOMAINS).await?,
+            None => Vec::new(),
+        };
+        if let Some(url) = cluster.ingress {
+            return Ok(Ingress { url, domains });
         }
         let agents = cluster.client.agents().await?;
         let best = agents.iter().min_by_key(|it| {
             (it.observed_by.is_empty(), !it.roles.iter().any(|role| role == "proxy"), it.host())
         });
-        Ok(format!("http://{}:{INGRESS_PORT}", best.map_or("localhost", |it| it.host())))
+        let url = format!("http://{}:{INGRESS_PORT}", best.map_or("localhost", |it| it.host()));
+        Ok(Ingress { url, domains })
     }
+}
+
+/// Where callers reach services.
+pub(crate) struct Ingress {
+    url: String,
+    domains: Vec<conduct_api::Domain>,
+}
+
+/// The hosts of a bundle that get certificates.
+pub(crate) fn domain_names(bundle: &Bundle) -> impl Iterator<Item = &str> {
+    let acls = bundle.bundle_config.endpoints.values().flat_map(|it| it.acls.iter().flatten());
+    let rules = acls.flat_map(|acl| &acl.http).flat_map(|http| &http.requests);
+    rules.filter(|it| it.options.https).filter_map(|it| it.host.as_deref())
 }
 
 pub(crate) fn unknown_service(project: &Project, name: &str) -> Failure {
@@ -303,8 +321,8 @@ pub(crate) fn release_of(service: &ProjectService, all: &[Bundle]) -> Bundle {
 }
 
 /// Where requests from outside reach a release, or only its instances on one `node`.
-pub(crate) fn addresses(bundle: &Bundle, node: Option<&str>, ingress: &str) -> Vec<String> {
-    let (scheme, authority) = ingress.split_once("://").unwrap_or(("http", ingress));
+pub(crate) fn addresses(bundle: &Bundle, node: Option<&str>, ingress: &Ingress) -> Vec<String> {
+    let (scheme, authority) = ingress.url.split_once("://").unwrap_or(("http", &ingress.url));
     let (host, http_port) = authority.rsplit_once(':').unwrap_or((authority, "80"));
     let mut all = Vec::new();
     for acl in bundle.bundle_config.endpoints.values().flat_map(|it| it.acls.iter().flatten()) {
@@ -314,7 +332,14 @@ pub(crate) fn addresses(bundle: &Bundle, node: Option<&str>, ingress: &str) -> V
                 rule.host.as_deref().unwrap_or(host),
                 rule.path_beg.as_ref().or(rule.path.as_ref()),
             );
-            all.extend(path.map(|path| format!("{scheme}://{host}:{http_port}{path}")));
+            let domain = ingress.domains.iter().find(|it| it.id == host);
+            all.extend(path.map(|path| match domain {
+                Some(domain) => format!("{}{}", domain.url, path.trim_end_matches('/')),
+                None if rule.options.https => {
+                    format!("https://{host}{}", path.trim_end_matches('/'))
+                }
+                None => format!("{scheme}://{host}:{http_port}{path}"),
+            }));
         }
     }
     let nodes = bundle.bundle_executions.iter().map(|it| it.host.as_str());

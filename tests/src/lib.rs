@@ -16,6 +16,7 @@
 //! * [`transcript`] runs the commands of a guide and compares their output
 
 mod addresses;
+pub mod authority;
 pub mod browser;
 pub mod bundle;
 mod cluster;

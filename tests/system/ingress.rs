@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 use conduct_tests::load::Tally;
 use conduct_tests::tools::have;
 use conduct_tests::{
-    Bundle, Cluster, Instance, Load, Node, eventually, holds, http, kill, run, within,
+    Bundle, Cluster, Instance, Load, Node, eventually, holds, http, images, kill, run,
+    runs_long_tests, wait_ended, within,
 };
 
 /// Requests per second. `CONDUCT_RATE` sets another rate.
@@ -94,56 +95,112 @@ fn no_request_fails_while_instances_are_scaled_killed_and_replaced_by_a_new_rele
 
 #[test]
 fn no_request_fails_while_a_daemon_is_upgraded() {
-    let (cluster, _) = start(3);
-    let node = &cluster[0];
+    let (mut cluster, _) = start(3);
+    cluster[0].stop();
+    cluster[0].install(&conduct_tests::program("conductd"));
+    cluster.start_node(0);
+    cluster.settle();
+    let (ip, at) = (cluster[0].ip(), cluster[0].ingress());
     let loads = [
-        start_load(node),
-        Load::with_new_connections(node.ingress(), "/web", rate() / 2),
-        // An upgrade closes TCP connections, but new ones are accepted.
-        Load::with_new_connections((node.ip(), TCP_PORT).into(), "/", rate() / 4),
-        Load::start(node.locator(), "/services/web", rate() / 4),
+        start_load(&cluster[0]),
+        Load::with_new_connections(at, "/web", rate() / 2),
+        Load::with_new_connections((ip, TCP_PORT).into(), "/", rate() / 4),
+        Load::start(cluster[0].locator(), "/services/web", rate() / 4),
     ];
+    let mut kept = [at, (ip, TCP_PORT).into()].map(|it| http::Connection::open(it).unwrap());
+    let mut use_kept = || {
+        for connection in &mut kept {
+            connection.request("GET", "/web", &[], b"").unwrap();
+            assert_eq!(connection.response().unwrap().status, 200);
+        }
+    };
     for _ in 0..2 {
-        run(&mut node.conductd(&["upgrade"])).ok();
-        eventually("the daemon is ready", || node.ready());
+        use_kept();
+        let before = named(&cluster[0], "conduct-ingress");
+        // Only another file of the program makes another ingress.
+        let replace = r#"cp "$0" "$0.new" && mv "$0.new" "$0""#;
+        run(Command::new("sh").args(["-c", replace]).arg(cluster[0].program())).ok();
+        run(&mut cluster[0].conductd(&["upgrade"])).ok();
+        eventually("a new worker runs", || {
+            use_kept();
+            let now = named(&cluster[0], "conduct-ingress");
+            cluster[0].ready().and(holds(now.iter().any(|it| !before.contains(it)), now))
+        });
     }
     loads.into_iter().for_each(|load| drop(check_no_failures(load)));
+    use_kept();
+    drop(kept);
+    eventually("old workers end with their last connection", || {
+        let now = named(&cluster[0], "conduct-ingress");
+        holds(now.len() == 1, now)
+    });
 }
 
-#[test]
-fn callers_get_the_certificate_for_the_name_that_they_ask_for() {
-    let folder = tempfile::tempdir().unwrap();
-    let write = |file: &str, names: &[&str]| {
-        let names: Vec<String> = names.iter().map(ToString::to_string).collect();
-        let made = rcgen::generate_simple_self_signed(names).unwrap();
-        let path = folder.path().join(file);
-        std::fs::write(&path, made.cert.pem() + &made.signing_key.serialize_pem()).unwrap();
-        path.display().to_string()
-    };
-    let shop = write("shop.pem", &["shop.example", "192.0.2.1"]);
-    let blogs = write("blogs.pem", &["*.blogs.example"]);
-    let control = write("control.pem", &["control.example"]);
-    let settings = [
-        "conduct.ingress.enabled=on",
-        &format!("conduct.ingress.tls.certificate=[{shop:?}, {blogs:?}]"),
-        &format!("conduct.control.tls.certificate={control}"),
-    ];
-    let cluster = Cluster::with(1, &settings);
-    let gets = |host: &str, certificate: &str| {
-        let mut curl = Command::new("curl");
-        curl.args(["-sS", "--noproxy", "*", "--connect-to", &format!("::{}:", cluster[0].ip())]);
-        let ran = run(curl.args(["--cacert", certificate, &format!("https://{host}/")]));
-        holds(ran.code == 0, ran)
-    };
-    gets("shop.example:9443", &shop).unwrap();
-    gets("anna.blogs.example:9443", &blogs).unwrap();
-    // Clients send no name for an address.
-    gets("192.0.2.1:9443", &shop).unwrap();
-    gets("control.example:9005", &control).unwrap();
+/// The processes of a node with this name.
+fn named(node: &Node, name: &str) -> Vec<u32> {
+    let name_of =
+        |pid: &u32| std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+    node.processes().into_iter().filter(|pid| name_of(pid).trim() == name).collect()
+}
 
-    std::fs::write(&shop, "nonsense").unwrap();
-    write("blogs.pem", &["news.example"]);
-    eventually("a broken file does not hold up another", || gets("news.example:9443", &blogs));
+/// The instance has a network of its own, a volume, and needs two seconds to start.
+const NOTES: &str = "
+name: notes
+services:
+  web:
+    image: busybox
+    command: [sh, -c, 'echo $RELEASE > /data/index.html && sleep 2 && exec httpd -f -h /data']
+    volumes: ['data:/data']
+    stop_signal: KILL
+    x-conduct: {routes: [{path-beg: /, port: 80}]}
+volumes: {data: }
+";
+
+#[test]
+fn one_node_loses_no_request_without_its_daemon_or_while_the_only_writer_is_replaced() {
+    if !images::available() || !have("runc", "runc") {
+        return;
+    }
+    let (registry, mut cluster) =
+        (images::registry(), Cluster::with(1, &["conduct.ingress.enabled=on"]));
+    let apply = |cluster: &Cluster, release: &str| {
+        crate::keeps_running::apply(cluster, &registry, NOTES, &[&format!("RELEASE={release}")])
+            .ok();
+    };
+    let answers = |at| {
+        let response = http::request(at, "GET", "/", &[], b"")?;
+        holds(response.status == 200, response.text())
+    };
+    apply(&cluster, "1");
+    let at = cluster[0].ingress();
+    eventually("the service answers", || answers(at));
+    let load = Load::start(at, "/", rate());
+    let absence = Duration::from_secs(if runs_long_tests() { 60 } else { 3 });
+    let stay_away = || {
+        let end = load.elapsed() + absence;
+        within(absence * 2, "the daemon was away", || holds(load.elapsed() >= end, "not yet"));
+    };
+    cluster[0].signal("STOP");
+    stay_away();
+    cluster[0].signal("CONT");
+    cluster[0].kill();
+    stay_away();
+    cluster.start_node(0);
+    cluster.settle();
+    apply(&cluster, "2");
+    let tally = check_no_failures(load);
+    assert!(tally.texts.keys().eq(["1\n", "2\n"]), "{tally:?}");
+
+    let [worker] = named(&cluster[0], "conduct-ingress")[..] else { panic!("not one worker") };
+    let status = std::fs::read_to_string(format!("/proc/{worker}/status")).unwrap();
+    for line in ["Uid:\t65531\t", "CapEff:\t0000000000000000", "NoNewPrivs:\t1", "Seccomp:\t2"] {
+        assert!(status.contains(line), "{line}: {status}");
+    }
+    // Callers wait in the kernel until the next worker accepts them, also without a daemon.
+    cluster[0].kill();
+    kill(worker, "KILL");
+    wait_ended(worker.into());
+    answers(at).unwrap();
 }
 
 #[test]

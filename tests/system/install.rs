@@ -99,7 +99,7 @@ fn the_guide_leads_from_empty_machines_to_an_application_and_back() {
 const WITH_KEY: &str = "export CONDUCT_RELEASE_KEY=$(cat release/release-key.pub)";
 
 /// Three machines, made a cluster as the README says, with an application on each.
-fn cluster(count: u8) -> Machines {
+pub(crate) fn cluster(count: u8) -> Machines {
     let machines = Machines::start(count, &[]);
     for number in 1..=count {
         machines.run(number, BE_PATIENT).ok();

@@ -122,7 +122,7 @@ impl Shop {
     }
 }
 
-fn apply(cluster: &Cluster, registry: &Registry, text: &str, variables: &[&str]) -> Ran {
+pub(crate) fn apply(cluster: &Cluster, registry: &Registry, text: &str, variables: &[&str]) -> Ran {
     let file = cluster.folder().join("compose.yaml");
     fs::write(&file, text).unwrap();
     let mut command = cluster[0].conduct(&["apply"]);

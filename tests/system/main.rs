@@ -32,6 +32,7 @@ mod daemon_health;
 mod daemon_restarts;
 mod databases;
 mod disk_failures;
+mod domains;
 mod event_streams;
 mod guides;
 mod haproxy;

@@ -28,6 +28,9 @@ const TOOLS: &[Tool] = &[
     Tool { program: "dnsmasq", package: "dnsmasq-base", serves: "UDP between instances" },
     Tool { program: "wait-for-it", package: "wait-for-it", serves: "ports that are still closed" },
     Tool { program: "dig", package: "bind9-dnsutils", serves: "tests of DNS" },
+    Tool { program: "pebble", package: "pebble", serves: "certificates from an authority" },
+    Tool { program: "named", package: "bind9", serves: "certificates from an authority" },
+    Tool { program: "lego", package: "lego", serves: "certificates through a provider of DNS" },
     Tool { program: "prlimit", package: "util-linux", serves: "daemons that run out of files" },
     Tool {
         program: "dockerd",

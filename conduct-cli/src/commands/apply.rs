@@ -12,7 +12,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::compose::{Plan, PlanOptions, Step, create_volumes, say_host_folders};
 use crate::errors::Error;
-use crate::projects::addresses;
+use crate::projects::{addresses, domain_names};
 use crate::retry::{Retries, retry};
 use crate::session::Session;
 use crate::{Exit, Table, layers, plain, releases, upload};
@@ -169,7 +169,12 @@ async fn summary(project: &str, plan: &Plan<'_>, session: &mut Session<'_>) -> R
     }
     say_host_folders(project, plan.steps.iter().map(|it| it.service), session).await?;
     let (client, bundles) = (session.client()?, session.bundles().await?);
-    let ingress = session.ingress().await?;
+    let applied = bundles.iter().filter(|it| plan.steps.iter().any(|step| step.id == it.bundle_id));
+    let domains: Vec<&str> = applied.flat_map(domain_names).collect();
+    if !domains.is_empty() {
+        super::domain::await_certificates(&domains, session).await?;
+    }
+    let ingress = session.ingress(&bundles).await?;
     let mut table = Table::new(&["SERVICE", "READY", "ADDRESSES"]);
     let mut documents = Vec::new();
     for step in &plan.steps {

@@ -2,6 +2,7 @@
 //! commands is a folder. To add one, write the file and add a line to the list below, or to that of its noun.
 
 mod acls;
+mod address;
 mod agents;
 mod apply;
 mod backup;
@@ -12,6 +13,7 @@ mod context;
 mod cp;
 mod deploy;
 mod diff;
+mod domain;
 mod down;
 mod equivalents;
 mod events;
@@ -127,6 +129,8 @@ commands! {
             Rollout => rollout needs Deploy,
             Volume => volume needs Deploy,
             Network => network needs Admin,
+            Domain => domain needs Admin,
+            Address => address needs Admin,
             Secret => secret needs Deploy,
             Schedule => schedule needs Deploy,
             Node => node,

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use crate::bundles::by_address;
 use crate::errors::Error;
-use crate::projects::{Chosen, addresses, release_of, releases_of};
+use crate::projects::{Chosen, Ingress, addresses, release_of, releases_of};
 use crate::session::Session;
 use crate::{Exit, Failure, Table, plain, times};
 
@@ -34,7 +34,8 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             Chosen::Bundle(bundle) => vec![service_of(&bundle, session).await?],
         }
     };
-    let (bundles, ingress) = (session.bundles().await?, session.ingress().await?);
+    let bundles = session.bundles().await?;
+    let ingress = session.ingress(&bundles).await?;
     let headings =
         ["PROJECT", "SERVICE", "INSTANCE", "IMAGE", "NODE", "STATE", "UP", "IP", "ADDRESSES"];
     let first = usize::from(!is_cluster);
@@ -111,7 +112,7 @@ fn rows(
     project: &Project,
     service: &ProjectService,
     bundles: &[Bundle],
-    ingress: &str,
+    ingress: &Ingress,
 ) -> Vec<Value> {
     let row = |release: &Bundle, node: Option<&str>, state: &str| {
         let applied = project.releases.iter().flat_map(|it| &it.services);

@@ -204,7 +204,8 @@ fn url(session: &mut Session<'_>, bundle: &Bundle) -> Option<String> {
     let ingress = session.cluster().ok()?.ingress?;
     let acls = bundle.bundle_config.endpoints.values().flat_map(|it| it.acls.iter().flatten());
     let mut requests = acls.flat_map(|acl| &acl.http).flat_map(|http| &http.requests);
-    let path = requests.find_map(|it| it.path_beg.as_ref().or(it.path.as_ref()))?;
+    let path = requests
+        .find_map(|it| it.path_beg.as_ref().or(it.path.as_ref()).filter(|_| !it.options.https))?;
     Some(plain(&format!("{ingress}{path}")))
 }
 

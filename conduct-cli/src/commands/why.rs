@@ -44,6 +44,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         "archive": why.archive,
         "nodes": nodes.collect::<Vec<_>>(),
         "clashes": why.clashes,
+        "domains": why.domains,
         "stays": why.stays,
     });
     let name = session.label(bundle.name());
@@ -91,5 +92,6 @@ fn text(subject: &str, bundle: &Bundle, scale: u32, why: &Why) -> String {
     lines.extend(
         why.clashes.iter().map(|clash| format!("The ingress does not reach it: {}", plain(clash))),
     );
+    lines.extend(why.domains.iter().map(|it| plain(it)));
     lines.join("\n") + "\n"
 }

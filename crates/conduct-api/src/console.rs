@@ -41,6 +41,8 @@ pub struct ClusterSummary {
     pub quarantine: Option<String>,
     /// The HTTP port of its ingress.
     pub ingress_port: Option<u16>,
+    /// Where browsers reach domains.
+    pub ingress_https_port: Option<u16>,
     pub alerts: Vec<Alert>,
 }
 

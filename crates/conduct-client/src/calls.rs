@@ -235,6 +235,15 @@ impl Client {
         self.send(&Request::new(Method::POST, paths::TRAFFIC).json(report)).await.map(drop)
     }
 
+    /// Reads what exists once. The next call replaces it.
+    pub async fn get<T: DeserializeOwned>(&self, path: &'static str) -> Answer<T> {
+        self.call(Request::get(path), "an object").await
+    }
+
+    pub async fn replace(&self, path: &'static str, body: &impl Serialize) -> Answer<Done> {
+        self.call(Request::new(Method::PUT, path).json(body), "an acceptance").await
+    }
+
     /// Lists things that have names, such as schedules. The next three calls change one of them.
     pub async fn list<T: DeserializeOwned>(&self, path: &'static str) -> Answer<Vec<T>> {
         self.call(Request::get(path), "a list").await

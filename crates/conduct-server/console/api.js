@@ -160,6 +160,12 @@ export const usage = () => call("GET", "/usage");
 /** @type {(of: Resource) => Promise<Api.UsagePoint[]>} */
 export const usageHistory = (of) => call("GET", `/${of}/usage`);
 
+/** @type {() => Promise<Api.Domain[]>} */
+export const domains = () => call("GET", "/domains");
+
+/** @type {() => Promise<Api.FloatingAddress[]>} */
+export const addresses = () => call("GET", "/addresses");
+
 /** @type {() => Promise<Api.SecretInfo[]>} */
 export const secrets = () => call("GET", "/secrets");
 

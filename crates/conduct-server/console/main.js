@@ -10,6 +10,7 @@ import { render } from "./vendor/preact.js";
 import { AuditView } from "./views/audit.js";
 import { BundleView } from "./views/bundle.js";
 import { BundlesView } from "./views/bundles.js";
+import { DomainsView } from "./views/domains.js";
 import { EventsView } from "./views/events.js";
 import { LoginView } from "./views/login.js";
 import { NodeView } from "./views/node.js";
@@ -37,6 +38,7 @@ const VIEWS = {
   bundles: { title: "Bundles", view: BundlesView, item: BundleView, isUsed: () => currentBundles().length > 0 },
   nodes: { title: "Nodes", view: NodesView, item: NodeView },
   volumes: { title: "Volumes", view: VolumesView },
+  domains: { title: "Domains", view: DomainsView },
   secrets: { title: "Secrets", view: SecretsView, role: "deploy" },
   rollouts: { title: "Rollouts", view: RolloutsView, item: RolloutView },
   events: { title: "Events", view: EventsView },

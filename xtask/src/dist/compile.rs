@@ -51,8 +51,7 @@ const NODE: Build = Build {
     programs: &["conductd", "sandbox", "conduct-logstore", "conduct-visualizer"],
 };
 
-/// A build for Linux on x86-64 fails if one of these programs is larger. The goal for `conductd` is
-/// 15 MB; `docs/releasing.md` says what is in the way.
+/// A build for Linux on x86-64 fails if one of these programs is larger.
 const PROGRAM_BYTES_MAX: &[(&str, u64)] = &[("conduct", 6_000_000)];
 
 impl Platform {

@@ -16,7 +16,8 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
     let project = session.project(args.name.as_deref()).await?;
-    let (bundles, ingress) = (session.bundles().await?, session.ingress().await?);
+    let bundles = session.bundles().await?;
+    let ingress = session.ingress(&bundles).await?;
     let mut table = Table::new(&["SERVICE", "IMAGE", "READY", "STATE", "ADDRESSES"]);
     for it in &project.services {
         table.row([

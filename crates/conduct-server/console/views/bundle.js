@@ -101,18 +101,19 @@ export function Instances({ bundle, releases = [bundle] }) {
     <${VolumesOf} bundles=${[bundle]} />`;
 }
 
-/** Paths and ports that the bundle asks for, and does not get. @param {Props} props */
+/** Paths, ports and certificates that the bundle asks for, and does not get. @param {Props} props */
 function Clashes({ bundle }) {
   const { value: why } = useLoaded(() => api.why(bundle.bundleId), bundle.bundleId, 5000);
-  return why?.clashes?.map((clash) => html`<p class="notice warning"><${Icon} tone="warning" /><span>${sentence(clash)}</span></p>`);
+  return [...(why?.clashes ?? []), ...(why?.domains ?? [])].map((clash) => html`<p class="notice warning"><${Icon} tone="warning" /><span>${sentence(clash)}</span></p>`);
 }
 
 /** Where the ingress of the answering node offers an endpoint. @param {Api.BundleEndpoint} endpoint */
 export function addresses(endpoint) {
   const [port, own] = [state.cluster?.ingressPort, urlHost(state.nodes.get(state.cluster?.node ?? "")?.host ?? "")];
   return (endpoint.acls ?? []).flatMap(({ http, tcp, udp }) => [
-    ...(http?.requests ?? []).map(({ host, method, path, pathBeg, pathRegex }) => {
-      const url = `http://${host ?? own}:${port}${path ?? pathBeg}`;
+    ...(http?.requests ?? []).map(({ host, method, path, pathBeg, pathRegex, options }) => {
+      const secure = state.cluster?.ingressHttpsPort === 443 ? "" : `:${state.cluster?.ingressHttpsPort}`;
+      const url = (options && "https" in options ? `https://${host}${secure}` : `http://${host ?? own}:${port}`) + (path ?? pathBeg);
       const isLink = port && !pathRegex && !host?.includes("*") && (method ?? "GET") === "GET";
       return isLink
         ? html`<a href=${url} target="_blank" rel="noreferrer">${plain(url)}</a>`

@@ -191,6 +191,11 @@ impl IngressSettings {
         ]
     }
 
+    /// Where browsers reach domains.
+    pub(crate) fn domain_port(&self) -> u16 {
+        self.public_ip.map_or(self.https_port, |_| self.public_https_port)
+    }
+
     /// Without those that cannot be open beside an own port.
     pub(crate) fn public_ports(&self) -> Vec<(SocketAddr, Purpose)> {
         let Some(ip) = self.public_ip else { return Vec::new() };

@@ -14,6 +14,7 @@ use crate::base::caller::{Caller, Role};
 use crate::base::error::ApiError;
 use crate::base::feed::{event_stream, json_frame};
 use crate::base::route::Route;
+use crate::base::settings::IngressSettings;
 use crate::bundles::describe::describe_bundle;
 use crate::nodes::members::{is_core, resources, verdict_name};
 use crate::observe::{alerts, events};
@@ -120,6 +121,7 @@ fn overview(app: &App, caller: &Caller, view: &View) -> Overview {
                 .err()
                 .and_then(|it| Some(it.text.lines().next()?.to_owned())),
             ingress_port: app.settings.ingress.as_ref().map(|it| it.port),
+            ingress_https_port: app.settings.ingress.as_ref().map(IngressSettings::domain_port),
             alerts: alerts::visible(view, caller),
         },
         nodes: nodes.map(|it| (it.key.clone(), it)).collect(),

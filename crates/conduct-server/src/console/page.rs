@@ -51,6 +51,7 @@ const FILES: &[(&str, &str)] = &files![
     "views/audit.js",
     "views/bundle.js",
     "views/bundles.js",
+    "views/domains.js",
     "views/events.js",
     "views/login.js",
     "views/logs.js",

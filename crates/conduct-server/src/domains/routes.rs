@@ -19,6 +19,7 @@ use crate::base::clock::wall;
 use crate::base::error::ApiError;
 use crate::base::openapi::List;
 use crate::base::route::Route;
+use crate::base::settings::IngressSettings;
 use crate::domains::acme::{decode_key, http_client, settings_id, settings_of};
 use crate::domains::authority::Authority;
 use crate::domains::dns::algorithm;
@@ -59,11 +60,7 @@ fn describe(
     let (served, needs_acme) = (stored.served(name), needs_acme(stored, name));
     let problem = problem_of(view, name).filter(|_| needs_acme);
     let has_ended = served.is_some_and(|it| it.ends <= wall());
-    let port = app
-        .settings
-        .ingress
-        .as_ref()
-        .map_or(443, |it| it.public_ip.map_or(it.https_port, |_| it.public_https_port));
+    let port = app.settings.ingress.as_ref().map_or(443, IngressSettings::domain_port);
     Domain {
         id: name.to_string(),
         url: if port == 443 { format!("https://{name}") } else { format!("https://{name}:{port}") },
