@@ -250,7 +250,7 @@ fn the_guide_leads_from_a_domain_to_https_at_an_address_that_survives_its_node()
     for name in ["shop.example.com", "www.shop.example.com"] {
         authority.add_records(name, (1..=3).map(|it| [10, 0, 0, it].into()));
     }
-    writeln!(curl, "connect-to ::10.0.0.2:").unwrap();
+    writeln!(curl, "--connect-to ::10.0.0.2:").unwrap();
     fs::write(laptop.join(".curlrc"), curl).unwrap();
     fs::copy(authority.file("update.key"), laptop.join("update.key")).unwrap();
     machines.on_laptop(&format!("conduct {}", authority.choice())).ok();

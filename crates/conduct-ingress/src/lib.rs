@@ -71,6 +71,7 @@ pub struct Ingress {
 }
 
 struct Server {
+    routing: watch::Receiver<Option<Arc<Routing>>>,
     proxy: Arc<Proxy>,
     tls: Arc<ServerConfig>,
     clients: Arc<Clients>,
@@ -114,6 +115,7 @@ impl Ingress {
             proxy,
             tls: certificates.server_config().map_err(io::Error::other)?,
             clients,
+            routing: routing.subscribe(),
             places: Arc::new(Semaphore::new(limits.connections_max)),
             connections: TaskTracker::new(),
             closing,
@@ -218,7 +220,11 @@ impl Server {
         if purpose == Purpose::Status {
             return serve_status_page(listener, stop, move || self.status(&ports.borrow())).await;
         }
-        if self.proxy.routes.clone().wait_for(|it| it.is_configured).await.is_err() {
+        // A new port comes with its route, which takes longer to prepare.
+        let is_latest = |it: &Arc<routes::Routes>| {
+            self.routing.borrow().as_ref().is_some_and(|latest| Arc::ptr_eq(latest, &it.routing))
+        };
+        if self.proxy.routes.clone().wait_for(is_latest).await.is_err() {
             return;
         }
         loop {

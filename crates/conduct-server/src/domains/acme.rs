@@ -423,6 +423,10 @@ impl<'a> Client<'a> {
                 folder.path().join("root.pem").display().to_string(),
             );
         }
+        if self.settings.external_account.is_some() {
+            // It insists on these, and does not read them for an account that exists.
+            lego.args(["--eab", "--kid", "unused", "--hmac", "unused"]);
+        }
         lego.arg("run");
         tracing::info!(domain = %name, "certificate ordered");
         dns::run(lego, &environment)
