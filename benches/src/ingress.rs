@@ -6,7 +6,7 @@ use std::fs;
 use std::net::SocketAddr;
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use conduct_tests::{Bundle, Cluster, eventually, figures, holds, run, tools};
 
@@ -247,22 +247,22 @@ fn start_peers(folder: &Path, instance: SocketAddr) -> [Proxy; 3] {
 
 fn round(proxy: &Proxy, way: Way, path: &str) -> Round {
     let time = || proxy.pids.iter().map(|pid| figures::processor_time(*pid)).sum::<Duration>();
-    let (before, [plain, secure]) = (time(), proxy.addresses);
+    let (before, begun, [plain, secure]) = (time(), Instant::now(), proxy.addresses);
     let wrk = |url: String, host: &str| {
         run_wrk_with(&["-H", &format!("Host: {host}"), &url], CONNECTIONS, ROUND)
     };
     let h2load = |options: &[&str]| {
         let target = [&format!("--connect-to={secure}"), &format!("https://{DOMAIN}{path}")];
-        run_h2load(&[options, &target.map(String::as_str)].concat(), ROUND)
+        run_h2load(&[options, &target.map(String::as_str)].concat())
     };
     let load = match way {
         Way::Http => wrk(format!("http://{plain}{path}"), HOST),
         Way::Https => wrk(format!("https://{secure}{path}"), DOMAIN),
-        Way::Http2 => h2load(&["-c8", "-m8"]),
-        Way::Handshakes => h2load(&["--h1", "-c16", "-H", "Connection: close"]),
+        Way::Http2 => h2load(&["-c8", "-m8", &format!("-D{}", ROUND.as_secs())]),
+        Way::Handshakes => h2load(&["--h1", "-c16", "-n3000", "-H", "Connection: close"]),
     };
     assert_eq!(load.failed, 0, "{}: {load:?}", proxy.name);
-    Round { load, busy_share: time().saturating_sub(before).div_duration_f64(ROUND) }
+    Round { load, busy_share: time().saturating_sub(before).div_duration_f64(begun.elapsed()) }
 }
 
 /// Of each figure by itself.

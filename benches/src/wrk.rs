@@ -29,18 +29,19 @@ pub(crate) fn run_wrk_with(arguments: &[&str], connections: u32, span: Duration)
 }
 
 /// The same with `h2load`, which also speaks HTTP/2 and never resumes a session of TLS.
-pub(crate) fn run_h2load(arguments: &[&str], span: Duration) -> Load {
+pub(crate) fn run_h2load(arguments: &[&str]) -> Load {
     let log = tempfile::NamedTempFile::new_in("/dev/shm").expect("a file");
     let mut h2load = Command::new("taskset");
-    h2load.args(["-c", crate::LOAD_CORE, "h2load", &format!("-D{}", span.as_secs()), "--log-file"]);
-    run(h2load.arg(log.path()).args(arguments)).ok();
+    h2load.args(["-c", crate::LOAD_CORE, "h2load", "--log-file"]);
+    let ran = run(h2load.arg(log.path()).args(arguments));
+    let rate = value(ran.ok(), "finished in").and_then(|it| it.split(' ').nth(1)?.parse().ok());
     // A line has the start of a request, its status and its microseconds.
     let text = std::fs::read_to_string(&log).expect("the log");
     let micros = |line: &str| line.split_once("\t200\t")?.1.parse::<u32>().ok();
     let mut times: Vec<u32> = text.lines().filter_map(micros).collect();
     times.sort_unstable();
     Load {
-        per_second: times.len() as f64 / span.as_secs_f64(),
+        per_second: rate.unwrap_or_else(|| panic!("unexpected output of h2load: {ran:?}")),
         p99_millis: f64::from(*times.get(times.len() * 99 / 100).expect("an answer")) / 1000.0,
         failed: (text.lines().count() - times.len()) as u64,
     }
