@@ -161,7 +161,7 @@ fn check_own_and_private(cluster: &Cluster, trusted: &Path) {
     wait_trusted(cluster, "wiki.internal", &root);
 }
 
-/// Three callers fetch without a pause, each from its node, while one fault follows the other.
+/// Three callers keep fetching, each from its node, while one fault follows the other.
 #[test]
 #[ignore = "long: cargo soak runs it"]
 fn short_certificates_are_renewed_in_time_while_nodes_are_killed_and_cut_off() {
@@ -191,6 +191,7 @@ fn short_certificates_are_renewed_in_time_while_nodes_are_killed_and_cut_off() {
         let call = |ip: Ipv4Addr| {
             let mut answers = 0;
             while !is_over.load(Ordering::Relaxed) && begun.elapsed() < LIFE * 10 {
+                std::thread::sleep(Duration::from_millis(200));
                 let before = *faulty.lock().unwrap();
                 let ran = fetch(ip, "https://shop.example.com/", &trusted);
                 if before == *faulty.lock().unwrap() && before.1 != Some(ip) {

@@ -3,6 +3,7 @@ declare namespace Api {
   type Accepted = { "bundleId": string; "durability": number; "requestId": string };
   type Access = { "name": string; "role": string; "scopes": Array<string> };
   type Acl = { "http": HttpAcl | null; "tcp": PortAcl | null; "udp": PortAcl | null };
+  type AcmeSettings = { "directory": string | null; "dns": DnsProvider | null; "dnsWaitMs": number | null; "email": string | null; "externalAccount": ExternalAccount | null; "resolver": string | null; "root": string | null; "skipsCheck": boolean };
   type Agent = { "address": string; "draining": boolean; "key": string; "observedBy": Array<AgentObserver>; "resourceAvailable": AgentResources | null; "resourceCapacity": AgentResources | null; "roles": Array<string> };
   type AgentObserver = { "node": TextUid };
   type AgentResources = { "diskSpace": number; "memory": number; "nrOfCpus": number };
@@ -21,20 +22,26 @@ declare namespace Api {
   type BundleConfig = { "endpoints": Record<string, BundleEndpoint>; "ports": Array<BundlePort> };
   type BundleEndpoint = { "acls": Array<Acl> | null; "bindProtocol": string; "serviceName": string | null };
   type BundlePort = { "protocol": string; "published": number; "scope": string };
+  type CertificateSource = "cluster" | "acme" | "own";
   type ClusterImages = { "platforms": Array<string>; "pushed": Array<string> };
-  type ClusterSummary = { "alerts": Array<Alert>; "ingressPort": number | null; "node": string; "quarantine": string | null };
+  type ClusterSummary = { "alerts": Array<Alert>; "ingressHttpsPort": number | null; "ingressPort": number | null; "node": string; "quarantine": string | null };
   type ComposeChange = { "action": string; "details": Array<string>; "kind": string; "name": string };
   type ComposeRequest = { "composeFiles": Array<string>; "dryRun": boolean; "files": Record<string, string>; "project": string };
   type ComposeResult = { "changes": Array<ComposeChange>; "hasSucceeded": boolean; "messages": Array<ProgramMessage> };
   type DiskReport = { "nodes": Array<NodeDisk>; "services": Array<ServiceImages> };
+  type DnsProvider = { "algorithm": string; "key_name": string; "secret": string; "server": string; "type": "rfc2136" } | { "environment": Record<string, string>; "provider": string; "type": "lego" } | { "environment": Record<string, string>; "program": string; "type": "hook" };
+  type Domain = { "endsAt": Timestamp | null; "id": string; "isReady": boolean; "issuer": string | null; "problem": string | null; "retryAt": Timestamp | null; "services": Array<string>; "source": CertificateSource | null; "url": string };
+  type DomainAuthority = { "certificate": string };
   type Done = { "requestId": string };
   type EventLine = { "bundleId": string | null; "description": string; "event": string; "host": string; "id": string; "instance": string | null; "node": string; "requestId": string | null; "timestamp": Timestamp };
   type Execution = { "address": string | null; "endpoints": Record<string, ExecutionPorts>; "host": string; "instance": string; "isActive": boolean; "isStarted": boolean; "node": string; "pid": number | null; "startTime": Timestamp | null; "state": string };
   type ExecutionPorts = { "bindPort": number; "hostPort": number };
   type ExposedEndpoint = { "acls": Array<Acl>; "bundleId": string; "bundleName": string; "endpoint": string; "isWanted": boolean; "loadedAt": Timestamp; "rateLimit": RateLimit | null; "servers": Array<ServerAddress>; "share": Share | null; "system": string; "systemVersion": string };
+  type ExternalAccount = { "id": string; "key": string };
+  type FloatingAddress = { "holder": string | null; "hook": string | null; "id": string; "interface": string | null; "problems": Array<string> };
   type Forwarding = { "dropped": number; "pendingBytes": number; "problem": string | null; "sent": number };
   type HttpAcl = { "requests": Array<HttpRequest> };
-  type HttpRequest = { "host": string | null; "method": string | null; "path": string | null; "pathBeg": string | null; "pathRegex": string | null; "rewrite": string | null };
+  type HttpRequest = { "host": string | null; "method": string | null; "options": Record<string, unknown>; "path": string | null; "pathBeg": string | null; "pathRegex": string | null; "rewrite": string | null };
   type ImagePart = "named" | { "manifest": string } | { "blob": string };
   type ImagePartRequest = { "part": ImagePart; "source": ImageSource };
   type ImageSource = { "image": string; "login": RegistryLogin | null };
@@ -82,6 +89,7 @@ declare namespace Api {
   type NotifierRequest = { "from": string | null; "to": Array<string>; "url": string };
   type OperationForm = { "operation": string };
   type Overview = { "bundles": Record<string, Bundle>; "cluster": ClusterSummary; "nodes": Record<string, NodeSummary>; "projects": Record<string, Project>; "removed": Array<string>; "rollouts": Record<string, Rollout>; "volumes": Record<string, Volume> };
+  type OwnCertificate = { "certificate": string; "key": string };
   type PortAcl = { "requests": Array<number> };
   type Program = { "digest": string; "version": string };
   type ProgramMessage = { "details": Array<string>; "hints": Array<string>; "level": string; "message": string };
@@ -173,6 +181,6 @@ declare namespace Api {
   type VolumeUser = { "bundleId": string; "name": string; "ready": number; "scale": number };
   type Voters = { "epoch": number; "voters": Array<string> };
   type Webhook = { "id": string; "secret": string; "url": string };
-  type Why = { "archive": string | null; "bundleId": string; "clashes": Array<string>; "failingChecks": Array<string>; "hasCheck": boolean | null; "missing": number; "nodes": Array<WhyNode>; "overall": string | null; "stays": Array<WhyNode>; "unplaceable": number; "waits": Array<string> };
+  type Why = { "archive": string | null; "bundleId": string; "clashes": Array<string>; "domains": Array<string>; "failingChecks": Array<string>; "hasCheck": boolean | null; "missing": number; "nodes": Array<WhyNode>; "overall": string | null; "stays": Array<WhyNode>; "unplaceable": number; "waits": Array<string> };
   type WhyNode = { "host": string; "node": string; "reason": string };
 }

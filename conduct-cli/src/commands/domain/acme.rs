@@ -1,16 +1,18 @@
 //! `conduct domain acme`
 
 use std::collections::BTreeMap;
+use std::fs::File;
+use std::io::Read as _;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use conduct_api::{AcmeSettings, DnsProvider, ExternalAccount, paths};
+use conduct_model::SECRET_BYTES_MAX;
 use serde_json::json;
 
-use super::read_text;
 use crate::errors::Error;
 use crate::session::Session;
-use crate::{Exit, Failure, plain};
+use crate::{Exit, Failure, OrFail as _, plain};
 
 /// Show or change where and how certificates are ordered
 ///
@@ -116,6 +118,17 @@ fn changed(args: &Args, before: AcmeSettings) -> Result<AcmeSettings, Failure> {
         dns,
         dns_wait_ms: args.dns_wait.map(|it| u64::from(it) * 1000).or(before.dns_wait_ms),
     })
+}
+
+pub(super) fn read_text(path: &Path) -> Result<String, Failure> {
+    let (mut text, limit) = (String::new(), SECRET_BYTES_MAX as u64);
+    let read = File::open(path).and_then(|it| it.take(limit + 1).read_to_string(&mut text));
+    let length = read.or_fail(Exit::Usage, format_args!("could not read {}", path.display()))?;
+    if length > SECRET_BYTES_MAX {
+        let message = format!("{} has more than {} KiB", path.display(), limit >> 10);
+        return Err(Failure::new(Exit::Usage, message));
+    }
+    Ok(text)
 }
 
 fn read_variables(path: &Path) -> Result<BTreeMap<String, String>, Failure> {

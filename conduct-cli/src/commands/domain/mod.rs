@@ -2,21 +2,20 @@
 
 mod acme;
 
-use std::fs::File;
-use std::io::Read as _;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use conduct_api::{CertificateSource, Domain, DomainAuthority, Done, OwnCertificate, paths};
-use conduct_model::{AccessRole, SECRET_BYTES_MAX};
+use conduct_model::AccessRole;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
+use self::acme::read_text;
 use crate::commands::tree::Needs as _;
 use crate::errors::Error;
 use crate::retry::retry;
 use crate::session::Session;
-use crate::{Exit, Failure, OrFail as _, Table, plain, times};
+use crate::{Exit, Table, plain, times};
 
 /// An order takes a few seconds. One that needs a record in DNS can take minutes, and goes on by itself.
 const ORDER_WAIT_MAX: Duration = Duration::from_secs(30);
@@ -111,17 +110,6 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         }
     }
     Ok(Exit::Done)
-}
-
-fn read_text(path: &Path) -> Result<String, Failure> {
-    let (mut text, limit) = (String::new(), SECRET_BYTES_MAX as u64);
-    let read = File::open(path).and_then(|it| it.take(limit + 1).read_to_string(&mut text));
-    let length = read.or_fail(Exit::Usage, format_args!("could not read {}", path.display()))?;
-    if length > SECRET_BYTES_MAX {
-        let message = format!("{} has more than {} KiB", path.display(), limit >> 10);
-        return Err(Failure::new(Exit::Usage, message));
-    }
-    Ok(text)
 }
 
 async fn list(session: &mut Session<'_>) -> Result<(), Error> {
