@@ -127,7 +127,7 @@ pub(crate) fn ingress() {
         }
         let [ours, many, haproxy, ..] = medians[..] else { unreachable!("there are five proxies") };
         let compare = |what: &str, ratio: f64, target| {
-            report(&format!("{case}: {what}"), &format!("{ratio:.2} ×"), target)
+            report(&format!("{case}: {what}"), &format!("{ratio:.2} ×"), target);
         };
         compare("requests, to HAProxy", ours.load.per_second / haproxy.load.per_second, "0.9 ×");
         compare(

@@ -80,7 +80,7 @@ fn a_cluster_orders_each_certificate_once_and_all_nodes_serve_it() {
     let record = format!("create the records shop.example.com A {}", cluster[0].ip());
     wait_problem(&cluster, "shop", &record);
     assert_eq!(authority.orders(), 0);
-    authority.add_records("shop.example.com", cluster.nodes().iter().map(|it| it.ip()));
+    authority.add_records("shop.example.com", cluster.nodes().iter().map(conduct_tests::Node::ip));
     wait_trusted(&cluster, "shop.example.com", &trusted);
     assert_eq!(authority.orders(), 1);
 
@@ -123,6 +123,20 @@ fn a_cluster_orders_each_certificate_once_and_all_nodes_serve_it() {
 
     check_own_and_private(&cluster, &trusted);
 
+    // A removed node would know the account and the keys.
+    conduct(
+        &cluster,
+        &format!("domain acme --hook {} --env-file {}", hook.display(), variables.display()),
+    )
+    .ok();
+    let before = conduct(&cluster, "domain list -o json").stdout;
+    conduct(&cluster, "cluster rotate-keys --yes").ok();
+    eventually("all four certificates are new", || {
+        let now = conduct(&cluster, "domain list -o json").stdout;
+        let ends = now.lines().filter(|it| it.contains("endsAt") && !before.contains(it));
+        holds(ends.count() == 4, &now)
+    });
+
     // The certificates are state of the cluster, and no node has a key in the clear.
     authority.signal("STOP");
     for number in 0..3 {
@@ -133,7 +147,7 @@ fn a_cluster_orders_each_certificate_once_and_all_nodes_serve_it() {
     }
     (0..3).for_each(|number| cluster.start_node(number));
     wait_trusted(&cluster, "shop.example.com", &trusted);
-    assert_eq!(authority.orders(), 4);
+    assert_eq!(authority.orders(), 8);
 }
 
 fn check_own_and_private(cluster: &Cluster, trusted: &Path) {
@@ -159,6 +173,11 @@ fn check_own_and_private(cluster: &Cluster, trusted: &Path) {
     let root = cluster.folder().join("root.pem");
     fs::write(&root, conduct(cluster, "domain authority").ok()).unwrap();
     wait_trusted(cluster, "wiki.internal", &root);
+    serve(cluster, "bank", "bank.example.com");
+    eventually("that root counts for no public name", || {
+        let ran = fetch(cluster[0].ip(), "https://bank.example.com/", &root);
+        holds(ran.stderr.contains("permitted subtree violation"), ran)
+    });
 }
 
 /// Three callers keep fetching, each from its node, while one fault follows the other.
@@ -176,7 +195,7 @@ fn short_certificates_are_renewed_in_time_while_nodes_are_killed_and_cut_off() {
     let (cut_file, trusted) = (authority.file("cut"), authority.file("root.pem"));
     let setting = format!("conduct.testing.cut-file={}", cut_file.display());
     let mut cluster = Cluster::with(3, &[&SETTINGS[..], &[&setting]].concat());
-    let ips: Vec<_> = cluster.nodes().iter().map(|it| it.ip()).collect();
+    let ips: Vec<_> = cluster.nodes().iter().map(conduct_tests::Node::ip).collect();
     authority.add_records("shop.example.com", ips.clone());
     conduct(&cluster, &authority.choice()).ok();
     serve(&cluster, "shop", "shop.example.com");

@@ -129,8 +129,12 @@ commands! {
             Rollout => rollout needs Deploy,
             Volume => volume needs Deploy,
             Network => network needs Admin,
+        }
+        Shared("See domains and certificates, or keep an address at a node that works") => {
             Domain => domain needs Admin,
             Address => address needs Admin,
+        }
+        OneEach => {
             Secret => secret needs Deploy,
             Schedule => schedule needs Deploy,
             Node => node,

@@ -61,11 +61,14 @@ pub struct HttpRequest {
 }
 
 impl Acl {
-    /// Without the hashes of passwords, which could be guessed.
+    /// Without the hashes of passwords, which could be guessed, and the values of headers for the instance.
     pub fn masked(mut self) -> Acl {
         for request in self.http.iter_mut().flat_map(|it| &mut it.requests) {
             let logins = &mut request.options.basic_auth;
             *logins = logins.iter().map(Login::masked).collect();
+            for value in request.options.request_headers.values_mut() {
+                *value = "***".parse().expect("it is a valid value");
+            }
         }
         self
     }

@@ -75,11 +75,17 @@ impl Responder<'_> {
     }
 
     pub(crate) async fn ask_for_content(&mut self) -> Result<(), Broken> {
-        if let Responder::Http1 { writer, .. } = self {
-            writer.waiting.extend_from_slice(b"HTTP/1.1 100 Continue\r\n\r\n");
-            writer.flush().await.map_err(|_| Broken::Unread)?;
+        match self {
+            Responder::Http1 { writer, .. } => {
+                writer.waiting.extend_from_slice(b"HTTP/1.1 100 Continue\r\n\r\n");
+                writer.flush().await.map_err(|_| Broken::Unread)
+            }
+            Responder::Http2 { stream, .. } => {
+                let mut head = http::Response::new(());
+                *head.status_mut() = http::StatusCode::CONTINUE;
+                stream.send_informational(head).map_err(|_| Broken::Unread)
+            }
         }
-        Ok(())
     }
 
     /// The head goes out with the first piece of the content.

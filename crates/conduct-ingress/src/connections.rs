@@ -280,5 +280,8 @@ async fn serve_stream(
         if let Responder::Http2 { stream, .. } = &mut exchange.responder {
             stream.send_reset(Reason::INTERNAL_ERROR);
         }
+    } else if !exchange.content.is_done() {
+        // Some callers drop an early response if a reset follows it at once.
+        let _ = Box::pin(timeout(LINGER_TIME_MAX, exchange.content.skip())).await;
     }
 }

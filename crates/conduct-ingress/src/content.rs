@@ -96,6 +96,21 @@ impl<'c> Source<'c> {
         }
     }
 
+    /// Reads the rest, and drops it.
+    pub(crate) async fn skip(&mut self) {
+        loop {
+            match self.next() {
+                Ok(Piece::Data { .. }) => {}
+                Ok(Piece::Missing) => {
+                    if self.fill().await.is_err() {
+                        return;
+                    }
+                }
+                Ok(Piece::End(_)) | Err(_) => return,
+            }
+        }
+    }
+
     fn next(&mut self) -> Result<Piece<'_>, Broken> {
         match self {
             Source::Empty => Ok(Piece::End(None)),
@@ -133,7 +148,7 @@ impl<'c> Source<'c> {
                 _ => return Err(Broken::Cut),
             },
             Source::Http2 { stream, next, .. } => {
-                *next = Some(poll_fn(|cx| poll_frame(stream, cx)).await?)
+                *next = Some(poll_fn(|cx| poll_frame(stream, cx)).await?);
             }
         }
         Ok(())

@@ -149,8 +149,9 @@ impl Head {
         self.read_request(method, target, authority)?;
         // The content comes before the switch. Callers that speak HTTP/2 have to begin with it.
         let can_switch = self.length == Length::Exact(0) && !self.is_http10;
-        self.upgrade =
-            self.upgrade.filter(|it| can_switch && !self.at(*it).eq_ignore_ascii_case(b"h2c"));
+        self.upgrade = self.upgrade.filter(|it| {
+            can_switch && !self.at(*it).windows(3).any(|it| it.eq_ignore_ascii_case(b"h2c"))
+        });
         // Bytes behind a request to switch are no request, also if the protocol stays HTTP.
         self.is_last |= self.upgrade.is_some() || method == "CONNECT";
         Ok(Some(length))
@@ -165,11 +166,11 @@ impl Head {
         head.join_cookies();
         let target = request.uri.path_and_query().map_or("", |it| it.as_str());
         let (method, authority) = (request.method.as_str(), request.uri.authority());
-        head.read_request(method, target, authority.map(|it| it.as_str()))?;
+        head.read_request(method, target, authority.map(http::uri::Authority::as_str))?;
         match (head.first(Kind::ContentLength), has_content) {
             (None, true) => head.length = Length::Chunked,
             (None, false) if matches!(method, "POST" | "PUT" | "PATCH") => {
-                head.add("content-length", b"0")
+                head.add("content-length", b"0");
             }
             (Some(_), false) if head.length != Length::Exact(0) => return Err(Malformed),
             _ => {}
@@ -208,6 +209,11 @@ impl Head {
         self.method_end = method.len();
         (self.path_end, self.target_end) = (method.len() + path_bytes, method.len() + target.len());
         self.remove_kind(Kind::Host);
+        // Servers end a name at its first colon.
+        let name = self.host();
+        if name.contains(':') && !(name.starts_with('[') && name.ends_with(']')) {
+            return Err(Malformed);
+        }
         Ok(())
     }
 
@@ -256,6 +262,9 @@ impl Head {
         self.read_fields(false)?;
         if method == "HEAD" || matches!(self.status, ..200 | 204 | 304) {
             self.length = Length::Exact(0);
+        } else if self.length == Length::Exact(0) && self.first(Kind::ContentLength).is_none() {
+            // HTTP/2 needs no length for that, but a caller with HTTP/1 does.
+            self.add("content-length", b"0");
         }
         if matches!(self.status, ..200 | 204) {
             self.remove_kind(Kind::ContentLength);
@@ -302,7 +311,7 @@ impl Head {
                 // The ingress itself tells the caller to continue.
                 Kind::Expect => {
                     self.expects_continue =
-                        !self.is_http10 && value.eq_ignore_ascii_case(b"100-continue")
+                        !self.is_http10 && value.eq_ignore_ascii_case(b"100-continue");
                 }
                 _ => continue,
             }
@@ -452,7 +461,7 @@ impl Head {
 
     pub(crate) fn add_authority(&mut self, name: &str) {
         let (name, start) = (self.store(name.as_bytes()), self.bytes.len() as u32);
-        self.bytes.extend_from_slice(self.text[self.target_end..].as_bytes());
+        self.bytes.extend_from_slice(&self.text.as_bytes()[self.target_end..]);
         self.fields.push(Field {
             kind: Kind::Other,
             name,

@@ -34,6 +34,9 @@ const AVOID_TIME: Duration = Duration::from_secs(1);
 const AVOID_DOUBLINGS_MAX: u8 = 5;
 /// Requests that have waited for an instance reach it so many at a time. It has only just started.
 const RESUMED_MAX: usize = 8;
+/// Connections to one instance that are opened at a time. A dialer may serve one call after the other, and
+/// a probe behind thousands would take the machine for lost.
+const DIALS_MAX: usize = 128;
 /// What an instance may send over HTTP/2 before the ingress has passed it on. A caller that does not read
 /// must leave room for the other calls on the connection.
 const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
@@ -204,6 +207,7 @@ pub(crate) struct Instance {
     /// Stands for it in a cookie, on all nodes alike.
     pub(crate) tag: String,
     dialer: Dialer,
+    dials: Semaphore,
     /// For each thread. The one that was used last is at the back.
     unused: Box<[Mutex<VecDeque<UnusedConnection>>]>,
     /// Tries in a row that got no answer.
@@ -276,6 +280,7 @@ impl Instance {
             name: address.to_string(),
             tag: Digest::of(address.to_string().as_bytes()).to_string()[..16].to_owned(),
             dialer,
+            dials: Semaphore::new(DIALS_MAX),
             unused: (0..threads).map(|_| Mutex::default()).collect(),
             failures: AtomicU8::new(0),
             requests: AtomicUsize::new(0),
@@ -454,8 +459,12 @@ impl Instance {
             // With a token of its own, a connection shares no lock with the others.
             let mut lost = Box::pin(self.lost().child_token().cancelled_owned());
             self.wait.begin();
+            let dial = async {
+                let _turn = self.dials.acquire().await;
+                (self.dialer.0)(self.address, client).await
+            };
             let socket = tokio::select! {
-                socket = timeout(time_max, (self.dialer.0)(self.address, client)) => socket??,
+                socket = timeout(time_max, dial) => socket??,
                 () = &mut lost => return Err(io::Error::from(io::ErrorKind::HostUnreachable)),
             };
             socket.set_nodelay(true)?;
@@ -720,6 +729,26 @@ mod tests {
         assert!(is_avoided_after_probe().await);
         drop(full);
         assert!(!is_avoided_after_probe().await);
+    }
+
+    #[tokio::test]
+    async fn a_flood_of_callers_does_not_keep_a_probe_from_the_machine() {
+        let link = Arc::new(tokio::sync::Mutex::new(()));
+        let dialer = Dialer(Arc::new(move |_, _| {
+            let link = Arc::clone(&link);
+            Box::pin(async move {
+                let _turn = link.lock().await;
+                sleep(Duration::from_millis(1)).await;
+                Err(io::ErrorKind::ConnectionRefused.into())
+            })
+        }));
+        let instance = Arc::new(Instance::new(([127, 0, 0, 1], 1).into(), dialer, 1));
+        let (mut callers, time) = (tokio::task::JoinSet::new(), Duration::from_secs(60));
+        for instance in vec![Arc::clone(&instance); 5000] {
+            callers.spawn(async move { instance.connect(time, None).await });
+        }
+        callers.join_next().await;
+        assert!(instance.answers(2).await);
     }
 
     #[tokio::test]

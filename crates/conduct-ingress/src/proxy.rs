@@ -33,6 +33,8 @@ const CLOSED_CONNECTIONS_MAX: usize = 2;
 const INTERIM_RESPONSES_MAX: usize = 16;
 /// How long a request that has waited for an instance lets those go first that have waited too.
 const RESUME_TIME_MAX: Duration = Duration::from_secs(10);
+/// How long a request waits until its password is checked.
+const LOGIN_TIME_MAX: Duration = Duration::from_secs(10);
 const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
 
 /// The response of the proxy itself. It repeats nothing that a caller or a bundle said.
@@ -370,6 +372,19 @@ impl<'a> Exchange<'a> {
                 options::secure_location(request, https_port),
             ));
         }
+        let is_protected = |(route, it): (usize, &Instances)| {
+            it.endpoint == routes.http[found.route].endpoint && routes.options(route).is_protected()
+        };
+        if found
+            .path
+            .as_deref()
+            .into_iter()
+            .chain([request.path()])
+            .any(|it| routes.router.is_risky(it))
+            && routes.http.iter().enumerate().any(is_protected)
+        {
+            return Err(MALFORMED.into());
+        }
         for route in routes.router.find_protected(request.method(), request.host(), request.path())
         {
             let (RouteOptions { allow, basic_auth, .. }, ip) =
@@ -378,9 +393,12 @@ impl<'a> Exchange<'a> {
                 return Err(NOT_ALLOWED.into());
             }
             let client = &self.caller.admitted.client;
-            if !basic_auth.is_empty()
-                && !Box::pin(self.proxy.logins.allow(basic_auth, request, client)).await
-            {
+            let check = || {
+                let check =
+                    timeout(LOGIN_TIME_MAX, self.proxy.logins.allow(basic_auth, request, client));
+                Box::pin(client.unless_too_slow(check))
+            };
+            if !basic_auth.is_empty() && !check().await.and_then(Result::ok).ok_or(TOO_MANY)? {
                 let challenge = r#"Basic realm="restricted", charset="UTF-8""#;
                 return Err(Stop::With(NO_LOGIN, "www-authenticate", challenge.to_owned()));
             }

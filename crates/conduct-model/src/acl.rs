@@ -179,7 +179,7 @@ pub enum HostPatternError {
     #[error("{0:?} is no part of a host name")]
     Label(String),
     #[error(
-        "a host name cannot hold {0:?}; write shop.example.com or *.example.com, without a port"
+        "a host name cannot hold {0:?}; write shop.example.com or *.example.com, without a scheme or a port"
     )]
     Character(char),
 }
@@ -207,6 +207,8 @@ text_type!(
 );
 
 impl HostPattern {
+    pub const PRIVATE_ENDINGS: [&str; 5] = ["home.arpa", "internal", "lan", "local", "localhost"];
+
     pub const CHARS_MAX: usize = 253;
 
     /// The common ending of all hosts that match, with its dot, if there can be several.
@@ -219,10 +221,9 @@ impl HostPattern {
         let has_ending = |ending: &str| {
             self.0.strip_suffix(ending).is_some_and(|it| it.is_empty() || it.ends_with('.'))
         };
-        let endings = ["home.arpa", "internal", "lan", "local", "localhost"];
         !self.0.trim_start_matches("*.").contains('.')
             || self.0.parse::<std::net::IpAddr>().is_ok()
-            || endings.into_iter().any(has_ending)
+            || HostPattern::PRIVATE_ENDINGS.into_iter().any(has_ending)
     }
 
     /// The wildcard whose certificate is valid for this host. It stands for one label only.

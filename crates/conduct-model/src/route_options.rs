@@ -58,6 +58,13 @@ impl RouteOptions {
         is_default(self)
     }
 
+    /// Whether instances that have asked for `other` may get the requests that these options let through.
+    pub fn can_serve_for(&self, other: &RouteOptions) -> bool {
+        let is_protected_alike =
+            (&self.basic_auth, &self.allow) == (&other.basic_auth, &other.allow);
+        self.protocol == other.protocol && (is_protected_alike || !other.is_protected())
+    }
+
     /// Whether some callers must not reach the instances.
     pub fn is_protected(&self) -> bool {
         !self.basic_auth.is_empty() || !self.allow.is_empty()
@@ -126,7 +133,7 @@ text_type!(
             ["connection", "content-length", "keep-alive", "proxy-connection", "te", "transfer-encoding", "upgrade"];
         let may_hold = |it: u8| it.is_ascii_lowercase() || it.is_ascii_digit() || b"-_".contains(&it);
         match (1..=64).contains(&text.len()) && text.bytes().all(may_hold) {
-            _ if RESERVED.contains(&text) => Err(RouteOptionError::ReservedField(text.to_owned())),
+            _ if RESERVED.contains(&text.replace('_', "-").as_str()) => Err(RouteOptionError::ReservedField(text.to_owned())),
             true => Ok(()),
             false => Err(RouteOptionError::FieldName),
         }

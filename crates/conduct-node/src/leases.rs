@@ -236,7 +236,7 @@ impl Leases {
                     match &mut candidacy.asking {
                         Some(asking) => _ = asking.refused.entry(from).and_modify(|it| *it = now),
                         None => {
-                            candidacy.due = candidacy.due.min(now + pause(shared, candidacy.wish))
+                            candidacy.due = candidacy.due.min(now + pause(shared, candidacy.wish));
                         }
                     }
                 }

@@ -1,6 +1,7 @@
 //! Finds the route of a request, and the path that the instance sees.
 
 use std::borrow::Cow;
+use std::cell::Cell;
 use std::collections::BTreeMap;
 
 use conduct_model::{HttpRule, PathMatch, Rewrite, RewritePart};
@@ -29,6 +30,8 @@ struct Paths {
     regexes: Vec<usize>,
     /// By the length of the prefix.
     prefixes: BTreeMap<usize, BTreeMap<String, Vec<usize>>>,
+    /// Rules without a host, which may be another team's, get none of its requests and cookies.
+    is_domain: bool,
 }
 
 impl Paths {
@@ -79,6 +82,7 @@ impl Router {
                 Some((host, None)) => router.by_host.entry(host.to_string()).or_default(),
                 None => &mut router.any_host,
             };
+            paths.is_domain |= rule.options().https;
             let list = match rule.matcher() {
                 PathMatch::Exact(path) => paths.exact.entry(path.to_string()).or_default(),
                 PathMatch::Regex(_) => &mut paths.regexes,
@@ -94,14 +98,24 @@ impl Router {
 
     /// The first route that matches. `host` has no port, `path` no query.
     pub fn find(&self, method: &str, host: &str, path: &str) -> Option<RouteMatch> {
+        self.find_among((method, host, path), |_| true)
+    }
+
+    fn find_among(
+        &self,
+        (method, host, path): (&str, &str, &str),
+        counts: impl Fn(&HttpRule) -> bool,
+    ) -> Option<RouteMatch> {
         let host = match host.strip_suffix('.').unwrap_or(host) {
             host if host.bytes().any(|it| it.is_ascii_uppercase()) => {
                 host.to_ascii_lowercase().into()
             }
             host => Cow::Borrowed(host),
         };
+        let is_domain = Cell::new(false);
         let find_in = |paths: &Paths| {
-            paths.candidates(path).find_map(|&route| {
+            is_domain.set(is_domain.get() || paths.is_domain);
+            paths.candidates(path).filter(|it| counts(&self.routes[**it].rule)).find_map(|&route| {
                 Some(RouteMatch { route, path: self.routes[route].match_request(method, path)? })
             })
         };
@@ -111,11 +125,16 @@ impl Router {
         };
         (self.by_host.get(&*host).and_then(find_in))
             .or_else(|| (!self.by_ending.is_empty()).then(by_ending).flatten())
-            .or_else(|| find_in(&self.any_host))
+            .or_else(|| (!is_domain.get()).then(|| find_in(&self.any_host)).flatten())
+    }
+
+    /// Whether a path leads upwards where that could reach a protected one. Servers differ in where it ends.
+    pub fn is_risky(&self, path: &str) -> bool {
+        self.has_protected && segments(&decoded(path)).any(|it| it == "..")
     }
 
     /// The protected routes whose requests a server may take this one for. Many servers read
-    /// `//admin`, `/x/../%61dmin` and `/Admin` as `/admin`, and `HEAD` as `GET`.
+    /// `//admin`, `/./%61dmin` and `/Admin` as `/admin`, and `HEAD` as `GET`.
     pub fn find_protected(&self, method: &str, host: &str, path: &str) -> Vec<usize> {
         if !self.has_protected {
             return Vec::new();
@@ -124,7 +143,13 @@ impl Router {
         let paths = [path, &normal, &normal.to_ascii_lowercase(), normal.trim_end_matches('/')];
         let methods = [Some(method), (method == "HEAD").then_some("GET")].into_iter().flatten();
         let found = methods.flat_map(|method| paths.map(|path| self.find(method, host, path)));
-        let mut routes: Vec<usize> = found.flatten().map(|it| it.route).collect();
+        // An expression such as `\.html$` comes before `/admin`, and is not meant to open it.
+        let is_below_top =
+            |it: &HttpRule| matches!(it.matcher(), PathMatch::Prefix(it) if it.as_str() != "/");
+        let is_by_regex =
+            self.find(method, host, path).is_some_and(|it| self.routes[it.route].regex.is_some());
+        let hidden = is_by_regex.then(|| self.find_among((method, host, &normal), is_below_top));
+        let mut routes: Vec<usize> = found.chain(hidden).flatten().map(|it| it.route).collect();
         routes.retain(|it| self.routes[*it].rule.options().is_protected());
         routes.sort_unstable();
         routes.dedup();
@@ -132,8 +157,7 @@ impl Router {
     }
 }
 
-/// Without escapes, empty segments, dots and parameters.
-fn normal_path(path: &str) -> String {
+fn decoded(path: &str) -> String {
     let mut pieces = path.split('%');
     let mut decoded = pieces.next().unwrap_or_default().to_owned();
     for piece in pieces {
@@ -142,17 +166,20 @@ fn normal_path(path: &str) -> String {
             None => decoded.extend(["%", piece]),
         }
     }
-    let (mut segments, mut ends_in_slash) = (Vec::new(), false);
-    for segment in decoded.split(['/', '\\']).filter_map(|it| it.split(';').next()) {
-        ends_in_slash = matches!(segment, "" | "." | "..");
-        match segment {
-            ".." => _ = segments.pop(),
-            _ if ends_in_slash => {}
-            _ => segments.push(segment),
-        }
-    }
-    segments.extend(ends_in_slash.then_some(""));
-    format!("/{}", segments.join("/"))
+    decoded
+}
+
+/// Without their parameters.
+fn segments(path: &str) -> impl Iterator<Item = &str> {
+    path.split(['/', '\\']).filter_map(|it| it.split(';').next())
+}
+
+/// Without escapes, empty segments, single dots and parameters.
+fn normal_path(path: &str) -> String {
+    let (decoded, is_empty) = (decoded(path), |it: &str| matches!(it, "" | "."));
+    let mut kept: Vec<&str> = segments(&decoded).filter(|it| !is_empty(it)).collect();
+    kept.extend(segments(&decoded).last().is_some_and(is_empty).then_some(""));
+    format!("/{}", kept.join("/"))
 }
 
 impl CompiledRoute {

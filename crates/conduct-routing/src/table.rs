@@ -260,11 +260,11 @@ impl RoutingTable {
                 refused: exposed.id.clone(),
             });
         } else if route.rule.rewrite() == rule.rewrite()
-            && route.rule.options().protocol == rule.options().protocol
+            && route.rule.options().can_serve_for(rule.options())
         {
             route.instances.extend(&exposed.instances);
         }
-        // A newer release with another rewrite or protocol gets requests once the older one has gone. Until then
+        // A newer release with another rewrite, protocol or protection gets requests once the older one has gone. Until then
         // all requests are answered alike.
     }
 

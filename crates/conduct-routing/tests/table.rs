@@ -7,7 +7,7 @@ mod samples;
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use conduct_model::Wall;
+use conduct_model::{RouteOptions, Wall};
 use conduct_routing::{Clash, ExposedEndpoint, Router, RoutingTable, shadows};
 use proptest::prelude::*;
 use samples::{endpoint, shop};
@@ -128,6 +128,26 @@ fn bundles_that_cannot_be_told_apart_are_not_exposed() {
     let text = "the bundles other and shop have the same system shop 1 and endpoint web, so none \
                 of them is exposed; give each bundle its own system";
     assert_eq!(table.clashes[0].to_string(), text);
+}
+
+#[test]
+fn a_domain_and_a_protected_release_get_no_requests_through_other_rules() {
+    let with = |mut endpoint: ExposedEndpoint, options: RouteOptions| {
+        endpoint.acls[0].http[0] = endpoint.acls[0].http[0].clone().with_options(options);
+        endpoint
+    };
+    let https = RouteOptions { https: true, ..RouteOptions::default() };
+    let bank = with(endpoint("bank", &["path-beg=/api host=bank.example"], &[at(1)]), https);
+    let old = endpoint("shop", &["path-beg=/shop"], &[at(2)]);
+    let allow =
+        RouteOptions { allow: vec!["10.0.0.0/8".parse().unwrap()], ..RouteOptions::default() };
+    let mut new = with(endpoint("shop", &["path-beg=/shop"], &[at(3)]), allow);
+    new.loaded_at = Wall::from_millis(old.loaded_at.as_millis() + 1);
+    let table = RoutingTable::new(&[bank, old, new], &BTreeSet::new());
+    let router = Router::new(&table);
+    assert_eq!(router.find("GET", "bank.example", "/shop"), None);
+    let found = router.find("GET", "other.example", "/shop").unwrap();
+    assert_eq!(table.http[found.route].instances, BTreeSet::from([at(2)]));
 }
 
 #[test]

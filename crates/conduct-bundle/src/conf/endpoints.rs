@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 use std::num::NonZeroU16;
 
-use conduct_hocon::{Diagnostic, Entry, Span, Value};
+use conduct_hocon::{Diagnostic, Entry, Span, Value, nearest_name};
 use conduct_model::{
     Acl, BindProtocol, Endpoint, EndpointName, FieldName, FieldValue, HostPattern, HttpRule,
     Method, PathMatch, PathRegex, Rewrite, RouteOptions, RouteProtocol, ServiceName,
@@ -138,7 +138,10 @@ fn acl(reader: &mut Reader<'_>, value: &Value) -> Option<Acl> {
         reader.error(value.span(), "an item of acls must have http, tcp or udp");
         return None;
     }
-    let http = family(reader, fields, "http", http_rule);
+    let http = family(reader, fields, "http", |reader, value| {
+        Some((http_rule(reader, value)?, value.clone()))
+    });
+    let http = http.map(|rules| inherit_options(reader, rules));
     let tcp = family(reader, fields, "tcp", port);
     let udp = family(reader, fields, "udp", port);
     Some(Acl { http: http?, tcp: tcp?, udp: udp? })
@@ -176,6 +179,16 @@ fn port(reader: &mut Reader<'_>, value: &Value) -> Option<NonZeroU16> {
 
 fn http_rule(reader: &mut Reader<'_>, value: &Value) -> Option<HttpRule> {
     let fields = reader.fields("a request of http", value, HTTP_RULE)?;
+    // A misspelt option would leave a path open. Rules of ConductR have no host, and may have other keys.
+    for Entry { key, key_span, .. } in
+        fields.object.entries().filter(|it| !HTTP_RULE.contains(&it.key)).take(1)
+    {
+        if fields.object.get("host").is_some()
+            || nearest_name(key, ["allow", "basic-auth"]).is_some()
+        {
+            reader.error(key_span, format!("a rule has no option {key}"));
+        }
+    }
     let matcher = matcher(reader, fields);
     let method = maybe(reader, fields, "method", method);
     let host = maybe(reader, fields, "host", text::<HostPattern>);
@@ -185,10 +198,72 @@ fn http_rule(reader: &mut Reader<'_>, value: &Value) -> Option<HttpRule> {
     if options.https {
         check_domain(reader, value, host.as_ref());
     }
+    if let Some((target, host)) = options.redirect.as_ref().zip(host.as_ref())
+        && target.as_str() == host.as_str()
+        && rewrite.is_none()
+    {
+        reader.error(value.span(), format!("{host} redirects to itself"));
+    }
     let rule = HttpRule::new(matcher?, method?, rewrite);
     let place = fields.object.get("rewrite").unwrap_or(value);
     let rule = reader.kept(rule.map_err(|error| wrong(place, &error)))?;
     Some(rule.at_host(host).with_options(options))
+}
+
+/// A rule gets the options that it does not name from the closest rule around it, so that a limit for
+/// `/upload` does not remove the password of `/`.
+fn inherit_options(reader: &mut Reader<'_>, mut rules: Vec<(HttpRule, Value)>) -> Vec<HttpRule> {
+    // The text of an expression says nothing about its paths.
+    let place = |rule: &HttpRule| match rule.matcher() {
+        PathMatch::Prefix(path) => (path.to_string(), 0, rule.method().is_some()),
+        PathMatch::Exact(path) => (path.to_string(), 1, rule.method().is_some()),
+        PathMatch::Regex(_) => ("/".to_owned(), 2, rule.method().is_some()),
+    };
+    let mut order: Vec<usize> = (0..rules.len()).collect();
+    order.sort_by_cached_key(|it| (rules[*it].0.host().cloned(), place(&rules[*it].0)));
+    // In this order, those around a rule are on the stack when it comes.
+    let (mut around, mut seen) = (Vec::<(String, usize)>::new(), BTreeMap::new());
+    for index in order {
+        let ((rule, value), (path, kind, has_method)) = (&rules[index], place(&rules[index].0));
+        let key = (rule.host().cloned(), format!("{:?}", (rule.matcher(), rule.method())));
+        if seen.insert(key, rule.options().clone()).is_some_and(|it| it != *rule.options()) {
+            reader.error(
+                value.span(),
+                "another rule matches the same requests, with other options; join the two",
+            );
+        }
+        around
+            .retain(|(prefix, it)| rules[*it].0.host() == rule.host() && path.starts_with(prefix));
+        if let Some((_, outer)) = around.last() {
+            let options = inherited(rule.options(), rules[*outer].0.options(), value);
+            rules[index].0 = rule.clone().with_options(options);
+        }
+        around.extend((kind == 0 && !has_method).then_some((path, index)));
+    }
+    rules.into_iter().map(|it| it.0).collect()
+}
+
+fn inherited(own: &RouteOptions, outer: &RouteOptions, rule: &Value) -> RouteOptions {
+    let from = |key: &str| if rule.get(key).is_some() { own } else { outer };
+    let join = |outer: &BTreeMap<_, _>, own: &BTreeMap<_, _>| {
+        outer.clone().into_iter().chain(own.clone()).collect()
+    };
+    RouteOptions {
+        https: from("https").https,
+        // A rule below a redirect is there to be served.
+        redirect: own.redirect.clone(),
+        headers: join(&outer.headers, &own.headers),
+        request_headers: join(&outer.request_headers, &own.request_headers),
+        hsts_seconds: from("hsts").hsts_seconds,
+        compress: from("compress").compress,
+        basic_auth: from("basic-auth").basic_auth.clone(),
+        allow: from("allow").allow.clone(),
+        max_body_bytes: from("max-body").max_body_bytes,
+        timeout_ms: from("timeout").timeout_ms,
+        sticky: from("sticky").sticky,
+        protocol: from("protocol").protocol,
+        error_page: from("error-page").error_page.clone(),
+    }
 }
 
 fn check_domain(reader: &mut Reader<'_>, rule: &Value, host: Option<&HostPattern>) {
@@ -246,8 +321,12 @@ fn some<T: std::str::FromStr<Err: std::error::Error>>(
     key: &str,
     value: &Value,
 ) -> Result<Vec<T>, Refusal> {
-    let all = list(key, value)?;
-    if all.is_empty() { Err(refusal(value.not("a list with at least one item"))) } else { Ok(all) }
+    if matches!(value.as_bool(), Ok(false)) {
+        return Ok(Vec::new());
+    }
+    let (all, message) =
+        (list(key, value)?, format!("{key} is empty; write false to let everybody in"));
+    if all.is_empty() { Err(Box::new(Diagnostic::error(value.span(), message))) } else { Ok(all) }
 }
 
 fn headers(value: &Value) -> Result<BTreeMap<FieldName, FieldValue>, Refusal> {

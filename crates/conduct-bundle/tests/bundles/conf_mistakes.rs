@@ -15,6 +15,38 @@ fn problems(more: &str) -> Vec<String> {
 }
 
 #[test]
+fn no_rule_loses_its_protection_by_accident() {
+    let conf = |rules: &str| {
+        let endpoint = format!(
+            "bind-protocol = http, bind-port = 0, acls = [{{ http.requests = [{rules}] }}]"
+        );
+        format!("components.shop.endpoints.web {{ {endpoint} }}")
+    };
+    let top = r#"{ host = a.test, path-beg = "/", allow = ["10.0.0.0/8"], headers.a = 1 }"#;
+    for (rule, problem) in [
+        (r#"{ host = a.test, path-beg = "/" }"#, "another rule matches the same requests"),
+        (r#"{ path-beg = "/", basicauth = [] }"#, "a rule has no option basicauth"),
+        (r#"{ path-beg = "/", allow = [] }"#, "allow is empty"),
+        (r#"{ host = b.test, path-beg = "/", redirect = b.test }"#, "b.test redirects to itself"),
+    ] {
+        let found = problems(&conf(&format!("{top}, {rule}")));
+        assert!(found.iter().any(|it| it.contains(problem)), "{found:?}");
+    }
+    let rules = r#"{ host = a.test, path = "/open/x" }, { host = a.test, path-regex = "x$", headers.b = 2 }
+        { host = a.test, path-beg = "/open", allow = false }, { host = a.test, path-beg = "/up" }
+        { host = b.test, path-beg = "/up" }"#;
+    let reading = read(&format!("{MINIMAL}\n{}", conf(&format!("{rules}, {top}"))), None);
+    let descriptor = reading.descriptor.unwrap_or_else(|| panic!("{:?}", reading.diagnostics));
+    let endpoints = descriptor.components.values().flat_map(|it| it.endpoints.values());
+    let options = endpoints
+        .flat_map(|it| &it.acls)
+        .flat_map(|it| &it.http)
+        .map(conduct_model::HttpRule::options);
+    let found: Vec<_> = options.map(|it| (it.allow.len(), it.headers.len())).collect();
+    assert_eq!(found, [(0, 1), (1, 2), (0, 1), (1, 1), (0, 0), (1, 1)]);
+}
+
+#[test]
 fn all_mistakes_are_reported_at_once_in_the_order_of_the_text() {
     let conf = r#"
 name = "my shop"

@@ -86,6 +86,8 @@ async fn no_spelling_of_a_protected_path_gets_past_its_login_or_its_addresses() 
     let rules = [
         ("path-beg=/", json!({})),
         ("path-beg=/admin", login),
+        ("path-regex=html$", json!({})),
+        ("path-beg=/pub rewrite=/static/", json!({})),
         ("path=/metrics method=GET", json!({"allow": ["10.0.0.0/8"]})),
         ("path=/near", json!({"allow": ["127.0.0.0/8"]})),
     ];
@@ -93,16 +95,20 @@ async fn no_spelling_of_a_protected_path_gets_past_its_login_or_its_addresses() 
     for path in [
         "/admin",
         "//admin",
-        "/x/../admin",
+        "/./admin",
         "/%61dmin",
         "/ADMIN",
-        "/x/..;/admin",
-        "/x%2f..%2fadmin",
-        "/./admin/..",
+        "/admin/a.html",
+        "/;x/admin",
+        "/\\admin",
     ] {
-        let expected = if path.ends_with("..") { 200 } else { 401 };
-        assert_eq!(get(ingress.http, path).await.status, expected, "{path}");
+        assert_eq!(get(ingress.http, path).await.status, 401, "{path}");
     }
+    for path in ["/x/../admin", "/x/..;/admin", "/x%2f..%2fadmin", "/a\\b/../admin", "/pub../admin"]
+    {
+        assert_eq!(get(ingress.http, path).await.status, 400, "{path}");
+    }
+    assert_eq!(ask(ingress.http, "GET", "admin.example:x.example", "/").await.status, 400);
     // me:secret, me:wrong, you:secret
     for (login, expected) in [
         ("bWU6c2VjcmV0", 200),

@@ -31,6 +31,7 @@ use crate::base::openapi::List;
 use crate::base::route::{Route, read_json};
 use crate::bundles::routes::change_bundle;
 use crate::bundles::transfers::Transfers;
+use crate::domains::routes::is_set_by_people;
 use crate::nodes::identity::Keyring;
 use crate::services::claims;
 
@@ -268,7 +269,7 @@ fn plan_secret(
         // With digests, the time does not tell how many bytes of a guess are right.
         Some(Some(present)) if Digest::of(&present) == Digest::of(&value) => RestoreEffect::None,
         // Another password or destination would hide the snapshots that the cluster has.
-        Some(_) if id.is_of_cluster() => RestoreEffect::Keep,
+        Some(_) if id.is_of_cluster() && !is_set_by_people(&name) => RestoreEffect::Keep,
         Some(_) => RestoreEffect::Replace,
     };
     let secret =

@@ -1,9 +1,14 @@
 //! Programs that read what strangers have written, without the daemon's rights.
 
-use std::fs::File;
+use std::collections::BTreeSet;
+use std::fs::{self, File};
 use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::path::PathBuf;
 
+use anyhow::Context as _;
 use nix::unistd::geteuid;
+use tempfile::TempDir;
 use tokio::process::Command;
 
 /// Their user and group, if the daemon is root. No account and no instance has this id.
@@ -22,4 +27,27 @@ pub(crate) fn unprivileged(program: &File) -> Command {
         command.uid(UNPRIVILEGED_ID).gid(UNPRIVILEGED_ID);
     }
     command
+}
+
+/// A folder with these files that only this user can enter. Other users cannot enter the state folder, and /tmp
+/// may be too small for an image.
+pub(crate) fn home_for(user: u32, files: Vec<(PathBuf, String)>) -> anyhow::Result<TempDir> {
+    let home = tempfile::Builder::new()
+        .prefix("conduct-client-")
+        .permissions(fs::Permissions::from_mode(0o700))
+        .tempdir_in("/var/tmp")
+        .context("could not make a folder in /var/tmp")?;
+    let mut made = BTreeSet::from([home.path().to_owned()]);
+    for (name, text) in files {
+        let path = home.path().join(name);
+        fs::create_dir_all(path.parent().context("a file has no name")?)
+            .and_then(|()| fs::write(&path, text))
+            .context("could not write to /var/tmp")?;
+        made.extend(path.ancestors().take_while(|it| it.starts_with(&home)).map(PathBuf::from));
+    }
+    // The home comes last, so that the other user cannot replace a file by a link before.
+    for path in made.iter().rev().filter(|_| geteuid().is_root()) {
+        chown(path, Some(user), Some(user))?;
+    }
+    Ok(home)
 }

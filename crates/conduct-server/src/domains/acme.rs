@@ -2,7 +2,9 @@
 //! next node goes on with it if this one dies.
 
 use std::collections::BTreeMap;
-use std::fs;
+use std::fs::File;
+use std::io::Read as _;
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -26,12 +28,13 @@ use tokio::time::{Instant, sleep};
 
 use crate::base::app::App;
 use crate::base::first_voter::change;
-use crate::base::unprivileged::UNPRIVILEGED_ID;
+use crate::base::unprivileged::home_for;
 use crate::domains::check::Proof;
 use crate::domains::dns;
 use crate::domains::store::{
     Certificate, Thumbprint, delete_secret, read_secret, secret_about, thumbprint, write_secret,
 };
+use crate::nodes::keys::Rotations;
 
 const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
 const REQUEST_TIME_MAX: Duration = Duration::from_secs(30);
@@ -90,6 +93,7 @@ struct StoredAccount {
     directory: String,
     external_id: Option<String>,
     email: Option<String>,
+    rotation: u64,
     credentials: Value,
 }
 
@@ -168,10 +172,13 @@ impl<'a> Client<'a> {
         );
         let contact = email.as_ref().map(|it| format!("mailto:{it}"));
         let contact = Vec::from_iter(contact.as_deref());
-        let known = read_secret::<StoredAccount>(self.app, &view, &id);
-        let account = match known
-            .filter(|it| (&it.directory, &it.external_id) == (&directory, &external_id))
-        {
+        let (rotation, known) =
+            (rotation(&view), read_secret::<StoredAccount>(self.app, &view, &id));
+        let known =
+            known.filter(|it| (&it.directory, &it.external_id) == (&directory, &external_id));
+        let outdated =
+            known.as_ref().filter(|it| it.rotation != rotation).map(|it| it.credentials.clone());
+        let account = match known.filter(|_| outdated.is_none()) {
             Some(known) => {
                 let account = builder
                     .from_credentials(serde_json::from_value(known.credentials.clone())?)
@@ -203,9 +210,17 @@ impl<'a> Client<'a> {
                     directory,
                     external_id,
                     email: email.clone(),
+                    rotation,
                     credentials: json!(credentials),
                 };
                 write_secret(self.app, &id, &stored).await?;
+                if let Some(old) = outdated
+                    && let Err(error) = self.deactivate(old).await
+                {
+                    tracing::warn!(
+                        "could not close the earlier account at the authority: {error:#}"
+                    );
+                }
                 account
             }
         };
@@ -220,6 +235,16 @@ impl<'a> Client<'a> {
         Ok((account, is_new))
     }
 
+    /// An authority remembers for weeks which names an account has proven.
+    async fn deactivate(&self, credentials: Value) -> anyhow::Result<()> {
+        let builder = Account::builder_with_http(Box::new(self.http.clone()));
+        Ok(builder
+            .from_credentials(serde_json::from_value(credentials)?)
+            .await?
+            .deactivate()
+            .await?)
+    }
+
     /// Stores the certificate, and returns it.
     pub(super) async fn order(
         &self,
@@ -227,6 +252,7 @@ impl<'a> Client<'a> {
         name: &HostPattern,
         proof: Proof,
     ) -> anyhow::Result<Certificate> {
+        let rotation = rotation(&*self.app.node.view().await?);
         let ordered = match (&self.settings.dns, proof) {
             (Some(DnsProvider::Lego { provider, environment }), Proof::Dns) => {
                 self.order_by_lego(account, name, (provider, environment)).await
@@ -238,13 +264,16 @@ impl<'a> Client<'a> {
         };
         if let Err(error) = &ordered
             && let Some(Error::Api(problem)) = error.downcast_ref()
-            && is_kind(problem, "accountDoesNotExist")
+            && (is_kind(problem, "accountDoesNotExist") || is_kind(problem, "unauthorized"))
         {
             delete_secret(self.app, &SecretId::of_cluster("acme-account")).await?;
         }
         let certificate = ordered.and_then(|pem| Certificate::read(name, Source::Acme, pem));
-        let certificate = certificate
-            .map(|it| Certificate { directory: Some(directory(self.settings).to_owned()), ..it });
+        let certificate = certificate.map(|it| Certificate {
+            directory: Some(directory(self.settings).to_owned()),
+            rotation,
+            ..it
+        });
         if let Ok(certificate) = &certificate {
             write_secret(self.app, &certificate.id(), certificate).await?;
         }
@@ -371,8 +400,7 @@ impl<'a> Client<'a> {
         );
         let account_key =
             stored.and_then(|it| sec1_key(&decode_key(it.credentials["key_pkcs8"].as_str()?)?));
-        let (folder, key, url) =
-            (tempfile::tempdir()?, KeyPair::generate()?, directory(self.settings));
+        let (key, url) = (KeyPair::generate()?, directory(self.settings));
         let server = url
             .trim_start_matches("https://")
             .split('/')
@@ -381,7 +409,7 @@ impl<'a> Client<'a> {
             .replace(':', "_");
         let home = format!("accounts/{server}/{USER}");
         let registration = json!({"email": USER, "registration": {"body": {"status": "valid"}, "uri": account.id()}});
-        for (path, text) in [
+        let files = [
             (format!("{home}/account.json"), registration.to_string()),
             (
                 format!("{home}/keys/{USER}.key"),
@@ -389,17 +417,9 @@ impl<'a> Client<'a> {
             ),
             ("request.pem".to_owned(), signing_request(name, &key)?.pem()?),
             ("root.pem".to_owned(), self.settings.root.clone().unwrap_or_default()),
-        ] {
-            let path = folder.path().join(path);
-            fs::create_dir_all(path.with_file_name(""))?;
-            fs::write(&path, text)?;
-            for part in path
-                .ancestors()
-                .take_while(|it| it.starts_with(folder.path()) && nix::unistd::geteuid().is_root())
-            {
-                std::os::unix::fs::lchown(part, Some(UNPRIVILEGED_ID), Some(UNPRIVILEGED_ID))?;
-            }
-        }
+        ];
+        let folder =
+            home_for(dns::PROGRAM_ID, files.map(|(path, text)| (path.into(), text)).into())?;
         let (mut lego, mut environment) =
             (tokio::process::Command::new("lego"), environment.clone());
         lego.args([
@@ -432,12 +452,18 @@ impl<'a> Client<'a> {
         dns::run(lego, &environment)
             .await
             .context("lego has failed (all core nodes need the package lego)")?;
-        Ok(format!(
-            "{}\n{}",
-            fs::read_to_string(folder.path().join("certificates/new.crt"))?.trim_end(),
-            key.serialize_pem()
-        ))
+        let (mut chain, flags) = (String::new(), nix::libc::O_NOFOLLOW | nix::libc::O_NONBLOCK);
+        let path = folder.path().join("certificates/new.crt");
+        let file = File::options().read(true).custom_flags(flags).open(path)?;
+        file.take(RESPONSE_BYTES_MAX as u64).read_to_string(&mut chain)?;
+        Ok(format!("{}\n{}", chain.trim_end(), key.serialize_pem()))
     }
+}
+
+/// The last finished rotation of the cluster's keys. A removed node may know the account and the keys of
+/// certificates from before it, so the cluster replaces them.
+pub(super) fn rotation(view: &View) -> u64 {
+    Rotations::of(&view.objects).finished().map_or(0, |it| it.number)
 }
 
 fn is_kind(problem: &instant_acme::Problem, kind: &str) -> bool {

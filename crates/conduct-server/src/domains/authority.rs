@@ -11,8 +11,9 @@ use conduct_api::CertificateSource as Source;
 use conduct_model::{Digest, HostPattern, SecretId};
 use conduct_node::{Command, View};
 use rcgen::{
-    BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa,
-    Issuer, KeyPair, KeyUsagePurpose, PublicKeyData as _,
+    BasicConstraints, CertificateParams, CidrSubnet, DistinguishedName, DnType,
+    ExtendedKeyUsagePurpose, GeneralSubtree, IsCa, Issuer, KeyPair, KeyUsagePurpose,
+    NameConstraints, PublicKeyData as _,
 };
 use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
@@ -63,6 +64,18 @@ impl Authority {
             format!("conduct domains {}", Digest::of(&key.subject_public_key_info()).short());
         let mut params = params(Vec::new(), &name, AUTHORITY_DAYS)?;
         params.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
+        // Browsers that trust it must not believe it about the name of a bank.
+        let names = HostPattern::PRIVATE_ENDINGS.map(|it| GeneralSubtree::DnsName(it.to_owned()));
+        let ranges =
+            [([10, 0], 8), ([100, 64], 10), ([127, 0], 8), ([172, 16], 12), ([192, 168], 16)];
+        let ranges = ranges.map(|([a, b], bits)| CidrSubnet::from_v4_prefix([a, b, 0, 0], bits));
+        params.name_constraints = Some(NameConstraints {
+            permitted_subtrees: names
+                .into_iter()
+                .chain(ranges.map(GeneralSubtree::IpAddress))
+                .collect(),
+            excluded_subtrees: Vec::new(),
+        });
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
         Ok(Authority {
             name,
@@ -155,7 +168,7 @@ async fn catch_up(app: &App) -> anyhow::Result<()> {
         match authority.sign(&name) {
             Ok(certificate) => write_secret(app, &certificate.id(), &certificate).await?,
             Err(error) => {
-                tracing::warn!(%name, "could not sign the certificate of a domain: {error:#}")
+                tracing::warn!(%name, "could not sign the certificate of a domain: {error:#}");
             }
         }
     }

@@ -20,7 +20,6 @@ use tokio::time::timeout;
 
 use crate::base::clock::wall;
 use crate::base::node::random_id;
-use crate::base::unprivileged::UNPRIVILEGED_ID;
 
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
 const PROGRAM_TIME_MAX: Duration = Duration::from_secs(20 * 60);
@@ -184,6 +183,10 @@ fn sign(
     .concat())
 }
 
+/// The user and group of programs for DNS, if the daemon is root. They have the keys of a zone, so no other
+/// helper has this id.
+pub(super) const PROGRAM_ID: u32 = 65_530;
+
 /// Runs a program without the daemon's rights. An error has its last words, without the values of its variables.
 pub(super) async fn run(
     mut command: Command,
@@ -200,7 +203,7 @@ pub(super) async fn run(
         .stdin(Stdio::null())
         .kill_on_drop(true);
     if nix::unistd::geteuid().is_root() {
-        command.uid(UNPRIVILEGED_ID).gid(UNPRIVILEGED_ID);
+        command.uid(PROGRAM_ID).gid(PROGRAM_ID);
     }
     let output = timeout(PROGRAM_TIME_MAX, command.output()).await.context("it did not end")??;
     let said = String::from_utf8_lossy(&output.stderr);

@@ -16,7 +16,9 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::base::app::App;
 use crate::base::clock::wall;
 use crate::base::first_voter::{LOOK_INTERVAL, change};
-use crate::domains::acme::{Client, Setback, directory, pending_id, settings_id, settings_of};
+use crate::domains::acme::{
+    Client, Setback, directory, pending_id, rotation, settings_id, settings_of,
+};
 use crate::domains::check::choose_proof;
 use crate::domains::store::{Certificate, Stored, delete_secret, stored};
 use crate::services::claims::wanted_domains;
@@ -61,9 +63,9 @@ pub(super) fn needs_acme(stored: &Stored, name: &HostPattern) -> bool {
 }
 
 fn due_at(view: &View, stored: &Stored, settings: &AcmeSettings, name: &HostPattern) -> Wall {
-    let present = stored
-        .get(name, Source::Acme)
-        .filter(|it| it.directory.as_deref() == Some(directory(settings)));
+    let present = stored.get(name, Source::Acme).filter(|it| {
+        it.directory.as_deref() == Some(directory(settings)) && it.rotation == rotation(view)
+    });
     present
         .map(Certificate::renew_at)
         .max(problem_of(view, name).and_then(|it| it.retry_at))
@@ -130,7 +132,7 @@ pub(super) async fn order_due(app: App) {
                     Some(task) => _ = attempts.insert(key, task),
                     None => {
                         pause =
-                            pause.min(Duration::from_millis(due_at.as_millis() - now.as_millis()))
+                            pause.min(Duration::from_millis(due_at.as_millis() - now.as_millis()));
                     }
                 }
             }

@@ -24,7 +24,7 @@ use crate::domains::acme::{decode_key, http_client, settings_id, settings_of};
 use crate::domains::authority::Authority;
 use crate::domains::dns::algorithm;
 use crate::domains::orders::{OrderProblem, needs_acme, problem_of};
-use crate::domains::store::{Certificate, DomainAgent, Stored, seal, stored};
+use crate::domains::store::{CERTIFICATES, Certificate, DomainAgent, Stored, seal, stored};
 use crate::nodes::members::find;
 use crate::services::claims::{domain_rules, wanted_domains};
 
@@ -156,6 +156,12 @@ pub(crate) fn domain_alerts(app: &App, view: &View) -> Vec<DomainAlert> {
         .collect()
 }
 
+/// Whether a secret of the cluster is an own certificate, or the choice of an authority.
+pub(crate) fn is_set_by_people(secret: &str) -> bool {
+    secret == settings_id().to_string()
+        || secret.strip_prefix(CERTIFICATES).is_some_and(|it| it.starts_with("own-"))
+}
+
 fn parse(name: &str) -> Result<HostPattern, ApiError> {
     name.to_ascii_lowercase()
         .parse()
@@ -273,7 +279,7 @@ async fn show_acme(app: App, caller: Caller) -> Result<Json<AcmeSettings>, ApiEr
     match &mut settings.dns {
         Some(DnsProvider::Rfc2136 { secret, .. }) => secret.clear(),
         Some(DnsProvider::Lego { environment, .. } | DnsProvider::Hook { environment, .. }) => {
-            environment.values_mut().for_each(String::clear)
+            environment.values_mut().for_each(String::clear);
         }
         None => {}
     }
@@ -284,14 +290,14 @@ async fn show_acme(app: App, caller: Caller) -> Result<Json<AcmeSettings>, ApiEr
 fn keep_secrets(settings: &mut AcmeSettings, present: AcmeSettings) {
     use DnsProvider::{Hook, Lego, Rfc2136};
     let keep = |new: &mut String, old: Option<String>| {
-        *new = old.filter(|_| new.is_empty()).unwrap_or_else(|| new.clone())
+        *new = old.filter(|_| new.is_empty()).unwrap_or_else(|| new.clone());
     };
     if let Some(account) = &mut settings.external_account {
         keep(&mut account.key, present.external_account.map(|it| it.key));
     }
     match (&mut settings.dns, present.dns) {
         (Some(Rfc2136 { secret, .. }), Some(Rfc2136 { secret: old, .. })) => {
-            keep(secret, Some(old))
+            keep(secret, Some(old));
         }
         (Some(Lego { environment, .. }), Some(Lego { environment: mut old, .. }))
         | (Some(Hook { environment, .. }), Some(Hook { environment: mut old, .. })) => {

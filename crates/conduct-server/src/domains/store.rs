@@ -86,6 +86,8 @@ pub(super) struct Certificate {
     pub(super) pem: String,
     /// The directory of ACME that it came from.
     pub(super) directory: Option<String>,
+    /// The last finished rotation of the cluster's keys when it was ordered.
+    pub(super) rotation: u64,
     pub(super) issuer: String,
     pub(super) begins: Wall,
     pub(super) ends: Wall,
@@ -120,6 +122,7 @@ impl Certificate {
             name: name.clone(),
             source,
             directory: None,
+            rotation: 0,
             issuer: parts.join(" "),
             begins: time(parsed.validity().not_before),
             ends: time(parsed.validity().not_after),

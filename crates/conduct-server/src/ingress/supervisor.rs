@@ -177,7 +177,7 @@ async fn start(launch: Launch, path: &Path) -> anyhow::Result<(Arc<Supervisor>, 
         {
             let (supervisor, channel) = (Arc::clone(&supervisor), Arc::new(Channel::new(file)?));
             spawn_once("ingress-worker", async move {
-                supervisor.attend_worker(channel, Some(is_retired)).await
+                supervisor.attend_worker(channel, Some(is_retired)).await;
             });
         }
     }
@@ -189,12 +189,12 @@ async fn start(launch: Launch, path: &Path) -> anyhow::Result<(Arc<Supervisor>, 
     spawn_once("ingress-visitors", async move {
         loop {
             match listener
-                .async_io(Interest::READABLE, |it| it.accept())
+                .async_io(Interest::READABLE, socket2::Socket::accept)
                 .await
                 .and_then(|it| Channel::new(it.0))
             {
                 Ok(channel) => {
-                    _ = spawn_once("ingress-visitor", Arc::clone(&visited).serve_visitor(channel))
+                    _ = spawn_once("ingress-visitor", Arc::clone(&visited).serve_visitor(channel));
                 }
                 Err(_) => sleep(CHECK_INTERVAL).await,
             }
@@ -213,7 +213,7 @@ async fn inherit(old: &Channel, given: &mut Given) -> io::Result<()> {
                 given.ports.open.insert(address, (purpose, Arc::new(OwnedFd::from(file).into())));
             }
             (Message::Routes { has_instances }, Some(file)) => {
-                given.routes = Some((Arc::new(file), has_instances))
+                given.routes = Some((Arc::new(file), has_instances));
             }
             (Message::Certificates, Some(file)) => given.certificates = Some(Arc::new(file)),
             (Message::Ports, _) => return Ok(()),
@@ -304,7 +304,7 @@ impl Supervisor {
             };
             match serve.await {
                 Ok(status) => {
-                    tracing::error!(%status, "the worker of the ingress has ended, and starts again")
+                    tracing::error!(%status, "the worker of the ingress has ended, and starts again");
                 }
                 Err(error) => tracing::error!(%error, "could not start the worker of the ingress"),
             }
@@ -317,10 +317,10 @@ impl Supervisor {
         use std::os::fd::AsRawFd as _;
         let (key, mut is_retired) = (channel.as_fd().as_raw_fd(), inherited == Some(true));
         let change = |change: &dyn Fn(&mut Worker)| {
-            self.workers.send_modify(|all| all.get_mut(&key).into_iter().for_each(change))
+            self.workers.send_modify(|all| all.get_mut(&key).into_iter().for_each(change));
         };
         self.workers.send_modify(|all| {
-            _ = all.insert(key, Worker { channel: Arc::clone(&channel), is_retired, applied: 0 })
+            _ = all.insert(key, Worker { channel: Arc::clone(&channel), is_retired, applied: 0 });
         });
         let instruct = async {
             // An earlier worker may believe either of the daemon.
@@ -337,7 +337,7 @@ impl Supervisor {
                     change(&|it| it.is_retired = true);
                 }
                 if is_retired {
-                    now.ports = Ports::default();
+                    (now.ports, now.certificates) = (Ports::default(), None);
                 }
                 now.send_changes(&sent, &channel).await?;
                 sent = now;
@@ -361,7 +361,7 @@ impl Supervisor {
                         });
                     }
                     (Message::Report, Some(file)) => {
-                        _ = lock(&self.reports).as_ref().map(|it| it.try_send(file))
+                        _ = lock(&self.reports).as_ref().map(|it| it.try_send(file));
                     }
                     (Message::RouterLink, _) => {
                         let link = open_router_link(&self.launch.runs).await.ok();

@@ -199,9 +199,13 @@ impl Rotations {
         &self.records[..self.records.iter().rposition(is_done).unwrap_or(0)]
     }
 
+    pub(crate) fn finished(&self) -> Option<&Rotation> {
+        self.records.iter().rfind(|it| is_done(it))
+    }
+
     /// Whether a removed node has the keys that the cluster relies on.
     pub(crate) fn is_exposed(&self) -> bool {
-        let finished = self.records.iter().rfind(|it| is_done(it));
+        let finished = self.finished();
         self.removed_cores.iter().any(|node| finished.is_none_or(|it| !it.removed.contains(node)))
     }
 

@@ -2,8 +2,7 @@
 //! reads an image or a Compose file from outside. If the daemon is root, the program runs as another user.
 //! It answers in JSON.
 
-use std::fs::{self, File};
-use std::os::unix::fs::{PermissionsExt as _, chown};
+use std::fs::File;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::sync::Arc;
@@ -12,9 +11,8 @@ use std::time::Duration;
 use anyhow::Context as _;
 use conduct_api::{Login, ProgramMessage};
 use conduct_model::Span;
-use nix::unistd::geteuid;
 
-use crate::base::unprivileged::{UNPRIVILEGED_ID, unprivileged};
+use crate::base::unprivileged::{UNPRIVILEGED_ID, home_for, unprivileged};
 use crate::nodes::identity::Keyring;
 
 #[derive(Clone)]
@@ -36,7 +34,7 @@ impl ClientProgram {
         ClientProgram { path: daemon.with_file_name("conduct"), login, keyring }
     }
 
-    /// Runs it in a new home folder with these files, each at the top or in one folder.
+    /// Runs it in a new home folder with these files.
     pub(crate) async fn run(
         &self,
         arguments: Vec<String>,
@@ -44,21 +42,7 @@ impl ClientProgram {
         token: String,
         limit: Span,
     ) -> anyhow::Result<Answer> {
-        // The other user cannot enter the state folder, and /tmp may be too small for an image.
-        let home = tempfile::Builder::new()
-            .prefix("conduct-client-")
-            .permissions(fs::Permissions::from_mode(0o700))
-            .tempdir_in("/var/tmp")
-            .context("could not make a folder in /var/tmp")?;
-        let (is_root, mut made) = (geteuid().is_root(), Vec::new());
-        for (name, text) in files {
-            let path = home.path().join(name);
-            let folder = path.parent().context("a file has no name")?.to_owned();
-            fs::create_dir_all(&folder)
-                .and_then(|()| fs::write(&path, text))
-                .context("could not write to /var/tmp")?;
-            made.extend([path, folder]);
-        }
+        let home = home_for(UNPRIVILEGED_ID, files)?;
         let program = File::open(&self.path)
             .with_context(|| format!("this needs the program {}", self.path.display()))?;
         let mut command = unprivileged(&program);
@@ -69,13 +53,6 @@ impl ClientProgram {
         let authority = self.login.authority.map(|_| self.keyring.identity().cluster());
         command.env("CONDUCT_TOKEN", Login { token, authority, ..self.login.clone() }.to_string());
         command.current_dir(home.path()).stdin(Stdio::null());
-        if is_root {
-            // The home comes last, so that the other user cannot replace a file by a link before.
-            made.retain(|it| it != home.path());
-            for path in made.iter().map(PathBuf::as_path).chain([home.path()]) {
-                chown(path, Some(UNPRIVILEGED_ID), Some(UNPRIVILEGED_ID))?;
-            }
-        }
         let output =
             tokio::time::timeout(Duration::from_millis(limit.as_millis()), command.output()).await;
         let output = output.with_context(|| format!("it took longer than {limit}"))??;
