@@ -389,6 +389,12 @@ fn people_see_and_change_a_cluster_as_far_as_their_roles_allow() {
     go(browser, "/secrets", "shop/payment\tshop-orders");
     assert!(!browser.text().contains("hunter"), "{}", browser.text());
     check_view(browser, "secrets");
+    let made = rcgen::generate_simple_self_signed(["pay.example".to_owned()]).unwrap();
+    let own = cluster.folder().join("pay.pem");
+    fs::write(&own, made.cert.pem() + &made.signing_key.serialize_pem()).unwrap();
+    run(cluster[0].conduct(&["domain", "set", "pay.example", "--certificate"]).arg(own)).ok();
+    go(browser, "/domains", "rcgen self signed cert");
+    check_view(browser, "domains");
     go(browser, "/events?search=worker", "is loaded");
     go(browser, "/bundles/shop-orders", "at most");
     browser.wait_until("document.querySelectorAll('canvas').length === 2");
@@ -428,7 +434,8 @@ fn people_see_and_change_a_cluster_as_far_as_their_roles_allow() {
     (1..3).for_each(|node| cluster[node].kill());
     browser.wait_until("document.querySelector('.stale') && document.body.innerText.match(/This data is \\d+ s old/)");
     check_view(browser, "stale");
-    check_no_errors(browser, &["net::ERR_", "status of 404"]);
+    // A request that is under way at the logout has no session any more.
+    check_no_errors(browser, &["net::ERR_", "status of 404", "status of 401"]);
 }
 
 /// Applies a Compose file twice, and uses each part of the project's page. `files` serves the folder of

@@ -141,7 +141,7 @@ impl Reader {
                 return;
             }
         }
-        std::future::pending().await;
+        std::future::pending::<()>().await;
     }
 }
 
