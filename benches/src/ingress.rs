@@ -136,7 +136,7 @@ pub(crate) fn ingress() {
             "0.9 ×",
         );
         compare("p99, to HAProxy", ours.load.p99_millis / haproxy.load.p99_millis, "1.2 ×");
-        compare("5,000 routes, to 2", ours.micros_each() / many.micros_each(), "0.9 ×");
+        compare("5,000 routes, to 2", many.load.per_second / ours.load.per_second, "0.9 ×");
     }
 }
 

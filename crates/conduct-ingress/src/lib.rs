@@ -163,8 +163,8 @@ impl Ingress {
         &self.server.proxy.tracer
     }
 
-    /// Writes the lines since the last call.
-    pub fn write_access_log(&self, file: &mut impl io::Write) -> io::Result<()> {
+    /// Writes the lines since the last call. Returns their size.
+    pub fn write_access_log(&self, file: &mut impl io::Write) -> io::Result<usize> {
         self.server.proxy.log.write_to(file)
     }
 

@@ -168,7 +168,8 @@ impl AccessLog {
         text.push(b'\n');
     }
 
-    pub(crate) fn write_to(&self, file: &mut impl std::io::Write) -> std::io::Result<()> {
+    pub(crate) fn write_to(&self, file: &mut impl std::io::Write) -> std::io::Result<usize> {
+        let mut bytes = 0;
         for lines in &self.0 {
             let (text, dropped) = {
                 let mut lines = lock(lines);
@@ -176,10 +177,11 @@ impl AccessLog {
                 (std::mem::replace(&mut lines.text, room), std::mem::take(&mut lines.dropped))
             };
             file.write_all(&text)?;
+            bytes += text.len();
             if dropped > 0 {
                 writeln!(file, "{dropped} lines were dropped, because the disk did not take them")?;
             }
         }
-        Ok(())
+        Ok(bytes)
     }
 }

@@ -23,6 +23,9 @@ use crate::ingress::channel::{Channel, Launch, Message, OpenPorts, Report, unpac
 const WORKER_ID: u32 = 65_531;
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
 pub(super) const SIGN_OF_LIFE_INTERVAL: Duration = Duration::from_secs(2);
+/// Callers wait while a write has their core, so a busy log is written more often.
+const LOG_PIECE_BYTES: usize = 64 * 1024;
+const LOG_PAUSE_MIN: Duration = Duration::from_millis(5);
 const LINK_TIME_MAX: Duration = Duration::from_secs(1);
 /// How long a worker that was replaced keeps idle connections. Web sockets and tcp connections stay after that.
 const RETIRED_TIME_MAX: Duration = Duration::from_secs(3600);
@@ -175,10 +178,13 @@ async fn report(
 /// A slow disk holds up only this thread.
 fn write_log(ingress: &Ingress, files: &mpsc::Receiver<File>) {
     let Ok(mut file) = files.recv() else { return };
-    let mut has_failed = false;
+    let (mut has_failed, mut pause) = (false, REPORT_INTERVAL);
     loop {
-        let next = files.recv_timeout(REPORT_INTERVAL);
+        let next = files.recv_timeout(pause);
         let written = ingress.write_access_log(&mut file);
+        let is_busy = written.as_ref().is_ok_and(|it| *it > LOG_PIECE_BYTES);
+        pause = REPORT_INTERVAL.min(if is_busy { pause / 2 } else { pause + pause / 4 });
+        pause = pause.max(LOG_PAUSE_MIN);
         if let (Err(error), false) = (&written, has_failed) {
             tracing::warn!(%error, "could not write the access log");
         }
