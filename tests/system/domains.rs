@@ -11,6 +11,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use conduct_tests::authority::Authority;
+use conduct_tests::images::Registry;
 use conduct_tests::machines::{self, Machines};
 use conduct_tests::networks::Outside;
 use conduct_tests::tools::have;
@@ -71,7 +72,7 @@ fn a_cluster_orders_each_certificate_once_and_all_nodes_serve_it() {
         return;
     }
     let Some(_outside) = Outside::start() else { return };
-    let (authority, mut cluster) =
+    let (authority, cluster) =
         (Authority::start(Ipv4Addr::LOCALHOST, YEAR_SECONDS), Cluster::with(3, &SETTINGS));
     let (trusted, key) = (authority.file("root.pem"), authority.file("update.key"));
     conduct(&cluster, &authority.choice()).ok();
@@ -137,15 +138,19 @@ fn a_cluster_orders_each_certificate_once_and_all_nodes_serve_it() {
         holds(ends.count() == 4, &now)
     });
 
-    // The certificates are state of the cluster, and no node has a key in the clear.
+    // A backup has the certificates, and no node has a key in the clear.
     authority.signal("STOP");
-    for number in 0..3 {
-        cluster[number].kill_all();
-        let mut grep = Command::new("grep");
-        let found = run(grep.args(["-rlF", "-D", "skip", secret]).arg(cluster[number].folder()));
+    let (backup, passphrase) = (authority.file("backup"), authority.file("account.key"));
+    let backup = format!("{} --passphrase-file {}", backup.display(), passphrase.display());
+    conduct(&cluster, &format!("backup {backup}")).ok();
+    for node in cluster.nodes() {
+        let found =
+            run(Command::new("grep").args(["-rlF", "-D", "skip", secret]).arg(node.folder()));
         assert_eq!(found.stdout, "");
     }
-    (0..3).for_each(|number| cluster.start_node(number));
+    drop(cluster);
+    let cluster = Cluster::with(3, &SETTINGS);
+    conduct(&cluster, &format!("restore {backup} --yes")).ok();
     wait_trusted(&cluster, "shop.example.com", &trusted);
     assert_eq!(authority.orders(), 8);
 }
@@ -272,7 +277,9 @@ fn the_guide_leads_from_a_domain_to_https_at_an_address_that_survives_its_node()
     }
     writeln!(curl, "--connect-to ::10.0.0.2:").unwrap();
     fs::write(laptop.join(".curlrc"), curl).unwrap();
-    fs::copy(authority.file("update.key"), laptop.join("update.key")).unwrap();
+    for file in ["update.key", "root.pem"] {
+        fs::copy(authority.file(file), laptop.join(file)).unwrap();
+    }
     machines.on_laptop(&format!("conduct {}", authority.choice())).ok();
     let setting = Setting {
         variables: &[
@@ -284,8 +291,49 @@ fn the_guide_leads_from_a_domain_to_https_at_an_address_that_survives_its_node()
         ..Setting::default()
     };
     transcript::run_with(&root().join("docs/guide/https.md"), &setting);
-    machines.on_laptop("for node in 1 3 100; do curl -q -fsS --cacert \"$(sed -n 's/^cacert //p' .curlrc)\" --connect-to ::10.0.0.$node: https://shop.example.com; done").ok();
+    check_ipv6_and_hook(&machines);
+    check_own_proxy(&machines, &registry);
     check_floating_address(&mut machines);
+}
+
+fn check_ipv6_and_hook(machines: &Machines) {
+    for number in 1..=3 {
+        let script = format!(
+            r"ip address add fd00::{number}/64 dev eth0 nodad
+            printf '#!/bin/sh\necho $@ > /run/moved\n' > /usr/local/bin/move; chmod +x /usr/local/bin/move"
+        );
+        machines.run(number, &script).ok();
+    }
+    let script = "ip address add fd00::254/64 dev switch nodad
+        conduct address add fd00::100 --hook /usr/local/bin/move";
+    let holder = machines.on_laptop(script).ok().split(' ').next().unwrap().to_owned();
+    let number = holder.rsplit('.').next().unwrap().parse().unwrap();
+    eventually("the hook has run, and all addresses answer", || {
+        let moved = machines.run(number, "cat /run/moved");
+        holds(moved.stdout == format!("fd00::100 {holder}\n"), moved)?;
+        let ran = machines.on_laptop(
+            "for ip in 10.0.0.1 10.0.0.3 10.0.0.100 [fd00::1] [fd00::100]; do
+                curl -q -fsSL --max-time 5 --cacert root.pem --connect-to ::$ip: shop.example.com
+            done",
+        );
+        holds(ran.code == 0, ran)
+    });
+    machines.on_laptop("conduct address remove fd00::100").ok();
+}
+
+fn check_own_proxy(machines: &Machines, registry: &Registry) {
+    let (name, value) = registry.variable();
+    let apply = format!(
+        "echo '{{name: proxy, services: {{web: {{image: nginx, ports: [80:80]}}}}}}' > proxy.yaml
+        {name}={value} conduct apply proxy.yaml"
+    );
+    let refused = machines.on_laptop(&apply);
+    assert!(refused.code != 0 && refused.stderr.contains("domain"), "{refused:?}");
+    machines.on_laptop(&format!("conduct down\n{apply}")).ok();
+    eventually("the project has the port", || {
+        let ran = machines.on_laptop("curl -q -fsS 10.0.0.1 10.0.0.100");
+        holds(ran.code == 0, ran)
+    });
 }
 
 fn check_floating_address(machines: &mut Machines) {
