@@ -17,6 +17,8 @@ tests:
       - {series: 'conduct_bundle_missing_instances{bundle="starts"}', values: '0x57 1x12'}
       - {series: 'conduct_volume_free_bytes{volume="fast"}', values: '1000-1x70'}
       - {series: 'conduct_volume_free_bytes{volume="slow"}', values: '2000-1x70'}
+      - {series: 'conduct_volume_current_copies{volume="alone"}', values: '2x49 1x20'}
+      - {series: 'conduct_volume_copies_differ{volume="damaged"}', values: '0x49 1x20'}
       - {series: 'conduct_volume_full{volume="full"}', values: '0x49 1x20'}
       - {series: 'conduct_snapshot_interval_seconds{volume="old"}', values: '1200x70'}
       - {series: 'conduct_snapshot_age_seconds{volume="old"}', values: '0+60x70'}
@@ -48,6 +50,8 @@ tests:
           - {labels: '{alertname="CrashLoop", bundle="never-ready"}', value: 1}
           - {labels: '{alertname="CrashLoop", bundle="crashes"}', value: 1}
           - {labels: '{alertname="InstancesMissing", bundle="waits"}', value: 1}
+          - {labels: '{alertname="VolumeDegraded", volume="alone"}', value: 1}
+          - {labels: '{alertname="CopiesDiffer", volume="damaged"}', value: 1}
           - {labels: '{alertname="VolumeFull", volume="fast"}', value: 1}
           - {labels: '{alertname="VolumeFull", volume="full"}', value: 1}
           - {labels: '{alertname="SnapshotTooOld", volume="old"}', value: 1}

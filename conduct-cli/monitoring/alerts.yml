@@ -45,6 +45,19 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The volume {{ $labels.volume }} is nearly full, or will be within 24 h."
+      - alert: VolumeDegraded
+        expr: >-
+          min by (volume) (conduct_volume_current_copies) < 2
+        for: 5m
+        labels: {severity: warning}
+        annotations:
+          summary: "The volume {{ $labels.volume }} should have two current copies, and has one."
+      - alert: CopiesDiffer
+        expr: >-
+          max by (volume) (conduct_volume_copies_differ) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "The two copies of the volume {{ $labels.volume }} differ."
       - alert: ResticMissing
         expr: >-
           max by (volume) (conduct_snapshot_restic_missing) == 1

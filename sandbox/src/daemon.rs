@@ -290,7 +290,7 @@ pub(crate) fn end_instances(folder: &Folder, node: &Node, grace: Duration) -> Re
     let name = format!("{}-{CLUSTER_PORT}", node.address);
     let ended = conduct_runtime::stop_all(&folder.state(node.number).join("runs"), &name, grace);
     ended.or_fail(Exit::Failed, format_args!("could not end the instances of {node}"))?;
-    let unmounted = conduct_runtime::unmount_volumes(&folder.state(node.number).join("volumes"));
+    let unmounted = conduct_runtime::unmount_volumes(&folder.state(node.number));
     unmounted.or_fail(Exit::Failed, format_args!("could not unmount the volumes of {node}"))
 }
 

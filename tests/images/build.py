@@ -23,7 +23,7 @@ OUT = Path(sys.argv[1]).resolve()
 WORK = OUT / "work"
 DEBIAN = WORK / "debian"
 
-PACKAGES = """busybox-static gosu nginx redis-server postgresql nats-server nodejs
+PACKAGES = """busybox-static gosu nginx redis-server postgresql nats-server nodejs patroni etcd-server
               python3-django python3-flask python3-psycopg2 python3-redis""".split()
 HAS_LARGE = sys.argv[2:] == ["large"]
 if HAS_LARGE:
@@ -197,10 +197,13 @@ def redis(layer):
 
 def postgres(layer):
     home = "/" + str(next(DEBIAN.glob("usr/lib/postgresql/*")).relative_to(DEBIAN))
-    for name in ["postgres", "initdb", "pg_ctl", "pg_isready", "psql"]:
+    programs = "postgres initdb pg_amcheck pg_basebackup pg_controldata pg_ctl pg_isready pg_rewind psql"
+    for name in programs.split():
         layer.take(f"{home}/bin/{name}")
         layer.link(f"/usr/bin/{name}", f"{home}/bin/{name}")
-    layer.take(f"{home}/lib/plpgsql.so", f"{home}/lib/dict_snowball.so", "/usr/sbin/gosu")
+    for name in ["amcheck", "dict_snowball", "libpqwalreceiver", "plpgsql"]:
+        layer.take(f"{home}/lib/{name}.so")
+    layer.take("/usr/sbin/gosu", "/usr/share/postgresql/*/extension/amcheck*")
     for pattern in ["*.*", "extension/plpgsql*", "timezonesets/Default", "tsearch_data/english*"]:
         layer.take(f"/usr/share/postgresql/*/{pattern}")
     layer.take("/usr/share/zoneinfo/UTC")
@@ -245,6 +248,17 @@ def python(layer):
     # Compiles these modules once, so that containers start faster.
     run_loader(layer.root, "/usr/bin/python3", "-c", "import flask, http.server, psycopg2, redis")
     return {"Cmd": ["python3"]}
+
+
+def patroni(layer):
+    """It lies on the layers of postgres and python."""
+    layer.take("/usr/bin/patroni", "/usr/bin/patronictl")
+    return {"Cmd": ["patroni"], "User": "postgres"}
+
+
+def etcd(layer):
+    layer.take("/usr/bin/etcd")
+    return {"Cmd": ["etcd"], "ExposedPorts": {"2379/tcp": {}, "2380/tcp": {}}}
 
 
 def node(layer):
@@ -361,15 +375,16 @@ def main():
     extract_packages()
     # Tests name these tags, so they stay the same when Debian has newer versions.
     tags = {busybox: "1", nginx: "1", redis: "7", postgres: "15", nats: "2", python: "3", node: "18"}
+    tags |= {patroni: "3", etcd: "3"}
     if HAS_LARGE:
         tags |= {mariadb: "10", wordpress: "6", prometheus: "2", node_exporter: "1"}
-    base = []
+    packed = {}
     for fill, tag in tags.items():
         layer = Layer(fill.__name__.replace("_", "-"))
         config = fill(layer)
-        layers = [*base, layer.pack()]
-        publish(layer.name, tag, config, layers)
-        base = layers[:1]
+        packed[fill] = layer.pack()
+        below = [postgres, python] if fill is patroni else []
+        publish(layer.name, tag, config, [packed[it] for it in dict.fromkeys([busybox, *below, fill])])
     shutil.rmtree(WORK)
 
 

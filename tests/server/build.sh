@@ -5,8 +5,9 @@ cd "$1"
 shift
 . /etc/os-release
 system="linux-image-amd64 systemd systemd-sysv udev dbus dbus-user-session libpam-systemd kmod apparmor"
+storage="drbd-utils dmsetup nfs-kernel-server samba cifs-utils python3-psycopg2 wireguard-tools fio"
 mmdebstrap --quiet --variant=apt --mode=root --aptopt='Acquire::Retries 5' --dpkgopt=force-unsafe-io \
-    --include="$system openssh-server sudo procps curl busybox-static docker.io ufw firewalld $*" \
+    --include="$system $storage openssh-server sudo procps curl busybox-static docker.io ufw firewalld $*" \
     "$VERSION_CODENAME" root
 
 ssh-keygen -q -t ed25519 -N '' -C server -f key
@@ -26,7 +27,8 @@ printf '[Socket]\nListenStream=127.0.0.1:5000\n[Install]\nWantedBy=sockets.targe
 printf '[Service]\nExecStart=/lib/systemd/systemd-socket-proxyd 10.0.2.100:5000\n' > etc/systemd/system/registry.service
 systemctl --quiet --root . enable systemd-networkd registry.socket
 # Cases start these themselves.
-systemctl --quiet --root . disable docker.service docker.socket containerd firewalld
+systemctl --quiet --root . disable docker.service docker.socket containerd firewalld \
+    nfs-server nfs-client.target rpcbind.service rpcbind.socket smbd nmbd samba-ad-dc
 rm -rf etc/systemd/system/timers.target.wants
 cd ..
 mkfs.ext4 -q -d root disk 16G

@@ -91,7 +91,14 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     let value = |name: &str| plan.secrets.get(name).map(|it| BASE64_STANDARD.encode(it));
     let request = ProjectApply {
         services: plan.steps.iter().map(|it| (it.service.name.clone(), service(it))).collect(),
-        keep: args.plan.prune.then(|| project.with_instances().map(str::to_owned).collect()),
+        keep: (args.plan.prune || !plan.pruned.is_empty()).then(|| {
+            let present =
+                plan.present.iter().flat_map(|it| &it.services).map(|it| it.name.as_str());
+            let kept = present.filter(|name| !plan.pruned.iter().any(|it| it == name));
+            let kept: std::collections::BTreeSet<_> =
+                project.with_instances().chain(kept).collect();
+            kept.into_iter().map(str::to_owned).collect()
+        }),
         secrets: secrets.map(|(name, _)| (name.clone(), value(name))).collect(),
         no_rollback: args.no_rollback,
         deadline_ms: Some(u64::from(args.wait_timeout) * 1_000),

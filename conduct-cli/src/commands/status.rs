@@ -30,7 +30,11 @@ pub(crate) async fn run(_: &Args, session: &mut Session<'_>) -> Result<Exit, Err
     let mut text = table.text();
     text.extend(quorum_note(&losses).map(|it| plain(&it) + "\n"));
     session.show(&text, &json!(losses))?;
-    if losses.iter().flat_map(|it| &it.volumes).any(|it| it.snapshot_at.is_none()) {
+    if losses
+        .iter()
+        .flat_map(|it| &it.volumes)
+        .any(|it| it.snapshot_at.is_none() && it.kept_on.is_none())
+    {
         let show = session.command("volume show VOLUME");
         session.hint(format_args!("Why a volume has no snapshot on another node: {show}"));
     }
@@ -43,12 +47,17 @@ fn effects(loss: &NodeLoss) -> Vec<String> {
         .interrupted
         .iter()
         .map(|it| format!("{it} is interrupted, and starts on another node"));
-    let volumes = loss.volumes.iter().map(|it| match it.snapshot_at {
-        Some(at) => {
-            let age = times::age(&at.to_string());
-            format!("{} loses the writes since its snapshot, {age} ago", it.id)
+    let volumes = loss.volumes.iter().map(|it| {
+        let mirror =
+            it.mirror.as_ref().map(|it| format!(" (its mirror: {it})")).unwrap_or_default();
+        match (&it.kept_on, it.snapshot_at) {
+            (Some(host), _) => format!("{} goes on with its copy on {host}", it.id),
+            (None, Some(at)) => {
+                let age = times::age(&at.to_string());
+                format!("{} loses the writes since its snapshot, {age} ago{mirror}", it.id)
+            }
+            (None, None) => format!("{} loses all its data{mirror}", it.id),
         }
-        None => format!("{} loses all its data", it.id),
     });
     let all: Vec<String> = stopped.chain(interrupted).chain(volumes).collect();
     if all.is_empty() { vec!["no service stops, no data is lost".to_owned()] } else { all }

@@ -22,7 +22,7 @@ use conduct_model::{BundleId, Tag};
 
 use super::build::{Builder, Workshop};
 use super::files::{FileOptions, Files, platform_of, report, usage};
-use super::volumes::{check_volumes, keep_near_paths};
+use super::volumes::{check_mirrors, check_volumes, keep_near_paths};
 use crate::archive::{Archive, open};
 use crate::bndl::ConfOptions;
 use crate::errors::Error;
@@ -67,6 +67,7 @@ impl PlanOptions {
     pub(crate) async fn read_for_cluster(&self, session: &mut Session<'_>) -> Result<Files, Error> {
         let mut files = self.read(session).await?;
         keep_near_paths(&mut files.project, session).await?;
+        check_mirrors(&mut files.project, session).await?;
         Ok(files)
     }
 
@@ -85,7 +86,7 @@ pub(crate) struct Plan<'p> {
     pub steps: Vec<Step<'p>>,
     /// The secrets that are new or have another value, by their names.
     pub secrets: BTreeMap<&'p str, &'p [u8]>,
-    /// With `--prune`, the services that have left the files.
+    /// The numbered replicas above the scale. With `--prune`, all services that have left the files.
     pub pruned: Vec<String>,
     /// As the cluster has it.
     pub present: Option<conduct_api::Project>,
@@ -184,7 +185,7 @@ impl<'p> Plan<'p> {
         }
         let gone = running.rev().filter(|it| project.with_instances().all(|name| name != it.name));
         let mut pruned: Vec<String> = gone.map(|it| plain(&it.name)).collect();
-        for name in pruned.extract_if(.., |_| !options.prune) {
+        for name in pruned.extract_if(.., |it| !options.prune && !project.is_numbered(it)) {
             session.output.warning(match project.declared.contains(&name) {
                 true => format!("{name} is now a sidecar; --prune removes its old instances"),
                 false => format!("{name} is no longer in the files; --prune removes it"),

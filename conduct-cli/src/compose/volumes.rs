@@ -14,7 +14,7 @@ use super::build::write_blob;
 use crate::errors::Error;
 use crate::layers::{gather, push};
 use crate::retry::retry;
-use crate::session::Session;
+use crate::session::{ChosenBy, Session};
 use crate::{Exit, Failure, OrFail as _, plain};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
@@ -107,6 +107,44 @@ pub(super) async fn check_volumes(
     let failure =
         others.iter().map(|it| plain(it)).fold(Failure::new(exit, plain(first)), Failure::detail);
     Err(hints.iter().map(|it| plain(it)).fold(failure, Failure::hint).into())
+}
+
+/// A volume never has fewer copies than its file says, unless the cluster is only a try on one machine.
+pub(super) async fn check_mirrors(
+    project: &mut Project,
+    session: &mut Session<'_>,
+) -> Result<(), Error> {
+    let mirrored = project.mirrored_volumes();
+    let Some(first) = mirrored.first() else { return Ok(()) };
+    let client = session.client()?;
+    let agents = retry(|| client.agents()).await?;
+    let (able, lacking): (Vec<_>, Vec<_>) = agents.iter().partition(|it| it.has_drbd);
+    let is_here =
+        |it: &Agent| it.host().parse::<std::net::IpAddr>().is_ok_and(|it| it.is_loopback());
+    if able.len() >= 2 {
+        return Ok(());
+    } else if matches!(session.cluster()?.chosen_by, ChosenBy::Sandbox(_))
+        || agents.iter().all(is_here)
+    {
+        for name in &mirrored {
+            session.output.warning(plain(&format!(
+                "volume {}/{name}: has one copy in this sandbox, and two on servers with DRBD",
+                project.name
+            )));
+        }
+        project.drop_mirrors();
+        return Ok(());
+    }
+    let wanted = format!("the volume {}/{first} needs two nodes with DRBD", project.name);
+    let hosts = lacking.iter().map(|it| it.host()).collect::<Vec<_>>().join(", ");
+    let failure = match agents.len() {
+        0 | 1 => Failure::new(Exit::Refused, plain(&format!("{wanted}, and the cluster has no second node")))
+            .hint("Add two nodes, or remove copies: 2."),
+        _ => Failure::new(Exit::Refused, plain(&format!("{wanted}, which is missing on {hosts}"))).hint(
+            "Install the package drbd-utils there. The daemon must run as root. Details: conductd doctor",
+        ),
+    };
+    Err(failure.into())
 }
 
 /// With the hosts that have not answered. Nothing, for a caller who could not load such services anyway.

@@ -19,7 +19,7 @@ use conduct_runtime::{
 };
 use conduct_server::{
     Keys, KeysError, Settings, check_duty, daemon_pid, find_restic, free_bytes, get_from_daemon,
-    isolation_gap, read_seeds, stdout, wall,
+    isolation_gap, mirror_gap, read_seeds, stdout, wall,
 };
 use jiff::Timestamp;
 use nix::sys::resource::{Resource, getrlimit};
@@ -177,6 +177,7 @@ fn check(settings: &Settings, is_service: bool) -> Vec<Finding> {
         check_open_files(running),
         check_dns(&fs::read_to_string("/etc/resolv.conf").unwrap_or_default(), 53),
         check_volumes(),
+        check_mirrors(settings),
         check_restic(&settings.restic),
     ]);
     if running.is_none() {
@@ -272,6 +273,16 @@ fn check_volumes() -> Finding {
             "volumes",
             format!("sizes are only measured, and an instance that exceeds one is killed: {why}"),
         ),
+    }
+}
+
+/// Most nodes need no mirrors, so this is no warning.
+fn check_mirrors(settings: &Settings) -> Finding {
+    match mirror_gap(settings) {
+        None => ok("mirrors", "this node can keep a copy of a volume with copies: 2"),
+        Some(why) => {
+            ok("mirrors", format!("this node keeps no copy of a volume with copies: 2: {why}"))
+        }
     }
 }
 

@@ -107,7 +107,10 @@ pub use upgrades::{
     UpgradeState,
 };
 pub use values::{Cpus, Timestamp, TimestampError, quoted};
-pub use volumes::{NodePaths, Volume, VolumeAction, VolumeChange, VolumeLocation, VolumeUser};
+pub use volumes::{
+    MirrorStatus, NodePaths, Volume, VolumeAction, VolumeChange, VolumeLocation, VolumeMirror,
+    VolumeUser,
+};
 pub use webhooks::{
     DELIVERY_HEADER, Notification, Notifier, NotifierRequest, RegistryLogin, SIGNATURE_HEADER,
     TIMESTAMP_HEADER, Trigger, TriggerRequest, Webhook,

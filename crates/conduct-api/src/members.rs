@@ -141,6 +141,8 @@ pub struct Agent {
     pub key: String,
     /// Whether the instances of the node are being moved to others.
     pub draining: bool,
+    /// Whether it can keep a copy of a mirrored volume.
+    pub has_drbd: bool,
 }
 
 impl Agent {
@@ -236,4 +238,10 @@ pub struct VolumeLoss {
     pub id: String,
     /// The writes since this time are lost. Missing if all data is lost.
     pub snapshot_at: Option<Timestamp>,
+    /// The address of the node whose copy has every write. Then nothing is lost.
+    #[serde(default)]
+    pub kept_on: Option<String>,
+    /// Why its mirror cannot take over, if it has one.
+    #[serde(default)]
+    pub mirror: Option<String>,
 }

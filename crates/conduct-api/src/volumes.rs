@@ -10,11 +10,13 @@ use crate::values::Timestamp;
 pub struct Volume {
     /// `SYSTEM/NAME`
     pub id: String,
-    /// `ready`, `full`, `creating`, `moving`, `restoring`, `node down`, `missing`, `not created` or
-    /// `removed`.
+    /// `ready`, `degraded`, `full`, `creating`, `moving`, `growing`, `restoring`, `node down`, `missing`,
+    /// `not created` or `removed`.
     pub state: String,
     /// The copy that instances use.
     pub copy: Option<VolumeLocation>,
+    /// Its second copy, if it should have two.
+    pub mirror: Option<VolumeMirror>,
     /// Missing if only the disk of its node limits it.
     pub size_bytes: Option<u64>,
     /// The copy that a node makes at this moment.
@@ -33,6 +35,45 @@ pub struct Volume {
     pub possible_loss: Option<String>,
     /// It should get snapshots on another node, and does not.
     pub is_unprotected: bool,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct VolumeMirror {
+    /// Missing while no node can take it.
+    pub copy: Option<VolumeLocation>,
+    pub status: MirrorStatus,
+    /// How far its rebuild is.
+    pub percent: Option<u8>,
+    /// The last comparison has found blocks that differ.
+    pub differs: bool,
+    /// What a node could not do, for people.
+    pub problem: Option<String>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub enum MirrorStatus {
+    /// It has every acknowledged write, and can take over.
+    Current,
+    Rebuilding,
+    Outdated,
+    NodeDown,
+    #[default]
+    Missing,
+}
+
+impl std::fmt::Display for VolumeMirror {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match self.status {
+            MirrorStatus::Current if self.differs => f.write_str("differs"),
+            MirrorStatus::Current => f.write_str("current"),
+            MirrorStatus::Rebuilding => write!(f, "rebuilding, {} %", self.percent.unwrap_or(0)),
+            MirrorStatus::Outdated => f.write_str("outdated"),
+            MirrorStatus::NodeDown => f.write_str("node down"),
+            MirrorStatus::Missing => f.write_str("no node can take it"),
+        }
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]

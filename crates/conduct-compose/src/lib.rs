@@ -1,7 +1,7 @@
 //! Reads Compose files into a [`Project`]. A service becomes the bundle `PROJECT-SERVICE` of the system
 //! `PROJECT`: its image is the archive, and its settings and mounted files are the configuration.
 //!
-//! A [`Reader`] makes one document of the texts (`yaml`, `syntax`, `document`). `project`, `service`, `mounts`,
+//! A [`Reader`] makes one document of the texts (`yaml`, `syntax`, `document`, `numbered`). `project`, `service`, `mounts`,
 //! `kernel` and `networking` say what its keys mean, and [`overlay()`] writes that as `bundle.conf`. The files that a
 //! project names come through a [`Disk`], so this crate opens none itself.
 
@@ -12,6 +12,7 @@ mod kernel;
 mod mounts;
 mod networking;
 mod normal;
+mod numbered;
 mod overlay;
 mod project;
 mod record;

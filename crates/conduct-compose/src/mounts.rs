@@ -19,6 +19,8 @@ const FOLDER_PREFIX: &str = "folder.";
 const PATH_PREFIX: &str = "path.";
 const NAME_BYTES_MAX: usize = 100;
 
+const REMOTE_TYPES: &[&str] = &["cifs", "nfs", "nfs4", "smb3"];
+
 /// Every node has its own, with all that is below them. So they tie no service to a node.
 const SYSTEM_TREES: &[&str] = &[
     "/boot",
@@ -99,6 +101,8 @@ enum Source {
         name: String,
         key: Option<String>,
     },
+    /// A folder of a file server, by its key in the top-level volumes.
+    Remote(String),
     /// Begins at the folder of the project, or with `~`.
     Project(PathBuf),
     Node(PathBuf),
@@ -213,6 +217,7 @@ impl<'d> Mounts<'d> {
             Source::Named { name, key } => {
                 self.add_named((name, key.as_deref()), mount, service, reader)?;
             }
+            Source::Remote(_) => self.add_remote(mount, service, reader)?,
             Source::Project(path) => self.add_of_project(path, mount, service, reader)?,
             Source::Node(path) => self.add_of_node(path, mount, service, reader)?,
         }
@@ -245,6 +250,36 @@ impl<'d> Mounts<'d> {
         }
         let subpath = mount.place.at("volume.subpath").map(Value::as_str).transpose()?;
         mount_volume((name, keys), &normal(subpath.unwrap_or_default()), mount, service)
+    }
+
+    fn add_remote(&self, mount: &Mount, service: &mut Service, reader: &mut Reader) -> Parsed<()> {
+        let (_, declared) = service.declaration("volumes", &mount.place, self.document)?;
+        reader.problems.check_keys(
+            declared,
+            &["driver", "driver_opts", "name", "x-conduct"],
+            &["labels"],
+        );
+        let options = block(declared, "driver_opts", &["device", "o", "type"], &[], reader);
+        let shared = flag(&block(declared, "x-conduct", &["shared"], &[], reader), "shared")?;
+        let subpath = mount.place.at("volume.subpath").map(Value::as_str).transpose()?;
+        let subpath =
+            subpath.map(|it| normal(it).display().to_string()).filter(|it| !it.is_empty());
+        let fields = [
+            ("type", text(&options, "type")?.unwrap_or_default().replace("smb3", "cifs").into()),
+            ("source", required(&options, "device")?.clone()),
+            ("options", text(&options, "o")?.unwrap_or_default().into()),
+            ("subpath", subpath.map_or_else(Value::null, Value::from)),
+            ("read-only", mount.is_read_only.into()),
+        ];
+        service.mount(&mount.target, mapping(&options, fields));
+        // It may be a database. Then no second instance may write, not even in a release or a split.
+        if !mount.is_read_only
+            && !service.is_global()
+            && !shared.unwrap_or_else(|| self.is_shared(|it| *it == mount.source))
+        {
+            service.conf.set(&["exclusive"], derived(&mount.place, true));
+        }
+        Ok(())
     }
 
     fn add_of_project(
@@ -554,6 +589,9 @@ fn parse(volume: &Value, document: &Value, folder: &Folder) -> Parsed<Mount> {
                     Source::Memory(size.map(|it| bytes(&derived(declared, it))).transpose()?)
                 }
                 Some(path) if flags.any(|it| matches!(it, "bind" | "rbind")) => bind(path),
+                _ if option("type").is_some_and(|it| REMOTE_TYPES.contains(&it)) => {
+                    Source::Remote(key.to_owned())
+                }
                 _ => Source::Named {
                     name: text(declared, "name")?.unwrap_or(key).to_owned(),
                     key: Some(key.to_owned()),
@@ -575,6 +613,12 @@ fn parse(volume: &Value, document: &Value, folder: &Folder) -> Parsed<Mount> {
         is_implied: false,
         place: volume.clone(),
     })
+}
+
+/// Whether a top-level volume is one that the cluster keeps track of.
+pub(crate) fn is_on_one_node(declared: &Value) -> bool {
+    declared.at("driver_opts.device").is_none()
+        && !declared.at("x-conduct.per-node").is_some_and(|it| it.as_bool().is_ok_and(|it| it))
 }
 
 /// Whether a service that writes to this part of the project writes data. What it is built from is code.
@@ -668,15 +712,15 @@ fn volume_name(prefix: &str, path: &Path) -> String {
 
 /// What a top-level volume says in terms of `bundle.conf`, whose reader checks `x-conduct`.
 fn volume_keys(declared: &Value, reader: &mut Reader) -> Parsed<Value> {
-    const REMEDY: &str =
-        "mount the storage on the nodes and name that folder, as in /mnt/nas:/data";
+    const REMEDY: &str = "use driver_opts with the type nfs or cifs, or mount the storage on the nodes and name that \
+         folder, as in /mnt/nas:/data";
     let supported = ["driver", "driver_opts", "external", "name", "x-conduct"];
     reader.problems.check_keys(declared, &supported, &["labels"]);
     if let Some(driver) = text(declared, "driver")?.filter(|it| !matches!(*it, "" | "local")) {
         return Err(Mistake::unsupported(declared, &format!("the driver {driver}")).help(REMEDY));
     }
     if let Some(device) = declared.at("driver_opts.device") {
-        return Err(Mistake::unsupported(device, "a volume on a device or a server").help(REMEDY));
+        return Err(Mistake::unsupported(device, "a volume on such a device").help(REMEDY));
     }
     let mut keys = mapping(declared, []);
     if let Some(size) = field(&block(declared, "driver_opts", &["size"], &[], reader), "size") {

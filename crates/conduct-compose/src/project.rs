@@ -10,8 +10,9 @@ use crate::document::Reader;
 use crate::folder::Folder;
 use crate::mounts::{Mounts, lenders, normal, service_of_container};
 use crate::normal::{SECTIONS, normal_file};
+use crate::numbered::Numbered;
 use crate::overlay::{Base, overlay};
-use crate::service::{Service, joined_service};
+use crate::service::{Service, family, joined_service};
 use crate::sidecars::{find_hosts, move_into_hosts};
 use crate::syntax::Environment;
 use crate::yaml::{Mistake, Parsed, derived, entries, field, flag, items, map_texts, text};
@@ -31,6 +32,7 @@ pub struct Project {
     document: Value,
     folder: Folder,
     variables: Environment,
+    numbered: Numbered,
 }
 
 impl Project {
@@ -44,17 +46,21 @@ impl Project {
         (profiles, named): (&[String], &[String]),
         reader: &mut Reader,
     ) -> Parsed<Project> {
-        let written = reader.merge_files(files)?;
+        let mut written = reader.merge_files(files)?;
+        let numbered = Numbered::expand(&name, &mut written, &mut reader.budget)?;
         let document = simplified(&name, &written);
-        let services = read_services(&name, &document, (profiles, named), reader);
+        let services =
+            read_services(&name, &document, (profiles, &numbered.resolve(named)), reader);
         let services = reader.problems.keep(services).unwrap_or_default();
-        let declared = entries(document.get("services")).map(|(name, _)| name.to_owned()).collect();
+        let declared = entries(document.get("services")).map(|(name, _)| name.to_owned());
+        let declared = declared.chain(numbered.services().cloned()).collect();
         let (folder, variables) = (reader.folder.clone(), reader.variables.values.clone());
-        Ok(Project { name, services, declared, written, document, folder, variables })
+        Ok(Project { name, services, declared, written, document, folder, variables, numbered })
     }
 
     /// Leaves out the services that are not named, and that no named one depends on.
     pub fn keep_only(&mut self, named: &[String], with_dependencies: bool) {
+        let named = self.numbered.resolve(named);
         let is_named = |service: &&Service| service.parts().any(|it| named.contains(&it.name));
         let mut needed: BTreeSet<String> =
             self.services.iter().filter(is_named).map(|it| it.name.clone()).collect();
@@ -70,6 +76,31 @@ impl Project {
     pub fn with_instances(&self) -> impl Iterator<Item = &str> {
         let all = entries(self.document.get("services"));
         all.filter(|(_, it)| joined_service(it).is_none()).map(|(name, _)| name)
+    }
+
+    /// Whether this is the name of a numbered replica, also of one above the present scale.
+    pub fn is_numbered(&self, name: &str) -> bool {
+        self.numbered.has_name_for(name)
+    }
+
+    /// The volumes with two copies.
+    pub fn mirrored_volumes(&self) -> BTreeSet<String> {
+        let parts = self.services.iter().flat_map(Service::parts);
+        let all = parts.flat_map(|it| entries(it.component.get("volumes")));
+        let mirrored = all.filter(|(_, it)| {
+            it.get("copies").is_some_and(|it| it.as_u64().is_ok_and(|it| it > 1))
+        });
+        mirrored.map(|(name, _)| name.to_owned()).collect()
+    }
+
+    pub fn drop_mirrors(&mut self) {
+        for name in self.mirrored_volumes() {
+            for Service { component, sidecars, .. } in &mut self.services {
+                for it in sidecars.iter_mut().map(|it| &mut it.component).chain([component]) {
+                    it.remove(&["volumes", &name, "copies"]);
+                }
+            }
+        }
     }
 
     /// One Compose file with the same meaning as all files together.
@@ -206,9 +237,25 @@ fn read_services(
     let mut publishers = BTreeMap::new();
     for service in &services {
         service.check_volumes(reader);
+        let earlier =
+            services.iter().filter(|it| it.name < service.name && are_siblings(it, service));
+        let mut shared =
+            earlier.flat_map(|it| it.volumes.keys()).filter_map(|it| service.volumes.get(it));
+        if let Some(volume) = shared.next() {
+            let mistake = Mistake::at(
+                &volume.place,
+                "numbered replicas are on different nodes, and cannot share this folder",
+            );
+            reader
+                .problems
+                .add(*mistake.help("use a named volume, of which each gets its own, or add :ro").0);
+        }
         overlay(project, service, Base::Unknown, &mut reader.problems);
         for (transport, port) in service.ports.published() {
-            if let Some(other) = publishers.insert((transport, port), service.name.clone()) {
+            if let Some(other) = publishers.insert((transport, port), service)
+                && !are_siblings(service, other)
+            {
+                let other = &other.name;
                 let suffix = if transport == Transport::Udp { "/udp" } else { "" };
                 let message = format!("{other} already publishes port {port}{suffix}");
                 reader.problems.add(*Mistake::at(&service.definition, message).0);
@@ -216,6 +263,10 @@ fn read_services(
         }
     }
     in_order(services)
+}
+
+fn are_siblings(one: &Service, other: &Service) -> bool {
+    family(&one.definition).is_some_and(|it| Some(it) == family(&other.definition))
 }
 
 /// Each service comes after those that it depends on.

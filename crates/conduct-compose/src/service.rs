@@ -251,13 +251,20 @@ fn hostnames(name: &str, definition: &Value) -> Vec<Value> {
     let aliases = entries(definition.get("networks")).flat_map(|(_, it)| items(it.get("aliases")));
     let others =
         ["container_name", "hostname"].into_iter().filter_map(|key| field(definition, key));
-    let all = others.chain(aliases).cloned().chain([derived(definition, name)]);
+    let all =
+        others.chain(aliases).chain(family(definition)).cloned().chain([derived(definition, name)]);
     all.map(|it| (it.to_line(), it)).collect::<BTreeMap<_, _>>().into_values().collect()
 }
 
 /// The name of a sidecar's component. It sorts after that of the host, which stays the first one.
 pub fn sidecar_component(service: &str) -> String {
     format!("sidecar-{service}")
+}
+
+/// The numbered service of which this one is a replica.
+pub(crate) fn family(definition: &Value) -> Option<&Value> {
+    let conf = definition.at("x-conduct.conf")?;
+    conf.get("apart-group").filter(|_| flag(conf, "numbered").is_ok_and(|it| it == Some(true)))
 }
 
 /// The NAME of `network_mode: service:NAME`.
@@ -329,7 +336,7 @@ impl Service {
                 let message =
                     format!("{} replicas would write to the volume {name}", self.replicas);
                 let help = "if the program allows that, add x-conduct: {shared: true} to the top-level \
-                            volume; for a folder on each node, add x-conduct: {per-node: true}";
+                            volume; for a volume for each replica, add x-conduct: {numbered: true} to the service";
                 reader.problems.add(*Mistake::at(&volume.place, message).help(help).0);
             }
         }
@@ -491,8 +498,24 @@ impl Service {
             "healthcheck" => self.read_healthcheck(value, reader)?,
             "deploy" => self.read_deploy(value, reader)?,
             "x-conduct" => {
-                let known = ["apart-from", "bundle", "component", "conf", "domains", "routes"];
+                let known = [
+                    "apart-from",
+                    "bundle",
+                    "component",
+                    "conf",
+                    "domains",
+                    "names",
+                    "numbered",
+                    "routes",
+                ];
                 reader.problems.check_keys(value, &known, &[]);
+                field(value, "names")
+                    .map(Value::as_object)
+                    .transpose()
+                    .map_err(|it| it.named("names"))?;
+                for (name, check) in entries(value.get("names")) {
+                    self.component.set(&["health", "names", name], name_check(check, reader)?);
+                }
                 let others = field(value, "apart-from").map(Value::as_strings).transpose()?;
                 for other in others.unwrap_or_default() {
                     if document.get("services").is_none_or(|it| it.get(other).is_none()) {
@@ -669,23 +692,8 @@ impl Service {
         let supported =
             ["disable", "interval", "retries", "start_interval", "start_period", "test", "timeout"];
         reader.problems.check_keys(check, &supported, &[]);
-        let test = match field(check, "test") {
-            _ if flag(check, "disable")? == Some(true) => vec!["NONE"],
-            Some(test) if matches!(test.kind(), Kind::List(_)) => test.as_strings()?,
-            Some(line) => vec!["CMD-SHELL", line.as_str()?],
-            None => Vec::new(),
-        };
-        let command = |words: &[&str]| {
-            let words = Value::list(words.iter().map(|it| Value::from(*it)));
-            mapping(check, [("type", "command".into()), ("command", words)])
-        };
-        let mut liveness = match test.as_slice() {
-            [] => mapping(check, []),
-            ["NONE", ..] => mapping(check, [("type", "none".into())]),
-            ["CMD", words @ ..] => command(words),
-            ["CMD-SHELL", words @ ..] => command(&[&["/bin/sh", "-c"], words].concat()),
-            _ => return Err(Mistake::at(check, "a test begins with CMD, CMD-SHELL or NONE")),
-        };
+        let mut liveness = probe(check)?;
+        let has_test = liveness.get("type").is_some();
         let span =
             |key| Parsed::Ok(field(check, key).map(millis).transpose()?.filter(|it| *it > 0));
         let retries = field(check, "retries").map(Value::as_u64).transpose()?.filter(|it| *it > 0);
@@ -697,7 +705,7 @@ impl Service {
             ("timeout", duration(timeout)),
             ("retries", tries.into()),
         ] {
-            if !test.is_empty() || field(check, key).is_some() {
+            if has_test || field(check, key).is_some() {
                 liveness.set(&[key], derived(check, value));
             }
         }
@@ -707,7 +715,8 @@ impl Service {
         if let Some(interval) = span("start_interval")? {
             start.set(&["interval"], derived(check, duration(interval)));
         }
-        self.component.set(&["health"], mapping(check, [("start", start), ("liveness", liveness)]));
+        self.component.set(&["health", "start"], derived(check, start));
+        self.component.set(&["health", "liveness"], derived(check, liveness));
         let limit =
             interval.saturating_mul(tries).saturating_add(span("start_period")?.unwrap_or(0));
         self.conf.set(&["start-timeout"], derived(check, duration(limit.max(START_MILLIS_MIN))));
@@ -809,6 +818,53 @@ impl Service {
         }
         Ok(())
     }
+}
+
+/// What the `test` of a check means. Without one, it has no type.
+fn probe(check: &Value) -> Parsed<Value> {
+    let test = match field(check, "test") {
+        _ if flag(check, "disable")? == Some(true) => vec!["NONE"],
+        Some(test) if matches!(test.kind(), Kind::List(_)) => test.as_strings()?,
+        Some(line) => vec!["CMD-SHELL", line.as_str()?],
+        None => Vec::new(),
+    };
+    let command = |words: &[&str]| {
+        let words = Value::list(words.iter().map(|it| Value::from(*it)));
+        mapping(check, [("type", "command".into()), ("command", words)])
+    };
+    Ok(match test.as_slice() {
+        [] => mapping(check, []),
+        ["NONE", ..] => mapping(check, [("type", "none".into())]),
+        ["CMD", words @ ..] => command(words),
+        ["CMD-SHELL", words @ ..] => command(&[&["/bin/sh", "-c"], words].concat()),
+        _ => return Err(Mistake::at(check, "a test begins with CMD, CMD-SHELL or NONE")),
+    })
+}
+
+/// An entry of `x-conduct.names`: a request over HTTP, or a `test` as in `healthcheck`.
+fn name_check(check: &Value, reader: &mut Reader) -> Parsed<Value> {
+    let keys = ["interval", "path", "port", "retries", "test", "timeout"];
+    reader.problems.check_keys(check, &keys, &[]);
+    let mut probe = match (field(check, "test"), field(check, "port"), field(check, "path")) {
+        (Some(_), None, None) => probe(check)?,
+        (None, Some(port), Some(path)) => mapping(
+            check,
+            [("type", "http".into()), ("port", port.clone()), ("path", path.clone())],
+        ),
+        _ => {
+            let mistake = Mistake::at(check, "a name needs either a port and a path, or a test");
+            return Err(mistake.help("as in db-primary: {port: 8008, path: /primary}"));
+        }
+    };
+    for key in ["interval", "timeout"] {
+        if let Some(span) = field(check, key) {
+            probe.set(&[key], derived(span, duration(millis(span)?)));
+        }
+    }
+    if let Some(retries) = field(check, "retries") {
+        probe.set(&["retries"], retries.clone());
+    }
+    Ok(probe)
 }
 
 fn origin(definition: &Value, document: &Value, reader: &mut Reader) -> Parsed<Origin> {

@@ -108,6 +108,20 @@ pub enum Mount {
     },
     /// A folder that begins as that of the image, and ends with the instance.
     Private,
+    Remote(RemoteMount),
+}
+
+/// A folder of a file server.
+#[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
+pub struct RemoteMount {
+    /// `nfs`, `nfs4` or `cifs`.
+    pub file_system: String,
+    pub source: String,
+    /// As for `mount -o`.
+    pub options: String,
+    /// A folder in it: relative, and without `..`.
+    pub subpath: Option<String>,
+    pub read_only: bool,
 }
 
 /// A file or folder of the node.
@@ -128,6 +142,13 @@ pub struct HealthChecks {
     pub start: Probe,
     /// Runs from then on. The instance is replaced when it fails too often.
     pub liveness: Probe,
+    /// Each name leads to the instance only while its check passes.
+    pub names: BTreeMap<Hostname, Probe>,
+}
+
+impl HealthChecks {
+    /// For all components of a bundle. Nodes report them as the bits of a byte.
+    pub const NAMES_MAX: usize = 8;
 }
 
 /// What is not set here comes from the image's `HEALTHCHECK`, or is the node's default.

@@ -136,8 +136,17 @@ impl Descriptor {
             name: name.clone(),
             size_bytes: volume.size_bytes,
             is_shared: volume.access == VolumeAccess::Shared,
+            is_mirrored: volume.is_mirrored,
         });
         uses.collect()
+    }
+
+    /// The names that have a check, sorted.
+    pub fn checked_names(&self) -> Vec<&Hostname> {
+        let checks = self.components.values().flat_map(|it| &it.health);
+        let mut names: Vec<_> = checks.flat_map(|it| it.names.keys()).collect();
+        names.sort();
+        names
     }
 
     /// The components that an instance consists of: all but checks.

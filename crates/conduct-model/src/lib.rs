@@ -34,6 +34,7 @@ pub use choices::{
 };
 pub use container::{
     Container, Device, HealthChecks, Hook, HostMount, LimitPair, Mount, Probe, ProbeTest,
+    RemoteMount,
 };
 pub use descriptor::{
     Annotation, Annotations, CommandWordError, Component, Descriptor, Endpoint, Part, Word,

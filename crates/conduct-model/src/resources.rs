@@ -67,6 +67,8 @@ pub struct Spread {
     pub apart_from: Vec<String>,
     /// The same for all bundles of the system with this group.
     pub group: Option<String>,
+    /// The bundles of its group are the replicas of one service. None is replaced while another one starts.
+    pub is_numbered: bool,
 }
 
 impl Spread {

@@ -42,6 +42,8 @@ pub struct Volume {
     pub mode: Option<u32>,
     pub access: VolumeAccess,
     pub snapshots: Option<SnapshotPolicy>,
+    /// A second node has a copy of each write before it is acknowledged.
+    pub is_mirrored: bool,
 }
 
 impl Volume {
@@ -68,6 +70,7 @@ pub struct VolumeUse {
     pub size_bytes: Option<u64>,
     /// Several instances may use it at once, if all of them say so.
     pub is_shared: bool,
+    pub is_mirrored: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

@@ -234,10 +234,7 @@ impl Shared {
 
 /// Whether the texts that owners and clients copy have the size that nodes give them.
 fn is_plausible(report: &NodeReport) -> bool {
-    let is_short = |state: &CopyState| match state {
-        CopyState::Failed(why) => CopyState::failed(why) == *state,
-        _ => true,
-    };
+    let is_short = |state: &CopyState| state.clone().shortened() == *state;
     report.build.len().max(report.platform.len()) <= BUILD_BYTES_MAX
         && report.offer.copies.iter().all(|(_, it)| is_short(it))
 }

@@ -143,6 +143,8 @@ pub struct Descriptor {
     pub layers: Vec<Blob>,
     /// Those of `depends_on` that need not be ready before it starts.
     pub starts_after: Vec<String>,
+    /// Host names that lead only to the instances which pass a check for that name.
+    pub checked_names: Vec<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -224,6 +226,8 @@ pub(crate) struct ListedInstance {
     pub fails_check: bool,
     /// Its own address. `None` in the network of its node.
     pub address: Option<Ipv4Addr>,
+    /// As in [`RuntimeEvent::Names`](crate::runtime::RuntimeEvent::Names).
+    pub passed_names: u8,
 }
 
 /// A page of the archives that a node has on its disk, in ascending order.
@@ -929,6 +933,7 @@ impl Descriptor {
             has_own_network: false,
             layers: Vec::new(),
             starts_after: Vec::new(),
+            checked_names: Vec::new(),
         }
     }
 
@@ -942,9 +947,14 @@ impl Descriptor {
         self.exclusive || !self.volumes.is_empty()
     }
 
-    /// Whether its instances go on without a quorum.
+    /// Whether its instances go on without a quorum. On a mirrored volume they cannot, because another
+    /// node takes over.
     pub fn keeps_running(&self) -> bool {
-        self.on_quarantine == OnQuarantine::Keep
+        self.on_quarantine == OnQuarantine::Keep && !self.is_mirrored()
+    }
+
+    pub fn is_mirrored(&self) -> bool {
+        self.volumes.iter().any(|it| it.is_mirrored)
     }
 
     /// What the scheduler needs to know of a bundle.
@@ -953,12 +963,13 @@ impl Descriptor {
             true => start_timeout,
             false => start_timeout + CONTAINER_CREATION_SPAN,
         };
+        let mirror = self.is_mirrored().then_some(ComponentKind::Mirror);
         Requirements {
             name: self.name.as_str().into(),
             system: self.system.clone(),
             resources: self.needs,
             roles: self.roles.clone(),
-            kinds: self.kinds.iter().copied().collect(),
+            kinds: self.kinds.iter().copied().chain(mirror).collect(),
             max_per_node: if self.spread.is_global { 1 } else { self.max_per_node.max(1) },
             exclusive: self.is_exclusive(),
             start_timeout: self.start_timeout.unwrap_or(start_timeout),

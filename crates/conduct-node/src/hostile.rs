@@ -216,6 +216,7 @@ fn forged_instance(id: InstanceId, bundle: BundleId) -> ListedInstance {
         since: Wall::from_millis(u64::MAX),
         bind_ports: BTreeMap::new(),
         fails_check: false,
+        passed_names: 0,
         address: None,
     }
 }

@@ -55,10 +55,10 @@ pub use conduct_scheduler::{Amounts, Excess, Measure, Quota, covers, matches};
 pub use conduct_scheduler::{
     Apply, ApplyFailure, ApplyId, ApplyKind, ApplyResult, ApplyStage, Autoscaled, Autoscaling,
     Cause, ComponentKind, CopyState, Decision, InstanceState, LoadQuery, LoadSample, Location,
-    Move, Operation, OperationKind, Progress, Project, ProjectService, RoleMatching, Rollout,
-    RolloutAction, RolloutCommand, RolloutFailure, RolloutRequest, RolloutResult, Run, RunState,
-    Runs, Schedule, ServiceChange, ServiceFailure, Stage, StopReason, Volume, VolumeAction,
-    VolumeFailure, VolumeRequest,
+    Mirror, Move, Operation, OperationKind, Progress, Project, ProjectService, RoleMatching,
+    Rollout, RolloutAction, RolloutCommand, RolloutFailure, RolloutRequest, RolloutResult, Run,
+    RunState, Runs, Schedule, ServiceChange, ServiceFailure, Stage, StopReason, Volume,
+    VolumeAction, VolumeFailure, VolumeRequest,
 };
 pub use conduct_state::Pool;
 pub use conduct_state::codec::{DATAGRAM_BYTES_MAX, FRAME_BYTES_MAX};

@@ -7,7 +7,9 @@
 use std::collections::BTreeMap;
 
 use conduct_model::{VolumeCopy, VolumeEpoch, VolumeId, VolumeName};
-use conduct_scheduler::{Copies, CopyState, Rejection, Requirements, VolumeOrder};
+use conduct_scheduler::{
+    Copies, CopyState, Disk, MirrorState, Rejection, Requirements, Standing, VolumeOrder,
+};
 
 use crate::driver::Effect;
 use crate::event::EventKind;
@@ -41,7 +43,10 @@ impl LocalVolumes {
     }
 
     fn has(&self, copy: &VolumeCopy) -> bool {
-        self.copies.get(copy).is_some_and(CopyState::is_complete)
+        match self.copies.get(copy) {
+            Some(CopyState::Mirrored(state)) => state.is_serving(),
+            state => matches!(state, Some(CopyState::Complete { .. })),
+        }
     }
 
     /// Passes an order to the store, unless it is done or has to wait: the owner repeats it. `is_used`
@@ -72,11 +77,31 @@ impl LocalVolumes {
             {
                 CopyState::Deleting
             }
+            (VolumeOrder::Mirror { order, .. }, None)
+                if !order.is_primary && order.standing == Standing::Blank =>
+            {
+                CopyState::Mirrored(MirrorState::default())
+            }
+            (VolumeOrder::Mirror { .. }, Some(&CopyState::Complete { is_full }))
+                if !is_used(copy.epoch) =>
+            {
+                let mut state = MirrorState { is_full, ..MirrorState::default() };
+                state.device.disk = Disk::Whole;
+                CopyState::Mirrored(state)
+            }
+            // No instance starts until the store has answered.
+            (
+                VolumeOrder::Mirror { .. } | VolumeOrder::Unmirror { .. },
+                Some(CopyState::Mirrored(state)),
+            ) => match order {
+                VolumeOrder::Mirror { order, .. } if state.order == Some(order) => return false,
+                _ => CopyState::Mirrored(MirrorState { order: None, ..state.clone() }),
+            },
             _ => return false,
         };
-        self.copies.set(copy, Some(next));
+        let has_changed = self.copies.set(copy, Some(next));
         shared.effects.push(Effect::Runtime(RuntimeOrder::Volume(order)));
-        true
+        has_changed
     }
 
     /// Returns whether the copies changed.
@@ -98,9 +123,27 @@ impl LocalVolumes {
                 Some(&S::Sending { is_final }) => (copy, S::Sent { is_final }),
                 _ => return false,
             },
+            VolumeEvent::Mirrored { copy, .. } | VolumeEvent::Unmirrored { copy }
+                if self.copies.get(&copy) == Some(&S::Deleting) =>
+            {
+                return false;
+            }
+            VolumeEvent::Mirrored { copy, state } => {
+                let is_full = self.copies.get(&copy).is_some_and(S::is_full);
+                let next = S::Mirrored(MirrorState { is_full, ..state }).shortened();
+                return self.copies.set(&copy, Some(next));
+            }
+            VolumeEvent::Unmirrored { copy } => {
+                let is_full = self.copies.get(&copy).is_some_and(S::is_full);
+                return self.copies.set(&copy, Some(S::Complete { is_full }));
+            }
             VolumeEvent::Full { copy, is_full } => {
-                let has_changed =
-                    self.has(&copy) && self.copies.set(&copy, Some(S::Complete { is_full }));
+                let next = match self.copies.get(&copy) {
+                    Some(S::Mirrored(it)) => S::Mirrored(MirrorState { is_full, ..it.clone() }),
+                    Some(S::Complete { .. }) => S::Complete { is_full },
+                    _ => return false,
+                };
+                let has_changed = self.copies.set(&copy, Some(next));
                 if has_changed {
                     shared.publish(EventKind::VolumeFull { volume: copy.volume, is_full });
                 }

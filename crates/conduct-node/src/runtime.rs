@@ -13,7 +13,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::Descriptor;
 
-pub use conduct_scheduler::{Seed, SeedEndpoint, VolumeOrder};
+pub use conduct_scheduler::{
+    Device, Disk, MirrorOrder, MirrorState, MirrorStep, Peer, Seed, SeedEndpoint, Standing,
+    VolumeOrder,
+};
 
 /// An order may come twice (after a restart, or because an answer was lost), and must then have no
 /// second effect. Answered by [`RuntimeEvent`]s.
@@ -72,8 +75,8 @@ pub struct StartInstance {
 /// From the store of volumes.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum VolumeEvent {
-    /// After a start of the daemon, before [`RuntimeEvent::Adopted`]: all complete copies. The store
-    /// deletes incomplete ones by itself.
+    /// After a start of the daemon, before [`RuntimeEvent::Adopted`]: all complete copies that are
+    /// not mirrored. The store deletes incomplete ones by itself.
     Found { copies: Vec<VolumeCopy> },
     /// Another node, or this one, has begun to send the copy.
     Receiving { copy: VolumeCopy },
@@ -87,6 +90,10 @@ pub enum VolumeEvent {
     Deleted { copy: VolumeCopy },
     /// A copy has become nearly full, or has room again.
     Full { copy: VolumeCopy, is_full: bool },
+    /// After each change of a mirrored copy, and for each of them before `Found`.
+    Mirrored { copy: VolumeCopy, state: MirrorState },
+    /// The copy is a plain one again.
+    Unmirrored { copy: VolumeCopy },
 }
 
 /// The ports of one endpoint of a running instance.
@@ -136,6 +143,12 @@ pub enum RuntimeEvent {
     Health {
         instance: InstanceId,
         health: Health,
+    },
+    /// The names whose checks the instance passes now: one bit for each of
+    /// [`Descriptor::checked_names`], the lowest first.
+    Names {
+        instance: InstanceId,
+        passed: u8,
     },
     /// Whether the instance needs a restart to get the present values of its secrets.
     Outdated {

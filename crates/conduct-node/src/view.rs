@@ -10,9 +10,9 @@ use conduct_model::{
     Time, TunnelEnd, Uid, VolumeId, Wall,
 };
 use conduct_scheduler::{
-    Assignment, Autoscaled, Autoscaling, Closed, ClusterView, Content, CopyState, DesiredState,
-    Epoch, InstanceState, Location, Move, Project, Rollout, RolloutRequest, Runs, Termination,
-    Version, Volume, Wait, rebalance, why,
+    Assignment, Autoscaled, Autoscaling, Closed, ClusterView, ComponentKind, Content, CopyState,
+    DesiredState, Epoch, InstanceState, Location, Mirror, MirrorState, Move, Project, Rollout,
+    RolloutRequest, Runs, Standing, Termination, Version, Volume, Wait, rebalance, why,
 };
 
 use crate::cluster::{
@@ -269,6 +269,8 @@ pub struct MemberView {
     pub free: Resources,
     /// It gets no new instances, and its own move to other nodes.
     pub draining: bool,
+    /// It can keep a copy of a mirrored volume.
+    pub has_drbd: bool,
     /// It has started, and has not said yet which of its instances still run.
     pub adopting: bool,
     pub build: String,
@@ -334,7 +336,21 @@ impl VolumeView {
 
     pub fn is_full(&self) -> bool {
         let state = self.present().and_then(|it| self.copies.get(&it));
-        state == Some(&CopyState::Complete { is_full: true })
+        state.is_some_and(CopyState::is_full)
+    }
+
+    /// What the node of the present copy has reported, if the volume is mirrored.
+    pub fn primary(&self) -> Option<&MirrorState> {
+        self.copies.get(&self.present()?)?.mirrored()
+    }
+
+    pub fn mirror(&self) -> Option<&Mirror> {
+        self.decided.as_ref()?.mirror.as_ref()
+    }
+
+    /// The second copy, if it has every acknowledged write.
+    pub fn current_mirror(&self) -> Option<Location> {
+        self.mirror().filter(|it| it.standing == Standing::Current)?.copy
     }
 }
 
@@ -362,6 +378,8 @@ pub struct InstanceView {
     pub state: InstanceState,
     /// Whether requests are sent to it: it is ready and healthy, and its node answers.
     pub active: bool,
+    /// As in [`RuntimeEvent::Names`](crate::runtime::RuntimeEvent::Names).
+    pub passed_names: u8,
     pub endpoints: BTreeMap<String, Ports>,
 }
 
@@ -532,6 +550,7 @@ impl Node {
             capacity: offer.map(|offer| offer.capacity).unwrap_or_default(),
             free: offer.map(|offer| offer.free).unwrap_or_default(),
             draining: is_draining || self.shared.cluster.drain(&member.key).is_some(),
+            has_drbd: offer.is_some_and(|offer| offer.kinds.has(ComponentKind::Mirror)),
             // The record of this node itself may be from its last generation.
             adopting: match member.key == self.shared.me {
                 true => self.instances.is_adopting(),
@@ -627,6 +646,7 @@ impl Node {
             since: instance.since,
             state: instance.scheduled.state.clone(),
             active: instance.is_ready() && self.shared.serves(&node),
+            passed_names: instance.passed_names,
             endpoints: endpoints.collect(),
         }
     }

@@ -32,6 +32,7 @@ struct Published {
     bundle: BundleId,
     state: InstanceState,
     fails_check: bool,
+    passed_names: u8,
     gets_requests: bool,
 }
 
@@ -282,6 +283,7 @@ fn published<'a>(
             bundle: instance.scheduled.bundle,
             state: instance.scheduled.state.clone(),
             fails_check: instance.fails_check,
+            passed_names: instance.passed_names,
             gets_requests: instance.is_ready() && reach == Reach::Serving,
         };
         (instance.id(), published)

@@ -1,9 +1,9 @@
 //! Removes what instances leave behind. [`Cleanup`] removes old run folders in the background,
 //! [`stop_all`] stops all instances of a node without a daemon.
 
+use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
-use std::process::ExitCode;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -17,7 +17,7 @@ use crate::disk::tree_bytes;
 use crate::error::RuntimeError;
 use crate::folder::{Record, RunFolder, read_json};
 use crate::network::{end_ingress, end_router};
-use crate::processes::{processes_of, reap_orphans, shims_of, signal};
+use crate::processes::{processes_of, reap_orphans, shims_of, signal, supervised};
 use crate::protocol::{CONNECT_TIMEOUT, ContainerSpec, ShimSpec, ToShim};
 use crate::secrets::remove_secrets;
 use crate::socket;
@@ -171,23 +171,14 @@ pub fn stop_all(runs: &Path, name: &str, grace: Duration) -> Result<(), RuntimeE
     end_ingress(runs).and_then(|()| end_router(runs)).map_err(RuntimeError::Network)
 }
 
-/// What systemd runs at a shutdown, for instances that no daemon has stopped. Each gets its own stop
-/// signal and grace period. Returns when all have ended; systemd limits the time.
-#[expect(clippy::print_stderr, reason = "standard error is the journal")]
-pub(crate) fn stop_instances_main(runs: &Path) -> ExitCode {
-    match RunFolder::all(runs) {
-        Ok(mut all) => {
-            all.retain(|(_, folder)| send(folder, &ToShim::Shutdown));
-            while all.iter().any(|(_, folder)| !shims_of(folder.path()).is_empty()) {
-                std::thread::sleep(SHUTDOWN_POLL_INTERVAL);
-            }
-            ExitCode::SUCCESS
-        }
-        Err(why) => {
-            eprintln!("could not stop the instances: {}", why.with_causes());
-            ExitCode::FAILURE
-        }
+/// Gives each instance its own stop signal and grace period. Returns when all have ended.
+pub(crate) fn shut_down_instances(runs: &Path) -> Result<(), RuntimeError> {
+    let mut all = RunFolder::all(runs)?;
+    all.retain(|(_, folder)| send(folder, &ToShim::Shutdown));
+    while all.iter().any(|(_, folder)| !shims_of(folder.path()).is_empty()) {
+        std::thread::sleep(SHUTDOWN_POLL_INTERVAL);
     }
+    Ok(())
 }
 
 /// Returns `false` if no shim is running.
@@ -223,6 +214,28 @@ pub(crate) fn remove_leftovers(folder: &RunFolder, instance: InstanceId) {
     reap_orphans();
     groups.remove();
     remove_secrets(folder);
+}
+
+/// Sends SIGKILL to the instances that use the volume with this lock, and to their shims. It does not wait:
+/// a process ends only when its write has returned, but it runs no further.
+pub(crate) fn kill_users(runs: &Path, lock: &Path) -> std::io::Result<()> {
+    for (instance, folder) in RunFolder::all(runs).map_err(std::io::Error::other)? {
+        let spec: Option<ShimSpec> = read_json(&folder.shim_spec()).ok().flatten();
+        let is_user = |it: &ShimSpec| it.volume_locks.iter().any(|it| it.file == lock);
+        let Some((groups, _)) = spec.filter(is_user).map(groups_and_containers) else { continue };
+        let mut killed = BTreeSet::new();
+        loop {
+            let found = [supervised(&folder), shims_of(folder.path()), groups.pids()];
+            groups.kill();
+            let found = found.concat().into_iter().chain(processes_of(instance));
+            let new: Vec<u32> = found.filter(|pid| killed.insert(*pid)).collect();
+            if new.is_empty() {
+                break;
+            }
+            new.into_iter().for_each(|pid| signal(pid, Signal::SIGKILL));
+        }
+    }
+    Ok(())
 }
 
 /// Kills all processes in the groups, and those that `others` returns, until none is left.

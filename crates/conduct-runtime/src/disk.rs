@@ -72,7 +72,10 @@ impl Usage {
             // The writable layer of a container has its own device number.
             let is_in_layer =
                 || statfs(&path).is_ok_and(|it| it.filesystem_type() == OVERLAYFS_SUPER_MAGIC);
-            if let Ok(file) = fs::metadata(&path)
+            // Only a look at the link cannot wait for a file server.
+            let is_deleted = |it: PathBuf| it.to_string_lossy().ends_with(" (deleted)");
+            if fs::read_link(&path).is_ok_and(is_deleted)
+                && let Ok(file) = fs::metadata(&path)
                 && file.nlink() == 0
                 && (self.devices.contains(&file.dev()) || is_in_layer())
             {

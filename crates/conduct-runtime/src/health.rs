@@ -13,7 +13,7 @@ use std::process::{ExitCode, Stdio};
 use std::time::{Duration, Instant};
 
 use conduct_image::Healthcheck;
-use conduct_model::{BindProtocol, Component, Needed, Probe, ProbeTest, Span};
+use conduct_model::{BindProtocol, Component, Hostname, Needed, Probe, ProbeTest, Span};
 use futures_util::StreamExt;
 use futures_util::stream::FuturesUnordered;
 use http_body_util::{BodyExt, Empty, Full, Limited};
@@ -37,6 +37,11 @@ use crate::processes::children;
 const INTERVAL_DEFAULT: Duration = Duration::from_secs(30);
 const TIMEOUT_DEFAULT: Duration = Duration::from_secs(30);
 const RETRIES_DEFAULT: u32 = 3;
+
+/// A name follows its role within a second.
+const NAME_INTERVAL_DEFAULT: Duration = Duration::from_millis(500);
+const NAME_TIMEOUT_DEFAULT: Duration = Duration::from_secs(3);
+const NAME_RETRIES_DEFAULT: u32 = 2;
 
 /// The pause of a start check grows between these, so that fast programs are ready at once and slow
 /// ones keep their processor.
@@ -74,13 +79,16 @@ pub(crate) enum Test {
 pub(crate) enum CheckKind {
     Start,
     Liveness,
+    /// For the name with this place in [`Descriptor::checked_names`](conduct_model::Descriptor::checked_names).
+    Name(u8),
 }
 
 impl CheckKind {
-    pub(crate) fn as_str(self) -> &'static str {
+    pub(crate) fn word(self) -> String {
         match self {
-            CheckKind::Start => "start",
-            CheckKind::Liveness => "liveness",
+            CheckKind::Start => "start".to_owned(),
+            CheckKind::Liveness => "liveness".to_owned(),
+            CheckKind::Name(place) => format!("name-{place}"),
         }
     }
 }
@@ -111,6 +119,8 @@ pub(crate) enum Report {
 /// A component as its checks see it.
 pub(crate) struct Subject<'a> {
     pub(crate) component: &'a Component,
+    /// Those of its whole bundle.
+    pub(crate) checked_names: Vec<&'a Hostname>,
     /// Words in front of a command that run it in the container. Empty for a process.
     pub(crate) exec_prefix: Vec<String>,
     pub(crate) of_image: &'a Healthcheck,
@@ -127,7 +137,11 @@ pub(crate) fn plan_checks(subject: &Subject<'_>) -> Vec<Probing> {
     let checks =
         health.flat_map(|it| [(CheckKind::Start, &it.start), (CheckKind::Liveness, &it.liveness)]);
     let planned = checks.map(|(kind, probe)| subject.plan(kind, probe));
-    planned.filter(|probing| !probing.tests.is_empty()).collect()
+    let names = (0..).zip(&subject.checked_names).filter_map(|(place, name)| {
+        let probe = subject.component.health.as_ref()?.names.get(*name)?;
+        Some(Probing { name: name.to_string(), ..subject.plan(CheckKind::Name(place), probe) })
+    });
+    planned.chain(names).filter(|probing| !probing.tests.is_empty()).collect()
 }
 
 impl Subject<'_> {
@@ -141,8 +155,12 @@ impl Subject<'_> {
                     NonZeroU32::new(self.of_image.retries).map_or(RETRIES_DEFAULT, NonZeroU32::get),
                 ),
             ),
+            CheckKind::Name(_) => (NAME_INTERVAL_DEFAULT, Some(NAME_RETRIES_DEFAULT)),
         };
-        let timeout = of_image(self.of_image.timeout_nanos).unwrap_or(TIMEOUT_DEFAULT);
+        let timeout = match kind {
+            CheckKind::Name(_) => NAME_TIMEOUT_DEFAULT,
+            _ => of_image(self.of_image.timeout_nanos).unwrap_or(TIMEOUT_DEFAULT),
+        };
         Probing {
             kind,
             name: self.name(&probe.test),
@@ -170,7 +188,9 @@ impl Subject<'_> {
             ProbeTest::Auto => match self.of_image.command() {
                 _ if self.is_job => Vec::new(),
                 Some(words) => vec![self.command(&words)],
-                None if kind == CheckKind::Start => self.at(None, |address| Test::Tcp { address }),
+                None if kind != CheckKind::Liveness => {
+                    self.at(None, |address| Test::Tcp { address })
+                }
                 None => Vec::new(),
             },
             ProbeTest::Tcp { port } => self.at(*port, |address| Test::Tcp { address }),

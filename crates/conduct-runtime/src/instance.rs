@@ -318,6 +318,9 @@ impl InstanceTask {
             Ok(FromShim::Health(health)) => {
                 self.report(RuntimeEvent::Health { instance, health }).await;
             }
+            Ok(FromShim::Names(passed)) => {
+                self.report(RuntimeEvent::Names { instance, passed }).await
+            }
             Ok(FromShim::Status { .. } | FromShim::Paused) | Err(_) => {}
         }
     }

@@ -58,10 +58,10 @@ pub use instance::renew_leases;
 pub use isolation::test_isolation;
 pub use logs::read_logs;
 pub use network::{
-    DOMAIN, FloatingIp, InstanceDialer, Link, Network, NetworkSupport, Peer, Plan, PlannedEndpoint,
-    PlannedInstance, Readiness, Release, Uplink, colliding_route, connection_owner,
-    detect_network_support, end_ingress, end_router, host_name, ingress_socket, open_router_link,
-    tunnel_key,
+    DOMAIN, FloatingIp, InstanceDialer, Link, MirrorEnd, MirrorPath, Network, NetworkSupport, Peer,
+    Plan, PlannedEndpoint, PlannedInstance, Readiness, Release, Uplink, colliding_route,
+    connection_owner, detect_network_support, end_ingress, end_router, host_name, ingress_socket,
+    open_router_link, tunnel_key,
 };
 pub use pause::Pause;
 pub use processes::{INGRESS_NAMES, listed_children, other_listener, reap_orphans};
@@ -71,4 +71,4 @@ pub use secrets::SecretValue;
 pub use shim::read_checks;
 pub use spool::{Spool, SpoolBatch, SpoolSettings, SpooledOutput, SpooledRecord};
 pub use tool::Tool;
-pub use volumes::{HeldCopy, Volumes, test_volume_sizes, unmount_volumes};
+pub use volumes::{HeldCopy, Volumes, test_mirrors, test_volume_sizes, unmount_volumes};

@@ -166,6 +166,8 @@ pub(crate) enum FromShim {
     /// The instance is ready without a start signal.
     Started,
     Health(Health),
+    /// The names whose checks it passes, as bits.
+    Names(u8),
     /// All processes stand still.
     Paused,
 }

@@ -18,7 +18,7 @@ use tokio::sync::{mpsc, watch};
 
 use crate::cgroup::NodeGroups;
 use crate::check::check_main;
-use crate::cleanup::stop_instances_main;
+use crate::cleanup::shut_down_instances;
 use crate::config::RuntimeConfig;
 use crate::container::{UnpackedLayers, container_main, pre_stop_main, test_layers_main};
 use crate::docker::docker_main;
@@ -38,6 +38,7 @@ use crate::shim::shim_main;
 use crate::tool::tool_main;
 use crate::usage::{read_disk_use, read_usage};
 use crate::volumes::Volumes;
+use crate::volumes::unmount_volumes;
 
 /// Clones share the same state. Instances keep running when it is dropped.
 #[derive(Clone)]
@@ -258,4 +259,16 @@ pub fn run_helper(args: &[OsString]) -> Option<ExitCode> {
         ("test-isolation", []) => Some(test_isolation_main()),
         _ => None,
     }
+}
+
+/// What systemd runs at a shutdown, for instances that no daemon has stopped. It limits the time. A mirrored
+/// volume would hold the writes of its unmount for ever, once the network is gone.
+#[expect(clippy::print_stderr, reason = "standard error is the journal")]
+fn stop_instances_main(runs: &Path) -> ExitCode {
+    let state = runs.parent().unwrap_or(runs);
+    let unmount =
+        |()| unmount_volumes(state).map_err(RuntimeError::file("unmount the volumes in", state));
+    let Err(why) = shut_down_instances(runs).and_then(unmount) else { return ExitCode::SUCCESS };
+    eprintln!("could not stop the instances: {}", why.with_causes());
+    ExitCode::FAILURE
 }

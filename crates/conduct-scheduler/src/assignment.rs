@@ -48,7 +48,7 @@ pub struct Requirements {
     pub spread: Spread,
 }
 
-/// How a component is run.
+/// What a node needs for a bundle: a way to run its components, or to keep its volumes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum ComponentKind {
     /// A plain process.
@@ -59,6 +59,8 @@ pub enum ComponentKind {
     OciBundle,
     /// A container of a Docker engine.
     Docker,
+    /// A copy of a mirrored volume, by DRBD.
+    Mirror,
 }
 
 /// A set of [`ComponentKind`]s.
@@ -368,6 +370,46 @@ pub struct Volume {
     pub last_number: u32,
     /// Copies that nodes have to delete, the oldest first.
     pub obsolete: Vec<VolumeEpoch>,
+    pub mirror: Option<Mirror>,
+}
+
+/// The second copy of a mirrored volume.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Mirror {
+    /// `None` while no node can take it.
+    pub copy: Option<Location>,
+    pub standing: Standing,
+    /// Changes whenever the connection of the copies must begin anew. 0 while there is none.
+    pub link: u64,
+    /// The first mirror of a volume needs only the blocks that the primary has ever written. Both copies
+    /// get this number when they are set up. It is dropped when that mirror is current, or given up.
+    pub seed: Option<u64>,
+    pub switch: Option<Switch>,
+    pub next_size_bytes: Option<u64>,
+    /// The last node that could not keep the copy, and why.
+    pub failure: Option<(NodeKey, Arc<str>)>,
+}
+
+/// What the mirror of a volume is worth.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub enum Standing {
+    /// It does not exist yet.
+    #[default]
+    Blank,
+    /// It may lack acknowledged writes.
+    Outdated,
+    /// It was in sync, and the primary is told to stop writing alone.
+    Joining,
+    /// It has every acknowledged write.
+    Current,
+}
+
+/// The primary of a mirrored volume is on its way to another node.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Switch {
+    pub to: NodeKey,
+    /// The mirror is there and current: instances are stopped, and none starts.
+    pub is_final: bool,
 }
 
 /// Where a copy of a volume is.
@@ -415,6 +457,8 @@ pub enum VolumeFailure {
     /// This volume has a copy that may be newer than the present one.
     UnknownCopy(VolumeName),
     Quota(Excess),
+    /// A mirrored volume cannot become smaller.
+    Shrinks,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -425,6 +469,15 @@ pub enum VolumeDecision {
     Failed(VolumeFailure),
     CopyDeleted(VolumeEpoch),
     Removed,
+    /// This node gets a new mirror.
+    Mirroring(NodeKey),
+    /// The mirror on this node is current.
+    InSync(NodeKey),
+    Outdated(NodeKey),
+    /// The mirror on this node is the primary now.
+    Promoted(NodeKey),
+    Grown,
+    Unmirrored,
 }
 
 /// What is decided for one bundle, and what went wrong with it lately.
@@ -790,8 +843,8 @@ impl Rollout {
 impl Volume {
     pub(crate) const OBSOLETE_MAX: usize = 8;
 
-    /// The longest entry: a name, a failure, the id of a snapshot, and some keys.
-    const BYTES_MAX: usize = 850;
+    /// The longest entry: a name, two failures, the id of a snapshot, and some keys.
+    const BYTES_MAX: usize = 1_120;
 
     /// Where the volume is once its operation has finished.
     pub fn future(&self) -> Option<Location> {
@@ -810,6 +863,18 @@ impl Volume {
             && self.operation.is_none()
             && self.failure.is_none()
             && !self.awaits_restore
+    }
+}
+
+impl Mirror {
+    pub(crate) const WHY_BYTES_MAX: usize = 120;
+
+    /// The primary goes on alone, until a node gets a new copy.
+    pub(crate) fn take_copy(&mut self) -> Option<Location> {
+        // The primary no longer knows what an empty copy lacks, once it has sent anything.
+        self.seed = self.seed.filter(|_| self.standing == Standing::Blank);
+        (self.standing, self.link) = (Standing::Blank, 0);
+        self.copy.take()
     }
 }
 
@@ -835,11 +900,12 @@ pub(crate) fn shortened(text: &str, bytes_max: usize) -> Arc<str> {
 }
 
 impl ComponentKind {
-    const ALL: [ComponentKind; 4] = [
+    const ALL: [ComponentKind; 5] = [
         ComponentKind::Universal,
         ComponentKind::OciImage,
         ComponentKind::OciBundle,
         ComponentKind::Docker,
+        ComponentKind::Mirror,
     ];
 
     /// What a node lacks that cannot run this kind.
@@ -848,12 +914,13 @@ impl ComponentKind {
             ComponentKind::Universal => "processes of its own",
             ComponentKind::OciImage | ComponentKind::OciBundle => "runc",
             ComponentKind::Docker => "Docker engine",
+            ComponentKind::Mirror => "DRBD (it needs root and the package drbd-utils)",
         }
     }
 }
 
 impl ComponentKinds {
-    const fn has(self, kind: ComponentKind) -> bool {
+    pub const fn has(self, kind: ComponentKind) -> bool {
         self.0 & (1 << kind as u8) != 0
     }
 

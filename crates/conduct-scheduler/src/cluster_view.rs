@@ -12,9 +12,10 @@ use conduct_model::{
 use serde::{Deserialize, Serialize};
 
 use crate::assignment::{
-    Assigned, ComponentKinds, Location, Phase, Requirements, Termination, Version, WHY_BYTES_MAX,
-    hash_of_node, shortened,
+    Assigned, ComponentKind, ComponentKinds, Location, Phase, Requirements, Termination, Version,
+    WHY_BYTES_MAX, hash_of_node, shortened,
 };
+use crate::mirror_copy::{Disk, MirrorOrder, MirrorState};
 use crate::quotas::Ledger;
 
 /// An instance, as its node reports it.
@@ -117,6 +118,8 @@ pub enum CopyState {
     },
     Failed(Arc<str>),
     Deleting,
+    /// One of the two copies of a mirrored volume.
+    Mirrored(MirrorState),
 }
 
 /// Why no instance can start on a volume.
@@ -147,6 +150,17 @@ pub enum VolumeProblem {
     Apart {
         other: VolumeName,
     },
+    /// Its primary is lost, and this mirror may lack acknowledged writes.
+    Outdated {
+        primary: NodeKey,
+        mirror: Location,
+    },
+    /// This node cannot use its copy, for this reason.
+    Unusable(NodeKey, Arc<str>),
+    /// It is new, and its mirror on this node is not current yet.
+    Mirroring(NodeKey),
+    /// It is new, and no node can take its mirror. With the reasons against the first few.
+    NoMirror(Vec<(NodeKey, Rejection)>),
 }
 
 /// Why a node takes no new instances.
@@ -217,6 +231,10 @@ pub enum Rejection {
         why: Arc<str>,
     },
     TooManyVolumes,
+    /// It has this other numbered replica of the service.
+    Sibling {
+        name: Arc<str>,
+    },
     /// The volume that should move is there.
     HasVolume,
 }
@@ -299,6 +317,11 @@ pub enum VolumeOrder {
     },
     /// Cancel all work for a copy, and delete what this node has of it. Answered by `Deleted`.
     Delete { copy: VolumeCopy },
+    /// Follow this order until the next one comes. A blank mirror is created first. Answered by
+    /// `Mirrored` after each change, or by `Failed`.
+    Mirror { copy: VolumeCopy, order: MirrorOrder },
+    /// Make a plain copy of it. Answered by `Unmirrored`.
+    Unmirror { copy: VolumeCopy },
 }
 
 /// What a node reports to an owner at once. The records that it writes for everybody come later.
@@ -351,7 +374,9 @@ impl VolumeOrder {
     pub const fn copy(&self) -> &VolumeCopy {
         let (VolumeOrder::Create { copy, .. }
         | VolumeOrder::Send { copy, .. }
-        | VolumeOrder::Delete { copy }) = self;
+        | VolumeOrder::Delete { copy }
+        | VolumeOrder::Mirror { copy, .. }
+        | VolumeOrder::Unmirror { copy }) = self;
         copy
     }
 }
@@ -413,8 +438,42 @@ impl CopyState {
         CopyState::Failed(shortened(why, WHY_BYTES_MAX))
     }
 
-    pub const fn is_complete(&self) -> bool {
+    /// Whether an operator could use it.
+    pub fn is_complete(&self) -> bool {
+        match self {
+            CopyState::Mirrored(it) => it.device.disk != Disk::Incomplete,
+            _ => self.is_whole(),
+        }
+    }
+
+    /// The same, and its node knows of no damage.
+    pub fn is_whole(&self) -> bool {
         matches!(self, CopyState::Complete { .. })
+            || self.mirrored().is_some_and(|it| it.device.disk == Disk::Whole)
+    }
+
+    pub fn is_full(&self) -> bool {
+        *self == CopyState::Complete { is_full: true }
+            || self.mirrored().is_some_and(|it| it.is_full)
+    }
+
+    pub const fn mirrored(&self) -> Option<&MirrorState> {
+        match self {
+            CopyState::Mirrored(state) => Some(state),
+            _ => None,
+        }
+    }
+
+    /// With texts of the length that reports allow.
+    pub fn shortened(self) -> CopyState {
+        match self {
+            CopyState::Failed(why) => CopyState::failed(&why),
+            CopyState::Mirrored(state) => {
+                let problem = state.problem.map(|why| shortened(&why, WHY_BYTES_MAX));
+                CopyState::Mirrored(MirrorState { problem, ..state })
+            }
+            other => other,
+        }
     }
 }
 
@@ -423,7 +482,10 @@ impl VolumeProblem {
     pub const fn lasts(&self) -> bool {
         !matches!(
             self,
-            VolumeProblem::NotCreated | VolumeProblem::Changing(_) | VolumeProblem::Stopping
+            VolumeProblem::NotCreated
+                | VolumeProblem::Changing(_)
+                | VolumeProblem::Stopping
+                | VolumeProblem::Mirroring(_)
         )
     }
 }
@@ -613,6 +675,10 @@ impl ClusterView {
         })
     }
 
+    pub(crate) fn offers(&self, node: &NodeKey, kind: ComponentKind) -> bool {
+        self.nodes.get(node).is_some_and(|node| node.offer.kinds.has(kind))
+    }
+
     pub(crate) fn is_agent(&self, node: &NodeKey) -> bool {
         self.nodes.get(node).is_some_and(|node| node.offer.is_agent)
     }
@@ -633,8 +699,7 @@ impl ClusterView {
         system: &SystemName,
         name: &VolumeName,
     ) -> bool {
-        self.is_reachable(&at.node)
-            && self.copy(at, system, name).is_some_and(CopyState::is_complete)
+        self.is_reachable(&at.node) && self.copy(at, system, name).is_some_and(CopyState::is_whole)
     }
 
     /// Whether a node has listed its copies, and this one is not among them.

@@ -345,6 +345,12 @@ impl VolumeDecision {
             Finished(Create, node) => ("was created on", node),
             Finished(Move, node) => ("was moved to", node),
             Finished(Restore { .. } | UseCopy, node) => ("was restored on", node),
+            VolumeDecision::Mirroring(node) => ("gets a second copy on", node),
+            VolumeDecision::InSync(node) => ("has a current second copy on", node),
+            VolumeDecision::Outdated(node) => ("goes on without its copy on", node),
+            VolumeDecision::Promoted(node) => ("switches to its copy on", node),
+            VolumeDecision::Grown => return format!("the volume {volume} has grown"),
+            VolumeDecision::Unmirrored => return format!("the volume {volume} has one copy now"),
             VolumeDecision::Failed(failure) => return failure.sentence(volume, name),
             VolumeDecision::CopyDeleted(epoch) => {
                 return format!("the copy {epoch} of the volume {volume} is deleted");
@@ -379,6 +385,9 @@ impl VolumeFailure {
             VolumeFailure::NodeDown(node) => format!("{} is down", name(*node)),
             VolumeFailure::Node(node, why) => format!("{}: {why}", name(*node)),
             VolumeFailure::Quota(excess) => excess.to_string(),
+            VolumeFailure::Shrinks => {
+                "a mirrored volume only grows; apply it with copies: 1 first".to_owned()
+            }
             VolumeFailure::Cancelled => "the operation was cancelled".to_owned(),
         };
         format!("the volume {volume} is unchanged: {why}")
@@ -414,6 +423,25 @@ impl VolumeWait {
                  {volume} --to NODE",
                 volume.system
             ),
+            VolumeProblem::Outdated { primary, mirror } => format!(
+                "has lost its copy on {}, and the one on {} may lack the latest writes. Bring the \
+                 first back. Or give up those writes: {restore} --copy {}",
+                name(*primary),
+                name(mirror.node),
+                mirror.epoch
+            ),
+            VolumeProblem::Unusable(node, why) => {
+                format!("cannot be used on {}: {why}", name(*node))
+            }
+            VolumeProblem::Mirroring(node) => format!(
+                "waits for its second copy on {}. If that lasts: conduct volume show {volume}",
+                name(*node)
+            ),
+            VolumeProblem::NoMirror(rejections) => {
+                let each = rejections.iter().map(|(node, why)| format!("; {} {why}", name(*node)));
+                let each: String = each.collect();
+                format!("needs a second node that has room for it and can run its services{each}")
+            }
         };
         format!("the volume {volume} {problem}")
     }
@@ -487,6 +515,9 @@ impl fmt::Display for Rejection {
             }
             Rejection::MaxPerNode { name, max_per_node } => {
                 write!(f, "already runs {name} (max-per-node = {max_per_node})")
+            }
+            Rejection::Sibling { name } => {
+                write!(f, "has {name}, and each numbered replica needs a node of its own")
             }
             Rejection::Affinity { name } => {
                 write!(f, "does not run {name}, beside which it has to run")

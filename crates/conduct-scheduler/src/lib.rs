@@ -26,6 +26,7 @@ mod cluster_view;
 mod controllers;
 mod explain;
 mod gate;
+mod mirror_copy;
 mod orders;
 mod ownership;
 mod placement;
@@ -39,10 +40,11 @@ mod volume_access;
 
 pub use assignment::{
     ApplyFailure, ApplyId, ApplyResult, ApplyStage, Assigned, Assignment, Autoscaled, Cause,
-    ComponentKind, ComponentKinds, Content, Desired, DesiredState, Epoch, Location, Operation,
-    OperationKind, Phase, Planned, Progress, Project, ProjectStep, Requirements, Rollout,
-    RolloutFailure, RolloutRequest, RolloutResult, Run, RunState, Runs, ServiceFailure, Slot,
-    SlotId, Stage, StopReason, Termination, Version, Volume, VolumeDecision, VolumeFailure,
+    ComponentKind, ComponentKinds, Content, Desired, DesiredState, Epoch, Location, Mirror,
+    Operation, OperationKind, Phase, Planned, Progress, Project, ProjectStep, Requirements,
+    Rollout, RolloutFailure, RolloutRequest, RolloutResult, Run, RunState, Runs, ServiceFailure,
+    Slot, SlotId, Stage, Standing, StopReason, Switch, Termination, Version, Volume,
+    VolumeDecision, VolumeFailure,
 };
 pub use backoff::{QUICK_END_SPAN, restart_delay};
 pub use cluster_view::{
@@ -52,6 +54,7 @@ pub use cluster_view::{
 };
 pub use controllers::quotas::reserved;
 pub use explain::{Decision, DecisionEvent, Wait, Why, why};
+pub use mirror_copy::{Device, Disk, MirrorOrder, MirrorState, MirrorStep, Peer};
 pub use ownership::{
     Claim, Participation, Promise, PromiseWrites, PromisesStored, SchedulerMessage, StoredPromises,
 };

@@ -6,14 +6,15 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 
 use conduct_model::{
     BundleId, Digest, InstanceId, NodeKey, Resources, Restart, Spread, VolumeName, ZONE, label,
 };
 
 use crate::assignment::{
-    Assigned, Assignment, Desired, DesiredState, Phase, Requirements, Rollout, SlotId, first_bytes,
-    mix,
+    Assigned, Assignment, ComponentKind, Desired, DesiredState, Phase, Requirements, Rollout,
+    SlotId, first_bytes, mix,
 };
 use crate::cluster_view::{
     Closed, ClusterView, InstanceState, LOAD_MAX, Node, NodeStatus, Rejection, ReportedInstance,
@@ -102,13 +103,19 @@ pub struct Neighbours {
     /// Of other releases of the service.
     pub(crate) releases: BTreeMap<NodeKey, u32>,
     apart: BTreeMap<NodeKey, u32>,
+    /// The other numbered replicas of its service. It never shares a node with one.
+    siblings: BTreeMap<NodeKey, Arc<str>>,
 }
 
 /// A neighbour with a volume counts so many times: one without can still move away.
 const STAYS_WEIGHT: u32 = 100;
 
-pub(crate) static NO_NEIGHBOURS: Neighbours =
-    Neighbours { replicas: BTreeMap::new(), releases: BTreeMap::new(), apart: BTreeMap::new() };
+pub(crate) static NO_NEIGHBOURS: Neighbours = Neighbours {
+    replicas: BTreeMap::new(),
+    releases: BTreeMap::new(),
+    apart: BTreeMap::new(),
+    siblings: BTreeMap::new(),
+};
 
 impl Neighbours {
     /// `planned` are instances that the assignment does not have yet.
@@ -136,6 +143,12 @@ impl Neighbours {
                 _ if other == bundle => (&mut neighbours.replicas, 1),
                 Some(it) if it.name == own.name => (&mut neighbours.releases, 1),
                 Some(it) if own.is_apart_from(it) && placed.insert((&it.name, node)) => {
+                    if own.spread.is_numbered
+                        && it.spread.is_numbered
+                        && own.spread.group == it.spread.group
+                    {
+                        neighbours.siblings.insert(node, Arc::clone(&it.name));
+                    }
                     (&mut neighbours.apart, if it.volumes.is_empty() { 1 } else { STAYS_WEIGHT })
                 }
                 _ => continue,
@@ -196,7 +209,7 @@ impl<'a> Crowd<'a> {
         for (counts, zone) in zones.iter_mut().zip(zones_of(node, self.requirements)) {
             *counts = self.zones.get(&zone).copied().unwrap_or_default();
         }
-        let Neighbours { replicas, releases, apart } = self.neighbours;
+        let Neighbours { replicas, releases, apart, .. } = self.neighbours;
         let releases = if self.requirements.can_overlap { 0 } else { count(releases) };
         Crowding { replicas: count(replicas), apart: count(apart), zones, releases }
     }
@@ -284,14 +297,43 @@ pub(crate) fn can_move(assignment: &Assignment, assigned: &Assigned, desired: &D
         && assignment.rollout.as_ref().is_none_or(Rollout::has_ended)
 }
 
-/// Chooses a node that has room for new copies and can run all their users. `excluded` has further
-/// reasons against nodes, and `planned` the bundles whose volumes are created with these. Fails with the reason against each node.
+/// Chooses a node that has room for new copies and can run all their users. `wishes` has the node that an
+/// operator wants and further reasons against nodes, and `planned` the bundles whose volumes are created with
+/// these. Fails with the reason against each node.
 pub(crate) fn place_volumes(
+    cluster: &ClusterView,
+    system: (&DesiredState, &Assignment),
+    sizes: &BTreeMap<VolumeName, Option<u64>>,
+    wishes: (Option<NodeKey>, &[(NodeKey, Rejection)]),
+    planned: &[(BundleId, NodeKey)],
+) -> Result<NodeKey, Vec<(NodeKey, Rejection)>> {
+    place_copies(cluster, system, sizes, wishes, planned, (None, &[]))
+}
+
+/// The same for mirrors, in another zone than `primary` if there is one, and on an `avoided` node only if
+/// no other fits.
+pub(crate) fn place_mirror(
+    cluster: &ClusterView,
+    system: (&DesiredState, &Assignment),
+    sizes: &BTreeMap<VolumeName, Option<u64>>,
+    (requested, excluded): (Option<NodeKey>, &[(NodeKey, Rejection)]),
+    (primary, avoided): (NodeKey, &[NodeKey]),
+) -> Result<NodeKey, Vec<(NodeKey, Rejection)>> {
+    let lacking = [ComponentKind::Mirror].into_iter().collect();
+    let unable = cluster.nodes().filter(|it| !it.offer.kinds.has(ComponentKind::Mirror));
+    let unable = unable.map(|it| (it.key, Rejection::Kinds { lacking }));
+    let own = [(primary, Rejection::HasVolume)];
+    let excluded: Vec<_> = own.iter().chain(excluded).cloned().chain(unable).collect();
+    place_copies(cluster, system, sizes, (requested, &excluded), &[], (Some(primary), avoided))
+}
+
+fn place_copies(
     cluster: &ClusterView,
     (desired, assignment): (&DesiredState, &Assignment),
     sizes: &BTreeMap<VolumeName, Option<u64>>,
     (requested, excluded): (Option<NodeKey>, &[(NodeKey, Rejection)]),
     planned: &[(BundleId, NodeKey)],
+    (primary, avoid): (Option<NodeKey>, &[NodeKey]),
 ) -> Result<NodeKey, Vec<(NodeKey, Rejection)>> {
     let users: BTreeMap<_, _> = sizes.keys().flat_map(|name| users(desired, name)).collect();
     let mut rejected_by = excluded.to_vec();
@@ -307,7 +349,8 @@ pub(crate) fn place_volumes(
     let bundle = users.keys().next().copied();
     let bundle = bundle.unwrap_or_else(|| BundleId::plain(Digest::of(name.as_bytes())));
     let mut neighbours = Neighbours::of((desired, assignment), bundle, planned.iter().copied());
-    neighbours.replicas.clear();
+    neighbours.replicas = primary.map(|it| (it, 1)).into_iter().collect();
+    neighbours.siblings.retain(|_, _| primary.is_none());
     let new = NewInstance {
         slot: SlotId { bundle, number: 0 },
         requirements: &requirements,
@@ -316,7 +359,7 @@ pub(crate) fn place_volumes(
         target: requested,
         prefer: None,
         neighbours: &neighbours,
-        avoid: &[],
+        avoid,
         rejected_by: &rejected_by,
     };
     let is_requested = |node: &NodeKey| requested.is_none_or(|it| it == *node);
@@ -351,7 +394,7 @@ pub(crate) fn suits(cluster: &ClusterView, node: &Node, new: &NewInstance<'_>) -
 
 /// What can stand against a node, in the order in which it is checked: the first that does is what
 /// `conduct why` tells.
-const FILTERS: [Filter; 12] = [
+const FILTERS: [Filter; 13] = [
     volume_elsewhere,
     rejected_lately,
     unreachable,
@@ -362,6 +405,7 @@ const FILTERS: [Filter; 12] = [
     roles,
     constraints,
     max_per_node,
+    sibling,
     affinity,
     resources,
 ];
@@ -427,6 +471,12 @@ fn max_per_node(_: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Option<R
     let Requirements { name, max_per_node, .. } = new.requirements;
     (count_on(node, new.slot.bundle) >= *max_per_node as usize)
         .then(|| Rejection::MaxPerNode { name: name.clone(), max_per_node: *max_per_node })
+}
+
+/// A replica whose mirror has taken over runs where that is.
+fn sibling(_: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Option<Rejection> {
+    let name = new.neighbours.siblings.get(&node.key).filter(|_| new.volume_node.is_none())?;
+    Some(Rejection::Sibling { name: Arc::clone(name) })
 }
 
 fn count_on(node: &Node, bundle: BundleId) -> usize {

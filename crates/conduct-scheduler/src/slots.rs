@@ -49,6 +49,8 @@ pub(crate) struct Slots {
     pub(crate) has_changed: bool,
     /// Whether another plan could differ from the last one.
     pub(crate) replan: bool,
+    /// The number of the decision that last changed a volume: orders wait until that is confirmed.
+    pub(crate) volumes_decided: u64,
     pub(crate) memory: BTreeMap<SlotId, SlotMemory>,
     /// The instances that run on if no further decision is confirmed.
     pub(crate) confirmed_instances: BTreeSet<InstanceId>,
@@ -134,6 +136,7 @@ impl Slots {
             // Proposed even if nothing changes: so everybody learns who the owner is.
             has_changed: true,
             replan: true,
+            volumes_decided: 0,
             memory: memory.collect(),
             confirmed_instances: assignment.tolerated(),
             move_back: None,

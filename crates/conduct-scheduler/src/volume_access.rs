@@ -1,13 +1,20 @@
 //! Whether an instance may start on its volumes: only on the present copy of each, and not beside
 //! another writer. The node checks both again (`conduct-node`, `local_volumes`).
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use conduct_model::{BundleId, NodeKey, SystemName, VolumeEpoch, VolumeId, VolumeName, VolumeUse};
 
-use crate::assignment::{Assignment, Desired, DesiredState, Location, Requirements, Volume};
-use crate::cluster_view::{ClusterView, VolumeProblem, VolumeWait};
+use crate::assignment::{
+    Assignment, ComponentKind, Desired, DesiredState, Location, Mirror, Requirements, Standing,
+    Volume,
+};
+use crate::cluster_view::{ClusterView, CopyState, Rejection, VolumeProblem, VolumeWait};
+use crate::mirror_copy::{Disk, MirrorOrder, MirrorState, Peer};
+
+/// A reason against a mirror names at most so many nodes.
+const REJECTIONS_MAX: usize = 3;
 
 /// The node that has the volumes of a bundle. `None` if the bundle has no volumes, or if none of them
 /// was created yet.
@@ -34,9 +41,9 @@ pub(crate) fn check(
 ) -> Option<VolumeWait> {
     let system = &requirements.system.name;
     let mut first: Option<(&VolumeName, NodeKey)> = None;
-    let waits = requirements.volumes.iter().filter_map(|VolumeUse { name, .. }| {
-        let volume = assignment.volumes.get(name);
-        let problem = problem(cluster, (system, name), volume).or_else(|| {
+    let waits = requirements.volumes.iter().filter_map(|used| {
+        let (name, volume) = (&used.name, assignment.volumes.get(&used.name));
+        let problem = problem(cluster, (system, used), volume).or_else(|| {
             let node = volume?.present?.node;
             let (other, its_node) = *first.get_or_insert((name, node));
             (node != its_node).then(|| VolumeProblem::Apart { other: other.clone() })
@@ -64,9 +71,10 @@ pub(crate) fn unknown_copy(
 
 fn problem(
     cluster: &ClusterView,
-    (system, name): (&SystemName, &VolumeName),
+    (system, used): (&SystemName, &VolumeUse),
     volume: Option<&Volume>,
 ) -> Option<VolumeProblem> {
+    let name = &used.name;
     if let Some(copy) = unknown_copy(cluster, (system, name), volume) {
         return Some(VolumeProblem::UnknownCopy(copy));
     }
@@ -76,16 +84,25 @@ fn problem(
     let unusable = match volume.present {
         None if volume.awaits_restore => Some(VolumeProblem::NotRestored),
         None => Some(VolumeProblem::NotCreated),
+        Some(_) if volume.mirror.is_some() => {
+            Pair::of(cluster, (system, name), volume).and_then(|it| it.problem())
+        }
         Some(Location { node, .. }) if cluster.is_gone(&node) => {
             Some(VolumeProblem::NodeDown(node))
         }
         Some(present) if cluster.lacks(present, system, name) => {
             Some(VolumeProblem::Missing(present.node))
         }
+        // Without DRBD the node is rejected for that.
+        Some(Location { node, .. })
+            if used.is_mirrored && cluster.offers(&node, ComponentKind::Mirror) =>
+        {
+            Some(VolumeProblem::Changing(node))
+        }
         // The source of a move can report its end before the target does.
         Some(present) => cluster
             .copy(present, system, name)
-            .filter(|state| !state.is_complete())
+            .filter(|state| !matches!(state, CopyState::Complete { .. }))
             .map(|_| VolumeProblem::Changing(present.node)),
     };
     match &volume.operation {
@@ -94,6 +111,156 @@ fn problem(
         }
         _ => unusable,
     }
+}
+
+/// The two copies of a mirrored volume, as their nodes report them.
+pub(crate) struct Pair<'a> {
+    cluster: &'a ClusterView,
+    pub(crate) volume: &'a Volume,
+    pub(crate) mirror: &'a Mirror,
+    pub(crate) present: Location,
+    /// Of the primary and the mirror: the last report, and whether the node has said that it lacks the copy.
+    states: [(Option<&'a CopyState>, bool); 2],
+}
+
+impl<'a> Pair<'a> {
+    pub(crate) fn of(
+        cluster: &'a ClusterView,
+        (system, name): (&SystemName, &VolumeName),
+        volume: &'a Volume,
+    ) -> Option<Pair<'a>> {
+        let (mirror, present) = (volume.mirror.as_ref()?, volume.present?);
+        let state = |at| (cluster.copy(at, system, name), cluster.lacks(at, system, name));
+        let states = [Some(present), mirror.copy].map(|it| it.map(state).unwrap_or_default());
+        Some(Pair { cluster, volume, mirror, present, states })
+    }
+
+    pub(crate) fn size_bytes(&self) -> u64 {
+        self.mirror.next_size_bytes.or(self.volume.size_bytes).unwrap_or(0)
+    }
+
+    fn order(&self, is_primary: bool) -> MirrorOrder {
+        let Mirror { standing, link, seed, .. } = *self.mirror;
+        MirrorOrder { is_primary, standing, link, size_bytes: self.size_bytes(), seed }
+    }
+
+    pub(crate) fn orders(&self) -> Vec<(Location, MirrorOrder)> {
+        let second = self.mirror.copy.map(|at| (at, self.order(false)));
+        [(self.present, self.order(true))].into_iter().chain(second).collect()
+    }
+
+    /// A report counts only if its node answers, and has made it under the present decision.
+    fn obeyed(&self, at: Location, is_primary: bool) -> Option<&'a MirrorState> {
+        let state = self.states[usize::from(!is_primary)].0?.mirrored()?;
+        (self.cluster.is_reachable(&at.node) && state.order == Some(self.order(is_primary)))
+            .then_some(state)
+    }
+
+    pub(crate) fn primary(&self) -> Option<&'a MirrorState> {
+        self.obeyed(self.present, true)
+    }
+
+    pub(crate) fn second(&self) -> Option<&'a MirrorState> {
+        self.obeyed(self.mirror.copy?, false)
+    }
+
+    pub(crate) fn is_primary_whole(&self) -> bool {
+        self.cluster.is_reachable(&self.present.node)
+            && self.states[0].0.is_some_and(CopyState::is_whole)
+    }
+
+    pub(crate) fn is_second_whole(&self) -> bool {
+        self.second().is_some_and(|it| it.device.disk == Disk::Whole && !it.device.is_primary)
+    }
+
+    /// Whether the node of the primary has reported that the copy is gone or damaged.
+    pub(crate) fn is_primary_lost(&self) -> bool {
+        let is_damaged = |it: &MirrorState| {
+            it.device.disk != Disk::Whole && !matches!(it.device.peer, Peer::Copying { .. })
+        };
+        self.states[0].1 || self.primary().is_some_and(is_damaged)
+    }
+
+    pub(crate) fn can_take_over(&self) -> bool {
+        self.mirror.standing == Standing::Current
+            && self.volume.operation.is_none()
+            && self.is_second_whole()
+            && self.second().is_some_and(|it| it.problem.is_none())
+    }
+
+    /// `Some` if the mirror is gone or damaged, with the reason if its node is to blame.
+    pub(crate) fn second_failure(&self) -> Option<Option<Arc<str>>> {
+        match (self.states[1], self.mirror.standing) {
+            (_, Standing::Joining | Standing::Current) => None,
+            ((Some(CopyState::Failed(why)), _), _) => Some(Some(Arc::clone(why))),
+            ((Some(CopyState::Mirrored(it)), _), _) if it.device.disk == Disk::Failed => {
+                Some(Some("its disk has failed".into()))
+            }
+            ((_, true), Standing::Outdated) => Some(None),
+            _ => None,
+        }
+    }
+
+    fn problem(&self) -> Option<VolumeProblem> {
+        let (node, is_gone) = (self.present.node, self.cluster.is_gone(&self.present.node));
+        if is_gone || self.is_primary_lost() {
+            let usable = self.mirror.copy.filter(|at| {
+                self.cluster.is_reachable(&at.node)
+                    && self.states[1].0.is_some_and(CopyState::is_complete)
+            });
+            let is_current = self.mirror.standing == Standing::Current
+                && self.states[1].0.is_some_and(CopyState::is_whole);
+            return Some(match (usable, self.second().and_then(|it| it.problem.clone())) {
+                (Some(at), Some(why)) if is_current => VolumeProblem::Unusable(at.node, why),
+                (Some(at), None) if is_current => VolumeProblem::Changing(at.node),
+                (Some(mirror), _) => VolumeProblem::Outdated { primary: node, mirror },
+                (None, _) if is_gone => VolumeProblem::NodeDown(node),
+                (None, _) if self.states[0].1 => VolumeProblem::Missing(node),
+                (None, _) => VolumeProblem::Unusable(node, "its disk has failed".into()),
+            });
+        }
+        let primary = self.primary();
+        match (self.mirror.switch, primary, self.mirror.copy) {
+            (Some(switch), ..) if switch.is_final => Some(VolumeProblem::Changing(switch.to)),
+            (_, Some(state @ MirrorState { problem: Some(why), .. }), _) if !state.is_serving() => {
+                Some(VolumeProblem::Unusable(node, Arc::clone(why)))
+            }
+            _ if !primary.is_some_and(MirrorState::is_serving) => {
+                Some(VolumeProblem::Changing(node))
+            }
+            _ if self.mirror.seed.is_none() => None,
+            (.., None) => Some(VolumeProblem::NoMirror(self.rejections())),
+            // A large volume has had one copy so far, and must not stand still for minutes.
+            _ if primary.is_some_and(|it| it.device.is_far_ahead) => None,
+            (.., Some(copy)) => Some(VolumeProblem::Mirroring(copy.node)),
+        }
+    }
+
+    /// What is known against other nodes without the memory of the owner.
+    fn rejections(&self) -> Vec<(NodeKey, Rejection)> {
+        let failed = self.mirror.failure.clone();
+        let failed = failed.map(|(node, why)| (node, Rejection::VolumeFailed { why }));
+        let needed = [ComponentKind::Mirror].into_iter().collect();
+        let others =
+            self.cluster.nodes().filter_map(|node| match node.offer.kinds.lacking(needed) {
+                _ if self.cluster.is_gone(&node.key) => Some((node.key, Rejection::Down)),
+                lacking if !lacking.is_empty() => Some((node.key, Rejection::Kinds { lacking })),
+                _ => node.closed().map(|why| (node.key, Rejection::Closed(why))),
+            });
+        failed.into_iter().chain(others).take(REJECTIONS_MAX).collect()
+    }
+}
+
+/// The volume and all that must be on the same node, because bundles use them together.
+pub(crate) fn group(desired: &DesiredState, name: &VolumeName) -> BTreeSet<VolumeName> {
+    let (mut group, mut open) = (BTreeSet::new(), vec![name]);
+    while let Some(name) = open.pop() {
+        if group.insert(name.clone()) {
+            let volumes = users(desired, name).into_iter().map(|(_, it)| &it.requirements.volumes);
+            open.extend(volumes.flatten().map(|it| &it.name));
+        }
+    }
+    group
 }
 
 /// Why one more instance may not write beside `others`, if so. Each comes with whether it is ending.

@@ -45,7 +45,7 @@ pub use base::state_dir::{
 pub use daemon::{Lasting, run_node};
 pub use images::pull::pull_main;
 pub use ingress::run_ingress_process;
-pub use instances::runtime::isolation_gap;
+pub use instances::runtime::{isolation_gap, mirror_gap};
 pub use nodes::admin::{AdminRequest, Outcome, ask_daemon, wait_for_end};
 pub use nodes::identity::{JoinRequest, Keys, KeysError, Welcome, advise_on_names, check_duty};
 pub use nodes::joining::BootstrapPermit;

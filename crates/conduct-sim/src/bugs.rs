@@ -53,6 +53,12 @@ pub enum Bug {
     ForcedClaim,
     /// A floating address has no lifetime, so only its daemon removes it.
     LastingAddress,
+    /// A primary that has lost its mirror goes on writing.
+    NoFencing,
+    /// A mirror confirms writes before they are on its disk.
+    UnsyncedMirror,
+    /// A mirror counts as in sync as soon as it is connected.
+    SkippedResync,
 }
 
 /// The planted bugs of one simulation.

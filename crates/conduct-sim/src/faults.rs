@@ -31,7 +31,7 @@ macro_rules! kinds {
 pub const KINDS: &[FaultKind] = kinds![
     cut, flap, weather, clog, kill, power, pause, clock, disk, rot, replace, instance, attack,
     drain, join, poison, secret, volume, rollout, policy, agent, duties, wan, leave, recovery,
-    project, claim
+    project, claim, mirror
 ];
 
 /// The choices for a fault.
@@ -273,6 +273,19 @@ fn secret(_: &mut Target<'_>) -> Fault {
 /// Only worlds with this kind have bundles with volumes.
 fn volume(_: &mut Target<'_>) -> Fault {
     Fault::new("an operator moves or restores a volume").begin(World::operate_volumes)
+}
+
+/// Only worlds with this kind have mirrored volumes.
+fn mirror(target: &mut Target<'_>) -> Fault {
+    let (node, other) = (target.node, target.other);
+    match target.dice.below(4) {
+        0 => Fault::new("the primary of a mirrored volume loses power")
+            .begin(|world| world.primaries().into_iter().take(1).for_each(|it| world.power_off(it)))
+            .end(on_all(World::power_on)),
+        _ => Fault::new(format!("the copies on n{node} and n{other} cannot reach each other"))
+            .begin(move |world| world.split_copies(node, other, true))
+            .end(move |world| world.split_copies(node, other, false)),
+    }
 }
 
 fn rollout(_: &mut Target<'_>) -> Fault {
@@ -603,6 +616,7 @@ impl World {
     /// The others stay as they are, unless `all` are healed.
     pub(crate) fn end_all_faults(&mut self, core: &[usize], all: bool) {
         self.attack(false);
+        self.volumes.split.clear();
         self.network.conditions = Conditions::LAN;
         let everyone = self.everyone();
         if all {
@@ -641,6 +655,7 @@ impl World {
             self.end_daemon(node, Crash::Power);
             self.machines[node].is_powered = false;
             self.lose_instances(node);
+            self.lose_devices(node);
             self.disturb(node);
             self.fact(node, &Fact::PowerLost);
         }

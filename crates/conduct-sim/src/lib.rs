@@ -21,6 +21,7 @@ mod folders;
 mod history;
 mod instance;
 mod machine;
+mod mirrors;
 mod network;
 mod plan;
 mod policies;

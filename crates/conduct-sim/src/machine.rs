@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use conduct_model::{Digest, InstanceId, NodeKey, Now, Time, Wall};
-use conduct_node::{Config, Crash, Node, Restored, Settled};
+use conduct_node::{ComponentKind, Config, Crash, Node, Restored, Settled};
 use conduct_state::Summary;
 
 use crate::disk::{Disk, Records};
@@ -100,8 +100,10 @@ const CLUSTER_PORT: u16 = 9004;
 impl Machine {
     pub(crate) fn new(seed: u64, index: usize) -> Machine {
         let mut dice = Dice::of(seed, "machine", index as u64);
+        let mut config = Config::local(key_of(seed, index), address_of(index));
+        config.kinds.insert(ComponentKind::Mirror);
         Machine {
-            config: Config::local(key_of(seed, index), address_of(index)),
+            config,
             clock: Clock::new(&mut dice),
             disk: Disk::default(),
             archives: BTreeMap::new(),

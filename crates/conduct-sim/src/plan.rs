@@ -46,7 +46,7 @@ impl Plan {
     pub fn draw(seed: u64, nodes: usize, lasts: Moment, kinds: Option<&[FaultKind]>) -> Plan {
         let kinds = kinds.map_or_else(|| draw_kinds(seed), <[FaultKind]>::to_vec);
         let faults = draw_faults(seed, &kinds, nodes, lasts);
-        let (bundles, requests) = draw_workload(seed, nodes, lasts, has_volumes(&kinds));
+        let (bundles, requests) = draw_workload(seed, nodes, lasts, &kinds);
         Plan {
             seed,
             nodes,
@@ -199,20 +199,20 @@ fn draw_faults(seed: u64, kinds: &[FaultKind], nodes: usize, lasts: Moment) -> V
     faults
 }
 
-fn has_volumes(kinds: &[FaultKind]) -> bool {
-    kinds.iter().any(|kind| kind.name == "volume")
-}
-
 type Workload = (Vec<(Descriptor, Program)>, Vec<PlannedRequest>);
 
 /// The requests of clients: load, run, scale, stop and unload, sometimes at the same time and
 /// through different nodes.
-fn draw_workload(seed: u64, nodes: usize, lasts: Moment, has_volumes: bool) -> Workload {
+fn draw_workload(seed: u64, nodes: usize, lasts: Moment, kinds: &[FaultKind]) -> Workload {
     let mut dice = Dice::of(seed, "workload", 0);
     let count = dice.within(1..5) as usize;
     let mut bundles: Vec<_> = (0..count).map(|number| draw_bundle(&mut dice, number)).collect();
-    if has_volumes {
+    let has = |name| kinds.iter().any(|kind| kind.name == name);
+    if has("volume") || has("mirror") {
         add_volumes(&mut Dice::of(seed, "volumes", 0), &mut bundles);
+    }
+    if has("mirror") {
+        add_mirrors(&mut Dice::of(seed, "mirrors", 0), &mut bundles);
     }
     // As the services of Compose files.
     let mut kinds = Dice::of(seed, "services", 0);
@@ -308,8 +308,17 @@ fn add_volumes(dice: &mut Dice, bundles: &mut [(Descriptor, Program)]) {
         for name in &["data", "wal"][..1 + dice.below(2) as usize] {
             let (name, is_shared) =
                 (name.parse().expect("a name"), dice.hits(PerMillion::percent(25)));
-            descriptor.volumes.push(VolumeUse { name, size_bytes: None, is_shared });
+            let (size_bytes, is_mirrored) = (None, false);
+            descriptor.volumes.push(VolumeUse { name, size_bytes, is_shared, is_mirrored });
         }
+    }
+}
+
+/// Sometimes the second bundle wants one copy, so the volumes change back and forth.
+fn add_mirrors(dice: &mut Dice, bundles: &mut [(Descriptor, Program)]) {
+    let count = if dice.hits(PerMillion::percent(25)) { 1 } else { 2 };
+    for volume in bundles.iter_mut().take(count).flat_map(|(it, _)| &mut it.volumes) {
+        (volume.is_mirrored, volume.size_bytes) = (true, Some(4 << 20));
     }
 }
 

@@ -302,7 +302,7 @@ impl World {
         }
     }
 
-    fn send_sigkill(&mut self, node: usize, id: InstanceId) {
+    pub(crate) fn send_sigkill(&mut self, node: usize, id: InstanceId) {
         if self.machines[node].instance(id).is_some_and(Instance::is_running) {
             let stage = StopStage::Killing;
             let instance = id;

@@ -340,7 +340,17 @@ impl BundleSpec {
     #[must_use]
     pub fn volume(self, name: &str) -> BundleSpec {
         let name = name.parse().expect("simulated volumes have simple names");
-        self.describe(|it| it.volumes.push(VolumeUse { name, size_bytes: None, is_shared: false }))
+        let used = VolumeUse { name, size_bytes: None, is_shared: false, is_mirrored: false };
+        self.describe(|it| it.volumes.push(used))
+    }
+
+    /// All its volumes so far have two copies.
+    #[must_use]
+    pub fn mirrored(mut self) -> BundleSpec {
+        for volume in &mut self.descriptor.volumes {
+            (volume.is_mirrored, volume.size_bytes) = (true, Some(4 << 20));
+        }
+        self
     }
 
     /// The instances continue on a node without a quorum.

@@ -10,13 +10,19 @@ use conduct_node::{Command, Input, VolumeAction, VolumeRequest};
 
 use crate::bugs::Bug;
 use crate::disk::DiskFault;
-use crate::folders::{Data, Folder};
+use crate::folders::{Data, Folder, VolumeStore};
 use crate::machine::index_of;
 use crate::time::millis;
 use crate::world::{Needs, World};
 
 impl World {
     pub(crate) fn volume_order(&mut self, node: usize, order: VolumeOrder) {
+        match order {
+            VolumeOrder::Mirror { copy, order } => return self.mirror(node, &copy, order),
+            VolumeOrder::Unmirror { copy } => return self.unmirror(node, &copy),
+            VolumeOrder::Delete { ref copy } => self.release_replica(node, copy),
+            VolumeOrder::Create { .. } | VolumeOrder::Send { .. } => {}
+        }
         self.volumes.count += 1;
         let (job, copy) = (self.volumes.count, order.copy().clone());
         let machine = &mut self.machines[node];
@@ -83,11 +89,12 @@ impl World {
                 self.erase_folder(node, &copy);
                 Ok(VolumeEvent::Deleted { copy })
             }
+            VolumeOrder::Mirror { .. } | VolumeOrder::Unmirror { .. } => Err("these are no jobs"),
         }
     }
 
     /// A complete folder stays as it is.
-    fn write_folder(
+    pub(crate) fn write_folder(
         &mut self,
         node: usize,
         copy: &VolumeCopy,
@@ -105,11 +112,13 @@ impl World {
     }
 
     fn erase_folder(&mut self, node: usize, copy: &VolumeCopy) {
+        self.machines[node].volumes.replicas.remove(copy);
         let folder = self.machines[node].volumes.folders.remove(copy).filter(|it| it.is_complete);
-        self.volumes.erased.extend(folder.map(|it| (copy.clone(), it.data)));
+        let erased = folder.map(|it| (copy.clone(), self.volumes.settled(it.data)));
+        self.volumes.erased.extend(erased);
     }
 
-    fn report_volume(&mut self, node: usize, event: VolumeEvent) {
+    pub(crate) fn report_volume(&mut self, node: usize, event: VolumeEvent) {
         self.input_in(node, millis(1), Input::Runtime(RuntimeEvent::Volume(event)));
     }
 
@@ -129,14 +138,16 @@ impl World {
                 }
             }
         }
-        let store = &mut self.machines[node].volumes;
-        store.jobs.clear();
-        store.folders.retain(|_, folder| folder.is_complete);
-        let copies = store.folders.keys().cloned().collect();
+        self.open_replicas(node);
+        let VolumeStore { folders, jobs, replicas } = &mut self.machines[node].volumes;
+        jobs.clear();
+        folders.retain(|copy, folder| folder.is_complete || replicas.contains_key(copy));
+        let copies = folders.keys().filter(|it| !replicas.contains_key(it)).cloned().collect();
         self.report_volume(node, VolumeEvent::Found { copies });
     }
 
     pub(crate) fn lose_volumes(&mut self, node: usize) {
+        self.machines[node].volumes.replicas.clear();
         let folders = std::mem::take(&mut self.machines[node].volumes.folders);
         self.volumes.wiped.extend(folders.values().map(|it| it.data));
         self.volumes.lost.extend(folders.into_keys().map(|copy| copy.volume));
@@ -148,16 +159,21 @@ impl World {
         !store.jobs.is_empty() || store.folders.values().any(|folder| !folder.is_complete)
     }
 
-    /// An instance writes to its volumes. A folder that a restore has replaced no longer counts.
+    /// An instance writes to its volumes that are not mirrored. A folder that a restore has replaced no longer counts.
     pub(crate) fn write_volumes(&mut self, node: usize, id: InstanceId) {
         let machine = &mut self.machines[node];
         for copy in machine.instances.get(&id).into_iter().flat_map(|it| &it.volumes) {
-            let Some(folder) = machine.volumes.folders.get_mut(copy) else { continue };
+            let folder = machine.volumes.folders.get_mut(copy);
+            let Some(folder) = folder.filter(|_| !machine.volumes.replicas.contains_key(copy))
+            else {
+                continue;
+            };
             self.volumes.count += 1;
             let before = std::mem::replace(&mut folder.data, Data::Written(self.volumes.count));
             if let Data::Written(before) = before {
                 self.volumes.previous.insert(self.volumes.count, before);
             }
+            let before = self.volumes.settled(before);
             let latest = self.volumes.latest.entry(copy.volume.clone()).or_insert(Data::Empty);
             if before == *latest || before == Data::Restored {
                 *latest = folder.data;
@@ -196,6 +212,8 @@ impl World {
         let Some(volume) = dice.pick(&volumes) else { return };
         let (to, size_bytes) = (Some(self.machines[other].key()), None);
         let action = match dice.below(10) {
+            // A mirrored volume would otherwise never get older than a few seconds.
+            1 | 2 if self.volumes.is_ticking && dice.below(4) > 0 => return,
             0 => VolumeAction::Cancel,
             1 => VolumeAction::Restore { snapshot: "latest".into(), node: None, size_bytes },
             2 => VolumeAction::Restore { snapshot: "latest".into(), node: to, size_bytes },

@@ -8,6 +8,7 @@ use conduct_sim::{
     Bug, DiskFault, Ending, Moment, Pause, Recording, Request, Sim, bundle, millis, secs,
 };
 
+use crate::scenarios::mirrors::load_database;
 use crate::scenarios::policies::{become_due, schedule_job};
 use crate::scenarios::projects::prepare;
 use crate::seeds::jumping_clocks;
@@ -486,5 +487,48 @@ fn an_address_that_outlives_its_lease_is_noticed() {
         let holder = sim.address_holders()[0];
         sim.kill_daemon(holder);
         sim.run(secs(10));
+    });
+}
+
+/// Nothing is left on the node of the primary that would end its instance when the lease does.
+fn abandon_primary(sim: &mut Sim) {
+    let db = load_database(sim);
+    sim.kill_daemon(db.primary);
+    for (node, instance) in sim.instances_on(&[db.primary], db.id) {
+        sim.kill_supervisor(node, instance);
+    }
+    sim.cut(&[db.primary], &[db.mirror, db.third]);
+    sim.run(secs(60));
+}
+
+#[test]
+fn a_primary_that_writes_on_without_its_mirror_is_noticed() {
+    let rule = &["two primaries never can both acknowledge a write"];
+    assert_caught_by(rule, Bug::NoFencing, abandon_primary);
+    let rule = &["only a copy with every acknowledged write acknowledges the next"];
+    assert_caught_by(rule, Bug::NoFencing, abandon_primary);
+}
+
+#[test]
+fn a_promoted_copy_that_lacks_a_write_is_noticed() {
+    let rule = &["a promoted copy has every acknowledged write"];
+    assert_caught_by(rule, Bug::NoFencing, abandon_primary);
+    assert_caught_by(rule, Bug::UnsyncedMirror, |sim| {
+        let db = load_database(sim);
+        sim.power_off(db.primary);
+        sim.power_off(db.mirror);
+        sim.power_on(db.mirror);
+        sim.run(secs(60));
+    });
+    assert_caught_by(rule, Bug::SkippedResync, |sim| {
+        let db = load_database(sim);
+        sim.power_off(db.mirror);
+        sim.run(secs(20));
+        sim.ok(db.third, db.id, Request::Scale(0));
+        sim.run(secs(5));
+        sim.power_on(db.mirror);
+        sim.run(secs(30));
+        sim.power_off(db.primary);
+        sim.run(secs(60));
     });
 }

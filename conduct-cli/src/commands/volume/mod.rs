@@ -26,7 +26,7 @@ const RESTART_TIME_MAX: Duration = Duration::from_secs(300);
 /// Manage volumes: folders that keep the data of instances
 ///
 /// A volume belongs to a project and is on one node. Instances start only there. The first start of a
-/// service creates its volumes.
+/// service creates its volumes. With copies: 2, a mirror on another node takes over if the first is lost.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct volume move shop/data --to 10.0.0.3")]
 pub(crate) struct Args {
@@ -56,7 +56,8 @@ enum Action {
     /// Move a volume and its instances to another node
     ///
     /// The files are copied while the instances run. Then the instances stop, the rest is copied, and
-    /// they start on the new node. Volumes that a service uses together move together.
+    /// they start on the new node. Volumes that a service uses together move together. A mirrored
+    /// volume switches to its mirror, which is built first if you name a third node.
     Move {
         #[command(flatten)]
         named: Named,
@@ -69,7 +70,8 @@ enum Action {
     },
     /// Change the size of a volume
     ///
-    /// This is a move on the same node, which needs room for both sizes meanwhile.
+    /// This is a move on the same node, which needs room for both sizes meanwhile. A mirrored volume
+    /// grows in place while it is used, and cannot shrink.
     Resize {
         #[command(flatten)]
         named: Named,
@@ -125,7 +127,7 @@ struct Restore {
 struct Remove {
     #[command(flatten)]
     named: Named,
-    /// Delete only this other copy, which `conduct volume show` lists
+    /// Delete only this other copy, which `conduct volume show` lists. A mirror is built again
     #[arg(long, value_name = "EPOCH")]
     copy: Option<VolumeEpoch>,
     /// Take no last snapshot
@@ -172,7 +174,17 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             let resize =
                 VolumeChange { node, size_bytes: Some(*size), ..change(VolumeAction::Move) };
             let verb = format!("Gave {} to", binary_size(*size));
-            carry_out(session, &id, &resize).await?.said(&verb, "on")
+            let mut done = carry_out(session, &id, &resize).await?;
+            while done.volume.state == "growing" {
+                session.output.status(format_args!("{id}: growing, which needs both copies"));
+                sleep(POLL_INTERVAL).await;
+                done.volume = client.volume(&id).await?;
+            }
+            if done.volume.size_bytes != Some(*size) {
+                let why = done.volume.failure.unwrap_or(format!("{id} is {}", done.volume.state));
+                return Err(Failure::new(Exit::Failed, plain(&why)).into());
+            }
+            done.said(&verb, "on")
         }
         Action::Restore(args) => {
             let id = args.named.volume.to_string();
@@ -228,6 +240,10 @@ async fn list(session: &mut Session<'_>) -> Result<Exit, Error> {
             &volume.state,
             &users.join(","),
         ]);
+        if let Some(mirror) = &volume.mirror {
+            let host = mirror.copy.as_ref().map_or("", |it| &it.host);
+            table.row([volume.id.as_str(), host, "", &size, &format!("mirror: {mirror}"), ""]);
+        }
         for copy in &volume.other_copies {
             let used = used_bytes(volume, copy, &usage).map(binary_size).unwrap_or_default();
             let state = format!("unused copy {}", copy.epoch);
@@ -274,6 +290,15 @@ async fn show(session: &mut Session<'_>, id: &VolumeId) -> Result<Exit, Error> {
         ("Volume", Some(volume.id.clone())),
         ("State", Some(volume.state.clone())),
         ("Copy", volume.copy.as_ref().map(copy)),
+        (
+            "Mirror",
+            volume.mirror.as_ref().map(|it| {
+                let place =
+                    it.copy.as_ref().map(|it| format!("{}: ", copy(it))).unwrap_or_default();
+                format!("{place}{it}")
+            }),
+        ),
+        ("Problem", volume.mirror.as_ref().and_then(|it| it.problem.clone())),
         ("Used", used),
         ("Size", Some(volume.size_bytes.map_or_else(|| "no limit".to_owned(), binary_size))),
         ("Next copy", volume.next_copy.as_ref().map(copy)),
@@ -395,7 +420,7 @@ async fn remove(session: &mut Session<'_>, args: &Remove, volume: Volume) -> Res
 }
 
 fn is_readable(volume: &Volume) -> bool {
-    ["ready", "full", "moving"].contains(&volume.state.as_str())
+    ["ready", "degraded", "full", "moving", "growing"].contains(&volume.state.as_str())
 }
 
 /// A change that has ended.
@@ -440,8 +465,13 @@ pub(crate) async fn carry_out(
     let ready = |volume: &Volume| volume.users.iter().map(|it| it.ready).sum::<u32>();
     let (begin, was_ready) = (Instant::now(), ready(&volume));
     let mut last_ready = begin;
-    while volume.next_copy.as_ref() == Some(&target) {
-        if ready(&volume) >= was_ready && volume.copy.as_ref() != Some(&target) {
+    // A mirror on a third node gets its epoch later.
+    let is_target = |copy: &Option<VolumeLocation>| {
+        let is_it = |it: &VolumeLocation| target.epoch.is_empty() || it.epoch == target.epoch;
+        copy.as_ref().is_some_and(|it| it.node == target.node && is_it(it))
+    };
+    while is_target(&volume.next_copy) {
+        if ready(&volume) >= was_ready && !is_target(&volume.copy) {
             last_ready = Instant::now();
         }
         let stage = if volume.is_switching { "switching to" } else { "copying to" };
@@ -450,7 +480,7 @@ pub(crate) async fn carry_out(
         sleep(POLL_INTERVAL).await;
         volume = client.volume(id).await?;
     }
-    if volume.copy.as_ref() != Some(&target) {
+    if !is_target(&volume.copy) {
         let why = volume.failure.unwrap_or_else(|| format!("another request has changed {id}"));
         return Err(Failure::new(Exit::Failed, plain(&why)).into());
     }

@@ -9,7 +9,7 @@ use conduct_hocon::{Diagnostic, Value};
 use conduct_model::{
     BindProtocol, Capability, Component, ComponentName, Container, Descriptor, Device,
     FileSystemType, HealthChecks, Hook, HostMount, LimitPair, Mount, Network, OnChange, Probe,
-    ProbeTest, SecretUse, Span,
+    ProbeTest, RemoteMount, SecretUse, Span,
 };
 
 use crate::conf::values::{
@@ -40,8 +40,17 @@ const CONTAINER: &[&str] = &[
     "user",
     "working-dir",
 ];
-const MOUNT: &[&str] =
-    &["must-exist", "no-copy", "propagation", "read-only", "size", "source", "subpath", "type"];
+const MOUNT: &[&str] = &[
+    "must-exist",
+    "no-copy",
+    "options",
+    "propagation",
+    "read-only",
+    "size",
+    "source",
+    "subpath",
+    "type",
+];
 const HOOK: &[&str] = &["command", "environment", "user", "working-dir"];
 const PROBE: &[&str] =
     &["command", "interval", "path", "port", "retries", "service", "status", "timeout", "type"];
@@ -117,6 +126,8 @@ pub fn extra_privilege(container: &Container) -> Option<String> {
     }
     let mounted = container.mounts.values().find_map(|mount| match mount {
         Mount::Host(mount) => Some(format!("the host mount {}", mount.path)),
+        // The server trusts the address of the node, and the kernel trusts the server.
+        Mount::Remote(it) => Some(format!("the {} mount {}", it.file_system, it.source)),
         _ => None,
     });
     let device = container.devices.first().map(|device| match device {
@@ -136,7 +147,8 @@ pub fn extra_privilege(container: &Container) -> Option<String> {
 }
 
 /// Whether root in a container has to be root of the node, as under Docker. The kernel gives the users
-/// of a user namespace no say over the node's devices, processes, mounts, clock and network. Each reason
+/// of a user namespace no say over the node's devices, processes, mounts, clock and network, and cannot
+/// map them for the files of a server. Each reason
 /// here is also an [`extra_privilege`], so that a team cannot write one that an administrator later loads.
 pub fn needs_node_users(bundle: &Descriptor, component: &Component, is_trusted: bool) -> bool {
     const OVER_NODE: &[&str] =
@@ -147,6 +159,7 @@ pub fn needs_node_users(bundle: &Descriptor, component: &Component, is_trusted: 
     is_trusted
         && (rules_network
             || !container.devices.is_empty()
+            || container.mounts.values().any(|it| matches!(it, Mount::Remote(_)))
             || !container.host_namespaces.is_empty()
             || capabilities.iter().any(|it| OVER_NODE.contains(it)))
 }
@@ -184,7 +197,10 @@ pub(crate) fn check_references(
         use ProbeTest::{Grpc, Http, Tcp};
         matches!(probe.test, Tcp { port: None } | Http { port: None, .. } | Grpc { port: None, .. })
     };
-    if component.health.as_ref().is_some_and(|it| lacks_port(&it.start) || lacks_port(&it.liveness))
+    let probes = component.health.iter();
+    let mut probes =
+        probes.flat_map(|it| [&it.start, &it.liveness].into_iter().chain(it.names.values()));
+    if probes.any(lacks_port)
         && component.endpoints.values().all(|it| it.bind_protocol == BindProtocol::Udp)
     {
         reader
@@ -292,15 +308,23 @@ pub(crate) fn environment(
 }
 
 pub(crate) fn health(reader: &mut Reader<'_>, component: Fields<'_>) -> Option<HealthChecks> {
-    let fields = block(reader, component, "health", &["liveness", "start"])?;
+    let fields = block(reader, component, "health", &["liveness", "names", "start"])?;
+    let mut named = |key| block(reader, fields, key, PROBE).and_then(|it| probe(reader, it));
     Some(HealthChecks {
-        start: probe(reader, fields, "start").unwrap_or_default(),
-        liveness: probe(reader, fields, "liveness").unwrap_or_default(),
+        start: named("start").unwrap_or_default(),
+        liveness: named("liveness").unwrap_or_default(),
+        names: map(reader, fields, "names", |reader, value| {
+            let fields = reader.fields("the check of a name", value, PROBE)?;
+            let probe = probe(reader, fields)?;
+            if matches!(probe.test, ProbeTest::Auto | ProbeTest::None) {
+                reader.error(value.span(), "a name needs a check: tcp, http, grpc or command");
+            }
+            Some(probe)
+        }),
     })
 }
 
-fn probe(reader: &mut Reader<'_>, health: Fields<'_>, key: &str) -> Option<Probe> {
-    let fields = block(reader, health, key, PROBE)?;
+fn probe(reader: &mut Reader<'_>, fields: Fields<'_>) -> Option<Probe> {
     let span = |value: &Value| duration(Span::millis(10), PROBE_SPAN_MAX, value);
     let port: Option<NonZeroU16> = reader.optional(fields, "port", |value| {
         text(value).map_err(|_| refusal(value.not("a port from 1 to 65535")))
@@ -363,8 +387,22 @@ fn mount(reader: &mut Reader<'_>, value: &Value) -> Option<Mount> {
             name: reader.required(fields, "source", text)?,
         },
         "private" => Mount::Private,
+        kind @ ("cifs" | "nfs" | "nfs4") => Mount::Remote(RemoteMount {
+            file_system: kind.to_owned(),
+            options: reader.optional(fields, "options", literal).unwrap_or_default(),
+            subpath: reader.optional(fields, "subpath", inner_path),
+            read_only,
+            source: reader.required(fields, "source", |value| {
+                let (sign, example) = match kind {
+                    "cifs" => ("//", "a share such as //nas.example/files"),
+                    _ => (":/", "an export such as :/files or nas.example:/files"),
+                };
+                let source = Some(literal(value)?).filter(|it| it.contains(sign));
+                source.ok_or_else(|| refusal(value.not(example)))
+            })?,
+        }),
         _ => {
-            let known = "tmpfs, configuration, secret, host, volume or private";
+            let known = "tmpfs, configuration, secret, host, volume, private, nfs or cifs";
             return unknown_type(reader, fields, known);
         }
     })

@@ -7,9 +7,9 @@ use std::str::FromStr;
 use conduct_hocon::{Diagnostic, Entry, Source, Value};
 use conduct_model::{
     BundleName, Check, CompatibilityVersion, Component, ComponentName, Container, Descriptor,
-    EndpointName, EnvName, FileSystemType, Liveness, Network, OnChange, OnQuarantine, ReloadSignal,
-    Resources, Restart, Role, SecretId, SecretName, SecretUse, Span as Duration, Spread,
-    StopSignal, System, SystemName, Tag, Target, VolumeAccess, Word,
+    EndpointName, EnvName, FileSystemType, HealthChecks, Liveness, Network, OnChange, OnQuarantine,
+    ReloadSignal, Resources, Restart, Role, SecretId, SecretName, SecretUse, Span as Duration,
+    Spread, StopSignal, System, SystemName, Tag, Target, VolumeAccess, Word,
 };
 
 use crate::conf::endpoints::{self, Names};
@@ -87,6 +87,14 @@ fn descriptor(reader: &mut Reader<'_>, fields: Fields<'_>) -> Option<Descriptor>
         container::check_references(reader, fields, name, component, &secrets);
     }
     volumes::check_agreement(reader, fields, &components);
+    let names = components.values().flat_map(|it| &it.health).flat_map(|it| it.names.keys());
+    if names.clone().count() != names.clone().collect::<BTreeSet<_>>().len() {
+        reader.error(fields.span, "two components have a check for the same name");
+    } else if names.count() > HealthChecks::NAMES_MAX {
+        let message =
+            format!("a bundle has at most {} names with a check", HealthChecks::NAMES_MAX);
+        reader.error(fields.span, message);
+    }
     let has_volumes = components.values().any(|component| !component.volumes.is_empty());
     let mut volumes = components.values().flat_map(|it| &it.volumes);
     if let Some((name, _)) = volumes.find(|(_, it)| it.access != VolumeAccess::PerNode)
@@ -160,6 +168,7 @@ fn spread(reader: &mut Reader<'_>, fields: Fields<'_>) -> Spread {
         labels: labels.iter().flatten().map(ToString::to_string).collect(),
         apart_from: apart_from.iter().map(ToString::to_string).collect(),
         group: group.map(|it| it.to_string()),
+        is_numbered: container::flag(reader, fields, "numbered"),
     }
 }
 

@@ -427,6 +427,7 @@ pub(crate) const TOP: &[&str] = &[
     "network",
     "networking",
     "nr-of-cpus",
+    "numbered",
     "on-quarantine",
     "restart",
     "roles",

@@ -14,7 +14,7 @@ use crate::conf::container::{flag, literals, map};
 use crate::conf::values::{Fields, Reader, Refusal, bytes, count, duration, refusal, text};
 
 pub const VOLUME_KEYS: &[&str] =
-    &["mode", "owner", "path", "per-node", "shared", "size", "snapshots"];
+    &["copies", "mode", "owner", "path", "per-node", "shared", "size", "snapshots"];
 
 const SNAPSHOT_KEYS: &[&str] =
     &["after", "before", "every", "keep", "keep-daily", "keep-for", "pause", "timeout"];
@@ -107,7 +107,18 @@ fn volume(reader: &mut Reader<'_>, value: &Value, kind: Option<FileSystemType>) 
             return None;
         }
     };
+    let copies = reader
+        .optional(fields, "copies", |it| it.as_whole(1..=2).map_err(|_| refusal(it.not("1 or 2"))));
+    let is_mirrored = copies == Some(2);
+    if is_mirrored && access == VolumeAccess::PerNode {
+        reader.error(value.span(), "a per-node volume has no second copy");
+    } else if is_mirrored && fields.object.get("size").is_none_or(Value::is_null) {
+        let message =
+            "a volume with two copies needs a size, such as 20 GiB, which both nodes reserve";
+        reader.error(value.span(), message);
+    }
     Some(Volume {
+        is_mirrored,
         path: reader.optional(fields, "path", mount_point),
         size_bytes: reader.optional(fields, "size", |value| {
             let size = Some(bytes(value)?).filter(|bytes| *bytes >= SIZE_BYTES_MIN);
@@ -210,6 +221,17 @@ pub(crate) fn check_agreement(
                 reader.report(Diagnostic::error(place, message).help(help));
             }
         }
+    }
+    let kept = first.values().filter(|(.., it)| it.access != VolumeAccess::PerNode);
+    let with = |is_mirrored| kept.clone().find(|(.., it)| it.is_mirrored == is_mirrored);
+    if let (Some((mirrored, component, _)), Some((single, ..))) = (with(true), with(false)) {
+        let value = top.object.get("components").and_then(|all| all.get(component.as_str()));
+        let place = value.and_then(|it| it.get("volumes")?.get(single.as_str()));
+        let message = format!(
+            "the volume {mirrored} has two copies, but {single} has one and would keep the service on a \
+             lost node; give two copies to all volumes that it writes to"
+        );
+        reader.error(place.map_or(top.span, Value::span), message);
     }
     if first.len() > VOLUMES_MAX {
         reader.error(top.span, format!("a bundle has at most {VOLUMES_MAX} volumes"));

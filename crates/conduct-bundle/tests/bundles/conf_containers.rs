@@ -89,7 +89,7 @@ fn start_and_liveness_are_separate_checks() {
     assert_eq!(component("health {}", None).health, Some(HealthChecks::default()));
     let text =
         "health { start { type = http, port = 80, status = [401] }, liveness.interval = 2s }";
-    let HealthChecks { start, liveness } = component(text, None).health.unwrap();
+    let HealthChecks { start, liveness, .. } = component(text, None).health.unwrap();
     let (port, path) = (NonZeroU16::new(80), "/".to_owned());
     assert_eq!(start.test, ProbeTest::Http { port, path, statuses: vec![401] });
     assert_eq!((liveness.test, liveness.interval), (ProbeTest::Auto, Some(Span::secs(2))));

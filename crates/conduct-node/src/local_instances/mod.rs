@@ -160,6 +160,7 @@ struct LocalInstance {
     is_draining: bool,
     /// Its check fails, but not often enough yet to end it.
     fails_check: bool,
+    passed_names: u8,
     pid: Option<u32>,
     since: Wall,
     ports: BTreeMap<String, Ports>,
@@ -255,6 +256,7 @@ impl LocalInstances {
                 bind_ports: ports.map(|(name, ports)| (name.clone(), ports.bind)).collect(),
                 fails_check: local.fails_check,
                 address: local.record.address,
+                passed_names: local.passed_names,
             }
         })
     }
@@ -757,6 +759,11 @@ impl LocalInstances {
                     _ => None,
                 });
             }
+            RuntimeEvent::Names { instance, passed } => {
+                if let Some(local) = self.instances.get_mut(&instance) {
+                    self.has_changed |= replace(&mut local.passed_names, passed) != passed;
+                }
+            }
             RuntimeEvent::Outdated { instance, is_outdated } => {
                 self.advance(shared, instance, |local, _| {
                     let before = replace(&mut local.record.instance.is_outdated, is_outdated);
@@ -1223,6 +1230,7 @@ impl LocalInstance {
             stopped_for: None,
             is_draining: false,
             fails_check: false,
+            passed_names: 0,
             pid: None,
             since: Wall::default(),
             ports: BTreeMap::new(),

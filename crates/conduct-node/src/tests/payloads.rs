@@ -77,6 +77,7 @@ fn payloads_of_the_first_version_are_still_read() {
         since: Wall::from_millis(9),
         bind_ports: std::collections::BTreeMap::new(),
         fails_check: false,
+        passed_names: 0,
         address: None,
     };
     let ended = Termination {

@@ -225,6 +225,7 @@ fn mounts(plan: &Plan, sys: &Path) -> Vec<Value> {
                 let propagation = format!("r{}", propagation.as_deref().unwrap_or("private"));
                 bind(path, &target, &["rbind", &propagation])
             }
+            MountSource::Remote(_) => unreachable!("it is mounted with the root file system"),
         });
     }
     all

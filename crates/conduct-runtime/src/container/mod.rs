@@ -11,6 +11,7 @@ mod layers;
 mod mounts;
 mod plan;
 mod prepare;
+mod remote;
 mod rootfs;
 mod runc;
 

@@ -13,6 +13,7 @@ use nix::unistd::geteuid;
 
 use crate::config::RuntimeConfig;
 use crate::container::plan::{CONTAINER_INIT, ContainerRoot, MountSource};
+use crate::container::remote::RemoteSource;
 use crate::disk::{TreeCopy, change_owner, map_owners};
 use crate::disk_limit::CopyBudget;
 use crate::error::ImageFailure;
@@ -115,6 +116,7 @@ pub(super) fn plan_mounts(
                 continue;
             }
             Mount::Host(mount) => find_on_node(config, mount, root)?,
+            Mount::Remote(mount) => MountSource::Remote(RemoteSource::new(mount.clone())?),
             Mount::Secret(wanted) => {
                 let secret = descriptor.secrets.iter().find(|it| it.id.name == *wanted);
                 let (files, secret) = secrets.zip(secret).expect("bundle.conf was checked");

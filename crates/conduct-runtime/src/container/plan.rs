@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cgroup::Limits;
 use crate::container::devices::Devices;
+use crate::container::remote::RemoteSource;
 
 /// Where a container with `init` finds that program.
 pub(super) const CONTAINER_INIT: &str = "/dev/init";
@@ -68,13 +69,15 @@ pub(crate) enum MountSource {
         /// What the container must not see of it, relative to it.
         hidden: Option<PathBuf>,
     },
+    /// It becomes a `Host` when it is mounted.
+    Remote(RemoteSource),
 }
 
 impl MountSource {
     pub(super) fn path(&self) -> Option<&Path> {
-        use MountSource::{Host, Memory, Own, Volume};
+        use MountSource::{Host, Memory, Own, Remote, Volume};
         match self {
-            Memory { .. } => None,
+            Memory { .. } | Remote(_) => None,
             Own { path, .. } | Volume { path, .. } | Host { path, .. } => Some(path),
         }
     }

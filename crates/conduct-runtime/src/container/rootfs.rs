@@ -54,7 +54,17 @@ pub(super) fn mount_rootfs(
     let trees = trees.collect::<io::Result<Vec<_>>>()?;
     mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE)?;
     for (index, (source, tree)) in plan.mounts.values_mut().zip(trees).enumerate() {
-        let (Some(tree), pinned) = (tree, bundle.join(format!("mount-{index}"))) else { continue };
+        let (mut tree, pinned) = (tree, bundle.join(format!("mount-{index}")));
+        if let MountSource::Remote(remote) = source {
+            let (top, mount) = (bundle.join(format!("server-{index}")), remote.mount.clone());
+            let clone = remote.mount_at(&top).and_then(|()| {
+                clone_folder(&top.canonicalize()?, mount.subpath.as_deref(), mount.read_only, None)
+            });
+            tree = Some(step(&format!("mount {}", mount.source), clone)?);
+            let read_only = mount.read_only;
+            *source = MountSource::Host { path: top, read_only, propagation: None, hidden: None };
+        }
+        let Some(tree) = tree else { continue };
         attach(&tree, &pinned)?;
         if let MountSource::Host { hidden: Some(hidden), .. } = source {
             step("hide the state folder", cover(&pinned.join(hidden)))?;
@@ -107,21 +117,12 @@ fn clone_source(source: &MountSource, plan: &Plan) -> io::Result<Option<OwnedFd>
         MountSource::Host { path, read_only, propagation, .. } => {
             (path.clone(), None, read_only, propagation.as_deref(), 0)
         }
-        MountSource::Memory { .. } | MountSource::Own { .. } => return Ok(None),
+        MountSource::Memory { .. } | MountSource::Own { .. } | MountSource::Remote(_) => {
+            return Ok(None);
+        }
     };
-    let clone = || {
-        let parts = subpath.into_iter().flat_map(|it| it.split('/'));
-        let tree = clone_tree(parts.into_iter().try_fold(open(AT_FDCWD, &path)?, open_or_create)?)?;
-        let propagation = match propagation {
-            None => libc::MS_PRIVATE,
-            Some("slave") => libc::MS_SLAVE,
-            Some(_) => 0,
-        };
-        let attr_set = if *read_only { libc::MOUNT_ATTR_RDONLY } else { 0 };
-        set_attributes(&tree, true, libc::mount_attr { attr_set, propagation, ..NO_ATTRIBUTES })?;
-        io::Result::Ok(tree)
-    };
-    let tree = step(&format!("mount {}", subpath.map_or(&*path, Path::new).display()), clone())?;
+    let tree = clone_folder(&path, subpath, *read_only, propagation);
+    let tree = step(&format!("mount {}", subpath.map_or(&*path, Path::new).display()), tree)?;
     if !KERNEL_FOLDERS.iter().any(|it| first_id == 0 && path.starts_with(it))
         && let Err(why) = show_owners(&tree, first_id, plan.ids)
         && !read_only
@@ -133,6 +134,24 @@ fn clone_source(source: &MountSource, plan: &Plan) -> io::Result<Option<OwnedFd>
         );
     }
     Ok(Some(tree))
+}
+
+fn clone_folder(
+    path: &Path,
+    subpath: Option<&str>,
+    is_read_only: bool,
+    propagation: Option<&str>,
+) -> io::Result<OwnedFd> {
+    let parts = subpath.into_iter().flat_map(|it| it.split('/'));
+    let tree = clone_tree(parts.into_iter().try_fold(open(AT_FDCWD, path)?, open_or_create)?)?;
+    let propagation = match propagation {
+        None => libc::MS_PRIVATE,
+        Some("slave") => libc::MS_SLAVE,
+        Some(_) => 0,
+    };
+    let attr_set = if is_read_only { libc::MOUNT_ATTR_RDONLY } else { 0 };
+    set_attributes(&tree, true, libc::mount_attr { attr_set, propagation, ..NO_ATTRIBUTES })?;
+    Ok(tree)
 }
 
 /// Fails at a link: the path had none when the daemon checked it.

@@ -249,13 +249,14 @@ impl Launcher<'_> {
         });
         let mut checks = plan_checks(&Subject {
             component,
+            checked_names: descriptor.checked_names(),
             exec_prefix: container.iter().flat_map(ContainerSpec::exec_prefix).collect(),
             of_image: &image.healthcheck,
             is_job: descriptor.restart == Restart::Never,
             ip,
             ports: endpoints.collect(),
         });
-        checks.retain(|it| it.kind == CheckKind::Liveness || is_ready_without_signal(descriptor));
+        checks.retain(|it| it.kind != CheckKind::Start || is_ready_without_signal(descriptor));
         let program = shell_quoted(&self.config.program.display().to_string());
         let mut probers = Vec::new();
         for probing in checks {
@@ -268,7 +269,7 @@ impl Launcher<'_> {
                 )),
                 (false, _) => Some(format!("exec {program} probe\n")),
             };
-            let path = folder.bin().join(format!("{name}.{}.sh", probing.kind.as_str()));
+            let path = folder.bin().join(format!("{name}.{}.sh", probing.kind.word()));
             let script = text.map(|text| write_script(path, &text)).transpose()?;
             probers.push(ProberSpec { script, probing });
         }

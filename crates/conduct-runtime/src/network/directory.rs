@@ -8,7 +8,7 @@ use conduct_model::{Digest, PortScope, Subnet, Transport};
 
 use crate::network::forward::Port;
 use crate::network::instance::NetworkSpec;
-use crate::network::plan::{DOMAIN, Plan, PlannedInstance, Readiness, Release, Setup};
+use crate::network::plan::{DOMAIN, MIRROR_PORT, Plan, PlannedInstance, Readiness, Release, Setup};
 
 /// By name: `SYSTEM/HOSTNAME` or `SERVICE.conduct`.
 pub(super) type ServiceAddresses = BTreeMap<String, Ipv4Addr>;
@@ -57,6 +57,7 @@ impl Directory {
                     address: *address,
                     node_ip: setup.host_ip,
                     readiness: Readiness::Starting,
+                    passed_names: 0,
                     ports: spec.ports.iter().map(|(name, (_, it))| (name.clone(), *it)).collect(),
                 });
             }
@@ -104,10 +105,10 @@ impl Directory {
         if let Some(first) = self.hosts(caller, name).first() {
             return service(&format!("{}/{name}", first.system));
         }
-        let hosts =
-            name.strip_prefix("tasks.").map(|it| self.hosts(caller, it)).unwrap_or_default();
-        if !hosts.is_empty() {
-            let instances = serving(&hosts).into_iter().filter(|(_, it)| it.has_own_network());
+        if let Some(name) = name.strip_prefix("tasks.")
+            && let hosts @ [_, ..] = &self.hosts(caller, name)[..]
+        {
+            let instances = serving(hosts, name).into_iter().filter(|(_, it)| it.has_own_network());
             return Some(Meaning::Instances(instances.map(|(_, it)| it.address).collect()));
         }
         let mut instances = self.neighbours(caller).flat_map(|it| &it.instances);
@@ -135,7 +136,7 @@ impl Directory {
     /// The releases of one system with this host name. The caller's own system comes first.
     fn hosts<'a>(&'a self, caller: &'a Release, name: &str) -> Vec<&'a Release> {
         let mut hosts: Vec<_> =
-            self.neighbours(caller).filter(|it| it.hostnames.iter().any(|it| it == name)).collect();
+            self.neighbours(caller).filter(|it| it.names().any(|it| it == name)).collect();
         let system = hosts.iter().map(|it| &it.system).min_by_key(|it| **it != caller.system);
         hosts.retain(|it| Some(&it.system) == system);
         hosts
@@ -174,7 +175,7 @@ impl Directory {
     pub(super) fn ports(&self) -> BTreeMap<Port, (Vec<SocketAddr>, bool)> {
         let (Setup { subnet, host_ip, .. }, mut ports) = (&self.setup, BTreeMap::new());
         let mut add = |is_outside, transport, address: (IpAddr, u16), targets, is_needed| {
-            let port = Port { is_outside, transport, address: address.into() };
+            let port = Port { is_outside, transport, address: address.into(), mirror: None };
             ports.entry(port).or_insert((targets, is_needed));
         };
         for service in self.setup.node_services {
@@ -227,23 +228,41 @@ impl Directory {
                 add(true, transport, (*ip, port), targets.clone(), number == 0);
             }
         }
+        for path in self.plan.mirrors.iter().filter(|it| it.own < it.other) {
+            let (transport, address, mirror) = (Transport::Tcp, path.own.relay(), Some(path.other));
+            let target = (path.other_subnet.gateway(), MIRROR_PORT).into();
+            ports.insert(
+                Port { is_outside: true, transport, address, mirror },
+                (vec![target], true),
+            );
+        }
         ports
+    }
+
+    /// The addresses of the names that have a check.
+    pub(super) fn checked_addresses(&self) -> BTreeSet<Ipv4Addr> {
+        let keys = self.plan.releases.iter().flat_map(|release| {
+            release.checked_names.iter().map(|name| format!("{}/{name}", release.system))
+        });
+        keys.filter_map(|key| self.services.get(&key).copied()).collect()
     }
 }
 
 /// The keys of a release in [`ServiceAddresses`].
 pub(super) fn service_keys(release: &Release) -> impl Iterator<Item = String> {
-    let hosts = release.hostnames.iter().map(|it| format!("{}/{it}", release.system));
+    let hosts = release.names().map(|it| format!("{}/{it}", release.system));
     let services = release.endpoints.values().filter_map(|it| it.service_name.as_ref());
     hosts.chain(services.map(|it| format!("{it}{DOMAIN}")))
 }
 
 /// The instances behind a host name. Some programs become ready only after they, or a job of their
 /// system, have called them. So those that are starting count while none is ready.
-pub(super) fn serving<'a>(releases: &[&'a Release]) -> Vec<(&'a Release, &'a PlannedInstance)> {
+pub(super) fn serving<'a>(
+    releases: &[&'a Release],
+    name: &str,
+) -> Vec<(&'a Release, &'a PlannedInstance)> {
     let with = |readiness| {
-        let all =
-            releases.iter().flat_map(|release| release.instances.iter().map(|it| (*release, it)));
+        let all = releases.iter().flat_map(|release| release.behind(name).map(|it| (*release, it)));
         all.filter(|(_, it)| it.readiness == readiness).collect::<Vec<_>>()
     };
     let mut choices =

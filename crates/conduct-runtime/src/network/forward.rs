@@ -21,8 +21,9 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::network::mirrors::MirrorEnd;
 use crate::network::namespace::Outside;
-use crate::network::plan::ENTRY_PORT;
+use crate::network::plan::{ENTRY_PORT, MIRROR_PORT};
 
 pub(super) const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
 /// Connections to one port. More wait in the kernel.
@@ -51,6 +52,8 @@ pub(super) struct Port {
     pub(super) is_outside: bool,
     pub(super) transport: Transport,
     pub(super) address: SocketAddr,
+    /// It leads to this copy of a mirrored volume, which the router at the target is told first.
+    pub(super) mirror: Option<MirrorEnd>,
 }
 
 pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
@@ -151,6 +154,26 @@ impl Forwarder {
             .map(drop)
     }
 
+    /// Takes the connections for copies on this node, if `is_planned` knows the copy and its caller.
+    pub(super) fn open_mirror_entry(
+        self: &Arc<Self>,
+        is_planned: impl Fn(MirrorEnd, IpAddr) -> bool + Clone + Send + Sync + 'static,
+    ) -> io::Result<()> {
+        let forwarder = Arc::clone(self);
+        let serve = move |mut caller: TcpStream, source: SocketAddr| {
+            let (forwarder, is_planned) = (Arc::clone(&forwarder), is_planned.clone());
+            async move {
+                let copy = MirrorEnd(timeout(CONNECT_TIME_MAX, caller.read_u64()).await??);
+                if !is_planned(copy, source.ip()) {
+                    return Ok(());
+                }
+                let device = forwarder.connect_outside(copy.device()).await?;
+                forwarder.join(&caller, &device).await
+            }
+        };
+        listen(bind((self.subnet.gateway(), MIRROR_PORT).into())?, CONNECTIONS_MAX, serve).map(drop)
+    }
+
     pub(super) async fn socket(
         &self,
         is_outside: bool,
@@ -206,7 +229,10 @@ impl Forwarder {
                     false => self.connect_outside(target).await,
                 }
             };
-            let Ok(Ok(target)) = timeout(CONNECT_TIME_MAX, connect).await else { continue };
+            let Ok(Ok(mut target)) = timeout(CONNECT_TIME_MAX, connect).await else { continue };
+            if let Some(copy) = port.mirror {
+                target.write_u64(copy.id()).await?;
+            }
             if port.is_outside {
                 return self.join(&caller, &target).await;
             }

@@ -26,6 +26,7 @@ mod forward;
 mod instance;
 mod ipv6;
 mod links;
+mod mirrors;
 mod namespace;
 mod netlink;
 mod plan;
@@ -41,6 +42,7 @@ pub use control::{Network, connection_owner, end_ingress, end_router, ingress_so
 pub use dialer::{InstanceDialer, open_router_link};
 pub use floating::FloatingIp;
 pub use links::Link;
+pub use mirrors::{MirrorEnd, MirrorPath};
 pub use plan::{
     DOMAIN, Peer, Plan, PlannedEndpoint, PlannedInstance, Readiness, Release, Uplink, host_name,
 };
@@ -49,6 +51,6 @@ pub use uplink::{NetworkSupport, colliding_route, detect_network_support};
 pub(crate) use instance::{
     NAME_FILES, NetworkSpec, enter_own_network, network_owner, write_name_files,
 };
-pub(crate) use namespace::Namespaces;
+pub(crate) use namespace::{Namespaces, within};
 pub(crate) use router::router_main;
 pub(crate) use uplink::choose_uplink;

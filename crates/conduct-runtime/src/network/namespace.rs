@@ -37,7 +37,7 @@ pub(super) fn namespace_of(pid: u32, kind: &str) -> io::Result<File> {
 }
 
 /// Sockets and programs belong to the network of the thread that has created them.
-pub(super) fn within<T: Send>(
+pub(crate) fn within<T: Send>(
     network: &File,
     work: impl FnOnce() -> io::Result<T> + Send,
 ) -> io::Result<T> {

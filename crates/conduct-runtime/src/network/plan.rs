@@ -9,13 +9,17 @@ use conduct_model::{AddressRange, BundleId, InstanceId, PublishedPort, Subnet, T
 use conduct_node::runtime::Ports;
 use serde::{Deserialize, Serialize};
 
+use crate::network::mirrors::MirrorPath;
+
 /// Service names are host names with this ending.
 pub const DOMAIN: &str = ".conduct";
 
 /// At the gateway of each node, other nodes test their path,
 pub(super) const PROBE_PORT: u16 = 7;
-/// and pass on connections that keep the address of their caller.
+/// pass on connections that keep the address of their caller,
 pub(super) const ENTRY_PORT: u16 = 9;
+/// and reach its copies of mirrored volumes.
+pub(super) const MIRROR_PORT: u16 = 11;
 
 /// How outgoing connections leave the network of containers.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -64,6 +68,8 @@ pub struct Plan {
     pub public_ports: BTreeSet<(Transport, u16)>,
     /// Of two systems that publish the same port, the first one here gets it.
     pub releases: Vec<Release>,
+    #[serde(default)]
+    pub mirrors: Vec<MirrorPath>,
 }
 
 impl Plan {
@@ -104,6 +110,7 @@ impl Plan {
             public_ips,
             public_ports,
             releases,
+            mirrors: Vec::new(),
         }
     }
 }
@@ -126,6 +133,9 @@ pub struct Release {
     pub networks: BTreeSet<String>,
     /// In lower case.
     pub hostnames: Vec<String>,
+    /// More host names. Each leads only to the instances that pass its check.
+    #[serde(default)]
+    pub checked_names: Vec<String>,
     /// For its neighbours, these lead where its first host name does.
     #[serde(default)]
     pub addresses: BTreeSet<Ipv4Addr>,
@@ -158,6 +168,9 @@ pub struct PlannedInstance {
     pub address: Ipv4Addr,
     pub node_ip: IpAddr,
     pub readiness: Readiness,
+    /// One bit for each of [`Release::checked_names`], the lowest first.
+    #[serde(default)]
+    pub passed_names: u8,
     pub ports: BTreeMap<String, Ports>,
 }
 
@@ -169,6 +182,20 @@ pub enum Readiness {
     Orphaned,
     /// It is stopping, fails its check, or is out of reach.
     Withdrawn,
+}
+
+impl Release {
+    pub(super) fn names(&self) -> impl Iterator<Item = &String> {
+        self.hostnames.iter().chain(&self.checked_names)
+    }
+
+    /// The instances that one of its names may lead to.
+    pub(super) fn behind(&self, name: &str) -> impl Iterator<Item = &PlannedInstance> + use<'_> {
+        let bit = self.checked_names.iter().take(u8::BITS as usize).position(|it| it == name);
+        self.instances
+            .iter()
+            .filter(move |it| bit.is_none_or(|bit| it.passed_names >> bit & 1 == 1))
+    }
 }
 
 impl PlannedInstance {

@@ -207,6 +207,27 @@ struct Applied {
     interfaces: BTreeSet<Ipv4Addr>,
     /// The addresses on lost nodes that no instance has any more.
     gone: BTreeSet<Ipv4Addr>,
+    /// For the address of each name with a check: the last instances that it has led to.
+    followed: BTreeMap<Ipv4Addr, BTreeSet<Ipv4Addr>>,
+}
+
+impl Applied {
+    /// The addresses whose names have left all their instances for others. A caller that waits for the
+    /// primary of a database on a dead node would never learn that there is a new one.
+    fn follow_names(&mut self, addresses: &BTreeSet<Ipv4Addr>) -> BTreeSet<Ipv4Addr> {
+        self.followed.retain(|address, _| addresses.contains(address));
+        let mut moved = addresses.clone();
+        moved.retain(|address| {
+            let routes = self.routes.iter().filter(|(from, _)| from == address);
+            let targets: BTreeSet<_> = routes.map(|(_, to)| *to).collect();
+            !targets.is_empty()
+                && self
+                    .followed
+                    .insert(*address, targets.clone())
+                    .is_some_and(|it| it.is_disjoint(&targets))
+        });
+        moved
+    }
 }
 
 impl Router {
@@ -253,6 +274,11 @@ impl Router {
         router.forwarder.open_entry(move |it| {
             directory.borrow().public_targets.contains(&(*it.ip(), Transport::Tcp, it.port()))
         })?;
+        let directory = router.directory.subscribe();
+        router.forwarder.open_mirror_entry(move |copy, caller| {
+            let paths = &directory.borrow().plan.mirrors;
+            paths.iter().any(|it| it.own == copy && it.other_subnet.gateway() == caller)
+        })?;
         let setup = router.setup.clone();
         for (instance, _) in router.outside.run(move || running_instances(&setup)).await? {
             router.connect(instance).await.map_or_else(|it| log(&it), drop);
@@ -291,6 +317,7 @@ impl Router {
             }
             let is_used = |it: &Wanted| {
                 !it.instances.is_empty()
+                    || !it.plan.mirrors.is_empty()
                     || it.plan.releases.iter().any(|it| !it.instances.is_empty())
             };
             if self.daemons.load(Ordering::Relaxed) > 0 || is_used(&lock(&self.wanted)) {
@@ -389,7 +416,12 @@ impl Router {
         let applied = self.applied.lock().await;
         spec.host_ports().try_for_each(|(transport, port, _)| {
             let address = SocketAddr::new(self.setup.host_ip, port);
-            match applied.closed_ports.get(&Port { is_outside: true, transport, address }) {
+            match applied.closed_ports.get(&Port {
+                is_outside: true,
+                transport,
+                address,
+                mirror: None,
+            }) {
                 Some(why) => Err(io::Error::other(format!("could not open port {port}: {why}"))),
                 None => Ok(()),
             }
@@ -478,7 +510,11 @@ impl Router {
         self.directory.send_replace(Arc::clone(&directory));
         self.open_ports(&mut applied).await;
         if !gone.is_subset(&applied.gone) {
-            self.end_calls_from(gone.clone());
+            self.end_connections_with(gone.clone());
+        }
+        let moved = applied.follow_names(&directory.checked_addresses());
+        if !moved.is_empty() {
+            self.end_connections_with(moved);
         }
         applied.gone = gone;
         if directory.plan.peers != before.plan.peers {
@@ -493,13 +529,13 @@ impl Router {
         Ok(())
     }
 
-    fn end_calls_from(&self, gone: BTreeSet<Ipv4Addr>) {
+    fn end_connections_with(&self, gone: BTreeSet<Ipv4Addr>) {
         let instances: Vec<_> = lock(&self.wanted).instances.values().cloned().collect();
         spawn_blocking(move || {
             for (spec, namespace) in instances {
                 if let Err(why) = within(&namespace, || end_connections(|it| gone.contains(&it))) {
                     let name = spec.host_name;
-                    log(&io::Error::other(format!("{name} keeps calls of a lost node: {why}")));
+                    log(&io::Error::other(format!("{name} keeps dead connections: {why}")));
                 }
             }
         });

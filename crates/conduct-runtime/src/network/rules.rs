@@ -13,7 +13,9 @@ use conduct_model::{Digest, Subnet, Transport};
 
 use crate::network::directory::{Directory, service_keys, serving};
 use crate::network::instance::NODE_AT_LOCALHOST;
-use crate::network::plan::{DOMAIN, ENTRY_PORT, PROBE_PORT, Readiness, Release, Uplink};
+use crate::network::plan::{
+    DOMAIN, ENTRY_PORT, MIRROR_PORT, PROBE_PORT, Readiness, Release, Uplink,
+};
 use crate::network::ruleset::{Ruleset, Set};
 
 /// Packets with this mark go to a socket of the router, whatever their address is.
@@ -161,7 +163,7 @@ impl<'a> Table<'a> {
                 iifname "i*" ip daddr {gateway} tcp dport {{ 53, {status}, {locator} }} accept
                 iifname "i*" ip daddr {host} goto from_instances
                 iifname "wg0" ip daddr {{ {gateway}, {probe} }} udp dport {PROBE_PORT} accept
-                iifname "wg0" ip daddr {gateway} {from_gateway} tcp dport {ENTRY_PORT} accept
+                iifname "wg0" ip daddr {gateway} {from_gateway} tcp dport {{ {ENTRY_PORT}, {MIRROR_PORT} }} accept
                 iifname "wg0" ip daddr {host} goto from_nodes
                 goto refuse
             }}
@@ -278,9 +280,8 @@ impl<'a> Table<'a> {
         let mut addresses = BTreeMap::new();
         for (key, releases) in services {
             let Some(address) = self.directory.services.get(&key).copied() else { continue };
-            let service = key.strip_suffix(DOMAIN).filter(|it| !it.contains('/'));
             let mut rules = String::new();
-            for (ports, targets) in targets_by_port(&releases, service).into_iter().rev() {
+            for (ports, targets) in targets_by_port(&releases, &key).into_iter().rev() {
                 self.routes.extend(targets.iter().map(|(ip, _)| (address, *ip)));
                 let matcher = match ports {
                     None => String::new(),
@@ -370,10 +371,12 @@ fn take_turns(targets: &[(Ipv4Addr, Option<u16>)]) -> String {
 /// `None` stands for all protocols, and port 0 for all ports. A target without a port keeps the one called.
 type TargetsByPort = BTreeMap<Option<(Transport, u16)>, Vec<(Ipv4Addr, Option<u16>)>>;
 
-/// Where a service name leads, or else a host name of these releases.
-fn targets_by_port(releases: &[&Release], service: Option<&str>) -> TargetsByPort {
+/// Where a service name leads, or a host name of these releases. `key` is one of their `service_keys`.
+fn targets_by_port(releases: &[&Release], key: &str) -> TargetsByPort {
+    let host = key.rsplit_once('/').map(|(_, name)| name);
+    let service = key.strip_suffix(DOMAIN).filter(|_| host.is_none());
     let mut targets = TargetsByPort::new();
-    for (release, instance) in serving(releases) {
+    for (release, instance) in serving(releases, host.unwrap_or_default()) {
         if service.is_none() && instance.has_own_network() {
             targets.entry(None).or_default().push((instance.address, None));
             continue;

@@ -1,4 +1,4 @@
-//! Ends the connections of instances whose caller is gone with its machine. Nobody else closes them, and
+//! Ends the connections of instances whose other end is gone with its machine. Nobody else closes them, and
 //! a database would keep their locks for hours.
 
 use std::io;

@@ -36,8 +36,8 @@ pub fn read_checks(
     for &instance in instances {
         let folder = RunFolder::for_instance(runs, instance);
         let Some(spec) = read_json::<ShimSpec>(&folder.shim_spec())? else { continue };
-        let mut probers = spec.components.iter().flat_map(|it| &it.probers);
-        let has_check = probers.any(|it| !it.probing.only_waits_for_port())
+        let mut probings = spec.components.iter().flat_map(|it| &it.probers).map(|it| &it.probing);
+        let has_check = probings.any(|it| is_about_health(it) && !it.only_waits_for_port())
             || spec.components.iter().any(|it| !it.main);
         let mut failures: Failures = read_json(&folder.failing_checks())?.unwrap_or_default();
         failures.retain(|(began, it)| !it.is_start || boot_millis() >= began + START_SHOW_MILLIS);
@@ -45,6 +45,11 @@ pub fn read_checks(
         all.push(InstanceChecks { instance, has_check, failing });
     }
     Ok(all)
+}
+
+/// An instance that fails the check of a name is well. It only has another role.
+fn is_about_health(probing: &Probing) -> bool {
+    !matches!(probing.kind, CheckKind::Name(_))
 }
 
 struct Prober {
@@ -62,6 +67,8 @@ struct Prober {
 
 pub(super) struct Checks {
     probers: Vec<Prober>,
+    of_names: Vec<Prober>,
+    passed_names: u8,
     saved: Failures,
 }
 
@@ -85,12 +92,14 @@ impl Checks {
                 });
             }
         }
-        Ok(Checks { probers: all, saved: Vec::new() })
+        let (probers, of_names) = all.into_iter().partition(|it| is_about_health(&it.probing));
+        Ok(Checks { probers, of_names, passed_names: 0, saved: Vec::new() })
     }
 
     /// The sockets of the probers at work.
     pub(super) fn fds(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
-        let working = self.probers.iter().filter(|prober| prober.since.is_some());
+        let working =
+            self.probers.iter().chain(&self.of_names).filter(|prober| prober.since.is_some());
         working.filter_map(|prober| Some(prober.connection.as_ref()?.stream.as_fd()))
     }
 
@@ -109,6 +118,32 @@ impl Checks {
         let probers = self.probers.iter_mut().filter(|prober| prober.probing.kind == kind);
         let probers = probers.filter(|prober| waiting.iter().all(|it| it.name != prober.component));
         probers.fold(false, |any, prober| prober.run(output, now) | any)
+    }
+
+    /// The same for the checks of names. Returns whether the passed ones have changed.
+    pub(super) fn run_names(&mut self, output: &mut Output, now: u64) -> bool {
+        let before = self.passed_names;
+        for prober in &mut self.of_names {
+            let CheckKind::Name(place) = prober.probing.kind else { continue };
+            prober.run(output, now);
+            let (name, had_passed) = (&prober.probing.name, before >> place & 1 == 1);
+            match &prober.report {
+                Some(Report::Passed) if !had_passed => {
+                    output.log(&format!("the name {name} leads to this instance"));
+                }
+                Some(Report::Failed(why)) if had_passed => {
+                    let why = why.replace(char::is_control, " ");
+                    output.log(&format!("the name {name} leads here no more: {why}"));
+                }
+                _ => continue,
+            }
+            self.passed_names ^= 1 << place;
+        }
+        self.passed_names != before
+    }
+
+    pub(super) fn passed_names(&self) -> u8 {
+        self.passed_names
     }
 
     /// Whether a component has passed its start check. One for a port does not count, because a
@@ -151,11 +186,13 @@ impl Checks {
     }
 
     pub(super) fn excuse_next_failure(&mut self) {
-        self.probers.iter_mut().for_each(|prober| prober.is_excused = true);
+        let all = self.probers.iter_mut().chain(&mut self.of_names);
+        all.for_each(|prober| prober.is_excused = true);
     }
 
     pub(super) fn end(&mut self) {
-        self.probers.iter_mut().for_each(|prober| prober.connection = None);
+        let all = self.probers.iter_mut().chain(&mut self.of_names);
+        all.for_each(|prober| prober.connection = None);
     }
 }
 
@@ -188,7 +225,7 @@ impl Prober {
             (before, _) => !is_done && before.as_ref() != Some(&report),
         };
         self.report = Some(report);
-        if is_worth_logging {
+        if is_worth_logging && is_about_health(&self.probing) {
             self.logged_at = now;
             self.log(output);
         }
@@ -214,7 +251,7 @@ impl Prober {
             Some(Report::Failing(why)) => format!("does not pass: {why}"),
             Some(Report::Failed(why)) => format!("has failed: {why}"),
         };
-        let (kind, state) = (self.probing.kind.as_str(), state.replace(char::is_control, " "));
+        let (kind, state) = (self.probing.kind.word(), state.replace(char::is_control, " "));
         output.log(&format!("the {kind} check of {} {state}", self.component));
     }
 }

@@ -198,8 +198,13 @@ impl Shim {
             self.check_health(now);
             // A new daemon must see the effect of messages that an earlier one sent.
             let status = self.status();
-            if self.daemons.accept(&status) && self.started && self.checks.health() == Health::Bad {
-                self.daemons.send(&FromShim::Health(Health::Bad));
+            if self.daemons.accept(&status) {
+                if self.started && self.checks.health() == Health::Bad {
+                    self.daemons.send(&FromShim::Health(Health::Bad));
+                }
+                if self.checks.passed_names() != 0 {
+                    self.daemons.send(&FromShim::Names(self.checks.passed_names()));
+                }
             }
 
             self.check_lease(now);
@@ -387,6 +392,9 @@ impl Shim {
         }
         if self.started && self.checks.run(CheckKind::Liveness, &[], &mut self.output, now) {
             self.daemons.send(&FromShim::Health(self.checks.health()));
+        }
+        if self.checks.run_names(&mut self.output, now) {
+            self.daemons.send(&FromShim::Names(self.checks.passed_names()));
         }
         self.checks.save(&self.folder, &mut self.output);
     }

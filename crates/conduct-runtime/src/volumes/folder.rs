@@ -7,27 +7,32 @@
 //!   data/        what instances see, or with a file system of its own:
 //!   disk.ext4    the file system, which is mounted at
 //!   mount/       and holds data/ beside lost+found
+//!   mirror.drbd  with a mirror: the data of DRBD. Only DRBD may open disk.ext4 then
+//!   compared     has the time of the last comparison with the mirror
+//!   failed       DRBD could not read or write the copy
 //! ```
 //!
 //! A folder has the name `<epoch>.incomplete` until all of it is on the disk, and again while it is
 //! deleted. A per-node volume has `per-node` in place of the epoch.
 
 use std::fs::{self, File, Permissions, TryLockError};
-use std::io::{self, ErrorKind};
+use std::hash::{BuildHasher, RandomState};
+use std::io::{self, ErrorKind, Seek};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use conduct_model::{VolumeCopy, VolumeId};
 use nix::mount::{MntFlags, umount2};
-use nix::sys::statvfs::statvfs;
+use nix::sys::statvfs::{Statvfs, fstatvfs, statvfs};
 use nix::unistd::{geteuid, syncfs};
 use serde::{Deserialize, Serialize};
 
 use crate::disk::{mebibytes, remove_tree};
 use crate::error::{ImageFailure, RuntimeError};
+use crate::expansion::memory_file;
 use crate::isolation::step;
 use crate::programs::{find_program, wait};
 
@@ -108,8 +113,24 @@ impl CopyFolder {
         self.0.join("lock")
     }
 
-    fn image(&self) -> PathBuf {
+    pub(super) fn image(&self) -> PathBuf {
         self.0.join("disk.ext4")
+    }
+
+    pub(super) fn mirror_metadata(&self) -> PathBuf {
+        self.0.join("mirror.drbd")
+    }
+
+    pub(super) fn comparison_mark(&self) -> PathBuf {
+        self.0.join("compared")
+    }
+
+    pub(super) fn failure_mark(&self) -> PathBuf {
+        self.0.join("failed")
+    }
+
+    pub(super) fn is_mirrored(&self) -> bool {
+        self.mirror_metadata().exists()
     }
 
     fn mount_point(&self) -> PathBuf {
@@ -126,41 +147,60 @@ impl CopyFolder {
             return Ok(self.0.join("data"));
         }
         if !self.is_mounted()? {
-            let _only_one = MOUNTING.lock().unwrap_or_else(PoisonError::into_inner);
-            if !self.is_mounted()? {
+            let _only_one = locked(&MOUNTING);
+            if self.mirror_metadata().try_exists()? {
+                return Err(io::Error::other("the copy on this node is not the primary"));
+            } else if !self.is_mounted()? {
                 // `mount` reuses the loop device of an earlier daemon in another mount namespace. A
-                // second device would corrupt the file system. Zeroing the tables of inodes in the
-                // background would punch holes into the image, which is all zeros there anyway.
-                let options = ["-t", "ext4", "-o", "loop,nosuid,nodev,noinit_itable"];
-                run("mount", &options, &[&self.image(), &self.mount_point()])?;
+                // second device would corrupt the file system.
+                self.mount(&self.image(), "loop,")?;
             }
         }
         Ok(self.mount_point().join("data"))
     }
 
-    fn is_mounted(&self) -> io::Result<bool> {
+    pub(super) fn mount(&self, device: &Path, options: &str) -> io::Result<()> {
+        fs::create_dir_all(self.mount_point())?;
+        // Zeroing the tables of inodes in the background would punch holes into the image, which is all
+        // zeros there anyway.
+        let options = format!("-t ext4 -o {options}nosuid,nodev,noinit_itable");
+        run("mount", &options, &[device, &self.mount_point()]).map(drop)
+    }
+
+    pub(super) fn is_mounted(&self) -> io::Result<bool> {
         match self.mount_point().metadata() {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
             found => Ok(found?.dev() != self.0.metadata()?.dev()),
         }
     }
 
-    fn unmount(&self) -> io::Result<()> {
+    pub(super) fn unmount(&self) -> io::Result<()> {
         if self.is_mounted()? {
             step("unmount a volume", umount2(&self.mount_point(), MntFlags::MNT_DETACH))?;
         }
         Ok(())
     }
 
+    /// Other mount namespaces lose a mount together with its mount point.
+    pub(super) fn unmount_everywhere(&self) -> io::Result<()> {
+        self.unmount()?;
+        match fs::remove_dir(self.mount_point()) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            removed => removed,
+        }
+    }
+
+    pub(super) fn keep_unmounted(&self, work: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+        let _only_one = locked(&MOUNTING);
+        self.unmount_everywhere().and_then(|()| work())
+    }
+
     /// Makes a new incomplete folder for this copy, and returns its empty data folder.
     pub(super) fn begin(&self, record: &CopyRecord) -> io::Result<PathBuf> {
-        let new = self.incomplete();
-        new.remove()?;
-        fs::DirBuilder::new().recursive(true).mode(FOLDER_MODE).create(&new.0)?;
-        fs::write(new.0.join("copy.json"), serde_json::to_vec(record)?)?;
-        fs::write(new.lock_file(), "")?;
-        if let Some(bytes) = record.size_bytes.filter(|_| test_volume_sizes().is_ok()) {
-            new.create_file_system(bytes)?;
+        let new = self.begin_blank(record)?;
+        if new.has_file_system() {
+            let options = "-q -m 0 -E nodiscard,lazy_itable_init=1,lazy_journal_init=1";
+            run("mkfs.ext4", options, &[&new.image()])?;
         }
         let data = new.data()?;
         fs::create_dir(&data)?;
@@ -168,28 +208,38 @@ impl CopyFolder {
         Ok(data)
     }
 
-    fn create_file_system(&self, bytes: u64) -> io::Result<()> {
-        let available = Space::of(&self.0)?.free_bytes.saturating_sub(NODE_RESERVE_BYTES);
-        if available < bytes {
-            return Err(io::Error::other(format!(
-                "its size is {}, but the disk of the node has only {} free",
-                mebibytes(bytes),
-                mebibytes(available)
-            )));
+    /// Returns the new incomplete folder. Its image, if it has one, is all zeros.
+    pub(super) fn begin_blank(&self, record: &CopyRecord) -> io::Result<CopyFolder> {
+        let new = self.incomplete();
+        new.remove()?;
+        fs::DirBuilder::new().recursive(true).mode(FOLDER_MODE).create(&new.0)?;
+        fs::write(new.0.join("copy.json"), serde_json::to_vec(record)?)?;
+        fs::write(new.lock_file(), "")?;
+        if let Some(bytes) = record.size_bytes.filter(|_| test_volume_sizes().is_ok()) {
+            let image =
+                File::options().write(true).create_new(true).mode(0o600).open(new.image())?;
+            reserve(&image, bytes)?;
         }
-        let image = File::options().write(true).create_new(true).mode(0o600).open(self.image())?;
-        let length = bytes.try_into().map_err(io::Error::other)?;
-        step("reserve its disk space", nix::fcntl::posix_fallocate(&image, 0, length))?;
-        let options = ["-q", "-m", "0", "-E", "nodiscard,lazy_itable_init=1,lazy_journal_init=1"];
-        run("mkfs.ext4", &options, &[&self.image()])?;
-        fs::create_dir(self.mount_point())
+        Ok(new)
+    }
+
+    pub(super) fn record_size(&self, bytes: u64) -> io::Result<()> {
+        let (record, new) = (self.record()?, self.0.join("copy.new"));
+        fs::write(&new, serde_json::to_vec(&CopyRecord { size_bytes: Some(bytes), ..record })?)?;
+        sync(&new)?;
+        fs::rename(new, self.0.join("copy.json"))
     }
 
     /// Makes the incomplete folder the complete one. `is_empty` spares a sync of the whole disk.
     pub(super) fn complete(&self, is_empty: bool) -> io::Result<()> {
-        let new = self.incomplete();
-        let data = File::open(new.data()?)?;
+        let data = File::open(self.incomplete().data()?)?;
         if is_empty { data.sync_all() } else { Ok(syncfs(&data)?) }?;
+        self.publish()
+    }
+
+    /// The same for a folder without data.
+    pub(super) fn publish(&self) -> io::Result<()> {
+        let new = self.incomplete();
         for entry in fs::read_dir(&new.0)? {
             sync(&entry?.path())?;
         }
@@ -242,6 +292,22 @@ pub(super) fn sync(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
+/// Makes a file so long, and takes the room for all of it from the disk.
+pub(super) fn reserve(file: &File, bytes: u64) -> io::Result<()> {
+    let before = file.metadata()?.len();
+    let free = Space::from(fstatvfs(file)?).free_bytes;
+    let available = before + free.saturating_sub(NODE_RESERVE_BYTES);
+    if available < bytes {
+        return Err(io::Error::other(format!(
+            "its size is {}, but the disk of the node has only {} free",
+            mebibytes(bytes),
+            mebibytes(available)
+        )));
+    }
+    let length = bytes.try_into().map_err(io::Error::other)?;
+    step("reserve its disk space", nix::fcntl::posix_fallocate(file, 0, length))
+}
+
 /// The numbers of a file system, as `df` shows them.
 pub(super) struct Space {
     pub(super) used_bytes: u64,
@@ -250,11 +316,16 @@ pub(super) struct Space {
 
 impl Space {
     pub(super) fn of(path: &Path) -> io::Result<Space> {
-        let found = statvfs(path)?;
-        Ok(Space {
+        Ok(statvfs(path)?.into())
+    }
+}
+
+impl From<Statvfs> for Space {
+    fn from(found: Statvfs) -> Space {
+        Space {
             used_bytes: found.blocks().saturating_sub(found.blocks_free()) * found.fragment_size(),
             free_bytes: found.blocks_available() * found.fragment_size(),
-        })
+        }
     }
 }
 
@@ -295,16 +366,37 @@ fn program(name: &str) -> Option<PathBuf> {
     ["", "/usr/sbin", "/sbin"].iter().find_map(|folder| find_program(&Path::new(folder).join(name)))
 }
 
-fn run(name: &str, options: &[&str], paths: &[&Path]) -> io::Result<()> {
-    let failed = |why: &str| io::Error::other(format!("{name} failed: {}", why.trim()));
+/// Returns the output. `words` are separated by spaces, and come before the `paths`.
+pub(super) fn run(name: &str, words: &str, paths: &[&Path]) -> io::Result<String> {
+    let failed = |why: &str| {
+        let words: Vec<_> = why.split_whitespace().collect();
+        io::Error::other(format!("{name} failed: {}", words.join(" ")))
+    };
     let mut command = Command::new(program(name).ok_or_else(|| failed("it is not installed"))?);
-    command.args(options).args(paths).stdin(Stdio::null()).stdout(Stdio::null());
-    let mut child = command.stderr(Stdio::piped()).spawn()?;
-    match (wait(&mut child, PROGRAM_TIME_MAX)?, child.stderr.take()) {
-        (Some(status), _) if status.success() => Ok(()),
-        (Some(_), Some(errors)) => Err(failed(&io::read_to_string(errors)?)),
-        _ => Err(failed(&format!("it took longer than {} s", PROGRAM_TIME_MAX.as_secs()))),
+    let (output, errors) = (memory_file(&[])?, memory_file(&[])?);
+    command.args(words.split_whitespace()).args(paths).stdin(Stdio::null());
+    let mut child = command.stdout(output.try_clone()?).stderr(errors.try_clone()?).spawn()?;
+    let read = |mut file: File| file.rewind().and_then(|()| io::read_to_string(file));
+    match wait(&mut child, PROGRAM_TIME_MAX)? {
+        Some(status) if status.success() => read(output),
+        Some(_) => Err(failed(&read(errors)?)),
+        None => Err(failed(&format!("it took longer than {} s", PROGRAM_TIME_MAX.as_secs()))),
     }
+}
+
+pub(super) fn random_number() -> u128 {
+    let random = || u128::from(RandomState::new().hash_one(()));
+    random() << 64 | random()
+}
+
+pub(super) async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> io::Result<T> + Send + 'static,
+) -> io::Result<T> {
+    tokio::task::spawn_blocking(work).await?
+}
+
+pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Whether a volume with a size gets a file system of its own. The error says what is missing.
@@ -314,16 +406,15 @@ pub fn test_volume_sizes() -> Result<(), String> {
     }
     let control = File::options().write(true).open("/dev/loop-control");
     control.map_err(|error| format!("/dev/loop-control cannot be opened: {error}"))?;
-    let needed = [("mkfs.ext4", "e2fsprogs"), ("mount", "mount")];
-    match needed.into_iter().find(|(name, _)| program(name).is_none()) {
+    need_programs(&[("mkfs.ext4", "e2fsprogs"), ("mount", "mount")])
+}
+
+/// Each with its package.
+pub(super) fn need_programs(needed: &[(&str, &str)]) -> Result<(), String> {
+    match needed.iter().find(|(name, _)| program(name).is_none()) {
         Some((name, package)) => Err(format!("{name} is missing; install the package {package}")),
         None => Ok(()),
     }
-}
-
-/// Unmounts all volumes in the folder of volumes. Their data stays. No daemon may use the folder.
-pub fn unmount_volumes(top: &Path) -> io::Result<()> {
-    CopyFolder::all(top)?.iter().try_for_each(CopyFolder::unmount)
 }
 
 /// Keeps a second writer out, whatever the cluster believes.

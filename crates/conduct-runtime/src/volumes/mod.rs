@@ -3,23 +3,25 @@
 //! complete copy only by an order.
 
 mod attach;
+mod drbd;
 pub(crate) mod folder;
+mod mirror;
 mod transfer;
 mod wire;
 
 use std::collections::BTreeMap;
-use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use conduct_api::VolumeUsage;
 use conduct_model::{NodeKey, VolumeCopy, VolumeEpoch};
 use conduct_node::runtime::{RuntimeEvent, VolumeEvent, VolumeOrder};
 use conduct_tasks::{spawn_once, supervise};
-use folder::{CopyFolder, CopyRecord, Space};
-use tokio::sync::{OwnedRwLockReadGuard, RwLock, Semaphore, mpsc};
+use folder::{CopyFolder, CopyRecord, Space, blocking, locked, random_number};
+use mirror::{Replica, Wish};
+use tokio::sync::{OwnedRwLockReadGuard, RwLock, Semaphore, mpsc, watch};
 use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use transfer::{SentFiles, receive_tree, send_tree};
@@ -31,8 +33,10 @@ use crate::error::RuntimeError;
 use crate::ids::OwnerMap;
 
 pub(crate) use attach::attach;
+pub use drbd::test_mirrors;
 pub(crate) use folder::CopyLock;
-pub use folder::{test_volume_sizes, unmount_volumes};
+pub use folder::test_volume_sizes;
+pub use mirror::unmount_volumes;
 
 /// Time for an instance to end, before a final pass or a deletion fails.
 const LOCK_TIME_MAX: Duration = Duration::from_secs(20);
@@ -70,6 +74,10 @@ struct Work {
     running: Arc<RwLock<()>>,
     /// Held while the copy is created, received or sent.
     transfer: tokio::sync::Mutex<()>,
+    /// Tells those who hold the copy to let go. It is replaced then.
+    recall: Mutex<CancellationToken>,
+    /// For the task that follows them, if the copy is or was mirrored.
+    wishes: OnceLock<watch::Sender<Wish>>,
 }
 
 #[derive(Default)]
@@ -91,6 +99,7 @@ struct Measurement {
 pub struct HeldCopy {
     folder: PathBuf,
     work: Arc<Work>,
+    recall: CancellationToken,
     _running: OwnedRwLockReadGuard<()>,
 }
 
@@ -100,9 +109,9 @@ impl HeldCopy {
         &self.folder
     }
 
-    /// Returns when a deletion waits for this to be dropped.
-    pub async fn deletion_requested(&self) {
-        self.work.cancel.cancelled().await;
+    /// Returns when a deletion, or a change to a mirror, waits for this to be dropped.
+    pub async fn recalled(&self) {
+        self.work.cancel.run_until_cancelled(self.recall.cancelled()).await;
     }
 }
 
@@ -123,13 +132,26 @@ impl Volumes {
             complete: Mutex::new(complete.collect()),
             receivers: Semaphore::new(RECEIVERS_MAX),
         }));
+        let (mirrored, copies): (Vec<_>, _) =
+            copies.into_iter().partition(|it| volumes.folder(it).is_mirrored());
+        for copy in mirrored {
+            let replica = volumes.replica(&copy, Weak::new());
+            let state = spawn_blocking(move || replica.state(None)).await.unwrap_or_default();
+            volumes.report(VolumeEvent::Mirrored { copy: copy.clone(), state }).await;
+            volumes.wish(&copy, Wish::Unknown);
+        }
         volumes.report(VolumeEvent::Found { copies }).await;
-        supervise("volume-usage", Arc::downgrade(&volumes.0), watch);
+        supervise("volume-usage", Arc::downgrade(&volumes.0), watch_usage);
         Ok(volumes)
     }
 
     /// Never blocks.
     pub(crate) fn order(&self, order: VolumeOrder) {
+        match order {
+            VolumeOrder::Mirror { copy, order } => return self.wish(&copy, Wish::Mirrored(order)),
+            VolumeOrder::Unmirror { copy } => return self.wish(&copy, Wish::Plain),
+            _ => {}
+        }
         let (copy, mut work) = (order.copy().clone(), self.work(order.copy()));
         if locked(&work.orders).contains(&order) {
             return;
@@ -163,6 +185,31 @@ impl Volumes {
         });
     }
 
+    /// One task follows all wishes for a copy, so a later one is never overtaken.
+    fn wish(&self, copy: &VolumeCopy, wish: Wish) {
+        let work = self.work(copy);
+        let begin = || {
+            let (wishes, replica) =
+                (watch::Sender::new(wish), self.replica(copy, Arc::downgrade(&work)));
+            let state =
+                (Arc::new(replica), wishes.subscribe(), self.0.events.clone(), Arc::clone(&work));
+            supervise("volume-mirror", state, |(replica, wishes, events, work)| async move {
+                let _running = work.running.read().await;
+                replica.follow(wishes, events, work.cancel.clone()).await;
+            });
+            wishes
+        };
+        work.wishes.get_or_init(begin).send_replace(wish);
+        locked(&self.0.complete).entry(copy.clone()).or_default();
+    }
+
+    fn replica(&self, copy: &VolumeCopy, work: Weak<Work>) -> Replica {
+        let recall = move || {
+            work.upgrade().inspect(|it| std::mem::take(&mut *locked(&it.recall)).cancel());
+        };
+        Replica::new(copy.clone(), self.folder(copy), &self.0.config.runs, recall)
+    }
+
     async fn carry_out(&self, order: VolumeOrder, work: &Work) -> io::Result<VolumeEvent> {
         match order {
             VolumeOrder::Create { copy, size_bytes, snapshot } => {
@@ -176,14 +223,20 @@ impl Volumes {
                 Ok(VolumeEvent::Sent { copy })
             }
             VolumeOrder::Delete { copy } => {
-                let folder = self.folder(&copy);
+                let (folder, replica) = (self.folder(&copy), self.replica(&copy, Weak::new()));
                 blocking(move || {
+                    if folder.is_mirrored() {
+                        replica.release()?;
+                    }
                     let _lock = folder.lock_file().exists().then(|| lock(&folder)).transpose()?;
                     folder.delete()
                 })
                 .await?;
                 locked(&self.0.complete).remove(&copy);
                 Ok(VolumeEvent::Deleted { copy })
+            }
+            VolumeOrder::Mirror { .. } | VolumeOrder::Unmirror { .. } => {
+                unreachable!("they become wishes")
             }
         }
     }
@@ -262,7 +315,7 @@ impl Volumes {
             Ok(())
         };
         let cancelling = async {
-            held.deletion_requested().await;
+            held.recalled().await;
             cancel.cancel();
             std::future::pending().await
         };
@@ -356,8 +409,9 @@ impl Volumes {
             }
             return Err(io::Error::other(RuntimeError::VolumeMissing(copy.clone())));
         }
+        let recall = locked(&work.recall).clone();
         let folder = blocking(move || folder.data()).await?;
-        Ok(HeldCopy { folder, work, _running: running })
+        Ok(HeldCopy { folder, work, recall, _running: running })
     }
 
     /// What was measured last. It costs nothing.
@@ -373,7 +427,13 @@ impl Volumes {
     }
 
     async fn measure(&self, copy: VolumeCopy, last: Option<Measurement>) -> io::Result<()> {
-        let (_held, folder) = (self.hold(&copy).await?, self.folder(&copy));
+        let folder = self.folder(&copy);
+        // A mirror that is being created has no folder yet.
+        let is_followed = self.work(&copy).wishes.get().is_some();
+        if is_followed && !folder.exists()? || folder.is_mirrored() && !folder.is_mounted()? {
+            return Ok(());
+        }
+        let _held = self.hold(&copy).await?;
         let now = blocking(move || measure(&folder, last)).await?;
         locked(&self.0.complete).entry(copy.clone()).or_default().usage = Some(now);
         if now.is_full != last.is_some_and(|it| it.is_full) {
@@ -469,18 +529,13 @@ fn receive_into(
     })
 }
 
-fn random_number() -> u128 {
-    let random = || u128::from(RandomState::new().hash_one(()));
-    random() << 64 | random()
-}
-
 fn lock(folder: &CopyFolder) -> io::Result<CopyLock> {
     let lock = CopyLock::take(&folder.lock_file(), false, LOCK_TIME_MAX)?;
     lock.ok_or_else(|| io::Error::other("an instance still uses the volume"))
 }
 
 /// Runs as long as the store exists.
-async fn watch(store: Weak<Store>) {
+async fn watch_usage(store: Weak<Store>) {
     let mut failing = Vec::new();
     loop {
         tokio::time::sleep(WATCH_INTERVAL).await;
@@ -513,16 +568,7 @@ fn measure(folder: &CopyFolder, last: Option<Measurement>) -> io::Result<Measure
         Some(last) if started_at < last.valid_until => (last.used_bytes, last.valid_until),
         _ => (tree_bytes(&data)?, started_at + started_at.elapsed() * MEASURING_SHARE),
     };
-    let is_own_size_used = folder.record()?.size_bytes.is_some_and(|it| is_full(used_bytes, it));
+    let size_bytes = folder.record()?.size_bytes.filter(|_| !folder.has_file_system());
+    let is_own_size_used = size_bytes.is_some_and(|it| is_full(used_bytes, it));
     Ok(Measurement { used_bytes, is_full: is_disk_full || is_own_size_used, valid_until })
-}
-
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> io::Result<T> {
-    spawn_blocking(work).await?
-}
-
-fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }

@@ -10,6 +10,7 @@
 //! | `rollouts` | `rollout` |
 //! | `quotas` | `quota` |
 //! | `volumes` | `volumes` |
+//! | `mirrors` | `mirror` of each volume, and which of its two copies is the present one |
 //! | `spreading` | none: it asks `replicas` for one move at a time |
 //! | `replicas` | which slots are filled, through [`Slots`] |
 //! | `jobs` | the attempts of runs |
@@ -18,6 +19,7 @@ mod autoscaling;
 mod global;
 mod interface;
 mod jobs;
+mod mirrors;
 mod projects;
 pub(crate) mod quotas;
 pub(crate) mod replicas;
@@ -51,6 +53,7 @@ impl Controllers {
             Box::new(rollouts::Rollouts::default()),
             Box::new(quotas::QuotaOwner::new(slots.system.clone(), slots.seed())),
             Box::new(volumes::VolumeOwner::new(slots.system.clone(), slots.seed())),
+            Box::new(mirrors::Mirrors::new(slots.seed())),
             Box::new(stranded::StrandedInstances::default()),
             Box::new(spreading::Spreading::default()),
             Box::new(replicas::Replicas::new(&slots.assignment)),

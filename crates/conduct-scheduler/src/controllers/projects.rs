@@ -288,7 +288,15 @@ impl Projects {
             planned(slots, goal.release);
         }
         note_starts_with_other_secrets(slots);
-        for goal in self.free_goals(slots, &goals) {
+        let mut free = self.free_goals(slots, &goals);
+        // A numbered replica that is down begins before the rollouts of the others, which wait for it.
+        free.sort_by_key(|it| {
+            let own = &slots.requested[&it.release].requirements;
+            let mut releases =
+                slots.requested.iter().filter(|(_, it)| it.requirements.name == own.name);
+            own.spread.is_numbered && releases.any(|(id, _)| count_ready(slots, cluster, *id) > 0)
+        });
+        for goal in free {
             begin_service(slots, cluster, goal);
         }
         for goal in &goals {
@@ -702,6 +710,16 @@ fn begin_service(slots: &mut Slots, cluster: &ClusterView, goal: &Goal) {
     if let Some(step) = project(slots).step()
         && (rolled.is_some() || step.request.service == *desired.requirements.name)
     {
+        return;
+    }
+    // One that is missing and one that is replaced would cost three replicas their majority.
+    let spread = &desired.requirements.spread;
+    let is_awaited = |(id, it): (&BundleId, &Desired)| {
+        it.requirements.name != desired.requirements.name
+            && it.requirements.spread.group == spread.group
+            && progress(slots, *id) == Progress::Starting
+    };
+    if rolled.is_some() && spread.is_numbered && slots.requested.iter().any(is_awaited) {
         return;
     }
     for other in others {

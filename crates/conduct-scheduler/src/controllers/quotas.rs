@@ -32,6 +32,7 @@ impl Shares {
         }
         for (name, volume) in assignment.volumes.iter().filter(|(_, it)| it.future().is_some()) {
             let next = volume.operation.as_ref().and_then(|it| it.size_bytes);
+            let next = next.max(volume.mirror.as_ref().and_then(|it| it.next_size_bytes));
             held.volumes.insert(name.clone(), volume.size_bytes.max(next).unwrap_or(0));
         }
         held

@@ -19,8 +19,8 @@ use conduct_model::{
 
 use super::interface::{Controller, Effect};
 use crate::assignment::{
-    Assigned, Assignment, DesiredState, Location, Operation, OperationKind, Phase, SlotId,
-    StopReason, Version, Volume, VolumeDecision, VolumeFailure, mix,
+    Assigned, Assignment, DesiredState, Location, Mirror, Operation, OperationKind, Phase, SlotId,
+    Standing, StopReason, Switch, Version, Volume, VolumeDecision, VolumeFailure, mix,
 };
 use crate::cluster_view::{ClusterView, CopyState, Rejection, VolumeOrder};
 use crate::explain::{Decision, DecisionEvent};
@@ -28,44 +28,62 @@ use crate::placement::place_volumes;
 use crate::quotas::Excess;
 use crate::requests::{Requests, VolumeAction, VolumeRequests};
 use crate::slots::{REPEAT_SPAN, Slots};
-use crate::volume_access::{declared_size, uncreated, unknown_copy, users};
+use crate::volume_access::{declared_size, group, uncreated, unknown_copy, users};
 
 /// How long a node that could not create a volume is not asked again.
 const VOLUME_FAILURE_SPAN: Span = Span::secs(20);
-
-/// The volume and all that must be on the same node, because bundles use them together.
-fn group(desired: &DesiredState, name: &VolumeName) -> BTreeSet<VolumeName> {
-    let (mut group, mut open) = (BTreeSet::new(), vec![name]);
-    while let Some(name) = open.pop() {
-        if group.insert(name.clone()) {
-            let volumes = users(desired, name).into_iter().map(|(_, it)| &it.requirements.volumes);
-            open.extend(volumes.flatten().map(|it| &it.name));
-        }
-    }
-    group
-}
 
 /// What an owner remembers of its volumes beyond the assignment.
 #[derive(Clone, Debug)]
 pub(crate) struct VolumeOwner {
     system: SystemName,
     pub(crate) requests: VolumeRequests,
-    /// The number of the decision that last changed a volume: orders wait until that is confirmed.
-    last_decision: u64,
     /// The source of nonces and revisions.
     random: u64,
-    /// Sizes to which this owner has tried to grow volumes.
-    tried_sizes: BTreeSet<(VolumeName, u64)>,
+    /// Sizes to which this owner has tried to grow volumes, and whether they were mirrored then.
+    tried_sizes: BTreeSet<(VolumeName, u64, bool)>,
     /// The present copy of each volume when it was last reported, and whether it was full.
     observed: BTreeMap<VolumeName, (Location, bool)>,
-    /// The orders that were sent last, and when.
+    orders: Repeater,
+}
+
+/// Sends orders for volumes once a quorum has all decisions about them, and again until they are obeyed.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Repeater {
     sent: Option<(Vec<(NodeKey, VolumeOrder)>, Time)>,
+}
+
+impl Repeater {
+    pub(super) fn send(
+        &mut self,
+        slots: &Slots,
+        cluster: &ClusterView,
+        confirmed: Version,
+        orders: impl FnOnce() -> Vec<(NodeKey, VolumeOrder)>,
+    ) -> Vec<Effect> {
+        if slots.volumes_decided > confirmed.sequence {
+            return Vec::new();
+        }
+        let mut orders = orders();
+        orders.retain(|(node, _)| cluster.is_reachable(node));
+        let is_recent =
+            |(sent, at): &(_, Time)| *sent == orders && slots.now.since(*at) < REPEAT_SPAN;
+        if self.sent.as_ref().is_some_and(is_recent) {
+            return Vec::new();
+        }
+        self.sent = (!orders.is_empty()).then(|| (orders.clone(), slots.now));
+        orders.into_iter().map(|(node, order)| Effect::Volume(node, confirmed, order)).collect()
+    }
+
+    pub(super) fn due(&self) -> Option<Time> {
+        self.sent.as_ref().map(|(_, at)| *at + REPEAT_SPAN)
+    }
 }
 
 /// What follows from a step.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct VolumeChanges {
-    pub(crate) events: Vec<(VolumeId, VolumeDecision)>,
+    pub(crate) events: Vec<(VolumeName, VolumeDecision)>,
     pub(crate) stops: BTreeSet<SlotId>,
     /// Nodes that could not create a volume, with the bundles that need it.
     pub(crate) rejections: Vec<(BundleId, NodeKey, Rejection)>,
@@ -144,7 +162,7 @@ impl VolumeStep<'_> {
         let volume = self.volume(name).clone();
         match (action, &volume.operation) {
             (VolumeAction::Cancel, Some(it)) => self.abort(it.target, &VolumeFailure::Cancelled),
-            (VolumeAction::Cancel, None) => {}
+            (VolumeAction::Cancel, None) => self.cancel_switch(name),
             (_, Some(_)) => return Err(VolumeFailure::Busy(name.clone())),
             (VolumeAction::Create { .. }, _) if volume.present.is_some() => {
                 return Err(VolumeFailure::Exists);
@@ -161,6 +179,9 @@ impl VolumeStep<'_> {
             (VolumeAction::AwaitRestore, _) => {
                 self.volume(name).awaits_restore = volume.present.is_none();
             }
+            (VolumeAction::Move { node, size_bytes }, _) if volume.mirror.is_some() => {
+                self.change_mirrored(name, node, size_bytes)?;
+            }
             (VolumeAction::Move { node, size_bytes }, _) => {
                 self.begin_move(name, node, size_bytes)?;
             }
@@ -175,7 +196,11 @@ impl VolumeStep<'_> {
                 );
             }
             (VolumeAction::DeleteCopy(epoch), _) => {
-                self.other_copy(name, epoch)?;
+                let mirror = self.volume(name).mirror.as_mut();
+                match mirror.filter(|it| it.copy.is_some_and(|it| it.epoch == epoch)) {
+                    Some(mirror) => _ = mirror.take_copy(),
+                    None => _ = self.other_copy(name, epoch)?,
+                }
                 self.make_obsolete(name, epoch);
                 self.publish(name, VolumeDecision::CopyDeleted(epoch));
             }
@@ -187,6 +212,56 @@ impl VolumeStep<'_> {
             (VolumeAction::Abandon, _) => self.remove(name, None)?,
         }
         Ok(())
+    }
+
+    /// `mirrors.rs` carries it out. Without a node and a size, the copies change places.
+    fn change_mirrored(
+        &mut self,
+        name: &VolumeName,
+        node: Option<NodeKey>,
+        size_bytes: Option<u64>,
+    ) -> Result<(), VolumeFailure> {
+        let Volume { present: Some(present), size_bytes: size, mirror: Some(mirror), .. } =
+            self.assignment.volumes[name].clone()
+        else {
+            return Err(VolumeFailure::NotCreated);
+        };
+        if mirror.switch.is_some() || mirror.next_size_bytes.is_some() {
+            return Err(VolumeFailure::Busy(name.clone()));
+        } else if size_bytes.is_some() && size_bytes < size {
+            return Err(VolumeFailure::Shrinks);
+        } else if self.cluster.is_gone(&present.node) {
+            return Err(VolumeFailure::NodeDown(present.node));
+        }
+        let to = match (node, mirror.copy) {
+            (Some(node), _) | (None, Some(Location { node, .. })) => node,
+            (None, None) => return Err(VolumeFailure::NoNode(Vec::new())),
+        };
+        self.volume(name).mirror = Some(Mirror {
+            switch: (to != present.node).then_some(Switch { to, is_final: false }),
+            next_size_bytes: size_bytes.filter(|_| size_bytes > size),
+            ..mirror
+        });
+        Ok(())
+    }
+
+    fn cancel_switch(&mut self, name: &VolumeName) {
+        for member in group(self.desired, name) {
+            let mirror = self.assignment.volumes.get_mut(&member).and_then(|it| it.mirror.as_mut());
+            if mirror.and_then(|it| it.switch.take()).is_some() {
+                self.fail(&member, VolumeFailure::Cancelled);
+            }
+        }
+    }
+
+    /// The present copy is given up. Its mirror is kept like it, unless that would be the same data twice.
+    fn give_up_mirror(&mut self, name: &VolumeName, next: Option<Location>) {
+        let volume = self.volume(name);
+        let (present, copy) = (volume.present, volume.mirror.take().and_then(|it| it.copy));
+        let is_there = |it| self.cluster.has_complete(it, &self.owner.system, name);
+        if let Some(copy) = copy.filter(|it| Some(*it) != next && present.is_some_and(is_there)) {
+            self.make_obsolete(name, copy.epoch);
+        }
     }
 
     /// A complete copy that is not the present one.
@@ -234,7 +309,7 @@ impl VolumeStep<'_> {
         let (mut sizes, mut excluded) = (BTreeMap::new(), Vec::new());
         for member in group(self.desired, name) {
             let Some(volume) = self.assignment.volumes.get(&member) else { continue };
-            if volume.operation.is_some() {
+            if volume.operation.is_some() || volume.mirror.is_some() {
                 return Err(VolumeFailure::Busy(member));
             }
             // The new copy would get a higher number, and hide the other one.
@@ -265,7 +340,8 @@ impl VolumeStep<'_> {
         Ok(())
     }
 
-    /// A volume grows by a move on its own node, when a running bundle declares a larger size.
+    /// A volume grows when a running bundle declares a larger size: by a move on its own node, unless it is
+    /// mirrored.
     fn grow(&mut self) {
         let running = self.desired.values().filter(|it| it.scale > 0);
         for VolumeUse { name, size_bytes, .. } in running.flat_map(|it| &it.requirements.volumes) {
@@ -276,9 +352,15 @@ impl VolumeStep<'_> {
                 && self.assignment.has_share_for(name, Some(size))
                 && self.cluster.has_complete(present, &self.owner.system, name)
                 && unknown_copy(self.cluster, (&self.owner.system, name), Some(volume)).is_none()
-                && self.owner.tried_sizes.insert((name.clone(), size))
+                && let Some(state) = self.cluster.copy(present, &self.owner.system, name)
+                && state.mirrored().is_some() == volume.mirror.is_some()
+                && self.owner.tried_sizes.insert((name.clone(), size, volume.mirror.is_some()))
             {
-                self.begin(&OperationKind::Move, present.node, [(name.clone(), Some(size))].into());
+                let sizes = [(name.clone(), Some(size))].into();
+                match &mut self.volume(name).mirror {
+                    Some(it) => it.next_size_bytes = it.next_size_bytes.max(Some(size)),
+                    None => _ = self.begin(&OperationKind::Move, present.node, sizes),
+                }
             }
         }
     }
@@ -296,11 +378,14 @@ impl VolumeStep<'_> {
             let known = self.desired.get(&bundle).map(|it| Arc::clone(&it.requirements.name));
             return Err(VolumeFailure::Stopping(known.unwrap_or_else(|| bundle.short().into())));
         }
-        match deleted {
-            Some(copy) => self.make_obsolete(name, copy.epoch),
-            None => self.keep_earlier_copies(name),
+        if let Some(copy) = deleted {
+            self.make_obsolete(name, copy.epoch);
+            self.give_up_mirror(name, None);
+        } else {
+            self.keep_earlier_copies(name);
         }
         let volume = self.volume(name);
+        volume.mirror = None;
         (volume.present, volume.size_bytes, volume.awaits_restore) = (None, None, false);
         self.publish(name, VolumeDecision::Removed);
         Ok(())
@@ -337,11 +422,7 @@ impl VolumeStep<'_> {
     }
 
     fn highest_number(&self, name: &VolumeName) -> u32 {
-        let volume = self.assignment.volumes.get(name);
-        let present = volume.and_then(|it| it.present);
-        let reported = self.cluster.believed_copies((&self.owner.system, name), present);
-        let numbers = reported.map(|(it, _)| it.epoch.number);
-        numbers.chain(volume.map(|it| it.last_number)).max().unwrap_or(0)
+        highest_number(self.cluster, (&self.owner.system, name), self.assignment.volumes.get(name))
     }
 
     /// The volumes of one operation. They finish together or not at all.
@@ -408,18 +489,7 @@ impl VolumeStep<'_> {
     }
 
     fn stop_users(&mut self, name: &VolumeName) {
-        let stops = self.instances_using(name).filter(|(id, assigned)| {
-            let requirements = self.desired.get(&id.bundle).map(|it| &it.requirements);
-            // A job that was stopped would run twice, so the operation waits for its end.
-            // One without a lease never ends on a node that is gone.
-            let is_job = requirements.is_some_and(|it| {
-                it.restart == Restart::Never
-                    && !(it.keeps_running && self.cluster.is_gone(&assigned.node))
-            });
-            !assigned.is_stopping() && (!is_job || assigned.phase == Phase::Pending)
-        });
-        let stops: Vec<SlotId> = stops.map(|(id, _)| id).collect();
-        self.changes.stops.extend(stops);
+        self.changes.stops.extend(stoppable(self.cluster, (self.desired, self.assignment), name));
     }
 
     fn finish(&mut self, target: Location) {
@@ -427,6 +497,7 @@ impl VolumeStep<'_> {
         for (name, Operation { kind, size_bytes, .. }) in self.members(target) {
             if kind != OperationKind::Move {
                 self.keep_earlier_copies(&name);
+                self.give_up_mirror(&name, Some(target));
             }
             let volume = self.volume(&name);
             (volume.operation, volume.size_bytes, volume.awaits_restore) =
@@ -458,16 +529,9 @@ impl VolumeStep<'_> {
     }
 
     fn make_obsolete(&mut self, name: &VolumeName, epoch: VolumeEpoch) {
-        let reported = self.cluster.copies(&self.owner.system, name).map(|(it, _)| it.epoch);
-        let reported: Vec<VolumeEpoch> = reported.collect();
-        let volume = self.volume(name);
-        volume.last_number = volume.last_number.max(epoch.number);
-        volume.obsolete.retain(|it| *it != epoch);
-        if volume.obsolete.len() >= Volume::OBSOLETE_MAX {
-            let deleted = volume.obsolete.iter().position(|it| !reported.contains(it));
-            volume.obsolete.remove(deleted.unwrap_or(0));
+        if let Some(volume) = self.assignment.volumes.get_mut(name) {
+            make_obsolete(self.cluster, (&self.owner.system, name), volume, epoch);
         }
-        volume.obsolete.push(epoch);
     }
 
     /// The present copy is given up, and may be lost. Then what a move has left on a node that was away
@@ -493,7 +557,7 @@ impl VolumeStep<'_> {
     }
 
     fn publish(&mut self, name: &VolumeName, decision: VolumeDecision) {
-        self.changes.events.push((self.owner.id(name), decision));
+        self.changes.events.push((name.clone(), decision));
     }
 }
 
@@ -533,8 +597,76 @@ fn requested_size(
     Some(size.or(declared_size(desired, name)).unwrap_or(0))
 }
 
+pub(super) fn highest_number(
+    cluster: &ClusterView,
+    id: (&SystemName, &VolumeName),
+    volume: Option<&Volume>,
+) -> u32 {
+    let reported = cluster.believed_copies(id, volume.and_then(|it| it.present));
+    let numbers = reported.map(|(it, _)| it.epoch.number);
+    numbers.chain(volume.map(|it| it.last_number)).max().unwrap_or(0)
+}
+
+pub(super) fn make_obsolete(
+    cluster: &ClusterView,
+    (system, name): (&SystemName, &VolumeName),
+    volume: &mut Volume,
+    epoch: VolumeEpoch,
+) {
+    let reported: Vec<VolumeEpoch> = cluster.copies(system, name).map(|(it, _)| it.epoch).collect();
+    volume.last_number = volume.last_number.max(epoch.number);
+    volume.obsolete.retain(|it| *it != epoch);
+    if volume.obsolete.len() >= Volume::OBSOLETE_MAX {
+        let deleted = volume.obsolete.iter().position(|it| !reported.contains(it));
+        volume.obsolete.remove(deleted.unwrap_or(0));
+    }
+    volume.obsolete.push(epoch);
+}
+
+/// The users of a volume that have to be stopped before it can change.
+fn stoppable(
+    cluster: &ClusterView,
+    (desired, assignment): (&DesiredState, &Assignment),
+    name: &VolumeName,
+) -> Vec<SlotId> {
+    let stops = instances_using(desired, assignment, name).filter(|(id, assigned)| {
+        let requirements = desired.get(&id.bundle).map(|it| &it.requirements);
+        // A job that was stopped would run twice, so the operation waits for its end.
+        // One without a lease never ends on a node that is gone.
+        let is_job = requirements.is_some_and(|it| {
+            it.restart == Restart::Never && !(it.keeps_running && cluster.is_gone(&assigned.node))
+        });
+        !assigned.is_stopping() && (!is_job || assigned.phase == Phase::Pending)
+    });
+    stops.map(|(id, _)| id).collect()
+}
+
+/// Returns whether all have ended.
+pub(super) fn stop_users(slots: &mut Slots, cluster: &ClusterView, name: &VolumeName) -> bool {
+    for id in stoppable(cluster, (&slots.desired, &slots.assignment), name) {
+        slots.stop(id, StopReason::VolumeChanges);
+    }
+    instances_using(&slots.desired, &slots.assignment, name).next().is_none()
+}
+
+/// Makes what has changed since `before` part of the next proposal.
+pub(super) fn note_decision(slots: &mut Slots, before: &BTreeMap<VolumeName, Volume>) {
+    if slots.assignment.volumes != *before {
+        (slots.has_changed, slots.replan) = (true, true);
+        slots.volumes_decided = slots.next_version.sequence;
+    }
+}
+
+/// People look for it in the events of the bundle.
+pub(super) fn publish(slots: &mut Slots, name: &VolumeName, decision: VolumeDecision) {
+    let bundle = users(&slots.desired, name).first().map(|(bundle, _)| *bundle);
+    let volume = VolumeId { system: slots.system.clone(), name: name.clone() };
+    let decision = Decision::Volume(volume, decision);
+    slots.events.push(DecisionEvent { bundle, instance: None, decision });
+}
+
 /// The instances that may write to a volume.
-fn instances_using<'a>(
+pub(super) fn instances_using<'a>(
     desired: &'a DesiredState,
     assignment: &'a Assignment,
     name: &VolumeName,
@@ -569,15 +701,15 @@ impl Controller for VolumeOwner {
     }
 
     fn act(&mut self, slots: &Slots, cluster: &ClusterView, confirmed: Version) -> Vec<Effect> {
-        if self.last_decision > confirmed.sequence {
-            return Vec::new();
-        }
-        let orders = self.orders(slots.now, cluster, (&slots.desired, &slots.assignment));
-        orders.into_iter().map(|(node, order)| Effect::Volume(node, confirmed, order)).collect()
+        let mut repeater = std::mem::take(&mut self.orders);
+        let orders = || self.orders(cluster, (&slots.desired, &slots.assignment));
+        let effects = repeater.send(slots, cluster, confirmed, orders);
+        self.orders = repeater;
+        effects
     }
 
     fn due(&self, slots: &Slots, _: &ClusterView) -> Option<Time> {
-        slots.next_of(self.sent.as_ref().map(|(_, at)| *at + REPEAT_SPAN))
+        slots.next_of(self.orders.due())
     }
 }
 
@@ -615,20 +747,9 @@ impl VolumeOwner {
         };
         volumes.run(creations);
         let VolumeChanges { events, stops, rejections } = volumes.changes;
-        if slots.assignment.volumes != before {
-            (slots.has_changed, slots.replan) = (true, true);
-            self.last_decision = slots.next_version.sequence;
-        }
-        for (volume, decision) in events {
-            // People look for it in the events of the bundle.
-            let mut users = slots
-                .desired
-                .iter()
-                .filter(|(_, it)| it.requirements.volume(&volume.name).is_some());
-            let running = users.clone().find(|(_, it)| it.scale > 0);
-            let bundle = running.or(users.next()).map(|(bundle, _)| *bundle);
-            let decision = Decision::Volume(volume, decision);
-            slots.events.push(DecisionEvent { bundle, instance: None, decision });
+        note_decision(slots, &before);
+        for (name, decision) in events {
+            publish(slots, &name, decision);
         }
         for id in stops {
             slots.stop(id, StopReason::VolumeChanges);
@@ -644,17 +765,8 @@ impl VolumeOwner {
 
     /// No other owner may have the same `seed`.
     pub(crate) fn new(system: SystemName, seed: u64) -> VolumeOwner {
-        let (requests, tried_sizes) = (VolumeRequests::new(), BTreeSet::new());
-        let (observed, last_decision) = (BTreeMap::new(), 0);
-        VolumeOwner {
-            system,
-            requests,
-            last_decision,
-            random: seed,
-            tried_sizes,
-            observed,
-            sent: None,
-        }
+        let (requests, tried_sizes, observed, orders) = Default::default();
+        VolumeOwner { system, requests, random: seed, tried_sizes, observed, orders }
     }
 
     /// The volumes that have got room or another copy since the last call.
@@ -667,8 +779,9 @@ impl VolumeOwner {
         let mut repaired = Vec::new();
         for (name, volume) in &assignment.volumes {
             if let Some(copy) = volume.present
-                && let Some(&CopyState::Complete { is_full }) =
-                    cluster.copy(copy, &self.system, name)
+                && let Some(state) = cluster.copy(copy, &self.system, name)
+                && state.is_whole()
+                && let is_full = state.is_full()
                 && let Some((before, was_full)) =
                     self.observed.insert(name.clone(), (copy, is_full))
                 && (copy != before || was_full && !is_full)
@@ -688,10 +801,8 @@ impl VolumeOwner {
         VolumeId { system: self.system.clone(), name: name.clone() }
     }
 
-    /// The orders to send now. A quorum must have all decisions about volumes.
-    pub(crate) fn orders(
-        &mut self,
-        now: Time,
+    fn orders(
+        &self,
         cluster: &ClusterView,
         (desired, assignment): (&DesiredState, &Assignment),
     ) -> Vec<(NodeKey, VolumeOrder)> {
@@ -703,12 +814,6 @@ impl VolumeOwner {
                 orders.extend(self.next_order(cluster, name, volume));
             }
         }
-        orders.retain(|(node, _)| cluster.is_reachable(node));
-        let is_recent = |(sent, at): &(_, Time)| *sent == orders && now.since(*at) < REPEAT_SPAN;
-        if self.sent.as_ref().is_some_and(is_recent) {
-            return Vec::new();
-        }
-        self.sent = (!orders.is_empty()).then(|| (orders.clone(), now));
         orders
     }
 
@@ -749,10 +854,13 @@ impl VolumeOwner {
         volume: &Volume,
     ) -> Vec<(NodeKey, VolumeOrder)> {
         // An obsolete copy is better than none.
-        let is_safe = volume.present.is_none_or(|it| cluster.has_complete(it, &self.system, name));
+        let second = volume.mirror.as_ref().and_then(|it| Some((it.copy?, it.standing)));
+        let is_safe = volume.present.is_none_or(|it| cluster.has_complete(it, &self.system, name))
+            && second.is_none_or(|(_, standing)| standing == Standing::Current);
         let target = volume.operation.as_ref().map(|it| it.target.epoch);
         let unneeded = cluster.copies(&self.system, name).filter(|(copy, state)| match state {
-            CopyState::Complete { .. } => is_safe && volume.obsolete.contains(&copy.epoch),
+            _ if state.is_complete() => is_safe && volume.obsolete.contains(&copy.epoch),
+            _ if second.is_some_and(|(it, _)| it == *copy) => false,
             CopyState::Deleting => false,
             _ => Some(*copy) != volume.present && Some(copy.epoch) != target,
         });
@@ -762,7 +870,9 @@ impl VolumeOwner {
             let mut all = cluster.copies(&self.system, name);
             let has_arrived = matches!(state, CopyState::Sent { .. })
                 && all.any(|(it, state)| it.epoch == copy.epoch && state.is_complete());
+            // Without its primary, an incomplete mirror stays so.
             has_arrived
+                || state.mirrored().is_some() && copy.epoch.number <= volume.last_number
                 || volume.obsolete.contains(&copy.epoch)
                 || volume.present.is_some_and(|it| it.epoch == copy.epoch)
         };

@@ -41,8 +41,8 @@ export function Losses({ nodes }) {
         ...loss.stopped.map((service) => `${name(service)} stops`),
         ...loss.interrupted.map((service) => `${name(service)} is interrupted`),
       ], "none stops") },
-      { title: "Data", cell: (loss) => lines(loss.volumes.map(({ id, snapshotAt }) =>
-        `${name(id)} loses ${snapshotAt ? `the writes since its snapshot, ${ago(snapshotAt)}` : "all its data"}`), "none is lost") },
+      { title: "Data", cell: (loss) => lines(loss.volumes.map(({ id, snapshotAt, keptOn }) =>
+        keptOn ? `${name(id)} goes on with its copy on ${keptOn}` : `${name(id)} loses ${snapshotAt ? `the writes since its snapshot, ${ago(snapshotAt)}` : "all its data"}`), "none is lost") },
     ])}
     ${more}
   <//>`;

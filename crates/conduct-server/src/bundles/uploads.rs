@@ -497,6 +497,7 @@ fn descriptor(conf: &Conf, annotation_paths: &[String]) -> Descriptor {
         can_overlap: conf.can_overlap(),
         burst: crate::access::quotas::burst(conf),
         hostnames: conf.hostnames.iter().map(ToString::to_string).collect(),
+        checked_names: conf.checked_names().iter().map(ToString::to_string).collect(),
         networking: conf.networking.clone(),
         has_own_network: conf::wants_own_network(conf),
         conf_digest: None,

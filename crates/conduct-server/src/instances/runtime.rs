@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::path::Path;
+use std::sync::Arc;
 use std::thread::available_parallelism;
 use std::time::Duration;
 
@@ -11,8 +12,8 @@ use conduct_net::Net;
 use conduct_node::runtime::RuntimeEvent;
 use conduct_node::{ComponentKind, Duty};
 use conduct_runtime::{
-    Hook, IsolationPolicy, Plan, RuntimeConfig, Service, can_run, detect_component_support,
-    test_isolation,
+    Hook, IsolationPolicy, NetworkMode, Plan, RuntimeConfig, Service, can_run,
+    detect_component_support, test_isolation, test_mirrors,
 };
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
@@ -126,7 +127,16 @@ pub(crate) fn component_kinds(settings: &Settings) -> BTreeSet<ComponentKind> {
     for note in found.warnings {
         tracing::warn!("{note}");
     }
-    KINDS.iter().filter(|(it, _)| found.kinds.contains(it)).map(|(_, kind)| *kind).collect()
+    let kinds = KINDS.iter().filter(|(it, _)| found.kinds.contains(it)).map(|(_, kind)| *kind);
+    kinds.chain(mirror_gap(settings).is_none().then_some(ComponentKind::Mirror)).collect()
+}
+
+/// Why this node can keep no copy of a mirrored volume.
+pub fn mirror_gap(settings: &Settings) -> Option<String> {
+    match settings.network_mode {
+        NetworkMode::Host => Some("conduct.network.mode is host, so it has no tunnel".to_owned()),
+        _ => test_mirrors().err(),
+    }
 }
 
 /// Tells the node of programs that are installed or started later, such as a Docker engine after a
@@ -136,13 +146,18 @@ pub(crate) async fn wait_for_missing_kinds(
     mut known: BTreeSet<ComponentKind>,
     events: mpsc::Sender<RuntimeEvent>,
 ) {
-    while known.len() < KINDS.len() {
+    let all = KINDS.map(|(it, kind)| (Some(it), kind)).into_iter();
+    let (all, settings) = (all.chain([(None, ComponentKind::Mirror)]), Arc::new(settings));
+    while known.len() < all.clone().count() {
         tokio::time::sleep(KINDS_CHECK_INTERVAL).await;
-        for (name, kind) in KINDS {
-            let (runc, docker) = (settings.runc.clone(), settings.docker.clone());
-            let check = move || can_run(name, &runc, &docker);
+        for (component, kind) in all.clone() {
+            let settings = Arc::clone(&settings);
+            let check = move || match component {
+                Some(component) => can_run(component, &settings.runc, &settings.docker),
+                None => mirror_gap(&settings).is_none(),
+            };
             if !known.contains(&kind) && spawn_blocking(check).await.is_ok_and(|works| works) {
-                tracing::info!(kind = name.as_str(), "this node can run such components now");
+                tracing::info!(?kind, "this node can take such bundles now");
                 known.insert(kind);
                 // Fails only when the daemon ends.
                 let _ = events.send(RuntimeEvent::KindAvailable(kind)).await;

@@ -5,7 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use conduct_api::{NodeLoss, Timestamp, VolumeLoss, paths};
-use conduct_model::{Constraint, NodeKey, Resources, Restart, Roles, Voters};
+use conduct_model::{Constraint, NodeKey, Resources, Restart, Roles, VolumeId, Voters};
 use conduct_node::{Duty, Status, View};
 
 use crate::base::app::{App, host_of};
@@ -13,6 +13,7 @@ use crate::base::caller::{Caller, Role};
 use crate::base::error::ApiError;
 use crate::base::openapi::List;
 use crate::base::route::Route;
+use crate::volumes::mirrors::describe_mirror;
 use crate::volumes::snapshots::status::{NewestSnapshot, answers, interval, newest};
 
 pub(crate) fn routes() -> Vec<Route> {
@@ -100,6 +101,8 @@ struct Service {
     instances: Vec<(NodeKey, bool)>,
     /// `None` if no other node can start it: it has a volume, is a job, or is global.
     replacement: Option<Replacement>,
+    /// The node that has a current mirror of each of its volumes.
+    standby: Option<NodeKey>,
 }
 
 #[derive(Default)]
@@ -113,6 +116,10 @@ struct Replacement {
 struct Volume {
     id: String,
     node: NodeKey,
+    /// The node of its mirror, if that is current.
+    standby: Option<NodeKey>,
+    /// What its mirror is otherwise.
+    mirror: Option<String>,
     newest: Option<NewestSnapshot>,
     /// It is in use, and has not opted out of snapshots.
     wants_snapshots: bool,
@@ -141,6 +148,12 @@ impl Layout {
                 let key = (it.name.clone(), it.system.name.to_string());
                 let service = services.entry(key).or_default();
                 service.instances.push((instance.node, is_kept));
+                let standbys = it.volumes.iter().map(|used| {
+                    let id = VolumeId { system: it.system.name.clone(), name: used.name.clone() };
+                    Some(view.volumes.get(&id)?.current_mirror()?.node)
+                });
+                service.standby =
+                    standbys.reduce(|one, other| one.filter(|_| one == other)).flatten();
                 if service.replacement.is_none()
                     && it.volumes.is_empty()
                     && !is_job
@@ -158,6 +171,8 @@ impl Layout {
             Some(Volume {
                 id: id.to_string(),
                 node: volume.present()?.node,
+                standby: volume.current_mirror().map(|it| it.node),
+                mirror: describe_mirror(view, volume).map(|it| it.to_string()),
                 newest: newest(view, id),
                 wants_snapshots: interval(view, id).is_some(),
             })
@@ -184,12 +199,14 @@ impl Layout {
                 continue;
             }
             let replacement = service.replacement.as_ref().filter(|_| keeps_quorum);
-            match replacement.is_some_and(|it| self.place(it, &is_left, &mut taken)) {
+            let has_standby = keeps_quorum && service.standby.is_some_and(|it| is_left(&it));
+            match has_standby || replacement.is_some_and(|it| self.place(it, &is_left, &mut taken))
+            {
                 true => loss.interrupted.push(name.clone()),
                 false => loss.stopped.push(name.clone()),
             }
         }
-        for Volume { id, node, newest, .. } in &self.volumes {
+        for Volume { id, node, standby, mirror, newest, .. } in &self.volumes {
             let left = newest.as_ref().filter(|it| it.survives(is_left));
             // The snapshot is all that is left of a volume whose node is away.
             let is_last_keeper = !is_left(node)
@@ -197,7 +214,9 @@ impl Layout {
                 && newest.as_ref().is_some_and(|it| it.survives(|node| *node == lost));
             if *node == lost || is_last_keeper {
                 let snapshot_at = left.map(|it| Timestamp(it.taken_at));
-                loss.volumes.push(VolumeLoss { id: id.clone(), snapshot_at });
+                let kept_on = standby.filter(is_left).map(|it| self.nodes[&it].host.clone());
+                let mirror = mirror.clone().filter(|_| kept_on.is_none());
+                loss.volumes.push(VolumeLoss { id: id.clone(), snapshot_at, kept_on, mirror });
             }
         }
         loss
@@ -229,7 +248,8 @@ impl Layout {
             return Vec::new();
         }
         let loss = self.loss(lost);
-        let unsaved = loss.volumes.iter().filter(|it| it.snapshot_at.is_none());
+        let unsaved =
+            loss.volumes.iter().filter(|it| it.snapshot_at.is_none() && it.kept_on.is_none());
         let unsaved: BTreeSet<&String> = unsaved.map(|it| &it.id).collect();
         let applies = |risk: &Risk| match risk {
             Risk::Quorum => !loss.keeps_quorum,
@@ -274,6 +294,7 @@ mod tests {
             self.services.entry((name.to_owned(), String::new())).or_insert(Service {
                 instances: nodes.iter().map(|it| (key(*it), is_kept)).collect(),
                 replacement: Some(Replacement { needs: ONE_CPU, archives, constraints: vec![] }),
+                standby: None,
             })
         }
 
@@ -287,7 +308,8 @@ mod tests {
                 was_in_use: true,
             });
             let (id, node) = (id.to_owned(), key(node));
-            self.volumes.push(Volume { id, node, newest, wants_snapshots: true });
+            let (standby, mirror) = (None, None);
+            self.volumes.push(Volume { id, node, standby, mirror, newest, wants_snapshots: true });
         }
 
         fn summary(&self, lost: u8) -> String {
@@ -308,6 +330,19 @@ mod tests {
         assert_eq!(layout.summary(0), "[db] [] [(data, true)] []");
         assert_eq!(layout.summary(1), "[] [cache] [] []");
         assert_eq!(layout.summary(2), "[] [] [] []");
+    }
+
+    #[test]
+    fn a_current_mirror_keeps_the_data_and_the_service() {
+        let mut layout = cluster(3);
+        let db = layout.run("db", &[0], false);
+        (db.replacement, db.standby) = (None, Some(key(1)));
+        layout.store("data", 0, &[]);
+        assert_eq!(layout.summary(0), "[] [db] [(data, false)] [Data]");
+        layout.volumes[0].standby = Some(key(1));
+        assert_eq!(layout.summary(0), "[] [db] [(data, false)] []");
+        layout.nodes.remove(&key(1));
+        assert_eq!(layout.summary(0), "[db] [] [(data, false)] [Quorum, Data]");
     }
 
     #[test]

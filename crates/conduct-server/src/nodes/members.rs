@@ -284,6 +284,7 @@ async fn agents(app: App) -> Result<List<Agent>, ApiError> {
         .iter()
         .filter(|(_, member)| member.duty.is_some_and(Duty::runs_instances) && !is_gone(member));
     let agent = |(key, member): (&NodeKey, &MemberView)| Agent {
+        has_drbd: member.has_drbd,
         address: Agent::uri(&authority(member), uid(member)),
         roles: member.roles.iter().map(ToString::to_string).collect(),
         observed_by: match is_reachable(member) {

@@ -7,7 +7,7 @@
 use std::collections::{BTreeMap, VecDeque};
 use std::time::Duration;
 
-use conduct_api::{Alert, Timestamp, paths};
+use conduct_api::{Alert, MirrorStatus, Timestamp, paths};
 use conduct_model::Wall;
 use conduct_net::Sender;
 use conduct_node::{Command, Duty, Object, QuarantineReason, Status, View};
@@ -348,6 +348,15 @@ impl Checker {
                 let message = format!("The volume {volume} is nearly full.");
                 own.insert(("VolumeFull", volume), (0, message));
             }
+            if let Some(mirror) = it.mirror.as_ref().filter(|it| it.status != MirrorStatus::Current)
+            {
+                let message = format!("The volume {volume} has one copy. Its mirror: {mirror}.");
+                own.insert(("VolumeDegraded", volume), (300, message));
+            }
+            if it.mirror.as_ref().is_some_and(|it| it.differs) {
+                let message = format!("The two copies of the volume {volume} differ.");
+                own.insert(("CopiesDiffer", volume), (0, message));
+            }
             if it.lacks_restic {
                 let message =
                     format!("The volume {volume} gets no snapshots: install restic on {host}.");
@@ -550,12 +559,15 @@ mod tests {
             readings.add_volume(OwnVolume {
                 snapshot_interval: Some(Span::secs(600)),
                 lacks_restic: is_bad,
+                mirror: is_bad
+                    .then(|| conduct_api::VolumeMirror { differs: true, ..Default::default() }),
                 ..volume("never")
             });
             readings
         });
         let expected = [
             ("CertificateEnds 10.0.0.1", 66, 89),
+            ("CopiesDiffer never", 20, 29),
             ("CrashLoop a", 22, 37),
             ("DaemonLogDropped 10.0.0.1", 20, 80),
             ("HighErrorRate a", 21, 34),
@@ -568,6 +580,7 @@ mod tests {
             ("SnapshotTooOld never", 30, 89),
             ("TaskPanicked 10.0.0.1", 20, 80),
             ("TunnelBroken c", 21, 29),
+            ("VolumeDegraded never", 25, 29),
             ("VolumeFull fast", 40, 89),
         ];
         assert_eq!(found, expected.map(|(name, first, last)| (name.to_owned(), first, last)));

@@ -10,7 +10,7 @@ use axum::extract::{MatchedPath, Query, Request, State};
 use axum::http::{StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
-use conduct_api::{NodeUsage, ScrapeQuery, ScrapeTarget, Usage, paths};
+use conduct_api::{MirrorStatus, NodeUsage, ScrapeQuery, ScrapeTarget, Usage, VolumeMirror, paths};
 use conduct_model::{BundleId, InstanceId, Span};
 use conduct_node::{BundleView, Cause, Decision, Event, EventKind, InstanceState, Status, View};
 use prometheus_client::encoding::EncodeLabelSet;
@@ -36,6 +36,7 @@ use crate::nodes::members::verdict_name;
 use crate::observe::series::{CONTENT_TYPE, Page, labels};
 use crate::observe::statsd::Statsd;
 use crate::services::network::broken_tunnels;
+use crate::volumes::mirrors::describe_mirror;
 use crate::volumes::snapshots::status::{interval, present_status};
 use crate::volumes::snapshots::store::Snapshots;
 
@@ -541,6 +542,7 @@ pub(crate) struct OwnVolume {
     /// In the volume, and on its disk.
     pub(crate) free_bytes: Option<u64>,
     pub(crate) is_full: bool,
+    pub(crate) mirror: Option<VolumeMirror>,
     /// `None` while it needs no snapshots.
     pub(crate) snapshot_interval: Option<Span>,
     pub(crate) lacks_restic: bool,
@@ -560,6 +562,7 @@ pub(crate) fn own_volumes(app: &App, view: &View, usage: &NodeUsage) -> Vec<OwnV
             used_bytes,
             free_bytes: used_bytes.map(|it| size.saturating_sub(it).min(usage.disk_free_bytes)),
             is_full: volume.is_full(),
+            mirror: describe_mirror(view, volume),
             snapshot_interval,
             lacks_restic: snapshot_interval
                 .and(present_status(view, id))
@@ -580,6 +583,17 @@ fn add_volumes(page: &mut Page, volumes: &[OwnVolume]) {
         Some(it.free_bytes? as f64)
     });
     add("conduct_volume_full", "1 while a volume is nearly full.", |it| Some(it.is_full.into()));
+    add(
+        "conduct_volume_current_copies",
+        "Copies of a mirrored volume that have every write.",
+        |it| Some(if it.mirror.as_ref()?.status == MirrorStatus::Current { 2.0 } else { 1.0 }),
+    );
+    add("conduct_volume_rebuild_ratio", "How far the rebuild of a mirror is, from 0 to 1.", |it| {
+        Some(f64::from(it.mirror.as_ref()?.percent?) / 100.0)
+    });
+    add("conduct_volume_copies_differ", "1 if the last comparison has found a difference.", |it| {
+        Some(it.mirror.as_ref()?.differs.into())
+    });
     add("conduct_snapshot_interval_seconds", "The time between two snapshots of a volume.", |it| {
         Some(it.snapshot_interval?.as_millis() as f64 / 1e3)
     });

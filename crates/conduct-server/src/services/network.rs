@@ -11,16 +11,16 @@ use anyhow::Context as _;
 use conduct_api::NetworkLink;
 use conduct_model::{
     AddressRange, BundleId, NetworkKind, Networking, NodeKey, PortScope, PublishedPort, Subnet,
-    Transport, TunnelEnd,
+    Transport, TunnelEnd, VolumeCopy, VolumeId,
 };
 use conduct_net::{OtherAddresses, Sender};
 use conduct_node::{
     BundleView, ClaimedName, Command, Descriptor, Duty, InstanceState, MemberView, Owners,
-    SharedNetwork, Status, View,
+    SharedNetwork, Status, View, VolumeView,
 };
 use conduct_runtime::{
-    Hook, Link, NetworkMode, Peer, Plan, PlannedEndpoint, PlannedInstance, Readiness, Release,
-    host_name, tunnel_key,
+    Hook, Link, MirrorEnd, MirrorPath, NetworkMode, Peer, Plan, PlannedEndpoint, PlannedInstance,
+    Readiness, Release, host_name, tunnel_key,
 };
 use nix::ifaddrs::getifaddrs;
 use serde::{Deserialize, Serialize};
@@ -46,9 +46,13 @@ const LINKS_TIME_MAX: Duration = Duration::from_secs(1);
 const EARLY_TIME: Duration = Duration::from_secs(10);
 const CHECK_PAUSE: Duration = Duration::from_millis(100);
 
-/// A cluster without containers has no routers.
+/// A cluster without containers and mirrors has no routers.
 fn needs_router(view: &View) -> bool {
-    view.bundles.values().any(|it| it.descriptor.as_ref().is_some_and(|it| it.has_own_network))
+    view.volumes.values().any(|it| it.mirror().is_some())
+        || view
+            .bundles
+            .values()
+            .any(|it| it.descriptor.as_ref().is_some_and(|it| it.has_own_network))
 }
 
 /// Keeps the router running and up to date. Like a proxy, it has to let go of an instance before the
@@ -280,7 +284,20 @@ fn plan(
         public_ips: public_ips(ingress.map_or(settings.ip, |it| it.ip), &machine),
         public_ports,
         releases,
+        mirrors: mirror_paths(view, &subnets),
     })
+}
+
+fn mirror_paths(view: &View, subnets: &BTreeMap<NodeKey, Subnet>) -> Vec<MirrorPath> {
+    let path = |(id, volume): (&VolumeId, &VolumeView)| {
+        let (one, two) = (volume.present()?, volume.mirror()?.copy?);
+        let (own, other) =
+            [(one, two), (two, one)].into_iter().find(|it| it.0.node == view.node)?;
+        let end = |epoch| MirrorEnd::of(&VolumeCopy { volume: id.clone(), epoch });
+        let other_subnet = *subnets.get(&other.node)?;
+        Some(MirrorPath { own: end(own.epoch), other: end(other.epoch), other_subnet })
+    };
+    view.volumes.iter().filter_map(path).collect()
 }
 
 /// A node that is open to the internet is so over IPv6 too. One with a private address stays private.
@@ -350,6 +367,7 @@ impl Planner<'_> {
                         InstanceState::Starting if is_serving => Readiness::Starting,
                         _ => Readiness::Withdrawn,
                     },
+                    passed_names: it.passed_names,
                     ports: it.endpoints.clone(),
                 })
             });
@@ -360,6 +378,11 @@ impl Planner<'_> {
             has_outside: joined.values().any(|it| *it),
             networks: joined.into_keys().collect(),
             hostnames: descriptor.hostnames.iter().map(|it| it.to_ascii_lowercase()).collect(),
+            checked_names: descriptor
+                .checked_names
+                .iter()
+                .map(|it| it.to_ascii_lowercase())
+                .collect(),
             addresses: descriptor.networking.addresses.clone(),
             reaches_node: !host_gateways.is_empty(),
             name_servers: dns.clone(),

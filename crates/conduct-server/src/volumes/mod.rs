@@ -1,6 +1,7 @@
 //! Volumes and their snapshots.
 
 pub(crate) mod folders;
+pub(crate) mod mirrors;
 pub(crate) mod routes;
 pub(crate) mod snapshots;
 

@@ -7,7 +7,7 @@ use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
 use conduct_api::{
-    self as api, Timestamp, VolumeChange, VolumeLocation, VolumeUser, paths, quoted,
+    self as api, MirrorStatus, Timestamp, VolumeChange, VolumeLocation, VolumeUser, paths, quoted,
 };
 use conduct_model::{Volume, VolumeCopy, VolumeId};
 use conduct_net::Sender;
@@ -27,6 +27,7 @@ use crate::base::route::Route;
 use crate::images::rights::Rights;
 use crate::images::staged::Staged;
 use crate::nodes::members::{find, is_gone};
+use crate::volumes::mirrors::{describe_mirror, location};
 use crate::volumes::snapshots::status::{possible_loss, snapshot_elsewhere};
 
 /// Enough for the election of an owner, also after the last one has died.
@@ -225,18 +226,15 @@ fn describe(view: &View, id: &VolumeId) -> api::Volume {
     let removed = VolumeView::default();
     let volume = view.volumes.get(id).unwrap_or(&removed);
     let decided = volume.decided.clone().unwrap_or_default();
-    let location = |at: Location| VolumeLocation {
-        node: at.node.to_string(),
-        host: host_of(view, at.node),
-        epoch: at.epoch.to_string(),
-    };
+    let (location, mirror) = (|at| location(view, at), describe_mirror(view, volume));
+    let (second, switch) = volume.mirror().map(|it| (it.copy, it.switch)).unwrap_or_default();
     let next = decided.operation.as_ref().map(|it| it.target);
     let is_down = |at: &Location| view.members.get(&at.node).is_none_or(is_gone);
     // Then no node deletes an obsolete copy, which may be the last one.
     let is_lost =
         decided.present.is_some_and(|at| is_down(&at) || !volume.copies.contains_key(&at));
     let others = volume.copies.iter().filter(|(at, state)| {
-        let is_used = [decided.present, next].contains(&Some(**at));
+        let is_used = [decided.present, next].contains(&Some(**at)) || second == Some(**at);
         state.is_complete() && !is_used && (is_lost || !decided.obsolete.contains(&at.epoch))
     });
     let other_copies: Vec<_> = others.map(|(at, _)| location(*at)).collect();
@@ -249,7 +247,14 @@ fn describe(view: &View, id: &VolumeId) -> api::Volume {
         (None, None) => "not created",
         (None, Some(at)) if is_down(&at) => "node down",
         (None, Some(at)) if !volume.copies.contains_key(&at) => "missing",
+        (None, Some(_)) if switch.is_some() => "moving",
+        (None, Some(_)) if volume.mirror().is_some_and(|it| it.next_size_bytes.is_some()) => {
+            "growing"
+        }
         (None, Some(_)) if volume.is_full() => "full",
+        (None, Some(_)) if mirror.as_ref().is_some_and(|it| it.status != MirrorStatus::Current) => {
+            "degraded"
+        }
         (None, Some(_)) => "ready",
     };
     let users = view.bundles.iter().filter_map(|(bundle_id, bundle)| {
@@ -270,8 +275,15 @@ fn describe(view: &View, id: &VolumeId) -> api::Volume {
         state: state.to_owned(),
         copy: decided.present.map(location),
         size_bytes: decided.size_bytes,
-        next_copy: next.map(location),
-        is_switching: decided.operation.as_ref().is_some_and(|it| it.is_final),
+        mirror,
+        next_copy: next.map(location).or_else(|| {
+            let to = switch?.to;
+            let epoch = second.filter(|it| it.node == to).map(|it| it.epoch.to_string());
+            let (node, host) = (to.to_string(), host_of(view, to));
+            Some(VolumeLocation { node, host, epoch: epoch.unwrap_or_default() })
+        }),
+        is_switching: decided.operation.as_ref().is_some_and(|it| it.is_final)
+            || switch.is_some_and(|it| it.is_final),
         failure: decided.failure.as_ref().map(|it| it.sentence(id, &|node| host_of(view, node))),
         users: users.collect(),
         other_copies,

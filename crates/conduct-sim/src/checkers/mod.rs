@@ -12,6 +12,7 @@ mod durability;
 mod events;
 mod instances;
 mod membership;
+mod mirrors;
 mod policies;
 mod projects;
 mod quorum;
@@ -39,6 +40,7 @@ const PROMISES: &[fn(&mut Rules)] = &[
     events::rules,
     instances::rules,
     membership::rules,
+    mirrors::rules,
     policies::rules,
     projects::rules,
     quorum::rules,

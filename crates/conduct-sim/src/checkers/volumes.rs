@@ -59,7 +59,7 @@ impl Checker for NoOlderFolder {
         let Fact::Forked(id) = fact else { return None };
         world.instance(node, *id)?.volumes.iter().find_map(|copy| {
             let folder = world.machines[node].volumes.folders.get(copy);
-            let data = folder.filter(|it| it.is_complete).map(|it| it.data);
+            let data = folder.filter(|it| it.is_complete).map(|it| world.volumes.settled(it.data));
             let latest = world.volumes.latest.get(&copy.volume).copied().unwrap_or(Data::Empty);
             let (id, volume) = (id.short(), &copy.volume);
             (data != Some(latest) && data != Some(Data::Restored))
@@ -77,8 +77,11 @@ impl Checker for NoWriteDeleted {
             world.volumes.latest.iter().filter(|(it, _)| !world.volumes.lost.contains(it));
         let (volume, latest) = kept.find(|(volume, latest)| {
             let mut folders = world.machines.iter().flat_map(|machine| &machine.volumes.folders);
-            !folders
-                .any(|(copy, it)| copy.volume == **volume && it.is_complete && it.data == **latest)
+            !folders.any(|(copy, it)| {
+                copy.volume == **volume
+                    && it.is_complete
+                    && world.volumes.settled(it.data) == **latest
+            })
         })?;
         Some(format!("no folder of {volume} has {latest:?}"))
     }
@@ -107,7 +110,7 @@ impl Checker for LastCopyStays {
 }
 
 /// Volumes wait for their nodes, so these rules hold only if all nodes are back.
-fn is_whole(world: &World, recovery: &Recovery) -> bool {
+pub(super) fn is_whole(world: &World, recovery: &Recovery) -> bool {
     recovery.core == world.staying()
 }
 
@@ -124,7 +127,7 @@ fn endless_operation(world: &World, recovery: &Recovery) -> Option<String> {
         let left = volume.copies.iter().find(|(at, state)| {
             let is_unneeded =
                 !state.is_complete() || decided.obsolete.contains(&at.epoch) && !is_lost;
-            is_unneeded && !has_left(at.node)
+            is_unneeded && !has_left(at.node) && decided.mirror.is_none()
         });
         match &decided.operation {
             Some(operation) => Some(format!("{id} still has the operation {operation:?}")),

@@ -8,6 +8,7 @@ mod disks;
 mod instances;
 mod joining;
 mod membership;
+pub(crate) mod mirrors;
 mod packets;
 mod partitions;
 mod pauses;

@@ -103,8 +103,15 @@ pub(crate) fn snapshot_elsewhere(view: &View, volume: &VolumeId) -> Option<Wall>
 pub(crate) fn possible_loss(view: &View, volume: &VolumeId) -> Option<(String, bool)> {
     let (status, home) = (present_status(view, volume)?, view.volumes.get(volume)?.present()?.node);
     let (host, has_snapshot) = (host_of(view, home), snapshot_elsewhere(view, volume).is_some());
+    let mirror = view.volumes[volume].current_mirror().filter(|it| answers(view, &it.node));
+    let nodes = match mirror.map(|it| host_of(view, it.node)) {
+        Some(other) => {
+            format!("it survives the loss of any one node; if {host} and {other} are lost")
+        }
+        None => format!("if {host} is lost"),
+    };
     let lost = if has_snapshot { "all writes since its last snapshot" } else { "all its data" };
-    let loss = format!("if {host} is lost, it loses {lost}");
+    let loss = format!("{nodes}, it loses {lost}");
     let Some((.., policy)) = snapshot_policy(view, volume) else {
         return Some((format!("{loss}. It gets no snapshots while no service uses it"), false));
     };
@@ -124,7 +131,7 @@ pub(crate) fn possible_loss(view: &View, volume: &VolumeId) -> Option<(String, b
         }
         None => {
             let first = if has_snapshot { "" } else { ", and all data until its first snapshot" };
-            let text = format!("if {host} is lost, it loses up to {} of writes", in_hours(every));
+            let text = format!("{nodes}, it loses up to {} of writes", in_hours(every));
             return Some((text + first, false));
         }
     };

@@ -260,7 +260,7 @@ impl Job<'_> {
             self.read_volume().await
         };
         let backup = tokio::select! {
-            () = held.deletion_requested() => Err(anyhow!(MOVED)),
+            () = held.recalled() => Err(anyhow!(MOVED)),
             backup = work => backup,
         };
         match (backup, self.run_command("after", &self.policy.after).await) {

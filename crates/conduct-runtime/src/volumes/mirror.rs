@@ -1,0 +1,509 @@
+//! One copy of a mirrored volume on this node, [`Replica`]. It looks at its device, takes the step that
+//! [`MirrorOrder::next_step`] names, and reports what it sees. The device goes on while the daemon is away.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, Weak};
+use std::time::{Duration, Instant, SystemTime};
+
+use conduct_model::VolumeCopy;
+use conduct_node::runtime::{
+    Device, Disk, MirrorOrder, MirrorState, MirrorStep, Peer, RuntimeEvent, Standing, VolumeEvent,
+};
+use tokio::sync::{mpsc, watch};
+use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+
+use crate::cleanup::kill_users;
+use crate::volumes::drbd::{
+    Origin, Resource, Status, disk_at_rest, loop_devices, metadata_bytes, write_metadata,
+};
+use crate::volumes::folder::{
+    CopyFolder, CopyLock, CopyRecord, LOCK_TIME_MAX, blocking, locked, reserve, run, sync,
+};
+
+/// How often the device is looked at: while something is about to happen, and otherwise.
+const SHORT_PAUSE: Duration = Duration::from_millis(25);
+const LONG_PAUSE: Duration = Duration::from_millis(250);
+/// A step that has failed is tried again at this rate, and progress is reported at it.
+const RETRY_PAUSE: Duration = Duration::from_secs(1);
+/// How long the kernel may take to let go of a file system that was unmounted.
+const RELEASE_TIME_MAX: Duration = Duration::from_secs(20);
+
+const COMPARISON_INTERVAL: Duration = Duration::from_hours(7 * 24);
+
+/// What the node has last ordered for a copy.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+pub(super) enum Wish {
+    #[default]
+    Unknown,
+    Mirrored(MirrorOrder),
+    Plain,
+}
+
+pub(super) struct Replica {
+    copy: VolumeCopy,
+    folder: CopyFolder,
+    runs: PathBuf,
+    /// Makes snapshots and transfers let go of the copy.
+    recall: Box<dyn Fn() + Send + Sync>,
+    kernel: Mutex<Option<Kernel>>,
+    /// Keeps instances out. A step that waits for held writes shares it with the one that ends the wait.
+    lock: Mutex<Weak<CopyLock>>,
+}
+
+/// What the kernel has of a copy.
+#[derive(Clone)]
+struct Kernel {
+    resource: Option<Arc<Resource>>,
+    link: Option<u64>,
+    has_had_disk: bool,
+}
+
+/// A step that has failed, and when.
+struct Problem {
+    step: Option<MirrorStep>,
+    why: Arc<str>,
+    at: Instant,
+}
+
+impl Replica {
+    pub(super) fn new(
+        copy: VolumeCopy,
+        folder: CopyFolder,
+        runs: &Path,
+        recall: impl Fn() + Send + Sync + 'static,
+    ) -> Replica {
+        let (kernel, lock) = Default::default();
+        Replica { copy, folder, runs: runs.to_owned(), recall: Box::new(recall), kernel, lock }
+    }
+
+    /// Returns when `cancel` says so, and no step is under way.
+    pub(super) async fn follow(
+        self: Arc<Self>,
+        mut wishes: watch::Receiver<Wish>,
+        events: mpsc::Sender<RuntimeEvent>,
+        cancel: CancellationToken,
+    ) {
+        let mut follower = Follower { replica: self, slow: None, problem: None, reported: None };
+        while !cancel.is_cancelled() {
+            if wishes.has_changed().unwrap_or(true) {
+                follower.reported = None;
+            }
+            let wish = *wishes.borrow_and_update();
+            let (event, pause) = follower.turn(wish).await;
+            if let Some(event) = event
+                && events.send(RuntimeEvent::Volume(event)).await.is_err()
+            {
+                return;
+            }
+            let mut next = wishes.clone();
+            cancel.run_until_cancelled(timeout(pause, next.changed())).await;
+        }
+        if let Some((_, slow)) = follower.slow {
+            // The release ends what the step waits for. The deletion tries both again, and reports.
+            let _ = blocking(move || follower.replica.release()).await;
+            let _ = slow.await;
+        }
+    }
+
+    /// What is known of the copy without a change to it.
+    pub(super) fn state(&self, order: Option<MirrorOrder>) -> MirrorState {
+        let (device, problem) = match self.look() {
+            Ok((device, _)) => (device, None),
+            Err(why) => (self.unusable(), Some(why.to_string().into())),
+        };
+        MirrorState { order, device, problem, is_full: false }
+    }
+
+    /// The device of a copy that cannot be looked at. No step may follow from it.
+    fn unusable(&self) -> Device {
+        let is_failed = self.folder.failure_mark().exists();
+        let disk = disk_at_rest(&self.folder.mirror_metadata()).ok().filter(|_| !is_failed);
+        Device { disk: disk.unwrap_or(Disk::Failed), ..Device::default() }
+    }
+
+    fn kernel(&self) -> io::Result<Kernel> {
+        let mut known = locked(&self.kernel);
+        if let Some(kernel) = &*known {
+            return Ok(kernel.clone());
+        }
+        let (resource, link) = Resource::find(&self.copy)?.unzip();
+        let kernel =
+            Kernel { resource: resource.map(Arc::new), link: link.flatten(), has_had_disk: false };
+        Ok(known.insert(kernel).clone())
+    }
+
+    fn change_kernel(&self, change: impl FnOnce(&mut Kernel)) {
+        locked(&self.kernel).as_mut().map(change);
+    }
+
+    fn resource(&self) -> io::Result<Arc<Resource>> {
+        self.kernel()?.resource.ok_or_else(|| io::Error::other("DRBD does not have the copy"))
+    }
+
+    /// The status is `None` until the kernel has the copy.
+    fn look(&self) -> io::Result<(Device, Option<Status>)> {
+        let (kernel, started_at) = (self.kernel()?, Instant::now());
+        let status = loop {
+            match kernel.resource.as_ref().map(|it| it.status()).transpose()?.flatten() {
+                Some(it) if it.is_changing && started_at.elapsed() < RELEASE_TIME_MAX => {
+                    std::thread::sleep(SHORT_PAUSE);
+                }
+                status => break status,
+            }
+        };
+        let mut device = status.map(|it| it.device).unwrap_or_default();
+        let mark = self.folder.failure_mark();
+        if mark.exists() {
+            device.disk = Disk::Failed;
+        } else if device.disk == Disk::Failed || status.is_none() && kernel.has_had_disk {
+            device.disk = Disk::Failed;
+            // Its metadata may still call it whole. A disk that takes no mark fails again after a boot.
+            let _ = fs::write(&mark, "").and_then(|()| sync(self.folder.path()));
+        } else if status.is_none() {
+            device.disk = disk_at_rest(&self.folder.mirror_metadata())?;
+        }
+        self.change_kernel(|it| it.has_had_disk |= status.is_some());
+        // No order has the link 0, so one that is not known is ended.
+        device.link = status.filter(|it| it.is_linked).map(|_| kernel.link.unwrap_or(0));
+        device.is_mounted = self.folder.is_mounted()?;
+        if device.disk != Disk::Failed {
+            device.reserved_bytes = self.folder.image().metadata()?.len();
+            device.size_bytes = self.folder.record()?.size_bytes.unwrap_or(0);
+        }
+        Ok((device, status))
+    }
+
+    fn create_blank(&self, order: MirrorOrder) -> io::Result<()> {
+        let record =
+            CopyRecord { copy: Some(self.copy.clone()), size_bytes: Some(order.size_bytes) };
+        let create = || {
+            let new = self.folder.begin_blank(&record)?;
+            write_metadata(
+                &new.image(),
+                &new.mirror_metadata(),
+                Origin::Blank { seed: order.seed },
+            )?;
+            self.folder.publish()
+        };
+        create().or_else(|why| self.folder.incomplete().remove().and(Err(why)))
+    }
+
+    /// Makes a plain copy the primary of a new pair.
+    fn convert(&self, order: MirrorOrder) -> io::Result<()> {
+        if !self.folder.has_file_system() {
+            return Err(io::Error::other(
+                "it was created without a file system of its own; set copies: 1, run conduct volume \
+                 move, and set copies: 2 again",
+            ));
+        }
+        let lock = CopyLock::take(&self.folder.lock_file(), false, LOCK_TIME_MAX)?;
+        let _lock = lock.ok_or_else(|| io::Error::other("an instance still uses the volume"))?;
+        (self.recall)();
+        self.folder.keep_unmounted(|| {
+            let (image, metadata) = (self.folder.image(), self.folder.mirror_metadata());
+            wait_until_closed(&image)?;
+            let new = metadata.with_extension("new");
+            sync(&image)?;
+            write_metadata(&image, &new, Origin::Whole { seed: order.seed })?;
+            fs::rename(new, metadata)?;
+            sync(self.folder.path())
+        })
+    }
+
+    fn attach(&self) -> io::Result<()> {
+        let resource = Arc::new(Resource::create(&self.copy)?);
+        self.change_kernel(|it| it.resource = Some(Arc::clone(&resource)));
+        resource.attach(&self.folder.image(), &self.folder.mirror_metadata())
+    }
+
+    fn take(&self, order: MirrorOrder, step: MirrorStep) -> io::Result<()> {
+        tracing::debug!(volume = %self.copy.volume, ?step, "changing a mirrored copy");
+        let resource = self.resource()?;
+        match step {
+            MirrorStep::Disconnect => resource.disconnect(),
+            MirrorStep::Connect => {
+                self.change_kernel(|it| it.link = Some(order.link));
+                resource.connect(order.link, !order.is_primary)
+            }
+            MirrorStep::Promote { is_alone } => resource.promote(is_alone),
+            MirrorStep::Resume => resource.resume(),
+            MirrorStep::Mount => self.folder.mount(&resource.device_file(), ""),
+            MirrorStep::Evict => {
+                let _lock = self.evict()?;
+                resource.resume()?;
+                self.folder.unmount_everywhere()
+            }
+            MirrorStep::Unmount => {
+                let _lock = self.evict()?;
+                self.folder.unmount_everywhere()
+            }
+            MirrorStep::Demote => resource.demote(),
+            MirrorStep::Reserve => {
+                let (image, metadata) = (self.folder.image(), self.folder.mirror_metadata());
+                let size = order.size_bytes;
+                for (path, bytes) in [(metadata, metadata_bytes(size)), (image, size)] {
+                    let file = File::options().write(true).open(&path)?;
+                    reserve(&file, bytes)?;
+                    file.sync_all()?;
+                    for device in loop_devices(&path)? {
+                        run("losetup", "--set-capacity", &[&device])?;
+                    }
+                }
+                Ok(())
+            }
+            MirrorStep::Grow => {
+                resource.grow()?;
+                // This fails until the other node has reserved as much.
+                let size = PathBuf::from(format!("{}K", order.size_bytes >> 10));
+                run("resize2fs", "", &[&resource.device_file(), &size])?;
+                self.folder.record_size(order.size_bytes)
+            }
+        }
+    }
+
+    /// Kills all instances that use the copy. None starts while the result is kept.
+    fn evict(&self) -> io::Result<Arc<CopyLock>> {
+        (self.recall)();
+        let (mut shared, file) = (locked(&self.lock), self.folder.lock_file());
+        kill_users(&self.runs, &file)?;
+        let lock = match shared.upgrade() {
+            Some(lock) => lock,
+            None => CopyLock::take(&file, false, LOCK_TIME_MAX)?
+                .map(Arc::new)
+                .ok_or_else(|| io::Error::other("an instance still uses the volume"))?,
+        };
+        *shared = Arc::downgrade(&lock);
+        // A shim may have started a process as it was killed.
+        kill_users(&self.runs, &file)?;
+        Ok(lock)
+    }
+
+    fn compare_if_due(&self) -> io::Result<()> {
+        let mark = self.folder.comparison_mark();
+        let Ok(last) = mark.metadata() else { return fs::write(mark, "") };
+        if last.modified()?.elapsed().is_ok_and(|it| it < COMPARISON_INTERVAL) {
+            return Ok(());
+        }
+        self.resource()?.compare()?;
+        File::open(mark)?.set_modified(SystemTime::now())
+    }
+
+    /// Takes the copy from the kernel. Its files stay.
+    pub(super) fn release(&self) -> io::Result<()> {
+        let (Some(resource), started_at) = (self.kernel()?.resource, Instant::now()) else {
+            return Ok(());
+        };
+        loop {
+            let device = self.look()?.0;
+            // The peer gets all that the file system writes at its end.
+            let step = MirrorOrder::RELEASE.next_step(&Device { link: None, ..device });
+            let step = match step {
+                None | Some(MirrorStep::Evict) if device.link.is_some() => MirrorStep::Disconnect,
+                None => break,
+                Some(step) => step,
+            };
+            match self.take(MirrorOrder::RELEASE, step) {
+                Err(why) if started_at.elapsed() > RELEASE_TIME_MAX => return Err(why),
+                _ => std::thread::sleep(SHORT_PAUSE),
+            }
+        }
+        resource.remove()?;
+        *locked(&self.kernel) = None;
+        wait_until_closed(&self.folder.image())
+    }
+
+    fn make_plain(&self) -> io::Result<()> {
+        if !self.folder.is_mirrored() {
+            return Ok(());
+        }
+        self.release()?;
+        let metadata = self.folder.mirror_metadata();
+        if disk_at_rest(&metadata)? == Disk::Incomplete && !self.folder.failure_mark().exists() {
+            return Err(io::Error::other("the copy is incomplete"));
+        }
+        sync(&self.folder.image())?;
+        for file in [self.folder.comparison_mark(), self.folder.failure_mark(), metadata] {
+            if file.exists() {
+                fs::remove_file(file)?;
+            }
+        }
+        sync(self.folder.path())
+    }
+}
+
+fn wait_until_closed(image: &Path) -> io::Result<()> {
+    let started_at = Instant::now();
+    while let Some(device) = loop_devices(image)?.first() {
+        if started_at.elapsed() > RELEASE_TIME_MAX {
+            return Err(io::Error::other(format!("a program still uses {}", device.display())));
+        }
+        std::thread::sleep(SHORT_PAUSE);
+    }
+    Ok(())
+}
+
+/// What [`Replica::follow`] remembers between its turns.
+struct Follower {
+    replica: Arc<Replica>,
+    /// The step under way that [can block](MirrorStep::can_block).
+    slow: Option<(MirrorStep, JoinHandle<io::Result<()>>)>,
+    problem: Option<Problem>,
+    reported: Option<(MirrorState, Instant)>,
+}
+
+impl Follower {
+    /// Returns what to report, and how long to wait.
+    async fn turn(&mut self, wish: Wish) -> (Option<VolumeEvent>, Duration) {
+        if let Some((step, done)) = self.slow.take_if(|(_, it)| it.is_finished()) {
+            self.note(Some(step), done.await.map_err(Into::into).flatten());
+        }
+        let (copy, folder) = (self.replica.copy.clone(), self.replica.folder.clone());
+        let order = match wish {
+            Wish::Mirrored(order) => Some(order),
+            Wish::Unknown | Wish::Plain => None,
+        };
+        if folder.exists().is_ok_and(|exists| !exists) {
+            let Some(order) = order.filter(|it| !it.is_primary && it.standing == Standing::Blank)
+            else {
+                return (Some(VolumeEvent::Deleted { copy }), Duration::MAX);
+            };
+            if let Err(why) = self.run(move |it| it.create_blank(order)).await {
+                return (Some(VolumeEvent::Failed { copy, why: why.to_string() }), Duration::MAX);
+            }
+        }
+        if wish == Wish::Plain && self.may_try(None) {
+            let done = self.run(Replica::make_plain).await;
+            if self.note(None, done) {
+                return (Some(VolumeEvent::Unmirrored { copy }), Duration::MAX);
+            }
+        }
+        if !folder.is_mirrored() {
+            return self.convert(order).await;
+        }
+        let Ok((device, status)) = self.run(Replica::look).await else {
+            let state = self.run(move |it| Ok(it.state(order))).await.unwrap_or_default();
+            return (self.news(state), RETRY_PAUSE);
+        };
+        let is_busy = match order {
+            Some(order) => self.act(order, device, status).await,
+            None => false,
+        };
+        let problem = self.problem.as_ref().map(|it| Arc::clone(&it.why));
+        let news = self.news(MirrorState { order, device, problem, is_full: false });
+        (news, if is_busy { SHORT_PAUSE } else { LONG_PAUSE })
+    }
+
+    async fn convert(&mut self, order: Option<MirrorOrder>) -> (Option<VolumeEvent>, Duration) {
+        let mut state = MirrorState { order, ..MirrorState::default() };
+        // As a plain copy, it may have had writes that its peer knows nothing of.
+        state.device.disk = Disk::Failed;
+        if let Some(order) = order.filter(MirrorOrder::may_write_alone) {
+            let Err(why) = self.run(move |it| it.convert(order)).await else {
+                return (None, Duration::ZERO);
+            };
+            (state.device.disk, state.problem) = (Disk::Whole, Some(why.to_string().into()));
+        }
+        (self.news(state), RETRY_PAUSE)
+    }
+
+    /// Returns whether the device is about to change.
+    async fn act(&mut self, order: MirrorOrder, device: Device, status: Option<Status>) -> bool {
+        if status.is_none() && device.disk != Disk::Failed {
+            if self.may_try(None) {
+                let attached = self.run(Replica::attach).await;
+                self.note(None, attached);
+            }
+            return true;
+        }
+        let step = order.next_step(&device);
+        self.problem.take_if(|it| step.is_none() || it.step != step);
+        match step {
+            Some(step) if !self.may_try(Some(step)) => {}
+            Some(step) if step.can_block() => {
+                let replica = Arc::clone(&self.replica);
+                let begin = || (step, spawn_blocking(move || replica.take(order, step)));
+                self.slow.get_or_insert_with(begin);
+            }
+            Some(step) => {
+                let taken = self.run(move |it| it.take(order, step)).await;
+                self.note(Some(step), taken);
+            }
+            None if device.is_mounted
+                && device.peer == Peer::InSync
+                && status.is_some_and(|it| !it.is_comparing) =>
+            {
+                if let Err(error) = self.run(Replica::compare_if_due).await {
+                    tracing::debug!(volume = %self.replica.copy.volume, %error, "no comparison yet");
+                }
+            }
+            None => {}
+        }
+        step.is_some() || order.is_primary && !device.is_mounted
+    }
+
+    fn may_try(&self, step: Option<MirrorStep>) -> bool {
+        // Whoever holds the device open is about to end, and writes wait for that.
+        let pause = if step == Some(MirrorStep::Demote) { SHORT_PAUSE } else { RETRY_PAUSE };
+        self.problem.as_ref().is_none_or(|it| it.step != step || it.at.elapsed() >= pause)
+    }
+
+    /// Returns whether the step has worked.
+    fn note(&mut self, step: Option<MirrorStep>, result: io::Result<()>) -> bool {
+        let problem =
+            |why: io::Error| Problem { step, why: why.to_string().into(), at: Instant::now() };
+        let before = std::mem::replace(&mut self.problem, result.err().map(problem));
+        if let Some(Problem { why, .. }) = &self.problem
+            && before.is_none_or(|it| it.why != *why)
+        {
+            let volume = &self.replica.copy.volume;
+            tracing::warn!(%volume, ?step, %why, "could not change a mirrored copy yet");
+        }
+        self.problem.is_none()
+    }
+
+    fn news(&mut self, state: MirrorState) -> Option<VolumeEvent> {
+        let without_progress = |it: &MirrorState| match it.device.peer {
+            Peer::Copying { .. } => {
+                let device = Device { peer: Peer::Copying { percent: 0 }, ..it.device };
+                MirrorState { device, ..it.clone() }
+            }
+            _ => it.clone(),
+        };
+        if let Some((last, at)) = &self.reported
+            && without_progress(last) == without_progress(&state)
+            && (*last == state || at.elapsed() < RETRY_PAUSE)
+        {
+            return None;
+        }
+        self.reported = Some((state.clone(), Instant::now()));
+        Some(VolumeEvent::Mirrored { copy: self.replica.copy.clone(), state })
+    }
+
+    async fn run<T: Send + 'static>(
+        &self,
+        work: impl FnOnce(&Replica) -> io::Result<T> + Send + 'static,
+    ) -> io::Result<T> {
+        let replica = Arc::clone(&self.replica);
+        blocking(move || work(&replica)).await
+    }
+}
+
+/// Unmounts the volumes of a node, and takes the mirrored ones from the kernel. Their data stays. No daemon
+/// may use the state folder.
+pub fn unmount_volumes(state: &Path) -> io::Result<()> {
+    let release = |folder: CopyFolder| match folder.is_mirrored() && !folder.is_incomplete() {
+        true => {
+            let copy = folder.record()?.copy.ok_or(io::ErrorKind::InvalidData)?;
+            Replica::new(copy, folder, &state.join("runs"), || ()).release()
+        }
+        false => folder.unmount(),
+    };
+    // One that fails must not keep the others.
+    let results: Vec<_> =
+        CopyFolder::all(&state.join("volumes"))?.into_iter().map(release).collect();
+    results.into_iter().collect()
+}

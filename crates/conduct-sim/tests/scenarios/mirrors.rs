@@ -1,0 +1,220 @@
+//! A mirrored volume survives the loss of any node. The rules watch that no acknowledged write is lost.
+
+use conduct_model::{BundleId, VolumeId};
+use conduct_node::{Reply, VolumeAction, VolumeFailure, VolumeView};
+use conduct_sim::{Moment, Pause, Request, Sim, bundle, millis, secs};
+
+const SEEDS: std::ops::Range<u64> = 0..8;
+
+pub(crate) struct Database {
+    pub(crate) id: BundleId,
+    pub(crate) primary: usize,
+    pub(crate) mirror: usize,
+    pub(crate) third: usize,
+}
+
+fn data() -> VolumeId {
+    "db/data".parse().expect("an id")
+}
+
+pub(crate) fn load_database(sim: &mut Sim) -> Database {
+    let id = sim.load(bundle("db").volume("data").mirrored());
+    sim.run(secs(5));
+    let primary = sim.starts(id)[0];
+    let mirror = current_mirror(sim, primary).expect("no instance starts on one copy");
+    Database { id, primary, mirror, third: 3 - primary - mirror }
+}
+
+fn database(seed: u64) -> (Sim, Database) {
+    let mut sim = Sim::with_seed(seed).start();
+    let database = load_database(&mut sim);
+    (sim, database)
+}
+
+fn volume(sim: &Sim, node: usize) -> VolumeView {
+    sim.view(node).and_then(|mut view| view.volumes.remove(&data())).unwrap_or_default()
+}
+
+fn current_mirror(sim: &Sim, asked: usize) -> Option<usize> {
+    let copy = volume(sim, asked).current_mirror()?;
+    sim.machines.iter().position(|it| it.key() == copy.node)
+}
+
+fn ask(sim: &mut Sim, node: usize, action: VolumeAction) {
+    let command = sim.volume_command(node, &data(), action);
+    assert!(matches!(sim.command(node, command), Reply::Acknowledged { .. }));
+}
+
+/// The longest time without an acknowledged write, while so much time passes.
+fn longest_pause(sim: &mut Sim, long: Moment) -> Moment {
+    let (end, mut longest) = (sim.now + long, Moment::ZERO);
+    while sim.now < end {
+        sim.run(millis(100));
+        longest = longest.max(sim.now.since(sim.volumes.written_at[&data()]));
+    }
+    longest
+}
+
+#[test]
+fn writes_go_on_within_30_s_after_the_primary_is_off_cut_off_or_frozen() {
+    let faults: [fn(&mut Sim, &Database); 3] = [
+        |sim, db| sim.power_off(db.primary),
+        |sim, db| sim.cut(&[db.primary], &[db.mirror, db.third]),
+        |sim, db| sim.pause(db.primary, Pause::Machine),
+    ];
+    for (seed, fault) in SEEDS.flat_map(|seed| faults.map(|it| (seed, it))) {
+        let (mut sim, db) = database(seed);
+        fault(&mut sim, &db);
+        let pause = longest_pause(&mut sim, secs(40));
+        assert!(pause < secs(30), "{pause:?}\n{}", sim.timeline());
+        assert_eq!(sim.starts(db.id), [db.primary, db.mirror]);
+        sim.heal();
+        sim.resume(db.primary);
+        sim.power_on(db.primary);
+        assert!(longest_pause(&mut sim, secs(40)) < secs(1));
+        assert_eq!(current_mirror(&sim, db.third), Some(db.primary), "{}", sim.timeline());
+        assert_eq!(sim.primaries(), [db.mirror]);
+    }
+}
+
+#[test]
+fn writes_go_on_within_10_s_after_the_mirror_is_off_or_out_of_reach() {
+    // The last is also a cut between two nodes, whose daemons then talk through the third.
+    let faults: [fn(&mut Sim, &Database); 3] = [
+        |sim, db| sim.power_off(db.mirror),
+        |sim, db| sim.cut(&[db.mirror], &[db.primary, db.third]),
+        |sim, db| sim.split_copies(db.primary, db.mirror, true),
+    ];
+    for (seed, fault) in SEEDS.flat_map(|seed| faults.map(|it| (seed, it))) {
+        let (mut sim, db) = database(seed);
+        fault(&mut sim, &db);
+        let pause = longest_pause(&mut sim, secs(30));
+        assert!(pause < secs(10), "{pause:?}\n{}", sim.timeline());
+        assert_eq!(current_mirror(&sim, db.third), None);
+        sim.heal();
+        sim.split_copies(db.primary, db.mirror, false);
+        sim.power_on(db.mirror);
+        assert!(longest_pause(&mut sim, secs(40)) < secs(1));
+        assert_eq!(current_mirror(&sim, db.third), Some(db.mirror), "{}", sim.timeline());
+        assert_eq!(sim.starts(db.id), [db.primary]);
+    }
+}
+
+#[test]
+fn a_drain_or_a_move_pauses_writes_for_less_than_5_s() {
+    for seed in SEEDS {
+        let (mut sim, db) = database(seed);
+        ask(&mut sim, 0, VolumeAction::Move { node: None, size_bytes: None });
+        assert!(longest_pause(&mut sim, secs(15)) < secs(5), "{}", sim.timeline());
+        let node = Some(sim.machines[db.third].key());
+        ask(&mut sim, 0, VolumeAction::Move { node, size_bytes: None });
+        assert!(longest_pause(&mut sim, secs(20)) < secs(5), "{}", sim.timeline());
+        sim.ok(0, db.id, Request::Drain(db.third));
+        assert!(longest_pause(&mut sim, secs(15)) < secs(5), "{}", sim.timeline());
+        assert_eq!(sim.starts(db.id), [db.primary, db.mirror, db.third, db.mirror]);
+        assert!(sim.machines[db.primary].volumes.folders.is_empty());
+    }
+}
+
+#[test]
+fn after_a_power_failure_any_two_nodes_are_enough() {
+    for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
+        let (mut sim, db) = database(5);
+        (0..3).for_each(|node| sim.power_off(node));
+        for (count, node) in order.into_iter().enumerate() {
+            sim.run(secs(20));
+            sim.power_on(node);
+            if count > 0 {
+                sim.until_ready(db.id, 1, secs(45));
+            }
+        }
+        sim.run(secs(30));
+        assert!(current_mirror(&sim, 0).is_some(), "{order:?}\n{}", sim.timeline());
+    }
+}
+
+#[test]
+fn an_outdated_copy_takes_over_only_by_the_word_of_an_operator() {
+    // The other rules assume that nobody gives up writes.
+    let rules = &["two primaries never can both acknowledge a write"];
+    let mut sim = Sim::with_seed(5).only_rules(rules).start();
+    let db = load_database(&mut sim);
+    let copy = volume(&sim, 0).current_mirror().expect("it is current");
+    sim.power_off(db.mirror);
+    sim.run(secs(20));
+    sim.power_off(db.primary);
+    sim.power_on(db.mirror);
+    sim.run(secs(120));
+    assert_eq!(sim.starts(db.id), [db.primary]);
+    let said = sim.view(db.third).and_then(|it| it.bundles[&db.id].error.clone());
+    let advice = format!("conduct volume restore db/data --copy {}", copy.epoch);
+    assert!(said.as_ref().is_some_and(|it| it.contains(&advice)), "{said:?}");
+    ask(&mut sim, db.third, VolumeAction::UseCopy(copy.epoch));
+    sim.run(secs(40));
+    assert_eq!(sim.ready_on(&[db.mirror], db.id), 1, "{}", sim.timeline());
+    assert_eq!(current_mirror(&sim, db.third), Some(db.third));
+}
+
+#[test]
+fn a_second_fault_during_a_rebuild_waits_for_the_primary() {
+    let (mut sim, db) = database(5);
+    sim.power_off(db.mirror);
+    let is_copying = |it: &conduct_sim::World| !it.machines[db.third].volumes.folders.is_empty();
+    assert!(sim.until(secs(700), "a new copy", is_copying) > secs(600));
+    sim.power_off(db.primary);
+    sim.power_on(db.mirror);
+    sim.run(secs(90));
+    assert_eq!(sim.starts(db.id), [db.primary]);
+    sim.power_on(db.primary);
+    sim.run(secs(60));
+    assert_eq!(sim.ready_on(&[db.primary], db.id), 1);
+    assert_eq!(current_mirror(&sim, db.third), Some(db.third), "{}", sim.timeline());
+    assert!(sim.machines[db.mirror].volumes.folders.is_empty());
+}
+
+#[test]
+fn a_copy_on_a_failed_or_replaced_disk_is_built_again() {
+    for is_wiped in [false, true] {
+        let (mut sim, db) = database(5);
+        if is_wiped {
+            sim.power_off(db.primary);
+            sim.wipe_disk(db.primary);
+            sim.power_on(db.primary);
+        } else {
+            sim.fail_replicas(db.primary);
+        }
+        assert!(longest_pause(&mut sim, secs(90)) < secs(30), "{}", sim.timeline());
+        assert_eq!(sim.primaries(), [db.mirror]);
+        assert!(current_mirror(&sim, db.mirror).is_some(), "{}", sim.timeline());
+    }
+}
+
+#[test]
+fn a_volume_gets_a_mirror_and_loses_it_by_its_bundle() {
+    let mut sim = Sim::with_seed(5).start();
+    let sized = |it: &mut conduct_node::Descriptor| it.volumes[0].size_bytes = Some(1 << 20);
+    let plain = sim.load(bundle("db").volume("data").describe(sized));
+    let mirrored = sim.load(bundle("db").volume("data").mirrored().scale(0));
+    for (from, to, copies) in [(plain, mirrored, 2), (mirrored, plain, 1)] {
+        sim.ok(0, from, Request::Scale(0));
+        sim.ok(0, to, Request::Scale(1));
+        sim.run(secs(20));
+        assert_eq!((sim.ready(to), volume(&sim, 0).copies.len()), (1, copies));
+        assert_eq!(current_mirror(&sim, 0).is_some(), copies == 2);
+    }
+    assert!(sim.machines.iter().all(|it| it.volumes.replicas.is_empty()));
+}
+
+#[test]
+fn a_mirrored_volume_grows_without_a_pause_and_does_not_shrink() {
+    let (mut sim, db) = database(5);
+    let decided = |sim: &Sim| volume(sim, 0).decided.expect("it exists");
+    let size = decided(&sim).size_bytes.expect("it has a size");
+    let node = Some(sim.machines[db.primary].key());
+    for size_bytes in [Some(size * 2), Some(size)] {
+        ask(&mut sim, 0, VolumeAction::Move { node, size_bytes });
+        assert!(longest_pause(&mut sim, secs(5)) < secs(1));
+        assert_eq!(decided(&sim).size_bytes, Some(size * 2));
+    }
+    assert_eq!(decided(&sim).failure, Some(VolumeFailure::Shrinks));
+}
