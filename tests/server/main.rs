@@ -28,6 +28,8 @@ const CASES: &[Case] = cases![
     nodes_use_the_wireguard_of_the_kernel_also_through_a_third_one,
     a_node_inside_of_a_container_has_limits,
     a_sandbox_without_root_has_limits,
+    folders_of_file_servers_are_mounted_and_one_that_hangs_stops_nothing_else,
+    mirrored_databases_lose_no_write,
 ];
 
 fn main() -> ExitCode {
@@ -277,4 +279,52 @@ fn a_sandbox_without_root_has_limits(server: &Server) {
         "! find /sys/fs/cgroup -name 'conduct-*.scope' | grep .",
     );
     server.run("loginctl disable-linger anna; systemctl start conductd");
+}
+
+const SHARES: &str = r#"
+x-idle: &idle {image: busybox, command: sleep 100000, stop_grace_period: 1s, init: true}
+services:
+  nfs: {<<: *idle, volumes: ["exported:/data"], scale: 2}
+  cifs: {<<: *idle, volumes: [{type: volume, source: shared, target: /data, volume: {subpath: inner}}]}
+volumes:
+  exported: {driver_opts: {type: nfs, o: "addr=localhost,nfsvers=4,rw", device: ":/srv/files"}}
+  shared: {driver_opts: {type: cifs, o: "username=anna,password=se,,cret", device: //10.0.2.15/files}}"#;
+
+fn folders_of_file_servers_are_mounted_and_one_that_hangs_stops_nothing_else(server: &Server) {
+    server.run(
+        r#"mkdir -m 777 /srv/files; echo '/srv/files 127.0.0.1(rw,no_root_squash,no_subtree_check)' > /etc/exports
+        printf '[files]\npath = /srv/files\nwritable = yes\n' >> /etc/samba/smb.conf
+        printf 'se,cret\nse,cret\n' | smbpasswd -sa anna; systemctl start nfs-server smbd"#,
+    );
+    server.apply("root", "shares", SHARES);
+    server.run("conduct exec shares-cifs -- sh -c 'echo one > /data/word'");
+    let both = "conduct exec shares-nfs -- sh -c 'echo two >> /data/inner/word; cat /data/inner/word'";
+    assert_eq!(server.run(both), "one\ntwo");
+    assert_eq!(server.run("grep -c -e ' nfs4 ' -e ' cifs ' /proc/mounts || true"), "0");
+
+    server.run(
+        "nft 'table ip hang { chain input { type filter hook input priority 0; tcp dport { 445, 2049 } drop; }; }'
+        for it in nfs cifs; do conduct exec shares-$it -- sh -c '(exec 3>> /data/held; echo x >&3; busybox sync /data/held) > /dev/null 2>&1 &'; done",
+    );
+    server.apply("root", "beside", PLAIN_BOX);
+    server.run("conduct top; conduct down beside; systemctl restart conductd");
+    server.wait_until("the node answers", "conduct run hello-shell; conduct stop hello-shell");
+    server.run("nft delete table ip hang");
+    server.wait_until("the write has arrived", "grep x /srv/files/held");
+    server.run("conduct down shares; systemctl stop nfs-server smbd");
+}
+
+/// Each fault has 20 runs, or so many as `CONDUCT_RUNS` says.
+fn mirrored_databases_lose_no_write(server: &Server) {
+    const FAULTS: &str = "primary_off mirror_off primary_cut_off mirror_cut_off cut_between_copies \
+                          tunnel_cut primary_frozen drain all_off second_fault";
+    let runs = std::env::var("CONDUCT_RUNS").map_or(20, |it| it.parse().unwrap());
+    server.run(&format!("cat > mirrors.py <<'FILE'\n{}\nFILE", include_str!("mirrors.py")));
+    let step = |step: &str| println!("  {step}: {}", server.run(&format!("python3 mirrors.py {step}")));
+    step("set_up");
+    for run in 0..runs {
+        FAULTS.split_whitespace().for_each(|fault| step(&format!("{fault} {run}")));
+        step("inspect");
+    }
+    ["changes", "damage", "inspect", "throughput", "tear_down"].into_iter().for_each(step);
 }

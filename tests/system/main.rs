@@ -56,6 +56,7 @@ mod packages;
 mod projects;
 mod recovery;
 mod registry;
+mod replicas;
 mod rollouts;
 mod samples;
 mod secrets;

@@ -17,7 +17,7 @@ use crate::cluster_view::{
     Closed, ClusterView, InstanceState, Rejection, Resource, RoleMatching, VolumeProblem,
     VolumeWait,
 };
-use crate::placement::{NewInstance, place_volumes, rejections, stays};
+use crate::placement::{NewInstance, place_volumes, rejection, rejections, stays};
 use crate::quotas::{Bytes, Cpus, Excess};
 use crate::volume_access;
 
@@ -764,9 +764,15 @@ fn stay(
     }
     let (requirements, problems) = (&desired.requirements, assignment.bundles.get(&bundle)?);
     let is_kept = stays(cluster, (SlotId { bundle, number: 0 }, assigned), desired);
+    let can_switch = |used: &conduct_model::VolumeUse| {
+        let mirror = assignment.volumes.get(&used.name).and_then(|it| it.mirror.as_ref()?.copy);
+        let node = mirror.and_then(|it| cluster.node(&it.node));
+        node.is_some_and(|it| rejection(cluster, it, &NewInstance::first(bundle, desired)).is_none())
+    };
     match requirements.volumes.first() {
         _ if requirements.restart == Restart::Never => Some(Stay::Job),
         _ if cluster.closed(&assigned.node) == Some(Closed::Emptying) => None,
+        Some(_) if requirements.volumes.iter().all(can_switch) => None,
         Some(volume) => {
             let (system, name) = (requirements.system.name.clone(), volume.name.clone());
             Some(Stay::Volume(VolumeId { system, name }))

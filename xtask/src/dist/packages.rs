@@ -117,6 +117,7 @@ impl Packer<'_> {
              Maintainer: The conduct authors\nInstalled-Size: {}\nSection: admin\n\
              Priority: optional\n\
              Recommends: ca-certificates, e2fsprogs, iproute2, nftables, passt, restic, runc, tini\n\
+             Suggests: drbd-utils\n\
              Conflicts: policycoreutils-sandbox\n\
              Description: {SUMMARY}\n {DESCRIPTION}\n",
             bytes?.div_ceil(1024),

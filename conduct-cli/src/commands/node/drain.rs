@@ -93,7 +93,9 @@ async fn move_volumes(session: &mut Session<'_>, node: &Agent) -> Result<Vec<Str
     let mut failures = Vec::new();
     for Volume { id, .. } in client.volumes().await? {
         // It may have moved together with another one.
-        if client.volume(&id).await?.copy.is_none_or(|it| it.node != node.key) {
+        // One with a mirror switches by itself.
+        let volume = client.volume(&id).await?;
+        if volume.mirror.is_some() || volume.copy.is_none_or(|it| it.node != node.key) {
             continue;
         }
         match carry_out(session, &id, &VolumeChange::new(VolumeAction::Move)).await {

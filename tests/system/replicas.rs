@@ -1,0 +1,198 @@
+//! Software that replicates itself, from the Compose files in `bundles/`, on three nodes.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::path::PathBuf;
+
+use conduct_tests::images::{self, Registry};
+use conduct_tests::{Cluster, Ran, eventually, holds, root, run};
+use serde_json::Value;
+
+/// Each node has a client that notes its commits, and when it first sees a primary: by asking each server,
+/// and behind the name.
+const CLIENT: &str = r#"
+import os, threading, time, urllib.request, psycopg2
+def note(*words):
+    with open("/notes/notes", "a") as file:
+        file.write(" ".join(map(str, words)) + "\n")
+def watch(host):
+    seen = None
+    while True:
+        try:
+            answer = urllib.request.urlopen(f"http://{host}:8008/primary", timeout=0.5).read().decode()
+            timeline = answer.split('"timeline": ')[1].split(",")[0]
+            if timeline != seen:
+                note("primary", seen := timeline, host, time.time())
+        except Exception:
+            pass
+        time.sleep(0.2)
+for host in ["db-0", "db-1", "db-2", "db-primary"]:
+    threading.Thread(target=watch, args=[host], daemon=True).start()
+while True:
+    try:
+        connection = psycopg2.connect(host="db-primary", user="postgres", password="secret", connect_timeout=2)
+        connection.autocommit = True
+        connection.cursor().execute("CREATE TABLE IF NOT EXISTS writes (value bigint)")
+        while True:
+            connection.cursor().execute(f"INSERT INTO writes VALUES ({(value := time.time_ns())})")
+            note("commit", value)
+            time.sleep(0.1)
+    except psycopg2.Error:
+        time.sleep(0.2)
+"#;
+
+/// The images of the tests have the same packages as the ones that the file builds.
+const PATRONI: &str = "
+services:
+  db: {build: !reset null, image: 'patroni:3'}
+  etcd: {build: !reset null, image: 'etcd:3'}
+  client:
+    image: patroni:3
+    user: root
+    command: python3 /client.py
+    stop_signal: KILL
+    volumes: ['${HERE}/client.py:/client.py:ro', '${HERE}:/notes']
+    deploy: {mode: global}
+";
+
+struct Site {
+    cluster: Cluster,
+    registry: Registry,
+    sample: PathBuf,
+}
+
+impl Site {
+    fn start(sample: &str) -> Option<Site> {
+        let cluster = images::available().then(|| Cluster::with(3, &["conduct.snapshots.first-after=1h"]))?;
+        let site = Site { cluster, registry: images::registry(), sample: root().join("bundles").join(sample) };
+        fs::create_dir(site.here()).unwrap();
+        Some(site)
+    }
+
+    fn here(&self) -> PathBuf {
+        self.cluster.folder().join("project")
+    }
+
+    fn conduct(&self, through: usize, words: &[&str]) -> Ran {
+        let mut command = self.cluster[through].conduct(words);
+        command.current_dir(&self.sample).env("HERE", self.here()).env("DB_PASSWORD", "secret");
+        run(command.envs([self.registry.variable()]))
+    }
+
+    fn apply(&self, more: &str) -> Ran {
+        let file = self.here().join("more.yaml");
+        fs::write(&file, more).unwrap();
+        self.conduct(0, &["apply", "-f", "compose.yaml", "-f", file.to_str().unwrap()])
+    }
+
+    /// The node of each volume whose name begins so, in the order of their numbers.
+    fn nodes_of(&self, volumes: &str) -> Vec<usize> {
+        let all = self.cluster[0].json("/v2/volumes").unwrap();
+        let all = all.as_array().unwrap().iter().filter(|it| it["id"].as_str().unwrap().starts_with(volumes));
+        let node = |it: &Value| (0..3).find(|node| it["copy"]["host"] == self.cluster[*node].ip().to_string());
+        all.map(|it| node(it).unwrap()).collect()
+    }
+
+    /// The other words of the notes that begin so.
+    fn notes(&self, start: &str) -> Vec<Vec<String>> {
+        let text = fs::read_to_string(self.here().join("notes")).unwrap_or_default();
+        let lines = text.lines().filter_map(|it| it.strip_prefix(start));
+        lines.map(|it| it.split_whitespace().map(str::to_owned).collect()).collect()
+    }
+
+    fn wait_for_commits(&self) {
+        let before = self.notes("commit").len();
+        eventually("there are new commits", || holds(self.notes("commit").len() > before + 30, self.notes("primary")));
+    }
+}
+
+#[test]
+fn patroni_survives_the_node_of_its_primary_and_the_name_follows() {
+    let Some(mut site) = Site::start("patroni") else { return };
+    fs::write(site.here().join("client.py"), CLIENT).unwrap();
+    site.apply(PATRONI).ok();
+    let nodes = site.nodes_of("patroni/data-");
+    for nodes in [&nodes, &site.nodes_of("patroni/etcd-")] {
+        assert_eq!(BTreeSet::from_iter(nodes).len(), 3, "{nodes:?}");
+    }
+    site.wait_for_commits();
+    let leader = |site: &Site, timeline: &str| {
+        let mut all = site.notes(&format!("primary {timeline} db-")).into_iter();
+        all.find_map(|it| Some((it[0].parse::<usize>().ok()?, it[1].parse::<f64>().unwrap())))
+    };
+    let (first, _) = eventually("a client has seen the leader", || leader(&site, "1").ok_or(String::new()));
+
+    site.cluster[nodes[first]].kill_all();
+    let (second, promoted_at) = eventually("there is a new leader", || leader(&site, "2").ok_or(String::new()));
+    let by_name = eventually("both clients have followed", || {
+        let notes = site.notes("primary 2 db-primary");
+        holds(notes.len() == 2, &notes).map(|()| notes[1][0].parse::<f64>().unwrap())
+    });
+    println!("db-primary has followed after {:.2} s", by_name - promoted_at);
+    assert!(by_name - promoted_at < 2.0, "{:?}", site.notes("primary"));
+    site.wait_for_commits();
+
+    let acknowledged = site.notes("commit").concat();
+    let query = |replica: usize| {
+        let psql = ["psql", "-h", "/tmp", "-Atc", "TABLE writes"];
+        site.conduct(nodes[second], &[&["exec", &format!("db-{replica}"), "--"][..], &psql].concat())
+    };
+    let lost = |stored: &Ran| {
+        let stored: BTreeSet<&str> = stored.stdout.lines().collect();
+        acknowledged.iter().filter(|it| !stored.contains(it.as_str())).count()
+    };
+    assert_eq!(lost(&query(second)), 0, "of {}", acknowledged.len());
+}
+
+/// Sends requests to NATS, each with its body, and prints the answers.
+const ASK_NATS: &str = r#"
+import socket, sys
+stream = socket.create_connection(("nats", 4222), timeout=5).makefile("rw", newline="")
+stream.write('CONNECT {"verbose":false}\r\nSUB answer 1\r\n')
+for subject, body in zip(sys.argv[1::2], sys.argv[2::2]):
+    stream.write(f"PUB {subject} answer {len(body)}\r\n{body}\r\n")
+    stream.flush()
+    while not (line := stream.readline()).startswith("MSG"):
+        assert line
+    print(stream.readline())
+"#;
+
+const NATS_CLIENT: &str = "
+services:
+  client: {image: 'python:3', command: sleep 9999, stop_signal: KILL}
+";
+
+#[test]
+fn numbered_replicas_keep_their_data_through_a_release_and_a_lower_scale() {
+    let Some(site) = Site::start("nats") else { return };
+    site.apply(NATS_CLIENT).ok();
+    let nodes = site.nodes_of("nats/data-");
+    let ask = |subject: &str, body: &str, expected: &str| {
+        eventually(&format!("{subject} answers"), || {
+            let ran = site.conduct(0, &["exec", "client", "--", "python3", "-c", ASK_NATS, subject, body]);
+            holds(ran.stdout.contains(expected) && !ran.stdout.contains("error"), ran)
+        });
+    };
+    ask("$JS.API.STREAM.CREATE.orders", r#"{"name":"orders","subjects":["orders"],"num_replicas":3}"#, "created");
+    ask("orders", "tea", "seq");
+
+    let said = site.apply(&format!("{NATS_CLIENT}  nats: {{environment: [RELEASE=2]}}"));
+    said.ok();
+    let events = site.cluster[0].json("/v2/events?count=100").unwrap();
+    let (mut missing, mut stops) = (0, 0);
+    for event in events.as_array().unwrap() {
+        match event["event"].as_str().unwrap() {
+            "stopping" => (missing, stops) = (missing + 1, stops + 1),
+            "started" if stops > 0 => missing -= 1,
+            _ => {}
+        }
+        assert!(missing <= 1, "two replicas were replaced at once: {events:#}");
+    }
+    assert_eq!(stops, 3, "{events:#}");
+
+    let scaled = site.apply(&format!("{NATS_CLIENT}  nats: {{environment: [RELEASE=2], deploy: {{replicas: 2}}}}"));
+    assert!(scaled.stderr.contains("nats-2: removed"), "{scaled:?}");
+    assert_eq!(site.nodes_of("nats/data-"), nodes);
+    // "tea" in Base64.
+    ask("$JS.API.STREAM.MSG.GET.orders", r#"{"seq":1}"#, "dGVh");
+}
