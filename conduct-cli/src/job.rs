@@ -155,7 +155,13 @@ async fn service(
     if session.has_compose_file() && files.declares(name, session).await? {
         let mut project = files.read(&named, session).await?.project;
         project.keep_only(&named, false);
-        if project.services[0].name != name {
+        if project.is_numbered(name) {
+            let text = format!("{} is numbered, and a job would be one more replica", plain(name));
+            let exec = session.command(&format!("exec {}-0 COMMAND", plain(name)));
+            return Err(Failure::new(Exit::Usage, text)
+                .hint(format_args!("Run the command in a replica: {exec}"))
+                .into());
+        } else if project.services[0].name != name {
             let text =
                 format!("{} is a sidecar, and a job would not have its network", plain(name));
             let exec = session.command(&format!("exec {} COMMAND", plain(name)));

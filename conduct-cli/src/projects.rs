@@ -189,19 +189,18 @@ impl Session<'_> {
     pub(crate) async fn choose(&mut self, names: &[String]) -> Result<Chosen, Error> {
         let project = match names {
             [name] => match self.present_project().await? {
-                Some(project) if project.services.iter().any(|it| it.name == *name) => project,
+                Some(project) if !meant(&project, name).is_empty() => project,
                 present => return self.choose_other(name, present.is_some()).await,
             },
             _ => self.project(None).await?,
         };
-        if let Some(name) =
-            names.iter().find(|name| !project.services.iter().any(|it| it.name == **name))
-        {
+        if let Some(name) = names.iter().find(|name| meant(&project, name).is_empty()) {
             return Err(unknown_service(&project, name).into());
         }
         self.named_project = Some(project.name.clone());
+        let names: Vec<&str> = names.iter().flat_map(|it| meant(&project, it)).collect();
         let chosen =
-            project.services.iter().filter(|it| names.is_empty() || names.contains(&it.name));
+            project.services.iter().filter(|it| names.is_empty() || names.contains(&&*it.name));
         let chosen = chosen.cloned().collect();
         Ok(Chosen::Services(project, chosen))
     }
@@ -295,7 +294,23 @@ pub(crate) fn domain_names(bundle: &Bundle) -> impl Iterator<Item = &str> {
     rules.filter(|it| it.options.https).filter_map(|it| it.host.as_deref())
 }
 
+/// The service with this name, or else its numbered replicas.
+fn meant<'p>(project: &'p Project, name: &str) -> Vec<&'p str> {
+    let all = project.services.iter().map(|it| it.name.as_str());
+    let is_replica = |it: &&str| {
+        it.rsplit_once('-').is_some_and(|(of, number)| of == name && number.parse::<u32>().is_ok())
+    };
+    match all.clone().find(|it| *it == name) {
+        Some(own) => vec![own],
+        None => all.filter(is_replica).collect(),
+    }
+}
+
 pub(crate) fn unknown_service(project: &Project, name: &str) -> Failure {
+    if let [first, ..] = meant(project, name)[..] {
+        return Failure::new(Exit::Usage, plain(&format!("{name} has numbered replicas")))
+            .hint(plain(&format!("Name one, such as {first}. To have more or fewer, change replicas in the file and apply.")));
+    }
     if let Some(host) = project.services.iter().find(|it| it.sidecars.contains_key(name)) {
         let message = format!("{name} is a sidecar: it runs in the instances of {}", host.name);
         return Failure::new(Exit::Usage, plain(&message))

@@ -298,7 +298,8 @@ fn folders_of_file_servers_are_mounted_and_one_that_hangs_stops_nothing_else(ser
     );
     server.apply("root", "shares", SHARES);
     server.run("conduct exec shares-cifs -- sh -c 'echo one > /data/word'");
-    let both = "conduct exec shares-nfs -- sh -c 'echo two >> /data/inner/word; cat /data/inner/word'";
+    let both =
+        "conduct exec shares-nfs -- sh -c 'echo two >> /data/inner/word; cat /data/inner/word'";
     assert_eq!(server.run(both), "one\ntwo");
     assert_eq!(server.run("grep -c -e ' nfs4 ' -e ' cifs ' /proc/mounts || true"), "0");
 
@@ -320,7 +321,8 @@ fn mirrored_databases_lose_no_write(server: &Server) {
                           tunnel_cut primary_frozen drain all_off second_fault";
     let runs = std::env::var("CONDUCT_RUNS").map_or(20, |it| it.parse().unwrap());
     server.run(&format!("cat > mirrors.py <<'FILE'\n{}\nFILE", include_str!("mirrors.py")));
-    let step = |step: &str| println!("  {step}: {}", server.run(&format!("python3 mirrors.py {step}")));
+    let step =
+        |step: &str| println!("  {step}: {}", server.run(&format!("python3 mirrors.py {step}")));
     step("set_up");
     for run in 0..runs {
         FAULTS.split_whitespace().for_each(|fault| step(&format!("{fault} {run}")));

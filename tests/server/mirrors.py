@@ -71,7 +71,7 @@ def node_at(location):
 def daemon(node):
     seeds = ",".join(f'\\"{ip(it)}:9004\\"' for it in NODES)
     return (f"conductd -Dconduct.ip={ip(node)} -Dconduct.state-dir=/n{node}/state -Dconduct.ingress.enabled=on "
-            f"-Dconduct.network.port={9100 + node} -Dconduct.network.mode=internal "
+            f"-Dconduct.network.port={9100 + node} -Dconduct.network.mode=internal -Dconduct.docker=/none "
             f"-Dconduct.status.port={9200 + node} -Dconduct.locator.port={9300 + node} -Dconduct.dns.port={9400 + node}"
             + (f" -Dconduct.seeds=[{seeds}]" if (HOME / "founded").exists() else ""))
 
@@ -137,6 +137,8 @@ def power_off(*nodes):
     send(pids, signal.SIGSTOP)
     for node in nodes:
         cut(node, others(node))
+        # Its open connections would keep the tunnel and its port for minutes.
+        sh(f"nsenter -t $(pgrep -f '^[^ ]* router /n{node}/') -n ip link delete wg0")
     pids = set().union(pids, *map(processes, nodes))
     send(pids, signal.SIGKILL)
     for node in nodes:

@@ -63,8 +63,13 @@ struct Site {
 
 impl Site {
     fn start(sample: &str) -> Option<Site> {
-        let cluster = images::available().then(|| Cluster::with(3, &["conduct.snapshots.first-after=1h"]))?;
-        let site = Site { cluster, registry: images::registry(), sample: root().join("bundles").join(sample) };
+        let cluster =
+            images::available().then(|| Cluster::with(3, &["conduct.snapshots.first-after=1h"]))?;
+        let site = Site {
+            cluster,
+            registry: images::registry(),
+            sample: root().join("bundles").join(sample),
+        };
         fs::create_dir(site.here()).unwrap();
         Some(site)
     }
@@ -88,8 +93,14 @@ impl Site {
     /// The node of each volume whose name begins so, in the order of their numbers.
     fn nodes_of(&self, volumes: &str) -> Vec<usize> {
         let all = self.cluster[0].json("/v2/volumes").unwrap();
-        let all = all.as_array().unwrap().iter().filter(|it| it["id"].as_str().unwrap().starts_with(volumes));
-        let node = |it: &Value| (0..3).find(|node| it["copy"]["host"] == self.cluster[*node].ip().to_string());
+        let all = all
+            .as_array()
+            .unwrap()
+            .iter()
+            .filter(|it| it["id"].as_str().unwrap().starts_with(volumes));
+        let node = |it: &Value| {
+            (0..3).find(|node| it["copy"]["host"] == self.cluster[*node].ip().to_string())
+        };
         all.map(|it| node(it).unwrap()).collect()
     }
 
@@ -102,7 +113,9 @@ impl Site {
 
     fn wait_for_commits(&self) {
         let before = self.notes("commit").len();
-        eventually("there are new commits", || holds(self.notes("commit").len() > before + 30, self.notes("primary")));
+        eventually("there are new commits", || {
+            holds(self.notes("commit").len() > before + 30, self.notes("primary"))
+        });
     }
 }
 
@@ -120,10 +133,12 @@ fn patroni_survives_the_node_of_its_primary_and_the_name_follows() {
         let mut all = site.notes(&format!("primary {timeline} db-")).into_iter();
         all.find_map(|it| Some((it[0].parse::<usize>().ok()?, it[1].parse::<f64>().unwrap())))
     };
-    let (first, _) = eventually("a client has seen the leader", || leader(&site, "1").ok_or(String::new()));
+    let (first, _) =
+        eventually("a client has seen the leader", || leader(&site, "1").ok_or(String::new()));
 
     site.cluster[nodes[first]].kill_all();
-    let (second, promoted_at) = eventually("there is a new leader", || leader(&site, "2").ok_or(String::new()));
+    let (second, promoted_at) =
+        eventually("there is a new leader", || leader(&site, "2").ok_or(String::new()));
     let by_name = eventually("both clients have followed", || {
         let notes = site.notes("primary 2 db-primary");
         holds(notes.len() == 2, &notes).map(|()| notes[1][0].parse::<f64>().unwrap())
@@ -135,7 +150,10 @@ fn patroni_survives_the_node_of_its_primary_and_the_name_follows() {
     let acknowledged = site.notes("commit").concat();
     let query = |replica: usize| {
         let psql = ["psql", "-h", "/tmp", "-Atc", "TABLE writes"];
-        site.conduct(nodes[second], &[&["exec", &format!("db-{replica}"), "--"][..], &psql].concat())
+        site.conduct(
+            nodes[second],
+            &[&["exec", &format!("db-{replica}"), "--"][..], &psql].concat(),
+        )
     };
     let lost = |stored: &Ran| {
         let stored: BTreeSet<&str> = stored.stdout.lines().collect();
@@ -169,11 +187,16 @@ fn numbered_replicas_keep_their_data_through_a_release_and_a_lower_scale() {
     let nodes = site.nodes_of("nats/data-");
     let ask = |subject: &str, body: &str, expected: &str| {
         eventually(&format!("{subject} answers"), || {
-            let ran = site.conduct(0, &["exec", "client", "--", "python3", "-c", ASK_NATS, subject, body]);
+            let ran = site
+                .conduct(0, &["exec", "client", "--", "python3", "-c", ASK_NATS, subject, body]);
             holds(ran.stdout.contains(expected) && !ran.stdout.contains("error"), ran)
         });
     };
-    ask("$JS.API.STREAM.CREATE.orders", r#"{"name":"orders","subjects":["orders"],"num_replicas":3}"#, "created");
+    ask(
+        "$JS.API.STREAM.CREATE.orders",
+        r#"{"name":"orders","subjects":["orders"],"num_replicas":3}"#,
+        "created",
+    );
     ask("orders", "tea", "seq");
 
     let said = site.apply(&format!("{NATS_CLIENT}  nats: {{environment: [RELEASE=2]}}"));
@@ -190,7 +213,9 @@ fn numbered_replicas_keep_their_data_through_a_release_and_a_lower_scale() {
     }
     assert_eq!(stops, 3, "{events:#}");
 
-    let scaled = site.apply(&format!("{NATS_CLIENT}  nats: {{environment: [RELEASE=2], deploy: {{replicas: 2}}}}"));
+    let scaled = site.apply(&format!(
+        "{NATS_CLIENT}  nats: {{environment: [RELEASE=2], deploy: {{replicas: 2}}}}"
+    ));
     assert!(scaled.stderr.contains("nats-2: removed"), "{scaled:?}");
     assert_eq!(site.nodes_of("nats/data-"), nodes);
     // "tea" in Base64.

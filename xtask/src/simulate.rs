@@ -76,7 +76,8 @@ fn soak_server(words: &[String]) -> Result<(), String> {
     if !missing.is_empty() {
         crate::tools::install(&missing)?;
     }
-    let mut test = cargo(&["test", "--workspace", "--test", "server", "--"]);
+    // An emulated processor is too slow for three daemons that are not optimized.
+    let mut test = cargo(&["test", "--release", "--workspace", "--test", "server", "--"]);
     match test.args(words).status() {
         Ok(status) if status.success() => Ok(()),
         Ok(_) => Err("the tests on a server failed".to_owned()),

@@ -84,7 +84,8 @@ async fn own_volumes(project: &Project, session: &mut Session<'_>) -> Result<Vec
     let used = || project.services.iter().flat_map(|it| &it.volumes);
     let all = retry(|| client.volumes()).await?.into_iter().filter(|it| it.copy.is_some());
     let is_own = |id: &VolumeId| {
-        let mut uses = used().filter(|(name, _)| *name == id.name.as_str()).peekable();
+        let name = project.of_first_replica(id.name.as_str());
+        let mut uses = used().filter(|(it, _)| **it == name).peekable();
         id.system.as_str() == project.name
             && uses.peek().is_some()
             && uses.all(|it| !it.1.is_external && it.1.host_folder.is_none())

@@ -1,12 +1,20 @@
 services:
   backup:
     image: restic/restic
-    volumes: ["nas:/repository", "old:/source"]
+    volumes: ["nas:/repository", "office:/office:ro", "disk:/disk", "old:/source"]
     volumes_from: [app] # error: there is no service app
 volumes:
   nas:
     driver_opts:
       type: nfs
-      device: ":/backup" # error: a volume on a device or a server
+      o: addr=10.0.0.9,nolock,soft,rw
+      device: ":/backup"
+  office:
+    driver: local
+    driver_opts: {type: cifs, o: "username=a,password=b,vers=3.0", device: //nas/office}
+  disk:
+    driver_opts:
+      type: ext4
+      device: /dev/sdb1 # error: a volume on such a device
   old:
     external: true

@@ -78,6 +78,13 @@ const SOCKET_REMEDIES: &[(&[&str], &str)] = &[
 
 /// If the volume `new` stands for files that `old` has: what the user can do to keep them.
 pub fn replaced_volume(new: &str, old: &str) -> Option<&'static str> {
+    if new.strip_suffix("-0") == Some(old) {
+        return Some(
+            "Numbered replicas begin empty. Give their volume another name, and load the data into them",
+        );
+    } else if old.strip_suffix("-0") == Some(new) {
+        return Some("To go on with the data of the first replica, mount its volume");
+    }
     let split = |name: &str| {
         let prefixes = [FOLDER_PREFIX, PATH_PREFIX, Volume::HOST_PREFIX];
         prefixes.into_iter().find_map(|it| Some((it, format!("{}.", name.strip_prefix(it)?))))
@@ -209,6 +216,14 @@ impl<'d> Mounts<'d> {
         );
         block(place, "volume", &["nocopy", "subpath"], &["labels"], reader);
         block(place, "tmpfs", &["size"], &["mode"], reader);
+        if matches!(mount.source, Source::Memory(_) | Source::Project(_) | Source::Node(_))
+            && place.get("type") == Some(&"volume".into())
+            && let Some(copies) =
+                service.declaration("volumes", place, self.document)?.1.at("x-conduct.copies")
+        {
+            let mistake = Mistake::at(copies, "a volume with a device cannot have copies");
+            return Err(mistake.help("remove its driver_opts"));
+        }
         match &mount.source {
             Source::Memory(size) => service.mount_memory(&mount.target, *size, place),
             Source::Private => {
@@ -261,12 +276,18 @@ impl<'d> Mounts<'d> {
         );
         let options = block(declared, "driver_opts", &["device", "o", "type"], &[], reader);
         let shared = flag(&block(declared, "x-conduct", &["shared"], &[], reader), "shared")?;
+        let device = required(&options, "device")?;
+        let has_address = text(&options, "o")?.is_some_and(|it| it.contains("addr="));
+        if !device.as_str()?.contains('/') || device.as_str()?.starts_with(':') && !has_address {
+            return Err(Mistake::at(device, "this names no server")
+                .help("write nas.example:/files, or add addr=nas.example to o"));
+        }
         let subpath = mount.place.at("volume.subpath").map(Value::as_str).transpose()?;
         let subpath =
             subpath.map(|it| normal(it).display().to_string()).filter(|it| !it.is_empty());
         let fields = [
             ("type", text(&options, "type")?.unwrap_or_default().replace("smb3", "cifs").into()),
-            ("source", required(&options, "device")?.clone()),
+            ("source", device.clone()),
             ("options", text(&options, "o")?.unwrap_or_default().into()),
             ("subpath", subpath.map_or_else(Value::null, Value::from)),
             ("read-only", mount.is_read_only.into()),

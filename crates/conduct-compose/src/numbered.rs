@@ -12,7 +12,7 @@ use crate::yaml::{
 };
 
 /// Stands for the number of a replica in all texts of its service.
-const PLACEHOLDER: &str = "{{number}}";
+const PLACEHOLDERS: [&str; 2] = ["{{number}}", "{{ number }}"];
 const REPLICAS_MAX: i64 = 50;
 
 /// The names of the replicas of each numbered service.
@@ -72,10 +72,13 @@ impl Numbered {
         names.iter().flat_map(resolve).collect()
     }
 
-    /// Whether a replica has this name, or would with a higher scale.
+    /// Whether a numbered service or a replica has this name, or would with a higher scale.
     pub(crate) fn has_name_for(&self, name: &str) -> bool {
         let parts = name.rsplit_once('-');
-        parts.is_some_and(|(of, number)| self.0.contains_key(of) && number.parse::<u32>().is_ok())
+        self.0.contains_key(name)
+            || parts.is_some_and(|(of, number)| {
+                self.0.contains_key(of) && number.parse::<u32>().is_ok()
+            })
     }
 
     /// A service that names a numbered one means all its replicas.
@@ -112,7 +115,9 @@ fn count(definition: &Value) -> Parsed<i64> {
 
 fn replica((name, own): (&str, &str), number: usize, definition: &Value) -> Parsed<Value> {
     let number = number.to_string();
-    let mut replica = map_texts(definition, &mut |text, _| Ok(text.replace(PLACEHOLDER, &number)))?;
+    let mut replica = map_texts(definition, &mut |text, _| {
+        Ok(PLACEHOLDERS.iter().fold(text.to_owned(), |text, it| text.replace(it, &number)))
+    })?;
     for path in [&["scale"][..], &["deploy", "replicas"], &["x-conduct", "numbered"]] {
         replica.remove(path);
     }
@@ -170,4 +175,68 @@ fn insert(
     }
     document.set(&[section, key], value);
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use crate::{Project, Reader};
+
+    const FILE: &str = "
+services:
+  db:
+    image: postgres
+    command: run {{number}}
+    ports: ['5432:5432']
+    volumes: [data:/data, nas:/nas, cache:/cache]
+    scale: 2
+    x-conduct: {numbered: true}
+  app: {image: app, depends_on: [db], volumes: [db-files:/files]}
+volumes:
+  data:
+  db-files: {driver_opts: {type: nfs, device: 'nas:/files'}}
+  nas: {driver_opts: {type: nfs, device: 'nas:/archive'}}
+  cache: {x-conduct: {per-node: true}}
+";
+
+    fn read(text: &str) -> Result<Project, String> {
+        let mut reader = Reader::default();
+        let files = [reader.parse("test", text).unwrap()];
+        let project = Project::read("p".to_owned(), &files, (&[], &[]), &mut reader);
+        let project = project.map_err(|it| it.0.message().to_owned())?;
+        reader
+            .problems
+            .into_lists()
+            .1
+            .first()
+            .map_or(Ok(project), |it| Err(it.message().to_owned()))
+    }
+
+    #[test]
+    fn each_replica_is_a_service_with_its_own_names_and_volumes() {
+        let project = read(FILE).unwrap();
+        let [_, second, app] = &project.services[..] else { panic!("three services") };
+        assert_eq!(Vec::from_iter(second.volumes.keys()), ["data-1"]);
+        assert_eq!(second.conf.get("hostnames").unwrap().as_strings().unwrap(), ["db", "db-1"]);
+        assert_eq!(
+            second.component.at("container.command").unwrap().as_strings().unwrap(),
+            ["run", "1"]
+        );
+        assert_eq!(Vec::from_iter(&app.depends_on), ["db-0", "db-1"]);
+        assert!(project.is_numbered("db-2") && !project.is_numbered("db-x"));
+        // Only a single writer to a file server has to be alone.
+        assert_eq!([second, app].map(|it| it.conf.get("exclusive").is_some()), [false, true]);
+    }
+
+    #[test]
+    fn what_would_join_replicas_is_refused() {
+        for (old, new, expected) in [
+            ("db-files:/files", "data:/files", "each replica of db has a volume data"),
+            ("data:/data", "/srv/db:/data", "cannot share this folder"),
+            ("  app:", "  db-1:", "needs the name db-1"),
+            ("scale: 2", "deploy: {mode: global}", "cannot be numbered"),
+        ] {
+            let said = read(&FILE.replace(old, new)).err().unwrap_or_default();
+            assert!(said.contains(expected), "{said}");
+        }
+    }
 }

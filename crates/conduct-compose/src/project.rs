@@ -78,9 +78,20 @@ impl Project {
         all.filter(|(_, it)| joined_service(it).is_none()).map(|(name, _)| name)
     }
 
-    /// Whether this is the name of a numbered replica, also of one above the present scale.
+    /// Whether this is the name of a numbered service or of a replica, also of one above the present scale.
     pub fn is_numbered(&self, name: &str) -> bool {
         self.numbered.has_name_for(name)
+    }
+
+    /// For the volume of a numbered replica, that of the first one. Any other name stays.
+    pub fn of_first_replica(&self, volume: &str) -> String {
+        let parts = volume.rsplit_once('-').filter(|(_, number)| number.parse::<u32>().is_ok());
+        let is_numbered = |name: &String| {
+            self.services
+                .iter()
+                .any(|it| self.is_numbered(&it.name) && it.volumes.contains_key(name))
+        };
+        parts.map(|(key, _)| format!("{key}-0")).filter(is_numbered).unwrap_or(volume.to_owned())
     }
 
     /// The volumes with two copies.

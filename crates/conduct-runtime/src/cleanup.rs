@@ -17,7 +17,7 @@ use crate::disk::tree_bytes;
 use crate::error::RuntimeError;
 use crate::folder::{Record, RunFolder, read_json};
 use crate::network::{end_ingress, end_router};
-use crate::processes::{processes_of, reap_orphans, shims_of, signal, supervised};
+use crate::processes::{processes_of, reap_orphans, shim_of, shims_of, signal, supervised};
 use crate::protocol::{CONNECT_TIMEOUT, ContainerSpec, ShimSpec, ToShim};
 use crate::secrets::remove_secrets;
 use crate::socket;
@@ -223,16 +223,18 @@ pub(crate) fn kill_users(runs: &Path, lock: &Path) -> std::io::Result<()> {
         let spec: Option<ShimSpec> = read_json(&folder.shim_spec()).ok().flatten();
         let is_user = |it: &ShimSpec| it.volume_locks.iter().any(|it| it.file == lock);
         let Some((groups, _)) = spec.filter(is_user).map(groups_and_containers) else { continue };
-        let mut killed = BTreeSet::new();
+        // A look at the memory of a process can wait for its write, until it is killed.
+        let known = [supervised(&folder), Vec::from_iter(shim_of(&folder)), groups.pids()].concat();
+        groups.kill();
+        let (mut killed, mut found) = (BTreeSet::new(), known);
         loop {
-            let found = [supervised(&folder), shims_of(folder.path()), groups.pids()];
-            groups.kill();
-            let found = found.concat().into_iter().chain(processes_of(instance));
-            let new: Vec<u32> = found.filter(|pid| killed.insert(*pid)).collect();
-            if new.is_empty() {
+            found.iter().for_each(|pid| signal(*pid, Signal::SIGKILL));
+            killed.extend(found);
+            found = [groups.pids(), processes_of(instance)].concat();
+            found.retain(|pid| !killed.contains(pid));
+            if found.is_empty() {
                 break;
             }
-            new.into_iter().for_each(|pid| signal(pid, Signal::SIGKILL));
         }
     }
     Ok(())

@@ -231,6 +231,8 @@ pub enum Rejection {
         why: Arc<str>,
     },
     TooManyVolumes,
+    /// The two copies of a volume are both on core nodes, or both on agents.
+    NoPartner,
     /// It has this other numbered replica of the service.
     Sibling {
         name: Arc<str>,

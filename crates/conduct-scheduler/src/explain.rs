@@ -540,6 +540,9 @@ impl fmt::Display for Rejection {
                 "gets no more volumes: a node has at most 500, and a project {}",
                 Assignment::VOLUMES_MAX
             ),
+            Rejection::NoPartner => f.write_str(
+                "has no partner: a mirror needs two core nodes with DRBD, or two agents",
+            ),
             Rejection::HasVolume => f.write_str("has the volume now"),
             Rejection::Full { instances } => {
                 write!(f, "already runs {instances} instances, the most that a node may")
@@ -767,7 +770,9 @@ fn stay(
     let can_switch = |used: &conduct_model::VolumeUse| {
         let mirror = assignment.volumes.get(&used.name).and_then(|it| it.mirror.as_ref()?.copy);
         let node = mirror.and_then(|it| cluster.node(&it.node));
-        node.is_some_and(|it| rejection(cluster, it, &NewInstance::first(bundle, desired)).is_none())
+        node.is_some_and(|it| {
+            rejection(cluster, it, &NewInstance::first(bundle, desired)).is_none()
+        })
     };
     match requirements.volumes.first() {
         _ if requirements.restart == Restart::Never => Some(Stay::Job),

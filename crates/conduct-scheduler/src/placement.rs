@@ -143,7 +143,9 @@ impl Neighbours {
                 _ if other == bundle => (&mut neighbours.replicas, 1),
                 Some(it) if it.name == own.name => (&mut neighbours.releases, 1),
                 Some(it) if own.is_apart_from(it) && placed.insert((&it.name, node)) => {
-                    if own.spread.is_numbered
+                    // A volume that a lower scale has left behind takes no node away.
+                    if desired[&other].scale > 0
+                        && own.spread.is_numbered
                         && it.spread.is_numbered
                         && own.spread.group == it.spread.group
                     {
@@ -339,6 +341,23 @@ fn place_copies(
     let mut rejected_by = excluded.to_vec();
     for (bundle, desired) in &users {
         rejected_by.extend(rejections(cluster, &NewInstance::first(*bundle, desired)));
+    }
+    // The node that takes over mounts a file system that the other has written.
+    let can_pair = |one: &NodeKey, other: &NodeKey| {
+        one != other && cluster.is_agent(one) == cluster.is_agent(other)
+    };
+    let has_partner = |node: &NodeKey| match &primary {
+        Some(primary) => can_pair(node, primary),
+        None => cluster
+            .nodes()
+            .any(|it| can_pair(node, &it.key) && cluster.offers(&it.key, ComponentKind::Mirror)),
+    };
+    let mut declared = users.values().flat_map(|it| &it.requirements.volumes);
+    if primary.is_some() || declared.any(|it| it.is_mirrored) {
+        let able = cluster.nodes().filter(|it| it.offer.kinds.has(ComponentKind::Mirror));
+        rejected_by.extend(
+            able.filter(|it| !has_partner(&it.key)).map(|it| (it.key, Rejection::NoPartner)),
+        );
     }
     let crowded = cluster.nodes().filter(|node| node.offer.copies.is_full());
     rejected_by.extend(crowded.map(|node| (node.key, Rejection::TooManyVolumes)));

@@ -245,6 +245,9 @@ impl<'a> Pair<'a> {
             self.cluster.nodes().filter_map(|node| match node.offer.kinds.lacking(needed) {
                 _ if self.cluster.is_gone(&node.key) => Some((node.key, Rejection::Down)),
                 lacking if !lacking.is_empty() => Some((node.key, Rejection::Kinds { lacking })),
+                _ if node.offer.is_agent != self.cluster.is_agent(&self.present.node) => {
+                    Some((node.key, Rejection::NoPartner))
+                }
                 _ => node.closed().map(|why| (node.key, Rejection::Closed(why))),
             });
         failed.into_iter().chain(others).take(REJECTIONS_MAX).collect()

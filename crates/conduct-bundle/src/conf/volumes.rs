@@ -112,6 +112,11 @@ fn volume(reader: &mut Reader<'_>, value: &Value, kind: Option<FileSystemType>) 
     let is_mirrored = copies == Some(2);
     if is_mirrored && access == VolumeAccess::PerNode {
         reader.error(value.span(), "a per-node volume has no second copy");
+    } else if is_mirrored && kind == Some(FileSystemType::Docker) {
+        reader.error(
+            value.span(),
+            "a Docker engine cannot use a volume with two copies; use oci-image",
+        );
     } else if is_mirrored && fields.object.get("size").is_none_or(Value::is_null) {
         let message =
             "a volume with two copies needs a size, such as 20 GiB, which both nodes reserve";

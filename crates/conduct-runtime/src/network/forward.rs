@@ -167,6 +167,8 @@ impl Forwarder {
                 if !is_planned(copy, source.ip()) {
                     return Ok(());
                 }
+                // Otherwise it would keep the tunnel and its port for minutes after a crash.
+                reset(&caller);
                 let device = forwarder.connect_outside(copy.device()).await?;
                 forwarder.join(&caller, &device).await
             }
@@ -231,6 +233,7 @@ impl Forwarder {
             };
             let Ok(Ok(mut target)) = timeout(CONNECT_TIME_MAX, connect).await else { continue };
             if let Some(copy) = port.mirror {
+                reset(&target);
                 target.write_u64(copy.id()).await?;
             }
             if port.is_outside {

@@ -311,7 +311,7 @@ impl Router {
             }
         });
         let mut needed_at = Instant::now();
-        while self.files.socket().exists() && needed_at.elapsed() < IDLE_TIME_MAX {
+        while self.files.socket().exists() {
             if pasta.as_mut().is_some_and(Pasta::has_ended) {
                 return Err(io::Error::other("pasta has ended"));
             }
@@ -322,6 +322,8 @@ impl Router {
             };
             if self.daemons.load(Ordering::Relaxed) > 0 || is_used(&lock(&self.wanted)) {
                 needed_at = Instant::now();
+            } else if needed_at.elapsed() >= IDLE_TIME_MAX {
+                break;
             }
             sleep(CHECK_INTERVAL).await;
         }

@@ -6,7 +6,7 @@ use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
 use std::path::Path;
-use std::sync::{Mutex, PoisonError};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use conduct_image::unpack::{Found, IdRange};
@@ -24,7 +24,7 @@ use crate::error::{ImageFailure, RuntimeError};
 use crate::folder::{RunFolder, read_json};
 use crate::ids::{CONTAINER_IDS, container_ids};
 use crate::launch::prepared::{Attached, Prepared};
-use crate::volumes::folder::{CopyFolder, CopyLock, CopyRecord, VolumeLock, failed, sync};
+use crate::volumes::folder::{CopyFolder, CopyLock, CopyRecord, VolumeLock, failed, locked, sync};
 
 /// Instances of one system can start at the same time. Only one may create or fill a volume.
 static FILLING: Mutex<()> = Mutex::new(());
@@ -75,7 +75,7 @@ fn find_copy(
 ) -> Result<CopyFolder, RuntimeError> {
     if volume.access == VolumeAccess::PerNode {
         let folder = CopyFolder::per_node(&config.volumes, id);
-        let _only_one = FILLING.lock().unwrap_or_else(PoisonError::into_inner);
+        let _only_one = locked(&FILLING);
         if !folder.exists().map_err(|error| failed(id, error))? {
             let record = CopyRecord { copy: None, size_bytes: volume.size_bytes };
             let created = folder.begin(&record).and_then(|_| folder.complete(true));
@@ -143,7 +143,11 @@ impl FirstUse {
 
     /// The files of a volume with data are never changed.
     fn apply(&self, copy: &CopyFolder, data: &Path, budget: &mut CopyBudget) -> io::Result<()> {
-        let _only_one = FILLING.lock().unwrap_or_else(PoisonError::into_inner);
+        // A mirrored volume can hold this read. The starts of others must not wait for that.
+        if !is_empty(data)? && (self.user.is_none() || data.metadata()?.uid() != 0) {
+            return Ok(());
+        }
+        let _only_one = locked(&FILLING);
         let is_unused = data.metadata()?.uid() == 0;
         if let Some((user, group)) = self.user.filter(|_| is_unused) {
             lchown(data, Some(user), Some(group))?;

@@ -215,7 +215,7 @@ impl Resource {
             return Ok(None);
         }
         let (end, all) = (MirrorEnd::of(copy), run("drbdsetup", "show all", &[])?);
-        let name = format!("{NAME_START}{:016x}", end.id());
+        let name = name_of(end);
         let mut resources = all.split("resource ");
         let Some(own) = resources.find(|it| it.trim_start_matches('"').starts_with(&name)) else {
             return Ok(None);
@@ -235,7 +235,7 @@ impl Resource {
             return Ok(found);
         }
         let end = MirrorEnd::of(copy);
-        let name = format!("{NAME_START}{:016x}", end.id());
+        let name = name_of(end);
         drbdsetup(&format!("new-resource {name}"))?;
         let is_taken = |minor: u32| Path::new(&format!("/sys/block/drbd{minor}")).exists();
         for minor in MINORS.filter(|it| !is_taken(*it)) {
@@ -322,6 +322,10 @@ impl Resource {
     fn order(&self, command: &str, options: &str) -> io::Result<()> {
         drbdsetup(&format!("{command} {} {options}", self.minor))
     }
+}
+
+fn name_of(end: MirrorEnd) -> String {
+    format!("{NAME_START}{:016x}", end.id())
 }
 
 fn drbdsetup(words: &str) -> io::Result<()> {

@@ -113,6 +113,12 @@ impl CopyFolder {
         self.0.join("lock")
     }
 
+    /// Keeps all instances out.
+    pub(super) fn lock(&self, time_max: Duration) -> io::Result<CopyLock> {
+        let lock = CopyLock::take(&self.lock_file(), false, time_max)?;
+        lock.ok_or_else(|| io::Error::other("an instance still uses the volume"))
+    }
+
     pub(super) fn image(&self) -> PathBuf {
         self.0.join("disk.ext4")
     }
@@ -156,7 +162,12 @@ impl CopyFolder {
                 self.mount(&self.image(), "loop,")?;
             }
         }
-        Ok(self.mount_point().join("data"))
+        // The other node of a mirror has written this file system.
+        let data = self.mount_point().join("data");
+        match data.is_symlink() {
+            true => Err(io::Error::other("its file system has a link in place of its files")),
+            false => Ok(data),
+        }
     }
 
     pub(super) fn mount(&self, device: &Path, options: &str) -> io::Result<()> {

@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Weak};
+use std::thread::ScopedJoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
 use conduct_model::VolumeCopy;
@@ -60,6 +61,7 @@ struct Kernel {
     resource: Option<Arc<Resource>>,
     link: Option<u64>,
     has_had_disk: bool,
+    is_marked: bool,
 }
 
 /// A step that has failed, and when.
@@ -131,8 +133,12 @@ impl Replica {
             return Ok(kernel.clone());
         }
         let (resource, link) = Resource::find(&self.copy)?.unzip();
-        let kernel =
-            Kernel { resource: resource.map(Arc::new), link: link.flatten(), has_had_disk: false };
+        let kernel = Kernel {
+            resource: resource.map(Arc::new),
+            link: link.flatten(),
+            has_had_disk: false,
+            is_marked: false,
+        };
         Ok(known.insert(kernel).clone())
     }
 
@@ -161,8 +167,11 @@ impl Replica {
             device.disk = Disk::Failed;
         } else if device.disk == Disk::Failed || status.is_none() && kernel.has_had_disk {
             device.disk = Disk::Failed;
-            // Its metadata may still call it whole. A disk that takes no mark fails again after a boot.
-            let _ = fs::write(&mark, "").and_then(|()| sync(self.folder.path()));
+            if !kernel.is_marked {
+                self.change_kernel(|it| it.is_marked = true);
+                // Its metadata may still call it whole. The report must not wait for this disk.
+                std::thread::spawn(move || fs::write(&mark, "").and_then(|()| sync(&mark)));
+            }
         } else if status.is_none() {
             device.disk = disk_at_rest(&self.folder.mirror_metadata())?;
         }
@@ -200,8 +209,7 @@ impl Replica {
                  move, and set copies: 2 again",
             ));
         }
-        let lock = CopyLock::take(&self.folder.lock_file(), false, LOCK_TIME_MAX)?;
-        let _lock = lock.ok_or_else(|| io::Error::other("an instance still uses the volume"))?;
+        let _lock = self.folder.lock(LOCK_TIME_MAX)?;
         (self.recall)();
         self.folder.keep_unmounted(|| {
             let (image, metadata) = (self.folder.image(), self.folder.mirror_metadata());
@@ -272,9 +280,7 @@ impl Replica {
         kill_users(&self.runs, &file)?;
         let lock = match shared.upgrade() {
             Some(lock) => lock,
-            None => CopyLock::take(&file, false, LOCK_TIME_MAX)?
-                .map(Arc::new)
-                .ok_or_else(|| io::Error::other("an instance still uses the volume"))?,
+            None => Arc::new(self.folder.lock(LOCK_TIME_MAX)?),
         };
         *shared = Arc::downgrade(&lock);
         // A shim may have started a process as it was killed.
@@ -297,20 +303,34 @@ impl Replica {
         let (Some(resource), started_at) = (self.kernel()?.resource, Instant::now()) else {
             return Ok(());
         };
-        loop {
-            let device = self.look()?.0;
-            // The peer gets all that the file system writes at its end.
-            let step = MirrorOrder::RELEASE.next_step(&Device { link: None, ..device });
-            let step = match step {
-                None | Some(MirrorStep::Evict) if device.link.is_some() => MirrorStep::Disconnect,
-                None => break,
-                Some(step) => step,
-            };
-            match self.take(MirrorOrder::RELEASE, step) {
-                Err(why) if started_at.elapsed() > RELEASE_TIME_MAX => return Err(why),
-                _ => std::thread::sleep(SHORT_PAUSE),
+        // The peer gets all that the file system writes at its end. If the peer goes first, the unmount
+        // waits until this loop has let its writes go.
+        std::thread::scope(|scope| {
+            let (mut unmount, mut last) = (None, Ok(()));
+            loop {
+                let device = self.look()?.0;
+                let is_unmounting =
+                    unmount.as_ref().is_some_and(|it| !ScopedJoinHandle::is_finished(it));
+                let step = match MirrorOrder::RELEASE.next_step(&Device { link: None, ..device }) {
+                    None | Some(MirrorStep::Evict) if device.link.is_some() => {
+                        MirrorStep::Disconnect
+                    }
+                    None => return Ok(()),
+                    Some(step) => step,
+                };
+                let take = move || self.take(MirrorOrder::RELEASE, step);
+                match step {
+                    _ if is_unmounting && step.can_block() => {}
+                    _ if !is_unmounting && started_at.elapsed() > RELEASE_TIME_MAX => {
+                        let ended = unmount.and_then(|it| it.join().ok()).unwrap_or(Ok(()));
+                        return last.and(ended).and(Err(io::ErrorKind::TimedOut.into()));
+                    }
+                    MirrorStep::Unmount => unmount = Some(scope.spawn(take)),
+                    _ => last = take(),
+                }
+                std::thread::sleep(SHORT_PAUSE);
             }
-        }
+        })?;
         resource.remove()?;
         *locked(&self.kernel) = None;
         wait_until_closed(&self.folder.image())

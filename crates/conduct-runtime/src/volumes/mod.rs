@@ -39,7 +39,7 @@ pub use folder::test_volume_sizes;
 pub use mirror::unmount_volumes;
 
 /// Time for an instance to end, before a final pass or a deletion fails.
-const LOCK_TIME_MAX: Duration = Duration::from_secs(20);
+const END_TIME_MAX: Duration = Duration::from_secs(20);
 
 /// Copies that are received at the same time. Each takes a thread.
 const RECEIVERS_MAX: usize = 64;
@@ -228,7 +228,11 @@ impl Volumes {
                     if folder.is_mirrored() {
                         replica.release()?;
                     }
-                    let _lock = folder.lock_file().exists().then(|| lock(&folder)).transpose()?;
+                    let _lock = folder
+                        .lock_file()
+                        .exists()
+                        .then(|| folder.lock(END_TIME_MAX))
+                        .transpose()?;
                     folder.delete()
                 })
                 .await?;
@@ -293,7 +297,8 @@ impl Volumes {
         let passing = async {
             let _only_one = held.work.transfer.lock().await;
             let folder = self.folder(&source);
-            let _lock = blocking(move || is_final.then(|| lock(&folder)).transpose()).await?;
+            let _lock =
+                blocking(move || is_final.then(|| folder.lock(END_TIME_MAX)).transpose()).await?;
             let mut wire = Wire::new(self.connect(to, copy.clone()).await?, cancel.clone());
             let last = locked(&self.0.complete).get_mut(&source).and_then(|it| it.sent.take());
             let (after, before) = last.unzip();
@@ -430,10 +435,14 @@ impl Volumes {
         let folder = self.folder(&copy);
         // A mirror that is being created has no folder yet.
         let is_followed = self.work(&copy).wishes.get().is_some();
-        if is_followed && !folder.exists()? || folder.is_mirrored() && !folder.is_mounted()? {
+        if is_followed && !folder.exists()? {
             return Ok(());
         }
-        let _held = self.hold(&copy).await?;
+        let _held = match self.hold(&copy).await {
+            // Only the primary is mounted.
+            Err(_) if folder.is_mirrored() => return Ok(()),
+            held => held?,
+        };
         let now = blocking(move || measure(&folder, last)).await?;
         locked(&self.0.complete).entry(copy.clone()).or_default().usage = Some(now);
         if now.is_full != last.is_some_and(|it| it.is_full) {
@@ -527,11 +536,6 @@ fn receive_into(
             std::fs::write(&last_pass, pass.to_string())
         }
     })
-}
-
-fn lock(folder: &CopyFolder) -> io::Result<CopyLock> {
-    let lock = CopyLock::take(&folder.lock_file(), false, LOCK_TIME_MAX)?;
-    lock.ok_or_else(|| io::Error::other("an instance still uses the volume"))
 }
 
 /// Runs as long as the store exists.

@@ -428,7 +428,10 @@ fn orders(slots: &Slots, cluster: &ClusterView) -> Vec<(NodeKey, VolumeOrder)> {
         }
         // A copy with a higher number may belong to a pair that the voters have forgotten.
         let left = cluster.copies(&slots.system, name).filter(|(at, state)| {
-            matches!(state, CopyState::Mirrored(_))
+            // A disk can fail in the middle of a rebuild. Only an operator may take that for a copy.
+            state
+                .mirrored()
+                .is_some_and(|it| it.device.disk != Disk::Failed || volume.future() == Some(*at))
                 && state.is_complete()
                 && at.epoch.number <= volume.last_number
                 && wanted.iter().all(|(own, _)| own != at)

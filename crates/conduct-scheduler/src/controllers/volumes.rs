@@ -233,7 +233,7 @@ impl VolumeStep<'_> {
         } else if self.cluster.is_gone(&present.node) {
             return Err(VolumeFailure::NodeDown(present.node));
         }
-        let to = match (node, mirror.copy) {
+        let to = match (node.or(size_bytes.map(|_| present.node)), mirror.copy) {
             (Some(node), _) | (None, Some(Location { node, .. })) => node,
             (None, None) => return Err(VolumeFailure::NoNode(Vec::new())),
         };

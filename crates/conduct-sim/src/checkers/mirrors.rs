@@ -65,7 +65,11 @@ fn lacks_mirror(world: &World, recovery: &Recovery) -> Option<String> {
         // Both copies can be lost one after the other, and a new one needs a node.
         let is_excused = volume.primary().is_none() && world.volumes.lost.contains(id)
             || world.machines[primary].has_left
-            || !recovery.core.iter().filter(is_open).any(|it| *it != primary);
+            || !recovery
+                .core
+                .iter()
+                .filter(is_open)
+                .any(|it| *it != primary && world.is_agent(*it) == world.is_agent(primary));
         (!is_excused && volume.current_mirror().is_none())
             .then(|| format!("{id} has {mirror:?} and {:?}", volume.copies))
     })

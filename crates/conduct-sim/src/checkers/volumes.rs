@@ -127,7 +127,10 @@ fn endless_operation(world: &World, recovery: &Recovery) -> Option<String> {
         let left = volume.copies.iter().find(|(at, state)| {
             let is_unneeded =
                 !state.is_complete() || decided.obsolete.contains(&at.epoch) && !is_lost;
-            is_unneeded && !has_left(at.node) && decided.mirror.is_none()
+            // Until a mirror is current, it is incomplete, and the copy before it is kept.
+            is_unneeded
+                && !has_left(at.node)
+                && volume.mirror().is_some() == volume.current_mirror().is_some()
         });
         match &decided.operation {
             Some(operation) => Some(format!("{id} still has the operation {operation:?}")),
