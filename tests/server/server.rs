@@ -152,7 +152,9 @@ fn qemu(accelerator: &str, image: &Path, folder: &Path) -> Command {
     qemu.args(
         "-m 3072 -display none -vga none -device virtio-rng-pci -serial file:console".split(' '),
     );
-    qemu.arg("-kernel").arg(image.join("kernel")).args(["-append", "root=/dev/vda console=ttyS0 tsc=reliable"]);
+    qemu.arg("-kernel")
+        .arg(image.join("kernel"))
+        .args(["-append", "root=/dev/vda console=ttyS0 tsc=reliable"]);
     // Without these, an emulated processor spends its time on encryption.
     qemu.args(["-cpu", "qemu64,+aes,+pclmulqdq,+ssse3,+sse4.1,+sse4.2,+popcnt"]);
     qemu.current_dir(folder).stdin(Stdio::null());

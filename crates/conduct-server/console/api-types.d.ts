@@ -4,7 +4,7 @@ declare namespace Api {
   type Access = { "name": string; "role": string; "scopes": Array<string> };
   type Acl = { "http": HttpAcl | null; "tcp": PortAcl | null; "udp": PortAcl | null };
   type AcmeSettings = { "directory": string | null; "dns": DnsProvider | null; "dnsWaitMs": number | null; "email": string | null; "externalAccount": ExternalAccount | null; "resolver": string | null; "root": string | null; "skipsCheck": boolean };
-  type Agent = { "address": string; "draining": boolean; "key": string; "observedBy": Array<AgentObserver>; "resourceAvailable": AgentResources | null; "resourceCapacity": AgentResources | null; "roles": Array<string> };
+  type Agent = { "address": string; "draining": boolean; "hasDrbd": boolean; "key": string; "observedBy": Array<AgentObserver>; "resourceAvailable": AgentResources | null; "resourceCapacity": AgentResources | null; "roles": Array<string> };
   type AgentObserver = { "node": TextUid };
   type AgentResources = { "diskSpace": number; "memory": number; "nrOfCpus": number };
   type Alert = { "message": string; "name": string; "since": Timestamp; "subject": string };
@@ -73,6 +73,7 @@ declare namespace Api {
   type Member = { "build": string; "draining": boolean; "key": string; "node": UniqueAddress; "roles": Array<string>; "status": string; "verdict": string; "voter": boolean };
   type MemberDetail = { "detectedUnreachable": Array<string>; "isUnreachableFrom": Array<UniqueAddress>; "key": string; "node": UniqueAddress; "roles": Array<string>; "status": string };
   type Members = { "members": Array<Member>; "selfNode": UniqueAddress; "unreachable": Array<Unreachable> };
+  type MirrorStatus = "current" | "rebuilding" | "outdated" | "nodeDown" | "missing";
   type Move = { "bundle": string; "bundleName": string; "from": string; "instance": string; "to": string };
   type NetworkCheck = { "failures": Array<NetworkFailure>; "links": Array<NetworkLink> };
   type NetworkFailure = { "message": string; "node": string };
@@ -172,11 +173,12 @@ declare namespace Api {
   type UsagePoint = { "cpuMillis": number; "errors": number; "memoryBytes": number; "requests": number; "time": Timestamp };
   type Variable = { "component": string | null; "name": string; "secret": string | null; "value": string | null };
   type Vec = Array<string>;
-  type Volume = { "copy": VolumeLocation | null; "failure": string | null; "id": string; "isSwitching": boolean; "isUnprotected": boolean; "nextCopy": VolumeLocation | null; "otherCopies": Array<VolumeLocation>; "possibleLoss": string | null; "sizeBytes": number | null; "snapshotAt": Timestamp | null; "state": string; "users": Array<VolumeUser> };
+  type Volume = { "copy": VolumeLocation | null; "failure": string | null; "id": string; "isSwitching": boolean; "isUnprotected": boolean; "mirror": VolumeMirror | null; "nextCopy": VolumeLocation | null; "otherCopies": Array<VolumeLocation>; "possibleLoss": string | null; "sizeBytes": number | null; "snapshotAt": Timestamp | null; "state": string; "users": Array<VolumeUser> };
   type VolumeAction = "create" | "move" | "restore" | "remove" | "abandon" | "cancel" | "awaitRestore";
   type VolumeChange = { "action": VolumeAction; "copy": string | null; "files": string | null; "node": string | null; "sizeBytes": number | null; "snapshot": string | null };
   type VolumeLocation = { "epoch": string; "host": string; "node": string };
-  type VolumeLoss = { "id": string; "snapshotAt": Timestamp | null };
+  type VolumeLoss = { "id": string; "keptOn": string | null; "mirror": string | null; "snapshotAt": Timestamp | null };
+  type VolumeMirror = { "copy": VolumeLocation | null; "differs": boolean; "percent": number | null; "problem": string | null; "status": MirrorStatus };
   type VolumeUsage = { "epoch": string; "usedBytes": number; "volume": string };
   type VolumeUser = { "bundleId": string; "name": string; "ready": number; "scale": number };
   type Voters = { "epoch": number; "voters": Array<string> };
