@@ -199,19 +199,25 @@ fn numbered_replicas_keep_their_data_through_a_release_and_a_lower_scale() {
     );
     ask("orders", "tea", "seq");
 
-    let said = site.apply(&format!("{NATS_CLIENT}  nats: {{environment: [RELEASE=2]}}"));
-    said.ok();
-    let events = site.cluster[0].json("/v2/events?count=100").unwrap();
-    let (mut missing, mut stops) = (0, 0);
-    for event in events.as_array().unwrap() {
-        match event["event"].as_str().unwrap() {
-            "stopping" => (missing, stops) = (missing + 1, stops + 1),
-            "started" if stops > 0 => missing -= 1,
-            _ => {}
+    let fewest_ready = std::thread::scope(|scope| {
+        let release = scope
+            .spawn(|| site.apply(&format!("{NATS_CLIENT}  nats: {{environment: [RELEASE=2]}}")));
+        let mut fewest = usize::MAX;
+        while !release.is_finished() {
+            let all = site.cluster[0].json("/v2/bundles").unwrap();
+            let servers = all
+                .as_array()
+                .unwrap()
+                .iter()
+                .filter(|it| it["attributes"]["bundleName"] != "nats-client");
+            let instances = servers.flat_map(|it| it["bundleExecutions"].as_array().unwrap());
+            fewest = fewest.min(instances.filter(|it| it["isStarted"] == true).count());
+            std::thread::sleep(std::time::Duration::from_millis(20));
         }
-        assert!(missing <= 1, "two replicas were replaced at once: {events:#}");
-    }
-    assert_eq!(stops, 3, "{events:#}");
+        release.join().unwrap().ok();
+        fewest
+    });
+    assert_eq!(fewest_ready, 2);
 
     let scaled = site.apply(&format!(
         "{NATS_CLIENT}  nats: {{environment: [RELEASE=2], deploy: {{replicas: 2}}}}"

@@ -319,7 +319,7 @@ impl InstanceTask {
                 self.report(RuntimeEvent::Health { instance, health }).await;
             }
             Ok(FromShim::Names(passed)) => {
-                self.report(RuntimeEvent::Names { instance, passed }).await
+                self.report(RuntimeEvent::Names { instance, passed }).await;
             }
             Ok(FromShim::Status { .. } | FromShim::Paused) | Err(_) => {}
         }

@@ -12,6 +12,7 @@ use conduct_node::runtime::{
 
 use crate::bugs::Bug;
 use crate::folders::{Data, Folder, Replica, Session};
+use crate::instance::Instance;
 use crate::time::{Moment, millis, secs};
 use crate::world::{Needs, World};
 
@@ -338,7 +339,7 @@ impl World {
         (replica.pending, replica.synced) = (None, data);
         replica.has_diverged |= replica.device.peer != Peer::InSync;
         let family = replica.family;
-        if !self.instance(node, instance).is_some_and(|it| it.is_running()) {
+        if !self.instance(node, instance).is_some_and(Instance::is_running) {
             return;
         }
         let history = &mut self.volumes;

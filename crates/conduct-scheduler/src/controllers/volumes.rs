@@ -233,10 +233,8 @@ impl VolumeStep<'_> {
         } else if self.cluster.is_gone(&present.node) {
             return Err(VolumeFailure::NodeDown(present.node));
         }
-        let to = match (node.or(size_bytes.map(|_| present.node)), mirror.copy) {
-            (Some(node), _) | (None, Some(Location { node, .. })) => node,
-            (None, None) => return Err(VolumeFailure::NoNode(Vec::new())),
-        };
+        let to = node.or(size_bytes.map(|_| present.node)).or(mirror.copy.map(|it| it.node));
+        let to = to.ok_or(VolumeFailure::NoNode(Vec::new()))?;
         self.volume(name).mirror = Some(Mirror {
             switch: (to != present.node).then_some(Switch { to, is_final: false }),
             next_size_bytes: size_bytes.filter(|_| size_bytes > size),
