@@ -112,7 +112,7 @@ fn mistakes_in_containers_and_checks_are_named() {
         ("container.mounts./a { type = configuration, source = ../x }", "inside its source"),
         ("container.mounts./a { type = secret, source = other }", "is not in secrets"),
         ("container.mounts./a { type = secret, source = rotating }", "on-change = restart"),
-        ("container.mounts./a.type = nfs", "secret, host, volume or private"),
+        ("container.mounts./a.type = zfs", "volume, private, nfs or cifs"),
         ("container.init = true, file-system-type = docker", "needs the file-system-type"),
         (r#"environment { "A=B" = c }"#, "cannot be the name of a variable"),
         ("health.start.type = http", "the check needs a port"),
