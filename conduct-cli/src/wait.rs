@@ -122,7 +122,10 @@ pub(crate) async fn wait(
             Goal::Ready(scale) if scale > 0 && has_error && !has_old_error => {
                 let since = *error_since.get_or_insert_with(Instant::now);
                 let ready = bundle.as_ref().map_or(0, Bundle::started) as u32;
+                let has_failed = bundle.as_ref().is_some_and(|it| it.last_failure.is_some());
                 match client.why(id).await {
+                    // Another error has ended meanwhile, or keeps no instance from starting.
+                    Ok(why) if why.unplaceable == 0 && !has_failed => {}
                     Ok(why) if why.unplaceable == 0 => break End::Failed,
                     Ok(why)
                         if ready + why.unplaceable >= scale

@@ -12,7 +12,7 @@ use conduct_model::{
 use conduct_scheduler::{
     Assignment, Autoscaled, Autoscaling, Closed, ClusterView, ComponentKind, Content, CopyState,
     DesiredState, Epoch, InstanceState, Location, Mirror, MirrorState, Move, Project, Rollout,
-    RolloutRequest, Runs, Standing, Termination, Version, Volume, Wait, rebalance, why,
+    RolloutRequest, Runs, Standing, Termination, Version, Volume, VolumeProblem, Wait, rebalance, why,
 };
 
 use crate::cluster::{
@@ -514,12 +514,17 @@ impl Node {
             else {
                 continue;
             };
+            // Reports and decisions arrive in any order. Only the owner knows that they contradict each other.
+            let lasts = |problem: &VolumeProblem| match problem {
+                VolumeProblem::NodeDown(_) => true,
+                _ => problem.lasts() && bundle.error.is_some(),
+            };
             let wait = (bundle.instances.len() < scale).then(|| {
                 let nodes =
                     nodes.get_or_insert_with(|| self.nodes_for_owners(self.shared.now.time));
                 let (desired, assignment) = self.inputs_of_why(*id, descriptor);
                 why(nodes, &desired, &assignment, *id).waits.into_iter().find_map(|wait| {
-                    let lasts = matches!(&wait, Wait::Volume { wait, .. } if wait.problem.lasts());
+                    let lasts = matches!(&wait, Wait::Volume { wait, .. } if lasts(&wait.problem));
                     lasts.then(|| wait.sentence(&|node| self.name_of(node)))
                 })
             });

@@ -34,6 +34,25 @@ fn restore() -> VolumeAction {
     VolumeAction::Restore { snapshot: "latest".into(), node: None, size_bytes: None }
 }
 
+/// The report of a new copy and the decision about it reach a node in any order.
+#[test]
+fn no_node_shows_an_error_while_a_volume_is_created() {
+    for seed in 0..12 {
+        let mut sim = Sim::with_seed(seed).start();
+        let spec = bundle("db").volume("data").scale(0);
+        let db = sim.load(if seed % 2 == 0 { spec } else { spec.mirrored() });
+        sim.run(secs(1));
+        sim.ok(0, db, Request::Scale(1));
+        sim.until(secs(10), "it runs", |world| {
+            for node in world.everyone() {
+                let error = world.view(node).and_then(|it| it.bundles[&db].error.clone());
+                assert_eq!(error, None, "n{node}, seed {seed}");
+            }
+            world.running_of(db).next().is_some()
+        });
+    }
+}
+
 #[test]
 fn an_instance_waits_for_the_node_of_its_volume_and_says_so() {
     let (mut sim, db, home) = database();
