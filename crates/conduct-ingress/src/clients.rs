@@ -7,11 +7,11 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 
 use conduct_routing::network_of;
+use conduct_tasks::lock;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 
 use crate::settings::Limits;
-use crate::stream::lock;
 
 /// Handshakes of one address between two turns of an event loop. The others wait, so a flood of them
 /// gets the time that other callers leave.

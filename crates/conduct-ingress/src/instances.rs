@@ -13,7 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use conduct_model::{Digest, RouteProtocol};
 use conduct_routing::EndpointId;
-use conduct_tasks::spawn_once;
+use conduct_tasks::{lock, spawn_once};
 use h2::client::SendRequest;
 use rustls::pki_types::ServerName;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
@@ -25,7 +25,7 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use crate::certificates::client_config;
 use crate::settings::Limits;
-use crate::stream::{Connection, Stream, lock};
+use crate::stream::{Connection, Stream};
 use crate::threads;
 
 /// How long an instance that has failed gets no requests, if there are others. It doubles with each

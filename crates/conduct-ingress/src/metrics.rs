@@ -7,9 +7,9 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use conduct_routing::RoutingTable;
+use conduct_tasks::lock;
 use serde::{Deserialize, Serialize};
 
-use crate::stream::lock;
 use crate::threads;
 
 /// The upper ends of the buckets of [`Counts::latencies`].

@@ -5,12 +5,12 @@ use std::sync::Mutex;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use conduct_model::{Digest, Login, RedirectTarget, RouteOptions};
+use conduct_tasks::lock;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
 
 use crate::clients::Client;
 use crate::head::{Head, Kind, Length};
-use crate::stream::lock;
 
 /// Right passwords that need no second check.
 const KNOWN_LOGINS_MAX: usize = 4096;

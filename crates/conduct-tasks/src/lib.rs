@@ -12,7 +12,7 @@ use std::backtrace::{Backtrace, BacktraceStatus};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
 
@@ -75,12 +75,17 @@ where
     tokio::spawn(NAME.scope(name, work))
 }
 
+/// Locks what a task may have held when it panicked. The task that starts again needs it too.
+pub fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
+    mutex.lock().unwrap_or_else(PoisonError::into_inner)
+}
+
 /// From now on, each panic of this process is counted and goes to its log. The standard library would
 /// write it to standard error, and wait for the reader.
 pub fn log_panics() {
     std::panic::set_hook(Box::new(|panic| {
         let task = NAME.try_with(|name| *name).unwrap_or(OTHER);
-        *PANICS.lock().unwrap_or_else(PoisonError::into_inner).entry(task).or_default() += 1;
+        *lock(&PANICS).entry(task).or_default() += 1;
         let backtrace = Backtrace::capture();
         let has_backtrace = backtrace.status() == BacktraceStatus::Captured;
         tracing::error!(
@@ -96,7 +101,7 @@ pub fn log_panics() {
 
 /// The number of panics of each task since [`log_panics`].
 pub fn panics() -> BTreeMap<&'static str, u64> {
-    let mut panics = PANICS.lock().unwrap_or_else(PoisonError::into_inner).clone();
+    let mut panics = lock(&PANICS).clone();
     panics.entry(OTHER).or_default();
     panics
 }

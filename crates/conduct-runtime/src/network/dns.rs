@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use conduct_listener::bind;
 use conduct_listener::dns::{self, Transport};
+use conduct_tasks::lock;
 use hickory_proto::op::{Message, MessageType, Metadata, ResponseCode};
 use hickory_proto::rr::rdata::PTR;
 use hickory_proto::rr::{Name, RData, Record};
@@ -17,7 +18,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 
 use crate::network::directory::{Directory, Meaning};
-use crate::network::forward::{Forwarder, lock};
+use crate::network::forward::Forwarder;
 use crate::network::instance::{RESOLV_CONF, read_node_file};
 use crate::network::plan::{DOMAIN, Release};
 

@@ -5,11 +5,12 @@ use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, PipeReader, PipeWriter};
 use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, SocketAddrV4};
 use std::sync::atomic::{AtomicUsize, Ordering};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use conduct_listener::{Listener, WhenFull, bind};
 use conduct_model::{AddressRange, Subnet, Transport};
+use conduct_tasks::lock;
 use nix::fcntl::{FcntlArg, SpliceFFlags, fcntl, splice};
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
@@ -54,10 +55,6 @@ pub(super) struct Port {
     pub(super) address: SocketAddr,
     /// It leads to this copy of a mirrored volume, which the router at the target is told first.
     pub(super) mirror: Option<MirrorEnd>,
-}
-
-pub(super) fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 pub(super) struct Forwarder {

@@ -16,6 +16,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
 use conduct_model::{InstanceId, Subnet, Transport};
+use conduct_tasks::lock;
 use nix::errno::Errno;
 use nix::libc;
 use nix::sched::{CloneFlags, setns, unshare};
@@ -35,7 +36,7 @@ use crate::isolation::enter_user_namespace;
 use crate::network::conntrack::forget_flows;
 use crate::network::directory::Directory;
 use crate::network::dns;
-use crate::network::forward::{Forwarder, OpenPort, Port, lock};
+use crate::network::forward::{Forwarder, OpenPort, Port};
 use crate::network::instance::{NetworkSpec, allow_large_packets};
 use crate::network::ipv6::Ipv6;
 use crate::network::links::{Link, Links, MTU_BYTES_MAX, SMALL_BYTES, TICK_INTERVAL};

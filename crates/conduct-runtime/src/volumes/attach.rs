@@ -14,6 +14,7 @@ use conduct_model::{
     ComponentName, FileSystemType, Mount, Volume, VolumeAccess, VolumeCopy, VolumeId, VolumeName,
 };
 use conduct_node::runtime::StartInstance;
+use conduct_tasks::lock;
 use nix::unistd::geteuid;
 
 use crate::config::RuntimeConfig;
@@ -24,7 +25,7 @@ use crate::error::{ImageFailure, RuntimeError};
 use crate::folder::{RunFolder, read_json};
 use crate::ids::{CONTAINER_IDS, container_ids};
 use crate::launch::prepared::{Attached, Prepared};
-use crate::volumes::folder::{CopyFolder, CopyLock, CopyRecord, VolumeLock, failed, locked, sync};
+use crate::volumes::folder::{CopyFolder, CopyLock, CopyRecord, VolumeLock, failed, sync};
 
 /// Instances of one system can start at the same time. Only one may create or fill a volume.
 static FILLING: Mutex<()> = Mutex::new(());
@@ -75,7 +76,7 @@ fn find_copy(
 ) -> Result<CopyFolder, RuntimeError> {
     if volume.access == VolumeAccess::PerNode {
         let folder = CopyFolder::per_node(&config.volumes, id);
-        let _only_one = locked(&FILLING);
+        let _only_one = lock(&FILLING);
         if !folder.exists().map_err(|error| failed(id, error))? {
             let record = CopyRecord { copy: None, size_bytes: volume.size_bytes };
             let created = folder.begin(&record).and_then(|_| folder.complete(true));
@@ -147,7 +148,7 @@ impl FirstUse {
         if !is_empty(data)? && (self.user.is_none() || data.metadata()?.uid() != 0) {
             return Ok(());
         }
-        let _only_one = locked(&FILLING);
+        let _only_one = lock(&FILLING);
         let is_unused = data.metadata()?.uid() == 0;
         if let Some((user, group)) = self.user.filter(|_| is_unused) {
             lchown(data, Some(user), Some(group))?;

@@ -4,6 +4,7 @@
 //!
 //! No file in `/etc` is used. `mirror.rs` takes these steps in the order that the cluster decides.
 
+use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -40,6 +41,9 @@ const NET_OPTIONS: &str = "--protocol=C --ping-int=1 --ping-timeout=20 --timeout
 
 /// What a rebuild brings over in a few seconds.
 const NEAR_KIB_MAX: u64 = 256 << 10;
+
+/// So many longer rebuilds write to the disks of a machine at once. The others wait for their turn.
+const REBUILDS_MAX: usize = 2;
 
 /// One word of the bitmap stands for 64 blocks of 4 KiB.
 const WORD_BYTES: u64 = 64 * 4096;
@@ -190,6 +194,14 @@ pub(super) fn loop_devices(file: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(listed.lines().map(|it| it.trim().into()).collect())
 }
 
+/// The kernel removes them when DRBD has let go of them.
+pub(super) fn detach_loop_devices(files: [&Path; 2]) -> io::Result<()> {
+    for device in [loop_devices(files[0])?, loop_devices(files[1])?].concat() {
+        run("losetup", "--detach", &[&device])?;
+    }
+    Ok(())
+}
+
 pub(super) struct Resource {
     name: String,
     end: MirrorEnd,
@@ -206,6 +218,9 @@ pub(super) struct Status {
     pub(super) is_comparing: bool,
     /// Its disk is between two states, for a moment.
     pub(super) is_changing: bool,
+    pub(super) is_rebuild_paused: bool,
+    /// Shorter rebuilds come first.
+    pub(super) is_rebuild_queued: bool,
 }
 
 impl Resource {
@@ -261,10 +276,7 @@ impl Resource {
             drbdsetup(&format!("attach {minor} {image} {metadata} flexible {DISK_OPTIONS}"))
         };
         let attached = attach();
-        // The kernel removes them when DRBD has let go of them.
-        for device in [loop_devices(image)?, loop_devices(metadata)?].concat() {
-            run("losetup", "--detach", &[&device])?;
-        }
+        detach_loop_devices([image, metadata])?;
         attached
     }
 
@@ -305,6 +317,11 @@ impl Resource {
         self.order("resume-io", "")
     }
 
+    /// The writes of the primary reach a copy also while its rebuild is paused.
+    pub(super) fn pause_rebuild(&self, is_paused: bool) -> io::Result<()> {
+        self.order(if is_paused { "pause-sync" } else { "resume-sync" }, "")
+    }
+
     /// Begins a comparison with the peer.
     pub(super) fn compare(&self) -> io::Result<()> {
         self.order("verify", "")
@@ -332,12 +349,32 @@ fn drbdsetup(words: &str) -> io::Result<()> {
     run("drbdsetup", words, &[]).map(drop)
 }
 
+/// The words about each device, by its minor.
+fn split_status(text: &str) -> BTreeMap<u32, Vec<&str>> {
+    let (mut all, mut minor) = (BTreeMap::<_, Vec<_>>::new(), None);
+    for word in text.split_whitespace() {
+        match word.strip_suffix(':').and_then(|it| it.parse().ok()) {
+            None => minor.into_iter().for_each(|it| all.entry(it).or_default().push(word)),
+            head => minor = head,
+        }
+    }
+    all
+}
+
+fn value_of<'a>(words: &[&'a str], key: &str) -> Option<&'a str> {
+    words.iter().find_map(|it| it.strip_prefix(key))
+}
+
+/// What a device still has to take over, if that is much.
+fn long_rebuild_kib(words: &[&str]) -> Option<u64> {
+    value_of(words, "cs:").filter(|it| ["SyncTarget", "PausedSyncT"].contains(it))?;
+    value_of(words, "oos:")?.parse().ok().filter(|it| *it > NEAR_KIB_MAX)
+}
+
 fn parse_status(text: &str, minor: u32) -> Option<Status> {
-    let is_head = |word: &&str| word.strip_suffix(':').is_some_and(|it| it.parse::<u32>().is_ok());
-    let head = format!("{minor}:");
-    let own = text.split_whitespace().skip_while(|it| *it != head).skip(1);
-    let words: Vec<&str> = own.take_while(|it| !is_head(it)).collect();
-    let value = |key: &str| words.iter().find_map(|it| it.strip_prefix(key));
+    let all = split_status(text);
+    let words = all.get(&minor)?;
+    let value = |key: &str| value_of(words, key);
     let (link, roles, disks) =
         (value("cs:")?, value("ro:")?.split_once('/')?, value("ds:")?.split_once('/')?);
     let is_comparing = link.starts_with("Verify");
@@ -368,8 +405,17 @@ fn parse_status(text: &str, minor: u32) -> Option<Status> {
         differs: peer == Peer::InSync && differing_kib > 0,
         ..Device::default()
     };
-    let is_changing = matches!(disks.0, "Attaching" | "Negotiating");
-    Some(Status { device, is_linked: link != "StandAlone", is_comparing, is_changing })
+    let rebuilds = all.iter().filter_map(|(minor, it)| Some((long_rebuild_kib(it)?, *minor)));
+    let shorter_rebuilds =
+        long_rebuild_kib(words).map(|kib| rebuilds.filter(|it| *it < (kib, minor)).count());
+    Some(Status {
+        device,
+        is_linked: link != "StandAlone",
+        is_comparing,
+        is_changing: matches!(disks.0, "Attaching" | "Negotiating"),
+        is_rebuild_paused: flags.contains('u'),
+        is_rebuild_queued: shorter_rebuilds >= Some(REBUILDS_MAX),
+    })
 }
 
 #[cfg(test)]
@@ -404,6 +450,28 @@ srcversion: 96ED19D4C144624490A9AB1
         assert_eq!((device(1002), device(100)), (None, None));
         assert_eq!(device(1003), Some(Device { peer: Peer::InSync, differs: true, ..primary }));
         assert_eq!(device(1004), Some(primary));
+    }
+
+    #[test]
+    fn a_long_rebuild_waits_for_two_shorter_ones_and_a_short_one_for_none() {
+        let rebuild = |(minor, (state, flags, kib))| {
+            format!(
+                "{minor}: cs:{state} ro:Secondary/Primary ds:Inconsistent/UpToDate C {flags} oos:{kib}\n"
+            )
+        };
+        let rebuilds = [
+            ("SyncSource", "r-----", 300_000),
+            ("SyncTarget", "r-----", 900_000),
+            ("PausedSyncT", "r--u--", 800_000),
+            ("SyncTarget", "r-----", 900),
+            ("SyncTarget", "r-----", 800_000),
+        ];
+        let text: String = rebuilds.into_iter().enumerate().map(rebuild).collect();
+        let all = (0..5).map(|minor| parse_status(&text, minor).unwrap());
+        let (paused, queued): (Vec<_>, Vec<_>) =
+            all.map(|it| (it.is_rebuild_paused, it.is_rebuild_queued)).unzip();
+        assert_eq!(paused, [false, false, true, false, false]);
+        assert_eq!(queued, [false, true, false, false, false]);
     }
 
     #[test]

@@ -21,10 +21,11 @@ use std::io::{self, ErrorKind, Seek};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
-use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use conduct_model::{VolumeCopy, VolumeId};
+use conduct_tasks::lock;
 use nix::mount::{MntFlags, umount2};
 use nix::sys::statvfs::{Statvfs, fstatvfs, statvfs};
 use nix::unistd::{geteuid, syncfs};
@@ -153,7 +154,7 @@ impl CopyFolder {
             return Ok(self.0.join("data"));
         }
         if !self.is_mounted()? {
-            let _only_one = locked(&MOUNTING);
+            let _only_one = lock(&MOUNTING);
             if self.mirror_metadata().try_exists()? {
                 return Err(io::Error::other("the copy on this node is not the primary"));
             } else if !self.is_mounted()? {
@@ -202,7 +203,7 @@ impl CopyFolder {
     }
 
     pub(super) fn keep_unmounted(&self, work: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
-        let _only_one = locked(&MOUNTING);
+        let _only_one = lock(&MOUNTING);
         self.unmount_everywhere().and_then(|()| work())
     }
 
@@ -404,10 +405,6 @@ pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
     tokio::task::spawn_blocking(work).await?
-}
-
-pub(super) fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// Whether a volume with a size gets a file system of its own. The error says what is missing.

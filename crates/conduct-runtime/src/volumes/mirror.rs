@@ -12,6 +12,7 @@ use conduct_model::VolumeCopy;
 use conduct_node::runtime::{
     Device, Disk, MirrorOrder, MirrorState, MirrorStep, Peer, RuntimeEvent, Standing, VolumeEvent,
 };
+use conduct_tasks::lock;
 use tokio::sync::{mpsc, watch};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::timeout;
@@ -19,10 +20,11 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cleanup::kill_users;
 use crate::volumes::drbd::{
-    Origin, Resource, Status, disk_at_rest, loop_devices, metadata_bytes, write_metadata,
+    Origin, Resource, Status, detach_loop_devices, disk_at_rest, loop_devices, metadata_bytes,
+    write_metadata,
 };
 use crate::volumes::folder::{
-    CopyFolder, CopyLock, CopyRecord, LOCK_TIME_MAX, blocking, locked, reserve, run, sync,
+    CopyFolder, CopyLock, CopyRecord, LOCK_TIME_MAX, blocking, reserve, run, sync,
 };
 
 /// How often the device is looked at: while something is about to happen, and otherwise.
@@ -128,7 +130,7 @@ impl Replica {
     }
 
     fn kernel(&self) -> io::Result<Kernel> {
-        let mut known = locked(&self.kernel);
+        let mut known = lock(&self.kernel);
         if let Some(kernel) = &*known {
             return Ok(kernel.clone());
         }
@@ -143,7 +145,7 @@ impl Replica {
     }
 
     fn change_kernel(&self, change: impl FnOnce(&mut Kernel)) {
-        locked(&self.kernel).as_mut().map(change);
+        lock(&self.kernel).as_mut().map(change);
     }
 
     fn resource(&self) -> io::Result<Arc<Resource>> {
@@ -276,7 +278,7 @@ impl Replica {
     /// Kills all instances that use the copy. None starts while the result is kept.
     fn evict(&self) -> io::Result<Arc<CopyLock>> {
         (self.recall)();
-        let (mut shared, file) = (locked(&self.lock), self.folder.lock_file());
+        let (mut shared, file) = (lock(&self.lock), self.folder.lock_file());
         kill_users(&self.runs, &file)?;
         let lock = match shared.upgrade() {
             Some(lock) => lock,
@@ -331,8 +333,10 @@ impl Replica {
                 std::thread::sleep(SHORT_PAUSE);
             }
         })?;
+        // A daemon can have ended in the middle of `attach`.
+        detach_loop_devices([&self.folder.image(), &self.folder.mirror_metadata()])?;
         resource.remove()?;
-        *locked(&self.kernel) = None;
+        *lock(&self.kernel) = None;
         wait_until_closed(&self.folder.image())
     }
 
@@ -451,6 +455,16 @@ impl Follower {
             Some(step) => {
                 let taken = self.run(move |it| it.take(order, step)).await;
                 self.note(Some(step), taken);
+            }
+            None if let Some(status) =
+                status.filter(|it| it.is_rebuild_paused != it.is_rebuild_queued) =>
+            {
+                let is_queued = status.is_rebuild_queued;
+                if let Err(error) =
+                    self.run(move |it| it.resource()?.pause_rebuild(is_queued)).await
+                {
+                    tracing::warn!(volume = %self.replica.copy.volume, %error, "could not pause or resume a rebuild");
+                }
             }
             None if device.is_mounted
                 && device.peer == Peer::InSync

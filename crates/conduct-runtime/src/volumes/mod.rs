@@ -18,8 +18,8 @@ use std::time::{Duration, Instant};
 use conduct_api::VolumeUsage;
 use conduct_model::{NodeKey, VolumeCopy, VolumeEpoch};
 use conduct_node::runtime::{RuntimeEvent, VolumeEvent, VolumeOrder};
-use conduct_tasks::{spawn_once, supervise};
-use folder::{CopyFolder, CopyRecord, Space, blocking, locked, random_number};
+use conduct_tasks::{lock, spawn_once, supervise};
+use folder::{CopyFolder, CopyRecord, Space, blocking, random_number};
 use mirror::{Replica, Wish};
 use tokio::sync::{OwnedRwLockReadGuard, RwLock, Semaphore, mpsc, watch};
 use tokio::task::spawn_blocking;
@@ -153,18 +153,18 @@ impl Volumes {
             _ => {}
         }
         let (copy, mut work) = (order.copy().clone(), self.work(order.copy()));
-        if locked(&work.orders).contains(&order) {
+        if lock(&work.orders).contains(&order) {
             return;
         }
         // Later orders wait for a deletion, and are not cancelled by it.
         let deletion = matches!(order, VolumeOrder::Delete { .. }).then(|| {
             let earlier = std::mem::take(&mut work);
             let deleting = Arc::clone(&work.running).try_write_owned().expect("the lock is new");
-            locked(&self.0.work).insert(copy.clone(), Arc::downgrade(&work));
+            lock(&self.0.work).insert(copy.clone(), Arc::downgrade(&work));
             earlier.cancel.cancel();
             (earlier, deleting)
         });
-        locked(&work.orders).push(order.clone());
+        lock(&work.orders).push(order.clone());
         let volumes = self.clone();
         spawn_once("volume-order", async move {
             let _running = match &deletion {
@@ -178,7 +178,7 @@ impl Volumes {
                 .carry_out(order.clone(), &work)
                 .await
                 .unwrap_or_else(|error| VolumeEvent::Failed { copy, why: error.to_string() });
-            locked(&work.orders).retain(|other| *other != order);
+            lock(&work.orders).retain(|other| *other != order);
             if deletion.is_some() || !work.cancel.is_cancelled() {
                 volumes.report(answer).await;
             }
@@ -200,12 +200,12 @@ impl Volumes {
             wishes
         };
         work.wishes.get_or_init(begin).send_replace(wish);
-        locked(&self.0.complete).entry(copy.clone()).or_default();
+        lock(&self.0.complete).entry(copy.clone()).or_default();
     }
 
     fn replica(&self, copy: &VolumeCopy, work: Weak<Work>) -> Replica {
         let recall = move || {
-            work.upgrade().inspect(|it| std::mem::take(&mut *locked(&it.recall)).cancel());
+            work.upgrade().inspect(|it| std::mem::take(&mut *lock(&it.recall)).cancel());
         };
         Replica::new(copy.clone(), self.folder(copy), &self.0.config.runs, recall)
     }
@@ -236,7 +236,7 @@ impl Volumes {
                     folder.delete()
                 })
                 .await?;
-                locked(&self.0.complete).remove(&copy);
+                lock(&self.0.complete).remove(&copy);
                 Ok(VolumeEvent::Deleted { copy })
             }
             VolumeOrder::Mirror { .. } | VolumeOrder::Unmirror { .. } => {
@@ -268,7 +268,7 @@ impl Volumes {
             }
             blocking(move || folder.complete(is_empty)).await?;
         }
-        locked(&self.0.complete).entry(copy.clone()).or_default();
+        lock(&self.0.complete).entry(copy.clone()).or_default();
         Ok(())
     }
 
@@ -300,7 +300,7 @@ impl Volumes {
             let _lock =
                 blocking(move || is_final.then(|| folder.lock(END_TIME_MAX)).transpose()).await?;
             let mut wire = Wire::new(self.connect(to, copy.clone()).await?, cancel.clone());
-            let last = locked(&self.0.complete).get_mut(&source).and_then(|it| it.sent.take());
+            let last = lock(&self.0.complete).get_mut(&source).and_then(|it| it.sent.take());
             let (after, before) = last.unzip();
             let (copy, data, pass) = (copy.clone(), held.folder.clone(), random_number());
             let sent = blocking(move || {
@@ -314,7 +314,7 @@ impl Volumes {
                 matches!(wire.receive()?, Message::Done).then_some(sent).ok_or_else(unexpected)
             })
             .await?;
-            if let Some(source) = locked(&self.0.complete).get_mut(&source) {
+            if let Some(source) = lock(&self.0.complete).get_mut(&source) {
                 source.sent = (!is_final).then_some((pass, sent));
             }
             Ok(())
@@ -399,7 +399,7 @@ impl Volumes {
                 }
             }
         }
-        locked(&self.0.complete).entry(copy.clone()).or_default();
+        lock(&self.0.complete).entry(copy.clone()).or_default();
         runtime.block_on(self.report(VolumeEvent::Complete { copy }));
         Ok(())
     }
@@ -409,12 +409,12 @@ impl Volumes {
         let (work, folder) = (self.work(copy), self.folder(copy));
         let running = Arc::clone(&work.running).read_owned().await;
         if !folder.exists()? {
-            if locked(&self.0.complete).contains_key(copy) {
+            if lock(&self.0.complete).contains_key(copy) {
                 self.report_missing(copy.clone()).await;
             }
             return Err(io::Error::other(RuntimeError::VolumeMissing(copy.clone())));
         }
-        let recall = locked(&work.recall).clone();
+        let recall = lock(&work.recall).clone();
         let folder = blocking(move || folder.data()).await?;
         Ok(HeldCopy { folder, work, recall, _running: running })
     }
@@ -428,7 +428,7 @@ impl Volumes {
                 used_bytes: complete.usage?.used_bytes,
             })
         };
-        locked(&self.0.complete).iter().filter_map(usage).collect()
+        lock(&self.0.complete).iter().filter_map(usage).collect()
     }
 
     async fn measure(&self, copy: VolumeCopy, last: Option<Measurement>) -> io::Result<()> {
@@ -444,7 +444,7 @@ impl Volumes {
             held => held?,
         };
         let now = blocking(move || measure(&folder, last)).await?;
-        locked(&self.0.complete).entry(copy.clone()).or_default().usage = Some(now);
+        lock(&self.0.complete).entry(copy.clone()).or_default().usage = Some(now);
         if now.is_full != last.is_some_and(|it| it.is_full) {
             self.report(VolumeEvent::Full { copy, is_full: now.is_full }).await;
         }
@@ -452,7 +452,7 @@ impl Volumes {
     }
 
     pub(crate) async fn report_missing(&self, copy: VolumeCopy) {
-        if locked(&self.0.complete).remove(&copy).is_some() {
+        if lock(&self.0.complete).remove(&copy).is_some() {
             tracing::error!(volume = %copy.volume, epoch = %copy.epoch, "the folder of a volume is gone");
         }
         self.report(VolumeEvent::Deleted { copy }).await;
@@ -464,7 +464,7 @@ impl Volumes {
     }
 
     fn work(&self, copy: &VolumeCopy) -> Arc<Work> {
-        let mut all = locked(&self.0.work);
+        let mut all = lock(&self.0.work);
         all.get(copy).and_then(Weak::upgrade).unwrap_or_else(|| {
             let work = Arc::default();
             all.retain(|_, work| work.strong_count() > 0);
@@ -545,7 +545,7 @@ async fn watch_usage(store: Weak<Store>) {
         tokio::time::sleep(WATCH_INTERVAL).await;
         let Some(volumes) = store.upgrade().map(Volumes) else { return };
         let last = |(copy, it): (&VolumeCopy, &CompleteCopy)| (copy.clone(), it.usage);
-        let all: Vec<_> = locked(&volumes.0.complete).iter().map(last).collect();
+        let all: Vec<_> = lock(&volumes.0.complete).iter().map(last).collect();
         let failed_before = std::mem::take(&mut failing);
         for (copy, last) in all {
             // A deletion can take long.

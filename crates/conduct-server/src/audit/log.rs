@@ -6,7 +6,7 @@
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
-use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError};
+use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
 
 use anyhow::Context;
@@ -15,7 +15,7 @@ use conduct_api::{AuditEntry, AuditQuery, AuditResult, AuditVerification, Timest
 use conduct_model::{AccessRole, BundleId, NodeKey, RequestId, Voters};
 use conduct_net::{Net, Sender};
 use conduct_node::{AccessToken, Command, Duty, Reply, Status, View};
-use conduct_tasks::spawn_once;
+use conduct_tasks::{lock, spawn_once};
 use futures_util::stream::{self, BoxStream, FuturesUnordered, StreamExt as _};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
@@ -93,10 +93,6 @@ pub(crate) struct PendingChange {
     position: Position,
     /// False on a quarantined node.
     has_quorum: bool,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 /// The other voters that can be expected to answer.

@@ -11,14 +11,14 @@ use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::Context as _;
 use conduct_ingress::{Ports, WantedPorts};
 use conduct_model::Digest;
 use conduct_runtime::{INGRESS_NAMES, ingress_socket, open_router_link};
-use conduct_tasks::spawn_once;
+use conduct_tasks::{lock, spawn_once};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::io::Interest;
 use tokio::process::Command;
@@ -72,10 +72,6 @@ struct Supervisor {
     workers: watch::Sender<BTreeMap<i32, Worker>>,
     /// To the daemon that attends now.
     reports: Mutex<Option<mpsc::Sender<File>>>,
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 pub(super) fn digest_of(launch: &Launch) -> io::Result<String> {

@@ -10,11 +10,12 @@ use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use conduct_model::{BundleId, NodeKey, Span, Wall};
 use conduct_node::Event;
+use conduct_tasks::lock;
 use memchr::memmem;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -333,10 +334,6 @@ impl EventStore {
 
 fn oldest_time() -> Wall {
     Wall::from_millis(wall().as_millis().saturating_sub(AGE_MAX.as_millis()))
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
 async fn blocking<T: Send + 'static>(

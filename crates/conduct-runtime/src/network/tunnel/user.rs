@@ -13,6 +13,7 @@ use boringtun::noise::rate_limiter::RateLimiter;
 use boringtun::noise::{Packet, Tunn, TunnResult};
 use boringtun::x25519::{PublicKey, StaticSecret};
 use conduct_model::{AddressRange, Subnet};
+use conduct_tasks::lock;
 use nix::errno::Errno;
 use nix::libc;
 use nix::sys::socket::{
@@ -20,7 +21,6 @@ use nix::sys::socket::{
     sockopt,
 };
 
-use crate::network::forward::lock;
 use crate::network::links::Link;
 use crate::network::plan::Peer;
 use crate::network::tunnel::offload::{FRAME_BYTES_MAX, Joiner, VIRTIO_BYTES, split};

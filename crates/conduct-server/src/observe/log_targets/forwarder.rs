@@ -5,7 +5,7 @@
 
 use std::collections::BTreeMap;
 use std::io::ErrorKind;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -14,7 +14,7 @@ use conduct_ingress::Tracer;
 use conduct_model::BundleId;
 use conduct_node::{EventKind, View};
 use conduct_runtime::{Spool, SpoolBatch, SpoolSettings};
-use conduct_tasks::supervise;
+use conduct_tasks::{lock, supervise};
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
 use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
@@ -430,8 +430,4 @@ async fn with_spool<T: Send + 'static>(
 ) -> anyhow::Result<T> {
     let spool = Arc::clone(spool);
     spawn_blocking(move || work(&mut lock(&spool))).await?.context("could not use its spool")
-}
-
-fn lock<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
-    mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
