@@ -38,6 +38,7 @@ pub(crate) fn start(setup: &mut Setup) -> anyhow::Result<()> {
     setup.peers.answer::<unpack::Unpack>();
     setup.peers.answer::<disks::MeasureDisk>();
     setup.task("image-cleanup", sweep_regularly);
+    setup.task("mirror-images", unpack::unpack_for_mirrors);
     Ok(())
 }
 

@@ -1,19 +1,21 @@
 //! Nodes fetch and unpack the images of a release before its rollout begins. An old instance that has to
-//! stop first is then away only for the start of the new one.
+//! stop first is then away only for the start of the new one. The node of a mirror does the same for the
+//! services that it may have to take over.
 
 use std::collections::BTreeMap;
-use std::sync::{Arc, Mutex, PoisonError};
+use std::collections::btree_map::Entry;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use axum::Json;
 use axum::extract::{Path, Query};
 use conduct_api::{UnpackQuery, Unpacking, paths};
-use conduct_model::{Blob, BundleId};
+use conduct_model::{Blob, BundleId, VolumeId};
 use conduct_net::Sender;
-use conduct_node::{Command, ComponentKind, Reply};
+use conduct_node::{Command, ComponentKind, Duty, Reply, View};
 use conduct_runtime::reserve_bytes;
-use conduct_tasks::spawn_once;
+use conduct_tasks::{lock, spawn_once};
 use serde::{Deserialize, Serialize};
 use tokio::sync::SetOnce;
 use tokio::task::spawn_blocking;
@@ -36,6 +38,10 @@ const POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// Until a node has the record of a release. Its layers add their time at the rate below.
 const FETCH_TIME_MAX: Duration = Duration::from_secs(120);
 const BYTES_PER_SECOND_MIN: u64 = 1 << 20;
+
+/// How often the node of a mirror looks for new releases, and how often it tries one that has failed.
+const MIRROR_INTERVAL: Duration = Duration::from_secs(5);
+const MIRROR_RETRY_TIME: Duration = Duration::from_secs(600);
 
 pub(super) fn routes() -> Vec<Route> {
     vec![Route::post(
@@ -67,7 +73,7 @@ async fn unpack(
         && (query.stops_first || !descriptor.can_overlap);
     // An agent gets only the images of its own services.
     let nodes = reachable(&view, |node, member| {
-        running.contains(&node) || may_move && member.duty == Some(conduct_node::Duty::Both)
+        running.contains(&node) || may_move && member.duty == Some(Duty::Both)
     });
     for (node, state) in ask_nodes(nodes, |node| app.call(node, Unpack { bundle })).await {
         match state {
@@ -102,7 +108,7 @@ impl PeerRequest for Unpack {
     }
 
     async fn answer(self, app: &App, _: Sender) -> anyhow::Result<Self::Response> {
-        let tasks = || app.part::<Tasks>().0.lock().unwrap_or_else(PoisonError::into_inner);
+        let tasks = || lock(&app.part::<Tasks>().0);
         let start = || {
             let (app, outcome) = (app.clone(), Arc::new(Outcome::new()));
             let own = Arc::clone(&outcome);
@@ -121,6 +127,44 @@ impl PeerRequest for Unpack {
         }
         Ok(result)
     }
+}
+
+pub(super) async fn unpack_for_mirrors(app: App) {
+    // With the time of the next try, if it has failed.
+    let mut tried: BTreeMap<BundleId, Option<Instant>> = BTreeMap::new();
+    loop {
+        sleep(MIRROR_INTERVAL).await;
+        let wanted = mirrored_here(&app.node.latest_view());
+        tried.retain(|id, next| wanted.contains(id) && next.is_none_or(|it| it > Instant::now()));
+        for bundle in wanted {
+            if let Entry::Vacant(next) = tried.entry(bundle) {
+                let result = fetch_and_unpack(app.clone(), bundle).await;
+                if let Err(error) = &result {
+                    tracing::warn!(%bundle, "a takeover will have to wait for its image: {error:#}");
+                }
+                next.insert(result.is_err().then(|| Instant::now() + MIRROR_RETRY_TIME));
+            }
+        }
+    }
+}
+
+/// The running releases with images whose volumes have a mirror on this node.
+fn mirrored_here(view: &View) -> Vec<BundleId> {
+    // An agent gets only the images of its own services.
+    if view.members.get(&view.node).is_none_or(|it| it.duty != Some(Duty::Both)) {
+        return Vec::new();
+    }
+    let is_here = |id: VolumeId| {
+        let copy = view.volumes.get(&id).and_then(|it| it.mirror()?.copy);
+        copy.is_some_and(|it| it.node == view.node)
+    };
+    let running = view.bundles.iter().filter(|(_, it)| !it.assigned.is_empty());
+    let wanted = running.filter_map(|(id, it)| {
+        let it = it.descriptor.as_ref().filter(|it| it.kinds.contains(&ComponentKind::OciImage))?;
+        let mut names = it.volumes.iter().map(|it| it.name.clone());
+        names.any(|name| is_here(VolumeId { system: it.system.name.clone(), name })).then_some(*id)
+    });
+    wanted.collect()
 }
 
 async fn fetch_and_unpack(app: App, bundle: BundleId) -> anyhow::Result<()> {
