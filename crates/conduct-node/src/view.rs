@@ -12,7 +12,8 @@ use conduct_model::{
 use conduct_scheduler::{
     Assignment, Autoscaled, Autoscaling, Closed, ClusterView, ComponentKind, Content, CopyState,
     DesiredState, Epoch, InstanceState, Location, Mirror, MirrorState, Move, Project, Rollout,
-    RolloutRequest, Runs, Standing, Termination, Version, Volume, VolumeProblem, Wait, rebalance, why,
+    RolloutRequest, Runs, Standing, Termination, Version, Volume, VolumeProblem, Wait, rebalance,
+    why,
 };
 
 use crate::cluster::{

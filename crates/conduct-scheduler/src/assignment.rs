@@ -371,6 +371,8 @@ pub struct Volume {
     /// Copies that nodes have to delete, the oldest first.
     pub obsolete: Vec<VolumeEpoch>,
     pub mirror: Option<Mirror>,
+    /// Only its first start waits for a mirror. One after a restore does not, since nodes may be lost.
+    pub has_had_mirror: bool,
 }
 
 /// The second copy of a mirrored volume.
@@ -1249,6 +1251,17 @@ pub(crate) const fn mix(number: u64) -> u64 {
     let number = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
     let number = (number ^ (number >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
     number ^ (number >> 31)
+}
+
+/// Numbers that follow from a seed, and that another seed does not repeat.
+#[derive(Clone, Debug)]
+pub(crate) struct Dice(pub(crate) u64);
+
+impl Dice {
+    pub(crate) const fn draw(&mut self) -> u64 {
+        self.0 = mix(self.0);
+        self.0
+    }
 }
 
 /// A key is a digest already.

@@ -336,6 +336,11 @@ impl Elections {
         highest.fold(self.shared.forgotten.max(self.shared.floor), u64::max)
     }
 
+    /// No epoch from before the last recovery has a higher number.
+    pub(crate) const fn floor(&self) -> u64 {
+        self.shared.floor
+    }
+
     /// Owners below the floor claim their systems again.
     pub(crate) fn set_floor(&mut self, now: Time, floor: u64) -> Vec<ElectionEffect> {
         self.shared.now = now;

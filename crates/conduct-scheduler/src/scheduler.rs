@@ -509,7 +509,12 @@ impl Scheduler {
         self.index(system, bundles.copied());
         let desired = self.desired.get(system).cloned().unwrap_or_default();
         let subject = (system.clone(), epoch);
+        let is_doubtful =
+            known.as_ref().is_some_and(|it| it.version.epoch.number <= self.elections.floor());
         let mut owner = Reconciler::new(self.now, self.generation, subject, known, desired);
+        if is_doubtful {
+            owner.notify(&Notice::Recovery);
+        }
         if let Some(requests) = self.requests.get(system) {
             owner.set_requests(requests);
         }

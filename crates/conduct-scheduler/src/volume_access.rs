@@ -56,6 +56,47 @@ pub(crate) fn check(
     waits.min_by_key(|wait| !wait.problem.lasts())
 }
 
+/// Whether a volume is about to get or lose its mirror. It is mirrored while a bundle that should run says so.
+pub(crate) fn changes_copies(
+    cluster: &ClusterView,
+    (desired, assignment): (&DesiredState, &Assignment),
+    name: &VolumeName,
+) -> bool {
+    let running = users(desired, name).into_iter().filter(|(_, it)| it.scale > 0);
+    let declared = running.filter_map(|(_, it)| {
+        Some((it.requirements.volume(name)?.is_mirrored, &it.requirements.system.name))
+    });
+    let (
+        Some((is_wanted, system)),
+        Some(volume @ &Volume { present: Some(present), operation: None, .. }),
+    ) = (declared.max(), assignment.volumes.get(name))
+    else {
+        return false;
+    };
+    match (is_wanted, &volume.mirror) {
+        (true, None) => {
+            volume.size_bytes.is_some()
+                && matches!(cluster.copy(present, system, name), Some(CopyState::Complete { .. }))
+                && cluster.offers(&present.node, ComponentKind::Mirror)
+        }
+        (false, Some(_)) => cluster.has_complete(present, system, name),
+        _ => false,
+    }
+}
+
+/// No instance starts on a volume while the others stop for [`changes_copies`].
+pub(crate) fn new_copies(
+    cluster: &ClusterView,
+    system: (&DesiredState, &Assignment),
+    requirements: &Requirements,
+) -> Option<VolumeWait> {
+    let mut names = requirements.volumes.iter().map(|it| &it.name);
+    let name = names.find(|name| changes_copies(cluster, system, name))?;
+    let problem = VolumeProblem::Changing(system.1.volumes[name].present?.node);
+    let volume = VolumeId { system: requirements.system.name.clone(), name: name.clone() };
+    Some(VolumeWait { volume, problem })
+}
+
 /// A copy that may be newer than the present one. The voters have lost the decision that made it, or it is
 /// from an earlier cluster.
 pub(crate) fn unknown_copy(
@@ -228,10 +269,13 @@ impl<'a> Pair<'a> {
             _ if !primary.is_some_and(MirrorState::is_serving) => {
                 Some(VolumeProblem::Changing(node))
             }
-            _ if self.mirror.seed.is_none() => None,
+            _ if self.mirror.seed.is_none() || self.volume.has_had_mirror => None,
             (.., None) => Some(VolumeProblem::NoMirror(self.rejections())),
             // A large volume has had one copy so far, and must not stand still for minutes.
             _ if primary.is_some_and(|it| it.device.is_far_ahead) => None,
+            (.., Some(copy)) if self.cluster.is_gone(&copy.node) => {
+                Some(VolumeProblem::NoMirror(self.rejections()))
+            }
             (.., Some(copy)) => Some(VolumeProblem::Mirroring(copy.node)),
         }
     }

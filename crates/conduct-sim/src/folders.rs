@@ -83,6 +83,8 @@ pub struct VolumeHistory {
     /// What copies had when they became the primary or acknowledged a write, and what they should have had.
     pub(crate) promotions: Vec<(VolumeCopy, Data, Data)>,
     pub(crate) acknowledgements: Vec<(VolumeCopy, Data, Data)>,
+    /// Until then, an unmount of a mirrored volume is busy with what programs have not synced.
+    pub flushed_at: Moment,
     /// When each volume last acknowledged a write.
     pub written_at: BTreeMap<VolumeId, Moment>,
     /// Pairs of machines whose copies cannot reach each other, although their daemons can.

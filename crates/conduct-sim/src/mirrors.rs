@@ -132,6 +132,7 @@ impl World {
         let Replica { order, device, .. } = *self.replica(node, copy);
         if let Some(order) = order
             && let Some(step) = order.next_step(&device)
+            && (step != MirrorStep::Unmount || self.now >= self.volumes.flushed_at)
         {
             self.take_step(node, copy, order, step);
         }

@@ -25,6 +25,8 @@ pub(crate) enum Notice<'a> {
     Unhealthy(SlotId, Assigned),
     /// The instance loses its slot.
     NodeDown(Stranded),
+    /// An operator has forced new voters since the last decision. The lost ones may have made later ones.
+    Recovery,
 }
 
 /// What the node does for a controller.

@@ -18,19 +18,20 @@ use std::sync::Arc;
 
 use conduct_model::{NodeKey, Span, Time, VolumeCopy, VolumeEpoch, VolumeId, VolumeName};
 
-use super::interface::{Controller, Effect};
+use super::interface::{Controller, Effect, Notice};
 use super::volumes::{
-    Repeater, highest_number, instances_using, make_obsolete, note_decision, publish, stop_users,
+    Repeater, has_running_job, highest_number, instances_using, make_obsolete, note_decision,
+    publish, stop_users,
 };
 use crate::assignment::{
-    ComponentKind, Location, Mirror, Standing, Switch, Version, Volume, VolumeDecision,
-    VolumeFailure, mix, shortened,
+    Dice, Location, Mirror, Standing, Switch, Version, Volume, VolumeDecision, VolumeFailure,
+    shortened,
 };
 use crate::cluster_view::{ClusterView, CopyState, Rejection, VolumeOrder};
 use crate::mirror_copy::{Disk, MirrorState, Peer};
 use crate::placement::{NewInstance, place_mirror, rejection};
 use crate::slots::Slots;
-use crate::volume_access::{Pair, group, users};
+use crate::volume_access::{Pair, changes_copies, group, users};
 
 /// A mirror that is out of reach for so long is replaced. Most nodes are back sooner, and then get only
 /// what has changed.
@@ -39,8 +40,12 @@ const REBUILD_SPAN: Span = Span::secs(600);
 /// The same for a node that is no member. A new owner may only lack the news of it.
 const REMOVED_SPAN: Span = Span::secs(30);
 
-/// How long a new primary may wait for the old one to step down, or fail to set up its device.
+/// How long a new primary may wait for an old one that is silent, fail to set up its device, or lack the
+/// room for its instance.
 const TAKEOVER_SPAN: Span = Span::secs(5);
+
+/// How long it waits for an old one that answers. That one writes out what its instance has not synced.
+const STEP_DOWN_SPAN: Span = Span::secs(300);
 
 /// How long a node that could not keep a copy gets no other.
 const REJECTION_SPAN: Span = Span::secs(60);
@@ -51,27 +56,38 @@ enum Wait {
     Rebuild,
     Removed,
     Takeover,
+    StepDown,
+    Room,
 }
 
 #[derive(Debug)]
 pub(crate) struct Mirrors {
-    random: u64,
+    dice: Dice,
     /// When each condition that held in the last step will have lasted long enough.
     deadlines: BTreeMap<(Location, Wait), Time>,
     /// The conditions that hold in this step.
     holding: BTreeSet<(Location, Wait)>,
     rejections: Vec<(NodeKey, Rejection, Time)>,
     orders: Repeater,
+    follows_recovery: bool,
 }
 
 impl Controller for Mirrors {
+    fn notify(&mut self, _: &mut Slots, notice: &Notice<'_>) {
+        self.follows_recovery |= matches!(notice, Notice::Recovery);
+    }
+
     fn step(&mut self, slots: &mut Slots, cluster: &mut ClusterView) {
+        let follows_recovery = std::mem::take(&mut self.follows_recovery);
         if slots.assignment.volumes.is_empty() {
             return;
         }
         let before = slots.assignment.volumes.clone();
         self.rejections.retain(|(.., until)| *until > slots.now);
         for name in before.keys() {
+            if follows_recovery {
+                self.part_from_lost_copy(slots, cluster, name);
+            }
             self.follow_declarations(slots, cluster, name);
             self.follow_link(slots, cluster, name);
             follow_size(slots, cluster, name);
@@ -79,7 +95,8 @@ impl Controller for Mirrors {
         for members in groups(slots) {
             self.fail_over(slots, cluster, &members);
             self.place(slots, cluster, &members);
-            switch(slots, cluster, &members);
+            let is_crowded_out = self.is_crowded_out(slots, cluster, &members);
+            switch(slots, cluster, &members, is_crowded_out);
         }
         let holding = std::mem::take(&mut self.holding);
         self.deadlines.retain(|key, _| holding.contains(key));
@@ -105,12 +122,14 @@ impl Mirrors {
     /// No other owner may have the same `seed`.
     pub(crate) fn new(seed: u64) -> Mirrors {
         let (deadlines, holding, rejections, orders) = Default::default();
-        Mirrors { random: !seed, deadlines, holding, rejections, orders }
-    }
-
-    fn draw(&mut self) -> u64 {
-        self.random = mix(self.random);
-        self.random
+        Mirrors {
+            dice: Dice(!seed),
+            deadlines,
+            holding,
+            rejections,
+            orders,
+            follows_recovery: false,
+        }
     }
 
     /// Call it in each step while a condition holds. Returns whether that has lasted long enough.
@@ -118,40 +137,46 @@ impl Mirrors {
         let span = match wait {
             Wait::Rebuild => REBUILD_SPAN,
             Wait::Removed => REMOVED_SPAN,
-            Wait::Takeover => TAKEOVER_SPAN,
+            Wait::Takeover | Wait::Room => TAKEOVER_SPAN,
+            Wait::StepDown => STEP_DOWN_SPAN,
         };
         self.holding.insert((copy, wait));
         *self.deadlines.entry((copy, wait)).or_insert(now + span) <= now
     }
 
-    /// A volume is mirrored while a bundle that should run says so. Its file system is mounted anew when
-    /// that changes.
-    fn follow_declarations(&mut self, slots: &mut Slots, cluster: &ClusterView, name: &VolumeName) {
-        let running = users(&slots.desired, name).into_iter().filter(|(_, it)| it.scale > 0);
-        let declared = running.filter_map(|(_, it)| it.requirements.volume(name));
-        let volume = &slots.assignment.volumes[name];
-        let (Some(is_wanted), Some(present), None) =
-            (declared.map(|it| it.is_mirrored).max(), volume.present, &volume.operation)
-        else {
+    /// After a recovery, a copy that does not confirm its order may have written alone under a later one. So
+    /// the other copy neither overwrites it, nor takes over from it.
+    fn part_from_lost_copy(&mut self, slots: &mut Slots, cluster: &ClusterView, name: &VolumeName) {
+        let Some(pair) = pair(slots, cluster, name) else { return };
+        let Some(copy) = pair.mirror.copy else { return };
+        let is_survivor = cluster.is_reachable(&copy.node) && !cluster.is_agent(&copy.node);
+        if pair.second().is_none() && !is_survivor {
+            // It stays on its disk, for the operator.
+            mirror_mut(slots, name).take_copy();
+        } else if pair.primary().is_none() && pair.mirror.standing != Standing::Blank {
+            let (link, mirror) = (self.dice.draw(), mirror_mut(slots, name));
+            (mirror.standing, mirror.link) = (Standing::Outdated, link);
+        } else {
             return;
-        };
-        let state = cluster.copy(present, &slots.system, name);
-        let can_begin = volume.size_bytes.is_some()
-            && matches!(state, Some(CopyState::Complete { .. }))
-            && cluster.offers(&present.node, ComponentKind::Mirror);
-        if is_wanted == volume.mirror.is_some()
-            || is_wanted && !can_begin
-            || !cluster.has_complete(present, &slots.system, name)
+        }
+        publish(slots, name, VolumeDecision::Outdated(copy.node));
+    }
+
+    /// The file system is mounted anew when a volume gets or loses its mirror.
+    fn follow_declarations(&mut self, slots: &mut Slots, cluster: &ClusterView, name: &VolumeName) {
+        if !changes_copies(cluster, (&slots.desired, &slots.assignment), name)
+            || has_running_job(slots, cluster, name)
             || !stop_users(slots, cluster, name)
         {
             return;
         }
-        if is_wanted {
-            let seed = Some(self.draw());
+        if slots.assignment.volumes[name].mirror.is_none() {
+            let seed = Some(self.dice.draw());
             volume_mut(slots, name).mirror = Some(Mirror { seed, ..Mirror::default() });
         } else {
             drop_copy(slots, cluster, name);
-            volume_mut(slots, name).mirror = None;
+            let volume = volume_mut(slots, name);
+            (volume.mirror, volume.has_had_mirror) = (None, false);
             publish(slots, name, VolumeDecision::Unmirrored);
         }
     }
@@ -165,11 +190,10 @@ impl Mirrors {
         };
         let primary = primary.filter(|it| it.device.disk == Disk::Whole);
         let is_in_sync = primary.is_some_and(|it| it.device.peer == Peer::InSync);
+        let wait = if cluster.is_reachable(&copy.node) { Wait::StepDown } else { Wait::Takeover };
         let has_lost_peer = primary.is_some_and(|it| match it.device.peer {
             _ if it.is_stuck() => false,
-            Peer::InSync => {
-                !it.device.is_primary && self.has_lasted(slots.now, pair.present, Wait::Takeover)
-            }
+            Peer::InSync => !it.device.is_primary && self.has_lasted(slots.now, pair.present, wait),
             Peer::Apart | Peer::Copying { .. } => true,
         });
         let next = match pair.mirror.standing {
@@ -179,7 +203,7 @@ impl Mirrors {
             Standing::Joining if is_in_sync && pair.is_second_whole() => Standing::Current,
             _ => return,
         };
-        let (link, mirror) = (self.draw(), mirror_mut(slots, name));
+        let (link, mirror) = (self.dice.draw(), mirror_mut(slots, name));
         match (std::mem::replace(&mut mirror.standing, next), next) {
             (Standing::Blank, _) => mirror.link = link,
             (_, Standing::Outdated) => {
@@ -188,6 +212,7 @@ impl Mirrors {
             }
             (_, Standing::Current) => {
                 (mirror.seed, mirror.failure) = (None, None);
+                volume_mut(slots, name).has_had_mirror = true;
                 publish(slots, name, VolumeDecision::InSync(copy.node));
             }
             _ => {}
@@ -218,14 +243,12 @@ impl Mirrors {
         if !is_gone || members.iter().any(has_no_lease) {
             members.iter().for_each(|name| _ = stop_users(slots, cluster, name));
         }
-        let is_used =
-            |name: &_| instances_using(&slots.desired, &slots.assignment, name).next().is_some();
-        if is_gone && members.iter().any(is_used) {
+        if is_gone && is_used(slots, members) {
             return;
         }
         for name in members {
             // The old primary must not find the new one before it has stepped down.
-            mirror_mut(slots, name).link = self.draw();
+            mirror_mut(slots, name).link = self.dice.draw();
             change_places(slots, name);
         }
     }
@@ -250,10 +273,11 @@ impl Mirrors {
             }
         }
         let node = requested.or(kept.values().next().copied());
-        let lacking = members.iter().zip(&pairs);
-        let lacking = lacking.filter(|(name, _)| node.is_none() || kept.get(name) != node.as_ref());
-        let sizes: BTreeMap<_, _> =
-            lacking.map(|(name, it)| (name.clone(), Some(it.size_bytes()))).collect();
+        let all =
+            members.iter().zip(&pairs).map(|(name, it)| (name.clone(), Some(it.size_bytes())));
+        let all: BTreeMap<_, _> = all.collect();
+        let mut sizes = all.clone();
+        sizes.retain(|name, _| node.is_none() || kept.get(name) != node.as_ref());
         for (name, node, why) in failed {
             drop_copy(slots, cluster, name);
             if let Some(why) = why {
@@ -269,13 +293,46 @@ impl Mirrors {
         let excluded = self.rejections.iter().map(|(node, why, _)| (*node, why.clone()));
         let excluded: Vec<_> = excluded.collect();
         let system = (&slots.desired, &slots.assignment);
-        match place_mirror(cluster, system, &sizes, (node, &excluded), (primary.node, &avoided)) {
-            Ok(node) => sizes.keys().for_each(|name| self.begin_copy(slots, cluster, name, node)),
-            Err(rejections) if requested.is_some() => {
-                end_switch(slots, members, &VolumeFailure::no_node(rejections));
+        let place = |sizes, node| {
+            let found =
+                place_mirror(cluster, system, sizes, (node, &excluded), (primary.node, &avoided));
+            found.map(|node| (sizes, node))
+        };
+        // A service can only take over where all its volumes are. So a good copy gives way to a node for all.
+        let found = place(&sizes, node)
+            .or_else(|why| if node == requested { Err(why) } else { place(&all, None) });
+        match found {
+            Ok((sizes, node)) => {
+                for name in sizes.keys().filter(|name| kept.get(name) != Some(&node)) {
+                    self.begin_copy(slots, cluster, name, node);
+                }
             }
-            Err(_) => {}
+            Err(rejections) => {
+                let failure = VolumeFailure::no_node(rejections);
+                if requested.is_some() {
+                    end_switch(slots, members, &failure);
+                }
+                // The next try is with the sizes that the volumes have.
+                for name in members {
+                    if mirror_mut(slots, name).next_size_bytes.take().is_some() {
+                        fail(slots, name, failure.clone());
+                    }
+                }
+            }
         }
+    }
+
+    /// Whether the node of the primary cannot run what uses the volumes. It may have filled up as a mirror.
+    fn is_crowded_out(
+        &mut self,
+        slots: &Slots,
+        cluster: &ClusterView,
+        members: &[VolumeName],
+    ) -> bool {
+        let primary = pairs(slots, cluster, members)[0].present;
+        !is_used(slots, members)
+            && obstacle(slots, cluster, members, primary.node).is_some()
+            && self.has_lasted(slots.now, primary, Wait::Room)
     }
 
     /// Whether a new copy is the faster way to a second one.
@@ -306,7 +363,7 @@ impl Mirrors {
         drop_copy(slots, cluster, name);
         let volume = slots.assignment.volumes.get(name);
         let number = highest_number(cluster, (&slots.system, name), volume).saturating_add(1);
-        let epoch = VolumeEpoch { number, nonce: self.draw() as u32 };
+        let epoch = VolumeEpoch { number, nonce: self.dice.draw() as u32 };
         volume_mut(slots, name).last_number = number;
         mirror_mut(slots, name).copy = Some(Location { node, epoch });
         publish(slots, name, VolumeDecision::Mirroring(node));
@@ -328,25 +385,25 @@ fn follow_size(slots: &mut Slots, cluster: &ClusterView, name: &VolumeName) {
         publish(slots, name, VolumeDecision::Grown);
     } else if let Some(failure) = failure {
         mirror_mut(slots, name).next_size_bytes = None;
-        volume_mut(slots, name).failure = Some(failure.clone());
-        publish(slots, name, VolumeDecision::Failed(failure));
+        fail(slots, name, failure);
     }
 }
 
-/// The copies change places because an operator wants that, or because the primary's node is drained.
-fn switch(slots: &mut Slots, cluster: &ClusterView, members: &[VolumeName]) {
+/// The copies change places because an operator wants that, or because the primary's node is drained or full.
+fn switch(slots: &mut Slots, cluster: &ClusterView, members: &[VolumeName], is_crowded_out: bool) {
     let pairs = pairs(slots, cluster, members);
     let requested = pairs.iter().find_map(|it| it.mirror.switch).map(|it| it.to);
     let second = pairs[0].mirror.copy.map(|it| it.node);
-    let is_drained = cluster.is_drained(&pairs[0].present.node);
-    let Some(to) = requested.or(second.filter(|_| is_drained)) else { return };
+    let must_leave = is_crowded_out || cluster.is_drained(&pairs[0].present.node);
+    let Some(to) = requested.or(second.filter(|it| must_leave && !cluster.is_drained(it))) else {
+        return;
+    };
     let is_in_sync = |it: &Pair<'_>| it.primary().is_some_and(|it| it.device.peer == Peer::InSync);
-    let is_ready = second == Some(to) && can_take_over(&pairs) && pairs.iter().all(is_in_sync);
-    let running = members.iter().flat_map(|name| users(&slots.desired, name));
-    let obstacle = running.filter(|(_, it)| it.scale > 0).find_map(|(bundle, desired)| {
-        rejection(cluster, cluster.node(&to)?, &NewInstance::first(bundle, desired))
-    });
-    match (requested, obstacle) {
+    let is_ready = second == Some(to)
+        && can_take_over(&pairs)
+        && pairs.iter().all(is_in_sync)
+        && !members.iter().any(|name| has_running_job(slots, cluster, name));
+    match (requested, obstacle(slots, cluster, members, to)) {
         (Some(_), _) if cluster.is_gone(&to) => {
             end_switch(slots, members, &VolumeFailure::NodeDown(to));
         }
@@ -365,12 +422,35 @@ fn switch(slots: &mut Slots, cluster: &ClusterView, members: &[VolumeName]) {
     }
 }
 
+/// Why a node cannot run one of the bundles that should run with the volumes.
+fn obstacle(
+    slots: &Slots,
+    cluster: &ClusterView,
+    members: &[VolumeName],
+    node: NodeKey,
+) -> Option<Rejection> {
+    let running = members.iter().flat_map(|name| users(&slots.desired, name));
+    running.filter(|(_, it)| it.scale > 0).find_map(|(bundle, desired)| {
+        rejection(cluster, cluster.node(&node)?, &NewInstance::first(bundle, desired))
+    })
+}
+
+fn is_used(slots: &Slots, members: &[VolumeName]) -> bool {
+    let mut all =
+        members.iter().flat_map(|it| instances_using(&slots.desired, &slots.assignment, it));
+    all.next().is_some()
+}
+
 fn end_switch(slots: &mut Slots, members: &[VolumeName], failure: &VolumeFailure) {
     for name in members {
         mirror_mut(slots, name).switch = None;
-        volume_mut(slots, name).failure = Some(failure.clone());
-        publish(slots, name, VolumeDecision::Failed(failure.clone()));
+        fail(slots, name, failure.clone());
     }
+}
+
+fn fail(slots: &mut Slots, name: &VolumeName, failure: VolumeFailure) {
+    volume_mut(slots, name).failure = Some(failure.clone());
+    publish(slots, name, VolumeDecision::Failed(failure));
 }
 
 fn can_take_over(pairs: &[Pair<'_>]) -> bool {

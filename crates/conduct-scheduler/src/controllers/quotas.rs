@@ -14,7 +14,7 @@ use conduct_model::{BundleId, Span, SystemName, Time, VolumeName};
 
 use super::interface::{Controller, Effect, Notice};
 use super::volumes::requested_sizes;
-use crate::assignment::{Assignment, Content, Desired, DesiredState, Version, mix};
+use crate::assignment::{Assignment, Content, Desired, DesiredState, Dice, Version};
 use crate::cluster_view::ClusterView;
 use crate::explain::Decision;
 use crate::quotas::{Amounts, Excess, Ledger, Quota, QuotaState, Shares};
@@ -215,7 +215,7 @@ pub(crate) struct QuotaOwner {
     system: SystemName,
     volume_requests: VolumeRequests,
     claiming: Claiming,
-    random: u64,
+    dice: Dice,
 }
 
 impl QuotaOwner {
@@ -225,7 +225,7 @@ impl QuotaOwner {
             system,
             volume_requests: VolumeRequests::new(),
             claiming: Claiming::NotBefore(Time::ZERO),
-            random: seed,
+            dice: Dice(seed),
         }
     }
 
@@ -266,8 +266,7 @@ impl QuotaOwner {
             claim.lower_to(&wanted);
             let fit = Fit::new(&room, desired, (&state.granted, &claim), &first);
             let has_lost = !fit.bundles.is_empty() || !fit.volumes.is_empty();
-            self.random = mix(self.random);
-            let pause = if has_lost { 1 + self.random % RETRY_SPAN.as_millis() } else { 0 };
+            let pause = if has_lost { 1 + self.dice.draw() % RETRY_SPAN.as_millis() } else { 0 };
             (state.granted, self.claiming) =
                 (fit.shares, Claiming::NotBefore(now + Span::millis(pause)));
         }

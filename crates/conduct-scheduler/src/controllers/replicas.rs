@@ -375,7 +375,9 @@ fn volume_wait(
     let assigned = situation.assignment.instances();
     let assigned = assigned.map(|(id, it)| (id.bundle, it.is_stopping() || is_stopped(id)));
     let others = assigned.chain(plan.starts.iter().map(|(id, ..)| (id.bundle, false)));
+    let system = (situation.desired, situation.assignment);
     volume_access::check(cluster, situation.assignment, requirements)
+        .or_else(|| volume_access::new_copies(cluster, system, requirements))
         .or_else(|| volume_access::other_writer(situation.desired, requirements, others))
 }
 

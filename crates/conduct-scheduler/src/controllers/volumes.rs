@@ -19,8 +19,8 @@ use conduct_model::{
 
 use super::interface::{Controller, Effect};
 use crate::assignment::{
-    Assigned, Assignment, DesiredState, Location, Mirror, Operation, OperationKind, Phase, SlotId,
-    Standing, StopReason, Switch, Version, Volume, VolumeDecision, VolumeFailure, mix,
+    Assigned, Assignment, DesiredState, Dice, Location, Mirror, Operation, OperationKind, Phase,
+    SlotId, Standing, StopReason, Switch, Version, Volume, VolumeDecision, VolumeFailure,
 };
 use crate::cluster_view::{ClusterView, CopyState, Rejection, VolumeOrder};
 use crate::explain::{Decision, DecisionEvent};
@@ -39,7 +39,7 @@ pub(crate) struct VolumeOwner {
     system: SystemName,
     pub(crate) requests: VolumeRequests,
     /// The source of nonces and revisions.
-    random: u64,
+    dice: Dice,
     /// Sizes to which this owner has tried to grow volumes, and whether they were mirrored then.
     tried_sizes: BTreeSet<(VolumeName, u64, bool)>,
     /// The present copy of each volume when it was last reported, and whether it was full.
@@ -143,7 +143,7 @@ impl VolumeStep<'_> {
                 // The owner is claiming the share.
                 None => continue,
             };
-            let revision = self.owner.draw();
+            let revision = self.owner.dice.draw();
             let volume = self.volume(&name);
             (volume.revision, volume.request, volume.failure) = (revision, Some(id), None);
             if let Some(failure) =
@@ -385,6 +385,7 @@ impl VolumeStep<'_> {
         let volume = self.volume(name);
         volume.mirror = None;
         (volume.present, volume.size_bytes, volume.awaits_restore) = (None, None, false);
+        volume.has_had_mirror = false;
         self.publish(name, VolumeDecision::Removed);
         Ok(())
     }
@@ -397,7 +398,7 @@ impl VolumeStep<'_> {
         sizes: BTreeMap<VolumeName, Option<u64>>,
     ) -> Location {
         let highest = sizes.keys().map(|name| self.highest_number(name)).max().unwrap_or(0);
-        let (number, nonce) = (highest.saturating_add(1), self.owner.draw() as u32);
+        let (number, nonce) = (highest.saturating_add(1), self.owner.dice.draw() as u32);
         let target = Location { node, epoch: VolumeEpoch { number, nonce } };
         self.begin_with(kind, target, sizes);
         target
@@ -550,7 +551,7 @@ impl VolumeStep<'_> {
     }
 
     fn volume(&mut self, name: &VolumeName) -> &mut Volume {
-        let new = || Volume { revision: self.owner.draw(), ..Volume::default() };
+        let new = || Volume { revision: self.owner.dice.draw(), ..Volume::default() };
         self.assignment.volumes.entry(name.clone()).or_insert_with(new)
     }
 
@@ -637,6 +638,13 @@ fn stoppable(
         !assigned.is_stopping() && (!is_job || assigned.phase == Phase::Pending)
     });
     stops.map(|(id, _)| id).collect()
+}
+
+/// Whether a user would go on after [`stop_users`]. The others would be down for as long as it runs.
+pub(super) fn has_running_job(slots: &Slots, cluster: &ClusterView, name: &VolumeName) -> bool {
+    let stoppable = stoppable(cluster, (&slots.desired, &slots.assignment), name);
+    instances_using(&slots.desired, &slots.assignment, name)
+        .any(|(id, it)| !it.is_stopping() && !stoppable.contains(&id))
 }
 
 /// Returns whether all have ended.
@@ -764,7 +772,7 @@ impl VolumeOwner {
     /// No other owner may have the same `seed`.
     pub(crate) fn new(system: SystemName, seed: u64) -> VolumeOwner {
         let (requests, tried_sizes, observed, orders) = Default::default();
-        VolumeOwner { system, requests, random: seed, tried_sizes, observed, orders }
+        VolumeOwner { system, requests, dice: Dice(seed), tried_sizes, observed, orders }
     }
 
     /// The volumes that have got room or another copy since the last call.
@@ -788,11 +796,6 @@ impl VolumeOwner {
             }
         }
         repaired
-    }
-
-    fn draw(&mut self) -> u64 {
-        self.random = mix(self.random);
-        self.random
     }
 
     fn id(&self, name: &VolumeName) -> VolumeId {

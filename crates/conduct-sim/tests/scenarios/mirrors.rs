@@ -1,8 +1,8 @@
 //! A mirrored volume survives the loss of any node. The rules watch that no acknowledged write is lost.
 
-use conduct_model::{BundleId, VolumeId};
+use conduct_model::{BundleId, Restart, VolumeId};
 use conduct_node::{Reply, VolumeAction, VolumeFailure, VolumeView};
-use conduct_sim::{Moment, Pause, Request, Sim, bundle, millis, secs};
+use conduct_sim::{BundleSpec, Moment, Pause, Request, Sim, bundle, millis, secs};
 
 const SEEDS: std::ops::Range<u64> = 0..8;
 
@@ -31,11 +31,11 @@ fn database(seed: u64) -> (Sim, Database) {
     (sim, database)
 }
 
-fn volume(sim: &Sim, node: usize) -> VolumeView {
+pub(crate) fn volume(sim: &Sim, node: usize) -> VolumeView {
     sim.view(node).and_then(|mut view| view.volumes.remove(&data())).unwrap_or_default()
 }
 
-fn current_mirror(sim: &Sim, asked: usize) -> Option<usize> {
+pub(crate) fn current_mirror(sim: &Sim, asked: usize) -> Option<usize> {
     let copy = volume(sim, asked).current_mirror()?;
     sim.machines.iter().position(|it| it.key() == copy.node)
 }
@@ -117,6 +117,116 @@ fn a_drain_or_a_move_pauses_writes_for_less_than_5_s() {
 }
 
 #[test]
+fn a_switch_waits_until_the_old_primary_has_written_all_that_was_not_synced() {
+    let (mut sim, db) = database(5);
+    sim.volumes.flushed_at = sim.now + secs(60);
+    sim.ok(0, db.id, Request::Drain(db.primary));
+    sim.run(secs(55));
+    assert_eq!(sim.primaries(), [db.primary], "{}", sim.timeline());
+    assert_eq!(current_mirror(&sim, db.third), Some(db.primary));
+    sim.until_ready(db.id, 1, secs(10));
+}
+
+#[test]
+fn copies_on_two_drained_nodes_keep_their_places() {
+    let (mut sim, db) = database(5);
+    for request in [Request::Scale(0), Request::Drain(db.mirror), Request::Drain(db.primary)] {
+        sim.ok(0, db.id, request);
+        sim.run(secs(1));
+    }
+    for _ in 0..20 {
+        sim.run(millis(700));
+        assert_eq!(sim.primaries(), [db.primary]);
+    }
+}
+
+fn sharing(name: &str) -> BundleSpec {
+    let shared = |it: &mut conduct_node::Descriptor| it.volumes[0].is_shared = true;
+    bundle(name).system("db").volume("data").mirrored().describe(shared)
+}
+
+#[test]
+fn a_drain_stops_no_database_while_a_job_uses_its_volume() {
+    let mut sim = Sim::with_seed(5).start();
+    let db = sim.load(sharing("db"));
+    let job = sim.load(sharing("backup").describe(|it| it.restart = Restart::Never));
+    let primary = sim.starts(db)[0];
+    sim.ok(0, db, Request::Drain(primary));
+    sim.run(secs(30));
+    assert_eq!(sim.ready_on(&[primary], db), 1, "{}", sim.timeline());
+    sim.ok(0, job, Request::Scale(0));
+    sim.run(secs(10));
+    assert_eq!(sim.ready_on(&sim.others(&[primary]), db), 1, "{}", sim.timeline());
+}
+
+#[test]
+fn services_that_share_a_volume_restart_once_when_it_loses_its_mirror() {
+    let mut sim = Sim::with_seed(5).start();
+    let plain = |name| sharing(name).describe(|it| it.volumes[0].is_mirrored = false);
+    let mirrored = sim.load(sharing("db"));
+    let quick = sim.load(plain("quick"));
+    sim.load(plain("slow").program(|it| it.stops = Some(secs(4)..secs(5))));
+    sim.ok(0, mirrored, Request::Scale(0));
+    sim.run(secs(30));
+    assert_eq!((sim.starts(quick).len(), sim.ready(quick)), (2, 1), "{}", sim.timeline());
+    assert_eq!(volume(&sim, 0).mirror(), None);
+}
+
+#[test]
+fn the_mirrors_of_a_service_move_to_a_node_that_can_keep_all_of_them() {
+    let (mut sim, db) = database(5);
+    sim.power_off(db.mirror);
+    sim.machines[db.mirror].config.capacity.disk_bytes = 64 << 20;
+    sim.power_on(db.mirror);
+    sim.run(secs(30));
+    assert_eq!(current_mirror(&sim, db.third), Some(db.mirror));
+    sim.ok(db.third, db.id, Request::Scale(0));
+    let next = bundle("db").volume("data").volume("more").mirrored();
+    let next = sim.add_bundle(next.describe(|it| it.volumes[1].size_bytes = Some(128 << 20)));
+    sim.ok(db.third, next, Request::Load);
+    sim.ok(db.third, next, Request::Scale(1));
+    sim.run(secs(40));
+    assert_eq!(
+        (sim.ready(next), current_mirror(&sim, db.third)),
+        (1, Some(db.third)),
+        "{}",
+        sim.timeline()
+    );
+}
+
+#[test]
+fn a_database_goes_back_from_a_mirror_whose_node_has_filled_up() {
+    let mut sim = Sim::with_seed(5).start();
+    let memory_bytes = sim.machines[0].config.capacity.memory_bytes / 3 * 2;
+    let large = |name| bundle(name).describe(|it| it.needs.memory_bytes = memory_bytes);
+    let db = sim.load(large("db").volume("data").mirrored());
+    let primary = sim.starts(db)[0];
+    sim.load(large("web").scale(2));
+    sim.power_off(primary);
+    sim.run(secs(60));
+    assert_eq!(sim.ready(db), 0);
+    sim.power_on(primary);
+    sim.until_ready(db, 1, secs(60));
+}
+
+#[test]
+fn a_size_that_no_second_node_has_room_for_keeps_no_mirror_from_being_rebuilt() {
+    let (mut sim, db) = database(5);
+    let copy = volume(&sim, 0).current_mirror().expect("it is current");
+    sim.power_off(db.mirror);
+    sim.run(secs(20));
+    sim.ok(db.third, db.id, Request::Drain(db.third));
+    ask(&mut sim, db.third, VolumeAction::DeleteCopy(copy.epoch));
+    sim.run(secs(2));
+    let (node, size_bytes) = (Some(sim.machines[db.primary].key()), Some(8 << 20));
+    ask(&mut sim, db.third, VolumeAction::Move { node, size_bytes });
+    sim.run(secs(5));
+    let decided = volume(&sim, db.third).decided.expect("it exists");
+    assert!(matches!(decided.failure, Some(VolumeFailure::NoNode(_))), "{decided:?}");
+    assert_eq!(decided.mirror.and_then(|it| it.next_size_bytes), None);
+}
+
+#[test]
 fn after_a_power_failure_any_two_nodes_are_enough() {
     for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
         let (mut sim, db) = database(5);
@@ -187,6 +297,21 @@ fn a_copy_on_a_failed_or_replaced_disk_is_built_again() {
         assert_eq!(sim.primaries(), [db.mirror]);
         assert!(current_mirror(&sim, db.mirror).is_some(), "{}", sim.timeline());
     }
+}
+
+#[test]
+fn an_agent_gets_no_copy_of_a_volume_on_a_core_node() {
+    let mut sim = Sim::with_seed(5).start();
+    let db = load_database(&mut sim);
+    let agent = sim.add_agent();
+    sim.until_gathered(secs(20));
+    sim.ok(0, db.id, Request::Drain(db.third));
+    sim.power_off(db.mirror);
+    sim.run(secs(700));
+    assert!(sim.machines[agent].volumes.folders.is_empty(), "{}", sim.timeline());
+    sim.ok(db.third, db.id, Request::Undrain(db.third));
+    sim.run(secs(30));
+    assert_eq!(current_mirror(&sim, db.third), Some(db.third));
 }
 
 #[test]

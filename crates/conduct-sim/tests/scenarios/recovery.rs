@@ -6,6 +6,8 @@ use conduct_node::{
 };
 use conduct_sim::{Request, Sim, bundle, hours, mins, secs};
 
+use super::mirrors::{current_mirror, load_database, volume};
+
 fn force(sim: &mut Sim, survivors: &[usize]) -> Reply {
     let view = |node: usize| sim.view(node).expect("the daemon runs");
     let force = ForceMajority {
@@ -214,4 +216,52 @@ fn a_volume_that_the_survivors_have_restored_is_not_replaced_by_the_older_one_of
     assert_eq!(sim.instances_on(&[survivor], db), restored, "{}", sim.timeline());
     let view = sim.view(survivor).expect("the daemon runs");
     assert_eq!(view.volumes[&data].copies.len(), 2, "the older copy stays for the operator");
+}
+
+#[test]
+fn a_mirror_that_missed_the_last_decisions_takes_over_from_no_lost_node() {
+    let mut sim = start(5, 3);
+    let db = load_database(&mut sim);
+    sim.cut(&[db.mirror], &[db.primary, db.third]);
+    sim.run(secs(20));
+    recover(&mut sim, &[db.mirror]);
+    sim.run(secs(120));
+    assert_eq!(sim.starts(db.id), [db.primary]);
+    let said = sim.view(db.mirror).and_then(|it| it.bundles[&db.id].error.clone());
+    assert!(said.as_ref().is_some_and(|it| it.contains("may lack the latest writes")), "{said:?}");
+    sim.power_on(db.primary);
+    sim.run(secs(60));
+    assert_eq!(sim.starts(db.id), [db.primary, db.primary]);
+    assert_eq!(current_mirror(&sim, db.mirror), Some(db.mirror), "{}", sim.timeline());
+}
+
+#[test]
+fn a_primary_that_missed_its_replacement_overwrites_no_copy_of_a_lost_node() {
+    let mut sim = start(5, 3);
+    let db = load_database(&mut sim);
+    let newer = volume(&sim, db.third).current_mirror().expect("it is current");
+    sim.cut(&[db.primary], &[db.mirror, db.third]);
+    sim.run(secs(40));
+    assert_eq!(sim.starts(db.id), [db.primary, db.mirror]);
+    recover(&mut sim, &[db.primary]);
+    sim.run(secs(30));
+    sim.power_on(db.mirror);
+    sim.run(secs(90));
+    let volume = volume(&sim, db.primary);
+    assert!(volume.current_mirror().is_some_and(|it| it != newer), "{}", sim.timeline());
+    assert!(volume.copies[&newer].is_complete(), "it stays for the operator");
+}
+
+#[test]
+fn the_last_node_runs_a_database_on_its_mirror_by_the_word_of_an_operator() {
+    let mut sim = start(5, 3);
+    let db = load_database(&mut sim);
+    let copy = volume(&sim, db.mirror).current_mirror().expect("it is current");
+    recover(&mut sim, &[db.mirror]);
+    sim.run(secs(30));
+    let data = "db/data".parse().expect("an id");
+    let command = sim.volume_command(db.mirror, &data, VolumeAction::UseCopy(copy.epoch));
+    sim.command(db.mirror, command);
+    sim.run(secs(40));
+    assert_eq!(sim.ready_on(&[db.mirror], db.id), 1, "{}", sim.timeline());
 }
