@@ -152,9 +152,10 @@ fn qemu(accelerator: &str, image: &Path, folder: &Path) -> Command {
     qemu.args(
         "-m 3072 -display none -vga none -device virtio-rng-pci -serial file:console".split(' '),
     );
-    qemu.arg("-kernel")
-        .arg(image.join("kernel"))
-        .args(["-append", "root=/dev/vda console=ttyS0 tsc=reliable"]);
+    // The emulator translates a program anew for each address, which triples the time of a start.
+    let options = if accelerator == "tcg" { "norandmaps mitigations=off" } else { "" };
+    let options = format!("root=/dev/vda console=ttyS0 tsc=reliable {options}");
+    qemu.arg("-kernel").arg(image.join("kernel")).args(["-append", &options]);
     // Without these, an emulated processor spends its time on encryption.
     qemu.args(["-cpu", "qemu64,+aes,+pclmulqdq,+ssse3,+sse4.1,+sse4.2,+popcnt"]);
     qemu.current_dir(folder).stdin(Stdio::null());
