@@ -9,7 +9,7 @@ import glob, json, os, pathlib, re, signal, socket, subprocess, sys, threading, 
 
 import psycopg2
 
-NODES = [1, 2, 3]
+NODES, OFF = [1, 2, 3], set()
 PATIENCE = 600
 HOME = pathlib.Path("/root/mirrors")
 
@@ -133,6 +133,7 @@ def devices(node):
 
 
 def power_off(*nodes):
+    OFF.update(nodes)
     pids = set().union(*map(processes, nodes))
     send(pids, signal.SIGSTOP)
     for node in nodes:
@@ -160,6 +161,7 @@ def power_on(node):
     set_disk(node, "linear")
     sh(f"blockdev --flushbufs /dev/mapper/n{node}; mount /dev/mapper/n{node} /n{node}")
     start(node)
+    OFF.remove(node)
 
 
 def start(node):
@@ -168,7 +170,7 @@ def start(node):
 
 
 def conduct(words, node=None, check=True):
-    node = node or next(it for it in NODES if processes(it))
+    node = node or others(*OFF)[0]
     return sh(f"cd {HOME}; CONDUCT_STATE_DIR=/n{node}/state conduct {words}", check)
 
 
