@@ -276,3 +276,47 @@ fn a_password_of_the_settings_file_goes_over_tls_to_its_host_alone() {
     world.write(".conductr/settings.conf", entry.replace("ca.pem", "gone.pem"));
     conduct(&world, &[], &["info", "--host", &here]).failed(1, "gone.pem");
 }
+
+#[test]
+fn run_waits_on_after_an_error_that_is_no_failed_start() {
+    let list = |rest: &str| {
+        format!(
+            "< 200 application/json\n[{{\"bundleId\": \"0a1b2c3\", \"attributes\": {{\"bundleName\": \"shop\"}}{rest}}}]\n"
+        )
+    };
+    let states = [
+        "",
+        r#", "hasError": true, "error": "no node can take 1 more""#,
+        r#", "bundleExecutions": [{"host": "10.0.0.1", "isStarted": true}]"#,
+    ];
+    let node = Fake::new(&format!(
+        "> GET /v2/bundles\n{}\
+         > PUT /v2/bundles/0a1b2c3?scale=1\n< 200 application/json\n{{\"bundleId\": \"0a1b2c3\"}}\n\
+         > GET /v2/bundles/0a1b2c3/why\n< 200 application/json\n{{}}",
+        states.map(list).concat()
+    ));
+    let ran = conduct(&World::new(), &[], &["run", "shop", "--host", &node.address().to_string()]);
+    assert_eq!((ran.code, ran.text()), (0, "1 of 1 ready\n"), "{ran:?} {:?}", node.lines());
+    assert!(node.lines().iter().any(|it| it.ends_with("/why")), "it has seen the error");
+}
+
+#[test]
+fn apply_refuses_a_mirror_without_drbd_and_names_the_nodes_and_the_package() {
+    let world = World::new();
+    let file = "name: shop\nservices: {db: {image: redis, volumes: [data:/data]}}\n\
+                volumes: {data: {x-conduct: {copies: 2, size: 1 GiB}}}";
+    world.write("compose.yaml", file);
+    let agent = |number: u8| {
+        let address = format!("akka.tcp://conductr-agent@10.0.0.{number}:9004");
+        serde_json::json!({"address": address, "hasDrbd": number == 1})
+    };
+    for (nodes, expected) in [
+        (1, "shop/data needs two nodes with DRBD, and the cluster has no second node"),
+        (3, "which is missing on 10.0.0.2, 10.0.0.3\nInstall the package drbd-utils there"),
+    ] {
+        let agents: serde_json::Value = (1..=nodes).map(agent).collect();
+        let node = Fake::new(&format!("> GET /v2/agents\n< 200 application/json\n{agents}"));
+        conduct(&world, &[], &["apply", "--host", &node.address().to_string()]).failed(5, expected);
+        assert!(node.lines().iter().all(|it| it.starts_with("GET")), "{:?}", node.lines());
+    }
+}

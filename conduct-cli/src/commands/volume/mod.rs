@@ -484,15 +484,17 @@ pub(crate) async fn carry_out(
         let why = volume.failure.unwrap_or_else(|| format!("another request has changed {id}"));
         return Err(Failure::new(Exit::Failed, plain(&why)).into());
     }
-    let switched = Instant::now();
+    let (switched, mut error_since) = (Instant::now(), None);
     let is_wanted = |volume: &Volume| volume.users.iter().any(|it| it.scale > 0);
     while ready(&volume) < was_ready.max(1) && is_wanted(&volume) {
         let mut waiting = volume.users.iter().filter(|it| it.ready < it.scale);
         let Some(user) = waiting.next() else { break };
         let bundles = client.bundles().await?;
         let bundle = bundles.iter().find(|it| it.bundle_id == user.bundle_id);
-        // An error from before the switch may be shown a moment longer.
-        let has_failed = bundle.is_some_and(|it| it.has_error) && switched.elapsed().as_secs() >= 5;
+        // An error can be from before the switch, or end in a moment.
+        let has_error = bundle.is_some_and(|it| it.has_error);
+        error_since = has_error.then(|| error_since.unwrap_or_else(Instant::now));
+        let has_failed = error_since.is_some_and(|it| it.elapsed().as_secs() >= 5);
         if bundle.is_some_and(|it| it.completed >= user.scale) {
             break;
         }
