@@ -412,6 +412,8 @@ pub struct Switch {
     pub to: NodeKey,
     /// The mirror is there and current: instances are stopped, and none starts.
     pub is_final: bool,
+    /// All have ended, and the primary is told to write out what they have not synced, and to step down.
+    pub is_unmounting: bool,
 }
 
 /// Where a copy of a volume is.
@@ -870,6 +872,11 @@ impl Volume {
 
 impl Mirror {
     pub(crate) const WHY_BYTES_MAX: usize = 120;
+
+    /// A primary that has lost its mirror meanwhile keeps its place: it may have written more.
+    pub(crate) fn is_unmounting(&self) -> bool {
+        self.standing == Standing::Current && self.switch.is_some_and(|it| it.is_unmounting)
+    }
 
     /// The primary goes on alone, until a node gets a new copy.
     pub(crate) fn take_copy(&mut self) -> Option<Location> {

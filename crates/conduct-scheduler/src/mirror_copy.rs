@@ -99,7 +99,7 @@ pub enum MirrorStep {
     Mount,
     /// Kill all that uses the copy, and then resume.
     Evict,
-    /// Kill all that uses the copy, and then unmount it.
+    /// Kill all that uses the copy, write out what it has not synced, and then unmount it.
     Unmount,
     Demote,
     /// Take more of the node's disk.

@@ -180,7 +180,8 @@ impl<'a> Pair<'a> {
         self.mirror.next_size_bytes.or(self.volume.size_bytes).unwrap_or(0)
     }
 
-    fn order(&self, is_primary: bool) -> MirrorOrder {
+    fn order(&self, is_present: bool) -> MirrorOrder {
+        let is_primary = is_present && !self.mirror.is_unmounting();
         let Mirror { standing, link, seed, .. } = *self.mirror;
         MirrorOrder { is_primary, standing, link, size_bytes: self.size_bytes(), seed }
     }
@@ -191,9 +192,9 @@ impl<'a> Pair<'a> {
     }
 
     /// A report counts only if its node answers, and has made it under the present decision.
-    fn obeyed(&self, at: Location, is_primary: bool) -> Option<&'a MirrorState> {
-        let state = self.states[usize::from(!is_primary)].0?.mirrored()?;
-        (self.cluster.is_reachable(&at.node) && state.order == Some(self.order(is_primary)))
+    fn obeyed(&self, at: Location, is_present: bool) -> Option<&'a MirrorState> {
+        let state = self.states[usize::from(!is_present)].0?.mirrored()?;
+        (self.cluster.is_reachable(&at.node) && state.order == Some(self.order(is_present)))
             .then_some(state)
     }
 

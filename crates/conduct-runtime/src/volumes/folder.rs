@@ -186,6 +186,10 @@ impl CopyFolder {
         }
     }
 
+    pub(super) fn sync_file_system(&self) -> io::Result<()> {
+        Ok(syncfs(File::open(self.mount_point())?)?)
+    }
+
     pub(super) fn unmount(&self) -> io::Result<()> {
         if self.is_mounted()? {
             step("unmount a volume", umount2(&self.mount_point(), MntFlags::MNT_DETACH))?;
@@ -324,6 +328,9 @@ pub(super) fn reserve(file: &File, bytes: u64) -> io::Result<()> {
 pub(super) struct Space {
     pub(super) used_bytes: u64,
     pub(super) free_bytes: u64,
+    /// Small files use up the inodes long before the bytes. Some file systems have no limit, and say 0.
+    pub(super) inodes: u64,
+    pub(super) free_inodes: u64,
 }
 
 impl Space {
@@ -337,6 +344,8 @@ impl From<Statvfs> for Space {
         Space {
             used_bytes: found.blocks().saturating_sub(found.blocks_free()) * found.fragment_size(),
             free_bytes: found.blocks_available() * found.fragment_size(),
+            inodes: found.files(),
+            free_inodes: found.files_free(),
         }
     }
 }

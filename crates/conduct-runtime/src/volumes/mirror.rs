@@ -249,6 +249,10 @@ impl Replica {
             }
             MirrorStep::Unmount => {
                 let _lock = self.evict()?;
+                // The mount is gone at once, and the owner takes that for the end of all writes.
+                if let Err(error) = self.folder.sync_file_system() {
+                    tracing::warn!(volume = %self.copy.volume, %error, "could not write out a volume");
+                }
                 self.folder.unmount_everywhere()
             }
             MirrorStep::Demote => resource.demote(),

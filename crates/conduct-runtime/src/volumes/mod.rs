@@ -566,7 +566,8 @@ fn measure(folder: &CopyFolder, last: Option<Measurement>) -> io::Result<Measure
     let percent = if last.is_some_and(|it| it.is_full) { ROOM_PERCENT } else { FULL_PERCENT };
     let is_full = |used: u64, all: u64| all > 0 && used.saturating_mul(100) / all >= percent;
     let disk = Space::of(&data)?;
-    let is_disk_full = is_full(disk.used_bytes, disk.used_bytes + disk.free_bytes);
+    let is_disk_full = is_full(disk.used_bytes, disk.used_bytes + disk.free_bytes)
+        || is_full(disk.inodes.saturating_sub(disk.free_inodes), disk.inodes);
     let (used_bytes, valid_until) = match last {
         _ if folder.has_file_system() => (disk.used_bytes, started_at),
         Some(last) if started_at < last.valid_until => (last.used_bytes, last.valid_until),

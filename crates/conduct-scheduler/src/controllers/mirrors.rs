@@ -12,6 +12,7 @@
 //! the mirror is current. A quorum has each decision before a node learns of it, so the two never overlap.
 //! A failover is two decisions: the copies change places, and the new primary reports that it is whole and
 //! has no peer. Only then is the old one outdated. So a copy that turns out unusable costs nothing.
+//! In a planned switch, the copies change places only when the primary has unmounted, and is still in sync.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -40,12 +41,9 @@ const REBUILD_SPAN: Span = Span::secs(600);
 /// The same for a node that is no member. A new owner may only lack the news of it.
 const REMOVED_SPAN: Span = Span::secs(30);
 
-/// How long a new primary may wait for an old one that is silent, fail to set up its device, or lack the
+/// How long a new primary may wait for the old one to step down, fail to set up its device, or lack the
 /// room for its instance.
 const TAKEOVER_SPAN: Span = Span::secs(5);
-
-/// How long it waits for an old one that answers. That one writes out what its instance has not synced.
-const STEP_DOWN_SPAN: Span = Span::secs(300);
 
 /// How long a node that could not keep a copy gets no other.
 const REJECTION_SPAN: Span = Span::secs(60);
@@ -56,7 +54,6 @@ enum Wait {
     Rebuild,
     Removed,
     Takeover,
-    StepDown,
     Room,
 }
 
@@ -138,7 +135,6 @@ impl Mirrors {
             Wait::Rebuild => REBUILD_SPAN,
             Wait::Removed => REMOVED_SPAN,
             Wait::Takeover | Wait::Room => TAKEOVER_SPAN,
-            Wait::StepDown => STEP_DOWN_SPAN,
         };
         self.holding.insert((copy, wait));
         *self.deadlines.entry((copy, wait)).or_insert(now + span) <= now
@@ -190,10 +186,11 @@ impl Mirrors {
         };
         let primary = primary.filter(|it| it.device.disk == Disk::Whole);
         let is_in_sync = primary.is_some_and(|it| it.device.peer == Peer::InSync);
-        let wait = if cluster.is_reachable(&copy.node) { Wait::StepDown } else { Wait::Takeover };
         let has_lost_peer = primary.is_some_and(|it| match it.device.peer {
             _ if it.is_stuck() => false,
-            Peer::InSync => !it.device.is_primary && self.has_lasted(slots.now, pair.present, wait),
+            Peer::InSync => {
+                !it.device.is_primary && self.has_lasted(slots.now, pair.present, Wait::Takeover)
+            }
             Peer::Apart | Peer::Copying { .. } => true,
         });
         let next = match pair.mirror.standing {
@@ -398,6 +395,12 @@ fn switch(slots: &mut Slots, cluster: &ClusterView, members: &[VolumeName], is_c
     let Some(to) = requested.or(second.filter(|it| must_leave && !cluster.is_drained(it))) else {
         return;
     };
+    if pairs.iter().any(|it| it.mirror.is_unmounting() && it.primary().is_none()) {
+        return;
+    }
+    let has_unmounted = pairs.iter().all(|it| {
+        it.mirror.is_unmounting() && it.primary().is_some_and(|it| !it.device.is_mounted)
+    });
     let is_in_sync = |it: &Pair<'_>| it.primary().is_some_and(|it| it.device.peer == Peer::InSync);
     let is_ready = second == Some(to)
         && can_take_over(&pairs)
@@ -412,12 +415,17 @@ fn switch(slots: &mut Slots, cluster: &ClusterView, members: &[VolumeName], is_c
         }
         (None, obstacle) if !is_ready || obstacle.is_some() => {}
         _ => {
-            let mut is_free = is_ready;
+            let mut is_unmounting = is_ready;
             for name in members {
-                mirror_mut(slots, name).switch = Some(Switch { to, is_final: is_ready });
-                is_free &= is_ready && stop_users(slots, cluster, name);
+                is_unmounting &= is_ready && stop_users(slots, cluster, name);
             }
-            members.iter().filter(|_| is_free).for_each(|name| change_places(slots, name));
+            for name in members {
+                mirror_mut(slots, name).switch =
+                    Some(Switch { to, is_final: is_ready, is_unmounting });
+                if is_unmounting && has_unmounted {
+                    change_places(slots, name);
+                }
+            }
         }
     }
 }

@@ -236,7 +236,11 @@ impl VolumeStep<'_> {
         let to = node.or(size_bytes.map(|_| present.node)).or(mirror.copy.map(|it| it.node));
         let to = to.ok_or(VolumeFailure::NoNode(Vec::new()))?;
         self.volume(name).mirror = Some(Mirror {
-            switch: (to != present.node).then_some(Switch { to, is_final: false }),
+            switch: (to != present.node).then_some(Switch {
+                to,
+                is_final: false,
+                is_unmounting: false,
+            }),
             next_size_bytes: size_bytes.filter(|_| size_bytes > size),
             ..mirror
         });

@@ -117,14 +117,20 @@ fn a_drain_or_a_move_pauses_writes_for_less_than_5_s() {
 }
 
 #[test]
-fn a_switch_waits_until_the_old_primary_has_written_all_that_was_not_synced() {
-    let (mut sim, db) = database(5);
-    sim.volumes.flushed_at = sim.now + secs(60);
-    sim.ok(0, db.id, Request::Drain(db.primary));
-    sim.run(secs(55));
-    assert_eq!(sim.primaries(), [db.primary], "{}", sim.timeline());
-    assert_eq!(current_mirror(&sim, db.third), Some(db.primary));
-    sim.until_ready(db.id, 1, secs(10));
+fn a_switch_waits_until_the_mirror_has_what_was_not_synced_also_if_the_link_breaks() {
+    for is_split in [false, true] {
+        let (mut sim, db) = database(5);
+        sim.volumes.flushed_at = sim.now + secs(60);
+        sim.ok(0, db.id, Request::Drain(db.primary));
+        sim.run(secs(20));
+        sim.split_copies(db.primary, db.mirror, is_split);
+        sim.run(secs(35));
+        assert_eq!(sim.primaries(), [db.primary], "{}", sim.timeline());
+        assert_eq!(current_mirror(&sim, db.third), (!is_split).then_some(db.mirror));
+        sim.split_copies(db.primary, db.mirror, false);
+        sim.run(secs(20));
+        assert_eq!(sim.ready_on(&[db.mirror], db.id), 1, "{}", sim.timeline());
+    }
 }
 
 #[test]
