@@ -39,10 +39,11 @@ pub(crate) fn soak(words: &[String]) -> Result<(), String> {
             "the tests of applications, of databases or of a project with faults failed".to_owned()
         );
     }
-    let mut tests = cargo(&["test", "--workspace", "--test", "system"]);
+    let mut tests = cargo(&["test", "--workspace", "--test", "system", "--test", "main"]);
     // They measure times.
     tests.args([
         "--",
+        "isolation_adds",
         "upgrades::",
         "install::",
         "--include-ignored",
@@ -54,7 +55,7 @@ pub(crate) fn soak(words: &[String]) -> Result<(), String> {
     if shown(tests)?.ok {
         Ok(())
     } else {
-        Err("the tests of upgrades or installs failed".to_owned())
+        Err("the tests of upgrades, installs or isolation failed".to_owned())
     }
 }
 

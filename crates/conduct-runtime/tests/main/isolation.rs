@@ -102,11 +102,12 @@ async fn start_time(host: &mut Host) -> Duration {
 }
 
 #[tokio::test]
+#[ignore = "it measures times, so cargo soak runs it alone"]
 async fn isolation_adds_at_most_twenty_milliseconds_to_a_start() {
     const ADDED_MAX: Duration = Duration::from_millis(20);
     let mut isolated = Host::new().await;
     let mut plain = host_with(IsolationPolicy { is_off: true, ..Default::default() }).await;
-    // Other tests keep the machine busy, so the best of several starts counts.
+    // The machine has other work too, so the best of several starts counts.
     let (mut with, mut without) = (Duration::MAX, Duration::MAX);
     for round in 0..200 {
         with = with.min(start_time(&mut isolated).await);
