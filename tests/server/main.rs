@@ -328,5 +328,5 @@ fn mirrored_databases_lose_no_write(server: &Server) {
         FAULTS.split_whitespace().for_each(|fault| step(&format!("{fault} {run}")));
         step("inspect");
     }
-    ["changes", "damage", "inspect", "throughput", "tear_down"].into_iter().for_each(step);
+    "cut_during_switch changes damage inspect throughput tear_down".split(' ').for_each(step);
 }

@@ -107,6 +107,10 @@ def cut(one, others, only_tunnel=False):
     sh("nft -f - <<END\n" + "".join(f"add rule ip cuts input {it} drop\n" for it in rules) + "END")
 
 
+def slow_down_tunnels():
+    sh("nft add rule ip cuts slow udp sport 9101-9103 meta length gt 1000 limit rate over 100 kbytes/second drop")
+
+
 def heal():
     sh("nft flush chain ip cuts input")
 
@@ -353,7 +357,7 @@ def second_fault(primary, mirror, third):
     for folder, minor in devices(primary).items():
         sh(f"dd if=/dev/urandom of={folder}/mount/filling bs=1M count=8 conv=fsync")
     # So the rebuild takes longer than it does to notice it.
-    sh("nft add rule ip cuts slow udp sport 9101-9103 meta length gt 1000 limit rate over 100 kbytes/second drop")
+    slow_down_tunnels()
     heal()
     power_on(mirror)
     until("both rebuilds run", lambda: open("/proc/drbd").read().count("cs:SyncTarget") == 2, pause=0.1)
@@ -413,6 +417,23 @@ def changes(primary, mirror, third):
     until("its mirror is gone", lambda: len(glob.glob("/n?/state/volumes/mirrors/postgres/*")) == 1)
     wait_for_writes()
     apply()
+
+
+def cut_during_switch(primary, mirror, third):
+    """Files that nobody has synced survive a drain whose link breaks while they are written out."""
+    mount = lambda node: next(it for it in devices(node) if "redis" in it.parts) / "mount"
+    sh(f"head -c 6M /dev/urandom > {HOME}/files; sync; split -b 64k {HOME}/files {mount(primary)}/part")
+    slow_down_tunnels()
+    conduct(f"node drain --no-wait {ip(primary)}")
+    until("Redis has ended", lambda: not sh("pgrep redis-server", check=False), pause=0.2)
+    until("the files are on their way", lambda: re.search(r"Writeback: +\d{4}", open("/proc/meminfo").read()), pause=0.1)
+    cut(mirror, [primary, third], only_tunnel=True)
+    until("a copy is outdated", lambda: volumes()["redis"]["mirror"]["status"] != "current")
+    sh("nft flush chain ip cuts slow")
+    heal()
+    until("the copies have changed places", lambda: node_at(wait_for_mirrors()["redis"]["copy"]) == mirror)
+    sh(f"cat {mount(mirror)}/part* | cmp - {HOME}/files; rm {mount(mirror)}/part*")
+    conduct(f"node undrain {ip(primary)}")
 
 
 def damage(primary, mirror, third):
@@ -484,4 +505,4 @@ def tear_down():
 
 
 STEP, RUN, WRITERS = globals()[sys.argv[1]], int((sys.argv[2:] or [0])[0]), []
-under_writes(STEP) if STEP in [*FAULTS, changes, damage] else STEP()
+under_writes(STEP) if STEP in [*FAULTS, cut_during_switch, changes, damage] else STEP()
