@@ -422,13 +422,14 @@ def changes(primary, mirror, third):
 def cut_during_switch(primary, mirror, third):
     """Files that nobody has synced survive a drain whose link breaks while they are written out."""
     mount = lambda node: next(it for it in devices(node) if "redis" in it.parts) / "mount"
-    sh(f"head -c 6M /dev/urandom > {HOME}/files; sync; split -b 64k {HOME}/files {mount(primary)}/part")
     slow_down_tunnels()
+    sh(f"head -c 2M /dev/urandom > {HOME}/files; split -b 32k {HOME}/files {mount(primary)}/part")
     conduct(f"node drain --no-wait {ip(primary)}")
-    until("Redis has ended", lambda: not sh("pgrep redis-server", check=False), pause=0.2)
-    until("the files are on their way", lambda: re.search(r"Writeback: +\d{4}", open("/proc/meminfo").read()), pause=0.1)
+    until("Redis has ended", lambda: not sh("pgrep redis-server", check=False), pause=0.1)
+    time.sleep(3)  # The node has its order by then, and needs 20 s for the files.
     cut(mirror, [primary, third], only_tunnel=True)
     until("a copy is outdated", lambda: volumes()["redis"]["mirror"]["status"] != "current")
+    assert node_at(volumes()["redis"]["copy"]) == primary, "the copies have changed places before the files were written"
     sh("nft flush chain ip cuts slow")
     heal()
     until("the copies have changed places", lambda: node_at(wait_for_mirrors()["redis"]["copy"]) == mirror)
