@@ -177,6 +177,10 @@ impl RunFolder {
         self.0.join(format!("{component}.plan.json"))
     }
 
+    pub(crate) fn container_tun(&self, component: &str) -> PathBuf {
+        self.0.join(format!("{component}.tun"))
+    }
+
     pub(crate) fn container_bundle(&self, component: &str) -> PathBuf {
         self.0.join(format!("{component}.oci"))
     }

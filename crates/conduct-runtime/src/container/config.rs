@@ -70,7 +70,7 @@ pub(super) fn config(
         "annotations": plan.root.labels,
         "linux": {
             "namespaces": namespaces(plan, users),
-            "devices": nodes,
+            "devices": Vec::from_iter(nodes.into_iter().flatten()),
             "resources": { "devices": ([vec![others], rules].concat()) },
         },
     });

@@ -8,7 +8,9 @@ use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::Path;
 
 use conduct_model::Device;
-use nix::sys::stat::{major, minor};
+use nix::errno::Errno;
+use nix::sys::stat::{Mode, SFlag, major, minor, mknod};
+use nix::unistd::geteuid;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -23,8 +25,8 @@ const OWN_NAMES: &[&str] = &["console", "fd", "mqueue", "ptmx", "pts", "shm"];
 /// Parts of a container's `config.json`.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Devices {
-    /// By their paths in the container, each with the rule that allows it.
-    pub(super) nodes: BTreeMap<String, (Value, Value)>,
+    /// By their paths in the container, each with the rule that allows it. One that is mounted has only that.
+    pub(super) nodes: BTreeMap<String, (Option<Value>, Value)>,
     /// `NAME=value`.
     pub(super) environment: Vec<String>,
     pub(super) mounts: Vec<Value>,
@@ -61,6 +63,30 @@ impl Devices {
         }
     }
 
+    /// A container with its own users gets the node's file, which without udev only the node's root may open.
+    /// Then this makes `own_file` for the same device, and gives it to `root` of the container.
+    pub(super) fn add_for(&mut self, root: u32, device: &str, own_file: &Path) -> io::Result<()> {
+        self.add(device, device, "rw")?;
+        let found = fs::metadata(device)?;
+        if found.mode() & 0o006 == 0o006 || root == 0 || !geteuid().is_root() {
+            return Ok(());
+        }
+        match mknod(own_file, SFlag::S_IFCHR, Mode::S_IRUSR | Mode::S_IWUSR, found.rdev()) {
+            Ok(()) | Err(Errno::EEXIST) => {}
+            // The node is in a container itself. Not every program needs the device.
+            Err(why) => {
+                tracing::warn!(device, %why, "a container cannot open a device; run chmod 666 on it");
+                return Ok(());
+            }
+        }
+        std::os::unix::fs::lchown(own_file, Some(root), Some(root))?;
+        self.nodes.entry(device.to_owned()).and_modify(|(node, _)| *node = None);
+        self.mounts.push(
+            json!({ "destination": device, "type": "bind", "source": own_file, "options": ["bind"] }),
+        );
+        Ok(())
+    }
+
     fn add_found(
         &mut self,
         source: &Path,
@@ -92,7 +118,7 @@ impl Devices {
             "fileMode": found.mode() & 0o777, "uid": found.uid(), "gid": found.gid(),
         });
         let rule = json!({ "allow": true, "access": access, "type": kind, "major": major, "minor": minor });
-        self.nodes.insert(target.to_owned(), (node, rule));
+        self.nodes.insert(target.to_owned(), (Some(node), rule));
         Ok(true)
     }
 

@@ -259,7 +259,7 @@ pub(crate) fn plan_container(
     }
     let owns_network = network.is_some_and(|it| it.owner.is_some());
     if owns_network && capabilities.contains(&"NET_ADMIN") && Path::new(TUN).exists() {
-        devices.add(TUN, TUN, "rw").map_err(refused)?;
+        devices.add_for(ids.first, TUN, &folder.container_tun(name.as_str())).map_err(refused)?;
     }
     let is_unconfined =
         |what| container.privileged || container.unconfined.iter().any(|it| it.as_str() == what);
