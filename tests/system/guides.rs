@@ -382,6 +382,7 @@ fn bundle(name: &str, acls: &str) -> ExposedEndpoint {
         id: EndpointId { bundle: descriptor.name.clone(), endpoint: endpoint.clone() },
         bundle_id: name.to_owned(),
         system: descriptor.system.clone(),
+        replica_of: None,
         loaded_at: Wall::default(),
         acls: described.acls.clone(),
         instances: vec![([127, 0, 0, 1], 10_001).into()],

@@ -2,10 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::io::{BufRead, BufReader};
+use std::net::{SocketAddr, TcpStream};
 use std::path::PathBuf;
 
 use conduct_tests::images::{self, Registry};
-use conduct_tests::{Cluster, Ran, eventually, holds, root, run};
+use conduct_tests::{Cluster, Ran, TIMEOUT, eventually, holds, root, run};
 use serde_json::Value;
 
 /// Each node has a client that notes its commits, and when it first sees a primary: by asking each server,
@@ -62,9 +64,9 @@ struct Site {
 }
 
 impl Site {
-    fn start(sample: &str) -> Option<Site> {
-        let cluster =
-            images::available().then(|| Cluster::with(3, &["conduct.snapshots.first-after=1h"]))?;
+    fn start(sample: &str, settings: &[&str]) -> Option<Site> {
+        let settings = [&["conduct.snapshots.first-after=1h"], settings].concat();
+        let cluster = images::available().then(|| Cluster::with(3, &settings))?;
         let site = Site {
             cluster,
             registry: images::registry(),
@@ -121,7 +123,7 @@ impl Site {
 
 #[test]
 fn patroni_survives_the_node_of_its_primary_and_the_name_follows() {
-    let Some(mut site) = Site::start("patroni") else { return };
+    let Some(mut site) = Site::start("patroni", &[]) else { return };
     fs::write(site.here().join("client.py"), CLIENT).unwrap();
     site.apply(PATRONI).ok();
     let nodes = site.nodes_of("patroni/data-");
@@ -175,15 +177,37 @@ for subject, body in zip(sys.argv[1::2], sys.argv[2::2]):
     print(stream.readline())
 "#;
 
-const NATS_CLIENT: &str = "
+/// Further keys of the servers can follow.
+const NATS: &str = "
 services:
   client: {image: 'python:3', command: sleep 9999, stop_signal: KILL}
+  nats:
+    ports: ['4223:4222']
 ";
+
+/// A server of NATS begins with its name.
+fn server_at(address: SocketAddr) -> Result<String, Box<dyn std::error::Error>> {
+    let mut greeting = String::new();
+    let stream = TcpStream::connect(address)?;
+    stream.set_read_timeout(Some(TIMEOUT))?;
+    BufReader::new(stream).read_line(&mut greeting)?;
+    let info: Value = serde_json::from_str(greeting.trim_start_matches("INFO"))?;
+    Ok(info["server_name"].as_str().ok_or("no name")?.to_owned())
+}
 
 #[test]
 fn numbered_replicas_keep_their_data_through_a_release_and_a_lower_scale() {
-    let Some(site) = Site::start("nats") else { return };
-    site.apply(NATS_CLIENT).ok();
+    let Some(site) = Site::start("nats", &["conduct.ingress.enabled=on"]) else { return };
+    let applied = site.apply(NATS);
+    assert!(!applied.ok().is_empty() && !applied.stderr.contains("warning"), "{applied:?}");
+    let mut servers = BTreeSet::new();
+    eventually("the published port has led to each replica", || {
+        servers
+            .insert(server_at((site.cluster[0].ip(), 4223).into()).map_err(|it| it.to_string())?);
+        holds(servers.len() == 3, &servers)
+    });
+    site.apply(&format!("{NATS}    x-conduct: {{numbered: false}}\n    deploy: {{replicas: 1}}"))
+        .failed(5, "its data is with nats/data-0");
     let nodes = site.nodes_of("nats/data-");
     let ask = |subject: &str, body: &str, expected: &str| {
         eventually(&format!("{subject} answers"), || {
@@ -200,8 +224,7 @@ fn numbered_replicas_keep_their_data_through_a_release_and_a_lower_scale() {
     ask("orders", "tea", "seq");
 
     let fewest_ready = std::thread::scope(|scope| {
-        let release = scope
-            .spawn(|| site.apply(&format!("{NATS_CLIENT}  nats: {{environment: [RELEASE=2]}}")));
+        let release = scope.spawn(|| site.apply(&format!("{NATS}    environment: [RELEASE=2]")));
         let mut fewest = usize::MAX;
         while !release.is_finished() {
             let all = site.cluster[0].json("/v2/bundles").unwrap();
@@ -219,9 +242,8 @@ fn numbered_replicas_keep_their_data_through_a_release_and_a_lower_scale() {
     });
     assert_eq!(fewest_ready, 2);
 
-    let scaled = site.apply(&format!(
-        "{NATS_CLIENT}  nats: {{environment: [RELEASE=2], deploy: {{replicas: 2}}}}"
-    ));
+    let scaled =
+        site.apply(&format!("{NATS}    environment: [RELEASE=2]\n    deploy: {{replicas: 2}}"));
     assert!(scaled.stderr.contains("nats-2: removed"), "{scaled:?}");
     assert_eq!(site.nodes_of("nats/data-"), nodes);
     // "tea" in Base64.

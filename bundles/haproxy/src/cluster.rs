@@ -157,6 +157,7 @@ fn exposed_endpoint(endpoint: &conduct_api::ExposedEndpoint) -> anyhow::Result<E
             name: endpoint.system.parse()?,
             version: endpoint.system_version.parse()?,
         },
+        replica_of: endpoint.replica_of.clone(),
         loaded_at: endpoint.loaded_at.0,
         acls: endpoint.acls.iter().map(Acl::try_from).collect::<Result<_, _>>()?,
         instances: instances.map(|server| SocketAddr::new(server.host, server.port)).collect(),

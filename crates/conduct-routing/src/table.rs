@@ -9,7 +9,7 @@ use std::ops::Range;
 
 use conduct_model::{
     Acl, BundleName, EndpointName, HostPattern, HttpRule, Method, PathMatch, RateLimit, System,
-    Wall,
+    SystemName, Wall,
 };
 use serde::{Deserialize, Serialize};
 
@@ -20,6 +20,8 @@ pub struct ExposedEndpoint {
     /// Tells releases of one bundle apart.
     pub bundle_id: String,
     pub system: System,
+    /// The service of which the bundle is a numbered replica. Its replicas share their rules and ports.
+    pub replica_of: Option<String>,
     pub loaded_at: Wall,
     pub acls: Vec<Acl>,
     /// Where its ready instances listen.
@@ -130,8 +132,10 @@ impl RoutingTable {
     ) -> RoutingTable {
         let mut table = RoutingTable::default();
         let mut http: BTreeMap<Precedence, HttpRoute> = BTreeMap::new();
+        let routed = table.by_seniority(endpoints);
+        let replicas = Replicas::among(&routed);
         let (running, unready): (Vec<_>, Vec<_>) =
-            table.by_seniority(endpoints).into_iter().partition(|it| !it.instances.is_empty());
+            routed.into_iter().partition(|it| !it.instances.is_empty());
         for exposed in running {
             table.endpoints.insert(exposed.id.clone());
             table.rate_limits.extend(exposed.rate_limit.map(|it| (exposed.id.bundle.clone(), it)));
@@ -143,10 +147,10 @@ impl RoutingTable {
                 table.releases.extend(exposed.instances.iter().map(release));
             }
             for rule in exposed.acls.iter().flat_map(|acl| &acl.http) {
-                table.add_rule(&mut http, exposed, rule);
+                table.add_rule(&mut http, (exposed, &replicas), rule);
             }
             for port in exposed.acls.iter().flat_map(|acl| &acl.tcp) {
-                table.add_port(exposed, *port, reserved_ports.contains(port));
+                table.add_port((exposed, &replicas), *port, reserved_ports.contains(port));
             }
         }
         // The rules of a release that is starting take no requests away from one that runs.
@@ -160,7 +164,7 @@ impl RoutingTable {
             if exposed.is_awaited {
                 table.awaited.insert(exposed.id.clone());
                 for port in exposed.acls.iter().flat_map(|acl| &acl.tcp) {
-                    table.add_port(exposed, *port, reserved_ports.contains(port));
+                    table.add_port((exposed, &replicas), *port, reserved_ports.contains(port));
                 }
             }
         }
@@ -248,12 +252,12 @@ impl RoutingTable {
     fn add_rule(
         &mut self,
         routes: &mut BTreeMap<Precedence, HttpRoute>,
-        exposed: &ExposedEndpoint,
+        (exposed, replicas): (&ExposedEndpoint, &Replicas<'_>),
         rule: &HttpRule,
     ) {
         let route =
             routes.entry(Precedence::of(rule)).or_insert_with(|| HttpRoute::new(rule, exposed));
-        if route.endpoint != exposed.id {
+        if !replicas.are_one(&route.endpoint, &exposed.id) {
             self.add_clash(Clash::Requests {
                 rule: route.rule.clone(),
                 kept_by: route.endpoint.clone(),
@@ -268,7 +272,12 @@ impl RoutingTable {
         // all requests are answered alike.
     }
 
-    fn add_port(&mut self, exposed: &ExposedEndpoint, port: NonZeroU16, is_reserved: bool) {
+    fn add_port(
+        &mut self,
+        (exposed, replicas): (&ExposedEndpoint, &Replicas<'_>),
+        port: NonZeroU16,
+        is_reserved: bool,
+    ) {
         if is_reserved {
             return self.add_clash(Clash::ReservedPort { port, refused: exposed.id.clone() });
         }
@@ -276,7 +285,7 @@ impl RoutingTable {
             endpoint: exposed.id.clone(),
             instances: BTreeSet::new(),
         });
-        if route.endpoint == exposed.id {
+        if replicas.are_one(&route.endpoint, &exposed.id) {
             route.instances.extend(&exposed.instances);
         } else {
             let kept_by = route.endpoint.clone();
@@ -289,6 +298,24 @@ impl RoutingTable {
         if !self.clashes.contains(&clash) {
             self.clashes.push(clash);
         }
+    }
+}
+
+/// The endpoints of numbered replicas, each with its system and its service.
+struct Replicas<'a>(BTreeMap<&'a EndpointId, (&'a SystemName, &'a str)>);
+
+impl<'a> Replicas<'a> {
+    fn among(endpoints: &[&'a ExposedEndpoint]) -> Replicas<'a> {
+        let entry =
+            |it: &&'a ExposedEndpoint| Some((&it.id, (&it.system.name, it.replica_of.as_deref()?)));
+        Replicas(endpoints.iter().filter_map(entry).collect())
+    }
+
+    /// Whether both are the same endpoint of one service.
+    fn are_one(&self, one: &EndpointId, other: &EndpointId) -> bool {
+        one == other
+            || one.endpoint == other.endpoint
+                && self.0.get(one).is_some_and(|it| Some(it) == self.0.get(other))
     }
 }
 

@@ -36,7 +36,7 @@ declare namespace Api {
   type EventLine = { "bundleId": string | null; "description": string; "event": string; "host": string; "id": string; "instance": string | null; "node": string; "requestId": string | null; "timestamp": Timestamp };
   type Execution = { "address": string | null; "endpoints": Record<string, ExecutionPorts>; "host": string; "instance": string; "isActive": boolean; "isStarted": boolean; "node": string; "pid": number | null; "startTime": Timestamp | null; "state": string };
   type ExecutionPorts = { "bindPort": number; "hostPort": number };
-  type ExposedEndpoint = { "acls": Array<Acl>; "bundleId": string; "bundleName": string; "endpoint": string; "isWanted": boolean; "loadedAt": Timestamp; "rateLimit": RateLimit | null; "servers": Array<ServerAddress>; "share": Share | null; "system": string; "systemVersion": string };
+  type ExposedEndpoint = { "acls": Array<Acl>; "bundleId": string; "bundleName": string; "endpoint": string; "isWanted": boolean; "loadedAt": Timestamp; "rateLimit": RateLimit | null; "replicaOf": string | null; "servers": Array<ServerAddress>; "share": Share | null; "system": string; "systemVersion": string };
   type ExternalAccount = { "id": string; "key": string };
   type FloatingAddress = { "holder": string | null; "hook": string | null; "id": string; "interface": string | null; "problems": Array<string> };
   type Forwarding = { "dropped": number; "pendingBytes": number; "problem": string | null; "sent": number };

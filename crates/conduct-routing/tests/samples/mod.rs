@@ -18,6 +18,7 @@ pub(crate) fn endpoint(bundle: &str, rules: &[&str], instances: &[SocketAddr]) -
         id: EndpointId { bundle: bundle.parse().unwrap(), endpoint: "web".parse().unwrap() },
         bundle_id: String::new(),
         system: System { name: bundle.parse().unwrap(), version: "1".parse().unwrap() },
+        replica_of: None,
         loaded_at: Wall::default(),
         acls: vec![Acl {
             http: http.map(|rule| http_rule(rule)).collect(),
