@@ -228,6 +228,13 @@ volumes:
     }
 
     #[test]
+    fn volumes_with_different_numbers_of_copies_are_refused_without_the_image() {
+        let file = FILE.replace("{per-node: true}", "{copies: 2, size: 1g}");
+        let said = read(&file).err().unwrap_or_default();
+        assert!(said.contains("cache-0 has two copies, but data-0 has one"), "{said}");
+    }
+
+    #[test]
     fn what_would_join_replicas_is_refused() {
         for (old, new, expected) in [
             ("db-files:/files", "data:/files", "each replica of db has a volume data"),

@@ -86,7 +86,6 @@ fn descriptor(reader: &mut Reader<'_>, fields: Fields<'_>) -> Option<Descriptor>
         component.environment.extend(environment.clone());
         container::check_references(reader, fields, name, component, &secrets);
     }
-    volumes::check_agreement(reader, fields, &components);
     let names = components.values().flat_map(|it| &it.health).flat_map(|it| it.names.keys());
     if names.clone().count() != names.clone().collect::<BTreeSet<_>>().len() {
         reader.error(fields.span, "two components have a check for the same name");
@@ -339,10 +338,10 @@ fn read_components(
         return None;
     }
     let mut all = Some(BTreeMap::new());
-    let mut names = Names::default();
+    let (mut names, mut declared) = (Names::default(), BTreeMap::new());
     for entry in object.entries().filter(|entry| !entry.value.is_null()) {
         let name = name::<ComponentName>(reader, entry);
-        let component = component(reader, entry, &mut names);
+        let component = component(reader, entry, &mut names, &mut declared);
         match (name, component, &mut all) {
             (Some(name), Some(component), Some(all)) => {
                 all.insert(name, component);
@@ -350,10 +349,19 @@ fn read_components(
             _ => all = None,
         }
     }
+    // A Compose file is checked before its images say what the components run.
+    if reader.rules.kind == ConfKind::Bundle {
+        volumes::check_agreement(reader, fields, &declared);
+    }
     all
 }
 
-fn component(reader: &mut Reader<'_>, entry: Entry<'_>, names: &mut Names) -> Option<Component> {
+fn component(
+    reader: &mut Reader<'_>,
+    entry: Entry<'_>,
+    names: &mut Names,
+    declared: &mut volumes::OfComponents,
+) -> Option<Component> {
     let fields = reader.fields(entry.key, entry.value, COMPONENT)?;
     let description = reader.required(fields, "description", prose);
     let kind = reader.required(fields, "file-system-type", |value| {
@@ -365,6 +373,7 @@ fn component(reader: &mut Reader<'_>, entry: Entry<'_>, names: &mut Names) -> Op
     let health = container::health(reader, fields);
     let container = container::container(reader, fields);
     let volumes = volumes::read(reader, fields, kind, &container);
+    declared.insert(entry.key.to_owned(), (kind, volumes.clone()));
     let stop_signal =
         reader.optional(fields, "stop-signal", |it| choice("stop-signal", StopSignal::WORDS, it));
     if matches!(kind, Some(FileSystemType::Universal | FileSystemType::Docker))

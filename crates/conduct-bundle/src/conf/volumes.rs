@@ -6,8 +6,8 @@ use std::path::Path;
 
 use conduct_hocon::{Diagnostic, Value};
 use conduct_model::{
-    Component, ComponentName, Container, FileSystemType, Mount, MountPoint, SnapshotPolicy, Span,
-    Volume, VolumeAccess, VolumeName,
+    Container, FileSystemType, Mount, MountPoint, SnapshotPolicy, Span, Volume, VolumeAccess,
+    VolumeName,
 };
 
 use crate::conf::container::{flag, literals, map};
@@ -29,6 +29,10 @@ const SIZE_BYTES_MIN: u64 = 8 << 20;
 
 /// The kernel's own folders, which the node needs while it isolates a process.
 const KERNEL_FOLDERS: &[&str] = &["/dev", "/proc", "/sys"];
+
+/// By the name of each component: its type, if that is known, and its volumes.
+pub(crate) type OfComponents =
+    BTreeMap<String, (Option<FileSystemType>, BTreeMap<VolumeName, Volume>)>;
 
 /// Wrong volumes are reported and left out. A volume gives way to a mount at its path, and a volume
 /// of the image also to another volume.
@@ -195,20 +199,16 @@ fn mode(value: &Value) -> Result<u32, Refusal> {
 }
 
 /// Reports volumes that several components declare differently, or that would have one variable.
-pub(crate) fn check_agreement(
-    reader: &mut Reader<'_>,
-    top: Fields<'_>,
-    components: &BTreeMap<ComponentName, Component>,
-) {
+pub(crate) fn check_agreement(reader: &mut Reader<'_>, top: Fields<'_>, components: &OfComponents) {
     let (mut first, mut of_processes) = (BTreeMap::new(), BTreeMap::new());
-    for (component, declared) in components {
+    for (component, (kind, volumes)) in components {
         let value = top.object.get("components").and_then(|all| all.get(component.as_str()));
         let block = value.and_then(|it| it.get("volumes"));
         let place = block.map_or(top.span, Value::span);
-        for (name, volume) in &declared.volumes {
+        for (name, volume) in volumes {
             // All processes of an instance see the same files.
             if let Some(at) = &volume.path
-                && declared.file_system_type == FileSystemType::Universal
+                && *kind == Some(FileSystemType::Universal)
                 && let Some(other) = of_processes.insert(path(at), name).filter(|it| *it != name)
             {
                 reader.error(place, format!("{other} and {name} have the same path"));
