@@ -125,6 +125,11 @@ async fn a_volume_with_a_size_is_full_for_its_program_only_and_is_mounted_again_
     assert!(why.starts_with("the files do not fit into the new size"), "{why}");
     host.run(host.bundle("rm /var/lib/shop/big", DATA)).await;
     host.wait(|event| (*event == full(false)).then_some(())).await;
+    // Empty files use up the inodes.
+    host.run(host.bundle("cd /var/lib/shop; seq 20000 | xargs touch 2> /dev/null || :", DATA))
+        .await;
+    host.wait(|event| (*event == full(true)).then_some(())).await;
+    assert!(host.runtime.usage().unwrap().volumes[0].used_bytes < 8 << 20);
 
     host.order_volume(VolumeOrder::Delete { copy: copy.clone() }).await;
     assert_eq!(
