@@ -72,14 +72,16 @@ pub fn within<T>(
     condition: &str,
     mut check: impl FnMut() -> Result<T, String>,
 ) -> T {
-    let deadline = Instant::now() + limit;
+    let begun = Instant::now();
     loop {
         let found = match check() {
             Ok(value) => return value,
             Err(found) => found,
         };
-        assert!(Instant::now() < deadline, "not within {limit:?}: {condition}. Found: {found}");
-        std::thread::sleep(Duration::from_millis(20));
+        assert!(begun.elapsed() < limit, "not within {limit:?}: {condition}. Found: {found}");
+        // Checks take the processor from what they wait for.
+        let pause_millis = if begun.elapsed() < Duration::from_secs(2) { 20 } else { 100 };
+        std::thread::sleep(Duration::from_millis(pause_millis));
     }
 }
 

@@ -17,15 +17,25 @@ struct Layer {
 
 const FORMAT: Layer = Layer { name: "format", what: "cargo fmt", check: format };
 const BUILD: Layer = Layer { name: "build", what: "programs and tests", check: build };
-const TESTS: Layer = Layer {
-    name: "tests",
-    what: "unit, property, system, guide",
-    check: || run_tests(&["--tests"]),
-};
+const TIMED: Layer = Layer { name: "timed", what: "limits of a few seconds", check: timed_tests };
+const TESTS: Layer =
+    Layer { name: "tests", what: "unit, property, system, guide", check: other_tests };
 const LINTS: Layer = Layer { name: "lints", what: "clippy, warnings denied", check: lints };
 
-/// Tests mostly wait. These use the processor time that they leave. The simulator is first, because
-/// the others keep Cargo from starting the tests.
+/// These tests hold the product to a few seconds. The others keep the processors so busy that a container can
+/// wait for as long, so these run before them, and fewer at a time.
+const TIMED_TESTS: &[&str] = &[
+    "access::a_token_works_at_once_on_all_nodes",
+    "draining::a_stream_without_end",
+    "ingress::new_instances_get_requests_soon",
+    "joining::a_token_works_at_any_core_node",
+    "keeps_running::a_project_serves_while",
+    "node_keys::a_removed_node_is_disconnected",
+    "replicas::patroni_survives",
+];
+
+/// These use the processor time that tests leave. The simulator is first, because the others keep Cargo from
+/// starting the tests.
 const BESIDE_TESTS: &[Layer] = &[
     Layer { name: "sim", what: "simulated clusters", check: || seeds(SEEDS) },
     LINTS,
@@ -37,7 +47,11 @@ const BESIDE_TESTS: &[Layer] = &[
 const QUICK: &[Layer] = &[
     FORMAT,
     LINTS,
-    Layer { name: "units", what: "unit tests", check: || run_tests(&["--lib", "--bins"]) },
+    Layer {
+        name: "units",
+        what: "unit tests",
+        check: || run_tests(&["--lib", "--bins"], cores() * 3),
+    },
     Layer { name: "sim", what: "a few simulated clusters", check: || seeds("1..51") },
 ];
 
@@ -73,7 +87,7 @@ struct Checked {
 }
 
 fn layers() -> impl Iterator<Item = Layer> {
-    [FORMAT, BUILD, TESTS].into_iter().chain(BESIDE_TESTS.iter().copied())
+    [FORMAT, BUILD, TIMED, TESTS].into_iter().chain(BESIDE_TESTS.iter().copied())
 }
 
 pub(crate) fn run(words: &[String]) -> Result<(), String> {
@@ -116,7 +130,7 @@ fn check_all() -> Result<Vec<Checked>, String> {
         let beside = scope.spawn(|| {
             lower_priority_of_thread().map(|()| BESIDE_TESTS.iter().map(check).collect::<Vec<_>>())
         });
-        checked.push(check(&TESTS));
+        checked.extend([TIMED, TESTS].iter().map(check));
         checked.extend(beside.join().map_err(|_| "a check panicked")??);
         Ok(checked)
     })
@@ -158,9 +172,27 @@ fn lints() -> Result<Counts, String> {
     Ok(Counts::one(shown(cargo(&words))?.ok))
 }
 
-fn run_tests(targets: &[&str]) -> Result<Counts, String> {
+fn timed_tests() -> Result<Counts, String> {
+    let counts = run_tests(&[&["--tests", "--"], TIMED_TESTS].concat(), cores())?;
+    match counts.passed + counts.failed + counts.skipped == TIMED_TESTS.len() as u64 {
+        true => Ok(counts),
+        false => Err("each line of TIMED_TESTS has to name one test".to_owned()),
+    }
+}
+
+fn other_tests() -> Result<Counts, String> {
+    let skips = TIMED_TESTS.iter().flat_map(|it| ["--skip", it]);
+    // Tests with real daemons often wait.
+    run_tests(&Vec::from_iter(["--tests", "--"].into_iter().chain(skips)), cores() * 5 / 2)
+}
+
+fn cores() -> usize {
+    std::thread::available_parallelism().map_or(1, NonZero::get)
+}
+
+fn run_tests(words: &[&str], threads: usize) -> Result<Counts, String> {
     // Only the layer of unit tests needs no programs.
-    if targets.contains(&"--tests") && build()?.failed > 0 {
+    if words.contains(&"--tests") && build()?.failed > 0 {
         return Err("the tests do not build".to_owned());
     }
     let skip_file = target().join(format!("skipped-{}", std::process::id()));
@@ -168,13 +200,11 @@ fn run_tests(targets: &[&str]) -> Result<Counts, String> {
     let has_nextest = is_installed("cargo-nextest");
     let runner: &[&str] =
         if has_nextest { &["nextest", "run", "--cargo-quiet"] } else { &["test"] };
-    let mut command = cargo(&[runner, &["--workspace", "--no-fail-fast"], targets].concat());
+    let mut command = cargo(&[runner, &["--workspace", "--no-fail-fast"], words].concat());
     command.env("CONDUCT_SKIPPED", &skip_file).env("CONDUCT_PROGRAMS", target().join("debug"));
     // Every run tests the same cases, so that only changes of the code cause failures. `cargo test`
     // uses new ones.
     command.env("PROPTEST_RNG_SEED", PROPERTY_SEED).env("CARGO_TERM_COLOR", "never");
-    // Tests with real daemons mostly wait.
-    let threads = std::thread::available_parallelism().map_or(1, NonZero::get) * 3;
     let threads = std::env::var("RUST_TEST_THREADS").unwrap_or_else(|_| threads.to_string());
     command.env("RUST_TEST_THREADS", &threads).env("NEXTEST_TEST_THREADS", threads);
     let outcome = filtered(command, |line| !line.trim_start().starts_with("PASS ["))?;
@@ -183,7 +213,7 @@ fn run_tests(targets: &[&str]) -> Result<Counts, String> {
         .and_then(|text| std::fs::remove_file(&skip_file).map(|()| text));
     let skips = skips.map_err(failed("read", &skip_file))?;
     let counts = count_tests(&outcome.lines, &skips);
-    if counts.passed == 0 {
+    if counts.passed + counts.failed + counts.skipped == 0 {
         return Err("no test ran".to_owned());
     }
     if !outcome.ok && counts.failed == 0 {
