@@ -35,7 +35,7 @@ const TIMED_TESTS: &[&str] = &[
 ];
 
 /// These use the processor time that tests leave. The simulator is first, because the others keep Cargo from
-/// starting the tests.
+/// starting the timed tests.
 const BESIDE_TESTS: &[Layer] = &[
     Layer { name: "sim", what: "simulated clusters", check: || seeds(SEEDS) },
     LINTS,

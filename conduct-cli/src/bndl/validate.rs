@@ -273,8 +273,12 @@ pub(super) fn refuse_invalid(
     let conf = Conf::from_value(conf.clone());
     let is_skipped = |rule| options.validation_exclude.contains(&rule);
     let read = |allow_unknown| {
-        let rules =
-            Rules { kind, allow_missing: is_skipped(ValidationRule::Required), allow_unknown };
+        let rules = Rules {
+            kind,
+            allow_missing: is_skipped(ValidationRule::Required),
+            allow_unknown,
+            ..Rules::default()
+        };
         conf.read(&rules).diagnostics
     };
     let allowed: Vec<String> = read(true).iter().map(Diagnostic::render).collect();

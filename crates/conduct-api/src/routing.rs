@@ -175,7 +175,7 @@ pub struct ExposedEndpoint {
     pub bundle_name: String,
     pub system: String,
     pub system_version: String,
-    /// The service of which the bundle is a numbered replica. Its replicas share their rules and ports.
+    /// The service of which the bundle is a numbered replica. Its replicas share their ports.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub replica_of: Option<String>,
     /// When two bundles of one system claim the same, the one that was loaded first gets it.

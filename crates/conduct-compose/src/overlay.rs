@@ -112,7 +112,11 @@ pub fn overlay(project: &str, service: &Service, base: Base<'_>, problems: &mut 
     conf.overlay(own);
 
     merged.overlay(conf.clone());
-    let rules = Rules { allow_missing: matches!(base, Base::Unknown), ..Rules::default() };
+    let rules = Rules {
+        allow_missing: matches!(base, Base::Unknown),
+        has_all_volumes: matches!(service.origin, Origin::Image(_) | Origin::Build(_)),
+        ..Rules::default()
+    };
     for problem in Conf::from_value(merged).read(&rules).diagnostics {
         let span = if problem.span().source().is_some() { problem.span() } else { place.span() };
         problems.add(match problem.severity() {

@@ -20,7 +20,7 @@ pub struct ExposedEndpoint {
     /// Tells releases of one bundle apart.
     pub bundle_id: String,
     pub system: System,
-    /// The service of which the bundle is a numbered replica. Its replicas share their rules and ports.
+    /// The service of which the bundle is a numbered replica. Its replicas share their ports.
     pub replica_of: Option<String>,
     pub loaded_at: Wall,
     pub acls: Vec<Acl>,
@@ -147,7 +147,7 @@ impl RoutingTable {
                 table.releases.extend(exposed.instances.iter().map(release));
             }
             for rule in exposed.acls.iter().flat_map(|acl| &acl.http) {
-                table.add_rule(&mut http, (exposed, &replicas), rule);
+                table.add_rule(&mut http, exposed, rule);
             }
             for port in exposed.acls.iter().flat_map(|acl| &acl.tcp) {
                 table.add_port((exposed, &replicas), *port, reserved_ports.contains(port));
@@ -252,12 +252,12 @@ impl RoutingTable {
     fn add_rule(
         &mut self,
         routes: &mut BTreeMap<Precedence, HttpRoute>,
-        (exposed, replicas): (&ExposedEndpoint, &Replicas<'_>),
+        exposed: &ExposedEndpoint,
         rule: &HttpRule,
     ) {
         let route =
             routes.entry(Precedence::of(rule)).or_insert_with(|| HttpRoute::new(rule, exposed));
-        if !replicas.are_one(&route.endpoint, &exposed.id) {
+        if route.endpoint != exposed.id {
             self.add_clash(Clash::Requests {
                 rule: route.rule.clone(),
                 kept_by: route.endpoint.clone(),
@@ -301,7 +301,8 @@ impl RoutingTable {
     }
 }
 
-/// The endpoints of numbered replicas, each with its system and its service.
+/// The endpoints of numbered replicas, each with its system and its service. They share no HTTP rule, because
+/// logins and cookies belong to one endpoint.
 struct Replicas<'a>(BTreeMap<&'a EndpointId, (&'a SystemName, &'a str)>);
 
 impl<'a> Replicas<'a> {

@@ -85,9 +85,9 @@ fn releases_of_one_bundle_share_requests_unless_they_rewrite_them_differently() 
 }
 
 #[test]
-fn numbered_replicas_share_their_rules_and_ports_with_nobody_else() {
+fn numbered_replicas_share_their_ports_with_nobody_else() {
     let replica = |name: &str, system: &str, of: &str, instances: &[SocketAddr]| {
-        let mut replica = endpoint(name, &["path-beg=/", "tcp=7000"], instances);
+        let mut replica = endpoint(name, &["tcp=7000"], instances);
         replica.system.name = system.parse().unwrap();
         replica.system.version = name.parse().unwrap();
         ExposedEndpoint { replica_of: Some(of.to_owned()), is_wanted: true, ..replica }
@@ -101,11 +101,9 @@ fn numbered_replicas_share_their_rules_and_ports_with_nobody_else() {
 
     endpoints.push(replica("kv-0", "shop", "kv", &[at(3)]));
     endpoints.push(replica("other-db-0", "other", "db", &[at(4)]));
-    let RoutingTable { http, tcp, clashes, .. } = table(&endpoints);
-    for instances in [&http[0].instances, &tcp.values().next().unwrap().instances] {
-        assert_eq!(*instances, BTreeSet::from([at(1), at(2)]));
-    }
-    assert_eq!(clashes.len(), 4, "{clashes:?}");
+    let RoutingTable { tcp, clashes, .. } = table(&endpoints);
+    assert_eq!(tcp.values().next().unwrap().instances, BTreeSet::from([at(1), at(2)]));
+    assert_eq!(clashes.len(), 2, "{clashes:?}");
 }
 
 #[test]

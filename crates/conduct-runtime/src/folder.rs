@@ -13,6 +13,7 @@
 //!   <component>.root.json      root file system of a container, and settings of its image
 //!   <component>.rootfs/        root file system of an oci-bundle component
 //!   <component>.plan.json      settings of the container
+//!   <component>.tun            its own file for /dev/net/tun
 //!   <component>.oci/           config.json for runc, and runc's log
 //!   <component>.pid <component>.why    id of the container's first process, or the error
 //!   layers/<component>/        what a container has written, and files that it mounts

@@ -349,8 +349,7 @@ fn read_components(
             _ => all = None,
         }
     }
-    // A Compose file is checked before its images say what the components run.
-    if reader.rules.kind == ConfKind::Bundle {
+    if all.is_some() || reader.rules.has_all_volumes {
         volumes::check_agreement(reader, fields, &declared);
     }
     all

@@ -24,6 +24,8 @@ pub struct Rules {
     pub kind: ConfKind,
     /// Accepts missing keys. Then there is no descriptor.
     pub allow_missing: bool,
+    /// What is missing declares no volumes, so those that are there have to agree already.
+    pub has_all_volumes: bool,
     /// Accepts unknown keys without a warning.
     pub allow_unknown: bool,
 }

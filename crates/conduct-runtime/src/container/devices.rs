@@ -71,13 +71,15 @@ impl Devices {
         if found.mode() & 0o006 == 0o006 || root == 0 || !geteuid().is_root() {
             return Ok(());
         }
-        match mknod(own_file, SFlag::S_IFCHR, Mode::S_IRUSR | Mode::S_IWUSR, found.rdev()) {
-            Ok(()) | Err(Errno::EEXIST) => {}
-            // The node is in a container itself. Not every program needs the device.
-            Err(why) => {
-                tracing::warn!(device, %why, "a container cannot open a device; run chmod 666 on it");
-                return Ok(());
-            }
+        let made =
+            match mknod(own_file, SFlag::S_IFCHR, Mode::S_IRUSR | Mode::S_IWUSR, found.rdev()) {
+                Ok(()) | Err(Errno::EEXIST) => fs::File::open(own_file),
+                Err(why) => Err(why.into()),
+            };
+        // The node is in a container itself, or its disk allows no devices. Not every program needs this one.
+        if let Err(why) = made {
+            tracing::warn!(device, %why, "a container cannot open a device; run chmod 666 on it");
+            return Ok(());
         }
         std::os::unix::fs::lchown(own_file, Some(root), Some(root))?;
         self.nodes.entry(device.to_owned()).and_modify(|(node, _)| *node = None);
