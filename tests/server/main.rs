@@ -312,7 +312,8 @@ fn folders_of_file_servers_are_mounted_and_one_that_hangs_stops_nothing_else(ser
     server.wait_until("the node answers", "conduct run hello-shell; conduct stop hello-shell");
     server.run("nft delete table ip hang");
     server.wait_until("the write has arrived", "grep x /srv/files/held");
-    server.run("conduct down shares; systemctl stop nfs-server smbd");
+    // Without its server, nfsdcld would fill the journal, and take a third of the processors from later cases.
+    server.run("conduct down shares; systemctl stop nfs-server nfsdcld smbd");
 }
 
 /// Each fault has 20 runs, or so many as `CONDUCT_RUNS` says.
@@ -328,5 +329,6 @@ fn mirrored_databases_lose_no_write(server: &Server) {
         FAULTS.split_whitespace().for_each(|fault| step(&format!("{fault} {run}")));
         step("inspect");
     }
-    "cut_during_switch changes damage inspect throughput tear_down".split(' ').for_each(step);
+    let rest = "cut_during_switch changes damage inspect throughput queue_of_rebuilds tear_down";
+    rest.split(' ').for_each(step);
 }

@@ -11,6 +11,7 @@ import psycopg2
 
 NODES, OFF = [1, 2, 3], set()
 PATIENCE = 600
+DISK_BYTES = 3 << 30
 HOME = pathlib.Path("/root/mirrors")
 
 # Small segments keep the volume small. All that makes a commit safe is on.
@@ -37,6 +38,13 @@ services:
 volumes:
   postgres: {x-conduct: {copies: COPIES, size: 96 MiB, snapshots: false}}
   redis: {x-conduct: {copies: 2, size: 32 MiB, snapshots: false}}
+"""
+
+LARGE = """
+x-large: &large {x-conduct: {copies: COPIES, size: 480 MiB, snapshots: false}}
+services:
+  box: {image: busybox, command: sleep 100000, stop_signal: KILL, volumes: ["a:/a", "b:/b", "c:/c"]}
+volumes: {a: *large, b: *large, c: *large}
 """
 
 
@@ -123,7 +131,7 @@ def set_disk(node, kind):
     """`flakey` with these numbers drops every write, and says that it has worked."""
     loop = sh(f"losetup -nO NAME -j /disk{node}")
     rest = {"linear": "", "flakey": "0 60 1 drop_writes"}[kind]
-    sh(f"dmsetup load n{node} --table '0 {3 << 20} {kind} {loop} 0 {rest}'; dmsetup resume --nolockfs n{node}")
+    sh(f"dmsetup load n{node} --table '0 {DISK_BYTES // 512} {kind} {loop} 0 {rest}'; dmsetup resume --nolockfs n{node}")
 
 
 def devices(node):
@@ -391,14 +399,16 @@ def set_up():
     sh("""systemctl stop conductd; ip link add nodes up type dummy
         nft 'table ip cuts { chain input { type filter hook input priority 0; }; chain slow { type filter hook input priority 1; }; }'""")
     for node in NODES:
-        sh(f"""ip address add {ip(node)}/32 dev nodes; truncate -s 1536M /disk{node}; mkdir /n{node}
-            dmsetup create n{node} --table "0 {3 << 20} linear $(losetup -f --show /disk{node}) 0"
+        sh(f"""ip address add {ip(node)}/32 dev nodes; truncate -s {DISK_BYTES} /disk{node}; mkdir /n{node}
+            dmsetup create n{node} --table "0 {DISK_BYTES // 512} linear $(losetup -f --show /disk{node}) 0"
             mkfs.ext4 -q /dev/mapper/n{node}; mount /dev/mapper/n{node} /n{node}
             {daemon(node)} init {'--authority /n1/state' if node > 1 else ''}""")
         start(node)
         (HOME / "founded").touch()
         until("it is a member", lambda: len(json.loads(conduct("agents -o json", 1))) == node)
     assert "mirrors/redis: it survives the loss of any one node" in (said := apply(copies=1)), said
+    mirror = node_at(volumes()["redis"]["mirror"]["copy"])
+    until("the node of the mirror has the image", lambda: sh(f"find /n{mirror}/state -xdev -name redis-server"), pause=3)
     until("PostgreSQL is up", lambda: Postgres(1)).ask(
         "CREATE EXTENSION amcheck; CREATE TABLE last AS SELECT 0 AS place; "
         "CREATE TABLE writes (place int PRIMARY KEY, value bigint); CHECKPOINT; SELECT 1")
@@ -447,6 +457,22 @@ def damage(primary, mirror, third):
     until("an alert says so", lambda: "CopiesDiffer" in conduct("monitor alerts", primary, False), pause=3)
     conduct(f"volume remove mirrors/redis --copy {copy['epoch']} --yes")
     until("it has a new mirror", lambda: wait_for_mirrors()["redis"]["mirror"]["copy"] != copy)
+
+
+def queue_of_rebuilds():
+    """Of three large volumes that get their mirrors together, one waits for its turn."""
+    def apply_with(copies):
+        (HOME / "large.yaml").write_text(LARGE.replace("COPIES", str(copies)))
+        conduct("-p large apply -f large.yaml --detach")
+    apply_with(1)
+    until("it runs", lambda: conduct("-p large exec box -- echo up"), pause=2)
+    conduct("-p large exec box -- sh -c 'for it in a b c; do busybox dd if=/dev/zero of=/$it/file bs=1M count=400 conv=fsync; done'")
+    apply_with(2)
+    states = lambda: sorted(re.findall(r"cs:(SyncTarget|PausedSyncT)", open("/proc/drbd").read()))
+    until("one rebuild waits", lambda: states() == ["PausedSyncT", "SyncTarget", "SyncTarget"], pause=0.2)
+    wait_for_mirrors()
+    assert sum(it["mirror"]["status"] == "current" for it in volumes().values()) == 5
+    conduct("-p large down --volumes --yes")
 
 
 def inspect():
