@@ -9,6 +9,7 @@
 //! a message. `instances.rs` keeps the connections to instances. Connections to the ports of tcp rules go
 //! through `tcp.rs`. `traffic.rs` counts both for rollouts, with the help of `exchanges.rs`.
 
+mod activity;
 mod caller;
 mod certificates;
 mod clients;
@@ -47,6 +48,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
+pub use activity::{Activity, REST_MAX};
 pub use instances::Dialer;
 pub use metrics::{Counts, LATENCY_BUCKETS_MICROS, NewCounts};
 pub use ports::{Ports, Purpose, WantedPorts};
@@ -77,8 +79,7 @@ struct Server {
     proxy: Arc<Proxy>,
     tls: Arc<ServerConfig>,
     clients: Arc<Clients>,
-    /// One permit for each connection.
-    places: Arc<Semaphore>,
+    activity: Arc<Activity>,
     connections: TaskTracker,
     closing: CancellationToken,
     is_unattended: AtomicBool,
@@ -89,8 +90,9 @@ impl Ingress {
     /// New routes are prepared on the runtime of the caller. Callers that come before the first routing
     /// wait in the kernel's queue.
     pub fn start(settings: Settings, dialer: Dialer) -> io::Result<Ingress> {
-        let (threads, limits, certificates) =
-            (Threads::start()?, settings.limits, Arc::<Certificates>::default());
+        let (limits, certificates) = (settings.limits, Arc::<Certificates>::default());
+        let activity = Arc::new(Activity::new(limits.connections_max));
+        let threads = Threads::start(&activity)?;
         let (new_routes, routes) = watch::channel(Arc::default());
         let ((routing, routings), (new_applied, applied)) =
             (watch::channel(None), watch::channel(0));
@@ -107,10 +109,10 @@ impl Ingress {
         let closing = CancellationToken::new();
         let clients = Clients::new(limits, settings.trust_forwarded);
         let state = (routings, new_routes, new_applied, (settings, threads.count(), dialer));
-        let state = (state, Arc::clone(&proxy.metrics), closing.clone());
+        let state = (state, (Arc::clone(&proxy.metrics), Arc::clone(&activity)), closing.clone());
         let follow = supervised("ingress-routes", move || {
-            let ((routings, routes, applied, setup), metrics, closing) = state.clone();
-            routes::follow(routings, routes, applied, setup, metrics, closing)
+            let ((routings, routes, applied, setup), shared, closing) = state.clone();
+            routes::follow(routings, routes, applied, setup, shared, closing)
         });
         spawn_once("ingress-routes", follow);
         let server = Arc::new(Server {
@@ -118,7 +120,7 @@ impl Ingress {
             tls: certificates.server_config().map_err(io::Error::other)?,
             clients,
             routing: routing.subscribe(),
-            places: Arc::new(Semaphore::new(limits.connections_max)),
+            activity,
             connections: TaskTracker::new(),
             closing,
             is_unattended: AtomicBool::new(false),
@@ -151,6 +153,10 @@ impl Ingress {
     /// The version of the routing that is applied.
     pub fn applied(&self) -> watch::Receiver<u64> {
         self.applied.clone()
+    }
+
+    pub fn activity(&self) -> &Activity {
+        &self.server.activity
     }
 
     pub fn traffic(&self) -> &TrafficCounter {
@@ -232,7 +238,7 @@ impl Server {
         loop {
             let (socket, source) = accept(&listener).await;
             // A permit that is taken before would be missing at the other ports.
-            let Ok(place) = Arc::clone(&self.places).acquire_owned().await else { return };
+            let place = self.activity.add_connection().await;
             let (server, thread) = (Arc::clone(&self), self.threads.least_busy());
             // A socket belongs to the event loop that it was registered with.
             let is_here = std::ptr::eq(&raw const *thread, self.threads.first());

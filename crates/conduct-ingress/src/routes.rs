@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU16;
+use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
@@ -11,9 +12,10 @@ use conduct_routing::{EndpointId, Limiter, Router, RoutingTable};
 use conduct_tasks::spawn_once;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use tokio::time::{Instant, MissedTickBehavior};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
+use crate::activity::Activity;
 use crate::instances::{Dialer, Instance, Instances, Promptness};
 use crate::metrics::{Meter, Metrics};
 use crate::settings::Settings;
@@ -83,7 +85,7 @@ pub(crate) async fn follow(
     routes: watch::Sender<Arc<Routes>>,
     applied: watch::Sender<u64>,
     (settings, threads, dialer): (Settings, usize, Dialer),
-    metrics: Arc<Metrics>,
+    (metrics, activity): (Arc<Metrics>, Arc<Activity>),
     shutdown: CancellationToken,
 ) {
     let Settings { limits, status_port, .. } = settings;
@@ -92,8 +94,7 @@ pub(crate) async fn follow(
     let mut draining: Vec<(Arc<Instance>, Instant)> = Vec::new();
     let mut version = 0;
     routing.mark_changed();
-    let mut looks = tokio::time::interval(UNUSED_CHECK);
-    looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut next_look = pin!(activity.pause(UNUSED_CHECK));
     loop {
         tokio::select! {
             changed = routing.changed() => {
@@ -126,7 +127,8 @@ pub(crate) async fn follow(
                 });
             }
             () = tokio::time::sleep(DRAIN_CHECK), if !draining.is_empty() => {}
-            _ = looks.tick() => {
+            _ = &mut next_look => {
+                next_look.set(activity.pause(UNUSED_CHECK));
                 for instance in instances.values() {
                     instance.close_unused(limits.unused_time_max);
                     instance.probe_if_silent(status_port);

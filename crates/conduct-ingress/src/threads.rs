@@ -10,6 +10,8 @@ use std::time::Duration;
 use tokio::runtime::{Builder, Handle};
 use tokio_util::sync::{CancellationToken, DropGuard};
 
+use crate::activity::Activity;
+
 pub(crate) const THREADS_MAX: usize = 32;
 /// A timer that is earlier than all others costs a system call. With this one, no time-out is.
 const TICK: Duration = Duration::from_millis(900);
@@ -38,20 +40,21 @@ pub(crate) struct Threads {
 }
 
 impl Threads {
-    pub(crate) fn start() -> io::Result<Threads> {
+    pub(crate) fn start(activity: &Arc<Activity>) -> io::Result<Threads> {
         let (end, usable) = (CancellationToken::new(), Arc::new(AtomicUsize::new(processors())));
         let start = |number| {
             let runtime = Builder::new_current_thread().enable_all().build()?;
-            let (handle, end, usable) =
-                (runtime.handle().clone(), end.clone(), Arc::clone(&usable));
+            let (handle, end) = (runtime.handle().clone(), end.clone());
+            let (usable, activity) = (Arc::clone(&usable), Arc::clone(activity));
             std::thread::Builder::new().name(format!("ingress-{number}")).spawn(move || {
                 NUMBER.set(number);
                 runtime.block_on(end.run_until_cancelled(async {
                     loop {
-                        tokio::time::sleep(TICK).await;
+                        activity.wait_for_caller().await;
                         if number == 0 {
                             usable.store(processors(), Ordering::Relaxed);
                         }
+                        tokio::time::sleep(TICK).await;
                     }
                 }));
             })?;

@@ -11,12 +11,12 @@ use std::os::fd::{AsFd, FromRawFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
-use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
 use conduct_model::{InstanceId, Subnet, Transport};
 use conduct_tasks::lock;
+use futures_util::future::OptionFuture;
 use nix::errno::Errno;
 use nix::libc;
 use nix::sched::{CloneFlags, setns, unshare};
@@ -52,7 +52,7 @@ use crate::processes::{ROUTER_NAME, shim_of};
 use crate::protocol::ShimSpec;
 use crate::socket;
 
-/// How often the router looks whether it should end.
+/// How often a router without a daemon looks whether it should end.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How long it waits for a daemon while the cluster has no instances.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(3);
@@ -184,7 +184,8 @@ struct Router {
     directory: watch::Sender<Arc<Directory>>,
     wanted: Mutex<Wanted>,
     applied: tokio::sync::Mutex<Applied>,
-    daemons: AtomicUsize,
+    /// How many daemons watch the router. Also announces that the socket was removed.
+    daemons: watch::Sender<usize>,
 }
 
 struct Wanted {
@@ -268,7 +269,7 @@ impl Router {
                 version: 1,
             }),
             applied: tokio::sync::Mutex::default(),
-            daemons: AtomicUsize::new(0),
+            daemons: watch::Sender::new(0),
         });
         dns::start(router.directory.subscribe(), Arc::clone(&router.forwarder))?;
         let directory = router.directory.subscribe();
@@ -297,11 +298,7 @@ impl Router {
         Ok((router, UnixListener::from_std(listener)?))
     }
 
-    async fn run(
-        self: Arc<Self>,
-        listener: UnixListener,
-        mut pasta: Option<Pasta>,
-    ) -> io::Result<()> {
+    async fn run(self: Arc<Self>, listener: UnixListener, pasta: Option<Pasta>) -> io::Result<()> {
         let router = Arc::clone(&self);
         tokio::spawn(async move {
             loop {
@@ -311,22 +308,29 @@ impl Router {
                 }
             }
         });
-        let mut needed_at = Instant::now();
+        let pasta_end = pasta.as_ref().map(|it| watch_end(it.pid())).transpose()?;
+        let (mut needed_at, mut daemons) = (Instant::now(), self.daemons.subscribe());
         while self.files.socket().exists() {
-            if pasta.as_mut().is_some_and(Pasta::has_ended) {
-                return Err(io::Error::other("pasta has ended"));
-            }
             let is_used = |it: &Wanted| {
                 !it.instances.is_empty()
                     || !it.plan.mirrors.is_empty()
                     || it.plan.releases.iter().any(|it| !it.instances.is_empty())
             };
-            if self.daemons.load(Ordering::Relaxed) > 0 || is_used(&lock(&self.wanted)) {
-                needed_at = Instant::now();
-            } else if needed_at.elapsed() >= IDLE_TIME_MAX {
+            let is_watched = *daemons.borrow_and_update() > 0;
+            let is_needed = is_watched || is_used(&lock(&self.wanted));
+            if !is_needed && needed_at.elapsed() >= IDLE_TIME_MAX {
                 break;
             }
-            sleep(CHECK_INTERVAL).await;
+            tokio::select! {
+                _ = daemons.changed() => {}
+                () = sleep(if is_watched { IDLE_TIME_MAX } else { CHECK_INTERVAL }) => {}
+                Some(_) = OptionFuture::from(pasta_end.as_ref().map(AsyncFd::readable)) => {
+                    return Err(io::Error::other("pasta has ended"));
+                }
+            }
+            if is_needed {
+                needed_at = Instant::now();
+            }
         }
         match self.uplink.clone() {
             Some(name) => self.outside.run(move || remove_veth_pair(&name)).await,
@@ -341,7 +345,7 @@ impl Router {
         }
         match call.receive().await?.0 {
             Request::Apply(wanted) if wanted.0 != self.setup => {
-                fs::remove_file(self.files.socket())
+                fs::remove_file(self.files.socket()).map(|()| self.daemons.send_modify(|_| {}))
             }
             Request::Apply(wanted) => {
                 let mut plan = wanted.1;
@@ -376,9 +380,9 @@ impl Router {
             }
             Request::Status => call.send(&reason(Ok(self.status().await)), None).await,
             Request::Watch => {
-                self.daemons.fetch_add(1, Ordering::Relaxed);
+                self.daemons.send_modify(|it| *it += 1);
                 call.closed().await;
-                self.daemons.fetch_sub(1, Ordering::Relaxed);
+                self.daemons.send_modify(|it| *it -= 1);
                 Ok(())
             }
         }

@@ -239,7 +239,11 @@ impl Pasta {
         ip(&format!("route replace default via {PASTA_GATEWAY} congctl reno\n")).map(drop)
     }
 
-    pub(super) fn has_ended(&mut self) -> bool {
+    pub(super) fn pid(&self) -> u32 {
+        self.0.id()
+    }
+
+    fn has_ended(&mut self) -> bool {
         !matches!(self.0.try_wait(), Ok(None))
     }
 }

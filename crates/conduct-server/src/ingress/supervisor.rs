@@ -30,10 +30,12 @@ use crate::ingress::worker::SIGN_OF_LIFE_INTERVAL;
 
 /// How often it looks whether it should end, and tries again to open ports.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
+/// While a daemon attends and all ports are open, only the logs need a look.
+const LOG_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// How long it waits for a daemon while no route has an instance.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(10);
-/// A worker that misses so many signs of life in a row is stuck.
-const SILENCES_MAX: u32 = 5;
+/// A worker that misses two signs of life so often in a row is stuck.
+const SILENCES_MAX: u32 = 3;
 /// Before a worker starts whose predecessor has lasted less than this.
 const RESTART_PAUSE: Duration = Duration::from_millis(200);
 const HANDOVER_TIME_MAX: Duration = Duration::from_secs(10);
@@ -100,18 +102,22 @@ pub(super) async fn run(launch: Launch) -> anyhow::Result<()> {
     let (supervisor, folder) = started?;
     // The lock lasts until the kernel has closed the ports.
     std::mem::forget(folder);
-    let mut needed_at = Instant::now();
+    let (mut needed_at, mut changes) = (Instant::now(), supervisor.given.subscribe());
+    let is_calm = |it: &Given| it.is_attended && it.ports.failed.is_empty();
     while path.exists() && needed_at.elapsed() < IDLE_TIME_MAX {
-        sleep(CHECK_INTERVAL).await;
         let given = supervisor.given.borrow().clone();
+        if let Err(error) = supervisor.limit_logs(given.access_log.as_deref()) {
+            tracing::debug!(%error, "could not begin a new log");
+        }
+        match is_calm(&given) {
+            true => _ = timeout(LOG_CHECK_INTERVAL, changes.wait_for(|it| !is_calm(it))).await,
+            false => sleep(CHECK_INTERVAL).await,
+        }
         if given.is_attended || given.routes.is_some_and(|(_, has_instances)| has_instances) {
             needed_at = Instant::now();
         }
         if !given.ports.failed.is_empty() {
             supervisor.open_ports();
-        }
-        if let Err(error) = supervisor.limit_logs(given.access_log.as_deref()) {
-            tracing::debug!(%error, "could not begin a new log");
         }
     }
     supervisor.given.send_modify(|it| it.ports = Ports::default());
@@ -343,7 +349,8 @@ impl Supervisor {
         let listen = async {
             let mut silences = 0;
             while silences < SILENCES_MAX {
-                let Ok(received) = timeout(SIGN_OF_LIFE_INTERVAL, channel.receive()).await else {
+                let Ok(received) = timeout(2 * SIGN_OF_LIFE_INTERVAL, channel.receive()).await
+                else {
                     silences += 1;
                     continue;
                 };

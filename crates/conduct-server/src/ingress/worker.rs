@@ -6,10 +6,12 @@ use std::fs::File;
 use std::io;
 use std::net::TcpListener;
 use std::os::fd::{AsFd as _, OwnedFd};
+use std::pin::pin;
 use std::sync::{Arc, mpsc};
+use std::thread::Thread;
 use std::time::Duration;
 
-use conduct_ingress::{Dialer, Ingress, NewCounts, Ports};
+use conduct_ingress::{Dialer, Ingress, NewCounts, Ports, REST_MAX};
 use conduct_runtime::{INGRESS_NAMES, InstanceDialer, confine_to_sockets};
 use futures_util::FutureExt as _;
 use nix::sys::prctl;
@@ -22,7 +24,7 @@ use crate::ingress::channel::{Channel, Launch, Message, OpenPorts, Report, unpac
 /// Its user and group, if the daemon is root. No account, no instance and no other helper has this id.
 const WORKER_ID: u32 = 65_531;
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
-pub(super) const SIGN_OF_LIFE_INTERVAL: Duration = Duration::from_secs(2);
+pub(super) const SIGN_OF_LIFE_INTERVAL: Duration = REST_MAX;
 /// Callers wait while a write has their core, so a busy log is written more often.
 const LOG_PIECE_BYTES: usize = 64 * 1024;
 const LOG_PAUSE_MIN: Duration = Duration::from_millis(5);
@@ -75,7 +77,9 @@ pub(super) async fn run(launch: Launch) -> anyhow::Result<()> {
                 (Message::Certificates, Some(file)) => {
                     unpack(file).map(|it| ingress.set_certificates(it))
                 }
-                (Message::AccessLog, Some(file)) => logs.send(file).map_err(io::Error::other),
+                (Message::AccessLog, Some(file)) => {
+                    logs.send(file).map(|()| logger.thread().unpark()).map_err(io::Error::other)
+                }
                 // Nobody waits for a second answer.
                 (Message::RouterLink, file) => new_links.try_send(file).or(Ok(())),
                 (Message::Attended(is_so), _) => {
@@ -109,13 +113,14 @@ pub(super) async fn run(launch: Launch) -> anyhow::Result<()> {
     tokio::select! {
         () = obey => {}
         () = retire => {}
-        _ = report(&ingress, &channel, &is_attended) => {}
+        _ = report(&ingress, &channel, &is_attended, logger.thread()) => {}
     }
     ingress.set_ports(Ports::default());
     ingress.close_connections();
     // What takes longer is cut.
     let _ = timeout(END_TIME_MAX, ingress.ended()).await;
     drop(logs);
+    logger.thread().unpark();
     logger.join().map_err(|_| anyhow::anyhow!("the access log is incomplete"))
 }
 
@@ -145,16 +150,23 @@ async fn report(
     ingress: &Ingress,
     channel: &Channel,
     is_attended: &watch::Sender<bool>,
+    logger: &Thread,
 ) -> io::Result<()> {
     let (mut applied, mut spans) = (ingress.applied(), ingress.tracer().subscribe());
-    let (mut ticks, mut said_at) = (tokio::time::interval(REPORT_INTERVAL), Instant::now());
-    ticks.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+    let pause = || ingress.activity().pause(REPORT_INTERVAL);
+    let (mut next_report, mut said_at) = (pin!(pause()), Instant::now());
     loop {
-        let has_changed = tokio::select! {
+        let must_speak = tokio::select! {
             changed = applied.changed() => changed.map(|()| true).map_err(io::Error::other)?,
-            _ = ticks.tick() => false,
+            had_caller = &mut next_report => {
+                next_report.set(pause());
+                if had_caller {
+                    logger.unpark();
+                }
+                !had_caller
+            }
         };
-        if has_changed || said_at.elapsed() >= SIGN_OF_LIFE_INTERVAL {
+        if must_speak || said_at.elapsed() >= SIGN_OF_LIFE_INTERVAL {
             let version = *applied.borrow_and_update();
             channel.send(&Message::Applied(version), None).await?;
             said_at = Instant::now();
@@ -178,10 +190,13 @@ async fn report(
 /// A slow disk holds up only this thread.
 fn write_log(ingress: &Ingress, files: &mpsc::Receiver<File>) {
     let Ok(mut file) = files.recv() else { return };
-    let (mut has_failed, mut pause) = (false, REPORT_INTERVAL);
+    let (mut has_failed, mut is_resting, mut pause) = (false, false, REPORT_INTERVAL);
     loop {
-        let next = files.recv_timeout(pause);
+        // The reports wake it while there are callers.
+        std::thread::park_timeout(if is_resting { REST_MAX * 5 } else { pause });
+        let next = files.try_recv();
         let written = ingress.write_access_log(&mut file);
+        is_resting = matches!(written, Ok(0));
         let is_busy = written.as_ref().is_ok_and(|it| *it > LOG_PIECE_BYTES);
         pause = REPORT_INTERVAL.min(if is_busy { pause / 2 } else { pause + pause / 4 });
         pause = pause.max(LOG_PAUSE_MIN);
@@ -191,8 +206,8 @@ fn write_log(ingress: &Ingress, files: &mpsc::Receiver<File>) {
         has_failed = written.is_err();
         match next {
             Ok(next) => file = next,
-            Err(mpsc::RecvTimeoutError::Timeout) => {}
-            Err(mpsc::RecvTimeoutError::Disconnected) => return,
+            Err(mpsc::TryRecvError::Empty) => {}
+            Err(mpsc::TryRecvError::Disconnected) => return,
         }
     }
 }
