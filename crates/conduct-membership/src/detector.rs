@@ -123,9 +123,12 @@ impl Membership {
             members: &self.members,
         };
         if let Some(peer) = self.peers.next_to_probe(context) {
-            let timeout_factor = 1 + self.detector.health_score;
-            self.begin_probe(peer.key, Purpose::Regular, timeout_factor, peer.is_chosen);
+            self.begin_probe(peer.key, Purpose::Regular, self.timeout_factor(), peer.is_chosen);
         }
+    }
+
+    fn timeout_factor(&self) -> u64 {
+        self.slowdown().min(HEALTH_SCORE_MAX) + self.detector.health_score
     }
 
     /// Probes one missing member per period, so that two halves of a cluster find each other again.
@@ -165,6 +168,7 @@ impl Membership {
             target,
             purpose,
             sent: self.now,
+            last_sent: self.now,
             next_step: self.now,
             steps: 0,
             timeout_factor,
@@ -260,6 +264,7 @@ impl Membership {
         let Some(probe) = self.detector.probe(seq) else {
             return;
         };
+        probe.last_sent = self.now;
         let (target, wants_probes) = (probe.target, probe.wants_probes);
         let state = self.members.get(&target).map_or(State::Remembered, |member| member.state);
         // Updates to a member that may be gone may be lost.
@@ -295,6 +300,7 @@ impl Membership {
             self.suspect(target, reporter);
         }
         match (suspects, self.own_suspect_count()) {
+            _ if self.slowdown() > 1 => {}
             (0, 1) if self.voters.counts(&target) => self.probe_other_peers(|it| it.is_voter),
             (1, 2) => self.probe_other_peers(|_| true),
             _ => {}
@@ -336,8 +342,7 @@ impl Membership {
         };
         let peers = self.peers.iter().filter(|peer| is_wanted(peer) && is_unchecked(&peer.key));
         for peer in peers.copied().collect::<Vec<_>>() {
-            let timeout_factor = 1 + self.detector.health_score;
-            self.begin_probe(peer.key, Purpose::Regular, timeout_factor, peer.is_chosen);
+            self.begin_probe(peer.key, Purpose::Regular, self.timeout_factor(), peer.is_chosen);
         }
     }
 
@@ -363,6 +368,11 @@ impl Membership {
         };
         let took = self.now.since(probe.sent);
         self.end_mute_refutations(&probe.target);
+        if probe.purpose == Purpose::Regular {
+            // Earlier packets of the probe may have been lost, which says nothing about queues.
+            let answered = probe.last_sent + self.peers.fastest_ack(&probe.target, took);
+            self.detector.backlog.add(self.now.since(answered), &self.timing);
+        }
         if probe.purpose == Purpose::Regular
             && self.detector.count_ack(took, probe.timeout_factor, &self.timing)
         {

@@ -40,9 +40,11 @@ impl Membership {
     }
 
     pub(crate) fn gossip(&mut self) {
-        self.timers.gossip = self.now + self.timing.gossip_every;
+        let slowdown = self.slowdown();
+        self.timers.gossip = self.now + self.timing.gossip_every.times(slowdown);
         self.send_changes_to_agents();
-        let datagrams = (self.updates.len() / UPDATES_PER_DATAGRAM).clamp(1, DATAGRAMS_MAX);
+        let datagrams_max = if slowdown > 1 { 1 } else { DATAGRAMS_MAX };
+        let datagrams = (self.updates.len() / UPDATES_PER_DATAGRAM).clamp(1, datagrams_max);
         for key in self.gossip_targets(self.timing.gossip_fan_out, |_| true) {
             for _ in 0..datagrams {
                 let updates = self.take_updates(&key);

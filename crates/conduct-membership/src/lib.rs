@@ -8,6 +8,7 @@
 //! the inputs, the effects and the state, with tables from `members.rs`, `voters.rs` and `peers.rs`.
 
 mod agents;
+mod backlog;
 mod ballot;
 mod detector;
 mod dissemination;

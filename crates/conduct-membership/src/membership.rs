@@ -10,6 +10,7 @@ use std::net::SocketAddr;
 use conduct_model::{Generation, NodeKey, Span, Time, Voters};
 use serde::{Deserialize, Serialize};
 
+use crate::backlog::Backlog;
 use crate::members::{Failures, Member, Members, Status};
 use crate::messages::{
     Body, Delivery, DiskWrites, Header, MemberRecord, Message, Refusal, Standing, tag,
@@ -23,6 +24,8 @@ use crate::voters::{Acceptor, BallotMessage, Ballots, KnownVoters, VoterTable};
 const NOTICE_AGAIN_AFTER: Span = Span::secs(10);
 /// At most this many notices are given within [`NOTICE_AGAIN_AFTER`].
 const NOTICES_MAX: usize = 32;
+/// So few members cannot overload each other.
+const UNBRAKED_MEMBERS_MAX: usize = 16;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Settings {
@@ -343,6 +346,7 @@ pub(crate) struct Detector {
     pub(crate) health_score: u64,
     pub(crate) failures_in_a_row: u32,
     pub(crate) late_acks_in_a_row: u32,
+    pub(crate) backlog: Backlog,
     /// After a pause this node suspects nobody until this time: it missed the messages of others.
     pub(crate) grace_ends: Time,
 }
@@ -355,6 +359,7 @@ pub(crate) struct Probe {
     pub(crate) purpose: Purpose,
     /// When the first packet left. An ack proves contact since then.
     pub(crate) sent: Time,
+    pub(crate) last_sent: Time,
     pub(crate) next_step: Time,
     pub(crate) steps: u8,
     /// Multiplies all timeouts.
@@ -492,6 +497,14 @@ impl Membership {
         match *key == self.me {
             true => self.quorum.has_forgotten || !self.is_member(),
             false => self.voters.has_forgotten(key),
+        }
+    }
+
+    /// How many times longer this node waits between two rounds of gossip. It is 1 without overload.
+    pub fn slowdown(&self) -> u64 {
+        match self.members.len() > UNBRAKED_MEMBERS_MAX {
+            true => self.detector.backlog.slowdown(&self.timing),
+            false => 1,
         }
     }
 

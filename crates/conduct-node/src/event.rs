@@ -314,7 +314,10 @@ impl EventKind {
             K::SlowNetwork => "acks come late: the network needs the WAN profile".to_owned(),
             K::NotAdmitted { key, why } => format!("{} was not let in: {why}", name(*key)),
             K::PeerDistrusted { peer } => {
-                format!("{} claims what cannot be true, and is not believed", name(*peer))
+                format!(
+                    "{} is not believed: it suspects members that answer, or its messages are invalid",
+                    name(*peer)
+                )
             }
             K::ClockSkew { peer, by } => {
                 format!("the clocks of this node and {} are {by} apart", name(*peer))

@@ -61,7 +61,7 @@ const SKEW_SPAN_MAX: Span = Span::secs(5);
 const REPORT_SPAN: Span = Span::secs(60);
 
 pub(crate) struct Sync {
-    last_gossip: Time,
+    next_gossip: Time,
     next_compare: Time,
     last_greeting: Time,
     /// The state that this voter has last announced to its agents, and when.
@@ -106,7 +106,7 @@ struct Pull {
 impl Sync {
     pub(crate) fn new(now: Time) -> Sync {
         Sync {
-            last_gossip: Time::ZERO,
+            next_gossip: Time::ZERO,
             next_compare: now + COMPARE_SPAN,
             last_greeting: Time::ZERO,
             announced: (Summary::default(), Time::ZERO),
@@ -133,16 +133,11 @@ impl Sync {
         self.members_changed = true;
     }
 
-    fn next_gossip(&self) -> Time {
-        let is_small = (1..=GOSSIP_PEERS + 1).contains(&self.nodes);
-        self.last_gossip + if is_small { SMALL_CLUSTER_GOSSIP_SPAN } else { GOSSIP_SPAN }
-    }
-
     pub(crate) fn due(&self, state: &State) -> Time {
         let compare = self.announce_at.min(self.next_compare + COMPARE_WAITS);
         match state.gossip_len() {
             0 => compare,
-            _ => compare.min(self.next_gossip()),
+            _ => compare.min(self.next_gossip),
         }
     }
 
@@ -194,10 +189,12 @@ impl Sync {
             return shared.state.repeat_gossip();
         }
         self.announce_to_agents(shared);
-        if shared.state.gossip_len() == 0 || time < self.next_gossip() {
+        if shared.state.gossip_len() == 0 || time < self.next_gossip {
             return;
         }
-        self.last_gossip = time;
+        let is_small = (1..=GOSSIP_PEERS + 1).contains(&self.nodes);
+        let span = if is_small { SMALL_CLUSTER_GOSSIP_SPAN } else { GOSSIP_SPAN };
+        self.next_gossip = time + span.times(shared.membership.slowdown());
         let copies = gossip_copies(self.nodes);
         let lacks_writes = |peer: &NodeKey| shared.state.has_gossip_for(peer);
         let peers = shared.membership.gossip_targets(GOSSIP_PEERS, lacks_writes);

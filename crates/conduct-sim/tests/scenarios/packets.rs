@@ -43,6 +43,24 @@ fn with_a_latency_of_fifty_milliseconds_no_node_is_declared_down() {
 }
 
 #[test]
+fn a_large_cluster_with_full_queues_suspects_nobody_and_notices_a_dead_node_soon_afterwards() {
+    let mut sim = Sim::with_seed(6).nodes(20).start();
+    for jitter in [50, 100, 200, 400, 600] {
+        sim.set_conditions(Conditions { jitter: millis(jitter), ..Conditions::LAN });
+        sim.run(secs(4));
+    }
+    sim.run(secs(20));
+    assert_eq!(sim.events("peerDistrusted"), []);
+    assert_eq!(sim.events("memberUnreachable"), []);
+    sim.set_conditions(Conditions::LAN);
+    sim.run(secs(20));
+    sim.power_off(19);
+    sim.until(secs(4), "all call it unreachable", |world| {
+        (0..19).all(|node| !world.views.of(node).is_reachable(19))
+    });
+}
+
+#[test]
 fn doubled_and_reordered_packets_change_nothing_in_the_end() {
     let messy = Conditions {
         duplicates: PerMillion::percent(50),
