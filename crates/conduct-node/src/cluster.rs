@@ -593,6 +593,25 @@ pub struct Objects(BTreeMap<Arc<str>, Arc<ObjectsOfKind>>);
 
 type ObjectsOfKind = BTreeMap<Arc<str>, Arc<SetObject>>;
 
+/// The keys that do not lead to the same allocation in both maps. It reads no value.
+pub(crate) fn unshared_keys<'a, K: Ord, V>(
+    one: &'a BTreeMap<K, Arc<V>>,
+    other: &'a BTreeMap<K, Arc<V>>,
+) -> Vec<&'a K> {
+    let (mut one, mut other, mut keys) = (one.iter().peekable(), other.iter().peekable(), vec![]);
+    loop {
+        let next = match (one.peek(), other.peek()) {
+            (Some(a), Some(b)) if Arc::ptr_eq(a.1, b.1) => one.next().and(other.next()).and(None),
+            (Some(a), Some(b)) if a.0 == b.0 => one.next().and(other.next()),
+            (Some(a), Some(b)) if a.0 > b.0 => other.next(),
+            (Some(_), _) => one.next(),
+            (None, Some(_)) => other.next(),
+            (None, None) => return keys,
+        };
+        keys.extend(next.map(|(key, _)| key));
+    }
+}
+
 impl Objects {
     /// `None` if there is no such object, or this version cannot read it.
     pub fn get<T: Object>(&self, name: &str) -> Option<T> {
@@ -636,6 +655,14 @@ impl Objects {
 
     pub(crate) fn without_claims(&self) -> impl Iterator<Item = impl PartialEq> {
         self.0.iter().filter(|(kind, _)| ![Claim::KIND, PendingClaim::KIND].contains(&&***kind))
+    }
+
+    /// The bundles whose claims differ.
+    pub(crate) fn changed_claims(&self, other: &Objects) -> Vec<BundleId> {
+        let none = Arc::default();
+        let [own, other] = [self, other].map(|it| it.0.get(Claim::KIND).unwrap_or(&none));
+        let names = if Arc::ptr_eq(own, other) { Vec::new() } else { unshared_keys(own, other) };
+        names.into_iter().filter_map(|it| it.parse().ok()).collect()
     }
 
     /// The systems that have applies.

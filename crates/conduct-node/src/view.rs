@@ -17,7 +17,8 @@ use conduct_scheduler::{
 };
 
 use crate::cluster::{
-    Declared, Descriptor, Duty, EndedRollout, KeptRollout, ListedInstance, LoadedBundle, Objects,
+    ClaimedName, Declared, Descriptor, Duty, EndedRollout, KeptRollout, ListedInstance,
+    LoadedBundle, Objects, unshared_keys,
 };
 use crate::driver::Quarantined;
 use crate::event::QuarantineReason;
@@ -89,6 +90,30 @@ impl View {
             && self.voters_epoch == other.voters_epoch
             && is_same_for_instances(&self.members, &other.members)
             && self.objects.without_claims().eq(other.objects.without_claims())
+    }
+
+    /// The bundles of which the two views can say different things: of themselves, their policies, their
+    /// share of the requests, or the names that they own. It is cheap for views that follow each other.
+    pub fn changed_bundles(&self, other: &View) -> BTreeSet<BundleId> {
+        if !self.objects.without_claims().eq(other.objects.without_claims()) {
+            return self.bundles.keys().chain(other.bundles.keys()).copied().collect();
+        }
+        let mut own = self.objects.changed_claims(&other.objects);
+        own.extend(unshared_keys(&self.bundles, &other.bundles));
+        let mut changed = BTreeSet::from_iter(own.iter().copied());
+        for view in [self, other] {
+            let descriptors = own.iter().filter_map(|it| view.bundles.get(it)?.descriptor.as_ref());
+            let rivals = descriptors.flat_map(|it| &it.names).filter_map(|it| view.declared.by(it));
+            changed.extend(rivals.flat_map(BTreeMap::keys));
+            let rollouts = view.rollouts.values().filter(|it| !it.has_ended());
+            changed.extend(rollouts.flat_map(|it| it.old.into_iter().chain([it.new])));
+        }
+        changed
+    }
+
+    /// The bundles that want a name, whether they own it or not.
+    pub fn declarers(&self, name: &ClaimedName) -> impl Iterator<Item = BundleId> + use<'_> {
+        self.declared.by(name).into_iter().flat_map(|it| it.keys().copied())
     }
 
     pub fn autoscaling(&self, service: &Descriptor) -> Option<Autoscaling> {
@@ -476,7 +501,14 @@ impl Node {
                 bundle.instances.insert(instance.id(), view);
             }
         }
-        let volumes = self.volumes();
+        // Most assignments have only slots.
+        let assignments = cluster.assignments.iter().filter(|(_, it)| {
+            it.rollout.is_some()
+                || it.project.is_some()
+                || !(it.schedules.is_empty() && it.volumes.is_empty())
+        });
+        let assignments: Vec<_> = assignments.collect();
+        let volumes = self.volumes(assignments.iter().copied());
         self.note_volume_problems(&mut new, &volumes);
         for id in changed {
             match new.remove(&id) {
@@ -496,23 +528,17 @@ impl Node {
             bundles,
             declared: cluster.declared.clone(),
             volumes,
-            rollouts: cluster
-                .assignments
-                .iter()
-                .filter_map(|(system, it)| Some((system.clone(), it.rollout.clone()?)))
+            rollouts: (assignments.iter())
+                .filter_map(|&(system, it)| Some((system.clone(), it.rollout.clone()?)))
                 .collect(),
-            project_owners: (cluster.assignments.iter())
+            project_owners: (assignments.iter())
                 .filter(|(_, it)| it.project.is_some())
-                .map(|(system, it)| (system.clone(), it.version.epoch.owner))
+                .map(|&(system, it)| (system.clone(), it.version.epoch.owner))
                 .collect(),
-            projects: cluster
-                .assignments
-                .iter()
-                .filter_map(|(system, it)| Some((system.clone(), it.project.clone()?)))
+            projects: (assignments.iter())
+                .filter_map(|&(system, it)| Some((system.clone(), it.project.clone()?)))
                 .collect(),
-            schedules: cluster
-                .assignments
-                .iter()
+            schedules: (assignments.iter())
                 .flat_map(|(system, it)| {
                     it.schedules
                         .iter()
@@ -524,9 +550,12 @@ impl Node {
         }
     }
 
-    fn volumes(&self) -> BTreeMap<VolumeId, VolumeView> {
+    fn volumes<'a>(
+        &self,
+        assignments: impl Iterator<Item = (&'a SystemName, &'a Arc<Assignment>)>,
+    ) -> BTreeMap<VolumeId, VolumeView> {
         let mut volumes: BTreeMap<VolumeId, VolumeView> = BTreeMap::new();
-        for (system, assignment) in &self.shared.cluster.assignments {
+        for (system, assignment) in assignments {
             for (name, volume) in &assignment.volumes {
                 let id = VolumeId { system: system.clone(), name: name.clone() };
                 let view = volumes.entry(id).or_default();
@@ -742,8 +771,10 @@ impl Node {
     pub fn why(&self, now: Now, bundle: BundleId) -> Option<impl FnOnce() -> Option<Why> + use<>> {
         let descriptor = &self.shared.cluster.bundles.get(&bundle)?.loaded.descriptor;
         let (desired, assignment) = self.inputs_of_why(bundle, descriptor);
-        let (nodes, full) =
-            (self.nodes_for_owners(now.time), full_volume(descriptor, &self.volumes()));
+        let (nodes, full) = (
+            self.nodes_for_owners(now.time),
+            full_volume(descriptor, &self.volumes(self.shared.cluster.assignments.iter())),
+        );
         let members = self.shared.membership.members();
         let hosts: BTreeMap<NodeKey, IpAddr> =
             members.map(|it| (it.key, it.address().ip())).collect();

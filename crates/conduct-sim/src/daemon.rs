@@ -17,6 +17,7 @@ use crate::fact::Fact;
 use crate::machine::{Daemon, Pause, address_of, index_of};
 use crate::network::Class;
 use crate::time::{Moment, millis};
+use crate::views::unlisted_change;
 use crate::world::{Event, Needs, World};
 
 /// After this a daemon has the reports of its supervisors and of its archive store.
@@ -201,8 +202,10 @@ impl World {
             let (next, whole) = (daemon.node.next_view(daemon.view.as_deref()), daemon.node.view());
             let difference =
                 (next != whole).then(|| format!("n{node} has {next:?}, not {whole:?}"));
+            let unlisted = daemon.view.as_ref().and_then(|last| unlisted_change(last, &next));
+            let unlisted = unlisted.map(|it| format!("n{node} does not list {it} as changed"));
             daemon.view = Some(Box::new(next));
-            if let Some(difference) = difference {
+            if let Some(difference) = difference.or(unlisted) {
                 self.object("a view that is made from changes is complete", difference);
             }
         }

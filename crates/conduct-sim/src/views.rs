@@ -45,6 +45,21 @@ pub struct InstanceView {
     pub serves: bool,
 }
 
+/// A bundle that proxies would have to look at again, and that [`View::changed_bundles`] leaves out.
+pub(crate) fn unlisted_change(last: &View, next: &View) -> Option<BundleId> {
+    let seen = |view: &View, id: BundleId| {
+        let bundle = view.bundles.get(&id)?;
+        let owned = bundle
+            .descriptor
+            .as_ref()
+            .map(|own| Vec::from_iter(own.names.iter().map(|name| view.owners().allow(name, own))));
+        Some((bundle.clone(), view.traffic_percent(id), view.rollout_of(id).cloned(), owned))
+    };
+    let listed = next.changed_bundles(last);
+    let mut all = last.bundles.keys().chain(next.bundles.keys()).copied();
+    all.find(|it| !listed.contains(it) && seen(last, *it) != seen(next, *it))
+}
+
 impl Views {
     pub(crate) fn new(nodes: usize) -> Views {
         Views { nodes: vec![NodeView::default(); nodes], ..Views::default() }

@@ -24,6 +24,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::base::error::ApiError;
 use crate::base::node::random_id;
+use crate::base::per_bundle::{PerBundle, Replaced};
 
 /// Changes from which a client can continue.
 const CHANGES_MAX: usize = 4096;
@@ -268,21 +269,28 @@ pub(crate) fn event_stream(frames: impl Stream<Item = String> + Send + 'static) 
 }
 
 /// Returns what has changed since the view that it was given before, and is no event of the node.
-pub(crate) type FindChanges = Box<dyn FnMut(&View) -> Vec<Change> + Send>;
+pub(crate) type FindChanges = Box<dyn FnMut(&Arc<View>) -> Vec<Change> + Send>;
 
-/// Finds what was added to `items` of a view, and what was removed.
-pub(crate) fn compare<T: Clone + Ord + Send + 'static>(
-    items: fn(&View) -> BTreeSet<T>,
+/// What was removed from a set, and then what was added.
+pub(crate) fn differences<T: Clone + Ord>(
+    (before, now): (&BTreeSet<T>, &BTreeSet<T>),
+    added: fn(T) -> Change,
+    removed: fn(T) -> Change,
+) -> Vec<Change> {
+    let all_removed = before.difference(now).cloned().map(removed);
+    all_removed.chain(now.difference(before).cloned().map(added)).collect()
+}
+
+/// Finds what was added to the `items` of bundles, and what was removed.
+pub(crate) fn compare_bundles<T: Clone + Ord + Send + 'static>(
+    items: fn(&View, BundleId) -> Vec<T>,
     added: fn(T) -> Change,
     removed: fn(T) -> Change,
 ) -> FindChanges {
-    let mut before = BTreeSet::new();
+    let mut known = PerBundle::new(items);
     Box::new(move |view| {
-        let now = items(view);
-        let all_removed = before.difference(&now).cloned().map(removed);
-        let changes = all_removed.chain(now.difference(&before).cloned().map(added)).collect();
-        before = now;
-        changes
+        let Replaced { before, now } = known.follow(view);
+        differences((&BTreeSet::from_iter(before), &BTreeSet::from_iter(now)), added, removed)
     })
 }
 

@@ -14,6 +14,7 @@ pub(crate) mod openapi;
 pub(crate) mod peer_access;
 pub(crate) mod peer_server;
 pub(crate) mod peers;
+pub(crate) mod per_bundle;
 pub(crate) mod process;
 pub(crate) mod records;
 pub(crate) mod route;

@@ -1,5 +1,6 @@
 //! What the ingress of this node should do: its routes, its ports, and whether load balancers should use it.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -17,13 +18,14 @@ use tokio::time::{Instant, sleep};
 use crate::addresses::{Addresses, floating_addresses};
 use crate::base::app::App;
 use crate::base::node::{NodeHandle, random_id};
+use crate::base::per_bundle::PerBundle;
 use crate::base::settings::{INGRESS_ROLE, IngressSettings, machine_addresses};
 use crate::domains::store::thumbprint;
 use crate::ingress::metrics::RequestMetrics;
 use crate::services::claims::{running, wanted_domains};
 use crate::services::network::{is_silent, public_ips};
 use crate::services::network_routes::machine_ports;
-use crate::services::proxies::{exposed_endpoints, reserved_ports};
+use crate::services::proxies::{exposed_endpoints_of, reserved_ports};
 
 /// How long callers wait for a service that has lost its last instance, while no next one is in sight. The
 /// steps of a replacement have short pauses between them.
@@ -58,6 +60,7 @@ pub(super) async fn follow_view(
     let mut leaving = app.part::<Addresses>().leaving.subscribe();
     let (mut last, mut clashes, mut served, mut machine) =
         (None, Vec::new(), Served::default(), None);
+    let mut endpoints = PerBundle::new(|view, id| exposed_endpoints_of(view, id, true));
     loop {
         let view = Arc::clone(&views.borrow_and_update());
         let is_leaving = leaving.borrow_and_update().clone();
@@ -84,9 +87,11 @@ pub(super) async fn follow_view(
             scaled.map(|(id, it)| (*id, it.scale() > 0)).collect::<Vec<_>>(),
         ));
         if std::mem::replace(&mut last, inputs) != last || served.is_any_awaited() {
-            let mut endpoints = exposed_endpoints(&view, true);
-            served.mark_awaited(&view, &mut endpoints);
-            let table = RoutingTable::new(&endpoints, &reserved_ports(&view, &app.settings));
+            endpoints.follow(&view);
+            served.follow(&view, endpoints.iter());
+            let all: Vec<_> = endpoints.iter().map(|it| served.mark_awaited(it)).collect();
+            let reserved = reserved_ports(&view, &app.settings);
+            let table = RoutingTable::new(all.iter().map(Cow::as_ref), &reserved);
             app.part::<RequestMetrics>().follow(&table);
             let known = std::mem::replace(&mut clashes, table.clashes.clone());
             let routing = Routing {
@@ -148,12 +153,17 @@ impl Served {
     }
 
     /// Callers of a service that has never worked do not wait.
-    fn mark_awaited(&mut self, view: &View, endpoints: &mut [ExposedEndpoint]) {
+    fn follow<'a>(
+        &mut self,
+        view: &View,
+        endpoints: impl Iterator<Item = &'a ExposedEndpoint> + Clone,
+    ) {
         let before = std::mem::take(&mut self.0);
         self.0.extend(
-            endpoints.iter().filter(|it| !it.instances.is_empty()).map(|it| (it.id.clone(), None)),
+            endpoints.clone().filter(|it| !it.instances.is_empty()).map(|it| (it.id.clone(), None)),
         );
-        let wanted = endpoints.iter().filter(|it| it.is_wanted).map(|it| &it.id);
+        let wanted =
+            endpoints.filter(|it| it.is_wanted && it.instances.is_empty()).map(|it| &it.id);
         for (id, seen_at) in wanted.filter_map(|id| Some((id, before.get(id)?))) {
             if !self.0.contains_key(id) {
                 let seen_at = seen_at.filter(|_| !is_coming(view, id)).unwrap_or_else(Instant::now);
@@ -161,8 +171,12 @@ impl Served {
                     .extend((seen_at.elapsed() < GRACE_TIME).then(|| (id.clone(), Some(seen_at))));
             }
         }
-        for endpoint in endpoints {
-            endpoint.is_awaited = matches!(self.0.get(&endpoint.id), Some(Some(_)));
+    }
+
+    fn mark_awaited<'a>(&self, endpoint: &'a ExposedEndpoint) -> Cow<'a, ExposedEndpoint> {
+        match endpoint.instances.is_empty() && matches!(self.0.get(&endpoint.id), Some(Some(_))) {
+            true => Cow::Owned(ExposedEndpoint { is_awaited: true, ..endpoint.clone() }),
+            false => Cow::Borrowed(endpoint),
         }
     }
 }

@@ -19,7 +19,7 @@ use crate::audit::changes::change;
 use crate::base::app::{App, host_of};
 use crate::base::caller::{Caller, Role};
 use crate::base::error::ApiError;
-use crate::base::feed::{Change, FindChanges, compare, json_frame};
+use crate::base::feed::{Change, FindChanges, differences, json_frame};
 use crate::base::openapi::List;
 use crate::base::route::Route;
 
@@ -335,7 +335,11 @@ pub(crate) fn agent_changes() -> FindChanges {
         let address = |member| Agent::uri(&authority(member), uid(member));
         agents.map(|it| UniqueAddress { address: address(it), uid: uid(it) }).collect()
     };
-    compare(agents, Change::AgentAdded, Change::AgentRemoved)
+    let mut known = std::collections::BTreeSet::new();
+    Box::new(move |view| {
+        let before = std::mem::replace(&mut known, agents(view));
+        differences((&before, &known), Change::AgentAdded, Change::AgentRemoved)
+    })
 }
 
 /// Finds the member that a caller names: by `ip:port`, URI, ip, key or the beginning of the key.

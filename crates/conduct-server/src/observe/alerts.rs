@@ -13,7 +13,7 @@ use conduct_net::Sender;
 use conduct_node::{Command, Duty, Object, QuarantineReason, Status, View};
 use serde::{Deserialize, Serialize};
 
-use crate::base::app::{App, host_of, name_of};
+use crate::base::app::{App, PerView, host_of, name_of};
 use crate::base::caller::{Caller, Role};
 use crate::base::clock::wall;
 use crate::base::error::{ApiError, with_causes};
@@ -89,7 +89,7 @@ pub(crate) fn visible(view: &View, caller: &Caller) -> Vec<Alert> {
 /// Checks the conditions and records their changes, until the daemon stops.
 pub(crate) async fn watch(app: App) {
     let metrics = app.part::<Metrics>();
-    let mut checker = Checker::default();
+    let (mut checker, known_risks) = (Checker::default(), PerView::default());
     loop {
         conduct_tasks::next_tick(INTERVAL).await;
         let (view, now) = (app.node.latest_view(), wall());
@@ -100,7 +100,8 @@ pub(crate) async fn watch(app: App) {
             metrics.read_usage(&app).await;
         }
         let broken_tunnels = broken_tunnels(&app, &view).await;
-        let readings = Readings { broken_tunnels, ..Readings::of(&app, &view) };
+        let loss_risks = Vec::clone(&known_risks.get(&view, risks));
+        let readings = Readings { broken_tunnels, loss_risks, ..Readings::of(&app, &view) };
         let [of_cluster, own] = checker.check(&readings, &host_of(&view, view.node), now);
         let logs = [
             (view.node.to_string(), own, true),
@@ -206,7 +207,6 @@ impl Readings {
         let down = view.members.iter().filter(|(_, it)| it.status == Status::Down);
         let mut readings = Readings {
             down_members: down.map(|(key, _)| host_of(view, *key)).collect(),
-            loss_risks: risks(view),
             certificate_end: app.part::<Keyring>().identity().validity().end(),
             domains: if view.is_first_voter() { domain_alerts(app, view) } else { Vec::new() },
             ..Readings::default()

@@ -18,7 +18,9 @@ use crate::audit::log::Audit;
 use crate::base::app::{App, host_of};
 use crate::base::caller::{Caller, Role};
 use crate::base::error::ApiError;
-use crate::base::feed::{Change, FindChanges, HEARTBEAT, compare, event_stream, json_frame};
+use crate::base::feed::{
+    Change, FindChanges, HEARTBEAT, compare_bundles, event_stream, json_frame,
+};
 use crate::base::openapi::List;
 use crate::base::peer_access::Need;
 use crate::base::peers::{PeerRequest, ask_nodes, reachable, silent_nodes};
@@ -329,11 +331,8 @@ async fn bundle_stream(
 
 /// Each node reports `hasError` as its own view has it, whatever the cause is.
 fn error_changes() -> FindChanges {
-    let with_error = |view: &View| {
-        let failing = view.bundles.iter().filter(|(_, it)| error_of(it).is_some());
-        failing.map(|(id, _)| *id).collect()
-    };
-    compare(with_error, Change::ErrorRaised, Change::ErrorCleared)
+    let failing = |view: &View, id| Vec::from_iter(error_of(&view.bundles[&id]).map(|_| id));
+    compare_bundles(failing, Change::ErrorRaised, Change::ErrorCleared)
 }
 
 /// The events that old clients know for a change, each with the kind by which they filter. The

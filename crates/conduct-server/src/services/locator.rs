@@ -11,6 +11,7 @@ use axum::extract::OriginalUri;
 use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use conduct_api::{Frame, ServiceHost, quoted};
+use conduct_model::BundleId;
 use conduct_node::{AccessToken, BundleView, ClaimedName, Endpoint, Status, View, covers};
 use conduct_routing::{Candidate, balance};
 use conduct_runtime::connection_owner;
@@ -21,7 +22,7 @@ use tokio::net::TcpStream;
 use crate::base::app::{App, PerView};
 use crate::base::caller::{ANYONE, Author, Caller, Role};
 use crate::base::error::{ApiError, plain};
-use crate::base::feed::{Change, FindChanges, compare, json_frame};
+use crate::base::feed::{Change, FindChanges, compare_bundles, json_frame};
 use crate::base::node::random_id;
 use crate::base::openapi::List;
 use crate::base::route::{Route, query_values};
@@ -300,33 +301,8 @@ struct Instance {
 impl Instances {
     fn of(view: &View) -> Instances {
         let mut services: BTreeMap<String, Vec<Instance>> = BTreeMap::new();
-        let owners = view.owners();
-        for (id, bundle) in &view.bundles {
-            let Some(descriptor) = bundle.descriptor.as_deref() else {
-                continue;
-            };
-            for (name, endpoint) in &descriptor.endpoints {
-                let service = endpoint.service_name.as_deref().unwrap_or_default();
-                let instances = view.serving(*id).filter_map(|(_, it)| {
-                    let ip = it.host?.to_canonical();
-                    let port = it.endpoints.get(name)?.host;
-                    Some(Instance {
-                        host: host_at(&endpoint.protocol, ip, port),
-                        address: SocketAddr::new(ip, port),
-                        needs_probe: endpoint.protocol != "udp"
-                            && view.members.get(&it.node).is_some_and(|node| {
-                                node.status == Status::Restarting || node.adopting
-                            }),
-                        is_here: it.node == view.node,
-                    })
-                });
-                if !service.is_empty()
-                    && owners.allow(&ClaimedName::of_service(service), descriptor)
-                {
-                    let known = services.entry(service.to_owned()).or_default();
-                    known.extend(instances);
-                }
-            }
+        for (service, instances) in view.bundles.keys().flat_map(|it| services_of(view, *it)) {
+            services.entry(service.to_owned()).or_default().extend(instances);
         }
         for instances in services.values_mut() {
             instances.sort_unstable();
@@ -334,15 +310,29 @@ impl Instances {
         }
         Instances(services)
     }
+}
 
-    /// Each instance with the name of its service.
-    fn hosts(&self) -> impl Iterator<Item = (String, ServiceHost)> {
-        let services = self.0.iter();
-        services.flat_map(|(service, instances)| {
-            let hosts = instances.iter().map(|it| it.host.clone());
-            hosts.map(|host| (service.clone(), host))
-        })
-    }
+/// The service names that a bundle owns, each with its ready instances.
+fn services_of(view: &View, id: BundleId) -> impl Iterator<Item = (&str, Vec<Instance>)> {
+    let descriptor = view.bundles[&id].descriptor.as_deref();
+    let endpoints = descriptor.into_iter().flat_map(|it| &it.endpoints);
+    endpoints.filter_map(move |(name, endpoint)| {
+        let service = endpoint.service_name.as_deref().filter(|it| !it.is_empty())?;
+        let instances = view.serving(id).filter_map(|(_, it)| {
+            let ip = it.host?.to_canonical();
+            let port = it.endpoints.get(name)?.host;
+            let node = view.members.get(&it.node);
+            Some(Instance {
+                host: host_at(&endpoint.protocol, ip, port),
+                address: SocketAddr::new(ip, port),
+                needs_probe: endpoint.protocol != "udp"
+                    && node.is_some_and(|it| it.status == Status::Restarting || it.adopting),
+                is_here: it.node == view.node,
+            })
+        });
+        let is_owner = view.owners().allow(&ClaimedName::of_service(service), descriptor?);
+        is_owner.then(|| (service, instances.collect()))
+    })
 }
 
 /// The endpoints behind a service name in any case, each with its bundle and its own name.
@@ -352,7 +342,9 @@ pub(crate) fn service_endpoints<'v>(
 ) -> Vec<(&'v BundleView, &'v str, &'v Endpoint)> {
     let owners = view.owners();
     let mut found = Vec::new();
-    for bundle in view.serving_bundles() {
+    let declarers = view.declarers(&ClaimedName::of_service(service));
+    let serving = declarers.filter(|it| view.traffic_percent(*it) != Some(0));
+    for bundle in serving.filter_map(|it| view.bundles.get(&it).map(Arc::as_ref)) {
         let Some(descriptor) = bundle.descriptor.as_deref() else { continue };
         for (name, endpoint) in &descriptor.endpoints {
             if endpoint.service_name.as_ref().is_some_and(|it| it.eq_ignore_ascii_case(service))
@@ -367,16 +359,17 @@ pub(crate) fn service_endpoints<'v>(
 
 /// Finds instances that have become ready or have stopped.
 pub(crate) fn host_changes() -> FindChanges {
-    let mut find = compare(
-        |view| Instances::of(view).hosts().collect(),
+    let hosts = |view: &View, id| {
+        let hosts = services_of(view, id).flat_map(|(service, instances)| {
+            instances.into_iter().map(move |it| (service.to_owned(), it.host))
+        });
+        hosts.collect()
+    };
+    compare_bundles(
+        hosts,
         |(service, host)| Change::HostAdded(service, host),
         |(service, host)| Change::HostRemoved(service, host),
-    );
-    let mut version = None;
-    Box::new(move |view| match version.replace(view.routing_version) == version {
-        true => Vec::new(),
-        false => find(view),
-    })
+    )
 }
 
 /// How long a lookup counts as load of its instance.

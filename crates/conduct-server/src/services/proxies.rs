@@ -150,29 +150,31 @@ async fn apply(
 /// All endpoints that callers outside the cluster can reach, without rules that other systems own.
 /// An instance has its host port there, unless it has none or the caller `is_in_network`.
 pub(crate) fn exposed_endpoints(view: &View, is_in_network: bool) -> Vec<ExposedEndpoint> {
-    let owners = view.owners();
-    let mut exposed = Vec::new();
-    for (id, bundle) in &view.bundles {
-        let Some(descriptor) = bundle.descriptor.as_deref() else {
-            continue;
-        };
-        let endpoints = descriptor.endpoints.iter();
-        for (name, endpoint) in endpoints.filter(|(_, it)| !it.acls.is_empty()) {
-            match exposed_endpoint((view, *id), descriptor, (name, endpoint), is_in_network) {
-                Ok(mut endpoint) => {
-                    for acl in &mut endpoint.acls {
-                        acl.http.retain(|rule| owners.allow(&name_of_rule(rule), descriptor));
-                        acl.tcp.retain(|port| owners.allow(&ClaimedName::Port(*port), descriptor));
-                    }
-                    exposed.push(endpoint);
+    view.bundles.keys().flat_map(|it| exposed_endpoints_of(view, *it, is_in_network)).collect()
+}
+
+pub(crate) fn exposed_endpoints_of(
+    view: &View,
+    id: BundleId,
+    is_in_network: bool,
+) -> Vec<ExposedEndpoint> {
+    let Some(descriptor) = view.bundles[&id].descriptor.as_deref() else { return Vec::new() };
+    let (owners, mut exposed) = (view.owners(), Vec::new());
+    for (name, endpoint) in descriptor.endpoints.iter().filter(|(_, it)| !it.acls.is_empty()) {
+        match exposed_endpoint((view, id), descriptor, (name, endpoint), is_in_network) {
+            Ok(mut endpoint) => {
+                for acl in &mut endpoint.acls {
+                    acl.http.retain(|rule| owners.allow(&name_of_rule(rule), descriptor));
+                    acl.tcp.retain(|port| owners.allow(&ClaimedName::Port(*port), descriptor));
                 }
-                // A node of another version has loaded the bundle.
-                Err(error) => tracing::warn!(
-                    bundle = id.short(),
-                    endpoint = name,
-                    "could not expose an endpoint: {error}"
-                ),
+                exposed.push(endpoint);
             }
+            // A node of another version has loaded the bundle.
+            Err(error) => tracing::warn!(
+                bundle = id.short(),
+                endpoint = name,
+                "could not expose an endpoint: {error}"
+            ),
         }
     }
     exposed
