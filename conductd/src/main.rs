@@ -75,6 +75,12 @@ fn main() -> ExitCode {
     if words.len() == 2 && words[1] == "pull" {
         return conduct_server::pull_main();
     }
+    // RUST_BACKTRACE is meant for panics. A backtrace of each failed call would overload a large cluster.
+    #[expect(unsafe_code, reason = "the standard library has no other switch")]
+    // SAFETY: there is no other thread yet.
+    unsafe {
+        std::env::set_var("RUST_LIB_BACKTRACE", "0");
+    }
     // Containers have other users, and must read their control groups. What is private gets its own mode.
     nix::sys::stat::umask(nix::sys::stat::Mode::from_bits_truncate(0o022));
     let cli = Cli::parse_from(move_settings(words));

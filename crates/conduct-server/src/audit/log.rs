@@ -41,6 +41,8 @@ const RETRY_PAUSE: Duration = Duration::from_millis(100);
 const CATCH_UP_TIME_MAX: Duration = Duration::from_secs(3);
 /// Nodes also catch up whenever other voters are alive than before.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5 * 60);
+/// Nodes without a vote fetch one after the other.
+const FETCH_TURN: Duration = Duration::from_millis(100);
 /// For the last entries when the daemon ends.
 const CLOSE_TIME_MAX: Duration = Duration::from_millis(300);
 /// As many commands as can wait for the node.
@@ -495,6 +497,12 @@ impl Audit {
             }
             if let Ok(Err(_)) = timeout(pause, views.wait_for(|it| contact(it) != before)).await {
                 return;
+            }
+            // All nodes notice a change of a voter at once, and the voters may be overloaded.
+            let view = self.0.node.latest_view();
+            if !view.voters.contains(&view.node) {
+                let turn = view.members.range(..view.node).count() as u32;
+                sleep(FETCH_TURN * turn).await;
             }
         }
     }

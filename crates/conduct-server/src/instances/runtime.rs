@@ -35,9 +35,9 @@ const KINDS: [(FileSystemType, ComponentKind); 4] = [
     (FileSystemType::Docker, ComponentKind::Docker),
 ];
 const KINDS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// After a start or an installation so many checks follow each other. Then there is one a minute.
+/// After a start or an installation so many checks follow each other. Then there is one in five minutes.
 const EARLY_CHECKS: u32 = 2;
-const TICKS_PER_LATE_CHECK: u32 = 12;
+const TICKS_PER_LATE_CHECK: u32 = 60;
 
 pub(crate) fn config(
     settings: &Settings,

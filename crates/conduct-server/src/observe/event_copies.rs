@@ -25,6 +25,7 @@ const RECIPIENTS_MAX: usize = 16;
 const BATCH_EVENTS_MAX: usize = 256;
 /// A request to a peer has at most 128 KiB.
 const BATCH_BYTES_MAX: usize = 96 * 1024;
+/// For each [`RECIPIENTS_MAX`] members: all send to the same recipients.
 const BATCH_PAUSE: Duration = Duration::from_millis(50);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
@@ -36,8 +37,8 @@ pub(crate) async fn run(store: Arc<EventStore>, node: NodeHandle, net: Net) {
         tasks.retain(|peer, _| recipients.contains(peer));
         for peer in recipients {
             tasks.entry(peer).or_insert_with(|| {
-                let state = (view.node, Arc::clone(&store), net.clone());
-                let copy = move |(own, store, net)| copy_to(peer, own, store, net);
+                let state = (node.clone(), Arc::clone(&store), net.clone());
+                let copy = move |(node, store, net)| copy_to(peer, node, store, net);
                 AbortOnDropHandle::new(supervise("event-copy", state, copy))
             });
         }
@@ -54,7 +55,8 @@ fn recipients(view: &View) -> Vec<NodeKey> {
     cores
 }
 
-async fn copy_to(peer: NodeKey, own: NodeKey, store: Arc<EventStore>, net: Net) {
+async fn copy_to(peer: NodeKey, node: NodeHandle, store: Arc<EventStore>, net: Net) {
+    let own = node.latest_view().node;
     // The last event that the peer has, and how far the store was searched for others.
     let (mut positions, mut progress) = (store.positions(), None);
     loop {
@@ -75,7 +77,10 @@ async fn copy_to(peer: NodeKey, own: NodeKey, store: Arc<EventStore>, net: Net) 
         match step.await {
             Ok(next) if next != progress => progress = next,
             Ok(_) if positions.changed().await.is_err() => return,
-            Ok(_) => sleep(BATCH_PAUSE).await,
+            Ok(_) => {
+                let members = node.latest_view().members.len();
+                sleep(BATCH_PAUSE * members.div_ceil(RECIPIENTS_MAX) as u32).await;
+            }
             Err(error) => {
                 tracing::debug!(peer = %peer.short(), "could not copy events: {error:#}");
                 sleep(RETRY_PAUSE).await;
