@@ -170,7 +170,9 @@ fn processes() -> Vec<f64> {
 }
 
 fn containers() -> Vec<f64> {
-    let (sandbox, seconds) = (Sandbox::start(NODES.into()), SECONDS.as_str());
+    // As on a server, and as Swarm does it. A sandbox prefers pasta, to leave the firewall as it is.
+    let sandbox = Sandbox::start_with(&format!("-n {NODES} --arg -Dconduct.network.mode=veth"));
+    let seconds = SECONDS.as_str();
     sandbox.testbed.write("conf/bundle.conf", "max-per-node = 1000\nstop-grace = 1s\n");
     sandbox.testbed.shell(&format!(
         "umoci init --layout oci; umoci new --image oci:1; umoci unpack --image oci:1 image

@@ -31,8 +31,12 @@ pub(crate) struct Detection {
 
 impl Sandbox {
     pub(crate) fn start(nodes: usize) -> Sandbox {
+        Sandbox::start_with(&format!("-n {nodes}"))
+    }
+
+    pub(crate) fn start_with(options: &str) -> Sandbox {
         let testbed = Testbed::new();
-        let started = testbed.run(&format!("sandbox run -n {nodes} --wait-timeout 600 -o json"));
+        let started = testbed.run(&format!("sandbox run {options} --wait-timeout 120 -o json"));
         let mut sandbox = Sandbox { testbed, controls: Vec::new(), daemons: Vec::new() };
         let started: Value = serde_json::from_str(&started).expect("JSON");
         for node in started["nodes"].as_array().expect("a list") {

@@ -12,6 +12,8 @@ use crate::{median, report, size};
 
 /// Each has as many instances as there are nodes. One service can have only 1,000.
 const LARGE_SERVICES: usize = 10;
+/// Each daemon learns of each instance, and all share this machine. So the services grow in steps.
+const STARTS_AT_ONCE: usize = 15;
 /// Each of three nodes has 1,000 ports for instances.
 const SERVICES_MAX: usize = 3_000;
 /// So many services are timed at the beginning, in the middle and at the end.
@@ -33,7 +35,9 @@ pub(crate) fn nodes() {
     let ids: Vec<String> = (0..LARGE_SERVICES).map(load).collect();
     let began = Instant::now();
     for id in &ids {
-        testbed.run(&format!("conduct run -q --no-wait {id} --scale {nodes}"));
+        for scale in (STARTS_AT_ONCE..nodes).step_by(STARTS_AT_ONCE).chain([nodes]) {
+            testbed.run(&format!("conduct run -q {id} --scale {scale} --wait-timeout 300"));
+        }
     }
     wait_instances(instances);
     let name = format!("{instances} instances of {LARGE_SERVICES} services exist");

@@ -29,6 +29,10 @@ const POLL: Duration = Duration::from_millis(30);
 
 /// No cluster has more voters.
 const VOTERS_MAX: usize = 9;
+/// The voters work for all nodes. In a larger sandbox they would starve with an equal share of the processors,
+/// so the other nodes give way to them.
+const EQUAL_NODES_MAX: usize = 30;
+const NICENESS: i32 = 10;
 /// Each vote takes about a second.
 const VOTES_PATIENCE: Duration = Duration::from_secs(12);
 
@@ -120,16 +124,35 @@ pub(crate) fn start(
         .stdin(Stdio::null())
         .stdout(stdout)
         .stderr(stderr);
-    #[expect(unsafe_code, reason = "only setsid is called between fork and exec")]
-    // SAFETY: setsid is async-signal-safe and touches no memory of this process.
+    let gives_way = record.nodes.len() > EQUAL_NODES_MAX && at >= VOTERS_MAX;
+    #[expect(unsafe_code, reason = "only system calls are made between fork and exec")]
+    // SAFETY: both calls are async-signal-safe and touch no memory of this process.
     unsafe {
-        command.pre_exec(|| nix::unistd::setsid().map(drop).map_err(io::Error::from));
+        command.pre_exec(move || {
+            if gives_way {
+                nix::libc::nice(NICENESS);
+            }
+            nix::unistd::setsid().map(drop).map_err(io::Error::from)
+        });
     }
     // Nobody waits for the child: it outlives this program.
     let child = command
         .spawn()
         .or_fail(Exit::Failed, format_args!("could not run {}", program.display()))?;
+    if gives_way {
+        lower_session_priority(child.id());
+    }
     Process::of(child.id()).ok_or_else(|| no_start(node, &end_of(&path)))
+}
+
+/// Many kernels share the processors among sessions first. The others have no such file.
+fn lower_session_priority(pid: u32) {
+    let lower = || fs::write(format!("/proc/{pid}/autogroup"), NICENESS.to_string());
+    if lower().is_err_and(|it| it.kind() == io::ErrorKind::WouldBlock) {
+        // Only root may do this more than ten times a second.
+        std::thread::sleep(Duration::from_millis(110));
+        let _ = lower();
+    }
 }
 
 fn no_start(node: &Node, log: &str) -> Failure {
@@ -176,7 +199,8 @@ pub(crate) async fn wait_until_ready(
                 None => drop(at.next()),
                 Some(why) => {
                     *problem.borrow_mut() = why;
-                    tokio::time::sleep(POLL).await;
+                    // The answers grow with the cluster.
+                    tokio::time::sleep(POLL * (1 + record.nodes.len() as u32 / 20)).await;
                 }
             }
         }

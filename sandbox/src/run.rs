@@ -21,6 +21,9 @@ use crate::record::{CONTROL_PORT, DEFAULT_NAME, LOCATOR_PORT, Phase, Record};
 use crate::session::{Ended, Format, Session};
 use crate::status::{sandbox_document, variables};
 
+/// All nodes work for each one that joins, and they share this machine. So a large sandbox grows in steps.
+const JOINING_MAX: usize = 5;
+
 /// Start a sandbox; a running one of the same name is stopped first
 #[derive(Debug, Clone, clap::Args)]
 #[command(after_help = "Example: sandbox run -n 5")]
@@ -211,14 +214,17 @@ async fn start(
         }
         std::fs::create_dir(folder.home())
             .or_fail(Exit::Failed, "could not create the home of instances")?;
+        let limit = Duration::from_secs(args.wait_timeout);
         for at in 0..record.nodes.len() {
+            if at > JOINING_MAX && at % JOINING_MAX == 0 && !args.no_wait {
+                daemon::wait_until_ready(&folder, &record, &[at - 1], limit).await?;
+            }
             daemon::make_keys(&program, &folder, &record.nodes[at]).await?;
             record.nodes[at].process = Some(daemon::start(&program, &folder, &record, at)?);
         }
         folder.write(&record)?;
         if !args.no_wait || [LOGGING, VISUALIZATION].iter().any(|it| args.nodes.has_feature(it)) {
             let all: Vec<usize> = (0..record.nodes.len()).collect();
-            let limit = Duration::from_secs(args.wait_timeout);
             daemon::wait_until_ready(&folder, &record, &all, limit).await?;
         }
         if args.nodes.has_feature(LOGGING) {
