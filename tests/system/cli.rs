@@ -65,6 +65,9 @@ fn a_bundle_is_loaded_run_restarted_stopped_and_unloaded() {
     let json: Value = serde_json::from_str(json.ok()).expect("JSON");
     assert_eq!((&json["ready"], &json["scale"]), (&2.into(), &2.into()));
 
+    let instance = json["instances"][0]["id"].as_str().unwrap();
+    conduct(0, &["stop", instance]).failed(2, "is one instance");
+
     let again = conduct(0, &["restart", "hello"]);
     assert!(again.ok().starts_with(&format!("hello {short} runs with 2 instances")), "{again:?}");
     conduct(0, &["unload", "hello"]).failed(5, &format!("Stop it first: conduct stop {short}"));

@@ -1,10 +1,12 @@
 //! `conduct stop`
 
+use conduct_api::Bundle;
+
 use super::run::scale;
-use crate::Exit;
 use crate::errors::Error;
 use crate::projects::{Chosen, release_of};
 use crate::session::{Session, WaitOptions};
+use crate::{Exit, Failure, plain};
 
 /// Stop all instances of services, and wait until they have ended
 #[derive(Debug, clap::Args)]
@@ -22,6 +24,13 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
     let services = match session.choose(&args.services).await? {
+        Chosen::Bundle(bundle) if args.services.iter().any(|it| is_instance_of(&bundle, it)) => {
+            let stop = session.command_for("stop", &bundle.bundle_id).await?;
+            let name = plain(&args.services.join(" "));
+            return Err(Failure::new(Exit::Usage, format_args!("{name} is one instance"))
+                .hint(format_args!("Stop all instances of its service: {stop}"))
+                .into());
+        }
         Chosen::Bundle(bundle) => return scale(session, &bundle, 0, None, false, &args.wait).await,
         Chosen::Services(_, services) => services,
     };
@@ -31,4 +40,10 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         scale(session, &release_of(service, &bundles), 0, None, false, &args.wait).await?;
     }
     Ok(Exit::Done)
+}
+
+fn is_instance_of(bundle: &Bundle, name: &str) -> bool {
+    !bundle.bundle_id.starts_with(name)
+        && !bundle.name().starts_with(name)
+        && bundle.bundle_executions.iter().any(|it| it.instance.starts_with(name))
 }

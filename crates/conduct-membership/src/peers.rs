@@ -40,7 +40,6 @@ pub(crate) struct Peer {
     last_probe: Time,
     /// How often the peer got gossip.
     gossip_count: u32,
-    fastest_ack: Option<Span>,
 }
 
 #[derive(Debug, Default)]
@@ -150,28 +149,12 @@ impl Peers {
         let before = std::mem::take(&mut self.peers);
         let least_gossip = before.iter().map(|peer| peer.gossip_count).min().unwrap_or_default();
         for (key, is_voter, is_chosen) in wanted {
-            let (last_probe, gossip_count, fastest_ack) =
-                match before.iter().find(|peer| peer.key == key) {
-                    Some(peer) => (peer.last_probe, peer.gossip_count, peer.fastest_ack),
-                    None => (now.before(random.span(cycle)), least_gossip, None),
-                };
-            self.peers.push(Peer {
-                key,
-                is_voter,
-                is_chosen,
-                last_probe,
-                gossip_count,
-                fastest_ack,
-            });
+            let (last_probe, gossip_count) = match before.iter().find(|peer| peer.key == key) {
+                Some(peer) => (peer.last_probe, peer.gossip_count),
+                None => (now.before(random.span(cycle)), least_gossip),
+            };
+            self.peers.push(Peer { key, is_voter, is_chosen, last_probe, gossip_count });
         }
-    }
-
-    /// Counts an ack, and returns the round trip of the peer without queues. That can rise slowly,
-    /// because paths change.
-    pub(crate) fn fastest_ack(&mut self, key: &NodeKey, took: Span) -> Span {
-        let Some(peer) = self.peers.iter_mut().find(|peer| peer.key == *key) else { return took };
-        let known = peer.fastest_ack.map_or(took, |it| it + Span::millis(1));
-        *peer.fastest_ack.insert(known.min(took))
     }
 
     /// A member chose this node, and asks to be probed back.

@@ -124,7 +124,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         steps.push(json!({"name": name, "result": result, "tookMs": millis, "detail": detail}));
     }
     let kind = match &args.image {
-        Some(image) => format!("The instances were containers of {}.", plain(image)),
+        Some(image) => format!("The test used the image {}.", plain(image)),
         None => "The instances were processes. To test containers, add: --image busybox".to_owned(),
     };
     let text = format!("{}{kind}\n", table.text());
