@@ -8,6 +8,7 @@
 //! and `proxy.rs` finds the route and an instance of each. `head.rs` and `content.rs` are the two parts of
 //! a message. `instances.rs` keeps the connections to instances. Connections to the ports of tcp rules go
 //! through `tcp.rs`. `traffic.rs` counts both for rollouts, with the help of `exchanges.rs`.
+//! `activity.rs` lets periodic work rest while nobody calls.
 
 mod activity;
 mod caller;

@@ -94,7 +94,10 @@ pub fn log_panics() {
     std::panic::set_hook(Box::new(|panic| {
         let task = NAME.try_with(|name| *name).unwrap_or(OTHER);
         *lock(&PANICS).entry(task).or_default() += 1;
-        let backtrace = Backtrace::capture();
+        let backtrace = match std::env::var_os("RUST_BACKTRACE").is_some_and(|it| it != "0") {
+            true => Backtrace::force_capture(),
+            false => Backtrace::disabled(),
+        };
         let has_backtrace = backtrace.status() == BacktraceStatus::Captured;
         tracing::error!(
             task,

@@ -105,14 +105,16 @@ pub(super) async fn run(launch: Launch) -> anyhow::Result<()> {
     let (mut needed_at, mut changes) = (Instant::now(), supervisor.given.subscribe());
     let is_calm = |it: &Given| it.is_attended && it.ports.failed.is_empty();
     while path.exists() && needed_at.elapsed() < IDLE_TIME_MAX {
-        let given = supervisor.given.borrow().clone();
-        if let Err(error) = supervisor.limit_logs(given.access_log.as_deref()) {
+        let access_log = supervisor.given.borrow().access_log.clone();
+        if let Err(error) = supervisor.limit_logs(access_log.as_deref()) {
             tracing::debug!(%error, "could not begin a new log");
         }
-        match is_calm(&given) {
+        let was_calm = is_calm(&supervisor.given.borrow());
+        match was_calm {
             true => _ = timeout(LOG_CHECK_INTERVAL, changes.wait_for(|it| !is_calm(it))).await,
             false => sleep(CHECK_INTERVAL).await,
         }
+        let given = supervisor.given.borrow().clone();
         if given.is_attended || given.routes.is_some_and(|(_, has_instances)| has_instances) {
             needed_at = Instant::now();
         }

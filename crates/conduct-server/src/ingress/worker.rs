@@ -160,9 +160,7 @@ async fn report(
             changed = applied.changed() => changed.map(|()| true).map_err(io::Error::other)?,
             had_caller = &mut next_report => {
                 next_report.set(pause());
-                if had_caller {
-                    logger.unpark();
-                }
+                logger.unpark();
                 !had_caller
             }
         };
@@ -192,9 +190,11 @@ fn write_log(ingress: &Ingress, files: &mpsc::Receiver<File>) {
     let Ok(mut file) = files.recv() else { return };
     let (mut has_failed, mut is_resting, mut pause) = (false, false, REPORT_INTERVAL);
     loop {
-        // The reports wake it while there are callers.
-        std::thread::park_timeout(if is_resting { REST_MAX * 5 } else { pause });
-        let next = files.try_recv();
+        let next = files.try_recv().or_else(|_| {
+            // Each report wakes it too.
+            std::thread::park_timeout(if is_resting { REST_MAX * 2 } else { pause });
+            files.try_recv()
+        });
         let written = ingress.write_access_log(&mut file);
         is_resting = matches!(written, Ok(0));
         let is_busy = written.as_ref().is_ok_and(|it| *it > LOG_PIECE_BYTES);
@@ -205,7 +205,7 @@ fn write_log(ingress: &Ingress, files: &mpsc::Receiver<File>) {
         }
         has_failed = written.is_err();
         match next {
-            Ok(next) => file = next,
+            Ok(next) => (file, is_resting) = (next, false),
             Err(mpsc::TryRecvError::Empty) => {}
             Err(mpsc::TryRecvError::Disconnected) => return,
         }
