@@ -5,8 +5,8 @@ use std::net::SocketAddr;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
-use conduct_tests::http::Events;
-use conduct_tests::kill;
+use conduct_tests::http::{self, Events};
+use conduct_tests::{holds, kill, within};
 use serde_json::Value;
 
 use crate::say;
@@ -14,6 +14,8 @@ use crate::testbed::{SECONDS, Testbed};
 
 const CONTROL_PORT: u16 = 9005;
 const DETECTION_TIME_MAX: Duration = Duration::from_secs(60);
+const CALMING_TIME_MAX: Duration = Duration::from_secs(120);
+const CALM_SLOWDOWN_MAX: f64 = 4.0;
 
 pub(crate) struct Sandbox {
     pub testbed: Testbed,
@@ -67,6 +69,16 @@ components.web {{
         self.testbed.write(&format!("{name}/bundle.conf"), &conf);
     }
 
+    /// Waits until the last nodes are hardly slowed down any more.
+    pub(crate) fn wait_until_calm(&self) {
+        within(CALMING_TIME_MAX, "the overload has ended", || {
+            std::thread::sleep(Duration::from_millis(200));
+            let last = self.controls.iter().rev().take(3);
+            let sum: f64 = last.map(|it| metric(it, "conduct_gossip_slowdown")).sum();
+            holds(sum <= CALM_SLOWDOWN_MAX * 3.0, format!("the slowdowns add up to {sum}"))
+        });
+    }
+
     /// Listens to the events of all nodes, and freezes the last daemon after `calm`.
     pub(crate) fn freeze_one(&self, calm: Duration) -> Detection {
         let (sender, alarms) = mpsc::channel();
@@ -111,6 +123,12 @@ components.web {{
         }
         Detection { false_alarms, took: known.into_values().max().expect("two nodes or more") }
     }
+}
+
+pub(crate) fn metric(control: &SocketAddr, name: &str) -> f64 {
+    let metrics = http::request(*control, "GET", "/metrics", &[], b"").expect("metrics").text();
+    let value = metrics.lines().find_map(|line| line.strip_prefix(name)?.strip_prefix(' '));
+    value.and_then(|it| it.parse().ok()).expect("a number")
 }
 
 impl Drop for Sandbox {

@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use conduct_tests::{eventually, holds, http};
 
-use crate::sandbox::Sandbox;
+use crate::sandbox::{Sandbox, metric};
 use crate::testbed::{Cost, Idle, REST, wait_instances};
 use crate::{median, report, size};
 
@@ -29,6 +29,7 @@ pub(crate) fn nodes() {
 
     let (testbed, instances) = (&sandbox.testbed, nodes * LARGE_SERVICES);
     let load = |number: usize| {
+        sandbox.wait_until_calm();
         sandbox.write_service(&format!("s{number}"), "");
         testbed.run(&format!("conduct load -q s{number}"))
     };
@@ -36,6 +37,7 @@ pub(crate) fn nodes() {
     let began = Instant::now();
     for id in &ids {
         for scale in (STARTS_AT_ONCE..nodes).step_by(STARTS_AT_ONCE).chain([nodes]) {
+            sandbox.wait_until_calm();
             testbed.run(&format!("conduct run -q {id} --scale {scale} --wait-timeout 300"));
         }
     }
@@ -141,14 +143,8 @@ pub(crate) fn traffic() {
 }
 
 fn sent_bytes(sandbox: &Sandbox) -> f64 {
-    let mut sum = 0.0;
-    for control in &sandbox.controls {
-        let metrics = http::request(*control, "GET", "/metrics", &[], b"").expect("metrics").text();
-        let mut lines = metrics.lines();
-        let value = lines.find_map(|line| line.strip_prefix("conduct_gossip_sent_bytes_total "));
-        sum += value.and_then(|it| it.parse::<f64>().ok()).expect("a counter");
-    }
-    sum
+    let sent = |control| metric(control, "conduct_gossip_sent_bytes_total");
+    sandbox.controls.iter().map(sent).sum()
 }
 
 fn report_helpers(idle: &Idle) {

@@ -28,7 +28,7 @@ const SHOWN_BYTES: u64 = 8 * 1024;
 const POLL: Duration = Duration::from_millis(30);
 
 /// No cluster has more voters.
-const VOTERS_MAX: usize = 9;
+pub(crate) const VOTERS_MAX: usize = 9;
 /// The voters work for all nodes. In a larger sandbox they would starve with an equal share of the processors,
 /// so the other nodes give way to them.
 const EQUAL_NODES_MAX: usize = 30;

@@ -22,7 +22,7 @@ use crate::session::{Ended, Format, Session};
 use crate::status::{sandbox_document, variables};
 
 /// All nodes work for each one that joins, and they share this machine. So a large sandbox grows in steps.
-const JOINING_MAX: usize = 5;
+const JOINING_MAX: usize = 3;
 
 /// Start a sandbox; a running one of the same name is stopped first
 #[derive(Debug, Clone, clap::Args)]
@@ -216,7 +216,7 @@ async fn start(
             .or_fail(Exit::Failed, "could not create the home of instances")?;
         let limit = Duration::from_secs(args.wait_timeout);
         for at in 0..record.nodes.len() {
-            if at > JOINING_MAX && at % JOINING_MAX == 0 && !args.no_wait {
+            if at >= daemon::VOTERS_MAX && at % JOINING_MAX == 0 && !args.no_wait {
                 daemon::wait_until_ready(&folder, &record, &[at - 1], limit).await?;
             }
             daemon::make_keys(&program, &folder, &record.nodes[at]).await?;

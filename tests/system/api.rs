@@ -141,6 +141,7 @@ fn a_node_has_health_checks_and_metrics() {
         "conduct_unprotected_bundles 0",
         "conduct_http_latency_seconds_bucket",
         "conduct_waiting_writes",
+        "conduct_gossip_slowdown",
         "conduct_uploads 0",
     ] {
         assert!(text.contains(name), "{name} is not in {text}");

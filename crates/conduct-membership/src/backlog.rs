@@ -3,67 +3,117 @@
 //! Late acks cause suspicions, and these cause gossip, more probes and more connections. Without a
 //! brake, a cluster that is overloaded once stays so. See "Overload" in `docs/protocol.md`.
 
-use conduct_model::Span;
+use conduct_model::{NodeKey, Span};
 
 use crate::timing::Timing;
 
 const SLOWDOWN_MAX: u64 = 24;
-/// Each such part of [`Timing::ack_within`] that acks have waited adds one to the slowdown.
-const STEPS_PER_ACK_TIMEOUT: u64 = 7;
-/// The average rises faster than it falls, by these parts of the difference.
+/// Each such part of [`Timing::ack_within`] that acks or timers are late adds one to the slowdown.
+const ACK_STEPS: u64 = 7;
+const TIMER_STEPS: u64 = 25;
+/// A delay counts as this many steps at most.
+const DELAY_STEPS_MAX: u64 = 70;
+/// After so many acks, one step of a lasting delay counts as distance.
+const ACKS_PER_STEP_OF_DISTANCE: u64 = 300;
+/// An average rises faster than it falls, by these parts of the difference.
 const RISE_PARTS: u64 = 4;
 const FALL_PARTS: u64 = 16;
+/// Delays are kept in thousandths of a step.
+const STEP: u64 = 1000;
 
-/// A moving average of how long acks have waited in queues.
+/// Two outliers confirm each other if at most so many samples lie between them.
+const CONFIRMED_WITHIN: u8 = 8;
+
+/// How late acks and timers come.
 #[derive(Debug, Default)]
 pub(crate) struct Backlog {
-    micros: u64,
+    acks: Average,
+    /// The part of `acks` that has lasted. Far peers and lost packets are no overload.
+    distance: u64,
+    timers: Average,
 }
 
-fn step_micros(timing: &Timing) -> u64 {
-    timing.ack_within.as_millis() * 1000 / STEPS_PER_ACK_TIMEOUT
+/// A moving average that one pause, or one slow or hostile peer, hardly moves.
+#[derive(Debug, Default)]
+struct Average {
+    value: u64,
+    /// The peer of the last outlier, and the number of samples since.
+    outlier: Option<(Option<NodeKey>, u8)>,
+}
+
+impl Average {
+    fn add(&mut self, mut sample: u64, peer: Option<NodeKey>) {
+        let usual = 2 * self.value + 2 * STEP;
+        let last = self.outlier.take().filter(|(_, age)| *age < CONFIRMED_WITHIN);
+        self.outlier = last.map(|(peer, age)| (peer, age + 1));
+        if sample > usual {
+            self.outlier = Some((peer, 0));
+            if !last.is_some_and(|(other, _)| peer.is_none() || other != peer) {
+                sample = usual;
+            }
+        }
+        let parts = if sample > self.value { RISE_PARTS } else { FALL_PARTS };
+        self.value = (self.value * (parts - 1) + sample) / parts;
+    }
+}
+
+fn steps(delay: Span, parts: u64, timing: &Timing) -> u64 {
+    (delay.as_millis() * parts * STEP / timing.ack_within.as_millis()).min(DELAY_STEPS_MAX * STEP)
 }
 
 impl Backlog {
-    pub(crate) fn add(&mut self, waited: Span, timing: &Timing) {
-        let step = step_micros(timing);
-        // One slow or hostile peer among many must not slow this node down.
-        let limit = (2 * self.micros + 4 * step).min(2 * SLOWDOWN_MAX * step);
-        let waited = (waited.as_millis() * 1000).min(limit);
-        let parts = if waited > self.micros { RISE_PARTS } else { FALL_PARTS };
-        self.micros = (self.micros * (parts - 1) + waited) / parts;
+    pub(crate) fn add_ack(&mut self, from: NodeKey, took: Span, timing: &Timing) {
+        self.acks.add(steps(took, ACK_STEPS, timing), Some(from));
+        self.distance = self.acks.value.min(self.distance + STEP / ACKS_PER_STEP_OF_DISTANCE);
     }
 
-    pub(crate) fn slowdown(&self, timing: &Timing) -> u64 {
-        SLOWDOWN_MAX.min(1 + self.micros / step_micros(timing))
+    pub(crate) fn add_timer(&mut self, late: Span, timing: &Timing) {
+        self.timers.add(steps(late, TIMER_STEPS, timing), None);
+    }
+
+    pub(crate) fn slowdown(&self) -> u64 {
+        SLOWDOWN_MAX.min(1 + self.timers.value.max(self.acks.value - self.distance) / STEP)
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use conduct_model::Digest;
+
     use super::*;
 
-    /// The highest slowdown during these waits.
-    fn add(backlog: &mut Backlog, millis: impl Iterator<Item = u64>) -> u64 {
-        let slowdowns = millis.map(|it| {
-            backlog.add(Span::millis(it), &Timing::LAN);
-            backlog.slowdown(&Timing::LAN)
-        });
-        slowdowns.max().unwrap()
+    /// Twenty peers answer in turn. Returns the highest slowdown during the last round.
+    fn add_rounds(backlog: &mut Backlog, rounds: u32, millis: fn(u8) -> u64) -> u64 {
+        let round = |_| {
+            let ack = |peer: u8| {
+                let from = NodeKey::from_digest(Digest::of(&[peer]));
+                backlog.add_ack(from, Span::millis(millis(peer)), &Timing::LAN);
+                backlog.slowdown()
+            };
+            (0..20).map(ack).max().unwrap()
+        };
+        *Vec::from_iter((0..rounds).map(round)).last().unwrap()
     }
 
     #[test]
-    fn late_acks_of_all_peers_slow_a_node_down_until_they_are_in_time_again() {
+    fn late_acks_or_timers_slow_a_node_down_until_they_are_in_time_again() {
         let mut backlog = Backlog::default();
-        assert_eq!(add(&mut backlog, [2; 100].into_iter()), 1);
-        assert_eq!(add(&mut backlog, [1_000; 12].into_iter()), SLOWDOWN_MAX);
-        add(&mut backlog, [0; 70].into_iter());
-        assert_eq!(backlog.slowdown(&Timing::LAN), 1);
+        assert_eq!(add_rounds(&mut backlog, 5, |_| 2), 1);
+        assert_eq!(add_rounds(&mut backlog, 1, |_| 1_000), SLOWDOWN_MAX);
+        assert_eq!(add_rounds(&mut backlog, 5, |_| 2), 1);
+        backlog.add_timer(Span::millis(280), &Timing::LAN);
+        assert_eq!(backlog.slowdown(), 1, "one pause is no overload");
+        backlog.add_timer(Span::millis(40), &Timing::LAN);
+        assert_eq!(backlog.slowdown(), 3);
     }
 
     #[test]
-    fn one_slow_peer_of_twenty_hardly_counts() {
-        let waits = (0..1_000).map(|turn| if turn % 20 == 0 { 2_000 } else { 0 });
-        assert_eq!(add(&mut Backlog::default(), waits), 2);
+    fn one_slow_peer_and_a_lasting_distance_do_not_count() {
+        let one_slow = |peer| if peer == 0 { 2_000 } else { 0 };
+        let mut backlog = Backlog::default();
+        assert_eq!([(); 10].map(|()| add_rounds(&mut backlog, 1, one_slow)), [1; 10]);
+        let mut backlog = Backlog::default();
+        assert_eq!(add_rounds(&mut backlog, 2, |_| 50), 4);
+        assert_eq!(add_rounds(&mut backlog, 50, |_| 50), 1);
     }
 }

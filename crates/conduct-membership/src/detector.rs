@@ -23,6 +23,8 @@ const PROBES_MAX: usize = 256;
 const INDIRECT_PROBES_MAX: usize = 256;
 /// An unhealthy node waits up to this many times longer for acks, and once more.
 const HEALTH_SCORE_MAX: u64 = 8;
+/// A node that is slowed down more does not probe all its peers at once.
+const ZONE_PROBES_SLOWDOWN_MAX: u64 = 2;
 /// After this many late acks in a row the timing profile does not fit the network.
 const LATE_ACKS_MAX: u32 = 20;
 /// At most this many reporters of a suspicion are remembered.
@@ -168,7 +170,6 @@ impl Membership {
             target,
             purpose,
             sent: self.now,
-            last_sent: self.now,
             next_step: self.now,
             steps: 0,
             timeout_factor,
@@ -264,7 +265,6 @@ impl Membership {
         let Some(probe) = self.detector.probe(seq) else {
             return;
         };
-        probe.last_sent = self.now;
         let (target, wants_probes) = (probe.target, probe.wants_probes);
         let state = self.members.get(&target).map_or(State::Remembered, |member| member.state);
         // Updates to a member that may be gone may be lost.
@@ -300,7 +300,7 @@ impl Membership {
             self.suspect(target, reporter);
         }
         match (suspects, self.own_suspect_count()) {
-            _ if self.slowdown() > 1 => {}
+            _ if self.slowdown() > ZONE_PROBES_SLOWDOWN_MAX => {}
             (0, 1) if self.voters.counts(&target) => self.probe_other_peers(|it| it.is_voter),
             (1, 2) => self.probe_other_peers(|_| true),
             _ => {}
@@ -369,9 +369,9 @@ impl Membership {
         let took = self.now.since(probe.sent);
         self.end_mute_refutations(&probe.target);
         if probe.purpose == Purpose::Regular {
-            // Earlier packets of the probe may have been lost, which says nothing about queues.
-            let answered = probe.last_sent + self.peers.fastest_ack(&probe.target, took);
-            self.detector.backlog.add(self.now.since(answered), &self.timing);
+            // After a lost packet, the time would rise with the wait that it makes longer.
+            let took = if probe.steps > 1 { took.min(self.timing.ack_within) } else { took };
+            self.detector.backlog.add_ack(probe.target, took, &self.timing);
         }
         if probe.purpose == Purpose::Regular
             && self.detector.count_ack(took, probe.timeout_factor, &self.timing)

@@ -359,7 +359,6 @@ pub(crate) struct Probe {
     pub(crate) purpose: Purpose,
     /// When the first packet left. An ack proves contact since then.
     pub(crate) sent: Time,
-    pub(crate) last_sent: Time,
     pub(crate) next_step: Time,
     pub(crate) steps: u8,
     /// Multiplies all timeouts.
@@ -502,10 +501,9 @@ impl Membership {
 
     /// How many times longer this node waits between two rounds of gossip. It is 1 without overload.
     pub fn slowdown(&self) -> u64 {
-        match self.members.len() > UNBRAKED_MEMBERS_MAX {
-            true => self.detector.backlog.slowdown(&self.timing),
-            false => 1,
-        }
+        let slowdown = self.detector.backlog.slowdown();
+        let mut members = self.members.iter().filter(|it| !it.state.is_final());
+        if slowdown > 1 && members.nth(UNBRAKED_MEMBERS_MAX).is_some() { slowdown } else { 1 }
     }
 
     /// Whether the previous voters still count.

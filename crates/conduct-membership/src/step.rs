@@ -189,6 +189,9 @@ impl Membership {
     fn notice_pause(&mut self) {
         let timing = self.timing;
         let late = self.wake_at.map_or(Span::ZERO, |at| self.now.since(at));
+        if self.wake_at.is_some_and(|at| at <= self.now) {
+            self.detector.backlog.add_timer(late, &timing);
+        }
         if late < timing.pause_noticed || !self.is_member() {
             return;
         }

@@ -300,6 +300,11 @@ impl Node {
         self.shared.me.uid(self.shared.membership.generation())
     }
 
+    /// How many times less often the node gossips, because the cluster is overloaded.
+    pub fn slowdown(&self) -> u32 {
+        self.shared.membership.slowdown() as u32
+    }
+
     /// Whether the node leaves or shuts down.
     pub fn is_departing(&self) -> bool {
         self.departure.is_some()

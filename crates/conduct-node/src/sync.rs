@@ -297,7 +297,7 @@ impl Sync {
             return false;
         }
         let (write, since) = earlier.map_or((write, now), |it| (it.write, it.since));
-        let is_lost = now.since(since) >= LOST_WRITE_SPAN;
+        let is_lost = now.since(since) >= LOST_WRITE_SPAN.times(shared.membership.slowdown());
         if !is_lost {
             self.unknown_writes.insert(agent, UnknownWrite { write, since, asked: now });
         }
@@ -351,9 +351,11 @@ impl Sync {
             Comparison::Different => {
                 self.differences += 1;
                 // Gossip under way may explain the first few differences.
-                let is_quiet = shared.now.time.since(self.last_change) >= QUIET_SPAN;
+                let slowdown = shared.membership.slowdown();
+                let is_quiet =
+                    shared.now.time.since(self.last_change) >= QUIET_SPAN.times(slowdown);
                 let is_agent = !shared.config.duty.is_core();
-                if is_agent || is_quiet || self.differences > DIFFERENCES_MAX {
+                if is_agent || is_quiet || self.differences > DIFFERENCES_MAX * slowdown as u32 {
                     self.pull(shared, from, None);
                 }
             }

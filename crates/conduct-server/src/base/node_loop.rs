@@ -47,6 +47,9 @@ use crate::base::trace::Trace;
 
 /// Changes are shown to watchers at once, but not more often than this.
 const VIEW_INTERVAL: Duration = Duration::from_millis(20);
+/// Under overload, views come no more often than gossip does.
+const VIEW_INTERVAL_PER_SLOWDOWN: Duration = Duration::from_millis(100);
+const VIEW_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
 /// Many watchers go through all releases. With hundreds of them, they see changes of services less often.
 const PAUSE_PER_RELEASE: Duration = Duration::from_micros(125);
@@ -215,7 +218,8 @@ impl NodeLoop {
         while self.end.is_none() {
             self.heartbeat.beat();
             let wake_at = self.timer.min(clock::time() + HEARTBEAT_INTERVAL);
-            let show_at = tokio::time::sleep_until((self.view_updated + VIEW_INTERVAL).into());
+            let show_at =
+                tokio::time::sleep_until((self.view_updated + self.view_interval()).into());
             let callers_pause = callers_paid_at.saturating_duration_since(Instant::now());
             let callers_pause = callers_pause.saturating_sub(CALLER_BURST);
             let input = tokio::select! {
@@ -297,13 +301,14 @@ impl NodeLoop {
             return false;
         };
         // The view of an idle node does not change: nothing has to wake up for it.
-        self.is_view_current &= self.is_newest_view();
+        self.is_view_current = self.is_view_current && self.is_newest_view();
+        self.metrics.slowdown.set(self.node.slowdown().into());
         // Those who learn of a new member look its address up.
         if effects.iter().any(is_new_member) {
             self.update_view();
         }
         self.perform_all(effects);
-        if !self.is_view_current && self.view_updated.elapsed() >= VIEW_INTERVAL {
+        if !self.is_view_current && self.view_updated.elapsed() >= self.view_interval() {
             self.update_view();
         }
         true
@@ -396,6 +401,11 @@ impl NodeLoop {
                 let _ = closed_ports.send(peer).await;
             }
         });
+    }
+
+    fn view_interval(&self) -> Duration {
+        let slowed = VIEW_INTERVAL_PER_SLOWDOWN * (self.node.slowdown() - 1);
+        slowed.clamp(VIEW_INTERVAL, VIEW_INTERVAL_MAX)
     }
 
     fn is_newest_view(&self) -> bool {
@@ -519,6 +529,7 @@ struct Metrics {
     bytes_received: Counter,
     sync_seconds: Histogram,
     writes_waiting: Gauge,
+    slowdown: Gauge,
     /// Writes that are not synced yet, by their numbers, and since when.
     waiting_since: VecDeque<(u64, Instant)>,
 }
@@ -530,6 +541,7 @@ impl Metrics {
             bytes_received: Counter::default(),
             sync_seconds: Histogram::new(SYNC_BUCKETS),
             writes_waiting: Gauge::default(),
+            slowdown: Gauge::default(),
             waiting_since: VecDeque::new(),
         };
         let registry = registry.sub_registry_with_prefix("conduct");
@@ -545,6 +557,8 @@ impl Metrics {
         registry.register_with_unit("sync", help, Unit::Seconds, sync_seconds);
         let help = "Changes of the state that are not on disk yet";
         registry.register("waiting_writes", help, metrics.writes_waiting.clone());
+        let help = "How many times less often this node gossips, because of overload";
+        registry.register("gossip_slowdown", help, metrics.slowdown.clone());
         metrics
     }
 

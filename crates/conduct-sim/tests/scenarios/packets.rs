@@ -61,6 +61,15 @@ fn a_large_cluster_with_full_queues_suspects_nobody_and_notices_a_dead_node_soon
 }
 
 #[test]
+fn lost_packets_slow_a_large_cluster_down_only_a_little() {
+    let mut sim = Sim::with_seed(7).nodes(20).start();
+    sim.set_conditions(Conditions::losing(PerMillion::percent(10)));
+    sim.run(mins(1));
+    let slowdowns = Vec::from_iter((0..20).map(|it| sim.node(it).unwrap().slowdown()));
+    assert!(slowdowns.iter().sum::<u32>() <= 4 * 20, "{slowdowns:?}");
+}
+
+#[test]
 fn doubled_and_reordered_packets_change_nothing_in_the_end() {
     let messy = Conditions {
         duplicates: PerMillion::percent(50),
