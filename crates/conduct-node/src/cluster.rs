@@ -657,12 +657,12 @@ impl Objects {
         self.0.iter().filter(|(kind, _)| ![Claim::KIND, PendingClaim::KIND].contains(&&***kind))
     }
 
-    /// The bundles whose claims differ.
-    pub(crate) fn changed_claims(&self, other: &Objects) -> Vec<BundleId> {
+    /// The names of the claims that differ.
+    pub(crate) fn changed_claims(&self, other: &Objects) -> Vec<Arc<str>> {
         let none = Arc::default();
         let [own, other] = [self, other].map(|it| it.0.get(Claim::KIND).unwrap_or(&none));
         let names = if Arc::ptr_eq(own, other) { Vec::new() } else { unshared_keys(own, other) };
-        names.into_iter().filter_map(|it| it.parse().ok()).collect()
+        names.into_iter().cloned().collect()
     }
 
     /// The systems that have applies.

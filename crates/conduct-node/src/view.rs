@@ -98,7 +98,8 @@ impl View {
         if !self.objects.without_claims().eq(other.objects.without_claims()) {
             return self.bundles.keys().chain(other.bundles.keys()).copied().collect();
         }
-        let mut own = self.objects.changed_claims(&other.objects);
+        let claims = self.objects.changed_claims(&other.objects);
+        let mut own = Vec::from_iter(claims.iter().flat_map(|it| self.bundles_shown_as(it)));
         own.extend(unshared_keys(&self.bundles, &other.bundles));
         let mut changed = BTreeSet::from_iter(own.iter().copied());
         for view in [self, other] {
@@ -109,6 +110,14 @@ impl View {
             changed.extend(rollouts.flat_map(|it| it.old.into_iter().chain([it.new])));
         }
         changed
+    }
+
+    /// The text of an id has only the first half of each digest.
+    fn bundles_shown_as<'a>(&'a self, text: &'a str) -> impl Iterator<Item = BundleId> {
+        let digits = text.split('-').next().unwrap_or_default();
+        let lowest = format!("{digits:0<64}").parse().map(BundleId::plain);
+        let later = lowest.into_iter().flat_map(|it| self.bundles.range(it..).map(|(id, _)| *id));
+        later.take_while(move |it| it.answers_to(digits)).filter(move |it| it.to_string() == text)
     }
 
     /// The bundles that want a name, whether they own it or not.
