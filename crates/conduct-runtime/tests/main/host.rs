@@ -131,6 +131,8 @@ pub(crate) struct Host {
     pub(crate) events: mpsc::Receiver<RuntimeEvent>,
     pub(crate) adopted: BTreeMap<InstanceId, Adopted>,
     pub(crate) found: Vec<VolumeCopy>,
+    /// The last report, which can come while a test waits for something else.
+    is_volume_full: bool,
 }
 
 /// A node whose daemon is dead.
@@ -226,7 +228,16 @@ impl StoppedHost {
         let Some(RuntimeEvent::Adopted { instances }) = events.recv().await else {
             panic!("the second event tells what was adopted");
         };
-        Host { folder, setup, first_port, runtime, events, adopted: instances, found: copies }
+        Host {
+            folder,
+            setup,
+            first_port,
+            runtime,
+            events,
+            adopted: instances,
+            found: copies,
+            is_volume_full: false,
+        }
     }
 }
 
@@ -385,6 +396,9 @@ impl Host {
         let found = async {
             loop {
                 let event = self.events.recv().await.expect("the runtime lives");
+                if let RuntimeEvent::Volume(VolumeEvent::Full { is_full, .. }) = event {
+                    self.is_volume_full = is_full;
+                }
                 if let Some(found) = wanted(&event) {
                     return found;
                 }
@@ -392,6 +406,14 @@ impl Host {
             }
         };
         timeout(TIMEOUT, found).await.expect("it happens in time")
+    }
+
+    pub(crate) async fn wait_until_volume_is_full(&mut self, is_full: bool) {
+        while self.is_volume_full != is_full {
+            let is_report =
+                |it: &RuntimeEvent| matches!(it, RuntimeEvent::Volume(VolumeEvent::Full { .. }));
+            self.wait(|it| is_report(it).then_some(())).await;
+        }
     }
 
     pub(crate) async fn launched(&mut self, which: InstanceId) -> (u32, BTreeMap<String, Ports>) {

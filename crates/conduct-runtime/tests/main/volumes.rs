@@ -114,21 +114,20 @@ async fn a_volume_with_a_size_is_full_for_its_program_only_and_is_mounted_again_
         "cd /var/lib/shop; ls -A; LC_ALL=C head -c 40M /dev/zero 2>&1 > big; touch /tmp/other";
     let output = host.run(host.bundle(script, DATA)).await;
     assert!(output.len() == 1 && output[0].contains("No space left"), "{output:?}");
-    let full = |is_full| RuntimeEvent::Volume(VolumeEvent::Full { copy: copy.clone(), is_full });
 
     let stopped = host.close();
     unmount_volumes(&stopped.folder.path().join("volumes")).unwrap();
     let mut host = stopped.open().await;
-    host.wait(|event| (*event == full(true)).then_some(())).await;
+    host.wait_until_volume_is_full(true).await;
     assert!(host.runtime.usage().unwrap().volumes[0].used_bytes > 20 << 20);
     let why = why(host.order_volume(send(&copy, Some(8 << 20), false)).await);
     assert!(why.starts_with("the files do not fit into the new size"), "{why}");
     host.run(host.bundle("rm /var/lib/shop/big", DATA)).await;
-    host.wait(|event| (*event == full(false)).then_some(())).await;
+    host.wait_until_volume_is_full(false).await;
     // Empty files use up the inodes.
     host.run(host.bundle("cd /var/lib/shop; seq 20000 | xargs touch 2> /dev/null || :", DATA))
         .await;
-    host.wait(|event| (*event == full(true)).then_some(())).await;
+    host.wait_until_volume_is_full(true).await;
     assert!(host.runtime.usage().unwrap().volumes[0].used_bytes < 8 << 20);
 
     host.order_volume(VolumeOrder::Delete { copy: copy.clone() }).await;
