@@ -8,7 +8,7 @@ use conduct_model::{NodeKey, Span};
 use crate::timing::Timing;
 
 const SLOWDOWN_MAX: u64 = 24;
-/// Each such part of [`Timing::ack_within`] that acks or timers are late adds one to the slowdown.
+/// A step is [`Timing::ack_within`] divided by these. Each step of delay adds one to the slowdown.
 const ACK_STEPS: u64 = 7;
 const TIMER_STEPS: u64 = 25;
 /// A delay counts as this many steps at most.
@@ -21,7 +21,7 @@ const FALL_PARTS: u64 = 16;
 /// Delays are kept in thousandths of a step.
 const STEP: u64 = 1000;
 
-/// Two outliers confirm each other if at most so many samples lie between them.
+/// An outlier counts in full only if one of so many samples before it was one too, of another peer or timer.
 const CONFIRMED_WITHIN: u8 = 8;
 
 /// How late acks and timers come.
@@ -48,7 +48,8 @@ impl Average {
         self.outlier = last.map(|(peer, age)| (peer, age + 1));
         if sample > usual {
             self.outlier = Some((peer, 0));
-            if !last.is_some_and(|(other, _)| peer.is_none() || other != peer) {
+            let is_confirmed = last.is_some_and(|(other, _)| peer.is_none() || other != peer);
+            if !is_confirmed {
                 sample = usual;
             }
         }

@@ -369,14 +369,13 @@ impl Membership {
         let took = self.now.since(probe.sent);
         self.end_mute_refutations(&probe.target);
         if probe.purpose == Purpose::Regular {
-            // After a lost packet, the time would rise with the wait that it makes longer.
-            let took = if probe.steps > 1 { took.min(self.timing.ack_within) } else { took };
-            self.detector.backlog.add_ack(probe.target, took, &self.timing);
-        }
-        if probe.purpose == Purpose::Regular
-            && self.detector.count_ack(took, probe.timeout_factor, &self.timing)
-        {
-            self.notice(Notice::SlowNetwork);
+            // A resend waits longer with the slowdown. If that wait counted, lost packets would raise
+            // the slowdown without end.
+            let delay = if probe.steps > 1 { took.min(self.timing.ack_within) } else { took };
+            self.detector.backlog.add_ack(probe.target, delay, &self.timing);
+            if self.detector.count_ack(took, probe.timeout_factor, &self.timing) {
+                self.notice(Notice::SlowNetwork);
+            }
         }
         // A node that has forgotten may be one of the later voters, and learns those first.
         if self.quorum.has_forgotten && epoch > self.voters.epoch() {

@@ -6,6 +6,7 @@
 //! `step.rs` passes each input to the rules, which are in `join.rs`, `detector.rs`,
 //! `dissemination.rs`, `quorum.rs`, `ballot.rs` and `agents.rs`. Below the rules `membership.rs` has
 //! the inputs, the effects and the state, with tables from `members.rs`, `voters.rs` and `peers.rs`.
+//! `backlog.rs` notices overload.
 
 mod agents;
 mod backlog;
