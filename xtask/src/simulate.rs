@@ -33,6 +33,7 @@ pub(crate) fn soak(words: &[String]) -> Result<(), String> {
         "layers::",
         "networks::connections_and_names",
         "projects::",
+        "replicas::",
         "--include-ignored",
         "--show-output",
     ]);

@@ -31,7 +31,6 @@ const TIMED_TESTS: &[&str] = &[
     "joining::a_token_works_at_any_core_node",
     "keeps_running::a_project_serves_while",
     "node_keys::a_removed_node_is_disconnected",
-    "replicas::patroni_survives",
 ];
 
 /// These use the processor time that tests leave. The simulator is first, because the others keep Cargo from
@@ -330,7 +329,7 @@ fn deny() -> Result<Counts, String> {
         let notes = vec!["left out: licences and sources; it needs cargo-deny".to_owned()];
         return Ok(Counts { notes, ..Counts::default() });
     }
-    let words = ["deny", "--offline", "check", "bans", "licenses", "sources"];
+    let words = ["deny", "check", "bans", "licenses", "sources"];
     Ok(Counts::one(shown(cargo(&words))?.ok))
 }
 
