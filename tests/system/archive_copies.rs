@@ -43,7 +43,7 @@ fn slow_down(node: &Node) -> Tracer {
 }
 
 #[test]
-fn a_damaged_copy_is_detected_and_replaced() {
+fn a_damaged_or_deleted_copy_is_detected_and_replaced() {
     let (mut cluster, id) = Cluster::with_app(3);
     let path = eventually("the node has a copy", || archive(&cluster[2]));
     let content = fs::read(&path).unwrap();
@@ -56,7 +56,9 @@ fn a_damaged_copy_is_detected_and_replaced() {
     cluster.start_node(2);
     wait_content(&path, &content);
     cluster.settle();
+    fs::remove_file(&path).unwrap();
     cluster.run(0, &id, 3);
+    wait_content(&path, &content);
 }
 
 #[test]

@@ -529,7 +529,15 @@ impl Transfers {
     pub(crate) fn verified_path(&self, digest: Digest) -> Option<PathBuf> {
         match self.0.archives.verify(digest) {
             Ok(Integrity::Intact) => self.0.archives.path(digest),
-            Ok(Integrity::Absent) => None,
+            Ok(Integrity::Absent) => {
+                // The node counts it as a copy if somebody else has deleted the file.
+                let tell = |event| _ = self.0.events.blocking_send(event);
+                tell(ArchiveEvent::Gone { digest, why: GoneWhy::Lost });
+                // It has arrived just now, and that news may have come first.
+                let path = self.0.archives.path(digest)?;
+                tell(ArchiveEvent::Verified { digest, bytes: path.metadata().ok()?.len() });
+                Some(path)
+            }
             Ok(Integrity::Damaged) => {
                 // Fails only when the daemon ends. After the next start it is missing.
                 let _ = self.0.events.blocking_send(damaged(digest));
