@@ -11,6 +11,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::ExitCode;
 use std::time::Instant;
 
+use conduct_tests::{root, transcript};
 use server::{OUTSIDE, Server};
 
 macro_rules! cases {
@@ -20,6 +21,7 @@ macro_rules! cases {
 type Case = (&'static str, fn(&Server));
 
 const CASES: &[Case] = cases![
+    the_commands_of_the_readme_work,
     the_kernel_enforces_limits_and_reservations,
     a_reboot_stops_dependants_first_and_brings_everything_back,
     systemd_stops_instances_cleanly_without_the_daemon,
@@ -65,6 +67,15 @@ fn install(server: &Server) {
     assert!(doctor.contains("0 errors") && doctor.contains(ARE_LIMITED), "{doctor}");
     // A thousand processes take an emulated processor minutes.
     server.run("conductd init -Dconduct.limits.processes=100; conduct load /opt/hello-shell");
+}
+
+fn the_commands_of_the_readme_work(server: &Server) {
+    server.run("systemctl stop conductd");
+    let said = server.run(&transcript::script(&root().join("README.md")));
+    let lines = ["3 of 3 ready", "CREATE TABLE", "Version 2", "Version 1", "shop is down."];
+    let found = Vec::from_iter(said.lines().filter(|it| lines.contains(it)));
+    assert_eq!(found, lines, "{said}");
+    server.run("systemctl start conductd");
 }
 
 const ARE_LIMITED: &str = "instances are limited in memory, processors and processes";

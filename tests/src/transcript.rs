@@ -135,6 +135,12 @@ pub fn run_with(guide: &Path, setting: &Setting<'_>) {
     }
 }
 
+/// The commands of a guide, for a shell on another machine.
+pub fn script(guide: &Path) -> String {
+    let text = fs::read_to_string(guide).expect("the guide exists");
+    parse(&Vec::from_iter(text.lines())).into_iter().map(|step| step.command + "\n").collect()
+}
+
 /// A line such as `web: pulling  3.0 MB of 9.1 MB`. Only a transfer that takes long prints them.
 fn is_progress(line: &str) -> bool {
     let is_size = |it: &str| {
