@@ -617,6 +617,8 @@ impl fmt::Display for Stay {
 pub enum Wait {
     /// It did its work, and waits for somebody to set the scale.
     Completed,
+    /// A job does not run again after a failure, until somebody sets the scale.
+    JobFailed(Termination),
     /// Its node prepares it, or it waits for the start gate.
     Pending {
         on: NodeKey,
@@ -690,7 +692,12 @@ pub fn why(
                 why.stays.extend(stay.map(|stay| (assigned.node, stay)));
                 why.count(assigned, has_process(assigned), gate);
             }
-            Content::Completed => why.waits.push(Wait::Completed),
+            Content::Completed => {
+                // The failure of a service is older: it was restarted, and has then completed.
+                let is_job = requirements.restart == Restart::Never;
+                let failure = assigned.filter(|_| is_job).and_then(|it| it.last_failure.clone());
+                why.waits.push(failure.map_or(Wait::Completed, Wait::JobFailed));
+            }
             Content::Empty { .. } if slot.quick_ends > 1 => {
                 let quick_ends = slot.quick_ends;
                 why.waits.push(Wait::BackOff { quick_ends });
@@ -835,6 +842,7 @@ impl Wait {
     pub fn sentence(&self, name: &dyn Fn(NodeKey) -> String) -> String {
         match self {
             Wait::Completed => "completed, runs again when its scale is set".to_owned(),
+            Wait::JobFailed(end) => format!("failed ({end}), runs again when its scale is set"),
             Wait::Pending { on, behind: None } => format!("{} prepares it", name(*on)),
             Wait::Pending { on, behind: Some((bundle, node)) } => {
                 let (on, bundle, node) = (name(*on), bundle.short(), name(*node));

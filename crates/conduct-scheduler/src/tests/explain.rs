@@ -61,7 +61,7 @@ fn everything_that_an_instance_waits_for_has_its_sentence() {
         (None, Some(failed(3, None)), "crash loop: 3 starts in a row failed".into()),
         (
             None,
-            Some(failed(4, Some(exited))),
+            Some(failed(4, Some(exited.clone()))),
             "crash loop: 4 starts in a row failed, the last exited with 7 after 200 ms".into(),
         ),
     ];
@@ -74,6 +74,20 @@ fn everything_that_an_instance_waits_for_has_its_sentence() {
         }
         let why = why(&cluster(&[]), &desired(&[(&web, 1)]), &assignment, web.id);
         assert_eq!(why.headline(&short), format!("Running 0 of 1: {sentence}"));
+    }
+    for (restart, last_failure, result) in [
+        (Restart::Never, Some(exited.clone()), "failed (exited with 7 after 200 ms)"),
+        (Restart::Never, None, "completed"),
+        (Restart::default(), Some(exited), "completed"),
+    ] {
+        let mut ended = Bundle::new("ended");
+        ended.requirements.restart = restart;
+        let mut assignment = Assignment::empty(version(1));
+        assignment.bundles.insert(ended.id, failed(0, last_failure));
+        put(&mut assignment, &ended, Content::Completed, 0);
+        let why = why(&cluster(&[]), &desired(&[(&ended, 1)]), &assignment, ended.id);
+        let expected = format!("Running 0 of 1: {result}, runs again when its scale is set");
+        assert_eq!(why.headline(&short), expected);
     }
 }
 
