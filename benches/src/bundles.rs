@@ -7,7 +7,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
-use conduct_bundle::archive::{Archive, Limits, Packing, Stamp, Trailer, extract};
+use conduct_bundle::archive::{Archive, Limits, Packing, Stamp, extract};
 use conduct_model::Digest;
 
 use crate::{MEBIBYTE, report};
@@ -69,7 +69,7 @@ fn fill(source: &Path) -> Result<()> {
 fn pack(source: &Path, zip: &Path) -> Result<Digest> {
     let mut packing = Packing::new("shop", Stamp::EARLIEST)?;
     packing.tree(source)?;
-    Ok(packing.write_to(&mut File::create(zip)?, Trailer::Append)?.digest)
+    Ok(packing.write_to(&mut File::create(zip)?)?.digest)
 }
 
 fn open(zip: &Path) -> Result<Archive<File>> {

@@ -5,13 +5,14 @@ use std::collections::BTreeSet;
 use std::fs::File;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::IsTerminal as _;
+use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
 use conduct_api::{Bundle, LoadQuery, LogLine, LogQuery, LogStream, paths};
 use conduct_bundle::archive::{self as zip, CONF_NAME, Limits, Mode, Packing, Stamp};
 use conduct_client::{Client, ClientError};
-use conduct_hocon::{Object, Value};
+use conduct_hocon::{Object, Value, nearest_name};
 use conduct_model::{Check, SecretName};
 use tokio::io::AsyncReadExt as _;
 #[cfg(unix)]
@@ -163,7 +164,9 @@ async fn service(
     session: &mut Session<'_>,
 ) -> Result<Option<PackedService>, Error> {
     let (files, named) = (FileOptions::default(), [name.to_owned()]);
-    if session.has_compose_file() && files.declares(name, session).await? {
+    let declared =
+        if session.has_compose_file() { files.declared(session).await? } else { Vec::new() };
+    if declared.iter().any(|it| it == name) {
         let mut project = files.read(&named, session).await?.project;
         project.keep_only(&named, false);
         if project.is_numbered(name) {
@@ -208,11 +211,23 @@ async fn service(
         .filter(|it| is_service(it) && it.configuration_digest.is_some())
         .min_by_key(|it| it.is_spare)
     else {
+        refuse_mistyped(name, &declared)?;
         return Ok(None);
     };
     let bundle = open(download(release, paths::BUNDLE_ARCHIVE, session).await?, None)?;
     let configuration = open(download(release, paths::BUNDLE_CONFIGURATION, session).await?, None)?;
     Ok(Some((release.attributes.system.clone(), Rc::new(bundle), configuration)))
+}
+
+/// Anybody can publish an image under a mistyped name, and the job would run it.
+fn refuse_mistyped(name: &str, services: &[String]) -> Result<(), Failure> {
+    let is_source = name.contains(['/', ':', '.']) || Path::new(name).exists();
+    let near = nearest_name(name, services.iter().map(String::as_str));
+    let Some(near) = near.filter(|_| !is_source) else { return Ok(()) };
+    let name = plain(name);
+    Err(Failure::new(Exit::NotFound, format_args!("the project has no service {name}"))
+        .hint(format_args!("Did you mean {}?", plain(near)))
+        .hint(format_args!("For an image, add its tag: {name}:latest")))
 }
 
 fn mounted_secrets(conf: &Value) -> BTreeSet<String> {

@@ -157,7 +157,7 @@ impl Session<'_> {
     /// Fails for a service of a Compose file whose project does not run, unless a bundle has this whole name.
     async fn check_not_declared(&mut self, name: &str) -> Result<(), Error> {
         if self.has_compose_file()
-            && FileOptions::default().declares(name, self).await.is_ok_and(|it| it)
+            && FileOptions::default().declared(self).await.is_ok_and(|it| it.contains(&name.into()))
             && self.client()?.bundles().await?.iter().all(|it| it.name() != name)
         {
             self.project(None).await?;

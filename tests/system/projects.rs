@@ -217,6 +217,7 @@ fn services_have_the_names_of_the_file_and_a_second_apply_takes_over() {
     run(chain.conduct(0, "exec api true").current_dir(&below)).failed(3, "is not its folder");
     let job = chain.run("run --rm api cat -u /run/secrets/key /proc/self/environ");
     assert!(job.ok().starts_with('0') && job.stdout.contains("RELEASE=0"), "{job:?}");
+    chain.run("run --once aip true").failed(3, "Did you mean api?");
     let mut fed = chain.conduct(0, "run --once api cat");
     let fed = fed.stdin(fs::File::open(chain.folder.join(".env")).unwrap()).output().unwrap();
     assert!(String::from_utf8_lossy(&fed.stderr).contains("cannot read standard input"), "{fed:?}");

@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use conduct_bundle::archive::{
     CONF_NAME, Content as PackedContent, LAYERS_NAME, Measure, Mode, Packing, SCRIPT_NAME, Stamp,
-    Trailer, Written,
+    Written,
 };
 use conduct_bundle::conf::{Conf, ConfKind};
 use conduct_hocon::Value;
@@ -291,7 +291,7 @@ fn write_to(
 ) -> anyhow::Result<Option<Written>> {
     let mut out = Counting { out: BufWriter::with_capacity(BUFFER_BYTES, out), progress };
     let written = match style {
-        Style::Zip => Some(packing.write_to(&mut out, Trailer::Append)?),
+        Style::Zip => Some(packing.write_to(&mut out)?),
         Style::Tar => {
             write_tar(packing, &mut out)?;
             None

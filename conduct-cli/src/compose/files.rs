@@ -10,7 +10,7 @@ use conduct_compose::{
     Disk, Environment, Mistake, Problems, Project, Reader, Service, field, is_project_name,
     name_of_folder,
 };
-use conduct_hocon::{Diagnostic, Value, nearest_name};
+use conduct_hocon::{Diagnostic, Object, Value, nearest_name};
 use conduct_image::Platform;
 
 use crate::errors::Error;
@@ -236,14 +236,11 @@ impl FileOptions {
         Ok(Files { project, folder: reader.folder.base })
     }
 
-    /// Whether the files have this service, in any profile. It prints nothing.
-    pub(crate) async fn declares(
-        &self,
-        name: &str,
-        session: &mut Session<'_>,
-    ) -> Result<bool, Error> {
+    /// The names of the services in the files, in any profile. It prints nothing.
+    pub(crate) async fn declared(&self, session: &mut Session<'_>) -> Result<Vec<String>, Error> {
         let (_, files) = self.open(session).await?;
-        Ok(files.iter().any(|it| it.get("services").is_some_and(|it| it.get(name).is_some())))
+        let services = files.iter().filter_map(|it| it.get("services")?.as_object().ok());
+        Ok(services.flat_map(Object::keys).map(str::to_owned).collect())
     }
 
     async fn open(&self, session: &mut Session<'_>) -> Result<(Reader, Vec<Value>), Error> {

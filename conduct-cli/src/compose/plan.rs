@@ -9,9 +9,7 @@ use std::rc::Rc;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use conduct_api::{Bundle, ServiceAction, paths};
-use conduct_bundle::archive::{
-    self as zip, CONF_NAME, FileContent, Limits, Mode, Packing, Stamp, Trailer,
-};
+use conduct_bundle::archive::{self as zip, CONF_NAME, FileContent, Limits, Mode, Packing, Stamp};
 use conduct_compose::{
     ANNOTATION, Base, Entry, IMAGE_COMPONENT, Origin, Problems, Project, PullPolicy, Record,
     SIDECARS_ANNOTATION, Service, add_sidecar_image, overlay,
@@ -516,7 +514,7 @@ fn digests_of_mounts(service: &Service) -> anyhow::Result<BTreeMap<String, Strin
         let of =
             if part.name == service.name { String::new() } else { format!(" in {}", part.name) };
         for (target, path) in part.copied_mounts() {
-            let written = pack_files(part, &path)?.write_to(&mut io::sink(), Trailer::Append)?;
+            let written = pack_files(part, &path)?.write_to(&mut io::sink())?;
             digests.insert(format!("{target}{of}"), written.digest.to_string());
         }
     }

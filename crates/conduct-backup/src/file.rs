@@ -19,7 +19,7 @@ use std::path::PathBuf;
 
 use conduct_api::{AuditEntry, Bundle, SavedBundle, SavedSecrets, SavedState, Timestamp};
 use conduct_bundle::archive::{
-    Archive, ArchiveName, Entry, FileContent, Limits, Mode, Packing, Stamp, Trailer,
+    Archive, ArchiveName, Entry, FileContent, Limits, Mode, Packing, Stamp,
 };
 use conduct_model::{BundleId, Digest, Wall};
 use serde::de::DeserializeOwned;
@@ -85,10 +85,10 @@ impl Contents {
             packing.file(&name, Mode::FILE, Box::new(FileContent(path.clone())))?;
         }
         let Some(encryption) = encryption else {
-            return Ok(packing.write_to(out, Trailer::Append)?.bytes);
+            return Ok(packing.write_to(out)?.bytes);
         };
         let mut encryptor = encryption.encrypt(out)?;
-        let written = packing.write_to(&mut encryptor, Trailer::Append)?;
+        let written = packing.write_to(&mut encryptor)?;
         encryptor.finish()?;
         Ok(written.bytes)
     }

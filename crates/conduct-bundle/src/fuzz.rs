@@ -2,7 +2,7 @@
 
 use std::io::Cursor;
 
-use crate::archive::{Archive, ArchiveError, Limits, Packing, Rule, Stamp, Trailer};
+use crate::archive::{Archive, ArchiveError, Limits, Packing, Rule, Stamp};
 use crate::conf;
 
 /// Reads any text as `bundle.conf`. A valid descriptor must be equal after it was written and read
@@ -52,7 +52,7 @@ pub fn archive(bytes: &[u8]) {
         added.expect("readable paths are writable");
     }
     let mut packed = Vec::new();
-    packing.write_to(&mut packed, Trailer::Append).expect("writing to memory succeeds");
+    packing.write_to(&mut packed).expect("writing to memory succeeds");
     let again = match Archive::open(Cursor::new(packed), limits) {
         // Without a top folder the entries are only sorted, so another `bundle.conf` can be first.
         Err(ArchiveError::Entry { rule: Rule::SecondRoot(_), .. }) => return,

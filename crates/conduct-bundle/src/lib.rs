@@ -9,14 +9,14 @@
 //!
 //! ```
 //! use std::io::Cursor;
-//! use conduct_bundle::archive::{Archive, Limits, Mode, Packing, Stamp, Trailer};
+//! use conduct_bundle::archive::{Archive, Limits, Mode, Packing, Stamp};
 //! use conduct_bundle::conf;
 //!
 //! let mut packing = Packing::new("shop", Stamp::EARLIEST)?;
 //! packing.bytes("bundle.conf", Mode::FILE, "name = shop, memory = much")?;
 //! packing.bytes("shop/bin/shop", Mode::PROGRAM, "#!/bin/sh\nexec sleep 60\n")?;
 //! let mut bytes = Vec::new();
-//! let written = packing.write_to(&mut bytes, Trailer::Append)?;
+//! let written = packing.write_to(&mut bytes)?;
 //!
 //! let archive = Archive::open(Cursor::new(bytes), Limits::default())?;
 //! archive.verify(written.digest)?;

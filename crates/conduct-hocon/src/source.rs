@@ -208,10 +208,6 @@ impl Diagnostic {
         self.help.as_deref()
     }
 
-    pub fn line_text(&self) -> Option<&str> {
-        self.span.source()?.line(self.span.start().line)
-    }
-
     /// The message with its severity, the line before, the line, and a mark under the place. Ends
     /// without a newline. Control characters are replaced, so no text can move the cursor of a
     /// terminal.

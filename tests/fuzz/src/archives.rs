@@ -6,7 +6,7 @@ use std::path::Path;
 use std::sync::Arc;
 
 use conduct_backup::Backup;
-use conduct_bundle::archive::{self, Archive, Mode, Packing, Stamp, Trailer};
+use conduct_bundle::archive::{self, Archive, Mode, Packing, Stamp};
 use conduct_image::unpack::{self, IdRange, Stack};
 use conduct_image::{
     DockerArchive, DockerChoice, Export, Files, ImageTexts, Layer, Layout, StoredGzip, TarIndex,
@@ -37,7 +37,7 @@ fn zip(files: &[(&str, &[u8])]) -> Vec<u8> {
         packing.bytes(name, Mode::FILE, content.to_vec()).expect("the name is valid");
     }
     let mut packed = Vec::new();
-    packing.write_to(&mut packed, Trailer::Append).expect("writing to memory succeeds");
+    packing.write_to(&mut packed).expect("writing to memory succeeds");
     packed
 }
 

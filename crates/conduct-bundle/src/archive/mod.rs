@@ -22,5 +22,5 @@ pub use path::{
     ArchiveName, ArchiveNameError, CONF_NAME, EntryPath, LAYERS_NAME, Rule, SCRIPT_NAME,
 };
 pub use reader::{Archive, Content, EntryReader, FileContent, Measure};
-pub use trailer::{FoundTrailer, Trailer, find_trailer, trailer_text};
+pub use trailer::{FoundTrailer, find_trailer, trailer_text};
 pub use writer::{Item, Packing, Written};

@@ -10,15 +10,6 @@ use conduct_model::Digest;
 const TAIL_BYTES: usize = 100;
 const PREFIX: &str = "sha-256/";
 
-/// Whether [`Packing::write_to`](super::Packing::write_to) appends the trailer.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum Trailer {
-    /// For files and streams of `bndl` and `shazar`.
-    Append,
-    /// For uploads, whose name contains the digest.
-    Omit,
-}
-
 /// The trailer that an archive ends with.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct FoundTrailer {

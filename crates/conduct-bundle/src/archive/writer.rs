@@ -13,7 +13,7 @@ use crate::archive::path::{CONF_NAME, EntryPath, Named, Rule, check_names};
 use crate::archive::reader::{
     Archive, Content, CrcMeter, FileContent, Hashing, Measure, each_chunk,
 };
-use crate::archive::trailer::{Trailer, trailer_text};
+use crate::archive::trailer::trailer_text;
 
 /// Files and folders for an archive.
 ///
@@ -108,9 +108,9 @@ impl<'a> Packing<'a> {
         self.stamp
     }
 
-    /// Writes the archive. Refuses names and numbers of entries that could not be unpacked. `out`
-    /// can be a pipe.
-    pub fn write_to(&self, out: &mut dyn Write, trailer: Trailer) -> Result<Written, ArchiveError> {
+    /// Writes the archive and its trailer. Refuses names and numbers of entries that could not be
+    /// unpacked. `out` can be a pipe.
+    pub fn write_to(&self, out: &mut dyn Write) -> Result<Written, ArchiveError> {
         let named =
             self.items().map(|(path, item)| Named { path, is_folder: item.content.is_none() });
         let count = check_names(named)
@@ -126,7 +126,7 @@ impl<'a> Packing<'a> {
                 Some(content) => writer.file(path.as_str(), item.mode, content.as_ref())?,
             }
         }
-        writer.finish(trailer)
+        writer.finish()
     }
 
     fn placed(&self, path: &str) -> Result<EntryPath, ArchiveError> {
@@ -242,7 +242,7 @@ impl<W: Write> ArchiveWriter<W> {
     }
 
     /// Writes the directory and the trailer, and flushes.
-    pub(crate) fn finish(mut self, trailer: Trailer) -> Result<Written, ArchiveError> {
+    pub(crate) fn finish(mut self) -> Result<Written, ArchiveError> {
         let end = End {
             entries: self.entries,
             directory_bytes: self.directory.len() as u64,
@@ -252,9 +252,7 @@ impl<W: Write> ArchiveWriter<W> {
         self.out.write_all(&end.encode()).map_err(ArchiveError::Write)?;
         let bytes = self.out.bytes();
         let (digest, mut out) = self.out.finish();
-        if trailer == Trailer::Append {
-            out.write_all(trailer_text(digest).as_bytes()).map_err(ArchiveError::Write)?;
-        }
+        out.write_all(trailer_text(digest).as_bytes()).map_err(ArchiveError::Write)?;
         out.flush().map_err(ArchiveError::Write)?;
         Ok(Written { digest, bytes })
     }

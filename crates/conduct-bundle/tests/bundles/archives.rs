@@ -5,7 +5,7 @@ use std::io::{Cursor, Read, Write};
 use std::path::Path;
 
 use conduct_bundle::archive::{
-    Archive, ArchiveError, Content, Limits, Mode, Packing, Stamp, Trailer, extract, trailer_text,
+    Archive, ArchiveError, Content, Limits, Mode, Packing, Stamp, extract, trailer_text,
 };
 use conduct_model::Digest;
 
@@ -19,9 +19,9 @@ pub(crate) fn shop() -> Packing<'static> {
     packing
 }
 
-pub(crate) fn written(packing: &Packing<'_>, trailer: Trailer) -> Vec<u8> {
+pub(crate) fn written(packing: &Packing<'_>) -> Vec<u8> {
     let mut bytes = Vec::new();
-    packing.write_to(&mut bytes, trailer).unwrap();
+    packing.write_to(&mut bytes).unwrap();
     bytes
 }
 
@@ -31,7 +31,7 @@ pub(crate) fn opened(bytes: &[u8]) -> Archive<Cursor<&[u8]>> {
 
 #[test]
 fn the_descriptor_is_the_first_entry_and_the_others_are_sorted() {
-    let bytes = written(&shop(), Trailer::Omit);
+    let bytes = written(&shop());
     let archive = opened(&bytes);
     let paths: Vec<&str> = archive.entries().iter().map(|entry| entry.path.as_str()).collect();
     let expected =
@@ -45,7 +45,7 @@ fn the_descriptor_is_the_first_entry_and_the_others_are_sorted() {
 #[test]
 fn the_digest_does_not_include_the_trailer() {
     let mut bytes = Vec::new();
-    let written = shop().write_to(&mut bytes, Trailer::Append).unwrap();
+    let written = shop().write_to(&mut bytes).unwrap();
     let bare = &bytes[..bytes.len() - 73];
     assert_eq!(written.bytes, bare.len() as u64);
     assert_eq!(written.digest, Digest::of(bare));
@@ -54,6 +54,7 @@ fn the_digest_does_not_include_the_trailer() {
     let archive = opened(&bytes);
     assert_eq!(archive.trailer(), Some(written.digest));
     archive.verify(written.digest).unwrap();
+    opened(bare).verify(written.digest).unwrap();
     let other = archive.verify(Digest::of(b"other")).unwrap_err();
     assert!(matches!(other, ArchiveError::Digest { actual, .. } if actual == written.digest));
 }
@@ -62,14 +63,14 @@ fn the_digest_does_not_include_the_trailer() {
 /// another id.
 #[test]
 fn the_same_input_always_gives_the_same_bytes() {
-    let written = shop().write_to(&mut std::io::sink(), Trailer::Omit).unwrap();
+    let written = shop().write_to(&mut std::io::sink()).unwrap();
     let expected = "9607a765b1fee6e48b7c6e9ec802c61b7d6e2a54fcfb7a794f73dbef722ec4b5";
     assert_eq!(written.digest.to_string(), expected);
 }
 
 #[test]
 fn an_archive_is_unpacked_once_with_all_its_files() {
-    let bytes = written(&shop(), Trailer::Append);
+    let bytes = written(&shop());
     let home = tempfile::tempdir().unwrap();
     let target = home.path().join("run");
     let extracted = extract(&opened(&bytes), &target).unwrap();
@@ -87,7 +88,7 @@ fn an_archive_is_unpacked_once_with_all_its_files() {
 
 #[test]
 fn unpacking_removes_what_a_crash_has_left() {
-    let bytes = written(&shop(), Trailer::Append);
+    let bytes = written(&shop());
     let home = tempfile::tempdir().unwrap();
     fs::create_dir_all(home.path().join("run.part/shop/old")).unwrap();
     extract(&opened(&bytes), &home.path().join("run")).unwrap();
@@ -97,13 +98,13 @@ fn unpacking_removes_what_a_crash_has_left() {
 
 #[test]
 fn an_archive_can_be_copied_with_another_descriptor() {
-    let bytes = written(&shop(), Trailer::Append);
+    let bytes = written(&shop());
     let archive = opened(&bytes);
     let mut packing = Packing::new("other", Stamp::EARLIEST).unwrap();
     packing.archive(&archive).unwrap();
     packing.bytes("bundle.conf", Mode::FILE, "name = other").unwrap();
     assert!(packing.remove("a/bundle.conf"));
-    let rewritten = written(&packing, Trailer::Append);
+    let rewritten = written(&packing);
     let rewritten = opened(&rewritten);
     assert_eq!(rewritten.conf().unwrap().as_deref(), Some("name = other"));
     assert_eq!(rewritten.entries().len(), 3);
@@ -118,7 +119,7 @@ fn the_root_is_the_folder_of_the_descriptor_or_the_script() {
         for name in names {
             packing.bytes(name, Mode::FILE, "").unwrap();
         }
-        opened(&written(&packing, Trailer::Omit)).root().to_owned()
+        opened(&written(&packing)).root().to_owned()
     };
     assert_eq!(root(&["bundle.conf", "x/y"]), "");
     assert_eq!(root(&["shop/bundle.conf"]), "shop");
@@ -145,7 +146,7 @@ fn an_archive_with_two_possible_roots_is_refused() {
         for name in [first, second] {
             packing.bytes(name, Mode::FILE, "").unwrap();
         }
-        let bytes = Cursor::new(written(&packing, Trailer::Omit));
+        let bytes = Cursor::new(written(&packing));
         let why = Archive::open(bytes, Limits::default()).err().unwrap().to_string();
         assert!(why.contains(first) && why.contains(second), "{why}");
     }
@@ -171,7 +172,7 @@ fn umask_and_order_of_creation_do_not_change_the_archive_of_a_folder() {
         symlink(home.path().join("lib/b"), home.path().join("link")).unwrap();
         let mut packing = Packing::new("shop", Stamp::EARLIEST).unwrap();
         packing.tree(home.path()).unwrap();
-        written(&packing, Trailer::Append)
+        written(&packing)
     };
     let one = make(0o644, 0o755, &["bundle.conf", "bin/a", "lib/b"]);
     let other = make(0o600, 0o711, &["lib/b", "bin/a", "bundle.conf"]);
@@ -220,7 +221,7 @@ fn a_file_that_changes_while_it_is_packed_is_refused() {
     for looks in changed {
         let mut packing = Packing::new("", Stamp::EARLIEST).unwrap();
         packing.file("x", Mode::FILE, Box::new(Changing(0.into(), looks))).unwrap();
-        let error = packing.write_to(&mut std::io::sink(), Trailer::Omit).unwrap_err();
+        let error = packing.write_to(&mut std::io::sink()).unwrap_err();
         assert_eq!(error.to_string(), "\"x\" changed while it was packed");
     }
 }
@@ -231,7 +232,7 @@ fn an_open_file_can_be_packed() {
     spool.write_all(b"from a pipe").unwrap();
     let mut packing = Packing::new("", Stamp::EARLIEST).unwrap();
     packing.file("blobs/x", Mode::FILE, Box::new(spool)).unwrap();
-    let bytes = written(&packing, Trailer::Omit);
+    let bytes = written(&packing);
     let archive = opened(&bytes);
     assert_eq!(archive.read(&archive.entries()[0], 100).unwrap(), b"from a pipe");
     let refused = archive.read(&archive.entries()[0], 3).unwrap_err().to_string();
@@ -253,6 +254,6 @@ fn an_archive_can_be_written_to_a_pipe() {
         }
     }
     let mut pipe = Pipe(Vec::new());
-    shop().write_to(&mut pipe, Trailer::Append).unwrap();
-    assert_eq!(pipe.0, written(&shop(), Trailer::Append));
+    shop().write_to(&mut pipe).unwrap();
+    assert_eq!(pipe.0, written(&shop()));
 }

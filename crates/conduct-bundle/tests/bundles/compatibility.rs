@@ -2,7 +2,7 @@
 
 use std::io::{Cursor, Read, Write};
 
-use conduct_bundle::archive::{Mode, Packing, Stamp, Trailer};
+use conduct_bundle::archive::{Mode, Packing, Stamp};
 
 use crate::archives::{opened, shop, written};
 
@@ -12,7 +12,7 @@ fn archives_with_more_than_65535_entries_are_written_and_read() {
     for n in 0..70_000 {
         packing.bytes(&format!("{:02}/{n}", n % 100), Mode::FILE, "").unwrap();
     }
-    let bytes = written(&packing, Trailer::Append);
+    let bytes = written(&packing);
     assert_eq!(opened(&bytes).entries().len(), 70_000);
     let theirs = zip::ZipArchive::new(Cursor::new(&bytes[..bytes.len() - 73])).unwrap();
     assert_eq!(theirs.len(), 70_000);
@@ -20,7 +20,7 @@ fn archives_with_more_than_65535_entries_are_written_and_read() {
 
 #[test]
 fn another_implementation_reads_our_archives() {
-    let bytes = written(&shop(), Trailer::Append);
+    let bytes = written(&shop());
     let mut theirs = zip::ZipArchive::new(Cursor::new(&bytes)).unwrap();
     let mut program = theirs.by_name("shop/shop/bin/shop").unwrap();
     assert_eq!(program.unix_mode(), Some(0o100_755));

@@ -10,7 +10,7 @@ use std::thread;
 use std::time::Duration;
 
 use conduct_bundle::archive::{
-    Archive, ArchiveError, Extracted, Limits, Mode, Packing, Stamp, Trailer, extract,
+    Archive, ArchiveError, Extracted, Limits, Mode, Packing, Stamp, extract,
 };
 
 use crate::processor_time;
@@ -309,7 +309,7 @@ fn a_folder_that_is_replaced_by_a_link_during_unpacking_is_not_followed() {
         packing.bytes(&format!("a/b/{n}"), Mode::FILE, "evil").unwrap();
     }
     let mut bytes = Vec::new();
-    packing.write_to(&mut bytes, Trailer::Omit).unwrap();
+    packing.write_to(&mut bytes).unwrap();
     let archive = Archive::open(Cursor::new(bytes), Limits::default()).unwrap();
 
     let home = tempfile::tempdir().unwrap();

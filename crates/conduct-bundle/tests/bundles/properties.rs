@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::fs;
 use std::io::Cursor;
 
-use conduct_bundle::archive::{Archive, Limits, Mode, Packing, Stamp, Trailer, extract};
+use conduct_bundle::archive::{Archive, Limits, Mode, Packing, Stamp, extract};
 use conduct_bundle::fuzz;
 use proptest::prelude::*;
 
@@ -30,7 +30,7 @@ fn packed<'a>(files: impl IntoIterator<Item = (&'a String, &'a (u32, Vec<u8>))>)
         packing.bytes(path, Mode::from_unix(*mode), content.clone()).unwrap();
     }
     let mut bytes = Vec::new();
-    packing.write_to(&mut bytes, Trailer::Append).unwrap();
+    packing.write_to(&mut bytes).unwrap();
     bytes
 }
 

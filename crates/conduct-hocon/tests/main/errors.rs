@@ -152,7 +152,8 @@ fn every_error_shows_its_position_and_the_expected_and_found_text() {
         if error.to_string() != *line || diagnostic.help_text().unwrap_or("") != *help {
             wrong.push(format!("{text:?}\n  {error}\n  help: {:?}", diagnostic.help_text()));
         }
-        assert!(diagnostic.line_text().is_some(), "{error}");
+        let span = diagnostic.span();
+        assert!(span.source().unwrap().line(span.start().line).is_some(), "{error}");
     }
     assert!(wrong.is_empty(), "{}", wrong.join("\n"));
 }

@@ -8,7 +8,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::Instant;
 
 use conduct_api::{LogPart, LogRequest, LogStream};
-use conduct_bundle::archive::{Mode, Packing, Stamp, Trailer};
+use conduct_bundle::archive::{Mode, Packing, Stamp};
 use conduct_model::{
     BundleId, Digest, InstanceId, Span, System, Time, VolumeCopy, VolumeEpoch, VolumeName,
 };
@@ -56,7 +56,8 @@ impl Folder {
     /// Stores an archive and returns its digest.
     pub(crate) fn store(&self, packing: &Packing<'_>) -> Digest {
         let mut bytes = Vec::new();
-        let written = packing.write_to(&mut bytes, Trailer::Omit).expect("it packs");
+        let written = packing.write_to(&mut bytes).expect("it packs");
+        bytes.truncate(written.bytes as usize);
         let path = self.path().join("archives").join(written.digest.to_string());
         std::fs::write(path, bytes).expect("it is kept");
         written.digest
