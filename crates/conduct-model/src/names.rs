@@ -165,11 +165,6 @@ name_type!(
     Role, "a role", 64, in_word, |_| true, []
 );
 
-impl SystemName {
-    /// In bytes.
-    pub const CHARS_MAX: usize = 128;
-}
-
 impl EndpointName {
     /// The beginning of the endpoint's variables: `akka-remote` has `AKKA_REMOTE_HOST` and others.
     /// Different names may share it.

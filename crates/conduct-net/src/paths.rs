@@ -313,4 +313,22 @@ mod tests {
         let paths: Vec<_> = three.lock().candidates(key(1)).iter().map(|it| it.0).collect();
         assert_eq!(paths, [Path::Listed, Path::Other, Path::Relayed]);
     }
+
+    #[test]
+    fn a_relay_reads_and_writes_its_golden_bytes() {
+        let at = |number: u8| SocketAddr::from(([203, 0, 113, number], 9004));
+        let paths = SharedPaths::new(at(0), OtherAddresses::new());
+        for number in 1..=2 {
+            let key = NodeKey::from_digest(Digest::from_bytes([number; 32]));
+            let (address, secrets) = (at(number), vec![[7; 16]]);
+            paths.lock().set_listed(key, address);
+            paths.lock().set_neighbour(key, Some(Neighbour { address, is_core: true, secrets }));
+        }
+        let packet = [&b"\x01"[..], &[2; 32], b"@QUIC"].concat();
+        let address = b"\0\0\0\0\0\0\0\0\0\0\xff\xff\xcb\0\x71\x01\x23\x2c";
+        let seal = b"\x3c\xf0\x39\x70\xf7\xf4\x8a\x86";
+        let passed = [&b"\x02"[..], &[1; 32], address, seal, b"@QUIC"].concat();
+        let relayed = paths.lock().unwrap(at(1), &packet, Instant::now());
+        assert_eq!(relayed, Some(Relayed::PassOn(at(2), passed)));
+    }
 }

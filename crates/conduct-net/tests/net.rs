@@ -12,12 +12,16 @@ use conduct_net::{
     Admitted, ArchiveBytes, ArchiveSource, Authority, BoxFuture, CertificateRequest, Config,
     Identity, JoinHandler, LinkState, Net, NetError, NetEvent, RequestHandler, join,
 };
+use conduct_tls::{CORE_NAME, certified_key, client_config};
+use quinn::crypto::rustls::QuicClientConfig;
+use rustls::sign::SingleCertAndKey;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::net::UdpSocket;
+use tokio::net::{TcpStream, UdpSocket};
 use tokio::runtime::Handle;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::timeout;
+use tokio_rustls::TlsConnector;
 
 const TIME_MAX: Duration = Duration::from_secs(10);
 
@@ -305,6 +309,54 @@ async fn an_archive_is_read_from_any_offset() {
     assert!(matches!(missing, Err(NetError::NoArchive)));
 }
 
+/// The peer uses no code of `Net`, so it stays as it is when a later version changes both ends.
+#[tokio::test]
+async fn frames_archives_and_streams_are_read_from_their_golden_bytes() {
+    let authority = Authority::create().unwrap();
+    let mut node = start_with(Config {
+        archives: Arc::new(Archive(b"archive".to_vec())),
+        ..config(authority.create_node().unwrap())
+    });
+    let (peer, address) = (authority.create_node().unwrap(), node.address);
+    let tls = |protocol: &str| {
+        let key = certified_key(&[peer.certificates_pem(), peer.key_pem()].concat()).unwrap();
+        let mut tls = client_config(authority.digest()).unwrap();
+        tls.client_auth_cert_resolver = Arc::new(SingleCertAndKey::from(key));
+        tls.alpn_protocols = vec![protocol.as_bytes().to_vec()];
+        Arc::new(tls)
+    };
+    let endpoint = quinn::Endpoint::client(localhost()).unwrap();
+    let connect = |protocol: &str| {
+        let quic = Arc::new(QuicClientConfig::try_from(tls(protocol)).unwrap());
+        endpoint.connect_with(quinn::ClientConfig::new(quic), address, CORE_NAME).unwrap()
+    };
+    let exchanges = async {
+        connect("conduct-join/1").await.unwrap();
+
+        let connection = connect("conduct-node/1").await.unwrap();
+        let mut frames = connection.open_uni().await.unwrap();
+        frames.write_all(b"\0\0\0\x05frame").await.unwrap();
+        assert_eq!(node.wait_frame().await.1, "frame");
+
+        let connection = connect("conduct-archive/1").await.unwrap();
+        for (content, response) in [("archive", "\x01chive"), ("another", "\0")] {
+            let (mut send, mut receive) = connection.open_bi().await.unwrap();
+            send.write_all(Digest::of(content.as_bytes()).as_bytes()).await.unwrap();
+            send.write_all(b"\0\0\0\0\0\0\0\x02").await.unwrap();
+            assert_eq!(receive.read_to_end(64).await.unwrap(), response.as_bytes());
+        }
+
+        let socket = TcpStream::connect(address).await.unwrap();
+        let connector = TlsConnector::from(tls("conduct-stream/1"));
+        let mut stream = connector.connect(CORE_NAME.try_into().unwrap(), socket).await.unwrap();
+        stream.write_all(b"\0\0\0\x07request").await.unwrap();
+        stream.flush().await.unwrap();
+        assert_eq!(stream.read_u8().await.unwrap(), 0);
+        assert_eq!(node.net.accept_stream().await.unwrap().request, "request");
+    };
+    timeout(TIME_MAX, Box::pin(exchanges)).await.expect("it happens in time");
+}
+
 #[tokio::test]
 async fn a_request_is_answered_with_or_without_an_open_connection() {
     let authority = Authority::create().unwrap();
@@ -550,7 +602,7 @@ async fn nodes_without_a_path_talk_through_a_core_node_until_they_have_one() {
     let authority = Authority::create().unwrap();
     let archive: Vec<u8> = (0..300_000u32).map(|number| (number / 7) as u8).collect();
     let core = CertificateRequest::new().unwrap();
-    let certificates = authority.sign(core.der(), &[conduct_tls::CORE_NAME.to_owned()]).unwrap();
+    let certificates = authority.sign(core.der(), &[CORE_NAME.to_owned()]).unwrap();
     let (mut relay, mut one) =
         (start_with(config(core.complete(&certificates).unwrap())), start(&authority));
     let mut two = start_with(Config {

@@ -151,16 +151,8 @@ pub enum LinkEvent {
     Connecting,
     /// Frames without an answer may be lost.
     Lost,
-    /// A host or router answered instead of the peer's daemon.
-    Hinted(Hint),
-}
-
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
-pub enum Hint {
-    /// The host is up, and its port is closed.
-    DaemonGone,
-    /// A router or this host reports that there is no route to the peer.
-    NoRoute,
+    /// The host of the peer is up, and the port of its daemon is closed.
+    PortClosed,
 }
 
 /// The node itself holds back effects that need a write on disk: a driver never delays an effect
@@ -243,7 +235,7 @@ pub enum LinkOrder {
     /// key.
     Dial { address: SocketAddr },
     /// Ask the kernel, with a connected socket, whether the peer's port is closed. The answer is a
-    /// [`LinkEvent::Hinted`], or none.
+    /// [`LinkEvent::PortClosed`], or none.
     AskKernel { peer: NodeKey },
 }
 

@@ -2,6 +2,8 @@
 //!
 //! The *feature level* of a program is the number of rows that it knows of [`FEATURES`]. That of a
 //! release is the number of the last row that it uses.
+//!
+//! `check_members` in `admission.rs` refuses a release until all members have reported its level.
 
 use crate::cluster::Descriptor;
 

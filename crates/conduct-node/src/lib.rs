@@ -65,7 +65,7 @@ pub use conduct_state::Pool;
 pub use conduct_state::codec::{DATAGRAM_BYTES_MAX, FRAME_BYTES_MAX};
 pub use driver::{
     ArchiveEvent, ArchiveOrder, ClientHandle, Command, Config, Effect, End, FetchFailure,
-    ForceMajority, GoneWhy, HeldLease, Hint, Input, LeaseWish, LinkEvent, LinkOrder, Load, Profile,
+    ForceMajority, GoneWhy, HeldLease, Input, LeaseWish, LinkEvent, LinkOrder, Load, Profile,
     Quarantined, Refusal, Reply, Request, Write,
 };
 pub use event::{Event, EventKind, QuarantineReason};

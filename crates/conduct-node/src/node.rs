@@ -43,9 +43,7 @@ use conduct_state::{Pool, State, WriterId};
 use crate::agent_reports::{OwnReports, ReportLimits};
 use crate::archives::{self, Archives, Copies};
 use crate::confirmations::{Confirmations, Requests};
-use crate::driver::{
-    ArchiveEvent, ClientHandle, Config, Effect, End, Hint, Input, LinkEvent, Profile,
-};
+use crate::driver::{ArchiveEvent, ClientHandle, Config, Effect, End, Input, LinkEvent, Profile};
 use crate::event::{EventKind, QuarantineReason};
 use crate::leases::Leases;
 use crate::local_instances::LocalInstances;
@@ -591,9 +589,7 @@ impl Node {
                 self.confirmations.connection_lost(&peer);
                 LinkChange::Lost
             }
-            LinkEvent::Hinted(Hint::DaemonGone) => LinkChange::PortClosed,
-            // A missing route says nothing about the daemon.
-            LinkEvent::Hinted(Hint::NoRoute) => return,
+            LinkEvent::PortClosed => LinkChange::PortClosed,
         };
         self.shared.step_membership(MembershipInput::Link { peer, change });
     }

@@ -5,9 +5,7 @@ use std::fmt;
 use std::net::Ipv4Addr;
 use std::sync::Arc;
 
-use conduct_model::{
-    BundleId, InstanceId, Resources, Span, Time, VolumeCopy, VolumeEpoch, VolumeName, Wall,
-};
+use conduct_model::{BundleId, InstanceId, Span, Time, VolumeCopy, VolumeEpoch, VolumeName, Wall};
 use conduct_scheduler::ComponentKind;
 use serde::{Deserialize, Serialize};
 
@@ -169,8 +167,6 @@ pub enum RuntimeEvent {
     ChildOutOfMemory {
         instance: InstanceId,
     },
-    /// The resources for all instances together, used or not.
-    Capacity(Resources),
     /// The machine can run this kind now: its program was installed or started after the daemon.
     KindAvailable(ComponentKind),
     Volume(VolumeEvent),

@@ -16,7 +16,7 @@ use crate::cluster::LoadedBundle;
 use crate::messages::Message;
 use crate::runtime::{Exit, ExitStatus, RuntimeEvent};
 use crate::{
-    ArchiveEvent, ClientHandle, Command, Config, Descriptor, Duty, Effect, GoneWhy, Hint, Input,
+    ArchiveEvent, ClientHandle, Command, Config, Descriptor, Duty, Effect, GoneWhy, Input,
     LinkEvent, Load, Node, Object, Refusal, Reply, Request, Restored, Settled, SettledMember,
 };
 
@@ -293,7 +293,7 @@ proptest! {
                 4 => Input::Archive(ArchiveEvent::Verified { digest, bytes }),
                 5 => Input::Archive(ArchiveEvent::Gone { digest, why: GoneWhy::Lost }),
                 6 => Input::Link { peer, event: LinkEvent::Lost },
-                _ => Input::Link { peer, event: LinkEvent::Hinted(Hint::DaemonGone) },
+                _ => Input::Link { peer, event: LinkEvent::PortClosed },
             });
         }
         driver.step(Input::Timer);

@@ -330,6 +330,13 @@ pub struct MemberView {
     pub subnets: Vec<u16>,
 }
 
+impl MemberView {
+    /// Before a node has reported what it does, it counts as one that keeps state.
+    pub fn counts_as_core(&self) -> bool {
+        self.duty.is_none_or(Duty::is_core)
+    }
+}
+
 /// A bundle, as this node sees it.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct BundleView {

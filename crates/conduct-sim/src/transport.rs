@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 
 use bytes::Bytes;
-use conduct_node::{Hint, Input, LinkEvent};
+use conduct_node::{Input, LinkEvent};
 
 use crate::bugs::Bug;
 use crate::machine::index_at;
@@ -414,7 +414,7 @@ impl World {
             let asker = self.machines[node].generation;
             self.at_end(end, at + millis(1), move |world| {
                 if asker == world.machines[node].generation {
-                    world.report(end, LinkEvent::Hinted(Hint::DaemonGone));
+                    world.report(end, LinkEvent::PortClosed);
                 }
             });
         }

@@ -316,19 +316,6 @@ impl LocalInstances {
             self.next_restarts.or(Some(now + OWNERS_SPAN)).filter(|_| is_quarantined);
     }
 
-    /// Samples always differ: only a difference that matters for decisions counts.
-    fn set_capacity(&mut self, capacity: Resources) {
-        let known = self.capacity;
-        let is_near = |a: u64, b: u64| a.abs_diff(b) <= b / 20;
-        let is_same = is_near(capacity.cpu_millis, known.cpu_millis)
-            && is_near(capacity.memory_bytes, known.memory_bytes)
-            && is_near(capacity.disk_bytes, known.disk_bytes);
-        if !is_same {
-            self.capacity = capacity;
-            self.has_changed = true;
-        }
-    }
-
     /// This node had contact with a quorum.
     pub(crate) fn renew_leases(&mut self, shared: &mut Shared, stamp: Time) {
         if stamp.since(self.lease_renewed) >= LEASE_RENEWAL_SPAN {
@@ -716,7 +703,6 @@ impl LocalInstances {
             event,
             RuntimeEvent::Health { .. }
                 | RuntimeEvent::ChildOutOfMemory { .. }
-                | RuntimeEvent::Capacity(_)
                 | RuntimeEvent::KindAvailable(_)
                 | RuntimeEvent::Volume(_)
         );
@@ -787,7 +773,6 @@ impl LocalInstances {
             RuntimeEvent::ChildOutOfMemory { instance } => {
                 self.publish(shared, instance, EventKind::ChildOutOfMemory);
             }
-            RuntimeEvent::Capacity(capacity) => self.set_capacity(capacity),
             RuntimeEvent::KindAvailable(kind) => {
                 self.has_changed |= shared.config.kinds.insert(kind);
             }

@@ -223,3 +223,36 @@ pub(super) fn cancelled() -> io::Error {
 pub(super) fn unexpected() -> io::Error {
     io::Error::other("the other node sent a message that this one does not understand")
 }
+
+#[cfg(test)]
+mod tests {
+    use conduct_state::golden::{Golden, Rules};
+
+    use super::*;
+    use crate::volumes::fuzz::{receive, send};
+
+    #[test]
+    fn messages_have_their_golden_bytes() {
+        let mut golden = Golden::of_crate(env!("CARGO_MANIFEST_DIR"), Rules::default());
+        // A receiver does not make up missing fields, so a message cannot grow.
+        golden.add::<[Message; 1]>("volume message");
+        golden.check();
+    }
+
+    #[test]
+    fn a_folder_is_received_from_its_golden_bytes_and_sent_on() {
+        // Enter, File, Data with its bytes, FileEnd, Leave.
+        let golden = b"\0\0\0\x06\x02\0\x01\0\x01a\
+            \0\0\0\x05\x04\0\x01a\0\
+            \0\0\0\x05\x05\xfb\xe8\x03\x02hi\
+            \0\0\0\x0d\x07\xfb\xea\x03\0\0\xfb\x80\x01\0\0\x02\0\
+            \0\0\0\x0a\x03\0\0\xfb\xc0\x01\0\0\x02\0";
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let _entered = runtime.enter();
+        let (first, second) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
+        receive(golden, first.path()).unwrap();
+        receive(&send(first.path()).unwrap(), second.path()).unwrap();
+        let file = std::fs::read(second.path().join("a")).unwrap();
+        assert_eq!(file, [&[0_u8; 1000][..], b"hi"].concat());
+    }
+}

@@ -267,7 +267,7 @@ async fn run_hook(hook: &str, ip: IpAddr, node_ip: IpAddr) -> anyhow::Result<()>
 
 /// Asks a node which addresses it has, and what keeps it from having others.
 #[derive(Serialize, Deserialize)]
-struct HeldAddresses;
+pub(crate) struct HeldAddresses;
 
 impl PeerRequest for HeldAddresses {
     const NAME: &'static str = "heldAddresses";

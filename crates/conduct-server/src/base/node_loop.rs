@@ -22,8 +22,8 @@ use conduct_net::{LinkState, Net, NetEvent};
 use conduct_node::runtime::RuntimeEvent;
 use conduct_node::{
     ArchiveEvent, ArchiveOrder, ClientHandle, Command, Config, Crash, Effect, End, Event,
-    EventKind, Fingerprint, Hint, Input, LinkEvent, LinkOrder, Node, Reply, Request, Restored,
-    View, ViewMark, Write,
+    EventKind, Fingerprint, Input, LinkEvent, LinkOrder, Node, Reply, Request, Restored, View,
+    ViewMark, Write,
 };
 use conduct_runtime::Runtime;
 use conduct_tasks::spawn_once;
@@ -230,7 +230,7 @@ impl NodeLoop {
                 },
                 Some(peer) = inputs.closed_ports.recv() => Input::Link {
                     peer,
-                    event: LinkEvent::Hinted(Hint::DaemonGone),
+                    event: LinkEvent::PortClosed,
                 },
                 Some(request) = inputs.requests.recv(), if callers_pause.is_zero() => {
                     let before = thread_time();

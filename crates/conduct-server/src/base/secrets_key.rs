@@ -105,4 +105,17 @@ mod tests {
         assert_eq!(key.decrypt(&id, &encrypted), None);
         assert_eq!(key.decrypt(&id, &[]), None);
     }
+
+    /// Disks and backups have such bytes, so they never change. The authority protects nothing.
+    #[test]
+    fn an_authority_opens_the_golden_bytes_of_its_secret_and_has_its_password() {
+        let pem = include_str!("../tests/authority.pem");
+        let (certificate, key) = pem.split_at(pem.rfind("-----BEGIN").unwrap());
+        let key = SecretsKey::of(&Authority::from_pem(certificate, key).unwrap());
+        let encrypted = b"a nonce of just 24 bytes\
+            \xb8\xc5\x7b\xea\x35\xc0\x1b\xbc\x58\x78\x2e\x6f\xac\x37\xc4\x69\x33\xea\x51\x40\x77";
+        assert_eq!(key.decrypt(&"shop/db".parse().unwrap(), encrypted).unwrap(), b"value");
+        let password = "bb6acb7a40644209a682295939b016a35c809f0dc1a2ffbcc84fd41016cb7dd2";
+        assert_eq!(key.first_snapshot_password(), password);
+    }
 }

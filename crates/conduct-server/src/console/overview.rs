@@ -16,7 +16,7 @@ use crate::base::feed::{event_stream, json_frame};
 use crate::base::route::Route;
 use crate::base::settings::IngressSettings;
 use crate::bundles::describe::describe_bundle;
-use crate::nodes::members::{is_core, resources, verdict_name};
+use crate::nodes::members::{resources, verdict_name};
 use crate::observe::{alerts, events};
 use crate::volumes::routes::visible_volumes;
 use crate::{projects, rollouts};
@@ -97,7 +97,7 @@ fn overview(app: &App, caller: &Caller, view: &View) -> Overview {
         key: key.to_string(),
         host: host_of(view, *key),
         verdict: verdict_name(member.status).to_owned(),
-        is_core: is_core(member),
+        is_core: member.counts_as_core(),
         is_voter: view.voters.contains(key),
         is_draining: member.draining,
         runs_instances: member.duty.is_some_and(Duty::runs_instances),

@@ -89,7 +89,7 @@ pub(super) enum Setback {
 
 /// The account of the cluster, with what it was made for.
 #[derive(Serialize, Deserialize)]
-struct StoredAccount {
+pub(crate) struct StoredAccount {
     directory: String,
     external_id: Option<String>,
     email: Option<String>,
@@ -98,7 +98,7 @@ struct StoredAccount {
 }
 
 #[derive(Serialize, Deserialize)]
-struct PendingOrder {
+pub(crate) struct PendingOrder {
     account: String,
     url: String,
     key: String,

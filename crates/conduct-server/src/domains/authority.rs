@@ -33,7 +33,7 @@ const CHECK_INTERVAL: Duration = Duration::from_secs(600);
 const RETRY_PAUSE: Duration = Duration::from_secs(2);
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct Authority {
+pub(crate) struct Authority {
     name: String,
     pub(super) certificate: String,
     key: String,

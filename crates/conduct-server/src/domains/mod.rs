@@ -4,8 +4,8 @@
 //! those for private names. `orders.rs` decides when to order from an authority of ACME, `check.rs` whether a
 //! name leads here, and `acme.rs` makes one order, with `dns.rs` for wildcards.
 
-mod acme;
-mod authority;
+pub(crate) mod acme;
+pub(crate) mod authority;
 mod check;
 mod dns;
 pub(crate) mod orders;

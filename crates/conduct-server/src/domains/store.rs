@@ -79,7 +79,7 @@ pub(super) async fn delete_secret(app: &App, id: &SecretId) -> anyhow::Result<()
 
 /// It has no `Debug`, so that no log line can show the key.
 #[derive(Clone, Serialize, Deserialize)]
-pub(super) struct Certificate {
+pub(crate) struct Certificate {
     pub(super) name: HostPattern,
     pub(super) source: Source,
     /// The chain and the key.

@@ -69,7 +69,7 @@ fn services(view: &View) -> Vec<ServiceImages> {
 }
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct MeasureDisk;
+pub(crate) struct MeasureDisk;
 
 impl PeerRequest for MeasureDisk {
     const NAME: &'static str = "measureDisk";

@@ -7,13 +7,13 @@
 //! Unused layers go from three places: the node decides on stored ones as on archives, and `sweep` removes
 //! staged and unpacked ones. Agents get only the layers of their own instances (`base/peer_access.rs`).
 
-mod disks;
+pub(crate) mod disks;
 mod gather;
 pub(crate) mod pull;
 pub(crate) mod registry;
 pub(crate) mod rights;
 pub(crate) mod staged;
-mod unpack;
+pub(crate) mod unpack;
 
 use std::sync::Arc;
 use std::time::Duration;

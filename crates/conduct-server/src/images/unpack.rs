@@ -94,7 +94,7 @@ type Outcome = SetOnce<(Result<(), String>, Instant)>;
 pub(super) struct Tasks(Mutex<BTreeMap<BundleId, Arc<Outcome>>>);
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct Unpack {
+pub(crate) struct Unpack {
     bundle: BundleId,
 }
 

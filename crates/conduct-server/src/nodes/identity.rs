@@ -545,7 +545,7 @@ pub fn advise_on_names(identity: &Identity, settings: &Settings) -> Option<Strin
 /// The addresses of core nodes, those that answer first, in an order that differs from try to try.
 fn possible_signers(view: &View, net: &Net) -> Vec<SocketAddr> {
     let others = view.members.iter().filter(|(key, _)| **key != view.node);
-    let mut signers: Vec<_> = others.filter(|(_, it)| it.duty.is_none_or(Duty::is_core)).collect();
+    let mut signers: Vec<_> = others.filter(|(_, it)| it.counts_as_core()).collect();
     let first = clock::time().as_millis() as usize % signers.len().max(1);
     signers.rotate_left(first);
     signers.sort_by_key(|(_, it)| it.status != Status::Alive);

@@ -113,7 +113,7 @@ pub(crate) fn routes() -> Vec<Route> {
 async fn list(app: App) -> Result<Json<Members>, ApiError> {
     let view = app.view().await?;
     let own = unique_address(&view, view.node);
-    let members = || view.members.iter().filter(|(_, member)| is_core(member));
+    let members = || view.members.iter().filter(|(_, member)| member.counts_as_core());
     let unreachable = members().filter(|(_, member)| !is_reachable(member));
     Ok(Json(Members {
         members: members().map(|(key, it)| member(&view, *key, it)).collect(),
@@ -403,11 +403,6 @@ fn uid(member: &MemberView) -> i32 {
 fn authority(member: &MemberView) -> String {
     let address = member.address.map(|it| it.to_string());
     address.unwrap_or_else(|| "0.0.0.0:0".to_owned())
-}
-
-/// Before a node has reported what it does, it counts as one that keeps state.
-pub(crate) fn is_core(member: &MemberView) -> bool {
-    member.duty.is_none_or(Duty::is_core)
 }
 
 pub(crate) fn is_gone(member: &MemberView) -> bool {

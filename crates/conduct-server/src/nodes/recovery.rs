@@ -6,7 +6,7 @@ use std::time::Duration;
 use axum::Json;
 use conduct_api::{Knowledge, LateChange, Survey, SurveyedNode, Timestamp, paths};
 use conduct_net::Sender;
-use conduct_node::{Duty, LateChanges, LateOutcome, Secret, Status, View};
+use conduct_node::{LateChanges, LateOutcome, Secret, Status, View};
 use futures_util::future::join_all;
 use serde::{Deserialize, Serialize};
 
@@ -52,9 +52,7 @@ fn knowledge(view: &View) -> Knowledge {
 async fn survey(app: App) -> Result<Json<Survey>, ApiError> {
     let view = app.view().await?;
     let others = view.members.iter().filter(|(node, member)| {
-        **node != view.node
-            && member.status != Status::Left
-            && member.duty.is_none_or(Duty::is_core)
+        **node != view.node && member.status != Status::Left && member.counts_as_core()
     });
     let app = &app;
     let others = join_all(others.map(|(node, _)| async move {

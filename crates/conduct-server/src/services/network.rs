@@ -15,8 +15,8 @@ use conduct_model::{
 };
 use conduct_net::{OtherAddresses, Sender};
 use conduct_node::{
-    BundleView, ClaimedName, Command, Descriptor, Duty, InstanceState, MemberView, Owners,
-    SharedNetwork, Status, View, VolumeView,
+    BundleView, ClaimedName, Command, Descriptor, InstanceState, MemberView, Owners, SharedNetwork,
+    Status, View, VolumeView,
 };
 use conduct_runtime::{
     Hook, Link, MirrorEnd, MirrorPath, NetworkMode, Peer, Plan, PlannedEndpoint, PlannedInstance,
@@ -142,10 +142,6 @@ pub(crate) fn is_silent(member: &MemberView) -> bool {
     matches!(member.status, Status::Unreachable | Status::Down)
 }
 
-fn is_core(member: &MemberView) -> bool {
-    member.duty != Some(Duty::Agent)
-}
-
 /// A node whose key cannot be written, as on a full disk, still starts.
 pub(crate) fn tunnel_end(settings: &Settings) -> Option<TunnelEnd> {
     if settings.network_mode == NetworkMode::Host {
@@ -196,7 +192,7 @@ fn plan(
             public_key: it.tunnel?.public_key,
             endpoint: tunnel_endpoint((key, it), others)?,
             subnet,
-            is_core: is_core(it),
+            is_core: it.counts_as_core(),
         })
     };
     let v4 = |ip: IpAddr| match ip.to_canonical() {

@@ -43,9 +43,9 @@ const ANSWER_TIME_MAX: Duration = Duration::from_secs(8);
 const PROCESS_NAME: &std::ffi::CStr = c"conduct-leases";
 
 /// The answers of a voter.
-const WAITS: u8 = b'w';
-const ABSTAINS: u8 = b'a';
-const DOWN: u8 = b'd';
+pub(crate) const WAITS: u8 = b'w';
+pub(crate) const ABSTAINS: u8 = b'a';
+pub(crate) const DOWN: u8 = b'd';
 
 #[derive(Debug, thiserror::Error)]
 #[error("the voters have declared this node down")]

@@ -5,7 +5,7 @@
 //! stops, and `trial` takes over. `keeper` keeps the instances until a daemon runs again.
 
 pub(crate) mod files;
-mod keeper;
+pub(crate) mod keeper;
 pub(crate) mod routes;
 pub(crate) mod trial;
 mod versions;

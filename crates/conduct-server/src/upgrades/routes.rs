@@ -13,7 +13,7 @@ use conduct_api::{
     NodeVersion, Program, Upgrade, UpgradeFile, UpgradeRequest, UpgradeSource, paths,
 };
 use conduct_model::{Digest, NodeKey};
-use conduct_node::{Duty, Status, View};
+use conduct_node::{Status, View};
 use conduct_tasks::spawn_once;
 use futures_util::TryStreamExt as _;
 use futures_util::future::join_all;
@@ -90,7 +90,7 @@ async fn version(app: &App, caller: &Caller, view: &View, node: NodeKey) -> Node
     if let Some(upgrade) = own.last_upgrade.as_mut().filter(|_| caller.person.role < Role::Admin) {
         upgrade.reason.clear();
     }
-    let is_core = member.duty.is_none_or(Duty::is_core);
+    let is_core = member.counts_as_core();
     NodeVersion { id: node.to_string(), host: host_of(view, node), is_core, ..own }
 }
 

@@ -50,8 +50,8 @@ fn a_large_cluster_with_full_queues_suspects_nobody_and_notices_a_dead_node_soon
         sim.run(secs(4));
     }
     sim.run(secs(20));
-    assert_eq!(sim.events("peerDistrusted"), []);
-    assert_eq!(sim.events("memberUnreachable"), []);
+    assert_eq!(sim.events("peerDistrusted"), [0; 0]);
+    assert_eq!(sim.events("memberUnreachable"), [0; 0]);
     sim.set_conditions(Conditions::LAN);
     sim.run(secs(20));
     sim.power_off(19);

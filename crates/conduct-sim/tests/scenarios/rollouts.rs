@@ -73,7 +73,7 @@ fn an_owner_that_wakes_after_the_deadline_does_not_report_a_rollback() {
     sim.run(secs(40));
     sim.resume(owner);
     sim.run(secs(10));
-    assert_eq!(sim.events("rolloutFailed"), []);
+    assert_eq!(sim.events("rolloutFailed"), [0; 0]);
     assert_eq!((result(&sim, id), sim.ready(old)), (Some(RolloutResult::Succeeded), 0));
 }
 

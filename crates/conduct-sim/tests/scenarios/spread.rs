@@ -16,7 +16,7 @@ fn counts(world: &World, bundle: BundleId) -> Vec<usize> {
 
 fn wait_for_counts(sim: &mut Sim, bundle: BundleId, expected: &[usize], seconds: u64) {
     sim.until(secs(seconds), &format!("{expected:?} instances"), |world| {
-        counts(world, bundle) == expected && world.ready(bundle) == expected.iter().sum()
+        counts(world, bundle) == expected && world.ready(bundle) == expected.iter().sum::<usize>()
     });
 }
 

@@ -5,6 +5,10 @@
 //! the path to that variant, the fields below it, and the bytes of the whole sample. Fields at the
 //! very end have no closing bracket, because only there a later version may add more.
 //!
+//! A sample of JSON stands in the file as text. It holds while its type reads it, and writes all of
+//! its fields again. No walk finds the variants of an enum with `#[serde(tag)]`: a rule gives one,
+//! and the others need lines that are written by hand.
+//!
 //! `CONDUCT_GOLDEN=write` adds missing lines. No line ever changes: other nodes have these bytes.
 
 use std::any::type_name;
@@ -17,6 +21,7 @@ use serde::de::{
     DeserializeOwned, DeserializeSeed, EnumAccess, MapAccess, SeqAccess, VariantAccess, Visitor,
 };
 use serde::{Deserializer, Serialize};
+use serde_json::Value;
 
 use crate::codec::{decode_any_version, encode};
 
@@ -26,7 +31,7 @@ const RECORD_HEADER: [u8; 10] = [1, 1, 1, 3, 0, 1, 1, 2, 0, 0];
 /// Exceptions for some fields, by the end of their paths, such as `.since.`.
 #[derive(Clone, Copy, Default)]
 pub struct Rules {
-    /// For types that accept only certain texts.
+    /// For types that accept only certain texts. A type that cannot be walked gets its JSON.
     pub texts: &'static [(&'static str, &'static str)],
     /// Options and lists that stay empty.
     pub empty: &'static [&'static str],
@@ -49,7 +54,10 @@ struct Line {
     path: String,
     fields: String,
     bytes: Vec<u8>,
+    is_json: bool,
 }
+
+type Sample = fn(&mut Walk) -> Result<Vec<u8>, Error>;
 
 impl Golden {
     /// `folder` is that of the crate.
@@ -72,9 +80,23 @@ impl Golden {
         );
     }
 
+    /// A value that travels or is stored as JSON.
+    pub fn add_json<T: Serialize + DeserializeOwned>(&mut self, name: &str) {
+        let sample: Sample =
+            |walk| serde_json::to_vec(&T::deserialize(walk)?).map_err(serde::de::Error::custom);
+        let (known, first_new) = (self.take_lines(name), self.missing.len());
+        self.find_missing(name, sample, true, &known);
+        for line in known.iter().chain(&self.missing[first_new..]) {
+            if let Err(why) = recode_json::<T>(&line.bytes) {
+                self.problems.push(format!("was: {line}\nnow: {why}"));
+            }
+        }
+    }
+
     /// Bytes that never change.
     pub fn add_fixed(&mut self, name: &str, bytes: &[u8]) {
-        let now = Line { path: format!("{name}."), fields: String::new(), bytes: bytes.to_vec() };
+        let (path, bytes) = (format!("{name}."), bytes.to_vec());
+        let now = Line { path, fields: String::new(), bytes, is_json: false };
         match self.take_lines(name).pop() {
             None => self.missing.push(now),
             Some(old) if old == now => {}
@@ -82,22 +104,19 @@ impl Golden {
         }
     }
 
-    fn add_samples(
-        &mut self,
-        name: &str,
-        sample: fn(&mut Walk) -> Result<Vec<u8>, Error>,
-        recode: fn(&[u8]) -> Option<Vec<u8>>,
-    ) {
-        let (root, rules, known) = (format!("{name}."), self.rules, self.take_lines(name));
-        let walk_to = |subject: &str| {
-            let (subject, path) = (subject.to_owned(), root.clone());
-            let mut walk = Walk { rules, subject, path, is_last: true, ..Walk::default() };
-            let bytes = sample(&mut walk);
-            let bytes = bytes.unwrap_or_else(|why| panic!("{} needs a rule: {why}", walk.path));
-            (Line { path: walk.subject, fields: walk.fields, bytes }, walk.variants)
-        };
+    /// Each type for which the sources implement this trait must be among `added`.
+    pub fn require_all(&mut self, of_trait: &str, added: &[&str]) {
+        for name in find_in_sources(&self.sources, &format!("{of_trait} for "), ' ') {
+            if !added.contains(&name.as_str()) {
+                self.problems.push(format!("the {of_trait} {name} is not added"));
+            }
+        }
+    }
+
+    fn add_samples(&mut self, name: &str, sample: Sample, recode: fn(&[u8]) -> Option<Vec<u8>>) {
+        let known = self.take_lines(name);
         for old in &known {
-            let (now, _) = walk_to(&old.path);
+            let (now, _) = self.walk_to(name, &old.path, sample, false);
             let is_read = recode(&old.bytes).is_some_and(|read| {
                 read.strip_prefix(&old.bytes[..])
                     .is_some_and(|added| added.iter().all(|it| *it == 0))
@@ -109,15 +128,40 @@ impl Golden {
                 self.problems.push(format!("was: {old}\nis:  {now}"));
             }
         }
-        let mut subjects = VecDeque::from([root.clone()]);
+        self.find_missing(name, sample, false, &known);
+    }
+
+    fn find_missing(&mut self, name: &str, sample: Sample, is_json: bool, known: &[Line]) {
+        let mut subjects = VecDeque::from([format!("{name}.")]);
         while let Some(subject) = subjects.pop_front() {
-            let (now, variants) = walk_to(&subject);
-            let is_new = |(variant, path)| self.sampled.insert(variant).then_some(path);
-            subjects.extend(variants.into_iter().filter_map(is_new));
+            let (now, variants) = self.walk_to(name, &subject, sample, is_json);
+            for (variant, path) in variants {
+                if self.sampled.insert(format!("{variant} {is_json}")) {
+                    subjects.push_back(path);
+                }
+            }
             if !known.iter().any(|old| old.path == now.path && old.fields == now.fields) {
                 self.missing.push(now);
             }
         }
+    }
+
+    /// The sample of `subject`, and the other variants below it.
+    fn walk_to(
+        &mut self,
+        name: &str,
+        subject: &str,
+        sample: Sample,
+        is_json: bool,
+    ) -> (Line, Vec<(String, String)>) {
+        let (rules, subject, path) = (self.rules, subject.to_owned(), format!("{name}."));
+        // JSON can get fields at any place, so its end is nothing special.
+        let mut walk = Walk { rules, subject, path, is_last: !is_json, ..Walk::default() };
+        let bytes = sample(&mut walk).unwrap_or_else(|why| {
+            self.problems.push(format!("{} needs a rule: {why}", walk.path));
+            Vec::new()
+        });
+        (Line { path: walk.subject, fields: walk.fields, bytes, is_json }, walk.variants)
     }
 
     fn take_lines(&mut self, name: &str) -> Vec<Line> {
@@ -128,7 +172,8 @@ impl Golden {
     /// Fails unless all lines hold, none is missing, and each kind of object in the sources was
     /// added under its own name.
     pub fn check(mut self) {
-        let kinds = object_kinds(&self.sources).into_iter().filter(|it| !self.names.contains(it));
+        let kinds = find_in_sources(&self.sources, "const KIND: &'static str = \"", '"');
+        let kinds = kinds.into_iter().filter(|it| !self.names.contains(it));
         self.problems
             .extend(kinds.map(|kind| format!("the objects of the kind {kind} are not added")));
         self.problems.extend(self.unchecked.iter().map(|line| format!("nothing reads {line}")));
@@ -146,32 +191,64 @@ impl Golden {
     }
 }
 
-fn object_kinds(path: &Path) -> Vec<String> {
+/// Fails unless `T` reads the JSON, and writes all of its fields again.
+fn recode_json<T: Serialize + DeserializeOwned>(old: &[u8]) -> serde_json::Result<()> {
+    let now = serde_json::to_vec(&serde_json::from_slice::<T>(old)?)?;
+    let now: Value = serde_json::from_slice(&now)?;
+    match contains(&now, &serde_json::from_slice(old)?) {
+        true => Ok(()),
+        false => Err(serde::de::Error::custom(now)),
+    }
+}
+
+/// The objects of `now` may have more fields.
+fn contains(now: &Value, old: &Value) -> bool {
+    match (now, old) {
+        (Value::Object(now), Value::Object(old)) => {
+            old.iter().all(|(name, old)| now.get(name).is_some_and(|now| contains(now, old)))
+        }
+        (Value::Array(now), Value::Array(old)) => {
+            now.len() == old.len() && now.iter().zip(old).all(|(now, old)| contains(now, old))
+        }
+        _ => now == old,
+    }
+}
+
+/// The texts between each `start` and the next `end`.
+fn find_in_sources(path: &Path, start: &str, end: char) -> Vec<String> {
     if path.file_stem().is_some_and(|it| it == "tests") {
         return Vec::new();
     }
     if let Ok(entries) = fs::read_dir(path) {
-        return entries.flat_map(|it| object_kinds(&it.expect("an entry").path())).collect();
+        let paths = entries.map(|it| it.expect("an entry").path());
+        return paths.flat_map(|it| find_in_sources(&it, start, end)).collect();
     }
     let code = fs::read(path).expect("the sources are readable");
     let code = String::from_utf8_lossy(&code);
-    let kinds = code.split("const KIND: &'static str = \"").skip(1);
-    kinds.filter_map(|it| Some(it.split_once('"')?.0.to_owned())).collect()
+    code.split(start).skip(1).filter_map(|it| Some(it.split_once(end)?.0.to_owned())).collect()
 }
 
 impl Line {
     fn parse(line: &str) -> Option<Line> {
         let (path, rest) = line.split_once(" | ")?;
-        let (fields, hex) = rest.split_once("| 0x")?;
+        let (fields, text) = rest.split_once("| ")?;
+        let (path, fields) = (path.to_owned(), fields.to_owned());
+        let Some(hex) = text.strip_prefix("0x") else {
+            return Some(Line { path, fields, bytes: text.into(), is_json: true });
+        };
         let byte = |at: usize| u8::from_str_radix(hex.get(at..at + 2)?, 16).ok();
         let bytes = (0..hex.len()).step_by(2).map(byte).collect::<Option<_>>()?;
-        Some(Line { path: path.to_owned(), fields: fields.to_owned(), bytes })
+        Some(Line { path, fields, bytes, is_json: false })
     }
 }
 
 impl fmt::Display for Line {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} | {}| 0x", self.path, self.fields)?;
+        write!(f, "{} | {}| ", self.path, self.fields)?;
+        if self.is_json {
+            return f.write_str(&String::from_utf8_lossy(&self.bytes));
+        }
+        f.write_str("0x")?;
         self.bytes.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
     }
 }
@@ -213,6 +290,10 @@ impl Walk {
         self.note(kind);
         self.count = self.count % 200 + 1;
         self.count
+    }
+
+    fn rule(&self) -> Option<&'static str> {
+        self.rules.texts.iter().find(|(end, _)| self.path.ends_with(end)).map(|(_, text)| *text)
     }
 
     fn has_item(&mut self, kind: &str) -> bool {
@@ -272,15 +353,20 @@ impl<'de> Deserializer<'de> for &mut Walk {
     }
 
     serde::forward_to_deserialize_any! {
-        i8 i16 f32 f64 char str unit_struct byte_buf identifier ignored_any
+        i8 i16 f32 f64 char str byte_buf identifier ignored_any
     }
 
     fn is_human_readable(&self) -> bool {
         false
     }
 
-    fn deserialize_any<V: Visitor<'de>>(self, _: V) -> Result<V::Value, Error> {
-        Err(serde::de::Error::custom(format_args!("no sample of {}", type_name::<V::Value>())))
+    fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        let Some(json) = self.rule() else {
+            let name = type_name::<V::Value>();
+            return Err(serde::de::Error::custom(format_args!("no sample of {name}")));
+        };
+        let value = serde_json::from_str::<Value>(json);
+        value.and_then(|it| it.deserialize_any(visitor)).map_err(serde::de::Error::custom)
     }
 
     fn deserialize_bool<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -292,14 +378,21 @@ impl<'de> Deserializer<'de> for &mut Walk {
         visitor.visit_unit()
     }
 
+    fn deserialize_unit_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        visitor: V,
+    ) -> Result<V::Value, Error> {
+        visitor.visit_unit()
+    }
+
     fn deserialize_u8<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         visitor.visit_u8(self.number("u8"))
     }
 
     fn deserialize_string<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
         let usual = format!("t{}", self.number("text"));
-        let rule = self.rules.texts.iter().find(|(end, _)| self.path.ends_with(end));
-        visitor.visit_str(rule.map_or(usual.as_str(), |(_, text)| *text))
+        visitor.visit_str(self.rule().unwrap_or(usual.as_str()))
     }
 
     fn deserialize_bytes<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
@@ -361,10 +454,12 @@ impl<'de> Deserializer<'de> for &mut Walk {
 
     fn deserialize_enum<V: Visitor<'de>>(
         self,
-        _: &'static str,
+        name: &'static str,
         variants: &'static [&'static str],
         visitor: V,
     ) -> Result<V::Value, Error> {
+        // Only Windows reads the second variant of a file name.
+        let variants = if name == "OsString" { &variants[..1] } else { variants };
         let own = self.path.clone();
         let path = |variant: &str| format!("{own}{variant}.");
         if own.starts_with(&self.subject) {
@@ -481,4 +576,19 @@ fn only_a_field_at_the_very_end_and_a_last_variant_keep_old_lines_true() {
             "{case}"
         );
     }
+}
+
+#[test]
+fn only_a_field_with_a_default_keeps_golden_json_true() {
+    macro_rules! holds {
+        ($($field:ident: $kind:ty),*) => {{
+            #[derive(Serialize, serde::Deserialize)]
+            struct Item { $($field: $kind),* }
+            recode_json::<Vec<Item>>(br#"[{"x":1,"y":2}]"#).is_ok()
+        }};
+    }
+    assert!(holds!(y: u8, more: Option<u8>, x: u8));
+    assert!(!holds!(x: u8, y: u8, more: u8));
+    assert!(!holds!(x: u8, renamed: Option<u8>));
+    assert!(!holds!(x: u8, y: f64));
 }

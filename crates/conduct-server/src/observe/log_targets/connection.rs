@@ -26,7 +26,7 @@ const JSON: &str = "application/json";
 
 /// The target will never accept so many of the records. Sending them again would block all others.
 #[derive(Debug, serde::Serialize, serde::Deserialize)]
-pub(super) struct Rejected {
+pub(crate) struct Rejected {
     pub(super) records: u64,
     pub(super) reason: String,
 }

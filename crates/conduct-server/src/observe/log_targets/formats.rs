@@ -18,7 +18,7 @@ const FIELDS_MAX: usize = 32;
 
 /// A log line, a stack trace, or an event.
 #[derive(Debug, Serialize, Deserialize)]
-pub(super) struct Record {
+pub(crate) struct Record {
     pub(super) origin: Arc<Origin>,
     pub(super) at: Wall,
     #[serde(deserialize_with = "stream")]

@@ -4,7 +4,7 @@ mod connection;
 mod formats;
 mod forwarder;
 pub(crate) mod progress;
-mod relay;
+pub(crate) mod relay;
 pub(crate) mod routes;
 mod spans;
 

@@ -27,13 +27,13 @@ const BATCH_BYTES_MAX: u64 = 16 << 20;
 const BATCH_TIME_MAX: Duration = Duration::from_secs(60);
 
 #[derive(Serialize, Deserialize)]
-pub(super) enum Batch {
+pub(crate) enum Batch {
     Records(Vec<Record>),
     /// The JSON of OTLP.
     Spans(String),
 }
 
-type Outcome = Result<Option<Rejected>, String>;
+pub(crate) type Outcome = Result<Option<Rejected>, String>;
 
 /// On an agent: returns when the target has the batch.
 pub(super) async fn send(

@@ -5,18 +5,18 @@
 //! one below the cluster's destination, or one of which other nodes keep replicas. The replicated state
 //! names only the newest snapshot.
 
-mod bucket;
+pub(crate) mod bucket;
 mod changes;
-mod credentials;
+pub(crate) mod credentials;
 mod gateway;
-mod replicas;
+pub(crate) mod replicas;
 pub(crate) mod restic;
 pub(crate) mod routes;
 mod rules;
-mod schedule;
+pub(crate) mod schedule;
 pub(crate) mod status;
 pub(crate) mod store;
-mod take;
+pub(crate) mod take;
 
 use std::sync::Arc;
 

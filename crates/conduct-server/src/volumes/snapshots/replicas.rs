@@ -553,4 +553,24 @@ mod tests {
         assert_eq!(chosen(&[0], &[], true), [0]);
         assert_eq!(chosen(&[0], &[0], false), [0; 0], "the others do not answer");
     }
+
+    #[tokio::test]
+    async fn responses_have_their_golden_bytes() {
+        let (folder, volume) = (tempfile::tempdir().unwrap(), "a/b".parse().unwrap());
+        let repository = folder.path().join(volume_path(&volume)).join("0000000000000007");
+        std::fs::create_dir_all(&repository).unwrap();
+        std::fs::write(repository.join("config"), "text").unwrap();
+        let config = FileName(Kind::Config, None);
+        for (request, length, response) in [
+            (ReplicaRequest::Find, 10, r#"{"Ok":[7]}"#),
+            (ReplicaRequest::List(7, Kind::Config), 17, r#"{"Ok":[[null,4]]}"#),
+            (ReplicaRequest::Read(7, config, 1..3), 8, r#"{"Ok":4}ex"#),
+            (ReplicaRequest::Delete(7, config), 11, r#"{"Ok":null}"#),
+        ] {
+            let mut sent = Vec::<u8>::new();
+            let stream = tokio::io::join(tokio::io::empty(), &mut sent);
+            serve(folder.path(), &volume, request, stream).await.unwrap();
+            assert_eq!(sent, [&[0, 0, 0, 0, 0, 0, 0, length][..], response.as_bytes()].concat());
+        }
+    }
 }

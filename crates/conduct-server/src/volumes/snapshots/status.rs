@@ -2,7 +2,7 @@
 //! [`SnapshotStatus`], and how much the loss of its node would cost.
 
 use conduct_model::{BundleId, NodeKey, SnapshotPolicy, Span, VolumeEpoch, VolumeId, Wall};
-use conduct_node::{BundleView, Duty, InstanceState, Object, Status, View};
+use conduct_node::{BundleView, InstanceState, Object, Status, View};
 use serde::{Deserialize, Serialize};
 
 use crate::base::app::{host_of, name_of};
@@ -118,7 +118,7 @@ pub(crate) fn possible_loss(view: &View, volume: &VolumeId) -> Option<(String, b
     let Some(every) = policy.every else {
         return Some((format!("{loss}. Its scheduled snapshots are off"), false));
     };
-    let mut cores = view.members.iter().filter(|(_, it)| it.duty.is_none_or(Duty::is_core));
+    let mut cores = view.members.iter().filter(|(_, it)| it.counts_as_core());
     let is_alone = !cores.any(|(node, it)| *node != home && it.status != Status::Left);
     let problem = match status.failure {
         _ if status.lacks_restic => {
