@@ -1,6 +1,8 @@
 //! Tests of one node. The tests send the messages of its peers. Clusters are tested in the
 //! simulator.
 
+mod quorum;
+
 use std::collections::BTreeSet;
 
 use conduct_model::{Digest, Generation, NodeKey, Span, Time, Voters};
@@ -17,6 +19,9 @@ use crate::peers::LinkChange;
 use crate::random::Random;
 use crate::timing::Timing;
 use crate::voters::{Accepted, Ballot, BallotMessage, BallotStep, KnownVoters};
+
+/// When each node of these tests begins.
+const START: Time = Time::from_millis(10_000);
 
 struct Node {
     membership: Membership,
@@ -85,7 +90,7 @@ impl Node {
             random_seed: 1,
             update_bytes_max: 600,
         };
-        let now = Time::from_millis(10_000);
+        let now = START;
         let members = (0..count).map(|number| Member::from(&record(number)));
         let boot = Boot::Settled(members.collect());
         let membership = Membership::new(&settings, boot, now, &mut Vec::new());

@@ -388,6 +388,24 @@ mod tests {
     }
 
     #[test]
+    fn voters_are_valid_only_with_a_cluster_and_one_change_after_the_previous_ones() {
+        let keys = keys(3);
+        let after = |previous| known(voters(2, &keys), Some(voters(1, previous)));
+        assert!(after(&keys[..2]).is_valid(1));
+        assert!(!after(&keys[..1]).is_valid(1));
+        assert!(!KnownVoters { cluster: 0, ..after(&keys[..2]) }.is_valid(1));
+    }
+
+    #[test]
+    fn forced_voters_are_recognized_even_after_a_thousand_ballots_of_the_lost_ones() {
+        let forced = 1 + FORCED_EPOCHS;
+        for (own, is_forced) in [(1, true), (1_001, true), (1_002, false)] {
+            assert_eq!(is_forced_between(own, forced), is_forced, "{own}");
+        }
+        assert!(!is_forced_between(0, forced), "a new node has no voters to give up");
+    }
+
+    #[test]
     fn contact_is_the_latest_time_at_or_after_which_a_quorum_answered() {
         for count in 1..=6 {
             let keys = keys(count);
@@ -427,13 +445,16 @@ mod tests {
     }
 
     #[test]
-    fn earlier_round_trips_do_not_count_for_new_voters() {
+    fn earlier_round_trips_do_not_count_for_new_voters_or_a_new_generation() {
         let keys = keys(3);
         let mut table = VoterTable::default();
         table.adopt(known(voters(1, &keys), None));
         table.add_round_trip(&keys[1], Time::from_millis(5));
         assert_eq!(table.contact(&keys[0]), Some(Time::from_millis(5)));
         table.adopt(known(voters(2, &keys), None));
+        assert_eq!(table.contact(&keys[0]), None);
+        table.add_round_trip(&keys[1], Time::from_millis(6));
+        table.forget_round_trips();
         assert_eq!(table.contact(&keys[0]), None);
     }
 

@@ -22,6 +22,7 @@ use crate::{
 
 mod formats;
 mod instances;
+mod leases;
 mod versions;
 
 struct Driver {

@@ -52,6 +52,8 @@ use crate::volumes::snapshots::schedule::RecordSnapshots;
 use crate::volumes::snapshots::status::SnapshotStatus;
 use crate::volumes::snapshots::take::TakeSnapshot;
 
+pub(crate) mod views;
+
 const TIME: &str = "2017-06-29T18:41:05.657Z";
 const AUDIT_FILE: &str =
     "changes-1-0202020202020202020202020202020202020202020202020202020202020202-00000003.jsonl";

@@ -2,6 +2,7 @@
 //! by the simulator.
 
 mod explain;
+mod gate;
 mod ownership;
 mod placement;
 mod reconcile;

@@ -1,6 +1,6 @@
 //! Voters and candidates, with every message and write in the tester's hand.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, VecDeque};
 
 use conduct_model::{SystemName, Time, Voters};
 
@@ -514,4 +514,455 @@ fn a_voter_confirms_no_epoch_below_its_promise_or_below_the_assignment_that_it_k
     assert_eq!(confirms(&new), [true; 3]);
     new.handle_assignment(Time::ZERO, &shop(), written(epoch(2), 1));
     assert_eq!(confirms(&new), [false, true, true]);
+}
+
+/// Nodes of different versions run together. With different orders they would all claim at once.
+#[test]
+fn each_system_falls_to_the_same_voter_in_every_version() {
+    let mut voting = Voting::new(5);
+    let owners = ["shop", "blog", "mail", "wiki", "chat", "search"].map(|name| {
+        for node in voting.up() {
+            voting.act(node, |it, now| it.set_wanted(now, &system(name), (true, false)));
+        }
+        (0..5).find(|n| voting.owners.contains(&(key(*n), system(name))))
+    });
+    assert_eq!(owners, [3, 3, 1, 2, 4, 0].map(Some));
+}
+
+// In the order of their keys. Hashing lets `ME` try for the shop after `A` and `B`.
+const A: NodeKey = key_of(0x10);
+const ME: NodeKey = key_of(0x20);
+const B: NodeKey = key_of(0x30);
+const C: NodeKey = key_of(0x40);
+
+const fn key_of(byte: u8) -> NodeKey {
+    NodeKey::from_digest(Digest::from_bytes([byte; 32]))
+}
+
+fn epoch_of(number: u64, owner: NodeKey) -> Epoch {
+    Epoch { number, owner }
+}
+
+fn name_of(node: NodeKey) -> &'static str {
+    let others = [(A, "a"), (B, "b"), (C, "c")];
+    others.into_iter().find(|(other, _)| *other == node).map_or("me", |(_, name)| name)
+}
+
+/// Epoch 2 of `A` is `2a`.
+fn label(epoch: Epoch) -> String {
+    format!("{}{}", epoch.number, name_of(epoch.owner))
+}
+
+fn describe(message: &SchedulerMessage) -> Vec<String> {
+    let vote = |vote: &Vote| match &vote.answer {
+        Answer::Promised { latest: None } => format!("promise {}", label(vote.epoch)),
+        Answer::Promised { latest: Some(latest) } => {
+            format!("promise {} with decision {}", label(vote.epoch), latest.version.sequence)
+        }
+        Answer::Refused { highest, wait } => {
+            format!("refuse {} ({}, {} ms)", label(vote.epoch), label(*highest), wait.as_millis())
+        }
+    };
+    match message {
+        SchedulerMessage::Claims { claims, .. } => {
+            claims.iter().map(|it| format!("claim {}", label(it.epoch))).collect()
+        }
+        SchedulerMessage::Votes { votes, .. } => votes.iter().map(vote).collect(),
+        SchedulerMessage::Releases(epochs) => {
+            epochs.iter().map(|(_, it)| format!("release {}", label(*it))).collect()
+        }
+        SchedulerMessage::Released(epochs) => {
+            epochs.iter().map(|(_, it)| format!("acknowledge {}", label(*it))).collect()
+        }
+        other => panic!("no election sends {other:?}"),
+    }
+}
+
+fn to_both(message: &str) -> String {
+    format!("{message} to a, {message} to b")
+}
+
+/// One voter and one system. The tester plays the voters `A` and `B`, and each step returns the
+/// effects in words.
+struct Voter {
+    now: Time,
+    system: SystemName,
+    elections: Elections,
+    /// Writes that begin now never end.
+    is_disk_stuck: bool,
+}
+
+type Step = fn(&mut Voter) -> String;
+
+impl Voter {
+    fn suspended(me: NodeKey, system: SystemName, stored: StoredPromises) -> Voter {
+        let elections = Elections::new(Time::ZERO, me, stored);
+        let mut voter = Voter { now: Time::ZERO, system, elections, is_disk_stuck: false };
+        voter.set_voters(1, &[A, me, B], false);
+        voter
+    }
+
+    /// It has nothing to decide.
+    fn idle() -> Voter {
+        let mut voter = Voter::suspended(ME, shop(), StoredPromises::default());
+        voter.participate(Participation::Full);
+        voter
+    }
+
+    /// It decided under epoch 1, and claims epoch 2.
+    fn candidate_for(me: NodeKey, system: SystemName) -> Voter {
+        let mut voter = Voter::suspended(me, system, StoredPromises::default());
+        voter.hold(epoch_of(1, me), 1);
+        voter.want(true, false);
+        assert_eq!(voter.participate(Participation::Full), to_both("claim 2me"));
+        voter
+    }
+
+    fn candidate() -> Voter {
+        Voter::candidate_for(ME, shop())
+    }
+
+    /// It has won epoch 2.
+    fn owner() -> Voter {
+        let mut voter = Voter::candidate();
+        assert_eq!(voter.promised_by(A, None), "write 2me, win 2me");
+        voter.hold(epoch_of(2, ME), 1);
+        voter
+    }
+
+    fn act(
+        &mut self,
+        act: impl FnOnce(&mut Elections, Time, &SystemName) -> Vec<ElectionEffect>,
+    ) -> String {
+        let mut effects = VecDeque::from(act(&mut self.elections, self.now, &self.system));
+        let mut words: Vec<String> = Vec::new();
+        while let Some(effect) = effects.pop_front() {
+            match effect {
+                ElectionEffect::Send { to, message } => {
+                    let to = name_of(to);
+                    words.extend(describe(&message).iter().map(|it| format!("{it} to {to}")));
+                }
+                ElectionEffect::Persist(PromiseWrites { promises, forgotten, then }) => {
+                    words.extend(promises.into_iter().map(|(_, promise)| match promise {
+                        Some(it) if it.released => format!("write {} released", label(it.epoch)),
+                        Some(it) => format!("write {}", label(it.epoch)),
+                        None => "erase".to_owned(),
+                    }));
+                    words.extend(forgotten.map(|number| format!("write {number} forgotten")));
+                    if !self.is_disk_stuck {
+                        effects.extend(self.elections.stored(self.now, then));
+                    }
+                }
+                ElectionEffect::Won { epoch, .. } => words.push(format!("win {}", label(epoch))),
+                ElectionEffect::Lost { .. } => words.push("lose".to_owned()),
+            }
+        }
+        words.join(", ")
+    }
+
+    fn tick_at(&mut self, millis: u64) -> String {
+        self.now = Time::from_millis(millis);
+        self.act(|it, now, _| it.tick(now))
+    }
+
+    fn set_voters(&mut self, epoch: u64, keys: &[NodeKey], are_changing: bool) -> String {
+        let voters = Voters { epoch, keys: keys.iter().copied().collect() };
+        self.act(|it, now, _| it.set_voters(now, voters, are_changing))
+    }
+
+    fn participate(&mut self, participation: Participation) -> String {
+        self.act(|it, now, _| it.set_participation(now, participation))
+    }
+
+    fn want(&mut self, wanted: bool, barred: bool) -> String {
+        self.act(|it, now, system| it.set_wanted(now, system, (wanted, barred)))
+    }
+
+    fn hold(&mut self, epoch: Epoch, sequence: u64) -> String {
+        self.act(|it, now, system| it.handle_assignment(now, system, written(epoch, sequence)))
+    }
+
+    fn see(&mut self, epoch: Epoch) -> String {
+        self.act(|it, now, system| it.handle_epoch(now, system, epoch))
+    }
+
+    fn forget(&mut self) -> String {
+        self.act(|it, _, system| it.forget(system))
+    }
+
+    fn receive(&mut self, from: NodeKey, message: SchedulerMessage) -> String {
+        self.elections.message_received(self.now, from);
+        self.act(|it, now, _| it.receive(now, from, message))
+    }
+
+    fn receive_claim(&mut self, from: NodeKey, epoch: Epoch, known: Option<Version>) -> String {
+        let claims = vec![Claim { system: self.system.clone(), epoch, known }];
+        self.receive(from, SchedulerMessage::Claims { voters: 1, claims })
+    }
+
+    fn claimed_by(&mut self, from: NodeKey, number: u64) -> String {
+        self.receive_claim(from, epoch_of(number, from), None)
+    }
+
+    fn receive_vote(&mut self, from: NodeKey, epoch: Epoch, answer: Answer) -> String {
+        let votes = vec![Vote { system: self.system.clone(), epoch, answer }];
+        self.receive(from, SchedulerMessage::Votes { voters: 1, votes })
+    }
+
+    /// Answers the claim of [`Voter::candidate`].
+    fn promised_by(&mut self, from: NodeKey, latest: Option<Arc<Assignment>>) -> String {
+        self.receive_vote(from, epoch_of(2, ME), Answer::Promised { latest })
+    }
+
+    /// Answers the claim of [`Voter::candidate`].
+    fn refused_by(&mut self, from: NodeKey, highest: Epoch) -> String {
+        self.receive_vote(from, epoch_of(2, ME), Answer::Refused { highest, wait: Span::ZERO })
+    }
+
+    fn released_by(&mut self, from: NodeKey, number: u64) -> String {
+        let releases = vec![(self.system.clone(), epoch_of(number, from))];
+        self.receive(from, SchedulerMessage::Releases(releases))
+    }
+
+    fn acknowledged_by(&mut self, from: NodeKey, number: u64) -> String {
+        let released = vec![(self.system.clone(), epoch_of(number, ME))];
+        self.receive(from, SchedulerMessage::Released(released))
+    }
+}
+
+#[test]
+fn a_restarted_voter_waits_for_its_turn_unless_it_still_has_its_own_promise() {
+    let restart = |released| {
+        let promises = vec![(shop(), Promise { epoch: epoch_of(1, ME), released })];
+        let mut voter = Voter::suspended(ME, shop(), StoredPromises { promises, forgotten: 0 });
+        voter.want(true, false);
+        [voter.participate(Participation::Full), voter.tick_at(3_999), voter.tick_at(4_000)]
+    };
+    let claims = to_both("claim 2me");
+    assert_eq!(restart(true), ["", "", claims.as_str()]);
+    assert_eq!(restart(false)[0], claims);
+}
+
+#[test]
+fn a_candidate_asks_again_each_second_and_gives_up_after_five() {
+    let mut voter = Voter::candidate();
+    for millis in [1_000, 2_000, 3_000, 4_000] {
+        assert_eq!(voter.elections.next_due(), Some(Time::from_millis(millis)));
+        assert_eq!(voter.tick_at(millis), to_both("claim 2me"));
+    }
+    assert_eq!(voter.tick_at(5_000), to_both("release 2me"));
+}
+
+#[test]
+fn a_claim_outlasts_old_news_and_the_refusal_of_a_minority() {
+    let steps: [Step; 5] = [
+        |it| it.set_voters(1, &[A, ME, B], false),
+        |it| it.set_voters(0, &[A, ME, C], false),
+        |it| it.see(epoch_of(1, A)),
+        |it| it.see(epoch_of(2, ME)),
+        |it| it.refused_by(A, epoch_of(2, ME)),
+    ];
+    for (row, step) in steps.into_iter().enumerate() {
+        let mut voter = Voter::candidate();
+        assert_eq!(step(&mut voter), "", "row {row}");
+        assert_eq!(voter.promised_by(B, None), "write 2me, win 2me", "row {row}");
+    }
+}
+
+#[test]
+fn a_claim_ends_with_a_later_epoch_with_another_owner_or_when_no_quorum_is_left() {
+    let steps: [Step; 3] = [
+        |it| it.see(epoch_of(3, A)),
+        |it| it.refused_by(A, epoch_of(1, B)),
+        |it| [A, B].map(|from| it.refused_by(from, epoch_of(2, ME))).concat(),
+    ];
+    for (row, step) in steps.into_iter().enumerate() {
+        let mut voter = Voter::candidate();
+        assert_eq!(step(&mut voter), to_both("release 2me"), "row {row}");
+        assert_eq!(voter.promised_by(B, None), "", "row {row}");
+    }
+}
+
+#[test]
+fn pauses_between_claims_last_300_to_1000_ms_and_differ_by_node_system_and_claim() {
+    let mut pauses = BTreeSet::new();
+    // Even keys with the same bit everywhere must not make the pauses alike.
+    for (byte, name) in [(0x00, "shop"), (0x00, "blog"), (0xff, "shop"), (0xff, "blog")] {
+        let me = key_of(byte);
+        let mut voter = Voter::candidate_for(me, system(name));
+        for number in 2..6 {
+            let answer = Answer::Refused { highest: epoch_of(1, me), wait: Span::ZERO };
+            voter.receive_vote(A, epoch_of(number, me), answer);
+            let due = voter.elections.next_due().expect("it claims again");
+            pauses.insert(due.since(voter.now).as_millis());
+            assert_eq!(voter.tick_at(due.as_millis()), to_both(&format!("claim {}me", number + 1)));
+        }
+    }
+    assert_eq!(pauses.len(), 16);
+    assert!(pauses.iter().all(|millis| (300..1_000).contains(millis)), "{pauses:?}");
+}
+
+#[test]
+fn nobody_is_elected_while_the_voters_change() {
+    let mut voter = Voter::candidate();
+    assert_eq!(voter.set_voters(2, &[A, ME, B], true), to_both("release 2me"));
+    assert_eq!(voter.claimed_by(B, 3), "refuse 3b (1me, 3000 ms) to b");
+    assert_eq!(voter.set_voters(2, &[A, ME, B], false), to_both("claim 3me"));
+}
+
+#[test]
+fn a_promise_counts_with_an_assignment_up_to_the_claimed_epoch() {
+    let wins = "write 2me, win 2me";
+    for (number, owner, expected) in [(1, ME, wins), (2, ME, wins), (2, B, "")] {
+        let latest = written(epoch_of(number, owner), 2);
+        assert_eq!(Voter::candidate().promised_by(A, Some(latest)), expected);
+    }
+}
+
+#[test]
+fn a_candidate_that_has_promised_itself_yields_only_to_a_higher_claim() {
+    let mut voter = Voter::candidate();
+    voter.is_disk_stuck = true;
+    assert_eq!(voter.promised_by(A, None), "write 2me");
+    voter.is_disk_stuck = false;
+    assert_eq!(voter.claimed_by(A, 2), "refuse 2a (2me, 0 ms) to a");
+    let releases = to_both("release 2me");
+    let expected =
+        format!("write 2me released, write 3b, {releases}, promise 3b with decision 1 to b");
+    assert_eq!(voter.claimed_by(B, 3), expected);
+}
+
+#[test]
+fn a_node_that_cannot_use_a_system_ends_its_claim_and_yields_its_earlier_epoch_to_another() {
+    let steps: [Step; 3] = [
+        |it| it.want(false, false),
+        |it| it.want(true, true),
+        |it| it.participate(Participation::Suspended),
+    ];
+    for (row, step) in steps.into_iter().enumerate() {
+        let mut voter = Voter::candidate();
+        assert_eq!(step(&mut voter), to_both("release 2me"), "row {row}");
+        let expected =
+            format!("write 3b, {}, promise 3b with decision 1 to b", to_both("release 1me"));
+        assert_eq!(voter.claimed_by(B, 3), expected, "row {row}");
+    }
+}
+
+#[test]
+fn a_node_with_nothing_to_decide_releases_its_epoch_when_its_quarantine_ends() {
+    let mut voter = Voter::suspended(ME, shop(), StoredPromises::default());
+    assert_eq!(voter.hold(epoch_of(1, ME), 1), "");
+    assert_eq!(voter.participate(Participation::Full), to_both("release 1me"));
+}
+
+#[test]
+fn an_owner_stops_deciding_at_a_later_epoch_and_claims_above_it_if_nothing_comes_of_that() {
+    let mut voter = Voter::owner();
+    assert_eq!(voter.see(epoch_of(1, A)), "");
+    assert_eq!(voter.see(epoch_of(3, B)), "lose");
+    assert_eq!(voter.tick_at(3_000), to_both("claim 4me"));
+}
+
+#[test]
+fn an_owner_that_cannot_go_on_with_its_epoch_claims_the_next_at_once() {
+    let effects = Voter::owner().act(Elections::claim_again);
+    assert_eq!(effects, format!("lose, {}", to_both("claim 3me")));
+}
+
+#[test]
+fn a_release_is_repeated_every_two_seconds_until_each_voter_has_acknowledged_it() {
+    let mut voter = Voter::owner();
+    let expected = format!("lose, write 2me released, {}", to_both("release 2me"));
+    assert_eq!(voter.want(false, false), expected);
+    voter.acknowledged_by(A, 2);
+    voter.acknowledged_by(B, 1);
+    assert_eq!(voter.tick_at(1_999), "");
+    assert_eq!(voter.tick_at(2_000), "release 2me to b");
+    assert_eq!(voter.acknowledged_by(B, 2), "", "the promise stays on disk");
+    assert_eq!(voter.tick_at(10_000), "");
+    assert_eq!(voter.set_voters(2, &[A, ME, B, C], false), "release 2me to c");
+    assert_eq!(Voter::owner().set_voters(2, &[A, ME, B, C], false), "", "it released nothing");
+}
+
+#[test]
+fn an_owner_forgets_a_system_only_when_the_voters_have_acknowledged_its_release() {
+    let mut voter = Voter::owner();
+    assert_eq!(voter.forget(), "");
+    voter.want(false, false);
+    assert_eq!(voter.acknowledged_by(A, 2), "");
+    assert_eq!(voter.acknowledged_by(B, 2), "erase, write 2 forgotten");
+}
+
+#[test]
+fn the_highest_number_covers_forgotten_systems_the_floor_and_all_epochs() {
+    let stored = StoredPromises { promises: Vec::new(), forgotten: 5 };
+    let mut voter = Voter::suspended(ME, shop(), stored);
+    voter.hold(epoch_of(5, A), 1);
+    assert_eq!(voter.forget(), "", "this number is on disk already");
+    assert_eq!(voter.elections.highest_number(), 5);
+    voter.act(|it, now, _| it.set_floor(now, 7));
+    assert_eq!(voter.elections.highest_number(), 7);
+    voter.hold(epoch_of(9, A), 1);
+    assert_eq!(voter.elections.highest_number(), 9);
+    // Half of all numbers are left for later owners.
+    voter.act(|it, now, _| it.set_floor(now, u64::MAX));
+    assert_eq!(voter.elections.highest_number(), Epoch::NUMBER_MAX / 2);
+}
+
+#[test]
+fn a_voter_promises_a_number_to_one_node_and_refuses_others_for_six_seconds_from_the_first_claim() {
+    let mut voter = Voter::idle();
+    for millis in [10_000, 13_000] {
+        voter.tick_at(millis);
+        assert_eq!(voter.claimed_by(A, 2), "write 2a, promise 2a to a");
+    }
+    assert_eq!(voter.elections.next_due(), None, "a voter with nothing to decide sets no timer");
+    assert_eq!(voter.claimed_by(B, 2), "refuse 2b (2a, 0 ms) to b");
+    voter.tick_at(15_999);
+    voter.elections.message_received(voter.now, A);
+    assert_eq!(voter.claimed_by(B, 3), "refuse 3b (2a, 3000 ms) to b");
+    voter.tick_at(16_000);
+    assert_eq!(voter.claimed_by(B, 3), "write 3b, promise 3b to b");
+}
+
+#[test]
+fn only_a_voter_answers_claims_and_only_those_of_another_node_up_to_the_last_number() {
+    let mut voter = Voter::idle();
+    assert_eq!(voter.receive_claim(B, epoch_of(1, A), None), "");
+    assert_eq!(voter.claimed_by(ME, 1), "");
+    assert_eq!(voter.claimed_by(A, Epoch::NUMBER_MAX + 1), "");
+    assert_eq!(voter.elections.highest_epoch(&shop()), None);
+    let last = Epoch::NUMBER_MAX;
+    voter.hold(epoch_of(last - 1, A), 1);
+    let expected = format!("write {last}a, promise {last}a with decision 1 to a");
+    assert_eq!(voter.claimed_by(A, last), expected);
+    voter.set_voters(2, &[A, B, C], false);
+    assert_eq!(voter.claimed_by(A, last), "");
+}
+
+#[test]
+fn a_promise_brings_the_latest_sound_assignment_unless_the_candidate_has_it() {
+    let mut voter = Voter::idle();
+    let epoch = epoch_of(1, A);
+    for sequence in [3, 2, u64::MAX] {
+        voter.hold(epoch, sequence);
+    }
+    for (sequence, latest) in [(2, " with decision 3"), (3, ""), (4, "")] {
+        let effects = voter.receive_claim(A, epoch_of(2, A), Some(Version { epoch, sequence }));
+        assert_eq!(effects, format!("write 2a, promise 2a{latest} to a"));
+    }
+}
+
+#[test]
+fn a_voter_writes_the_release_of_its_promise_and_remembers_the_latest_sixteen_others() {
+    let mut voter = Voter::idle();
+    voter.claimed_by(A, 1);
+    assert_eq!(voter.released_by(A, 1), "write 1a released, acknowledge 1a to a");
+    voter.hold(epoch_of(2, A), 1);
+    for number in 2..18 {
+        assert_eq!(voter.released_by(A, number), format!("acknowledge {number}a to a"));
+        assert_eq!(voter.elections.owner(&shop()), None);
+    }
+    voter.released_by(A, 18);
+    assert_eq!(voter.elections.owner(&shop()), Some(A));
 }

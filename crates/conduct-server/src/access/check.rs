@@ -474,30 +474,88 @@ pub(crate) async fn protect_response(mut response: Response) -> Response {
 
 #[cfg(test)]
 mod tests {
+    use axum::Router;
+    use axum::middleware::from_fn_with_state;
+    use conduct_api::AuditQuery;
+    use conduct_model::{NodeKey, Wall};
+    use conduct_node::{Duty, MemberView};
+    use futures_util::TryStreamExt as _;
+    use tempfile::TempDir;
+    use tower::Service as _;
+
     use super::*;
+    use crate::access::sessions::SESSION_LIFE;
+    use crate::audit::files::AuditFiles;
+    use crate::base::caller::ANYONE;
+    use crate::base::node::NodeHandle;
+    use crate::base::state_dir::{Reserve, StateDir};
+    use crate::tests::views::view_with_token;
+
+    const TOKEN: &str = "anna.secret";
+
+    fn view_with(token: &str) -> View {
+        view_with_token(Digest::of(token.as_bytes()), Role::Deploy, Wall::from_millis(u64::MAX))
+    }
 
     fn access(names: &[&str], is_anonymous: bool) -> AccessRules {
-        let node = conduct_model::NodeKey::from_digest(Digest::of(b"node"));
-        let view = View {
-            projects: BTreeMap::new(),
-            project_owners: BTreeMap::new(),
-            volumes: BTreeMap::new(),
-            rollouts: BTreeMap::new(),
-            schedules: BTreeMap::new(),
-            node,
-            uid: node.uid(conduct_model::Generation::default()),
-            quarantine: None,
-            members: BTreeMap::new(),
-            removed: BTreeMap::new(),
-            voters: Vec::new(),
-            voters_epoch: 0,
-            bundles: BTreeMap::new(),
-            declared: conduct_node::Declared::default(),
-            objects: conduct_node::Objects::default(),
-            routing_version: 0,
-        };
-        let (_, views) = watch::channel(Arc::new(view));
+        let (_, views) = watch::channel(Arc::new(view_with(TOKEN)));
         AccessRules::new(names.iter().map(|&name| name.to_owned()).collect(), is_anonymous, views)
+    }
+
+    fn header_map(headers: &[(&'static str, &str)]) -> HeaderMap {
+        let mut map = HeaderMap::new();
+        for (name, value) in headers {
+            map.append(*name, value.parse().unwrap());
+        }
+        map
+    }
+
+    fn from_other_machine() -> Connection {
+        let (source, destination) = (([10, 0, 0, 9], 50000).into(), ([10, 0, 0, 1], 9005).into());
+        Connection { ends: Ends { source, destination }, transport: Transport::Tls }
+    }
+
+    /// The control API of the node 10.0.0.1, without its routes.
+    struct Api {
+        access: Arc<AccessRules>,
+        audit: Audit,
+        views: watch::Sender<Arc<View>>,
+        _folder: TempDir,
+    }
+
+    impl Api {
+        fn new(view: View) -> Api {
+            let folder = tempfile::tempdir().unwrap();
+            let reserve = Reserve::new(&StateDir::lock(folder.path()).unwrap());
+            let files = AuditFiles::open(folder.path().join("audit"), view.node, reserve).unwrap();
+            let (node, ends) = NodeHandle::new(Arc::new(view));
+            let mut access = AccessRules::new(vec!["nodes.example".into()], false, node.views());
+            access.sessions = Some(Arc::default());
+            let audit = Audit::new(files, node, [10, 0, 0, 1].into(), Duty::Both);
+            Api { access: Arc::new(access), audit, views: ends.views, _folder: folder }
+        }
+
+        /// Calls a route that needs this role, and whose handler gives this answer.
+        async fn call(
+            &self,
+            line: &str,
+            headers: &[(&'static str, &str)],
+            needed: Option<Role>,
+            answer: impl IntoResponse + Clone + Send + Sync + 'static,
+        ) -> Response {
+            let mut router: Router = Router::new()
+                .fallback(move || std::future::ready(answer))
+                .layer(from_fn_with_state((Arc::clone(&self.access), needed), admit))
+                .layer(from_fn_with_state(Arc::clone(&self.access), allow_consoles))
+                .layer(Extension(self.audit.clone()))
+                .layer(Extension(from_other_machine()));
+            let (method, path) = line.split_once(' ').unwrap();
+            let mut request = Request::new(Body::empty());
+            *request.method_mut() = method.parse().unwrap();
+            *request.uri_mut() = path.parse().unwrap();
+            *request.headers_mut() = header_map(headers);
+            router.call(request).await.unwrap()
+        }
     }
 
     /// The code of the refusal; nothing for a caller that may call.
@@ -507,13 +565,9 @@ mod tests {
         headers: &[(&'static str, &str)],
     ) -> &'static str {
         let ends = Ends { source: source.parse().unwrap(), destination: local.parse().unwrap() };
-        let mut map = HeaderMap::new();
-        for (name, value) in headers {
-            map.append(*name, value.parse().unwrap());
-        }
         let uri = "/v2/bundles".parse().unwrap();
         let connection = Connection { ends, transport };
-        let checked = access.check(connection, &uri, &map, Some(Role::View)).await;
+        let checked = access.check(connection, &uri, &header_map(headers), Some(Role::View)).await;
         checked.map_or_else(|refused| refused.code, |_| "")
     }
 
@@ -529,9 +583,14 @@ mod tests {
     async fn a_node_accepts_its_address_and_its_configured_names() {
         let access = access(&["node1.example"], true);
         let called = async |local, host| check(&access, local, &[("host", host)]).await;
-        for host in
-            ["127.0.10.1", "127.0.10.1:9005", "localhost:9005", "[::1]:9005", "Node1.Example"]
-        {
+        for host in [
+            "127.0.10.1",
+            "127.0.10.1:9005",
+            "localhost:9005",
+            "[::1]",
+            "[::1]:9005",
+            "Node1.Example",
+        ] {
             assert_eq!(called("127.0.10.1:9005", host).await, "", "{host}");
         }
         for host in
@@ -577,6 +636,49 @@ mod tests {
         assert_eq!(from("sec-fetch-site", "none").await, "");
     }
 
+    #[test]
+    fn web_pages_of_others_may_link_only_to_the_console() {
+        for (has_console, path, mode, is_allowed) in [
+            (true, "/", "navigate", true),
+            (true, "/", "cors", false),
+            (true, "/v2/bundles", "navigate", false),
+            (false, "/", "navigate", false),
+        ] {
+            let mut access = access(&[], false);
+            access.sessions = has_console.then(Arc::default);
+            let headers = header_map(&[("sec-fetch-site", "cross-site"), ("sec-fetch-mode", mode)]);
+            let (ends, uri) = (from_other_machine().ends, Uri::from_static(path));
+            let checked = access.check_page(ends, &uri, &headers);
+            assert_eq!(checked.is_ok(), is_allowed, "{has_console} {path} {mode}");
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn the_console_of_a_core_node_may_call_and_that_of_an_agent_may_not() {
+        let mut view = view_with(TOKEN);
+        for (host, duty) in [(2, Duty::Core), (3, Duty::Agent)] {
+            let (address, duty) = (Some(([10, 0, 0, host], 9004).into()), Some(duty));
+            let member = MemberView { address, duty, ..view.members[&view.node].clone() };
+            view.members.insert(NodeKey::from_digest(Digest::of(&[host])), member);
+        }
+        let api = Api::new(view);
+        for (line, origin, status) in [
+            ("OPTIONS /", "https://10.0.0.2:9005", 204),
+            ("GET /", "https://10.0.0.2:9005", 200),
+            ("GET /", "https://nodes.example:9005", 200),
+            ("GET /", "https://10.0.0.2:3000", 403),
+            ("GET /", "https://10.0.0.3:9005", 403),
+            ("GET /", "https://10.0.0.4:9005", 403),
+        ] {
+            let headers = [("origin", origin), ("sec-fetch-site", "cross-site")];
+            let response = api.call(line, &headers, ANYONE, "data").await;
+            assert_eq!(response.status().as_u16(), status, "{line} {origin}");
+            let allowed = response.headers().get(header::ACCESS_CONTROL_ALLOW_ORIGIN);
+            assert_eq!(allowed.is_some_and(|it| it == origin), status != 403, "{line} {origin}");
+        }
+        api.audit.close().await;
+    }
+
     #[tokio::test]
     async fn other_machines_need_https_and_everybody_needs_a_token() {
         let access = access(&[], false);
@@ -617,6 +719,125 @@ mod tests {
         }
         assert_eq!(wait(one), None);
         assert_eq!(wait(other), Some(FAILURE_INTERVAL));
+    }
+
+    #[test]
+    fn only_so_many_addresses_are_slowed_down_and_each_makes_room_when_it_is_answered() {
+        let (failures, now) = (Failures::default(), Instant::now());
+        for number in 0..FAILING_ADDRESSES_MAX as u32 {
+            failures.reserve_answer(number.to_be_bytes().into(), now).unwrap();
+        }
+        let is_slowed_down = |now| {
+            let due = || failures.reserve_answer([10, 0, 0, 1].into(), now).unwrap();
+            let first = due();
+            first < due()
+        };
+        assert!(!is_slowed_down(now));
+        assert!(is_slowed_down(now + FAILURE_INTERVAL));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_new_token_has_300_ms_to_arrive_and_a_wrong_one_is_refused_after_400_ms() {
+        for (headers, expected) in [
+            (&[("authorization", "Bearer anna.new")][..], ("", 350)),
+            (&[("authorization", "Bearer anna.wrong")][..], ("token", 400)),
+            (&[][..], ("token", 0)),
+        ] {
+            let (new_views, views) = watch::channel(Arc::new(view_with(TOKEN)));
+            let (access, begun) = (AccessRules::new(Vec::new(), false, views), Instant::now());
+            let answer = async {
+                let code = check(&access, "127.0.0.1:9005", headers).await;
+                (code, begun.elapsed().as_millis())
+            };
+            let gossip = async {
+                sleep_until(begun + Duration::from_millis(300)).await;
+                new_views.send_replace(Arc::new(view_with("anna.new")));
+            };
+            let (answer, ()) = tokio::join!(answer, gossip);
+            assert_eq!(answer, expected, "{headers:?}");
+        }
+    }
+
+    #[tokio::test]
+    async fn an_event_stream_ends_with_its_session_or_token_and_a_download_does_not() {
+        let api = Api::new(view_with(TOKEN));
+        let open = async |token: &str, kind: &'static str| {
+            let login = format!("Bearer {token}");
+            let headers = [("authorization", login.as_str())];
+            let answer = ([(header::CONTENT_TYPE, kind)], "data");
+            api.call("GET /", &headers, Some(Role::View), answer).await.into_body()
+        };
+        let read = async |body: Body| axum::body::to_bytes(body, 1024).await.unwrap();
+        let sessions = api.access.sessions.as_ref().unwrap();
+        let session = sessions.delegate("anna", Digest::of(TOKEN.as_bytes()), SESSION_LIFE);
+        assert_eq!(read(open(&session.token, "text/event-stream").await).await, "data");
+        assert_eq!(read(open(TOKEN, "text/event-stream").await).await, "data");
+
+        let stream = open(&session.token, "text/event-stream").await;
+        drop(session);
+        assert_eq!(read(stream).await, "");
+
+        let stream = open(TOKEN, "text/event-stream").await;
+        let download = open(TOKEN, "application/zip").await;
+        api.views.send_replace(Arc::new(view_with("anna.new")));
+        assert_eq!(read(stream).await, "");
+        assert_eq!(read(download).await, "data");
+    }
+
+    #[test]
+    fn a_caller_without_the_role_is_sent_only_to_administrators_with_a_valid_token() {
+        for (role, expiry_millis, helper) in [
+            (Role::Admin, u64::MAX, "anna"),
+            (Role::Admin, 0, "an administrator of a node"),
+            (Role::Deploy, u64::MAX, "an administrator of a node"),
+        ] {
+            let view = view_with_token(Digest::of(b"anna"), role, Wall::from_millis(expiry_millis));
+            let access = AccessRules::new(Vec::new(), false, watch::channel(Arc::new(view)).1);
+            let text = access.missing_role(&Person::anyone(Role::View), Role::Logs).text;
+            assert!(text.contains(&format!("\n{helper} can create")), "{text}");
+        }
+    }
+
+    // The paused clock keeps `close` waiting for a slow disk.
+    #[tokio::test(start_paused = true)]
+    async fn a_failed_change_or_web_socket_is_recorded_and_a_failed_read_is_not() {
+        let (api, login) = (Api::new(view_with(TOKEN)), format!("Bearer {TOKEN}"));
+        for (line, name, needed) in [
+            ("GET /read", "accept", Some(Role::View)),
+            ("GET /socket", "sec-websocket-key", Some(Role::View)),
+            ("PUT /change", "accept", Some(Role::View)),
+            ("PUT /start-signal", "accept", ANYONE),
+        ] {
+            let headers = [("authorization", login.as_str()), (name, "any")];
+            api.call(line, &headers, needed, ApiError::not_found("nothing")).await;
+        }
+        api.audit.close().await;
+        let batches = api.audit.read(AuditQuery::default()).await.unwrap().batches;
+        let entries = batches.try_concat().await.unwrap();
+        let mut found = Vec::from_iter(entries.iter().map(|it| (&*it.by, &*it.request)));
+        found.sort_unstable();
+        assert_eq!(found, [("anna", "GET /socket"), ("anna", "PUT /change")]);
+    }
+
+    #[test]
+    fn a_refusal_is_recorded_once_and_without_texts_that_can_quote_the_request() {
+        let denied = ApiError::new(StatusCode::FORBIDDEN, "role", "reason\nadvice");
+        let recorded = ApiError { is_recorded: true, ..denied.clone() };
+        let quoting = ApiError::conflict("password");
+        // What is recorded for a read, and for a change.
+        for (response, expected) in [
+            (denied.into_response(), ["role: reason"; 2]),
+            (recorded.into_response(), [""; 2]),
+            (quoting.into_response(), ["", "conflict: 409 Conflict (conflict)"]),
+            (StatusCode::BAD_REQUEST.into_response(), ["", "malformed: 400 Bad Request"]),
+            (StatusCode::OK.into_response(), [""; 2]),
+        ] {
+            let found = [false, true].map(|is_change| {
+                let refusal = refusal(&response, is_change);
+                refusal.map(|(code, reason)| format!("{code}: {reason}")).unwrap_or_default()
+            });
+            assert_eq!(found, expected);
+        }
     }
 
     #[test]

@@ -236,37 +236,19 @@ pub(crate) fn user_name(user: u32) -> String {
 
 #[cfg(test)]
 mod tests {
-    use conduct_model::{NodeKey, Now, Wall};
-    use conduct_node::{ClientHandle, Command, Config, Effect, Input, Node, Request, Restored};
+    use std::collections::BTreeMap;
+    use std::sync::Arc;
+
+    use conduct_model::{System, Wall};
+    use conduct_node::{BundleView, Descriptor};
 
     use super::*;
+    use crate::tests::views::view_with_token;
 
     fn caller(person: Person) -> Caller {
         let (address, request) = (([127, 0, 0, 1], 9005).into(), RequestId::from_u128(1));
         let connection = Ends { source: address, destination: address };
         Caller { connection, request, person, author: Author::local(0, "GET /", request) }
-    }
-
-    /// The view of a cluster of one node in which `anna` has a token.
-    fn view_with_token(digest: Digest, expires_at: Wall) -> View {
-        let (role, scopes, created_by) = (Role::Deploy, Vec::new(), String::new());
-        let token =
-            AccessToken { digest, role, scopes, created_at: wall(), created_by, expires_at };
-        let (id, command) = (RequestId::from_u128(1), Command::set("anna", &token));
-        let request = Request { client: ClientHandle(1), id, command };
-        let config = Config::local(NodeKey::from_digest(digest), ([127, 0, 0, 1], 9004).into());
-        let mut now = Now { wall: wall(), ..Now::default() };
-        let mut node = Node::new(now, config, 7, Restored::default());
-        let (mut inputs, mut effects) = (vec![Input::Request(request), Input::Start], Vec::new());
-        while let Some(input) = inputs.pop() {
-            now.time += conduct_model::Span::millis(1);
-            node.step(now, input, &mut effects);
-            inputs.extend(effects.drain(..).filter_map(|effect| match effect {
-                Effect::Persist { n, .. } => Some(Input::Stored(n)),
-                _ => None,
-            }));
-        }
-        node.view()
     }
 
     #[test]
@@ -275,7 +257,7 @@ mod tests {
         for (digest, expiry_millis, is_valid) in
             [(right, u64::MAX, true), (wrong, u64::MAX, false), (right, 0, false)]
         {
-            let view = view_with_token(right, Wall::from_millis(expiry_millis));
+            let view = view_with_token(right, Role::Deploy, Wall::from_millis(expiry_millis));
             let anna = caller(Person { token: Some(digest), ..Person::administrator("anna") });
             assert_eq!(anna.check_token(&view).is_ok(), is_valid);
         }
@@ -296,6 +278,56 @@ mod tests {
             let checks =
                 [it.check_bundle("shop-web"), it.check_system("shop"), it.check_sees_all()];
             assert_eq!(checks.map(|it| it.is_ok()), expected, "{:?}", it.person.scopes);
+        }
+    }
+
+    #[test]
+    fn a_loaded_bundle_is_seen_only_if_its_name_and_its_project_are_in_the_scope() {
+        let anna = caller(Person { scopes: vec!["shop-*".into()], ..Person::anyone(Role::View) });
+        for (name, project, is_seen) in
+            [("shop-web", "shop", true), ("shop-web", "billing", false), ("billing", "shop", false)]
+        {
+            let system = System { name: project.parse().unwrap(), version: "1".parse().unwrap() };
+            let bundle = BundleView {
+                descriptor: Some(Arc::new(Descriptor::plain(name, system))),
+                feature_level: 0,
+                loads: Vec::new(),
+                installations: Vec::new(),
+                assigned: Vec::new(),
+                instances: BTreeMap::new(),
+                desired: None,
+                autoscaled: None,
+                restarts: 0,
+                error: None,
+                is_crash_loop: false,
+                completed: 0,
+                last_failure: None,
+            };
+            assert_eq!(anna.sees_bundle(&bundle), is_seen, "{name} of {project}");
+        }
+    }
+
+    #[test]
+    fn a_pattern_has_1_to_64_characters_and_is_no_grant() {
+        assert!(is_pattern("Shop_2.a-*") && is_pattern(&"a".repeat(64)));
+        for text in ["", "port:8080", "shop web", &"a".repeat(65)] {
+            assert!(!is_pattern(text), "{text}");
+        }
+    }
+
+    #[test]
+    fn only_the_socket_tells_who_calls_without_a_token() {
+        let address = ([10, 0, 0, 2], 50000).into();
+        let ends = Ends { source: address, destination: address };
+        for (transport, expected) in [
+            (Transport::Socket { user: 0 }, (true, "root", "local")),
+            (Transport::Socket { user: 1000 }, (true, "user 1000", "local")),
+            (Transport::Tls, (false, "anyone", "10.0.0.2")),
+            (Transport::Plain, (false, "anyone", "10.0.0.2")),
+        ] {
+            let connection = Connection { ends, transport };
+            let Author { by, from, .. } = connection.author("GET /", RequestId::from_u128(1));
+            assert_eq!((connection.is_socket(), by.as_str(), from.as_str()), expected);
         }
     }
 }
