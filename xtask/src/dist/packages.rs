@@ -16,9 +16,6 @@ const DESCRIPTION: &str =
 const LICENSE: &str = env!("CARGO_PKG_LICENSE");
 const UNIT: &str = "usr/lib/systemd/system/conductd.service";
 
-/// Programs that are larger together come from a debug build. They are packed for speed.
-const RELEASE_BYTES_MAX: u64 = 64_000_000;
-
 /// The public authorities only. The bundle in `/etc` also has those that an administrator added.
 const AUTHORITIES: &str = "/usr/share/ca-certificates/mozilla";
 
@@ -39,6 +36,11 @@ pub(super) struct Tree {
     platform: Platform,
     folder: PathBuf,
     is_debug: bool,
+}
+
+/// The programs of a release have none. Others are for tests, and are packed for speed.
+fn has_symbols(program: &Path) -> Result<bool, String> {
+    Ok(output(Command::new("readelf").arg("--sections").arg(program))?.contains(".symtab"))
 }
 
 impl Packer<'_> {
@@ -71,9 +73,7 @@ impl Packer<'_> {
 
     pub(super) fn tree(&self, platform: Platform, programs: &Path) -> Result<Tree, String> {
         let folder = self.scratch.join(platform.name()).join(format!("conduct-{}", self.version));
-        let names = platform.programs().map(|program| platform.file(program));
-        let bytes: Result<u64, String> = names.map(|it| files::size(&programs.join(it))).sum();
-        let is_debug = bytes? > RELEASE_BYTES_MAX && Ok(platform) == Platform::host();
+        let is_debug = Ok(platform) == Platform::host() && has_symbols(&programs.join("conductd"))?;
         files::create_folder(&folder.join("bin"))?;
         for program in platform.programs() {
             let file = platform.file(program);
