@@ -2,12 +2,12 @@
 
 use std::collections::BTreeSet;
 
-use conduct_terminal::{Exit, Failure, OrFail as _};
+use conduct_terminal::{Exit, Failure};
 
 use crate::faults::has_voters;
 use crate::network::Networks;
-use crate::place::{Folder, LockedSandbox, replace};
-use crate::record::{CLUSTER_PORT, Node, Record};
+use crate::place::LockedSandbox;
+use crate::record::{Node, Record};
 use crate::session::{Ended, Session};
 use crate::status::sandbox_document;
 
@@ -105,20 +105,13 @@ fn apply(sandbox: &mut LockedSandbox) -> Result<(), Failure> {
     if record.has_networks {
         return Networks { record, lock }.join_sides(&sides);
     }
-    record.nodes.iter().try_for_each(|node| write_cut(folder, record, node))
-}
-
-fn write_cut(folder: &Folder, record: &Record, node: &Node) -> Result<(), Failure> {
-    let peers = record.nodes.iter().filter(|peer| node.cut_from.contains(&peer.number));
-    let lines: String = peers.map(|peer| peer.at(CLUSTER_PORT) + "\n").collect();
-    let path = folder.cut(node.number);
-    replace(&path, lines.as_bytes())
-        .or_fail(Exit::Failed, format_args!("could not write {}", path.display()))
+    folder.write_cuts(record)
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::place::Folder;
     use crate::record::tests::{node, running};
 
     #[test]
@@ -141,8 +134,12 @@ mod tests {
         let folder = Folder::new(home.path());
         let mut record = running((1..=3).map(|number| node(number, None)).collect());
         split(&mut record, &[3].into());
-        write_cut(&folder, &record, &record.nodes[2]).expect("written");
+        folder.write_cuts(&record).expect("written");
         let text = std::fs::read_to_string(folder.cut(3)).expect("written");
         assert_eq!(text, "127.0.10.1:9004\n127.0.10.2:9004\n");
+        record.nodes[1].is_off = true;
+        folder.write_cuts(&record).expect("written");
+        let text = std::fs::read_to_string(folder.cut(1)).expect("written");
+        assert_eq!(text, "127.0.10.2:9004\n127.0.10.3:9004\n");
     }
 }

@@ -303,7 +303,7 @@ pub(crate) async fn stop_all(
     record.owner = None;
     for node in &mut record.nodes {
         node.process = None;
-        node.was_killed = false;
+        (node.was_killed, node.is_off) = (false, false);
         node.cut_from.clear();
     }
     folder.write(record)

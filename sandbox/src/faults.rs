@@ -72,7 +72,9 @@ pub(crate) async fn kill(args: &KillArgs, session: &mut Session<'_>) -> Result<E
     for at in killed {
         // Written first, so that it is never taken for a crash.
         sandbox.record.nodes[at].was_killed = true;
+        sandbox.record.nodes[at].is_off = args.with_instances;
         sandbox.folder.write(&sandbox.record)?;
+        sandbox.folder.write_cuts(&sandbox.record)?;
         let node = &sandbox.record.nodes[at];
         send(node, Signal::SIGKILL, State::Gone).await?;
         if args.with_instances {
@@ -93,8 +95,11 @@ pub(crate) async fn revive(args: &ReviveArgs, session: &mut Session<'_>) -> Resu
         if node.process_state() != State::Gone {
             return Err(Failure::new(Exit::Refused, format_args!("{node} is {}", node.state())));
         }
+        let mark = plan::mark(&sandbox.folder, node.number);
+        sandbox.record.nodes[*at].is_off = false;
+        sandbox.folder.write_cuts(&sandbox.record)?;
         // An interrupted command may have started it without writing it down.
-        let process = match started_with(&plan::mark(&sandbox.folder, node.number)).pop() {
+        let process = match started_with(&mark).pop() {
             Some(process) => process,
             None => daemon::start(&program, &sandbox.folder, &sandbox.record, *at)?,
         };

@@ -17,7 +17,7 @@ use nix::fcntl::{Flock, FlockArg};
 use serde::Serialize;
 
 use crate::process::Process;
-use crate::record::{DEFAULT_NAME, Phase, Record, command_for};
+use crate::record::{CLUSTER_PORT, DEFAULT_NAME, Phase, Record, command_for};
 
 /// The folder holds keys, and bundles of others.
 const FOLDER_MODE: u32 = 0o700;
@@ -112,7 +112,7 @@ fn json(value: &impl Serialize) -> Vec<u8> {
 }
 
 /// Replaces a file at once, so that readers find the old one or the new one.
-pub(crate) fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
+fn replace(path: &Path, bytes: &[u8]) -> io::Result<()> {
     let name = path.file_name().unwrap_or_default().to_string_lossy();
     let part = path.with_file_name(format!("{name}.{}.part", std::process::id()));
     fs::write(&part, bytes)?;
@@ -248,6 +248,18 @@ impl Folder {
     /// The file that lists the peers which a daemon cannot reach.
     pub(crate) fn cut(&self, node: usize) -> PathBuf {
         self.0.join(format!("node-{node}.cut"))
+    }
+
+    /// Tells each daemon whom it cannot reach. With networks, bridges make the cuts.
+    pub(crate) fn write_cuts(&self, record: &Record) -> Result<(), Failure> {
+        record.nodes.iter().try_for_each(|node| {
+            let is_cut = |peer| !record.has_networks && node.cut_from.contains(peer);
+            let peers = record.nodes.iter().filter(|peer| peer.is_off || is_cut(&peer.number));
+            let lines: String = peers.map(|peer| peer.at(CLUSTER_PORT) + "\n").collect();
+            let path = self.cut(node.number);
+            replace(&path, lines.as_bytes())
+                .or_fail(Exit::Failed, format_args!("could not write {}", path.display()))
+        })
     }
 
     /// Instances have their home in the sandbox, so that every run begins empty.

@@ -215,6 +215,7 @@ impl NodeOptions {
                 environment: self.environment(folder, duty),
                 process: None,
                 was_killed: false,
+                is_off: false,
                 cut_from: BTreeSet::new(),
             };
             node.words = self.words(folder, &node, addresses[0]);

@@ -79,13 +79,13 @@ pub(crate) fn started_with(word: &str) -> Vec<Process> {
     pids.filter(has_word).filter_map(Process::of).collect()
 }
 
-/// State and start. A zombie has ended.
+/// State and start. A zombie has ended once its other threads have: they keep its ports open.
 fn stat(pid: u32) -> Option<(State, u64)> {
     let text = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
     // The name of the program comes before the last bracket, and may hold anything.
     let fields: Vec<&str> = text.rsplit_once(')')?.1.split_whitespace().collect();
     let state = match *fields.first()? {
-        "Z" | "X" => return None,
+        "Z" | "X" if matches!(*fields.get(17)?, "0" | "1") => return None,
         "T" | "t" => State::Stopped,
         _ => State::Running,
     };

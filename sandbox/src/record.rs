@@ -57,6 +57,8 @@ pub(crate) struct Node {
     pub process: Option<Process>,
     /// By `sandbox kill`.
     pub was_killed: bool,
+    /// By `sandbox kill --with-instances`. Not even its kernel answers the other nodes.
+    pub is_off: bool,
     /// The numbers of the nodes that it cannot reach.
     pub cut_from: BTreeSet<usize>,
 }
@@ -230,6 +232,7 @@ pub(crate) mod tests {
             environment: BTreeMap::new(),
             process,
             was_killed: false,
+            is_off: false,
             cut_from: BTreeSet::new(),
         }
     }

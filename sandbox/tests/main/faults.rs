@@ -37,6 +37,8 @@ fn a_killed_node_is_revived_with_what_it_had() {
     assert_eq!(world.sandbox("kill 2").code, 5);
     assert_eq!(world.sandbox("kill 9").code, 3);
     world.must("revive");
+    world.must("kill 2 --with-instances");
+    world.must("revive");
     assert_eq!(node(&world, 2), (true, Some(3)));
     assert_eq!(world.must("ps -q").stdout.lines().count(), 3);
 }
