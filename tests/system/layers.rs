@@ -170,6 +170,21 @@ fn a_layer_is_pulled_once_stored_once_repaired_and_removed_with_its_last_release
         holds(fs::read(&blob).is_ok_and(|it| !it.starts_with(b"damage")), &blob)
     });
 
+    // The daemon runs, so only a start can notice this.
+    run(&mut cluster[0].conduct(&["--project", "shop", "stop"])).ok();
+    fs::remove_file(&blob).unwrap();
+    for unpacked in fs::read_dir(cluster[1].folder().join("images")).unwrap() {
+        let path = unpacked.unwrap().path();
+        if path.extension().is_some_and(|it| it == "json") {
+            fs::remove_file(path).unwrap();
+        }
+    }
+    // The first start on that node fails.
+    eventually("the project starts, and the deleted layer is back", || {
+        let started = run(&mut cluster[0].conduct(&["--project", "shop", "start"]));
+        holds(started.code == 0 && blob.exists(), started)
+    });
+
     run(&mut cluster[0].conduct(&["down", "--project", "shop"])).ok();
     if conduct_tests::runs_long_tests() {
         for node in cluster.nodes() {

@@ -225,9 +225,9 @@ impl UnpackedLayers {
         }
         if let Err(error) = unpacked {
             remove_tree(scratch)?;
-            if let ImageError::Digest { expected, .. } = &error {
-                // The node moves a damaged archive away, and fetches it again.
-                (self.config.archive)(*expected);
+            if matches!(error, ImageError::Digest { .. } | ImageError::Missing(_)) {
+                // The node fetches an archive again that it finds damaged or missing.
+                wanted.archives.iter().for_each(|it| _ = (self.config.archive)(*it));
             }
             return Err(error.into());
         }
