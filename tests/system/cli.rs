@@ -168,15 +168,18 @@ fn test_cluster_beside(cluster: &Cluster, id: &str) {
     assert_eq!(names(&report), fields);
     assert_nothing_is_left(1);
 
-    let running = test().stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    eventually("the test has made its project", || {
-        let projects = node.json("/v2/projects")?;
-        holds(projects != json!([]), projects)
-    });
-    kill(running.id(), "INT");
-    let interrupted = running.wait_with_output().unwrap();
-    assert_eq!(interrupted.status.code(), Some(130), "{interrupted:?}");
-    assert_nothing_is_left(1);
+    for (signal, code) in [("INT", 130), ("HUP", 129)] {
+        let running = test().stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
+        eventually("the test has made its project", || {
+            let projects = node.json("/v2/projects")?;
+            holds(projects != json!([]), projects)
+        });
+        kill(running.id(), signal);
+        let interrupted = running.wait_with_output().unwrap();
+        assert_eq!(interrupted.status.code(), Some(code), "{interrupted:?}");
+        assert_nothing_is_left(1);
+    }
+    run(test().args(["--image", "./app.tar"])).failed(2, "expected the name of an image");
 
     // An instance of the test needs 16 MiB, and one node keeps at most 8 MiB.
     let free = eventually("the instances of the test have given their memory back", || {

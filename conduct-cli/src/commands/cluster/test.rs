@@ -60,11 +60,16 @@ components.main {
 #[command(after_help = "Example: conduct cluster test --image busybox")]
 pub(crate) struct Args {
     /// Test containers of this image, which needs sh, sleep and test [default: processes]
-    #[arg(long, value_name = "IMAGE")]
+    #[arg(long, value_name = "IMAGE", value_parser = image_name)]
     image: Option<String>,
     /// Seconds that each step may take
     #[arg(long, value_name = "SECONDS", default_value_t = 120)]
     wait_timeout: u32,
+}
+
+fn image_name(text: &str) -> Result<String, &'static str> {
+    let parsed = text.parse::<conduct_model::ImageName>();
+    parsed.map(|_| text.to_owned()).or(Err("expected the name of an image, such as busybox"))
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -177,6 +182,7 @@ impl Test<'_> {
         let ended: Result<String, Error> = tokio::select! {
             biased;
             exit = interrupted => Err(Failure::new(exit, "interrupted").into()),
+            failure = hang_up() => Err(failure.into()),
             ended = timeout(limit, work) => ended.unwrap_or_else(|_| {
                 let message = format!("it has not ended within {} s", limit.as_secs());
                 Err(Failure::new(Exit::Timeout, message).into())
@@ -334,7 +340,7 @@ impl Test<'_> {
             // `down` does not know a release that was uploaded for an apply that never came.
             let left = self.releases(client).await?;
             if left.is_empty() {
-                return Ok("nothing is left".to_owned());
+                return Ok("the project is gone".to_owned());
             }
             for release in &left {
                 match retry(|| client.unload(&release.bundle_id)).await {
@@ -361,6 +367,13 @@ impl Test<'_> {
         }
         if !matches!(failure.exit, Exit::Failed | Exit::Timeout) {
             return failure;
+        }
+        if let Ok(client) = session.client()
+            && let Err(error) = client.ready().await
+        {
+            let cause = session.explain(error);
+            failure.exit = cause.exit;
+            return failure.detail(cause.message);
         }
         if step == Step::Paths {
             return failure.hint(format_args!("See all paths: {}", session.command("node check")));
@@ -389,6 +402,20 @@ impl Test<'_> {
         lines.dedup();
         Ok(lines)
     }
+}
+
+/// A closed terminal must not leave the project behind.
+async fn hang_up() -> Failure {
+    #[cfg(unix)]
+    return match tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup()) {
+        Ok(mut signal) => {
+            signal.recv().await;
+            Failure::new(Exit::Remote(129), "the terminal was closed")
+        }
+        Err(error) => Failure::new(Exit::Failed, format!("could not listen for signals: {error}")),
+    };
+    #[cfg(not(unix))]
+    std::future::pending().await
 }
 
 fn failed(message: impl std::fmt::Display) -> Error {
