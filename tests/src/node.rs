@@ -80,9 +80,7 @@ impl Node {
     /// Runs `conductd` as this user from now on.
     pub fn run_as(&mut self, user: u32) {
         let copy = self.folder.with_extension("conductd");
-        if fs::hard_link(program("conductd"), &copy).is_err() {
-            run(Command::new("cp").arg(program("conductd")).arg(&copy)).ok();
-        }
+        link_or_copy(&program("conductd"), &copy);
         self.user = Some((user, copy));
     }
 
@@ -90,7 +88,7 @@ impl Node {
     pub fn install(&mut self, daemon: &Path) {
         let folder = self.folder.with_extension("bin");
         fs::create_dir_all(&folder).expect("a folder");
-        fs::hard_link(daemon, folder.join("conductd")).expect("a link");
+        link_or_copy(daemon, &folder.join("conductd"));
         self.installed = Some(folder.join("conductd"));
     }
 
@@ -570,4 +568,11 @@ fn remove_group(group: &Path) {
     }
     // Fails while the kernel still counts the group as busy. An empty group does no harm.
     let _ = fs::remove_dir(group);
+}
+
+/// The temporary folder can be on another file system than the programs.
+fn link_or_copy(from: &Path, to: &Path) {
+    if fs::hard_link(from, to).is_err() {
+        run(Command::new("cp").args([from, to])).ok();
+    }
 }

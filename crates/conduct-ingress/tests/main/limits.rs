@@ -83,6 +83,10 @@ async fn a_public_port_serves_only_domains_at_an_address_that_is_not_the_nodes_o
 
 #[tokio::test]
 async fn a_caller_of_an_address_that_moves_is_neither_accepted_nor_refused() {
+    // New kernels let only root filter a TCP socket.
+    if !conduct_tests::tools::have_root() {
+        return;
+    }
     let shop = Instance::start("shop").await;
     let ingress = embedded(&[endpoint("shop", &["path-beg=/"], &[shop.at])], settings()).await;
     let (at, mut ports) = (free_port(), Ports::default());

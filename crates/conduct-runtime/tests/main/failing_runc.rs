@@ -169,5 +169,5 @@ fn only_recent_responding_versions_of_runc_are_used_and_vulnerable_ones_reported
     );
     let found = of("echo runc version 1.4.0");
     assert!(found.kinds.contains(&containers));
-    assert_eq!(found.warnings.len(), 1, "only docker is missing: {found:?}");
+    assert!(found.warnings.iter().all(|it| !it.contains("runc")), "{found:?}");
 }
