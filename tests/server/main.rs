@@ -156,7 +156,7 @@ fn a_reboot_stops_dependants_first_and_brings_everything_back(server: &Server) {
     server.wait_until("everything runs again", all_ready);
     let journal = server.run("journalctl -b -1 -o cat _PID=1");
     let place = |text| journal.rfind(text).unwrap_or_else(|| panic!("no {text} in {journal}"));
-    assert!(place("Stopped conductd.service") < place("Unmounting var-lib-conduct"), "{journal}");
+    assert!(place("Stopped conductd.service") < place("Unmounted var-lib-conduct"), "{journal}");
     server.run("conduct stop hello-shell; conduct down shop");
 }
 
