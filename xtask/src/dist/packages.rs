@@ -2,6 +2,7 @@
 //! are that of the commit, all files belong to root, and entries are sorted.
 
 use std::fs;
+use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
@@ -40,7 +41,11 @@ pub(super) struct Tree {
 
 /// The programs of a release have none. Others are for tests, and are packed for speed.
 fn has_symbols(program: &Path) -> Result<bool, String> {
-    Ok(output(Command::new("readelf").arg("--sections").arg(program))?.contains(".symtab"))
+    let mut magic = [0; 4];
+    let read = fs::File::open(program).and_then(|mut file| file.read_exact(&mut magic));
+    read.map_err(failed("read", program))?;
+    Ok(magic == *b"\x7fELF"
+        && output(Command::new("readelf").arg("--sections").arg(program))?.contains(".symtab"))
 }
 
 impl Packer<'_> {
