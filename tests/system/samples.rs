@@ -180,6 +180,11 @@ fn the_image_sample_responds_through_the_ingress() {
     if !tools.iter().all(|(tool, package)| have(tool, package)) {
         return;
     }
+    // The instance can be on the other node.
+    let tunnel = std::fs::File::open("/dev/net/tun");
+    if !conduct_tests::tools::have_that(tunnel.is_ok(), "it needs /dev/net/tun") {
+        return;
+    }
     let cluster = cluster();
     let id = cluster.load(0, &Bundle::sample(cluster.folder(), "hello-image"));
     cluster.run(0, &id, 1);

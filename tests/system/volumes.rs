@@ -23,7 +23,10 @@ fn an_instance_waits_for_its_node_and_never_starts_on_an_empty_folder() {
     conduct(&cluster, 0, "volume move db/dada").failed(3, "there is no volume db/dada");
     conduct(&cluster, 0, "volume move db/data --to 10.9.9.9").failed(3, "no member");
     conduct(&cluster, 0, "volume resize db/data 10").failed(2, "at least 1 MiB");
-    conduct(&cluster, 0, "volume resize db/data 500TiB").failed(1, "db/data is unchanged");
+    // Only root reserves the room.
+    if conduct_tests::tools::have_root() {
+        conduct(&cluster, 0, "volume resize db/data 500TiB").failed(1, "db/data is unchanged");
+    }
     conduct(&cluster, 0, "volume remove db/data").failed(2, "--yes");
     cluster.run(0, &id, 1);
     run(&mut cluster[2].conductd(&["leave"])).failed(78, "the volume db/data is on this node");
