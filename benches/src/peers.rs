@@ -166,7 +166,7 @@ fn processes() -> Vec<f64> {
     let sandbox = Sandbox::start(NODES.into());
     sandbox.write_service("web", "");
     sandbox.testbed.run("conduct load -q web");
-    exercise_conduct(&sandbox.testbed)
+    exercise_conduct(&sandbox)
 }
 
 fn containers() -> Vec<f64> {
@@ -183,10 +183,15 @@ fn containers() -> Vec<f64> {
         bndl oci --name web --image-tag 1 -o web.zip
         conduct load -q web.zip conf --nr-of-cpus 0.01 --memory 33554432 --disk-space 10000000"
     ));
-    exercise_conduct(&sandbox.testbed)
+    exercise_conduct(&sandbox)
 }
 
-fn exercise_conduct(testbed: &Testbed) -> Vec<f64> {
+fn exercise_conduct(Sandbox { testbed, controls, .. }: &Sandbox) -> Vec<f64> {
+    // The peers, too, begin with the program or the image on each node.
+    eventually("all nodes have the archive", || {
+        let bundles = http::request(controls[0], "GET", "/v2/bundles", &[], b"")?.text();
+        holds(bundles.matches(r#""bundleFile""#).count() == usize::from(NODES), bundles)
+    });
     exercise(testbed, |count| {
         testbed.run(&format!("conduct run -q --no-wait web --scale {count}"));
     })

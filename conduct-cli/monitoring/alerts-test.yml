@@ -30,6 +30,7 @@ tests:
       - {series: 'conduct_ingress_requests_total{bundle="quiet"}', values: '0+1x70'}
       - {series: 'conduct_ingress_errors_total{bundle="quiet"}', values: '0+1x70'}
       - {series: 'conduct_tunnel_broken{member="b", port="9003"}', values: '_x50 1x20'}
+      - {series: 'conduct_tunnel_missing{node="a"}', values: '0x49 1x20'}
       - {series: 'conduct_log_target_up{target="t"}', values: '1x49 0x20'}
       - {series: 'conduct_log_target_dropped_total{target="t"}', values: '0x49 5x20'}
       - {series: 'conduct_task_panics_total{task="other"}', values: '0x70'}
@@ -59,6 +60,7 @@ tests:
           - {labels: '{alertname="CertificateEnds", node="a"}', value: 1}
           - {labels: '{alertname="HighErrorRate", bundle="bad"}', value: 1}
           - {labels: '{alertname="TunnelBroken", member="b", port="9003"}', value: 1}
+          - {labels: '{alertname="TunnelMissing", node="a"}', value: 1}
           - {labels: '{alertname="LogTargetDown", target="t"}', value: 1}
           - {labels: '{alertname="LogLinesDropped", target="t"}', value: 1}
           - {labels: '{alertname="TaskPanicked", task="audit"}', value: 1}

@@ -91,6 +91,13 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "Containers on {{ $labels.node }} do not reach {{ $labels.member }}. Open UDP port {{ $labels.port }} between the nodes."
+      - alert: TunnelMissing
+        expr: >-
+          conduct_tunnel_missing == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "{{ $labels.node }} has no tunnel to the containers of other nodes. Its log says why."
       - alert: LogTargetDown
         expr: >-
           conduct_log_target_up == 0

@@ -259,6 +259,12 @@ fn connections_and_names_work_across_nodes_while_no_daemon_runs_and_leave_dead_i
         let line = format!("conduct_tunnel_broken{{member=\"{advice}\",port=\"9003\"}} 1");
         holds(metrics.contains(&line), metrics)
     });
+    eventually("the node without a tunnel says why", || {
+        let (metrics, log) = (cluster[dead].get("/metrics")?.text(), cluster[dead].log());
+        let is_logged =
+            log.lines().any(|it| it.contains("has no tunnel") && it.contains("could not open UDP"));
+        holds(is_logged && metrics.contains("\nconduct_tunnel_missing 1"), log + &metrics)
+    });
 }
 
 #[test]

@@ -446,10 +446,11 @@ fn check_network(settings: &Settings) -> Finding {
     if let Err(why) = fs::File::options().read(true).write(true).open("/dev/net/tun")
         && settings.network_mode != NetworkMode::Host
         && !settings.ip.is_loopback()
-        && !Path::new("/sys/module/wireguard").exists()
+        && !(geteuid().is_root() && Path::new("/sys/module/wireguard").exists())
     {
         let text = format!(
-            "containers may not reach other nodes: /dev/net/tun: {why}; provide that device, or run: modprobe wireguard"
+            "containers may not reach other nodes: /dev/net/tun: {why}; provide that device \
+             with mode 666; a node with root can run instead: modprobe wireguard"
         );
         return warning(SUBJECT, text);
     }

@@ -171,8 +171,9 @@ impl Leases {
             shared.membership.is_quorum(|it| asking.refused.get(it).is_none_or(|free| free <= *at))
         };
         let free_at = asking.refused.values().filter(is_enough).min().copied().unwrap_or(now);
-        let may_be_silent =
-            asking.refused.len() + asking.granted.len() < shared.membership.voters().keys.len();
+        let has_answered =
+            |voter: &NodeKey| asking.granted.contains(voter) || asking.refused.contains_key(voter);
+        let may_be_silent = !shared.membership.other_voters().iter().all(has_answered);
         let free_at = if may_be_silent { free_at.min(now + RENEWAL_SPAN) } else { free_at };
         candidacy.due = free_at.max(now) + pause(shared, candidacy.wish);
         self.release(shared, name);

@@ -2,29 +2,44 @@
 
 use std::ffi::OsStr;
 use std::io;
+use std::os::fd::{AsFd, FromRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
-/// Time between two checks whether a command has ended.
-const POLL_INTERVAL: Duration = Duration::from_millis(2);
+use nix::errno::Errno;
+use nix::libc;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+
+/// A file that becomes readable when the process has ended.
+#[expect(unsafe_code, reason = "nix has no pidfd_open")]
+pub(crate) fn end_of(pid: u32) -> io::Result<OwnedFd> {
+    // SAFETY: the call takes only numbers.
+    let descriptor = Errno::result(unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) })?;
+    // SAFETY: the kernel has just created this descriptor, so nothing else owns or closes it.
+    Ok(unsafe { OwnedFd::from_raw_fd(descriptor as i32) })
+}
 
 /// Kills the process after `limit`, and then returns `None`.
 pub(crate) fn wait(
     child: &mut std::process::Child,
     limit: Duration,
 ) -> io::Result<Option<ExitStatus>> {
-    let started_at = Instant::now();
+    let (started_at, end) = (Instant::now(), end_of(child.id())?);
     loop {
         if let Some(status) = child.try_wait()? {
             return Ok(Some(status));
         }
-        if started_at.elapsed() > limit {
+        let Some(left) = limit.checked_sub(started_at.elapsed()) else {
             child.kill()?;
             child.wait()?;
             return Ok(None);
+        };
+        let left = PollTimeout::try_from(left.as_millis() + 1).unwrap_or(PollTimeout::MAX);
+        match poll(&mut [PollFd::new(end.as_fd(), PollFlags::POLLIN)], left) {
+            Ok(_) | Err(Errno::EINTR) => {}
+            Err(errno) => return Err(errno.into()),
         }
-        std::thread::sleep(POLL_INTERVAL);
     }
 }
 

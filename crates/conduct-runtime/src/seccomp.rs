@@ -5,9 +5,10 @@
 
 use std::collections::BTreeMap;
 
+use nix::libc::{BPF_ABS, BPF_JGE, BPF_JGT, BPF_JMP, BPF_LD, BPF_RET, BPF_W, SECCOMP_RET_ALLOW};
 use seccompiler::{
     BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter,
-    SeccompRule,
+    SeccompRule, sock_filter,
 };
 use serde_json::{Value, json};
 use syscalls::Sysno;
@@ -444,13 +445,38 @@ pub(crate) fn apply() -> Result<(), seccompiler::Error> {
     seccompiler::apply_filter(&program(by_name)?)
 }
 
+/// A call without rules is allowed with any arguments.
 fn program(
     mut by_name: BTreeMap<&str, Vec<SeccompRule>>,
 ) -> Result<BpfProgram, seccompiler::Error> {
     let rules = Sysno::iter().filter_map(|it| Some((it.id().into(), by_name.remove(it.name())?)));
+    let (plain, checked): (BTreeMap<i64, _>, _) = rules.partition(|(_, rules)| rules.is_empty());
     let (refuse, architecture) = (SeccompAction::Errno(ENOSYS), std::env::consts::ARCH.try_into()?);
-    let filter = SeccompFilter::new(rules.collect(), refuse, SeccompAction::Allow, architecture)?;
-    Ok(BpfProgram::try_from(filter)?)
+    let filter = SeccompFilter::new(checked, refuse, SeccompAction::Allow, architecture)?;
+    let mut program = BpfProgram::try_from(filter)?;
+    // The architecture is checked before the number is loaded.
+    let loaded = program.iter().position(|it| *it == LOAD_NUMBER);
+    let at = loaded.expect("a filter with rules reads the number of the call") + 1;
+    program.splice(at..at, allow_ranges(&Vec::from_iter(plain.into_keys())));
+    Ok(program)
+}
+
+const fn instruction(code: u32, k: u32, (jt, jf): (u8, u8)) -> sock_filter {
+    sock_filter { code: code as u16, jt, jf, k }
+}
+
+const LOAD_NUMBER: sock_filter = instruction(BPF_LD | BPF_W | BPF_ABS, 0, (0, 0));
+
+/// When the kernel gets a filter, it runs it for every number of a call. With one comparison for each
+/// allowed call, that takes a quarter of the start of a process.
+fn allow_ranges(sorted: &[i64]) -> impl Iterator<Item = sock_filter> {
+    sorted.chunk_by(|one, next| one + 1 == *next).flat_map(|range| {
+        [
+            instruction(BPF_JMP | BPF_JGE, range[0] as u32, (0, 2)),
+            instruction(BPF_JMP | BPF_JGT, range[range.len() - 1] as u32, (1, 0)),
+            instruction(BPF_RET, SECCOMP_RET_ALLOW, (0, 0)),
+        ]
+    })
 }
 
 /// Leaves all threads of this process only memory, threads, TCP, and the files that it has or is given.
@@ -562,10 +588,11 @@ pub(crate) fn profile(capabilities: &[String]) -> Value {
     })
 }
 
-/// The architecture of this build, and the 32-bit ones that it can run.
+/// The architecture of this build, and the 32-bit one that it can run. runc compiles the filter once for
+/// each, so x32 is left out, which the kernels of most distributions refuse anyway.
 fn architectures() -> &'static [&'static str] {
     if cfg!(target_arch = "x86_64") {
-        &["SCMP_ARCH_X86_64", "SCMP_ARCH_X86", "SCMP_ARCH_X32"]
+        &["SCMP_ARCH_X86_64", "SCMP_ARCH_X86"]
     } else if cfg!(target_arch = "aarch64") {
         &["SCMP_ARCH_AARCH64", "SCMP_ARCH_ARM"]
     } else {
@@ -577,6 +604,45 @@ fn architectures() -> &'static [&'static str] {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    /// Runs a filter as the kernel does, for a call whose arguments are zero.
+    fn is_allowed(program: &[sock_filter], (architecture, number): (u32, u32)) -> bool {
+        use nix::libc::{BPF_ALU, BPF_AND, BPF_JA, BPF_JEQ};
+        let (mut at, mut value) = (0, 0);
+        loop {
+            let sock_filter { code, jt, jf, k } = program[at];
+            let branch = |holds| usize::from(if holds { jt } else { jf });
+            at += 1;
+            match u32::from(code) {
+                BPF_RET => return k == SECCOMP_RET_ALLOW,
+                it if it == BPF_LD | BPF_W | BPF_ABS => {
+                    value = [number, architecture].get(k as usize / 4).copied().unwrap_or(0);
+                }
+                it if it == BPF_ALU | BPF_AND => value &= k,
+                it if it == BPF_JMP | BPF_JA => at += k as usize,
+                it if it == BPF_JMP | BPF_JEQ => at += branch(value == k),
+                it if it == BPF_JMP | BPF_JGE => at += branch(value >= k),
+                it if it == BPF_JMP | BPF_JGT => at += branch(value > k),
+                other => panic!("unknown instruction {other:#x}"),
+            }
+        }
+    }
+
+    #[test]
+    fn a_filter_allows_exactly_the_named_calls_of_its_architecture() {
+        let is_one = SeccompCondition::new(0, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, 1);
+        let mut by_name = BTreeMap::from_iter(allowed().into_iter().map(|it| (it, Vec::new())));
+        by_name.insert("socket", vec![SeccompRule::new(vec![is_one.unwrap()]).unwrap()]);
+        let program = program(by_name).unwrap();
+        let architecture = program[1].k;
+        // The numbers of x32 have this bit.
+        for number in (0..1024).flat_map(|it| [it, it | 1 << 30]) {
+            let name = Sysno::new(number as usize).map(|it| it.name());
+            let is_named = name.is_some_and(|it| allowed().contains(&it));
+            assert_eq!(is_allowed(&program, (architecture, number)), is_named, "{name:?}");
+            assert!(!is_allowed(&program, (architecture + 1, number)));
+        }
+    }
 
     #[test]
     fn calls_that_affect_the_host_are_not_allowed() {

@@ -56,6 +56,7 @@ pub enum Decision {
     Failed { termination: Termination, restarts_in: Span },
     // It ended without being to blame, and starts again.
     Interrupted(Termination),
+    // It is not started again. A job ends like this also when it has failed.
     Completed(Termination),
     NodeDown,
     // Its node is silent and its time to start is over: others may start.
@@ -156,7 +157,12 @@ impl Decision {
                 format!("{termination}, restarts in {restarts_in}")
             }
             Decision::Interrupted(termination) => format!("{termination}, restarts"),
-            Decision::Completed(termination) => format!("completed: {termination}"),
+            Decision::Completed(termination) => match termination.cause {
+                Cause::Exited(0) => format!("completed: {termination}"),
+                // SIGTERM completes a service and fails a job. The event does not say which it was.
+                _ if termination.is_completion(Restart::Never) => format!("ended: {termination}"),
+                _ => format!("failed: {termination}"),
+            },
             Decision::Returned => "has kept running while its node was away".to_owned(),
             Decision::RestartedLocally => {
                 "is restarted by its node, which has no quorum".to_owned()

@@ -1,8 +1,8 @@
 //! The bytes of the objects, requests and secrets that the features of the daemon define.
 
 use conduct_api::{
-    AcmeSettings, LogRequest, SessionFrame, SessionRequest, SnapshotDestination, SnapshotEvent,
-    TerminalSize, Upgrade, UpgradeRequest,
+    AcmeSettings, AllowedVersions, LogRequest, SessionFrame, SessionRequest, SnapshotDestination,
+    SnapshotEvent, TerminalSize, Upgrade, UpgradeRequest, paths,
 };
 use conduct_model::VolumeCopy;
 use conduct_node::{Event, Object};
@@ -16,6 +16,7 @@ use crate::audit::log::{ListAudit, ReadAudit};
 use crate::automation::notifiers::{Notifier, NotifierStatus};
 use crate::automation::webhooks::{Trigger, TriggerCall, TriggerStatus};
 use crate::base::peers::{PeerRequest, StreamRequest};
+use crate::base::sockets::{CONTROL_SOCKET, SOCKETS_VARIABLE};
 use crate::bundles::transfers::TakeArchive;
 use crate::domains::acme::{PendingOrder, StoredAccount};
 use crate::domains::authority::Authority;
@@ -43,7 +44,9 @@ use crate::observe::support::Diagnostics;
 use crate::services::network::Links;
 use crate::services::proxies::HeldPorts;
 use crate::upgrades::ReadVersion;
+use crate::upgrades::files::History;
 use crate::upgrades::keeper::{ABSTAINS, AwaitRestart, DOWN, WAITS};
+use crate::upgrades::trial::{ALIVE, HANDOVER_VARIABLE, Handover, TRIAL_VARIABLE};
 use crate::volumes::folders::FindPaths;
 use crate::volumes::snapshots::bucket::UseBucket;
 use crate::volumes::snapshots::credentials::AskCredentials;
@@ -94,6 +97,7 @@ fn objects_requests_and_secrets_have_their_golden_bytes() {
     add_requests(&mut golden);
     add_streams(&mut golden);
     add_secrets(&mut golden);
+    add_handover(&mut golden);
     golden.check();
 }
 
@@ -156,4 +160,15 @@ fn add_secrets(golden: &mut Golden) {
     golden.add_json::<Authority>("secret domain authority");
     golden.add_json::<Certificate>("secret certificate");
     golden.add_json::<SnapshotDestination>("secret snapshot destination");
+}
+
+/// What the old and the new program of an upgrade tell each other. `upgrades/files.rs` has the
+/// names of the files, and `base/sockets.rs` the list of sockets.
+fn add_handover(golden: &mut Golden) {
+    golden.add_json::<History>("upgrade history");
+    golden.add_json::<AllowedVersions>("upgrade allowed versions");
+    golden.add_json::<Handover>("upgrade handover");
+    let variables = [HANDOVER_VARIABLE, TRIAL_VARIABLE, SOCKETS_VARIABLE];
+    golden.add_fixed("upgrade variables", variables.join(" ").as_bytes());
+    golden.add_fixed("upgrade probes", [CONTROL_SOCKET, ALIVE, paths::READY].join(" ").as_bytes());
 }

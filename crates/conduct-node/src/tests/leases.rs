@@ -199,8 +199,13 @@ fn a_grant_counts_only_for_its_own_round_and_for_five_seconds_from_the_request()
 
 #[test]
 fn a_refused_candidate_asks_again_when_a_quorum_is_free_or_after_a_second_if_a_voter_was_silent() {
-    for (count, refusing, wait) in [(3, 2..=3, 3_000), (5, 2..=4, 1_000)] {
-        let mut candidate = Core::start(member_of(count));
+    for (case, shared, refusing, wait) in [
+        ("one of three voters", member_of(3), 2..=3, 3_000),
+        ("one of five voters", member_of(5), 2..=4, 1_000),
+        // Its own answer does not stand in for that of the third voter.
+        ("no voter", knowing(&voters(1, &[2, 3, 4].map(key)), None), 2..=3, 1_000),
+    ] {
+        let mut candidate = Core::start(shared);
         candidate.wish(7_000, Some(LeaseWish::Eager));
         let (since, round) = candidate.next_round();
         let refused = LeaseMessage::Refused { round, free_in: Span::secs(3) };
@@ -208,7 +213,7 @@ fn a_refused_candidate_asks_again_when_a_quorum_is_free_or_after_a_second_if_a_v
             candidate.receive(since, key(voter), refused);
         }
         let waited = candidate.next_round().0 - since;
-        assert!((wait..=wait + 150).contains(&waited), "{waited} ms with {count} voters");
+        assert!((wait..=wait + 150).contains(&waited), "{waited} ms as {case}");
     }
 }
 

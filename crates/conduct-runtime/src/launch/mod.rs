@@ -208,7 +208,7 @@ impl Launcher<'_> {
         let uplink = choose_uplink(self.config, descriptor).await?;
         let ports = self.allocate_ports(prepared, uplink.is_some())?;
         let launch = async {
-            let network = match uplink {
+            let network = match uplink.map(|it| (it, self.hold.is_some())) {
                 Some(it) => Some(self.network.prepare(start, descriptor, &ports, it).await),
                 None => None,
             };

@@ -41,18 +41,24 @@ const START_TIME_MAX: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 const END_TIME_MAX: Duration = Duration::from_secs(10);
 
+/// The setup of the router, and the address for `host-gateway`.
+type Refreshed = (Setup, Option<Ipv4Addr>);
+
 pub struct Network {
     config: Arc<RuntimeConfig>,
     files: Files,
     /// What the router has, as far as this daemon knows.
     sent: tokio::sync::Mutex<Option<(Setup, Plan)>>,
+    /// The result of the last refresh. Reading it does not wait for the next one.
+    refreshed: Mutex<Option<Refreshed>>,
     addresses: Mutex<BTreeMap<InstanceId, Ipv4Addr>>,
 }
 
 impl Network {
     pub(crate) fn new(config: Arc<RuntimeConfig>) -> Network {
         let files = Files::beside(&config.runs);
-        Network { config, files, sent: tokio::sync::Mutex::default(), addresses: Mutex::default() }
+        let (sent, refreshed, addresses) = Default::default();
+        Network { config, files, sent, refreshed, addresses }
     }
 
     /// Returns when the kernel follows the present plan. Starts the router if none runs.
@@ -60,8 +66,24 @@ impl Network {
         self.refresh_plan(None).await.map(drop)
     }
 
-    /// Returns the setup, and the address for `host-gateway`.
-    async fn refresh_plan(&self, uplink: Option<Uplink>) -> io::Result<(Setup, Option<Ipv4Addr>)> {
+    /// The same for an instance that starts. It waits for the subnet of its node, and for a new router.
+    pub(crate) async fn refresh_for_start(&self) -> io::Result<()> {
+        self.refresh_patiently(None).await.map(drop)
+    }
+
+    async fn refresh_patiently(&self, uplink: Option<Uplink>) -> io::Result<Refreshed> {
+        let deadline = Instant::now() + START_TIME_MAX;
+        loop {
+            match self.refresh_plan(uplink).await {
+                Err(why) if why.kind() != ErrorKind::Unsupported && Instant::now() < deadline => {
+                    sleep(RETRY_PAUSE).await;
+                }
+                refreshed => return refreshed,
+            }
+        }
+    }
+
+    async fn refresh_plan(&self, uplink: Option<Uplink>) -> io::Result<Refreshed> {
         let mut sent = self.sent.lock().await;
         let plan = (self.config.network_plan)().await.map_err(io::Error::other)?;
         let node_ip = plan.machine_ips.first().copied();
@@ -94,6 +116,7 @@ impl Network {
             }
         }
         *sent = Some(wanted);
+        *lock(&self.refreshed) = Some((setup.clone(), node_ip));
         Ok((setup, node_ip))
     }
 
@@ -151,10 +174,10 @@ impl Network {
         Ok(self.files.ask(&Request::Status).await?.0)
     }
 
-    /// The paths to the other nodes.
-    pub async fn links(&self) -> io::Result<Vec<Link>> {
+    /// The paths to the other nodes, or why this node has no tunnel.
+    pub async fn links(&self) -> io::Result<Result<Vec<Link>, String>> {
         let Status { links, tunnel_problem, .. } = self.status().await?;
-        tunnel_problem.map_or(Ok(links), |why| Err(io::Error::other(why)))
+        Ok(tunnel_problem.map_or(Ok(links), Err))
     }
 
     /// The ports that the router could not open, each with the reason.
@@ -164,22 +187,21 @@ impl Network {
 
     /// Reserves an address for an instance. The same instance nearly always gets the same one. With
     /// another `uplink` than before, as after a firewall was switched on, a new router takes over.
+    ///
+    /// An instance that `is_held` runs nothing yet, so it is set up while the rules still change. The
+    /// caller refreshes them before the hold ends.
     pub(crate) async fn prepare(
         &self,
         start: &StartInstance,
         descriptor: &Descriptor,
         ports: &BTreeMap<String, Ports>,
-        uplink: Uplink,
+        (uplink, is_held): (Uplink, bool),
     ) -> io::Result<NetworkSpec> {
         let owner = self.owner(descriptor)?;
-        let deadline = Instant::now() + START_TIME_MAX;
-        let (setup, node_ip) = loop {
-            match self.refresh_plan(Some(uplink)).await {
-                Err(why) if why.kind() != ErrorKind::Unsupported && Instant::now() < deadline => {
-                    sleep(RETRY_PAUSE).await;
-                }
-                refreshed => break refreshed?,
-            }
+        let last = lock(&self.refreshed).clone();
+        let (setup, node_ip) = match last {
+            Some(last) if is_held && last.0.uplink == uplink && self.is_running() => last,
+            _ => self.refresh_patiently(Some(uplink)).await?,
         };
         let (all, mut taken) = (setup.subnet.instance_addresses(), lock(&self.addresses));
         let count = all.clone().count();

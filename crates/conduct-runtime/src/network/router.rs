@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::os::fd::{AsFd, FromRawFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -17,8 +17,6 @@ use std::time::{Duration, Instant, SystemTime};
 use conduct_model::{InstanceId, Subnet, Transport};
 use conduct_tasks::lock;
 use futures_util::future::OptionFuture;
-use nix::errno::Errno;
-use nix::libc;
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::unistd::geteuid;
@@ -49,6 +47,7 @@ use crate::network::sockets::end_connections;
 use crate::network::tunnel::{Tunnel, forbid_fragments, known_mtu_bytes};
 use crate::network::uplink::{Pasta, add_veth_pair, remove_veth_pair, veth_pair};
 use crate::processes::{ROUTER_NAME, shim_of};
+use crate::programs::end_of;
 use crate::protocol::ShimSpec;
 use crate::socket;
 
@@ -182,6 +181,8 @@ struct Router {
     /// Makes the router send its probes before their time.
     peers_changed: Notify,
     directory: watch::Sender<Arc<Directory>>,
+    /// The addresses that have had an interface. It lasts until the last connection of its instance ends.
+    interfaces: Mutex<BTreeSet<Ipv4Addr>>,
     wanted: Mutex<Wanted>,
     applied: tokio::sync::Mutex<Applied>,
     /// How many daemons watch the router. Also announces that the socket was removed.
@@ -205,8 +206,6 @@ struct Applied {
     routes: Routes,
     ports: BTreeMap<Port, OpenPort>,
     closed_ports: BTreeMap<Port, String>,
-    /// The addresses that have had an interface. It lasts until the last connection of its instance ends.
-    interfaces: BTreeSet<Ipv4Addr>,
     /// The addresses on lost nodes that no instance has any more.
     gone: BTreeSet<Ipv4Addr>,
     /// For the address of each name with a check: the last instances that it has led to.
@@ -262,6 +261,7 @@ impl Router {
             started_at: Instant::now(),
             peers_changed: Notify::new(),
             directory,
+            interfaces: Mutex::default(),
             wanted: Mutex::new(Wanted {
                 plan,
                 instances: BTreeMap::new(),
@@ -445,7 +445,7 @@ impl Router {
         }
         let shim = shim_of(&folder).ok_or_else(|| io::Error::other("the instance has ended"))?;
         let (end, namespace) = (watch_end(shim)?, Arc::new(namespace_of(shim, "net")?));
-        let is_reused = !self.applied.lock().await.interfaces.insert(address);
+        let is_reused = !lock(&self.interfaces).insert(address);
         let (setup, inside, own) = (self.setup.clone(), Arc::clone(&namespace), spec.clone());
         let connect = move || {
             let name = own.interface();
@@ -710,13 +710,8 @@ fn tcp_socket() -> io::Result<Socket> {
     Socket::new(Domain::IPV4, Type::STREAM.nonblocking(), None)
 }
 
-/// Becomes readable when the process ends.
-#[expect(unsafe_code, reason = "nix has no call for descriptors of processes")]
+#[expect(unsafe_code, reason = "the runtime has to know the descriptor as long as it is open")]
 fn watch_end(pid: u32) -> io::Result<AsyncFd<OwnedFd>> {
-    // SAFETY: the call takes only numbers.
-    let descriptor = Errno::result(unsafe { libc::syscall(libc::SYS_pidfd_open, pid, 0) })?;
-    // SAFETY: the kernel has just created this descriptor, so nothing else owns or closes it.
-    Ok(unsafe {
-        AsyncFd::register_with_interest(OwnedFd::from_raw_fd(descriptor as i32), Interest::READABLE)
-    }?)
+    // SAFETY: the descriptor is open until it is dropped.
+    Ok(unsafe { AsyncFd::register_with_interest(end_of(pid)?, Interest::READABLE) }?)
 }

@@ -292,8 +292,17 @@ impl Children {
     }
 
     /// Removes all containers. Their processes must have ended.
-    pub(super) fn delete_containers(&self) {
-        self.containers.iter().for_each(ContainerSpec::delete);
+    pub(super) fn delete_containers(&self, groups: &Cgroups) {
+        for container in &self.containers {
+            match &container.engine {
+                // Only files are left when the groups are those of the instance. A start of runc would
+                // delay the replacement.
+                Engine::Runc(runc)
+                    if !groups.paths.is_empty()
+                        && std::fs::remove_dir_all(runc.states.join(&container.id)).is_ok() => {}
+                _ => container.delete(),
+            }
+        }
     }
 }
 

@@ -575,7 +575,7 @@ impl Shim {
             was_ready: self.started && self.is_ready_without_signal,
             output_dropped_bytes: self.output.dropped_bytes(),
         };
-        self.children.delete_containers();
+        self.children.delete_containers(&self.groups);
         self.volume_locks.clear();
         self.groups.remove();
         remove_secrets(&self.folder);

@@ -7,7 +7,7 @@ use crate::assignment::{
     Assigned, Assignment, BundleAssignment, Cause, Content, Phase, Slot, StopReason, Termination,
 };
 use crate::cluster_view::{Closed, InstanceState, Rejection, ReportedInstance, Resource, Revision};
-use crate::explain::why;
+use crate::explain::{Decision, why};
 
 fn short(node: NodeKey) -> String {
     node.short()
@@ -88,6 +88,19 @@ fn everything_that_an_instance_waits_for_has_its_sentence() {
         let why = why(&cluster(&[]), &desired(&[(&ended, 1)]), &assignment, ended.id);
         let expected = format!("Running 0 of 1: {result}, runs again when its scale is set");
         assert_eq!(why.headline(&short), expected);
+    }
+}
+
+#[test]
+fn the_event_of_a_last_end_says_completed_only_for_status_zero() {
+    for (cause, was_ready, sentence) in [
+        (Cause::Exited(0), false, "completed: exited with 0"),
+        (Cause::Exited(7), true, "failed: exited with 7"),
+        (Cause::OutOfMemory, true, "failed: ran out of memory"),
+        (Cause::Killed(15), true, "ended: killed by signal 15"),
+    ] {
+        let end = Termination { cause, was_ready, daemon_away: false, lasted: Span::millis(200) };
+        assert_eq!(Decision::Completed(end).sentence(&short), format!("{sentence} after 200 ms"));
     }
 }
 

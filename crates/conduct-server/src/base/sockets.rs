@@ -183,6 +183,15 @@ mod tests {
     }
 
     #[test]
+    fn the_list_of_sockets_for_the_next_program_has_its_golden_bytes() {
+        let listen = || TcpListener::bind("127.0.0.1:0").unwrap();
+        let (control, status, locator) = (listen(), listen(), listen());
+        let (a, b, c) = (control.as_raw_fd(), status.as_raw_fd(), locator.as_raw_fd());
+        let expected = format!("{}:control={a},status={b},locator={c}", std::process::id());
+        assert_eq!(Sockets { control, status, locator }.keep_open().unwrap(), expected);
+    }
+
+    #[test]
     fn an_inherited_socket_still_listens() {
         let listener = TcpListener::bind("127.0.0.1:0").unwrap();
         let address = listener.local_addr().unwrap();

@@ -90,6 +90,7 @@ pub(crate) fn visible(view: &View, caller: &Caller) -> Vec<Alert> {
 pub(crate) async fn watch(app: App) {
     let metrics = app.part::<Metrics>();
     let (mut checker, known_risks) = (Checker::default(), PerView::default());
+    let mut logged_problem = None;
     loop {
         conduct_tasks::next_tick(INTERVAL).await;
         let (view, now) = (app.node.latest_view(), wall());
@@ -99,9 +100,17 @@ pub(crate) async fn watch(app: App) {
         {
             metrics.read_usage(&app).await;
         }
-        let broken_tunnels = broken_tunnels(&app, &view).await;
+        let (broken_tunnels, tunnel_problem) = match broken_tunnels(&app, &view).await {
+            Ok(broken) => (broken, None),
+            Err(why) => (Vec::new(), Some(why)),
+        };
+        if let Some(why) = tunnel_problem.as_ref().filter(|_| tunnel_problem != logged_problem) {
+            tracing::error!(why, "the node has no tunnel to the containers of other nodes");
+        }
+        logged_problem.clone_from(&tunnel_problem);
         let loss_risks = Vec::clone(&known_risks.get(&view, risks));
-        let readings = Readings { broken_tunnels, loss_risks, ..Readings::of(&app, &view) };
+        let readings =
+            Readings { broken_tunnels, tunnel_problem, loss_risks, ..Readings::of(&app, &view) };
         let [of_cluster, own] = checker.check(&readings, &host_of(&view, view.node), now);
         let logs = [
             (view.node.to_string(), own, true),
@@ -193,6 +202,8 @@ struct Service {
 struct Readings {
     down_members: Vec<String>,
     broken_tunnels: Vec<(String, u16)>,
+    /// Why this node has no tunnel.
+    tunnel_problem: Option<String>,
     loss_risks: Vec<(String, Risk)>,
     services: BTreeMap<String, Service>,
     volumes: Vec<OwnVolume>,
@@ -377,6 +388,10 @@ impl Checker {
             );
             own.insert(("TunnelBroken", member), (60, message));
         }
+        if let Some(why) = &readings.tunnel_problem {
+            let message = format!("{host} has no tunnel to the containers of other nodes: {why}");
+            own.insert(("TunnelMissing", host), (60, message));
+        }
         let left_millis = readings.certificate_end.as_millis().saturating_sub(now.as_millis());
         let days = left_millis as f64 / 1e3 / DAY_SECONDS;
         if days < 7.0 {
@@ -542,6 +557,7 @@ mod tests {
                     (20..40).contains(&minute).then(|| ("b".to_owned(), Risk::Data)),
                 ),
                 broken_tunnels: Vec::from_iter(is_bad.then(|| ("c".to_owned(), 9003))),
+                tunnel_problem: is_bad.then(|| "no device".to_owned()),
                 services: [("a".to_owned(), service)].into(),
                 failing_log_targets: Vec::from_iter(is_bad.then(|| "t".to_owned())),
                 certificate_end: Wall::from_millis((7 * 86_400 + 3_600) * 1_000),
@@ -580,6 +596,7 @@ mod tests {
             ("SnapshotTooOld never", 30, 89),
             ("TaskPanicked 10.0.0.1", 20, 80),
             ("TunnelBroken c", 21, 29),
+            ("TunnelMissing 10.0.0.1", 21, 29),
             ("VolumeDegraded never", 25, 29),
             ("VolumeFull fast", 40, 89),
         ];

@@ -378,8 +378,14 @@ impl Metrics {
             self.read_usage(app).await;
         }
         let view = app.view().await?;
-        let broken = broken_tunnels(app, &view).await.into_iter();
+        let tunnels = broken_tunnels(app, &view).await;
         let mut page = self.page(app, &view).map_err(ApiError::internal)?;
+        page.add(
+            "conduct_tunnel_missing",
+            "1 if this node has no tunnel to the containers of other nodes.",
+            [("", f64::from(u8::from(tunnels.is_err())))],
+        );
+        let broken = tunnels.unwrap_or_default().into_iter();
         page.add(
             "conduct_tunnel_broken",
             "1 for each member whose daemon answers while its tunnel does not.",

@@ -420,17 +420,21 @@ impl Planner<'_> {
 }
 
 /// The nodes whose daemons answer while the tunnel to them is broken, each with its UDP port.
-pub(crate) async fn broken_tunnels(app: &App, view: &View) -> Vec<(String, u16)> {
-    // If this node has no tunnel or no router, the others report that.
-    let links = timeout(LINKS_TIME_MAX, app.runtime.network().links()).await;
-    let links = links.into_iter().flatten().flatten().filter(|it| it.round_trip.is_none());
-    let broken: BTreeSet<Subnet> = links.map(|it| it.to).filter(|_| needs_router(view)).collect();
+/// The error says why this node has no tunnel at all.
+pub(crate) async fn broken_tunnels(app: &App, view: &View) -> Result<Vec<(String, u16)>, String> {
+    let links = match timeout(LINKS_TIME_MAX, app.runtime.network().links()).await {
+        Ok(Ok(links)) if needs_router(view) => links?,
+        // If this node lacks a router that it needs, the others report that.
+        _ => Vec::new(),
+    };
+    let broken: BTreeSet<Subnet> =
+        links.iter().filter(|it| it.round_trip.is_none()).map(|it| it.to).collect();
     let describe = |(key, member): (&NodeKey, &MemberView)| {
         let subnet = subnet_of(view, *key, app.settings.network_range)?;
         (member.status == Status::Alive && broken.contains(&subnet))
             .then_some((host_of(view, *key), member.tunnel?.port))
     };
-    view.members.iter().filter_map(describe).collect()
+    Ok(view.members.iter().filter_map(describe).collect())
 }
 
 /// Asks a node for its paths to all others.
@@ -450,7 +454,8 @@ impl PeerRequest for Links {
         // A router that has just started for this check would otherwise end before the others have asked.
         let measure = async {
             loop {
-                let (waited, links) = (begun.elapsed(), network.links().await?);
+                let waited = begun.elapsed();
+                let links = network.links().await?.map_err(std::io::Error::other)?;
                 // An answer from before the check could be the last one of a dead machine.
                 let is_known = |it: &Link| {
                     it.round_trip.is_some() && it.silence < waited && it.mtu_bytes.is_some()

@@ -201,3 +201,24 @@ pub(super) fn install(from: &Path, to: &Path) -> anyhow::Result<()> {
     }
     Ok(sync_folder(to.parent().unwrap_or(to))?)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_files_of_an_upgrade_have_their_golden_names() {
+        let state = tempfile::tempdir().unwrap();
+        let (folder, programs) = (ProgramFolder::of(state.path()), state.path().join("programs"));
+        assert_eq!(folder.previous(), programs.join("previous"));
+        assert_eq!(folder.fallback(), programs.join("fallback"));
+        assert_eq!(folder.fallback_settings(), programs.join("fallback.conf"));
+        assert_eq!(folder.new_daemon(), programs.join("new/bin/conductd"));
+        folder.put_allowed(AllowedVersions::default()).unwrap();
+        folder.change_history(|_| ()).unwrap();
+        folder.lock_trial().unwrap();
+        for name in ["allowed.json", "history.json", "trial.lock"] {
+            assert!(programs.join(name).exists(), "{name}");
+        }
+    }
+}

@@ -35,10 +35,11 @@ use crate::base::settings::Settings;
 use crate::base::sockets::{SOCKETS_VARIABLE, get_from_daemon};
 use crate::base::state_dir::daemon_pid;
 
-/// Contains a [`Handover`]. Only the program that has written it reads it.
-const HANDOVER_VARIABLE: &str = "CONDUCT_HANDOVER";
+/// Contains a [`Handover`]. The program that has written it reads it. Only after a crash during an
+/// upgrade, the new program writes it for the old one.
+pub(crate) const HANDOVER_VARIABLE: &str = "CONDUCT_HANDOVER";
 /// Tells a daemon of any version that it is on trial, and where it writes why it cannot start.
-const TRIAL_VARIABLE: &str = "CONDUCT_TRIAL";
+pub(crate) const TRIAL_VARIABLE: &str = "CONDUCT_TRIAL";
 
 /// Succeeds while a daemon runs, also without a quorum.
 pub const ALIVE: &str = "/healthz";
@@ -78,7 +79,7 @@ enum Stage {
     Fallback,
 }
 
-/// What a process tells the same program in its next stage.
+/// What a process tells the program of its next stage.
 #[derive(Debug, Serialize, Deserialize)]
 pub struct Handover {
     /// Of the daemon. Other processes inherit the variable too.

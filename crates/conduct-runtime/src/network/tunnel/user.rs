@@ -81,8 +81,12 @@ impl UserTunnel {
         let key = StaticSecret::from(key);
         let public_key = PublicKey::from(&key);
         let limiter = RateLimiter::new(&public_key, HANDSHAKES_PER_SECOND_MAX);
-        let device = open_device()
-            .map_err(|why| io::Error::other(format!("could not use /dev/net/tun: {why}")))?;
+        let device = open_device().map_err(|why| {
+            io::Error::other(format!(
+                "could not use /dev/net/tun: {why}; provide that device, and run: \
+                 chmod 666 /dev/net/tun"
+            ))
+        })?;
         let tunnel = Arc::new(UserTunnel {
             range,
             key,
