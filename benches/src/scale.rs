@@ -10,10 +10,9 @@ use crate::sandbox::{Sandbox, metric};
 use crate::testbed::{Cost, Idle, REST, wait_instances};
 use crate::{median, report, size};
 
-/// Each has as many instances as there are nodes. One service can have only 1,000.
-const LARGE_SERVICES: usize = 10;
-/// Each daemon learns of each instance, and all share this machine. So the services grow in steps.
-const STARTS_AT_ONCE: usize = 15;
+const INSTANCES_PER_NODE: usize = 10;
+/// Each daemon learns of each instance, and all share this machine. So one service starts after the other.
+const INSTANCES_PER_SERVICE: usize = 15;
 /// Each of three nodes has 1,000 ports for instances.
 const SERVICES_MAX: usize = 3_000;
 /// So many services are timed at the beginning, in the middle and at the end.
@@ -27,23 +26,23 @@ pub(crate) fn nodes() {
     let sandbox = Sandbox::start(nodes);
     report(&format!("{nodes} nodes form a cluster"), &format!("{:.1?}", began.elapsed()), "");
 
-    let (testbed, instances) = (&sandbox.testbed, nodes * LARGE_SERVICES);
-    let load = |number: usize| {
-        sandbox.wait_until_calm();
+    let (testbed, began) = (&sandbox.testbed, Instant::now());
+    let services = (nodes * INSTANCES_PER_NODE).div_ceil(INSTANCES_PER_SERVICE);
+    for number in 1..=services {
         sandbox.write_service(&format!("s{number}"), "");
-        testbed.run(&format!("conduct load -q s{number}"))
-    };
-    let ids: Vec<String> = (0..LARGE_SERVICES).map(load).collect();
-    let began = Instant::now();
-    for id in &ids {
-        for scale in (STARTS_AT_ONCE..nodes).step_by(STARTS_AT_ONCE).chain([nodes]) {
-            sandbox.wait_until_calm();
-            testbed.run(&format!("conduct run -q {id} --scale {scale} --wait-timeout 300"));
+        sandbox.wait_until_calm();
+        let id = testbed.run(&format!("conduct load -q s{number}"));
+        testbed.run(&format!(
+            "conduct run -q {id} --scale {INSTANCES_PER_SERVICE} --wait-timeout 300"
+        ));
+        if number % 10 == 0 || number == services {
+            let instances = number * INSTANCES_PER_SERVICE;
+            let name = format!("{instances} instances of {number} services are ready");
+            report(&name, &format!("{:.0?}", began.elapsed()), "");
         }
     }
+    let instances = services * INSTANCES_PER_SERVICE;
     wait_instances(instances);
-    let name = format!("{instances} instances of {LARGE_SERVICES} services exist");
-    report(&name, &format!("{:.1?}", began.elapsed()), "");
 
     let idle = testbed.idle(instances, &sandbox.daemons);
     let typical = Cost {

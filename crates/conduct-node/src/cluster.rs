@@ -878,11 +878,14 @@ pub(crate) struct Cluster {
     /// The loaded bundles that need a higher one.
     pub(crate) too_new: BTreeSet<BundleId>,
     pub(crate) bundles: BTreeMap<BundleId, Bundle>,
+    pub(crate) with_volumes: BTreeSet<BundleId>,
     pub(crate) systems: BTreeMap<SystemName, BTreeSet<BundleId>>,
     /// Each archive with the loaded bundles that need it.
     needed: BTreeSet<(Digest, BundleId)>,
     pub(crate) nodes: BTreeMap<NodeKey, NodeState>,
     pub(crate) assignments: BTreeMap<SystemName, Arc<Assignment>>,
+    /// The systems whose assignment has a rollout, a project, schedules or volumes.
+    pub(crate) beyond_slots: BTreeSet<SystemName>,
     /// The agents on which instances of a system count, or did at its last change.
     agents: BTreeMap<SystemName, BTreeSet<NodeKey>>,
     pub(crate) objects: Objects,
@@ -1167,9 +1170,12 @@ impl Cluster {
                     Some(assignment) if !assignment.version.is_sound() => {
                         return Err(Unreadable::Contradictory);
                     }
-                    Some(assignment) => self.assignments.insert(system.clone(), assignment),
-                    None => self.assignments.remove(system),
-                };
+                    Some(assignment) => self.set_assignment(system, assignment),
+                    None => {
+                        self.assignments.remove(system);
+                        self.beyond_slots.remove(system);
+                    }
+                }
                 Change::Assignment(system.clone())
             }
             RecordKey::Object(kind, name) => {
@@ -1204,9 +1210,14 @@ impl Cluster {
         }
     }
 
-    /// A decision of this node, which it need not read from the record.
+    /// A decision of this node comes here directly, and need not be read from the record.
     pub(crate) fn set_assignment(&mut self, system: &SystemName, assignment: Arc<Assignment>) {
         self.note_change(&RecordKey::Assignment(system.clone()));
+        let Assignment { rollout, project, schedules, volumes, .. } = &*assignment;
+        match rollout.is_none() && project.is_none() && schedules.is_empty() && volumes.is_empty() {
+            true => self.beyond_slots.remove(system),
+            false => self.beyond_slots.insert(system.clone()),
+        };
         self.assignments.insert(system.clone(), assignment);
     }
 
@@ -1293,6 +1304,7 @@ impl Cluster {
     fn set_bundle(&mut self, bundle: BundleId, now: Option<Bundle>) -> Change {
         let before = self.bundles.remove(&bundle).map(|before| before.loaded);
         self.too_new.remove(&bundle);
+        self.with_volumes.remove(&bundle);
         if let Some(before) = &before {
             let system = &before.descriptor.system.name;
             if let Some(bundles) = self.systems.get_mut(system) {
@@ -1315,6 +1327,7 @@ impl Cluster {
             let needed = digests(&bundle, Some(&now.loaded.descriptor));
             self.needed.extend(needed.map(|digest| (digest, bundle)));
             let descriptor = &now.loaded.descriptor;
+            self.with_volumes.extend((!descriptor.volumes.is_empty()).then_some(bundle));
             self.declared
                 .change(&descriptor.names, |it| _ = it.insert(bundle, Arc::clone(descriptor)));
             self.bundles.insert(bundle, now);

@@ -113,7 +113,7 @@ impl View {
     }
 
     /// The text of an id has only the first half of each digest.
-    fn bundles_shown_as<'a>(&'a self, text: &'a str) -> impl Iterator<Item = BundleId> {
+    pub fn bundles_shown_as<'a>(&'a self, text: &'a str) -> impl Iterator<Item = BundleId> {
         let digits = text.split('-').next().unwrap_or_default();
         let lowest = format!("{digits:0<64}").parse().map(BundleId::plain);
         let later = lowest.into_iter().flat_map(|it| self.bundles.range(it..).map(|(id, _)| *id));
@@ -498,17 +498,15 @@ impl Node {
         let (mut bundles, changed) = match last {
             Some((last, mut changed)) => {
                 // Their problems depend on the reports of nodes too.
-                let with_volumes = last.bundles.iter().filter(|(_, it)| {
-                    it.descriptor.as_ref().is_some_and(|it| !it.volumes.is_empty())
-                });
-                changed.extend(with_volumes.map(|(id, _)| *id));
+                changed.extend(&cluster.with_volumes);
                 (last.bundles.clone(), changed)
             }
             None => (BTreeMap::new(), cluster.loaded_bundles().collect()),
         };
         let loaded = changed.iter().filter(|it| cluster.is_loaded(it));
         let mut new: BTreeMap<_, _> = loaded.map(|it| (*it, self.bundle(*it))).collect();
-        for (node, instance) in cluster.instances() {
+        let are_needed = !new.is_empty();
+        for (node, instance) in cluster.instances().take_while(|_| are_needed) {
             if let Some(bundle) = new.get_mut(&instance.scheduled.bundle)
                 && instance.scheduled.state.takes_room()
                 && self.shared.counts(&node)
@@ -517,12 +515,7 @@ impl Node {
                 bundle.instances.insert(instance.id(), view);
             }
         }
-        // Most assignments have only slots.
-        let assignments = cluster.assignments.iter().filter(|(_, it)| {
-            it.rollout.is_some()
-                || it.project.is_some()
-                || !(it.schedules.is_empty() && it.volumes.is_empty())
-        });
+        let assignments = cluster.beyond_slots.iter().map(|it| (it, &cluster.assignments[it]));
         let assignments: Vec<_> = assignments.collect();
         let volumes = self.volumes(assignments.iter().copied());
         self.note_volume_problems(&mut new, &volumes);

@@ -234,8 +234,8 @@ impl RoutingTable {
         }
         bundles.retain(|_, bundles| bundles.len() > 1);
         routed.retain(|exposed| !bundles.contains_key(&(&exposed.system, &exposed.id.endpoint)));
-        routed.sort_by_key(|exposed| {
-            let ExposedEndpoint { id, loaded_at, bundle_id, .. } = exposed;
+        routed.sort_by_cached_key(|exposed| {
+            let ExposedEndpoint { id, loaded_at, bundle_id, .. } = *exposed;
             (first_loaded_at[&id.bundle], id, *loaded_at, bundle_id)
         });
         self.clashes = bundles

@@ -4,11 +4,11 @@
 
 mod samples;
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use conduct_model::{RouteOptions, Wall};
-use conduct_routing::{Clash, ExposedEndpoint, Router, RoutingTable, shadows};
+use conduct_model::{BundleName, RateLimit, RouteOptions, System, Wall};
+use conduct_routing::{Clash, ExposedEndpoint, Router, RoutingTable, Share, TableSources, shadows};
 use proptest::prelude::*;
 use samples::{endpoint, shop};
 
@@ -227,7 +227,62 @@ fn any_endpoints() -> impl Strategy<Value = Vec<ExposedEndpoint>> {
     })
 }
 
+/// The releases of one of six bundles. Some share a system, a service, a rule, a port or an address.
+fn any_bundle() -> impl Strategy<Value = (BundleName, Vec<ExposedEndpoint>)> {
+    let rules =
+        proptest::collection::vec(prop_oneof![any_rule(), "path-beg=/[a-f]", "tcp=700[0-5]"], 0..3);
+    let instances = proptest::collection::btree_set(1_u16..30, 0..3);
+    let release = (rules, instances, 0_u64..3, "s[0-9]", any::<[bool; 5]>());
+    ("b[0-5]", proptest::collection::vec(release, 0..3)).prop_map(|(bundle, releases)| {
+        let releases = (0..).zip(releases).map(|(number, release): (u8, _)| {
+            let (rules, instances, loaded_at, system, flags) = release;
+            let [is_wanted, is_awaited, is_counted, is_replica, is_limited] = flags;
+            let rules: Vec<&str> = rules.iter().map(String::as_str).collect();
+            let plain = endpoint(&bundle, &rules, &Vec::from_iter(instances.into_iter().map(at)));
+            ExposedEndpoint {
+                bundle_id: format!("{bundle}-{number}"),
+                system: System { name: system.parse().unwrap(), ..plain.system.clone() },
+                replica_of: is_replica.then(|| "db".to_owned()),
+                loaded_at: Wall::from_millis(loaded_at),
+                is_wanted,
+                is_awaited,
+                share: is_counted.then(Share::default),
+                rate_limit: is_limited.then_some(RateLimit { per_client: None, per_service: None }),
+                ..plain
+            }
+        });
+        (bundle.parse().unwrap(), releases.collect())
+    })
+}
+
 proptest! {
+    #[test]
+    fn a_table_that_follows_changes_equals_one_that_is_built_whole(
+        steps in proptest::collection::vec(
+            (
+                proptest::collection::vec(any_bundle(), 0..3),
+                proptest::collection::btree_set(7000_u16..7003, 0..2),
+            ),
+            1..12,
+        ),
+    ) {
+        let sorted = |mut table: RoutingTable| {
+            table.clashes.sort_by_key(ToString::to_string);
+            table
+        };
+        let (mut sources, mut followed) = (TableSources::default(), RoutingTable::default());
+        let mut all = BTreeMap::new();
+        for (changes, reserved) in steps {
+            let reserved = reserved.into_iter().filter_map(std::num::NonZeroU16::new).collect();
+            all.extend(changes.clone());
+            let before = followed.clone();
+            let is_new = sources.update(&mut followed, changes.into_iter().collect(), &reserved);
+            prop_assert!(is_new || followed == before);
+            let whole = RoutingTable::new(all.values().flatten(), &reserved);
+            prop_assert_eq!(sorted(followed.clone()), sorted(whole));
+        }
+    }
+
     #[test]
     fn the_order_of_endpoints_makes_no_difference(
         (endpoints, shuffled) in any_endpoints().prop_flat_map(|endpoints| {

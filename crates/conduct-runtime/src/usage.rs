@@ -1,7 +1,8 @@
 //! Reads what the machine and its instances use, from control groups and `/proc`.
 
 use std::collections::BTreeMap;
-use std::fs;
+use std::fs::{self, File};
+use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
@@ -27,7 +28,8 @@ const IDLE_TIME_MAX: Duration = Duration::from_secs(300);
 /// The processor time of an instance at one moment. While it stays the same, the instance does nothing,
 /// and need not be measured again. That costs one read, where a measurement costs dozens.
 pub(crate) struct Activity {
-    counter: PathBuf,
+    /// It stays open: finding the file costs several times as much as reading it.
+    counter: File,
     micros: u64,
     at: Instant,
 }
@@ -35,7 +37,8 @@ pub(crate) struct Activity {
 impl Activity {
     /// `None` if its control group does not count all its processes.
     pub(crate) fn of(spec: &ShimSpec) -> Option<Activity> {
-        let mut counters = spec.cgroups.iter().map(|group| group.join("cpu.stat"));
+        let mut counters =
+            spec.cgroups.iter().filter_map(|it| File::open(it.join("cpu.stat")).ok());
         let counted = counters.find_map(|counter| {
             Some(Activity { micros: cpu_micros(&counter)?, counter, at: Instant::now() })
         });
@@ -134,8 +137,12 @@ fn has_docker(spec: &ShimSpec) -> bool {
     containers.any(|it| matches!(it.engine, Engine::Docker(_)))
 }
 
-fn cpu_micros(counter: &Path) -> Option<u64> {
-    field(counter, "usage_usec ")
+/// It is in the first line.
+fn cpu_micros(counter: &File) -> Option<u64> {
+    let mut bytes = [0; 64];
+    let length = counter.read_at(&mut bytes, 0).ok()?;
+    let (line, _) = str::from_utf8(&bytes[..length]).ok()?.split_once('\n')?;
+    line.strip_prefix("usage_usec ")?.parse().ok()
 }
 
 fn group_memory(group: &Path) -> Option<u64> {

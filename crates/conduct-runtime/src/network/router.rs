@@ -283,7 +283,10 @@ impl Router {
         })?;
         let setup = router.setup.clone();
         for (instance, _) in router.outside.run(move || running_instances(&setup)).await? {
-            router.connect(instance).await.map_or_else(|it| log(&it), drop);
+            match router.connect(instance).await {
+                Ok((spec, inside)) => router.add_ipv6(&spec, inside).await,
+                Err(why) => log(&why),
+            }
         }
         router.apply().await?;
         tokio::spawn(Arc::clone(&router).watch_links(router.open_probe_sockets()?));
@@ -418,8 +421,8 @@ impl Router {
     }
 
     async fn attach(self: &Arc<Self>, instance: InstanceId) -> io::Result<()> {
-        let spec = self.connect(instance).await?;
-        self.apply().await?;
+        let (spec, inside) = self.connect(instance).await?;
+        tokio::join!(self.apply(), self.add_ipv6(&spec, inside)).0?;
         let applied = self.applied.lock().await;
         spec.host_ports().try_for_each(|(transport, port, _)| {
             let address = SocketAddr::new(self.setup.host_ip, port);
@@ -436,7 +439,10 @@ impl Router {
     }
 
     /// Gives the namespace of an instance's shim its interface, and keeps it known until the shim ends.
-    async fn connect(self: &Arc<Self>, instance: InstanceId) -> io::Result<NetworkSpec> {
+    async fn connect(
+        self: &Arc<Self>,
+        instance: InstanceId,
+    ) -> io::Result<(NetworkSpec, Arc<File>)> {
         let folder = RunFolder::for_instance(&self.setup.runs, instance);
         let spec = read_spec(&folder)?;
         let address = spec.address;
@@ -463,20 +469,23 @@ impl Router {
             within(&inside, || own.configure(&setup))
         };
         spawn_blocking(connect).await??;
-        if self.setup.uplink != Uplink::None
-            && let Err(why) = self.ipv6.connect(&spec, Arc::clone(&namespace)).await
-        {
-            log(&io::Error::other(format!("{} has no IPv6: {why}", spec.host_name)));
-        }
         self.change(|it| _ = it.instances.insert(address, (spec.clone(), Arc::clone(&namespace))));
-        let router = Arc::clone(self);
+        let (router, inside) = (Arc::clone(self), Arc::clone(&namespace));
         tokio::spawn(async move {
             // The descriptor fails only when this process ends.
             let _ = end.readable().await;
             router.change(|it| it.instances.retain(|_, (_, it)| !Arc::ptr_eq(it, &namespace)));
             router.apply().await.unwrap_or_else(|it| log(&it));
         });
-        Ok(spec)
+        Ok((spec, inside))
+    }
+
+    async fn add_ipv6(&self, spec: &NetworkSpec, inside: Arc<File>) {
+        if self.setup.uplink != Uplink::None
+            && let Err(why) = self.ipv6.connect(spec, inside).await
+        {
+            log(&io::Error::other(format!("{} has no IPv6: {why}", spec.host_name)));
+        }
     }
 
     /// Makes the kernel follow what is wanted. Changes that come meanwhile share the next transaction.

@@ -189,6 +189,10 @@ pub(crate) fn find_bundle(
     caller: &Caller,
     name: &str,
 ) -> Result<BundleId, Unresolved> {
+    let mut by_id = view.bundles_shown_as(name).filter(|it| caller.sees_bundle(&view.bundles[it]));
+    if let (Some(id), None) = (by_id.next(), by_id.next()) {
+        return Ok(id);
+    }
     let spare = view.spare_releases();
     let seen = view.bundles.iter().filter(|(_, it)| caller.sees_bundle(it));
     let named = seen.map(|(id, bundle)| {

@@ -1,6 +1,6 @@
 //! When certificates are ordered. Only the core node that holds the lease for them does.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -16,12 +16,13 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::base::app::App;
 use crate::base::clock::wall;
 use crate::base::first_voter::{LOOK_INTERVAL, change};
+use crate::base::per_bundle::PerBundle;
 use crate::domains::acme::{
     Client, Setback, directory, pending_id, rotation, settings_id, settings_of,
 };
 use crate::domains::check::choose_proof;
 use crate::domains::store::{Certificate, Stored, delete_secret, stored};
-use crate::services::claims::wanted_domains;
+use crate::services::claims::domains_of;
 
 const LEASE: &str = "certificates";
 const ORDERS_MAX: usize = 4;
@@ -103,10 +104,13 @@ pub(super) async fn order_due(app: App) {
     let (mut views, mut leases, mut wish) = (app.node.views(), app.node.leases(), None);
     let mut attempts: BTreeMap<(HostPattern, Option<RequestId>), AbortOnDropHandle<()>> =
         BTreeMap::new();
+    let mut domains = PerBundle::new(domains_of);
     loop {
         let (view, now) = (Arc::clone(&views.borrow_and_update()), wall());
-        let (certificates, mut names) = (stored(&app, &view), wanted_domains(&view));
-        names.retain(|name, _| needs_acme(&certificates, name));
+        domains.follow(&view);
+        let certificates = stored(&app, &view);
+        let names: BTreeSet<_> =
+            domains.iter().filter(|it| needs_acme(&certificates, it)).collect();
         let is_wanted = !names.is_empty() || view.objects.count::<OrderProblem>() > 0;
         let next_wish = is_wanted.then_some(LeaseWish::Eager);
         if std::mem::replace(&mut wish, next_wish) != next_wish {
@@ -116,7 +120,7 @@ pub(super) async fn order_due(app: App) {
         let (mut before, mut pause) = (std::mem::take(&mut attempts), SLEEP_MAX);
         if is_holder {
             let settings = Arc::new(settings_of(&app, &view));
-            for name in names.keys() {
+            for &name in &names {
                 let (key, due_at) = (
                     (name.clone(), settings_version(&view)),
                     due_at(&view, &certificates, &settings, name),
@@ -138,8 +142,7 @@ pub(super) async fn order_due(app: App) {
             }
             let unwanted =
                 view.objects.iter::<OrderProblem>().filter_map(|(name, _)| name.parse().ok());
-            for name in unwanted.filter(|it| !names.contains_key(it)).collect::<Vec<HostPattern>>()
-            {
+            for name in unwanted.filter(|it| !names.contains(it)).collect::<Vec<HostPattern>>() {
                 if let Err(error) = forget(&app, &name).await {
                     tracing::debug!(domain = %name, "could not forget an order: {error:#}");
                 }

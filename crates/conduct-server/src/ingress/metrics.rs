@@ -55,21 +55,17 @@ impl RequestMetrics {
     }
 
     pub(super) fn follow(&self, table: &RoutingTable) {
-        let releases = &mut self.totals().releases;
-        releases.retain(|_, it| {
-            it.unrouted_since.get_or_insert_with(Instant::now).elapsed() < UNROUTED_TIME_MAX
-        });
+        let (releases, now) = (&mut self.totals().releases, Instant::now());
+        releases.retain(|_, it| now - *it.unrouted_since.get_or_insert(now) < UNROUTED_TIME_MAX);
         for (name, id) in table.bundles.values() {
+            if let Some(known) = releases.get_mut(id) {
+                known.unrouted_since = None;
+                continue;
+            }
             // The short form, as in all other series.
-            let digest =
-                || id.split('-').map(|it| format!("{it:.7}")).collect::<Vec<_>>().join("-");
-            let new = || Release {
-                bundle: name.to_string(),
-                digest: digest(),
-                counts: Counts::default(),
-                unrouted_since: None,
-            };
-            releases.entry(id.clone()).or_insert_with(new).unrouted_since = None;
+            let digest = id.split('-').map(|it| format!("{it:.7}")).collect::<Vec<_>>().join("-");
+            let (bundle, counts) = (name.to_string(), Counts::default());
+            releases.insert(id.clone(), Release { bundle, digest, counts, unrouted_since: None });
         }
     }
 

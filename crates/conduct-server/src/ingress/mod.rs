@@ -18,6 +18,7 @@ use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder};
 use std::io;
+use std::os::fd::AsFd as _;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::process::{ExitCode, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -219,8 +220,8 @@ async fn instruct(channel: &Channel, (mut wanted, mut certificates): Inputs) -> 
             }
             Ok(()) = wanted.changed() => {
                 let Some(now) = wanted.borrow_and_update().clone() else { continue };
-                let has_instances = !now.routing.table.endpoints.is_empty();
-                channel.send_with(&Message::Routes { has_instances }, &now.routing).await?;
+                let routes = Message::Routes { has_instances: now.has_instances };
+                channel.send(&routes, Some(now.routes.as_fd())).await?;
                 if ports.replace(now.ports.clone()).as_ref() != Some(&now.ports) {
                     channel.send_with(&Message::WantedPorts, &now.ports).await?;
                 }

@@ -1,31 +1,32 @@
 //! What the ingress of this node should do: its routes, its ports, and whether load balancers should use it.
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
+use std::fs::File;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use conduct_ingress::{Purpose, Routing, Tracer, WantedPorts};
-use conduct_model::BundleId;
+use conduct_model::{BundleId, BundleName};
 use conduct_node::{
     BundleView, Command, InstanceState, MemberView, QuarantineReason, Quarantined, Status, View,
 };
-use conduct_routing::{Clash, EndpointId, ExposedEndpoint, RoutingTable};
+use conduct_routing::{Clash, EndpointId, ExposedEndpoint, TableSources};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
 use crate::addresses::{Addresses, floating_addresses};
 use crate::base::app::App;
 use crate::base::node::{NodeHandle, random_id};
-use crate::base::per_bundle::PerBundle;
+use crate::base::per_bundle::{PerBundle, Replaced};
 use crate::base::settings::{INGRESS_ROLE, IngressSettings, machine_addresses};
 use crate::domains::store::thumbprint;
+use crate::ingress::channel::pack;
 use crate::ingress::metrics::RequestMetrics;
-use crate::services::claims::{running, wanted_domains};
+use crate::services::claims::{domains_of, running};
 use crate::services::network::{is_silent, public_ips};
 use crate::services::network_routes::machine_ports;
-use crate::services::proxies::{exposed_endpoints_of, reserved_ports};
+use crate::services::proxies::{exposed_endpoints_of, ports_of_node};
 
 /// How long callers wait for a service that has lost its last instance, while no next one is in sight. The
 /// steps of a replacement have short pauses between them.
@@ -42,9 +43,10 @@ pub(crate) struct Traces {
     pub(crate) percent: watch::Sender<Option<u8>>,
 }
 
-#[derive(PartialEq)]
 pub(super) struct Wanted {
-    pub(super) routing: Routing,
+    /// A packed [`Routing`].
+    pub(super) routes: File,
+    pub(super) has_instances: bool,
     pub(super) ports: WantedPorts,
 }
 
@@ -58,19 +60,22 @@ pub(super) async fn follow_view(
     app.node.settled().await;
     let (mut views, mut percents) = (app.node.views(), app.part::<Traces>().percent.subscribe());
     let mut leaving = app.part::<Addresses>().leaving.subscribe();
-    let (mut last, mut clashes, mut served, mut machine) =
-        (None, Vec::new(), Served::default(), None);
     let mut endpoints = PerBundle::new(|view, id| exposed_endpoints_of(view, id, true));
+    let (mut domains, mut sources) = (PerBundle::new(domains_of), TableSources::default());
+    let (mut routing, mut served, mut machine) = (Routing::default(), Served::default(), None);
+    let mut is_sent = false;
     loop {
         let view = Arc::clone(&views.borrow_and_update());
         let is_leaving = leaving.borrow_and_update().clone();
         let floating: BTreeMap<_, _> =
             floating_addresses(&view).map(|(ip, _)| (ip, is_leaving.contains(&ip))).collect();
         let machine_ips: &Vec<_> = machine.get_or_insert_with(|| machine_addresses().collect());
-        let routing = Routing {
+        domains.follow(&view);
+        let next = Routing {
             version: first_version + view.routing_version,
             problem: find_problem(&view),
             acme_thumbprint: thumbprint(&view).unwrap_or_default(),
+            domains: domains.iter().cloned().map(String::from).collect(),
             own_ips: public_ips(settings.ip, machine_ips)
                 .into_iter()
                 .chain(floating.keys().copied())
@@ -79,41 +84,58 @@ pub(super) async fn follow_view(
             trace_percent: *percents.borrow_and_update(),
             ..Routing::default()
         };
-        // A scale can change while no instance does.
-        let scaled =
-            view.bundles.iter().filter(|(_, it)| it.scale() > 0 || !it.instances.is_empty());
-        let inputs = Some((
-            routing.clone(),
-            scaled.map(|(id, it)| (*id, it.scale() > 0)).collect::<Vec<_>>(),
-        ));
-        if std::mem::replace(&mut last, inputs) != last || served.is_any_awaited() {
-            endpoints.follow(&view);
-            served.follow(&view, endpoints.iter());
-            let all: Vec<_> = endpoints.iter().map(|it| served.mark_awaited(it)).collect();
-            let reserved = reserved_ports(&view, &app.settings);
-            let table = RoutingTable::new(all.iter().map(Cow::as_ref), &reserved);
+        let mut table = std::mem::take(&mut routing.table);
+        is_sent &= routing == next;
+        let known_clashes = table.clashes.clone();
+        let mut changes = changed_bundles(&sources, endpoints.follow(&view), &served.awaited);
+        changes.iter_mut().for_each(|(bundle, all)| served.follow(&view, bundle, all));
+        let reserved = ports_of_node(&app.settings, !next.domains.is_empty());
+        if sources.update(&mut table, changes, &reserved) {
             app.part::<RequestMetrics>().follow(&table);
-            let known = std::mem::replace(&mut clashes, table.clashes.clone());
-            let routing = Routing {
-                table,
-                domains: wanted_domains(&view).into_keys().map(String::from).collect(),
-                ..routing
-            };
-            let next =
-                Some(Arc::new(Wanted { ports: wanted_ports(&view, settings, &routing), routing }));
-            wanted.send_if_modified(|it| std::mem::replace(it, next) != *it);
-            for clash in clashes.iter().filter(|it| !known.contains(it)) {
-                report_clash(&app.node, &view, clash).await;
+            is_sent = false;
+        }
+        routing = Routing { table, ..next };
+        let ports = wanted_ports(&view, settings, &routing);
+        if !is_sent || wanted.borrow().as_ref().is_none_or(|it| it.ports != ports) {
+            let has_instances = !routing.table.endpoints.is_empty();
+            let packed = pack(&routing).map(|routes| Wanted { routes, has_instances, ports });
+            is_sent = packed.is_ok();
+            match packed {
+                Ok(packed) => _ = wanted.send_replace(Some(Arc::new(packed))),
+                Err(error) => tracing::error!(%error, "could not pass routes to the ingress"),
             }
         }
+        for clash in routing.table.clashes.iter().filter(|it| !known_clashes.contains(it)) {
+            report_clash(&app.node, &view, clash).await;
+        }
+        let is_pending = !is_sent || !served.awaited.is_empty();
         tokio::select! {
             changed = views.changed() => if changed.is_err() { return },
             _ = percents.changed() => {}
             _ = leaving.changed() => {}
-            () = sleep(AWAITED_CHECK_INTERVAL), if served.is_any_awaited() => {}
+            () = sleep(AWAITED_CHECK_INTERVAL), if is_pending => {}
             () = sleep(ADDRESSES_CHECK_INTERVAL) => machine = None,
         }
     }
+}
+
+/// All endpoints of the bundles of which some were replaced, and of `others`.
+fn changed_bundles(
+    sources: &TableSources,
+    Replaced { before, now }: Replaced<ExposedEndpoint>,
+    others: &BTreeSet<BundleName>,
+) -> BTreeMap<BundleName, Vec<ExposedEndpoint>> {
+    let gone: BTreeSet<&str> = before.iter().map(|it| it.bundle_id.as_str()).collect();
+    let kept = |bundle: &BundleName| {
+        let all = sources.endpoints_of(bundle).iter();
+        (bundle.clone(), all.filter(|it| !gone.contains(it.bundle_id.as_str())).cloned().collect())
+    };
+    let mut changes: BTreeMap<_, Vec<_>> = others.iter().map(kept).collect();
+    changes.extend(before.iter().chain(&now).map(|it| kept(&it.id.bundle)));
+    for endpoint in now {
+        changes.entry(endpoint.id.bundle.clone()).or_default().push(endpoint);
+    }
+    changes
 }
 
 /// Every node listens at the floating addresses all the time, so none refuses a caller when it gets one.
@@ -145,39 +167,33 @@ fn wanted_ports(view: &View, settings: &IngressSettings, routing: &Routing) -> W
 
 /// The endpoints that have a ready instance, and those that are awaited, with when the next one was last in sight.
 #[derive(Default)]
-struct Served(BTreeMap<EndpointId, Option<Instant>>);
+struct Served {
+    endpoints: BTreeMap<BundleName, BTreeMap<EndpointId, Option<Instant>>>,
+    awaited: BTreeSet<BundleName>,
+}
 
 impl Served {
-    fn is_any_awaited(&self) -> bool {
-        self.0.values().any(Option::is_some)
-    }
-
-    /// Callers of a service that has never worked do not wait.
-    fn follow<'a>(
-        &mut self,
-        view: &View,
-        endpoints: impl Iterator<Item = &'a ExposedEndpoint> + Clone,
-    ) {
-        let before = std::mem::take(&mut self.0);
-        self.0.extend(
-            endpoints.clone().filter(|it| !it.instances.is_empty()).map(|it| (it.id.clone(), None)),
-        );
-        let wanted =
-            endpoints.filter(|it| it.is_wanted && it.instances.is_empty()).map(|it| &it.id);
+    /// Marks those endpoints of a bundle that are awaited. Callers of a service that has never worked do
+    /// not wait.
+    fn follow(&mut self, view: &View, bundle: &BundleName, endpoints: &mut [ExposedEndpoint]) {
+        let before = self.endpoints.remove(bundle).unwrap_or_default();
+        let ready = endpoints.iter().filter(|it| !it.instances.is_empty());
+        let mut now: BTreeMap<_, _> = ready.map(|it| (it.id.clone(), None)).collect();
+        let wanted = endpoints.iter().filter(|it| it.is_wanted).map(|it| &it.id);
         for (id, seen_at) in wanted.filter_map(|id| Some((id, before.get(id)?))) {
-            if !self.0.contains_key(id) {
+            if !now.contains_key(id) {
                 let seen_at = seen_at.filter(|_| !is_coming(view, id)).unwrap_or_else(Instant::now);
-                self.0
-                    .extend((seen_at.elapsed() < GRACE_TIME).then(|| (id.clone(), Some(seen_at))));
+                now.extend((seen_at.elapsed() < GRACE_TIME).then(|| (id.clone(), Some(seen_at))));
             }
         }
-    }
-
-    fn mark_awaited<'a>(&self, endpoint: &'a ExposedEndpoint) -> Cow<'a, ExposedEndpoint> {
-        match endpoint.instances.is_empty() && matches!(self.0.get(&endpoint.id), Some(Some(_))) {
-            true => Cow::Owned(ExposedEndpoint { is_awaited: true, ..endpoint.clone() }),
-            false => Cow::Borrowed(endpoint),
+        for endpoint in endpoints {
+            endpoint.is_awaited = matches!(now.get(&endpoint.id), Some(Some(_)));
         }
+        match now.values().any(Option::is_some) {
+            true => self.awaited.insert(bundle.clone()),
+            false => self.awaited.remove(bundle),
+        };
+        self.endpoints.extend((!now.is_empty()).then(|| (bundle.clone(), now)));
     }
 }
 

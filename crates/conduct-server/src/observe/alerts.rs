@@ -235,7 +235,9 @@ impl Readings {
         own_volumes(app, view, &app.part::<Metrics>().usage())
             .into_iter()
             .for_each(|it| readings.add_volume(it));
-        for it in app.part::<RequestMetrics>().request_counts() {
+        // A counter without a series counts as 0.
+        let counts = app.part::<RequestMetrics>().request_counts();
+        for it in counts.into_iter().filter(|it| it.requests > 0) {
             for (trend, count) in [(Trend::Requests, it.requests), (Trend::Errors, it.errors)] {
                 readings.trends.insert((trend, it.bundle.clone(), it.digest.clone()), count as f64);
             }

@@ -10,8 +10,8 @@ use std::ops::RangeInclusive;
 use axum::http::StatusCode;
 use conduct_model::{Acl, BundleId, HostPattern, HttpRule, PathMatch};
 use conduct_node::{
-    Claim, ClaimedName as Name, Command, Descriptor, Endpoint, Owners, Refusal, View, covers,
-    matches,
+    BundleView, Claim, ClaimedName as Name, Command, Descriptor, Endpoint, Owners, Refusal, View,
+    covers, matches,
 };
 use conduct_routing::{RequestPattern, fixed_beginning, shadows};
 
@@ -108,8 +108,17 @@ pub(crate) fn domain_rules(bundle: &Descriptor) -> impl Iterator<Item = HttpRule
 
 /// The bundles that run or should.
 pub(crate) fn running(view: &View) -> impl Iterator<Item = &Descriptor> {
-    let running = view.bundles.values().filter(|it| it.scale() > 0 || !it.instances.is_empty());
-    running.filter_map(|it| it.descriptor.as_deref())
+    view.bundles.values().filter_map(|it| if_running(it))
+}
+
+fn if_running(bundle: &BundleView) -> Option<&Descriptor> {
+    bundle.descriptor.as_deref().filter(|_| bundle.scale() > 0 || !bundle.instances.is_empty())
+}
+
+/// The [`wanted_domains`] of one bundle.
+pub(crate) fn domains_of(view: &View, id: BundleId) -> Vec<HostPattern> {
+    let rules = if_running(&view.bundles[&id]).into_iter().flat_map(domain_rules);
+    rules.filter_map(|it| it.domain().cloned()).collect()
 }
 
 /// The domains that need a certificate, each with the names of its bundles.

@@ -225,11 +225,13 @@ fn share(view: &View, bundle: BundleId) -> Option<Share> {
 
 /// Ports of this node, which no bundle gets. Only an ingress opens ports for bundles.
 pub(crate) fn reserved_ports(view: &View, settings: &Settings) -> BTreeSet<NonZeroU16> {
+    ports_of_node(settings, running(view).any(|it| domain_rules(it).next().is_some()))
+}
+
+/// The public ports are reserved only while some bundle has a domain.
+pub(crate) fn ports_of_node(settings: &Settings, has_domains: bool) -> BTreeSet<NonZeroU16> {
     let own = settings.own_ports().into_iter().filter(|_| settings.ingress.is_some());
-    let mut public = settings.public_ports();
-    if !public.is_empty() && running(view).all(|it| domain_rules(it).next().is_none()) {
-        public.clear();
-    }
+    let public = settings.public_ports().into_iter().filter(|_| has_domains);
     own.chain(public).filter_map(NonZeroU16::new).collect()
 }
 
