@@ -8,7 +8,9 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use conduct_tests::networks::{address, bundle, evaluate};
-use conduct_tests::{Addresses, Cluster, eventually, holds, kill, program, run, variable_of};
+use conduct_tests::{
+    Addresses, Cluster, eventually, holds, kill, program, run, time_limit, variable_of, within,
+};
 
 use crate::report;
 
@@ -45,7 +47,7 @@ fn start() -> (Cluster, SocketAddr, u64) {
 fn measure(name: &str, target: &str, front: SocketAddr, fault: impl FnOnce(), expression: &str) {
     fault();
     let began = Instant::now();
-    eventually(name, || holds(evaluate(front, expression) == "True", expression));
+    within(time_limit(), name, || holds(evaluate(front, expression) == "True", expression));
     report(name, &format!("{:.2?}", began.elapsed()), target);
 }
 

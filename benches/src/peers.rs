@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
-use conduct_tests::{Addresses, eventually, holds, http, kill, run};
+use conduct_tests::{Addresses, eventually, holds, http, kill, run, time_limit, within};
 use serde_json::json;
 
 use crate::sandbox::Sandbox;
@@ -387,7 +387,7 @@ fn serf() -> Vec<f64> {
     let addresses = Addresses::reserve();
     let (testbed, last) = (Testbed::new(), u8::try_from(member_count()).expect("fewer members"));
     let wait_logged = |node: u8, text: &str| {
-        eventually(&format!("agent {node} logs {text}"), || {
+        within(time_limit(), &format!("agent {node} logs {text}"), || {
             let log = testbed.read(&format!("n{node}.log"));
             if log.contains(text) { Ok(()) } else { Err(log) }
         });

@@ -23,12 +23,12 @@ OUT = Path(sys.argv[1]).resolve()
 WORK = OUT / "work"
 DEBIAN = WORK / "debian"
 
-PACKAGES = """busybox-static gosu nginx redis-server postgresql nats-server nodejs patroni etcd-server
+PACKAGES = """busybox-static gosu nginx redis-server postgresql nats-server nodejs
               python3-django python3-flask python3-psycopg2 python3-redis""".split()
 HAS_LARGE = sys.argv[2:] == ["large"]
 if HAS_LARGE:
     PACKAGES += """mariadb-server-core php-cli php-mysql wordpress prometheus
-                   prometheus-node-exporter""".split()
+                   prometheus-node-exporter patroni etcd-server""".split()
 UNUSED_PACKAGES = re.compile(r"llvm|libz3|perl|locales|l10n|dpkg|debconf|passwd|iproute|^openssl$")
 UNUSED_FILES = re.compile(r"/(bitcode|llvmjit|man/|test/|lib2to3|pydoc_data|config-3|django/.*/locale/(?!en/|__))|\.ts$")
 
@@ -375,8 +375,8 @@ def main():
     extract_packages()
     # Tests name these tags, so they stay the same when Debian has newer versions.
     tags = {busybox: "1", nginx: "1", redis: "7", postgres: "15", nats: "2", python: "3", node: "18"}
-    tags |= {patroni: "3", etcd: "3"}
     if HAS_LARGE:
+        tags |= {patroni: "3", etcd: "3"}
         tags |= {mariadb: "10", wordpress: "6", prometheus: "2", node_exporter: "1"}
     packed = {}
     for fill, tag in tags.items():

@@ -1,12 +1,13 @@
 //! A real Chromium, for the tests of pages.
 
 use std::net::SocketAddr;
+use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::process::{Child, Command, Stdio};
 
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
-use crate::{eventually, http};
+use crate::{eventually, holds, http, time_limit, within};
 
 /// The key of an element's id in responses.
 const ELEMENT: &str = "element-6066-11e4-a52e-4f735466cecf";
@@ -112,12 +113,17 @@ impl Browser<'_> {
         self.ask("POST", "/execute/sync", Some(&body))
     }
 
+    /// Like [`eventually`]. The text of the page is costly, so only a failure fetches it.
+    #[track_caller]
+    fn wait(&self, condition: &str, check: impl FnMut() -> Result<(), String>) {
+        let waited = catch_unwind(AssertUnwindSafe(|| within(time_limit(), condition, check)));
+        assert!(waited.is_ok(), "waited in vain: {condition}. The page shows: {}", self.text());
+    }
+
     #[track_caller]
     pub fn wait_until(&self, fact: &str) {
-        eventually(fact, || {
-            let value = self.run(&format!("return Boolean({fact})"));
-            value.as_bool().filter(|holds| *holds).ok_or_else(|| self.text())
-        });
+        let script = format!("return Boolean({fact})");
+        self.wait(fact, || holds(self.run(&script) == true, false));
     }
 
     #[track_caller]
@@ -141,10 +147,7 @@ impl Browser<'_> {
 
     #[track_caller]
     pub fn wait_for_text(&self, expected: &str) {
-        eventually(&format!("the page shows {expected:?}"), || {
-            let text = self.text();
-            if text.contains(expected) { Ok(()) } else { Err(text) }
-        });
+        self.wait_until(&format!("document.body.innerText.includes({})", json!(expected)));
     }
 
     /// Clicks the button or link with this text, as soon as there is one. An open dialog hides all others.
@@ -155,9 +158,9 @@ impl Browser<'_> {
              return [...all].findLast(it => it.innerText.trim() === {})",
             json!(label)
         );
-        eventually(&format!("{label:?} can be clicked"), || {
+        self.wait(&format!("{label:?} can be clicked"), || {
             let found = self.run(&find);
-            let element = found[ELEMENT].as_str().ok_or_else(|| self.text())?;
+            let element = found[ELEMENT].as_str().ok_or("no such button or link")?;
             // The page may have drawn itself again in the meantime.
             let path = format!("/session/{}/element/{element}/click", self.session);
             let response = http::request(self.driver.address, "POST", &path, &[], b"{}")?;

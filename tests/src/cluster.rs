@@ -9,7 +9,7 @@ use tempfile::TempDir;
 
 use crate::addresses::Addresses;
 use crate::node::Node;
-use crate::{Bundle, Instance, Ran, eventually, program, run};
+use crate::{Bundle, Instance, Ran, eventually, program, run, time_limit, within};
 
 /// Several daemons in a cluster, and a folder for their files.
 #[derive(Debug)]
@@ -206,7 +206,7 @@ impl Cluster {
     #[track_caller]
     pub fn wait_running(&self, through: usize, id: &str, scale: usize) -> Value {
         let node = &self.nodes[through];
-        eventually(&format!("{scale} instances of {id} are ready"), || {
+        within(time_limit(), &format!("{scale} instances of {id} are ready"), || {
             let bundle = node.bundle(id)?;
             let executions = bundle["bundleExecutions"].as_array().cloned();
             let executions = executions.unwrap_or_default();

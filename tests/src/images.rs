@@ -12,10 +12,9 @@
 //! | `nats:2` | ports 4222 and 8222, `HEALTHCHECK` |
 //! | `python:3` | Django, Flask, psycopg2 and a Redis client |
 //! | `node:18` | `USER node` |
-//! | `patroni:3` | PostgreSQL and Patroni, `USER postgres` |
-//! | `etcd:3` | ports 2379 and 2380 |
 //!
-//! Long tests also have `mariadb:10`, `wordpress:6`, `prometheus:2` and `node-exporter:1`.
+//! Long tests also have `patroni:3` (with PostgreSQL), `etcd:3`, `mariadb:10`, `wordpress:6`,
+//! `prometheus:2` and `node-exporter:1`.
 
 use std::fs::{self, File};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};

@@ -46,7 +46,7 @@ pub use load::{Load, Tally};
 pub use node::{
     Instance, Node, child_names, host_pid, is_alive, kill, unmount_below, variable_of, wait_ended,
 };
-pub use programs::{Ran, lock, program, root, run};
+pub use programs::{Ran, derived, lock, program, root, run, stripped};
 
 use std::fmt::Debug;
 use std::time::{Duration, Instant};
@@ -54,28 +54,46 @@ use std::time::{Duration, Instant};
 /// Time limit for conditions without a limit of their own. Machines that run tests are busy.
 pub const TIMEOUT: Duration = Duration::from_secs(120);
 
+/// [`eventually`] pauses at most this long between two checks.
+const PAUSE_MAX: Duration = Duration::from_millis(300);
+
 /// Whether tests run in full that otherwise try only a few cases: `CONDUCT_LONG_TESTS=1`.
 pub fn runs_long_tests() -> bool {
     std::env::var_os("CONDUCT_LONG_TESTS").is_some()
 }
 
-/// Repeats `check` until it succeeds. After [`TIMEOUT`], or the seconds in `CONDUCT_TEST_TIMEOUT`,
-/// panics with its last error.
-#[track_caller]
-pub fn eventually<T>(condition: &str, check: impl FnMut() -> Result<T, String>) -> T {
+/// [`TIMEOUT`], or the seconds in `CONDUCT_TEST_TIMEOUT`.
+pub fn time_limit() -> Duration {
     let seconds = std::env::var("CONDUCT_TEST_TIMEOUT").ok().and_then(|it| it.parse().ok());
-    within(seconds.map_or(TIMEOUT, Duration::from_secs), condition, check)
+    seconds.map_or(TIMEOUT, Duration::from_secs)
 }
 
-/// Like [`eventually`], with another time limit.
+/// Repeats `check` until it succeeds. After [`time_limit`], panics with its last error.
+///
+/// A slow check is repeated less often. So use [`within`] to measure a time, or to catch a state
+/// that passes.
 #[track_caller]
-pub fn within<T>(
+pub fn eventually<T>(condition: &str, check: impl FnMut() -> Result<T, String>) -> T {
+    repeat(time_limit(), condition, check, |took| took.min(PAUSE_MAX))
+}
+
+/// Like [`eventually`], with another time limit, and with short pauses also after a slow check.
+#[track_caller]
+pub fn within<T>(limit: Duration, condition: &str, check: impl FnMut() -> Result<T, String>) -> T {
+    repeat(limit, condition, check, |_| Duration::ZERO)
+}
+
+/// `pause_min` gets the time that the last check took.
+#[track_caller]
+fn repeat<T>(
     limit: Duration,
     condition: &str,
     mut check: impl FnMut() -> Result<T, String>,
+    pause_min: fn(Duration) -> Duration,
 ) -> T {
     let begun = Instant::now();
     loop {
+        let checked_at = Instant::now();
         let found = match check() {
             Ok(value) => return value,
             Err(found) => found,
@@ -83,7 +101,8 @@ pub fn within<T>(
         assert!(begun.elapsed() < limit, "not within {limit:?}: {condition}. Found: {found}");
         // Checks take the processor from what they wait for.
         let pause_millis = if begun.elapsed() < Duration::from_secs(2) { 20 } else { 100 };
-        std::thread::sleep(Duration::from_millis(pause_millis));
+        let pause = Duration::from_millis(pause_millis).max(pause_min(checked_at.elapsed()));
+        std::thread::sleep(pause);
     }
 }
 

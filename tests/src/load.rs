@@ -11,6 +11,8 @@ use crate::http::{Connection, Response};
 
 /// Parallel connections. Each waits for a response before it sends the next request.
 const CONNECTIONS: u32 = 20;
+/// [`Load::end`] waits for the next request of each connection, so a low rate uses fewer of them.
+const PAUSE_SECONDS_MAX: u32 = 3;
 /// Failures whose text is stored.
 const FAILURES_MAX: usize = 10;
 
@@ -66,10 +68,11 @@ impl Load {
     fn with(to: SocketAddr, path: &str, rate: u32, reuse: Reuse) -> Load {
         let stop = Arc::new(AtomicBool::new(false));
         let started_at = Instant::now();
-        let pause = Duration::from_secs(1) * CONNECTIONS / rate;
-        let callers = (0..CONNECTIONS).map(|number| {
+        let connections = CONNECTIONS.min(rate * PAUSE_SECONDS_MAX);
+        let pause = Duration::from_secs(1) * connections / rate;
+        let callers = (0..connections).map(|number| {
             let (stop, path) = (Arc::clone(&stop), path.to_owned());
-            let first = started_at + pause * number / CONNECTIONS;
+            let first = started_at + pause * number / connections;
             thread::spawn(move || {
                 let target = (to, path.as_str(), reuse);
                 call(target, started_at, first, pause, &stop)

@@ -48,17 +48,19 @@ fn image(packages: &[&str]) -> PathBuf {
     folder
 }
 
-/// A release of the programs under test: a package, an archive and `install.sh`. Tests share it.
+/// A release of the programs under test: a package, an archive, its SBOM and `install.sh`. Tests
+/// share it.
 pub fn release() -> PathBuf {
     let (programs, folder) = (program(""), program("test-release"));
     let _only_one = crate::lock("test-release");
     let changed = |path: PathBuf| path.metadata().and_then(|it| it.modified()).ok();
-    let sources = ["conductd", "conduct", "xtask"].map(program).into_iter();
-    let newest = sources.chain([root().join("packaging/install.sh")]).map(changed).max().flatten();
+    let names = "conductd conduct bndl shazar sandbox conduct-logstore conduct-visualizer xtask";
+    let files = ["packaging/install.sh", "Cargo.lock"].map(|it| root().join(it));
+    let newest = names.split(' ').map(program).chain(files).map(changed).max().flatten();
     if changed(folder.join("SHA256SUMS.sig")) < newest {
         run(Command::new("rm").arg("-rf").arg(&folder)).ok();
         let mut pack = Command::new(program("xtask"));
-        pack.args(["dist-all", "--only", "tar,deb", "--programs"]).arg(programs);
+        pack.args(["dist-all", "--only", "tar,deb,sbom", "--programs"]).arg(programs);
         run(pack.arg("--out").arg(&folder).env_remove("CONDUCT_RELEASE_KEY")).ok();
     }
     folder

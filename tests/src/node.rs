@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use crate::http::{self, Response};
 use crate::programs::{program, run};
-use crate::{Bundle, eventually, holds};
+use crate::{Bundle, eventually, holds, time_limit, within};
 
 /// Lines of a daemon's log that a failing test prints.
 const LOG_LINES_SHOWN: usize = 40;
@@ -268,7 +268,7 @@ impl Node {
     /// Waits until the daemon has ended. Returns its exit code, or -1 after a signal.
     pub fn wait_exit(&mut self) -> i32 {
         let mut daemon = self.daemon.take().expect("the daemon runs");
-        let status = eventually("the daemon ends", || match daemon.try_wait() {
+        let status = within(time_limit(), "the daemon ends", || match daemon.try_wait() {
             Ok(Some(status)) => Ok(status),
             Ok(None) => Err("it is running".to_owned()),
             Err(error) => Err(error.to_string()),
@@ -370,7 +370,7 @@ impl Node {
     /// Waits until the node shows exactly these instances of a bundle.
     #[track_caller]
     pub fn wait_instances(&self, id: &str, expected: &[Instance]) {
-        eventually("the same instances run as before", || {
+        within(time_limit(), "the same instances run as before", || {
             let found = self.instances(id)?;
             holds(found == expected, format!("{found:?}, expected {expected:?}"))
         });
@@ -501,7 +501,9 @@ pub fn child_names(parent: u32) -> Vec<String> {
 /// Waits until a process has ended.
 #[track_caller]
 pub fn wait_ended(pid: u64) {
-    eventually(&format!("process {pid} has ended"), || holds(!is_alive(pid), "it is running"));
+    within(time_limit(), &format!("process {pid} has ended"), || {
+        holds(!is_alive(pid), "it is running")
+    });
 }
 
 impl Drop for Node {

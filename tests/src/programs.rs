@@ -1,6 +1,7 @@
 //! The programs under test, built from the current sources.
 
-use std::fs::File;
+use std::fs::{self, File};
+use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
 use std::sync::OnceLock;
@@ -96,4 +97,32 @@ pub fn lock(name: &str) -> File {
     let file = File::create(program(&format!("{name}.lock"))).expect("a file");
     file.lock().expect("a lock");
     file
+}
+
+/// The file `$1` that a shell script makes of the file `$0`, in an empty folder. The script runs
+/// again only when `from` has changed. All tests share the result, so none may change it.
+#[track_caller]
+pub fn derived(from: &Path, script: &str) -> PathBuf {
+    let mut key = DefaultHasher::new();
+    (from, script).hash(&mut key);
+    let name = format!("test-file-{:016x}", key.finish());
+    let (file, _only_one) = (program(&name), lock(&name));
+    let changed = |path: &Path| path.metadata().and_then(|it| it.modified());
+    // The result gets the time of its source, so that an older source is noticed too.
+    let time = changed(from).expect("the source exists");
+    if changed(&file).ok() != Some(time) {
+        let folder = tempfile::tempdir_in(program("")).expect("a folder");
+        let made = folder.path().join("made");
+        run(Command::new("sh").args(["-ec", script]).arg(from).arg(&made).current_dir(&folder))
+            .ok();
+        File::open(&made).and_then(|it| it.set_modified(time)).expect("the script makes a file");
+        fs::rename(made, &file).expect("a new name");
+    }
+    file
+}
+
+/// A program without its symbols, which are most of it. All tests share it, so none may change it.
+#[track_caller]
+pub fn stripped(from: &Path) -> PathBuf {
+    derived(from, r#"strip -o "$1" "$0""#)
 }

@@ -4,7 +4,9 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use conduct_tests::http::{Connection, Events, Response};
-use conduct_tests::{Bundle, Cluster, Node, Ran, eventually, holds, program, run, within};
+use conduct_tests::{
+    Bundle, Cluster, Node, Ran, eventually, holds, program, run, time_limit, within,
+};
 
 pub(crate) const WITH_LOGIN: &[&str] = &["conduct.control.anonymous=off"];
 
@@ -90,7 +92,7 @@ fn a_token_works_at_once_on_all_nodes_until_it_is_revoked_or_expires() {
     assert_eq!(cluster[1].delete("/v2/tokens/ci").status, 200);
     let revoked_at = Instant::now();
     for node in cluster.nodes() {
-        eventually("the token is refused", || {
+        within(time_limit(), "the token is refused", || {
             let status = status(node, &token);
             holds(status == 401, status)
         });

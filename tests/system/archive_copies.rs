@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use conduct_tests::strace::Tracer;
 use conduct_tests::tools::have;
-use conduct_tests::{Bundle, Cluster, Node, eventually, holds};
+use conduct_tests::{Bundle, Cluster, Node, eventually, holds, time_limit, within};
 
 /// Larger than what a node copies while a test reacts.
 const LARGE_BYTES: u64 = 16 * 1024 * 1024;
@@ -74,11 +74,11 @@ fn an_interrupted_copy_continues_after_either_daemon_was_killed() {
     let slow = slow_down(&cluster[0]);
     let copying = cluster.add();
     cluster.start_node(copying);
-    eventually("a part is copied", || copied_bytes(&cluster[copying]));
+    within(time_limit(), "a part is copied", || copied_bytes(&cluster[copying]));
     cluster[copying].kill();
     let before = copied_bytes(&cluster[copying]).unwrap();
     cluster.start_node(copying);
-    eventually("the copy continues", || {
+    within(time_limit(), "the copy continues", || {
         let now = copied_bytes(&cluster[copying])?;
         holds(now > before, now)
     });
@@ -102,7 +102,7 @@ fn a_bundle_that_is_loaded_again_while_its_archive_is_deleted_can_run() {
     let id = cluster.load(0, &app);
     let slow_deletion = Tracer::attach(&cluster[0], "?unlink,?unlinkat", "delay_enter=3000000");
     cluster[0].unload(&id);
-    eventually("the deletion has started", || {
+    within(time_limit(), "the deletion has started", || {
         holds(cluster[0].log().contains("no release needs it"), "not yet")
     });
     assert_eq!(cluster.load(0, &app), id);
@@ -122,12 +122,12 @@ fn a_bundle_that_is_loaded_again_while_its_incomplete_copy_is_deleted_is_copied_
     let slow = slow_down(&cluster[0]);
     let copying = cluster.add();
     cluster.start_node(copying);
-    eventually("a part is copied", || copied_bytes(&cluster[copying]));
+    within(time_limit(), "a part is copied", || copied_bytes(&cluster[copying]));
 
     let slow_deletion =
         Tracer::attach(&cluster[copying], "?unlink,?unlinkat", "delay_enter=6000000");
     cluster[0].unload(&id);
-    eventually("the other node knows that the bundle is unloaded", || {
+    within(time_limit(), "the other node knows that the bundle is unloaded", || {
         let bundles = cluster[copying].bundles()?;
         holds(bundles.is_empty(), &bundles)
     });

@@ -11,7 +11,7 @@ use conduct_tests::tools::have;
 use conduct_tests::{Bundle, Cluster, Load, Node, eventually, holds, http, program, run};
 use serde_json::Value;
 
-use crate::ingress::{check_no_failures, start_load};
+use crate::ingress::{FULL_RATE, check_no_failures, start_load};
 use crate::rollouts::{conduct, json};
 
 #[test]
@@ -34,7 +34,8 @@ fn services_grow_by_requests_by_cpu_and_by_a_query_and_spread_without_a_failed_r
         conduct(&cluster[0], &format!("service autoscale set {name} --max 2 --calm 0 {target}"))
             .ok();
     }
-    let loads = [start_load(&cluster[0]), Load::start(cluster[0].ingress(), "/busy", 200)];
+    // Fewer requests may cost `busy` too little processor time to exceed its target.
+    let loads = [start_load(&cluster[0]), Load::start(cluster[0].ingress(), "/busy", FULL_RATE)];
     let all = eventually("each service has two instances", || {
         let all = json(&cluster[0], "service autoscale list");
         holds(all.as_array().into_iter().flatten().all(|it| it["scale"] == 2), &all)

@@ -9,7 +9,9 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use conduct_tests::tools::have;
-use conduct_tests::{Bundle, Cluster, Node, Ran, eventually, holds, run, runs_long_tests};
+use conduct_tests::{
+    Bundle, Cluster, Node, Ran, eventually, holds, run, runs_long_tests, time_limit, within,
+};
 use serde_json::Value;
 
 use crate::key_rotation::set_secret;
@@ -108,7 +110,9 @@ fn all_bundles_come_back_on_three_new_nodes_within_a_minute() {
     let begin = Instant::now();
     let mut command = node.conduct(&["restore", &file, "--identity", &identity]);
     let mut interrupted = command.stdout(Stdio::null()).spawn().unwrap();
-    eventually("the restore has begun", || node.bundles().and_then(|it| holds(it.len() > 2, it)));
+    within(time_limit(), "the restore has begun", || {
+        node.bundles().and_then(|it| holds(it.len() > 2, it))
+    });
     interrupted.kill().unwrap();
     interrupted.wait().unwrap();
     let restored = conduct(node, &restore);

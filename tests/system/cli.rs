@@ -6,7 +6,9 @@ use std::process::{Command, Stdio};
 use std::time::Instant;
 
 use conduct_tests::tools::have;
-use conduct_tests::{Bundle, Cluster, eventually, holds, kill, program, root, run};
+use conduct_tests::{
+    Bundle, Cluster, eventually, holds, kill, program, root, run, time_limit, within,
+};
 use serde_json::{Value, json};
 
 #[test]
@@ -170,7 +172,7 @@ fn test_cluster_beside(cluster: &Cluster, id: &str) {
 
     for (signal, code) in [("INT", 130), ("HUP", 129)] {
         let running = test().stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-        eventually("the test has made its project", || {
+        within(time_limit(), "the test has made its project", || {
             let projects = node.json("/v2/projects")?;
             holds(projects != json!([]), projects)
         });

@@ -9,7 +9,8 @@ use std::time::Instant;
 
 use conduct_tests::tools::have;
 use conduct_tests::{
-    Cluster, Instance, Load, Node, Ran, eventually, holds, http, images, root, run, variable_of,
+    Cluster, Instance, Load, Node, Ran, eventually, holds, http, images, root, run,
+    runs_long_tests, variable_of,
 };
 use serde_json::Value;
 
@@ -318,8 +319,9 @@ fn order(shop: SocketAddr) -> u64 {
     })
 }
 
+/// In long tests, nodes die meanwhile.
 #[test]
-fn the_example_application_loses_no_confirmed_order_when_nodes_die() {
+fn the_example_application_ships_each_confirmed_order() {
     if !images::available() {
         return;
     }
@@ -360,17 +362,21 @@ fn the_example_application_loses_no_confirmed_order_when_nodes_die() {
     std::thread::scope(|scope| {
         let customer = scope.spawn(|| Vec::from_iter((0..10).map(|_| order(shop))));
         confirmed.extend((0..3).map(|_| order(shop)));
-        cluster[victim].kill_all();
+        if runs_long_tests() {
+            cluster[victim].kill_all();
+        }
         confirmed.extend(customer.join().unwrap());
     });
     confirmed.push(order(shop));
     all_are_shipped(&confirmed);
 
-    cluster.start_node(victim);
-    cluster.settle();
-    confirmed.push(order(shop));
-    cluster[database].kill_all();
-    cluster.start_node(database);
-    confirmed.push(order(shop));
-    all_are_shipped(&confirmed);
+    if runs_long_tests() {
+        cluster.start_node(victim);
+        cluster.settle();
+        confirmed.push(order(shop));
+        cluster[database].kill_all();
+        cluster.start_node(database);
+        confirmed.push(order(shop));
+        all_are_shipped(&confirmed);
+    }
 }

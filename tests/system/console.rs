@@ -12,6 +12,7 @@ use conduct_tests::http::{self, Events};
 use conduct_tests::tools::have;
 use conduct_tests::{
     Addresses, Bundle, Cluster, Load, eventually, free_port, holds, program, root, run,
+    runs_long_tests,
 };
 use serde_json::{Value, json};
 
@@ -81,12 +82,7 @@ fn act(browser: &Browser<'_>, label: &str, command: &str) {
     browser.press(label);
     browser.wait_for_text(command);
     browser.press(label);
-    eventually("the dialog closes", || {
-        holds(
-            browser.run("return document.querySelector('dialog[open]') === null") == true,
-            browser.text(),
-        )
-    });
+    browser.wait_until("document.querySelector('dialog[open]') === null");
 }
 
 fn drop_files(browser: &Browser<'_>, files: &[&Path]) {
@@ -111,6 +107,9 @@ fn emulate(browser: &Browser<'_>, scheme: &str, width: u32, height: u32) {
     browser.devtools("Emulation.setDeviceMetricsOverride", &screen);
 }
 
+/// A run of axe is costly, so only long tests and screenshots run it on all views in the dark.
+const DARK_VIEWS: [&str; 5] = ["overview", "logs", "rollout", "terminal", "split"];
+
 /// Checks what the page shows now: dark on a phone, which is narrower than a laptop at 200 % zoom, and
 /// light on a laptop.
 #[track_caller]
@@ -119,15 +118,23 @@ fn check_view(browser: &Browser<'_>, name: &str) {
         browser
             .run(&fs::read_to_string(sources().join("node_modules/axe-core/axe.min.js")).unwrap());
     }
+    let takes_pictures = std::env::var_os("CONDUCT_SCREENSHOTS").is_some();
+    let checks_dark = takes_pictures || runs_long_tests() || DARK_VIEWS.contains(&name);
     for (scheme, width, height) in [("dark", 360, 760), ("light", 1200, 760)] {
         emulate(browser, scheme, width, height);
-        let violations = browser.run(
-            "return axe.run({resultTypes: ['violations'], preload: false}).then(({violations}) =>
-                violations.map(it => [it.id, it.nodes[0].html, it.nodes[0].failureSummary]))",
-        );
-        assert_eq!(violations, json!([]), "{name}, {scheme}");
-        browser.wait_until("document.documentElement.scrollWidth <= innerWidth");
-        if std::env::var_os("CONDUCT_SCREENSHOTS").is_some() {
+        if scheme == "light" || checks_dark {
+            let violations = browser.run(
+                "return axe.run({resultTypes: ['violations'], preload: false})
+                    .then(({violations}) => violations.map(it =>
+                        [it.id, it.nodes[0].html, it.nodes[0].failureSummary]))",
+            );
+            assert_eq!(violations, json!([]), "{name}, {scheme}");
+        }
+        // Without the width, the layout of the screen before could pass.
+        browser.wait_until(&format!(
+            "innerWidth === {width} && document.documentElement.scrollWidth <= innerWidth"
+        ));
+        if takes_pictures {
             let picture = browser.devtools("Page.captureScreenshot", &json!({}));
             let picture = BASE64_STANDARD.decode(picture["data"].as_str().unwrap()).unwrap();
             let file = format!("console-{name}-{scheme}.png");

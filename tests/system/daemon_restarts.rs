@@ -72,6 +72,10 @@ fn an_upgrade_fails_no_request_and_restarts_no_instance() {
             while !is_upgraded.load(Ordering::Relaxed) {
                 assert_eq!(node.get("/v2/bundles").unwrap().status, 200);
                 requests += 1;
+                // The pause saves processor time, but must not be why there are too few requests.
+                if requests > 10 {
+                    std::thread::sleep(Duration::from_millis(2));
+                }
             }
             requests
         });

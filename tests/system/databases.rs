@@ -11,8 +11,8 @@ use std::time::{Duration, Instant};
 use conduct_tests::databases::{Engine, Writers, cut_power};
 use conduct_tests::tools::have;
 use conduct_tests::{
-    Cluster, Node, Ran, eventually, holds, images, kill, program, run, runs_long_tests,
-    unmount_below, wait_ended,
+    Cluster, Node, Ran, eventually, holds, images, kill, program, run, runs_long_tests, time_limit,
+    unmount_below, wait_ended, within,
 };
 use nix::sched::{CloneFlags, unshare};
 use serde_json::Value;
@@ -166,7 +166,7 @@ impl Site {
     fn wait_for_writes(&self, through: usize) {
         let (since, node) = (Instant::now(), &self.cluster[through]);
         for Database { name, id, writers } in &self.databases {
-            eventually(&format!("{name} acknowledges writes"), || {
+            within(time_limit(), &format!("{name} acknowledges writes"), || {
                 let (last, errors) = {
                     let history = writers.history();
                     (history.last_write, history.errors.clone())
@@ -389,7 +389,7 @@ fn databases_survive_kills_and_power_failures() {
         for (at, node) in order.into_iter().enumerate() {
             let started_at = Instant::now();
             site.cluster.start_node(node);
-            eventually("the node answers", || site.cluster[node].get("/readyz"));
+            within(time_limit(), "the node answers", || site.cluster[node].get("/readyz"));
             if at == needed {
                 site.wait_for_writes(node);
                 times.push(started_at.elapsed());
@@ -499,7 +499,7 @@ fn databases_survive_drains_moves_and_full_volumes() {
     site.repeat("power failure during a move", |site, run, home| {
         let target = (home + 1) % 3;
         site.change_volumes("move", &format!("--to {} --no-wait", site.ip(target)));
-        eventually("the move reaches the stage of this run", || {
+        within(time_limit(), "the move reaches the stage of this run", || {
             let volume = site.volume(0, &site.databases[0])?;
             let is_late = volume["isSwitching"] == true || volume["nextCopy"].is_null();
             holds(is_late || run % 3 == 2, volume)

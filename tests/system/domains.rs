@@ -17,7 +17,8 @@ use conduct_tests::networks::Outside;
 use conduct_tests::tools::have;
 use conduct_tests::transcript::{self, Setting};
 use conduct_tests::{
-    Bundle, Cluster, Load, Ran, eventually, holds, images, root, run, runs_long_tests, within,
+    Bundle, Cluster, Load, Ran, eventually, holds, images, root, run, runs_long_tests, time_limit,
+    within,
 };
 use serde_json::Value;
 
@@ -360,7 +361,7 @@ fn check_floating_address(machines: &mut Machines) {
 
     machines.switch_off(second);
     let lost_at = Instant::now();
-    eventually("the address answers again", || {
+    within(time_limit(), "the address answers again", || {
         let ran = machines.on_laptop("curl -q -fsS --max-time 0.3 10.0.0.100:9009/status");
         holds(ran.code == 0, ran)
     });

@@ -14,7 +14,7 @@ use conduct_tests::networks::Outside;
 use conduct_tests::receiver::Receiver;
 use conduct_tests::tools::{have, have_root};
 use conduct_tests::transcript::Setting;
-use conduct_tests::{Addresses, Cluster, images, program, root, run, transcript};
+use conduct_tests::{Addresses, Cluster, images, program, root, run, stripped, transcript};
 
 fn guide(name: &str) -> PathBuf {
     root().join("docs/guide").join(name)
@@ -314,8 +314,8 @@ fn the_guide_to_operations_is_correct() {
     }
     // The guide replaces its daemon, so it gets a copy.
     let folder = tempfile::tempdir().unwrap();
-    let mut strip = Command::new("strip");
-    run(strip.arg("-o").arg(folder.path().join("conductd")).arg(program("conductd"))).ok();
+    let daemon = stripped(&program("conductd"));
+    run(Command::new("cp").arg(daemon).arg(folder.path().join("conductd"))).ok();
     let (own, built) = (folder.path().display(), program(""));
     let path = format!("{own}:{}:{}", built.display(), std::env::var("PATH").unwrap());
     let variables = [("PATH", path), ("CONDUCT_UPGRADE_START_TIMEOUT", "100s".to_owned())];

@@ -7,7 +7,9 @@ use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
 
 use conduct_tests::tools::have;
-use conduct_tests::{Bundle, Cluster, Load, Node, eventually, holds, http, kill, program, run};
+use conduct_tests::{
+    Bundle, Cluster, Load, Node, eventually, holds, http, kill, program, run, time_limit, within,
+};
 use serde_json::Value;
 
 use crate::ingress::{check_no_failures, rate, wait_replaced};
@@ -106,7 +108,7 @@ fn an_instance_ends_only_after_its_requests_through_haproxy() {
     let address = node.ingress();
     // The response takes a second.
     let slow = std::thread::spawn(move || http::request(address, "GET", "/web/slow", &[], b""));
-    eventually("the instance has the request", || {
+    within(time_limit(), "the instance has the request", || {
         let statistics = get(node, 8999, "/;csv")?.text();
         let mut lines = statistics.lines().filter(|line| line.starts_with("web"));
         let is_busy = lines.any(|line| line.split(',').nth(4).is_some_and(|it| it != "0"));
@@ -134,11 +136,11 @@ fn a_killed_haproxy_is_restarted_at_once_without_restarting_its_instance() {
     let before = reloads(status(node).unwrap());
     let killed_at = Instant::now();
     kill(haproxy, "KILL");
-    eventually("another HAProxy runs", || {
+    within(time_limit(), "another HAProxy runs", || {
         let now = haproxy_of(controller.pid);
         holds(now.is_some_and(|now| now != haproxy), now)
     });
-    eventually("HAProxy reaches the service", || reaches(node, "/web"));
+    within(time_limit(), "HAProxy reaches the service", || reaches(node, "/web"));
     let took = killed_at.elapsed();
     // The limit is 5 s on an idle machine.
     assert!(took < Duration::from_secs(10), "{took:?}");
@@ -168,7 +170,7 @@ fn a_haproxy_that_dies_during_a_reload_does_not_delay_the_next_one() {
     eventually("the reload is requested", || holds(has_pending_reload(haproxy), "not yet"));
     kill(haproxy, "KILL");
     let killed_at = Instant::now();
-    eventually("HAProxy reaches the service", || reaches(node, "/web"));
+    within(time_limit(), "HAProxy reaches the service", || reaches(node, "/web"));
     assert!(killed_at.elapsed() < Duration::from_secs(8), "{:?}", killed_at.elapsed());
 }
 

@@ -11,10 +11,14 @@ use conduct_tests::{
     runs_long_tests, wait_ended, within,
 };
 
+/// Requests per second in long tests. The others send half as many.
+pub(crate) const FULL_RATE: u32 = 200;
+
 /// Requests per second. `CONDUCT_RATE` sets another rate.
 pub(crate) fn rate() -> u32 {
+    let usual = if runs_long_tests() { FULL_RATE } else { FULL_RATE / 2 };
     std::env::var("CONDUCT_RATE")
-        .map_or(200, |rate| rate.parse().expect("CONDUCT_RATE is a number"))
+        .map_or(usual, |rate| rate.parse().expect("CONDUCT_RATE is a number"))
 }
 
 /// Time for which requests continue after a change. `CONDUCT_CALM` sets other seconds.
@@ -69,6 +73,12 @@ fn wait_route(node: &Node) {
 pub(crate) fn start_load(node: &Node) -> Load {
     wait_route(node);
     Load::start(node.ingress(), "/web", rate())
+}
+
+/// Like [`start_load`], for checks that need many requests in a short time.
+pub(crate) fn start_full_load(node: &Node) -> Load {
+    wait_route(node);
+    Load::start(node.ingress(), "/web", rate().max(FULL_RATE))
 }
 
 #[test]
@@ -295,7 +305,7 @@ fn a_node_without_a_quorum_serves_what_it_reaches_and_fails_its_status_only_if_o
 #[test]
 fn new_instances_get_requests_soon_and_dead_ones_are_removed_from_the_routes() {
     let (cluster, id) = start(1);
-    let load = start_load(&cluster[0]);
+    let load = start_full_load(&cluster[0]);
     cluster.run(0, &id, 2);
     let ready_at = load.elapsed();
     let mut seen = BTreeSet::new();

@@ -4,7 +4,9 @@ use std::fs;
 use std::time::{Duration, Instant};
 
 use conduct_tests::tools::{have_root, have_that};
-use conduct_tests::{Bundle, Cluster, eventually, holds, host_pid, is_alive, wait_ended};
+use conduct_tests::{
+    Bundle, Cluster, eventually, holds, host_pid, is_alive, time_limit, wait_ended, within,
+};
 
 /// Signals its start and exits with `CODE` after a moment.
 const SHORT_LIVED: &str = r#"
@@ -221,7 +223,7 @@ fn endless_output_does_not_fill_the_disk_or_displace_the_logs_of_others() {
             fs::read_dir(&runs).unwrap().map(|it| it.unwrap().path().join("log").join(name));
         files.filter_map(|it| Some(it.metadata().ok()?.len())).collect()
     };
-    eventually("the log has been rotated", || {
+    within(time_limit(), "the log has been rotated", || {
         let (current, full) = (logs("output.log"), logs("output.log.1"));
         let is_bounded = current.iter().chain(&full).all(|it| *it <= LOG_FILE_BYTES_MAX);
         assert!(is_bounded, "{current:?} {full:?}");

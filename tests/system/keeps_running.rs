@@ -47,6 +47,9 @@ volumes:
 const PAGE: &str = "/";
 const QUERY: &str = "/cgi-bin/db";
 
+/// Pages and queries per second.
+const FULL_RATES: [u32; 2] = [100, 10];
+
 struct Shop {
     cluster: Cluster,
     port: u16,
@@ -103,14 +106,14 @@ impl Shop {
         });
     }
 
-    /// Sends a node 100 requests a second, and 10 that need the database, while a fault lasts.
+    /// Asks a node for pages, and for queries that need the database, while a fault lasts.
     fn measure(
         &mut self,
         node: usize,
-        time: Duration,
+        (time, [page_rate, query_rate]): (Duration, [u32; 2]),
         fault: impl FnOnce(&mut Cluster),
     ) -> [Tally; 2] {
-        let loads = [(PAGE, 100), (QUERY, 10)];
+        let loads = [(PAGE, page_rate), (QUERY, query_rate)];
         let loads =
             loads.map(|(path, rate)| Load::with_new_connections(self.address(node), path, rate));
         fault(&mut self.cluster);
@@ -143,9 +146,13 @@ fn hosts(instances: &[Instance]) -> BTreeSet<&str> {
     instances.iter().map(|it| it.host.as_str()).collect()
 }
 
-/// Longer than a lease in any case.
-fn fault_time() -> Duration {
-    Duration::from_secs(if runs_long_tests() { 60 } else { 17 })
+/// The time of a fault that is longer than a lease, and the rates meanwhile. Each request starts
+/// processes, so only long tests send all.
+fn long_fault() -> (Duration, [u32; 2]) {
+    match runs_long_tests() {
+        true => (Duration::from_secs(60), FULL_RATES),
+        false => (Duration::from_secs(17), FULL_RATES.map(|rate| rate / 3)),
+    }
 }
 
 #[track_caller]
@@ -163,7 +170,7 @@ fn a_project_serves_while_daemons_links_and_a_machine_fail() {
 
     println!("two daemons are killed");
     let tallies =
-        shop.measure(home, fault_time(), |it| others.iter().for_each(|node| it[*node].kill()));
+        shop.measure(home, long_fault(), |it| others.iter().for_each(|node| it[*node].kill()));
     tallies.iter().for_each(assert_none_failed);
     let refused = run(&mut shop.cluster[home].conduct(&["stop", "shop-web"]));
     assert_ne!(refused.code, 0, "{refused:?}");
@@ -171,7 +178,7 @@ fn a_project_serves_while_daemons_links_and_a_machine_fail() {
     assert_eq!(shop.wait_until_whole(), processes);
 
     println!("the daemon of the database is killed");
-    shop.measure(others[0], fault_time(), |it| it[home].kill()).iter().for_each(assert_none_failed);
+    shop.measure(others[0], long_fault(), |it| it[home].kill()).iter().for_each(assert_none_failed);
     assert!(processes.iter().all(|pid| is_alive(*pid)));
     shop.cluster.start_node(home);
     assert_eq!(shop.wait_until_whole(), processes);
@@ -179,13 +186,14 @@ fn a_project_serves_while_daemons_links_and_a_machine_fail() {
     println!("all links are down");
     let peers = shop.cluster.nodes().iter().map(|it| format!("{}:9004\n", it.ip()));
     let peers: String = peers.collect();
-    let tallies = shop.measure(home, fault_time(), |_| fs::write(&cut_file, peers).unwrap());
+    let tallies = shop.measure(home, long_fault(), |_| fs::write(&cut_file, peers).unwrap());
     assert_none_failed(&tallies[0]);
     fs::write(&cut_file, "").unwrap();
     assert_eq!(shop.wait_until_whole(), processes);
 
     println!("a machine without the database is off");
-    for tally in shop.measure(home, Duration::from_secs(5), |it| it[others[0]].kill_all()) {
+    let short_fault = (Duration::from_secs(5), FULL_RATES);
+    for tally in shop.measure(home, short_fault, |it| it[others[0]].kill_all()) {
         let is_short = tally.failures.iter().all(|(at, _)| *at < Duration::from_secs(4));
         assert!(is_short && tally.failed <= tally.succeeded / 4, "{:?}", tally.failures);
     }
@@ -218,7 +226,7 @@ fn either_of_two_nodes_serves_without_the_other() {
     for is_database_lost in [false, true] {
         let Some(mut shop) = Shop::start(2, &[]) else { return };
         let lost = (shop.database_node() + usize::from(!is_database_lost)) % 2;
-        let [pages, queries] = shop.measure(1 - lost, fault_time(), |it| it[lost].kill_all());
+        let [pages, queries] = shop.measure(1 - lost, long_fault(), |it| it[lost].kill_all());
         // Requests that the lost machine had begun to answer are lost with it.
         for tally in [Some(pages), Some(queries).filter(|_| !is_database_lost)].iter().flatten() {
             let is_at_once = tally.failures.iter().all(|(at, _)| *at < Duration::from_secs(3));

@@ -4,12 +4,15 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use chacha20poly1305::aead::{Aead as _, Payload};
 use chacha20poly1305::{KeyInit as _, XChaCha20Poly1305};
 use conduct_model::Digest;
-use conduct_tests::{Addresses, Bundle, Cluster, Node, Ran, eventually, holds, run};
+use conduct_tests::{
+    Addresses, Bundle, Cluster, Node, Ran, eventually, holds, run, time_limit, within,
+};
 use serde_json::Value;
 
 const SECRET: &str = "app/password";
@@ -84,7 +87,7 @@ fn check_kept_out(intruder: &mut Node, cluster: &Cluster) {
     let before = refusals(intruder);
     intruder.kill();
     intruder.start(&[format!("conduct.seeds=[\"{}:9004\"]", cluster[0].ip())]);
-    eventually("the intruder is refused", || {
+    within(time_limit(), "the intruder is refused", || {
         assert!(intruder.ready().is_err(), "it has become a member");
         holds(refusals(intruder) > before, "no refusal")
     });
@@ -142,7 +145,11 @@ fn a_rotation_fails_no_request_and_leaves_a_removed_core_node_with_keys_that_ope
     run(&mut as_person(&cluster[0], "cluster rotate-keys")).failed(2, "add --yes");
     let is_done = AtomicBool::new(false);
     let until_done = |work: &(dyn Fn(usize) + Sync)| {
-        (0..10_000).take_while(|_| !is_done.load(Ordering::Relaxed)).for_each(work);
+        for round in (0..10_000).take_while(|_| !is_done.load(Ordering::Relaxed)) {
+            work(round);
+            // The callers leave processor time for the rotation.
+            std::thread::sleep(Duration::from_millis(50));
+        }
     };
     let rotated: Ran = std::thread::scope(|scope| {
         scope.spawn(|| {
@@ -186,7 +193,7 @@ fn a_rotation_fails_no_request_and_leaves_a_removed_core_node_with_keys_that_ope
 
     // The cluster finishes a rotation without its client, and through a crash of all core nodes.
     run(&mut as_person(&cluster[0], "cluster rotate-keys --yes --no-wait")).ok();
-    eventually("there are new keys", || {
+    within(time_limit(), "there are new keys", || {
         holds(authority_keys(&cluster[second]) != [new.clone()], "")
     });
     [0, second].into_iter().for_each(|node| cluster[node].kill());

@@ -12,7 +12,7 @@ use conduct_tests::networks::{Outside, PROGRAM, Sites, address, bundle, evaluate
 use conduct_tests::tools::have;
 use conduct_tests::{
     Bundle, Cluster, Instance, Node, Ran, eventually, holds, http, kill, lock, run,
-    runs_long_tests, variable_of, wait_ended, within,
+    runs_long_tests, time_limit, variable_of, wait_ended, within,
 };
 
 const PRIVATE: &str = "components.web.endpoints.web { service-name = null, acls = [] }";
@@ -195,7 +195,7 @@ fn connections_and_names_work_across_nodes_while_no_daemon_runs_and_leave_dead_i
     let upgrade = |it: &Node| _ = run(&mut it.conductd(&["upgrade"])).ok();
     std::thread::scope(|scope| {
         let upgrades = scope.spawn(|| cluster.nodes().iter().for_each(upgrade));
-        eventually("the upgrades are done", || {
+        within(time_limit(), "the upgrades are done", || {
             assert_all_work();
             holds(upgrades.is_finished(), "not yet")
         });
@@ -261,8 +261,9 @@ fn connections_and_names_work_across_nodes_while_no_daemon_runs_and_leave_dead_i
     });
     eventually("the node without a tunnel says why", || {
         let (metrics, log) = (cluster[dead].get("/metrics")?.text(), cluster[dead].log());
-        let is_logged =
-            log.lines().any(|it| it.contains("has no tunnel") && it.contains("could not open UDP"));
+        let is_logged = log
+            .lines()
+            .any(|it| it.contains("no working tunnel") && it.contains("could not open UDP"));
         holds(is_logged && metrics.contains("\nconduct_tunnel_missing 1"), log + &metrics)
     });
 }
@@ -917,8 +918,10 @@ fn sites_behind_nat_join_by_dialling_out_and_talk_encrypted_through_the_reachabl
     core.start(&[]);
     (1..).zip(&mut far).for_each(|(site, node)| sites.at(site, || node.start(&[])));
     wait_until_connected(&far[0]);
-    let captured = fs::read(&capture).unwrap();
-    assert!(captured.len() > 800_000 && !captured.windows(7).any(|it| it == b"PLANTED"));
+    assert!(capture.metadata().unwrap().len() > 800_000);
+    let found =
+        run(Command::new("grep").args(["-caF", "PLANTED"]).arg(&capture).env("LC_ALL", "C"));
+    assert_eq!((found.code, found.stdout.as_str()), (1, "0\n"), "{found:?}");
 
     println!("a removed node is out");
     let db = evaluate(app, "socket.gethostbyname('tasks.db')");

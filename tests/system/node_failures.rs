@@ -8,7 +8,7 @@ use std::time::{Duration, Instant};
 use conduct_tests::tools::have;
 use conduct_tests::{
     Bundle, Cluster, Instance, Node, Ran, eventually, holds, program, run, runs_long_tests,
-    wait_ended, within,
+    time_limit, wait_ended, within,
 };
 use nix::sched::{CpuSet, sched_getaffinity, sched_setaffinity};
 use nix::unistd::Pid;
@@ -68,7 +68,7 @@ fn a_daemon_that_is_frozen_for_a_moment_keeps_its_instances() {
     let (cluster, id) = Cluster::running(3, 3);
     let before = cluster[0].instances(&id).unwrap();
     cluster[2].signal("STOP");
-    eventually("the others see it as unreachable", || {
+    within(time_limit(), "the others see it as unreachable", || {
         let members = cluster[0].json("/v2/members")?;
         let is_unreachable = members["unreachable"].as_array().is_some_and(|it| !it.is_empty());
         holds(is_unreachable, &members)
@@ -312,7 +312,7 @@ fn a_node_without_contact_to_the_majority_refuses_changes_and_loses_its_instance
     network.connect(cut_off + 1, false);
     let cut_at = Instant::now();
     let scale = format!("/v2/bundles/{id}?scale=4");
-    let refusal = eventually("the minority refuses changes", || {
+    let refusal = within(time_limit(), "the minority refuses changes", || {
         match nodes[cut_off].request("PUT", &scale)? {
             (503, body) => Ok(body),
             other => Err(format!("{other:?}")),

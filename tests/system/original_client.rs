@@ -52,7 +52,9 @@ fn install() -> Result<PathBuf, String> {
     };
     done(Command::new("python3").args(["-m", "venv"]).arg(&folder))?;
     let mut pip = Command::new(folder.join("bin/pip"));
-    done(pip.args(["install", "--quiet", "--disable-pip-version-check"]).args(PACKAGES))?;
+    // The client imports few of the modules, and Python compiles these at its first run.
+    pip.args(["install", "--quiet", "--disable-pip-version-check", "--no-compile"]);
+    done(pip.args(PACKAGES))?;
     let sentence = "import sysconfig; print(sysconfig.get_path('purelib'))";
     let mut python = Command::new(folder.join("bin/python"));
     let packages = done(python.args(["-c", sentence]))?;
@@ -74,6 +76,8 @@ fn original_command(cluster: &Cluster, node: usize, arguments: &[&str]) -> Comma
     command
         .args(arguments)
         .current_dir(cluster.folder())
+        // With it, each run would compile the modules again.
+        .env_remove("PYTHONDONTWRITEBYTECODE")
         .env("HOME", cluster.folder())
         .env("CONDUCTR_HOST", cluster[node].ip().to_string());
     command

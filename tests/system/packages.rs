@@ -1,15 +1,15 @@
 //! Packs releases with `cargo dist-all`, and installs them with the real tools.
 //!
-//! One test packs the real programs. The others pack small scripts, which is much faster.
+//! One test installs the real programs. The others pack small scripts, which is much faster.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader};
-use std::os::unix::fs::PermissionsExt as _;
+use std::os::unix::fs::{PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use conduct_tests::tools::have;
-use conduct_tests::{Ran, program, root, run};
+use conduct_tests::{Ran, machines, program, root, run};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -75,8 +75,7 @@ impl Folder {
 fn the_packages_contain_programs_that_run_and_their_documents() {
     let Some(folder) = Folder::new(&[("dpkg-deb", "dpkg"), ("mandoc", "mandoc")]) else { return };
     let programs = program("").display().to_string();
-    let options = "--key key.pem --out release --only tar,deb,sbom";
-    folder.sh(&format!("$XTASK dist-all --programs '{programs}' {options}")).ok();
+    symlink(machines::release(), folder.path("release")).unwrap();
     folder.sh("cd release && sha256sum --check --ignore-missing SHA256SUMS").ok();
 
     folder.sh("release/install.sh --from release --prefix local; dpkg-deb -x release/*.deb .").ok();

@@ -10,7 +10,9 @@ use std::process::{Child, Command, Stdio};
 
 use conduct_tests::images::{self, Registry};
 use conduct_tests::tools::have;
-use conduct_tests::{Cluster, Load, Ran, eventually, holds, run, runs_long_tests, variable_of};
+use conduct_tests::{
+    Cluster, Load, Ran, eventually, holds, run, runs_long_tests, time_limit, variable_of, within,
+};
 use serde_json::Value;
 
 /// Each depends on the one before.
@@ -89,7 +91,7 @@ impl Chain {
     /// Waits until the release with this number has begun with a service, or has got further.
     #[track_caller]
     fn wait_for_step(&self, node: usize, number: u64, service: usize) {
-        eventually("the release reaches the service", || {
+        within(time_limit(), "the release reaches the service", || {
             let last = self.last(node)?;
             let has_begun = last["services"][service]["progress"] != "waiting";
             holds(last["number"] == number && has_begun, last)

@@ -165,23 +165,22 @@ fn patroni_survives_the_node_of_its_primary_and_the_name_follows() {
     assert_eq!(lost(&query(second)), 0, "of {}", acknowledged.len());
 }
 
-/// Sends requests to NATS, each with its body, and prints the answers.
+/// Runs the script `$0` with a connection to NATS as its input and output.
+const CONNECT_TO_NATS: &str = r#"exec nc -w 5 nats 4222 -e sh -c "$0" sh "$@" 3>&1"#;
+
+/// Sends a request with a subject and a body, and prints the answer.
 const ASK_NATS: &str = r#"
-import socket, sys
-stream = socket.create_connection(("nats", 4222), timeout=5).makefile("rw", newline="")
-stream.write('CONNECT {"verbose":false}\r\nSUB answer 1\r\n')
-for subject, body in zip(sys.argv[1::2], sys.argv[2::2]):
-    stream.write(f"PUB {subject} answer {len(body)}\r\n{body}\r\n")
-    stream.flush()
-    while not (line := stream.readline()).startswith("MSG"):
-        assert line
-    print(stream.readline())
+printf 'CONNECT {"verbose":false}\r\nSUB answer 1\r\n'
+printf 'PUB %s answer %d\r\n%s\r\n' "$1" "${#2}" "$2"
+while read -r -t 5 line; do
+  case $line in MSG*) read -r -t 5 line; printf '%s\n' "$line" >&3; exit;; esac
+done
 "#;
 
 /// Further keys of the servers can follow.
 const NATS: &str = "
 services:
-  client: {image: 'python:3', command: sleep 9999, stop_signal: KILL}
+  client: {image: busybox, command: sleep 9999, stop_signal: KILL}
   nats:
     ports: ['4223:4222']
 ";
@@ -212,8 +211,8 @@ fn numbered_replicas_keep_their_data_through_a_release_and_a_lower_scale() {
     let nodes = site.nodes_of("nats/data-");
     let ask = |subject: &str, body: &str, expected: &str| {
         eventually(&format!("{subject} answers"), || {
-            let ran = site
-                .conduct(0, &["exec", "client", "--", "python3", "-c", ASK_NATS, subject, body]);
+            let script = ["sh", "-c", CONNECT_TO_NATS, ASK_NATS, subject, body];
+            let ran = site.conduct(0, &[&["exec", "client", "--"][..], &script].concat());
             holds(ran.stdout.contains(expected) && !ran.stdout.contains("error"), ran)
         });
     };
@@ -236,7 +235,7 @@ fn numbered_replicas_keep_their_data_through_a_release_and_a_lower_scale() {
                 .filter(|it| it["attributes"]["bundleName"] != "nats-client");
             let instances = servers.flat_map(|it| it["bundleExecutions"].as_array().unwrap());
             fewest = fewest.min(instances.filter(|it| it["isStarted"] == true).count());
-            std::thread::sleep(std::time::Duration::from_millis(20));
+            std::thread::sleep(std::time::Duration::from_millis(100));
         }
         release.join().unwrap().ok();
         fewest

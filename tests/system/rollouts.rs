@@ -6,11 +6,12 @@ use std::process::Stdio;
 use std::time::Instant;
 
 use conduct_tests::{
-    Bundle, Cluster, Load, Node, Ran, eventually, holds, http, run, runs_long_tests, variable_of,
+    Bundle, Cluster, Load, Node, Ran, eventually, holds, http, run, runs_long_tests, time_limit,
+    variable_of, within,
 };
 use serde_json::Value;
 
-use crate::ingress::{TCP_PORT, check_no_failures, rate, start_load};
+use crate::ingress::{TCP_PORT, check_no_failures, rate, start_full_load, start_load};
 
 pub(crate) fn conduct(node: &Node, line: &str) -> Ran {
     run(&mut node.conduct(&line.split(' ').collect::<Vec<_>>()))
@@ -74,7 +75,7 @@ pub(crate) fn check_canaries(cluster: &Cluster, node: &Node) {
     conduct(node, "restart web").failed(5, "--queue");
     assert!(conduct(node, "rollout abort web").ok().contains("rolled back: it was aborted"));
 
-    let (before, load) = (running(node), start_load(node));
+    let (before, load) = (running(node), start_full_load(node));
     let failed = conduct(node, &format!("deploy {two} {canary} --env FAULT=errors"));
     failed.failed(1, "requests succeeded (old release: 100 %)");
     let tally = load.end();
@@ -151,6 +152,7 @@ fn no_request_fails_in_any_kind_of_rollout_and_bad_releases_go_back() {
 }
 
 #[test]
+#[ignore = "long: cargo soak runs it"]
 fn a_rollout_ends_with_one_release_when_its_client_and_a_daemon_are_killed() {
     let mut cluster = Cluster::start(3);
     let releases = ["1", "2"].map(|tag| release(&cluster, tag));
@@ -172,7 +174,7 @@ fn a_rollout_ends_with_one_release_when_its_client_and_a_daemon_are_killed() {
         ]);
         let mut client =
             client.stdout(Stdio::null()).stderr(Stdio::null()).spawn().expect("it starts");
-        eventually("the rollout has reached the step", || {
+        within(time_limit(), "the rollout has reached the step", || {
             let status = json(&cluster[witness], "rollout show web");
             holds(
                 status["old"] == old

@@ -10,7 +10,7 @@ use conduct_model::Digest;
 use conduct_tests::tools::have;
 use conduct_tests::{
     Addresses, Bundle, Cluster, Node, Ran, eventually, holds, images, kill, root, run,
-    runs_long_tests,
+    runs_long_tests, time_limit, within,
 };
 use serde_json::Value;
 
@@ -114,7 +114,7 @@ fn a_snapshot_is_consistent_readable_by_restic_and_outlives_the_node_of_its_volu
     let taken = std::thread::scope(|scope| {
         let taking = scope.spawn(|| json(node, &["snapshot", "shop/data"]));
         let (visible, status) =
-            eventually("restic reads the volume", || running_backup(&cluster[home]));
+            within(time_limit(), "restic reads the volume", || running_backup(&cluster[home]));
         assert_eq!((visible, status.as_str()), (Vec::new(), "401"));
         taking.join().unwrap()
     });
@@ -389,6 +389,7 @@ fn wait_said(node: &Node, line: &str, text: &str) -> String {
 }
 
 #[test]
+#[ignore = "long: cargo soak runs it"]
 fn postgresql_from_a_plain_compose_file_comes_back_after_its_node_is_lost() {
     if !images::available() || !have("runc", "runc") || !have("restic", "restic") {
         return;

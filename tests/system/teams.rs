@@ -4,7 +4,7 @@ use std::fs;
 use std::path::Path;
 
 use conduct_tests::tools::{have, have_root};
-use conduct_tests::{Bundle, Cluster, Node, Ran, eventually, holds, http, run};
+use conduct_tests::{Bundle, Cluster, Node, Ran, eventually, holds, http, run, time_limit, within};
 
 const SHARED: &[&str] = &["conduct.ingress.enabled=on", "conduct.control.anonymous=off"];
 
@@ -278,7 +278,7 @@ fn a_quota_covers_all_projects_of_a_team_through_all_nodes() {
     let refused = eve.ask(node, "PUT", "/v2/secrets/eve-other/key", "value");
     refused.check_error(409, "quota", "the quota eve-* allows 2 secrets");
     let running = || ids.iter().map(|id| node.instances(id).unwrap().len()).sum::<usize>();
-    eventually("the quota is used up", || {
+    within(time_limit(), "the quota is used up", || {
         let list = eve.conduct("quota list");
         assert!(running() <= 3 && !list.ok().contains("other"), "{list:?}");
         let has = |cell| list.ok().contains(cell);

@@ -9,8 +9,8 @@ use std::time::{Duration, Instant};
 
 use conduct_tests::tools::have;
 use conduct_tests::{
-    Bundle, Cluster, Load, Node, Ran, child_names, eventually, holds, is_alive, previous, program,
-    run, runs_long_tests, within,
+    Bundle, Cluster, Load, Node, Ran, child_names, derived, eventually, holds, is_alive, previous,
+    program, run, runs_long_tests, stripped, time_limit, within,
 };
 use serde_json::Value;
 
@@ -28,7 +28,7 @@ fn sh(folder: &Path, script: &str) -> String {
 
 /// Copies a daemon without its symbols, which are most of it. `mark` makes it another build.
 pub(crate) fn build(from: &Path, folder: &Path, mark: &str) -> PathBuf {
-    let script = format!("strip -o {mark} '{}'; echo {mark} >> {mark}", from.display());
+    let script = format!("cp '{}' {mark}; echo {mark} >> {mark}", stripped(from).display());
     sh(folder, &script);
     folder.join(mark)
 }
@@ -42,17 +42,23 @@ fn create_key(folder: &Path, name: &str) -> String {
     sh(folder, &script)
 }
 
-/// Packs and signs the current daemon as version 9.0.0. Returns the folder of the release.
+/// Packs and signs the [`build`] `new` of the current daemon as version 9.0.0. Returns the folder
+/// of the release.
 fn release(folder: &Path, key: &str) -> PathBuf {
-    build(&program("conductd"), folder, "new");
+    const PACK: &str = r#"
+        bin=conduct-9.0.0/bin
+        mkdir -p $bin
+        cp "$0" $bin/conductd
+        echo new | tee $bin/bndl $bin/conduct-added >> $bin/conductd
+        tar -I 'gzip -1' -cf "$1" conduct-9.0.0"#;
+    let archive = derived(&stripped(&program("conductd")), PACK);
     let script = format!(
-        "mkdir -p v9.0.0 conduct-9.0.0/bin
-         mv new conduct-9.0.0/bin/conductd
-         echo new | tee conduct-9.0.0/bin/bndl > conduct-9.0.0/bin/conduct-added
-         tar -c conduct-9.0.0 | gzip -1 > v9.0.0/conduct-9.0.0-linux-$(uname -m).tar.gz
+        "mkdir v9.0.0
          cd v9.0.0
+         cp '{}' conduct-9.0.0-linux-$(uname -m).tar.gz
          sha256sum *.gz > SHA256SUMS
-         openssl pkeyutl -sign -rawin -inkey ../{key} -in SHA256SUMS -out SHA256SUMS.sig"
+         openssl pkeyutl -sign -rawin -inkey ../{key} -in SHA256SUMS -out SHA256SUMS.sig",
+        archive.display()
     );
     sh(folder, &script);
     folder.join("v9.0.0")
@@ -129,7 +135,7 @@ fn the_previous_release_is_upgraded_under_load_without_a_failed_request_or_a_res
     fs::write(&companion, "old").unwrap();
     let instances = cluster[0].instances(&id).unwrap();
     let old = digest(&cluster[0].program());
-    let new = digest(&files.path().join("conduct-9.0.0/bin/conductd"));
+    let new = digest(&build(&program("conductd"), files.path(), "new"));
     let rate = if runs_long_tests() { 1_000 } else { rate() };
     let loads = cluster.nodes().iter().map(|node| {
         start_load(node).end();
@@ -322,7 +328,7 @@ fn the_old_version_is_back_after_a_crash_or_a_stop_in_the_middle_of_an_upgrade()
         // A caller that says nothing delays the stop of the old daemon.
         let _caller = TcpStream::connect(node.control()).unwrap();
         node.signal("USR2");
-        eventually("the upgrade has begun", || match signal {
+        within(time_limit(), "the upgrade has begun", || match signal {
             "KILL" => holds(node.log()[lines..].contains("it has just started"), "no trial"),
             _ => holds(node.log()[lines..].contains("daemon stops"), "no handover"),
         });

@@ -24,7 +24,7 @@ usage:
   cargo verify [LAYER…]     check everything, or only the layers named (cargo verify -- --list)
   cargo verify --quick      format, lints, unit tests and 50 simulated clusters: a few minutes
   cargo sim [-- ARGS…]      run the simulator (cargo sim -- --help)
-  cargo soak [MINUTES]      simulate new seeds for some minutes (default 60), then test real databases
+  cargo soak [MINUTES]      simulate new seeds for some minutes (default 60), then all tests in full
   cargo soak --real MINUTES five real daemons under load and faults (root on Debian): docs/simulation.md
   cargo soak --server       test the package on a stock Debian server in QEMU (root on Debian)
   cargo soak --fuzz SECONDS fuzz each parser for so long, or the targets named after the number

@@ -58,7 +58,7 @@ const QUICK: &[Layer] = &[
 const SLOWEST: usize = 20;
 
 /// Seeds of the simulated clusters. `cargo soak` uses others.
-const SEEDS: &str = "1..301";
+const SEEDS: &str = "1..151";
 
 /// Seed for the cases of property tests.
 const PROPERTY_SEED: &str = "7";

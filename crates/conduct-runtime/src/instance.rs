@@ -235,8 +235,8 @@ impl InstanceTask {
         let start = StartInstance { instance, bundle, descriptor, seeds, lease: None, volumes };
         let starting = self.launch(prepared, &start, Some(hold)).await?;
         let (held, _) = self.follow(starting, None, commands).await?;
-        if held.launch.address().is_some()
-            && let Err(why) = self.shared.network.refresh_for_start().await
+        if let Some(address) = held.launch.address()
+            && let Err(why) = self.shared.network.refresh_for_start(address).await
         {
             self.abandon(held).await;
             return Err(RuntimeError::Network(why));

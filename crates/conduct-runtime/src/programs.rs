@@ -25,22 +25,27 @@ pub(crate) fn wait(
     child: &mut std::process::Child,
     limit: Duration,
 ) -> io::Result<Option<ExitStatus>> {
-    let (started_at, end) = (Instant::now(), end_of(child.id())?);
-    loop {
-        if let Some(status) = child.try_wait()? {
-            return Ok(Some(status));
-        }
-        let Some(left) = limit.checked_sub(started_at.elapsed()) else {
-            child.kill()?;
-            child.wait()?;
-            return Ok(None);
-        };
+    let ended = end_of(child.id()).and_then(|end| wait_readable(&end, limit));
+    if ended.as_ref().is_ok_and(|it| *it) {
+        return child.wait().map(Some);
+    }
+    child.kill()?;
+    child.wait()?;
+    ended.map(|_| None)
+}
+
+/// Returns false after `limit`.
+fn wait_readable(file: &OwnedFd, limit: Duration) -> io::Result<bool> {
+    let started_at = Instant::now();
+    while let Some(left) = limit.checked_sub(started_at.elapsed()) {
         let left = PollTimeout::try_from(left.as_millis() + 1).unwrap_or(PollTimeout::MAX);
-        match poll(&mut [PollFd::new(end.as_fd(), PollFlags::POLLIN)], left) {
-            Ok(_) | Err(Errno::EINTR) => {}
+        match poll(&mut [PollFd::new(file.as_fd(), PollFlags::POLLIN)], left) {
+            Ok(0) | Err(Errno::EINTR) => {}
+            Ok(_) => return Ok(true),
             Err(errno) => return Err(errno.into()),
         }
     }
+    Ok(false)
 }
 
 /// Searches a program in `PATH` if it has no folder.

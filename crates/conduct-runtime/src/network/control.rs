@@ -14,7 +14,7 @@ use std::time::{Duration, Instant};
 
 use boringtun::x25519::{PublicKey, StaticSecret};
 use conduct_bundle::conf::capabilities;
-use conduct_model::{BindProtocol, Descriptor, FileSystemType, InstanceId, Transport};
+use conduct_model::{BindProtocol, Descriptor, FileSystemType, InstanceId, Subnet, Transport};
 use conduct_node::runtime::{Ports, StartInstance};
 use conduct_tasks::lock;
 use socket2::Socket;
@@ -49,7 +49,7 @@ pub struct Network {
     files: Files,
     /// What the router has, as far as this daemon knows.
     sent: tokio::sync::Mutex<Option<(Setup, Plan)>>,
-    /// The result of the last refresh. Reading it does not wait for the next one.
+    /// The result of the last refresh, unless it failed. Reading it does not wait for the next one.
     refreshed: Mutex<Option<Refreshed>>,
     addresses: Mutex<BTreeMap<InstanceId, Ipv4Addr>>,
 }
@@ -66,11 +66,15 @@ impl Network {
         self.refresh_plan(None).await.map(drop)
     }
 
-    /// The same for an instance that starts. It waits for the subnet of its node, and for a new router.
-    pub(crate) async fn refresh_for_start(&self) -> io::Result<()> {
-        self.refresh_patiently(None).await.map(drop)
+    /// The same for a held instance, which was set up under an earlier plan.
+    pub(crate) async fn refresh_for_start(&self, address: Ipv4Addr) -> io::Result<()> {
+        match self.refresh_patiently(None).await?.0.subnet == Subnet::of(address) {
+            true => Ok(()),
+            false => Err(io::Error::other("the node has got another subnet meanwhile")),
+        }
     }
 
+    /// Waits for the subnet of the node, and for a new router.
     async fn refresh_patiently(&self, uplink: Option<Uplink>) -> io::Result<Refreshed> {
         let deadline = Instant::now() + START_TIME_MAX;
         loop {
@@ -85,6 +89,16 @@ impl Network {
 
     async fn refresh_plan(&self, uplink: Option<Uplink>) -> io::Result<Refreshed> {
         let mut sent = self.sent.lock().await;
+        let refreshed = self.send_plan(&mut sent, uplink).await;
+        *lock(&self.refreshed) = refreshed.as_ref().ok().cloned();
+        refreshed
+    }
+
+    async fn send_plan(
+        &self,
+        sent: &mut Option<(Setup, Plan)>,
+        uplink: Option<Uplink>,
+    ) -> io::Result<Refreshed> {
         let plan = (self.config.network_plan)().await.map_err(io::Error::other)?;
         let node_ip = plan.machine_ips.first().copied();
         let before = sent.take().filter(|_| self.is_running());
@@ -116,7 +130,6 @@ impl Network {
             }
         }
         *sent = Some(wanted);
-        *lock(&self.refreshed) = Some((setup.clone(), node_ip));
         Ok((setup, node_ip))
     }
 

@@ -4,14 +4,14 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use conduct_node::runtime::RuntimeEvent;
+use conduct_tests::runs_long_tests;
 
 use crate::host::{Host, next_instance};
 use crate::tools::alive;
 
-const MANY: usize = 200;
-
 #[tokio::test]
-async fn two_hundred_instances_run_at_once_and_leave_nothing() {
+async fn many_instances_run_at_once_and_leave_nothing() {
+    let count = if runs_long_tests() { 200 } else { 40 };
     let mut host = Host::new().await;
     // They have no endpoint: a test has but twenty ports.
     let conf = format!(
@@ -24,7 +24,7 @@ async fn two_hundred_instances_run_at_once_and_leave_nothing() {
     let bundle = conduct_model::BundleId::plain(host.folder.store(&packing));
     let started_at = Instant::now();
     let mut waiting = BTreeSet::new();
-    for _ in 0..MANY {
+    for _ in 0..count {
         let instance = next_instance();
         for order in host.orders(instance, bundle, None, Vec::new()) {
             host.runtime.order(order);
@@ -43,7 +43,7 @@ async fn two_hundred_instances_run_at_once_and_leave_nothing() {
         waiting.remove(&instance);
         pids.push(pid);
     }
-    println!("{MANY} instances launched in {:?}", started_at.elapsed());
+    println!("{count} instances launched in {:?}", started_at.elapsed());
     assert!(pids.iter().all(|pid| alive(*pid)));
     for instance in &all {
         host.stop(*instance, conduct_model::Span::secs(5));
@@ -52,7 +52,7 @@ async fn two_hundred_instances_run_at_once_and_leave_nothing() {
     for _ in &all {
         host.wait(|event| matches!(event, RuntimeEvent::Ended { .. }).then_some(())).await;
     }
-    println!("{MANY} instances ended in {:?}", started_at.elapsed());
+    println!("{count} instances ended in {:?}", started_at.elapsed());
     assert!(!pids.into_iter().any(alive));
     host.wait_until_nothing_is_left().await;
 }

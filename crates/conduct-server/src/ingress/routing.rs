@@ -87,7 +87,7 @@ pub(super) async fn follow_view(
         let mut table = std::mem::take(&mut routing.table);
         is_sent &= routing == next;
         let known_clashes = table.clashes.clone();
-        let mut changes = changed_bundles(&sources, endpoints.follow(&view), &served.awaited);
+        let mut changes = endpoints_by_name(&sources, endpoints.follow(&view), &served.awaited);
         changes.iter_mut().for_each(|(bundle, all)| served.follow(&view, bundle, all));
         let reserved = ports_of_node(&app.settings, !next.domains.is_empty());
         if sources.update(&mut table, changes, &reserved) {
@@ -120,7 +120,7 @@ pub(super) async fn follow_view(
 }
 
 /// All endpoints of the bundles of which some were replaced, and of `others`.
-fn changed_bundles(
+fn endpoints_by_name(
     sources: &TableSources,
     Replaced { before, now }: Replaced<ExposedEndpoint>,
     others: &BTreeSet<BundleName>,

@@ -105,7 +105,7 @@ pub(crate) async fn watch(app: App) {
             Err(why) => (Vec::new(), Some(why)),
         };
         if let Some(why) = tunnel_problem.as_ref().filter(|_| tunnel_problem != logged_problem) {
-            tracing::error!(why, "the node has no tunnel to the containers of other nodes");
+            tracing::error!(why, "the node has no working tunnel to the containers of other nodes");
         }
         logged_problem.clone_from(&tunnel_problem);
         let loss_risks = Vec::clone(&known_risks.get(&view, risks));
@@ -391,7 +391,8 @@ impl Checker {
             own.insert(("TunnelBroken", member), (60, message));
         }
         if let Some(why) = &readings.tunnel_problem {
-            let message = format!("{host} has no tunnel to the containers of other nodes: {why}");
+            let message =
+                format!("{host} has no working tunnel to the containers of other nodes: {why}");
             own.insert(("TunnelMissing", host), (60, message));
         }
         let left_millis = readings.certificate_end.as_millis().saturating_sub(now.as_millis());

@@ -382,7 +382,7 @@ impl Metrics {
         let mut page = self.page(app, &view).map_err(ApiError::internal)?;
         page.add(
             "conduct_tunnel_missing",
-            "1 if this node has no tunnel to the containers of other nodes.",
+            "1 if this node has no working tunnel to the containers of other nodes.",
             [("", f64::from(u8::from(tunnels.is_err())))],
         );
         let broken = tunnels.unwrap_or_default().into_iter();
