@@ -416,7 +416,7 @@ fn postgresql_from_a_plain_compose_file_comes_back_after_its_node_is_lost() {
     let host = json(&cluster[0], &["show", "shop/data"])["copy"]["host"].clone();
     let home = (0..3).find(|it| host == cluster[*it].ip().to_string()).unwrap();
     let other = (home + 1) % 3;
-    conduct_tests::within(Duration::from_secs(180), "the volume has a snapshot", || {
+    within(Duration::from_secs(180), "the volume has a snapshot", || {
         let volume = cluster[other].json("/v2/volumes/shop/data")?;
         holds(volume["snapshotAt"].is_string(), volume)
     });
