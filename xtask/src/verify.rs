@@ -2,9 +2,12 @@
 
 use std::collections::BTreeMap;
 use std::num::NonZero;
+use std::sync::LazyLock;
 use std::time::Instant;
 
-use crate::command::{cargo, filtered, is_installed, lower_priority_of_thread, shown, target};
+use crate::command::{
+    cargo, filtered, is_installed, lower_priority_of_thread, output, shown, target,
+};
 use crate::files::failed;
 use crate::{simulate, tools};
 
@@ -34,7 +37,7 @@ const TIMED_TESTS: &[&str] = &[
 ];
 
 /// These use the processor time that tests leave. The simulator is first, because the others keep Cargo from
-/// starting the timed tests.
+/// starting the timed tests where nextest is missing.
 const BESIDE_TESTS: &[Layer] = &[
     Layer { name: "sim", what: "simulated clusters", check: || seeds(SEEDS) },
     LINTS,
@@ -49,7 +52,7 @@ const QUICK: &[Layer] = &[
     Layer {
         name: "units",
         what: "unit tests",
-        check: || run_tests(&["--lib", "--bins"], cores() * 3),
+        check: || run_tests(&["--workspace", "--lib", "--bins"], &[], cores() * 3),
     },
     Layer { name: "sim", what: "a few simulated clusters", check: || seeds("1..51") },
 ];
@@ -125,6 +128,7 @@ fn check_all() -> Result<Vec<Checked>, String> {
     if checked[1].counts.failed > 0 {
         return Ok(checked);
     }
+    all_tests()?;
     std::thread::scope(|scope| {
         let beside = scope.spawn(|| {
             lower_priority_of_thread().map(|()| BESIDE_TESTS.iter().map(check).collect::<Vec<_>>())
@@ -172,7 +176,7 @@ fn lints() -> Result<Counts, String> {
 }
 
 fn timed_tests() -> Result<Counts, String> {
-    let counts = run_tests(&[&["--tests", "--"], TIMED_TESTS].concat(), cores())?;
+    let counts = run_tests(&all_tests()?, TIMED_TESTS, cores())?;
     match counts.passed + counts.failed + counts.skipped == TIMED_TESTS.len() as u64 {
         true => Ok(counts),
         false => Err("each line of TIMED_TESTS has to name one test".to_owned()),
@@ -182,24 +186,41 @@ fn timed_tests() -> Result<Counts, String> {
 fn other_tests() -> Result<Counts, String> {
     let skips = TIMED_TESTS.iter().flat_map(|it| ["--skip", it]);
     // Tests with real daemons often wait.
-    run_tests(&Vec::from_iter(["--tests", "--"].into_iter().chain(skips)), cores() * 5 / 2)
+    run_tests(&all_tests()?, &Vec::from_iter(skips), cores() * 5 / 2)
+}
+
+/// Builds the tests once, and returns the options that choose them. With a list of their programs, nextest
+/// does not wait for the build folder, which the lints lock for minutes.
+fn all_tests() -> Result<Vec<&'static str>, String> {
+    static LIST: LazyLock<Result<Option<String>, String>> = LazyLock::new(|| {
+        if build()?.failed > 0 {
+            return Err("the tests do not build".to_owned());
+        }
+        if !is_installed("cargo-nextest") {
+            return Ok(None);
+        }
+        let mut list = cargo(&["nextest", "list", "--workspace", "--tests"]);
+        list.args(["--list-type", "binaries-only", "--message-format", "json"]);
+        let file = target().join("test-programs.json");
+        std::fs::write(&file, output(&mut list)?).map_err(failed("write", &file))?;
+        Ok(Some(file.display().to_string()))
+    });
+    Ok(match LIST.as_ref()? {
+        Some(file) => vec!["--binaries-metadata", file],
+        None => vec!["--workspace", "--tests"],
+    })
 }
 
 fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, NonZero::get)
 }
 
-fn run_tests(words: &[&str], threads: usize) -> Result<Counts, String> {
-    // Only the layer of unit tests needs no programs.
-    if words.contains(&"--tests") && build()?.failed > 0 {
-        return Err("the tests do not build".to_owned());
-    }
+fn run_tests(targets: &[&str], filters: &[&str], threads: usize) -> Result<Counts, String> {
     let skip_file = target().join(format!("skipped-{}", std::process::id()));
     std::fs::write(&skip_file, "").map_err(failed("create", &skip_file))?;
-    let has_nextest = is_installed("cargo-nextest");
     let runner: &[&str] =
-        if has_nextest { &["nextest", "run", "--cargo-quiet"] } else { &["test"] };
-    let mut command = cargo(&[runner, &["--workspace", "--no-fail-fast"], words].concat());
+        if is_installed("cargo-nextest") { &["nextest", "run"] } else { &["test"] };
+    let mut command = cargo(&[runner, targets, &["--no-fail-fast", "--"], filters].concat());
     command.env("CONDUCT_SKIPPED", &skip_file).env("CONDUCT_PROGRAMS", target().join("debug"));
     // Every run tests the same cases, so that only changes of the code cause failures. `cargo test`
     // uses new ones.
