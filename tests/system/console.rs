@@ -107,8 +107,8 @@ fn emulate(browser: &Browser<'_>, scheme: &str, width: u32, height: u32) {
     browser.devtools("Emulation.setDeviceMetricsOverride", &screen);
 }
 
-/// A run of axe is costly, so only long tests and screenshots run it on all views in the dark.
-const DARK_VIEWS: [&str; 5] = ["overview", "logs", "rollout", "terminal", "split"];
+/// A run of axe is costly, so only long tests and screenshots run it on other views than these.
+const AXE_VIEWS: [&str; 6] = ["overview", "logs", "scale", "rollout", "terminal", "split"];
 
 /// Checks what the page shows now: dark on a phone, which is narrower than a laptop at 200 % zoom, and
 /// light on a laptop.
@@ -119,10 +119,10 @@ fn check_view(browser: &Browser<'_>, name: &str) {
             .run(&fs::read_to_string(sources().join("node_modules/axe-core/axe.min.js")).unwrap());
     }
     let takes_pictures = std::env::var_os("CONDUCT_SCREENSHOTS").is_some();
-    let checks_dark = takes_pictures || runs_long_tests() || DARK_VIEWS.contains(&name);
+    let runs_axe = takes_pictures || runs_long_tests() || AXE_VIEWS.contains(&name);
     for (scheme, width, height) in [("dark", 360, 760), ("light", 1200, 760)] {
         emulate(browser, scheme, width, height);
-        if scheme == "light" || checks_dark {
+        if runs_axe {
             let violations = browser.run(
                 "return axe.run({resultTypes: ['violations'], preload: false})
                     .then(({violations}) => violations.map(it =>

@@ -58,6 +58,7 @@ fn wait_for_answer(ingress: SocketAddr) {
 }
 
 #[test]
+#[ignore = "long: cargo soak runs it"]
 fn the_guide_leads_from_empty_machines_to_an_application_and_back() {
     if !machines::available() || !have("curl", "curl") {
         return;

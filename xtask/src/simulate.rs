@@ -21,7 +21,7 @@ pub(crate) fn sim(words: &[String]) -> Result<(), String> {
     if outcome.ok { Ok(()) } else { Err("the simulation failed".to_owned()) }
 }
 
-/// Simulates new seeds for some minutes. Then runs all tests in their long form.
+/// Checks the links in comments, and simulates new seeds for some minutes. Then runs all tests in their long form.
 pub(crate) fn soak(words: &[String]) -> Result<(), String> {
     let minutes = match words.first() {
         Some(word) if word == "--server" => return soak_server(&words[1..]),
@@ -31,6 +31,7 @@ pub(crate) fn soak(words: &[String]) -> Result<(), String> {
         None => SOAK_MINUTES,
         Some(word) => word.parse().map_err(|_| format!("{word:?} is not a number of minutes"))?,
     };
+    check_comments()?;
     sim(&["--soak".to_owned(), minutes.to_string()])?;
     crate::tools::prepare();
     let skips = SERIAL_TESTS.iter().chain(LEFT_OUT_TESTS).flat_map(|it| ["--skip", it]);
@@ -43,6 +44,13 @@ pub(crate) fn soak(words: &[String]) -> Result<(), String> {
     } else {
         Err("the tests of upgrades, installs or isolation failed".to_owned())
     }
+}
+
+fn check_comments() -> Result<(), String> {
+    let mut command = cargo(&["doc", "--workspace", "--no-deps", "--quiet"]);
+    // The documentation is for contributors, so links to private items are allowed.
+    command.env("RUSTDOCFLAGS", "-D warnings -A rustdoc::private-intra-doc-links");
+    if shown(command)?.ok { Ok(()) } else { Err("cargo doc has warnings".to_owned()) }
 }
 
 /// Also runs the ignored tests. `--tests` leaves out `nemesis` and `server`: `test = false`.

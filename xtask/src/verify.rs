@@ -41,7 +41,7 @@ const TIMED_TESTS: &[&str] = &[
 const BESIDE_TESTS: &[Layer] = &[
     Layer { name: "sim", what: "simulated clusters", check: || seeds(SEEDS) },
     LINTS,
-    Layer { name: "docs", what: "cargo doc, warnings denied; examples", check: docs },
+    Layer { name: "docs", what: "examples in comments", check: docs },
     Layer { name: "deny", what: "licences and sources of dependencies", check: deny },
 ];
 
@@ -331,13 +331,10 @@ fn seeds_line(line: &str) -> Option<(u64, u64)> {
 }
 
 fn docs() -> Result<Counts, String> {
-    let mut command = cargo(&["doc", "--workspace", "--no-deps", "--quiet"]);
-    // The documentation is for contributors, so links to private items are allowed.
-    command.env("RUSTDOCFLAGS", "-D warnings -A rustdoc::private-intra-doc-links");
-    let mut counts = Counts::one(shown(command)?.ok);
     let examples = cargo(&["test", "--workspace", "--doc", "--quiet"]);
     let examples = filtered(examples, |_| false)?;
-    counts.passed += count_tests(&examples.lines, "").passed;
+    let mut counts =
+        Counts { passed: count_tests(&examples.lines, "").passed, ..Counts::default() };
     if !examples.ok {
         counts.failed += 1;
         counts.notes = examples.lines;

@@ -10,13 +10,17 @@ use conduct_sim::{Plan, Recording, mins, secs};
 /// A line for each world that once failed: seed, nodes, seconds with faults, kinds of faults.
 const ONCE_FAILED: &str = include_str!("../seeds.txt");
 
+/// Only long tests play more than so many worlds from the end of the list.
+const LATEST: usize = 50;
+
 fn play(plan: &Plan) -> Report {
     run(plan, Recording::Nothing, None)
 }
 
 #[test]
 fn no_world_that_once_failed_fails_again() {
-    for line in ONCE_FAILED.lines().filter(|line| !line.starts_with('#')) {
+    let count = if std::env::var_os("CONDUCT_LONG_TESTS").is_some() { usize::MAX } else { LATEST };
+    for line in ONCE_FAILED.lines().rev().filter(|line| !line.starts_with('#')).take(count) {
         let [seed, nodes, seconds, kinds] = line.split(' ').collect::<Vec<&str>>()[..] else {
             panic!("{line:?} has not four words")
         };
