@@ -1049,6 +1049,11 @@ impl BundleAssignment {
         self.failed_starts >= BundleAssignment::FAILED_STARTS_MAX
     }
 
+    /// All nodes show such an error, until an owner takes it back.
+    pub(crate) const fn has_error(&self) -> bool {
+        self.is_crash_loop() || self.missing > 0
+    }
+
     pub(crate) fn instances(&self) -> impl Iterator<Item = &Assigned> {
         self.slots.values().filter_map(Slot::assigned)
     }
@@ -1126,8 +1131,8 @@ impl Assignment {
         self.schedules.values().flat_map(Runs::active)
     }
 
-    /// Whether it has slots, volumes, a project, a share of a quota, or a rollout or run that has not ended. Then it
-    /// needs an owner, and must not be removed.
+    /// Whether it has slots, an error, volumes, a project, a share of a quota, or a rollout or run that has not
+    /// ended. Then it needs an owner, and must not be removed.
     pub fn is_in_use(&self) -> bool {
         self.rollout.as_ref().is_some_and(|it| !it.has_ended())
             || !self.volumes.is_empty()
@@ -1136,7 +1141,7 @@ impl Assignment {
             || !self.unconfirmed.is_empty()
             || self.active_runs().next().is_some()
             || self.quota.as_ref().is_some_and(|it| *it != QuotaState::default())
-            || self.bundles.values().any(|bundle| !bundle.slots.is_empty())
+            || self.bundles.values().any(|bundle| !bundle.slots.is_empty() || bundle.has_error())
     }
 
     /// How many of [`Assignment::SLOTS_MAX`] are taken. The run of a job takes as many bytes as two slots.

@@ -176,7 +176,8 @@ impl Slots {
         }
         for (bundle, assigned) in &mut self.assignment.bundles {
             // Nothing is remembered of a bundle that is not loaded any more.
-            if !self.desired.contains_key(bundle) && assigned.request != 0 {
+            if !self.desired.contains_key(bundle) && (assigned.request != 0 || assigned.has_error())
+            {
                 let slots = take(&mut assigned.slots);
                 *assigned = BundleAssignment { slots, ..BundleAssignment::default() };
                 self.has_changed = true;

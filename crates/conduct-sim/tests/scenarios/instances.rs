@@ -54,6 +54,29 @@ fn an_instance_that_ends_before_it_is_ready_is_tried_three_times_and_blocks_no_o
 }
 
 #[test]
+fn a_stop_ends_the_error_of_a_bundle_without_instances_whichever_node_is_lost() {
+    let start = Start::Exits(millis(50)..millis(100), ExitStatus::Code(1));
+    for lost in ALL {
+        let mut sim = Sim::with_seed(6).start();
+        let crashing = sim.load(bundle("shop").program(|it| it.start = start.clone()));
+        let homeless =
+            sim.load(bundle("mail").scale(0).describe(|it| it.needs.memory_bytes = 1 << 46));
+        sim.ok(0, homeless, Request::Scale(1));
+        let (witness, bundles) = (sim.others(&[lost])[0], [crashing, homeless]);
+        let errors =
+            |sim: &Sim| bundles.map(|it| sim.view(witness).unwrap().bundles[&it].error.is_some());
+        sim.run(secs(10));
+        assert_eq!(errors(&sim), [true; 2]);
+        sim.power_off(lost);
+        for bundle in bundles {
+            sim.ok(witness, bundle, Request::Scale(0));
+        }
+        sim.run(secs(30));
+        assert_eq!(errors(&sim), [false; 2], "without n{lost}");
+    }
+}
+
+#[test]
 fn a_start_that_fails_is_tried_on_other_nodes_and_at_most_three_times_a_minute() {
     let mut sim = Sim::with_seed(7).start();
     let start = Start::Exits(millis(50)..millis(100), ExitStatus::Code(1));
