@@ -19,6 +19,7 @@ use std::{fs, io};
 use nix::errno::Errno;
 use nix::libc::{EFD_CLOEXEC, EFD_NONBLOCK, eventfd};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::unistd::{AccessFlags, eaccess};
 use serde::{Deserialize, Serialize};
 
 use crate::delegation::{Delegation, LEAF_GROUP, Stopper};
@@ -209,7 +210,10 @@ impl NodeGroups {
 
     fn create_own_group(&self, tree: &Path) -> io::Result<()> {
         let group = tree.join(&self.place);
-        step(&format!("create {}", group.display()), retry(|| fs::create_dir_all(&group)))
+        step(&format!("create {}", group.display()), retry(|| fs::create_dir_all(&group)))?;
+        // A node of another user, such as an earlier sandbox of root, can have left the group.
+        let access = eaccess(&group, AccessFlags::W_OK).map_err(io::Error::from);
+        step(&format!("write to {}", group.display()), access)
     }
 
     /// The groups that the node has created above its instances, from the lowest to the highest.
@@ -558,6 +562,10 @@ fn with_descendants(group: &Path) -> Vec<PathBuf> {
 
 #[cfg(test)]
 mod tests {
+    use std::os::unix::fs::PermissionsExt;
+
+    use nix::unistd::{Uid, setfsuid};
+
     use super::*;
 
     const LIMITS: Limits = Limits {
@@ -578,5 +586,21 @@ mod tests {
         }
         assert!(node.existing().is_empty());
         node.remove();
+    }
+
+    #[test]
+    fn a_group_that_another_user_has_left_is_not_used() {
+        let (tree, node) = (tempfile::tempdir().unwrap(), NodeGroups::find("left"));
+        let group = tree.path().join(&node.place);
+        node.create_own_group(tree.path()).unwrap();
+        for folder in group.ancestors().take(3) {
+            let mode = if folder == group { 0o555 } else { 0o755 };
+            fs::set_permissions(folder, PermissionsExt::from_mode(mode)).unwrap();
+        }
+        // Root may write everywhere, so this thread becomes somebody else.
+        let user = setfsuid(Uid::from_raw(65_534));
+        let refused = node.create_own_group(tree.path());
+        setfsuid(user);
+        assert!(refused.unwrap_err().to_string().contains("write to"));
     }
 }
