@@ -414,9 +414,11 @@ impl Node {
         let pids = entries.filter_map(|entry| entry.ok()?.file_name().to_str()?.parse().ok());
         let own = std::process::id();
         // Containers do not know the folder. Their control groups contain the node's address.
+        // Without root they have no groups, but a variable.
+        let variable = format!("BUNDLE_HOST_IP={}\0", self.ip);
         let group = format!("/conduct/{}-9004/", self.ip);
         pids.filter(|pid: &u32| {
-            *pid != own && (mentions_folder(*pid, &folder) || is_in_group(*pid, &group))
+            *pid != own && (mentions(*pid, &[&folder, &variable]) || is_in_group(*pid, &group))
         })
         .collect()
     }
@@ -428,11 +430,11 @@ fn authorization(login: &str) -> String {
     format!("Bearer {token}")
 }
 
-/// Whether a process has the folder in its arguments or environment.
-fn mentions_folder(pid: u32, folder: &str) -> bool {
+/// Whether a process has one of the texts in its arguments or environment.
+fn mentions(pid: u32, texts: &[&str]) -> bool {
     ["cmdline", "environ"].iter().any(|file| {
         let content = fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default();
-        content.windows(folder.len()).any(|part| part == folder.as_bytes())
+        texts.iter().any(|text| content.windows(text.len()).any(|part| part == text.as_bytes()))
     })
 }
 
