@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use crate::command::{cargo, root, shown, target};
+use crate::files::{copy, failed};
 
 /// The services of Chirper: folder, component and program, archive.
 pub(crate) const CHIRPER: &[&str] = &["friend", "chirp", "activity", "front-end"];
@@ -55,10 +56,10 @@ fn pack_one(service: &str, programs: &Path, folder: &Path) -> Result<PathBuf, St
     let name = format!("chirper-{service}");
     let layout = folder.join("layout").join(&name);
     if layout.exists() {
-        fs::remove_dir_all(&layout).map_err(|error| failed("remove", &layout, &error))?;
+        fs::remove_dir_all(&layout).map_err(failed("remove", &layout))?;
     }
     let bin = layout.join(service).join("bin");
-    fs::create_dir_all(&bin).map_err(|error| failed("create", &bin, &error))?;
+    fs::create_dir_all(&bin).map_err(failed("create", &bin))?;
     let conf = root().join("bundles/chirper").join(service).join("bundle.conf");
     copy(&conf, &layout.join("bundle.conf"))?;
     copy(&programs.join(service), &bin.join(service))?;
@@ -70,12 +71,4 @@ fn pack_one(service: &str, programs: &Path, folder: &Path) -> Result<PathBuf, St
         return Err(format!("could not pack {name}"));
     }
     Ok(archive)
-}
-
-fn copy(from: &Path, to: &Path) -> Result<(), String> {
-    fs::copy(from, to).map(|_| ()).map_err(|error| failed("copy", from, &error))
-}
-
-fn failed(action: &str, path: &Path, error: &std::io::Error) -> String {
-    format!("could not {action} {}: {error}", path.display())
 }

@@ -4,13 +4,12 @@
 use std::collections::BTreeMap;
 use std::io::{self, Cursor, Read};
 
-use conduct_model::{Blob, Digest};
+use conduct_model::{Blob, Digest, is_tag};
 use flate2::Crc;
 use serde_json::{Map, Value, json};
 use sha2::{Digest as _, Sha256};
 
 use crate::files::parse;
-use crate::layout::is_tag;
 use crate::spec::{CONFIG, LAYER_GZIP, MANIFEST, REF_NAME};
 use crate::{
     Descriptor, DockerArchive, DockerChoice, Files, ImageConfig, ImageError, Layer, LayoutImage,

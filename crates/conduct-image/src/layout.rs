@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::path::Path;
 
-use conduct_model::{Blob, Digest};
+use conduct_model::{Blob, Digest, is_tag};
 use serde::Deserialize;
 
 use crate::files::{FileReader, parse};
@@ -251,11 +251,4 @@ fn tag_of(descriptor: &Descriptor) -> String {
         return name.clone();
     }
     Reference::parse(name).tag.filter(|tag| is_tag(tag)).unwrap_or_else(|| NO_TAG.to_owned())
-}
-
-/// Tags become file names, so other characters are refused.
-pub(crate) fn is_tag(text: &str) -> bool {
-    (1..=128).contains(&text.len())
-        && !text.starts_with(['.', '-'])
-        && text.chars().all(|c| c.is_ascii_alphanumeric() || matches!(c, '.' | '_' | '-'))
 }

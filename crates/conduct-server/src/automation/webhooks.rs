@@ -15,7 +15,7 @@ use conduct_api::{
     self as api, DELIVERY_HEADER, Done, RegistryLogin, SIGNATURE_HEADER, TIMESTAMP_HEADER,
     Timestamp, TriggerRequest, Webhook, paths,
 };
-use conduct_model::{Digest, RequestId, Span, Wall};
+use conduct_model::{Digest, RequestId, Span, Wall, is_tag};
 use conduct_node::{Command, Object, matches};
 use ring::hmac;
 use serde::{Deserialize, Serialize};
@@ -153,12 +153,6 @@ impl TagPattern {
         };
         numbers(one).cmp(&numbers(other))
     }
-}
-
-fn is_tag(text: &str) -> bool {
-    (1..=128).contains(&text.len())
-        && !text.starts_with(['-', '.'])
-        && text.chars().all(|c| c.is_ascii_alphanumeric() || "._-".contains(c))
 }
 
 async fn list_triggers(app: App, caller: Caller) -> Result<List<api::Trigger>, ApiError> {
