@@ -6,22 +6,12 @@ use crate::command::{Outcome, cargo, is_installed, root, shown, target};
 
 const SOAK_MINUTES: u32 = 60;
 
-/// These tests measure times, so they run one at a time, after the others.
-const SERIAL_TESTS: &[&str] = &["isolation_adds", "upgrades::", "install::"];
-
-/// The first needs the builds of `cargo soak --versions`. The second needs minio.
-const LEFT_OUT_TESTS: &[&str] = &[
-    "versions::a_new_feature_waits_for_the_last_upgrade",
-    "sources::a_real_s3_server_accepts_the_signature",
-];
-
 pub(crate) fn sim(words: &[String]) -> Result<(), String> {
     let words: Vec<&str> = words.iter().map(String::as_str).collect();
     let outcome = simulator(&words)?;
     if outcome.ok { Ok(()) } else { Err("the simulation failed".to_owned()) }
 }
 
-/// Checks the links in comments, and simulates new seeds for some minutes. Then runs all tests in their long form.
 pub(crate) fn soak(words: &[String]) -> Result<(), String> {
     let minutes = match words.first() {
         Some(word) if word == "--server" => return soak_server(&words[1..]),
@@ -31,34 +21,7 @@ pub(crate) fn soak(words: &[String]) -> Result<(), String> {
         None => SOAK_MINUTES,
         Some(word) => word.parse().map_err(|_| format!("{word:?} is not a number of minutes"))?,
     };
-    check_comments()?;
-    sim(&["--soak".to_owned(), minutes.to_string()])?;
-    crate::tools::prepare();
-    let skips = SERIAL_TESTS.iter().chain(LEFT_OUT_TESTS).flat_map(|it| ["--skip", it]);
-    // They mostly wait while a fault lasts.
-    if !long_tests(&Vec::from_iter(skips), "4")?.ok {
-        return Err("some tests failed".to_owned());
-    }
-    if long_tests(SERIAL_TESTS, "1")?.ok {
-        Ok(())
-    } else {
-        Err("the tests of upgrades, installs or isolation failed".to_owned())
-    }
-}
-
-fn check_comments() -> Result<(), String> {
-    let mut command = cargo(&["doc", "--workspace", "--no-deps", "--quiet"]);
-    // The documentation is for contributors, so links to private items are allowed.
-    command.env("RUSTDOCFLAGS", "-D warnings -A rustdoc::private-intra-doc-links");
-    if shown(command)?.ok { Ok(()) } else { Err("cargo doc has warnings".to_owned()) }
-}
-
-/// Also runs the ignored tests. `--tests` leaves out `nemesis` and `server`: `test = false`.
-fn long_tests(filters: &[&str], threads: &str) -> Result<Outcome, String> {
-    let mut tests = cargo(&["test", "--workspace", "--tests", "--no-fail-fast", "--"]);
-    tests.args(["--include-ignored", "--show-output", "--test-threads", threads]);
-    tests.args(filters).env("CONDUCT_LONG_TESTS", "1");
-    shown(tests)
+    crate::verify::soak(minutes)
 }
 
 /// Five real daemons under load, while a seeded nemesis causes faults.

@@ -1,4 +1,4 @@
-//! `cargo verify`: runs all checks and prints a summary.
+//! `cargo verify` and the long tests of `cargo soak`: runs the checks and prints a summary.
 
 use std::collections::BTreeMap;
 use std::num::NonZero;
@@ -52,9 +52,26 @@ const QUICK: &[Layer] = &[
     Layer {
         name: "units",
         what: "unit tests",
-        check: || run_tests(&["--workspace", "--lib", "--bins"], &[], cores() * 3),
+        check: || run_tests(&["--workspace", "--lib", "--bins"], &[], cores() * 3, Form::Short),
     },
     Layer { name: "sim", what: "a few simulated clusters", check: || seeds("1..51") },
+];
+
+/// What `cargo soak` checks after its simulation.
+const SOAK: &[Layer] = &[
+    Layer { name: "long", what: "all tests in their long form", check: long_tests },
+    Layer { name: "alone", what: "long tests that measure times", check: lone_tests },
+    Layer { name: "comments", what: "cargo doc, warnings denied", check: comments },
+];
+
+/// In their long form these measure times, as `TIMED_TESTS` always do.
+const LONG_TIMED_TESTS: &[&str] =
+    &["isolation_adds", "upgrades::", "install::", "domains::the_guide_leads_from_a_domain"];
+
+/// The first needs the builds of `cargo soak --versions`. The second needs minio.
+const NOT_IN_SOAK: &[&str] = &[
+    "versions::a_new_feature_waits_for_the_last_upgrade",
+    "sources::a_real_s3_server_accepts_the_signature",
 ];
 
 /// The summary lists so many of the slowest tests.
@@ -100,10 +117,24 @@ pub(crate) fn run(words: &[String]) -> Result<(), String> {
     let (chosen, begun) = (choose(words)?, Instant::now());
     tools::prepare();
     let checked = if chosen.is_empty() { check_all()? } else { chosen.iter().map(check).collect() };
+    summarize(&checked, begun)
+}
 
+/// Simulates new seeds for some minutes, and then runs the long checks. A failure does not end it.
+pub(crate) fn soak(minutes: u32) -> Result<(), String> {
+    let begun = Instant::now();
+    tools::prepare();
+    all_tests()?;
+    let simulate = || Ok(Counts::one(simulate::simulator(&["--soak", &minutes.to_string()])?.ok));
+    let mut checked = Vec::from_iter((minutes > 0).then(|| timed("sim", "new clusters", simulate)));
+    checked.extend(SOAK.iter().map(check));
+    summarize(&checked, begun)
+}
+
+fn summarize(checked: &[Checked], begun: Instant) -> Result<(), String> {
     println!("\n── summary");
     checked.iter().flat_map(|it| &it.counts.notes).for_each(|note| println!("{note}"));
-    for Checked { name, counts: Counts { passed, failed, skipped, .. }, seconds } in &checked {
+    for Checked { name, counts: Counts { passed, failed, skipped, .. }, seconds } in checked {
         println!("{name:8} {passed:6} passed {failed:4} failed {skipped:4} skipped {seconds:5} s");
     }
     println!("in all {} s", begun.elapsed().as_secs());
@@ -140,13 +171,17 @@ fn check_all() -> Result<Vec<Checked>, String> {
 }
 
 fn check(layer: &Layer) -> Checked {
-    println!("\n── {} ({})", layer.name, layer.what);
+    timed(layer.name, layer.what, layer.check)
+}
+
+fn timed(name: &'static str, what: &str, check: impl Fn() -> Result<Counts, String>) -> Checked {
+    println!("\n── {name} ({what})");
     let begun = Instant::now();
-    let counts = (layer.check)().unwrap_or_else(|why| Counts {
-        notes: vec![format!("error in {}: {why}", layer.name)],
+    let counts = check().unwrap_or_else(|why| Counts {
+        notes: vec![format!("error in {name}: {why}")],
         ..Counts::one(false)
     });
-    Checked { name: layer.name, counts, seconds: begun.elapsed().as_secs() }
+    Checked { name, counts, seconds: begun.elapsed().as_secs() }
 }
 
 fn choose(words: &[String]) -> Result<Vec<Layer>, String> {
@@ -176,7 +211,7 @@ fn lints() -> Result<Counts, String> {
 }
 
 fn timed_tests() -> Result<Counts, String> {
-    let counts = run_tests(&all_tests()?, TIMED_TESTS, cores())?;
+    let counts = run_tests(&all_tests()?, TIMED_TESTS, cores(), Form::Short)?;
     match counts.passed + counts.failed + counts.skipped == TIMED_TESTS.len() as u64 {
         true => Ok(counts),
         false => Err("each line of TIMED_TESTS has to name one test".to_owned()),
@@ -186,7 +221,25 @@ fn timed_tests() -> Result<Counts, String> {
 fn other_tests() -> Result<Counts, String> {
     let skips = TIMED_TESTS.iter().flat_map(|it| ["--skip", it]);
     // Tests with real daemons often wait.
-    run_tests(&all_tests()?, &Vec::from_iter(skips), cores() * 5 / 2)
+    run_tests(&all_tests()?, &Vec::from_iter(skips), cores() * 5 / 2, Form::Short)
+}
+
+fn long_tests() -> Result<Counts, String> {
+    let others = [TIMED_TESTS, LONG_TIMED_TESTS, NOT_IN_SOAK].concat();
+    let skips = others.iter().flat_map(|it| ["--skip", it]);
+    // They mostly wait while a fault lasts.
+    run_tests(&all_tests()?, &Vec::from_iter(skips), cores() * 2, Form::Long)
+}
+
+fn lone_tests() -> Result<Counts, String> {
+    run_tests(&all_tests()?, &[TIMED_TESTS, LONG_TIMED_TESTS].concat(), 1, Form::Long)
+}
+
+fn comments() -> Result<Counts, String> {
+    let mut command = cargo(&["doc", "--workspace", "--no-deps", "--quiet"]);
+    // The documentation is for contributors, so links to private items are allowed.
+    command.env("RUSTDOCFLAGS", "-D warnings -A rustdoc::private-intra-doc-links");
+    Ok(Counts::one(shown(command)?.ok))
 }
 
 /// Builds the tests once, and returns the options that choose them. With a list of their programs, nextest
@@ -215,16 +268,33 @@ fn cores() -> usize {
     std::thread::available_parallelism().map_or(1, NonZero::get)
 }
 
-fn run_tests(targets: &[&str], filters: &[&str], threads: usize) -> Result<Counts, String> {
+#[derive(Clone, Copy)]
+enum Form {
+    Short,
+    /// With all rounds and new random cases, and with the ignored tests.
+    Long,
+}
+
+fn run_tests(
+    targets: &[&str],
+    filters: &[&str],
+    threads: usize,
+    form: Form,
+) -> Result<Counts, String> {
     let skip_file = target().join(format!("skipped-{}", std::process::id()));
     std::fs::write(&skip_file, "").map_err(failed("create", &skip_file))?;
     let runner: &[&str] =
         if is_installed("cargo-nextest") { &["nextest", "run"] } else { &["test"] };
     let mut command = cargo(&[runner, targets, &["--no-fail-fast", "--"], filters].concat());
     command.env("CONDUCT_SKIPPED", &skip_file).env("CONDUCT_PROGRAMS", target().join("debug"));
-    // Every run tests the same cases, so that only changes of the code cause failures. `cargo test`
-    // uses new ones.
-    command.env("PROPTEST_RNG_SEED", PROPERTY_SEED).env("CARGO_TERM_COLOR", "never");
+    command.env("CARGO_TERM_COLOR", "never");
+    match form {
+        // Every run tests the same cases, so that only changes of the code cause failures.
+        Form::Short => command.env("PROPTEST_RNG_SEED", PROPERTY_SEED),
+        Form::Long => command
+            .arg("--include-ignored")
+            .envs([("CONDUCT_LONG_TESTS", "1"), ("NEXTEST_PROFILE", "soak")]),
+    };
     let threads = std::env::var("RUST_TEST_THREADS").unwrap_or_else(|_| threads.to_string());
     command.env("RUST_TEST_THREADS", &threads).env("NEXTEST_TEST_THREADS", threads);
     let outcome = filtered(command, |line| !line.trim_start().starts_with("PASS ["))?;
