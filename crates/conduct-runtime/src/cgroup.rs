@@ -17,9 +17,10 @@ use std::sync::{Mutex, PoisonError};
 use std::{fs, io};
 
 use nix::errno::Errno;
+use nix::fcntl::{AT_FDCWD, AtFlags};
 use nix::libc::{EFD_CLOEXEC, EFD_NONBLOCK, eventfd};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::unistd::{AccessFlags, eaccess};
+use nix::unistd::{AccessFlags, faccessat};
 use serde::{Deserialize, Serialize};
 
 use crate::delegation::{Delegation, LEAF_GROUP, Stopper};
@@ -212,8 +213,8 @@ impl NodeGroups {
         let group = tree.join(&self.place);
         step(&format!("create {}", group.display()), retry(|| fs::create_dir_all(&group)))?;
         // A node of another user, such as an earlier sandbox of root, can have left the group.
-        let access = eaccess(&group, AccessFlags::W_OK).map_err(io::Error::from);
-        step(&format!("write to {}", group.display()), access)
+        let access = faccessat(AT_FDCWD, &group, AccessFlags::W_OK, AtFlags::AT_EACCESS);
+        step(&format!("write to {}", group.display()), access.map_err(io::Error::from))
     }
 
     /// The groups that the node has created above its instances, from the lowest to the highest.
