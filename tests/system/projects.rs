@@ -195,7 +195,8 @@ fn services_have_the_names_of_the_file_and_a_second_apply_takes_over() {
         Vec::from_iter(rows.map(|it| it.split(' ').next().unwrap().to_owned()))
     };
     assert_eq!(services_in("ps"), ["db", "queue", "api", "pages", "web", "web"]);
-    chain.run("scale web=1 db=2").ok();
+    // The wait for the first service fails, and the second still gets its number.
+    chain.run("scale db=2 web=1 --wait-timeout 0").failed(4, "stays in force");
     eventually("the scales hold", || {
         let services = services_in("ps db web");
         holds(services == ["db", "db", "web"], services)
@@ -283,6 +284,13 @@ fn services_have_the_names_of_the_file_and_a_second_apply_takes_over() {
     }
     chain.run("rollback --strategy canary").failed(2, "without options");
     assert!(chain.run("events web -n 100").ok().contains("| launched as pid"));
+
+    // An apply that changes nothing still says when a service lacks an instance.
+    let ip = chain.cluster[0].ip();
+    chain.run(&format!("node drain {ip} --force")).ok();
+    chain.run("up").failed(4, "db is not ready");
+    chain.run(&format!("node undrain {ip}")).ok();
+    chain.wait_until_all_are(0);
 
     let failing = "services: {new: {image: busybox, command: [sh, -c, 'echo why; exit 1']}}";
     fs::write(chain.folder.join("new.yaml"), failing).unwrap();

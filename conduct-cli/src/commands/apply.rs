@@ -15,7 +15,8 @@ use crate::errors::Error;
 use crate::projects::{addresses, domain_names};
 use crate::retry::{Retries, retry};
 use crate::session::Session;
-use crate::{Exit, Table, layers, plain, releases, upload};
+use crate::wait::{End, Goal, wait};
+use crate::{Exit, Failure, Table, layers, plain, releases, upload};
 
 /// The node of a new volume reports its snapshots within a second or two.
 const REPORT_TIME_MAX: Duration = Duration::from_secs(10);
@@ -67,7 +68,15 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         for step in &plan.steps {
             session.output.note(format_args!("{}: unchanged", step.service.name));
         }
-        return summary(&project.name, &plan, session).await;
+        super::cluster::warn_of_quarantine(session).await?;
+        let limit = Duration::from_secs(args.wait_timeout.into());
+        let unready = if args.detach { None } else { first_unready(&plan, limit, session).await? };
+        let done = summary(&project.name, &plan, session).await;
+        let Some(name) = unready else { return done };
+        done?;
+        let why = session.command_in(&project.name, &format!("why {name}")).await;
+        let failure = Failure::unfinished(format_args!("{name} is not ready."));
+        return Err(failure.hint(format_args!("Details: {why}")).into());
     }
     let cluster = session.cluster()?;
     for step in plan.steps.iter().filter(|it| !it.is_loaded) {
@@ -126,6 +135,26 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         ));
     }
     Ok(Exit::Done)
+}
+
+/// Waits for unchanged services, and names the first that stays without all its instances.
+async fn first_unready(
+    plan: &Plan<'_>,
+    limit: Duration,
+    session: &mut Session<'_>,
+) -> Result<Option<String>, Error> {
+    let bundles = session.bundles().await?;
+    for step in plan.steps.iter().filter(|it| !it.service.is_job) {
+        let Some(bundle) = bundles.iter().find(|it| it.bundle_id == step.id) else { continue };
+        if bundle.started() + (bundle.completed as usize) < bundle.scale() as usize {
+            let goal = Goal::Ready(bundle.scale());
+            let outcome = wait(session, &step.id, Some(bundle), goal, limit).await?;
+            if !matches!(outcome.end, End::Reached) {
+                return Ok(Some(step.service.name.clone()));
+            }
+        }
+    }
+    Ok(None)
 }
 
 /// Whether another release would change nothing.

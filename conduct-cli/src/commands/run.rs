@@ -110,6 +110,17 @@ pub(crate) async fn scale(
     let client = session.client()?;
     let accepted =
         session.answer(client.scale(&before.bundle_id, scale, affinity, take_over)).await?;
+    follow_scale(session, before, scale, &accepted, options).await
+}
+
+/// Waits for the effect of a scale that the cluster has accepted, and prints it.
+pub(super) async fn follow_scale(
+    session: &mut Session<'_>,
+    before: &Bundle,
+    scale: u32,
+    accepted: &Accepted,
+    options: &WaitOptions,
+) -> Result<Exit, Error> {
     let (name, id) = (session.label(before.name()), session.id(&before.bundle_id));
     let previous = before.bundle_scale.as_ref().map_or(0, |it| it.scale);
     let is_service = session.named_project.is_some();
@@ -121,7 +132,7 @@ pub(crate) async fn scale(
     if options.no_wait {
         let text =
             if session.output.quiet { String::new() } else { format!("{headline} requested\n") };
-        session.show(&text, &document(&accepted, before.name(), scale, None))?;
+        session.show(&text, &document(accepted, before.name(), scale, None))?;
         return Ok(Exit::Done);
     }
     if session.is_for_people() {
@@ -144,7 +155,7 @@ pub(crate) async fn scale(
         },
         _ => String::new(),
     };
-    session.show(&text, &document(&accepted, before.name(), scale, Some(&outcome)))?;
+    session.show(&text, &document(accepted, before.name(), scale, Some(&outcome)))?;
     if let Some(bundle) = &outcome.bundle {
         super::acls::warn_of_ports(session, bundle).await?;
     }
@@ -163,7 +174,7 @@ pub(crate) async fn scale(
     let failure = match outcome.end {
         End::Reached => return Ok(Exit::Done),
         End::Failed => {
-            failed_start(session, outcome.bundle.as_ref().unwrap_or(before), &accepted).await?
+            failed_start(session, outcome.bundle.as_ref().unwrap_or(before), accepted).await?
         }
         // No node is to blame, but a volume or a quota.
         End::NoRoom(why) if why.nodes.is_empty() && !why.waits.is_empty() => {

@@ -1,6 +1,6 @@
 //! `conduct scale`
 
-use super::run::scale;
+use super::run::follow_scale;
 use crate::errors::Error;
 use crate::session::{Session, WaitOptions};
 use crate::{Exit, Failure, plain};
@@ -36,9 +36,15 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         })?;
         wanted.push((session.bundle(name).await?, number));
     }
-    for (bundle, number) in wanted {
-        let affinity = bundle.bundle_scale.as_ref().and_then(|it| it.affinity.clone());
-        scale(session, &bundle, number, affinity.as_deref(), false, &args.wait).await?;
+    // All requests come first, so that none is lost if the wait for another one fails.
+    let (client, mut requests) = (session.client()?, Vec::new());
+    for (bundle, number) in &wanted {
+        let affinity = bundle.bundle_scale.as_ref().and_then(|it| it.affinity.as_deref());
+        let request = client.scale(&bundle.bundle_id, *number, affinity, false);
+        requests.push(session.answer(request).await?);
+    }
+    for ((bundle, number), accepted) in wanted.iter().zip(&requests) {
+        follow_scale(session, bundle, *number, accepted, &args.wait).await?;
     }
     Ok(Exit::Done)
 }
