@@ -190,7 +190,11 @@ fn check_restarts(machines: &Machines) {
     wait_for_answer(ingress);
     machines.run(2, "systemctl kill --kill-whom=main -s KILL conductd").ok();
     wait_for_answer(ingress);
-    assert_eq!(property(machines, 2, "NRestarts"), "1");
+    // The ingress answers without its daemon, so that says nothing about the restart.
+    eventually("systemd has started the daemon again", || {
+        let state = ["NRestarts", "ActiveState"].map(|it| property(machines, 2, it));
+        holds(state == ["1", "active"], state)
+    });
 }
 
 fn check_firewall(machines: &Machines) {
