@@ -71,9 +71,8 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         super::cluster::warn_of_quarantine(session).await?;
         let limit = Duration::from_secs(args.wait_timeout.into());
         let unready = if args.detach { None } else { first_unready(&plan, limit, session).await? };
-        let done = summary(&project.name, &plan, session).await;
-        let Some(name) = unready else { return done };
-        done?;
+        let done = summary(&project.name, &plan, session).await?;
+        let Some(name) = unready else { return Ok(done) };
         let why = session.command_in(&project.name, &format!("why {name}")).await;
         let failure = Failure::unfinished(format_args!("{name} is not ready."));
         return Err(failure.hint(format_args!("Details: {why}")).into());
