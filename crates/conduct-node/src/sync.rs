@@ -310,8 +310,9 @@ impl Sync {
         self.pulls.clear();
     }
 
+    /// Of two nodes, the one that is behind reports it. To the other, a slow clock looks like a late message.
     fn check_clock(&mut self, shared: &mut Shared, peer: NodeKey, wall: Wall) {
-        let by = Span::millis(shared.now.wall.as_millis().abs_diff(wall.as_millis()));
+        let by = Span::millis(wall.as_millis().saturating_sub(shared.now.wall.as_millis()));
         if by > SKEW_SPAN_MAX && self.is_worth_reporting(shared.now.time, peer) {
             shared.publish(EventKind::ClockSkew { peer, by });
         }

@@ -21,6 +21,14 @@ fn a_wall_clock_that_jumps_an_hour_changes_nothing_and_is_reported() {
 }
 
 #[test]
+fn messages_that_have_waited_are_not_reported_as_a_wrong_clock() {
+    let mut sim = Sim::with_seed(1).start();
+    sim.pause_for(1, secs(12));
+    sim.run(secs(10));
+    assert_eq!(sim.events("clockSkew"), [0; 0]);
+}
+
+#[test]
 fn the_later_of_two_commands_wins_though_the_earlier_came_through_a_fast_clock() {
     let mut sim = Sim::with_seed(2).start();
     let web = sim.load(bundle("web").scale(1));
