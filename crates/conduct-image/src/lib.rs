@@ -27,5 +27,7 @@ pub use export::{Export, ExportFile, Image, ImageTexts, portable_config};
 pub use files::{FileReader, Files, Kind, TarEntry, TarIndex};
 pub use layout::{Layer, Layout, LayoutImage};
 pub use platform::{Platform, PlatformError};
-pub use spec::{Descriptor, Healthcheck, ImageConfig, Index, Manifest, Reference, RunConfig};
+pub use spec::{
+    Descriptor, Healthcheck, ImageConfig, Index, Manifest, Reference, RunConfig, or_null,
+};
 pub use streams::{StoredGzip, Verified, decode, is_compressed};

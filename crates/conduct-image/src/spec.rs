@@ -179,7 +179,8 @@ impl ImageConfig {
     }
 }
 
-fn or_null<'de, D, T>(deserializer: D) -> Result<T, D::Error>
+/// For `deserialize_with`: programs in Go write an empty list or map as `null`.
+pub fn or_null<'de, D, T>(deserializer: D) -> Result<T, D::Error>
 where
     D: Deserializer<'de>,
     T: Default + Deserialize<'de>,

@@ -6,13 +6,12 @@
 
 use std::mem::MaybeUninit;
 
+use conduct_listener::content_length;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use httparse::Status;
 
 pub(crate) const REQUEST_FIELDS_MAX: usize = 128;
 const RESPONSE_FIELDS_MAX: usize = 256;
-/// No content is longer than 18 decimal digits can say.
-const LENGTH_DIGITS_MAX: usize = 18;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) struct Malformed;
@@ -281,7 +280,7 @@ impl Head {
             let value = &self.bytes[field.value.0 as usize..field.value.1 as usize];
             match field.kind {
                 Kind::ContentLength => {
-                    let this = decimal(value).ok_or(Malformed)?;
+                    let this = content_length(value).ok_or(Malformed)?;
                     match length.replace(this) {
                         None => continue,
                         Some(before) if is_request || before != this => return Err(Malformed),
@@ -550,12 +549,6 @@ impl Head {
 /// A newline alone ends a line for some parsers, and not for others.
 pub(crate) fn has_only_whole_line_ends(bytes: &[u8]) -> bool {
     memchr::memchr_iter(b'\n', bytes).all(|at| at > 0 && bytes[at - 1] == b'\r')
-}
-
-fn decimal(digits: &[u8]) -> Option<u64> {
-    let is_number =
-        (1..=LENGTH_DIGITS_MAX).contains(&digits.len()) && digits.iter().all(u8::is_ascii_digit);
-    is_number.then(|| digits.iter().fold(0, |sum, it| sum * 10 + u64::from(it - b'0')))
 }
 
 #[cfg(test)]

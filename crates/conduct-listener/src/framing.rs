@@ -170,7 +170,7 @@ impl Framing {
         let head = &mut self.head;
         if name.eq_ignore_ascii_case(b"content-length") {
             let is_first = head.length.is_none();
-            head.length = decimal(value);
+            head.length = content_length(value);
             is_first && is_whole && head.length.is_some()
         } else if name.eq_ignore_ascii_case(b"transfer-encoding") {
             let is_first = !std::mem::replace(&mut head.is_chunked, true);
@@ -207,10 +207,12 @@ fn is_token(byte: u8) -> bool {
     byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte)
 }
 
-fn decimal(digits: &[u8]) -> Option<u64> {
+/// Reads the value of `Content-Length`: only digits, without a sign or a list.
+#[inline]
+pub fn content_length(digits: &[u8]) -> Option<u64> {
     let is_number =
         (1..=LENGTH_DIGITS_MAX).contains(&digits.len()) && digits.iter().all(u8::is_ascii_digit);
-    std::str::from_utf8(digits).ok().filter(|_| is_number)?.parse().ok()
+    is_number.then(|| digits.iter().fold(0, |sum, it| sum * 10 + u64::from(it - b'0')))
 }
 
 /// Chunk extensions are refused: nobody uses them, and parsers disagree on where they end.

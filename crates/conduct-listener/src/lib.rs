@@ -16,6 +16,7 @@ mod listener;
 pub mod proxy_protocol;
 mod status_page;
 
+pub use framing::content_length;
 pub use http::{HttpSettings, SlowRequest, serve_http};
 pub use listener::{ConnectionError, Listener, WhenFull, accept, bind};
 pub use status_page::serve_status_page;

@@ -5,9 +5,10 @@
 use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 
+use conduct_image::or_null;
 use conduct_image::unpack::{Account, IdRange};
 use nix::unistd::{getegid, geteuid};
-use serde::{Deserialize, Deserializer};
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::cgroup::CPU_PERIOD_MICROS;
@@ -348,14 +349,6 @@ pub(crate) fn variables(list: &[String]) -> Vec<(String, String)> {
         .filter(|(name, _)| !name.is_empty())
         .map(|(name, value)| (name.to_owned(), value.to_owned()))
         .collect()
-}
-
-fn or_null<'de, D, T>(deserializer: D) -> Result<T, D::Error>
-where
-    D: Deserializer<'de>,
-    T: Default + Deserialize<'de>,
-{
-    Option::<T>::deserialize(deserializer).map(Option::unwrap_or_default)
 }
 
 #[cfg(test)]
