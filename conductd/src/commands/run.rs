@@ -93,7 +93,7 @@ fn run_daemon(
         sockets.store();
     }
     match ended {
-        Ended::Stopped => Ok(ExitCode::SUCCESS),
+        Ended::Stopped | Ended::ShutDown => Ok(ExitCode::SUCCESS),
         Ended::Left => {
             mark_left(&settings.state_dir)?;
             Ok(ExitCode::SUCCESS)

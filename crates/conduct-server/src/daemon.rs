@@ -142,19 +142,21 @@ pub async fn run_node(
     }
     app.audit().close().await;
     app.net.close().await;
-    if matches!(ended, Ok(Ended::Left | Ended::Refused(_))) {
-        let runs = app.runtime.runs().to_owned();
-        if let Err(error) =
-            tokio::task::spawn_blocking(move || end_ingress(&runs).and_then(|()| end_router(&runs)))
-                .await?
-        {
-            tracing::warn!(%error, "could not end the ingress and the network of containers");
-        }
+    let (ended, runs) = (ended.unwrap_or(Ended::Panicked), app.runtime.runs().to_owned());
+    let helpers: &[fn(&Path) -> std::io::Result<()>] = match ended {
+        Ended::Stopped | Ended::Panicked => &[],
+        // The router still carries mirrors, and the last connections of the ingress.
+        Ended::ShutDown => &[end_ingress],
+        Ended::Left | Ended::Refused(_) => &[end_ingress, end_router],
+    };
+    let end_helpers = move || helpers.iter().try_for_each(|end| end(&runs));
+    if let Err(error) = tokio::task::spawn_blocking(end_helpers).await? {
+        tracing::warn!(%error, "could not end the ingress or the network of containers");
     }
     drop(state_dir);
     // The next program in this process would never learn of a signal that has come meanwhile.
     let reason = signals.stop().now_or_never().map_or(reason, |()| StopReason::Stop);
-    Ok((ended.unwrap_or(Ended::Panicked), reason))
+    Ok((ended, reason))
 }
 
 /// The node with its disk, its network and its runtime, before the features start.

@@ -70,7 +70,10 @@ const CRASHES_MAX: usize = 16;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Ended {
+    /// Only the daemon has stopped. Its instances go on.
     Stopped,
+    /// The node has given up its instances, and is expected back.
+    ShutDown,
     /// The node has left its cluster for good.
     Left,
     /// The cluster will never accept this node, for this reason.
@@ -284,6 +287,7 @@ impl NodeLoop {
         match self.end {
             Some(End::Left) => Ended::Left,
             Some(End::Refused(reason)) => Ended::Refused(reason),
+            Some(End::Stopped) if stop_deadline.is_none() => Ended::ShutDown,
             Some(End::Stopped) | None => Ended::Stopped,
         }
     }
