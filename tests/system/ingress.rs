@@ -82,6 +82,26 @@ pub(crate) fn start_full_load(node: &Node) -> Load {
 }
 
 #[test]
+fn a_node_that_is_shut_down_closes_its_ports_and_finishes_its_requests() {
+    let (mut cluster, id) = start(1);
+    let stopped = (cluster.number_of(&cluster[0].instances(&id).unwrap()[0]) + 1) % 3;
+    let ingress = cluster[stopped].ingress();
+    wait_route(&cluster[stopped]);
+    let mut caller = http::Connection::open(ingress).unwrap();
+    caller.request("GET", "/web/slower", &[], b"").unwrap();
+
+    run(&mut cluster[stopped].conductd(&["drain", "--stop"])).ok();
+    assert_eq!(cluster[stopped].wait_exit(), 0);
+    eventually("the port is closed", || {
+        let opened = http::Connection::open(ingress).map(drop);
+        holds(opened.is_err(), opened)
+    });
+    assert_eq!(caller.response().unwrap().status, 200);
+    cluster.start_node(stopped);
+    wait_route(&cluster[stopped]);
+}
+
+#[test]
 fn no_request_fails_while_instances_are_scaled_killed_and_replaced_by_a_new_release() {
     let (cluster, old) = start(1);
     let new = cluster.load(0, &Bundle::answerer(cluster.folder(), "web", "2.0.0"));

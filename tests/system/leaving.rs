@@ -1,8 +1,6 @@
 //! Nodes that are drained, shut down, or leave the cluster.
 
-use std::net::TcpStream;
-
-use conduct_tests::{Bundle, Cluster, eventually, holds, is_alive, run, wait_ended};
+use conduct_tests::{Cluster, eventually, holds, is_alive, run, wait_ended};
 
 /// Checks in the events that the replacement was ready before the old instance was stopped.
 fn check_order_of_move(cluster: &Cluster, id: &str) {
@@ -70,28 +68,19 @@ fn a_node_that_leaves_hands_over_its_instances_and_cannot_start_again() {
 
 #[test]
 fn a_machine_that_is_shut_down_hands_over_its_instances_and_returns_as_the_same_node() {
-    let mut cluster = Cluster::with(3, &["conduct.ingress.enabled=on"]);
-    let id = cluster.load(0, &Bundle::ready(cluster.folder(), "app", ""));
-    cluster.run(0, &id, 2);
+    let (mut cluster, id) = Cluster::running(3, 2);
     let moved = cluster[0].instances(&id).unwrap()[0].clone();
     let stopped = cluster.number_of(&moved);
-    let ingress = cluster[stopped].ingress();
-    TcpStream::connect(ingress).unwrap();
 
     let ran = run(&mut cluster[stopped].conductd(&["drain", "--stop"]));
     assert!(ran.ok().contains("expected back"), "{ran:?}");
     assert_eq!(cluster[stopped].wait_exit(), 0);
     assert!(!is_alive(moved.pid), "its instance is still running");
-    eventually("its ingress is closed", || {
-        let connected = TcpStream::connect(ingress);
-        holds(connected.is_err(), connected)
-    });
     cluster.wait_running((stopped + 1) % 3, &id, 2);
     check_order_of_move(&cluster, &id);
     cluster.start_node(stopped);
     cluster.settle();
     cluster.wait_running(stopped, &id, 2);
-    TcpStream::connect(ingress).unwrap();
 }
 
 #[test]

@@ -1,8 +1,8 @@
 //! A fast web server for tests. It responds with its release and instance, and keeps connections
 //! open.
 //!
-//! `GET /…/slow` takes a second. The variable `FAULT` makes it `crash`, `hang` before its start signal,
-//! or answer with `errors`.
+//! `GET /…/slow` takes a second, and `/…/slower` ten. The variable `FAULT` makes it `crash`, `hang` before
+//! its start signal, or answer with `errors`.
 
 use std::error::Error;
 use std::io::{BufRead, BufReader, Write};
@@ -65,6 +65,8 @@ fn serve(stream: TcpStream, status: &str, text: &str) -> std::io::Result<()> {
         }
         if first.contains("/slow ") {
             thread::sleep(SLOW);
+        } else if first.contains("/slower ") {
+            thread::sleep(SLOW * 10);
         }
         let length = text.len();
         let response = format!("HTTP/1.1 {status}\r\nContent-Length: {length}\r\n\r\n{text}");

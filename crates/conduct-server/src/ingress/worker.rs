@@ -31,8 +31,8 @@ const LOG_PAUSE_MIN: Duration = Duration::from_millis(5);
 const LINK_TIME_MAX: Duration = Duration::from_secs(1);
 /// How long a worker that was replaced keeps idle connections. Web sockets and tcp connections stay after that.
 const RETIRED_TIME_MAX: Duration = Duration::from_secs(3600);
-/// For requests that are under way when the supervisor ends.
-const END_TIME_MAX: Duration = Duration::from_secs(5);
+/// For requests that are under way when the supervisor ends. By default, a response may take 50 s to begin.
+const END_TIME_MAX: Duration = Duration::from_secs(60);
 
 pub(super) async fn run(launch: Launch) -> anyhow::Result<()> {
     prctl::set_name(INGRESS_NAMES[1])?;
