@@ -92,5 +92,7 @@ fn large_input_takes_no_memory() {
         "ulimit -v 120000; bndl shop > a.zip && bndl < a.zip --memory 5 -o b.zip && \
          bndl --no-shazar shop | bndl --memory 5 | cmp - b.zip",
     );
-    assert_eq!((ran.code, ran.stderr.as_str()), (0, ""));
+    // On a busy machine it takes so long that it reports its progress.
+    let complaint = ran.stderr.lines().find(|it| !it.starts_with("packing  "));
+    assert_eq!((ran.code, complaint), (0, None));
 }
