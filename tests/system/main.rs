@@ -51,6 +51,7 @@ mod networks;
 mod node_failures;
 mod node_keys;
 mod observability;
+mod oci_runtimes;
 mod original_client;
 mod packages;
 mod projects;

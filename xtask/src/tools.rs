@@ -16,6 +16,7 @@ const TOOLS: &[Tool] = &[
     Tool { program: "busybox", package: "busybox-static", serves: "images made on the spot" },
     Tool { program: "mkfs.ext4", package: "e2fsprogs", serves: "volumes with a size" },
     Tool { program: "runc", package: "runc", serves: "containers" },
+    Tool { program: "patchelf", package: "patchelf", serves: "the OCI runtimes of Debian 13" },
     Tool { program: "tini-static", package: "tini", serves: "containers with init" },
     Tool {
         program: "strace",

@@ -10,12 +10,12 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use conduct_api::{Agent, Members, UniqueAddress, paths};
-use conduct_model::Wall;
+use conduct_model::{FileSystemType, Wall};
 use conduct_net::Validity;
 use conduct_node::Duty;
 use conduct_runtime::{
     NetworkMode, NetworkSupport, Uplink, colliding_route, detect_component_support,
-    detect_network_support, test_limits, test_volume_sizes,
+    detect_network_support, test_container, test_limits, test_volume_sizes,
 };
 use conduct_server::{
     Keys, KeysError, Settings, check_duty, daemon_pid, find_restic, free_bytes, get_from_daemon,
@@ -645,7 +645,26 @@ fn check_component_kinds(settings: &Settings) -> Vec<Finding> {
     let mut findings = vec![ok("kinds", format!("it can run {}", names.join(", ")))];
     let warnings = found.warnings.into_iter();
     findings.extend(warnings.map(|note| warning("kinds", note)));
+    if found.kinds.contains(&FileSystemType::OciImage) && settings.duty != Duty::Core {
+        findings.push(check_containers(settings));
+    }
     findings
+}
+
+fn check_containers(settings: &Settings) -> Finding {
+    const SUBJECT: &str = "containers";
+    let daemon = Path::new("/proc/self/exe");
+    match test_container(daemon, &settings.runc, nearest_folder(settings)) {
+        Ok(runtime) => ok(SUBJECT, format!("{} ran a test container", runtime.display())),
+        Err(reason) => {
+            let text = format!(
+                "could not start a test container: {reason}; to use another OCI runtime, set conduct.runc"
+            );
+            // An operator who accepts a node without namespaces runs only processes on it.
+            let lacks_isolation = matches!(isolation_gap(settings, daemon), Ok(Some(_)));
+            if lacks_isolation { warning(SUBJECT, text) } else { error(SUBJECT, text) }
+        }
+    }
 }
 
 #[cfg(test)]

@@ -132,18 +132,20 @@ pub(crate) struct Cgroups {
     controllers: Vec<&'static str>,
 }
 
+/// The limits that `conductd doctor` tries to set.
+pub(crate) const TEST_LIMITS: Limits = Limits {
+    memory_bytes: Some(1 << 30),
+    memory_reserved_bytes: 0,
+    cpu_millis: 1000,
+    cpu_limit_millis: Some(1000),
+    processes: 1024,
+};
+
 /// Creates and removes the groups of an instance. The error names the limits that this machine does not
 /// enforce, and why.
 pub fn test_limits() -> Result<(), String> {
-    let limits = Limits {
-        memory_bytes: Some(1 << 30),
-        memory_reserved_bytes: 0,
-        cpu_millis: 1000,
-        cpu_limit_millis: Some(1000),
-        processes: 1024,
-    };
-    let node = NodeGroups::open(&format!("test-{}", std::process::id()), None);
-    let created = node.create("once", &limits).map(|groups| groups.remove());
+    let node = NodeGroups::open_for_test();
+    let created = node.create("once", &TEST_LIMITS).map(|groups| groups.remove());
     node.remove();
     created.map_err(|error| format!("instances cannot start: {error}"))?;
     node.gap().map_or(Ok(()), Err)
@@ -199,6 +201,11 @@ impl NodeGroups {
             }
         }
         node
+    }
+
+    /// Cgroups for `conductd doctor`, separate from those of a running daemon.
+    pub(crate) fn open_for_test() -> NodeGroups {
+        NodeGroups::open(&format!("test-{}", std::process::id()), None)
     }
 
     /// Names the limits that do not hold on this machine, and why.

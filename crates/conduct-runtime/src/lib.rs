@@ -51,7 +51,9 @@ pub use config::{
     Hook, IsolationPolicy, LimitPolicy, MemoryLimit, NetworkMode, RuntimeConfig, Service,
     VolumeStream,
 };
-pub use container::{ComponentSupport, can_run, detect_component_support, has_named_device};
+pub use container::{
+    ComponentSupport, can_run, detect_component_support, has_named_device, test_container,
+};
 pub use disk::{reserve_bytes, tree_bytes};
 pub use error::RuntimeError;
 pub use ids::portable_ids;

@@ -20,7 +20,9 @@ use crate::cgroup::NodeGroups;
 use crate::check::check_main;
 use crate::cleanup::shut_down_instances;
 use crate::config::RuntimeConfig;
-use crate::container::{UnpackedLayers, container_main, pre_stop_main, test_layers_main};
+use crate::container::{
+    UnpackedLayers, container_main, pre_stop_main, test_container_main, test_layers_main,
+};
 use crate::docker::docker_main;
 use crate::error::RuntimeError;
 use crate::exec::{check_role, copy_main, enter_main};
@@ -261,6 +263,7 @@ pub fn run_helper(args: &[OsString]) -> Option<ExitCode> {
             Some(container_main(folder.into(), name.to_str()?, true))
         }
         ("pre-stop", [folder, name]) => Some(pre_stop_main(folder.into(), name.to_str()?)),
+        ("test-container", [directory]) => Some(test_container_main(directory.into())),
         ("test-layers", [folder]) => Some(test_layers_main(folder.as_ref())),
         ("docker", [folder, name]) => Some(docker_main(folder.into(), name.to_str()?)),
         ("enter", [folder]) => Some(enter_main(folder.into())),

@@ -15,6 +15,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::unpack::root::LINKS_MAX;
 
+/// Path components that one lookup visits, including those of symlink targets.
+const RESOLVE_STEPS_MAX: usize = 1024;
+
 /// Folders that nothing changes any more, the highest first.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Stack(Vec<PathBuf>);
@@ -46,27 +49,43 @@ impl Stack {
 
     /// Follows links as the container would. `None` if nothing is there.
     pub fn find(&self, path: &str) -> io::Result<Option<Found>> {
-        let Some(top) = self.0.first() else { return Ok(None) };
-        let mut way = vec![Found { paths: self.0.clone(), metadata: fs::metadata(top)? }];
-        let (mut rest, mut links) = (PathBuf::from(path), 0);
-        loop {
-            let mut parts = rest.components();
-            let (next, mut after) = (parts.next(), parts.as_path().to_owned());
+        Ok(self.resolve(Path::new(path))?.pop().flatten())
+    }
+
+    /// The number of components in a path after following its symlinks. The path need not exist.
+    pub fn resolved_depth(&self, path: &Path) -> io::Result<usize> {
+        Ok(self.resolve(path)?.len().saturating_sub(1))
+    }
+
+    /// Returns the root and each component of the resolved path, with `None` for missing ones.
+    fn resolve(&self, path: &Path) -> io::Result<Vec<Option<Found>>> {
+        let Some(top) = self.0.first() else { return Ok(Vec::new()) };
+        let root = Found { paths: self.0.clone(), metadata: fs::metadata(top)? };
+        let mut resolved = vec![Some(root)];
+        let mut rest = path.to_owned();
+        let mut links = 0;
+        for _ in 0..RESOLVE_STEPS_MAX {
+            let mut components = rest.components();
+            let Some(next) = components.next() else { return Ok(resolved) };
+            let mut after = components.as_path().to_owned();
             match next {
-                None => return Ok(way.pop()),
-                Some(Component::RootDir) => way.truncate(1),
-                Some(Component::ParentDir) => way.truncate(way.len().max(2) - 1),
-                Some(Component::CurDir | Component::Prefix(_)) => {}
-                Some(Component::Normal(name)) => match way[way.len() - 1].child(name)? {
-                    Some(link) if link.metadata.is_symlink() && links < LINKS_MAX => {
-                        (after, links) = (fs::read_link(link.path())?.join(after), links + 1);
+                Component::RootDir => resolved.truncate(1),
+                Component::ParentDir => resolved.truncate(resolved.len().max(2) - 1),
+                Component::CurDir | Component::Prefix(_) => {}
+                Component::Normal(name) => {
+                    let parent = resolved[resolved.len() - 1].as_ref();
+                    match parent.map_or(Ok(None), |parent| parent.child(name))? {
+                        Some(link) if link.metadata.is_symlink() && links < LINKS_MAX => {
+                            after = fs::read_link(link.path())?.join(after);
+                            links += 1;
+                        }
+                        child => resolved.push(child.filter(|child| !child.metadata.is_symlink())),
                     }
-                    Some(found) if !found.metadata.is_symlink() => way.push(found),
-                    _ => return Ok(None),
-                },
+                }
             }
             rest = after;
         }
+        Err(Errno::ELOOP.into())
     }
 }
 

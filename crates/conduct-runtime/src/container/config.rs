@@ -47,16 +47,22 @@ const READ_ONLY: &[&str] =
 pub(super) struct Process {
     pub(super) args: Vec<String>,
     pub(super) environment: BTreeMap<String, String>,
+    pub(super) host_name: String,
 }
 
-/// `rootfs` and `sys` are the paths of the root file system and of `/sys` as runc sees them. `users` is that
-/// of a user namespace to join.
-pub(super) fn config(
-    plan: &Plan,
-    process: &Process,
-    (rootfs, sys): (&Path, &Path),
-    (host_name, users): (&str, Option<&str>),
-) -> Value {
+/// What the helper has prepared in the mount namespace of the runtime.
+#[derive(Default)]
+pub(super) struct Paths {
+    pub(super) rootfs: PathBuf,
+    pub(super) sys: PathBuf,
+    /// An existing user namespace to join.
+    pub(super) user_namespace: Option<PathBuf>,
+    /// The keys of [`Plan::mounts`] in mount order.
+    pub(super) mount_targets: Vec<PathBuf>,
+}
+
+/// The result has no annotations. Runtimes take them as instructions, so an image must not set any.
+pub(super) fn config(plan: &Plan, process: &Process, paths: &Paths) -> Value {
     let (options, devices) = (&plan.options, &plan.devices);
     let (nodes, rules): (Vec<_>, Vec<_>) = devices.nodes.values().cloned().unzip();
     let others =
@@ -64,19 +70,21 @@ pub(super) fn config(
     let mut config = json!({
         "ociVersion": "1.0.2",
         "process": process_of(plan, process),
-        "root": { "path": rootfs, "readonly": options.is_read_only },
-        "hostname": host_name,
-        "mounts": mounts(plan, sys),
-        "hooks": Some(&devices.hooks).filter(|it| !it.is_empty()),
-        "annotations": plan.root.labels,
+        "root": { "path": paths.rootfs, "readonly": options.is_read_only },
+        "hostname": process.host_name,
+        "mounts": mounts(plan, paths),
         "linux": {
-            "namespaces": namespaces(plan, users),
+            "namespaces": namespaces(plan, paths.user_namespace.as_deref()),
             "devices": Vec::from_iter(nodes.into_iter().flatten()),
             "resources": { "devices": ([vec![others], rules].concat()) },
         },
     });
+    if !devices.hooks.is_empty() {
+        config["hooks"] = json!(devices.hooks);
+    }
     let linux = &mut config["linux"];
     if !plan.root.has_node_users {
+        // runc before 1.1.11 needs these even for a namespace that it only joins.
         linux["uidMappings"] = mapping(plan.ids, geteuid().as_raw());
         linux["gidMappings"] = mapping(plan.ids, getegid().as_raw());
     }
@@ -147,7 +155,7 @@ fn process_of(plan: &Plan, process: &Process) -> Value {
 }
 
 /// Containers inherit the network of their shim.
-fn namespaces(plan: &Plan, users: Option<&str>) -> Value {
+fn namespaces(plan: &Plan, users: Option<&Path>) -> Value {
     let is_own = |kind: &&str| match *kind {
         "pid" => !plan.options.has_node_processes,
         "ipc" => !plan.options.has_node_ipc,
@@ -167,7 +175,7 @@ fn mapping(ids: IdRange, own: u32) -> Value {
     json!([{ "containerID": 0, "hostID": first, "size": ids.count }])
 }
 
-fn mounts(plan: &Plan, sys: &Path) -> Vec<Value> {
+fn mounts(plan: &Plan, paths: &Paths) -> Vec<Value> {
     let shm_size = format!("size={}", plan.options.shm_bytes.unwrap_or(SHM_BYTES_DEFAULT));
     let mount = |target: &str, kind: &str, options: &[&str]| json!({ "destination": target, "type": kind, "source": kind, "options": options });
     let bind = |source: &Path, target: &str, options: &[&str]| json!({ "destination": target, "type": "bind", "source": source, "options": options });
@@ -191,7 +199,7 @@ fn mounts(plan: &Plan, sys: &Path) -> Vec<Value> {
             }
         },
         // runc can mount a new one only if the container's user namespace owns its network.
-        bind(sys, "/sys", &["rbind", "nosuid", "noexec", "nodev", kernel_access]),
+        bind(&paths.sys, "/sys", &["rbind", "nosuid", "noexec", "nodev", kernel_access]),
         mount(
             "/sys/fs/cgroup",
             "cgroup",
@@ -209,7 +217,8 @@ fn mounts(plan: &Plan, sys: &Path) -> Vec<Value> {
     for (target, file) in &plan.name_files {
         all.push(bind(file, target, &["bind", "ro", "nosuid", "noexec", "nodev"]));
     }
-    for (target, source) in &plan.mounts {
+    for target in &paths.mount_targets {
+        let source = &plan.mounts[target];
         let target = target.to_string_lossy();
         all.push(match source {
             MountSource::Memory { bytes } => {
@@ -257,8 +266,6 @@ struct Config {
     mounts: Vec<Mount>,
     #[serde(default, deserialize_with = "or_null")]
     hooks: BTreeMap<String, Value>,
-    #[serde(default, deserialize_with = "or_null")]
-    annotations: BTreeMap<String, String>,
 }
 
 #[derive(Deserialize)]
@@ -327,7 +334,6 @@ pub(crate) fn read_runtime_bundle(folder: &Path) -> Result<(ContainerRoot, PathB
             group: process.user.gid,
             groups: process.user.additional_gids,
         },
-        labels: config.annotations,
         ..ContainerRoot::default()
     };
     Ok((root, rootfs))
@@ -382,8 +388,13 @@ mod tests {
         let process = Process {
             args: vec!["/bin/web".to_owned()],
             environment: BTreeMap::from([("A".to_owned(), "1 2".to_owned())]),
+            host_name: "host".to_owned(),
         };
-        config(&plan(), &process, (Path::new("/mnt"), Path::new("/run/sys")), ("host", None))
+        config(
+            &plan(),
+            &process,
+            &Paths { mount_targets: vec!["/data".into()], ..Paths::default() },
+        )
     }
 
     #[test]

@@ -30,7 +30,6 @@ pub(crate) struct ContainerRoot {
     pub(crate) environment: Vec<(String, String)>,
     pub(crate) working_folder: String,
     pub(crate) account: Account,
-    pub(crate) labels: BTreeMap<String, String>,
     /// A name or a number. Empty if the image has none.
     pub(crate) stop_signal: String,
     pub(crate) healthcheck: Healthcheck,
@@ -93,7 +92,7 @@ pub(crate) struct Plan {
     /// They differ from `ids` if the container has the users of the node.
     pub(crate) system_ids: IdRange,
     pub(crate) devices: Devices,
-    /// By path in the container, so that a folder is mounted before those below it.
+    /// By path in the container.
     pub(crate) mounts: BTreeMap<PathBuf, MountSource>,
     pub(crate) options: Options,
     /// Folder with the container's secrets.

@@ -17,7 +17,7 @@ use crate::container::devices::Devices;
 use crate::container::layers::Pins;
 use crate::container::mounts::{plan_mounts, prepare_mounts};
 use crate::container::plan::{ContainerRoot, Options, Plan};
-use crate::container::runc::Runc;
+use crate::container::runc::{Runc, find_runtime};
 use crate::disk::change_owner;
 use crate::disk_limit::CopyBudget;
 use crate::docker::{build, image_name};
@@ -146,7 +146,6 @@ fn prepare_image(
         args: arguments(container, settings.entrypoint, settings.cmd),
         environment: variables(&settings.env),
         working_folder: settings.working_dir,
-        labels: settings.labels,
         stop_signal: settings.stop_signal,
         healthcheck: settings.healthcheck,
     })
@@ -239,7 +238,7 @@ pub(crate) fn plan_container(
     }
     let root: Option<ContainerRoot> = read_json(&folder.container_root(name.as_str()))?;
     let root = root.ok_or(RuntimeError::Kind(component.file_system_type.as_str()))?;
-    let program = program(&config.runc)?;
+    let program = find_runtime(&config.runc).map_err(RuntimeError::file("find", &config.runc))?;
     let runc = Runc { program: program.clone(), states: folder.container_states() };
     let instance = instance.to_string();
     let system_ids = container_ids(&config.state, &descriptor.system.name)?;

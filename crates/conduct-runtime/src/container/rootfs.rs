@@ -29,10 +29,9 @@ use crate::folder::RunFolder;
 use crate::ids::portable_ids;
 use crate::isolation::{create_user_namespace, enter_user_namespace, step};
 
-/// Possible mount points for the root file system: these folders exist on every machine, and every
-/// user may enter them. Root in a container is an unprivileged user outside, who may not enter the
-/// daemon's folders.
-const MOUNT_POINTS: &[&str] = &["/mnt", "/media", "/srv", "/opt", "/var/tmp", "/tmp"];
+/// Where a daemon with root mounts the root file system of each container. It stays empty on the node.
+/// runc strips this path from mount targets that start with it, but no target can contain a colon.
+const SHARED_MOUNT_POINT: &str = "/run/conduct:rootfs";
 
 const NONE: Option<&str> = None;
 
@@ -46,7 +45,7 @@ pub(super) fn mount_rootfs(
     plan: &mut Plan,
     folder: &RunFolder,
     component: &str,
-) -> io::Result<&'static Path> {
+) -> io::Result<PathBuf> {
     let (bundle, ids) = (folder.container_bundle(component), plan.ids);
     enter_mount_namespace(ids)?;
     // First, so that they contain none of the mounts below, and still follow those of the node.
@@ -73,9 +72,9 @@ pub(super) fn mount_rootfs(
             *path = pinned;
         }
     }
-    let target = free_mount_point(plan, folder.path())?;
+    let target = create_rootfs_directory(&bundle, ids)?;
     let (image, layer) = (&plan.root, folder.layers().join(component));
-    if let Err(why) = mount_overlay((&image.layers, image.first_id), &layer, target, ids) {
+    if let Err(why) = mount_overlay((&image.layers, image.first_id), &layer, &target, ids) {
         let ([image], true) =
             (image.layers.folders(), ids.count == 1 || image.first_id == ids.first)
         else {
@@ -88,12 +87,68 @@ pub(super) fn mount_rootfs(
         step("copy the image", copy_tree(image, &copy))?;
         list_given_files(std::slice::from_ref(&copy), &folder.given_files(Some(component)))
             .map_err(io::Error::other)?;
-        mount(Some(&copy), target, NONE, MsFlags::MS_BIND, NONE)?;
+        mount(Some(&copy), &target, NONE, MsFlags::MS_BIND, NONE)?;
     }
     // The kernel creates folders there that a daemon without root could not measure.
     unlock_tree(&layer.join("work"))?;
-    step("create /tmp", create_temporary_folder(target))?;
+    step("create /tmp", create_temporary_folder(&target))?;
     Ok(target)
+}
+
+/// Returns the mount targets of a plan, each after all targets that contain it.
+pub(super) fn order_mounts(plan: &Plan) -> io::Result<Vec<PathBuf>> {
+    let mut targets = Vec::new();
+    for target in plan.mounts.keys() {
+        // A symlink in the image can place a target inside of an unrelated one. Taking the deepest
+        // ancestor keeps it behind its own parents too, whose mounts may cover that symlink.
+        let mut depth = 0;
+        for ancestor in target.ancestors() {
+            depth = depth.max(plan.root.layers.resolved_depth(ancestor)?);
+        }
+        targets.push((depth, target));
+    }
+    targets.sort();
+    Ok(targets.into_iter().map(|(_, target)| target.clone()).collect())
+}
+
+/// Checks that a created container sees each bind mount at its target. Otherwise it would write its
+/// data to another volume or to its writable layer, and lose it.
+pub(super) fn verify_mounts(plan: &Plan, pid: u32) -> io::Result<()> {
+    let root = step("open the container's root", File::open(format!("/proc/{pid}/root")))?;
+    for (target, source) in &plan.mounts {
+        let Some(source) = source.path() else { continue };
+        let expected = source.metadata()?;
+        let is_visible = match open_in_root(&root, target).and_then(fstat) {
+            Ok(found) => (found.st_dev, found.st_ino) == (expected.dev(), expected.ino()),
+            Err(Errno::ENOENT | Errno::ENOTDIR) => false,
+            // An NFS server can deny root the access that it grants to the container's user.
+            Err(Errno::EACCES) => continue,
+            Err(errno) => return step(&format!("check {}", target.display()), Err(errno)),
+        };
+        if !is_visible {
+            return Err(io::Error::other(format!(
+                "another mount hides the mount at {}; use targets without symlinks",
+                target.display()
+            )));
+        }
+    }
+    Ok(())
+}
+
+fn open_in_root(root: &File, path: &Path) -> nix::Result<OwnedFd> {
+    // The kernel asks for a retry if anything on the machine is mounted or renamed meanwhile.
+    const ATTEMPTS_MAX: usize = 1000;
+    let how = OpenHow::new().flags(OFlag::O_PATH | OFlag::O_CLOEXEC);
+    let how = how.resolve(ResolveFlag::RESOLVE_IN_ROOT);
+    let mut attempts = (0..ATTEMPTS_MAX).map(|_| openat2(root, path, how));
+    attempts.find(|result| !matches!(result, Err(Errno::EAGAIN))).unwrap_or(Err(Errno::EAGAIN))
+}
+
+/// Gives a namespace a path, as `ip netns` does. Call it after [`mount_rootfs`]. A path like
+/// `/proc/PID/fd/N` does not work: runc takes it to mean the namespace of that process.
+pub(super) fn mount_namespace_file(namespace: &OwnedFd, target: &Path) -> io::Result<()> {
+    fs::write(target, "")?;
+    Ok(mount(Some(path_of(namespace).as_str()), target, NONE, MsFlags::MS_BIND, NONE)?)
 }
 
 fn enter_mount_namespace(ids: IdRange) -> io::Result<()> {
@@ -304,7 +359,7 @@ pub(crate) fn test_layers_main(folder: &Path) -> ExitCode {
     test().inspect_err(|why| eprintln!("{why}")).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }
 
-fn path_of(file: &File) -> String {
+fn path_of(file: &impl AsRawFd) -> String {
     format!("/proc/self/fd/{}", file.as_raw_fd())
 }
 
@@ -319,16 +374,11 @@ fn create_temporary_folder(root: &Path) -> io::Result<()> {
     fs::set_permissions(path, Permissions::from_mode(0o1777))
 }
 
-/// Returns a mount point that hides no folder that runc needs.
-fn free_mount_point(plan: &Plan, folder: &Path) -> io::Result<&'static Path> {
-    let needed = plan.mounts.values().filter_map(MountSource::path).chain([&plan.runc, folder]);
-    let with_real = |path: &Path| path.canonicalize().into_iter().chain([path.to_owned()]);
-    let needed: Vec<PathBuf> = needed.flat_map(with_real).collect();
-    let is_free = |mount_point: &&Path| {
-        mount_point.symlink_metadata().is_ok_and(|found| found.is_dir())
-            && needed.iter().all(|path| !path.starts_with(mount_point))
-    };
-    MOUNT_POINTS.iter().map(Path::new).find(is_free).ok_or_else(|| {
-        io::Error::other(format!("none of {} can be used as mount point", MOUNT_POINTS.join(", ")))
-    })
+/// Creates the mount point of the root file system. Root of the container must be able to reach it, and
+/// it must exist outside of this mount namespace too, for `runc exec`.
+fn create_rootfs_directory(bundle: &Path, ids: IdRange) -> io::Result<PathBuf> {
+    // Only the daemon's own user may enter the state directory.
+    let path = if ids.count == 1 { bundle.join("rootfs") } else { SHARED_MOUNT_POINT.into() };
+    step(&format!("create {}", path.display()), fs::create_dir_all(&path))?;
+    path.canonicalize()
 }

@@ -1,4 +1,4 @@
-//! The program `runc`. [`Runc`] runs its commands with a time limit, [`container_main`] creates and
+//! The OCI runtime, `runc` or `crun`. [`Runc`] runs its commands with a time limit, [`container_main`] creates and
 //! starts the container of a component, [`detect_component_support`] finds out which components
 //! this machine can run.
 
@@ -25,9 +25,11 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::RuntimeError;
-use crate::container::config::{Process, config, user_of, variables};
+use crate::container::config::{Paths, Process, config, user_of, variables};
 use crate::container::plan::{CONTAINER_INIT, Plan};
-use crate::container::rootfs::{mount_rootfs, mount_sys};
+use crate::container::rootfs::{
+    mount_namespace_file, mount_rootfs, mount_sys, order_mounts, verify_mounts,
+};
 use crate::expansion::{Expansion, ExpansionError};
 use crate::folder::{RunFolder, read_json};
 use crate::network::network_owner;
@@ -180,7 +182,7 @@ fn last_error(log: &str) -> Option<String> {
 }
 
 #[derive(Debug, thiserror::Error)]
-enum CreateError {
+pub(super) enum CreateError {
     #[error(transparent)]
     Files(#[from] RuntimeError),
     #[error("neither the start command nor the image names a program to run")]
@@ -193,6 +195,8 @@ enum CreateError {
     MountRootfs(#[source] io::Error),
     #[error("could not mount /sys for runc")]
     MountSys(#[source] io::Error),
+    #[error(transparent)]
+    Mounts(io::Error),
     #[error("could not read the ulimits of the node")]
     Ulimits(#[source] nix::Error),
     #[error("could not wait for the start gate")]
@@ -210,7 +214,9 @@ enum CreateError {
 /// the two, until its shim continues it.
 pub(crate) fn container_main(folder: PathBuf, component: &str, is_held: bool) -> ExitCode {
     let folder = RunFolder::at(folder);
-    let Err(why) = create_container(&folder, component, is_held) else {
+    let create =
+        || create_container(&folder, component, Expansion::read(io::stdin().lock())?, is_held);
+    let Err(why) = create() else {
         return ExitCode::SUCCESS;
     };
     let why = crate::error::with_causes(&why);
@@ -219,14 +225,18 @@ pub(crate) fn container_main(folder: PathBuf, component: &str, is_held: bool) ->
     ExitCode::FAILURE
 }
 
-fn create_container(folder: &RunFolder, component: &str, is_held: bool) -> Result<(), CreateError> {
+pub(super) fn create_container(
+    folder: &RunFolder,
+    component: &str,
+    Expansion { args, variables }: Expansion,
+    is_held: bool,
+) -> Result<(), CreateError> {
     let mut plan: Plan = read_json(&folder.container_plan(component))?
         .ok_or_else(|| RuntimeError::Shim("the plan of the container is missing".to_owned()))?;
-    let Expansion { args, variables } = Expansion::read(io::stdin().lock())?;
     let of_node = || nix::unistd::gethostname().unwrap_or_default().to_string_lossy().into_owned();
     let host_name = plan.options.hostname.clone().unwrap_or_else(of_node);
     let environment = environment(&plan, variables, &host_name);
-    let process = Process { args: command_line(args, &plan)?, environment };
+    let process = Process { args: command_line(args, &plan)?, environment, host_name };
     if plan.root.working_folder.is_empty() {
         "/".clone_into(&mut plan.root.working_folder);
     }
@@ -238,18 +248,22 @@ fn create_container(folder: &RunFolder, component: &str, is_held: bool) -> Resul
     let sys = bundle.join("sys");
     mount_sys(&sys, plan.options.is_privileged && plan.root.has_node_users)
         .map_err(CreateError::MountSys)?;
-    let users =
-        plan.options.owns_network.then(network_owner).transpose().map_err(RuntimeError::Network)?;
-    let users_path =
-        users.as_ref().map(|it| format!("/proc/{}/fd/{}", std::process::id(), it.as_raw_fd()));
-    let config = config(&plan, &process, (rootfs, &sys), (&host_name, users_path.as_deref()));
+    let user_namespace = plan.options.owns_network.then(|| bundle.join("userns"));
+    if let Some(path) = &user_namespace {
+        let mounted = network_owner().and_then(|namespace| mount_namespace_file(&namespace, path));
+        mounted.map_err(RuntimeError::Network)?;
+    }
+    let mount_targets = order_mounts(&plan).map_err(CreateError::Mounts)?;
+    let config = config(&plan, &process, &Paths { rootfs, sys, user_namespace, mount_targets });
     let path = bundle.join("config.json");
     write_config(&plan, &path, &config.to_string()).map_err(RuntimeError::file("write", &path))?;
 
     let runc = Runc { program: plan.runc.clone(), states: folder.container_states() };
     let start = || {
         runc.create(&plan.id, &bundle, &folder.container_pid(component))?;
-        set_sysctls(&plan, read_json(&folder.container_pid(component))?.unwrap_or_default())?;
+        let pid = read_json(&folder.container_pid(component))?.unwrap_or_default();
+        verify_mounts(&plan, pid).map_err(CreateError::Mounts)?;
+        set_sysctls(&plan, pid)?;
         let mut waits = is_held;
         while waits {
             raise(Signal::SIGSTOP).map_err(CreateError::Hold)?;
@@ -488,10 +502,18 @@ pub fn can_run(kind: FileSystemType, runc: &Path, docker: &Path) -> bool {
     }
 }
 
-/// Returns a warning about a runc that can be used.
+/// Finds the configured OCI runtime. With the default setting, a node without runc uses crun.
+pub(super) fn find_runtime(configured: &Path) -> io::Result<PathBuf> {
+    let crun = || find_program(Path::new("crun")).filter(|_| configured == Path::new("runc"));
+    find_program(configured)
+        .or_else(crun)
+        .ok_or_else(|| io::Error::other(not_installed(configured)))
+}
+
+/// Returns a warning about a runtime that can be used.
 fn detect_runc(runc: &Path) -> Result<Option<String>, String> {
     user_namespaces(Path::new("/proc"))?;
-    let program = find_program(runc).ok_or_else(|| not_installed(runc))?;
+    let program = find_runtime(runc).map_err(|error| error.to_string())?;
     let text = match output_of(&program, &["--version"], VERSION_MAX) {
         // A machine that is busy while it boots must still get its containers back.
         Err(why @ RuncError::Slow { .. }) => {
@@ -499,15 +521,18 @@ fn detect_runc(runc: &Path) -> Result<Option<String>, String> {
         }
         text => text.map_err(|why| why.to_string())?,
     };
-    let version = runc_version(&text)
-        .ok_or_else(|| format!("{} does not print its version", program.display()))?;
-    if version < VERSION_MIN {
+    let (version, version_min, warning) = match parse_version(&text) {
+        Some(("runc", version)) => (version, RUNC_VERSION_MIN, version.warning()),
+        Some(("crun", version)) => (version, CRUN_VERSION_MIN, None),
+        _ => return Err(format!("{} is neither runc nor crun", program.display())),
+    };
+    if version < version_min {
         return Err(format!(
-            "{} has version {version}, at least {VERSION_MIN} is required",
+            "{} has version {version}, at least {version_min} is required",
             program.display()
         ));
     }
-    Ok(version.warning())
+    Ok(warning)
 }
 
 fn detect_docker(docker: &Path) -> Result<(), String> {
@@ -539,7 +564,7 @@ fn user_namespaces(proc: &Path) -> Result<(), String> {
     }
 }
 
-/// Version of runc. Release candidates sort before their release.
+/// Version of an OCI runtime. Release candidates sort before their release.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Version {
     major: u32,
@@ -549,7 +574,8 @@ struct Version {
     candidate: u32,
 }
 
-const VERSION_MIN: Version = Version::of(1, 1, 0);
+const RUNC_VERSION_MIN: Version = Version::of(1, 1, 0);
+const CRUN_VERSION_MIN: Version = Version::of(1, 8, 0);
 
 impl Version {
     const fn of(major: u32, minor: u32, patch: u32) -> Version {
@@ -619,10 +645,10 @@ const VULNERABILITIES: &[Vulnerability] = &[
 const MASK_FIXES: &[Version] =
     &[Version::of(1, 2, 8), Version::of(1, 3, 3), Version::of(1, 4, 0).candidate(3)];
 
-/// Parses the first line of `runc --version`, such as `runc version 1.1.5+ds1`.
-fn runc_version(text: &str) -> Option<Version> {
-    let word = text.lines().next()?.strip_prefix("runc version ")?;
-    word.trim().parse().ok()
+/// Parses the output of `--version`, such as `runc version 1.1.5+ds1`, into a name and a version.
+fn parse_version(text: &str) -> Option<(&str, Version)> {
+    let (name, version) = text.lines().next()?.split_once(" version ")?;
+    Some((name, version.trim().parse().ok()?))
 }
 
 impl FromStr for Version {
@@ -633,7 +659,8 @@ impl FromStr for Version {
         let text = text.split(['+', '~', ' ']).next().unwrap_or_default();
         let (numbers, rest) = text.split_once('-').unwrap_or((text, ""));
         let mut parts = numbers.split('.').map(|part| part.parse().map_err(drop));
-        let mut part = || parts.next().unwrap_or(Err(()));
+        // crun omits a patch number of 0.
+        let mut part = || parts.next().unwrap_or(Ok(0));
         let version = Version::of(part()?, part()?, part()?);
         match rest.strip_prefix("rc") {
             None => Ok(version),
@@ -675,12 +702,12 @@ mod tests {
     #[test]
     fn version_suffixes_of_distributors_are_ignored() {
         let text = "runc version 1.1.5+ds1\ncommit: 1.1.5+ds1-1+deb12u1\n";
-        assert_eq!(runc_version(text), Some(Version::of(1, 1, 5)));
+        assert_eq!(parse_version(text), Some(("runc", Version::of(1, 1, 5))));
         assert!(version("1.4.0-rc.2") < version("1.4.0-rc.3"));
         assert!(version("1.4.0-rc.3") < version("1.4.0"));
         assert_eq!(version("1.0.0-rc93"), Version::of(1, 0, 0).candidate(93));
-        assert_eq!(runc_version("runc version unknown"), None);
-        assert_eq!(runc_version("crun version 1.8"), None);
+        assert_eq!(parse_version("runc version unknown"), None);
+        assert_eq!(parse_version("crun version 1.8"), Some(("crun", Version::of(1, 8, 0))));
     }
 
     #[test]

@@ -541,6 +541,44 @@ async fn a_container_mounts_its_configuration_and_any_path_of_the_node_but_its_s
 }
 
 #[tokio::test]
+async fn a_symlink_in_the_image_cannot_make_one_mount_hide_another() {
+    if !have_containers() {
+        return;
+    }
+    let mut host = Host::new().await;
+    let uploads = host.create_volume("shop/uploads", None).await;
+    // In the image, /app/uploads is a symlink to /storage/uploads.
+    let with_tmpfs_at = |host: &Host, target: &str| {
+        let mounts = format!(
+            "components.web {{ volumes.uploads = /app/uploads, container.mounts.{target}.type = tmpfs }}"
+        );
+        image(host, "busybox mkdir -p /storage/uploads; touch /app/uploads/photo", &mounts)
+    };
+
+    host.run(with_tmpfs_at(&host, "/storage")).await;
+    assert!(host.volume_folder(&uploads).await.join("photo").exists());
+
+    let error = host.start_error(with_tmpfs_at(&host, "/storage/uploads")).await;
+    assert!(error.contains("another mount hides the mount at /app/uploads"), "{error}");
+    host.wait_until_nothing_is_left().await;
+}
+
+/// crun takes annotations as instructions, for example to load a plugin or to write to a host file.
+#[tokio::test]
+async fn image_labels_never_reach_the_oci_runtime() {
+    if !have_containers() {
+        return;
+    }
+    let mut host = Host::new().await;
+    let run =
+        json!({ "Cmd": ["sleep", "1000"], "Labels": { "run.oci.hooks.stdout": "/dev/null" } });
+    let (instance, ..) = host.start(image_as_it_is(&host, &run, "")).await;
+    let config = std::fs::read_to_string(host.folder.of(instance, "web.oci/config.json")).unwrap();
+    assert!(!config.contains("run.oci"));
+    host.kill_and_wait(instance).await;
+}
+
+#[tokio::test]
 async fn a_container_of_an_administrator_can_mount_file_systems() {
     if !have_containers() {
         return;

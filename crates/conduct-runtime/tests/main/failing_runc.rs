@@ -151,7 +151,8 @@ fn only_recent_responding_versions_of_runc_are_used_and_vulnerable_ones_reported
     let containers = FileSystemType::OciImage;
     for (text, told) in [
         ("echo runc version 1.0.3", "at least 1.1.0 is required"),
-        ("echo crun version 1.8", "does not print its version"),
+        ("echo crun version 0.17", "at least 1.8.0 is required"),
+        ("echo other version 1.8", "is neither runc nor crun"),
         ("exit 3", "runc --version failed"),
     ] {
         let found = of(text);

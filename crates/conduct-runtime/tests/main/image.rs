@@ -45,6 +45,7 @@ fn layer() -> &'static [u8] {
         entry("seed/file", file, 0o640, (7, 8), "", b"of the image\n");
         entry("seed/link", tar::EntryType::Symlink, 0o777, (0, 0), "/etc/shadow", b"");
         entry("outside", tar::EntryType::Symlink, 0o777, (0, 0), "/usr/share", b"");
+        entry("app/uploads", tar::EntryType::Symlink, 0o777, (0, 0), "../storage/uploads", b"");
         tar.into_inner().expect("in memory")
     })
 }

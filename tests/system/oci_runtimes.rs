@@ -1,0 +1,160 @@
+//! The same Compose project on each supported OCI runtime.
+//!
+//! All other container tests use the `runc` in `PATH`. `CONTRIBUTING.md` explains how to run them with
+//! another runtime.
+
+use std::collections::BTreeSet;
+use std::fs::{self, File};
+use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
+use std::process::Command;
+
+use conduct_model::Digest;
+use conduct_tests::tools::have;
+use conduct_tests::{Cluster, Node, Ran, images, root, run};
+use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nix::sched::{CloneFlags, unshare};
+use serde_json::{Value, json};
+
+#[test]
+fn a_project_runs_on_the_installed_runc() {
+    if images::available() && have("runc", "runc") {
+        check_runtime(Path::new("runc"));
+    }
+}
+
+#[test]
+fn a_project_runs_on_the_runc_of_debian_13() {
+    if let Some(runc) = debian_13_binary("runc") {
+        check_runtime(&runc);
+    }
+}
+
+#[test]
+fn a_project_runs_on_the_crun_of_debian_13() {
+    if let Some(crun) = debian_13_binary("crun") {
+        hide_hybrid_cgroups();
+        check_runtime(&crun);
+    }
+}
+
+#[test]
+fn doctor_fails_if_the_runtime_cannot_start_a_container() {
+    let cluster = Cluster::start(1);
+    let runtime = cluster.folder().join("broken-runc");
+    fs::write(&runtime, "#!/bin/sh\n[ $1 = --version ] && echo runc version 1.4.1").unwrap();
+    fs::set_permissions(&runtime, fs::Permissions::from_mode(0o755)).unwrap();
+
+    let doctor = run(cluster[0].conductd(&["doctor"]).env("CONDUCT_RUNC", &runtime));
+
+    assert_eq!(doctor.code, 1, "{doctor:?}");
+    assert!(doctor.stdout.contains("could not start a test container"), "{doctor:?}");
+}
+
+fn check_runtime(runtime: &Path) {
+    let cluster = Cluster::with(1, &[&format!("conduct.runc={}", runtime.display())]);
+    let node = &cluster[0];
+    let registry = images::registry();
+    let targets = mount_targets();
+    let host_directory = cluster.folder().join("shared");
+    let project = compose_file(&registry.image("busybox"), &targets, &host_directory);
+    fs::create_dir_all(node.folder().join("home")).unwrap();
+    fs::write(node.folder().join("home/compose.yaml"), project.to_string()).unwrap();
+    conduct(node, &["up", "--wait-timeout", "120"]).ok();
+
+    // A restart discards whatever was written outside of a mount.
+    for_each_target(node, &targets, r#"echo "$target" >> "$target/marker""#);
+    conduct(node, &["restart", "app"]).ok();
+    let markers = for_each_target(node, &targets, r#"cat "$target/marker""#);
+    assert_eq!(Vec::from_iter(markers.lines()), targets);
+
+    let doctor = run(&mut node.conductd(&["doctor"]));
+    assert!(doctor.ok().contains("ran a test container"), "{doctor:?}");
+}
+
+/// Paths made of directory names that also exist on the node, many of them nested in each other.
+fn mount_targets() -> Vec<String> {
+    const NAMES: [&str; 10] =
+        ["mnt", "media", "srv", "opt", "tmp", "var", "data", "rootfs", "my files", "größe"];
+    let mut targets = BTreeSet::from(["/data", "/mnt", "/mnt/data"].map(str::to_owned));
+    for seed in 0..40 {
+        let random = *Digest::of(&[seed]).as_bytes();
+        let depth = 1 + usize::from(random[0] % 3);
+        let names = random[1..=depth].iter().map(|byte| NAMES[usize::from(*byte) % NAMES.len()]);
+        targets.insert(names.flat_map(|name| ["/", name]).collect());
+    }
+    targets.into_iter().collect()
+}
+
+/// Mounts named volumes, subpaths of a volume and host directories in turn.
+fn compose_file(image: &str, targets: &[String], host_directory: &Path) -> Value {
+    let mut volumes = json!({ "parts": {} });
+    let mut mounts = Vec::new();
+    for (index, target) in targets.iter().enumerate() {
+        let name = format!("v{index}");
+        let mut mount = match index % 3 {
+            0 => {
+                volumes[&name] = json!({});
+                json!({ "type": "volume", "source": name })
+            }
+            1 => json!({ "type": "volume", "source": "parts", "volume": { "subpath": name } }),
+            _ => {
+                let source = host_directory.join(name);
+                fs::create_dir_all(&source).unwrap();
+                json!({ "type": "bind", "source": source })
+            }
+        };
+        mount["target"] = json!(target);
+        mounts.push(mount);
+    }
+    let service = json!({
+        "image": image,
+        "command": "sleep 9999",
+        "stop_signal": "KILL",
+        "healthcheck": { "test": "true", "interval": "1s" },
+        "deploy": { "update_config": { "monitor": "0s" } },
+        "volumes": mounts,
+    });
+    json!({ "name": "shop", "services": { "app": service }, "volumes": volumes })
+}
+
+fn conduct(node: &Node, arguments: &[&str]) -> Ran {
+    run(&mut node.conduct(arguments))
+}
+
+fn for_each_target(node: &Node, targets: &[String], command: &str) -> String {
+    let script = format!("for target; do {command}; done");
+    let mut exec = node.conduct(&["exec", "app", "--", "sh", "-ec", &script, "sh"]);
+    run(exec.args(targets)).ok().to_owned()
+}
+
+/// Downloads the runtimes once per machine. Returns `None` if the test has to be skipped.
+fn debian_13_binary(name: &str) -> Option<PathBuf> {
+    if !images::available() || !have("mmdebstrap", "mmdebstrap") || !have("patchelf", "patchelf") {
+        return None;
+    }
+    let recipe = root().join("tests/runtimes/build.sh");
+    let key = Digest::of(&fs::read(&recipe).unwrap()).short();
+    let directory = images::cache().join(format!("runtimes-{key}"));
+    let lock = File::create(directory.with_extension("lock")).unwrap();
+    lock.lock().unwrap();
+
+    let complete = directory.join("complete");
+    if !complete.exists() {
+        run(Command::new("rm").arg("-rf").arg(&directory)).ok();
+        run(Command::new("sh").arg(recipe).arg(&directory)).ok();
+        fs::write(complete, "").unwrap();
+    }
+    Some(directory.join("usr/bin").join(name))
+}
+
+/// crun rejects machines that mix cgroup v1 and v2. This thread and its children see only v1 there.
+fn hide_hybrid_cgroups() {
+    const NONE: Option<&str> = None;
+    let unified = Path::new("/sys/fs/cgroup/unified");
+    if unified.join("cgroup.controllers").exists() {
+        unshare(CloneFlags::CLONE_NEWNS).unwrap();
+        mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_SLAVE, NONE).unwrap();
+        umount2(unified, MntFlags::MNT_DETACH).unwrap();
+    }
+}
