@@ -511,6 +511,11 @@ fn mount_volume(
     service: &mut Service,
 ) -> Parsed<()> {
     let place = &mount.place;
+    let others = service.component.at("container.mounts");
+    if entries(others).any(|(target, _)| Path::new(target) == Path::new(&mount.target)) {
+        let message = format!("a tmpfs, config or secret is also mounted at {}", mount.target);
+        return Err(Mistake::at(place, message).help("remove one of the two mounts"));
+    }
     let no_copy =
         place.get("volume").map(|it| flag(it, "nocopy")).transpose()?.flatten() == Some(true);
     let known = service.component.get("volumes").is_some_and(|it| it.get(name).is_some());
