@@ -36,6 +36,7 @@ mod domains;
 mod event_streams;
 mod guides;
 mod haproxy;
+mod hostile_images;
 mod http_security;
 mod images;
 mod ingress;

@@ -365,6 +365,8 @@ fn pack(
 ) -> io::Result<()> {
     let (mut tar, mut linked) = (tar::Builder::new(out), BTreeMap::new());
     tar.follow_symlinks(false);
+    // A node would take a large sparse entry for a decompression bomb.
+    tar.sparse(false);
     let top = if first.path.is_dir() { Path::new(".") } else { Path::new(FirstFiles::FILE_NAME) };
     let mut waiting: Vec<(PathBuf, PathBuf)> = vec![(first.path.clone(), top.to_owned())];
     while let Some((path, name)) = waiting.pop() {

@@ -19,6 +19,8 @@ pub enum ImageError {
     Write { path: PathBuf, source: io::Error },
     #[error("the disk has no room for the unpacked image; conduct node df shows what takes it")]
     NoRoom,
+    #[error("a layer looks like a decompression bomb: it expands to more than {mebibytes} MiB")]
+    Bomb { mebibytes: u64 },
     #[error("the image has no file {0}")]
     Missing(String),
     #[error("could not parse {file} of the image")]
@@ -43,17 +45,11 @@ pub enum ImageError {
     NoPlatform { wanted: Platform, present: Vec<String> },
     #[error("{what} is not supported: {why}")]
     Unsupported { what: String, why: String },
-    #[error("layer entry {entry:?} is refused: {why}")]
+    #[error("a layer entry is rejected because {why}: {entry:?}")]
     Refused { entry: String, why: String },
 }
 
 impl ImageError {
-    #[cfg(target_os = "linux")]
-    pub(crate) fn write(path: impl Into<PathBuf>) -> impl FnOnce(io::Error) -> ImageError {
-        let path = path.into();
-        move |source| ImageError::Write { path, source }
-    }
-
     pub(crate) fn read(path: impl Into<String>) -> impl FnOnce(io::Error) -> ImageError {
         let path = path.into();
         // Readers wrap an ImageError into an io::Error. This unwraps it.

@@ -216,6 +216,11 @@ impl Layer {
         &self.blob
     }
 
+    /// The size of the stored file, whatever the manifest claims.
+    pub fn stored_bytes(&self) -> Result<u64, ImageError> {
+        Ok(self.files.open(&self.blob)?.size())
+    }
+
     /// Opens the blob as stored, usually compressed. Its digest is checked while reading.
     pub fn open(&self) -> Result<Verified<FileReader>, ImageError> {
         let file = self.files.open(&self.blob)?;

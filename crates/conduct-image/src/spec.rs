@@ -96,7 +96,7 @@ pub struct ImageConfig {
     pub rootfs: RootFs,
 }
 
-#[derive(Debug, Clone, Default, Deserialize)]
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct RunConfig {
     /// `NAME=value`.

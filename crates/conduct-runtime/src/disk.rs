@@ -16,6 +16,10 @@ const BLOCK_BYTES: u64 = 512;
 /// Folders with longer paths are moved up before they are removed. The kernel's limit is 4,096.
 const PATH_BYTES_MAX: usize = 2048;
 
+/// How many nested directories [`walk`] keeps open. It defers deeper ones.
+const OPEN_DIRECTORIES_MAX: usize = 256;
+const DEFERRED_DIRECTORIES_MAX: usize = 1024;
+
 /// Device, inode, size, and time of the last write. `chmod` and `mv` change none of them. A forged time
 /// hides only bytes that take the place of as many others in the same file.
 pub(crate) type FileVersion = (u64, u64, u64, i64, i64);
@@ -58,10 +62,10 @@ impl Usage {
     }
 
     pub(crate) fn add_tree(&mut self, folder: &Path) -> io::Result<()> {
-        walk(folder, |path, file| {
+        walk(folder, |_, file| {
             self.devices.insert(file.dev());
             self.add(file);
-            Ok(path)
+            Ok(())
         })
     }
 
@@ -85,27 +89,43 @@ impl Usage {
     }
 }
 
-/// Visits `top` and everything below, each folder before its content. `visit` returns where the file
-/// is afterwards. Files that disappear meanwhile are skipped.
+/// Visits `top` and everything below it in bounded memory, each directory before its contents. Skips
+/// files that disappear meanwhile. Fails with `ELOOP` in a tree that is both very deep and wide.
 pub(crate) fn walk(
     top: &Path,
-    mut visit: impl FnMut(PathBuf, &Metadata) -> io::Result<PathBuf>,
+    mut visit: impl FnMut(&Path, &Metadata) -> io::Result<()>,
 ) -> io::Result<()> {
-    let mut visit = |path: PathBuf, folders: &mut Vec<PathBuf>| {
+    let mut open: Vec<fs::ReadDir> = Vec::new();
+    let mut deferred = vec![top.to_owned()];
+    while let Some(path) = next_entry(&mut open)?.or_else(|| deferred.pop()) {
         unless_gone(path.symlink_metadata().and_then(|file| {
-            let path = visit(path, &file)?;
-            folders.extend(file.is_dir().then_some(path));
+            if !file.is_dir() {
+                visit(&path, &file)?;
+            } else if open.len() < OPEN_DIRECTORIES_MAX {
+                visit(&path, &file)?;
+                open.push(fs::read_dir(path)?);
+            } else if deferred.len() < DEFERRED_DIRECTORIES_MAX {
+                deferred.push(path);
+            } else {
+                return Err(nix::errno::Errno::ELOOP.into());
+            }
             Ok(())
-        }))
-    };
-    let mut folders = Vec::new();
-    visit(top.to_owned(), &mut folders)?;
-    while let Some(folder) = folders.pop() {
-        unless_gone(fs::read_dir(folder).and_then(|mut entries| {
-            entries.try_for_each(|entry| visit(entry?.path(), &mut folders))
         }))?;
     }
     Ok(())
+}
+
+/// Reads from the innermost directory, and closes those that have no more entries.
+fn next_entry(open: &mut Vec<fs::ReadDir>) -> io::Result<Option<PathBuf>> {
+    while let Some(directory) = open.last_mut() {
+        match directory.next() {
+            Some(Ok(entry)) => return Ok(Some(entry.path())),
+            Some(Err(error)) => unless_gone(Err(error))?,
+            None => {}
+        }
+        open.pop();
+    }
+    Ok(None)
 }
 
 fn unless_gone(result: io::Result<()>) -> io::Result<()> {
@@ -119,7 +139,7 @@ fn unless_gone(result: io::Result<()>) -> io::Result<()> {
 
 /// Gives a folder and its content to a user and a group. No process of the bundle may see it yet.
 pub(crate) fn change_owner(folder: &Path, (user, group): (u32, u32)) -> io::Result<()> {
-    walk(folder, |path, _| lchown(&path, Some(user), Some(group)).map(|()| path))
+    walk(folder, |path, _| lchown(path, Some(user), Some(group)))
 }
 
 /// The same with a new id for each old one.
@@ -128,13 +148,13 @@ pub(crate) fn map_owners(folder: &Path, new: impl Fn(u32) -> Option<u32>) -> io:
         let changed = |id| new(id).filter(|new| *new != id);
         let (user, group) = (changed(file.uid()), changed(file.gid()));
         if user.or(group).is_some() {
-            lchown(&path, user, group)?;
+            lchown(path, user, group)?;
             // A new owner clears the setuid bits.
             if !file.is_symlink() {
-                fs::set_permissions(&path, file.permissions())?;
+                fs::set_permissions(path, file.permissions())?;
             }
         }
-        Ok(path)
+        Ok(())
     })
 }
 
@@ -144,7 +164,7 @@ pub(crate) fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
     let mut copy = TreeCopy::default();
     walk(from, |path, file| {
         let to = to.iter().chain(path.iter().skip(from.iter().count())).collect();
-        copy.add(&path, file, to).map(|()| path)
+        copy.add(path, file, to)
     })?;
     copy.finish()
 }
@@ -160,7 +180,7 @@ pub(crate) struct TreeCopy {
 impl TreeCopy {
     pub(crate) fn add(&mut self, from: &Path, file: &Metadata, to: PathBuf) -> io::Result<()> {
         if file.is_dir() {
-            fs::create_dir(&to)?;
+            fs::create_dir_all(&to)?;
             self.folders.push((to, file.clone()));
         } else if let Some(first) = self.linked.get(&file.ino()) {
             fs::hard_link(first, to)?;
@@ -200,15 +220,12 @@ pub(crate) fn copy_attributes(from: &Metadata, to: &Path) -> io::Result<()> {
 
 /// Waits until a folder and its content are on the disk.
 pub(crate) fn sync_tree(top: &Path) -> io::Result<()> {
-    walk(top, |path, file| match file.is_symlink() {
-        true => Ok(path),
-        false => File::open(&path)?.sync_all().map(|()| path),
-    })
+    walk(top, |path, file| if file.is_symlink() { Ok(()) } else { File::open(path)?.sync_all() })
 }
 
 /// Lets the owner enter and change all folders.
 pub(crate) fn unlock_tree(top: &Path) -> io::Result<()> {
-    walk(top, |path, file| unlock(&path, file).map(|()| path))
+    walk(top, unlock)
 }
 
 fn unlock(path: &Path, file: &Metadata) -> io::Result<()> {
@@ -221,13 +238,22 @@ fn unlock(path: &Path, file: &Metadata) -> io::Result<()> {
 /// Removes a folder in which no process works any more, also with read-only folders in it, or so many
 /// levels that the standard library would overflow the stack.
 pub(crate) fn remove_tree(top: &Path) -> io::Result<()> {
-    walk(top, |path, file| {
-        unlock(&path, file)?;
-        if !file.is_dir() || path.as_os_str().len() <= PATH_BYTES_MAX {
-            return Ok(path);
-        }
-        let moved = top.join(format!(".deep-{}", file.ino()));
-        fs::rename(path, &moved).map(|()| moved)
-    })?;
+    let is_deep = |path: &Path| {
+        path.as_os_str().len() > PATH_BYTES_MAX || path.iter().count() >= OPEN_DIRECTORIES_MAX
+    };
+    let moved_path = |inode: u64| top.join(format!(".deep-{inode}"));
+    let mut moved = Vec::new();
+    let mut next = Some(top.to_owned());
+    while let Some(directory) = next {
+        walk(&directory, |path, file| {
+            unlock(path, file)?;
+            if file.is_dir() && is_deep(path) {
+                fs::rename(path, moved_path(file.ino()))?;
+                moved.push(file.ino());
+            }
+            Ok(())
+        })?;
+        next = moved.pop().map(moved_path);
+    }
     unless_gone(fs::remove_dir_all(top))
 }

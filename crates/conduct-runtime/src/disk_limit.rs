@@ -38,9 +38,9 @@ pub(crate) struct MeasuredVolume {
 pub(crate) fn list_given_files(folders: &[PathBuf], list: &Path) -> Result<(), RuntimeError> {
     let mut all = Vec::new();
     for folder in folders {
-        let listed = walk(folder, |path, file| {
+        let listed = walk(folder, |_, file| {
             all.push(version(file));
-            Ok(path)
+            Ok(())
         });
         listed.map_err(RuntimeError::file("measure", folder))?;
     }
@@ -129,6 +129,7 @@ fn is_hidden(error: &io::Error) -> bool {
 }
 
 /// Bytes that may still be copied for an instance. A bundle can mount one folder many times.
+#[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct CopyBudget(u64);
 
 impl CopyBudget {
@@ -210,6 +211,21 @@ mod tests {
         assert!(
             violation(Some(2 << 20)).unwrap().contains("data holds 4.0 MiB, but its size is 2.0")
         );
+    }
+
+    #[test]
+    fn a_deep_tree_is_a_violation_only_if_it_is_also_wide() {
+        let (_directory, run) = run_folder();
+        let limit = DiskLimit { bytes_max: u64::MAX, ..LIMIT };
+        fs::create_dir_all(run.bundle().join("d/".repeat(600))).unwrap();
+        assert_eq!(limit.violation(&run, &[]).unwrap(), None);
+
+        for number in 0..2000 {
+            fs::create_dir(run.bundle().join(format!("{}{number}", "d/".repeat(255)))).unwrap();
+        }
+        assert!(limit.violation(&run, &[]).unwrap().unwrap().contains("cannot be measured"));
+        remove_tree(&run.bundle()).unwrap();
+        assert!(!run.bundle().exists());
     }
 
     #[test]

@@ -3,7 +3,6 @@
 use std::io;
 use std::path::PathBuf;
 
-use conduct_bundle::archive::ArchiveError;
 use conduct_model::{VolumeCopy, VolumeId};
 
 pub(crate) type ImageFailure = Box<dyn std::error::Error + Send + Sync>;
@@ -13,7 +12,7 @@ pub enum RuntimeError {
     #[error("the archive {0} is not on this node")]
     NoArchive(String),
     #[error("could not unpack the release")]
-    Unpack(#[source] ArchiveError),
+    Unpack(#[source] ImageFailure),
     #[error("the release cannot be used: {0}")]
     Descriptor(String),
     #[error("could not {what} {path}")]

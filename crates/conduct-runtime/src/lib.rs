@@ -42,6 +42,7 @@ mod shim;
 pub mod socket;
 mod spool;
 mod tool;
+mod unpacker;
 mod usage;
 mod volumes;
 
@@ -74,6 +75,7 @@ pub use secrets::SecretValue;
 pub use shim::read_checks;
 pub use spool::{Spool, SpoolBatch, SpoolSettings, SpooledOutput, SpooledRecord};
 pub use tool::Tool;
+pub use unpacker::{BundleArchives, BundleContents, LayerJob, Layers, UnpackError, Unpacker};
 #[doc(hidden)]
 pub use volumes::fuzz;
 pub use volumes::{HeldCopy, Volumes, test_mirrors, test_volume_sizes, unmount_volumes};

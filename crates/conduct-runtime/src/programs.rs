@@ -1,10 +1,10 @@
 //! Finds other programs, and waits for them.
 
 use std::ffi::OsStr;
-use std::io;
+use std::io::{self, Read as _};
 use std::os::fd::{AsFd, FromRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
-use std::process::ExitStatus;
+use std::process::{Command, ExitStatus};
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
@@ -34,8 +34,40 @@ pub(crate) fn wait(
     ended.map(|_| None)
 }
 
+/// Runs a command, and returns its standard output and error combined. At a limit, the process is killed
+/// and the error is `TimedOut` or `FileTooLarge`.
+pub(crate) fn capture_output(
+    mut command: Command,
+    timeout: Duration,
+    bytes_max: usize,
+) -> io::Result<(ExitStatus, Vec<u8>)> {
+    let (mut reader, writer) = io::pipe()?;
+    let mut child = command.stdout(writer.try_clone()?).stderr(writer).spawn()?;
+    // The command holds the write end of the pipe open.
+    drop(command);
+
+    let started_at = Instant::now();
+    let time_left = || timeout.saturating_sub(started_at.elapsed());
+    let mut read_to_end = || {
+        let mut output = Vec::new();
+        let mut buffer = [0; 8192];
+        while wait_readable(&reader, time_left())? {
+            match reader.read(&mut buffer)? {
+                0 => return Ok(output),
+                count if output.len() + count <= bytes_max => output.extend(&buffer[..count]),
+                _ => return Err(io::ErrorKind::FileTooLarge.into()),
+            }
+        }
+        Err(io::Error::from(io::ErrorKind::TimedOut))
+    };
+    let output = read_to_end();
+    let status = wait(&mut child, if output.is_ok() { time_left() } else { Duration::ZERO })?;
+    let output = output?;
+    Ok((status.ok_or(io::ErrorKind::TimedOut)?, output))
+}
+
 /// Returns false after `limit`.
-fn wait_readable(file: &OwnedFd, limit: Duration) -> io::Result<bool> {
+fn wait_readable(file: &impl AsFd, limit: Duration) -> io::Result<bool> {
     let started_at = Instant::now();
     while let Some(left) = limit.checked_sub(started_at.elapsed()) {
         let left = PollTimeout::try_from(left.as_millis() + 1).unwrap_or(PollTimeout::MAX);
@@ -61,3 +93,22 @@ pub(crate) fn find_program(program: &Path) -> Option<PathBuf> {
 /// `PATH` if neither the environment nor the image sets it.
 pub(crate) const PATH_DEFAULT: &str =
     "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_command_that_hangs_or_floods_its_output_is_killed() {
+        for (script, timeout_millis, expected) in [
+            ("exec sleep 1000", 50, io::ErrorKind::TimedOut),
+            ("exec sleep 1000 >&- 2>&-", 50, io::ErrorKind::TimedOut),
+            ("exec yes", 100_000, io::ErrorKind::FileTooLarge),
+        ] {
+            let mut command = Command::new("sh");
+            command.args(["-c", script]);
+            let output = capture_output(command, Duration::from_millis(timeout_millis), 1 << 16);
+            assert_eq!(output.unwrap_err().kind(), expected, "{script}");
+        }
+    }
+}

@@ -41,6 +41,7 @@ use crate::secrets::SecretValue;
 use crate::session;
 use crate::shim::shim_main;
 use crate::tool::tool_main;
+use crate::unpacker::{Unpacker, unpack_main};
 use crate::usage::{UsageReader, read_disk_use};
 use crate::volumes::Volumes;
 use crate::volumes::unmount_volumes;
@@ -168,6 +169,10 @@ impl Runtime {
         session::serve(stream, work).await;
     }
 
+    pub fn unpacker(&self) -> Unpacker {
+        Unpacker::new(&self.shared.config)
+    }
+
     pub fn volumes(&self) -> &Volumes {
         &self.shared.volumes
     }
@@ -270,6 +275,7 @@ pub fn run_helper(args: &[OsString]) -> Option<ExitCode> {
         ("stop-instances", [runs]) => Some(stop_instances_main(runs.as_ref())),
         ("copy", []) => Some(copy_main()),
         ("tool", args) => Some(tool_main(args)),
+        ("unpack", []) => Some(unpack_main()),
         ("probe", []) => Some(probe_main()),
         ("test-isolation", []) => Some(test_isolation_main()),
         _ => None,

@@ -494,12 +494,6 @@ pub fn confine_to_sockets() -> Result<(), seccompiler::Error> {
         };
         SeccompRule::new(conditions.iter().map(condition).collect::<Result<_, _>>()?)
     };
-    let one_of = |index, values: &[i32]| {
-        values
-            .iter()
-            .map(|it| rule(&[(index, SeccompCmpOp::Eq, *it as u64)]))
-            .collect::<Result<Vec<_>, _>>()
-    };
     let tcp = |family: i32| {
         rule(&[
             (0, SeccompCmpOp::Eq, family as u64),
@@ -530,6 +524,49 @@ pub fn confine_to_sockets() -> Result<(), seccompiler::Error> {
         ("tgkill", one_of(0, &[std::process::id() as i32])?),
     ]);
     seccompiler::apply_filter_all_threads(&program(by_name)?)
+}
+
+/// What a process can create after [`confine_to_files`].
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum FileCalls {
+    /// Regular files and directories.
+    Plain,
+    /// Also links, owners and the whiteouts of overlayfs.
+    Layers,
+}
+
+/// Leaves this thread only memory and the files below its root. Even as root it cannot mount, create
+/// devices, open sockets, start processes or signal others.
+pub(crate) fn confine_to_files(calls: FileCalls) -> Result<(), seccompiler::Error> {
+    const PLAIN: &str = "brk chmod clock_gettime close exit exit_group faccessat faccessat2 fchmod fchmodat \
+        fstat fstatat fstatfs futex getdents64 geteuid getpid getrandom gettid lseek lstat madvise mkdir \
+        mkdirat mmap mprotect mremap munmap newfstatat open openat openat2 read readlink readlinkat rename \
+        renameat renameat2 restart_syscall rmdir rt_sigaction rt_sigprocmask rt_sigreturn sigaltstack stat \
+        statfs statx unlink unlinkat write writev";
+    const LAYERS: &str = "copy_file_range fchown fchownat fsetxattr lchown lgetxattr linkat sendfile \
+        symlink symlinkat utimensat";
+    use nix::libc;
+    let own_pid = [std::process::id() as i32];
+    let mut by_name = BTreeMap::from_iter(PLAIN.split(' ').map(|name| (name, Vec::new())));
+    by_name.extend([
+        ("fcntl", one_of(1, &[libc::F_GETFD, libc::F_SETFD, libc::F_GETFL])?),
+        // For `abort`.
+        ("tgkill", one_of(0, &own_pid)?),
+        ("tkill", one_of(0, &own_pid)?),
+    ]);
+    if calls == FileCalls::Layers {
+        by_name.extend(LAYERS.split(' ').map(|name| (name, Vec::new())));
+        // A whiteout has the device number 0.
+        by_name.insert("mknodat", one_of(3, &[0])?);
+    }
+    seccompiler::apply_filter(&program(by_name)?)
+}
+
+/// Rules that allow a call if the argument at `index` has one of these values.
+fn one_of(index: u8, values: &[i32]) -> Result<Vec<SeccompRule>, seccompiler::BackendError> {
+    let equals =
+        |value| SeccompCondition::new(index, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, value);
+    values.iter().map(|value| SeccompRule::new(vec![equals(*value as u64)?])).collect()
 }
 
 /// Calls that a container can make only if it has a capability.
@@ -641,6 +678,37 @@ mod tests {
             let is_named = name.is_some_and(|it| allowed().contains(&it));
             assert_eq!(is_allowed(&program, (architecture, number)), is_named, "{name:?}");
             assert!(!is_allowed(&program, (architecture + 1, number)));
+        }
+    }
+
+    #[test]
+    fn a_thread_confined_to_files_can_do_nothing_else() {
+        use nix::errno::Errno;
+        use nix::sys::stat::{Mode, SFlag, makedev, mknodat};
+
+        for calls in [FileCalls::Plain, FileCalls::Layers] {
+            let directory = tempfile::tempdir().unwrap();
+            let path = |name| directory.path().join(name);
+            let confined = || {
+                confine_to_files(calls).unwrap();
+                std::fs::write(path("file"), "text").unwrap();
+                let link = std::os::unix::fs::symlink("/", path("link"));
+                assert_eq!(link.is_ok(), calls == FileCalls::Layers);
+
+                let null = makedev(1, 3);
+                let device = mknodat(
+                    nix::fcntl::AT_FDCWD,
+                    &path("null"),
+                    SFlag::S_IFCHR,
+                    Mode::empty(),
+                    null,
+                );
+                assert_eq!(device, Err(Errno::ENOSYS));
+                assert_eq!(nix::sys::signal::kill(nix::unistd::getpid(), None), Err(Errno::ENOSYS));
+                assert!(std::net::UdpSocket::bind("127.0.0.1:0").is_err());
+                assert!(std::process::Command::new("true").status().is_err());
+            };
+            std::thread::scope(|scope| scope.spawn(confined).join().unwrap());
         }
     }
 

@@ -16,11 +16,12 @@ use tar::{Entry, EntryType};
 use crate::streams::{Allowance, HeaderLimit};
 use crate::unpack::root::{
     EntryName, Folder, IdRange, Keep, Root, Written, remove, remove_content, split_path,
+    write_error,
 };
 use crate::unpack::stack::make_opaque;
 use crate::{ImageError, Layer, decode};
 
-/// Limits for unpacking. They count real content, not the sizes that headers claim.
+/// Limits for unpacking.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Limits {
     /// Unpacking fails when the disk has less room than this.
@@ -47,7 +48,7 @@ pub fn unpack_layers(
 ) -> Result<(), ImageError> {
     let mut root = Root::open(rootfs, ids, limits.depth_max)?;
     for layer in layers {
-        Unpacker::new(layer, &mut root, ids, limits).run()?;
+        Unpacker::new(layer, &mut root, ids, limits)?.run()?;
     }
     root.set_folder_attributes()
 }
@@ -60,7 +61,7 @@ pub fn unpack_for_overlay(
     limits: Limits,
 ) -> Result<(), ImageError> {
     let mut root = Root::open(folder, ids, limits.depth_max)?;
-    Unpacker { whiteouts: Some(Vec::new()), ..Unpacker::new(layer, &mut root, ids, limits) }
+    Unpacker { whiteouts: Some(Vec::new()), ..Unpacker::new(layer, &mut root, ids, limits)? }
         .run()?;
     root.set_folder_attributes()
 }
@@ -70,6 +71,15 @@ const BLOCK_BYTES: u64 = 512;
 
 /// The free space is looked at each time that so much was written.
 const ROOM_CHECK_BYTES: u64 = 8 << 20;
+
+/// The disk space that is counted for each entry and directory, in addition to its content.
+const INODE_BYTES: u64 = 4096;
+
+/// A layer may expand to this size, plus [`EXPANSION_RATIO_MAX`] times its own.
+const EXPANSION_BASE_BYTES: u64 = 1 << 30;
+
+/// Slightly more than gzip can achieve. zstd, sparse files and implied directories have no such bound.
+const EXPANSION_RATIO_MAX: u64 = 1100;
 
 /// Content of entries that are no files. Honest layers have next to none.
 const SKIPPED_BYTES_MAX: u64 = 64 << 20;
@@ -91,6 +101,8 @@ struct Unpacker<'a> {
     /// what lower layers have put into the same root.
     whiteouts: Option<Vec<Whiteout>>,
     unchecked_bytes: u64,
+    expanded_bytes: u64,
+    expanded_bytes_max: u64,
     buffer: Vec<u8>,
 }
 
@@ -102,9 +114,24 @@ struct Target {
 }
 
 impl<'a> Unpacker<'a> {
-    fn new(layer: &'a Layer, root: &'a mut Root, ids: IdRange, limits: Limits) -> Unpacker<'a> {
-        let (written, buffer) = (Written::default(), vec![0; BUFFER_BYTES]);
-        Unpacker { root, ids, limits, written, layer, whiteouts: None, unchecked_bytes: 0, buffer }
+    fn new(
+        layer: &'a Layer,
+        root: &'a mut Root,
+        ids: IdRange,
+        limits: Limits,
+    ) -> Result<Unpacker<'a>, ImageError> {
+        Ok(Unpacker {
+            root,
+            ids,
+            limits,
+            written: Written::default(),
+            layer,
+            whiteouts: None,
+            unchecked_bytes: 0,
+            expanded_bytes: 0,
+            expanded_bytes_max: EXPANSION_BASE_BYTES + layer.stored_bytes()? * EXPANSION_RATIO_MAX,
+            buffer: vec![0; BUFFER_BYTES],
+        })
     }
 
     fn run(mut self) -> Result<(), ImageError> {
@@ -133,7 +160,7 @@ impl<'a> Unpacker<'a> {
                 return Err(too_large(format!("{} entries", self.limits.entries_max)));
             }
             self.unpack_entry(&mut entry, &allowance)?;
-            self.count_written(BLOCK_BYTES)?;
+            self.count_inodes()?;
             // The rest of this entry's content does not count as headers of the next entry.
             allowance.content();
             let skipped = io::copy(&mut (&mut entry).take(may_skip + 1), &mut io::sink());
@@ -144,6 +171,21 @@ impl<'a> Unpacker<'a> {
             if has_ended.get() {
                 return refuse(&entry, "the layer ends in the middle of it");
             }
+        }
+        Ok(())
+    }
+
+    /// Counts an entry and the directories that were created for it.
+    fn count_inodes(&mut self) -> Result<(), ImageError> {
+        let bytes = self.root.take_new_directories().max(1) * INODE_BYTES;
+        self.count_expansion(bytes)?;
+        self.count_written(bytes)
+    }
+
+    fn count_expansion(&mut self, bytes: u64) -> Result<(), ImageError> {
+        self.expanded_bytes = self.expanded_bytes.saturating_add(bytes);
+        if self.expanded_bytes > self.expanded_bytes_max {
+            return Err(ImageError::Bomb { mebibytes: self.expanded_bytes_max >> 20 });
         }
         Ok(())
     }
@@ -159,7 +201,7 @@ impl<'a> Unpacker<'a> {
         Ok(())
     }
 
-    fn mark(&self, (above, name): &Whiteout) -> Result<(), ImageError> {
+    fn mark(&mut self, (above, name): &Whiteout) -> Result<(), ImageError> {
         let folder = self.root.create_folder(above)?;
         let marked = match name.as_deref() {
             None => make_opaque(&folder.fd),
@@ -169,7 +211,8 @@ impl<'a> Unpacker<'a> {
                 created => created,
             },
         };
-        marked.map_err(self.root.failed(above))
+        marked.map_err(write_error(above))?;
+        self.count_inodes()
     }
 
     fn unpack_entry<R: Read>(
@@ -212,7 +255,10 @@ impl<'a> Unpacker<'a> {
                 self.unpack_file(entry, &target)?;
             }
         }
-        self.written.insert(&target.folder, &target.name);
+        // Only whiteouts that are applied at once need these names.
+        if self.whiteouts.is_none() {
+            self.written.insert(&target.folder, &target.name);
+        }
         Ok(())
     }
 
@@ -243,7 +289,7 @@ impl<'a> Unpacker<'a> {
             Some(name) => remove(&folder, name, &mut self.written, Keep::Written),
             None => remove_content(&folder, &mut self.written, Keep::Written),
         };
-        removed.map(drop).map_err(self.root.failed(above))
+        removed.map(drop).map_err(write_error(above))
     }
 
     fn unpack_folder<R: Read>(
@@ -254,12 +300,7 @@ impl<'a> Unpacker<'a> {
         // A folder merges with an existing folder and replaces anything else.
         if target.folder.inner(&target.name).is_err() {
             self.remove_existing(target)?;
-            self.root.create_in(&target.folder, &target.name, 0o700).map_err(
-                |errno| match errno {
-                    Errno::ELOOP => refusal(entry, "it lies too deep behind links"),
-                    errno => self.root.failed(&target.path)(errno),
-                },
-            )?;
+            self.root.create_folder(&target.path)?;
         }
         self.change_owner(entry, target)?;
         let (mode, modified) = self.mode_and_time(entry)?;
@@ -278,13 +319,13 @@ impl<'a> Unpacker<'a> {
         }
         self.remove_existing(target)?;
         symlinkat(&*link, &target.folder.fd, target.name.as_os_str())
-            .map_err(self.root.failed(&target.path))?;
+            .map_err(write_error(&target.path))?;
         self.change_owner(entry, target)?;
         let (_, modified) = self.mode_and_time(entry)?;
         let time = TimeSpec::new(modified, 0);
         let (folder, name) = (&target.folder.fd, target.name.as_os_str());
         utimensat(folder, name, &time, &time, UtimensatFlags::NoFollowSymlink)
-            .map_err(self.root.failed(&target.path))
+            .map_err(write_error(&target.path))
     }
 
     fn unpack_hard_link<R: Read>(
@@ -310,7 +351,7 @@ impl<'a> Unpacker<'a> {
             Err(Errno::ENOENT | Errno::EPERM) => {
                 refuse(entry, "it is a hard link, but its target is missing or not a file")
             }
-            Err(errno) => Err(self.root.failed(&target.path)(errno)),
+            Err(errno) => Err(write_error(&target.path)(errno)),
         }
     }
 
@@ -319,10 +360,11 @@ impl<'a> Unpacker<'a> {
         entry: &mut Entry<'_, R>,
         target: &Target,
     ) -> Result<(), ImageError> {
+        self.count_expansion(entry.size())?;
         self.remove_existing(target)?;
         let flags = OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL | OFlag::O_CLOEXEC;
         let created = openat(&target.folder.fd, target.name.as_os_str(), flags, Mode::S_IRUSR);
-        let mut file = File::from(created.map_err(self.root.failed(&target.path))?);
+        let mut file = File::from(created.map_err(write_error(&target.path))?);
         self.copy_content(entry, &mut file, target)?;
         let (mode, modified) = self.mode_and_time(entry)?;
         let time = TimeSpec::new(modified, 0);
@@ -331,7 +373,7 @@ impl<'a> Unpacker<'a> {
             // No setuid, setgid and sticky bits.
             .and_then(|()| fchmod(&file, Mode::from_bits_truncate(mode & 0o777)))
             .and_then(|()| futimens(&file, &time, &time))
-            .map_err(self.root.failed(&target.path))
+            .map_err(write_error(&target.path))
     }
 
     fn copy_content<R: Read>(
@@ -347,8 +389,7 @@ impl<'a> Unpacker<'a> {
                 return Ok(());
             }
             self.count_written(count as u64)?;
-            file.write_all(&self.buffer[..count])
-                .map_err(|source| ImageError::write(self.root.host_path(&target.path))(source))?;
+            file.write_all(&self.buffer[..count]).map_err(write_error(&target.path))?;
         }
     }
 
@@ -356,7 +397,7 @@ impl<'a> Unpacker<'a> {
     fn remove_existing(&mut self, target: &Target) -> Result<(), ImageError> {
         remove(&target.folder, &target.name, &mut self.written, Keep::Nothing)
             .map(drop)
-            .map_err(self.root.failed(&target.path))
+            .map_err(write_error(&target.path))
     }
 
     /// Changes the owner of a folder or link.
@@ -370,7 +411,7 @@ impl<'a> Unpacker<'a> {
         };
         let (folder, name) = (&target.folder.fd, target.name.as_os_str());
         fchownat(folder, name, Some(user), Some(group), AtFlags::AT_SYMLINK_NOFOLLOW)
-            .map_err(self.root.failed(&target.path))
+            .map_err(write_error(&target.path))
     }
 
     /// The owner on the host. `None`: the files belong to the user who unpacks them.
@@ -405,12 +446,8 @@ impl<'a> Unpacker<'a> {
 }
 
 fn refuse<R: Read>(entry: &Entry<'_, R>, why: &str) -> Result<(), ImageError> {
-    Err(refusal(entry, why))
-}
-
-fn refusal<R: Read>(entry: &Entry<'_, R>, why: &str) -> ImageError {
     let entry = String::from_utf8_lossy(&entry.path_bytes()).into_owned();
-    ImageError::Refused { entry, why: why.to_owned() }
+    Err(ImageError::Refused { entry, why: why.to_owned() })
 }
 
 /// Fills the last block of a tar. `umoci insert` writes none of it behind the last file.

@@ -1,7 +1,7 @@
 //! Unpacks layers: all into one folder, or each into its own for overlayfs. A [`Stack`] reads such
 //! folders as a container sees them.
 //!
-//! Layers come from strangers and are unpacked with the rights of the daemon. So no name in a layer
+//! Layers are untrusted, and are unpacked as root to keep their owners. So no name in a layer
 //! reaches the kernel as a path of the host: every folder is opened below the root with `openat2`
 //! and `RESOLVE_IN_ROOT`, which follows links as if the root were `/`. Files are created, replaced
 //! and removed by a single name in an open folder. Links that change meanwhile have no effect.

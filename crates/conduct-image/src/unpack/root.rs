@@ -2,14 +2,14 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
-use std::fs;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
 use nix::dir::Dir;
 use nix::errno::Errno;
-use nix::fcntl::{AtFlags, OFlag, OpenHow, ResolveFlag, open, openat2, readlink, readlinkat};
+use nix::fcntl::{AtFlags, OFlag, OpenHow, ResolveFlag, open, openat2, readlinkat};
 use nix::sys::stat::{Mode, SFlag, fchmod, fstat, fstatat, futimens, mkdirat};
 use nix::sys::statvfs::fstatvfs;
 use nix::sys::time::TimeSpec;
@@ -29,9 +29,9 @@ const FOLDER: OFlag = OFlag::O_DIRECTORY.union(OFlag::O_CLOEXEC);
 #[derive(Debug)]
 pub(super) struct Root {
     fd: OwnedFd,
-    path: PathBuf,
     ids: IdRange,
     depth_max: usize,
+    new_directories: u64,
     /// Mode and time of folders, set at the end: until then folders must be writable, and each new
     /// file changes their time.
     folders: BTreeMap<Vec<OsString>, (u32, i64)>,
@@ -49,10 +49,9 @@ impl Root {
     pub(super) fn open(path: &Path, ids: IdRange, depth_max: usize) -> Result<Root, ImageError> {
         let failed = |source| ImageError::Write { path: path.to_owned(), source };
         fs::create_dir_all(path).map_err(failed)?;
-        let path = path.canonicalize().map_err(failed)?;
-        let fd = open(&path, FOLDER, Mode::empty()).map_err(|errno| failed(errno.into()))?;
-        let root = Root { fd, path, ids, depth_max, folders: BTreeMap::new() };
-        root.set_default_attributes(&root.fd).map_err(root.failed(&[]))?;
+        let fd = open(path, FOLDER, Mode::empty()).map_err(|errno| failed(errno.into()))?;
+        let root = Root { fd, ids, depth_max, new_directories: 0, folders: BTreeMap::new() };
+        root.set_default_attributes(&root.fd).map_err(write_error(&[]))?;
         Ok(root)
     }
 
@@ -65,58 +64,68 @@ impl Root {
         fchmod(folder, Mode::from_bits_truncate(0o755))
     }
 
-    /// Path on the host, for messages.
-    pub(super) fn host_path(&self, parts: &[OsString]) -> PathBuf {
-        parts.iter().fold(self.path.clone(), |path, part| path.join(part))
-    }
-
     /// Opens a folder. `None` if it is missing or not a folder.
     pub(super) fn folder(&self, parts: &[OsString]) -> Result<Option<Folder>, ImageError> {
         let opened = open_below(&self.fd, parts, FOLDER).and_then(Folder::new);
         match opened {
             Ok(folder) => Ok(Some(folder)),
             Err(Errno::ENOENT | Errno::ENOTDIR) => Ok(None),
-            Err(errno) => Err(self.failed(parts)(errno)),
+            Err(errno) => Err(write_error(parts)(errno)),
         }
     }
 
     /// Opens a folder. Creates it and its parents if they are missing, since layers need not list
     /// them.
-    pub(super) fn create_folder(&self, parts: &[OsString]) -> Result<Folder, ImageError> {
-        self.create_following_links(parts.to_vec(), LINKS_MAX)
+    pub(super) fn create_folder(&mut self, parts: &[OsString]) -> Result<Folder, ImageError> {
+        if let Some(directory) = self.folder(parts)? {
+            return Ok(directory);
+        }
+        let root = open_below(&self.fd, &[], FOLDER).and_then(Folder::new);
+        let mut current = root.map_err(write_error(&[]))?;
+        let mut ancestors = Vec::new();
+        let mut remaining = Vec::from_iter(parts.iter().rev().cloned());
+        let mut links = 0;
+        while let Some(name) = remaining.pop() {
+            match name.as_bytes() {
+                b"." => {}
+                b".." => current = ancestors.pop().unwrap_or(current),
+                b"/" => current = ancestors.drain(..).next().unwrap_or(current),
+                _ => match readlinkat(&current.fd, name.as_os_str()) {
+                    Ok(_) if links == LINKS_MAX => return Err(write_error(parts)(Errno::ELOOP)),
+                    Ok(target) => {
+                        links += 1;
+                        remaining.extend(Path::new(&target).iter().rev().map(OsStr::to_owned));
+                    }
+                    // Symlinks can nest directories deeper than the entry's name shows.
+                    Err(_) if ancestors.len() == self.depth_max => {
+                        let entry = PathBuf::from_iter(parts).display().to_string();
+                        return Err(ImageError::Refused { entry, why: too_deep(self.depth_max) });
+                    }
+                    Err(_) => {
+                        let child = self.open_or_create(&current, &name);
+                        let child = child.map_err(write_error(parts))?;
+                        ancestors.push(std::mem::replace(&mut current, child));
+                    }
+                },
+            }
+        }
+        Ok(current)
     }
 
-    fn create_following_links(
-        &self,
-        parts: Vec<OsString>,
-        links: usize,
-    ) -> Result<Folder, ImageError> {
-        if let Some(folder) = self.folder(&parts)? {
-            return Ok(folder);
+    fn open_or_create(&mut self, parent: &Folder, name: &OsStr) -> Result<Folder, Errno> {
+        match parent.inner(name) {
+            Err(Errno::ENOENT) => mkdirat(&parent.fd, name, Mode::S_IRWXU)?,
+            opened => return opened,
         }
-        let (name, above) = parts.split_last().expect("the root itself is there");
-        let parent = self.create_following_links(above.to_vec(), links)?;
-        let created = self.create_in(&parent, name, 0o700).and_then(|()| parent.inner(name));
-        match created.and_then(|folder| self.set_default_attributes(&folder.fd)) {
-            Ok(()) => self.create_following_links(parts, links),
-            // A link whose target is missing, or not a folder.
-            Err(Errno::EEXIST) if links > 0 => match readlinkat(&parent.fd, name.as_os_str()) {
-                Ok(target) => self.create_following_links(resolve_link(above, &target), links - 1),
-                Err(_) => Err(self.failed(&parts)(Errno::ENOTDIR)),
-            },
-            Err(errno) => Err(self.failed(&parts)(errno)),
-        }
+        self.new_directories += 1;
+        let directory = parent.inner(name)?;
+        self.set_default_attributes(&directory.fd)?;
+        Ok(directory)
     }
 
-    /// Creates a folder in another. The real depth of the parent counts, because links can nest
-    /// folders deeper than their names show.
-    pub(super) fn create_in(&self, parent: &Folder, name: &OsStr, mode: u32) -> Result<(), Errno> {
-        let path = readlink(format!("/proc/self/fd/{}", raw(&parent.fd)).as_str())?;
-        let below = Path::new(&path).strip_prefix(&self.path).map_err(|_| Errno::EXDEV)?;
-        if below.components().count() >= self.depth_max {
-            return Err(Errno::ELOOP);
-        }
-        mkdirat(&parent.fd, name, Mode::from_bits_truncate(mode))
+    /// Returns how many directories were created since the last call.
+    pub(super) fn take_new_directories(&mut self) -> u64 {
+        std::mem::take(&mut self.new_directories)
     }
 
     /// Sets mode and time of a folder at the end.
@@ -132,25 +141,34 @@ impl Root {
                 Ok(folder) => folder,
                 // A later layer removed or replaced it.
                 Err(Errno::ENOENT | Errno::ENOTDIR | Errno::ELOOP) => continue,
-                Err(errno) => return Err(self.failed(&parts)(errno)),
+                Err(errno) => return Err(write_error(&parts)(errno)),
             };
             let time = TimeSpec::new(modified, 0);
             fchmod(&folder, Mode::from_bits_truncate(mode))
                 .and_then(|()| futimens(&folder, &time, &time))
-                .map_err(self.failed(&parts))?;
+                .map_err(write_error(&parts))?;
         }
         Ok(())
     }
 
+    /// A disk that is running out of inodes counts as full to the same degree.
     pub(super) fn free_bytes(&self) -> Result<u64, ImageError> {
-        let disk = fstatvfs(&self.fd).map_err(self.failed(&[]))?;
-        Ok(disk.blocks_available().saturating_mul(disk.fragment_size()))
+        let disk = fstatvfs(&self.fd).map_err(write_error(&[]))?;
+        let mut blocks = disk.blocks_available();
+        // File systems without a fixed number of inodes report 0.
+        if disk.files() > 0 {
+            let blocks_per_inode = disk.blocks().div_ceil(disk.files());
+            blocks = blocks.min(disk.files_available().saturating_mul(blocks_per_inode));
+        }
+        Ok(blocks.saturating_mul(disk.fragment_size()))
     }
+}
 
-    /// Creates the error for a path below the root.
-    pub(super) fn failed(&self, parts: &[OsString]) -> impl FnOnce(Errno) -> ImageError {
-        let path = self.host_path(parts);
-        move |errno| ImageError::Write { path, source: errno.into() }
+/// Creates the error for a path in the image.
+pub(super) fn write_error<E: Into<io::Error>>(parts: &[OsString]) -> impl FnOnce(E) -> ImageError {
+    move |error| {
+        let path = Path::new("/").join(PathBuf::from_iter(parts));
+        ImageError::Write { path, source: error.into() }
     }
 }
 
@@ -183,23 +201,8 @@ fn open_below(root: &OwnedFd, parts: &[OsString], flags: OFlag) -> Result<OwnedF
     }
 }
 
-/// Resolves the target of a link in the folder `above`. `..` never leaves the root.
-fn resolve_link(above: &[OsString], target: &OsStr) -> Vec<OsString> {
-    let mut parts = if target.as_bytes().starts_with(b"/") { Vec::new() } else { above.to_vec() };
-    for part in target.as_bytes().split(|&byte| byte == b'/') {
-        match part {
-            b"" | b"." => {}
-            b".." => {
-                parts.pop();
-            }
-            part => parts.push(OsStr::from_bytes(part).to_owned()),
-        }
-    }
-    parts
-}
-
-fn raw(fd: &OwnedFd) -> i32 {
-    std::os::fd::AsRawFd::as_raw_fd(fd)
+fn too_deep(depth_max: usize) -> String {
+    format!("it is nested deeper than {depth_max} directories")
 }
 
 /// The longest path that the kernel accepts.
@@ -223,7 +226,7 @@ pub(super) fn split_path(name: &[u8], depth_max: usize) -> Result<Vec<OsString>,
         return refuse("its path contains ..");
     }
     if parts.len() > depth_max {
-        return refuse(&format!("it lies deeper than {depth_max} folders"));
+        return refuse(&too_deep(depth_max));
     }
     Ok(parts)
 }

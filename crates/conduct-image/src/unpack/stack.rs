@@ -1,6 +1,5 @@
 //! [`Stack`]: unpacked layers, as overlayfs shows them.
 
-use std::collections::BTreeSet;
 use std::ffi::{OsStr, OsString};
 use std::fs::{self, Metadata};
 use std::io::{self, ErrorKind};
@@ -95,16 +94,23 @@ impl Found {
         &self.paths[0]
     }
 
-    /// Follows no link.
-    pub fn children(&self) -> io::Result<Vec<(OsString, Found)>> {
-        let mut names = BTreeSet::new();
-        for folder in self.paths.iter().filter(|_| self.metadata.is_dir()) {
-            for entry in fs::read_dir(folder)? {
-                names.insert(entry?.file_name());
+    /// Lists a directory lazily and in no particular order. Follows no symlink.
+    pub fn children(self) -> impl Iterator<Item = io::Result<(OsString, Found)>> {
+        let mut directories = if self.metadata.is_dir() { self.paths.clone() } else { Vec::new() };
+        let mut listing: Option<fs::ReadDir> = None;
+        let mut next = move || loop {
+            let Some(entry) = listing.as_mut().and_then(Iterator::next).transpose()? else {
+                let Some(directory) = directories.pop() else { return Ok(None) };
+                listing = Some(fs::read_dir(directory)?);
+                continue;
+            };
+            // A name that several layers have is listed for the highest of them.
+            let name = entry.file_name();
+            if let Some(child) = self.child(&name)?.filter(|child| child.path() == entry.path()) {
+                return Ok(Some((name, child)));
             }
-        }
-        let child = |name: OsString| Ok(self.child(&name)?.map(|found| (name, found)));
-        names.into_iter().map(child).filter_map(Result::transpose).collect()
+        };
+        std::iter::from_fn(move || next().transpose())
     }
 
     fn child(&self, name: &OsStr) -> io::Result<Option<Found>> {

@@ -9,6 +9,7 @@ use conduct_image::or_null;
 use conduct_image::unpack::{Account, IdRange};
 use nix::unistd::{getegid, geteuid};
 use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use crate::cgroup::CPU_PERIOD_MICROS;
@@ -265,7 +266,7 @@ struct Config {
     #[serde(default, deserialize_with = "or_null")]
     mounts: Vec<Mount>,
     #[serde(default, deserialize_with = "or_null")]
-    hooks: BTreeMap<String, Value>,
+    hooks: BTreeMap<String, Option<Vec<IgnoredAny>>>,
 }
 
 #[derive(Deserialize)]
@@ -311,7 +312,7 @@ pub(crate) fn read_runtime_bundle(folder: &Path) -> Result<(ContainerRoot, PathB
         return Err(RuntimeBundleError::Large.into());
     }
     let config: Config = serde_json::from_slice(&std::fs::read(&path)?)?;
-    if config.hooks.values().any(|hooks| hooks.as_array().is_none_or(|list| !list.is_empty())) {
+    if config.hooks.values().flatten().any(|hooks| !hooks.is_empty()) {
         return Err(RuntimeBundleError::Hooks.into());
     }
     if let Some(mount) = config.mounts.iter().find(|mount| mount.shows_host_path()) {

@@ -17,17 +17,18 @@ use std::process::{Command, Stdio};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, OnceLock, PoisonError};
 use std::thread;
 
-use conduct_image::unpack::{IdRange, Limits, Stack, unpack_for_overlay, unpack_layers};
-use conduct_image::{ImageError, Layer};
-use conduct_model::Digest;
+use conduct_image::Layer;
+use conduct_image::unpack::{IdRange, Stack};
+use conduct_model::{Blob, Digest};
 use nix::unistd::syncfs;
 use serde::{Deserialize, Serialize};
 
 use crate::config::RuntimeConfig;
 use crate::container::plan::ContainerRoot;
-use crate::disk::{remove_tree, reserve_bytes, tree_bytes};
+use crate::disk::remove_tree;
 use crate::error::{ImageFailure, RuntimeError};
 use crate::folder::{RunFolder, boot_id, read_json, write_json};
+use crate::unpacker::{LayerJob, Layers, UnpackError, Unpacker};
 
 /// The names of more layers would not fit into the options of a mount.
 const STACKED_MAX: usize = 200;
@@ -58,10 +59,18 @@ struct State {
     unsynced_boot: Option<String>,
 }
 
-/// A folder that an image needs.
-struct Wanted<'l> {
+/// Where the packed layers of an image are.
+pub(super) struct LayerStore {
+    /// Its files are named by their digests.
+    pub(super) directory: PathBuf,
+    /// The bundle archive that they were extracted from. `None` if the node stores them separately.
+    pub(super) bundle: Option<Digest>,
+}
+
+/// A directory that an image needs.
+struct Wanted {
     name: String,
-    layers: &'l [Layer],
+    job: LayerJob,
     archives: Vec<Digest>,
 }
 
@@ -106,42 +115,55 @@ impl Pins {
         create().map_err(RuntimeError::file("create a folder in", &images))
     }
 
-    /// Unpacks what is missing of an image. `archive` contains the layers, unless the node stores them.
-    /// Also returns the id that root has in the folders.
+    /// Unpacks what is missing of an image. Also returns the id that root has in the folders.
     pub(super) fn unpack(
         &mut self,
-        layers: &[Layer],
-        archive: Option<Digest>,
+        store: &LayerStore,
+        layers: &[Blob],
         ids: IdRange,
     ) -> Result<(Stack, u32), ImageFailure> {
         let (all, scratch) = (Arc::clone(&self.all), self.scratch()?);
         let is_stacked = (1..=STACKED_MAX).contains(&layers.len()) && all.can_stack(&scratch);
         let ids = if is_stacked { IdRange { first: 0, ..ids } } else { ids };
-        let want = |name, layers| {
-            let stored = || <[Layer]>::iter(layers).map(Layer::digest).collect();
-            Wanted { name, layers, archives: archive.map_or_else(stored, |it| vec![it]) }
+        let want = |name: String, layers: Layers| {
+            let digests = || layers.blobs().iter().map(|blob| blob.digest).collect();
+            let archives = store.bundle.map_or_else(digests, |bundle| vec![bundle]);
+            let target = scratch.join(&name);
+            Wanted {
+                name,
+                archives,
+                job: LayerJob { store: store.directory.clone(), layers, target, ids },
+            }
         };
-        let wanted: Vec<Wanted<'_>> = if is_stacked {
-            layers.chunks(1).map(|one| want(one[0].digest().to_string(), one)).collect()
+        let wanted: Vec<Wanted> = if is_stacked {
+            layers
+                .iter()
+                .map(|blob| want(blob.digest.to_string(), Layers::Overlay(*blob)))
+                .collect()
         } else {
-            let digests: Vec<String> = layers.iter().map(|it| it.digest().to_string()).collect();
+            let digests = Vec::from_iter(layers.iter().map(|blob| blob.digest.to_string()));
             let key = Digest::of(format!("{ids:?} {digests:?}").as_bytes());
-            vec![want(format!("flat-{key}"), layers)]
+            vec![want(format!("flat-{key}"), Layers::Flattened(layers.to_vec()))]
         };
         wanted.iter().for_each(|it| self.add(&it.name));
-        let missing = all.claim(&wanted)?;
-        let unpack = |it: &Wanted<'_>| all.unpack(it, &scratch.join(&it.name), ids, is_stacked);
-        let unpacked = in_parallel(&missing, unpack);
-        all.uses().unpacking.retain(|name| missing.iter().all(|it| it.name != *name));
-        all.has_unpacked.notify_all();
+
+        // Layers are claimed one by one, so a slow one does not block other images with the same base.
+        let unpacked = in_parallel(&wanted, |directory| {
+            if all.claim(directory)? {
+                let unpacked = all.unpack(directory);
+                all.uses().unpacking.remove(&directory.name);
+                all.has_unpacked.notify_all();
+                return unpacked;
+            }
+            // Knowing the digest of another project's layer must not be enough to get its files.
+            for blob in directory.job.layers.blobs().iter().filter(|_| store.bundle.is_some()) {
+                Layer::stored(&store.directory, *blob).open()?.finish()?;
+            }
+            Ok(())
+        });
         // Fails after an error. The cleanup removes what is left then.
         let _ = fs::remove_dir(&scratch);
         unpacked?;
-        // Whoever knows only the digest of another's layer must not get its files.
-        let is_found = |it: &&Wanted<'_>| missing.iter().all(|new| new.name != it.name);
-        for found in wanted.iter().filter(|it| archive.is_some() && is_found(it)) {
-            found.layers.iter().try_for_each(|it| it.open()?.finish())?;
-        }
         all.sync_in_background(wanted.iter().map(|it| it.name.clone()).collect());
         Ok((Stack::new(wanted.iter().map(|it| all.config.images.join(&it.name))), ids.first))
     }
@@ -181,58 +203,46 @@ impl UnpackedLayers {
         (is_whole && self.config.images.join(name).is_dir()).then_some(state)
     }
 
-    /// The folders that the caller has to unpack. Waits for those that others unpack.
-    fn claim<'w, 'l>(&self, wanted: &'w [Wanted<'l>]) -> Result<Vec<&'w Wanted<'l>>, RuntimeError> {
-        let is_busy = |uses: &mut Uses| wanted.iter().any(|it| uses.unpacking.contains(&it.name));
+    /// Returns whether the caller has to unpack the directory. Waits while another thread does.
+    fn claim(&self, wanted: &Wanted) -> Result<bool, RuntimeError> {
+        let is_busy = |uses: &mut Uses| uses.unpacking.contains(&wanted.name);
         let uses = self.has_unpacked.wait_while(self.uses(), is_busy);
-        let (mut uses, mut missing) =
-            (uses.unwrap_or_else(PoisonError::into_inner), BTreeMap::new());
-        for it in wanted {
-            match self.state(&it.name) {
-                None => drop(missing.insert(&it.name, it)),
-                Some(state) if self.is_stored(&state) => {}
-                Some(state) => {
-                    let archives = it.archives.clone();
-                    write_json(&self.state_file(&it.name), &State { archives, ..state })?;
-                }
-            }
+        let mut uses = uses.unwrap_or_else(PoisonError::into_inner);
+        let Some(state) = self.state(&wanted.name) else {
+            uses.unpacking.insert(wanted.name.clone());
+            return Ok(true);
+        };
+        if !self.is_stored(&state) {
+            let archives = wanted.archives.clone();
+            write_json(&self.state_file(&wanted.name), &State { archives, ..state })?;
         }
-        uses.unpacking.extend(missing.keys().map(|name| (*name).clone()));
-        Ok(missing.into_values().collect())
+        Ok(false)
     }
 
     fn is_stored(&self, state: &State) -> bool {
         state.archives.iter().all(|it| self.config.archives.join(it.to_string()).exists())
     }
 
-    fn unpack(
-        &self,
-        wanted: &Wanted<'_>,
-        scratch: &Path,
-        ids: IdRange,
-        is_stacked: bool,
-    ) -> Result<(), ImageFailure> {
-        let free_bytes_min = reserve_bytes(&self.config.images)?;
-        let limits = Limits { free_bytes_min, ..Limits::default() };
-        let unpack = || match is_stacked {
-            true => unpack_for_overlay(&wanted.layers[0], scratch, ids, limits),
-            false => unpack_layers(wanted.layers, scratch, ids, limits),
-        };
+    fn unpack(&self, wanted: &Wanted) -> Result<(), ImageFailure> {
+        let scratch = &wanted.job.target;
+        let unpack = || Unpacker::new(&self.config).unpack_layers(wanted.job.clone());
         let mut unpacked = unpack();
-        if matches!(unpacked, Err(ImageError::NoRoom)) && self.remove(|_| false)? > 0 {
+        if matches!(unpacked, Err(UnpackError::DiskFull)) && self.remove(|_| false)? > 0 {
             remove_tree(scratch)?;
             unpacked = unpack();
         }
-        if let Err(error) = unpacked {
+        if unpacked.is_err() {
             remove_tree(scratch)?;
-            if matches!(error, ImageError::Digest { .. } | ImageError::Missing(_)) {
-                // The node fetches an archive again that it finds damaged or missing.
-                wanted.archives.iter().for_each(|it| _ = (self.config.archive)(*it));
-            }
-            return Err(error.into());
+            // The node fetches an archive again that it finds damaged or missing.
+            wanted.archives.iter().for_each(|digest| _ = (self.config.archive)(*digest));
         }
-        let (target, archives) = (self.config.images.join(&wanted.name), wanted.archives.clone());
-        let state = State { bytes: tree_bytes(scratch)?, archives, unsynced_boot: Some(boot_id()) };
+
+        let state = State {
+            bytes: unpacked?,
+            archives: wanted.archives.clone(),
+            unsynced_boot: Some(boot_id()),
+        };
+        let target = self.config.images.join(&wanted.name);
         remove_tree(&target)?;
         write_json(&self.state_file(&wanted.name), &state)?;
         Ok(move_folder(scratch, &target)?)
@@ -339,12 +349,12 @@ fn folders_of_instances(runs: &Path) -> Result<BTreeSet<PathBuf>, RuntimeError> 
 
 /// Returns the first error. Work that has begun is finished.
 fn in_parallel<T: Sync>(
-    items: &[&T],
+    items: &[T],
     work: impl Fn(&T) -> Result<(), ImageFailure> + Sync,
 ) -> Result<(), ImageFailure> {
     let waiting = Mutex::new(items.iter());
     let next = || waiting.lock().unwrap_or_else(PoisonError::into_inner).next();
-    let run = || std::iter::from_fn(next).try_for_each(|item| work(item));
+    let run = || std::iter::from_fn(next).try_for_each(&work);
     let threads = thread::available_parallelism().map_or(1, usize::from).min(THREADS_MAX);
     thread::scope(|scope| {
         let all: Vec<_> = (0..threads.min(items.len())).map(|_| scope.spawn(run)).collect();

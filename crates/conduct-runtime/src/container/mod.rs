@@ -21,7 +21,6 @@ pub use runc::{ComponentSupport, can_run, detect_component_support};
 pub use smoke_test::test_container;
 
 pub(crate) use layers::{Pins, UnpackedLayers};
-pub(crate) use mounts::copy_from_image;
 pub(crate) use plan::{ContainerRoot, Plan};
 pub(crate) use prepare::{plan_container, prepare_containers, unpack_images};
 pub(crate) use rootfs::test_layers_main;

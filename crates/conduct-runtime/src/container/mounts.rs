@@ -7,14 +7,14 @@ use std::io;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
-use conduct_image::unpack::{Found, IdRange};
+use conduct_image::unpack::IdRange;
 use conduct_model::{ComponentName, HostMount, Mount};
 use nix::unistd::geteuid;
 
 use crate::config::RuntimeConfig;
 use crate::container::plan::{CONTAINER_INIT, ContainerRoot, MountSource};
 use crate::container::remote::RemoteSource;
-use crate::disk::{TreeCopy, change_owner, map_owners};
+use crate::disk::change_owner;
 use crate::disk_limit::CopyBudget;
 use crate::error::ImageFailure;
 use crate::folder::RunFolder;
@@ -22,6 +22,7 @@ use crate::isolation::step;
 use crate::launch::prepared::Prepared;
 use crate::programs::find_program;
 use crate::secrets::CONTAINER_SECRETS;
+use crate::unpacker::Unpacker;
 
 /// Static programs that can be the first process of a container.
 const INIT_PROGRAMS: &[&str] = &["tini-static", "catatonit", "docker-init"];
@@ -33,27 +34,10 @@ fn own_copy(folder: &RunFolder, component: &ComponentName, index: usize) -> Path
     folder.layers().join(component.as_str()).join(format!("mount-{index}"))
 }
 
-/// Copies a folder of an image to `to`, which must not exist. There, root of the container has the id
-/// `ids.first`.
-pub(crate) fn copy_from_image(
-    (root, folder): (&ContainerRoot, &Found),
-    to: &Path,
-    ids: IdRange,
-    budget: &mut CopyBudget,
-) -> io::Result<()> {
-    let (mut copy, mut waiting) = (TreeCopy::default(), vec![(folder.clone(), to.to_owned())]);
-    while let Some((found, to)) = waiting.pop() {
-        budget.spend(found.metadata.len())?;
-        copy.add(found.path(), &found.metadata, to.clone())?;
-        waiting.extend(found.children()?.into_iter().map(|(name, it)| (it, to.join(name))));
-    }
-    copy.finish()?;
-    map_owners(to, |id| (ids.count > 1).then(|| id - root.first_id + ids.first))
-}
-
 /// Copies the files that a component mounts from its image and its configuration. Scripts can write in
 /// the latter, and could replace such a file by a link to any file of the node.
 pub(super) fn prepare_mounts(
+    config: &RuntimeConfig,
     folder: &RunFolder,
     prepared: &Prepared,
     name: &ComponentName,
@@ -66,9 +50,15 @@ pub(super) fn prepare_mounts(
     for (index, (target, mount)) in mounts.iter().enumerate() {
         let copy = own_copy(folder, name, index);
         if *mount == Mount::Private {
-            match root.layers.find(target.as_str())?.filter(|it| it.metadata.is_dir()) {
-                Some(found) => copy_from_image((root, &found), &copy, ids, budget)?,
-                None => fs::create_dir(&copy).and_then(|()| chown(&copy, owner, owner))?,
+            if root.layers.find(target.as_str())?.is_some_and(|found| found.metadata.is_dir()) {
+                Unpacker::new(config).copy_from_image(
+                    root.directory(target, ids),
+                    &copy,
+                    budget,
+                )?;
+            } else {
+                fs::create_dir(&copy)?;
+                chown(&copy, owner, owner)?;
             }
         }
         let Mount::Configuration { path, .. } = mount else { continue };

@@ -6,12 +6,13 @@ use std::path::{Path, PathBuf};
 
 use conduct_image::Healthcheck;
 use conduct_image::unpack::{Account, IdRange, Stack};
-use conduct_model::Hook;
+use conduct_model::{Hook, MountPoint};
 use serde::{Deserialize, Serialize};
 
 use crate::cgroup::Limits;
 use crate::container::devices::Devices;
 use crate::container::remote::RemoteSource;
+use crate::unpacker::ImageDirectory;
 
 /// Where a container with `init` finds that program.
 pub(super) const CONTAINER_INIT: &str = "/dev/init";
@@ -36,6 +37,15 @@ pub(crate) struct ContainerRoot {
 }
 
 impl ContainerRoot {
+    pub(crate) fn directory(&self, path: &MountPoint, copy_ids: IdRange) -> ImageDirectory {
+        ImageDirectory {
+            image: self.layers.clone(),
+            path: path.to_string(),
+            first_id: self.first_id,
+            copy_ids,
+        }
+    }
+
     /// The ids that the users of the container have on the node.
     pub(super) fn ids(&self, of_system: IdRange) -> IdRange {
         if self.has_node_users { IdRange { first: 0, ..of_system } } else { of_system }

@@ -6,7 +6,6 @@ use std::path::{Path, PathBuf};
 use conduct_bundle::archive::LAYERS_NAME;
 use conduct_bundle::conf::{capabilities, extra_privilege};
 use conduct_image::unpack::{IdRange, Stack, find_account, find_group};
-use conduct_image::{Files, Layer, Layout, Platform};
 use conduct_model::{Annotation, Capability, ComponentName, Container, FileSystemType, Mount};
 use conduct_node::runtime::StartInstance;
 
@@ -14,7 +13,7 @@ use crate::cgroup::Cgroups;
 use crate::config::RuntimeConfig;
 use crate::container::config::{read_runtime_bundle, variables};
 use crate::container::devices::Devices;
-use crate::container::layers::Pins;
+use crate::container::layers::{LayerStore, Pins};
 use crate::container::mounts::{plan_mounts, prepare_mounts};
 use crate::container::plan::{ContainerRoot, Options, Plan};
 use crate::container::runc::{Runc, find_runtime};
@@ -30,6 +29,7 @@ use crate::processes::INSTANCE_VARIABLE;
 use crate::programs::find_program;
 use crate::protocol::{ContainerSpec, Engine};
 use crate::secrets::{CONTAINER_SECRETS, Reader, copy_secrets};
+use crate::unpacker::Unpacker;
 
 /// The annotation that names the image's tag, for each component.
 const TAGS: &[&str] = &["com", "lightbend", "conductr", "oci-image-tags"];
@@ -63,7 +63,7 @@ pub(crate) fn prepare_containers(
                 };
                 let root = root.and_then(|it| with_settings(it, container, ids));
                 let root = ContainerRoot { has_node_users, ..root.map_err(failed(name))? };
-                prepare_mounts(folder, prepared, name, (&root, ids), &mut budget)
+                prepare_mounts(config, folder, prepared, name, (&root, ids), &mut budget)
                     .map_err(failed(name))?;
                 write_json(&folder.container_root(name.as_str()), &root)?;
             }
@@ -118,26 +118,25 @@ fn prepare_image(
     ids: IdRange,
     pins: &mut Pins,
 ) -> Result<ContainerRoot, ImageFailure> {
-    let (descriptor, files) =
-        (&prepared.descriptor, Files::folder(prepared.root.join(name.as_str())));
+    let descriptor = &prepared.descriptor;
+    let layout = prepared.root.join(name.as_str());
     let path: Vec<&str> = TAGS.iter().copied().chain([name.as_str()]).collect();
     let tag = Annotation::find(&descriptor.annotations, &path).and_then(Annotation::as_text);
-    let (is_in_archive, layout) = (!files.contains(LAYERS_NAME), Layout::open(files)?);
-    let layout = if is_in_archive { layout } else { layout.without_layers() };
-    let image = layout.resolve(tag, Some(&Platform::here()))?;
-    let stored = image.manifest.layers.iter().map(|layer| match layer.to_blob()? {
-        // The cluster has checked for these that whoever loaded the bundle may use them.
-        blob if prepared.layers.contains(&blob) => Ok(Layer::stored(&config.archives, blob)),
-        blob => Err(format!("{LAYERS_NAME} does not name its layer {}", blob.digest).into()),
-    });
-    let layers = if is_in_archive {
-        image.layers()?
+    let image = Unpacker::new(config).read_image(&layout, tag)?;
+
+    let store = if layout.join(LAYERS_NAME).is_file() {
+        // The cluster has checked that whoever loaded the bundle may use the listed layers.
+        if let Some(blob) = image.layers.iter().find(|blob| !prepared.layers.contains(blob)) {
+            return Err(format!("{LAYERS_NAME} does not name its layer {}", blob.digest).into());
+        }
+        LayerStore { directory: config.archives.clone(), bundle: None }
     } else {
-        stored.collect::<Result<_, ImageFailure>>()?
+        LayerStore { directory: layout.join("blobs/sha256"), bundle: Some(prepared.bundle.bundle) }
     };
-    let (layers, first_id) =
-        pins.unpack(&layers, is_in_archive.then_some(prepared.bundle.bundle), ids)?;
-    let (settings, container) = (image.config.config, &descriptor.components[name].container);
+    let (layers, first_id) = pins.unpack(&store, &image.layers, ids)?;
+
+    let settings = image.config;
+    let container = &descriptor.components[name].container;
     Ok(ContainerRoot {
         account: find_account(&layers, container.user.as_ref().unwrap_or(&settings.user))?,
         layers,

@@ -164,7 +164,9 @@ fn check_status(status: ExitStatus, what: &'static str, log: &Path) -> Result<()
         return Ok(());
     }
     let text = std::fs::read_to_string(log).unwrap_or_default();
-    Err(RuncError::Failed { what, why: last_error(&text).unwrap_or_else(|| status.to_string()) })
+    let message = last_error(&text).unwrap_or_else(|| status.to_string());
+    let why = message.trim_start_matches(&format!("runc {what} failed: ")).to_owned();
+    Err(RuncError::Failed { what, why })
 }
 
 #[derive(Deserialize)]

@@ -1,12 +1,12 @@
 //! Unpacks a bundle into its run folder, and attaches its volumes.
 
 use std::collections::BTreeMap;
-use std::fs::File;
+use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
 use std::sync::Arc;
 
-use conduct_bundle::archive::{self, Archive, extract};
+use conduct_bundle::archive;
 use conduct_bundle::conf::{ConfTexts, extra_privilege};
 use conduct_model::{BundleId, Descriptor, Digest, InstanceId};
 use conduct_node::runtime::StartInstance;
@@ -19,6 +19,7 @@ use crate::error::RuntimeError;
 use crate::folder::{Record, RunFolder, Stage, boot_id, read_json, write_json};
 use crate::launch::prepared::Prepared;
 use crate::launch::script::make_readable;
+use crate::unpacker::{BundleArchives, Unpacker};
 use crate::volumes::attach;
 
 /// Unpacks the archives of a bundle into its run folder, and prepares its containers. The record is
@@ -35,7 +36,7 @@ pub(crate) fn prepare(
     folder.remove_all_but_logs()?;
     let prepared = unpack(config, folder, bundle, admitted)?;
     for path in [folder.bin(), folder.temporary(), folder.home()] {
-        std::fs::create_dir(&path).map_err(RuntimeError::file("create", &path))?;
+        fs::create_dir(&path).map_err(RuntimeError::file("create", &path))?;
         make_readable(&path)?;
     }
     let check = folder.bin().join("check");
@@ -78,21 +79,31 @@ fn unpack(
     bundle: BundleId,
     admitted: &conduct_node::Descriptor,
 ) -> Result<Prepared, RuntimeError> {
-    let open = |digest: Digest| {
-        let path =
-            (config.archive)(digest).ok_or_else(|| RuntimeError::NoArchive(digest.short()))?;
-        let file = File::open(&path).map_err(RuntimeError::file("open", &path))?;
-        Archive::open(file, archive::Limits::default()).map_err(RuntimeError::Unpack)
+    let find = |digest: Digest| {
+        (config.archive)(digest).ok_or_else(|| RuntimeError::NoArchive(digest.short()))
     };
-    let (archive, overlay) = (open(bundle.bundle)?, bundle.configuration.map(open).transpose()?);
-    let texts = ConfTexts::of_archives(&archive, overlay.as_ref()).map_err(RuntimeError::Unpack)?;
-    let descriptor = read_admitted(&texts, admitted).map_err(RuntimeError::Descriptor)?;
-    let root_in = |archive, target: PathBuf| {
-        extract(archive, &target).map(|it| it.root).map_err(RuntimeError::Unpack)
+    let archives = BundleArchives {
+        bundle: find(bundle.bundle)?,
+        configuration: bundle.configuration.map(find).transpose()?,
     };
-    let root = root_in(&archive, folder.bundle())?;
-    let configuration =
-        overlay.as_ref().map(|it| root_in(it, folder.configuration())).transpose()?;
+    // The helper gets no access to the rest of the run directory.
+    let staging = folder.path().join("staging");
+    let contents = Unpacker::new(config).extract_bundle(archives, &staging);
+    let contents = contents.map_err(|error| RuntimeError::Unpack(error.into()))?;
+    let descriptor =
+        read_admitted(&contents.texts(), admitted).map_err(RuntimeError::Descriptor)?;
+
+    let install = |name: &str, target: PathBuf, root: PathBuf| {
+        let moved = fs::rename(staging.join(name), &target);
+        moved.map(|()| target.join(root)).map_err(RuntimeError::file("create", &target))
+    };
+    let root = install("bundle", folder.bundle(), contents.bundle_root)?;
+    let configuration = contents
+        .configuration_root
+        .map(|root| install("configuration", folder.configuration(), root))
+        .transpose()?;
+    fs::remove_dir(&staging).map_err(RuntimeError::file("remove", &staging))?;
+
     let scripts =
         std::iter::once(&root).chain(&configuration).map(|it| it.join(archive::SCRIPT_NAME));
     let trusted_name = admitted.is_trusted.then_some(descriptor.name.as_str());

@@ -9,7 +9,7 @@ use std::path::Path;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use conduct_image::unpack::{Found, IdRange};
+use conduct_image::unpack::Found;
 use conduct_model::{
     ComponentName, FileSystemType, Mount, Volume, VolumeAccess, VolumeCopy, VolumeId, VolumeName,
 };
@@ -18,17 +18,18 @@ use conduct_tasks::lock;
 use nix::unistd::geteuid;
 
 use crate::config::RuntimeConfig;
-use crate::container::{ContainerRoot, copy_from_image};
+use crate::container::ContainerRoot;
 use crate::disk::{change_owner, copy_attributes, remove_tree, sync_tree};
 use crate::disk_limit::{CopyBudget, MeasuredVolume};
 use crate::error::{ImageFailure, RuntimeError};
 use crate::folder::{RunFolder, read_json};
 use crate::ids::{CONTAINER_IDS, container_ids};
 use crate::launch::prepared::{Attached, Prepared};
+use crate::unpacker::{ImageDirectory, Unpacker};
 use crate::volumes::folder::{CopyFolder, CopyLock, CopyRecord, VolumeLock, failed, sync};
 
-/// Instances of one system can start at the same time. Only one may create or fill a volume.
-static FILLING: Mutex<()> = Mutex::new(());
+/// Instances of one system can start at the same time. Only one may create a per-node volume.
+static CREATING: Mutex<()> = Mutex::new(());
 
 /// Never creates a copy that the cluster keeps track of: a database must not start empty because its
 /// folder is gone.
@@ -48,7 +49,7 @@ pub(crate) fn attach(
             let first_use = first_use.map_err(|error| failed(&id, error))?;
             let mut ready = || {
                 let data = copy.data()?;
-                first_use.apply(&copy, &data, &mut budget)?;
+                first_use.apply(config, &copy, &data, &mut budget)?;
                 let size_bytes = match volume.access {
                     VolumeAccess::PerNode => volume.size_bytes,
                     _ => copy.record()?.size_bytes,
@@ -76,7 +77,7 @@ fn find_copy(
 ) -> Result<CopyFolder, RuntimeError> {
     if volume.access == VolumeAccess::PerNode {
         let folder = CopyFolder::per_node(&config.volumes, id);
-        let _only_one = lock(&FILLING);
+        let _only_one = lock(&CREATING);
         if !folder.exists().map_err(|error| failed(id, error))? {
             let record = CopyRecord { copy: None, size_bytes: volume.size_bytes };
             let created = folder.begin(&record).and_then(|_| folder.complete(true));
@@ -97,8 +98,8 @@ fn find_copy(
 /// What an empty volume gets from a component. Users and groups are those of the node.
 #[derive(Default)]
 struct FirstUse {
-    /// The image, its folder at the path of the volume, and the ids of the system.
-    content: Option<(ContainerRoot, Found, IdRange)>,
+    /// The image's directory at the path of the volume.
+    content: Option<(ImageDirectory, Found)>,
     /// Who runs the component.
     user: Option<(u32, u32)>,
     owner: Option<(u32, u32)>,
@@ -135,7 +136,7 @@ impl FirstUse {
                 });
                 if let Some(path) = volume.path.as_ref().or(mounted.map(|(path, _)| path)) {
                     let found = root.layers.find(path.as_str())?.filter(|it| it.metadata.is_dir());
-                    first.content = found.map(|found| (root, found, ids));
+                    first.content = found.map(|found| (root.directory(path, ids), found));
                 }
             }
         }
@@ -143,12 +144,20 @@ impl FirstUse {
     }
 
     /// The files of a volume with data are never changed.
-    fn apply(&self, copy: &CopyFolder, data: &Path, budget: &mut CopyBudget) -> io::Result<()> {
+    fn apply(
+        &self,
+        config: &RuntimeConfig,
+        copy: &CopyFolder,
+        data: &Path,
+        budget: &mut CopyBudget,
+    ) -> io::Result<()> {
         // A mirrored volume can hold this read. The starts of others must not wait for that.
         if !is_empty(data)? && (self.user.is_none() || data.metadata()?.uid() != 0) {
             return Ok(());
         }
-        let _only_one = lock(&FILLING);
+        // Only one instance fills a volume. That can take long, so other volumes must not wait for it.
+        let parent = fs::File::open(data.parent().unwrap_or(data))?;
+        parent.lock()?;
         let is_unused = data.metadata()?.uid() == 0;
         if let Some((user, group)) = self.user.filter(|_| is_unused) {
             lchown(data, Some(user), Some(group))?;
@@ -156,18 +165,20 @@ impl FirstUse {
         if !is_empty(data)? {
             return Ok(());
         }
-        let Some((root, content, ids)) = &self.content else {
+        let Some((source, content)) = &self.content else {
             return self.set_owner_and_mode(data);
         };
         // An empty folder of root must not take the volume from a user who is about to write there.
         let is_of_root = content.metadata.uid().is_multiple_of(CONTAINER_IDS);
-        if !is_unused && is_of_root && content.children()?.is_empty() {
+        if !is_unused && is_of_root && content.clone().children().next().transpose()?.is_none() {
             return self.set_owner_and_mode(data);
         }
         // No instance sees this folder, and after a crash half a copy does not count as data.
         let filled = data.with_file_name("first-use");
         remove_tree(&filled)?;
-        copy_from_image((root, content), &filled, *ids, budget)?;
+        Unpacker::new(config)
+            .copy_from_image(source.clone(), &filled, budget)
+            .map_err(io::Error::other)?;
         self.owner.map_or(Ok(()), |owner| change_owner(&filled, owner))?;
         self.set_owner_and_mode(&filled)?;
         sync_tree(&filled)?;

@@ -7,13 +7,15 @@ use axum::http::{HeaderMap, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use conduct_api::{Accepted, Bundle, ScaleQuery, Variable, Why, WhyNode, paths};
-use conduct_bundle::archive::{Archive, ArchiveName, Limits};
-use conduct_bundle::conf::{Conf, ConfTexts};
+use conduct_bundle::archive::ArchiveName;
+use conduct_bundle::conf::Conf;
 use conduct_model::{BundleId, Digest, NodeKey};
 use conduct_node::{Command, Descriptor, View};
+use conduct_runtime::BundleArchives;
 use futures_util::future::OptionFuture;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use tokio::io::AsyncReadExt as _;
+use tokio::sync::Semaphore;
 use tokio_util::io::ReaderStream;
 
 use crate::access::quotas;
@@ -408,28 +410,44 @@ fn looks_like_credential(name: &str, value: &str) -> bool {
     has_login || has_parameter || WORDS.iter().any(|it| name.contains(it))
 }
 
+/// Limits the helper processes that read-only requests can start at a time.
+static CONF_READERS: Semaphore = Semaphore::const_new(4);
+
 /// The `bundle.conf` of a bundle, overridden by that of its configuration.
 async fn conf(app: &App, view: &View, bundle: BundleId) -> Result<String, ApiError> {
     // The archives were read when they were loaded, so an error now is one of this machine.
     fn unreadable(error: &dyn std::error::Error) -> ApiError {
         ApiError::internal(format!("could not read bundle.conf: {}", with_causes(error)))
     }
-    let archive = open_archive(app, view, bundle, bundle.bundle).await?;
-    let configuration = match bundle.configuration {
-        Some(digest) => Some(open_archive(app, view, bundle, digest).await?),
-        None => None,
+    let archives = BundleArchives {
+        bundle: archive_path(app, view, bundle, bundle.bundle).await?,
+        configuration: match bundle.configuration {
+            Some(digest) => Some(archive_path(app, view, bundle, digest).await?),
+            None => None,
+        },
     };
+    let unpacker = app.runtime.unpacker();
+    let permit = CONF_READERS.acquire().await.map_err(ApiError::internal)?;
     let merge = move || {
-        let read = |it: OpenArchive| Archive::open(it.file, Limits::default());
-        let texts = read(archive).and_then(|bundle| {
-            ConfTexts::of_archives(&bundle, configuration.map(read).transpose()?.as_ref())
-        });
-        let texts = texts.map_err(|error| unreadable(&error))?;
+        let _permit = permit;
+        let texts = unpacker.read_bundle(archives).map_err(|error| unreadable(&error))?.texts();
         let merged = Conf::parse(&texts.bundle, texts.overlay.as_deref());
         Ok(merged.map_err(|error| unreadable(&error))?.render())
     };
     let merged = tokio::task::spawn_blocking(merge).await;
     merged.map_err(|error| unreadable(&error))?
+}
+
+/// Fetches one of the archives of a bundle if this node lacks it, and returns its path.
+async fn archive_path(
+    app: &App,
+    view: &View,
+    bundle: BundleId,
+    digest: Digest,
+) -> Result<std::path::PathBuf, ApiError> {
+    open_archive(app, view, bundle, digest).await?;
+    let found = app.part::<Transfers>().archives().find(digest).map(|(path, _)| path);
+    found.ok_or_else(|| ApiError::not_found(format!("archive {} was removed", digest.short())))
 }
 
 /// Opens one of the archives of a bundle.

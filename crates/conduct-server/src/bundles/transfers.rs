@@ -419,9 +419,9 @@ impl Upload {
         self.incoming().digest()
     }
 
-    /// Reads the bytes so far.
-    pub(crate) fn reader(&self) -> Result<File, UploadError> {
-        File::open(self.incoming().path()).map_err(|error| UploadError::Disk(Box::new(error)))
+    /// The file with the bytes received so far.
+    pub(crate) fn path(&self) -> PathBuf {
+        self.incoming().path().to_owned()
     }
 
     /// Syncs the archive and makes it visible if its digest is right. Returns its length. The node

@@ -10,12 +10,13 @@ use axum::extract::Query;
 use axum::http::{HeaderMap, StatusCode};
 use bytes::{Bytes, BytesMut};
 use conduct_api::{Accepted, Acl, LoadQuery, paths};
-use conduct_bundle::archive::{Archive, ArchiveError, ArchiveName, Limits, find_trailer};
+use conduct_bundle::archive::{ArchiveName, find_trailer};
 use conduct_bundle::conf::{self, ConfTexts};
 use conduct_model::{
     Annotation, Annotations, Blob, BundleId, Descriptor as Conf, Digest, FileSystemType,
 };
 use conduct_node::{AccessToken, Command, ComponentKind, Descriptor, Endpoint, Load, View};
+use conduct_runtime::{BundleArchives, UnpackError, Unpacker};
 use serde_json::{Map, Number, Value};
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
 use tokio::task::spawn_blocking;
@@ -23,7 +24,7 @@ use utoipa::ToSchema;
 
 use crate::base::app::App;
 use crate::base::caller::{Author, Caller, Role};
-use crate::base::error::{ApiError, with_causes};
+use crate::base::error::ApiError;
 use crate::base::route::Route;
 use crate::base::settings::Settings;
 use crate::bundles::multipart::Form;
@@ -139,8 +140,9 @@ pub(crate) struct Archives {
 }
 
 impl Archives {
-    pub(crate) fn descriptor(&self) -> Result<Descriptor, ApiError> {
-        Ok(descriptor(&parse(&read_archives(&self.bundle, self.configuration.as_ref())?.0)?, &[]))
+    pub(crate) fn descriptor(&self, unpacker: &Unpacker) -> Result<Descriptor, ApiError> {
+        let (texts, _) = read_archives(unpacker, &self.bundle, self.configuration.as_ref())?;
+        Ok(descriptor(&parse(&texts)?, &[]))
     }
 }
 
@@ -180,8 +182,9 @@ pub(crate) async fn store(
     let is_scoped =
         (is_team(&latest, &caller) || query.scoped) && known.is_none_or(|it| it.is_scoped);
     let (settings, staged) = (app.settings.clone(), Arc::clone(app.part::<Staged>()));
+    let unpacker = app.runtime.unpacker();
     let finish = move || {
-        let (texts, layers) = read_archives(&bundle, configuration.as_ref())?;
+        let (texts, layers) = read_archives(&unpacker, &bundle, configuration.as_ref())?;
         let conf = parse(&texts)?;
         if described.is_some_and(|described| described != conf) {
             let text = "bundleConf and bundleConfOverlay differ from those in the archives";
@@ -440,19 +443,17 @@ impl Arrived {
 }
 
 fn read_archives(
+    unpacker: &Unpacker,
     bundle: &Upload,
     overlay: Option<&Upload>,
 ) -> Result<(ConfTexts, Vec<Blob>), ApiError> {
-    let refused = |which: &str, error: &dyn std::error::Error| {
-        ApiError::malformed(format!("{which} is invalid: {}", with_causes(error)))
-    };
-    let open = |upload: &Upload, which: &str| {
-        Archive::open(upload.reader()?, Limits::default()).map_err(|error| refused(which, &error))
-    };
-    let bundle = open(bundle, "the bundle archive")?;
-    let overlay = overlay.map(|it| open(it, "the configuration archive")).transpose()?;
-    let read = || Ok((ConfTexts::of_archives(&bundle, overlay.as_ref())?, bundle.layers()?));
-    read().map_err(|error: ArchiveError| refused("the bundle", &error))
+    let archives =
+        BundleArchives { bundle: bundle.path(), configuration: overlay.map(Upload::path) };
+    match unpacker.read_bundle(archives) {
+        Ok(contents) => Ok((contents.texts(), contents.layers)),
+        Err(UnpackError::Failed(reason)) => Err(ApiError::malformed(reason)),
+        Err(error) => Err(ApiError::internal(error)),
+    }
 }
 
 /// What the cluster keeps of a `bundle.conf`. Of the annotations it keeps only those at

@@ -74,7 +74,8 @@ async fn deploy(
     app.check_quorum(&*app.view().await?)?;
     form.check_length()?;
     let archives = uploads::receive_archives(app, form).await?;
-    let read = spawn_blocking(move || archives.descriptor().map(|it| (it, archives)));
+    let unpacker = app.runtime.unpacker();
+    let read = spawn_blocking(move || archives.descriptor(&unpacker).map(|it| (it, archives)));
     let (new, archives) = read.await.map_err(ApiError::internal)??;
     caller.check_bundle(&new.name)?;
     let view = app.view().await?;

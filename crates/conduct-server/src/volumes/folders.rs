@@ -8,12 +8,10 @@ use anyhow::Context as _;
 use axum::Json;
 use axum::http::HeaderMap;
 use conduct_api::{NodePaths, paths};
-use conduct_image::Layer;
-use conduct_image::unpack::{Limits, unpack_layers};
 use conduct_model::{Blob, Digest};
 use conduct_net::Sender;
 use conduct_node::Duty;
-use conduct_runtime::{has_named_device, portable_ids, reserve_bytes};
+use conduct_runtime::{LayerJob, Layers, has_named_device, portable_ids};
 use serde::{Deserialize, Serialize};
 use tokio::task::spawn_blocking;
 
@@ -82,11 +80,14 @@ pub(crate) async fn fill(app: &App, digest: Digest, folder: PathBuf) -> anyhow::
     let bytes =
         transfers.open(digest, others).await.context("could not get its first files")?.bytes;
     let (path, _) = transfers.archives().find(digest).context("its first files are gone")?;
-    let unpack = move || {
-        let tar = Layer::stored(path.parent().unwrap_or(&path), Blob { digest, bytes });
-        let limits = Limits { free_bytes_min: reserve_bytes(&folder)?, ..Limits::default() };
-        Ok(unpack_layers(&[tar], &folder, portable_ids(), limits)?)
+    let job = LayerJob {
+        store: path.parent().unwrap_or(&path).to_owned(),
+        layers: Layers::Flattened(vec![Blob { digest, bytes }]),
+        target: folder,
+        ids: portable_ids(),
     };
+    let unpacker = app.runtime.unpacker();
     // If the copy is deleted meanwhile, the rest goes to a folder that has no name any more, and fails.
-    spawn_blocking(unpack).await?
+    spawn_blocking(move || unpacker.unpack_layers(job)).await??;
+    Ok(())
 }

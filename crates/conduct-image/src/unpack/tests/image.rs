@@ -16,7 +16,10 @@ fn stack(world: &World, layers: &[Layer]) -> Stack {
 
 fn listing(folder: &Found, prefix: &str) -> Vec<String> {
     let mut names = Vec::new();
-    for (name, child) in folder.children().expect("readable") {
+    let mut children =
+        Vec::from_iter(folder.clone().children().map(|child| child.expect("readable")));
+    children.sort_by(|left, right| left.0.cmp(&right.0));
+    for (name, child) in children {
         let name = format!("{prefix}{}", name.display());
         names.extend(listing(&child, &format!("{name}/")));
         names.push(name + if child.metadata.is_dir() { "/" } else { "" });

@@ -53,6 +53,18 @@ fn a_decompression_bomb_ends_at_the_reserve_of_the_disk_or_outside_of_files() {
 }
 
 #[test]
+fn implied_directories_count_toward_the_free_space_check() {
+    let world = World::new();
+    let layer = world.layer(|tar| {
+        for number in 0..60 {
+            tar.file(&format!("{number}/{}file", "d/".repeat(40)), "");
+        }
+    });
+    let limits = Limits { free_bytes_min: u64::MAX, ..Limits::default() };
+    assert!(matches!(world.unpack_within(&[layer], limits), Err(ImageError::NoRoom)));
+}
+
+#[test]
 fn a_sparse_file_counts_with_its_full_size() {
     let world = World::new();
     let mut header = tar::Header::new_gnu();
@@ -68,7 +80,7 @@ fn a_sparse_file_counts_with_its_full_size() {
     header.set_cksum();
     let layer = world.layer(|tar| tar.0.append(&header, &b""[..]).expect("in memory"));
     let error = world.unpack_within(&[layer], FULL_DISK).expect_err("a hole of 64 GiB");
-    assert!(matches!(error, ImageError::NoRoom), "{error}");
+    assert!(matches!(error, ImageError::Bomb { .. }), "{error}");
 }
 
 #[test]

@@ -1,0 +1,416 @@
+//! [`Unpacker`] reads untrusted archives and images in the helper process `unpack`, never in the daemon.
+//!
+//! Each job gets a new helper. It sees only the job's input and output directory, can make only file
+//! system calls, and has limits on memory and time. If it crashes, that one job fails.
+
+use std::fs;
+use std::io::{self, Write as _};
+use std::path::{Component, Path, PathBuf};
+use std::process::{Command, ExitCode};
+use std::time::Duration;
+
+use conduct_bundle::archive::{self, Archive, extract};
+use conduct_bundle::conf::ConfTexts;
+use conduct_image::unpack::{IdRange, Limits, Stack, unpack_for_overlay, unpack_layers};
+use conduct_image::{Descriptor, Files, ImageError, Layer, Layout, Platform, RunConfig};
+use conduct_model::Blob;
+use nix::sys::prctl;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
+use nix::sys::signal::Signal;
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use crate::config::RuntimeConfig;
+use crate::disk::{TreeCopy, map_owners, reserve_bytes, tree_bytes};
+use crate::disk_limit::CopyBudget;
+use crate::error::{ImageFailure, with_causes};
+use crate::expansion::memory_file;
+use crate::isolation::{Access, close_inherited_files, confine};
+use crate::programs::capture_output;
+use crate::seccomp::{FileCalls, confine_to_files};
+
+const MEMORY_BYTES_MAX: u64 = 512 << 20;
+const RESPONSE_BYTES_MAX: usize = 1 << 20;
+const ERROR_CHARS_MAX: usize = 1000;
+
+/// A job may take this long, plus one second for each MiB of its input files.
+const BASE_TIMEOUT: Duration = Duration::from_secs(600);
+
+/// When the node runs out of memory, the kernel kills these helpers before any instance.
+const OOM_SCORE: &str = "1000";
+
+/// Runs jobs in helper processes. All methods block, and all paths must be absolute.
+#[derive(Clone)]
+pub struct Unpacker {
+    daemon: PathBuf,
+    /// False on nodes that run without isolation. All other limits apply there too.
+    uses_namespaces: bool,
+}
+
+#[derive(Debug, thiserror::Error, Serialize, Deserialize)]
+pub enum UnpackError {
+    /// The input is invalid or exceeds a limit, or the job could not read or write a file.
+    #[error("{0}")]
+    Failed(String),
+    #[error("{}", ImageError::NoRoom)]
+    DiskFull,
+    /// The helper did not get as far as reading the input.
+    #[error("could not run the unpack helper: {0}")]
+    Setup(String),
+}
+
+/// The zip files of a bundle.
+#[derive(Serialize, Deserialize)]
+pub struct BundleArchives {
+    pub bundle: PathBuf,
+    pub configuration: Option<PathBuf>,
+}
+
+/// What the daemon needs to know about the contents of [`BundleArchives`].
+#[derive(Serialize, Deserialize)]
+pub struct BundleContents {
+    conf: String,
+    overlay_conf: Option<String>,
+    /// The image layers that are stored outside of the archive.
+    pub layers: Vec<Blob>,
+    /// The top directory of each archive, relative to where it is extracted.
+    pub(crate) bundle_root: PathBuf,
+    pub(crate) configuration_root: Option<PathBuf>,
+}
+
+impl BundleContents {
+    pub fn texts(&self) -> ConfTexts {
+        ConfTexts { bundle: self.conf.clone(), overlay: self.overlay_conf.clone() }
+    }
+}
+
+/// The parts of an image's manifest and configuration that a container needs.
+#[derive(Serialize, Deserialize)]
+pub(crate) struct ImageMetadata {
+    /// Lowest first.
+    pub(crate) layers: Vec<Blob>,
+    pub(crate) config: RunConfig,
+}
+
+/// Unpacks tar layers into one directory.
+#[derive(Clone, Serialize, Deserialize)]
+pub struct LayerJob {
+    /// The directory that holds the layers, named by their digests.
+    pub store: PathBuf,
+    pub layers: Layers,
+    pub target: PathBuf,
+    pub ids: IdRange,
+}
+
+#[derive(Clone, Serialize, Deserialize)]
+pub enum Layers {
+    /// One layer, with its whiteouts in the format of overlayfs.
+    Overlay(Blob),
+    /// Layers that are applied on top of each other, lowest first.
+    Flattened(Vec<Blob>),
+}
+
+impl Layers {
+    pub(crate) fn blobs(&self) -> &[Blob] {
+        match self {
+            Layers::Overlay(blob) => std::slice::from_ref(blob),
+            Layers::Flattened(blobs) => blobs,
+        }
+    }
+}
+
+/// A directory of an unpacked image that provides the first contents of a volume.
+#[derive(Clone, Serialize, Deserialize)]
+pub(crate) struct ImageDirectory {
+    pub(crate) image: Stack,
+    pub(crate) path: String,
+    /// The user ID that the container's root has in `image`.
+    pub(crate) first_id: u32,
+    /// The user IDs of the copy.
+    pub(crate) copy_ids: IdRange,
+}
+
+#[derive(Serialize, Deserialize)]
+enum Job {
+    Bundle { archives: BundleArchives, target: Option<PathBuf> },
+    ImageMetadata { layout: PathBuf, tag: Option<String> },
+    Layers(LayerJob),
+    Copy { source: ImageDirectory, target: PathBuf, budget: CopyBudget },
+}
+
+/// The helper's standard input.
+#[derive(Serialize, Deserialize)]
+struct Request {
+    job: Job,
+    uses_namespaces: bool,
+    daemon_pid: u32,
+}
+
+impl Unpacker {
+    pub(crate) fn new(config: &RuntimeConfig) -> Unpacker {
+        Unpacker { daemon: config.program.clone(), uses_namespaces: !config.isolation.is_off }
+    }
+
+    pub fn read_bundle(&self, archives: BundleArchives) -> Result<BundleContents, UnpackError> {
+        self.run(Job::Bundle { archives, target: None })
+    }
+
+    /// Extracts the archives to `target/bundle` and `target/configuration`.
+    pub(crate) fn extract_bundle(
+        &self,
+        archives: BundleArchives,
+        target: &Path,
+    ) -> Result<BundleContents, UnpackError> {
+        let contents: BundleContents =
+            self.run(Job::Bundle { archives, target: Some(target.to_owned()) })?;
+
+        // A compromised helper must not direct the daemon to other files.
+        let roots = contents.configuration_root.iter().chain([&contents.bundle_root]);
+        if roots
+            .flat_map(|root| root.components())
+            .any(|part| !matches!(part, Component::Normal(_)))
+        {
+            return Err(UnpackError::Failed("the archive has an invalid top directory".to_owned()));
+        }
+        Ok(contents)
+    }
+
+    /// Selects the image for this machine from an OCI layout.
+    pub(crate) fn read_image(
+        &self,
+        layout: &Path,
+        tag: Option<&str>,
+    ) -> Result<ImageMetadata, UnpackError> {
+        self.run(Job::ImageMetadata { layout: layout.to_owned(), tag: tag.map(str::to_owned) })
+    }
+
+    /// Returns the disk usage of the target in bytes. After an error the target is incomplete.
+    pub fn unpack_layers(&self, job: LayerJob) -> Result<u64, UnpackError> {
+        self.run(Job::Layers(job))
+    }
+
+    pub(crate) fn copy_from_image(
+        &self,
+        source: ImageDirectory,
+        target: &Path,
+        budget: &mut CopyBudget,
+    ) -> Result<(), UnpackError> {
+        *budget =
+            self.run(Job::Copy { source, target: target.to_owned(), budget: budget.clone() })?;
+        Ok(())
+    }
+
+    fn run<T: DeserializeOwned>(&self, job: Job) -> Result<T, UnpackError> {
+        serde_json::from_slice(&self.run_helper(job)?).map_err(|error| {
+            failure(&format!("the unpack helper sent an invalid response: {error}"))
+        })?
+    }
+
+    fn run_helper(&self, job: Job) -> Result<Vec<u8>, UnpackError> {
+        let input_bytes: u64 =
+            job.inputs().iter().flat_map(fs::metadata).map(|file| file.len()).sum();
+        let timeout = BASE_TIMEOUT + Duration::from_secs(input_bytes >> 20);
+        let output = self
+            .command(job)
+            .and_then(|command| capture_output(command, timeout, RESPONSE_BYTES_MAX));
+        let (status, output) = output.map_err(|error| match error.kind() {
+            io::ErrorKind::TimedOut => {
+                failure(&format!("unpacking took longer than {} s", timeout.as_secs()))
+            }
+            io::ErrorKind::FileTooLarge => {
+                failure(&format!("its metadata exceeds {} MiB", RESPONSE_BYTES_MAX >> 20))
+            }
+            _ => UnpackError::Setup(error.to_string()),
+        })?;
+        if status.success() {
+            return Ok(output);
+        }
+
+        let last_words = String::from_utf8_lossy(&output);
+        Err(failure(&if last_words.starts_with("memory allocation of") {
+            format!("unpacking needs more than {} MiB of memory", MEMORY_BYTES_MAX >> 20)
+        } else {
+            format!("the unpack helper died ({status}) {}", last_words.trim())
+        }))
+    }
+
+    fn command(&self, job: Job) -> io::Result<Command> {
+        let request =
+            Request { job, uses_namespaces: self.uses_namespaces, daemon_pid: std::process::id() };
+        let mut command = Command::new(&self.daemon);
+        command.arg("unpack").env_clear().stdin(memory_file(&serde_json::to_vec(&request)?)?);
+        // By default, the allocator of static builds reserves more than the memory limit at startup.
+        command.env("MIMALLOC_ARENA_RESERVE", "32MiB");
+        Ok(command)
+    }
+}
+
+/// Errors quote names from the input, and end up on terminals.
+fn failure(message: &str) -> UnpackError {
+    let short: String = message.chars().take(ERROR_CHARS_MAX).collect();
+    UnpackError::Failed(short.replace(char::is_control, " "))
+}
+
+/// The helper process. It writes the result of its job to standard output, as JSON.
+pub(crate) fn unpack_main() -> ExitCode {
+    let job = enter_sandbox().map_err(|error| UnpackError::Setup(with_causes(&*error)));
+    let result = job.and_then(|job| {
+        job.execute().map_err(|error| match error.downcast_ref() {
+            Some(ImageError::NoRoom) => UnpackError::DiskFull,
+            _ => failure(&with_causes(&*error)),
+        })
+    });
+    writeln!(io::stdout(), "{}", json!(result)).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+}
+
+/// Reads the request, and gives up everything that its job does not need.
+fn enter_sandbox() -> Result<Job, ImageFailure> {
+    close_inherited_files()?;
+    let Request { job, uses_namespaces, daemon_pid } = serde_json::from_reader(io::stdin().lock())?;
+
+    fs::write("/proc/self/oom_score_adj", OOM_SCORE)?;
+    let memory_bytes = getrlimit(Resource::RLIMIT_DATA)?.1.min(MEMORY_BYTES_MAX);
+    setrlimit(Resource::RLIMIT_DATA, memory_bytes, memory_bytes)?;
+
+    if let Some(target) = job.target().filter(|target| !target.exists()) {
+        fs::create_dir(target)?;
+    }
+    if uses_namespaces {
+        // The job reports a missing input in its own terms.
+        let inputs = job.inputs().into_iter().filter(|path| path.exists());
+        let mut paths = Vec::from_iter(inputs.map(|path| (path, Access::Read)));
+        paths.extend(job.target().map(|path| (path.to_owned(), Access::Write)));
+        confine(&paths)?;
+    }
+
+    prctl::set_dumpable(false)?;
+    prctl::set_pdeathsig(Signal::SIGKILL)?;
+    if std::os::unix::process::parent_id() != daemon_pid {
+        return Err("the daemon has exited".into());
+    }
+    confine_to_files(match job {
+        Job::Bundle { .. } | Job::ImageMetadata { .. } => FileCalls::Plain,
+        Job::Layers(_) | Job::Copy { .. } => FileCalls::Layers,
+    })?;
+    Ok(job)
+}
+
+impl Job {
+    fn inputs(&self) -> Vec<PathBuf> {
+        match self {
+            Job::Bundle { archives, .. } => {
+                archives.configuration.iter().chain([&archives.bundle]).cloned().collect()
+            }
+            Job::ImageMetadata { layout, .. } => vec![layout.clone()],
+            Job::Layers(LayerJob { store, layers, .. }) => {
+                layers.blobs().iter().map(|blob| store.join(blob.digest.to_string())).collect()
+            }
+            Job::Copy { source, .. } => source.image.folders().to_vec(),
+        }
+    }
+
+    fn target(&self) -> Option<&Path> {
+        match self {
+            Job::Bundle { target, .. } => target.as_deref(),
+            Job::ImageMetadata { .. } => None,
+            Job::Layers(LayerJob { target, .. }) | Job::Copy { target, .. } => Some(target),
+        }
+    }
+
+    fn execute(self) -> Result<Value, ImageFailure> {
+        Ok(match self {
+            Job::Bundle { archives, target } => json!(open_bundle(&archives, target.as_deref())?),
+            Job::ImageMetadata { layout, tag } => json!(resolve_image(layout, tag.as_deref())?),
+            Job::Layers(job) => json!(apply_layers(&job)?),
+            Job::Copy { source, target, budget } => {
+                json!(copy_directory(&source, &target, budget)?)
+            }
+        })
+    }
+}
+
+fn open_bundle(
+    archives: &BundleArchives,
+    target: Option<&Path>,
+) -> Result<BundleContents, ImageFailure> {
+    let open = |path: &Path, name: &str| {
+        let file = fs::File::open(path).map_err(archive::ArchiveError::Read);
+        file.and_then(|file| Archive::open(file, archive::Limits::default()))
+            .map_err(|error| format!("the {name} archive is invalid: {}", with_causes(&error)))
+    };
+    let bundle = open(&archives.bundle, "bundle")?;
+    let configuration =
+        archives.configuration.as_deref().map(|path| open(path, "configuration")).transpose()?;
+    let texts = ConfTexts::of_archives(&bundle, configuration.as_ref())?;
+
+    if let Some(target) = target {
+        extract(&bundle, &target.join("bundle"))?;
+        if let Some(configuration) = &configuration {
+            extract(configuration, &target.join("configuration"))?;
+        }
+    }
+    Ok(BundleContents {
+        conf: texts.bundle,
+        overlay_conf: texts.overlay,
+        layers: bundle.layers()?,
+        bundle_root: bundle.root().into(),
+        configuration_root: configuration.map(|archive| archive.root().into()),
+    })
+}
+
+fn resolve_image(layout: PathBuf, tag: Option<&str>) -> Result<ImageMetadata, ImageFailure> {
+    let layout = Layout::open(Files::folder(layout))?.without_layers();
+    let image = layout.resolve(tag, Some(&Platform::here()))?;
+    if image.manifest.layers.len() > Blob::LAYERS_MAX {
+        return Err(format!("it has more than {} layers", Blob::LAYERS_MAX).into());
+    }
+    let layers = image.manifest.layers.iter().map(Descriptor::to_blob).collect::<Result<_, _>>()?;
+
+    // Only the client uses these, and they can be large.
+    let mut config = image.config.config;
+    config.exposed_ports.clear();
+    config.volumes.clear();
+    config.labels.clear();
+    Ok(ImageMetadata { layers, config })
+}
+
+fn apply_layers(job: &LayerJob) -> Result<u64, ImageFailure> {
+    let limits = Limits { free_bytes_min: reserve_bytes(&job.target)?, ..Limits::default() };
+    let layer = |blob: &Blob| Layer::stored(&job.store, *blob);
+    match &job.layers {
+        Layers::Overlay(blob) => unpack_for_overlay(&layer(blob), &job.target, job.ids, limits)?,
+        Layers::Flattened(blobs) => {
+            unpack_layers(&Vec::from_iter(blobs.iter().map(layer)), &job.target, job.ids, limits)?;
+        }
+    }
+    Ok(tree_bytes(&job.target)?)
+}
+
+/// Returns what is left of the budget.
+fn copy_directory(
+    source: &ImageDirectory,
+    target: &Path,
+    mut budget: CopyBudget,
+) -> io::Result<CopyBudget> {
+    let top = source.image.find(&source.path)?.ok_or(io::ErrorKind::NotFound)?;
+    let mut copy = TreeCopy::default();
+    copy.add(top.path(), &top.metadata, target.to_owned())?;
+
+    let mut open_directories = vec![(top.children(), target.to_owned())];
+    while let Some((children, parent)) = open_directories.last_mut() {
+        let Some((name, child)) = children.next().transpose()? else {
+            open_directories.pop();
+            continue;
+        };
+        let path = parent.join(name);
+        budget.spend(child.metadata.len())?;
+        copy.add(child.path(), &child.metadata, path.clone())?;
+        open_directories.push((child.children(), path));
+    }
+    copy.finish()?;
+
+    let ids = source.copy_ids;
+    map_owners(target, |id| (ids.count > 1).then(|| id - source.first_id + ids.first))?;
+    Ok(budget)
+}
