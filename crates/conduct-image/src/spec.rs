@@ -96,6 +96,7 @@ pub struct ImageConfig {
     pub rootfs: RootFs,
 }
 
+/// Serialization omits the fields that are not needed to start a container.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "PascalCase", default)]
 pub struct RunConfig {
@@ -109,17 +110,17 @@ pub struct RunConfig {
     #[serde(deserialize_with = "or_null")]
     pub cmd: Vec<String>,
     /// Keys are `port` or `port/protocol`; the values are empty.
-    #[serde(deserialize_with = "or_null")]
+    #[serde(deserialize_with = "or_null", skip_serializing)]
     pub exposed_ports: BTreeMap<String, serde_json::Value>,
     /// Keys are paths; the values are empty.
-    #[serde(deserialize_with = "or_null")]
+    #[serde(deserialize_with = "or_null", skip_serializing)]
     pub volumes: BTreeMap<String, serde_json::Value>,
     #[serde(deserialize_with = "or_null")]
     pub working_dir: String,
     /// `user` or `user:group`, names or ids.
     #[serde(deserialize_with = "or_null")]
     pub user: String,
-    #[serde(deserialize_with = "or_null")]
+    #[serde(deserialize_with = "or_null", skip_serializing)]
     pub labels: BTreeMap<String, String>,
     /// A name such as `SIGQUIT`, or a number.
     #[serde(deserialize_with = "or_null")]

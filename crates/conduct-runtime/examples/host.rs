@@ -41,6 +41,7 @@ fn config(
         state: folder.to_owned(),
         runs: folder.join("runs"),
         program: std::env::current_exe()?,
+        running_binary: std::env::current_exe()?,
         host_ip: ip,
         ports: first_port..=first_port + 19,
         daemon_ports: [9005].into(),

@@ -133,7 +133,7 @@ pub(crate) struct Cgroups {
 }
 
 /// The limits that `conductd doctor` tries to set.
-pub(crate) const TEST_LIMITS: Limits = Limits {
+pub(crate) const DOCTOR_LIMITS: Limits = Limits {
     memory_bytes: Some(1 << 30),
     memory_reserved_bytes: 0,
     cpu_millis: 1000,
@@ -144,8 +144,8 @@ pub(crate) const TEST_LIMITS: Limits = Limits {
 /// Creates and removes the groups of an instance. The error names the limits that this machine does not
 /// enforce, and why.
 pub fn test_limits() -> Result<(), String> {
-    let node = NodeGroups::open_for_test();
-    let created = node.create("once", &TEST_LIMITS).map(|groups| groups.remove());
+    let node = NodeGroups::open_for_doctor();
+    let created = node.create("once", &DOCTOR_LIMITS).map(|groups| groups.remove());
     node.remove();
     created.map_err(|error| format!("instances cannot start: {error}"))?;
     node.gap().map_or(Ok(()), Err)
@@ -204,7 +204,7 @@ impl NodeGroups {
     }
 
     /// Cgroups for `conductd doctor`, separate from those of a running daemon.
-    pub(crate) fn open_for_test() -> NodeGroups {
+    pub(crate) fn open_for_doctor() -> NodeGroups {
         NodeGroups::open(&format!("test-{}", std::process::id()), None)
     }
 

@@ -38,6 +38,8 @@ pub struct RuntimeConfig {
     pub runs: PathBuf,
     /// The daemon's own binary, which also runs as `shim`, `check` and `container`.
     pub program: PathBuf,
+    /// The same, but never another version: a package upgrade replaces `program` under a running daemon.
+    pub running_binary: PathBuf,
     /// Address under which instances are reachable.
     pub host_ip: IpAddr,
     /// Ports that endpoints can get.

@@ -20,6 +20,9 @@ const PATH_BYTES_MAX: usize = 2048;
 const OPEN_DIRECTORIES_MAX: usize = 256;
 const DEFERRED_DIRECTORIES_MAX: usize = 1024;
 
+/// How many hard-linked files [`Usage`] remembers. Further ones count once for each name.
+const LINKED_FILES_MAX: usize = 250_000;
+
 /// Device, inode, size, and time of the last write. `chmod` and `mv` change none of them. A forged time
 /// hides only bytes that take the place of as many others in the same file.
 pub(crate) type FileVersion = (u64, u64, u64, i64, i64);
@@ -51,13 +54,22 @@ pub(crate) struct Usage {
 
 impl Usage {
     fn add(&mut self, file: &Metadata) {
-        if file.is_dir() || file.nlink() == 1 || self.counted.insert((file.dev(), file.ino())) {
+        if file.is_dir() || file.nlink() == 1 || self.is_first_name(file) {
             // `fallocate` can add blocks behind the end of a file, and leave its size as it is.
             let given = match self.given.contains(&version(file)) {
                 true => file.size().max(1).next_multiple_of(file.blksize().max(BLOCK_BYTES)),
                 false => 0,
             };
             self.bytes += (file.blocks().max(1) * BLOCK_BYTES).saturating_sub(given);
+        }
+    }
+
+    fn is_first_name(&mut self, file: &Metadata) -> bool {
+        let inode = (file.dev(), file.ino());
+        if self.counted.len() < LINKED_FILES_MAX {
+            self.counted.insert(inode)
+        } else {
+            !self.counted.contains(&inode)
         }
     }
 

@@ -16,6 +16,9 @@ use crate::folder::{RunFolder, read_json, write_json};
 /// Time between two measurements of a running instance.
 pub(crate) const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
+/// As many files as an archive can have. Any further ones count as written by the instance.
+const GIVEN_FILES_MAX: usize = 100_000;
+
 /// What counts towards the `disk-space` of an instance: the files that it has created or changed. Logs
 /// and images have their own limits.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -39,7 +42,9 @@ pub(crate) fn list_given_files(folders: &[PathBuf], list: &Path) -> Result<(), R
     let mut all = Vec::new();
     for folder in folders {
         let listed = walk(folder, |_, file| {
-            all.push(version(file));
+            if all.len() < GIVEN_FILES_MAX {
+                all.push(version(file));
+            }
             Ok(())
         });
         listed.map_err(RuntimeError::file("measure", folder))?;

@@ -401,15 +401,12 @@ fn restrict(mount_point: &Path, access: Access, flags: libc::c_int) -> io::Resul
     step(&format!("restrict {}", mount_point.display()), Errno::result(result).map(drop))
 }
 
-/// Closes all but the standard streams. Call it first in a helper process, before it opens any file.
+/// Closes all but the standard streams. The process must not have opened any other file itself.
 #[expect(unsafe_code, reason = "nix has no close_range")]
 pub(crate) fn close_inherited_files() -> io::Result<()> {
     // SAFETY: the call takes only numbers, and nothing in this process owns these descriptors.
-    match Errno::result(unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, 0) }) {
-        // Such a kernel is too old for isolation anyway.
-        Ok(_) | Err(Errno::ENOSYS) => Ok(()),
-        Err(errno) => step("close the daemon's files", Err(errno)),
-    }
+    let closed = unsafe { libc::syscall(libc::SYS_close_range, 3, u32::MAX, 0) };
+    step("close the daemon's files", Errno::result(closed).map(drop))
 }
 
 /// Capabilities of a user namespace remain until the next `exec`, which clears them.

@@ -488,12 +488,6 @@ pub fn confine_to_sockets() -> Result<(), seccompiler::Error> {
         recvfrom recvmsg restart_syscall rseq rt_sigaction rt_sigprocmask rt_sigreturn sched_getaffinity sched_yield \
         sendmsg sendto set_robust_list setsockopt shutdown sigaltstack write writev";
     use nix::libc;
-    let rule = |conditions: &[(u8, SeccompCmpOp, u64)]| {
-        let condition = |(index, operator, value): &(u8, SeccompCmpOp, u64)| {
-            SeccompCondition::new(*index, SeccompCmpArgLen::Dword, operator.clone(), *value)
-        };
-        SeccompRule::new(conditions.iter().map(condition).collect::<Result<_, _>>()?)
-    };
     let tcp = |family: i32| {
         rule(&[
             (0, SeccompCmpOp::Eq, family as u64),
@@ -535,38 +529,47 @@ pub(crate) enum FileCalls {
     Layers,
 }
 
-/// Leaves this thread only memory and the files below its root. Even as root it cannot mount, create
+/// Restricts this thread to memory and the files below its root. Even as root it cannot mount, create
 /// devices, open sockets, start processes or signal others.
 pub(crate) fn confine_to_files(calls: FileCalls) -> Result<(), seccompiler::Error> {
     const PLAIN: &str = "brk chmod clock_gettime close exit exit_group faccessat faccessat2 fchmod fchmodat \
         fstat fstatat fstatfs futex getdents64 geteuid getpid getrandom gettid lseek lstat madvise mkdir \
-        mkdirat mmap mprotect mremap munmap newfstatat open openat openat2 read readlink readlinkat rename \
+        mkdirat mprotect mremap munmap newfstatat open openat openat2 read readlink readlinkat rename \
         renameat renameat2 restart_syscall rmdir rt_sigaction rt_sigprocmask rt_sigreturn sigaltstack stat \
         statfs statx unlink unlinkat write writev";
     const LAYERS: &str = "copy_file_range fchown fchownat fsetxattr lchown lgetxattr linkat sendfile \
         symlink symlinkat utimensat";
     use nix::libc;
+    let uncounted = (libc::MAP_SHARED | libc::MAP_GROWSDOWN) as u64;
     let own_pid = [std::process::id() as i32];
     let mut by_name = BTreeMap::from_iter(PLAIN.split(' ').map(|name| (name, Vec::new())));
     by_name.extend([
         ("fcntl", one_of(1, &[libc::F_GETFD, libc::F_SETFD, libc::F_GETFL])?),
+        // The kernel counts neither kind of mapping toward `RLIMIT_DATA`.
+        ("mmap", vec![rule(&[(3, SeccompCmpOp::MaskedEq(uncounted), 0)])?]),
         // For `abort`.
         ("tgkill", one_of(0, &own_pid)?),
         ("tkill", one_of(0, &own_pid)?),
     ]);
     if calls == FileCalls::Layers {
         by_name.extend(LAYERS.split(' ').map(|name| (name, Vec::new())));
-        // A whiteout has the device number 0.
-        by_name.insert("mknodat", one_of(3, &[0])?);
+        let whiteout = [(2, SeccompCmpOp::Eq, libc::S_IFCHR.into()), (3, SeccompCmpOp::Eq, 0)];
+        by_name.insert("mknodat", vec![rule(&whiteout)?]);
     }
     seccompiler::apply_filter(&program(by_name)?)
 }
 
 /// Rules that allow a call if the argument at `index` has one of these values.
 fn one_of(index: u8, values: &[i32]) -> Result<Vec<SeccompRule>, seccompiler::BackendError> {
-    let equals =
-        |value| SeccompCondition::new(index, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, value);
-    values.iter().map(|value| SeccompRule::new(vec![equals(*value as u64)?])).collect()
+    values.iter().map(|value| rule(&[(index, SeccompCmpOp::Eq, *value as u64)])).collect()
+}
+
+/// A rule that allows a call if all comparisons hold. Each starts with the index of an argument.
+fn rule(comparisons: &[(u8, SeccompCmpOp, u64)]) -> Result<SeccompRule, seccompiler::BackendError> {
+    let conditions = comparisons.iter().map(|(index, operator, value)| {
+        SeccompCondition::new(*index, SeccompCmpArgLen::Dword, operator.clone(), *value)
+    });
+    SeccompRule::new(conditions.collect::<Result<_, _>>()?)
 }
 
 /// Calls that a container can make only if it has a capability.

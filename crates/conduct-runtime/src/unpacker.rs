@@ -3,8 +3,10 @@
 //! Each job gets a new helper. It sees only the job's input and output directory, can make only file
 //! system calls, and has limits on memory and time. If it crashes, that one job fails.
 
+use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, Write as _};
+use std::os::unix::process::CommandExt as _;
 use std::path::{Component, Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::time::Duration;
@@ -37,6 +39,9 @@ const ERROR_CHARS_MAX: usize = 1000;
 /// A job may take this long, plus one second for each MiB of its input files.
 const BASE_TIMEOUT: Duration = Duration::from_secs(600);
 
+/// The size of a directory is not known before it is copied.
+const COPY_TIMEOUT: Duration = Duration::from_secs(3600);
+
 /// When the node runs out of memory, the kernel kills these helpers before any instance.
 const OOM_SCORE: &str = "1000";
 
@@ -51,13 +56,13 @@ pub struct Unpacker {
 #[derive(Debug, thiserror::Error, Serialize, Deserialize)]
 pub enum UnpackError {
     /// The input is invalid or exceeds a limit, or the job could not read or write a file.
-    #[error("{0}")]
+    #[error("{}", printable(.0))]
     Failed(String),
     #[error("{}", ImageError::NoRoom)]
     DiskFull,
-    /// The helper did not get as far as reading the input.
-    #[error("could not run the unpack helper: {0}")]
-    Setup(String),
+    /// The helper could not start or was killed. The input may well be valid.
+    #[error("the unpack helper failed: {}", printable(.0))]
+    Helper(String),
 }
 
 /// The zip files of a bundle.
@@ -120,13 +125,11 @@ impl Layers {
     }
 }
 
-/// A directory of an unpacked image that provides the first contents of a volume.
+/// A directory of an unpacked image that provides the initial contents of a volume.
 #[derive(Clone, Serialize, Deserialize)]
 pub(crate) struct ImageDirectory {
     pub(crate) image: Stack,
     pub(crate) path: String,
-    /// The user ID that the container's root has in `image`.
-    pub(crate) first_id: u32,
     /// The user IDs of the copy.
     pub(crate) copy_ids: IdRange,
 }
@@ -149,7 +152,10 @@ struct Request {
 
 impl Unpacker {
     pub(crate) fn new(config: &RuntimeConfig) -> Unpacker {
-        Unpacker { daemon: config.program.clone(), uses_namespaces: !config.isolation.is_off }
+        Unpacker {
+            daemon: config.running_binary.clone(),
+            uses_namespaces: !config.isolation.is_off,
+        }
     }
 
     pub fn read_bundle(&self, archives: BundleArchives) -> Result<BundleContents, UnpackError> {
@@ -202,44 +208,45 @@ impl Unpacker {
     }
 
     fn run<T: DeserializeOwned>(&self, job: Job) -> Result<T, UnpackError> {
-        serde_json::from_slice(&self.run_helper(job)?).map_err(|error| {
-            failure(&format!("the unpack helper sent an invalid response: {error}"))
-        })?
+        let response = serde_json::from_slice(&self.run_helper(job)?);
+        response.map_err(|error| UnpackError::Helper(format!("invalid response: {error}")))?
     }
 
     fn run_helper(&self, job: Job) -> Result<Vec<u8>, UnpackError> {
-        let input_bytes: u64 =
-            job.inputs().iter().flat_map(fs::metadata).map(|file| file.len()).sum();
-        let timeout = BASE_TIMEOUT + Duration::from_secs(input_bytes >> 20);
+        let timeout = job.timeout();
         let output = self
             .command(job)
             .and_then(|command| capture_output(command, timeout, RESPONSE_BYTES_MAX));
         let (status, output) = output.map_err(|error| match error.kind() {
             io::ErrorKind::TimedOut => {
-                failure(&format!("unpacking took longer than {} s", timeout.as_secs()))
+                UnpackError::Failed(format!("unpacking took longer than {} s", timeout.as_secs()))
             }
-            io::ErrorKind::FileTooLarge => {
-                failure(&format!("its metadata exceeds {} MiB", RESPONSE_BYTES_MAX >> 20))
-            }
-            _ => UnpackError::Setup(error.to_string()),
+            io::ErrorKind::FileTooLarge => UnpackError::Failed(format!(
+                "the metadata exceeds {} MiB",
+                RESPONSE_BYTES_MAX >> 20
+            )),
+            _ => UnpackError::Helper(error.to_string()),
         })?;
         if status.success() {
             return Ok(output);
         }
 
-        let last_words = String::from_utf8_lossy(&output);
-        Err(failure(&if last_words.starts_with("memory allocation of") {
-            format!("unpacking needs more than {} MiB of memory", MEMORY_BYTES_MAX >> 20)
-        } else {
-            format!("the unpack helper died ({status}) {}", last_words.trim())
-        }))
+        let output = String::from_utf8_lossy(&output);
+        if output.starts_with("memory allocation of") {
+            let limit = MEMORY_BYTES_MAX >> 20;
+            return Err(UnpackError::Failed(format!(
+                "unpacking needs more than {limit} MiB of memory"
+            )));
+        }
+        Err(UnpackError::Helper(format!("{status} {}", output.trim())))
     }
 
     fn command(&self, job: Job) -> io::Result<Command> {
         let request =
             Request { job, uses_namespaces: self.uses_namespaces, daemon_pid: std::process::id() };
         let mut command = Command::new(&self.daemon);
-        command.arg("unpack").env_clear().stdin(memory_file(&serde_json::to_vec(&request)?)?);
+        command.arg0("conductd").arg("unpack").env_clear();
+        command.stdin(memory_file(&serde_json::to_vec(&request)?)?);
         // By default, the allocator of static builds reserves more than the memory limit at startup.
         command.env("MIMALLOC_ARENA_RESERVE", "32MiB");
         Ok(command)
@@ -247,27 +254,28 @@ impl Unpacker {
 }
 
 /// Errors quote names from the input, and end up on terminals.
-fn failure(message: &str) -> UnpackError {
+fn printable(message: &str) -> String {
     let short: String = message.chars().take(ERROR_CHARS_MAX).collect();
-    UnpackError::Failed(short.replace(char::is_control, " "))
+    short.replace(char::is_control, " ")
 }
 
 /// The helper process. It writes the result of its job to standard output, as JSON.
 pub(crate) fn unpack_main() -> ExitCode {
-    let job = enter_sandbox().map_err(|error| UnpackError::Setup(with_causes(&*error)));
+    let job = enter_sandbox().map_err(|error| UnpackError::Helper(with_causes(&*error)));
     let result = job.and_then(|job| {
         job.execute().map_err(|error| match error.downcast_ref() {
             Some(ImageError::NoRoom) => UnpackError::DiskFull,
-            _ => failure(&with_causes(&*error)),
+            _ => UnpackError::Failed(printable(&with_causes(&*error))),
         })
     });
     writeln!(io::stdout(), "{}", json!(result)).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
 }
 
-/// Reads the request, and gives up everything that its job does not need.
+/// Reads the request, and drops all access that its job does not need.
 fn enter_sandbox() -> Result<Job, ImageFailure> {
-    close_inherited_files()?;
     let Request { job, uses_namespaces, daemon_pid } = serde_json::from_reader(io::stdin().lock())?;
+    // Standard input is a file in memory, which could grow past the memory limit.
+    nix::unistd::dup2_stdin(io::stdout())?;
 
     fs::write("/proc/self/oom_score_adj", OOM_SCORE)?;
     let memory_bytes = getrlimit(Resource::RLIMIT_DATA)?.1.min(MEMORY_BYTES_MAX);
@@ -282,6 +290,7 @@ fn enter_sandbox() -> Result<Job, ImageFailure> {
         let mut paths = Vec::from_iter(inputs.map(|path| (path, Access::Read)));
         paths.extend(job.target().map(|path| (path.to_owned(), Access::Write)));
         confine(&paths)?;
+        close_inherited_files()?;
     }
 
     prctl::set_dumpable(false)?;
@@ -297,17 +306,26 @@ fn enter_sandbox() -> Result<Job, ImageFailure> {
 }
 
 impl Job {
-    fn inputs(&self) -> Vec<PathBuf> {
+    fn inputs(&self) -> BTreeSet<PathBuf> {
         match self {
             Job::Bundle { archives, .. } => {
                 archives.configuration.iter().chain([&archives.bundle]).cloned().collect()
             }
-            Job::ImageMetadata { layout, .. } => vec![layout.clone()],
+            Job::ImageMetadata { layout, .. } => [layout.clone()].into(),
             Job::Layers(LayerJob { store, layers, .. }) => {
                 layers.blobs().iter().map(|blob| store.join(blob.digest.to_string())).collect()
             }
-            Job::Copy { source, .. } => source.image.folders().to_vec(),
+            Job::Copy { source, .. } => source.image.folders().iter().cloned().collect(),
         }
+    }
+
+    fn timeout(&self) -> Duration {
+        if let Job::Copy { .. } = self {
+            return COPY_TIMEOUT;
+        }
+        let input_bytes: u64 =
+            self.inputs().iter().flat_map(fs::metadata).map(|file| file.len()).sum();
+        BASE_TIMEOUT + Duration::from_secs(input_bytes >> 20)
     }
 
     fn target(&self) -> Option<&Path> {
@@ -363,16 +381,10 @@ fn resolve_image(layout: PathBuf, tag: Option<&str>) -> Result<ImageMetadata, Im
     let layout = Layout::open(Files::folder(layout))?.without_layers();
     let image = layout.resolve(tag, Some(&Platform::here()))?;
     if image.manifest.layers.len() > Blob::LAYERS_MAX {
-        return Err(format!("it has more than {} layers", Blob::LAYERS_MAX).into());
+        return Err(format!("the image has more than {} layers", Blob::LAYERS_MAX).into());
     }
     let layers = image.manifest.layers.iter().map(Descriptor::to_blob).collect::<Result<_, _>>()?;
-
-    // Only the client uses these, and they can be large.
-    let mut config = image.config.config;
-    config.exposed_ports.clear();
-    config.volumes.clear();
-    config.labels.clear();
-    Ok(ImageMetadata { layers, config })
+    Ok(ImageMetadata { layers, config: image.config.config })
 }
 
 fn apply_layers(job: &LayerJob) -> Result<u64, ImageFailure> {
@@ -410,7 +422,8 @@ fn copy_directory(
     }
     copy.finish()?;
 
+    // A file with hard links is visited once for each name, so the mapping must be idempotent.
     let ids = source.copy_ids;
-    map_owners(target, |id| (ids.count > 1).then(|| id - source.first_id + ids.first))?;
+    map_owners(target, |id| (ids.count > 1).then(|| ids.first + id % ids.count))?;
     Ok(budget)
 }

@@ -48,7 +48,7 @@ pub fn unpack_layers(
 ) -> Result<(), ImageError> {
     let mut root = Root::open(rootfs, ids, limits.depth_max)?;
     for layer in layers {
-        Unpacker::new(layer, &mut root, ids, limits)?.run()?;
+        LayerWriter::new(layer, &mut root, ids, limits)?.run()?;
     }
     root.set_folder_attributes()
 }
@@ -61,7 +61,7 @@ pub fn unpack_for_overlay(
     limits: Limits,
 ) -> Result<(), ImageError> {
     let mut root = Root::open(folder, ids, limits.depth_max)?;
-    Unpacker { whiteouts: Some(Vec::new()), ..Unpacker::new(layer, &mut root, ids, limits)? }
+    LayerWriter { whiteouts: Some(Vec::new()), ..LayerWriter::new(layer, &mut root, ids, limits)? }
         .run()?;
     root.set_folder_attributes()
 }
@@ -91,7 +91,7 @@ const NOBODY: u32 = 65_534;
 type Whiteout = (Vec<OsString>, Option<OsString>);
 
 /// Unpacks one layer.
-struct Unpacker<'a> {
+struct LayerWriter<'a> {
     root: &'a mut Root,
     ids: IdRange,
     limits: Limits,
@@ -113,14 +113,14 @@ struct Target {
     path: Vec<OsString>,
 }
 
-impl<'a> Unpacker<'a> {
+impl<'a> LayerWriter<'a> {
     fn new(
         layer: &'a Layer,
         root: &'a mut Root,
         ids: IdRange,
         limits: Limits,
-    ) -> Result<Unpacker<'a>, ImageError> {
-        Ok(Unpacker {
+    ) -> Result<LayerWriter<'a>, ImageError> {
+        Ok(LayerWriter {
             root,
             ids,
             limits,

@@ -59,7 +59,7 @@ struct State {
     unsynced_boot: Option<String>,
 }
 
-/// Where the packed layers of an image are.
+/// Where the compressed layers of an image are.
 pub(super) struct LayerStore {
     /// Its files are named by their digests.
     pub(super) directory: PathBuf,
@@ -115,13 +115,20 @@ impl Pins {
         create().map_err(RuntimeError::file("create a folder in", &images))
     }
 
-    /// Unpacks what is missing of an image. Also returns the id that root has in the folders.
+    /// Unpacks the missing layers of an image. Also returns root's user ID in the unpacked directories.
     pub(super) fn unpack(
         &mut self,
         store: &LayerStore,
         layers: &[Blob],
         ids: IdRange,
     ) -> Result<(Stack, u32), ImageFailure> {
+        // A bundle can put any digest on a file. That must neither reveal nor replace another project's layer.
+        if store.bundle.is_some() {
+            for blob in BTreeSet::from_iter(layers) {
+                Layer::stored(&store.directory, *blob).open()?.finish()?;
+            }
+        }
+
         let (all, scratch) = (Arc::clone(&self.all), self.scratch()?);
         let is_stacked = (1..=STACKED_MAX).contains(&layers.len()) && all.can_stack(&scratch);
         let ids = if is_stacked { IdRange { first: 0, ..ids } } else { ids };
@@ -149,17 +156,13 @@ impl Pins {
 
         // Layers are claimed one by one, so a slow one does not block other images with the same base.
         let unpacked = in_parallel(&wanted, |directory| {
-            if all.claim(directory)? {
-                let unpacked = all.unpack(directory);
-                all.uses().unpacking.remove(&directory.name);
-                all.has_unpacked.notify_all();
-                return unpacked;
+            if !all.claim(directory)? {
+                return Ok(());
             }
-            // Knowing the digest of another project's layer must not be enough to get its files.
-            for blob in directory.job.layers.blobs().iter().filter(|_| store.bundle.is_some()) {
-                Layer::stored(&store.directory, *blob).open()?.finish()?;
-            }
-            Ok(())
+            let unpacked = all.unpack(directory);
+            all.uses().unpacking.remove(&directory.name);
+            all.has_unpacked.notify_all();
+            unpacked
         });
         // Fails after an error. The cleanup removes what is left then.
         let _ = fs::remove_dir(&scratch);

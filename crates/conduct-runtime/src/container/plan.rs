@@ -38,12 +38,7 @@ pub(crate) struct ContainerRoot {
 
 impl ContainerRoot {
     pub(crate) fn directory(&self, path: &MountPoint, copy_ids: IdRange) -> ImageDirectory {
-        ImageDirectory {
-            image: self.layers.clone(),
-            path: path.to_string(),
-            first_id: self.first_id,
-            copy_ids,
-        }
+        ImageDirectory { image: self.layers.clone(), path: path.to_string(), copy_ids }
     }
 
     /// The ids that the users of the container have on the node.

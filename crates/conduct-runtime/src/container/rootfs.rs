@@ -29,7 +29,7 @@ use crate::folder::RunFolder;
 use crate::ids::portable_ids;
 use crate::isolation::{create_user_namespace, enter_user_namespace, step};
 
-/// Where a daemon with root mounts the root file system of each container. It stays empty on the node.
+/// Where a daemon running as root mounts the root file system of each container. It stays empty on the node.
 /// runc strips this path from mount targets that start with it, but no target can contain a colon.
 const SHARED_MOUNT_POINT: &str = "/run/conduct:rootfs";
 
@@ -100,7 +100,7 @@ pub(super) fn order_mounts(plan: &Plan) -> io::Result<Vec<PathBuf>> {
     let mut targets = Vec::new();
     for target in plan.mounts.keys() {
         // A symlink in the image can place a target inside of an unrelated one. Taking the deepest
-        // ancestor keeps it behind its own parents too, whose mounts may cover that symlink.
+        // ancestor keeps it after its own parents too, whose mounts may cover that symlink.
         let mut depth = 0;
         for ancestor in target.ancestors() {
             depth = depth.max(plan.root.layers.resolved_depth(ancestor)?);
@@ -374,7 +374,7 @@ fn create_temporary_folder(root: &Path) -> io::Result<()> {
     fs::set_permissions(path, Permissions::from_mode(0o1777))
 }
 
-/// Creates the mount point of the root file system. Root of the container must be able to reach it, and
+/// Creates the mount point of the root file system. The container's root user must be able to reach it, and
 /// it must exist outside of this mount namespace too, for `runc exec`.
 fn create_rootfs_directory(bundle: &Path, ids: IdRange) -> io::Result<PathBuf> {
     // Only the daemon's own user may enter the state directory.

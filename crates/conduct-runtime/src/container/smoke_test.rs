@@ -14,7 +14,7 @@ use nix::sched::{CloneFlags, setns};
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::Pid;
 
-use crate::cgroup::{Cgroups, NodeGroups, TEST_LIMITS};
+use crate::cgroup::{Cgroups, DOCTOR_LIMITS, NodeGroups};
 use crate::container::devices::Devices;
 use crate::container::plan::{ContainerRoot, MountSource, Options, Plan};
 use crate::container::runc::{Runc, create_container, find_runtime};
@@ -39,8 +39,8 @@ pub fn test_container(daemon: &Path, runtime: &Path, parent: &Path) -> Result<Pa
         let runtime = find_runtime(runtime)?;
         let scratch = tempfile::tempdir_in(parent).or_else(|_| tempfile::tempdir())?;
         let run = RunFolder::at(scratch.path().to_owned());
-        let node = NodeGroups::open_for_test();
-        let result = node.create(NAME, &TEST_LIMITS).map(|cgroups| {
+        let node = NodeGroups::open_for_doctor();
+        let result = node.create(NAME, &DOCTOR_LIMITS).map(|cgroups| {
             let result = run_test(daemon, &runtime, &run, &cgroups);
             cgroups.remove();
             result
@@ -66,7 +66,8 @@ fn run_test(
     let status = wait(&mut helper.spawn()?, TIMEOUT)?;
     let deleted = Runc { program: runtime.to_owned(), states: run.container_states() }.delete(NAME);
 
-    let status = status.ok_or_else(|| format!("it took longer than {} s", TIMEOUT.as_secs()))?;
+    let status =
+        status.ok_or_else(|| format!("the runtime took longer than {} s", TIMEOUT.as_secs()))?;
     if !status.success() {
         let output = fs::read_to_string(run.shim_log())?;
         return Err(output.lines().last().map_or(status.to_string(), str::to_owned).into());
@@ -104,7 +105,7 @@ fn prepare(runtime: &Path, run: &RunFolder, cgroups: &Cgroups) -> io::Result<Pla
     let options = Options {
         owns_network: ids.count > 1,
         capabilities: capabilities(&Container::default()).into_iter().map(str::to_owned).collect(),
-        limits: cgroups.enforced(TEST_LIMITS),
+        limits: cgroups.enforced(DOCTOR_LIMITS),
         ..Options::default()
     };
     Ok(Plan {
@@ -144,6 +145,6 @@ fn run_to_exit(run: &RunFolder) -> Result<(), ImageFailure> {
     let pid = read_json(&run.container_pid(NAME))?.ok_or("the runtime wrote no PID file")?;
     match waitpid(Pid::from_raw(pid), None)? {
         WaitStatus::Exited(_, 0) => Ok(()),
-        status => Err(format!("its shell failed: {status:?}").into()),
+        status => Err(format!("the shell in the container failed: {status:?}").into()),
     }
 }

@@ -28,7 +28,7 @@ use crate::launch::prepared::{Attached, Prepared};
 use crate::unpacker::{ImageDirectory, Unpacker};
 use crate::volumes::folder::{CopyFolder, CopyLock, CopyRecord, VolumeLock, failed, sync};
 
-/// Instances of one system can start at the same time. Only one may create a per-node volume.
+/// Instances of one project can start at the same time. Only one may create a per-node volume.
 static CREATING: Mutex<()> = Mutex::new(());
 
 /// Never creates a copy that the cluster keeps track of: a database must not start empty because its
@@ -156,8 +156,8 @@ impl FirstUse {
             return Ok(());
         }
         // Only one instance fills a volume. That can take long, so other volumes must not wait for it.
-        let parent = fs::File::open(data.parent().unwrap_or(data))?;
-        parent.lock()?;
+        let directory = fs::File::open(copy.path())?;
+        directory.lock()?;
         let is_unused = data.metadata()?.uid() == 0;
         if let Some((user, group)) = self.user.filter(|_| is_unused) {
             lchown(data, Some(user), Some(group))?;

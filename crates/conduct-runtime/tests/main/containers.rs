@@ -9,7 +9,7 @@ use conduct_runtime::detect_component_support;
 use serde_json::{Value, json};
 
 use crate::host::{CONF, Host, Setup, packing, sigkill};
-use crate::image::{pack_image, pack_runtime_bundle};
+use crate::image::{pack_image, pack_image_with_layer, pack_runtime_bundle};
 use crate::tools::{
     alive, eventually, groups_of, have, have_containers, have_groups, have_root, parent_of,
 };
@@ -213,6 +213,20 @@ async fn an_image_is_unpacked_only_once() {
     }
     let unpacked = std::fs::read_dir(host.folder.path().join("images")).unwrap();
     assert_eq!(unpacked.filter(|it| it.as_ref().unwrap().path().is_dir()).count(), 1);
+}
+
+#[tokio::test]
+async fn a_bundle_cannot_use_an_unpacked_layer_by_naming_its_digest() {
+    if !have_containers() {
+        return;
+    }
+    let mut host = Host::new().await;
+    host.run(image(&host, "exit 0", "")).await;
+
+    let mut packing = with_conf(&conf("oci-image", &["/bin/sh"], "system = other"));
+    pack_image_with_layer(&mut packing, "web", &json!({}), b"forged");
+    let error = host.start_error(BundleId::plain(host.folder.store(&packing))).await;
+    assert!(error.contains("is damaged"), "{error}");
 }
 
 #[tokio::test]
@@ -485,6 +499,17 @@ async fn a_volume_takes_over_the_folder_of_its_image_once_and_never_one_of_the_n
     for text in ["of the image", "new"] {
         assert_eq!(host.run(bundle).await, [text, "7 8 640 regular file", "0 0 777 symbolic link"]);
     }
+}
+
+#[tokio::test]
+async fn hard_linked_files_keep_their_owner_when_they_fill_a_volume() {
+    if !have_containers() || !have_root() {
+        return;
+    }
+    let mut host = Host::new().await;
+    host.create_volume("shop/a", None).await;
+    let bundle = image(&host, "stat -c '%u %g %h' /linked/*", "components.web.volumes.a = /linked");
+    assert_eq!(host.run(bundle).await, ["7 8 2", "7 8 2"]);
 }
 
 #[tokio::test]

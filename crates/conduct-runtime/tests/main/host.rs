@@ -158,6 +158,7 @@ pub(crate) fn config(folder: &Folder, setup: &Setup, first_port: u16) -> Runtime
         state: folder.path().to_owned(),
         runs: folder.runs(),
         program: program("helper"),
+        running_binary: program("helper"),
         host_ip: ip,
         ports: first_port..=first_port + 19,
         daemon_ports: [9005].into(),

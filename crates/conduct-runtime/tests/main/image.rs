@@ -44,6 +44,8 @@ fn layer() -> &'static [u8] {
         entry("data", folder, 0o700, (7, 8), "", b"");
         entry("seed/file", file, 0o640, (7, 8), "", b"of the image\n");
         entry("seed/link", tar::EntryType::Symlink, 0o777, (0, 0), "/etc/shadow", b"");
+        entry("linked/a", file, 0o600, (7, 8), "", b"");
+        entry("linked/b", tar::EntryType::Link, 0o600, (7, 8), "linked/a", b"");
         entry("outside", tar::EntryType::Symlink, 0o777, (0, 0), "/usr/share", b"");
         entry("app/uploads", tar::EntryType::Symlink, 0o777, (0, 0), "../storage/uploads", b"");
         tar.into_inner().expect("in memory")
@@ -53,14 +55,25 @@ fn layer() -> &'static [u8] {
 /// Packs an image layout into the folder of a component. `run` contains the settings of its
 /// container.
 pub(crate) fn pack_image(packing: &mut Packing<'_>, component: &str, run: &Value) {
-    let mut blob = |bytes: Vec<u8>| {
-        let (digest, size) = (Digest::of(&bytes), bytes.len());
+    pack_image_with_layer(packing, component, run, layer());
+}
+
+/// Stores `content` under the digest of the busybox layer.
+pub(crate) fn pack_image_with_layer(
+    packing: &mut Packing<'_>,
+    component: &str,
+    run: &Value,
+    content: &[u8],
+) {
+    let mut add = |digest: Digest, bytes: Vec<u8>| {
+        let size = bytes.len();
         packing
             .bytes(&format!("{component}/blobs/sha256/{digest}"), Mode::FILE, bytes)
             .expect("a path");
         json!({ "digest": format!("sha256:{digest}"), "size": size })
     };
-    let layer = blob(layer().to_vec());
+    let layer = add(Digest::of(layer()), content.to_vec());
+    let mut blob = |bytes: Vec<u8>| add(Digest::of(&bytes), bytes);
     let here = Platform::here();
     let config = json!({ "os": here.os, "architecture": here.architecture, "config": run });
     let config = blob(config.to_string().into_bytes());

@@ -55,12 +55,14 @@ pub(crate) fn config(
             tracing::warn!("{why}");
             true
         }
+        None if settings.duty == Duty::Core => !can_isolate_helpers(settings, &program),
         None => false,
     };
     Ok(RuntimeConfig {
         state: settings.state_dir.clone(),
         runs: folder("runs"),
         program,
+        running_binary: "/proc/self/exe".into(),
         host_ip: settings.ip,
         ports: settings.endpoint_ports.clone(),
         daemon_ports: settings.own_ports(),
@@ -103,6 +105,14 @@ pub(crate) fn config(
         limits: settings.limits,
         isolation: IsolationPolicy { is_off, ..settings.isolation.clone() },
     })
+}
+
+/// A core-only node runs no instances, so it starts without namespaces. It still reads uploaded archives.
+fn can_isolate_helpers(settings: &Settings, program: &Path) -> bool {
+    let warn =
+        |reason: &String| tracing::warn!(reason, "archives are read without a mount namespace");
+    settings.isolation_mode != IsolationMode::Off
+        && test_isolation(program).inspect_err(warn).is_ok()
 }
 
 /// Says why instances are not isolated, if the settings accept that. Otherwise it is an error.
