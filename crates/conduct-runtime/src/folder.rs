@@ -17,7 +17,7 @@
 //!   <component>.oci/           config.json for runc, and runc's log
 //!   <component>.pid <component>.why    id of the container's first process, or the error
 //!   layers/<component>/        what a container has written, and files that it mounts
-//!   runc/          runc's state of the containers
+//!   runc/          the OCI runtime's state; with secrets, a link to a directory in memory
 //!   shim.json shim.process shim.sock shim.log init.process
 //!   hosts resolv.conf                  the instance's network
 //!   secrets        link to a folder in memory

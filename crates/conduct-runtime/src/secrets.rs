@@ -30,6 +30,9 @@ pub(crate) const CONTAINER_SECRETS: &str = "/run/secrets";
 /// The folder for processes and scripts.
 const FOR_PROCESSES: &str = "processes";
 
+/// The state directory of the OCI runtime.
+const RUNTIME_STATE: &str = "runtime";
+
 /// Who can read a folder of secrets.
 #[derive(Clone, Copy)]
 pub(crate) enum Reader {
@@ -120,7 +123,14 @@ pub(crate) fn write_secrets(
             .permissions(Permissions::from_mode(0o700))
             .tempdir_in(MEMORY_FOLDER)?;
         symlink(files.path(), folder.secrets())?;
-        create_folder(&files.keep().join(FOR_PROCESSES), reader)?;
+        let files = files.keep();
+        create_folder(&files.join(FOR_PROCESSES), reader)?;
+
+        // crun copies a container's variables to its state directory, so that must be in memory too.
+        create_folder(&files.join(RUNTIME_STATE), Reader::Daemon)?;
+        if !folder.container_states().is_symlink() {
+            symlink(folder.secrets().join(RUNTIME_STATE), folder.container_states())?;
+        }
         values.iter().try_for_each(|value| write_copies(folder, value))
     };
     write().map_err(RuntimeError::file("write secrets to", MEMORY_FOLDER))
@@ -149,8 +159,10 @@ pub(crate) fn rotate_secrets(folder: &RunFolder, values: &[SecretValue]) -> io::
 
 fn write_copies(folder: &RunFolder, SecretValue { secret, value }: &SecretValue) -> io::Result<()> {
     let mut copies = fs::read_dir(folder.secrets())?.collect::<io::Result<Vec<_>>>()?;
-    // The settings of containers lie beside the folders.
-    copies.retain(|copy| copy.path().is_dir());
+    // A container gets new values only of the secrets that it has.
+    copies.retain(|copy| {
+        copy.file_name() == FOR_PROCESSES || copy.path().join(secret.file.as_str()).is_file()
+    });
     // The copy that is compared comes last, so that the next daemon completes a rotation.
     copies.sort_by_key(|copy| copy.file_name() == FOR_PROCESSES);
     copies.iter().try_for_each(|copy| write_file(&copy.path(), secret.file.as_str(), value))
@@ -190,4 +202,32 @@ pub(crate) fn export_secrets(secrets: &[SecretUse]) -> String {
         )
     });
     lines.collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rotation_does_not_give_a_secret_to_a_container_that_lacks_it() {
+        let directory = tempfile::tempdir().unwrap();
+        let run = RunFolder::at(directory.path().to_owned());
+        let secret = SecretUse {
+            id: "shop/key".parse().unwrap(),
+            file: "key".parse().unwrap(),
+            env: None,
+            on_change: OnChange::Nothing,
+            signal: ReloadSignal::default(),
+        };
+        let values = |text: &str| [SecretValue { secret: secret.clone(), value: text.into() }];
+        write_secrets(&run, &values("old"), Reader::Daemon).unwrap();
+        let sidecar = run.secrets().join("sidecar.container");
+        create_folder(&sidecar, Reader::Daemon).unwrap();
+
+        rotate_secrets(&run, &values("new")).unwrap();
+
+        let has_leaked = sidecar.join("key").exists();
+        remove_secrets(&run);
+        assert!(!has_leaked);
+    }
 }
