@@ -58,8 +58,11 @@ fn load_archive(cluster: &Cluster, name: &str) -> String {
 
 #[test]
 fn a_container_gets_and_rotates_a_secret_that_is_on_no_disk() {
-    let cluster = Cluster::start(1);
-    if load_image(&cluster).is_none() {
+    check_secret_rotation(&Cluster::start(1));
+}
+
+pub(crate) fn check_secret_rotation(cluster: &Cluster) {
+    if load_image(cluster).is_none() {
         return;
     }
     let (node, marker) = (&cluster[0], "planted-in-a-container");

@@ -64,8 +64,11 @@ fn a_huge_image_configuration_does_not_bloat_the_daemon() {
     let config = json!({ "Volumes": { "/v": numbers } });
     victim.expect_failed_start(&files("", 1), &config, MISSING_COMMAND);
 
-    let variables = Vec::from_iter((0..200_000).map(|number| format!("V{number}=1")));
-    victim.expect_failed_start(&files("", 1), &json!({ "Env": variables }), "metadata exceeds");
+    let config = json!({ "Env": vec!["a="; 200_000] });
+    victim.expect_failed_start(&files("", 1), &config, "variables and arguments");
+
+    let config = json!({ "Env": [format!("a={:?}", &numbers[..300_000])] });
+    victim.expect_failed_start(&files("", 1), &config, "metadata exceeds");
     victim.assert_unharmed();
 }
 

@@ -16,6 +16,8 @@ use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sched::{CloneFlags, unshare};
 use serde_json::{Value, json};
 
+use crate::containers::check_secret_rotation;
+
 #[test]
 fn a_project_runs_on_the_installed_runc() {
     if images::available() && have("runc", "runc") {
@@ -35,6 +37,14 @@ fn a_project_runs_on_the_crun_of_debian_13() {
     if let Some(crun) = debian_13_binary("crun") {
         hide_hybrid_cgroups();
         check_runtime(&crun);
+    }
+}
+
+#[test]
+fn crun_writes_no_secret_to_disk() {
+    if let Some(crun) = debian_13_binary("crun") {
+        hide_hybrid_cgroups();
+        check_secret_rotation(&Cluster::with(1, &[&format!("conduct.runc={}", crun.display())]));
     }
 }
 
@@ -68,6 +78,9 @@ fn check_runtime(runtime: &Path) {
     let markers = for_each_target(node, &targets, r#"cat "$target/marker""#);
     assert_eq!(Vec::from_iter(markers.lines()), targets);
 
+    conduct(node, &["exec", "app", "--", "touch", "/read-only/file"]).failed(1, "Read-only");
+    conduct(node, &["exec", "-u", "1000", "app", "--", "sh", "-c", ": > /dev/stdout"]).ok();
+
     let doctor = run(&mut node.conductd(&["doctor"]));
     assert!(doctor.ok().contains("ran a test container"), "{doctor:?}");
 }
@@ -89,7 +102,7 @@ fn mount_targets() -> Vec<String> {
 /// Mounts named volumes, subpaths of a volume and host directories in turn.
 fn compose_file(image: &str, targets: &[String], host_directory: &Path) -> Value {
     let mut volumes = json!({ "parts": {} });
-    let mut mounts = Vec::new();
+    let mut mounts = vec![json!(format!("{}:/read-only:ro", host_directory.display()))];
     for (index, target) in targets.iter().enumerate() {
         let name = format!("v{index}");
         let mut mount = match index % 3 {

@@ -134,7 +134,7 @@ pub struct RunConfig {
 #[serde(rename_all = "PascalCase", default)]
 pub struct Healthcheck {
     #[serde(deserialize_with = "or_null")]
-    test: Vec<String>,
+    pub test: Vec<String>,
     #[serde(rename = "Interval")]
     pub interval_nanos: u64,
     #[serde(rename = "Timeout")]

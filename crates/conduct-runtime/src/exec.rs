@@ -24,6 +24,7 @@ use crate::folder::{RunFolder, read_json};
 use crate::isolation::Entrance;
 use crate::network::Namespaces;
 use crate::processes::{signal_by_number, supervised};
+use crate::programs::allow_reopening;
 use crate::protocol::{ComponentSpec, ContainerSpec, Engine, ShimSpec};
 use crate::shim::limit_process;
 
@@ -191,13 +192,22 @@ impl Target {
                 engine.args(["--", &container.id]).args(command);
             }
         }
+        if !has_terminal {
+            allow_reopening(io::stdin())?;
+            allow_reopening(io::stdout())?;
+            allow_reopening(io::stderr())?;
+        }
         engine.env_remove("NOTIFY_SOCKET");
         let signals = detach(&mut engine, has_terminal)?;
         let pid = engine.spawn()?.id();
         // After the end of the command, runc still waits for processes that have its output open.
         let command =
             || read(pid_file.path()).ok().filter(|it| crate::processes::children(pid).contains(it));
-        wait(&signals, pid, || command().unwrap_or(pid))
+        let status = wait(&signals, pid, || command().unwrap_or(pid));
+        // crun leaves a zombie in the container's PID namespace, which would delay the container's exit.
+        while waitpid(None, Some(WaitPidFlag::WNOHANG)).is_ok_and(|status| status.pid().is_some()) {
+        }
+        status
     }
 
     /// Joins the users and files of the container, but not its processes: they cannot see this one.

@@ -32,6 +32,7 @@ use tokio::time::{sleep, timeout};
 
 use crate::isolation::step;
 use crate::processes::children;
+use crate::programs::allow_reopening;
 
 /// Defaults for a liveness check, and for the time-out of a start check, as in Docker.
 const INTERVAL_DEFAULT: Duration = Duration::from_secs(30);
@@ -403,6 +404,7 @@ async fn check_grpc(address: &str, service: &str) -> Result<(), String> {
 async fn run_command(words: &[String]) -> io::Result<()> {
     let (program, args) = words.split_first().ok_or(io::ErrorKind::InvalidInput)?;
     let (reader, writer) = io::pipe()?;
+    allow_reopening(&writer)?;
     let mut reader = pipe::Receiver::from_owned_fd(reader.into())?;
     let child = Command::new(program)
         .args(args)

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 use nix::errno::Errno;
 use nix::libc;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sys::stat::{Mode, fchmod};
 
 /// A file that becomes readable when the process has ended.
 #[expect(unsafe_code, reason = "nix has no pidfd_open")]
@@ -64,6 +65,11 @@ pub(crate) fn capture_output(
     let status = wait(&mut child, if output.is_ok() { time_left() } else { Duration::ZERO })?;
     let output = output?;
     Ok((status.ok_or(io::ErrorKind::TimedOut)?, output))
+}
+
+/// Lets any user of an instance reopen an inherited pipe, as `/dev/stdout` does. Others have no path to it.
+pub(crate) fn allow_reopening(pipe: impl AsFd) -> io::Result<()> {
+    Ok(fchmod(pipe, Mode::from_bits_truncate(0o666))?)
 }
 
 /// Returns false after `limit`.

@@ -34,6 +34,8 @@ use crate::seccomp::{FileCalls, confine_to_files};
 
 const MEMORY_BYTES_MAX: u64 = 512 << 20;
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
+/// Variables and command arguments of an image. Each costs the daemon far more than its bytes.
+const IMAGE_STRINGS_MAX: usize = 4096;
 const ERROR_CHARS_MAX: usize = 1000;
 
 /// A job may take this long, plus one second for each MiB of its input files.
@@ -384,7 +386,15 @@ fn resolve_image(layout: PathBuf, tag: Option<&str>) -> Result<ImageMetadata, Im
         return Err(format!("the image has more than {} layers", Blob::LAYERS_MAX).into());
     }
     let layers = image.manifest.layers.iter().map(Descriptor::to_blob).collect::<Result<_, _>>()?;
-    Ok(ImageMetadata { layers, config: image.config.config })
+
+    let config = image.config.config;
+    let lists = [&config.env, &config.entrypoint, &config.cmd, &config.healthcheck.test];
+    if lists.map(Vec::len).iter().sum::<usize>() > IMAGE_STRINGS_MAX {
+        return Err(
+            format!("the image has more than {IMAGE_STRINGS_MAX} variables and arguments").into()
+        );
+    }
+    Ok(ImageMetadata { layers, config })
 }
 
 fn apply_layers(job: &LayerJob) -> Result<u64, ImageFailure> {

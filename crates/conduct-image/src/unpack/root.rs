@@ -21,8 +21,8 @@ use crate::ImageError;
 /// Links that are followed on the way to a folder that must be created.
 pub(super) const LINKS_MAX: usize = 40;
 
-/// Attempts to open a path while something renames its parts.
-const TRIES_MAX: usize = 8;
+/// Attempts to open a path while anything on the machine is renamed or mounted.
+const TRIES_MAX: usize = 128;
 
 const FOLDER: OFlag = OFlag::O_DIRECTORY.union(OFlag::O_CLOEXEC);
 

@@ -48,19 +48,19 @@ impl Stack {
 
     /// Follows links as the container would. `None` if nothing is there.
     pub fn find(&self, path: &str) -> io::Result<Option<Found>> {
-        Ok(self.resolve(Path::new(path))?.pop().flatten())
+        Ok(self.resolve(Path::new(path))?.pop().and_then(|(_, found)| found))
     }
 
-    /// The number of components in a path after following its symlinks. The path need not exist.
-    pub fn resolved_depth(&self, path: &Path) -> io::Result<usize> {
-        Ok(self.resolve(path)?.len().saturating_sub(1))
+    /// Returns the absolute path in the image without symlinks. The path need not exist.
+    pub fn canonicalize(&self, path: &Path) -> io::Result<PathBuf> {
+        Ok(self.resolve(path)?.into_iter().map(|(name, _)| name).collect())
     }
 
     /// Returns the root and each component of the resolved path, with `None` for missing ones.
-    fn resolve(&self, path: &Path) -> io::Result<Vec<Option<Found>>> {
-        let Some(top) = self.0.first() else { return Ok(Vec::new()) };
-        let root = Found { paths: self.0.clone(), metadata: fs::metadata(top)? };
-        let mut resolved = vec![Some(root)];
+    fn resolve(&self, path: &Path) -> io::Result<Vec<(OsString, Option<Found>)>> {
+        let top = self.0.first().map(fs::metadata).transpose()?;
+        let root = top.map(|metadata| Found { paths: self.0.clone(), metadata });
+        let mut resolved = vec![(OsString::from("/"), root)];
         let mut rest = path.to_owned();
         let mut links = 0;
         for _ in 0..RESOLVE_STEPS_MAX {
@@ -72,13 +72,16 @@ impl Stack {
                 Component::ParentDir => resolved.truncate(resolved.len().max(2) - 1),
                 Component::CurDir | Component::Prefix(_) => {}
                 Component::Normal(name) => {
-                    let parent = resolved[resolved.len() - 1].as_ref();
+                    let parent = resolved[resolved.len() - 1].1.as_ref();
                     match parent.map_or(Ok(None), |parent| parent.child(name))? {
                         Some(link) if link.metadata.is_symlink() && links < LINKS_MAX => {
                             after = fs::read_link(link.path())?.join(after);
                             links += 1;
                         }
-                        child => resolved.push(child.filter(|child| !child.metadata.is_symlink())),
+                        Some(link) if link.metadata.is_symlink() => {
+                            resolved.push((name.into(), None))
+                        }
+                        child => resolved.push((name.into(), child)),
                     }
                 }
             }

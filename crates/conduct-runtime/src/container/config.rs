@@ -13,6 +13,7 @@ use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use crate::cgroup::CPU_PERIOD_MICROS;
+use crate::container::devices::OciMount;
 use crate::container::plan::{ContainerRoot, MountSource, Plan};
 use crate::error::ImageFailure;
 use crate::processes::INSTANCE_OOM_SCORE;
@@ -55,11 +56,9 @@ pub(super) struct Process {
 #[derive(Default)]
 pub(super) struct Paths {
     pub(super) rootfs: PathBuf,
-    pub(super) sys: PathBuf,
     /// An existing user namespace to join.
     pub(super) user_namespace: Option<PathBuf>,
-    /// The keys of [`Plan::mounts`] in mount order.
-    pub(super) mount_targets: Vec<PathBuf>,
+    pub(super) mounts: Vec<OciMount>,
 }
 
 /// The result has no annotations. Runtimes take them as instructions, so an image must not set any.
@@ -73,7 +72,7 @@ pub(super) fn config(plan: &Plan, process: &Process, paths: &Paths) -> Value {
         "process": process_of(plan, process),
         "root": { "path": paths.rootfs, "readonly": options.is_read_only },
         "hostname": process.host_name,
-        "mounts": mounts(plan, paths),
+        "mounts": paths.mounts,
         "linux": {
             "namespaces": namespaces(plan, paths.user_namespace.as_deref()),
             "devices": Vec::from_iter(nodes.into_iter().flatten()),
@@ -176,10 +175,11 @@ fn mapping(ids: IdRange, own: u32) -> Value {
     json!([{ "containerID": 0, "hostID": first, "size": ids.count }])
 }
 
-fn mounts(plan: &Plan, paths: &Paths) -> Vec<Value> {
+/// All mounts of a container. `sys` is the source of its `/sys`.
+pub(super) fn mounts(plan: &Plan, sys: &Path) -> Vec<OciMount> {
     let shm_size = format!("size={}", plan.options.shm_bytes.unwrap_or(SHM_BYTES_DEFAULT));
-    let mount = |target: &str, kind: &str, options: &[&str]| json!({ "destination": target, "type": kind, "source": kind, "options": options });
-    let bind = |source: &Path, target: &str, options: &[&str]| json!({ "destination": target, "type": "bind", "source": source, "options": options });
+    let mount = OciMount::new;
+    let bind = OciMount::bind;
     let (options, is_root_of_node) = (&plan.options, plan.root.has_node_users);
     let kernel_access = if options.is_privileged && is_root_of_node { "rw" } else { "ro" };
     let mut all = vec![
@@ -200,7 +200,7 @@ fn mounts(plan: &Plan, paths: &Paths) -> Vec<Value> {
             }
         },
         // runc can mount a new one only if the container's user namespace owns its network.
-        bind(&paths.sys, "/sys", &["rbind", "nosuid", "noexec", "nodev", kernel_access]),
+        bind(sys, "/sys", &["rbind", "nosuid", "noexec", "nodev", kernel_access]),
         mount(
             "/sys/fs/cgroup",
             "cgroup",
@@ -212,14 +212,21 @@ fn mounts(plan: &Plan, paths: &Paths) -> Vec<Value> {
     }
     all.extend_from_slice(&plan.devices.mounts);
     let size = format!("size={TEMPORARY_BYTES_MAX}");
-    for folder in TEMPORARY.iter().filter(|_| plan.options.is_read_only) {
+    let is_mounted =
+        |path: &str| plan.mounts.keys().any(|target| Path::new(path).starts_with(target));
+    for folder in TEMPORARY.iter().filter(|path| plan.options.is_read_only && !is_mounted(path)) {
         all.push(mount(folder, "tmpfs", &["nosuid", "nodev", "mode=1777", &size, "tmpcopyup"]));
     }
     for (target, file) in &plan.name_files {
         all.push(bind(file, target, &["bind", "ro", "nosuid", "noexec", "nodev"]));
     }
-    for target in &paths.mount_targets {
-        let source = &plan.mounts[target];
+    // A bind mount at /dev or /sys replaces all default mounts there, as under Docker.
+    for directory in ["/dev", "/sys"].map(Path::new) {
+        if plan.mounts.get(directory).and_then(MountSource::path).is_some() {
+            all.retain(|mount| !mount.destination.starts_with(directory));
+        }
+    }
+    for (target, source) in &plan.mounts {
         let target = target.to_string_lossy();
         all.push(match source {
             MountSource::Memory { bytes } => {
@@ -231,7 +238,7 @@ fn mounts(plan: &Plan, paths: &Paths) -> Vec<Value> {
                 let access = if *read_only { "ro" } else { "rw" };
                 bind(path, &target, &["bind", access, "nosuid", "nodev", "rprivate"])
             }
-            // It is read-only already, if it should be.
+            // Its source is already read-only if it should be, and the mount inherits that.
             MountSource::Host { path, propagation, .. } => {
                 let propagation = format!("r{}", propagation.as_deref().unwrap_or("private"));
                 bind(path, &target, &["rbind", &propagation])
@@ -243,7 +250,7 @@ fn mounts(plan: &Plan, paths: &Paths) -> Vec<Value> {
 }
 
 /// Maximum size of a `config.json` in a bundle.
-const BYTES_MAX: u64 = 1 << 20;
+const BYTES_MAX: u64 = 128 << 10;
 
 #[derive(Debug, thiserror::Error)]
 enum RuntimeBundleError {
@@ -394,7 +401,7 @@ mod tests {
         config(
             &plan(),
             &process,
-            &Paths { mount_targets: vec!["/data".into()], ..Paths::default() },
+            &Paths { mounts: mounts(&plan(), Path::new("/run/sys")), ..Paths::default() },
         )
     }
 

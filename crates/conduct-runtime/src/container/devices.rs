@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
 use std::io;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use conduct_model::Device;
 use nix::errno::Errno;
@@ -29,7 +29,7 @@ pub(crate) struct Devices {
     pub(super) nodes: BTreeMap<String, (Option<Value>, Value)>,
     /// `NAME=value`.
     pub(super) environment: Vec<String>,
-    pub(super) mounts: Vec<Value>,
+    pub(super) mounts: Vec<OciMount>,
     /// By the moment at which they run.
     pub(super) hooks: BTreeMap<String, Vec<Value>>,
     pub(super) groups: Vec<u32>,
@@ -38,6 +38,32 @@ pub(crate) struct Devices {
 /// Whether this machine has a device such as `nvidia.com/gpu=all`.
 pub fn has_named_device(name: &str) -> bool {
     Devices::find(&[Device::Named(name.to_owned())]).is_ok()
+}
+
+/// An entry of `mounts` in `config.json`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub(super) struct OciMount {
+    pub(super) destination: PathBuf,
+    #[serde(rename = "type")]
+    pub(super) kind: String,
+    pub(super) source: PathBuf,
+    pub(super) options: Vec<String>,
+}
+
+impl OciMount {
+    pub(super) fn new(destination: &str, kind: &str, options: &[&str]) -> OciMount {
+        let options = options.iter().copied().map(str::to_owned).collect();
+        OciMount {
+            destination: destination.into(),
+            kind: kind.into(),
+            source: kind.into(),
+            options,
+        }
+    }
+
+    pub(super) fn bind(source: &Path, destination: &str, options: &[&str]) -> OciMount {
+        OciMount { source: source.to_owned(), ..OciMount::new(destination, "bind", options) }
+    }
 }
 
 impl Devices {
@@ -83,9 +109,7 @@ impl Devices {
         }
         std::os::unix::fs::lchown(own_file, Some(root), Some(root))?;
         self.nodes.entry(device.to_owned()).and_modify(|(node, _)| *node = None);
-        self.mounts.push(
-            json!({ "destination": device, "type": "bind", "source": own_file, "options": ["bind"] }),
-        );
+        self.mounts.push(OciMount::bind(own_file, device, &["bind"]));
         Ok(())
     }
 
@@ -156,10 +180,12 @@ impl Devices {
             let options = mount.options.unwrap_or_else(|| vec!["bind".to_owned()]);
             add_once(
                 &mut self.mounts,
-                json!({
-                    "source": mount.host_path, "destination": mount.container_path,
-                    "type": mount.kind.as_deref().unwrap_or("bind"), "options": options,
-                }),
+                OciMount {
+                    source: mount.host_path.into(),
+                    destination: mount.container_path.into(),
+                    kind: mount.kind.unwrap_or_else(|| "bind".to_owned()),
+                    options,
+                },
             );
         }
         for Hook { hook_name, path, args, env } in edits.hooks {
@@ -173,7 +199,7 @@ impl Devices {
 }
 
 /// Several devices of one file share its edits.
-fn add_once(list: &mut Vec<Value>, item: Value) {
+fn add_once<T: PartialEq>(list: &mut Vec<T>, item: T) {
     if !list.contains(&item) {
         list.push(item);
     }

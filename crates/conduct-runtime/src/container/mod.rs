@@ -9,6 +9,7 @@ mod config;
 mod devices;
 mod layers;
 mod mounts;
+mod oci_mounts;
 mod plan;
 mod prepare;
 mod remote;

@@ -15,7 +15,7 @@ use crate::container::remote::RemoteSource;
 use crate::unpacker::ImageDirectory;
 
 /// Where a container with `init` finds that program.
-pub(super) const CONTAINER_INIT: &str = "/dev/init";
+pub(super) const CONTAINER_INIT: &str = "/.conduct-init";
 
 /// An unpacked root file system, and the settings of its image as the component changes them.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -78,6 +78,15 @@ pub(crate) enum MountSource {
 }
 
 impl MountSource {
+    pub(super) fn is_read_only(&self) -> bool {
+        use MountSource::{Host, Memory, Own, Remote, Volume};
+        match self {
+            Memory { .. } => false,
+            Remote(remote) => remote.mount.read_only,
+            Own { read_only, .. } | Volume { read_only, .. } | Host { read_only, .. } => *read_only,
+        }
+    }
+
     pub(super) fn path(&self) -> Option<&Path> {
         use MountSource::{Host, Memory, Own, Remote, Volume};
         match self {

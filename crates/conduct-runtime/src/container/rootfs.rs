@@ -29,14 +29,14 @@ use crate::folder::RunFolder;
 use crate::ids::portable_ids;
 use crate::isolation::{create_user_namespace, enter_user_namespace, step};
 
-/// Where a daemon running as root mounts the root file system of each container. It stays empty on the node.
-/// runc strips this path from mount targets that start with it, but no target can contain a colon.
-const SHARED_MOUNT_POINT: &str = "/run/conduct:rootfs";
+/// Holds mount points that all containers of a daemon running as root share. They stay empty on the node.
+/// runc strips the rootfs path from mount targets that start with it, but no target can contain a colon.
+const SHARED_MOUNT_POINTS: &str = "/run/conduct:oci";
 
 const NONE: Option<&str> = None;
 
 /// Their files stand for devices and processes, whose owners stay as they are.
-const KERNEL_FOLDERS: &[&str] = &["/dev", "/proc", "/sys"];
+pub(super) const KERNEL_FOLDERS: &[&str] = &["/dev", "/proc", "/sys"];
 
 /// Returns the path of the root file system for runc. A read-only container has a layer too: runc
 /// creates its mount points there. Mounts in `plan` get paths that no other program can change.
@@ -72,7 +72,7 @@ pub(super) fn mount_rootfs(
             *path = pinned;
         }
     }
-    let target = create_rootfs_directory(&bundle, ids)?;
+    let target = create_runtime_directory("rootfs", &bundle, ids)?;
     let (image, layer) = (&plan.root, folder.layers().join(component));
     if let Err(why) = mount_overlay((&image.layers, image.first_id), &layer, &target, ids) {
         let ([image], true) =
@@ -93,55 +93,6 @@ pub(super) fn mount_rootfs(
     unlock_tree(&layer.join("work"))?;
     step("create /tmp", create_temporary_folder(&target))?;
     Ok(target)
-}
-
-/// Returns the mount targets of a plan, each after all targets that contain it.
-pub(super) fn order_mounts(plan: &Plan) -> io::Result<Vec<PathBuf>> {
-    let mut targets = Vec::new();
-    for target in plan.mounts.keys() {
-        // A symlink in the image can place a target inside of an unrelated one. Taking the deepest
-        // ancestor keeps it after its own parents too, whose mounts may cover that symlink.
-        let mut depth = 0;
-        for ancestor in target.ancestors() {
-            depth = depth.max(plan.root.layers.resolved_depth(ancestor)?);
-        }
-        targets.push((depth, target));
-    }
-    targets.sort();
-    Ok(targets.into_iter().map(|(_, target)| target.clone()).collect())
-}
-
-/// Checks that a created container sees each bind mount at its target. Otherwise it would write its
-/// data to another volume or to its writable layer, and lose it.
-pub(super) fn verify_mounts(plan: &Plan, pid: u32) -> io::Result<()> {
-    let root = step("open the container's root", File::open(format!("/proc/{pid}/root")))?;
-    for (target, source) in &plan.mounts {
-        let Some(source) = source.path() else { continue };
-        let expected = source.metadata()?;
-        let is_visible = match open_in_root(&root, target).and_then(fstat) {
-            Ok(found) => (found.st_dev, found.st_ino) == (expected.dev(), expected.ino()),
-            Err(Errno::ENOENT | Errno::ENOTDIR) => false,
-            // An NFS server can deny root the access that it grants to the container's user.
-            Err(Errno::EACCES) => continue,
-            Err(errno) => return step(&format!("check {}", target.display()), Err(errno)),
-        };
-        if !is_visible {
-            return Err(io::Error::other(format!(
-                "another mount hides the mount at {}; use targets without symlinks",
-                target.display()
-            )));
-        }
-    }
-    Ok(())
-}
-
-fn open_in_root(root: &File, path: &Path) -> nix::Result<OwnedFd> {
-    // The kernel asks for a retry if anything on the machine is mounted or renamed meanwhile.
-    const ATTEMPTS_MAX: usize = 1000;
-    let how = OpenHow::new().flags(OFlag::O_PATH | OFlag::O_CLOEXEC);
-    let how = how.resolve(ResolveFlag::RESOLVE_IN_ROOT);
-    let mut attempts = (0..ATTEMPTS_MAX).map(|_| openat2(root, path, how));
-    attempts.find(|result| !matches!(result, Err(Errno::EAGAIN))).unwrap_or(Err(Errno::EAGAIN))
 }
 
 /// Gives a namespace a path, as `ip netns` does. Call it after [`mount_rootfs`]. A path like
@@ -210,7 +161,7 @@ fn clone_folder(
 }
 
 /// Fails at a link: the path had none when the daemon checked it.
-fn open(folder: impl AsFd, path: &Path) -> io::Result<OwnedFd> {
+pub(super) fn open(folder: impl AsFd, path: &Path) -> io::Result<OwnedFd> {
     let how = OpenHow::new().flags(OFlag::O_PATH | OFlag::O_CLOEXEC);
     Ok(openat2(folder, path, how.resolve(ResolveFlag::RESOLVE_NO_SYMLINKS))?)
 }
@@ -225,13 +176,13 @@ fn open_or_create(parent: OwnedFd, name: &str) -> io::Result<OwnedFd> {
     open(parent, Path::new(name))
 }
 
-fn clone_tree(source: impl AsFd) -> io::Result<OwnedFd> {
+pub(super) fn clone_tree(source: impl AsFd) -> io::Result<OwnedFd> {
     let flags = OpenTreeFlags::OPEN_TREE_CLONE | OpenTreeFlags::OPEN_TREE_CLOEXEC;
     Ok(open_tree(source, "", flags | OpenTreeFlags::AT_EMPTY_PATH | OpenTreeFlags::AT_RECURSIVE)?)
 }
 
 /// Creates `target`, and mounts a tree there.
-fn attach(tree: &OwnedFd, target: &Path) -> io::Result<()> {
+pub(super) fn attach(tree: &OwnedFd, target: &Path) -> io::Result<()> {
     let is_folder = fstat(tree)?.st_mode & libc::S_IFMT == libc::S_IFDIR;
     if is_folder { fs::create_dir(target) } else { fs::write(target, "") }?;
     Ok(move_mount(tree, "", AT_FDCWD, target, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)?)
@@ -374,11 +325,16 @@ fn create_temporary_folder(root: &Path) -> io::Result<()> {
     fs::set_permissions(path, Permissions::from_mode(0o1777))
 }
 
-/// Creates the mount point of the root file system. The container's root user must be able to reach it, and
-/// it must exist outside of this mount namespace too, for `runc exec`.
-fn create_rootfs_directory(bundle: &Path, ids: IdRange) -> io::Result<PathBuf> {
+/// Creates a mount point that the runtime can still reach after it has become the container's root user.
+/// It also exists outside of this mount namespace, which `runc exec` requires of the rootfs.
+pub(super) fn create_runtime_directory(
+    name: &str,
+    bundle: &Path,
+    ids: IdRange,
+) -> io::Result<PathBuf> {
     // Only the daemon's own user may enter the state directory.
-    let path = if ids.count == 1 { bundle.join("rootfs") } else { SHARED_MOUNT_POINT.into() };
+    let parent = if ids.count == 1 { bundle } else { Path::new(SHARED_MOUNT_POINTS) };
+    let path = parent.join(name);
     step(&format!("create {}", path.display()), fs::create_dir_all(&path))?;
     path.canonicalize()
 }

@@ -25,11 +25,10 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::RuntimeError;
-use crate::container::config::{Paths, Process, config, user_of, variables};
+use crate::container::config::{Paths, Process, config, mounts, user_of, variables};
+use crate::container::oci_mounts::{prepare_for_runtime, verify_mounts};
 use crate::container::plan::{CONTAINER_INIT, Plan};
-use crate::container::rootfs::{
-    mount_namespace_file, mount_rootfs, mount_sys, order_mounts, verify_mounts,
-};
+use crate::container::rootfs::{mount_namespace_file, mount_rootfs, mount_sys};
 use crate::expansion::{Expansion, ExpansionError};
 use crate::folder::{RunFolder, read_json};
 use crate::network::network_owner;
@@ -255,8 +254,9 @@ pub(super) fn create_container(
         let mounted = network_owner().and_then(|namespace| mount_namespace_file(&namespace, path));
         mounted.map_err(RuntimeError::Network)?;
     }
-    let mount_targets = order_mounts(&plan).map_err(CreateError::Mounts)?;
-    let config = config(&plan, &process, &Paths { rootfs, sys, user_namespace, mount_targets });
+    let mut mounts = mounts(&plan, &sys);
+    prepare_for_runtime(&mut mounts, &plan, &bundle).map_err(CreateError::Mounts)?;
+    let config = config(&plan, &process, &Paths { rootfs, user_namespace, mounts });
     let path = bundle.join("config.json");
     write_config(&plan, &path, &config.to_string()).map_err(RuntimeError::file("write", &path))?;
 

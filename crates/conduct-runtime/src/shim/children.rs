@@ -11,7 +11,6 @@ use conduct_node::runtime::ExitStatus;
 use nix::errno::Errno;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::{SigHandler, SigSet, Signal};
-use nix::sys::stat::{Mode, fchmod};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::setsid;
 
@@ -24,6 +23,7 @@ use crate::isolation::Isolation;
 use crate::processes::{
     INSTANCE_OOM_SCORE, INSTANCE_VARIABLE, handles_signal, signal, signal_by_number,
 };
+use crate::programs::allow_reopening;
 use crate::protocol::{ComponentSpec, ContainerSpec, Engine, Hold, ProberSpec, ShimSpec};
 use crate::shim::output::Output;
 
@@ -400,9 +400,8 @@ impl Starter<'_> {
         output: &mut Output,
     ) -> io::Result<u32> {
         let (stdout, stderr) = output.pipes()?;
-        // Any user of the instance can open them again as /dev/stdout. Others have no path to a pipe.
-        let mode = Mode::from_bits_truncate(0o666);
-        fchmod(&stdout, mode).and_then(|()| fchmod(&stderr, mode))?;
+        allow_reopening(&stdout)?;
+        allow_reopening(&stderr)?;
         command.stdout(stdout).stderr(stderr);
         let groups = self.groups.clone();
         let limit = move || limit_process(&groups);

@@ -349,7 +349,7 @@ async fn an_invalid_image_and_a_missing_program_are_reported() {
     pack_image(&mut packing, "web", &json!({}));
     let bundle = BundleId::plain(host.folder.store(&packing));
     let why = host.start_error(bundle).await;
-    assert!(why.contains("/bin/nowhere") && why.contains("no such file"), "{why}");
+    assert!(why.contains("/bin/nowhere") && why.to_lowercase().contains("no such file"), "{why}");
     host.wait_until_nothing_is_left().await;
 }
 
@@ -399,8 +399,7 @@ async fn a_container_whose_shim_was_killed_is_removed() {
     sigkill(shim);
     assert_eq!(host.ended(instance).await.status, ExitStatus::Unknown);
     assert!(!alive(pid));
-    let states = host.folder.of(instance, "runc");
-    assert_eq!(std::fs::read_dir(states).unwrap().count(), 0);
+    assert_eq!(host.folder.container_count(instance), 0);
     host.wait_until_nothing_is_left().await;
 }
 
@@ -586,6 +585,16 @@ async fn a_symlink_in_the_image_cannot_make_one_mount_hide_another() {
     let error = host.start_error(with_tmpfs_at(&host, "/storage/uploads")).await;
     assert!(error.contains("another mount hides the mount at /app/uploads"), "{error}");
     host.wait_until_nothing_is_left().await;
+}
+
+#[tokio::test]
+async fn a_mount_at_etc_does_not_hide_the_files_for_name_resolution() {
+    if !have_containers() {
+        return;
+    }
+    let mut host = Host::new().await;
+    let bundle = image(&host, "ls /etc", "components.web.container.mounts./etc.type = tmpfs");
+    assert_eq!(host.run(bundle).await, ["hosts", "resolv.conf"]);
 }
 
 /// crun takes annotations as instructions, for example to load a plugin or to write to a host file.

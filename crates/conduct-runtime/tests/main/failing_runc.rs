@@ -101,8 +101,7 @@ async fn a_created_container_that_does_not_start_is_deleted() {
     let why = host.failed(instance).await;
     assert!(why.contains("runc start failed"), "{why}");
     host.wait_until_nothing_is_left().await;
-    let states = host.folder.of(instance, "runc");
-    assert_eq!(std::fs::read_dir(states).unwrap().count(), 0);
+    assert_eq!(host.folder.container_count(instance), 0);
 }
 
 #[tokio::test]
@@ -118,15 +117,14 @@ async fn a_created_container_is_removed_if_shim_and_daemon_die_before_its_start(
     let bundle = image(&host, "exec sleep 1000", "");
     let instance = host.order_start(bundle, None, Vec::new());
     eventually("the container is made", || mark.exists()).await;
-    let states = host.folder.of(instance, "runc");
-    assert_eq!(std::fs::read_dir(&states).unwrap().count(), 1);
+    assert_eq!(host.folder.container_count(instance), 1);
     let stopped = host.close();
     let shim = std::fs::read_to_string(stopped.folder.of(instance, "shim.process")).unwrap();
     sigkill(shim.parse().unwrap());
     let host = stopped.open().await;
     assert!(matches!(host.adopted[&instance], Adopted::Ended(_)));
     host.wait_until_nothing_is_left().await;
-    assert_eq!(std::fs::read_dir(&states).unwrap().count(), 0);
+    assert_eq!(host.folder.container_count(instance), 0);
 }
 
 #[test]

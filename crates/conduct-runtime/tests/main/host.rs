@@ -53,6 +53,13 @@ impl Folder {
         self.runs().join(folder).join(name)
     }
 
+    /// How many containers of an instance the OCI runtime knows.
+    pub(crate) fn container_count(&self, instance: InstanceId) -> usize {
+        let states = std::fs::read_dir(self.of(instance, "runc")).expect("a state directory");
+        // crun keeps compiled seccomp filters there too.
+        states.flatten().filter(|entry| entry.file_name() != ".cache").count()
+    }
+
     /// Stores an archive and returns its digest.
     pub(crate) fn store(&self, packing: &Packing<'_>) -> Digest {
         let mut bytes = Vec::new();
