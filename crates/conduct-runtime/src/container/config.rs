@@ -45,7 +45,7 @@ const MASKED: &[&str] = &[
 const READ_ONLY: &[&str] =
     &["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Process {
     pub(super) args: Vec<String>,
     pub(super) environment: BTreeMap<String, String>,
@@ -95,9 +95,12 @@ pub(super) fn config(plan: &Plan, process: &Process, paths: &Paths) -> Value {
         linux["maskedPaths"] = json!(MASKED);
         linux["readonlyPaths"] = json!(READ_ONLY);
     }
-    let is_shared = |it: &MountSource| matches!(it, MountSource::Host { propagation: Some(it), .. } if it == "shared");
-    if plan.mounts.values().any(is_shared) {
-        linux["rootfsPropagation"] = json!("rshared");
+    // No mount gets more propagation than the rootfs has, and the default differs between runtimes.
+    let is_requested = |option: &&str| {
+        paths.mounts.iter().flat_map(|mount| &mount.options).any(|other| other == option)
+    };
+    if let Some(propagation) = ["rshared", "rslave"].into_iter().find(is_requested) {
+        linux["rootfsPropagation"] = json!(propagation);
     }
     if let Some(group) = &plan.group {
         linux["cgroupsPath"] = json!(group);
@@ -420,6 +423,16 @@ mod tests {
         assert_eq!(kinds, ["pid", "ipc", "uts", "mount", "cgroup", "user"]);
         assert!(config["hooks"].is_null());
         assert_eq!(config["linux"]["resources"]["devices"][0]["allow"], false);
+    }
+
+    #[test]
+    fn the_rootfs_has_the_propagation_that_a_mount_needs() {
+        for propagation in ["rslave", "rshared"] {
+            let mounts = vec![OciMount::bind(Path::new("/"), "/host", &["rbind", propagation])];
+            let config =
+                config(&plan(), &Process::default(), &Paths { mounts, ..Paths::default() });
+            assert_eq!(config["linux"]["rootfsPropagation"], propagation);
+        }
     }
 
     #[test]

@@ -61,7 +61,13 @@ fn resolve_targets(mounts: &mut [OciMount], image: &Stack) -> io::Result<()> {
         let outermost =
             targets.iter().filter(|other| target.starts_with(other)).min().unwrap_or(target);
         let resolved = image.canonicalize(outermost)?;
-        mount.destination = if resolved.to_str().is_some() { resolved } else { outermost.clone() };
+        if resolved.parent().is_none() || resolved.to_str().is_none() {
+            let target = outermost.display();
+            return Err(io::Error::other(format!(
+                "cannot mount at {target}: in the image it is a symlink to {resolved:?}"
+            )));
+        }
+        mount.destination = resolved;
         mount.destination.extend(target.iter().skip(outermost.iter().count()));
     }
     Ok(())
