@@ -79,7 +79,7 @@ impl Stack {
                             links += 1;
                         }
                         Some(link) if link.metadata.is_symlink() => {
-                            resolved.push((name.into(), None))
+                            resolved.push((name.into(), None));
                         }
                         child => resolved.push((name.into(), child)),
                     }

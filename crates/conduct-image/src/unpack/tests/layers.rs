@@ -86,7 +86,8 @@ fn a_missing_target_of_a_link_is_created_as_a_folder() {
     });
     world.unpack(&[layer]).expect("a sound layer");
     let files = ["lib -> usr/lib", "opt -> /data/../srv", "srv/", "srv/b", "usr/", "usr/lib/"];
-    assert_eq!(world.rootfs()[..6], files);
+    assert_eq!(world.rootfs()[1..7], files);
+    assert_eq!(world.rootfs()[0], "data/", "the kernel cannot resolve /opt/b without it");
 }
 
 #[test]
