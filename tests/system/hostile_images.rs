@@ -8,7 +8,7 @@ use conduct_image::Platform;
 use conduct_model::Digest;
 use conduct_tests::bundle::upload;
 use conduct_tests::tools::have;
-use conduct_tests::{Bundle, Cluster, Node, eventually, is_alive, runs_long_tests};
+use conduct_tests::{Bundle, Cluster, Node, eventually, holds, is_alive, runs_long_tests};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde_json::{Value, json};
@@ -97,8 +97,13 @@ impl Victim {
             failure.cloned().ok_or_else(|| format!("{events:?}"))
         });
         assert!(failure.contains(expected), "expected {expected:?} in: {failure}");
-        self.cluster.run(0, &id, 0);
-        node.unload(&id);
+
+        // A second start may still be unpacking, and the bundle is in use until that has stopped.
+        node.scale(&id, 0);
+        eventually("the bundle is unloaded", || {
+            let response = node.delete(&format!("/v2/bundles/{id}"));
+            holds(response.status == 200, response)
+        });
     }
 
     fn assert_unharmed(self) {
