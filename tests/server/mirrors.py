@@ -47,6 +47,13 @@ services:
 volumes: {a: *large, b: *large, c: *large}
 """
 
+RANDOM = """
+services:
+  box: {image: busybox, command: sleep 100000, stop_signal: KILL, volumes: ["noise:/noise"]}
+volumes:
+  noise: {x-conduct: {copies: COPIES, size: 32 MiB, snapshots: false}}
+"""
+
 
 def sh(script, check=True):
     done = subprocess.run(["bash", "-ec", script], text=True, capture_output=True)
@@ -99,6 +106,10 @@ def processes(node):
     return own
 
 
+def daemons(*nodes):
+    return [int(pid) for node in nodes for pid in sh(f"pgrep -f '^conductd .*/n{node}/state .* run$'").split()]
+
+
 def send(pids, number):
     for pid in pids:
         try:
@@ -128,15 +139,18 @@ def others(*nodes):
 
 
 def set_disk(node, kind):
-    """`flakey` with these numbers drops every write, and says that it has worked."""
+    """A disk that `drops` writes reports success, like one that has lost power with a full cache."""
     loop = sh(f"losetup -nO NAME -j /disk{node}")
-    rest = {"linear": "", "flakey": "0 60 1 drop_writes"}[kind]
-    sh(f"dmsetup load n{node} --table '0 {DISK_BYTES // 512} {kind} {loop} 0 {rest}'; dmsetup resume --nolockfs n{node}")
+    table = {"works": f"linear {loop} 0", "drops": f"flakey {loop} 0 0 60 1 drop_writes",
+             "fails": f"flakey {loop} 0 0 60 1 error_writes"}[kind]
+    sh(f"dmsetup load n{node} --table '0 {DISK_BYTES // 512} {table}'; dmsetup resume --nolockfs n{node}")
 
 
 def devices(node):
     """The minor of each mirrored copy of a node, by its folder."""
-    found = {}
+    # A device that has lost its disk is still mounted.
+    mounts = re.findall(rf"^/dev/drbd(\d+) (/n{node}/state/volumes/\S+)/mount ", open("/proc/mounts").read(), re.M)
+    found = {pathlib.Path(folder): int(minor) for minor, folder in mounts}
     for holder in glob.glob("/sys/block/loop*/holders/drbd*"):
         image = pathlib.Path(open(holder.split("/holders")[0] + "/loop/backing_file").read().strip())
         if image.name == "disk.ext4" and image.parts[1] == f"n{node}":
@@ -155,7 +169,7 @@ def power_off(*nodes):
     pids = set().union(pids, *map(processes, nodes))
     send(pids, signal.SIGKILL)
     for node in nodes:
-        set_disk(node, "flakey")
+        set_disk(node, "drops")
 
 
 def power_on(node):
@@ -168,9 +182,12 @@ def power_on(node):
         sh(f"drbdsetup resume-io {minor}", check=False)
         sh(f"umount -l {folder}/mount", check=False)
         until("the device is free", lambda: sh(f"drbdsetup down {text.split()[0]}; echo done"))
+    for text in sh("drbdsetup show all").split("resource ")[1:]:
+        if "meta-disk" not in text:
+            sh(f"drbdsetup down {text.split()[0]}")
     until("its processes have ended", lambda: send(processes(node), signal.SIGKILL) or not processes(node))
     until("its disk is free", lambda: sh(f"umount -R /n{node}; echo done"))
-    set_disk(node, "linear")
+    set_disk(node, "works")
     sh(f"blockdev --flushbufs /dev/mapper/n{node}; mount /dev/mapper/n{node} /n{node}")
     start(node)
     OFF.remove(node)
@@ -193,7 +210,8 @@ def volumes(node=None):
 def wait_for_mirrors():
     def probe():
         found = volumes()
-        is_well = lambda it: it["state"] == "ready" and any(user["ready"] for user in it["users"])
+        is_well = lambda it: it["state"] in ["ready", "full"] and (it.get("mirror") or {}).get("status", "current") == "current" \
+            and any(user["ready"] for user in it["users"])
         assert all(map(is_well, found.values())), found
         return found
     return until("all volumes are ready, with their mirrors", probe, pause=2)
@@ -303,12 +321,16 @@ def wait_for_writes():
 
 def primary_off(primary, mirror, third):
     power_off(primary)
+    why = until("why reports the failover", lambda: "failing over" in (said := conduct("why mirrors-postgres", third, False)) and said)
+    assert "restore" not in why, why
     wait_for_writes()
     power_on(primary)
 
 
 def mirror_off(primary, mirror, third):
-    primary_off(mirror, primary, third)
+    power_off(mirror)
+    wait_for_writes()
+    power_on(mirror)
 
 
 def primary_cut_off(primary, mirror, third):
@@ -354,7 +376,10 @@ def all_off(primary, mirror, third):
     cut(order[2], order[:2])
     power_on(order[0])
     power_on(order[1])
-    wait_for_writes()
+    if order[2] == third:
+        wait_for_writes()
+    else:
+        until("it waits for the other copy", lambda: "may be newer" in conduct("why mirrors-postgres", third, False))
     power_on(order[2])
 
 
@@ -377,8 +402,48 @@ def second_fault(primary, mirror, third):
     power_on(primary)
 
 
+def wait_for_disk_failover(mirror, third):
+    until("the volumes have failed over", lambda: all(node_at(it["copy"]) == mirror for it in volumes(third).values()), pause=2)
+    wait_for_writes()
+    until("an alert fires", lambda: "DiskFailing" in conduct("monitor alerts", third, False), pause=2)
+
+
+def primary_disk_fails(primary, mirror, third):
+    set_disk(primary, "fails")
+    wait_for_disk_failover(mirror, third)
+    power_off(primary)
+    power_on(primary)
+
+
+def primary_disk_hangs(primary, mirror, third):
+    sh(f"dmsetup suspend --nolockfs --noflush n{primary}")
+    try:
+        wait_for_disk_failover(mirror, third)
+    finally:
+        sh(f"dmsetup resume n{primary}")
+
+
+def disk_fails_before_all_off(primary, mirror, third):
+    """Writes reach only the mirror, and no daemon learns of it. The primary boots first."""
+    file = lambda node: next(it for it in devices(node) if "redis" in it.parts) / "mount/late"
+    on_primary, minors = file(primary), devices(primary)
+    send(daemons(*NODES), signal.SIGSTOP)
+    set_disk(primary, "fails")
+    sh(f"head -c 64k /dev/urandom > {HOME}/late; dd if={HOME}/late of={on_primary} conv=fsync")
+    until("DRBD has detached the disks", lambda: open("/proc/drbd").read().count("ds:UpToDate/Diskless") == len(minors))
+    power_off(*NODES)
+    heal()
+    cut(mirror, [primary, third])
+    power_on(primary)
+    power_on(third)
+    until("it waits for the other copy", lambda: "may be newer" in conduct("why mirrors-redis", third, False))
+    heal()
+    power_on(mirror)
+    sh(f"cmp {HOME}/late {file(node_at(wait_for_mirrors()['redis']['copy']))}")
+
+
 FAULTS = [primary_off, mirror_off, primary_cut_off, mirror_cut_off, cut_between_copies, tunnel_cut,
-          primary_frozen, drain, all_off, second_fault]
+          primary_frozen, drain, all_off, second_fault, primary_disk_fails, primary_disk_hangs, disk_fails_before_all_off]
 
 
 def under_writes(fault):
@@ -475,21 +540,69 @@ def queue_of_rebuilds():
     conduct("-p large down --volumes --yes")
 
 
+def compare_copies(volume):
+    folders = [f"/n{node_at(at)}/state/volumes/{volume['id']}/{at['epoch']}" for at in [volume["copy"], volume["mirror"]["copy"]]]
+    # A frozen file system has all its writes on both disks.
+    sh(f"fsfreeze -f {folders[0]}/mount")
+    try:
+        sh(f"cmp {folders[0]}/disk.ext4 {folders[1]}/disk.ext4; cp {folders[1]}/disk.ext4 /copy")
+    finally:
+        sh(f"fsfreeze -u {folders[0]}/mount")
+    sh("e2fsck -fn /copy; rm /copy")
+
+
+def random_data():
+    """Random bytes up to the last block reach the mirror, even if it loses power during or after a resync."""
+    def apply_with(copies):
+        (HOME / "random.yaml").write_text(RANDOM.replace("COPIES", str(copies)))
+        conduct("-p random apply -f random.yaml --wait-timeout 800")
+
+    def fill():
+        said = sh(f"dd if=/dev/urandom of={folder}/mount/data/file bs=64k conv=notrunc; true", check=False)
+        assert "No space left" in said, said
+        sh(f"sync -f {folder}/mount")
+
+    def resynced_kib():
+        found = re.search(rf"{minor}: cs:(SyncSource|Connected).*\n.*ns:(\d+)", open("/proc/drbd").read())
+        return int(found[2]) if found else 0
+
+    apply_with(1)
+    [folder] = map(pathlib.Path, glob.glob("/n?/state/volumes/random/noise/*"))
+    # ext4 keeps some blocks free for its own use.
+    sh(f"echo 0 > /sys/fs/ext4/$(basename $(findmnt -no SOURCE {folder}/mount))/reserved_clusters")
+    fill()
+    assert any((folder / "disk.ext4").read_bytes()[-(256 << 10):]), "the end of the device has no data"
+    apply_with(2)
+    compare_copies(volume := wait_for_mirrors()["noise"])
+    mirror, minor = node_at(volume["mirror"]["copy"]), devices(node_at(volume["copy"]))[folder]
+    sh("sysctl vm.dirty_expire_centisecs=360000")
+    for lost_after_kib in [4 << 10, None]:
+        power_off(mirror)
+        fill()
+        heal()
+        power_on(mirror)
+        if lost_after_kib:
+            until("the resync is under way", lambda: resynced_kib() > lost_after_kib, pause=0.05)
+        else:
+            until("the mirror is current", lambda: volumes()["noise"]["mirror"]["status"] == "current")
+        power_off(mirror)
+        until("the loss is noticed", lambda: volumes()["noise"]["mirror"]["status"] != "current")
+        heal()
+        power_on(mirror)
+        until("the copies are connected", lambda: f"{minor}: cs:Connected" in open("/proc/drbd").read())
+        compare_copies(wait_for_mirrors()["noise"])
+    sh("sysctl vm.dirty_expire_centisecs=3000")
+    conduct("-p random down --volumes --yes")
+
+
 def inspect():
     """The data is sound, and the copies are equal."""
     found = wait_for_mirrors()
     conduct("exec mirrors-postgres -- pg_amcheck -h 127.0.0.1 -U postgres --heapallindexed postgres")
     conduct("stop mirrors-postgres")
     conduct("stop mirrors-redis")
-    for name, it in found.items():
-        folders = [f"/n{node_at(at)}/state/volumes/mirrors/{name}/{at['epoch']}" for at in [it["copy"], it["mirror"]["copy"]]]
-        # A frozen file system has all its writes on both disks.
-        sh(f"fsfreeze -f {folders[0]}/mount")
-        try:
-            sh(f"cmp {folders[0]}/disk.ext4 {folders[1]}/disk.ext4; cp {folders[1]}/disk.ext4 /copy")
-        finally:
-            sh(f"fsfreeze -u {folders[0]}/mount")
-        sh("e2fsck -fn /copy; rm /copy")
+    for volume in found.values():
+        compare_copies(volume)
     apply()
 
 

@@ -81,7 +81,11 @@ impl View {
         let answers = |key: &&NodeKey| {
             **key == self.node || self.members.get(key).is_some_and(|it| it.status == Status::Alive)
         };
-        self.quarantine.is_none() && self.voters.iter().find(answers) == Some(&self.node)
+        // These tasks write to the replicated state, which needs a working disk.
+        let has_disk_fault =
+            |key: &&NodeKey| self.members.get(key).is_some_and(|member| member.has_disk_fault);
+        let first = self.voters.iter().filter(answers).min_by_key(has_disk_fault);
+        self.quarantine.is_none() && first == Some(&self.node)
     }
 
     /// Whether the quorum, the health of members, and all objects but claims are the same.
@@ -316,6 +320,8 @@ pub struct MemberView {
     pub draining: bool,
     /// It can keep a copy of a mirrored volume.
     pub has_drbd: bool,
+    /// It cannot write its state, or the disk of one of its replicated volumes fails or hangs.
+    pub has_disk_fault: bool,
     /// It has started, and has not said yet which of its instances still run.
     pub adopting: bool,
     pub build: String,
@@ -640,6 +646,11 @@ impl Node {
             free: offer.map(|offer| offer.free).unwrap_or_default(),
             draining: is_draining || self.shared.cluster.drain(&member.key).is_some(),
             has_drbd: offer.is_some_and(|offer| offer.kinds.has(ComponentKind::Mirror)),
+            has_disk_fault: member.key == self.shared.me && self.shared.persistence.is_failing()
+                || offer.is_some_and(|offer| {
+                    offer.closed == Some(Closed::DiskFailing)
+                        || offer.copies.iter().any(|(_, state)| state.has_disk_fault())
+                }),
             // The record of this node itself may be from its last generation.
             adopting: match member.key == self.shared.me {
                 true => self.instances.is_adopting(),

@@ -404,6 +404,8 @@ pub enum Standing {
     Joining,
     /// It has every acknowledged write.
     Current,
+    /// It has nothing that the rebooted primary lacks. It is outdated once that primary is promoted.
+    Compared,
 }
 
 /// The primary of a mirrored volume is on its way to another node.

@@ -161,6 +161,15 @@ pub enum VolumeProblem {
     Mirroring(NodeKey),
     /// It is new, and no node can take its mirror. With the reasons against the first few.
     NoMirror(Vec<(NodeKey, Rejection)>),
+    /// The replica on this node is becoming the primary.
+    FailingOver(NodeKey),
+    /// This copy has rebooted, and the other one, which may be newer, is unavailable.
+    Unverified {
+        copy: Location,
+        other: NodeKey,
+    },
+    /// DRBD says that this replica is newer than the primary, and the assignment does not.
+    NewerReplica(Location),
 }
 
 /// Why a node takes no new instances.
@@ -445,7 +454,9 @@ impl CopyState {
     /// Whether an operator could use it.
     pub fn is_complete(&self) -> bool {
         match self {
-            CopyState::Mirrored(it) => it.device.disk != Disk::Incomplete,
+            CopyState::Mirrored(it) => {
+                !matches!(it.device.disk, Disk::Incomplete | Disk::Unflushed)
+            }
             _ => self.is_whole(),
         }
     }
@@ -454,6 +465,14 @@ impl CopyState {
     pub fn is_whole(&self) -> bool {
         matches!(self, CopyState::Complete { .. })
             || self.mirrored().is_some_and(|it| it.device.disk == Disk::Whole)
+    }
+
+    pub(crate) fn is_unverified(&self) -> bool {
+        self.mirrored().is_some_and(|state| state.device.disk == Disk::Unverified)
+    }
+
+    pub fn has_disk_fault(&self) -> bool {
+        self.mirrored().is_some_and(|state| state.device.has_disk_fault())
     }
 
     pub fn is_full(&self) -> bool {
@@ -490,6 +509,7 @@ impl VolumeProblem {
                 | VolumeProblem::Changing(_)
                 | VolumeProblem::Stopping
                 | VolumeProblem::Mirroring(_)
+                | VolumeProblem::FailingOver(_)
         )
     }
 }

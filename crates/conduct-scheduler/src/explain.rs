@@ -436,6 +436,23 @@ impl VolumeWait {
                 name(mirror.node),
                 mirror.epoch
             ),
+            VolumeProblem::FailingOver(node) => format!(
+                "is failing over to {}, which has all its data. No action is needed",
+                name(*node)
+            ),
+            VolumeProblem::Unverified { copy, other } => format!(
+                "waits for its copy on {}, which may be newer than the one on the rebooted {}. \
+                 If that copy is permanently lost: {restore} --copy {}",
+                name(*other),
+                name(copy.node),
+                copy.epoch
+            ),
+            VolumeProblem::NewerReplica(copy) => format!(
+                "has newer data on {} than on its primary, whose disk failed. Both copies are kept. \
+                 Use the newer one: {restore} --copy {}",
+                name(copy.node),
+                copy.epoch
+            ),
             VolumeProblem::Unusable(node, why) => {
                 format!("cannot be used on {}: {why}", name(*node))
             }

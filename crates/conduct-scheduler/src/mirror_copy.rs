@@ -8,6 +8,10 @@
 //! - Writes go on alone only under an order which says that the other copy is outdated.
 //! - Otherwise held writes are let go only after their processes were killed, so nobody learns of them.
 //! - A connection is made only to an outdated copy, which gives up whatever differs.
+//!
+//! DRBD does not hold writes when a *disk* fails: it continues on the other disk, and only that disk's
+//! metadata records it. So a copy is [`Disk::Unverified`] after a reboot, whatever the assignment says, and a
+//! replica with [newer data](Device::has_newer_data) is never overwritten.
 
 use std::sync::Arc;
 
@@ -59,6 +63,16 @@ pub struct Device {
     pub reserved_bytes: u64,
     /// What its file system is known to have.
     pub size_bytes: u64,
+    /// As a replica, it accepted writes from a primary whose disk had failed.
+    pub has_newer_data: bool,
+    /// Its disk has stopped completing requests.
+    pub is_stalled: bool,
+}
+
+impl Device {
+    pub fn has_disk_fault(&self) -> bool {
+        self.disk == Disk::Failed || self.is_stalled
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -72,6 +86,11 @@ pub enum Disk {
     Stale,
     /// Its node could not read or write it, so it may have missed writes.
     Failed,
+    /// It was in sync until its node rebooted. Only the other copy knows whether writes followed. DRBD calls
+    /// this `Consistent`.
+    Unverified,
+    /// A resync has finished, but its blocks may still be in the page cache. A reboot makes it incomplete.
+    Unflushed,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -106,6 +125,8 @@ pub enum MirrorStep {
     Reserve,
     /// Give the device and its file system what both nodes have reserved.
     Grow,
+    /// Write the blocks of a resync to the disk.
+    Flush,
 }
 
 impl MirrorOrder {
@@ -119,13 +140,26 @@ impl MirrorOrder {
     };
 
     pub const fn may_write_alone(&self) -> bool {
-        self.is_primary && matches!(self.standing, Standing::Blank | Standing::Outdated)
+        self.is_primary
+            && matches!(self.standing, Standing::Blank | Standing::Outdated | Standing::Compared)
+    }
+
+    /// Whether a primary with this disk has every acknowledged write.
+    pub(crate) const fn trusts(&self, disk: Disk) -> bool {
+        match disk {
+            Disk::Whole => true,
+            Disk::Unverified => matches!(self.standing, Standing::Blank | Standing::Compared),
+            Disk::Incomplete | Disk::Stale | Disk::Failed | Disk::Unflushed => false,
+        }
     }
 
     /// `None` if the device is as ordered, or has to wait for the other copy or for the owner.
     pub fn next_step(&self, device: &Device) -> Option<MirrorStep> {
         if device.link.is_some_and(|it| it != self.link) {
             return Some(MirrorStep::Disconnect);
+        }
+        if device.disk == Disk::Unflushed {
+            return Some(MirrorStep::Flush);
         }
         let step = match self.is_primary {
             true => self.next_step_of_primary(device),
@@ -144,7 +178,11 @@ impl MirrorOrder {
         let is_alone = self.may_write_alone();
         let has_peer = device.peer == Peer::InSync && !device.is_peer_primary;
         match () {
-            () if device.disk != Disk::Whole => None,
+            () if !self.trusts(device.disk) => None,
+            // A promotion without the peer turns fencing off until the next `Connect`.
+            () if !device.is_primary && is_alone && device.link.is_some() => {
+                Some(MirrorStep::Disconnect)
+            }
             () if !device.is_primary => {
                 (is_alone || has_peer).then_some(MirrorStep::Promote { is_alone })
             }
@@ -161,7 +199,9 @@ impl MirrorOrder {
             () if device.is_suspended => Some(MirrorStep::Evict),
             () if device.is_mounted => Some(MirrorStep::Unmount),
             () if device.is_primary => Some(MirrorStep::Demote),
-            () if device.disk == Disk::Failed => None,
+            // After a failed flush, DRBD would keep acknowledging writes.
+            () if device.disk == Disk::Failed => device.link.map(|_| MirrorStep::Disconnect),
+            () if device.has_newer_data => None,
             () => self.lacks_link(device).then_some(MirrorStep::Connect),
         }
     }
@@ -177,8 +217,8 @@ impl MirrorStep {
     /// Whether it waits while the device holds writes. The steps that end such a wait must not queue
     /// behind it.
     pub const fn can_block(self) -> bool {
-        use MirrorStep::{Demote, Grow, Mount, Reserve, Unmount};
-        matches!(self, Mount | Unmount | Demote | Reserve | Grow)
+        use MirrorStep::{Demote, Flush, Grow, Mount, Reserve, Unmount};
+        matches!(self, Mount | Unmount | Demote | Reserve | Grow | Flush)
     }
 }
 

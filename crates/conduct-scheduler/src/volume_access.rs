@@ -217,8 +217,9 @@ impl<'a> Pair<'a> {
 
     /// Whether the node of the primary has reported that the copy is gone or damaged.
     pub(crate) fn is_primary_lost(&self) -> bool {
-        let is_damaged = |it: &MirrorState| {
-            it.device.disk != Disk::Whole && !matches!(it.device.peer, Peer::Copying { .. })
+        let is_damaged = |state: &MirrorState| {
+            !self.order(true).trusts(state.device.disk)
+                && !matches!(state.device.peer, Peer::Copying { .. })
         };
         self.states[0].1 || self.primary().is_some_and(is_damaged)
     }
@@ -227,7 +228,7 @@ impl<'a> Pair<'a> {
         self.mirror.standing == Standing::Current
             && self.volume.operation.is_none()
             && self.is_second_whole()
-            && self.second().is_some_and(|it| it.problem.is_none())
+            && self.second().is_some_and(|it| it.problem.is_none() && !it.device.is_stalled)
     }
 
     /// `Some` if the mirror is gone or damaged, with the reason if its node is to blame.
@@ -243,29 +244,62 @@ impl<'a> Pair<'a> {
         }
     }
 
+    /// By the last report, even if it is old or its node is down.
+    pub(crate) fn is_second_newer(&self) -> bool {
+        self.states[1].0.and_then(CopyState::mirrored).is_some_and(|it| it.device.has_newer_data)
+    }
+
+    /// What a volume waits for while its primary is down, damaged or unverified.
+    fn problem_without_primary(&self) -> VolumeProblem {
+        let node = self.present.node;
+        let is_gone = self.cluster.is_gone(&node);
+        let is_unverified = !is_gone && self.states[0].0.is_some_and(CopyState::is_unverified);
+        let is_current = self.mirror.standing == Standing::Current;
+        let replica = self.mirror.copy.filter(|copy| !self.cluster.is_gone(&copy.node));
+
+        match (replica.zip(self.states[1].0), self.mirror.copy) {
+            (Some((copy, state)), _) if is_current && state.is_whole() => {
+                match self.second().and_then(|state| state.problem.clone()) {
+                    Some(why) => VolumeProblem::Unusable(copy.node, why),
+                    None => VolumeProblem::FailingOver(copy.node),
+                }
+            }
+            (Some((copy, _)), _) if self.is_second_newer() => VolumeProblem::NewerReplica(copy),
+            (Some((_, state)), _) if is_unverified && !state.has_disk_fault() => {
+                VolumeProblem::Changing(node)
+            }
+            (_, Some(other)) if is_unverified => {
+                VolumeProblem::Unverified { copy: self.present, other: other.node }
+            }
+            (Some((copy, state)), _) if is_current && state.is_unverified() => {
+                VolumeProblem::Unverified { copy, other: node }
+            }
+            (Some((mirror, state)), _) if state.is_complete() => {
+                VolumeProblem::Outdated { primary: node, mirror }
+            }
+            _ if is_gone => VolumeProblem::NodeDown(node),
+            _ if self.states[0].1 => VolumeProblem::Missing(node),
+            _ => VolumeProblem::Unusable(node, "its disk has failed".into()),
+        }
+    }
+
     fn problem(&self) -> Option<VolumeProblem> {
-        let (node, is_gone) = (self.present.node, self.cluster.is_gone(&self.present.node));
-        if is_gone || self.is_primary_lost() {
-            let usable = self.mirror.copy.filter(|at| {
-                self.cluster.is_reachable(&at.node)
-                    && self.states[1].0.is_some_and(CopyState::is_complete)
-            });
-            let is_current = self.mirror.standing == Standing::Current
-                && self.states[1].0.is_some_and(CopyState::is_whole);
-            return Some(match (usable, self.second().and_then(|it| it.problem.clone())) {
-                (Some(at), Some(why)) if is_current => VolumeProblem::Unusable(at.node, why),
-                (Some(at), None) if is_current => VolumeProblem::Changing(at.node),
-                (Some(mirror), _) => VolumeProblem::Outdated { primary: node, mirror },
-                (None, _) if is_gone => VolumeProblem::NodeDown(node),
-                (None, _) if self.states[0].1 => VolumeProblem::Missing(node),
-                (None, _) => VolumeProblem::Unusable(node, "its disk has failed".into()),
-            });
+        let node = self.present.node;
+        if self.cluster.is_gone(&node) || self.is_primary_lost() {
+            return Some(self.problem_without_primary());
         }
         let primary = self.primary();
         match (self.mirror.switch, primary, self.mirror.copy) {
             (Some(switch), ..) if switch.is_final => Some(VolumeProblem::Changing(switch.to)),
             (_, Some(state @ MirrorState { problem: Some(why), .. }), _) if !state.is_serving() => {
                 Some(VolumeProblem::Unusable(node, Arc::clone(why)))
+            }
+            (.., Some(copy))
+                if !primary.is_some_and(MirrorState::is_serving)
+                    && self.volume.has_had_mirror
+                    && self.cluster.is_gone(&copy.node) =>
+            {
+                Some(VolumeProblem::FailingOver(node))
             }
             _ if !primary.is_some_and(MirrorState::is_serving) => {
                 Some(VolumeProblem::Changing(node))

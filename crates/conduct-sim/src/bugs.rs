@@ -59,6 +59,8 @@ pub enum Bug {
     UnsyncedMirror,
     /// A mirror counts as in sync as soon as it is connected.
     SkippedResync,
+    /// A copy counts as up to date after a reboot.
+    UnverifiedPrimary,
 }
 
 /// The planted bugs of one simulation.

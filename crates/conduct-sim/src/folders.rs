@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use conduct_model::{InstanceId, VolumeCopy, VolumeId};
-use conduct_node::runtime::{Device, MirrorOrder, MirrorState};
+use conduct_node::runtime::{Device, Disk, MirrorOrder, MirrorState};
 
 use crate::time::Moment;
 
@@ -26,6 +26,10 @@ pub struct Replica {
     pub(crate) synced: Data,
     /// It may differ from the other copy, and DRBD knows that.
     pub(crate) has_diverged: bool,
+    /// It has begun a data generation that the other copy lacks.
+    pub(crate) is_ahead: bool,
+    /// What the metadata on its failed disk still says.
+    pub(crate) disk_before_failure: Option<Disk>,
     pub device: Device,
     pub(crate) session: Option<Session>,
     /// The write that its instance waits for.

@@ -41,11 +41,30 @@ impl World {
         nodes
     }
 
-    /// The disk below the mirrored copies of a machine fails. DRBD detaches it.
+    /// The disk below the mirrored copies of a machine fails until the next boot. DRBD detaches it, and
+    /// continues on the other disk without holding any write.
     pub fn fail_replicas(&mut self, node: usize) {
         for copy in self.replicas_of(node) {
-            self.replica(node, &copy).device.disk = Disk::Failed;
-            self.disconnect(node, &copy);
+            let survivor = self.synced_peer(node, &copy);
+            let failed = self.replica(node, &copy);
+            failed.disk_before_failure = Some(failed.device.disk);
+            failed.device.disk = Disk::Failed;
+            let Some((other, its_copy)) = survivor else {
+                self.disconnect(node, &copy);
+                continue;
+            };
+            failed.device.peer = Peer::Apart;
+            let survivor = self.replica(other, &its_copy);
+            survivor.device.peer = Peer::Apart;
+            survivor.device.has_newer_data = !survivor.device.is_primary;
+            (survivor.is_ahead, survivor.has_diverged) = (true, true);
+        }
+    }
+
+    /// The disk below the mirrored copies of a machine hangs, or works again. Steps hang with it.
+    pub fn stall_replicas(&mut self, node: usize, is_stalled: bool) {
+        for copy in self.replicas_of(node) {
+            self.replica(node, &copy).device.is_stalled = is_stalled;
         }
     }
 
@@ -92,9 +111,18 @@ impl World {
         let (reserved_bytes, size_bytes) = (order.size_bytes, order.size_bytes);
         let device = Device { disk, reserved_bytes, size_bytes, ..Device::default() };
         let (session, pending, order, reported) = Default::default();
-        let has_diverged = false;
-        let new =
-            Replica { family, synced, has_diverged, device, session, pending, order, reported };
+        let new = Replica {
+            family,
+            synced,
+            has_diverged: false,
+            is_ahead: disk == Disk::Whole,
+            disk_before_failure: None,
+            device,
+            session,
+            pending,
+            order,
+            reported,
+        };
         self.machines[node].volumes.replicas.insert(copy.clone(), new);
         Ok(())
     }
@@ -131,6 +159,7 @@ impl World {
         self.report_replica(node, copy);
         let Replica { order, device, .. } = *self.replica(node, copy);
         if let Some(order) = order
+            && !device.is_stalled
             && let Some(step) = order.next_step(&device)
             && (step != MirrorStep::Unmount || self.now >= self.volumes.flushed_at)
         {
@@ -159,7 +188,8 @@ impl World {
             MirrorStep::Disconnect => self.disconnect(node, copy),
             MirrorStep::Connect => device.link = Some(order.link),
             MirrorStep::Promote { .. } => {
-                device.is_primary = true;
+                (device.is_primary, device.disk) = (true, Disk::Whole);
+                replica.is_ahead |= device.peer != Peer::InSync;
                 replica.has_diverged |= device.peer != Peer::InSync;
                 let latest = self.volumes.acknowledged[&family];
                 self.volumes.promotions.push((copy.clone(), data, latest));
@@ -167,10 +197,15 @@ impl World {
             }
             MirrorStep::Resume | MirrorStep::Evict => {
                 (device.is_suspended, replica.has_diverged) = (false, true);
+                replica.is_ahead = true;
                 if step == MirrorStep::Evict {
                     self.coverage.count("primary evicted");
                 }
                 self.finish_write(node, copy);
+            }
+            MirrorStep::Flush => {
+                device.disk = Disk::Whole;
+                self.folder(node, copy).is_complete = true;
             }
             MirrorStep::Mount => device.is_mounted = true,
             MirrorStep::Unmount => (device.is_mounted, replica.pending) = (false, None),
@@ -201,10 +236,18 @@ impl World {
 
     /// The machine has lost power.
     pub(crate) fn lose_devices(&mut self, node: usize) {
+        let trusts_old_metadata = self.bugs.has(Bug::UnverifiedPrimary);
         let store = &mut self.machines[node].volumes;
         for (copy, replica) in &mut store.replicas {
-            let Device { disk, reserved_bytes, size_bytes, is_primary, .. } = replica.device;
-            replica.device = Device { disk, reserved_bytes, size_bytes, ..Device::default() };
+            let Device { reserved_bytes, size_bytes, is_primary, has_newer_data, .. } =
+                replica.device;
+            let disk = match replica.disk_before_failure.take().unwrap_or(replica.device.disk) {
+                Disk::Whole if !replica.is_ahead && !trusts_old_metadata => Disk::Unverified,
+                Disk::Unflushed => Disk::Incomplete,
+                disk => disk,
+            };
+            replica.device =
+                Device { disk, reserved_bytes, size_bytes, has_newer_data, ..Device::default() };
             (replica.session, replica.pending) = (None, None);
             replica.has_diverged |= is_primary;
             store.folders.entry(copy.clone()).and_modify(|it| it.data = replica.synced);
@@ -230,11 +273,11 @@ impl World {
                 (self.folder(other, &its_copy).data, self.replica(other, &its_copy).synced) =
                     (data, synced);
             }
-            self.folder(other, &its_copy).is_complete = true;
-            self.replica(other, &its_copy).device.disk = Disk::Whole;
+            self.replica(other, &its_copy).device.disk = Disk::Unflushed;
             for (node, copy) in [(node, copy), (other, &its_copy)] {
                 let replica = self.replica(node, copy);
                 (replica.device.peer, replica.has_diverged) = (Peer::InSync, false);
+                (replica.is_ahead, replica.device.has_newer_data) = (false, false);
             }
         }
         let is_primary = self.replica(other, &its_copy).device.is_primary;
@@ -258,7 +301,8 @@ impl World {
         let rank =
             |it: &Replica| (it.device.disk == Disk::Whole, it.has_diverged, it.device.is_primary);
         let [source, target] = if rank(&own) >= rank(&peer) { ends } else { [ends[1], ends[0]] };
-        let is_equal = target.2.device.disk == Disk::Whole && !source.2.has_diverged;
+        let is_equal =
+            matches!(target.2.device.disk, Disk::Whole | Disk::Unflushed) && !source.2.has_diverged;
         if source.2.device.disk != Disk::Whole || target.2.device.is_primary {
             return ends.into_iter().for_each(|(node, copy, _)| self.disconnect(node, copy));
         }
@@ -309,11 +353,12 @@ impl World {
             return self.finish_write(node, copy);
         }
         let device = self.replica(node, copy).device;
-        let is_open = device.is_mounted && !device.is_suspended && device.disk == Disk::Whole;
+        let is_open = device.is_mounted && !device.is_suspended;
         let Some(instance) = self.writer(node, copy).filter(|_| is_open) else { return };
+        let Some((disk, stored)) = self.working_disk(node, copy) else { return };
         self.volumes.count += 1;
         let write = self.volumes.count;
-        let before = std::mem::replace(&mut self.folder(node, copy).data, Data::Written(write));
+        let before = std::mem::replace(&mut self.folder(disk, &stored).data, Data::Written(write));
         if let Data::Written(before) = before {
             self.volumes.previous.insert(write, before);
         }
@@ -336,8 +381,10 @@ impl World {
                 self.replica(other, &its_copy).synced = data;
             }
         }
-        let replica = self.replica(node, copy);
-        (replica.pending, replica.synced) = (None, data);
+        self.replica(node, copy).pending = None;
+        let (disk, stored) = self.working_disk(node, copy).expect("it can write");
+        let replica = self.replica(disk, &stored);
+        replica.synced = data;
         replica.has_diverged |= replica.device.peer != Peer::InSync;
         let family = replica.family;
         if !self.instance(node, instance).is_some_and(Instance::is_running) {
@@ -360,8 +407,18 @@ impl World {
         self.is_running(node)
             && device.is_primary
             && !device.is_suspended
-            && device.disk == Disk::Whole
+            && self.working_disk(node, copy).is_some()
             && (device.peer == Peer::Apart || self.live_peer(node, copy).is_some())
+    }
+
+    /// The copy that stores the writes of a primary: its own, or its peer's after a disk failure.
+    fn working_disk(&self, node: usize, copy: &VolumeCopy) -> Option<(usize, VolumeCopy)> {
+        let device = self.machines[node].volumes.replicas[copy].device;
+        match device.disk {
+            Disk::Whole if !device.is_stalled => Some((node, copy.clone())),
+            Disk::Failed => self.live_peer(node, copy),
+            _ => None,
+        }
     }
 
     fn writer(&self, node: usize, copy: &VolumeCopy) -> Option<InstanceId> {

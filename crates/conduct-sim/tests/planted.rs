@@ -8,7 +8,7 @@ use conduct_sim::{
     Bug, DiskFault, Ending, Moment, Pause, Recording, Request, Sim, bundle, millis, secs,
 };
 
-use crate::scenarios::mirrors::load_database;
+use crate::scenarios::mirrors::{fail_disk_unnoticed, load_database};
 use crate::scenarios::policies::{become_due, schedule_job};
 use crate::scenarios::projects::prepare;
 use crate::seeds::jumping_clocks;
@@ -515,9 +515,19 @@ fn a_promoted_copy_that_lacks_a_write_is_noticed() {
     assert_caught_by(rule, Bug::NoFencing, abandon_primary);
     assert_caught_by(rule, Bug::UnsyncedMirror, |sim| {
         let db = load_database(sim);
+        sim.ok(db.third, db.id, Request::Scale(0));
+        sim.ok(db.third, db.id, Request::Drain(db.primary));
+        sim.run(secs(10));
         sim.power_off(db.primary);
         sim.power_off(db.mirror);
+        sim.power_on(db.primary);
         sim.power_on(db.mirror);
+        sim.run(secs(60));
+    });
+    assert_caught_by(rule, Bug::UnverifiedPrimary, |sim| {
+        let db = load_database(sim);
+        fail_disk_unnoticed(sim, db.primary);
+        (0..3).for_each(|node| sim.power_on(node));
         sim.run(secs(60));
     });
     assert_caught_by(rule, Bug::SkippedResync, |sim| {

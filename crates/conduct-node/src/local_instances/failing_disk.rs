@@ -1,10 +1,11 @@
-//! A core node whose disk fails publishes no records; an agent still does. Its running instances go on,
-//! and their owners still learn when one ends. A start that would keep its gate and never get a request
-//! is given up.
+//! Instances on a node whose disk fails. Running ones continue, and their owners still learn when one ends.
+//! A start that would keep its gate and never get a request is given up.
 
 use conduct_membership::Delivery;
-use conduct_model::{InstanceId, Restart, Span, Time};
-use conduct_scheduler::{Cause, Closed, InstanceState, Phase, SchedulerMessage, Updates};
+use conduct_model::{InstanceId, Restart, Span, Time, VolumeCopy, VolumeId};
+use conduct_scheduler::{
+    Cause, Closed, CopyState, InstanceState, Phase, SchedulerMessage, Updates,
+};
 
 use super::{FailingDisk, LocalInstance, LocalInstances};
 use crate::messages::Message;
@@ -47,6 +48,32 @@ impl LocalInstances {
                 let message = Message::Scheduling(SchedulerMessage::Updates(updates));
                 shared.send(owner, Delivery::Stream, &message);
             }
+        }
+    }
+
+    /// Kills the instances whose volume has failed over from a faulty disk, without waiting for their exit:
+    /// a process cannot exit while its I/O hangs. DRBD acknowledges none of their writes any more.
+    pub(super) fn abandon_fenced_writers(&mut self, shared: &mut Shared) {
+        if !self.copies().iter().any(|(_, state)| state.has_disk_fault()) {
+            return;
+        }
+        let is_fenced = |local: &LocalInstance| {
+            let system = &local.record.system;
+            local.record.volumes.iter().any(|(name, &epoch)| {
+                let assignment = shared.cluster.assignments.get(system);
+                let primary = assignment.and_then(|decided| decided.volumes.get(name)?.present);
+                let volume = VolumeId { system: system.clone(), name: name.clone() };
+                let state = self.copies().get(&VolumeCopy { volume, epoch });
+                primary.is_some_and(|copy| copy.epoch != epoch)
+                    && state.is_some_and(CopyState::has_disk_fault)
+            })
+        };
+        let running = self.instances.iter().filter(|(_, local)| local.state().has_process());
+        let fenced: Vec<_> =
+            running.filter(|(_, local)| is_fenced(local)).map(|(id, _)| *id).collect();
+        for id in fenced {
+            self.kill(shared, id, Cause::DiskFailing);
+            self.end(shared, id, Cause::DiskFailing, false);
         }
     }
 

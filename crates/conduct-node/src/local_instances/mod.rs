@@ -915,6 +915,7 @@ impl LocalInstances {
 
     pub(crate) fn tick(&mut self, shared: &mut Shared) {
         self.give_up_starts(shared);
+        self.abandon_fenced_writers(shared);
         if self.next_restarts.take_if(|at| *at <= shared.now.time).is_some() {
             self.restart_without_owner(shared);
         }

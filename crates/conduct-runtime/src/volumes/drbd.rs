@@ -14,10 +14,11 @@ use std::path::{Path, PathBuf};
 use conduct_model::VolumeCopy;
 use conduct_node::runtime::{Device, Disk, Peer};
 use nix::errno::Errno;
+use nix::fcntl::OFlag;
 use nix::unistd::{Whence, lseek};
 
 use crate::network::MirrorEnd;
-use crate::volumes::folder::{need_programs, random_number, reserve, run, test_volume_sizes};
+use crate::volumes::folder::{need_programs, random_number, reserve, run, sync, test_volume_sizes};
 
 const STATUS: &str = "/proc/drbd";
 const NAME_START: &str = "conduct-";
@@ -30,8 +31,14 @@ const HELPER: (&str, &str) = ("/sys/module/drbd/parameters/usermode_helper", "/b
 const MINORS: std::ops::Range<u32> = 1000..5000;
 
 /// A rebuild takes at most 200 MiB/s, and steps back to 10 MiB/s while the service uses the disk.
-const DISK_OPTIONS: &str = "--fencing=resource-and-stonith --on-io-error=detach --c-plan-ahead=20 \
-                            --c-fill-target=1M --c-max-rate=200M --c-min-rate=10M";
+const DISK_OPTIONS: &str = "--on-io-error=detach --c-plan-ahead=20 --c-fill-target=1M \
+                            --c-max-rate=200M --c-min-rate=10M";
+
+/// A primary holds all writes when it loses its peer.
+const FENCING: &str = "--fencing=resource-and-stonith";
+
+/// What DRBD's activity log covers by default: 1,237 extents of 4 MiB.
+const ACTIVITY_LOG_BYTES: u64 = 1237 * (4 << 20);
 
 /// A peer is lost after 3 s of silence, or when its disk has taken 9 s for a write.
 const NET_OPTIONS: &str = "--protocol=C --ping-int=1 --ping-timeout=20 --timeout=30 --ko-count=3 \
@@ -45,11 +52,11 @@ const NEAR_KIB_MAX: u64 = 256 << 10;
 /// So many longer rebuilds write to the disks of a machine at once. The others wait for their turn.
 const REBUILDS_MAX: usize = 2;
 
-/// One word of the bitmap stands for 64 blocks of 4 KiB.
-const WORD_BYTES: u64 = 64 * 4096;
+/// What one bit of the bitmap stands for, and one word.
+const BLOCK_BYTES: u64 = 4096;
+const WORD_BYTES: u64 = 64 * BLOCK_BYTES;
 
-/// Flags in the metadata, and their place.
-const FLAGS_OFFSET: u64 = 56;
+/// Flags in the metadata.
 const CONSISTENT: u32 = 0x01;
 const WAS_UP_TO_DATE: u32 = 0x10;
 const PEER_OUTDATED: u32 = 0x20;
@@ -107,14 +114,17 @@ fn load_module() -> io::Result<()> {
 pub(super) enum Origin {
     /// Its image is the volume. A blank copy with the same seed lacks only the blocks that have data.
     Whole { seed: Option<u64> },
-    /// Its image is all zeros.
+    /// With a seed, its image is all zeros. Without one, it gets a full resync.
     Blank { seed: Option<u64> },
 }
 
-/// Nothing may write to the image meanwhile.
+/// Creates or atomically replaces the metadata, and pads the image. Nothing may write to the image meanwhile.
 pub(super) fn write_metadata(image: &Path, metadata: &Path, origin: Origin) -> io::Result<()> {
-    let (image, dump) = (File::open(image)?, metadata.with_extension("dump"));
-    let bytes = image.metadata()?.len();
+    let image = File::options().read(true).write(true).open(image)?;
+    let bytes = image_bytes(image.metadata()?.len());
+    reserve(&image, bytes)?;
+    image.sync_all()?;
+
     // The lowest bit says whether a copy is the primary, and small numbers have meanings.
     let generation = |number: u64| number & !1 | 1 << 63;
     let (current, of_bitmap, flags, lacking) = match origin {
@@ -133,17 +143,34 @@ pub(super) fn write_metadata(image: &Path, metadata: &Path, origin: Origin) -> i
          al-stripe-size-4k 8;\nbm {{\n{2}}}\n",
         0,
         bytes / 512,
-        bitmap(&lacking, (bytes / 512 * 512).div_ceil(WORD_BYTES)),
+        bitmap(&lacking, bytes.div_ceil(WORD_BYTES)),
     );
+    let dump = metadata.with_extension("dump");
+    let new = metadata.with_extension("new");
     fs::write(&dump, text)?;
-    let file =
-        File::options().write(true).create(true).truncate(true).mode(0o600).open(metadata)?;
+    let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
     reserve(&file, metadata_bytes(bytes))?;
     let words = ["--force", "-", "v08"].map(Path::new);
-    let rest = [metadata, "flex-external".as_ref(), "restore-md".as_ref(), &dump];
+    let rest = [new.as_path(), "flex-external".as_ref(), "restore-md".as_ref(), &dump];
     run("drbdmeta", "", &[&words[..], &rest].concat())?;
     fs::remove_file(dump)?;
-    file.sync_all()
+    file.sync_all()?;
+    fs::rename(new, metadata)?;
+    metadata.parent().map_or(Ok(()), sync)
+}
+
+/// The length of the image for a file system of this size. Each time the kernel reads a bitmap whose last word
+/// is full, it clears that word, and never resyncs those blocks. One unused block keeps the word from being full.
+pub(super) const fn image_bytes(size_bytes: u64) -> u64 {
+    let bytes = size_bytes.next_multiple_of(BLOCK_BYTES);
+    if bytes.is_multiple_of(WORD_BYTES) { bytes + BLOCK_BYTES } else { bytes }
+}
+
+/// DRBD drops an extent from its activity log without flushing the image, so a crash could leave a difference
+/// that it does not know of. Without the log, it compares the whole volume after a crash of the primary.
+fn activity_log_option(image: &Path) -> io::Result<&'static str> {
+    let is_covered = image.metadata()?.len() <= ACTIVITY_LOG_BYTES;
+    Ok(if is_covered { "--al-updates=yes" } else { "--al-updates=no" })
 }
 
 pub(super) const fn metadata_bytes(image_bytes: u64) -> u64 {
@@ -177,15 +204,45 @@ fn bitmap(set: &[(u64, u64)], words: u64) -> String {
     text
 }
 
-/// What the metadata says of a copy that the kernel does not have.
-pub(super) fn disk_at_rest(metadata: &Path) -> io::Result<Disk> {
-    let mut flags = [0; 4];
-    File::open(metadata)?.read_exact_at(&mut flags, FLAGS_OFFSET)?;
-    Ok(match u32::from_be_bytes(flags) {
-        flags if flags & CONSISTENT == 0 => Disk::Incomplete,
-        flags if flags & WAS_UP_TO_DATE == 0 => Disk::Stale,
-        _ => Disk::Whole,
-    })
+/// DRBD's generation identifiers and flags, from the metadata of a copy.
+pub(super) struct Generation {
+    /// The last generation shared with the peer, if this copy has continued without it. Otherwise 0. Its lowest
+    /// bit says that the copy was the primary.
+    bitmap_uuid: u64,
+    /// Changes at the end of each resync.
+    pub(super) history_uuid: u64,
+    flags: u32,
+}
+
+impl Generation {
+    pub(super) fn read(metadata: &Path) -> io::Result<Generation> {
+        // Updating the access time would wait for a disk that hangs.
+        let file =
+            File::options().read(true).custom_flags(OFlag::O_NOATIME.bits()).open(metadata)?;
+        let mut words = [[0; 8]; 8];
+        file.read_exact_at(words.as_flattened_mut(), 0)?;
+        let [_size, _current, bitmap_uuid, history_uuid, .., flags_and_magic] =
+            words.map(u64::from_be_bytes);
+        Ok(Generation { bitmap_uuid, history_uuid, flags: (flags_and_magic >> 32) as u32 })
+    }
+
+    /// The state of the copy when it is attached without a peer.
+    pub(super) const fn disk(&self) -> Disk {
+        if self.flags & CONSISTENT == 0 {
+            Disk::Incomplete
+        } else if self.flags & WAS_UP_TO_DATE == 0 {
+            Disk::Stale
+        } else if self.flags & PEER_OUTDATED != 0 || self.bitmap_uuid != 0 {
+            Disk::Whole
+        } else {
+            Disk::Unverified
+        }
+    }
+
+    /// Whether it began a generation as a secondary: its primary had lost its disk, or it was promoted alone.
+    pub(super) fn has_newer_data(&self) -> bool {
+        self.disk() == Disk::Whole && self.bitmap_uuid != 0 && self.bitmap_uuid & 1 == 0
+    }
 }
 
 /// The loop devices that have a file open.
@@ -221,6 +278,8 @@ pub(super) struct Status {
     pub(super) is_rebuild_paused: bool,
     /// Shorter rebuilds come first.
     pub(super) is_rebuild_queued: bool,
+    /// While requests wait for its disk: how much that disk has read and written so far.
+    pub(super) progress_kib: Option<u64>,
 }
 
 impl Resource {
@@ -270,10 +329,11 @@ impl Resource {
         // A file keeps its loop device, which only one user can have open for writing.
         let open = |file| run("losetup", "--find --nooverlap --show", &[file]);
         let attach = || {
+            let options = format!("{DISK_OPTIONS} {FENCING} {}", activity_log_option(image)?);
             let (image, metadata, minor) = (open(image)?, open(metadata)?, self.minor);
             // After a crash, the blocks that were in use may differ from those of the peer.
             run("drbdmeta", &format!("- v08 {metadata} flex-external apply-al"), &[])?;
-            drbdsetup(&format!("attach {minor} {image} {metadata} flexible {DISK_OPTIONS}"))
+            drbdsetup(&format!("attach {minor} {image} {metadata} flexible {options}"))
         };
         let attached = attach();
         detach_loop_devices([image, metadata])?;
@@ -291,6 +351,7 @@ impl Resource {
     /// Only copies with the same `link` accept each other.
     pub(super) fn connect(&self, link: u64, gives_up_own: bool) -> io::Result<()> {
         MirrorEnd::keep_users_out()?;
+        self.order("disk-options", FENCING)?;
         let discard = if gives_up_own { "--discard-my-data=yes" } else { "" };
         let (name, ends) = (&self.name, self.addresses());
         drbdsetup(&format!("connect {name} {ends} {NET_OPTIONS} --shared-secret={link} {discard}"))
@@ -305,8 +366,13 @@ impl Resource {
         format!("ipv4:{} ipv4:{}", self.end.device(), self.end.relay())
     }
 
+    /// With `is_alone`, the cluster has fenced the peer, and the resource must be disconnected. DRBD still rejects
+    /// a copy that it knows to be outdated or inconsistent.
     pub(super) fn promote(&self, is_alone: bool) -> io::Result<()> {
-        self.order("primary", if is_alone { "--force=yes" } else { "" })
+        if is_alone {
+            self.order("disk-options", "--fencing=dont-care")?;
+        }
+        self.order("primary", "")
     }
 
     pub(super) fn demote(&self) -> io::Result<()> {
@@ -325,6 +391,11 @@ impl Resource {
     /// Begins a comparison with the peer.
     pub(super) fn compare(&self) -> io::Result<()> {
         self.order("verify", "")
+    }
+
+    /// Call it when the image has grown.
+    pub(super) fn adjust_activity_log(&self, image: &Path) -> io::Result<()> {
+        self.order("disk-options", activity_log_option(image)?)
     }
 
     /// Takes what both images have. The new part is zeros in both.
@@ -388,11 +459,15 @@ fn parse_status(text: &str, minor: u32) -> Option<Status> {
         }
         _ => Peer::Apart,
     };
-    let differing_kib: u64 = value("oos:")?.parse().ok()?;
+    let number = |key| value(key)?.parse::<u64>().ok();
+    let differing_kib = number("oos:")?;
     let flags = words.iter().find(|it| it.len() == 6 && it.starts_with(['r', 's']))?;
     let device = Device {
         disk: match disks.0 {
-            "UpToDate" | "Consistent" => Disk::Whole,
+            // After a flush has failed, DRBD only stops flushing. The unflushed writes are lost.
+            _ if value("wo:") != Some("f") => Disk::Failed,
+            "UpToDate" => Disk::Whole,
+            "Consistent" => Disk::Unverified,
             "Outdated" => Disk::Stale,
             "Diskless" | "Failed" => Disk::Failed,
             _ => Disk::Incomplete,
@@ -415,6 +490,7 @@ fn parse_status(text: &str, minor: u32) -> Option<Status> {
         is_changing: matches!(disks.0, "Attaching" | "Negotiating"),
         is_rebuild_paused: flags.contains('u'),
         is_rebuild_queued: shorter_rebuilds >= Some(REBUILDS_MAX),
+        progress_kib: (number("lo:")? > 0).then_some(number("dw:")? + number("dr:")?),
     })
 }
 
@@ -453,10 +529,27 @@ srcversion: 96ED19D4C144624490A9AB1
     }
 
     #[test]
+    fn a_copy_is_not_trusted_after_a_reboot_or_a_failed_flush() {
+        let disk = |from, to| parse_status(&PROC_DRBD.replace(from, to), 1000).unwrap().device.disk;
+        assert_eq!(disk("ds:UpToDate", "ds:Consistent"), Disk::Unverified);
+        assert_eq!(disk("wo:f", "wo:d"), Disk::Failed);
+    }
+
+    #[test]
+    fn no_image_fills_the_last_word_of_its_bitmap() {
+        for size in [32 << 20, (32 << 20) - 1, (32 << 20) + 1, 1_000_000_000] {
+            let bytes = image_bytes(size);
+            assert!(bytes >= size && !bytes.div_ceil(BLOCK_BYTES).is_multiple_of(64), "{size}");
+            assert_eq!(image_bytes(bytes), bytes);
+        }
+    }
+
+    #[test]
     fn a_long_rebuild_waits_for_two_shorter_ones_and_a_short_one_for_none() {
         let rebuild = |(minor, (state, flags, kib))| {
             format!(
-                "{minor}: cs:{state} ro:Secondary/Primary ds:Inconsistent/UpToDate C {flags} oos:{kib}\n"
+                "{minor}: cs:{state} ro:Secondary/Primary ds:Inconsistent/UpToDate C {flags} \
+                 dw:0 dr:0 lo:0 wo:f oos:{kib}\n"
             )
         };
         let rebuilds = [

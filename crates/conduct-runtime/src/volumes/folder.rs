@@ -10,6 +10,7 @@
 //!   mirror.drbd  with a mirror: the data of DRBD. Only DRBD may open disk.ext4 then
 //!   compared     has the time of the last comparison with the mirror
 //!   failed       DRBD could not read or write the copy
+//!   flushed      on a replica: identifies the last resync whose blocks are all on the disk
 //! ```
 //!
 //! A folder has the name `<epoch>.incomplete` until all of it is on the disk, and again while it is
@@ -134,6 +135,10 @@ impl CopyFolder {
 
     pub(super) fn failure_mark(&self) -> PathBuf {
         self.0.join("failed")
+    }
+
+    pub(super) fn flush_mark(&self) -> PathBuf {
+        self.0.join("flushed")
     }
 
     pub(super) fn is_mirrored(&self) -> bool {

@@ -4,6 +4,8 @@
 use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
+use std::pin::pin;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::thread::ScopedJoinHandle;
 use std::time::{Duration, Instant, SystemTime};
@@ -20,8 +22,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::cleanup::kill_users;
 use crate::volumes::drbd::{
-    Origin, Resource, Status, detach_loop_devices, disk_at_rest, loop_devices, metadata_bytes,
-    write_metadata,
+    Generation, Origin, Resource, Status, detach_loop_devices, image_bytes, loop_devices,
+    metadata_bytes, write_metadata,
 };
 use crate::volumes::folder::{
     CopyFolder, CopyLock, CopyRecord, LOCK_TIME_MAX, blocking, reserve, run, sync,
@@ -34,6 +36,10 @@ const LONG_PAUSE: Duration = Duration::from_millis(250);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 /// How long the kernel may take to let go of a file system that was unmounted.
 const RELEASE_TIME_MAX: Duration = Duration::from_secs(20);
+
+/// A disk that completes no request for so long hangs. This is longer than DRBD waits for a slow replica, so
+/// a load that overwhelms both disks causes no failover.
+const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
 const COMPARISON_INTERVAL: Duration = Duration::from_hours(7 * 24);
 
@@ -55,6 +61,8 @@ pub(super) struct Replica {
     kernel: Mutex<Option<Kernel>>,
     /// Keeps instances out. A step that waits for held writes shares it with the one that ends the wait.
     lock: Mutex<Weak<CopyLock>>,
+    /// The failure mark, which a failed disk may be unable to store.
+    has_failed: AtomicBool,
 }
 
 /// What the kernel has of a copy.
@@ -63,7 +71,6 @@ struct Kernel {
     resource: Option<Arc<Resource>>,
     link: Option<u64>,
     has_had_disk: bool,
-    is_marked: bool,
 }
 
 /// A step that has failed, and when.
@@ -80,8 +87,16 @@ impl Replica {
         runs: &Path,
         recall: impl Fn() + Send + Sync + 'static,
     ) -> Replica {
-        let (kernel, lock) = Default::default();
-        Replica { copy, folder, runs: runs.to_owned(), recall: Box::new(recall), kernel, lock }
+        let (kernel, lock, has_failed) = Default::default();
+        Replica {
+            copy,
+            folder,
+            runs: runs.to_owned(),
+            recall: Box::new(recall),
+            kernel,
+            lock,
+            has_failed,
+        }
     }
 
     /// Returns when `cancel` says so, and no step is under way.
@@ -91,13 +106,14 @@ impl Replica {
         events: mpsc::Sender<RuntimeEvent>,
         cancel: CancellationToken,
     ) {
-        let mut follower = Follower { replica: self, slow: None, problem: None, reported: None };
+        let mut follower =
+            Follower { replica: self, slow: None, problem: None, reported: None, progress: None };
         while !cancel.is_cancelled() {
             if wishes.has_changed().unwrap_or(true) {
                 follower.reported = None;
             }
             let wish = *wishes.borrow_and_update();
-            let (event, pause) = follower.turn(wish).await;
+            let (event, pause) = follower.turn_or_report_stall(wish, &events).await;
             if let Some(event) = event
                 && events.send(RuntimeEvent::Volume(event)).await.is_err()
             {
@@ -124,9 +140,74 @@ impl Replica {
 
     /// The device of a copy that cannot be looked at. No step may follow from it.
     fn unusable(&self) -> Device {
-        let is_failed = self.folder.failure_mark().exists();
-        let disk = disk_at_rest(&self.folder.mirror_metadata()).ok().filter(|_| !is_failed);
-        Device { disk: disk.unwrap_or(Disk::Failed), ..Device::default() }
+        let mut device = Device { disk: Disk::Unverified, ..Device::default() };
+        if self.has_failed() || self.apply_metadata(&mut device, false).is_err() {
+            device.disk = Disk::Failed;
+        }
+        device
+    }
+
+    fn has_failed(&self) -> bool {
+        self.has_failed.load(Ordering::Relaxed) || self.folder.failure_mark().exists()
+    }
+
+    fn mark_failed(&self) {
+        if !self.has_failed.swap(true, Ordering::Relaxed) {
+            // The report must not wait for this disk. Without the mark, the copy is unverified after a reboot.
+            let mark = self.folder.failure_mark();
+            std::thread::spawn(move || fs::write(&mark, "").and_then(|()| sync(&mark)));
+        }
+    }
+
+    fn generation(&self) -> io::Result<Generation> {
+        Generation::read(&self.folder.mirror_metadata())
+    }
+
+    /// Adds what the kernel's status does not tell.
+    fn apply_metadata(&self, device: &mut Device, is_attached: bool) -> io::Result<()> {
+        let generation = self.generation()?;
+        device.has_newer_data = !device.is_primary && generation.has_newer_data();
+        if !is_attached || device.disk == Disk::Unverified {
+            device.disk = generation.disk();
+        }
+        if device.disk != Disk::Incomplete && self.has_unflushed_resync(&generation)? {
+            device.disk = if is_attached { Disk::Unflushed } else { Disk::Incomplete };
+        }
+        Ok(())
+    }
+
+    /// DRBD marks a resynced block as done while it is still in the page cache of the image.
+    fn has_unflushed_resync(&self, generation: &Generation) -> io::Result<bool> {
+        let flushed = match fs::read(self.folder.flush_mark()) {
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
+            flushed => flushed?,
+        };
+        // Newer data must be kept, and the fsync that committed it has flushed the whole image.
+        let is_flushed =
+            flushed == generation.history_uuid.to_be_bytes() || generation.has_newer_data();
+        Ok(generation.disk() == Disk::Incomplete || !is_flushed)
+    }
+
+    fn flush(&self) -> io::Result<()> {
+        let finished = self.generation()?.history_uuid;
+        // A second fsync would succeed, although the kernel has dropped the blocks.
+        File::open(self.folder.image())?.sync_all().inspect_err(|_| self.mark_failed())?;
+
+        let mark = self.folder.flush_mark();
+        let new = mark.with_extension("new");
+        fs::write(&new, finished.to_be_bytes())?;
+        sync(&new)?;
+        fs::rename(new, mark)?;
+        sync(self.folder.path())
+    }
+
+    fn remove_files(&self, files: &[PathBuf]) -> io::Result<()> {
+        for file in files {
+            if file.try_exists()? {
+                fs::remove_file(file)?;
+            }
+        }
+        sync(self.folder.path())
     }
 
     fn kernel(&self) -> io::Result<Kernel> {
@@ -135,12 +216,8 @@ impl Replica {
             return Ok(kernel.clone());
         }
         let (resource, link) = Resource::find(&self.copy)?.unzip();
-        let kernel = Kernel {
-            resource: resource.map(Arc::new),
-            link: link.flatten(),
-            has_had_disk: false,
-            is_marked: false,
-        };
+        let kernel =
+            Kernel { resource: resource.map(Arc::new), link: link.flatten(), has_had_disk: false };
         Ok(known.insert(kernel).clone())
     }
 
@@ -164,18 +241,13 @@ impl Replica {
             }
         };
         let mut device = status.map(|it| it.device).unwrap_or_default();
-        let mark = self.folder.failure_mark();
-        if mark.exists() {
+        if device.disk == Disk::Failed || status.is_none() && kernel.has_had_disk {
+            self.mark_failed();
+        }
+        if self.has_failed() {
             device.disk = Disk::Failed;
-        } else if device.disk == Disk::Failed || status.is_none() && kernel.has_had_disk {
-            device.disk = Disk::Failed;
-            if !kernel.is_marked {
-                self.change_kernel(|it| it.is_marked = true);
-                // Its metadata may still call it whole. The report must not wait for this disk.
-                std::thread::spawn(move || fs::write(&mark, "").and_then(|()| sync(&mark)));
-            }
-        } else if status.is_none() {
-            device.disk = disk_at_rest(&self.folder.mirror_metadata())?;
+        } else {
+            self.apply_metadata(&mut device, status.is_some())?;
         }
         self.change_kernel(|it| it.has_had_disk |= status.is_some());
         // No order has the link 0, so one that is not known is ended.
@@ -216,18 +288,19 @@ impl Replica {
         self.folder.keep_unmounted(|| {
             let (image, metadata) = (self.folder.image(), self.folder.mirror_metadata());
             wait_until_closed(&image)?;
-            let new = metadata.with_extension("new");
-            sync(&image)?;
-            write_metadata(&image, &new, Origin::Whole { seed: order.seed })?;
-            fs::rename(new, metadata)?;
-            sync(self.folder.path())
+            write_metadata(&image, &metadata, Origin::Whole { seed: order.seed })
         })
     }
 
     fn attach(&self) -> io::Result<()> {
         let resource = Arc::new(Resource::create(&self.copy)?);
         self.change_kernel(|it| it.resource = Some(Arc::clone(&resource)));
-        resource.attach(&self.folder.image(), &self.folder.mirror_metadata())
+        let (image, metadata) = (self.folder.image(), self.folder.mirror_metadata());
+        if self.has_unflushed_resync(&self.generation()?)? {
+            tracing::warn!(volume = %self.copy.volume, "resync was interrupted, repeating it in full");
+            write_metadata(&image, &metadata, Origin::Blank { seed: None })?;
+        }
+        resource.attach(&image, &metadata)
     }
 
     fn take(&self, order: MirrorOrder, step: MirrorStep) -> io::Result<()> {
@@ -236,10 +309,18 @@ impl Replica {
         match step {
             MirrorStep::Disconnect => resource.disconnect(),
             MirrorStep::Connect => {
+                if !order.is_primary && !self.folder.flush_mark().try_exists()? {
+                    self.flush()?;
+                }
                 self.change_kernel(|it| it.link = Some(order.link));
                 resource.connect(order.link, !order.is_primary)
             }
-            MirrorStep::Promote { is_alone } => resource.promote(is_alone),
+            MirrorStep::Promote { is_alone } => {
+                // Only a replica is the target of a resync.
+                self.remove_files(&[self.folder.flush_mark()])?;
+                resource.promote(is_alone)
+            }
+            MirrorStep::Flush => self.flush(),
             MirrorStep::Resume => resource.resume(),
             MirrorStep::Mount => self.folder.mount(&resource.device_file(), ""),
             MirrorStep::Evict => {
@@ -258,7 +339,7 @@ impl Replica {
             MirrorStep::Demote => resource.demote(),
             MirrorStep::Reserve => {
                 let (image, metadata) = (self.folder.image(), self.folder.mirror_metadata());
-                let size = order.size_bytes;
+                let size = image_bytes(order.size_bytes);
                 for (path, bytes) in [(metadata, metadata_bytes(size)), (image, size)] {
                     let file = File::options().write(true).open(&path)?;
                     reserve(&file, bytes)?;
@@ -267,7 +348,7 @@ impl Replica {
                         run("losetup", "--set-capacity", &[&device])?;
                     }
                 }
-                Ok(())
+                resource.adjust_activity_log(&self.folder.image())
             }
             MirrorStep::Grow => {
                 resource.grow()?;
@@ -349,17 +430,21 @@ impl Replica {
             return Ok(());
         }
         self.release()?;
-        let metadata = self.folder.mirror_metadata();
-        if disk_at_rest(&metadata)? == Disk::Incomplete && !self.folder.failure_mark().exists() {
+        let mut device = Device::default();
+        self.apply_metadata(&mut device, false)?;
+        if device.disk == Disk::Incomplete && !self.has_failed() {
             return Err(io::Error::other("the copy is incomplete"));
         }
-        sync(&self.folder.image())?;
-        for file in [self.folder.comparison_mark(), self.folder.failure_mark(), metadata] {
-            if file.exists() {
-                fs::remove_file(file)?;
-            }
-        }
-        sync(self.folder.path())
+        let folder = &self.folder;
+        sync(&folder.image())?;
+        self.remove_files(&[
+            folder.comparison_mark(),
+            folder.failure_mark(),
+            folder.flush_mark(),
+            folder.mirror_metadata(),
+        ])?;
+        self.has_failed.store(false, Ordering::Relaxed);
+        Ok(())
     }
 }
 
@@ -381,9 +466,42 @@ struct Follower {
     slow: Option<(MirrorStep, JoinHandle<io::Result<()>>)>,
     problem: Option<Problem>,
     reported: Option<(MirrorState, Instant)>,
+    /// The last [`Status::progress_kib`], and since when it has not changed.
+    progress: Option<(u64, Instant)>,
 }
 
 impl Follower {
+    /// A disk that hangs can block the turn that would report it.
+    async fn turn_or_report_stall(
+        &mut self,
+        wish: Wish,
+        events: &mpsc::Sender<RuntimeEvent>,
+    ) -> (Option<VolumeEvent>, Duration) {
+        let copy = self.replica.copy.clone();
+        let last = self.reported.clone().filter(|(state, _)| state.is_serving());
+        let Some((mut state, _)) = last else { return self.turn(wish).await };
+        let outcome = {
+            let mut turn = pin!(self.turn(wish));
+            if let Ok(outcome) = timeout(STALL_TIMEOUT, &mut turn).await {
+                return outcome;
+            }
+            state.device.is_stalled = true;
+            // The receiver is gone only when the daemon exits.
+            let _ = events.send(RuntimeEvent::Volume(VolumeEvent::Mirrored { copy, state })).await;
+            turn.await
+        };
+        self.reported = None;
+        outcome
+    }
+
+    fn is_stalled(&mut self, status: Option<Status>) -> bool {
+        let progress = status.and_then(|status| status.progress_kib);
+        if self.progress.map(|(kib, _)| kib) != progress {
+            self.progress = progress.map(|kib| (kib, Instant::now()));
+        }
+        self.progress.is_some_and(|(_, since)| since.elapsed() >= STALL_TIMEOUT)
+    }
+
     /// Returns what to report, and how long to wait.
     async fn turn(&mut self, wish: Wish) -> (Option<VolumeEvent>, Duration) {
         if let Some((step, done)) = self.slow.take_if(|(_, it)| it.is_finished()) {
@@ -412,10 +530,11 @@ impl Follower {
         if !folder.is_mirrored() {
             return self.convert(order).await;
         }
-        let Ok((device, status)) = self.run(Replica::look).await else {
+        let Ok((mut device, status)) = self.run(Replica::look).await else {
             let state = self.run(move |it| Ok(it.state(order))).await.unwrap_or_default();
             return (self.news(state), RETRY_PAUSE);
         };
+        device.is_stalled = self.is_stalled(status);
         let is_busy = match order {
             Some(order) => self.act(order, device, status).await,
             None => false,

@@ -13,6 +13,9 @@
 //! A failover is two decisions: the copies change places, and the new primary reports that it is whole and
 //! has no peer. Only then is the old one outdated. So a copy that turns out unusable costs nothing.
 //! In a planned switch, the copies change places only when the primary has unmounted, and is still in sync.
+//!
+//! A primary that has rebooted yields to a current mirror that has not. Otherwise it waits until the mirror
+//! confirms that it has no newer data: [`Standing::Compared`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -91,6 +94,9 @@ impl Controller for Mirrors {
         }
         for members in groups(slots) {
             self.fail_over(slots, cluster, &members);
+            for name in &members {
+                self.compare_after_reboot(slots, cluster, name);
+            }
             self.place(slots, cluster, &members);
             let is_crowded_out = self.is_crowded_out(slots, cluster, &members);
             switch(slots, cluster, &members, is_crowded_out);
@@ -195,6 +201,7 @@ impl Mirrors {
         });
         let next = match pair.mirror.standing {
             Standing::Blank if second.is_some_and(|it| it.problem.is_none()) => Standing::Outdated,
+            Standing::Compared if primary.is_some() => Standing::Outdated,
             Standing::Outdated if is_in_sync => Standing::Joining,
             Standing::Joining | Standing::Current if has_lost_peer => Standing::Outdated,
             Standing::Joining if is_in_sync && pair.is_second_whole() => Standing::Current,
@@ -216,12 +223,44 @@ impl Mirrors {
         }
     }
 
+    /// Lets an unverified primary continue if the mirror has no newer data. Reports can be late, so only one
+    /// counts that the mirror made while it was disconnected and not allowed to connect.
+    fn compare_after_reboot(
+        &mut self,
+        slots: &mut Slots,
+        cluster: &ClusterView,
+        name: &VolumeName,
+    ) {
+        let Some(pair) = pair(slots, cluster, name) else { return };
+        let (Some(primary), Some(second)) = (pair.primary(), pair.second()) else { return };
+        if primary.device.disk != Disk::Unverified
+            || primary.is_stuck()
+            || second.device.has_newer_data
+            || second.device.has_disk_fault()
+        {
+            return;
+        }
+
+        let standing = match (pair.mirror.standing, second.device.link) {
+            (Standing::Blank | Standing::Compared, _) => return,
+            (Standing::Outdated, _) => Standing::Joining,
+            (_, None) => Standing::Compared,
+            // The new link disconnects it.
+            (standing, Some(link)) if link == pair.mirror.link => standing,
+            (_, Some(_)) => return,
+        };
+        let mirror = mirror_mut(slots, name);
+        mirror.standing = standing;
+        mirror.link = self.dice.draw();
+    }
+
     /// The mirrors take over from a node that is down, or that cannot use a copy.
     fn fail_over(&mut self, slots: &mut Slots, cluster: &ClusterView, members: &[VolumeName]) {
         let pairs = pairs(slots, cluster, members);
         let mut is_broken = false;
         for pair in &pairs {
             is_broken |= pair.is_primary_lost()
+                || pair.primary().is_some_and(|state| state.device.is_stalled)
                 || pair.primary().is_some_and(MirrorState::is_stuck)
                     && self.has_lasted(slots.now, pair.present, Wait::Takeover);
         }
@@ -341,7 +380,10 @@ impl Mirrors {
         copy: Location,
     ) -> bool {
         let is_apart = pair.primary().is_none_or(|it| it.device.peer == Peer::Apart);
-        if !is_apart || matches!(pair.mirror.standing, Standing::Joining | Standing::Current) {
+        if !is_apart
+            || pair.is_second_newer()
+            || matches!(pair.mirror.standing, Standing::Joining | Standing::Current)
+        {
             return false;
         }
         let is_worthless = pair.mirror.standing == Standing::Blank || pair.mirror.seed.is_some();

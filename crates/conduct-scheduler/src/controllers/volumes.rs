@@ -186,7 +186,11 @@ impl VolumeStep<'_> {
                 self.begin_move(name, node, size_bytes)?;
             }
             (VolumeAction::UseCopy(epoch), _) => {
-                let target = self.other_copy(name, epoch)?;
+                let unverified = volume.present.filter(|copy| {
+                    let state = self.cluster.copy(*copy, &self.owner.system, name);
+                    copy.epoch == epoch && state.is_some_and(CopyState::is_unverified)
+                });
+                let target = unverified.map_or_else(|| self.other_copy(name, epoch), Ok)?;
                 let size_bytes = volume.size_bytes.or(declared_size(self.desired, name));
                 self.volume(name).obsolete.retain(|it| *it != epoch);
                 self.begin_with(

@@ -2,7 +2,7 @@
 
 use conduct_model::{BundleId, Restart, VolumeId};
 use conduct_node::{Reply, VolumeAction, VolumeFailure, VolumeView};
-use conduct_sim::{BundleSpec, Moment, Pause, Request, Sim, bundle, millis, secs};
+use conduct_sim::{BundleSpec, DiskFault, Moment, Pause, Request, Sim, bundle, millis, secs};
 
 const SEEDS: std::ops::Range<u64> = 0..8;
 
@@ -233,19 +233,100 @@ fn a_size_that_no_second_node_has_room_for_keeps_no_mirror_from_being_rebuilt() 
 }
 
 #[test]
-fn after_a_power_failure_any_two_nodes_are_enough() {
+fn after_a_power_failure_the_two_nodes_with_copies_are_enough() {
     for order in [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]] {
         let (mut sim, db) = database(5);
         (0..3).for_each(|node| sim.power_off(node));
         for (count, node) in order.into_iter().enumerate() {
             sim.run(secs(20));
             sim.power_on(node);
-            if count > 0 {
+            if [db.primary, db.mirror].iter().all(|node| order[..=count].contains(node)) {
                 sim.until_ready(db.id, 1, secs(45));
             }
         }
         sim.run(secs(30));
         assert!(current_mirror(&sim, 0).is_some(), "{order:?}\n{}", sim.timeline());
+    }
+}
+
+/// A disk fails, and writes continue on the other one. All nodes lose power before any daemon notices.
+pub(crate) fn fail_disk_unnoticed(sim: &mut Sim, node: usize) {
+    (0..3).for_each(|node| sim.pause(node, Pause::Daemon));
+    sim.fail_replicas(node);
+    assert!(longest_pause(sim, secs(2)) < secs(1), "DRBD holds no writes when a disk fails");
+    (0..3).for_each(|node| sim.power_off(node));
+}
+
+#[test]
+fn a_rebooted_copy_waits_for_the_one_that_outlived_its_disk() {
+    for (seed, is_primary) in SEEDS.flat_map(|seed| [(seed, true), (seed, false)]) {
+        let (mut sim, db) = database(seed);
+        let (older, newer) =
+            if is_primary { (db.primary, db.mirror) } else { (db.mirror, db.primary) };
+        fail_disk_unnoticed(&mut sim, older);
+        sim.power_on(older);
+        sim.power_on(db.third);
+        sim.run(secs(60));
+        assert!(sim.primaries().is_empty(), "{}", sim.timeline());
+
+        sim.power_on(newer);
+        sim.run(secs(45));
+        assert_eq!(sim.ready_on(&[newer], db.id), 1, "{}", sim.timeline());
+        assert_eq!(current_mirror(&sim, db.third), Some(older));
+    }
+}
+
+#[test]
+fn an_operator_can_use_a_rebooted_copy_whose_peer_is_lost() {
+    for is_primary in [true, false] {
+        let (mut sim, db) = database(5);
+        let copies = volume(&sim, 0);
+        let (node, copy) = if is_primary {
+            (db.primary, copies.present())
+        } else {
+            (db.mirror, copies.current_mirror())
+        };
+        let epoch = copy.expect("it has two copies").epoch;
+        (0..3).for_each(|node| sim.power_off(node));
+        sim.power_on(node);
+        sim.power_on(db.third);
+        sim.run(secs(60));
+        let error = sim.view(db.third).and_then(|view| view.bundles[&db.id].error.clone());
+        let advice = format!("permanently lost: conduct volume restore db/data --copy {epoch}");
+        assert!(error.as_ref().is_some_and(|text| text.ends_with(&advice)), "{error:?}");
+
+        ask(&mut sim, db.third, VolumeAction::UseCopy(epoch));
+        sim.run(secs(40));
+        assert_eq!(sim.ready_on(&[node], db.id), 1, "{}", sim.timeline());
+        assert_eq!(current_mirror(&sim, db.third), Some(db.third));
+    }
+}
+
+#[test]
+fn a_node_whose_only_disk_fails_or_hangs_reports_that_and_its_volume_fails_over() {
+    for (seed, hangs) in SEEDS.flat_map(|seed| [(seed, true), (seed, false)]) {
+        let (mut sim, db) = database(seed);
+        if hangs {
+            let until = sim.now + secs(3_600);
+            sim.break_disk(db.primary, DiskFault::Stalled(until));
+            sim.stall_replicas(db.primary, true);
+        } else {
+            sim.break_disk(db.primary, DiskFault::Broken);
+            sim.fail_replicas(db.primary);
+        }
+        assert!(longest_pause(&mut sim, secs(30)) < secs(15), "{}", sim.timeline());
+        let view = sim.view(db.third).expect("it runs");
+        assert!(view.members[&sim.machines[db.primary].key()].has_disk_fault);
+        let listed = view.bundles[&db.id].instances.values().map(|instance| instance.node);
+        assert_eq!(Vec::from_iter(listed), [sim.machines[db.mirror].key()], "{}", sim.timeline());
+        assert!(!sim.view(db.primary).expect("it runs").is_first_voter());
+
+        sim.break_disk(db.primary, DiskFault::None);
+        sim.stall_replicas(db.primary, false);
+        assert!(longest_pause(&mut sim, secs(30)) < secs(1));
+        assert!(current_mirror(&sim, db.third).is_some(), "{}", sim.timeline());
+        let view = sim.view(db.third).expect("it runs");
+        assert!(view.members.values().all(|member| !member.has_disk_fault));
     }
 }
 
