@@ -1,4 +1,5 @@
 //! How the reports of an agent reach a voter: the agent repeats them, and the voter limits them.
+//! A core node reports the same way while its disk fails.
 
 use std::collections::BTreeMap;
 
@@ -19,7 +20,7 @@ const REPORT_SPAN: Span = Span::millis(20);
 const BYTES_PER_MILLI: u64 = 256;
 const BURST_SPAN: Span = Span::secs(5);
 
-/// The latest reports of this node, if it is an agent.
+/// The latest reports of this node, if a voter writes them.
 #[derive(Debug, Default)]
 pub(crate) struct OwnReports {
     latest: BTreeMap<OfNode, (Rank, Report)>,
@@ -60,7 +61,9 @@ impl OwnReports {
             let is_listed = pages.contains_key(&page);
             let report = report(page, pages.remove(&page).unwrap_or_default());
             let has_record = shared.state.get(&RecordKey::Node(shared.me, report.part())).is_some();
-            if is_listed || has_record || self.latest.contains_key(&report.part()) {
+            // Other nodes can still have a record whose removal is stuck on this node's disk.
+            let may_have_record = has_record || shared.config.duty.is_core();
+            if is_listed || may_have_record || self.latest.contains_key(&report.part()) {
                 self.set(shared.membership.generation().number, report);
             }
         }
@@ -87,6 +90,7 @@ impl OwnReports {
         self.repeat_at.get_or_insert(now + REPEAT_SPAN);
         self.sent_number = self.last_number;
         let mut voters: Vec<NodeKey> = shared.answering_voters().copied().collect();
+        voters.retain(|voter| *voter != shared.me);
         voters.sort_by_key(|voter| preference([voter.digest(), shared.me.digest()]));
         let Some(voter) = voters.get(self.repeats % voters.len().max(1)) else {
             return;

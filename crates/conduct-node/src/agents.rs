@@ -29,12 +29,10 @@ const BUILD_BYTES_MAX: usize = 128;
 /// The sum for all nodes of a cluster cannot overflow.
 const CAPACITY_MAX: u64 = 1 << 48;
 
-/// On an agent.
+/// On an agent, and on a core node whose disk fails.
 impl Node {
-    /// Reports what has changed, in place of writing records. Clients of this node see its instances
-    /// at once, also without a voter.
+    /// Sends what has changed to a voter, instead of writing records.
     pub(crate) fn send_own_reports(&mut self) {
-        self.show_own_instances();
         if !self.has_generation || !self.was_released {
             return;
         }
@@ -63,7 +61,7 @@ impl Node {
                 self.shared.step_membership(MembershipInput::AgentMessage { from, message });
             }
             _ if !is_heard => {}
-            Message::Report { rank, report } => self.write_agent_report(from, rank, report),
+            Message::Report { rank, report } => self.write_peer_report(from, rank, report, false),
             Message::Compare { summary, wall } => {
                 self.sync.handle_agent_compare(&mut self.shared, from, (summary, wall));
             }
@@ -139,13 +137,19 @@ impl Node {
         codec::encode(reported).len() <= INSTANCE_BYTES_MAX + endpoint_bytes.sum::<usize>()
     }
 
-    /// The agent repeats a report that is not written.
-    fn write_agent_report(&mut self, agent: NodeKey, rank: Rank, report: Report) {
-        let Some(member) = self.shared.membership.member(&agent) else {
+    /// Writes a record for a node that cannot do so itself. The node repeats a report that is not written.
+    pub(crate) fn write_peer_report(
+        &mut self,
+        node: NodeKey,
+        rank: Rank,
+        report: Report,
+        is_core: bool,
+    ) {
+        let Some(member) = self.shared.membership.member(&node) else {
             return;
         };
         let (generation, address) = (member.generation.number, member.address());
-        let key = RecordKey::Node(agent, report.part());
+        let key = RecordKey::Node(node, report.part());
         let is_new = matches!(rank, Rank::Counted(of, _) if of == generation)
             && self.shared.state.get(&key).is_none_or(|record| record.rank() < rank);
         // The first write of each writer is the report of its own node.
@@ -154,21 +158,23 @@ impl Node {
             && !self.shared.persistence.is_failing()
             && !self.shared.persistence.is_full();
         let bytes = codec::encode(&report).len();
-        if !is_new || !may_write || !self.report_limits.admit(self.shared.now.time, agent, bytes) {
+        if !is_new || !may_write || !self.report_limits.admit(self.shared.now.time, node, bytes) {
             return;
         }
         let draft = match report {
             Report::Instances(page, instances)
                 if page < PAGES
-                    && instances.iter().all(|it| self.has_usual_size(&it.scheduled, it)) =>
+                    && (is_core
+                        || instances.iter().all(|it| self.has_usual_size(&it.scheduled, it))) =>
             {
                 Draft::new(key, rank, instances)
             }
             Report::Archives(page, archives) if page < PAGES => Draft::new(key, rank, archives),
+            Report::Node(report) if is_core => Draft::new(key, rank, *report),
             Report::Node(report) if is_plausible(&report) => {
                 let offer = Offer {
                     // With the address of another node, it would meet the constraints for that node.
-                    address: self.link_ips.get(&agent).copied(),
+                    address: self.link_ips.get(&node).copied(),
                     capacity: limited(report.offer.capacity),
                     free: limited(report.offer.free),
                     is_agent: true,
@@ -176,11 +182,11 @@ impl Node {
                 };
                 Draft::new(key, rank, NodeReport { address, duty: Duty::Agent, offer, ..*report })
             }
-            _ => return self.distrust(agent),
+            _ => return self.distrust(node),
         };
         match self.shared.state.put(draft) {
             Ok(written) => self.apply_written(written),
-            Err(_) => self.distrust(agent),
+            Err(_) => self.distrust(node),
         }
     }
 

@@ -68,7 +68,7 @@ pub(crate) enum Message {
         voters: u64,
         delta: Option<Delta>,
     },
-    /// Asks a voter to write a record about the sender, which is an agent.
+    /// Asks a voter to write a record about the sender, which is an agent or has a failing disk.
     Report {
         rank: Rank,
         report: Report,

@@ -695,7 +695,9 @@ impl Node {
             Message::Copy(copy) => {
                 archives::handle_copy_request(&mut self.shared, &mut self.archives, copy);
             }
-            // Core nodes write their own records.
+            Message::Report { rank, report } if self.shared.config.duty.is_core() => {
+                self.write_peer_report(from, rank, report, true);
+            }
             Message::Report { .. } => {}
             Message::Lease(name, message) => {
                 self.leases.handle_message(&mut self.shared, from, &name, message);

@@ -831,6 +831,8 @@ impl Node {
     /// Writes the changed records of this node about itself.
     pub(crate) fn write_own_records(&mut self) {
         if !self.shared.config.duty.is_core() {
+            // Clients of an agent see its instances at once, even without a voter.
+            self.show_own_instances();
             return self.send_own_reports();
         }
         // The disk may be an old copy. After quarantine this node knows what the others know of it.
@@ -838,7 +840,13 @@ impl Node {
         if !self.has_generation || !self.was_released {
             return self.show_own_instances();
         }
-        if self.needs_new_writer || self.shared.persistence.is_failing() {
+        if self.shared.persistence.is_failing() {
+            // Ranks keep rising, whoever writes the records.
+            self.own_reports.last_number = self.own_reports.last_number.max(self.revision + 1);
+            return self.send_own_reports();
+        }
+        self.revision = self.revision.max(take(&mut self.own_reports).last_number);
+        if self.needs_new_writer {
             return;
         }
         if replace(&mut self.own_records.report, ReportIs::Written) != ReportIs::Written {

@@ -147,7 +147,7 @@ fn of_five_nodes_three_have_an_archive_and_a_lost_copy_is_replaced() {
 }
 
 #[test]
-fn a_start_and_a_crash_on_a_node_with_a_full_disk_are_made_up_for_elsewhere() {
+fn on_a_node_with_a_full_disk_a_start_completes_and_a_crash_is_replaced_elsewhere() {
     for (victim, is_ready) in (0..3).flat_map(|node| [(node, false), (node, true)]) {
         let mut sim = Sim::with_seed(15).start();
         let web = sim.load(bundle("web").scale(0).per_node(3));
@@ -164,7 +164,12 @@ fn a_start_and_a_crash_on_a_node_with_a_full_disk_are_made_up_for_elsewhere() {
             sim.kill_instance(victim, id);
         }
         sim.run(secs(10));
-        assert_eq!(sim.ready_on(&sim.others(&[victim]), web), 3, "{}", sim.timeline());
-        assert_eq!(sim.processes_on(&[victim], web), 0);
+        assert_eq!(sim.ready(web), 3, "{}", sim.timeline());
+        assert_eq!(sim.processes_on(&[victim], web), usize::from(!is_ready));
+        for node in 0..3 {
+            let view = sim.view(node).expect("its daemon runs");
+            let active = view.bundles[&web].instances.values().filter(|instance| instance.active);
+            assert_eq!(active.count(), 3, "{}", sim.timeline());
+        }
     }
 }
