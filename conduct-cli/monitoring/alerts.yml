@@ -17,6 +17,11 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The node {{ $labels.member }} is down."
+      - alert: DiskFailing
+        expr: max by (member) (conduct_member_disk_failing) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "The disk of {{ $labels.member }} is full, fails or hangs."
       - alert: SinglePointOfFailure
         expr: >-
           max by (member, risk) (conduct_member_loss_risk) == 1

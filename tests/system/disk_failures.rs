@@ -181,6 +181,24 @@ fn changes_are_refused_while_the_disk_does_not_sync() {
 }
 
 #[test]
+fn a_node_whose_disk_fails_raises_an_alert_and_still_reports_its_instances() {
+    if !have("strace", "strace") {
+        return;
+    }
+    let (cluster, id) = Cluster::running(3, 3);
+    let _tracer = Tracer::attach(&cluster[0], "?fsync,?fdatasync", "error=EIO");
+    eventually("the service is stopped", || {
+        let status = cluster[1].put(&format!("/v2/bundles/{id}?scale=0")).status;
+        holds(status == 200, status)
+    });
+    wait_ready(&cluster[1], &id, 0);
+    eventually("an alert fires", || {
+        let alerts = cluster[1].get("/v2/alerts")?.text();
+        holds(alerts.contains("DiskFailing"), alerts)
+    });
+}
+
+#[test]
 fn instances_keep_running_when_the_disk_becomes_read_only() {
     if !have("strace", "strace") {
         return;

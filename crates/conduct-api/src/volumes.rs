@@ -10,7 +10,7 @@ use crate::values::Timestamp;
 pub struct Volume {
     /// `SYSTEM/NAME`
     pub id: String,
-    /// `ready`, `degraded`, `full`, `creating`, `moving`, `growing`, `restoring`, `node down`, `missing`,
+    /// `ready`, `degraded`, `full`, `creating`, `moving`, `growing`, `restoring`, `failing over`, `node down`, `missing`,
     /// `not created` or `removed`.
     pub state: String,
     /// The copy that instances use.

@@ -212,10 +212,11 @@ impl Layout {
             let is_last_keeper = !is_left(node)
                 && left.is_none()
                 && newest.as_ref().is_some_and(|it| it.survives(|node| *node == lost));
-            if *node == lost || is_last_keeper {
+            let has_last_copy = !is_left(node) && *standby == Some(lost);
+            if *node == lost || has_last_copy || is_last_keeper {
                 let snapshot_at = left.map(|it| Timestamp(it.taken_at));
                 let kept_on = standby.filter(is_left).map(|it| self.nodes[&it].host.clone());
-                let mirror = mirror.clone().filter(|_| kept_on.is_none());
+                let mirror = mirror.clone().filter(|_| kept_on.is_none() && !has_last_copy);
                 loss.volumes.push(VolumeLoss { id: id.clone(), snapshot_at, kept_on, mirror });
             }
         }
@@ -343,6 +344,15 @@ mod tests {
         assert_eq!(layout.summary(0), "[] [db] [(data, false)] []");
         layout.nodes.remove(&key(1));
         assert_eq!(layout.summary(0), "[db] [] [(data, false)] [Quorum, Data]");
+    }
+
+    #[test]
+    fn during_a_failover_the_replica_is_the_last_copy() {
+        let mut layout = cluster(5);
+        layout.store("data", 0, &[2]);
+        layout.volumes[0].standby = Some(key(1));
+        layout.nodes.remove(&key(0));
+        assert_eq!(layout.summary(1), "[] [] [(data, true)] []");
     }
 
     #[test]

@@ -28,7 +28,7 @@ use crate::ingress::metrics::RequestMetrics;
 use crate::nodes::identity::Keyring;
 use crate::nodes::losses::{Risk, risks};
 use crate::observe::log_targets::progress::Progress;
-use crate::observe::metrics::{Metrics, OwnVolume, missing_instances, own_volumes};
+use crate::observe::metrics::{Metrics, OwnVolume, failing_disks, missing_instances, own_volumes};
 use crate::services::network::broken_tunnels;
 
 const INTERVAL: Duration = Duration::from_secs(5);
@@ -202,6 +202,8 @@ struct Service {
 struct Readings {
     down_members: Vec<String>,
     broken_tunnels: Vec<(String, u16)>,
+    /// The hosts whose disk fails or hangs.
+    failing_disks: Vec<String>,
     /// Why this node has no tunnel.
     tunnel_problem: Option<String>,
     loss_risks: Vec<(String, Risk)>,
@@ -219,6 +221,7 @@ impl Readings {
         let mut readings = Readings {
             down_members: down.map(|(key, _)| host_of(view, *key)).collect(),
             certificate_end: app.part::<Keyring>().identity().validity().end(),
+            failing_disks: failing_disks(view).collect(),
             domains: if view.is_first_voter() { domain_alerts(app, view) } else { Vec::new() },
             ..Readings::default()
         };
@@ -316,6 +319,10 @@ impl Checker {
 
         for member in readings.down_members.iter().map(String::as_str) {
             of_cluster.insert(("NodeDown", member), (30, format!("The node {member} is down.")));
+        }
+        for member in readings.failing_disks.iter().map(String::as_str) {
+            let message = format!("The disk of {member} is full, fails or hangs.");
+            of_cluster.insert(("DiskFailing", member), (0, message));
         }
         for DomainAlert { name, domain, seconds, message } in &readings.domains {
             of_cluster.insert((*name, domain.as_str()), (*seconds, message.clone()));
@@ -560,6 +567,7 @@ mod tests {
                     (20..40).contains(&minute).then(|| ("b".to_owned(), Risk::Data)),
                 ),
                 broken_tunnels: Vec::from_iter(is_bad.then(|| ("c".to_owned(), 9003))),
+                failing_disks: Vec::from_iter(is_bad.then(|| "d".to_owned())),
                 tunnel_problem: is_bad.then(|| "no device".to_owned()),
                 services: [("a".to_owned(), service)].into(),
                 failing_log_targets: Vec::from_iter(is_bad.then(|| "t".to_owned())),
@@ -589,6 +597,7 @@ mod tests {
             ("CopiesDiffer never", 20, 29),
             ("CrashLoop a", 22, 37),
             ("DaemonLogDropped 10.0.0.1", 20, 80),
+            ("DiskFailing d", 20, 29),
             ("HighErrorRate a", 21, 34),
             ("InstancesMissing a", 25, 29),
             ("LogLinesDropped t", 20, 80),

@@ -227,6 +227,12 @@ const GAUGES: [(&str, &str, ReadGauge); 9] = [
     ("uploads", "Running uploads", |app, _| running_uploads(app)),
 ];
 
+/// The hosts of the live members that report a disk fault.
+pub(crate) fn failing_disks(view: &View) -> impl Iterator<Item = String> {
+    let alive = view.members.iter().filter(|(_, member)| member.status == Status::Alive);
+    alive.filter(|(_, member)| member.has_disk_fault).map(|(key, _)| host_of(view, *key))
+}
+
 pub(crate) fn missing_instances(bundle: &BundleView) -> usize {
     let running = bundle.instances.values();
     let running = running.filter(|it| it.state == InstanceState::Ready).count();
@@ -454,6 +460,11 @@ fn add_cluster(page: &mut Page, view: &View) {
         "conduct_member_down",
         "1 for each member that is down.",
         down.iter().map(|it| (it, 1.0)),
+    );
+    page.add(
+        "conduct_member_disk_failing",
+        "1 for each member whose disk is full, fails or hangs.",
+        failing_disks(view).map(|host| (labels(&[("member", &host)]), 1.0)),
     );
     let risks = risks(view).into_iter();
     page.add(

@@ -15,6 +15,25 @@ pub(crate) fn location(view: &View, at: Location) -> VolumeLocation {
     }
 }
 
+/// Whether the replica is about to become the primary, or is being promoted.
+pub(crate) fn is_failing_over(view: &View, volume: &VolumeView) -> bool {
+    let is_healthy = |copy: Location| {
+        view.members.get(&copy.node).is_some_and(|member| !is_gone(member))
+            && volume
+                .copies
+                .get(&copy)
+                .is_some_and(|state| state.is_whole() && !state.has_disk_fault())
+    };
+    let (Some(primary), Some(replica)) = (volume.present(), volume.current_mirror()) else {
+        return false;
+    };
+    if is_healthy(primary) {
+        !is_healthy(replica) && volume.primary().is_some_and(|state| !state.device.is_primary)
+    } else {
+        is_healthy(replica)
+    }
+}
+
 /// `None` if the volume has one copy by its settings.
 pub(crate) fn describe_mirror(view: &View, volume: &VolumeView) -> Option<VolumeMirror> {
     let mirror = volume.mirror()?;
@@ -32,7 +51,14 @@ pub(crate) fn describe_mirror(view: &View, volume: &VolumeView) -> Option<Volume
     };
     let reported = [volume.present(), mirror.copy].into_iter().flatten().find_map(|at| {
         let state = volume.copies.get(&at).and_then(CopyState::mirrored)?;
-        Some((at.node, state.problem.clone()?))
+        let why = if state.device.has_newer_data && mirror.copy == Some(at) {
+            "it has writes that the primary lacks, so it is not overwritten".into()
+        } else if state.device.has_disk_fault() {
+            "its disk fails or hangs".into()
+        } else {
+            state.problem.clone()?
+        };
+        Some((at.node, why))
     });
     let problem = reported.or(mirror.failure.clone().filter(|_| mirror.copy.is_none()));
     Some(VolumeMirror {

@@ -27,7 +27,7 @@ use crate::base::route::Route;
 use crate::images::rights::Rights;
 use crate::images::staged::Staged;
 use crate::nodes::members::{find, is_gone};
-use crate::volumes::mirrors::{describe_mirror, location};
+use crate::volumes::mirrors::{describe_mirror, is_failing_over, location};
 use crate::volumes::snapshots::status::{possible_loss, snapshot_elsewhere};
 
 /// Enough for the election of an owner, also after the last one has died.
@@ -245,6 +245,7 @@ fn describe(view: &View, id: &VolumeId) -> api::Volume {
         (None, None) if volume.decided.is_none() && !other_copies.is_empty() => "not created",
         (None, None) if decided.is_removed() => "removed",
         (None, None) => "not created",
+        (None, Some(_)) if is_failing_over(view, volume) => "failing over",
         (None, Some(at)) if is_down(&at) => "node down",
         (None, Some(at)) if !volume.copies.contains_key(&at) => "missing",
         (None, Some(_)) if switch.is_some() => "moving",

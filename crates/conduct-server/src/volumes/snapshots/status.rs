@@ -166,6 +166,17 @@ fn advice(view: &View, id: &VolumeId, service: &str) -> Option<String> {
     if is_there && volume.copies.contains_key(&present) {
         return None;
     }
+    // A restore would discard writes that the replica has.
+    if let Some(replica) =
+        volume.current_mirror().filter(|copy| view.members.contains_key(&copy.node))
+    {
+        if !answers(view, &replica.node) {
+            let host = host_of(view, replica.node);
+            return Some(format!("Start that node and {host}, which has a current replica"));
+        } else if volume.copies.contains_key(&replica) {
+            return None;
+        }
+    }
     let restore = format!("conduct volume restore {id}");
     let mut others = volume.copies.iter();
     let other = others.find(|(at, state)| state.is_complete() && answers(view, &at.node));
