@@ -11,6 +11,7 @@
 mod channel;
 pub(crate) mod metrics;
 pub(crate) mod routing;
+mod startup;
 mod supervisor;
 mod worker;
 
@@ -42,6 +43,7 @@ use crate::ingress::channel::{Channel, Launch, Message, Report, unpack};
 use crate::ingress::metrics::RequestMetrics;
 use crate::ingress::routing::{Traces, Wanted, follow_view};
 use crate::instances::history::History;
+use crate::services::network::PublicPorts;
 use crate::services::proxies::Proxies;
 
 const START_TIME_MAX: Duration = Duration::from_secs(30);
@@ -88,6 +90,10 @@ pub(crate) async fn start(setup: &mut Setup) -> anyhow::Result<()> {
         (Arc::new(RequestMetrics::default()), setup.app.runtime.runs().to_owned());
     setup.keep(Arc::new(Traces::default()));
     setup.keep(Arc::clone(&metrics));
+    // An ingress that has outlived the previous daemon keeps its ports.
+    let is_booting =
+        setup.app.settings.ingress.is_some() && Channel::connect(&ingress_socket(&runs)).is_err();
+    setup.keep(Arc::new(PublicPorts::new(!is_booting)));
     let Some(settings) = &setup.app.settings.ingress else {
         return Ok(spawn_blocking(move || end_ingress(&runs)).await??);
     };
@@ -114,6 +120,10 @@ pub(crate) async fn start(setup: &mut Setup) -> anyhow::Result<()> {
     let first_version = clock::time().as_millis() * 1_000_000;
     let (wanted, certificates) = (watch::Sender::new(None), watch::Sender::new(None));
     let inputs = (wanted.subscribe(), certificates.subscribe());
+    let loaded = certificates.subscribe();
+    setup.server_task("ingress-startup", move |app| {
+        startup::open_ports_when_ready(app, loaded.clone())
+    });
     setup
         .server_task("ingress-routing", move |app| follow_view(app, wanted.clone(), first_version));
     setup.server_task("ingress-certificates", move |app| {

@@ -13,7 +13,7 @@ use conduct_node::{
 };
 use conduct_routing::{Clash, EndpointId, ExposedEndpoint, TableSources};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::addresses::{Addresses, floating_addresses};
 use crate::base::app::App;
@@ -23,8 +23,9 @@ use crate::base::settings::{INGRESS_ROLE, IngressSettings, machine_addresses};
 use crate::domains::store::thumbprint;
 use crate::ingress::channel::pack;
 use crate::ingress::metrics::RequestMetrics;
+use crate::ingress::startup::STARTUP_TIMEOUT;
 use crate::services::claims::{domains_of, running};
-use crate::services::network::{is_silent, public_ips};
+use crate::services::network::{PublicPorts, is_silent, public_ips};
 use crate::services::network_routes::machine_ports;
 use crate::services::proxies::{exposed_endpoints_of, ports_of_node};
 
@@ -58,6 +59,9 @@ pub(super) async fn follow_view(
 ) {
     let Some(settings) = &app.settings.ingress else { return };
     app.node.settled().await;
+    let mut public_ports = app.part::<PublicPorts>().subscribe();
+    // Clients of the ports that are always open wait in the kernel for the first routes, but not forever.
+    let _ = timeout(STARTUP_TIMEOUT, public_ports.wait_for(|are_open| *are_open)).await;
     let (mut views, mut percents) = (app.node.views(), app.part::<Traces>().percent.subscribe());
     let mut leaving = app.part::<Addresses>().leaving.subscribe();
     let mut endpoints = PerBundle::new(|view, id| exposed_endpoints_of(view, id, true));
@@ -66,6 +70,7 @@ pub(super) async fn follow_view(
     let mut is_sent = false;
     loop {
         let view = Arc::clone(&views.borrow_and_update());
+        let is_booting = !*public_ports.borrow_and_update();
         let is_leaving = leaving.borrow_and_update().clone();
         let floating: BTreeMap<_, _> =
             floating_addresses(&view).map(|(ip, _)| (ip, is_leaving.contains(&ip))).collect();
@@ -73,7 +78,8 @@ pub(super) async fn follow_view(
         domains.follow(&view);
         let next = Routing {
             version: first_version + view.routing_version,
-            problem: find_problem(&view),
+            problem: find_problem(&view)
+                .or_else(|| is_booting.then(|| "the node is starting".to_owned())),
             acme_thumbprint: thumbprint(&view).unwrap_or_default(),
             domains: domains.iter().cloned().map(String::from).collect(),
             own_ips: public_ips(settings.ip, machine_ips)
@@ -95,7 +101,12 @@ pub(super) async fn follow_view(
             is_sent = false;
         }
         routing = Routing { table, ..next };
-        let ports = wanted_ports(&view, settings, &routing);
+        let mut ports = wanted_ports(&view, settings, &routing);
+        if is_booting {
+            ports.sockets.retain(|address, purpose| {
+                settings.own_ports().contains(&(address.port(), *purpose))
+            });
+        }
         if !is_sent || wanted.borrow().as_ref().is_none_or(|it| it.ports != ports) {
             let has_instances = !routing.table.endpoints.is_empty();
             let packed = pack(&routing).map(|routes| Wanted { routes, has_instances, ports });
@@ -112,6 +123,7 @@ pub(super) async fn follow_view(
         tokio::select! {
             changed = views.changed() => if changed.is_err() { return },
             _ = percents.changed() => {}
+            _ = public_ports.changed() => {}
             _ = leaving.changed() => {}
             () = sleep(AWAITED_CHECK_INTERVAL), if is_pending => {}
             () = sleep(ADDRESSES_CHECK_INTERVAL) => machine = None,

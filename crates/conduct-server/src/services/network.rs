@@ -24,6 +24,7 @@ use conduct_runtime::{
 };
 use nix::ifaddrs::getifaddrs;
 use serde::{Deserialize, Serialize};
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::base::app::{App, host_of, loaded_at};
@@ -46,6 +47,27 @@ const LINKS_TIME_MAX: Duration = Duration::from_secs(1);
 const EARLY_TIME: Duration = Duration::from_secs(10);
 const CHECK_PAUSE: Duration = Duration::from_millis(100);
 
+/// Whether the node accepts public traffic. After a boot it waits until it can reach instances.
+pub(crate) struct PublicPorts(watch::Sender<bool>);
+
+impl PublicPorts {
+    pub(crate) fn new(are_open: bool) -> PublicPorts {
+        PublicPorts(watch::Sender::new(are_open))
+    }
+
+    pub(crate) fn are_open(&self) -> bool {
+        *self.0.borrow()
+    }
+
+    pub(crate) fn open(&self) {
+        self.0.send_replace(true);
+    }
+
+    pub(crate) fn subscribe(&self) -> watch::Receiver<bool> {
+        self.0.subscribe()
+    }
+}
+
 /// A cluster without containers and mirrors has no routers.
 fn needs_router(view: &View) -> bool {
     view.volumes.values().any(|it| it.mirror().is_some())
@@ -61,6 +83,7 @@ pub(super) async fn follow_view(app: App) {
     app.settled.cancelled().await;
     let (network, mut views, mut problem) = (app.runtime.network(), app.node.views(), None);
     let (mut is_needed, mut addresses) = (false, app.net.other_addresses());
+    let mut public_ports = app.part::<PublicPorts>().subscribe();
     loop {
         let view = Arc::clone(&views.borrow_and_update());
         is_needed = is_needed || needs_router(&view) || network.is_running();
@@ -84,6 +107,7 @@ pub(super) async fn follow_view(app: App) {
         tokio::select! {
             changed = views.changed() => if changed.is_err() { return },
             Ok(()) = addresses.changed() => {}
+            Ok(()) = public_ports.changed() => {}
             () = sleep(ADDRESSES_CHECK_INTERVAL), if is_needed => {}
             () = network.ended(), if is_needed && result.is_ok() => {
                 tracing::warn!("the router has ended, and starts again");
@@ -167,7 +191,12 @@ pub(crate) fn planner(peer_server: PeerServer) -> Box<dyn Fn() -> Hook<Plan> + S
             app.settled.cancelled().await;
             let others = app.net.other_addresses().borrow().clone();
             let is_early = started_at.elapsed() < EARLY_TIME;
-            plan(&app.node.latest_view(), &app.settings, &others, is_early)
+            let mut plan = plan(&app.node.latest_view(), &app.settings, &others, is_early)?;
+            if !app.part::<PublicPorts>().are_open() {
+                // The router serves published TCP ports over IPv6, the ingress over IPv4.
+                plan.public_ips.retain(IpAddr::is_ipv4);
+            }
+            Ok(plan)
         })
     })
 }
