@@ -455,13 +455,29 @@ impl Effective {
                 send_proxy: send_proxy.into_iter().collect(),
                 trust_forwarded: self.one_of("conduct.ingress.trust-forwarded", SWITCH)?,
                 access_log: self.one_of("conduct.ingress.access-log", SWITCH)?,
-                ..conduct_ingress::Settings::default()
+                limits: self.ingress_limits()?,
             },
         };
         let has_role = self.roles()?.iter().any(|it| it.as_str() == INGRESS_ROLE);
         let choices = [SWITCH, &[("auto", has_role)][..]].concat();
         let is_enabled = self.one_of("conduct.ingress.enabled", &choices)?;
         Ok(is_enabled.then_some(settings))
+    }
+
+    fn ingress_limits(&self) -> Result<conduct_ingress::Limits, SettingsError> {
+        let memory = self.value("conduct.ingress.max-memory")?;
+        let memory_bytes_max = memory.as_bytes()? as usize;
+        if memory_bytes_max < 16 << 20 {
+            return Err(memory.not("at least 16 MiB").into());
+        }
+        let connections_max =
+            self.whole("conduct.ingress.max-connections", 100, 10_000_000)? as usize;
+        Ok(conduct_ingress::Limits {
+            memory_bytes_max,
+            connections_max,
+            per_address_max: connections_max / 2,
+            ..conduct_ingress::Limits::default()
+        })
     }
 
     fn tls(
@@ -695,6 +711,7 @@ mod tests {
             ("conduct.endpoints.last-port=5", "below the first port"),
             ("conduct.certificates.life=10ms", "one second is the least"),
             ("conduct.ingress.send-proxy=[0]", "ports"),
+            ("conduct.ingress.max-memory=160", "at least 16 MiB"),
             ("conduct.ingress.access-log=perhaps", "one of on, off"),
             ("conduct.ingress.port=70000", "65535"),
             ("conduct.control.tls.key=/x.pem", "the key needs its certificate"),

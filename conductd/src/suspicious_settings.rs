@@ -365,6 +365,7 @@ mod tests {
     const NEVER_SUSPICIOUS: &str = "duty zone match-roles profile cluster.port control.ip control.tls.certificate \
         network.range \
         control.tls.key annotations ingress.enabled ingress.ip ingress.public-ip ingress.public-port \
+        ingress.max-memory ingress.max-connections \
         ingress.public-https-port ingress.send-proxy ingress.access-log release-key runc docker restic \
         isolation.mode isolation.exempt locator.external upgrade.min-version log.format";
 

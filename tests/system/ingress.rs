@@ -1,6 +1,7 @@
 //! The ingress loses no request while instances, releases and daemons change.
 
 use std::collections::BTreeSet;
+use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
@@ -10,6 +11,7 @@ use conduct_tests::{
     Bundle, Cluster, Instance, Load, Node, eventually, holds, http, images, kill, run,
     runs_long_tests, wait_ended, within,
 };
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
 /// Requests per second in long tests. The others send half as many.
 pub(crate) const FULL_RATE: u32 = 200;
@@ -171,6 +173,102 @@ fn named(node: &Node, name: &str) -> Vec<u32> {
     let name_of =
         |pid: &u32| std::fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
     node.processes().into_iter().filter(|pid| name_of(pid).trim() == name).collect()
+}
+
+/// 5 KB of HTTP/2 that decode to 128 requests of 28 KB each, with no window for their responses.
+fn http2_header_bomb() -> Vec<u8> {
+    let frame = |kind: u8, flags: u8, stream: u32, payload: &[u8]| {
+        let length = (payload.len() as u32).to_be_bytes();
+        [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
+    };
+    let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
+    bytes.extend(frame(4, 0, 0, &[0, 4, 0, 0, 0, 0]));
+    let mut new_header = [&b"\x40\x01x\x7f\xad\x1a"[..], &[b'a'; 3500]].concat();
+    for stream in (1..256).step_by(2) {
+        let get = b"\x82\x86\x84\x01\x01a";
+        let block = [&get[..], &std::mem::take(&mut new_header), &[0xbe; 8]].concat();
+        bytes.extend(frame(1, 5, stream, &block));
+    }
+    bytes
+}
+
+#[test]
+fn the_ingress_stays_below_256_mib_and_serves_others_under_an_http2_memory_attack() {
+    let cluster = Cluster::with(1, &["conduct.ingress.enabled=on"]);
+    let node = &cluster[0];
+    cluster.run(0, &cluster.load(0, &Bundle::answerer(cluster.folder(), "web", "1")), 1);
+    let load = start_load(node);
+    let [worker] = named(node, "conduct-ingress")[..] else { panic!("not one worker") };
+
+    let bomb = http2_header_bomb();
+    let runtime = tokio::runtime::Runtime::new().unwrap();
+    let mut attackers = Vec::new();
+    runtime.block_on(async {
+        for host in [1; 50].into_iter().chain(2..=100) {
+            let socket = tokio::net::TcpSocket::new_v4().unwrap();
+            socket.bind(([127, 0, 1, host], 0).into()).unwrap();
+            let mut socket = socket.connect(node.ingress()).await.unwrap();
+            socket.write_all(&bomb).await.unwrap();
+            attackers.push(socket);
+        }
+        for socket in &mut attackers {
+            // Either the responses begin, or the connection is closed.
+            let _ = socket.read_exact(&mut [0; 512]).await;
+        }
+    });
+    check_no_failures(load);
+
+    let read = |file: &str| std::fs::read_to_string(format!("/proc/{worker}/{file}")).unwrap();
+    let number = |file: &str, key: &str| -> u64 {
+        read(file).split_once(key).unwrap().1.split_whitespace().next().unwrap().parse().unwrap()
+    };
+    let peak_mib = number("status", "VmHWM:") / 1024;
+    assert!((128..256).contains(&peak_mib), "{peak_mib} MiB");
+    assert!(number("limits", "Max data size") < 2 << 30);
+    assert_eq!(read("oom_score_adj"), "0\n");
+}
+
+#[test]
+fn a_booting_node_opens_its_public_ports_only_when_it_can_serve() {
+    let mut cluster = Cluster::start(3);
+    let web = cluster.load(0, &Bundle::answerer_on(cluster.folder(), "web", "1", TCP_PORT));
+    cluster.run(0, &web, 1);
+    let booting = (cluster.number_of(&cluster[0].instances(&web).unwrap()[0]) + 1) % 3;
+    let others = [(booting + 1) % 3, (booting + 2) % 3];
+    let ip = cluster[booting].ip();
+    let ports = [8080, TCP_PORT].map(|port| SocketAddr::from((ip, port)));
+
+    cluster[booting].kill_all();
+    for other in others {
+        cluster[other].signal("STOP");
+    }
+    let public_ip = format!("conduct.ingress.public-ip=\"{ip}\"");
+    cluster.start_node_with(
+        booting,
+        &[
+            "conduct.ingress.enabled=on",
+            &public_ip,
+            "conduct.ingress.public-port=8080",
+            "conduct.ingress.public-https-port=0",
+        ],
+    );
+    // This service waits until the node has given up on hearing from its peers.
+    eventually("the locator responds", || {
+        http::request(cluster[booting].locator(), "GET", "/services/web", &[], b"")
+    });
+    wait_calm();
+    let open = ports.map(|port| TcpStream::connect(port).is_ok());
+    for other in others {
+        cluster[other].signal("CONT");
+    }
+    assert_eq!(open, [false; 2]);
+
+    for port in ports {
+        eventually("the port opens", || {
+            TcpStream::connect(port).map_err(|error| error.to_string())
+        });
+        assert_eq!(http::request(port, "GET", "/web", &[], b"").unwrap().status, 200);
+    }
 }
 
 /// The instance has a network of its own, a volume, and needs two seconds to start.

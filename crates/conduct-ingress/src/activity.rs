@@ -34,7 +34,11 @@ impl Activity {
         place.expect("nobody closes the semaphore")
     }
 
-    fn connections(&self) -> usize {
+    pub(crate) fn is_full(&self) -> bool {
+        self.places.available_permits() == 0
+    }
+
+    pub(crate) fn connections(&self) -> usize {
         self.connections_max - self.places.available_permits()
     }
 

@@ -9,9 +9,10 @@ use conduct_listener::proxy_protocol::Ends;
 use h2::server::SendResponse;
 use tokio_util::sync::CancellationToken;
 
-use crate::clients::{Admitted, Counted};
+use crate::clients::Admitted;
 use crate::content::{Broken, Sink};
 use crate::head::{Head, Length};
+use crate::memory::charged_copy;
 use crate::ports::Purpose;
 use crate::stream::Writer;
 
@@ -24,7 +25,7 @@ pub(crate) struct Caller {
     /// The caller's address and the port that it has called, as headers have them.
     pub(crate) ip_text: String,
     pub(crate) port_text: String,
-    pub(crate) admitted: Admitted,
+    pub(crate) admitted: Arc<Admitted>,
     /// The connection should end after its present request.
     pub(crate) closing: CancellationToken,
 }
@@ -33,7 +34,7 @@ impl Caller {
     pub(crate) fn new(
         ends: Ends,
         (local, purpose): (SocketAddr, Purpose),
-        admitted: Admitted,
+        admitted: Arc<Admitted>,
         closing: CancellationToken,
     ) -> Caller {
         Caller {
@@ -55,7 +56,7 @@ impl Caller {
 /// Sends the response to one request.
 pub(crate) enum Responder<'c> {
     Http1 { writer: &'c mut Writer, is_http10: bool, is_last: bool },
-    Http2 { stream: SendResponse<Bytes>, request: Option<Arc<Counted>> },
+    Http2 { stream: SendResponse<Bytes> },
 }
 
 impl Responder<'_> {
@@ -63,7 +64,7 @@ impl Responder<'_> {
     pub(crate) async fn reset(&mut self) {
         match self {
             Responder::Http1 { .. } => pending().await,
-            Responder::Http2 { stream, .. } => _ = poll_fn(|cx| stream.poll_reset(cx)).await,
+            Responder::Http2 { stream } => _ = poll_fn(|cx| stream.poll_reset(cx)).await,
         }
     }
 
@@ -80,7 +81,7 @@ impl Responder<'_> {
                 writer.waiting.extend_from_slice(b"HTTP/1.1 100 Continue\r\n\r\n");
                 writer.flush().await.map_err(|_| Broken::Unread)
             }
-            Responder::Http2 { stream, .. } => {
+            Responder::Http2 { stream } => {
                 let mut head = http::Response::new(());
                 *head.status_mut() = http::StatusCode::CONTINUE;
                 stream.send_informational(head).map_err(|_| Broken::Unread)
@@ -103,17 +104,14 @@ impl Responder<'_> {
                 response.write_response(length, connection, &mut writer.waiting);
                 Ok(Sink::Http1 { writer, length, has_trailers: true })
             }
-            Responder::Http2 { stream, request } => {
+            Responder::Http2 { stream } => {
                 let mut head = http::Response::new(());
                 *head.status_mut() = response.status.try_into().map_err(|_| Broken::Malformed)?;
-                *head.headers_mut() = response.header_map().map_err(|_| Broken::Malformed)?;
+                *head.headers_mut() =
+                    response.header_map(charged_copy).map_err(|_| Broken::Malformed)?;
                 let is_empty = response.length == Length::Exact(0);
                 let stream = stream.send_response(head, is_empty).map_err(|_| Broken::Unread)?;
-                Ok(if is_empty {
-                    Sink::Closed
-                } else {
-                    Sink::Http2 { stream, request: request.clone() }
-                })
+                Ok(if is_empty { Sink::Closed } else { Sink::Http2 { stream, copy: charged_copy } })
             }
         }
     }

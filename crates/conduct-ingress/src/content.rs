@@ -2,19 +2,22 @@
 
 use std::future::{pending, poll_fn};
 use std::io::Write as _;
-use std::sync::Arc;
-use std::task::{Context, Poll, Waker, ready};
+use std::pin::pin;
+use std::sync::{Arc, Mutex};
+use std::task::{Context, Poll, Waker};
 use std::time::Duration;
 
 use bytes::Bytes;
+use conduct_tasks::lock;
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use h2::{RecvStream, SendStream};
 use http::{HeaderMap, HeaderName, HeaderValue};
 use tokio::time::timeout;
 
-use crate::clients::Counted;
 use crate::head::{Kind, Length, has_only_whole_line_ends};
+use crate::http2::{Frame, Inbox};
+use crate::memory::Charge;
 use crate::stream::{Reader, Writer};
 
 /// No chunk is longer than 12 hexadecimal digits can say.
@@ -23,6 +26,8 @@ const CHUNK_LINE_BYTES_MAX: usize = 1024;
 /// All lines behind the last chunk together.
 const TRAILER_BYTES_MAX: usize = 8 * 1024;
 const TRAILERS_MAX: usize = 32;
+/// The state of gzip and one piece of its output.
+const COMPRESSOR_BYTES: usize = 448 * 1024;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Broken {
@@ -44,7 +49,7 @@ enum Piece<'a> {
 pub(crate) enum Source<'c> {
     Empty,
     Http1 { reader: &'c mut Reader, stage: Stage, is_request: bool },
-    Http2 { stream: RecvStream, next: Option<Frame>, current: Bytes },
+    Http2 { inbox: Arc<Mutex<Inbox>>, next: Option<Frame>, current: Bytes },
 }
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -61,11 +66,6 @@ pub(crate) enum Stage {
     Done,
 }
 
-pub(crate) enum Frame {
-    Data(Bytes),
-    End(Option<Box<HeaderMap>>),
-}
-
 impl<'c> Source<'c> {
     pub(crate) fn http1(reader: &'c mut Reader, length: Length, is_request: bool) -> Source<'c> {
         let stage = match length {
@@ -80,7 +80,11 @@ impl<'c> Source<'c> {
     pub(crate) fn http2(stream: RecvStream) -> Source<'c> {
         match stream.is_end_stream() {
             true => Source::Empty,
-            false => Source::Http2 { stream, next: None, current: Bytes::new() },
+            false => Source::Http2 {
+                inbox: Arc::new(Mutex::new(Inbox::new(stream))),
+                next: None,
+                current: Bytes::new(),
+            },
         }
     }
 
@@ -117,22 +121,22 @@ impl<'c> Source<'c> {
             Source::Http1 { reader, stage, is_request } => {
                 next_of_http1(reader, stage, *is_request)
             }
-            Source::Http2 { stream, next, current } => {
+            Source::Http2 { inbox, next, current } => {
+                let mut inbox = lock(inbox);
                 // The sender may go on as soon as the last piece is passed on.
-                stream
-                    .flow_control()
-                    .release_capacity(std::mem::take(current).len())
-                    .map_err(|_| Broken::Cut)?;
+                inbox.release_capacity(std::mem::take(current).len()).map_err(|_| Broken::Cut)?;
                 let frame = match next.take() {
                     Some(frame) => Poll::Ready(frame),
-                    None => poll_frame(stream, &mut Context::from_waker(Waker::noop()))?,
+                    None => inbox
+                        .poll_frame(&mut Context::from_waker(Waker::noop()))
+                        .map_err(|_| Broken::Cut)?,
                 };
                 Ok(match frame {
                     Poll::Pending => Piece::Missing,
                     Poll::Ready(Frame::End(trailers)) => Piece::End(trailers),
                     Poll::Ready(Frame::Data(bytes)) => {
                         *current = bytes;
-                        Piece::Data { bytes: current, is_last: stream.is_end_stream() }
+                        Piece::Data { bytes: current, is_last: inbox.is_finished() }
                     }
                 })
             }
@@ -147,20 +151,13 @@ impl<'c> Source<'c> {
                 Ok(0) if *stage == Stage::UntilClose => *stage = Stage::Done,
                 _ => return Err(Broken::Cut),
             },
-            Source::Http2 { stream, next, .. } => {
-                *next = Some(poll_fn(|cx| poll_frame(stream, cx)).await?);
+            Source::Http2 { inbox, next, .. } => {
+                let frame = poll_fn(|cx| lock(inbox).poll_frame(cx)).await;
+                *next = Some(frame.map_err(|_| Broken::Cut)?);
             }
         }
         Ok(())
     }
-}
-
-fn poll_frame(stream: &mut RecvStream, cx: &mut Context<'_>) -> Poll<Result<Frame, Broken>> {
-    let frame = match ready!(stream.poll_data(cx)) {
-        Some(data) => data.map(Frame::Data),
-        None => ready!(stream.poll_trailers(cx)).map(|it| Frame::End(it.map(Box::new))),
-    };
-    Poll::Ready(frame.map_err(|_| Broken::Cut))
 }
 
 fn next_of_http1<'r>(
@@ -252,19 +249,8 @@ pub(crate) enum Sink<'c> {
     Closed,
     /// With what is left of the length.
     Http1 { writer: &'c mut Writer, length: Length, has_trailers: bool },
-    /// A caller's request counts until the connection has taken the last byte of its response.
-    Http2 { stream: SendStream<Bytes>, request: Option<Arc<Counted>> },
-}
-
-struct CountedBytes(
-    Box<[u8]>,
-    #[expect(dead_code, reason = "it is only dropped")] Option<Arc<Counted>>,
-);
-
-impl AsRef<[u8]> for CountedBytes {
-    fn as_ref(&self) -> &[u8] {
-        &self.0
-    }
+    /// `copy` allocates the payload of a frame.
+    Http2 { stream: SendStream<Bytes>, copy: fn(&[u8]) -> Bytes },
 }
 
 impl Sink<'_> {
@@ -285,7 +271,7 @@ impl Sink<'_> {
                 }
                 if is_last { self.finish(None).await } else { Ok(()) }
             }
-            Sink::Http2 { stream, request } => {
+            Sink::Http2 { stream, copy } => {
                 while !bytes.is_empty() {
                     stream.reserve_capacity(bytes.len());
                     let mut count = stream.capacity();
@@ -295,9 +281,8 @@ impl Sink<'_> {
                     }
                     let now;
                     (now, bytes) = bytes.split_at(count.min(bytes.len()));
-                    let data = Bytes::from_owner(CountedBytes(now.into(), request.clone()));
                     stream
-                        .send_data(data, is_last && bytes.is_empty())
+                        .send_data(copy(now), is_last && bytes.is_empty())
                         .map_err(|_| Broken::Unread)?;
                     if bytes.is_empty() {
                         return Ok(());
@@ -349,17 +334,20 @@ pub(crate) struct Pump {
     pub(crate) bytes_max: u64,
     /// What has come so far.
     pub(crate) bytes: u64,
-    pub(crate) compressor: Option<Box<GzEncoder<Vec<u8>>>>,
+    /// What piles up in a shared HTTP/2 connection to the instance while the sink is blocked.
+    pub(crate) backlog_bytes: usize,
+    compressor: Option<(Box<GzEncoder<Vec<u8>>>, Charge)>,
 }
 
 impl Pump {
     pub(crate) fn new(idle_max: Duration) -> Pump {
-        Pump { idle_max, bytes_max: u64::MAX, bytes: 0, compressor: None }
+        Pump { idle_max, bytes_max: u64::MAX, bytes: 0, backlog_bytes: 0, compressor: None }
     }
 
     pub(crate) fn compress(&mut self) {
         // Higher levels take several times as long for a few per cent.
-        self.compressor = Some(Box::new(GzEncoder::new(Vec::new(), Compression::new(2))));
+        let encoder = Box::new(GzEncoder::new(Vec::new(), Compression::new(2)));
+        self.compressor = Some((encoder, Charge::new(COMPRESSOR_BYTES)));
     }
 
     pub(crate) async fn run(
@@ -380,8 +368,14 @@ impl Pump {
             if self.bytes > self.bytes_max {
                 return Err(Broken::TooLarge);
             }
-            let idle_max = self.idle_max;
-            timeout(idle_max, self.pass(piece, sink)).await.map_err(|_| Broken::Unread)??;
+            let Pump { idle_max, backlog_bytes, .. } = *self;
+            {
+                let mut backlog = Charge::default();
+                let mut pass = pin!(timeout(idle_max, self.pass(piece, sink)));
+                let pass =
+                    poll_fn(|cx| backlog.set_if_pending(backlog_bytes, pass.as_mut().poll(cx)));
+                pass.await.map_err(|_| Broken::Unread)??;
+            }
             if is_end {
                 return Ok(());
             } else if is_missing {
@@ -395,7 +389,7 @@ impl Pump {
     }
 
     async fn pass(&mut self, mut piece: Piece<'_>, sink: &mut Sink<'_>) -> Result<(), Broken> {
-        if let Some(compressor) = &mut self.compressor {
+        if let Some((compressor, _)) = &mut self.compressor {
             match piece {
                 Piece::Data { bytes, is_last: false } => compressor.write_all(bytes),
                 Piece::Data { bytes, is_last: true } => {

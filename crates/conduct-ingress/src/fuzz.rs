@@ -13,7 +13,7 @@ use crate::traces;
 pub async fn request(bytes: &[u8]) {
     let (mut head, mut again, mut sent) = (Head::default(), Head::default(), Vec::new());
     let Ok(Some(head_bytes)) = head.parse_request(bytes) else { return };
-    let _ = (head.cookie("a"), head.header_map(), credentials(&head));
+    let _ = (head.cookie("a"), head.header_map(bytes::Bytes::copy_from_slice), credentials(&head));
     let _ = head.get("traceparent").and_then(traces::parse);
     head.write_request((head.path(), head.authority()), &mut sent);
     // The added host can be one field too many.

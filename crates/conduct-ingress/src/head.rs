@@ -6,9 +6,12 @@
 
 use std::mem::MaybeUninit;
 
+use bytes::Bytes;
 use conduct_listener::content_length;
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use httparse::Status;
+
+use crate::memory::Charge;
 
 pub(crate) const REQUEST_FIELDS_MAX: usize = 128;
 const RESPONSE_FIELDS_MAX: usize = 256;
@@ -115,15 +118,21 @@ pub(crate) struct Head {
     pub(crate) expects_continue: bool,
     /// The protocol to switch to, such as `websocket`.
     upgrade: Option<Place>,
+    charge: Charge,
 }
 
 impl Head {
     pub(crate) fn clear(&mut self) {
-        let Head { mut bytes, mut fields, mut text, .. } = std::mem::take(self);
+        let Head { mut bytes, mut fields, mut text, charge, .. } = std::mem::take(self);
         bytes.clear();
         fields.clear();
         text.clear();
-        *self = Head { bytes, fields, text, ..Head::default() };
+        *self = Head { bytes, fields, text, charge, ..Head::default() };
+    }
+
+    fn update_charge(&mut self) {
+        let field_bytes = self.fields.capacity() * size_of::<Field>();
+        self.charge.set(self.bytes.capacity() + self.text.capacity() + field_bytes);
     }
 
     /// Returns the length of the head, if it is complete.
@@ -205,6 +214,7 @@ impl Head {
             return Err(Malformed);
         }
         self.text.extend([method, target, host]);
+        self.update_charge();
         self.method_end = method.len();
         (self.path_end, self.target_end) = (method.len() + path_bytes, method.len() + target.len());
         self.remove_kind(Kind::Host);
@@ -351,6 +361,7 @@ impl Head {
             name: place(name.as_bytes()),
             value: place(value),
         }));
+        self.update_charge();
     }
 
     fn add_all(&mut self, headers: &HeaderMap) {
@@ -380,6 +391,7 @@ impl Head {
 
     fn store(&mut self, bytes: &[u8]) -> Place {
         self.bytes.extend_from_slice(bytes);
+        self.update_charge();
         Place((self.bytes.len() - bytes.len()) as u32, self.bytes.len() as u32)
     }
 
@@ -461,6 +473,7 @@ impl Head {
     pub(crate) fn add_authority(&mut self, name: &str) {
         let (name, start) = (self.store(name.as_bytes()), self.bytes.len() as u32);
         self.bytes.extend_from_slice(&self.text.as_bytes()[self.target_end..]);
+        self.update_charge();
         self.fields.push(Field {
             kind: Kind::Other,
             name,
@@ -531,11 +544,11 @@ impl Head {
         out.extend_from_slice(b"\r\n");
     }
 
-    /// For HTTP/2.
-    pub(crate) fn header_map(&self) -> Result<HeaderMap, Malformed> {
+    /// The headers for HTTP/2. `copy` allocates their values.
+    pub(crate) fn header_map(&self, copy: fn(&[u8]) -> Bytes) -> Result<HeaderMap, Malformed> {
         let mut headers = HeaderMap::with_capacity(self.fields.len());
         // All values share one allocation.
-        let bytes = bytes::Bytes::copy_from_slice(&self.bytes);
+        let bytes = copy(&self.bytes);
         for Field { name, value, .. } in self.fields.iter().filter(|it| it.kind != Kind::Removed) {
             let name = HeaderName::from_bytes(self.at(*name)).map_err(|_| Malformed)?;
             let value =

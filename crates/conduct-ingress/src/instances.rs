@@ -39,7 +39,7 @@ const RESUMED_MAX: usize = 8;
 const DIALS_MAX: usize = 128;
 /// What an instance may send over HTTP/2 before the ingress has passed it on. A caller that does not read
 /// must leave room for the other calls on the connection.
-const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
+pub(crate) const STREAM_WINDOW_BYTES: u32 = 256 * 1024;
 const CONNECTION_WINDOW_BYTES: u32 = 1 << 30;
 /// A probe waits long enough for the kernel to repeat a lost packet. It counts steps, so that an ingress
 /// that had no processor time for a while does not take the others for lost.
@@ -512,6 +512,7 @@ impl Instance {
             }
             let handshake = h2::client::Builder::new()
                 .enable_push(false)
+                .max_send_buffer_size(STREAM_WINDOW_BYTES as usize)
                 .initial_window_size(STREAM_WINDOW_BYTES)
                 .initial_connection_window_size(CONNECTION_WINDOW_BYTES)
                 .handshake(stream);
@@ -635,8 +636,9 @@ pub(crate) struct ReservedConnection {
 impl ReservedConnection {
     /// Keeps the connection for the next request: both messages are complete.
     pub(crate) fn release(self, unused_max: usize) {
-        if let Link::Http1(mut connection) = self.link {
-            connection.reader.release_buffer();
+        if let Link::Http1(mut connection) = self.link
+            && connection.detach()
+        {
             self.request.0.keep(Link::Http1(connection), self.protocol, unused_max);
         }
     }

@@ -8,7 +8,8 @@
 //! and `proxy.rs` finds the route and an instance of each. `head.rs` and `content.rs` are the two parts of
 //! a message. `instances.rs` keeps the connections to instances. Connections to the ports of tcp rules go
 //! through `tcp.rs`. `traffic.rs` counts both for rollouts, with the help of `exchanges.rs`.
-//! `activity.rs` lets periodic work rest while nobody calls.
+//! `activity.rs` lets periodic work rest while nobody calls. `memory.rs` and `http2.rs` account for the
+//! memory of connections, and `offload.rs` keeps CPU-heavy jobs away from the event loops.
 
 mod activity;
 mod caller;
@@ -20,8 +21,11 @@ mod exchanges;
 #[doc(hidden)]
 pub mod fuzz;
 mod head;
+mod http2;
 mod instances;
+mod memory;
 mod metrics;
+mod offload;
 mod options;
 mod ports;
 mod proxy;
@@ -38,6 +42,7 @@ use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::time::Duration;
 
 use conduct_listener::proxy_protocol::{self, Ends};
 use conduct_listener::{accept, serve_status_page};
@@ -45,7 +50,8 @@ use conduct_tasks::{spawn_once, supervised};
 use rustls::ServerConfig;
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::time::timeout;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
@@ -62,9 +68,13 @@ use caller::Caller;
 use certificates::Certificates;
 use clients::Clients;
 use metrics::AccessLog;
+use offload::Offload;
 use options::Logins;
 use proxy::Proxy;
 use threads::Threads;
+
+/// How often the ingress looks for connections to evict while it is at its connection limit.
+const EVICTION_INTERVAL: Duration = Duration::from_millis(250);
 
 /// The running ingress. When it is dropped, it accepts no more connections.
 pub struct Ingress {
@@ -103,7 +113,8 @@ impl Ingress {
             metrics: Arc::default(),
             log: AccessLog::new(threads.count()),
             tracer: Tracer::default(),
-            logins: Logins::new(),
+            logins: Logins::default(),
+            offload: Offload::new(threads.count()),
             waiting: Semaphore::new(limits.waiting_max),
             settings: settings.clone(),
         });
@@ -154,6 +165,14 @@ impl Ingress {
     /// The version of the routing that is applied.
     pub fn applied(&self) -> watch::Receiver<u64> {
         self.applied.clone()
+    }
+
+    /// Returns when every event loop has shown that it is responsive.
+    pub async fn ping(&self) {
+        // Without connections nothing can be stuck, and the threads should stay asleep.
+        if self.server.activity.connections() > 0 {
+            self.server.threads.ping().await;
+        }
     }
 
     pub fn activity(&self) -> &Activity {
@@ -239,7 +258,7 @@ impl Server {
         loop {
             let (socket, source) = accept(&listener).await;
             // A permit that is taken before would be missing at the other ports.
-            let place = self.activity.add_connection().await;
+            let place = self.reserve_connection().await;
             let (server, thread) = (Arc::clone(&self), self.threads.least_busy());
             // A socket belongs to the event loop that it was registered with.
             let is_here = std::ptr::eq(&raw const *thread, self.threads.first());
@@ -257,6 +276,17 @@ impl Server {
                 drop((place, busy));
             };
             self.connections.spawn_on(Box::pin(serve), &thread);
+        }
+    }
+
+    async fn reserve_connection(&self) -> OwnedSemaphorePermit {
+        loop {
+            if self.activity.is_full() {
+                self.clients.free_connections();
+            }
+            if let Ok(permit) = timeout(EVICTION_INTERVAL, self.activity.add_connection()).await {
+                return permit;
+            }
         }
     }
 
@@ -279,14 +309,16 @@ impl Server {
             .get(&local.ip().to_canonical())
             .unwrap_or(&self.closing)
             .child_token();
-        let caller = Caller::new(ends, (local, purpose), admitted, closing);
-        match purpose {
-            Purpose::Tcp => Box::pin(tcp::serve(&self.proxy, &caller, socket)).await,
-            _ => {
-                connections::serve(Arc::clone(&self.proxy), caller, socket, Arc::clone(&self.tls))
-                    .await
-            }
-        }
+        let caller = Caller::new(ends, (local, purpose), Arc::clone(&admitted), closing);
+        let served = if purpose == Purpose::Tcp {
+            admitted.run(Box::pin(tcp::serve(&self.proxy, &caller, socket))).await
+        } else {
+            let proxy = Arc::clone(&self.proxy);
+            admitted
+                .run(Box::pin(connections::serve(proxy, caller, socket, Arc::clone(&self.tls))))
+                .await
+        };
+        served.ok_or(io::ErrorKind::QuotaExceeded)?
     }
 
     /// Whether load balancers should use this node, and what of the routing could not be done.

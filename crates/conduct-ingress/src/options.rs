@@ -1,16 +1,16 @@
 //! The options of a route: who may pass, redirects, and what changes in a response.
 
 use std::collections::BTreeSet;
-use std::sync::Mutex;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use conduct_model::{Digest, Login, RedirectTarget, RouteOptions};
+use conduct_model::{Digest, Login, RedirectTarget, RouteOptions, SystemName};
 use conduct_tasks::lock;
-use tokio::sync::Semaphore;
-use tokio::task::spawn_blocking;
 
-use crate::clients::Client;
 use crate::head::{Head, Kind, Length};
+use crate::memory::Charge;
+use crate::offload::Offload;
 
 /// Right passwords that need no second check.
 const KNOWN_LOGINS_MAX: usize = 4096;
@@ -18,43 +18,52 @@ const KNOWN_LOGINS_MAX: usize = 4096;
 const COMPRESSED_BYTES_MIN: u64 = 1024;
 
 /// Checks passwords. That takes a tenth of a second on purpose, so it happens beside the event loops.
+#[derive(Default)]
 pub(crate) struct Logins {
-    known: Mutex<BTreeSet<Digest>>,
-    checks: Semaphore,
+    known: Arc<Mutex<BTreeSet<Digest>>>,
 }
 
 impl Logins {
-    pub(crate) fn new() -> Logins {
-        Logins { known: Mutex::default(), checks: Semaphore::new(1) }
-    }
-
-    pub(crate) async fn allow(&self, logins: &[Login], request: &Head, client: &Client) -> bool {
-        let Some((user, password)) = credentials(request) else { return false };
-        let own = logins.iter().find(|it| it.user_and_hash().0.as_bytes() == user);
+    /// Whether the request has valid credentials. `None` if the project has too many checks queued.
+    pub(crate) async fn verify(
+        &self,
+        logins: &[Login],
+        request: &Head,
+        offload: &Offload,
+        project: &SystemName,
+        client: IpAddr,
+    ) -> Option<bool> {
+        let Some((user, password)) = credentials(request) else { return Some(false) };
+        let own = logins.iter().find(|login| login.user_and_hash().0.as_bytes() == user);
         // An unknown user takes as long, so the time does not tell who exists.
         let Some((_, hash)) = own.or(logins.first()).map(Login::user_and_hash) else {
-            return false;
+            return Some(false);
         };
+        let user_exists = own.is_some();
         let digest = Digest::of(&[hash.as_bytes(), &password].concat());
-        let is_known = || own.is_some() && lock(&self.known).contains(&digest);
-        if is_known() {
-            return true;
+        if user_exists && lock(&self.known).contains(&digest) {
+            return Some(true);
         }
-        let _turns = (client.logins.acquire().await, self.checks.acquire().await);
-        if is_known() {
-            return true;
-        }
+
+        let _charge = Charge::new(user.capacity() + password.capacity());
         let hash = hash.to_owned();
-        let is_right =
-            matches!(spawn_blocking(move || bcrypt::verify(password, &hash)).await, Ok(Ok(true)));
-        if is_right && own.is_some() {
-            let mut known = lock(&self.known);
-            if known.len() >= KNOWN_LOGINS_MAX {
-                known.clear();
+        let known = Arc::clone(&self.known);
+        let check = move || {
+            // A request further ahead in the queue may have had the same password.
+            if user_exists && lock(&known).contains(&digest) {
+                return true;
             }
-            known.insert(digest);
-        }
-        is_right && own.is_some()
+            let is_valid = matches!(bcrypt::verify(password, &hash), Ok(true)) && user_exists;
+            if is_valid {
+                let mut known = lock(&known);
+                if known.len() >= KNOWN_LOGINS_MAX {
+                    known.clear();
+                }
+                known.insert(digest);
+            }
+            is_valid
+        };
+        offload.run(project, client, check).await
     }
 }
 

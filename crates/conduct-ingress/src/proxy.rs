@@ -8,8 +8,9 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::{Duration, SystemTime};
 
+use bytes::Bytes;
 use conduct_model::{Digest, RouteOptions};
-use conduct_routing::{EndpointId, RouteMatch, Share};
+use conduct_routing::{EndpointId, RouteError, RouteMatch, Share};
 use http::StatusCode;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
@@ -17,13 +18,15 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 use crate::caller::{Caller, Responder};
 use crate::content::{Broken, Pump, Sink, Source};
 use crate::head::{Head, Kind, Length};
-use crate::instances::{Instance, Instances, Link, ReservedConnection, Tries};
+use crate::instances::{Instance, Instances, Link, ReservedConnection, STREAM_WINDOW_BYTES, Tries};
+use crate::memory::Charge;
 use crate::metrics::{AccessLog, Meter, Metrics};
+use crate::offload::Offload;
 use crate::options::{self, Logins};
 use crate::ports::Purpose;
 use crate::routes::Routes;
 use crate::settings::Settings;
-use crate::stream::{Connection, Reader};
+use crate::stream::{Connection, Reader, TLS_SESSION_BYTES};
 use crate::traces::{RequestTrace, Tracer};
 use crate::traffic::{Attempt, TrafficCounter};
 
@@ -33,8 +36,10 @@ const CLOSED_CONNECTIONS_MAX: usize = 2;
 const INTERIM_RESPONSES_MAX: usize = 16;
 /// How long a request that has waited for an instance lets those go first that have waited too.
 const RESUME_TIME_MAX: Duration = Duration::from_secs(10);
-/// How long a request waits until its password is checked.
-const LOGIN_TIME_MAX: Duration = Duration::from_secs(10);
+/// Regular expression steps of one request on an event loop: under a millisecond in the worst case.
+const INLINE_STEPS_MAX: usize = 1 << 15;
+/// The same limit for a request that waits in the queue of its project.
+const OFFLOADED_STEPS_MAX: usize = 1 << 24;
 const CHALLENGE_PATH: &str = "/.well-known/acme-challenge/";
 
 /// The response of the proxy itself. It repeats nothing that a caller or a bundle said.
@@ -44,8 +49,11 @@ pub(crate) const CALLER_IDLE: Refusal =
     (StatusCode::REQUEST_TIMEOUT, "the request did not arrive in time\n");
 pub(crate) const HEAD_TOO_LARGE: Refusal =
     (StatusCode::REQUEST_HEADER_FIELDS_TOO_LARGE, "the headers are too large\n");
-pub(crate) const TOO_MANY: Refusal =
-    (StatusCode::TOO_MANY_REQUESTS, "too many requests; try again later\n");
+const PARENT_SEGMENT: Refusal = (StatusCode::BAD_REQUEST, "the path contains a .. segment\n");
+const PATH_TOO_LONG: Refusal = (StatusCode::URI_TOO_LONG, "the path is too long for this route\n");
+const REGEX_TOO_LARGE: Refusal =
+    (StatusCode::SERVICE_UNAVAILABLE, "the path-regex rules of this project are too large\n");
+const TOO_MANY: Refusal = (StatusCode::TOO_MANY_REQUESTS, "too many requests; try again later\n");
 const MOVED: Refusal = (StatusCode::PERMANENT_REDIRECT, "");
 const NO_LOGIN: Refusal = (StatusCode::UNAUTHORIZED, "this needs a user and a password\n");
 const NOT_ALLOWED: Refusal = (StatusCode::FORBIDDEN, "your address is not allowed here\n");
@@ -70,6 +78,7 @@ pub(crate) struct Proxy {
     pub(crate) log: AccessLog,
     pub(crate) tracer: Tracer,
     pub(crate) logins: Logins,
+    pub(crate) offload: Offload,
     /// The places for callers that wait for an instance.
     pub(crate) waiting: Semaphore,
 }
@@ -245,7 +254,9 @@ impl<'a> Exchange<'a> {
         response.add("cache-control", b"no-store");
         response.add("x-content-type-options", b"nosniff");
         response.add("date", httpdate::fmt_http_date(SystemTime::now()).as_bytes());
+        let mut extra_header = Charge::default();
         if let Stop::With(_, name, value) = &stop {
+            extra_header.set(value.capacity());
             response.add(name, value.as_bytes());
         }
         options.inspect(|it| options::set_headers(it, response, is_secure));
@@ -284,9 +295,11 @@ impl<'a> Exchange<'a> {
         record: &mut Record<'a>,
     ) -> Result<Outcome, Stop> {
         let mut is_counted = false;
+        let mut rewritten_path = Charge::default();
         let found = loop {
             record.route = None;
-            let found = self.find_route(routes)?;
+            let found = self.find_route(routes).await?;
+            rewritten_path.set(found.path.as_ref().map_or(0, String::capacity));
             record.route = Some(found.route);
             let instances = &routes.http[found.route];
             if !std::mem::replace(&mut is_counted, true) {
@@ -326,7 +339,7 @@ impl<'a> Exchange<'a> {
         self.send(routes, (&target, number), record).await
     }
 
-    fn find_route(&self, routes: &Routes) -> Result<RouteMatch, Stop> {
+    async fn find_route(&self, routes: &Arc<Routes>) -> Result<RouteMatch, Stop> {
         let (method, host, path) =
             (self.request.method(), self.request.host(), self.request.path());
         if method == "CONNECT" {
@@ -344,10 +357,26 @@ impl<'a> Exchange<'a> {
             }
             _ => false,
         };
-        let found = routes.router.find(method, host, path);
-        Ok(found
-            .filter(|it| !is_only_for_domains || routes.options(it.route).https)
-            .ok_or(NO_ROUTE)?)
+        let mut found = routes.router.find(method, host, path, INLINE_STEPS_MAX);
+        if let Err(RouteError::StepLimit { route }) = found {
+            let _charge = Charge::new(method.len() + host.len() + path.len());
+            let [method, host, path] = [method, host, path].map(str::to_owned);
+            let project = routes.project(route);
+            let routes = Arc::clone(routes);
+            let find = move || routes.router.find(&method, &host, &path, OFFLOADED_STEPS_MAX);
+            found = Box::pin(self.proxy.offload.run(project, self.client_ip(), find))
+                .await
+                .ok_or(TOO_MANY)?;
+        }
+        match found {
+            Ok(found) if !is_only_for_domains || routes.options(found.route).https => Ok(found),
+            Ok(_) | Err(RouteError::NotFound) => Err(NO_ROUTE.into()),
+            Err(RouteError::ParentSegment) => Err(PARENT_SEGMENT.into()),
+            Err(RouteError::StepLimit { .. } | RouteError::RewriteTooLong) => {
+                Err(PATH_TOO_LONG.into())
+            }
+            Err(RouteError::RegexTooLarge) => Err(REGEX_TOO_LARGE.into()),
+        }
     }
 
     fn limit_rate(&self, routes: &Routes, endpoint: &EndpointId) -> Result<(), Stop> {
@@ -372,33 +401,16 @@ impl<'a> Exchange<'a> {
                 options::secure_location(request, https_port),
             ));
         }
-        let is_protected = |(route, it): (usize, &Instances)| {
-            it.endpoint == routes.http[found.route].endpoint && routes.options(route).is_protected()
-        };
-        if found
-            .path
-            .as_deref()
-            .into_iter()
-            .chain([request.path()])
-            .any(|it| routes.router.is_risky(it))
-            && routes.http.iter().enumerate().any(is_protected)
-        {
-            return Err(MALFORMED.into());
-        }
-        for route in routes.router.find_protected(request.method(), request.host(), request.path())
-        {
+        for &route in &found.protected {
             let (RouteOptions { allow, basic_auth, .. }, ip) =
                 (routes.options(route), self.client_ip());
             if !allow.is_empty() && !allow.iter().any(|it| it.contains(ip)) {
                 return Err(NOT_ALLOWED.into());
             }
-            let client = &self.caller.admitted.client;
-            let check = || {
-                let check =
-                    timeout(LOGIN_TIME_MAX, self.proxy.logins.allow(basic_auth, request, client));
-                Box::pin(client.unless_too_slow(check))
-            };
-            if !basic_auth.is_empty() && !check().await.and_then(Result::ok).ok_or(TOO_MANY)? {
+            let Proxy { logins, offload, .. } = self.proxy;
+            let verify =
+                || Box::pin(logins.verify(basic_auth, request, offload, routes.project(route), ip));
+            if !basic_auth.is_empty() && !verify().await.ok_or(TOO_MANY)? {
                 let challenge = r#"Basic realm="restricted", charset="UTF-8""#;
                 return Err(Stop::With(NO_LOGIN, "www-authenticate", challenge.to_owned()));
             }
@@ -533,6 +545,8 @@ impl<'a> Exchange<'a> {
             None if is_call => limits.tunnel_idle_max,
             None => usual,
         };
+        let has_own_session = options.protocol.has_tls() && !is_call;
+        let _session = has_own_session.then(|| Charge::new(TLS_SESSION_BYTES));
         let has_content = !content.is_done();
         if has_content && std::mem::take(&mut request.expects_continue) {
             responder.ask_for_content().await.map_err(|_| Failure::Stop(Stop::Broken))?;
@@ -592,7 +606,13 @@ impl<'a> Exchange<'a> {
             let mut pump = Pump::new(time(limits.content_idle_max));
             set_cookies(target, instance, request, response);
             options::set_headers(options, response, target.is_secure);
-            if options.compress && options::announce_compression(request, response) {
+            if is_call {
+                pump.backlog_bytes = STREAM_WINDOW_BYTES as usize;
+            }
+            if options.compress
+                && caller.admitted.has_spare_memory()
+                && options::announce_compression(request, response)
+            {
                 pump.compress();
             }
             if has_content && !is_sent.load(Ordering::Relaxed) || caller.closing.is_cancelled() {
@@ -652,14 +672,20 @@ fn begin_request<'c>(
             let scheme = if target.options.protocol.has_tls() { "https" } else { "http" };
             let uri = format!("{scheme}://{authority}{path}{}", request.query());
             let head = http::Request::builder().method(request.method()).uri(uri).body(());
-            let (mut head, headers) =
-                head.ok().zip(request.header_map().ok()).ok_or(Failure::Stop(MALFORMED.into()))?;
+            let (mut head, headers) = head
+                .ok()
+                .zip(request.header_map(Bytes::copy_from_slice).ok())
+                .ok_or(Failure::Stop(MALFORMED.into()))?;
             *head.headers_mut() = headers;
             head.headers_mut().insert("te", http::HeaderValue::from_static("trailers"));
             let (answer, stream) =
                 sender.send_request(head, !has_content).map_err(|_| Failure::Closed)?;
             Ok((
-                if has_content { Sink::Http2 { stream, request: None } } else { Sink::Closed },
+                if has_content {
+                    Sink::Http2 { stream, copy: Bytes::copy_from_slice }
+                } else {
+                    Sink::Closed
+                },
                 Answer::Http2(answer),
             ))
         }

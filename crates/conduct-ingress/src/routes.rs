@@ -7,7 +7,7 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use conduct_model::{BundleName, RateLimit, RouteOptions};
+use conduct_model::{BundleName, RateLimit, RouteOptions, SystemName};
 use conduct_routing::{EndpointId, Limiter, Router, RoutingTable};
 use conduct_tasks::spawn_once;
 use serde::{Deserialize, Serialize};
@@ -151,6 +151,10 @@ impl Routes {
 
     pub(crate) fn options(&self, route: usize) -> &RouteOptions {
         self.routing.table.http[route].rule.options()
+    }
+
+    pub(crate) fn project(&self, route: usize) -> &SystemName {
+        &self.routing.table.http[route].project
     }
 
     fn new(

@@ -17,15 +17,16 @@ pub struct Settings {
     pub access_log: bool,
     /// All nodes have the same one, so it tells whether the machine of an instance answers.
     pub status_port: u16,
-    #[serde(skip)]
     pub limits: Limits,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Limits {
-    /// Connections of callers to all ports together. More wait in the kernel.
+    /// Memory budget of all connections. The buffers of one address can take half of it.
+    pub memory_bytes_max: usize,
+    /// Client connections on all ports. More wait in the kernel if none can be evicted.
     pub connections_max: usize,
-    /// Connections of one address, and likewise its requests over HTTP/2. More are refused.
+    /// Connections of one address. More are rejected.
     pub per_address_max: usize,
     /// Handshakes, heads and uploads of one address that have taken longer than `slow_time`.
     pub slow_per_address_max: usize,
@@ -62,6 +63,7 @@ pub struct Limits {
 impl Default for Limits {
     fn default() -> Limits {
         Limits {
+            memory_bytes_max: 160 << 20,
             connections_max: 20_000,
             per_address_max: 10_000,
             slow_per_address_max: 256,

@@ -12,12 +12,20 @@ use std::time::Duration;
 use conduct_tasks::lock;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf, ReadHalf, WriteHalf};
 use tokio::time::{Instant, sleep_until};
-use tokio_util::io::{InspectReader, InspectWriter};
+
+use crate::http2::InputMeter;
+use crate::memory::Charge;
 
 const BUFFER_BYTES: usize = 64 * 1024;
+/// A connection that waits with at most this much input does not hold a whole buffer.
+const SHRUNK_BYTES_MAX: usize = 4 * 1024;
 const FREE_BUFFERS_MAX: usize = 64;
 /// Shorter pieces are copied behind what waits, and written with it.
 const GATHERED_BYTES_MAX: usize = 8 * 1024;
+/// What `rustls` buffers before a write blocks.
+const BLOCKED_WRITE_BYTES: usize = 64 * 1024;
+/// The keys and the initial read buffer of a TLS session.
+pub(crate) const TLS_SESSION_BYTES: usize = 8 * 1024;
 
 pub(crate) trait Duplex: AsyncRead + AsyncWrite + Unpin + Send + Sync {}
 
@@ -32,10 +40,11 @@ thread_local! {
 
 #[derive(Default)]
 struct Buffer {
-    /// Empty while the buffer is not needed.
+    /// Empty while the buffer is not needed, and no larger than its bytes after [`Buffer::shrink`].
     space: Box<[u8]>,
     start: usize,
     end: usize,
+    charge: Charge,
 }
 
 impl Buffer {
@@ -45,9 +54,13 @@ impl Buffer {
 
     /// Where more bytes go.
     fn room(&mut self) -> &mut [u8] {
-        if self.space.is_empty() {
-            self.space =
+        if self.space.len() < BUFFER_BYTES {
+            let mut space =
                 FREE.with_borrow_mut(Vec::pop).unwrap_or_else(|| vec![0; BUFFER_BYTES].into());
+            let count = self.bytes().len();
+            space[..count].copy_from_slice(self.bytes());
+            (self.space, self.start, self.end) = (space, 0, count);
+            self.charge.set(BUFFER_BYTES);
         } else if self.start == self.end || self.end == BUFFER_BYTES {
             self.space.copy_within(self.start..self.end, 0);
             (self.start, self.end) = (0, self.end - self.start);
@@ -55,10 +68,19 @@ impl Buffer {
         &mut self.space[self.end..]
     }
 
-    fn release_if_empty(&mut self) {
-        if self.start == self.end && !self.space.is_empty() {
-            let Buffer { space, .. } = std::mem::take(self);
-            FREE.with_borrow_mut(|it| it.extend((it.len() < FREE_BUFFERS_MAX).then_some(space)));
+    /// Returns the space to the pool if little of it is in use.
+    fn shrink(&mut self) {
+        let count = self.bytes().len();
+        if count > SHRUNK_BYTES_MAX || count == self.space.len() {
+            return;
+        }
+        let small =
+            Buffer { space: self.bytes().into(), start: 0, end: count, charge: Charge::new(count) };
+        let Buffer { space, .. } = std::mem::replace(self, small);
+        if space.len() == BUFFER_BYTES {
+            FREE.with_borrow_mut(|free| {
+                free.extend((free.len() < FREE_BUFFERS_MAX).then_some(space));
+            });
         }
     }
 }
@@ -73,7 +95,19 @@ impl Connection {
     pub(crate) fn new(stream: Stream) -> Connection {
         let (input, output) = tokio::io::split(stream);
         let reader = Reader { input, buffer: Buffer::default() };
-        Connection { reader, writer: Writer { output, waiting: Vec::new() } }
+        Connection {
+            reader,
+            writer: Writer { output, waiting: Vec::new(), charge: Charge::default() },
+        }
+    }
+
+    /// Ends the charges of the current client, so that the connection can be pooled. Returns `false`
+    /// if it has unread input and cannot be reused.
+    pub(crate) fn detach(&mut self) -> bool {
+        self.reader.buffer.shrink();
+        self.writer.waiting.shrink_to(GATHERED_BYTES_MAX);
+        self.writer.charge.set(0);
+        self.reader.bytes().is_empty()
     }
 
     /// For another protocol. It begins with the bytes that were read and not used.
@@ -102,8 +136,8 @@ impl Reader {
         self.bytes().len() == BUFFER_BYTES
     }
 
-    pub(crate) fn release_buffer(&mut self) {
-        self.buffer.release_if_empty();
+    pub(crate) fn shrink_buffer(&mut self) {
+        self.buffer.shrink();
     }
 
     /// Reads more bytes. Returns 0 at the end of the stream, and if the buffer is full.
@@ -116,7 +150,9 @@ impl Reader {
         let read = Pin::new(&mut self.input).poll_read(cx, &mut room);
         let count = room.filled().len();
         self.buffer.end += count;
-        self.buffer.release_if_empty();
+        if count == 0 {
+            self.buffer.shrink();
+        }
         Poll::Ready(match ready!(read) {
             // Many programs close a connection without ending TLS.
             Err(error) if error.kind() == ErrorKind::UnexpectedEof => Ok(0),
@@ -145,6 +181,7 @@ pub(crate) struct Writer {
     output: WriteHalf<Stream>,
     /// Goes out with the next large piece, or with [`Writer::flush`].
     pub(crate) waiting: Vec<u8>,
+    charge: Charge,
 }
 
 impl Writer {
@@ -155,6 +192,7 @@ impl Writer {
         }
         while !bytes.is_empty() {
             let pieces = [IoSlice::new(&self.waiting), IoSlice::new(bytes)];
+            self.charge.set(self.waiting.capacity() + BLOCKED_WRITE_BYTES);
             let count = self.output.write_vectored(&pieces).await?;
             if count == 0 {
                 return Err(ErrorKind::WriteZero.into());
@@ -167,9 +205,13 @@ impl Writer {
     }
 
     pub(crate) async fn flush(&mut self) -> io::Result<()> {
+        // This charge is billed only if the write blocks.
+        self.charge.set(self.waiting.capacity() + BLOCKED_WRITE_BYTES);
         self.output.write_all(&self.waiting).await?;
         self.waiting.clear();
-        self.output.flush().await
+        self.output.flush().await?;
+        self.charge.set(self.waiting.capacity());
+        Ok(())
     }
 
     pub(crate) async fn shutdown(&mut self) -> io::Result<()> {
@@ -179,23 +221,41 @@ impl Writer {
 
 /// Gathers writes until [`Corked::poll_send`]. HTTP/2 would otherwise write each frame by itself.
 #[derive(Clone)]
-pub(crate) struct Corked(Arc<Mutex<(Stream, Buffer)>>);
+pub(crate) struct Corked(Arc<Mutex<CorkedState>>);
+
+struct CorkedState {
+    stream: Stream,
+    buffer: Buffer,
+    blocked_write: Charge,
+    input: InputMeter,
+}
 
 impl Corked {
     pub(crate) fn new(stream: Stream) -> Corked {
-        Corked(Arc::new(Mutex::new((stream, Buffer::default()))))
+        Corked(Arc::new(Mutex::new(CorkedState {
+            stream,
+            buffer: Buffer::default(),
+            blocked_write: Charge::default(),
+            input: InputMeter::new(),
+        })))
+    }
+
+    /// Records that all received frames were taken out of `h2`.
+    pub(crate) fn note_drained(&self) {
+        lock(&self.0).input.note_drained();
     }
 
     pub(crate) fn poll_send(&self, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        let (stream, buffer) = &mut *lock(&self.0);
+        let CorkedState { stream, buffer, blocked_write, .. } = &mut *lock(&self.0);
         while !buffer.bytes().is_empty() {
-            match ready!(Pin::new(&mut *stream).poll_write(cx, buffer.bytes()))? {
+            let written = Pin::new(&mut *stream).poll_write(cx, buffer.bytes());
+            match ready!(blocked_write.set_if_pending(BLOCKED_WRITE_BYTES, written))? {
                 0 => return Poll::Ready(Err(ErrorKind::WriteZero.into())),
                 count => buffer.start += count,
             }
         }
-        buffer.release_if_empty();
-        Pin::new(stream).poll_flush(cx)
+        buffer.shrink();
+        blocked_write.set_if_pending(BLOCKED_WRITE_BYTES, Pin::new(stream).poll_flush(cx))
     }
 }
 
@@ -205,7 +265,11 @@ impl AsyncRead for Corked {
         cx: &mut Context<'_>,
         room: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut lock(&self.0).0).poll_read(cx, room)
+        let CorkedState { stream, input, .. } = &mut *lock(&self.0);
+        let start = room.filled().len();
+        ready!(Pin::new(stream).poll_read(cx, room))?;
+        input.scan(&room.filled()[start..]);
+        Poll::Ready(Ok(()))
     }
 }
 
@@ -215,10 +279,10 @@ impl AsyncWrite for Corked {
         cx: &mut Context<'_>,
         bytes: &[u8],
     ) -> Poll<io::Result<usize>> {
-        if lock(&self.0).1.end == BUFFER_BYTES {
+        if lock(&self.0).buffer.end == BUFFER_BYTES {
             ready!(self.poll_send(cx))?;
         }
-        let (_, buffer) = &mut *lock(&self.0);
+        let buffer = &mut lock(&self.0).buffer;
         let room = buffer.room();
         let count = room.len().min(bytes.len());
         room[..count].copy_from_slice(&bytes[..count]);
@@ -237,22 +301,27 @@ impl AsyncWrite for Corked {
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
         ready!(self.poll_send(cx))?;
-        Pin::new(&mut lock(&self.0).0).poll_shutdown(cx)
+        Pin::new(&mut lock(&self.0).stream).poll_shutdown(cx)
     }
 }
 
 /// Copies bytes in both directions until both sides have ended, or nothing came for too long.
 pub(crate) async fn tunnel(
-    caller: impl AsyncRead + AsyncWrite + Unpin,
-    mut instance: impl AsyncRead + AsyncWrite + Unpin,
+    mut client: Connection,
+    mut instance: Connection,
     idle_max: Duration,
 ) -> io::Result<()> {
     let started = Instant::now();
     let last_bytes_ms = AtomicU64::new(0);
-    let note_bytes = |_: &[u8]| {
+    let note_bytes = || {
         last_bytes_ms.store(started.elapsed().as_millis() as u64, Ordering::Relaxed);
     };
-    let mut caller = InspectWriter::new(InspectReader::new(caller, note_bytes), note_bytes);
+    let copy = async {
+        tokio::try_join!(
+            relay(&mut client.reader, &mut instance.writer, &note_bytes),
+            relay(&mut instance.reader, &mut client.writer, &note_bytes),
+        )
+    };
     let idle = async {
         loop {
             let end =
@@ -264,7 +333,22 @@ pub(crate) async fn tunnel(
         }
     };
     tokio::select! {
-        copied = tokio::io::copy_bidirectional(&mut caller, &mut instance) => copied.map(drop),
+        copied = copy => copied.map(drop),
         () = idle => Err(ErrorKind::TimedOut.into()),
     }
+}
+
+/// Copies one direction of a tunnel. It holds no buffer while it waits for input.
+async fn relay(reader: &mut Reader, writer: &mut Writer, note_bytes: &impl Fn()) -> io::Result<()> {
+    writer.flush().await?;
+    writer.waiting = Vec::new();
+    writer.charge.set(0);
+
+    while !reader.bytes().is_empty() || reader.fill().await? > 0 {
+        note_bytes();
+        writer.charge.set(BLOCKED_WRITE_BYTES);
+        writer.output.write_all(reader.take(reader.bytes().len())).await?;
+        writer.flush().await?;
+    }
+    writer.shutdown().await
 }

@@ -12,10 +12,15 @@ use tokio::time::Instant;
 use crate::caller::Caller;
 use crate::exchanges::{Exchanges, Target};
 use crate::instances::{InstanceStream, RequestUnderWay, Tries};
+use crate::memory::Charge;
 use crate::proxy::Proxy;
-use crate::stream::tunnel;
+use crate::stream::{Connection, tunnel};
+
+/// The task and the two sockets of a connection.
+const CONNECTION_BYTES: usize = 5 * 1024;
 
 pub(crate) async fn serve(proxy: &Proxy, caller: &Caller, socket: TcpStream) -> io::Result<()> {
+    let _charge = Charge::new(CONNECTION_BYTES);
     let port = NonZeroU16::new(socket.local_addr()?.port()).ok_or(io::ErrorKind::InvalidInput)?;
     let (mut stream, target) = connect(proxy, caller, port).await?;
     if proxy.settings.send_proxy.contains(&port) {
@@ -24,7 +29,8 @@ pub(crate) async fn serve(proxy: &Proxy, caller: &Caller, socket: TcpStream) -> 
     if proxy.settings.access_log {
         proxy.log.add(&[&caller.ip_text, "TCP"], &[port.get().into()], &target.instance.name);
     }
-    tunnel(socket, Exchanges::new(stream, target), proxy.settings.limits.tunnel_idle_max).await
+    let instance = Connection::new(Box::new(Exchanges::new(stream, target)));
+    tunnel(Connection::new(Box::new(socket)), instance, proxy.settings.limits.tunnel_idle_max).await
 }
 
 /// Connects to an instance, or to another one if the first refuses.

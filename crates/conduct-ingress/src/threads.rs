@@ -68,6 +68,16 @@ impl Threads {
         self.all.len()
     }
 
+    /// Returns when every event loop has run a task, so never if one is stuck or has exited.
+    pub(crate) async fn ping(&self) {
+        let pings: Vec<_> = self.all.iter().map(|thread| thread.spawn(async {})).collect();
+        for ping in pings {
+            if ping.await.is_err() {
+                std::future::pending::<()>().await;
+            }
+        }
+    }
+
     /// The thread that accepts connections.
     pub(crate) fn first(&self) -> &Handle {
         &self.all[0]
@@ -77,5 +87,21 @@ impl Threads {
     pub(crate) fn least_busy(&self) -> Arc<Handle> {
         let usable = self.all.iter().take(self.usable.load(Ordering::Relaxed));
         Arc::clone(usable.min_by_key(|it| Arc::strong_count(it)).unwrap_or(&self.all[0]))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn a_ping_waits_for_every_event_loop() {
+        let threads = Threads::start(&Arc::new(Activity::new(1))).unwrap();
+        let (resume, resumed) = std::sync::mpsc::channel();
+        threads.all.last().unwrap().spawn(async move { resumed.recv() });
+        assert!(tokio::time::timeout(Duration::from_millis(100), threads.ping()).await.is_err());
+
+        resume.send(()).unwrap();
+        threads.ping().await;
     }
 }

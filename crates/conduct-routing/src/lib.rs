@@ -7,13 +7,14 @@
 
 mod balance;
 mod limits;
+mod paths;
 mod router;
 mod sources;
 mod table;
 
 pub use balance::{Candidate, balance};
 pub use limits::{Limiter, network_of};
-pub use router::{RouteMatch, Router};
+pub use router::{RouteError, RouteMatch, Router};
 pub use sources::TableSources;
 pub use table::{
     Clash, EndpointId, ExposedEndpoint, HttpRoute, Precedence, RequestPattern, RoutingTable, Share,

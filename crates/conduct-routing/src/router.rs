@@ -1,26 +1,115 @@
-//! Finds the route of a request, and the path that the instance sees.
+//! Finds the route of a request, its access rules, and the path that the instance sees.
 
 use std::borrow::Cow;
-use std::cell::Cell;
 use std::collections::BTreeMap;
 
-use conduct_model::{HttpRule, PathMatch, Rewrite, RewritePart};
+use conduct_model::{HttpRule, PathMatch, Rewrite, RewritePart, SystemName};
 use regex::bytes::{Captures, Regex, RegexBuilder};
+use regex_automata::nfa::thompson::NFA;
+use regex_automata::util::syntax;
 
-use crate::table::{HttpRoute, RoutingTable};
+use crate::paths::{has_parent_segment, normalize, normalize_prefix, normalize_regex};
+use crate::table::{HttpRoute, RoutingTable, fixed_beginning};
 
-/// Memory of one compiled expression. Those of descriptors are limited to far less than this.
-const REGEX_BYTES_MAX: usize = 16 << 20;
+/// Total weight of a project's regular expressions. It bounds their memory and compile time.
+const PROJECT_WEIGHT_MAX: usize = 100_000;
+/// What even the smallest expression counts toward that limit.
+const REGEX_WEIGHT_MIN: usize = 100;
+/// Size of the lazy DFA of one expression on one thread.
+const REGEX_CACHE_BYTES_MAX: usize = 64 * 1024;
+/// A rewrite can repeat a group hundreds of times.
+const REWRITTEN_BYTES_MAX: usize = 64 * 1024;
 
 /// The HTTP routes of a table, compiled for searching. Only expressions are tried one by one.
 #[derive(Debug, Default)]
 pub struct Router {
     routes: Vec<CompiledRoute>,
+    index: Index,
+    /// The routes of each project that has access rules, by their normalized paths.
+    normalized: BTreeMap<SystemName, [Index; 2]>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct RouteMatch {
+    /// Index in [`RoutingTable::http`].
+    pub route: usize,
+    /// The path for the instance, if it differs from the requested one.
+    pub path: Option<String>,
+    /// The routes whose `allow` and `basic-auth` the request must satisfy.
+    pub protected: Vec<usize>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum RouteError {
+    NotFound,
+    /// The path has a `..` segment, before or after its rewrite.
+    ParentSegment,
+    RewriteTooLong,
+    /// Matching the expression of this route could exceed the step limit.
+    StepLimit {
+        route: usize,
+    },
+    /// The request may match an expression that exceeds the size limit of its project.
+    RegexTooLarge,
+}
+
+/// How an index spells the paths of rules and requests.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+enum Form {
+    #[default]
+    Verbatim,
+    Normal,
+    NormalLowercase,
+}
+
+impl Form {
+    fn spell(self, path: &str, normalize: fn(&str) -> String) -> String {
+        match self {
+            Form::Verbatim => path.to_owned(),
+            Form::Normal => normalize(path),
+            Form::NormalLowercase => normalize(path).to_ascii_lowercase(),
+        }
+    }
+}
+
+#[derive(Debug, Default)]
+struct Index {
+    form: Form,
     by_host: BTreeMap<String, Paths>,
     /// By the ending of a wildcard, with its dot.
     by_ending: BTreeMap<String, Paths>,
     any_host: Paths,
-    has_protected: bool,
+}
+
+impl Index {
+    fn insert(&mut self, route: usize, rule: &HttpRule) {
+        let paths = match rule.host().map(|host| (host, host.suffix())) {
+            Some((_, Some(ending))) => self.by_ending.entry(ending.to_owned()).or_default(),
+            Some((host, None)) => self.by_host.entry(host.to_string()).or_default(),
+            None => &mut self.any_host,
+        };
+        paths.is_domain |= rule.options().https;
+        let list = match rule.matcher() {
+            PathMatch::Exact(path) => {
+                paths.exact.entry(self.form.spell(path.as_str(), normalize)).or_default()
+            }
+            PathMatch::Regex(_) => &mut paths.regexes,
+            PathMatch::Prefix(prefix) => {
+                let prefix = self.form.spell(prefix.as_str(), normalize_prefix);
+                paths.prefixes.entry(prefix.len()).or_default().entry(prefix).or_default()
+            }
+        };
+        list.push(route);
+    }
+
+    /// The routes whose host pattern matches, the most specific pattern first.
+    fn matching_host(&self, host: &str) -> impl Iterator<Item = &Paths> {
+        let dots = if self.by_ending.is_empty() { "" } else { host }.match_indices('.');
+        let wildcards = dots
+            .filter(|(at, _)| *at > 0)
+            .filter_map(move |(at, _)| self.by_ending.get(&host[at..]));
+        self.by_host.get(host).into_iter().chain(wildcards)
+    }
 }
 
 /// The routes for one pattern of hosts. Each list is in the order of the table.
@@ -46,161 +135,232 @@ impl Paths {
 #[derive(Debug)]
 struct CompiledRoute {
     rule: HttpRule,
-    /// None if the rule has no expression.
-    regex: Option<Regex>,
+    project: SystemName,
+    /// `None` if the rule has no expression, or if that exceeds [`PROJECT_WEIGHT_MAX`].
+    regex: Option<CompiledRegex>,
+    /// Every matching path starts with this.
+    beginning: String,
 }
 
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct RouteMatch {
-    /// Index in [`RoutingTable::http`].
-    pub route: usize,
-    /// The path for the instance, if it differs from the requested one.
-    pub path: Option<String>,
+#[derive(Debug)]
+struct CompiledRegex {
+    verbatim: Regex,
+    /// The case-insensitive variant for normalized paths. Only protected routes have one.
+    normalized: Option<Regex>,
+    /// Worst-case steps per byte of a path.
+    weight: usize,
+}
+
+impl CompiledRegex {
+    fn new(rule: &HttpRule, project_weight: &mut usize) -> Option<CompiledRegex> {
+        let PathMatch::Regex(pattern) = rule.matcher() else { return None };
+        if *project_weight >= PROJECT_WEIGHT_MAX {
+            return None;
+        }
+
+        // Paths are matched as bytes, as in HAProxy.
+        let nfa = NFA::compiler()
+            .syntax(syntax::Config::new().unicode(false).utf8(false))
+            .configure(NFA::config().utf8(false))
+            .build(pattern.as_str())
+            .ok()?;
+        // The slowest engine visits every state for each byte, and copies the groups each time.
+        let weight = nfa.states().len() * (1 + nfa.group_info().all_group_len() / 8);
+        *project_weight += weight.max(REGEX_WEIGHT_MIN);
+        if *project_weight > PROJECT_WEIGHT_MAX {
+            return None;
+        }
+
+        let compile = |pattern: &str| {
+            RegexBuilder::new(pattern)
+                .unicode(false)
+                .dfa_size_limit(REGEX_CACHE_BYTES_MAX)
+                .build()
+                .ok()
+        };
+        let normalized = || compile(&format!("(?i){}", normalize_regex(pattern.as_str())));
+        Some(CompiledRegex {
+            verbatim: compile(pattern.as_str())?,
+            normalized: rule.options().is_protected().then(normalized).flatten(),
+            weight,
+        })
+    }
 }
 
 impl Router {
     pub fn new(table: &RoutingTable) -> Router {
-        let compile = |route: &HttpRoute| {
-            let rule = route.rule.clone();
-            let regex = match rule.matcher() {
-                // Bytes and not letters: that is how HAProxy reads paths.
-                PathMatch::Regex(regex) => RegexBuilder::new(regex.as_str())
-                    .unicode(false)
-                    .size_limit(REGEX_BYTES_MAX)
-                    .build()
-                    .ok(),
-                PathMatch::Exact(_) | PathMatch::Prefix(_) => None,
-            };
-            CompiledRoute { rule, regex }
-        };
-        let mut router =
-            Router { routes: table.http.iter().map(compile).collect(), ..Router::default() };
-        for (index, HttpRoute { rule, .. }) in table.http.iter().enumerate() {
-            router.has_protected |= rule.options().is_protected();
-            let paths = match rule.host().map(|it| (it, it.suffix())) {
-                Some((_, Some(ending))) => router.by_ending.entry(ending.to_owned()).or_default(),
-                Some((host, None)) => router.by_host.entry(host.to_string()).or_default(),
-                None => &mut router.any_host,
-            };
-            paths.is_domain |= rule.options().https;
-            let list = match rule.matcher() {
-                PathMatch::Exact(path) => paths.exact.entry(path.to_string()).or_default(),
-                PathMatch::Regex(_) => &mut paths.regexes,
-                PathMatch::Prefix(path) => {
-                    let of_length = paths.prefixes.entry(path.as_str().len()).or_default();
-                    of_length.entry(path.to_string()).or_default()
-                }
-            };
-            list.push(index);
+        let mut router = Router::default();
+        let mut weights = BTreeMap::new();
+        for (route, HttpRoute { rule, project, .. }) in table.http.iter().enumerate() {
+            router.index.insert(route, rule);
+            router.routes.push(CompiledRoute {
+                rule: rule.clone(),
+                project: project.clone(),
+                regex: CompiledRegex::new(rule, weights.entry(project).or_default()),
+                beginning: fixed_beginning(rule.matcher()).to_owned(),
+            });
+            if rule.options().is_protected() {
+                let indexes = [Form::Normal, Form::NormalLowercase]
+                    .map(|form| Index { form, ..Index::default() });
+                router.normalized.insert(project.clone(), indexes);
+            }
+        }
+
+        // Of two rules with the same normal form, the protected one wins. Expressions keep their order.
+        let mut routes: Vec<_> = table.http.iter().enumerate().collect();
+        routes.sort_by_key(|(_, HttpRoute { rule, .. })| match rule.matcher() {
+            PathMatch::Regex(_) => None,
+            _ => Some((rule.method().is_none(), !rule.options().is_protected())),
+        });
+        for (route, HttpRoute { rule, project, .. }) in routes {
+            for index in router.normalized.get_mut(project).into_iter().flatten() {
+                index.insert(route, rule);
+            }
         }
         router
     }
 
-    /// The first route that matches. `host` has no port, `path` no query.
-    pub fn find(&self, method: &str, host: &str, path: &str) -> Option<RouteMatch> {
-        self.find_among((method, host, path), |_| true)
-    }
-
-    fn find_among(
+    /// The first route that matches. `host` has no port, `path` no query. `steps_max` limits the
+    /// worst-case work of all regular expressions: their size times the length of the path.
+    pub fn find(
         &self,
-        (method, host, path): (&str, &str, &str),
-        counts: impl Fn(&HttpRule) -> bool,
-    ) -> Option<RouteMatch> {
-        let host = match host.strip_suffix('.').unwrap_or(host) {
-            host if host.bytes().any(|it| it.is_ascii_uppercase()) => {
-                host.to_ascii_lowercase().into()
+        method: &str,
+        host: &str,
+        path: &str,
+        steps_max: usize,
+    ) -> Result<RouteMatch, RouteError> {
+        if has_parent_segment(path) {
+            return Err(RouteError::ParentSegment);
+        }
+        let mut host = Cow::Borrowed(host.strip_suffix('.').unwrap_or(host));
+        if host.bytes().any(|byte| byte.is_ascii_uppercase()) {
+            host.to_mut().make_ascii_lowercase();
+        }
+
+        let mut search = Search { router: self, host: &host, steps_left: steps_max };
+        let route =
+            search.find(&self.index, method, path, |_| true)?.ok_or(RouteError::NotFound)?;
+        let rewritten = self.routes[route].rewrite(path)?;
+        if rewritten.as_deref().is_some_and(has_parent_segment) {
+            return Err(RouteError::ParentSegment);
+        }
+        Ok(RouteMatch {
+            route,
+            path: rewritten,
+            protected: search.find_protected(route, method, path)?,
+        })
+    }
+}
+
+/// The lookups for one request, which share a step limit.
+struct Search<'a> {
+    router: &'a Router,
+    host: &'a str,
+    steps_left: usize,
+}
+
+impl Search<'_> {
+    fn find(
+        &mut self,
+        index: &Index,
+        method: &str,
+        path: &str,
+        is_eligible: impl Fn(&HttpRule) -> bool,
+    ) -> Result<Option<usize>, RouteError> {
+        let Search { router, host, .. } = *self;
+        let mut find_in = |paths: &Paths| {
+            for &route in paths.candidates(path) {
+                let rule = &router.routes[route].rule;
+                if is_eligible(rule)
+                    && rule.method().is_none_or(|known| known.as_str() == method)
+                    && (!matches!(rule.matcher(), PathMatch::Regex(_))
+                        || self.match_regex(route, index.form, path)?)
+                {
+                    return Ok(Some(route));
+                }
             }
-            host => Cow::Borrowed(host),
+            Ok(None)
         };
-        let is_domain = Cell::new(false);
-        let find_in = |paths: &Paths| {
-            is_domain.set(is_domain.get() || paths.is_domain);
-            paths.candidates(path).filter(|it| counts(&self.routes[**it].rule)).find_map(|&route| {
-                Some(RouteMatch { route, path: self.routes[route].match_request(method, path)? })
-            })
-        };
-        let by_ending = || {
-            let dots = host.match_indices('.').filter(|(at, _)| *at > 0);
-            dots.filter_map(|(at, _)| self.by_ending.get(&host[at..])).find_map(find_in)
-        };
-        (self.by_host.get(&*host).and_then(find_in))
-            .or_else(|| (!self.by_ending.is_empty()).then(by_ending).flatten())
-            .or_else(|| (!is_domain.get()).then(|| find_in(&self.any_host)).flatten())
-    }
 
-    /// Whether a path leads upwards where that could reach a protected one. Servers differ in where it ends.
-    pub fn is_risky(&self, path: &str) -> bool {
-        self.has_protected && segments(&decoded(path)).any(|it| it == "..")
-    }
-
-    /// The protected routes whose requests a server may take this one for. Many servers read
-    /// `//admin`, `/./%61dmin` and `/Admin` as `/admin`, and `HEAD` as `GET`.
-    pub fn find_protected(&self, method: &str, host: &str, path: &str) -> Vec<usize> {
-        if !self.has_protected {
-            return Vec::new();
+        let mut is_domain = false;
+        for paths in index.matching_host(host) {
+            is_domain |= paths.is_domain;
+            if let Some(route) = find_in(paths)? {
+                return Ok(Some(route));
+            }
         }
-        let normal = normal_path(path);
-        let paths = [path, &normal, &normal.to_ascii_lowercase(), normal.trim_end_matches('/')];
-        let methods = [Some(method), (method == "HEAD").then_some("GET")].into_iter().flatten();
-        let found = methods.flat_map(|method| paths.map(|path| self.find(method, host, path)));
-        // An expression such as `\.html$` comes before `/admin`, and is not meant to open it.
-        let is_below_top =
-            |it: &HttpRule| matches!(it.matcher(), PathMatch::Prefix(it) if it.as_str() != "/");
-        let is_by_regex =
-            self.find(method, host, path).is_some_and(|it| self.routes[it.route].regex.is_some());
-        let hidden = is_by_regex.then(|| self.find_among((method, host, &normal), is_below_top));
-        let mut routes: Vec<usize> = found.chain(hidden).flatten().map(|it| it.route).collect();
-        routes.retain(|it| self.routes[*it].rule.options().is_protected());
-        routes.sort_unstable();
-        routes.dedup();
-        routes
+        if is_domain { Ok(None) } else { find_in(&index.any_host) }
     }
-}
 
-fn decoded(path: &str) -> String {
-    let mut pieces = path.split('%');
-    let mut decoded = pieces.next().unwrap_or_default().to_owned();
-    for piece in pieces {
-        match piece.get(..2).and_then(|it| u8::from_str_radix(it, 16).ok()).filter(u8::is_ascii) {
-            Some(byte) => decoded.extend([char::from(byte)].into_iter().chain(piece[2..].chars())),
-            None => decoded.extend(["%", piece]),
+    fn match_regex(&mut self, route: usize, form: Form, path: &str) -> Result<bool, RouteError> {
+        let CompiledRoute { regex, beginning, .. } = &self.router.routes[route];
+        // A project owns the beginning of its rules, so requests for other projects cost no steps.
+        let may_match = path.get(..beginning.len()).is_some_and(|start| match form {
+            Form::Verbatim => start == beginning,
+            Form::Normal | Form::NormalLowercase => start.eq_ignore_ascii_case(beginning),
+        });
+        if !may_match {
+            return Ok(false);
         }
+
+        let regex = regex.as_ref().ok_or(RouteError::RegexTooLarge)?;
+        let steps = regex.weight.saturating_mul(path.len());
+        self.steps_left =
+            self.steps_left.checked_sub(steps).ok_or(RouteError::StepLimit { route })?;
+        let normalized = regex.normalized.iter().filter(|_| form != Form::Verbatim);
+        Ok(normalized.chain([&regex.verbatim]).any(|regex| regex.is_match(path.as_bytes())))
     }
-    decoded
-}
 
-/// Without their parameters.
-fn segments(path: &str) -> impl Iterator<Item = &str> {
-    path.split(['/', '\\']).filter_map(|it| it.split(';').next())
-}
+    /// The protected routes that a server could confuse with a request for `route`. Many servers
+    /// read `//admin`, `/./%61dmin` and `/Admin` as `/admin`, and `HEAD` as `GET`.
+    fn find_protected(
+        &mut self,
+        route: usize,
+        method: &str,
+        path: &str,
+    ) -> Result<Vec<usize>, RouteError> {
+        let Router { routes, index, normalized } = self.router;
+        let Some(indexes) = normalized.get(&routes[route].project) else { return Ok(Vec::new()) };
+        let alias = (method == "HEAD").then_some("GET");
+        let is_subtree = |rule: &HttpRule| matches!(rule.matcher(), PathMatch::Prefix(prefix) if prefix.as_str() != "/");
 
-/// Without escapes, empty segments, single dots and parameters.
-fn normal_path(path: &str) -> String {
-    let (decoded, is_empty) = (decoded(path), |it: &str| matches!(it, "" | "."));
-    let mut kept: Vec<&str> = segments(&decoded).filter(|it| !is_empty(it)).collect();
-    kept.extend(segments(&decoded).last().is_some_and(is_empty).then_some(""));
-    format!("/{}", kept.join("/"))
+        let mut found = vec![route];
+        if let Some(method) = alias {
+            found.extend(self.find(index, method, path, |_| true)?);
+        }
+        for index in indexes {
+            let path = index.form.spell(path, normalize);
+            for method in alias.into_iter().chain([method]) {
+                for path in path.strip_suffix('/').into_iter().chain([path.as_str()]) {
+                    let first = self.find(index, method, path, |_| true)?;
+                    found.extend(first);
+                    // An expression such as `\.html$` precedes `/admin`, but is not meant to open it.
+                    if first.is_some_and(|first| routes[first].regex.is_some()) {
+                        found.extend(self.find(index, method, path, is_subtree)?);
+                    }
+                }
+            }
+        }
+        found.retain(|route| routes[*route].rule.options().is_protected());
+        found.sort_unstable();
+        found.dedup();
+        Ok(found)
+    }
 }
 
 impl CompiledRoute {
-    /// The rewritten path, if there is a rewrite, of a request that matches.
-    fn match_request(&self, method: &str, path: &str) -> Option<Option<String>> {
-        let CompiledRoute { rule, regex } = self;
-        if rule.method().is_some_and(|known| known.as_str() != method) {
-            return None;
-        }
-        let rewrite = rule.rewrite();
-        match rule.matcher() {
-            PathMatch::Exact(known) => {
-                (known.as_str() == path).then(|| rewrite.map(ToString::to_string))
-            }
+    /// Applies the rule's rewrite, if it has one, to a path that matches.
+    fn rewrite(&self, path: &str) -> Result<Option<String>, RouteError> {
+        let Some(rewrite) = self.rule.rewrite() else { return Ok(None) };
+        match self.rule.matcher() {
+            PathMatch::Exact(_) => Ok(Some(rewrite.to_string())),
             PathMatch::Prefix(prefix) => {
-                let rest = path.strip_prefix(prefix.as_str())?;
-                Some(rewrite.map(|rewrite| replace_prefix(rewrite.as_str(), rest)))
+                Ok(Some(replace_prefix(rewrite.as_str(), &path[prefix.as_str().len()..])))
             }
             PathMatch::Regex(_) => {
-                let groups = regex.as_ref()?.captures(path.as_bytes())?;
-                Some(rewrite.map(|rewrite| insert_groups(rewrite, &groups)))
+                let groups =
+                    self.regex.as_ref().and_then(|regex| regex.verbatim.captures(path.as_bytes()));
+                insert_groups(rewrite, &groups.expect("the path matches")).map(Some)
             }
         }
     }
@@ -215,7 +375,7 @@ fn replace_prefix(prefix: &str, rest: &str) -> String {
     format!("{prefix}{rest}")
 }
 
-fn insert_groups(rewrite: &Rewrite, groups: &Captures<'_>) -> String {
+fn insert_groups(rewrite: &Rewrite, groups: &Captures<'_>) -> Result<String, RouteError> {
     let mut path = String::new();
     for part in rewrite.parts() {
         match part {
@@ -225,9 +385,12 @@ fn insert_groups(rewrite: &Rewrite, groups: &Captures<'_>) -> String {
                 path.push_str(&String::from_utf8_lossy(group.unwrap_or_default()));
             }
         }
+        if path.len() > REWRITTEN_BYTES_MAX {
+            return Err(RouteError::RewriteTooLong);
+        }
     }
     if !path.starts_with('/') {
         path.insert(0, '/');
     }
-    path
+    Ok(path)
 }

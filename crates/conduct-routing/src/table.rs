@@ -78,6 +78,7 @@ pub struct RoutingTable {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct HttpRoute {
     pub rule: HttpRule,
+    pub project: SystemName,
     pub endpoint: EndpointId,
     /// Without any, a proxy answers with 503.
     pub instances: BTreeSet<SocketAddr>,
@@ -119,7 +120,12 @@ pub enum Clash {
 
 impl HttpRoute {
     fn new(rule: &HttpRule, exposed: &ExposedEndpoint) -> HttpRoute {
-        HttpRoute { rule: rule.clone(), endpoint: exposed.id.clone(), instances: BTreeSet::new() }
+        HttpRoute {
+            rule: rule.clone(),
+            project: exposed.system.name.clone(),
+            endpoint: exposed.id.clone(),
+            instances: BTreeSet::new(),
+        }
     }
 }
 

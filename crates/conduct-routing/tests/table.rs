@@ -8,7 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use conduct_model::{BundleName, RateLimit, RouteOptions, System, Wall};
-use conduct_routing::{Clash, ExposedEndpoint, Router, RoutingTable, Share, TableSources, shadows};
+use conduct_routing::{
+    Clash, ExposedEndpoint, RouteError, Router, RoutingTable, Share, TableSources, shadows,
+};
 use proptest::prelude::*;
 use samples::{endpoint, shop};
 
@@ -23,12 +25,13 @@ fn table(endpoints: &[ExposedEndpoint]) -> RoutingTable {
 /// The bundle that gets a request, and the path that it sees.
 fn route(endpoints: &[ExposedEndpoint], method: &str, host: &str, path: &str) -> String {
     let table = table(endpoints);
-    match Router::new(&table).find(method, host, path) {
-        Some(found) => {
+    match Router::new(&table).find(method, host, path, usize::MAX) {
+        Ok(found) => {
             let bundle = &table.http[found.route].endpoint.bundle;
             format!("{bundle} {}", found.path.as_deref().unwrap_or(path))
         }
-        None => "not found".to_owned(),
+        Err(RouteError::NotFound) => "not found".to_owned(),
+        Err(error) => format!("{error:?}"),
     }
 }
 
@@ -167,8 +170,8 @@ fn a_domain_and_a_protected_release_get_no_requests_through_other_rules() {
     new.loaded_at = Wall::from_millis(old.loaded_at.as_millis() + 1);
     let table = RoutingTable::new(&[bank, old, new], &BTreeSet::new());
     let router = Router::new(&table);
-    assert_eq!(router.find("GET", "bank.example", "/shop"), None);
-    let found = router.find("GET", "other.example", "/shop").unwrap();
+    assert_eq!(router.find("GET", "bank.example", "/shop", 0), Err(RouteError::NotFound));
+    let found = router.find("GET", "other.example", "/shop", 0).unwrap();
     assert_eq!(table.http[found.route].instances, BTreeSet::from([at(2)]));
 }
 
@@ -327,4 +330,16 @@ fn a_more_specific_rule_shadows_another_if_a_request_may_match_both() {
     ] {
         assert_eq!(shadows(&rule(own), &rule(other)), expected, "{own} and {other}");
     }
+}
+
+#[test]
+fn oversized_expressions_and_rewrites_fail_only_their_own_requests() {
+    let huge = format!("path-regex=^/shop/{}.{{9000}}", "(.)".repeat(100));
+    let endpoints = [
+        endpoint("shop", &[&huge], &[at(1)]),
+        endpoint("blog", &[r"path-regex=^/blog/(.*) rewrite=/\1\1\1"], &[at(2)]),
+    ];
+    assert_eq!(get(&endpoints, "/shop/a"), "RegexTooLarge");
+    assert_eq!(get(&endpoints, "/blog/a"), "blog /aaa");
+    assert_eq!(get(&endpoints, &format!("/blog/{}", "a".repeat(30_000))), "RewriteTooLong");
 }

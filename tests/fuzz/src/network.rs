@@ -156,8 +156,7 @@ fn routing(bytes: &[u8]) {
         endpoint.acls[0].http.push(rule.at_host(rule_host.parse().ok()).with_options(options));
     }
     let router = Router::new(&RoutingTable::new([&endpoint], &BTreeSet::new()));
-    let _ = router.is_risky(&path);
-    let protected = router.find_protected("HEAD", &host, &path);
-    let found = router.find("HEAD", &host, &path);
-    assert!(found.is_none_or(|it| protected.contains(&it.route)), "a request evades its rule");
+    if let Ok(found) = router.find("HEAD", &host, &path, 1 << 20) {
+        assert!(found.protected.contains(&found.route), "a request evades its rule");
+    }
 }

@@ -9,14 +9,18 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpSocket, TcpStream};
 use tokio::task::JoinSet;
 
-use crate::client::{get, head, within};
+use crate::client::{PATIENCE, get, head, within};
 use crate::instance::Instance;
 use crate::proxy::{embedded, free_port, settings};
 use crate::samples::endpoint;
 
 async fn connect_as_attacker(to: SocketAddr) -> TcpStream {
+    connect_from(9, to).await
+}
+
+async fn connect_from(host: u8, to: SocketAddr) -> TcpStream {
     let socket = TcpSocket::new_v4().unwrap();
-    socket.bind((Ipv4Addr::new(127, 0, 0, 9), 0).into()).unwrap();
+    socket.bind((Ipv4Addr::new(127, 0, 0, host), 0).into()).unwrap();
     socket.connect(to).await.unwrap()
 }
 
@@ -105,4 +109,112 @@ async fn a_caller_of_an_address_that_moves_is_neither_accepted_nor_refused() {
     wanted.leaving.clear();
     ports.follow(&wanted);
     assert_eq!(later.await.status, 200);
+}
+
+async fn open_websocket(host: u8, to: SocketAddr) -> TcpStream {
+    let mut socket = connect_from(host, to).await;
+    let request = b"GET / HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n";
+    socket.write_all(request).await.unwrap();
+    assert!(within(head(&mut socket)).await.starts_with("HTTP/1.1 101"));
+    socket
+}
+
+async fn assert_echoes(websocket: &mut TcpStream) {
+    websocket.write_u8(b'a').await.unwrap();
+    assert_eq!(within(websocket.read_u8()).await.unwrap(), b'A');
+}
+
+#[tokio::test]
+async fn two_addresses_cannot_hold_all_connections() {
+    let shop = Instance::start("shop").await;
+    let mut settings = settings();
+    settings.limits.connections_max = 41;
+    let ingress = embedded(&[endpoint("shop", &["path-beg=/"], &[shop.at])], settings).await;
+    let mut held = Vec::new();
+    for host in [8, 9].repeat(20) {
+        held.push(open_websocket(host, ingress.http).await);
+    }
+    let mut bystander = open_websocket(2, ingress.http).await;
+
+    assert_eq!(get(ingress.http, "/").await.status, 200);
+    assert_echoes(&mut bystander).await;
+}
+
+#[tokio::test]
+async fn an_expensive_expression_matches_short_paths_and_rejects_only_its_own_long_ones() {
+    let instance = Instance::start("any").await;
+    let endpoints = [
+        endpoint(
+            "shop",
+            &["path-regex=^/shop/(.*)(?:(.)(.?)(.?)){1200}$", "path-regex=^/shop/a"],
+            &[instance.at],
+        ),
+        endpoint("blog", &["path-regex=^/blog/(.*)"], &[instance.at]),
+    ];
+    let ingress = embedded(&endpoints, settings()).await;
+
+    let long = "a".repeat(30_000);
+    assert_eq!(get(ingress.http, &format!("/shop/{long}")).await.status, 414);
+    assert_eq!(get(ingress.http, &format!("/blog/{long}")).await.status, 200);
+    assert_eq!(get(ingress.http, "/shop/a").await.status, 200);
+}
+
+fn http2_frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+    [&(payload.len() as u32).to_be_bytes()[1..], &[kind, flags], &stream.to_be_bytes(), payload]
+        .concat()
+}
+
+#[tokio::test]
+async fn clients_that_hoard_memory_are_evicted_and_the_websockets_of_a_load_balancer_are_not() {
+    const ATTACKERS: u8 = 40;
+    let preface = [&b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"[..], &http2_frame(4, 0, 0, &[])].concat();
+    let post = |flags| http2_frame(1, flags, 1, b"\x83\x86\x01\x01a\x04\x05/wait");
+    let body = http2_frame(0, 0, 1, &[0; 16_000]).repeat(3);
+    // The probes below become the payload of this frame.
+    let unfinished = |kind| http2_frame(kind, 0, 1, &[0; 2000])[..9].to_vec();
+    let attacks = [
+        ("partial head", format!("GET / HTTP/1.1\r\na: {}", "a".repeat(30_000)).into_bytes()),
+        ("unread response", b"GET /large HTTP/1.1\r\nHost: a\r\n\r\n".to_vec()),
+        ("partial header block", [preface.clone(), post(0), unfinished(9)].concat()),
+        ("unread request body", [preface, post(4), body, unfinished(0)].concat()),
+    ];
+    let shop = Instance::start("shop").await;
+    let mut awaited = endpoint("wait", &["path-beg=/wait"], &[]);
+    (awaited.is_wanted, awaited.is_awaited) = (true, true);
+    let endpoints = [endpoint("shop", &["path-beg=/"], &[shop.at]), awaited];
+
+    for (name, attack) in &attacks {
+        // One address reaches its own limit before the total one.
+        for (addresses, budget_mib) in [(1, 4), (ATTACKERS, 2)] {
+            let mut settings = settings();
+            settings.limits.memory_bytes_max = budget_mib << 20;
+            settings.limits.head_time_max = Duration::from_secs(600);
+            let ingress = embedded(&endpoints, settings).await;
+            let mut websockets = Vec::new();
+            for _ in 0..50 {
+                websockets.push(open_websocket(2, ingress.http).await);
+            }
+
+            let mut attackers = Vec::new();
+            for number in 0..ATTACKERS {
+                let mut socket = connect_from(10 + number % addresses, ingress.http).await;
+                socket.write_all(attack).await.unwrap();
+                attackers.push(socket);
+            }
+            // Reading would relieve the ingress, so a write detects the closed connection.
+            let is_closed = |socket: &&TcpStream| socket.try_write(b"a").is_err();
+            let evictions = async {
+                while attackers.iter().filter(is_closed).count() < 5 {
+                    tokio::time::sleep(Duration::from_millis(20)).await;
+                }
+            };
+            let evicted = tokio::time::timeout(PATIENCE, evictions).await;
+            assert!(evicted.is_ok(), "{name} from {addresses} addresses");
+
+            assert_eq!(get(ingress.http, "/").await.status, 200, "{name}");
+            for websocket in &mut websockets {
+                assert_echoes(websocket).await;
+            }
+        }
+    }
 }

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use conduct_routing::ExposedEndpoint;
+use futures_util::stream::{FuturesUnordered, StreamExt as _};
 use http_body_util::{BodyExt, Full};
 use hyper::body::Incoming;
 use hyper::service::service_fn;
@@ -126,6 +127,73 @@ async fn no_spelling_of_a_protected_path_gets_past_its_login_or_its_addresses() 
     );
     assert_eq!(ask(ingress.http, "HEAD", "a", "/metrics").await.status, 403);
     assert_eq!(get(ingress.http, "/near").await.status, 200);
+}
+
+#[tokio::test]
+async fn rules_and_requests_are_compared_in_the_same_normal_form() {
+    let shop = Instance::start("shop").await;
+    let protected = [
+        "path-beg=/caf%C3%A9",
+        "path-beg=/my%20files",
+        "path-beg=/%7Eme",
+        "path=/Admin//Keys",
+        "path-regex=^/R%c3%a9/%40a",
+        "path-beg=/.",
+    ];
+    let mut rules = protected.map(|rule| (rule, json!({"allow": ["10.0.0.0/8"]}))).to_vec();
+    rules.extend(["path-beg=/", "path-beg=/my%20files/open"].map(|rule| (rule, json!({}))));
+    let ingress = serve(&rules, &[shop.at]).await;
+
+    for path in [
+        "/caf%c3%a9/x",
+        "/%6dy%20files/x",
+        "/%6dy%20files/OPEN",
+        "/~me",
+        "/admin/keys/",
+        "/%52%C3%A9/@a",
+        "/%2egit",
+    ] {
+        assert_eq!(get(ingress.http, path).await.status, 403, "{path}");
+    }
+    for path in ["/cafe", "/my%20files/open/x"] {
+        assert_eq!(get(ingress.http, path).await.status, 200, "{path}");
+    }
+}
+
+#[tokio::test]
+async fn a_parent_segment_is_rejected_without_access_rules_and_after_a_rewrite() {
+    let shop = Instance::start("shop").await;
+    let rules = ["path-beg=/public/", "path-beg=/img rewrite=/public/"];
+    let ingress = embedded(&[endpoint("shop", &rules, &[shop.at])], settings()).await;
+
+    for path in
+        ["/public/../internal", "/public/%2e%2E/internal", "/public/..%5cx", "/img../internal"]
+    {
+        assert_eq!(get(ingress.http, path).await.status, 400, "{path}");
+    }
+    assert_eq!(get(ingress.http, "/public/a..b?c=/../").await.status, 200);
+}
+
+#[tokio::test]
+async fn wrong_passwords_for_one_project_do_not_delay_logins_to_another() {
+    let instance = Instance::start("any").await;
+    let slow_hash = format!("$2y$12${}", ".".repeat(53));
+    let endpoints =
+        [("shop", slow_hash), ("blog", bcrypt::hash("secret", 4).unwrap())].map(|(name, hash)| {
+            let login = json!({"basicAuth": [format!("me:{hash}")]});
+            let acls = with_options(&[(&format!("path-beg=/{name}"), login)], &[]).acls;
+            ExposedEndpoint { acls, ..endpoint(name, &[], &[instance.at]) }
+        });
+    let ingress = embedded(&endpoints, settings()).await;
+    let credentials = [("authorization", "Basic bWU6c2VjcmV0")];
+    let mut guesses: FuturesUnordered<_> =
+        (0..200).map(|_| get_with(&ingress, "/shop", &credentials)).collect();
+    assert_eq!(guesses.next().await.unwrap().status(), 401);
+
+    tokio::select! {
+        response = get_with(&ingress, "/blog", &credentials) => assert_eq!(response.status(), 200),
+        _ = guesses.take(10).count() => panic!("the login waits behind the other project"),
+    }
 }
 
 #[tokio::test]

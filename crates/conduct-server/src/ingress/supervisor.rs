@@ -299,6 +299,11 @@ impl Supervisor {
             let serve = async {
                 let (channel, far) = Channel::pair()?;
                 let mut child = process("ingress-worker", &self.launch)?
+                    // By default mimalloc reserves 1 GiB at once, which would escape the memory limit.
+                    .env("MIMALLOC_ARENA_RESERVE", "64MiB")
+                    // With an arena per thread, glibc would keep the peak memory of every thread.
+                    // Larger thread caches make up for the shared lock.
+                    .env("GLIBC_TUNABLES", "glibc.malloc.arena_max=1:glibc.malloc.tcache_count=128")
                     .stdin(far)
                     .stdout(Stdio::null())
                     .spawn()?;

@@ -2,7 +2,7 @@
 //! supervisor, through its standard input.
 
 use std::collections::BTreeMap;
-use std::fs::File;
+use std::fs::{self, File};
 use std::io;
 use std::net::TcpListener;
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -11,10 +11,12 @@ use std::sync::{Arc, mpsc};
 use std::thread::Thread;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use conduct_ingress::{Dialer, Ingress, NewCounts, Ports, REST_MAX};
 use conduct_runtime::{INGRESS_NAMES, InstanceDialer, confine_to_sockets};
 use futures_util::FutureExt as _;
 use nix::sys::prctl;
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::unistd::{Gid, Uid, geteuid, setgroups, setresgid, setresuid};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
@@ -33,9 +35,15 @@ const LINK_TIME_MAX: Duration = Duration::from_secs(1);
 const RETIRED_TIME_MAX: Duration = Duration::from_secs(3600);
 /// For requests that are under way when the supervisor ends. By default, a response may take 50 s to begin.
 const END_TIME_MAX: Duration = Duration::from_secs(60);
+/// Memory outside the budget for connections: routes, certificates, logs and thread stacks.
+const UNBUDGETED_BYTES_MAX: u64 = 512 << 20;
 
 pub(super) async fn run(launch: Launch) -> anyhow::Result<()> {
     prctl::set_name(INGRESS_NAMES[1])?;
+    // The worker handles untrusted input, so it must not inherit the supervisor's OOM protection.
+    if let Err(error) = fs::write("/proc/self/oom_score_adj", "0") {
+        tracing::warn!(%error, "could not reset the OOM score");
+    }
     if geteuid().is_root() {
         let (user, group) = (Uid::from_raw(WORKER_ID), Gid::from_raw(WORKER_ID));
         setgroups(&[])?;
@@ -53,6 +61,7 @@ pub(super) async fn run(launch: Launch) -> anyhow::Result<()> {
     let logger = std::thread::Builder::new()
         .name("access-log".to_owned())
         .spawn(move || write_log(&logged, &new_logs))?;
+    limit_memory(launch.settings.limits.memory_bytes_max as u64)?;
     confine_to_sockets()?;
 
     let (is_attended, is_retired) = (watch::Sender::new(false), watch::Sender::new(false));
@@ -124,6 +133,19 @@ pub(super) async fn run(launch: Launch) -> anyhow::Result<()> {
     logger.join().map_err(|_| anyhow::anyhow!("the access log is incomplete"))
 }
 
+/// Sets a hard limit behind the memory budget. A worker that reaches it aborts and is replaced.
+fn limit_memory(budget_bytes: u64) -> anyhow::Result<()> {
+    let status = fs::read_to_string("/proc/self/status")?;
+    let mapped = status.lines().find_map(|line| line.strip_prefix("VmData:")?.strip_suffix("kB"));
+    let mapped_kib: u64 = mapped.context("/proc/self/status has no VmData")?.trim().parse()?;
+
+    // The budget counts twice to allow for fragmentation.
+    let limit =
+        budget_bytes.saturating_mul(2).saturating_add(mapped_kib * 1024 + UNBUDGETED_BYTES_MAX);
+    let limit = limit.min(getrlimit(Resource::RLIMIT_DATA)?.1);
+    Ok(setrlimit(Resource::RLIMIT_DATA, limit, limit)?)
+}
+
 fn dialer(
     launch: &Launch,
     channel: &Arc<Channel>,
@@ -165,6 +187,8 @@ async fn report(
             }
         };
         if must_speak || said_at.elapsed() >= SIGN_OF_LIFE_INTERVAL {
+            // A stuck event loop stops the heartbeat, so the supervisor replaces this worker.
+            ingress.ping().await;
             let version = *applied.borrow_and_update();
             channel.send(&Message::Applied(version), None).await?;
             said_at = Instant::now();
