@@ -32,7 +32,7 @@ jobs:
     steps:
       - if: vars.RELEASE_PUBLIC_KEY == ''
         run: echo "::error::Set the variable RELEASE_PUBLIC_KEY, see docs/releasing.md" && exit 1
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@11d5960a326750d5838078e36cf38b85af677262 # v4.4.0
         with:
           persist-credentials: false
       - run: rustup toolchain install --profile minimal --target ${{ matrix.target }} "$RUSTUP_TOOLCHAIN"
@@ -42,7 +42,7 @@ jobs:
           "$RUNNER_TEMP/zig/bin/pip" install -r packaging/requirements.txt
           echo "$RUNNER_TEMP/zig/bin" >> "$GITHUB_PATH"
       - run: cargo dist-all --compile-only --platform ${{ matrix.platform }} --url "$RELEASES" --out programs
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
         with:
           name: programs-${{ matrix.platform }}
           path: programs
@@ -52,10 +52,10 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 20
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@11d5960a326750d5838078e36cf38b85af677262 # v4.4.0
         with:
           persist-credentials: false
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@d3f86a106a0bac45b974a628896c90dbdf5c8093 # v4.3.0
         with:
           pattern: programs-*
           merge-multiple: true
@@ -71,7 +71,7 @@ jobs:
           options=()
           for folder in programs/*; do options+=(--programs "${folder#*/}=$folder"); done
           cargo dist-all "${options[@]}" --unsigned --url "$RELEASES" --out release
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
         with:
           name: unsigned
           path: release
@@ -83,14 +83,14 @@ jobs:
     timeout-minutes: 10
     environment: release
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@d3f86a106a0bac45b974a628896c90dbdf5c8093 # v4.3.0
         with:
           name: unsigned
           path: release
       - env:
           PRIVATE_KEY: ${{ secrets.RELEASE_PRIVATE_KEY }}
         run: openssl pkeyutl -sign -rawin -inkey <(printenv PRIVATE_KEY) -in release/SHA256SUMS -out release/SHA256SUMS.sig
-      - uses: actions/upload-artifact@v4
+      - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
         with:
           name: release
           path: release
@@ -103,7 +103,7 @@ jobs:
     runs-on: ${{ matrix.runner }}
     timeout-minutes: 10
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@d3f86a106a0bac45b974a628896c90dbdf5c8093 # v4.3.0
         with:
           name: release
       - if: runner.os == 'Linux'
@@ -120,7 +120,7 @@ jobs:
     permissions:
       contents: write
     steps:
-      - uses: actions/download-artifact@v4
+      - uses: actions/download-artifact@d3f86a106a0bac45b974a628896c90dbdf5c8093 # v4.3.0
         with:
           name: release
       - env:
