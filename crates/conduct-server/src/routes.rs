@@ -364,6 +364,32 @@ mod tests {
     }
 
     #[test]
+    fn the_openapi_document_defines_every_path_parameter_and_reference() {
+        let document = document();
+        for (path, operations) in document["paths"].as_object().unwrap() {
+            let mut expected: Vec<&str> = path.split(['{', '}']).skip(1).step_by(2).collect();
+            expected.sort_unstable();
+            for (method, operation) in operations.as_object().unwrap() {
+                let parameters = operation["parameters"].as_array().unwrap().iter();
+                let mut defined: Vec<&str> = parameters
+                    .filter(|parameter| parameter["in"] == "path")
+                    .map(|parameter| parameter["name"].as_str().unwrap())
+                    .collect();
+                defined.sort_unstable();
+                assert_eq!(defined, expected, "{method} {path}");
+            }
+        }
+
+        let text = document.to_string();
+        let references: Vec<&str> = text.split("\"$ref\":\"#").skip(1).collect();
+        assert!(!references.is_empty());
+        for rest in references {
+            let (pointer, _) = rest.split_once('"').unwrap();
+            assert!(document.pointer(pointer).is_some(), "{pointer} is not defined");
+        }
+    }
+
+    #[test]
     fn every_route_has_its_own_path_and_says_what_it_is_for() {
         let mut seen = std::collections::BTreeSet::new();
         for section in sections() {
