@@ -20,6 +20,7 @@ use crate::client::{Answer, Client};
 use crate::error::ClientError;
 use crate::target::Credentials;
 use crate::transfer::{ByteCounter, FILE_ANSWER_MAX, PIECE_BYTES, file_body, is_plain_loopback};
+pub use crate::web::AddressFilter;
 use crate::web::{Web, location, parse_url, successful};
 
 /// With this user name, Docker marks a password that is an OAuth 2 refresh token.
@@ -421,10 +422,12 @@ pub fn media_type_of(manifest: &[u8]) -> String {
     json["mediaType"].as_str().unwrap_or(usual).to_owned()
 }
 
-/// Writes a part of an image to `out`, from `offset` on. Its digest is not checked.
+/// Writes a part of an image to `out`, from `offset` on. Its digest is not checked. `filter` also applies
+/// to redirects and token servers.
 pub async fn read_part(
     ImageSource { image, login }: ImageSource,
     (part, offset): (ImagePart, u64),
+    filter: Option<AddressFilter>,
     out: &mut impl Write,
 ) -> Result<(), ClientError> {
     let name = image
@@ -433,7 +436,8 @@ pub async fn read_part(
     let login =
         login.map(|RegistryLogin { username, password }| Credentials { username, password });
     let out = (Path::new("the output"), |piece: &[u8]| out.write_all(piece));
-    Registry::for_image(&name, login)?.read(&name, part, offset, out).await
+    let registry = Registry { web: Web::with_filter(filter), ..Registry::for_image(&name, login)? };
+    registry.read(&name, part, offset, out).await
 }
 
 /// Whether a name leads to the machine that uses it.

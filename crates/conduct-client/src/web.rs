@@ -3,11 +3,14 @@
 //! Redirects are followed here and not by the HTTP library, so that one rule covers every kind of
 //! credential: no header but `Accept` and `Range`, and no body, reaches another origin than the first.
 
+use std::fmt;
+use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
-use std::sync::OnceLock;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use bytes::Bytes;
+use reqwest::dns::{Addrs, Name, Resolve, Resolving};
 use reqwest::header::{ACCEPT, CONTENT_LENGTH, LOCATION, RANGE};
 use reqwest::{Method, Request, RequestBuilder, Response, Url, redirect};
 
@@ -25,6 +28,53 @@ pub struct Web {
     /// Without proxy and certificate authorities. Reading those takes longer than a whole request.
     loopback: OnceLock<reqwest::Client>,
     remote: OnceLock<reqwest::Client>,
+    filter: Option<AddressFilter>,
+}
+
+/// Restricts the IP addresses that a client connects to. It acts as the client's resolver, so a name
+/// cannot resolve differently between the check and the connection.
+#[derive(Clone)]
+pub struct AddressFilter(Arc<dyn Fn(IpAddr) -> bool + Send + Sync>);
+
+impl AddressFilter {
+    pub fn new(is_allowed: impl Fn(IpAddr) -> bool + Send + Sync + 'static) -> AddressFilter {
+        AddressFilter(Arc::new(is_allowed))
+    }
+
+    fn check(&self, ip: IpAddr) -> Result<(), String> {
+        if self.0(ip.to_canonical()) {
+            return Ok(());
+        }
+        Err(format!("the address {ip} is not allowed for this token"))
+    }
+
+    /// An IP address in a URL never reaches the resolver.
+    fn check_url(&self, url: &Url) -> Result<(), ClientError> {
+        let host = url.host_str().unwrap_or_default().trim_matches(['[', ']']);
+        let Ok(ip) = host.parse() else { return Ok(()) };
+        self.check(ip).map_err(|reason| ClientError::Unreachable {
+            tried: vec![Attempt { url: public_url(url.as_str()), reason }],
+        })
+    }
+}
+
+impl Resolve for AddressFilter {
+    fn resolve(&self, name: Name) -> Resolving {
+        let filter = self.clone();
+        Box::pin(async move {
+            let found: Vec<SocketAddr> =
+                tokio::net::lookup_host((name.as_str(), 0)).await?.collect();
+            found.iter().try_for_each(|address| filter.check(address.ip()))?;
+            let addresses: Addrs = Box::new(found.into_iter());
+            Ok(addresses)
+        })
+    }
+}
+
+impl fmt::Debug for AddressFilter {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        f.debug_struct("AddressFilter").finish_non_exhaustive()
+    }
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -42,16 +92,26 @@ impl Web {
         let authorities = reqwest::Certificate::from_pem_bundle(pem.as_bytes()).map_err(failed)?;
         let builder = http_builder(false, Limits::default().connect).tls_certs_only(authorities);
         let remote = builder.redirect(redirect::Policy::none()).build().map_err(failed)?;
-        Ok(Web { loopback: OnceLock::new(), remote: remote.into() })
+        Ok(Web { remote: remote.into(), ..Web::default() })
+    }
+
+    pub(crate) fn with_filter(filter: Option<AddressFilter>) -> Web {
+        Web { filter, ..Web::default() }
     }
 
     fn http(&self, url: &Url) -> Result<&reqwest::Client, ClientError> {
+        if let Some(filter) = &self.filter {
+            filter.check_url(url)?;
+        }
         let is_loopback = is_plain_loopback(&url.origin().ascii_serialization());
         let known = if is_loopback { &self.loopback } else { &self.remote };
         if let Some(http) = known.get() {
             return Ok(http);
         }
-        let builder = http_builder(is_loopback, Limits::default().connect);
+        let mut builder = http_builder(is_loopback, Limits::default().connect);
+        if let Some(filter) = &self.filter {
+            builder = builder.dns_resolver(Arc::new(filter.clone()));
+        }
         let builder = if is_loopback { builder.tls_certs_only([]) } else { builder };
         let http = builder.redirect(redirect::Policy::none()).build();
         let http = http.map_err(|error| ClientError::Setup(reason(&error)))?;

@@ -4,7 +4,9 @@ use conduct_model::Digest;
 
 use super::run;
 use crate::fake::Fake;
-use crate::registry::{Content, ImageCache, ImageName, Platform, Pull, Pulled};
+use crate::registry::{
+    AddressFilter, Content, ImageCache, ImageName, Platform, Pull, Pulled, read_part,
+};
 use crate::{ByteCounter, ClientError, Credentials};
 
 const CONFIG: &str = "{\"architecture\":\"amd64\",\"os\":\"linux\"}";
@@ -156,4 +158,21 @@ fn a_published_compose_file_is_recognized() {
     let pulled = run(pull.run(&wanted("amd64"), &ByteCounter::default())).expect("fetched");
     assert_eq!(pulled.content, Content::ComposeFile(digest));
     assert!(pull_error(&fake, &cache, "amd64").contains("several files"));
+}
+
+#[test]
+fn the_address_filter_covers_redirects_and_token_realms() {
+    for response in [
+        "307 text/plain location=http://127.0.0.2:1/",
+        "307 text/plain location=http://[::ffff:127.0.0.2]:1/",
+        "401 text/plain www-authenticate=Bearer%20realm=\"https://127.0.0.2:1/token\"",
+    ] {
+        let fake = Fake::new(&format!("> GET /v2/team/feed/manifests/4.2\n< {response}\n"));
+        let source = conduct_api::ImageSource { image: named(&fake).to_string(), login: None };
+        let filter = AddressFilter::new(|ip| ip != std::net::Ipv4Addr::new(127, 0, 0, 2));
+        let part = (conduct_api::ImagePart::Named, 0);
+
+        let error = run(read_part(source, part, Some(filter), &mut Vec::new())).unwrap_err();
+        assert!(error.to_string().contains("127.0.0.2 is not allowed"), "{response}: {error}");
+    }
 }

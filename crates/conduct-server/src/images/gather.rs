@@ -91,7 +91,7 @@ async fn read_part(
         let path = bring(&app, &Rights::of(&view, &caller), blob).await?;
         text = tokio::fs::read(path).await.map_err(ApiError::internal)?;
     } else {
-        let mut pull = Pull::begin(&caller, &source, part, 0).await?;
+        let mut pull = Pull::begin(&app, &caller, &source, part, 0).await?;
         while let Some(piece) = pull.next().await? {
             text.extend(piece);
             if text.len() as u64 > MANIFEST_BYTES_MAX {
@@ -244,7 +244,8 @@ impl Gathering<'_> {
                 }
                 Source::Registry(caller, source) => {
                     let pull =
-                        Pull::begin(caller, source, ImagePart::Blob(blob.digest), length).await?;
+                        Pull::begin(self.app, caller, source, ImagePart::Blob(blob.digest), length)
+                            .await?;
                     let next = async |mut it: Pull| {
                         Ok::<_, ApiError>(it.next().await?.map(|piece| (piece, it)))
                     };

@@ -3,21 +3,24 @@
 
 use std::fs::File;
 use std::io::{self, Write as _};
+use std::net::IpAddr;
 use std::process::{ExitCode, Stdio};
 
 use axum::http::StatusCode;
 use bytes::{Bytes, BytesMut};
 use conduct_api::{ImagePart, ImageSource};
 use conduct_client::ClientError;
-use conduct_client::registry::{is_on_loopback, read_part};
+use conduct_client::registry::{AddressFilter, read_part};
 use conduct_model::ImageName;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::{Child, ChildStdout};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+use crate::base::app::App;
 use crate::base::caller::Caller;
 use crate::base::error::{ApiError, with_causes};
+use crate::base::settings::machine_addresses;
 use crate::base::unprivileged::unprivileged;
 
 const PIECE_BYTES: usize = 256 << 10;
@@ -36,6 +39,33 @@ struct Order {
     source: ImageSource,
     part: ImagePart,
     offset: u64,
+    /// Set for a scoped token, which may reach neither these addresses nor host-local ones.
+    blocked_nodes: Option<Vec<IpAddr>>,
+}
+
+fn node_addresses(app: &App) -> Vec<IpAddr> {
+    let view = app.node.latest_view();
+    let members = view.members.values().filter_map(|member| member.address);
+    members.map(|address| address.ip()).chain(machine_addresses()).collect()
+}
+
+/// Whether an address leads to the node itself, to its container router, or to a cloud's metadata service.
+fn is_host_local(ip: IpAddr) -> bool {
+    match ip {
+        IpAddr::V4(ip) => matches!(
+            ip.octets(),
+            [0 | 127 | 224.., ..]
+                | [169, 254, ..]
+                | [198, 19, ..]
+                | [168, 63, 129, 16]
+                | [100, 100, 100, 200]
+                | [192, 0, 0, 192]
+        ),
+        IpAddr::V6(ip) => {
+            let is_metadata = matches!(ip.segments(), [0xfd00, 0xec2, ..] | [0xfd20, 0xce, ..]);
+            ip.is_unspecified() || ip.is_loopback() || ip.is_unicast_link_local() || is_metadata
+        }
+    }
 }
 
 /// The process: an order on standard input, the bytes on standard output.
@@ -45,10 +75,13 @@ pub fn pull_main() -> ExitCode {
         nix::sys::prctl::set_no_new_privs()?;
         // Other pulls have the same user, and must not read this login.
         nix::sys::prctl::set_dumpable(false)?;
-        let Order { source, part, offset } = serde_json::from_reader(io::stdin().lock())?;
+        let Order { source, part, offset, blocked_nodes } =
+            serde_json::from_reader(io::stdin().lock())?;
+        let filter = blocked_nodes
+            .map(|nodes| AddressFilter::new(move |ip| !is_host_local(ip) && !nodes.contains(&ip)));
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let mut out = File::from(std::os::fd::AsFd::as_fd(&io::stdout()).try_clone_to_owned()?);
-        runtime.block_on(read_part(source, (part, offset), &mut out))?;
+        runtime.block_on(read_part(source, (part, offset), filter, &mut out))?;
         anyhow::Ok(out.flush()?)
     };
     let Err(error) = pull() else { return ExitCode::SUCCESS };
@@ -71,16 +104,14 @@ fn failed(text: impl std::fmt::Display) -> ApiError {
 
 impl Pull {
     pub(super) async fn begin(
+        app: &App,
         caller: &Caller,
         source: &ImageSource,
         part: ImagePart,
         offset: u64,
     ) -> Result<Pull, ApiError> {
-        let image: ImageName = source.image.parse().map_err(ApiError::malformed)?;
-        // Such a registry often has no login, because only the machine itself reaches it.
-        if is_on_loopback(&image) && !caller.sees_all() {
-            return Err(failed("a token with a scope cannot use a registry on the node itself"));
-        }
+        source.image.parse::<ImageName>().map_err(ApiError::malformed)?;
+        let blocked_nodes = (!caller.sees_all()).then(|| node_addresses(app));
         let permit = tokio::time::timeout(TURN_TIME_MAX, PROCESSES.acquire()).await;
         let _permit = permit
             .map_err(|_| failed("it is busy with other pulls"))?
@@ -94,7 +125,7 @@ impl Pull {
             let (mut input, output) = child.stdin.take().zip(child.stdout.take()).expect("piped");
             // With the usual size, the two processes would take turns for each 64 KiB.
             let _ = nix::fcntl::fcntl(&output, nix::fcntl::FcntlArg::F_SETPIPE_SZ(1 << 20));
-            let order = Order { source: source.clone(), part, offset };
+            let order = Order { source: source.clone(), part, offset, blocked_nodes };
             input.write_all(&serde_json::to_vec(&order)?).await?;
             io::Result::Ok(Pull { child, output, _permit })
         };
