@@ -589,6 +589,29 @@ mod tests {
         assert_eq!(passed_on(request), Ok(Some(expected.to_owned())));
     }
 
+    /// Requests inside such a tunnel would bypass all routes and their protection.
+    #[test]
+    fn no_spelling_of_an_h2c_upgrade_reaches_an_instance() {
+        for (protocols, is_forwarded) in
+            [("websocket", true), ("h2c", false), ("websocket, H2C", false)]
+        {
+            let request = format!(
+                "GET / HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: {protocols}\r\n\r\n"
+            );
+            let forwarded = passed_on(&request).unwrap().unwrap();
+            assert_eq!(forwarded.contains(protocols), is_forwarded, "{forwarded}");
+        }
+    }
+
+    #[test]
+    fn a_route_cannot_set_a_framing_header_by_spelling_it_with_underscores() {
+        for (name, is_allowed) in
+            [("x_team", true), ("content_length", false), ("transfer_encoding", false)]
+        {
+            assert_eq!(name.parse::<conduct_model::FieldName>().is_ok(), is_allowed, "{name}");
+        }
+    }
+
     #[test]
     fn ambiguous_requests_are_refused() {
         for lines in [

@@ -51,3 +51,15 @@ pub(crate) fn home_for(user: u32, files: Vec<(PathBuf, String)>) -> anyhow::Resu
     }
     Ok(home)
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn other_users_cannot_read_the_credentials_of_a_helper() {
+        let home =
+            home_for(UNPRIVILEGED_ID, vec![("keys/account.key".into(), "key".into())]).unwrap();
+        assert_eq!(home.path().metadata().unwrap().permissions().mode() & 0o077, 0);
+    }
+}
