@@ -335,6 +335,7 @@ impl Effective {
                     "previous or a version such as 1.4.2",
                 )?),
             },
+            hooks_dir: PathBuf::from(self.text("conduct.hooks-dir")?),
             restic: PathBuf::from(self.text("conduct.restic")?),
             volume_undo_span: self.span("conduct.snapshots.keep-for-undo")?,
             first_snapshot_span: self.span("conduct.snapshots.first-after")?,
@@ -358,6 +359,7 @@ impl Effective {
                 ],
             )?,
             isolation: IsolationPolicy {
+                denies_host_access: !self.one_of("conduct.isolation.host-access", SWITCH)?,
                 exempt: self.list("conduct.isolation.exempt", "names or ids of bundles")?,
                 read_only_paths: self.shared_paths("conduct.isolation.read-only-paths")?,
                 writable_paths: self.shared_paths("conduct.isolation.writable-paths")?,

@@ -367,6 +367,7 @@ mod tests {
         control.tls.key annotations ingress.enabled ingress.ip ingress.public-ip ingress.public-port \
         ingress.max-memory ingress.max-connections \
         ingress.public-https-port ingress.send-proxy ingress.access-log release-key runc docker restic \
+        hooks-dir isolation.host-access \
         isolation.mode isolation.exempt locator.external upgrade.min-version log.format";
 
     fn reported(line: &str) -> Vec<&'static str> {

@@ -218,7 +218,17 @@ fn a_scope_hides_and_protects_the_bundles_of_others() {
         load(&cluster[0], bundle).ok();
     });
     let admin = cluster[0].login().unwrap().to_owned();
-    let words = ["token", "create", "anna", "--role", "deploy", "--scope", "shop-*"];
+    let words = [
+        "token",
+        "create",
+        "anna",
+        "--role",
+        "deploy",
+        "--scope",
+        "shop-*",
+        "--scope",
+        "network:host",
+    ];
     let anna = run(&mut cluster[0].conduct(&words));
     create_token(&cluster[0], "billing-ci", "view", "");
     // An administrator with a scope could create a token without one.

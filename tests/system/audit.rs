@@ -40,7 +40,8 @@ fn file_with(node: &Node, text: &str) -> Option<std::path::PathBuf> {
 fn changes_are_recorded_with_their_authors_and_outlive_their_node() {
     let mut cluster = Cluster::with(3, WITH_LOGIN);
     let shop = Bundle::ready(cluster.folder(), "shop", "");
-    let anna = conduct(&cluster[0], "token create anna --role deploy --scope shop*");
+    let anna =
+        conduct(&cluster[0], "token create anna --role deploy --scope shop* --scope network:host");
     cluster[0].log_in(anna.ok().trim());
     let id = conduct(&cluster[0], &format!("load -q {}", shop.archive().display()));
     let id = id.ok().trim();

@@ -65,8 +65,11 @@ fn a_project_changes_only_where_its_files_change_and_a_failed_update_is_rolled_b
         "services: {extra: {extends: {file: compose.yaml, service: web}, deploy: !reset null}}",
     );
     write("key.txt", "first-secret");
-    let token =
-        run(&mut conduct(&cluster[0], &folder, "token create ci --role deploy --scope shop-*"));
+    let token = run(&mut conduct(
+        &cluster[0],
+        &folder,
+        "token create ci --role deploy --scope shop-* --scope network:host",
+    ));
     cluster[0].log_in(token.ok().trim());
     let node = &cluster[0];
     let conduct = |line: &str| run(&mut conduct(node, &folder, line));

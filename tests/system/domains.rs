@@ -73,8 +73,10 @@ fn a_cluster_orders_each_certificate_once_and_all_nodes_serve_it() {
         return;
     }
     let Some(_outside) = Outside::start() else { return };
-    let (authority, cluster) =
-        (Authority::start(Ipv4Addr::LOCALHOST, YEAR_SECONDS), Cluster::with(3, &SETTINGS));
+    let public = tempfile::tempdir().unwrap();
+    let hooks = format!("conduct.hooks-dir={}", public.path().display());
+    let authority = Authority::start(Ipv4Addr::LOCALHOST, YEAR_SECONDS);
+    let cluster = Cluster::with(3, &[&SETTINGS[..], &[hooks.as_str()]].concat());
     let (trusted, key) = (authority.file("root.pem"), authority.file("update.key"));
     conduct(&cluster, &authority.choice()).ok();
 
@@ -93,7 +95,7 @@ fn a_cluster_orders_each_certificate_once_and_all_nodes_serve_it() {
     wait_trusted(&cluster, "anna.blogs.example.com", &trusted);
 
     // Programs for DNS run without privileges, and get what they need as variables.
-    let (public, secret) = (tempfile::tempdir().unwrap(), fs::read_to_string(key).unwrap());
+    let secret = fs::read_to_string(key).unwrap();
     let (hook, variables) = (public.path().join("hook"), authority.file("variables"));
     let secret = secret.split('"').nth(3).unwrap();
     let script = r#"#!/bin/sh
@@ -110,9 +112,7 @@ fn a_cluster_orders_each_certificate_once_and_all_nodes_serve_it() {
          RFC2136_TSIG_SECRET='{secret}'"
     );
     fs::write(&variables, lines).unwrap();
-    for (name, choice) in
-        [("hook", format!("--hook {}", hook.display())), ("lego", "--lego rfc2136".into())]
-    {
+    for (name, choice) in [("hook", "--hook hook"), ("lego", "--lego rfc2136")] {
         let shown = conduct(
             &cluster,
             &format!("domain acme {choice} --env-file {} -o json", variables.display()),
@@ -126,11 +126,7 @@ fn a_cluster_orders_each_certificate_once_and_all_nodes_serve_it() {
     check_own_and_private(&cluster, &trusted);
 
     // A removed node would know the account and the keys.
-    conduct(
-        &cluster,
-        &format!("domain acme --hook {} --env-file {}", hook.display(), variables.display()),
-    )
-    .ok();
+    conduct(&cluster, &format!("domain acme --hook hook --env-file {}", variables.display())).ok();
     let before = conduct(&cluster, "domain list -o json").stdout;
     conduct(&cluster, "cluster rotate-keys --yes").ok();
     eventually("all four certificates are new", || {
@@ -301,12 +297,13 @@ fn check_ipv6_and_hook(machines: &Machines) {
     for number in 1..=3 {
         let script = format!(
             r"ip address add fd00::{number}/64 dev eth0 nodad
-            printf '#!/bin/sh\necho $@ > /run/moved\n' > /usr/local/bin/move; chmod +x /usr/local/bin/move"
+            mkdir -p /etc/conduct/hooks; cd /etc/conduct/hooks
+            printf '#!/bin/sh\necho $@ > /run/moved\n' > move; chmod +x move"
         );
         machines.run(number, &script).ok();
     }
     let script = "ip address add fd00::254/64 dev switch nodad
-        conduct address add fd00::100 --hook /usr/local/bin/move";
+        conduct address add fd00::100 --hook move";
     let holder = machines.on_laptop(script).ok().split(' ').next().unwrap().to_owned();
     let number = holder.rsplit('.').next().unwrap().parse().unwrap();
     eventually("the hook has run, and all addresses answer", || {

@@ -36,6 +36,7 @@ mod domains;
 mod event_streams;
 mod guides;
 mod haproxy;
+mod host_access;
 mod hostile_images;
 mod http_security;
 mod images;

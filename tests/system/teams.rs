@@ -9,25 +9,30 @@ use conduct_tests::{Bundle, Cluster, Node, Ran, eventually, holds, http, run, ti
 const SHARED: &[&str] = &["conduct.ingress.enabled=on", "conduct.control.anonymous=off"];
 
 /// Somebody with a login at a node.
-struct Person<'a>(&'a Node, String);
+pub(crate) struct Person<'a>(&'a Node, String);
 
 impl<'a> Person<'a> {
-    fn admin(node: &'a Node) -> Person<'a> {
+    pub(crate) fn admin(node: &'a Node) -> Person<'a> {
         Person(node, node.login().unwrap().to_owned())
     }
 
+    /// A team that can run process bundles, which use the host network.
     fn team(node: &'a Node, name: &str, scopes: &[&str]) -> Person<'a> {
+        Person::scoped(node, name, &[scopes, &["network:host"]].concat())
+    }
+
+    pub(crate) fn scoped(node: &'a Node, name: &str, scopes: &[&str]) -> Person<'a> {
         let line =
             format!("token create {name} --role deploy --scope {}", scopes.join(" --scope "));
         Person(node, Person::admin(node).conduct(&line).ok().trim().to_owned())
     }
 
-    fn conduct(&self, line: &str) -> Ran {
+    pub(crate) fn conduct(&self, line: &str) -> Ran {
         let words: Vec<&str> = line.split(' ').collect();
         run(self.0.conduct(&words).env("CONDUCT_TOKEN", &self.1))
     }
 
-    fn load(&self, bundle: &Bundle) -> Ran {
+    pub(crate) fn load(&self, bundle: &Bundle) -> Ran {
         self.conduct(&format!("load -q {}", bundle.archive().display()))
     }
 
@@ -38,8 +43,12 @@ impl<'a> Person<'a> {
         id
     }
 
-    fn ask(&self, node: &Node, method: &str, path: &str, body: &str) -> http::Response {
-        let token = format!("Bearer {}", self.1.split('@').next().unwrap());
+    pub(crate) fn bearer(&self) -> String {
+        format!("Bearer {}", self.1.split('@').next().unwrap())
+    }
+
+    pub(crate) fn ask(&self, node: &Node, method: &str, path: &str, body: &str) -> http::Response {
+        let token = self.bearer();
         let headers = [
             ("Authorization", token.as_str()),
             ("Content-Type", "application/json"),

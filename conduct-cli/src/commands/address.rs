@@ -38,8 +38,8 @@ enum Action {
         /// Interface that gets it [default: the one in whose network it is]
         #[arg(long, value_name = "NAME")]
         interface: Option<String>,
-        /// Program of the nodes that moves it at your provider; a new holder runs it with: ADDRESS NODE_IP
-        #[arg(long, value_name = "PATH")]
+        /// Executable in /etc/conduct/hooks that moves it at your provider; a new holder runs it with: ADDRESS NODE_IP
+        #[arg(long, value_name = "NAME")]
         hook: Option<String>,
     },
     /// List the floating addresses, and the node that holds each

@@ -39,7 +39,8 @@ struct Create {
     #[arg(long)]
     role: AccessRole,
     /// Only bundles with such names, as in shop-*; also service:NAME, host:NAME, path:/PREFIX or
-    /// port:NUMBER for names that they may take; repeatable [default: all bundles]
+    /// port:NUMBER for names that they may take, and dir:/PATH or network:host for host access;
+    /// repeatable [default: all bundles]
     #[arg(long = "scope", value_name = "PATTERN")]
     scopes: Vec<String>,
     /// Days until it expires

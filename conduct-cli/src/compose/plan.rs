@@ -10,6 +10,7 @@ use std::rc::Rc;
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use conduct_api::{Bundle, ServiceAction, paths};
 use conduct_bundle::archive::{self as zip, CONF_NAME, FileContent, Limits, Mode, Packing, Stamp};
+use conduct_bundle::conf;
 use conduct_compose::{
     ANNOTATION, Base, Entry, IMAGE_COMPONENT, Origin, Problems, Project, PullPolicy, Record,
     SIDECARS_ANNOTATION, Service, add_sidecar_image, overlay,
@@ -102,6 +103,48 @@ pub(crate) struct Step<'p> {
     pub configuration: Archive,
 }
 
+/// Names a setting with which a service can take over its node.
+fn root_access(bundle: &Archive, configuration: &Archive) -> Option<String> {
+    /// Root runs files from these directories, or takes commands through them.
+    const SYSTEM_DIRECTORIES: &[&str] = &[
+        "/bin",
+        "/boot",
+        "/etc/conduct",
+        "/etc/cron.d",
+        "/etc/ssh",
+        "/etc/sudoers.d",
+        "/etc/systemd",
+        "/lib",
+        "/root/.ssh",
+        "/run/dbus",
+        "/run/systemd",
+        "/sbin",
+        "/usr/bin",
+        "/usr/lib",
+        "/usr/local/bin",
+        "/usr/sbin",
+        "/var/run/dbus",
+        "/var/spool/cron",
+    ];
+    let descriptor =
+        conf::read(bundle.text.as_deref()?, configuration.text.as_deref()).descriptor?;
+    let mut components = descriptor.components.values();
+    if let Some(component) =
+        components.find(|component| conf::needs_node_users(&descriptor, component, true))
+    {
+        return conf::extra_privilege(&component.container);
+    }
+
+    let is_system = |path: &Path| {
+        SYSTEM_DIRECTORIES
+            .iter()
+            .any(|system| path.starts_with(system) || Path::new(system).starts_with(path))
+    };
+    let mount = conf::bind_mounts(&descriptor)
+        .find(|mount| !mount.read_only && is_system(Path::new(&mount.path)))?;
+    Some(format!("the writable bind mount {}", mount.path))
+}
+
 impl<'p> Plan<'p> {
     pub(crate) async fn new(
         project: &'p Project,
@@ -146,6 +189,12 @@ impl<'p> Plan<'p> {
             let (record, configuration) =
                 configure(&project.name, service, &program, session.output)?;
             let bundle = Rc::clone(&program.archive);
+            if let Some(cause) = root_access(&bundle, &configuration) {
+                session.output.warning(plain(&format!(
+                    "{} gets root access to its node through {cause}; on a core node, that includes the cluster's keys",
+                    service.name
+                )));
+            }
             let digest = bundle.file_name.digest;
             let id =
                 BundleId { bundle: digest, configuration: Some(configuration.file_name.digest) };

@@ -120,8 +120,8 @@ pub struct Descriptor {
     pub can_overlap: bool,
     /// Of the texts of `bundle.conf` that were checked. Nodes start nothing that has other texts.
     pub conf_digest: Option<Digest>,
-    /// An administrator has loaded it. Only then can it have more rights than Docker's defaults, or
-    /// be exempt from isolation by its name.
+    /// An administrator has loaded it. Only then can it have a `privilege` or unrestricted bind
+    /// mounts, or be exempt from isolation by its name.
     pub is_trusted: bool,
     /// The services of its project that it calls, by the version of their system. At a shutdown they
     /// stop after it.
@@ -144,6 +144,11 @@ pub struct Descriptor {
     pub starts_after: Vec<String>,
     /// Host names that lead only to the instances which pass a check for that name.
     pub checked_names: Vec<String>,
+    /// Describes a setting that requires the role admin, if it has one.
+    pub privilege: Option<String>,
+    /// Host paths that its containers mount.
+    pub bind_mounts: Vec<String>,
+    pub per_node_volumes: Vec<VolumeName>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -1018,6 +1023,9 @@ impl Descriptor {
             layers: Vec::new(),
             starts_after: Vec::new(),
             checked_names: Vec::new(),
+            privilege: None,
+            bind_mounts: Vec::new(),
+            per_node_volumes: Vec::new(),
         }
     }
 

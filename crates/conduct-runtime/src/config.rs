@@ -90,6 +90,8 @@ pub struct RuntimeConfig {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct IsolationPolicy {
     pub is_off: bool,
+    /// No container gets bind mounts or privileges, whoever has deployed it.
+    pub denies_host_access: bool,
     /// Names or whole ids of bundles that run with the daemon's rights.
     pub exempt: Vec<String>,
     /// Paths of the node that all instances see.

@@ -15,6 +15,8 @@ pub enum RuntimeError {
     Unpack(#[source] ImageFailure),
     #[error("the release cannot be used: {0}")]
     Descriptor(String),
+    #[error("this node does not allow {0}: conduct.isolation.host-access is off")]
+    HostAccess(String),
     #[error("could not {what} {path}")]
     File { what: &'static str, path: PathBuf, source: io::Error },
     #[error("no port from {first} to {last} is free on {ip}")]

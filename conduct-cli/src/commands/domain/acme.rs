@@ -55,8 +55,8 @@ pub(super) struct Args {
     /// Order with the program lego and one of its DNS providers; core nodes need that package
     #[arg(long, value_name = "PROVIDER", groups = ["dns", "program"])]
     lego: Option<String>,
-    /// Run this program of the core nodes with: present|cleanup RECORD VALUE
-    #[arg(long, value_name = "PATH", groups = ["dns", "program"])]
+    /// Run this executable from /etc/conduct/hooks of the core nodes with: present|cleanup RECORD VALUE
+    #[arg(long, value_name = "NAME", groups = ["dns", "program"])]
     hook: Option<String>,
     /// Variables for lego or the hook, as lines of NAME=VALUE; they are stored as a secret
     #[arg(long, value_name = "FILE", requires = "program")]

@@ -119,13 +119,25 @@ pub fn wants_own_network(bundle: &Descriptor) -> bool {
         && !has(FileSystemType::Docker)
 }
 
-/// Names a setting that gives a container more than Docker's defaults, if there is one.
+/// Host paths that the containers of a bundle mount.
+pub fn bind_mounts(bundle: &Descriptor) -> impl Iterator<Item = &HostMount> {
+    let containers = bundle.components.values().map(|component| &component.container);
+    containers.flat_map(|container| container.mounts.values()).filter_map(|mount| match mount {
+        Mount::Host(mount) => Some(mount),
+        _ => None,
+    })
+}
+
+/// Names a setting that requires the role admin, if there is one. That is everything beyond Docker's
+/// defaults except for plain [`bind_mounts`], which a scope can grant.
 pub fn extra_privilege(container: &Container) -> Option<String> {
     if container.privileged {
         return Some("privileged".to_owned());
     }
     let mounted = container.mounts.values().find_map(|mount| match mount {
-        Mount::Host(mount) => Some(format!("the host mount {}", mount.path)),
+        Mount::Host(HostMount { path, propagation: Some(_), .. }) => {
+            Some(format!("mount propagation for {path}"))
+        }
         // The server trusts the address of the node, and the kernel trusts the server.
         Mount::Remote(it) => Some(format!("the {} mount {}", it.file_system, it.source)),
         _ => None,

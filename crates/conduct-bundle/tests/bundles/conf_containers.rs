@@ -68,7 +68,12 @@ fn only_more_than_the_defaults_of_docker_is_a_privilege() {
         ("cap-add = [NET_ADMIN]", 15, Some("the capability NET_ADMIN")),
         ("cap-add = [ALL], cap-drop = [KILL]", 40, Some("the capability DAC_READ_SEARCH")),
         ("privileged = true", 41, Some("privileged")),
-        ("mounts./a { type = host, source = /srv }", 14, Some("the host mount /srv")),
+        ("mounts./a { type = host, source = /srv }", 14, None),
+        (
+            "mounts./a { type = host, source = /srv, propagation = shared }",
+            14,
+            Some("mount propagation for /srv"),
+        ),
     ] {
         let container = component(&format!("container {{ {text} }}"), None).container;
         assert_eq!(capabilities(&container).len(), count, "{text}");

@@ -7,6 +7,7 @@
 
 mod config;
 mod devices;
+mod granted_mounts;
 mod layers;
 mod mounts;
 mod oci_mounts;

@@ -12,6 +12,7 @@ use conduct_model::{ComponentName, HostMount, Mount};
 use nix::unistd::geteuid;
 
 use crate::config::RuntimeConfig;
+use crate::container::granted_mounts::{is_below_granted_mount, prepare_granted_mount};
 use crate::container::plan::{CONTAINER_INIT, ContainerRoot, MountSource};
 use crate::container::remote::RemoteSource;
 use crate::disk::change_owner;
@@ -105,6 +106,12 @@ pub(super) fn plan_mounts(
             {
                 continue;
             }
+            Mount::Host(mount)
+                if !prepared.is_trusted
+                    || is_below_granted_mount(&config.state, Path::new(&mount.path)) =>
+            {
+                prepare_granted_mount(&config.state, mount, &root.account)?
+            }
             Mount::Host(mount) => find_on_node(config, mount, root)?,
             Mount::Remote(mount) => MountSource::Remote(RemoteSource::new(mount.clone())?),
             Mount::Secret(wanted) => {
@@ -170,5 +177,11 @@ fn find_on_node(
     let propagation =
         mount.propagation.map(|it| if hidden.is_some() { "slave" } else { it.as_str() });
     let propagation = propagation.map(str::to_owned);
-    Ok(MountSource::Host { path, read_only: mount.read_only, propagation, hidden })
+    Ok(MountSource::Host {
+        path,
+        read_only: mount.read_only,
+        propagation,
+        hidden,
+        is_granted: false,
+    })
 }

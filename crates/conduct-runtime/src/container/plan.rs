@@ -72,6 +72,8 @@ pub(crate) enum MountSource {
         propagation: Option<String>,
         /// What the container must not see of it, relative to it.
         hidden: Option<PathBuf>,
+        /// It lies in a directory that a scope grants, so devices and setuid bits have no effect.
+        is_granted: bool,
     },
     /// It becomes a `Host` when it is mounted.
     Remote(RemoteSource),
@@ -139,7 +141,7 @@ pub(crate) struct Options {
     pub(crate) sysctls: BTreeMap<String, String>,
     pub(crate) post_start: Vec<Hook>,
     pub(crate) pre_stop: Vec<Hook>,
-    /// Whether it has more than Docker's defaults, which needs the role admin.
+    /// Whether it has access to the node that no scope can grant.
     pub(crate) needs_admin: bool,
     pub(crate) is_read_only: bool,
     pub(crate) has_init: bool,

@@ -4,7 +4,7 @@
 use std::path::{Path, PathBuf};
 
 use conduct_bundle::archive::LAYERS_NAME;
-use conduct_bundle::conf::{capabilities, extra_privilege};
+use conduct_bundle::conf::{bind_mounts, capabilities, extra_privilege};
 use conduct_image::unpack::{IdRange, Stack, find_account, find_group};
 use conduct_model::{Annotation, Capability, ComponentName, Container, FileSystemType, Mount};
 use conduct_node::runtime::StartInstance;
@@ -290,7 +290,9 @@ pub(crate) fn plan_container(
         sysctls: container.sysctls.clone(),
         post_start: container.post_start.clone(),
         pre_stop: container.pre_stop.clone(),
-        needs_admin: root.has_node_users || extra_privilege(container).is_some(),
+        needs_admin: root.has_node_users
+            || extra_privilege(container).is_some()
+            || prepared.is_trusted && bind_mounts(descriptor).next().is_some(),
         is_read_only: container.read_only,
         has_init: container.init,
         pids_limit: container.pids_limit.map(u32::from),

@@ -61,7 +61,13 @@ pub(super) fn mount_rootfs(
             });
             tree = Some(step(&format!("mount {}", mount.source), clone)?);
             let read_only = mount.read_only;
-            *source = MountSource::Host { path: top, read_only, propagation: None, hidden: None };
+            *source = MountSource::Host {
+                path: top,
+                read_only,
+                propagation: None,
+                hidden: None,
+                is_granted: false,
+            };
         }
         let Some(tree) = tree else { continue };
         attach(&tree, &pinned)?;
@@ -129,6 +135,10 @@ fn clone_source(source: &MountSource, plan: &Plan) -> io::Result<Option<OwnedFd>
     };
     let tree = clone_folder(&path, subpath, *read_only, propagation);
     let tree = step(&format!("mount {}", subpath.map_or(&*path, Path::new).display()), tree)?;
+    if matches!(source, MountSource::Host { is_granted: true, .. }) {
+        let attr_set = libc::MOUNT_ATTR_NOSUID | libc::MOUNT_ATTR_NODEV;
+        set_attributes(&tree, true, libc::mount_attr { attr_set, ..NO_ATTRIBUTES })?;
+    }
     if !KERNEL_FOLDERS.iter().any(|it| first_id == 0 && path.starts_with(it))
         && let Err(why) = show_owners(&tree, first_id, plan.ids)
         && !read_only

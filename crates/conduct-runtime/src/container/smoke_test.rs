@@ -92,7 +92,13 @@ fn prepare(runtime: &Path, run: &RunFolder, cgroups: &Cgroups) -> io::Result<Pla
     let mut mounts = BTreeMap::from([(PathBuf::from("/data"), volume)]);
     for directory in SHELL_DIRECTORIES.iter().map(Path::new).filter(|path| path.exists()) {
         let path = directory.canonicalize()?;
-        let source = MountSource::Host { path, read_only: true, propagation: None, hidden: None };
+        let source = MountSource::Host {
+            path,
+            read_only: true,
+            propagation: None,
+            hidden: None,
+            is_granted: false,
+        };
         mounts.insert(directory.to_owned(), source);
     }
 

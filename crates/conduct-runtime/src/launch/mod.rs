@@ -205,7 +205,7 @@ impl Launcher<'_> {
         start: &StartInstance,
     ) -> Result<Launch, RuntimeError> {
         let descriptor = &prepared.descriptor;
-        let uplink = choose_uplink(self.config, descriptor).await?;
+        let uplink = choose_uplink(self.config, descriptor, start.descriptor.is_scoped).await?;
         let ports = self.allocate_ports(prepared, uplink.is_some())?;
         let launch = async {
             let network = match uplink.map(|it| (it, self.hold.is_some())) {

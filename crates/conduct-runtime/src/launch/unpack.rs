@@ -7,7 +7,7 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use conduct_bundle::archive;
-use conduct_bundle::conf::{ConfTexts, extra_privilege};
+use conduct_bundle::conf::{ConfTexts, bind_mounts, extra_privilege};
 use conduct_model::{BundleId, Descriptor, Digest, InstanceId};
 use conduct_node::runtime::StartInstance;
 
@@ -92,6 +92,9 @@ fn unpack(
     let contents = contents.map_err(|error| RuntimeError::Unpack(error.into()))?;
     let descriptor =
         read_admitted(&contents.texts(), admitted).map_err(RuntimeError::Descriptor)?;
+    if config.isolation.denies_host_access {
+        reject_host_access(&descriptor)?;
+    }
 
     let install = |name: &str, target: PathBuf, root: PathBuf| {
         let moved = fs::rename(staging.join(name), &target);
@@ -137,10 +140,23 @@ fn read_admitted(
     if descriptor.name.as_str() != admitted.name || descriptor.system != admitted.system {
         return differs("its name or system");
     }
+    if !admitted.is_trusted
+        && let Some(mount) =
+            bind_mounts(&descriptor).find(|mount| !admitted.bind_mounts.contains(&mount.path))
+    {
+        return differs(&format!("the bind mount {}", mount.path));
+    }
     match descriptor.components.values().find_map(|it| extra_privilege(&it.container)) {
         Some(privilege) if !admitted.is_trusted => differs(&privilege),
         _ => Ok(descriptor),
     }
+}
+
+fn reject_host_access(descriptor: &Descriptor) -> Result<(), RuntimeError> {
+    let mounts = bind_mounts(descriptor).map(|mount| format!("the bind mount {}", mount.path));
+    let components = descriptor.components.values();
+    let privileges = components.filter_map(|component| extra_privilege(&component.container));
+    privileges.chain(mounts).next().map_or(Ok(()), |setting| Err(RuntimeError::HostAccess(setting)))
 }
 
 impl Prepared {

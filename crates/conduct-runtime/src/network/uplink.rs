@@ -153,15 +153,17 @@ fn has_default_route(pid: u32) -> io::Result<bool> {
     Ok(routes.lines().any(|line| line.split_whitespace().nth(1) == Some("00000000")))
 }
 
-/// `None`: the instance uses the node's network.
+/// `None`: the instance uses the node's network. A service of a scoped token never falls back to it.
 pub(crate) async fn choose_uplink(
     config: &RuntimeConfig,
     descriptor: &Descriptor,
+    is_scoped: bool,
 ) -> Result<Option<Uplink>, RuntimeError> {
     if !conduct_bundle::conf::wants_own_network(descriptor) {
         return Ok(None);
     }
-    let is_needed = descriptor.network.is_some()
+    let is_needed = is_scoped
+        || descriptor.network.is_some()
         || !descriptor.hostnames.is_empty()
         || descriptor.networking != Networking::default();
     let (mode, host_ip, bundle) = (config.network, config.host_ip, descriptor.name.as_str());

@@ -31,6 +31,7 @@ use crate::base::app::{App, current_view, name_of, no_key, schedule_of};
 use crate::base::caller::{Caller, Role};
 use crate::base::clock::wall;
 use crate::base::error::ApiError;
+use crate::base::host_access;
 use crate::base::node::random_id;
 use crate::base::openapi::List;
 use crate::base::peer_access::Need;
@@ -90,9 +91,10 @@ async fn set(
     }
     let mut view = app.view().await?;
     let is_limited = quotas::limits_secrets(&view, &caller, &id.system);
-    if is_limited {
+    if is_limited || caller.person.role < Role::Admin {
         view = current_view(&app).await?;
     }
+    host_access::check_secret(&view, &caller, &id)?;
     check_no_apply_sets(&view, &id)?;
     let is_counted = is_limited && !exists(&view, &id);
     if is_counted {
@@ -183,6 +185,7 @@ async fn remove(
 ) -> Result<Json<Done>, ApiError> {
     let id = allowed_id(&caller, &name)?;
     let view = app.view().await?;
+    host_access::check_secret(&view, &caller, &id)?;
     // A release that has gone back leaves only these.
     let mut kept = view.objects.secret_versions(&id.system);
     kept.retain(|(name, _, is_kept)| *is_kept && *name == id.name);
@@ -281,6 +284,7 @@ pub(crate) fn plan_versions(
         };
         let version = match (value.filter(|it| !is_present(it)), &present) {
             (Some(value), _) => {
+                host_access::check_secret(view, caller, &id)?;
                 let (version, changed_by) = (random_id(), caller.person.name.clone());
                 let secret =
                     Secret { encrypted: key.encrypt(&id, &value), changed_at: wall(), changed_by };

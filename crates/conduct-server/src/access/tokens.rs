@@ -22,6 +22,7 @@ use crate::base::caller::{
 };
 use crate::base::clock::wall;
 use crate::base::error::ApiError;
+use crate::base::host_access;
 use crate::base::node::random_id;
 use crate::base::openapi::List;
 use crate::base::route::Route;
@@ -245,10 +246,12 @@ fn check(wanted: &TokenRequest) -> Result<(), ApiError> {
         let text = format!("{name} stands for callers without a token: choose another name");
         return Err(ApiError::malformed(text));
     }
-    let is_scope = |scope: &String| is_pattern(scope) || Grant::parse(scope).is_some();
+    let is_scope = |scope: &String| {
+        is_pattern(scope) || Grant::parse(scope).is_some() || host_access::is_grant(scope)
+    };
     if scopes.len() > SCOPES_MAX || !scopes.iter().all(is_scope) {
         let text = format!(
-            "a token has at most {SCOPES_MAX} scopes, each like shop, shop-*, service:pay, host:shop.example.com, path:/api/shop, port:8080 or port:8000-8099"
+            "a token has at most {SCOPES_MAX} scopes, each like shop, shop-*, service:pay, host:shop.example.com, path:/api/shop, port:8080, port:8000-8099, dir:/srv/shop or network:host"
         );
         return Err(ApiError::malformed(text));
     }

@@ -31,6 +31,7 @@ use crate::base::caller::{Caller, Role};
 use crate::base::clock;
 use crate::base::error::ApiError;
 use crate::base::first_voter::retry_delay;
+use crate::base::hooks;
 use crate::base::openapi::List;
 use crate::base::peer_access::Need;
 use crate::base::peers::{PeerRequest, ask_nodes, reachable};
@@ -239,7 +240,7 @@ async fn begin_to_hold(app: App, ip: IpAddr, floating: FloatingIp, hook: Option<
     let call_hook = async {
         let Some(hook) = &hook else { return };
         for failures in 1.. {
-            let failure = run_hook(hook, ip, app.settings.ip).await.err();
+            let failure = run_hook(&app, hook, ip).await.err();
             addresses
                 .note(ip, failure.as_ref().map(|it| format!("the hook {hook} has failed: {it:#}")));
             match failure {
@@ -251,10 +252,10 @@ async fn begin_to_hold(app: App, ip: IpAddr, floating: FloatingIp, hook: Option<
     tokio::join!(announce, call_hook);
 }
 
-async fn run_hook(hook: &str, ip: IpAddr, node_ip: IpAddr) -> anyhow::Result<()> {
-    let mut command = tokio::process::Command::new(hook);
+async fn run_hook(app: &App, hook: &str, ip: IpAddr) -> anyhow::Result<()> {
+    let mut command = hooks::command(&app.settings, hook)?;
     command
-        .args([ip, node_ip].map(|it| it.to_string()))
+        .args([ip, app.settings.ip].map(|it| it.to_string()))
         .env_remove("NOTIFY_SOCKET")
         .stdin(Stdio::null())
         .kill_on_drop(true);
@@ -371,8 +372,8 @@ async fn set(
         )));
     } else if interface.as_ref().is_some_and(|it| !(1..16).contains(&it.len())) {
         return Err(ApiError::malformed("the name of an interface has 1 to 15 characters"));
-    } else if hook.as_ref().is_some_and(|it| !it.starts_with('/') || it.len() > 1024) {
-        return Err(ApiError::malformed("the hook is the absolute path of a program on the nodes"));
+    } else if let Some(Err(error)) = hook.as_deref().map(hooks::check_name) {
+        return Err(ApiError::malformed(error));
     } else if floating_addresses(&view).filter(|it| it.0 != ip).count() >= ADDRESSES_MAX {
         return Err(ApiError::conflict(format!(
             "a cluster has at most {ADDRESSES_MAX} floating addresses"

@@ -7,6 +7,8 @@ pub(crate) mod cuts;
 pub(crate) mod error;
 pub(crate) mod feed;
 pub(crate) mod first_voter;
+pub(crate) mod hooks;
+pub(crate) mod host_access;
 pub(crate) mod log;
 pub(crate) mod node;
 pub(crate) mod node_loop;

@@ -75,6 +75,8 @@ pub struct Settings {
     /// `None`: the version that the node ran before.
     pub upgrade_min_version: Option<semver::Version>,
     pub restic: PathBuf,
+    /// The only directory from which the node runs hooks.
+    pub hooks_dir: PathBuf,
     pub volume_undo_span: Span,
     pub first_snapshot_span: Span,
     pub runc: PathBuf,

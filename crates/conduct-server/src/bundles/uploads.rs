@@ -14,8 +14,9 @@ use conduct_bundle::archive::{ArchiveName, find_trailer};
 use conduct_bundle::conf::{self, ConfTexts};
 use conduct_model::{
     Annotation, Annotations, Blob, BundleId, Descriptor as Conf, Digest, FileSystemType,
+    VolumeAccess,
 };
-use conduct_node::{AccessToken, Command, ComponentKind, Descriptor, Endpoint, Load, View};
+use conduct_node::{Command, ComponentKind, Descriptor, Endpoint, Load, View};
 use conduct_runtime::{BundleArchives, UnpackError, Unpacker};
 use serde_json::{Map, Number, Value};
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
@@ -23,8 +24,9 @@ use tokio::task::spawn_blocking;
 use utoipa::ToSchema;
 
 use crate::base::app::App;
-use crate::base::caller::{Author, Caller, Role};
+use crate::base::caller::{Caller, Role};
 use crate::base::error::ApiError;
+use crate::base::host_access::{self, is_team};
 use crate::base::route::Route;
 use crate::base::settings::Settings;
 use crate::bundles::multipart::Form;
@@ -224,12 +226,6 @@ fn trusts(caller: &Caller, query: LoadQuery) -> bool {
     caller.person.role >= Role::Admin && !query.untrusted
 }
 
-/// Whether the caller has a scope. The token of a trigger stands for the administrator who has set it.
-fn is_team(view: &View, caller: &Caller) -> bool {
-    let token = view.objects.get::<AccessToken>(&caller.person.name);
-    !caller.sees_all() && token.is_none_or(|it| it.created_by != Author::TRIGGER)
-}
-
 /// On the network of the node, a fixed port could be that of another system.
 fn check_fixed_ports(caller: &Caller, conf: &Conf) -> Result<(), ApiError> {
     let grants = || caller.person.scopes.iter().filter_map(|it| Grant::parse(it));
@@ -255,14 +251,9 @@ fn check_rights(
 ) -> Result<(), ApiError> {
     caller.check_bundle(conf.name.as_str())?;
     caller.check_system(conf.system.name.as_str())?;
-    let privilege = conf.components.values().find_map(|it| conf::extra_privilege(&it.container));
-    if let Some(privilege) = privilege.filter(|_| !trusts(caller, query)) {
-        let text = match (&caller.person.name, caller.person.role) {
-            (_, Role::Admin) => format!("an untrusted service cannot have {privilege}"),
-            (name, role) => {
-                format!("{privilege} needs the role admin, and {name} has the role {role}")
-            }
-        };
+    let bundle = descriptor(conf, &[]);
+    if let Some(privilege) = bundle.privilege.as_ref().filter(|_| query.untrusted) {
+        let text = format!("an untrusted service cannot have {privilege}");
         return Err(ApiError::new(StatusCode::FORBIDDEN, "role", text));
     }
     if !caller.sees_all()
@@ -272,13 +263,13 @@ fn check_rights(
                     the images, volumes and networks of the Docker engine\nload it as an image instead";
         return Err(ApiError::new(StatusCode::FORBIDDEN, "scope", text));
     }
+    host_access::check_service(view, caller, &bundle)?;
     if is_team(view, caller) && !conf::wants_own_network(conf) {
         check_fixed_ports(caller, conf)?;
     }
     if is_team(view, caller) {
         network_routes::check_team(caller, &conf.networking)?;
     }
-    let bundle = descriptor(conf, &[]);
     network_routes::check_bundle(view, settings, &bundle)?;
     claims::check(view, caller, &bundle, query.take_over)
 }
@@ -466,6 +457,8 @@ fn descriptor(conf: &Conf, annotation_paths: &[String]) -> Descriptor {
         FileSystemType::Docker => ComponentKind::Docker,
     });
     let record = compose_record(&conf.annotations).unwrap_or_default();
+    let per_node_volumes =
+        conf.volumes().into_iter().filter(|(_, volume)| volume.access == VolumeAccess::PerNode);
     let descriptor = Descriptor {
         name: conf.name.to_string(),
         compatibility_version: conf.compatibility_version.to_string(),
@@ -493,6 +486,12 @@ fn descriptor(conf: &Conf, annotation_paths: &[String]) -> Descriptor {
         checked_names: conf.checked_names().iter().map(ToString::to_string).collect(),
         networking: conf.networking.clone(),
         has_own_network: conf::wants_own_network(conf),
+        privilege: conf
+            .components
+            .values()
+            .find_map(|component| conf::extra_privilege(&component.container)),
+        bind_mounts: conf::bind_mounts(conf).map(|mount| mount.path.clone()).collect(),
+        per_node_volumes: per_node_volumes.map(|(name, _)| name.clone()).collect(),
         conf_digest: None,
         is_trusted: false,
         is_scoped: false,

@@ -324,7 +324,8 @@ impl<'a> Client<'a> {
         let proven = self.prove(&mut order, dns, (&record, &mut values)).await;
         for value in &values {
             if let Some(provider) = dns
-                && let Err(error) = dns::change_record(provider, (&record, value), false).await
+                && let Err(error) =
+                    dns::change_record(&self.app.settings, provider, (&record, value), false).await
             {
                 tracing::warn!(record, "could not remove the record of a challenge: {error:#}");
             }
@@ -356,7 +357,7 @@ impl<'a> Client<'a> {
                 .with_context(|| format!("the authority offers no challenge {kind:?}"))?;
             if let Some(provider) = dns {
                 let value = challenge.key_authorization().dns_value();
-                dns::change_record(provider, (record, &value), true).await?;
+                dns::change_record(&self.app.settings, provider, (record, &value), true).await?;
                 values.push(value);
                 sleep(Duration::from_millis(self.settings.dns_wait_ms.unwrap_or(DNS_WAIT_MILLIS)))
                     .await;

@@ -19,7 +19,9 @@ use tokio::process::Command;
 use tokio::time::timeout;
 
 use crate::base::clock::wall;
+use crate::base::hooks;
 use crate::base::node::random_id;
+use crate::base::settings::Settings;
 
 const ANSWER_TIME_MAX: Duration = Duration::from_secs(5);
 const PROGRAM_TIME_MAX: Duration = Duration::from_secs(20 * 60);
@@ -84,6 +86,7 @@ pub(super) fn algorithm(name: &str) -> Option<hmac::Algorithm> {
 
 /// Adds or removes one value of a TXT record. Other values stay: a name and its wildcard share the record.
 pub(super) async fn change_record(
+    settings: &Settings,
     provider: &DnsProvider,
     (record, value): (&str, &str),
     is_added: bool,
@@ -113,7 +116,7 @@ pub(super) async fn change_record(
             Ok(())
         }
         DnsProvider::Hook { program, environment } => {
-            let mut command = Command::new(program);
+            let mut command = hooks::command(settings, program)?;
             command.args([
                 if is_added { "present" } else { "cleanup" },
                 &format!("{record}."),

@@ -17,6 +17,7 @@ use crate::base::app::{App, current_view, no_key};
 use crate::base::caller::{Caller, Role};
 use crate::base::clock::wall;
 use crate::base::error::ApiError;
+use crate::base::hooks;
 use crate::base::openapi::List;
 use crate::base::route::Route;
 use crate::base::settings::IngressSettings;
@@ -342,11 +343,9 @@ fn check(settings: &AcmeSettings) -> anyhow::Result<()> {
             let is_name = !provider.is_empty()
                 && provider.bytes().all(|it| it.is_ascii_alphanumeric() || it == b'-');
             ensure!(is_name, "name a provider of lego, such as cloudflare; see all: lego dnshelp");
+            ensure!(provider != "exec", "the provider exec is unsupported; use --hook");
         }
-        Some(DnsProvider::Hook { program, .. }) => ensure!(
-            program.starts_with('/'),
-            "the hook is the absolute path of a program on the core nodes"
-        ),
+        Some(DnsProvider::Hook { program, .. }) => hooks::check_name(program)?,
         None => {}
     }
     ensure!(

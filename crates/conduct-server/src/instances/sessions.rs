@@ -24,6 +24,7 @@ use crate::access::sessions::Sessions;
 use crate::base::app::{App, host_of, name_of};
 use crate::base::caller::{Caller, Role};
 use crate::base::error::{ApiError, SourceError, with_causes};
+use crate::base::host_access;
 use crate::base::peer_access::Need;
 use crate::base::peers::{ByteStream, Duplex, StreamRequest};
 use crate::base::route::Route;
@@ -71,6 +72,15 @@ async fn session(
     let bundle = &view.bundles[&id];
     // The instance has the secrets and volumes of its system.
     caller.check_system(bundle.descriptor.as_ref().map_or("", |it| it.system.name.as_str()))?;
+    match bundle.descriptor.as_deref() {
+        Some(service) => host_access::check_service(&view, &caller, service)?,
+        None if caller.person.role == Role::Admin => {}
+        None => {
+            return Err(ApiError::conflict(
+                "this node cannot read the service's settings, so a session needs the role admin",
+            ));
+        }
+    }
     let is_web_socket = request.method() == Method::GET;
     let switch = match is_web_socket {
         true => accept_web_socket(request.headers())?,

@@ -18,6 +18,7 @@ use conduct_routing::{RequestPattern, fixed_beginning, shadows};
 use crate::base::app::{App, current_view};
 use crate::base::caller::{Caller, Role};
 use crate::base::error::ApiError;
+use crate::base::host_access;
 use crate::base::node::random_id;
 
 /// A bundle with this service name gets all logs and events, as in ConductR.
@@ -328,7 +329,7 @@ fn grant_for(rule: &HttpRule) -> String {
     }
 }
 
-/// Gives the names of a bundle to its system, before the bundle runs.
+/// Checks that the caller may start a bundle, and gives its names to its system.
 pub(crate) async fn acquire(
     app: &App,
     view: &View,
@@ -337,6 +338,10 @@ pub(crate) async fn acquire(
     takes_over: bool,
 ) -> Result<(), ApiError> {
     let loaded = &view.bundles[&id];
+    // Since it was loaded, a privileged service may have begun to use its secrets or volumes.
+    if let Some(service) = loaded.descriptor.as_deref().filter(|service| !service.is_trusted) {
+        host_access::check_service(view, caller, service)?;
+    }
     let Some(bundle) = loaded.descriptor.as_deref().filter(|it| !it.names.is_empty()) else {
         return Ok(());
     };

@@ -155,9 +155,9 @@ async fn check(app: App) -> Result<Json<NetworkCheck>, ApiError> {
     Ok(Json(result))
 }
 
-/// Refuses what would let a team reach the programs of a node, or take their place.
+/// Rejects published ports with which a team could take the place of a node's own services.
 pub(crate) fn check_team(caller: &Caller, networking: &Networking) -> Result<(), ApiError> {
-    let ports = networking.ports.iter().filter_map(|it| {
+    let forbidden = networking.ports.iter().find_map(|it| {
         let port = format!("port {}/{}", it.published, it.transport);
         match it.scope {
             PortScope::Loopback => Some(format!("{port} on 127.0.0.1")),
@@ -170,8 +170,7 @@ pub(crate) fn check_team(caller: &Caller, networking: &Networking) -> Result<(),
             }
         }
     });
-    let gateways = networking.host_gateways.iter().map(|it| format!("host-gateway for {it}"));
-    gateways.chain(ports).next().map_or(Ok(()), |what| {
+    forbidden.map_or(Ok(()), |what| {
         let text = format!(
             "{what} needs a token without a scope, and {} has a scope\nremove it, or let an \
              administrator deploy the service",

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use axum::Json;
-use axum::http::HeaderMap;
-use conduct_api::{NodePaths, paths};
+use axum::http::{HeaderMap, StatusCode};
+use conduct_api::{NodePaths, paths, quoted};
 use conduct_model::{Blob, Digest};
 use conduct_net::Sender;
 use conduct_node::Duty;
@@ -18,6 +18,7 @@ use tokio::task::spawn_blocking;
 use crate::base::app::{App, host_of};
 use crate::base::caller::{Caller, Role};
 use crate::base::error::ApiError;
+use crate::base::host_access;
 use crate::base::openapi::List;
 use crate::base::peer_access::Need;
 use crate::base::peers::{PeerRequest, ask_nodes, reachable, silent_nodes};
@@ -26,10 +27,11 @@ use crate::bundles::transfers::Transfers;
 
 pub(crate) fn routes() -> Vec<Route> {
     vec![Route::post(
-        Role::Admin,
+        Role::Deploy,
         paths::NODE_PATHS,
         find,
-        "Takes a list of paths and of names of devices, and says for each node which it has.",
+        "Takes a list of paths and of names of devices, and says for each node which it has. \
+         Without the role admin, a scope must grant each path.",
     )]
 }
 
@@ -38,11 +40,17 @@ async fn find(
     caller: Caller,
     Json(wanted): Json<Vec<String>>,
 ) -> Result<(HeaderMap, List<NodePaths>), ApiError> {
-    caller.check_sees_all()?;
+    if let Some(path) = wanted.iter().find(|path| !host_access::may_mount(&caller, path)) {
+        let text = format!("{} is outside the scope of {}", quoted(path), caller.person.name);
+        return Err(ApiError::new(StatusCode::FORBIDDEN, "scope", text));
+    }
+    let rejects_symlinks = caller.person.role < Role::Admin;
     let view = app.view().await?;
     let nodes = reachable(&view, |_, it| it.duty.is_some_and(Duty::runs_instances));
-    let answers =
-        ask_nodes(nodes, |node| app.call(node, FindPaths { wanted: wanted.clone() })).await;
+    let answers = ask_nodes(nodes, |node| {
+        app.call(node, FindPaths { wanted: wanted.clone(), rejects_symlinks })
+    })
+    .await;
     let silent = silent_nodes(&view, &answers);
     let found = answers
         .into_iter()
@@ -53,6 +61,9 @@ async fn find(
 #[derive(Serialize, Deserialize)]
 pub(crate) struct FindPaths {
     wanted: Vec<String>,
+    /// A symlink in a granted directory must not reveal what exists outside of it.
+    #[serde(default)]
+    rejects_symlinks: bool,
 }
 
 impl PeerRequest for FindPaths {
@@ -64,8 +75,10 @@ impl PeerRequest for FindPaths {
     }
 
     async fn answer(self, _: &App, _: Sender) -> anyhow::Result<Vec<String>> {
-        let is_present = |name: &String| match fs::read_dir(name) {
+        let rejects_symlinks = self.rejects_symlinks;
+        let is_present = move |name: &String| match fs::read_dir(name) {
             _ if !name.starts_with('/') => has_named_device(name),
+            _ if rejects_symlinks && Path::new(name).ancestors().any(Path::is_symlink) => false,
             Ok(mut entries) => entries.next().is_some(),
             Err(_) => Path::new(name).exists(),
         };

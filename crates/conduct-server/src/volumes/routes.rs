@@ -20,6 +20,7 @@ use crate::base::app::{App, host_of};
 use crate::base::caller::{Caller, Role};
 use crate::base::clock::wall;
 use crate::base::error::ApiError;
+use crate::base::host_access;
 use crate::base::openapi::List;
 use crate::base::peer_access::{FIRST_FILES, Need};
 use crate::base::peers::{ByteStream, StreamRequest};
@@ -82,6 +83,7 @@ async fn change(
     let id = allowed_id(&caller, &name)?;
     app.send(Command::ReadQuorum).await?;
     let view = app.view().await?;
+    host_access::check_volume(&view, &caller, &id)?;
     let (verb, mut action) = action(&view, &change)?;
     if id.name.as_str().starts_with(Volume::HOST_PREFIX)
         && matches!(action, VolumeAction::Move { .. } | VolumeAction::Restore { .. })

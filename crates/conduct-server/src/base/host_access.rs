@@ -1,0 +1,137 @@
+//! Who may give a service access to its host, and who may influence such a service.
+//!
+//! Whoever controls the secrets or volumes of a service can often run code in it. So using them
+//! requires the same rights as deploying the service.
+
+use std::path::{Component, Path};
+
+use axum::http::StatusCode;
+use conduct_model::{SecretId, VolumeId, VolumeName};
+use conduct_node::{AccessToken, Descriptor, View};
+
+use crate::base::caller::{Author, Caller, Role};
+use crate::base::error::ApiError;
+
+const HOST_NETWORK_SCOPE: &str = "network:host";
+const DIRECTORY_BYTES_MAX: usize = 255;
+
+/// Whether a scope is `network:host` or a valid `dir:PATH`.
+pub(crate) fn is_grant(scope: &str) -> bool {
+    scope == HOST_NETWORK_SCOPE || granted_directory(scope).is_some()
+}
+
+fn granted_directory(scope: &str) -> Option<&Path> {
+    let text = scope.strip_prefix("dir:")?;
+    let path = Path::new(text);
+    let is_valid = text.len() <= DIRECTORY_BYTES_MAX
+        && !text.contains(|c: char| c == '*' || c.is_control())
+        && is_normalized(path)
+        && path.parent().is_some();
+    is_valid.then_some(path)
+}
+
+fn is_normalized(path: &Path) -> bool {
+    path.is_absolute() && path.components().all(|part| part != Component::ParentDir)
+}
+
+/// Whether the caller has a scope. The token of a trigger stands for the administrator who has set it.
+pub(crate) fn is_team(view: &View, caller: &Caller) -> bool {
+    let token = view.objects.get::<AccessToken>(&caller.person.name);
+    !caller.sees_all() && token.is_none_or(|token| token.created_by != Author::TRIGGER)
+}
+
+/// Compares only names. The node that mounts the path rejects symlinks in it.
+pub(crate) fn may_mount(caller: &Caller, path: &str) -> bool {
+    let path = Path::new(path);
+    let mut granted = caller.person.scopes.iter().filter_map(|scope| granted_directory(scope));
+    caller.person.role == Role::Admin
+        || is_normalized(path) && granted.any(|directory| path.starts_with(directory))
+}
+
+/// Rejects a service with more host access than the caller's role and scopes allow.
+fn check_host_access(view: &View, caller: &Caller, service: &Descriptor) -> Result<(), ApiError> {
+    let name = &caller.person.name;
+    let role = caller.person.role;
+    if let Some(privilege) = service.privilege.as_ref().filter(|_| role < Role::Admin) {
+        let text = format!("{privilege} needs the role admin, and {name} has the role {role}");
+        return Err(ApiError::new(StatusCode::FORBIDDEN, "role", text));
+    }
+
+    if let Some(path) = service.bind_mounts.iter().find(|path| !may_mount(caller, path)) {
+        let text = format!(
+            "the bind mount {path} is outside the scope of {name}\n\
+             use the role admin, or a token that also has: --scope 'dir:{path}'"
+        );
+        return Err(ApiError::new(StatusCode::FORBIDDEN, "scope", text));
+    }
+
+    let uses_host_network =
+        !service.has_own_network || !service.networking.host_gateways.is_empty();
+    let is_granted = caller.person.scopes.iter().any(|scope| scope == HOST_NETWORK_SCOPE);
+    if uses_host_network && !is_granted && is_team(view, caller) {
+        let text = format!(
+            "{} uses the host network, which is outside the scope of {name}\n\
+             remove network_mode: host and host-gateway (in bundle.conf, set network = own), or use \
+             a token that also has: --scope {HOST_NETWORK_SCOPE}",
+            service.name
+        );
+        return Err(ApiError::new(StatusCode::FORBIDDEN, "scope", text));
+    }
+    Ok(())
+}
+
+/// Checks that the caller may run code as this service, by deploying it or by opening a session.
+pub(crate) fn check_service(
+    view: &View,
+    caller: &Caller,
+    service: &Descriptor,
+) -> Result<(), ApiError> {
+    check_host_access(view, caller, service)?;
+    for secret in &service.secrets {
+        check_secret(view, caller, &secret.id)?;
+    }
+    for name in volume_names(service) {
+        let id = VolumeId { system: service.system.name.clone(), name: name.clone() };
+        check_volume(view, caller, &id)?;
+    }
+    Ok(())
+}
+
+pub(crate) fn check_secret(view: &View, caller: &Caller, id: &SecretId) -> Result<(), ApiError> {
+    check_users(view, caller, &format!("the secret {id}"), |service| {
+        service.secrets.iter().any(|secret| secret.id == *id)
+    })
+}
+
+pub(crate) fn check_volume(view: &View, caller: &Caller, id: &VolumeId) -> Result<(), ApiError> {
+    check_users(view, caller, &format!("the volume {id}"), |service| {
+        service.system.name == id.system && volume_names(service).any(|name| *name == id.name)
+    })
+}
+
+/// Stopped releases count too, because a start or a rollback brings them back.
+fn check_users(
+    view: &View,
+    caller: &Caller,
+    resource: &str,
+    is_user: impl Fn(&Descriptor) -> bool,
+) -> Result<(), ApiError> {
+    for (id, bundle) in &view.bundles {
+        if let Some(service) = bundle.descriptor.as_deref().filter(|service| is_user(service))
+            && let Err(cause) = check_host_access(view, caller, service)
+        {
+            let text = format!(
+                "{resource} requires the same rights as deploying {} ({}), which uses it\n{}",
+                service.name,
+                id.short(),
+                cause.text
+            );
+            return Err(ApiError::new(cause.status, cause.code, text));
+        }
+    }
+    Ok(())
+}
+
+fn volume_names(service: &Descriptor) -> impl Iterator<Item = &VolumeName> {
+    service.volumes.iter().map(|volume| &volume.name).chain(&service.per_node_volumes)
+}

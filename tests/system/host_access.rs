@@ -1,0 +1,246 @@
+//! What each kind of token can reach on a node: its network, its directories and its binaries.
+
+use std::fs::{self, Permissions};
+use std::io::ErrorKind;
+use std::net::TcpListener;
+use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
+use std::path::Path;
+
+use conduct_model::Digest;
+use conduct_tests::images::{self, Registry};
+use conduct_tests::tools::have_root;
+use conduct_tests::{Bundle, Cluster, Node, Ran, eventually, holds, http, run};
+use nix::sys::stat::{Mode, SFlag, makedev, mknod};
+use nix::sys::statvfs::{FsFlags, statvfs};
+use serde_json::json;
+
+use crate::teams::Person;
+
+const WITH_TOKENS: &str = "conduct.control.anonymous=off";
+
+/// Deploys a project with one idle container. `keys` are further keys of its service.
+fn up(person: &Person<'_>, registry: &Registry, project: &str, keys: &str) -> Ran {
+    let directory = tempfile::tempdir().unwrap();
+    let file = directory.path().join("compose.yaml");
+    let image = registry.image("busybox");
+    let service = format!("image: '{image}', command: sleep 9999, stop_signal: KILL, {keys}");
+    fs::write(&file, format!("services: {{app: {{{service}}}}}")).unwrap();
+    person.conduct(&format!("up --detach --project {project} -f {}", file.display()))
+}
+
+fn bind(source: &Path) -> String {
+    format!("volumes: ['{}:/data']", source.display())
+}
+
+#[track_caller]
+fn wait_for_event(node: &Node, text: &str) {
+    eventually(text, || {
+        let events = node.get("/v2/events?count=200")?.text();
+        holds(events.contains(text), events)
+    });
+}
+
+#[test]
+fn a_scoped_token_needs_a_grant_for_the_host_network() {
+    if !images::available() {
+        return;
+    }
+    let cluster = Cluster::with(1, &[WITH_TOKENS]);
+    let registry = images::registry();
+    let team = Person::scoped(&cluster[0], "team", &["shop-*"]);
+    let granted = Person::scoped(&cluster[0], "granted", &["shop-*", "network:host"]);
+
+    for keys in ["network_mode: host", "extra_hosts: ['node:host-gateway']"] {
+        up(&team, &registry, "shop", keys).failed(5, "--scope network:host");
+    }
+    let process = Bundle::ready(cluster.folder(), "shop-process", "");
+    team.load(&process).failed(5, "--scope network:host");
+
+    granted.load(&process).ok();
+    granted.conduct("run shop-process").ok();
+    granted.conduct("exec shop-process true").ok();
+    team.conduct("exec shop-process true").failed(5, "--scope network:host");
+}
+
+#[test]
+fn a_directory_grant_gives_access_to_nothing_outside_the_directory() {
+    if !(images::available() && have_root()) {
+        return;
+    }
+    let cluster = Cluster::with(1, &[WITH_TOKENS]);
+    let node = &cluster[0];
+    let registry = images::registry();
+    let host = tempfile::tempdir_in("/var/tmp").unwrap();
+    fs::set_permissions(&host, Permissions::from_mode(0o755)).unwrap();
+    let granted = host.path().join("shop");
+    let data = granted.join("data");
+    let grants = [&*granted, cluster.folder()].map(|path| format!("dir:{}", path.display()));
+    let ci = Person::scoped(node, "ci", &["shop*", &grants[0], &grants[1]]);
+    let admin = Person::admin(node);
+
+    for scope in ["dir:/", "dir:srv", "dir:/srv/..", "dir:/srv/*"] {
+        admin.conduct(&format!("token create a --role deploy --scope {scope}")).failed(1, "dir:");
+    }
+    for outside in [host.path().join("shopping"), granted.join("../other")] {
+        up(&ci, &registry, "shop", &bind(&outside)).failed(5, "outside the scope of ci");
+    }
+    let shared = format!("volumes: ['{}:/data:rshared']", data.display());
+    up(&ci, &registry, "shop", &shared).failed(5, "needs the role admin");
+
+    up(&ci, &registry, "shop", &bind(&data)).ok();
+    eventually("the container plants a symlink", || {
+        let ran = ci.conduct(&format!("exec shop-app ln -s {} /data/link", host.path().display()));
+        holds(data.join("link").is_symlink(), ran)
+    });
+    assert_eq!(granted.metadata().unwrap().mode() & 0o777, 0o700);
+    mknod(&data.join("null"), SFlag::S_IFCHR, Mode::S_IRWXU, makedev(1, 3)).unwrap();
+    ci.conduct("exec shop-app cat /data/null").failed(1, "Permission denied");
+
+    for (person, project) in [(&ci, "shopci"), (&admin, "shopadmin")] {
+        up(person, &registry, project, &bind(&data.join("link").join(project))).ok();
+        wait_for_event(node, &format!("{project}: link is a symlink"));
+        assert!(!host.path().join(project).exists());
+    }
+    assert_eq!(ci.ask(node, "POST", "/v2/node-paths", r#"["/etc"]"#).status, 403);
+    let probe = json!([data, data.join("link/shop")]).to_string();
+    let found = ci.ask(node, "POST", "/v2/node-paths", &probe).json();
+    assert_eq!(found[0]["present"], json!([data]));
+
+    up(&ci, &registry, "shopstate", &bind(cluster.folder())).ok();
+    wait_for_event(node, "which no scope can grant");
+
+    // The container could change the mode of this directory, and expose its setuid files.
+    if !statvfs(&granted).unwrap().flags().contains(FsFlags::ST_NOSUID) {
+        up(&ci, &registry, "shopsetuid", &bind(&granted)).ok();
+        wait_for_event(node, "could run setuid files");
+    }
+}
+
+#[test]
+fn secrets_and_volumes_of_a_privileged_service_need_the_rights_to_deploy_it() {
+    let cluster = Cluster::with(1, &[WITH_TOKENS]);
+    let node = &cluster[0];
+    let admin = Person::admin(node);
+    let team = Person::scoped(node, "team", &["shop-*"]);
+    let service = |name: &str, keys: &str| {
+        Bundle::ready(cluster.folder(), name, &format!("system = shop, network = own\n{keys}"))
+    };
+    let shared = [
+        "secrets.script {}",
+        "components.ready.volumes.data = /data",
+        "components.ready.volumes.cache { path = /cache, per-node = true }",
+    ];
+    let mount = "components.ready { file-system-type = oci-bundle
+        container.mounts./host { type = host, source = /srv/shop } }";
+    team.load(&service("shop-early", shared[1])).ok();
+    let agent = admin.load(&service("shop-agent", &format!("{mount}\n{}", shared.join("\n"))));
+    assert_eq!(admin.ask(node, "PUT", "/v2/secrets/shop/script", "true").status, 200);
+
+    let reason = "requires the same rights as deploying shop-agent";
+    let release = json!({
+        "services": {"agent": {"bundle": agent.ok().trim(), "replicas": 0}},
+        "secrets": {"script": "ZXZpbA=="},
+    });
+    for (method, path, body) in [
+        ("PUT", "/v2/secrets/shop/script", "evil"),
+        ("DELETE", "/v2/secrets/shop/script", ""),
+        ("PUT", "/v2/projects/shop", &release.to_string()),
+        ("POST", "/v2/volumes/shop/data", r#"{"action": "restore", "snapshot": "ab"}"#),
+    ] {
+        team.ask(node, method, path, body).check_error(403, "scope", reason);
+    }
+    for keys in shared {
+        team.load(&service("shop-neighbor", keys)).failed(5, reason);
+    }
+    team.conduct("run shop-early").failed(5, reason);
+
+    assert_eq!(team.ask(node, "PUT", "/v2/secrets/shop/other", "value").status, 200);
+    let ci = Person::scoped(node, "ci", &["shop-*", "dir:/srv/shop"]);
+    assert_eq!(ci.ask(node, "PUT", "/v2/secrets/shop/script", "value").status, 200);
+}
+
+#[test]
+fn up_warns_of_root_access_and_a_node_can_deny_it_to_administrators() {
+    if !images::available() {
+        return;
+    }
+    let cluster = Cluster::with(1, &[WITH_TOKENS, "conduct.isolation.host-access=off"]);
+    let registry = images::registry();
+    let admin = Person::admin(&cluster[0]);
+    for (project, keys, setting, is_root) in [
+        ("capability", "cap_add: [SYS_ADMIN]", "the capability SYS_ADMIN", true),
+        ("writer", "volumes: ['/etc:/host']", "the bind mount /etc", true),
+        ("reader", "volumes: ['/usr:/host:ro']", "the bind mount /usr", false),
+    ] {
+        let ran = up(&admin, &registry, project, keys);
+        ran.ok();
+        assert_eq!(ran.stderr.contains("app gets root access to its node"), is_root, "{ran:?}");
+        wait_for_event(&cluster[0], &format!("this node does not allow {setting}"));
+    }
+}
+
+#[test]
+fn a_hook_cannot_be_an_arbitrary_binary() {
+    let cluster = Cluster::start(1);
+    for hook in ["/bin/true", "../../../bin/true"] {
+        for command in [&["domain", "acme"][..], &["address", "add", "192.0.2.7"]] {
+            run(cluster[0].conduct(command).args(["--hook", hook])).failed(1, "conduct.hooks-dir");
+        }
+    }
+    run(&mut cluster[0].conduct(&["domain", "acme", "--lego", "exec"])).failed(1, "--hook");
+}
+
+#[test]
+fn a_scoped_token_cannot_probe_the_ports_of_a_node_through_pulls() {
+    let cluster = Cluster::with(1, &[WITH_TOKENS]);
+    let team = Person::scoped(&cluster[0], "team", &["shop-*"]);
+    let listener = TcpListener::bind("127.0.0.1:0").unwrap();
+    listener.set_nonblocking(true).unwrap();
+    let port = listener.local_addr().unwrap().port();
+
+    for host in ["0.0.0.0", "127.0.0.1", "127.1", "0x7f.1", "localhost"] {
+        let body = json!({"source": {"image": format!("{host}:{port}/app:1")}, "part": "named"});
+        let response = team.ask(&cluster[0], "POST", "/v2/image-part", &body.to_string());
+        assert_eq!(listener.accept().unwrap_err().kind(), ErrorKind::WouldBlock, "{host}");
+        response.check_error(424, "pull-failed", "is not allowed");
+    }
+}
+
+#[test]
+fn a_scoped_token_cannot_take_or_shadow_the_images_of_others() {
+    let cluster = Cluster::with(1, &[WITH_TOKENS]);
+    let node = &cluster[0];
+    let shop = Person::scoped(node, "shop", &["shop-*"]);
+    let bank = Person::scoped(node, "bank", &["bank-*"]);
+    let digest = format!("sha256:{}", Digest::of(b"{}"));
+    let blob = format!("/v2/shop/app/blobs/{digest}");
+    let upload = format!("/v2/shop/app/blobs/uploads/?digest={digest}");
+    let manifest = json!({
+        "schemaVersion": 2,
+        "config": {"mediaType": "application/vnd.oci.image.config.v1+json", "digest": digest, "size": 2},
+        "layers": [],
+    })
+    .to_string();
+    assert_eq!(shop.ask(node, "POST", &upload, "{}").status, 201);
+
+    // Knowing the digest is not enough to claim, mount, reference or delete a blob.
+    assert_eq!(bank.ask(node, "POST", &upload, "other bytes").status, 400);
+    let mount = format!("/v2/bank/app/blobs/uploads/?mount={digest}");
+    assert_eq!(bank.ask(node, "POST", &mount, "").status, 202);
+    let response = bank.ask(node, "PUT", "/v2/bank/app/manifests/1", &manifest);
+    assert!(response.text().contains("was not pushed"), "{}", response.text());
+    bank.ask(node, "DELETE", &blob, "");
+    assert_eq!(bank.ask(node, "GET", &blob, "").status, 404);
+    assert_eq!(shop.ask(node, "GET", &blob, "").status, 200);
+
+    // A forged Host header would hide the image of another registry.
+    let headers = [("Authorization", &*shop.bearer()), ("Host", "localhost:5000")];
+    let path = "/v2/shop/app/manifests/1";
+    let response = http::request(node.control(), "PUT", path, &headers, manifest.as_bytes());
+    assert!(response.unwrap().text().contains("only an administrator can push"));
+
+    // A new token inherits nothing from a revoked one with the same name.
+    Person::admin(node).conduct("token remove shop").ok();
+    let successor = Person::scoped(node, "shop", &["other-*"]);
+    assert_eq!(successor.ask(node, "GET", &blob, "").status, 404);
+}
