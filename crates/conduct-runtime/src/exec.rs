@@ -5,6 +5,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter};
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
@@ -21,6 +22,7 @@ use nix::unistd::{self, Gid, Pid, Uid, alarm, geteuid};
 use crate::cgroup::Cgroups;
 use crate::container::{Plan, exec_process};
 use crate::folder::{RunFolder, read_json};
+use crate::hangup::{GRACE_SECONDS, hang_up};
 use crate::isolation::Entrance;
 use crate::network::Namespaces;
 use crate::processes::{signal_by_number, supervised};
@@ -30,9 +32,6 @@ use crate::shim::limit_process;
 
 /// Has the JSON of the [`SessionRequest`]. In an argument, every user of the node could read it.
 pub(crate) const REQUEST_VARIABLE: &str = "CONDUCT_SESSION";
-
-/// From SIGHUP to SIGKILL, for a command whose caller has hung up.
-const HANGUP_SECONDS: u32 = 2;
 
 /// Only administrators may enter an instance that has access to its node.
 pub(crate) fn check_role(folder: &RunFolder, request: &SessionRequest) -> io::Result<()> {
@@ -103,6 +102,7 @@ impl Target {
     }
 
     fn enter(&self, request: &SessionRequest) -> io::Result<u8> {
+        let _caller_ends = self.hold_caller_ends(&request.action)?;
         if self.spec.network.is_some() {
             Namespaces::of_process(read(&self.folder.shim_pid())?)?.enter()?;
         }
@@ -137,6 +137,27 @@ impl Target {
         }
     }
 
+    /// Keeps the daemon's ends of the terminal or the output pipes open. If they closed, the OCI runtime
+    /// would forward SIGHUP or SIGPIPE to the command ahead of [`hang_up`].
+    ///
+    /// With a terminal, standard input is its master. This replaces it with the command's end.
+    fn hold_caller_ends(&self, action: &SessionAction) -> io::Result<Vec<OwnedFd>> {
+        let is_oci =
+            matches!(self.component.container, Some(ContainerSpec { engine: Engine::Runc(_), .. }));
+        match action {
+            SessionAction::Exec { terminal: Some(_), .. } => {
+                let master = io::stdin().as_fd().try_clone_to_owned()?;
+                unistd::dup2_stdin(io::stdout())?;
+                Ok(if is_oci { vec![master] } else { Vec::new() })
+            }
+            SessionAction::Exec { .. } if is_oci => Ok(vec![
+                File::open("/proc/self/fd/1")?.into(),
+                File::open("/proc/self/fd/2")?.into(),
+            ]),
+            _ => Ok(Vec::new()),
+        }
+    }
+
     fn script(&self) -> Command {
         let mut script = Command::new("bash");
         script
@@ -162,7 +183,7 @@ impl Target {
             // SAFETY: this process has one thread, so no lock is held in the child.
             None => unsafe { script.pre_exec(limit) }.spawn()?.id(),
         };
-        wait(&signals, pid, || pid)
+        wait(&signals, pid, || None)
     }
 
     fn run_in_container(
@@ -203,7 +224,7 @@ impl Target {
         // After the end of the command, runc still waits for processes that have its output open.
         let command =
             || read(pid_file.path()).ok().filter(|it| crate::processes::children(pid).contains(it));
-        let status = wait(&signals, pid, || command().unwrap_or(pid));
+        let status = wait(&signals, pid, command);
         // crun leaves a zombie in the container's PID namespace, which would delay the container's exit.
         while waitpid(None, Some(WaitPidFlag::WNOHANG)).is_ok_and(|status| status.pid().is_some()) {
         }
@@ -292,8 +313,13 @@ fn detach(command: &mut Command, has_terminal: bool) -> io::Result<SigSet> {
     Ok(signals)
 }
 
-/// Returns the exit status of a child. After a hangup it ends the process group that `group` finds.
-fn wait(signals: &SigSet, child: u32, group: impl Fn() -> u32) -> io::Result<u8> {
+/// Returns the exit status of a child. After a hangup, it terminates the command that the child runs in
+/// a container, if any, and then the child's process group.
+fn wait(
+    signals: &SigSet,
+    child: u32,
+    container_command: impl Fn() -> Option<u32>,
+) -> io::Result<u8> {
     loop {
         match waitpid(Pid::from_raw(child as i32), Some(WaitPidFlag::WNOHANG))? {
             WaitStatus::Exited(_, status) => return Ok(status as u8),
@@ -305,7 +331,10 @@ fn wait(signals: &SigSet, child: u32, group: impl Fn() -> u32) -> io::Result<u8>
             Signal::SIGALRM => Signal::SIGKILL,
             _ => Signal::SIGHUP,
         };
-        signal_by_number(-(group() as i32), signal as i32);
-        alarm::set(HANGUP_SECONDS);
+        if let Some(command) = container_command() {
+            hang_up(command);
+        }
+        signal_by_number(-(child as i32), signal as i32);
+        alarm::set(GRACE_SECONDS);
     }
 }

@@ -22,7 +22,7 @@ use hyper::client::conn::{http1, http2};
 use hyper::{Method, Request, StatusCode};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use nix::sys::signal::{Signal, killpg};
-use nix::unistd::Pid;
+use nix::unistd::{Pid, getpgid};
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::unix::{OwnedWriteHalf, pipe};
@@ -30,6 +30,7 @@ use tokio::net::{TcpStream, UnixStream};
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
+use crate::hangup::hang_up;
 use crate::isolation::step;
 use crate::processes::children;
 use crate::programs::allow_reopening;
@@ -447,8 +448,12 @@ struct RunningCommand(tokio::process::Child);
 impl Drop for RunningCommand {
     fn drop(&mut self) {
         for pid in self.0.id().into_iter().flat_map(|pid| children(pid).into_iter().chain([pid])) {
+            let process = Pid::from_raw(pid as i32);
+            if Some(pid) != self.0.id() && getpgid(Some(process)) == Ok(process) {
+                hang_up(pid);
+            }
             // This fails for a child that is in the group of its parent.
-            let _ = killpg(Pid::from_raw(pid as i32), Signal::SIGKILL);
+            let _ = killpg(process, Signal::SIGKILL);
         }
     }
 }

@@ -21,6 +21,7 @@ mod error;
 mod exec;
 mod expansion;
 mod folder;
+mod hangup;
 mod health;
 mod ids;
 mod instance;

@@ -135,9 +135,9 @@ async fn run_in_terminal(
 ) -> io::Result<u8> {
     let (terminal, inside) = open_terminal()?;
     resize(&terminal, size)?;
-    let helper = Helper(
-        command.stdin(inside.try_clone()?).stdout(inside.try_clone()?).stderr(inside).spawn()?,
-    );
+    // The helper gets the master as its standard input: see `hold_caller_ends`.
+    command.stdin(terminal.get_ref().try_clone()?).stdout(inside.try_clone()?).stderr(inside);
+    let helper = Helper(command.spawn()?);
     // Its copies of the terminal would keep it open.
     drop(command);
     let (ended, has_ended) = watch::channel(false);

@@ -1,0 +1,157 @@
+//! Terminates a command in a container without handing its children to the container's PID 1.
+//!
+//! Signaling a process group kills a shell before it has reaped its children, so PID 1 inherits them.
+//! PostgreSQL takes such a child for a crashed backend, and drops all connections. Therefore a process
+//! gets its signal only when it has no children left.
+//!
+//! A shell would run its next command as soon as it has reaped the previous one. To signal it in
+//! between, parents are paused at each system call with ptrace. Where ptrace is forbidden, they are polled.
+
+use std::collections::BTreeSet;
+use std::time::{Duration, Instant};
+use std::{fs, thread};
+
+use nix::libc::{self, c_int};
+use nix::sys::signal::Signal;
+use nix::unistd::{Pid, getpgid};
+
+use crate::processes::{handles_signal, listed_children, signal};
+
+/// How long processes get to exit before the next, harsher step.
+pub(crate) const GRACE_SECONDS: u32 = 2;
+const POLL_INTERVAL: Duration = Duration::from_millis(10);
+/// A resumed process usually reaches its next system call within this time.
+const STEP_INTERVAL: Duration = Duration::from_micros(200);
+
+/// Terminates `command` and its descendants, except jobs under `nohup`.
+pub(crate) fn hang_up(command: u32) {
+    // The kernel detaches all tracees when the tracing thread exits.
+    thread::scope(|scope| {
+        scope.spawn(|| ProcessTree { root: command, traced: BTreeSet::new() }.terminate());
+    });
+}
+
+struct ProcessTree {
+    root: u32,
+    traced: BTreeSet<u32>,
+}
+
+struct Process {
+    pid: u32,
+    /// Zombies count, because PID 1 would inherit them too.
+    has_children: bool,
+}
+
+impl ProcessTree {
+    fn terminate(mut self) {
+        if self.signal_bottom_up(Signal::SIGHUP) || self.signal_bottom_up(Signal::SIGKILL) {
+            return;
+        }
+
+        // An interactive dash reaps its background jobs only when it prints a new prompt.
+        for Process { pid, .. } in self.processes() {
+            if handles_signal(pid, libc::SIGINT) {
+                signal(pid, Signal::SIGINT);
+            }
+        }
+        if !self.signal_bottom_up(Signal::SIGKILL) {
+            self.processes().iter().for_each(|process| signal(process.pid, Signal::SIGKILL));
+        }
+    }
+
+    /// Returns whether the root has exited within the grace period.
+    fn signal_bottom_up(&mut self, termination: Signal) -> bool {
+        let deadline = Instant::now() + Duration::from_secs(GRACE_SECONDS.into());
+        let mut signaled = BTreeSet::new();
+
+        while Instant::now() < deadline {
+            if status_field(self.root, "State:").is_none_or(|state| state.starts_with('Z')) {
+                return true;
+            }
+
+            let paused: Vec<Paused> =
+                self.traced.iter().copied().filter_map(Paused::poll).collect();
+            for Process { pid, has_children } in self.processes() {
+                if has_children && self.traced.insert(pid) {
+                    trace(pid);
+                } else if !has_children && signaled.insert(pid) {
+                    signal(pid, termination);
+                    signal(pid, Signal::SIGCONT);
+                }
+            }
+            let interval = if paused.is_empty() { POLL_INTERVAL } else { STEP_INTERVAL };
+            paused.into_iter().for_each(Paused::resume);
+            thread::sleep(interval);
+        }
+        false
+    }
+
+    /// Parents come before their children.
+    fn processes(&self) -> Vec<Process> {
+        let mut pending = vec![self.root];
+        let mut processes = Vec::new();
+        while let Some(pid) = pending.pop() {
+            let mut children = listed_children(pid);
+            children.retain(|child| !self.is_nohup_job(*child));
+            processes.push(Process { pid, has_children: !children.is_empty() });
+            pending.extend(children);
+        }
+        processes
+    }
+
+    fn is_nohup_job(&self, pid: u32) -> bool {
+        let group = |pid: u32| getpgid(Some(Pid::from_raw(pid as i32)));
+        let ignored =
+            status_field(pid, "SigIgn:").and_then(|mask| u128::from_str_radix(&mask, 16).ok());
+        ignored.is_some_and(|mask| mask & (1 << (libc::SIGHUP - 1)) != 0)
+            && group(pid) != group(self.root)
+    }
+}
+
+fn status_field(pid: u32, label: &str) -> Option<String> {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).ok()?;
+    Some(status.lines().find_map(|line| line.strip_prefix(label))?.trim().to_owned())
+}
+
+/// Attaches to a process and pauses it. If that fails, [`Paused::poll`] never reports it.
+#[expect(unsafe_code, reason = "nix is built without ptrace")]
+fn trace(pid: u32) {
+    let options = libc::PTRACE_O_TRACESYSGOOD as usize;
+    // SAFETY: these requests take only numbers.
+    unsafe {
+        libc::ptrace(libc::PTRACE_SEIZE, pid, 0_usize, options);
+        libc::ptrace(libc::PTRACE_INTERRUPT, pid, 0_usize, 0_usize);
+    }
+}
+
+/// A tracee in a ptrace stop.
+struct Paused {
+    pid: u32,
+    /// The signal that it was about to receive, or 0.
+    signal: c_int,
+}
+
+#[expect(unsafe_code, reason = "nix cannot represent real-time signals")]
+impl Paused {
+    /// Also releases a tracee that has exited, so that its parent can reap it.
+    fn poll(pid: u32) -> Option<Paused> {
+        const SYSTEM_CALL: c_int = libc::SIGTRAP | 0x80;
+
+        let mut status = 0;
+        // SAFETY: `status` outlives the call.
+        let changed =
+            unsafe { libc::waitpid(pid as i32, &raw mut status, libc::WNOHANG | libc::__WALL) };
+        if changed <= 0 || !libc::WIFSTOPPED(status) {
+            return None;
+        }
+
+        let is_signal = status >> 16 == 0 && libc::WSTOPSIG(status) != SYSTEM_CALL;
+        Some(Paused { pid, signal: if is_signal { libc::WSTOPSIG(status) } else { 0 } })
+    }
+
+    /// Runs it until it enters or leaves a system call. This fails only if it was killed meanwhile.
+    fn resume(self) {
+        // SAFETY: the request takes only numbers.
+        unsafe { libc::ptrace(libc::PTRACE_SYSCALL, self.pid, 0_usize, self.signal as usize) };
+    }
+}
