@@ -22,6 +22,9 @@ pub struct LogLine {
     pub instance: String,
     /// Counts the lines of the instance from 1. A missing number is a line that was dropped.
     pub sequence: u64,
+    /// In a followed log, the bytes that the instance wrote, unless they are `message` and a newline.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub raw: Vec<u8>,
 }
 
 /// How severe a log line is.

@@ -2,7 +2,8 @@
 //!
 //! Each instance has `output.log` and a few older files. A line is `1700000000123 o17 text`:
 //! milliseconds since 1970, `o` for standard output or `e` for standard error, the number of the line,
-//! and the text. Lines that were dropped have numbers too, so a reader can count them.
+//! and the text. Lines that were dropped have numbers too, so a reader can count them. A `+` after
+//! the number marks a text that did not end with a newline.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -241,6 +242,7 @@ impl Log<'_> {
                 && self.request.stream.is_none_or(|it| it == line.stream)
                 && self.pattern.is_none_or(|it| it.matches(line.text))
         });
+        let is_followed = matches!(self.request.part, LogPart::After(_));
         let lines = lines.map(|line| LogLine {
             timestamp: Timestamp(line.at),
             host: String::new(),
@@ -248,6 +250,11 @@ impl Log<'_> {
             stream: line.stream,
             instance: self.instance.to_string(),
             sequence: line.number,
+            raw: if is_followed && (line.ending != b"\n" || str::from_utf8(line.text).is_err()) {
+                [line.text, line.ending].concat()
+            } else {
+                Vec::new()
+            },
         });
         let level = self.request.level;
         lines
@@ -280,15 +287,19 @@ pub(crate) struct Line<'a> {
     pub(crate) stream: LogStream,
     pub(crate) number: u64,
     pub(crate) text: &'a [u8],
+    /// The line terminator that followed the text, if any.
+    ending: &'static [u8],
 }
 
+/// `text` includes its newline, if it has one.
 pub(crate) fn format_line(at_millis: u64, stream: LogStream, number: u64, text: &[u8]) -> Vec<u8> {
     let mark = match stream {
         LogStream::Stdout => 'o',
         LogStream::Stderr => 'e',
     };
-    let mut line = format!("{at_millis} {mark}{number} ").into_bytes();
-    line.extend_from_slice(text.strip_suffix(b"\r").unwrap_or(text));
+    let partial = if text.ends_with(b"\n") { "" } else { "+" };
+    let mut line = format!("{at_millis} {mark}{number}{partial} ").into_bytes();
+    line.extend_from_slice(text.strip_suffix(b"\n").unwrap_or(text));
     line.push(b'\n');
     line
 }
@@ -298,12 +309,20 @@ pub(crate) fn parse_line(line: &[u8]) -> Option<Line<'_>> {
     let read = |digits| str::from_utf8(digits).ok()?.parse().ok();
     let mut parts = line.splitn(3, |byte| *byte == b' ');
     let at = Wall::from_millis(read(parts.next()?)?);
-    let (stream, number) = match parts.next()? {
+    let label = parts.next()?;
+    let (stream, number) = match label.strip_suffix(b"+").unwrap_or(label) {
         [b'o', digits @ ..] => (LogStream::Stdout, read(digits)?),
         [b'e', digits @ ..] => (LogStream::Stderr, read(digits)?),
         _ => return None,
     };
-    Some(Line { at, stream, number, text: parts.next()? })
+    let text = parts.next()?;
+    let ending: &[u8] = match (text.ends_with(b"\r"), label.ends_with(b"+")) {
+        (false, false) => b"\n",
+        (true, false) => b"\r\n",
+        (false, true) => b"",
+        (true, true) => b"\r",
+    };
+    Some(Line { at, stream, number, text: text.strip_suffix(b"\r").unwrap_or(text), ending })
 }
 
 /// The number of the first line of a file.
@@ -361,8 +380,9 @@ pub(crate) mod tests {
         }
 
         pub(crate) fn write_texts(&self, lines: impl Iterator<Item = (u64, String)>) {
-            let line =
-                |(at, text): (u64, String)| format_line(at, LogStream::Stdout, at, text.as_bytes());
+            let line = |(at, text): (u64, String)| {
+                format_line(at, LogStream::Stdout, at, (text + "\n").as_bytes())
+            };
             let text: Vec<u8> = lines.flat_map(line).collect();
             let mut file = File::options().create(true).append(true).open(self.path(0)).unwrap();
             io::Write::write_all(&mut file, &text).unwrap();
@@ -414,14 +434,16 @@ pub(crate) mod tests {
 
     #[test]
     fn lines_are_read_as_they_were_written() {
-        for text in ["", "plain", "1 o 2 e", "  spaces  "] {
-            let line = format_line(17, LogStream::Stderr, 4, text.as_bytes());
+        for (text, ending) in [("", "\n"), ("plain", ""), ("1 o 2 e", "\r\n"), ("  spaces  ", "\r")]
+        {
+            let line = format_line(17, LogStream::Stderr, 4, [text, ending].concat().as_bytes());
             let read = parse_line(line.strip_suffix(b"\n").unwrap());
             let expected = Line {
                 at: Wall::from_millis(17),
                 stream: LogStream::Stderr,
                 number: 4,
                 text: text.as_bytes(),
+                ending: ending.as_bytes(),
             };
             assert_eq!(read, Some(expected));
         }

@@ -132,7 +132,7 @@ impl Output {
 
     /// Adds a line of our own to the instance's log.
     pub(super) fn log(&mut self, text: &str) {
-        self.write(LogStream::Stderr, format!("conduct: {text}").as_bytes());
+        self.write(LogStream::Stderr, format!("conduct: {text}\n").as_bytes());
         self.flush();
     }
 
@@ -162,7 +162,8 @@ impl Output {
         if cost > self.budget {
             self.dropped += length;
             self.dropped_unreported += length;
-            self.number += ends;
+            // Readers detect the loss by the missing numbers, even within one line.
+            self.number += ends.max(1);
             pipe.line.clear();
             return;
         }
@@ -186,7 +187,7 @@ impl Output {
     fn write_line(&mut self, pipe: &mut Pipe) {
         let line = std::mem::take(&mut pipe.line);
         if !line.is_empty() {
-            self.write(pipe.stream, line.strip_suffix(b"\n").unwrap_or(&line));
+            self.write(pipe.stream, &line);
         }
     }
 
@@ -218,7 +219,7 @@ impl Output {
         let dropped = std::mem::take(&mut self.dropped_unreported);
         if dropped > 0 {
             let text = format!(
-                "conduct: {dropped} bytes of output exceeded the rate limit and were dropped"
+                "conduct: {dropped} bytes of output exceeded the rate limit and were dropped\n"
             );
             self.write(LogStream::Stderr, text.as_bytes());
         }
