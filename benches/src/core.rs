@@ -109,6 +109,7 @@ impl Owner {
             restart: Restart::default(),
             constraints: Vec::new(),
             volumes: Vec::new(),
+            remote_volumes: Vec::new(),
             keeps_running: true,
             can_overlap: true,
             spread: Spread::default(),

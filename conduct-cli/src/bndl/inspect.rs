@@ -148,9 +148,13 @@ fn describe(descriptor: &Descriptor, add: &mut impl FnMut(&str, &str)) {
             add("  endpoint", &format!("{name}  {}  {port}{service}", endpoint.bind_protocol));
         }
         for (name, volume) in &component.volumes {
-            let access = match volume.access {
+            let access = match &volume.access {
                 VolumeAccess::Exclusive => None,
                 VolumeAccess::Shared => Some("shared".to_owned()),
+                VolumeAccess::ReadOnly => Some("read-only".to_owned()),
+                VolumeAccess::SharedWith(names) => {
+                    Some(format!("shared-with=[{}]", names.join(" ")))
+                }
                 VolumeAccess::PerNode => Some("per-node".to_owned()),
             };
             let path = volume.path.as_ref().map(ToString::to_string);

@@ -10,7 +10,7 @@ use conduct_model::{Digest, Volume};
 
 use crate::document::Reader;
 use crate::folder::{Entry, Folder};
-use crate::service::{FirstFiles, Service, TrackedVolume, block};
+use crate::service::{FirstFiles, Service, TrackedVolume, block, family, joined_service};
 use crate::syntax::bytes;
 use crate::yaml::{Mistake, Parsed, derived, entries, field, flag, items, mapping, required, text};
 
@@ -126,8 +126,36 @@ struct Mount {
     place: Value,
 }
 
+/// How the instances of one service, including its sidecars, share a mount source with the project.
+#[derive(Default)]
+struct Sharing {
+    is_writer: bool,
+    has_replicas: bool,
+    has_other_users: bool,
+    /// Bundle names.
+    other_writers: BTreeSet<String>,
+}
+
+impl Sharing {
+    /// Sets the access keys of a volume in `bundle.conf`, allowing no writer that the file does not have.
+    fn set_access(&self, keys: &mut Value) {
+        if !self.is_writer {
+            keys.set(&["read-only"], true);
+        } else if self.has_replicas {
+            keys.set(&["shared"], true);
+        } else if self.has_other_users {
+            keys.set(&["shared-with"], self.writer_list());
+        }
+    }
+
+    fn writer_list(&self) -> Value {
+        Value::list(self.other_writers.iter().map(Value::string))
+    }
+}
+
 /// What the services of all profiles mount.
 pub(crate) struct Mounts<'d> {
+    project: &'d str,
     document: &'d Value,
     /// With the definition of each service.
     all: Vec<(&'d Value, Mount)>,
@@ -136,7 +164,7 @@ pub(crate) struct Mounts<'d> {
 }
 
 impl<'d> Mounts<'d> {
-    pub(crate) fn survey(document: &'d Value, reader: &mut Reader) -> Mounts<'d> {
+    pub(crate) fn survey(project: &'d str, document: &'d Value, reader: &mut Reader) -> Mounts<'d> {
         let (mut all, folder) = (Vec::new(), &mut reader.folder);
         for (name, definition) in entries(document.get("services")) {
             let mounts = mounts_of(name, document, folder).into_iter().flatten();
@@ -180,7 +208,7 @@ impl<'d> Mounts<'d> {
             }
         }
         all.extend(inner);
-        Mounts { document, all, data }
+        Mounts { project, document, all, data }
     }
 
     pub(crate) fn add_to(&self, service: &mut Service, reader: &mut Reader) {
@@ -232,7 +260,7 @@ impl<'d> Mounts<'d> {
             Source::Named { name, key } => {
                 self.add_named((name, key.as_deref()), mount, service, reader)?;
             }
-            Source::Remote(_) => self.add_remote(mount, service, reader)?,
+            Source::Remote(key) => self.add_remote(key, mount, service, reader)?,
             Source::Project(path) => self.add_of_project(path, mount, service, reader)?,
             Source::Node(path) => self.add_of_node(path, mount, service, reader)?,
         }
@@ -256,10 +284,10 @@ impl<'d> Mounts<'d> {
         let shared = flag(&keys, "shared")?;
         if flag(&keys, "per-node")? != Some(true) {
             let is_it = |it: &Source| matches!(it, Source::Named { name: own, .. } if own == name);
-            let mut own = self.users(is_it).filter(|(it, _)| **it == service.definition);
-            volume.allows_replicas = shared.unwrap_or_else(|| own.all(|(_, it)| it.is_read_only));
-            if shared.is_none() && self.is_shared(is_it) {
-                keys.set(&["shared"], true);
+            let sharing = self.sharing(service, is_it);
+            volume.allows_replicas = shared.unwrap_or(!sharing.is_writer);
+            if shared.is_none() {
+                sharing.set_access(&mut keys);
             }
             service.volumes.insert(name.to_owned(), volume);
         }
@@ -267,7 +295,13 @@ impl<'d> Mounts<'d> {
         mount_volume((name, keys), &normal(subpath.unwrap_or_default()), mount, service)
     }
 
-    fn add_remote(&self, mount: &Mount, service: &mut Service, reader: &mut Reader) -> Parsed<()> {
+    fn add_remote(
+        &self,
+        key: &str,
+        mount: &Mount,
+        service: &mut Service,
+        reader: &mut Reader,
+    ) -> Parsed<()> {
         let (_, declared) = service.declaration("volumes", &mount.place, self.document)?;
         reader.problems.check_keys(
             declared,
@@ -293,11 +327,17 @@ impl<'d> Mounts<'d> {
             ("read-only", mount.is_read_only.into()),
         ];
         service.mount(&mount.target, mapping(&options, fields));
-        // It may be a database. Then no second instance may write, not even in a release or a split.
-        if !mount.is_read_only
-            && !service.is_global()
-            && !shared.unwrap_or_else(|| self.is_shared(|it| *it == mount.source))
-        {
+
+        let sharing = self.sharing(service, |source| *source == mount.source);
+        if mount.is_read_only || service.is_global() || shared.unwrap_or(sharing.has_replicas) {
+            return Ok(());
+        }
+        // Numbered replicas share it on purpose, and adding one must not restart the others.
+        if family(&service.definition).is_none() {
+            service.conf.set(&["remote-volumes", key], sharing.writer_list());
+        }
+        // The only writer may be a database, so it is also fenced during a network partition.
+        if sharing.other_writers.is_empty() || shared == Some(false) {
             service.conf.set(&["exclusive"], derived(&mount.place, true));
         }
         Ok(())
@@ -413,8 +453,11 @@ impl<'d> Mounts<'d> {
         }
         let roots = self.data.iter().filter(|it| contains(it, path) || contains(path, it));
         for root in roots.filter(|_| is_tied && !reader.folders_as_volumes) {
-            let name = volume_name(Volume::HOST_PREFIX, root);
-            let keys = mapping(place, [("shared", true.into()), ("snapshots", false.into())]);
+            let name = host_volume_name(root);
+            let mut keys = mapping(place, [("snapshots", false.into())]);
+            let sharing = self.sharing(service, |source| is_inside(source, root));
+            // Services that mount a parent directory use it too.
+            Sharing { has_other_users: true, ..sharing }.set_access(&mut keys);
             service.component.set(&["volumes", &name], keys);
             service
                 .volumes
@@ -470,26 +513,52 @@ impl<'d> Mounts<'d> {
             return Err(Mistake::at(&mount.place, message).help("rename one of the folders"));
         }
         let mut keys = mapping(&mount.place, []);
-        if self.is_shared(
-            |it| matches!(it, Source::Project(path) | Source::Node(path) if contains(root, path)),
-        ) {
-            keys.set(&["shared"], true);
-        }
+        self.sharing(service, |source| is_inside(source, root)).set_access(&mut keys);
         service.volumes.insert(name.to_owned(), volume);
         mount_volume((name, keys), &subpath, mount, service)
     }
 
-    fn users(&self, is_it: impl Fn(&Source) -> bool) -> impl Iterator<Item = &(&'d Value, Mount)> {
-        self.all.iter().filter(move |(_, it)| is_it(&it.source))
+    fn sharing(&self, service: &Service, is_source: impl Fn(&Source) -> bool) -> Sharing {
+        let own_host = self.host_of(&service.name);
+        let mut sharing = Sharing::default();
+        let mounts: Vec<_> =
+            self.all.iter().filter(|(_, mount)| is_source(&mount.source)).collect();
+
+        for (name, definition) in entries(self.document.get("services")) {
+            if name == own_host {
+                let replicas = definition.at("deploy.replicas").or(definition.get("scale"));
+                sharing.has_replicas = replicas.and_then(|count| count.as_u64().ok()) > Some(1);
+            }
+            for (_, mount) in mounts.iter().filter(|(user, _)| std::ptr::eq(*user, definition)) {
+                let host = self.host_of(name);
+                if host == own_host {
+                    sharing.is_writer |= !mount.is_read_only;
+                    continue;
+                }
+                sharing.has_other_users = true;
+                if !mount.is_read_only {
+                    sharing.other_writers.insert(format!("{}-{host}", self.project));
+                }
+            }
+        }
+        sharing
     }
 
-    /// Whether several instances mount a source.
-    fn is_shared(&self, is_it: impl Fn(&Source) -> bool) -> bool {
-        let users: Vec<&Value> = self.users(is_it).map(|(service, _)| *service).collect();
-        let replicas =
-            |service: &Value| service.at("deploy.replicas").or(service.get("scale"))?.as_u64().ok();
-        users.iter().any(|it| !std::ptr::eq(*it, users[0]) || replicas(it) > Some(1))
+    /// The service whose instances run this one: itself, unless it is a sidecar.
+    fn host_of<'s>(&'s self, mut name: &'s str) -> &'s str {
+        let services = self.document.get("services");
+        let mut seen = BTreeSet::new();
+        while let Some(host) = services.and_then(|all| joined_service(all.get(name)?))
+            && seen.insert(host)
+        {
+            name = host;
+        }
+        name
     }
+}
+
+fn is_inside(source: &Source, root: &Path) -> bool {
+    matches!(source, Source::Project(path) | Source::Node(path) if contains(root, path))
 }
 
 fn tracked(mount: &Mount) -> TrackedVolume {
@@ -719,6 +788,11 @@ fn shown(path: &Path) -> String {
     }
 }
 
+/// The name of the volume that tracks the users of a bind-mounted directory of a node.
+pub fn host_volume_name(directory: &Path) -> String {
+    volume_name(Volume::HOST_PREFIX, directory)
+}
+
 /// `folder.` and `db/data` give `folder.db.data`. A digest tells paths apart that a name cannot spell.
 fn volume_name(prefix: &str, path: &Path) -> String {
     let text = path.display().to_string();
@@ -752,7 +826,9 @@ fn volume_keys(declared: &Value, reader: &mut Reader) -> Parsed<Value> {
     if let Some(size) = field(&block(declared, "driver_opts", &["size"], &[], reader), "size") {
         keys.set(&["size"], derived(size, bytes(size)?));
     }
-    let known: Vec<&str> = VOLUME_KEYS.iter().copied().filter(|key| *key != "path").collect();
+    let derived_keys = ["path", "read-only", "shared-with"];
+    let known: Vec<&str> =
+        VOLUME_KEYS.iter().copied().filter(|key| !derived_keys.contains(key)).collect();
     for (key, value) in entries(Some(&block(declared, "x-conduct", &known, &[], reader))) {
         if known.contains(&key) {
             keys.set(&[key], value.clone());
@@ -766,4 +842,58 @@ fn refuse_socket(place: &Value, service: &Value) -> Mistake {
     let image = text(service, "image").ok().flatten().unwrap_or_default();
     let found = SOCKET_REMEDIES.iter().find(|(names, _)| names.iter().any(|it| image.contains(it)));
     Mistake::unsupported(place, "the socket of Docker").help(found.map_or(OTHERWISE, |it| it.1))
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::{Value, json};
+
+    use crate::{Base, Project, Reader, overlay};
+
+    /// The `bundle.conf` overlays of `services`, ordered by name.
+    fn overlays(services: &str) -> Vec<Value> {
+        let mut reader = Reader::default();
+        let volumes = "{data: , nas: {driver_opts: {type: nfs, device: 'nas:/db'}}}";
+        let files = [reader
+            .parse("test", &format!("volumes: {volumes}\nservices: {{{services}}}"))
+            .unwrap()];
+        let project = Project::read("p".to_owned(), &files, (&[], &[]), &mut reader).unwrap();
+        let overlays = project
+            .services
+            .iter()
+            .map(|service| overlay("p", service, Base::Unknown, &mut reader.problems).to_json())
+            .collect();
+
+        let errors = reader.problems.into_lists().1;
+        assert!(errors.is_empty(), "{errors:?}");
+        overlays
+    }
+
+    #[test]
+    fn a_writer_shares_its_volume_only_with_readers_and_the_other_writers_in_the_file() {
+        for (source, name) in [("data", "data"), ("/srv/db", "host.srv.db")] {
+            let all = overlays(&format!(
+                "a: {{image: a, volumes: ['{source}:/data']}},
+                 b: {{image: b, volumes: ['{source}:/data:ro'], scale: 2}},
+                 c: {{image: c, volumes: ['{source}:/data:ro']}},
+                 d: {{image: d, volumes: ['{source}:/data'], network_mode: 'service:c'}}"
+            ));
+            let volume = |index: usize| &all[index]["components"]["main"]["volumes"][name];
+
+            assert_eq!(volume(0)["shared-with"], json!(["p-c"]));
+            assert_eq!(volume(1)["read-only"], true);
+            assert_eq!(volume(2)["shared-with"], json!(["p-a"]));
+        }
+    }
+
+    #[test]
+    fn a_reader_does_not_lift_the_fencing_of_a_remote_volume() {
+        let all = overlays(
+            "a: {image: a, volumes: ['nas:/data']}, b: {image: b, volumes: ['nas:/data:ro']}",
+        );
+
+        assert_eq!(all[0]["exclusive"], true);
+        assert_eq!(all[0]["remote-volumes"], json!({"nas": []}));
+        assert_eq!(all[1].get("remote-volumes"), None);
+    }
 }

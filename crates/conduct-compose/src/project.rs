@@ -220,7 +220,7 @@ fn read_services(
 
     let mut definitions = active_definitions(document, choice, reader)?;
     replace_links(&mut definitions)?;
-    let mounts = Mounts::survey(document, reader);
+    let mounts = Mounts::survey(project, document, reader);
     add_awaited_healthchecks(&mut definitions);
     let hosts = find_hosts(&definitions)?;
     let (mut jobs, mut pending) = (BTreeSet::new(), Vec::new());

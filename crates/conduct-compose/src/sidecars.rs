@@ -182,6 +182,12 @@ pub(crate) fn add_settings(conf: &mut Value, host: &Service, sidecar: &Service, 
     for (name, usage) in entries(own.get("secrets")) {
         conf.set(&["secrets", name], usage.clone());
     }
+    for (name, writers) in entries(own.get("remote-volumes")) {
+        conf.set(&["remote-volumes", name], writers.clone());
+    }
+    if let Some(exclusive) = own.get("exclusive") {
+        conf.set(&["exclusive"], exclusive.clone());
+    }
 
     let image = if let Origin::Image(name) = &sidecar.origin { name } else { "built" };
     conf.set(&["annotations", SIDECARS_ANNOTATION, &sidecar.name], image);

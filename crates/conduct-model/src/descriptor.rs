@@ -35,6 +35,8 @@ pub struct Descriptor {
     pub components: BTreeMap<ComponentName, Component>,
     /// Whether two instances must never run at the same time, even while the cluster is partitioned.
     pub exclusive: bool,
+    /// NFS and CIFS volumes whose writers the scheduler limits. They tie no instance to a node.
+    pub remote_volumes: Vec<VolumeUse>,
     pub on_quarantine: OnQuarantine,
     /// Instances on one node.
     pub max_per_node: NonZeroU32,
@@ -102,7 +104,9 @@ impl Descriptor {
                 || mounts.any(|it| matches!(it, Mount::Host(it) if !it.read_only))
                 || self.network.map_or(is_process && has_ports(it), |it| it == Network::Host)
         };
-        !self.exclusive && !self.components.values().any(conflicts)
+        !self.exclusive
+            && self.remote_volumes.is_empty()
+            && !self.components.values().any(conflicts)
     }
 
     pub const MAX_PER_NODE_DEFAULT: NonZeroU32 = NonZeroU32::MIN;
@@ -135,7 +139,7 @@ impl Descriptor {
         let uses = tracked.map(|(name, volume)| VolumeUse {
             name: name.clone(),
             size_bytes: volume.size_bytes,
-            is_shared: volume.access == VolumeAccess::Shared,
+            access: volume.access.clone(),
             is_mirrored: volume.is_mirrored,
         });
         uses.collect()

@@ -52,7 +52,8 @@ impl Volume {
     pub const HOST_PREFIX: &str = "host.";
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
+/// Which instances may use a volume at the same time.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum VolumeAccess {
     /// One instance at a time.
     #[default]
@@ -61,6 +62,34 @@ pub enum VolumeAccess {
     Shared,
     /// Each node has a folder of its own, which the cluster does not know.
     PerNode,
+    /// Any number of instances, none of which can write.
+    ReadOnly,
+    /// One instance at a time, alongside readers and the bundles with these names. Naming the other
+    /// writers keeps a renamed database from starting next to its predecessor.
+    SharedWith(Vec<String>),
+}
+
+impl VolumeAccess {
+    /// Whether several instances of one bundle may use the volume at the same time.
+    pub const fn allows_replicas(&self) -> bool {
+        !matches!(self, VolumeAccess::Exclusive | VolumeAccess::SharedWith(_))
+    }
+
+    /// Whether the bundle `name` may use a volume while the bundle `other_name` uses it as `other`.
+    pub fn is_compatible(&self, name: &str, other: &VolumeAccess, other_name: &str) -> bool {
+        use VolumeAccess::{Exclusive, ReadOnly, Shared};
+
+        match (self, other) {
+            (Exclusive, _) | (_, Exclusive) => false,
+            (ReadOnly, _) | (_, ReadOnly) | (Shared, Shared) => true,
+            // One side is enough: a running release cannot name a service that was added later.
+            _ => name != other_name && (self.lists(other_name) || other.lists(name)),
+        }
+    }
+
+    fn lists(&self, bundle: &str) -> bool {
+        matches!(self, VolumeAccess::SharedWith(names) if names.iter().any(|name| name == bundle))
+    }
 }
 
 /// What the cluster needs to know of a volume that a bundle mounts.
@@ -68,8 +97,7 @@ pub enum VolumeAccess {
 pub struct VolumeUse {
     pub name: VolumeName,
     pub size_bytes: Option<u64>,
-    /// Several instances may use it at once, if all of them say so.
-    pub is_shared: bool,
+    pub access: VolumeAccess,
     pub is_mirrored: bool,
 }
 

@@ -115,6 +115,8 @@ pub struct Descriptor {
     pub hostnames: Vec<String>,
     /// Without those that each node has for itself.
     pub volumes: Vec<VolumeUse>,
+    /// NFS and CIFS volumes whose writers the scheduler limits. They tie no instance to a node.
+    pub remote_volumes: Vec<VolumeUse>,
     pub snapshots: BTreeMap<VolumeName, SnapshotPolicy>,
     /// Whether a new instance may start while the one that it replaces still runs.
     pub can_overlap: bool,
@@ -1010,6 +1012,7 @@ impl Descriptor {
             hostnames: Vec::new(),
             snapshots: BTreeMap::new(),
             volumes: Vec::new(),
+            remote_volumes: Vec::new(),
             can_overlap: true,
             conf_digest: None,
             is_trusted: false,
@@ -1045,6 +1048,12 @@ impl Descriptor {
         self.on_quarantine == OnQuarantine::Keep && !self.is_mirrored()
     }
 
+    /// A volume that limits the bundle to one instance.
+    pub fn single_writer_volume(&self) -> Option<&VolumeName> {
+        let mut volumes = self.volumes.iter().chain(&self.remote_volumes);
+        volumes.find(|volume| !volume.access.allows_replicas()).map(|volume| &volume.name)
+    }
+
     pub fn is_mirrored(&self) -> bool {
         self.volumes.iter().any(|it| it.is_mirrored)
     }
@@ -1069,6 +1078,7 @@ impl Descriptor {
             restart: self.restart,
             constraints: self.constraints.clone(),
             volumes: self.volumes.clone(),
+            remote_volumes: self.remote_volumes.clone(),
             keeps_running: self.keeps_running(),
             can_overlap: self.can_overlap,
             spread: self.spread.clone(),

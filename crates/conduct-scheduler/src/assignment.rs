@@ -41,6 +41,8 @@ pub struct Requirements {
     pub restart: Restart,
     pub constraints: Vec<Constraint>,
     pub volumes: Vec<VolumeUse>,
+    /// NFS and CIFS volumes whose writers the scheduler limits. They tie no instance to a node.
+    pub remote_volumes: Vec<VolumeUse>,
     /// Its instances have no lease: a node without a quorum keeps them running, and restarts them.
     pub keeps_running: bool,
     /// Whether its instances have no files or ports that tie them to their node.
@@ -191,6 +193,11 @@ pub enum ServiceFailure {
     Rollout(RolloutFailure),
     Ended(Termination),
     NoRoom,
+    /// The service `by`, which the release leaves running, cannot share this volume.
+    VolumeInUse {
+        volume: VolumeName,
+        by: String,
+    },
 }
 
 /// One release of a project.
@@ -724,6 +731,7 @@ impl Requirements {
             restart: Restart::default(),
             constraints: Vec::new(),
             volumes: Vec::new(),
+            remote_volumes: Vec::new(),
             keeps_running: false,
             can_overlap: true,
             spread: Spread::default(),
@@ -750,10 +758,16 @@ impl Requirements {
 
     /// A volume that keeps instances of the two bundles from running at the same time.
     pub fn conflict(&self, other: &Requirements) -> Option<&VolumeName> {
-        let conflicts = |own: &&VolumeUse| {
-            other.volume(&own.name).is_some_and(|it| !(it.is_shared && own.is_shared))
+        let conflicts = |own: &VolumeUse, others: &[VolumeUse]| {
+            others.iter().any(|used| {
+                used.name == own.name
+                    && !own.access.is_compatible(&self.name, &used.access, &other.name)
+            })
         };
-        let found = self.volumes.iter().find(conflicts);
+        let local = self.volumes.iter().find(|own| conflicts(own, &other.volumes));
+        let remote =
+            || self.remote_volumes.iter().find(|own| conflicts(own, &other.remote_volumes));
+        let found = local.or_else(remote);
         found.filter(|_| self.system.name == other.system.name).map(|it| &it.name)
     }
 }

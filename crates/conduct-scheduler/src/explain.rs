@@ -279,6 +279,10 @@ impl ApplyFailure {
                 ServiceFailure::Rollout(failure) => format!("{name}: {}", failure.sentence(node)),
                 ServiceFailure::Ended(termination) => format!("{name} {termination}"),
                 ServiceFailure::NoRoom => format!("no node has room for all instances of {name}"),
+                ServiceFailure::VolumeInUse { volume, by } => format!(
+                    "{name} cannot use the volume {volume} while {by} does. If {by} was renamed or \
+                     removed, apply with --prune, which stops it first. Otherwise, apply both services"
+                ),
             },
             ApplyFailure::SecretLost(name) => format!("the new value of the secret {name} is lost"),
             ApplyFailure::RecordLost => {

@@ -351,7 +351,7 @@ pub(crate) fn other_writer(
     requirements: &Requirements,
     others: impl Iterator<Item = (BundleId, bool)>,
 ) -> Option<VolumeWait> {
-    let first = requirements.volumes.first()?;
+    let first = requirements.volumes.first().or(requirements.remote_volumes.first())?;
     let conflicts = others.filter_map(|(bundle, is_ending)| match desired.get(&bundle) {
         Some(Desired { requirements: other, .. }) if !is_ending => {
             let problem = VolumeProblem::InUse { by: Arc::clone(&other.name) };

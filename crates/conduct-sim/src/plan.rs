@@ -1,7 +1,7 @@
 //! The plan of a world: its bundles, the requests of clients, and the faults. The seed decides all
 //! of it before the start. So a plan can be printed, and played again with a part of its faults.
 
-use conduct_model::{BundleId, OnQuarantine, Span, System, VolumeUse};
+use conduct_model::{BundleId, OnQuarantine, Span, System, VolumeAccess, VolumeUse};
 use conduct_node::runtime::ExitStatus;
 use conduct_node::{Descriptor, Duty, Profile};
 
@@ -300,16 +300,23 @@ fn draw_bundle(dice: &mut Dice, number: usize) -> (Descriptor, Program) {
 /// The first two bundles compete for volumes, sometimes as two versions of their system.
 fn add_volumes(dice: &mut Dice, bundles: &mut [(Descriptor, Program)]) {
     let system = bundles[0].0.system.name.clone();
+    let first_name = bundles[0].0.name.clone();
     for (descriptor, _) in bundles.iter_mut().take(2) {
         let version = if dice.below(2) == 0 { "1" } else { "2" };
         descriptor.system =
             System { name: system.clone(), version: version.parse().expect("a name") };
         (descriptor.on_quarantine, descriptor.can_overlap) = (OnQuarantine::Stop, false);
         for name in &["data", "wal"][..1 + dice.below(2) as usize] {
-            let (name, is_shared) =
-                (name.parse().expect("a name"), dice.hits(PerMillion::percent(25)));
+            let name = name.parse().expect("a name");
+            // Drawn from a copy, so that recorded seeds keep their faults.
+            let access = match (dice.hits(PerMillion::percent(25)), dice.clone().below(4)) {
+                (true, _) => VolumeAccess::Shared,
+                (false, 0) => VolumeAccess::SharedWith(Vec::new()),
+                (false, 1) => VolumeAccess::SharedWith(vec![first_name.clone()]),
+                (false, _) => VolumeAccess::Exclusive,
+            };
             let (size_bytes, is_mirrored) = (None, false);
-            descriptor.volumes.push(VolumeUse { name, size_bytes, is_shared, is_mirrored });
+            descriptor.volumes.push(VolumeUse { name, size_bytes, access, is_mirrored });
         }
     }
 }

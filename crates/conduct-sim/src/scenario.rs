@@ -21,7 +21,7 @@
 
 use std::ops::{Deref, DerefMut};
 
-use conduct_model::{BundleId, Happening, InstanceId, OnQuarantine, Span, VolumeUse};
+use conduct_model::{BundleId, Happening, InstanceId, OnQuarantine, Span, VolumeAccess, VolumeUse};
 use conduct_node::{Command, Config, Descriptor, Node, Reply, Status};
 
 use crate::checkers;
@@ -340,7 +340,12 @@ impl BundleSpec {
     #[must_use]
     pub fn volume(self, name: &str) -> BundleSpec {
         let name = name.parse().expect("simulated volumes have simple names");
-        let used = VolumeUse { name, size_bytes: None, is_shared: false, is_mirrored: false };
+        let used = VolumeUse {
+            name,
+            size_bytes: None,
+            access: VolumeAccess::Exclusive,
+            is_mirrored: false,
+        };
         self.describe(|it| it.volumes.push(used))
     }
 

@@ -50,6 +50,7 @@ fn descriptor(reader: &mut Reader<'_>, fields: Fields<'_>) -> Option<Descriptor>
     let annotations = reader.optional(fields, "annotations", annotations);
     let components = read_components(reader, fields);
     let policy = policy(reader, fields);
+    let remote_volumes = volumes::read_remote(reader, fields);
     let secrets = secrets(reader, fields, system.as_ref());
     let restart = reader.optional(fields, "restart", |it| choice("restart", Restart::WORDS, it));
     let network = reader.optional(fields, "network", |it| choice("network", Network::WORDS, it));
@@ -119,6 +120,7 @@ fn descriptor(reader: &mut Reader<'_>, fields: Fields<'_>) -> Option<Descriptor>
         annotations: annotations.unwrap_or_default(),
         components,
         exclusive: policy.exclusive,
+        remote_volumes,
         on_quarantine: policy.on_quarantine,
         max_per_node: policy.max_per_node,
         stop_grace: policy.stop_grace.or(has_volumes.then_some(STOP_GRACE_WITH_VOLUMES)),

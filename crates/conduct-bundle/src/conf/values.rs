@@ -427,6 +427,7 @@ pub(crate) const TOP: &[&str] = &[
     "nr-of-cpus",
     "numbered",
     "on-quarantine",
+    "remote-volumes",
     "restart",
     "roles",
     "secrets",

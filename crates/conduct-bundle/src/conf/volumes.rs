@@ -6,15 +6,25 @@ use std::path::Path;
 
 use conduct_hocon::{Diagnostic, Value};
 use conduct_model::{
-    Container, FileSystemType, Mount, MountPoint, SnapshotPolicy, Span, Volume, VolumeAccess,
-    VolumeName,
+    BundleName, Container, FileSystemType, Mount, MountPoint, SnapshotPolicy, Span, Volume,
+    VolumeAccess, VolumeName, VolumeUse,
 };
 
 use crate::conf::container::{flag, literals, map};
-use crate::conf::values::{Fields, Reader, Refusal, bytes, count, duration, refusal, text};
+use crate::conf::values::{Fields, Reader, Refusal, bytes, count, duration, list, refusal, text};
 
-pub const VOLUME_KEYS: &[&str] =
-    &["copies", "mode", "owner", "path", "per-node", "shared", "size", "snapshots"];
+pub const VOLUME_KEYS: &[&str] = &[
+    "copies",
+    "mode",
+    "owner",
+    "path",
+    "per-node",
+    "read-only",
+    "shared",
+    "shared-with",
+    "size",
+    "snapshots",
+];
 
 const SNAPSHOT_KEYS: &[&str] =
     &["after", "before", "every", "keep", "keep-daily", "keep-for", "pause", "timeout"];
@@ -23,6 +33,8 @@ const SNAPSHOT_KEYS: &[&str] =
 pub const IMAGE_VOLUME_PREFIX: &str = "volume-";
 
 const VOLUMES_MAX: usize = 64;
+/// Every node keeps their names in memory.
+const OTHER_WRITERS_MAX: usize = 64;
 
 /// A file system needs some room for itself.
 const SIZE_BYTES_MIN: u64 = 8 << 20;
@@ -64,6 +76,18 @@ pub(crate) fn read(
             let place = block.get(name.as_str()).unwrap_or(block).span();
             reader.error(place, format!("the volume {name} needs a path"));
         }
+        let is_writable = |mount: &Mount| {
+            mounts_it(mount) && matches!(mount, Mount::Volume { read_only: false, .. })
+        };
+        if volume.access == VolumeAccess::ReadOnly
+            && (volume.path.is_some()
+                || kind == Some(FileSystemType::Universal)
+                || container.mounts.values().any(is_writable))
+        {
+            let message =
+                format!("the volume {name} is read-only, so it needs read-only container mounts");
+            reader.error(block.span(), message);
+        }
         let is_at_its_path =
             |other: &MountPoint| volume.path.as_ref().is_some_and(|it| path(it) == path(other));
         let other = kept.iter().find(|(_, it)| it.path.as_ref().is_some_and(is_at_its_path));
@@ -81,6 +105,31 @@ pub(crate) fn read(
         }
     }
     kept
+}
+
+/// Reads `remote-volumes`, which lists the other writers of each NFS or CIFS volume.
+pub(crate) fn read_remote(reader: &mut Reader<'_>, top: Fields<'_>) -> Vec<VolumeUse> {
+    let volumes: BTreeMap<VolumeName, VolumeAccess> =
+        map(reader, top, "remote-volumes", |reader, value| reader.kept(shared_with(value)));
+    if volumes.len() > VOLUMES_MAX {
+        reader.error(top.span, format!("a bundle has at most {VOLUMES_MAX} remote volumes"));
+    }
+
+    volumes
+        .into_iter()
+        .map(|(name, access)| VolumeUse { name, access, size_bytes: None, is_mirrored: false })
+        .collect()
+}
+
+fn shared_with(value: &Value) -> Result<VolumeAccess, Refusal> {
+    let names = list::<BundleName>("shared-with", value)?;
+    if names.len() > OTHER_WRITERS_MAX {
+        let message = format!(
+            "a volume with more than {OTHER_WRITERS_MAX} other writers must be declared as shared"
+        );
+        return Err(Box::new(Diagnostic::error(value.span(), message)));
+    }
+    Ok(VolumeAccess::SharedWith(names.iter().map(ToString::to_string).collect()))
 }
 
 fn path(mount_point: &MountPoint) -> &Path {
@@ -111,6 +160,16 @@ fn volume(reader: &mut Reader<'_>, value: &Value, kind: Option<FileSystemType>) 
             return None;
         }
     };
+    let other_writers = reader.optional(fields, "shared-with", shared_with);
+    let access = match (access, flag(reader, fields, "read-only"), other_writers) {
+        (access, false, None) | (VolumeAccess::Exclusive, false, Some(access)) => access,
+        (VolumeAccess::Exclusive, true, None) => VolumeAccess::ReadOnly,
+        _ => {
+            reader
+                .error(value.span(), "use only one of shared, shared-with, read-only and per-node");
+            return None;
+        }
+    };
     let copies = reader
         .optional(fields, "copies", |it| it.as_whole(1..=2).map_err(|_| refusal(it.not("1 or 2"))));
     let is_mirrored = copies == Some(2);
@@ -135,21 +194,21 @@ fn volume(reader: &mut Reader<'_>, value: &Value, kind: Option<FileSystemType>) 
         }),
         owner: reader.optional(fields, "owner", owner),
         mode: reader.optional(fields, "mode", mode),
+        snapshots: fields.object.get("snapshots").and_then(|it| snapshots(reader, it, &access)),
         access,
-        snapshots: fields.object.get("snapshots").and_then(|it| snapshots(reader, it, access)),
     })
 }
 
 fn snapshots(
     reader: &mut Reader<'_>,
     value: &Value,
-    access: VolumeAccess,
+    access: &VolumeAccess,
 ) -> Option<SnapshotPolicy> {
     const SECOND: Span = Span::secs(1);
     const DAY: Span = Span::secs(86_400);
     const KEEP_MAX: u32 = 10_000;
     let (default, switch) = (SnapshotPolicy::default(), value.as_bool().ok());
-    if access == VolumeAccess::PerNode && switch != Some(false) {
+    if *access == VolumeAccess::PerNode && switch != Some(false) {
         reader.error(value.span(), "a per-node volume has no snapshots");
     }
     if let Some(is_on) = switch {

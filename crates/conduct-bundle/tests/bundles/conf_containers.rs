@@ -141,8 +141,10 @@ fn the_cluster_learns_only_of_volumes_that_are_mounted_and_not_per_node() {
         }"#;
     let descriptor = reading(volumes, None).descriptor.unwrap();
     let uses = descriptor.volume_uses();
-    let uses: Vec<_> =
-        uses.iter().map(|it| (it.name.as_str(), it.size_bytes, it.is_shared)).collect();
+    let uses: Vec<_> = uses
+        .iter()
+        .map(|it| (it.name.as_str(), it.size_bytes, it.access.allows_replicas()))
+        .collect();
     assert_eq!(uses, [("data", Some(1 << 30), true), ("volume-logs", None, false)]);
     let data =
         descriptor.volumes().into_iter().find(|(name, _)| name.as_str() == "data").unwrap().1;

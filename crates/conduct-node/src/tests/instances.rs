@@ -99,6 +99,7 @@ impl Host {
                 stop_grace: Span::secs(8),
                 restart: Restart::default(),
                 constraints: Vec::new(),
+                remote_volumes: Vec::new(),
                 keeps_running: false,
                 can_overlap: true,
                 spread: conduct_model::Spread::default(),

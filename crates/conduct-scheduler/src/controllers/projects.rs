@@ -275,6 +275,7 @@ impl Projects {
 
     fn walk(&mut self, slots: &mut Slots, cluster: &ClusterView) -> Result<(), ApplyFailure> {
         let goals = self.goals(slots)?;
+        check_volume_conflicts(slots, &goals)?;
         let are_secrets_set = self.secret_writes(project(slots)).is_empty();
         let step = project(slots).steps.last_mut().filter(|it| it.result.is_none());
         if let Some(step) = step {
@@ -689,6 +690,31 @@ fn is_any_ending(slots: &Slots) -> bool {
         let counted = assigned.instances().filter(|it| it.counts()).count();
         assigned.instances().any(Assigned::is_stopping) || !is_rolling && counted > scale as usize
     })
+}
+
+/// Fails a release before it changes anything if a service would wait for a volume indefinitely, as
+/// after a rename that leaves the old service running.
+fn check_volume_conflicts(slots: &Slots, goals: &[Goal]) -> Result<(), ApplyFailure> {
+    let is_running = |goal: &&Goal| {
+        let assigned = slots.assignment.bundles.get(&goal.release);
+        assigned.is_some_and(|bundle| bundle.instances().any(|instance| !instance.is_stopping()))
+    };
+
+    for kept in goals.iter().filter(|goal| !goal.is_asked && !goal.is_job).filter(is_running) {
+        let running = &slots.requested[&kept.release].requirements;
+        for goal in goals.iter().filter(|goal| goal.is_asked) {
+            if let Some(volume) = slots.requested[&goal.release].requirements.conflict(running)
+                && count_completed(slots, goal.release) < goal.scale
+            {
+                let cause = ServiceFailure::VolumeInUse {
+                    volume: volume.clone(),
+                    by: kept.service.clone(),
+                };
+                return Err(goal.failure(cause));
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Does nothing while the service needs a rollout and another one runs.

@@ -1,6 +1,6 @@
 //! The start gate between the instances of two bundles.
 
-use conduct_model::{Time, VolumeUse};
+use conduct_model::{Time, VolumeAccess, VolumeUse};
 
 use super::*;
 use crate::assignment::{BundleAssignment, Phase, SlotId, StopReason};
@@ -69,7 +69,7 @@ impl Gate {
         self.requirements(name).volumes.push(VolumeUse {
             name: "data".parse().unwrap(),
             size_bytes: None,
-            is_shared: false,
+            access: VolumeAccess::Exclusive,
             is_mirrored: false,
         });
     }

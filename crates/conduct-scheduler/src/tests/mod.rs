@@ -47,6 +47,7 @@ impl Bundle {
                 restart: Restart::default(),
                 constraints: Vec::new(),
                 volumes: Vec::new(),
+                remote_volumes: Vec::new(),
                 keeps_running: false,
                 can_overlap: true,
                 spread: Default::default(),

@@ -152,7 +152,7 @@ fn autoscaling(
             "a global service has one instance on each node, and cannot be autoscaled",
         ),
         (
-            service.volumes.iter().any(|it| !it.is_shared),
+            service.single_writer_volume().is_some(),
             "a service with a volume has one instance, and cannot be autoscaled",
         ),
         (

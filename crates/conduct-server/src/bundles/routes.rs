@@ -231,14 +231,14 @@ fn open_apply(view: &View, bundle: BundleId) -> Option<String> {
     ))
 }
 
-/// A Compose file with these replicas would be refused too.
+/// Rejects a scale that the scheduler would never reach, because it starts no second writer.
 fn check_writers(descriptor: &Descriptor, scale: u32) -> Result<(), ApiError> {
-    let volume = descriptor.volumes.iter().find(|it| !it.is_shared);
+    let volume = descriptor.single_writer_volume();
     match descriptor.service().zip(volume) {
         Some((service, volume)) if scale > 1 => Err(ApiError::conflict(format_args!(
-            "{scale} instances of {service} would write to the volume {}\n\
-             if the program allows that, add x-conduct: {{shared: true}} to the top-level volume",
-            volume.name
+            "{scale} instances of {service} would write to the volume {volume}\n\
+             if the program allows that, add x-conduct: {{shared: true}} to the top-level volume, \
+             or for a bind mount, set deploy.replicas in the Compose file"
         ))),
         _ => Ok(()),
     }

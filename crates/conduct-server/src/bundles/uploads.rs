@@ -479,6 +479,7 @@ fn descriptor(conf: &Conf, annotation_paths: &[String]) -> Descriptor {
         constraints: conf.constraints.clone(),
         spread: conf.spread.clone(),
         volumes: conf.volume_uses(),
+        remote_volumes: conf.remote_volumes.clone(),
         snapshots: conf.snapshot_policies(),
         can_overlap: conf.can_overlap(),
         burst: crate::access::quotas::burst(conf),

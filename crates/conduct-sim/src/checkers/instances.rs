@@ -69,7 +69,7 @@ impl Checker for NeverTwice {
 
 /// Instances that keep running and share their volumes need not have ended before others start.
 fn must_not_overlap(descriptor: &Descriptor) -> bool {
-    let is_shared = descriptor.volumes.iter().all(|volume| volume.is_shared);
+    let is_shared = descriptor.volumes.iter().all(|volume| volume.access.allows_replicas());
     descriptor.is_exclusive() && !(descriptor.keeps_running() && is_shared)
 }
 

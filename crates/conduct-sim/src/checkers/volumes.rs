@@ -1,7 +1,7 @@
 //! A volume has one writer, and an instance never starts on an empty or older folder unless an
 //! operator has restored it. Only an operator deletes the last copy of any data.
 
-use conduct_model::{VolumeCopy, VolumeId};
+use conduct_model::{VolumeAccess, VolumeCopy, VolumeId};
 
 use super::instances::{can_be_ended, may_wait};
 use super::rules::Rules;
@@ -41,15 +41,30 @@ impl Checker for OneWriter {
 }
 
 fn conflicts(world: &World, new: &Instance, copy: &VolumeCopy, other: &Instance) -> bool {
-    let is_shared = |it: &Instance| {
-        it.descriptor.volumes.iter().any(|it| it.name == copy.volume.name && it.is_shared)
-    };
     match other.volumes.iter().find(|it| it.volume == copy.volume) {
         None => false,
-        Some(same) if same == copy => !(is_shared(new) && is_shared(other)),
+        Some(same) if same == copy => !may_share(new, other, &copy.volume),
         // After a restore, only its lease ends the writer of the replaced folder, if it has one.
         Some(_) => other.has_lease() && new.has_lease() && can_be_ended(world, other),
     }
+}
+
+/// Whether the user has allowed both instances on one volume. Deliberately independent of the
+/// scheduler's rule.
+fn may_share(first: &Instance, second: &Instance, volume: &VolumeId) -> bool {
+    let access = |instance: &Instance| {
+        let used = instance.descriptor.volumes.iter().find(|used| used.name == volume.name);
+        used.map(|used| used.access.clone()).unwrap_or_default()
+    };
+    let allows = |own: &Instance, other: &Instance| match (access(own), access(other)) {
+        (_, VolumeAccess::Exclusive) => false,
+        (VolumeAccess::ReadOnly, _) | (VolumeAccess::Shared, VolumeAccess::Shared) => true,
+        (VolumeAccess::SharedWith(names), _) => {
+            own.descriptor.name != other.descriptor.name && names.contains(&other.descriptor.name)
+        }
+        _ => false,
+    };
+    allows(first, second) || allows(second, first)
 }
 
 struct NoOlderFolder;

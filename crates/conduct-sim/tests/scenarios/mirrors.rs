@@ -147,7 +147,9 @@ fn copies_on_two_drained_nodes_keep_their_places() {
 }
 
 fn sharing(name: &str) -> BundleSpec {
-    let shared = |it: &mut conduct_node::Descriptor| it.volumes[0].is_shared = true;
+    let shared = |it: &mut conduct_node::Descriptor| {
+        it.volumes[0].access = conduct_model::VolumeAccess::Shared;
+    };
     bundle(name).system("db").volume("data").mirrored().describe(shared)
 }
 

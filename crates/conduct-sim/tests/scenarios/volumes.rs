@@ -1,6 +1,6 @@
 //! Instances follow their volumes, and volumes survive what happens to nodes.
 
-use conduct_model::BundleId;
+use conduct_model::{BundleId, VolumeAccess};
 use conduct_node::runtime::ExitStatus;
 use conduct_node::{Command, Refusal, Reply, VolumeAction, VolumeFailure, VolumeView};
 use conduct_sim::{DiskFault, Request, Sim, bundle, millis, secs};
@@ -103,9 +103,56 @@ fn a_second_writer_waits_until_the_first_has_ended_even_in_another_version_of_th
 #[test]
 fn instances_that_share_a_volume_run_on_its_node() {
     let mut sim = Sim::with_seed(5).start();
-    let shared = bundle("db").volume("data").describe(|it| it.volumes[0].is_shared = true);
+    let shared =
+        bundle("db").volume("data").describe(|it| it.volumes[0].access = VolumeAccess::Shared);
     let db = sim.load(shared.scale(3).per_node(3));
     assert_eq!(sim.ready_on(&sim.starts(db)[..1], db), 3);
+}
+
+#[test]
+fn a_database_that_shares_its_volume_gets_no_second_writer_from_a_scale_or_a_rename() {
+    let service = |name: &str, access: VolumeAccess| {
+        bundle(name).volume("data").per_node(2).describe(|descriptor| {
+            descriptor.system.name = "shop".parse().expect("a name");
+            descriptor.volumes[0].access = access;
+        })
+    };
+    let shared_with = |name: &str| VolumeAccess::SharedWith(vec![name.to_owned()]);
+    let mut sim = Sim::with_seed(5).start();
+    let db = sim.load(service("db", shared_with("cleanup")));
+    let cleanup = sim.load(service("cleanup", shared_with("db")));
+    let backup = sim.load(service("backup", VolumeAccess::ReadOnly).scale(2));
+    let renamed = sim.load(service("postgres", shared_with("cleanup")).scale(0));
+
+    sim.ok(0, db, Request::Scale(2));
+    sim.ok(0, renamed, Request::Scale(1));
+    sim.run(secs(10));
+    assert_eq!([db, cleanup, backup, renamed].map(|id| sim.ready(id)), [1, 1, 2, 0]);
+
+    sim.ok(0, db, Request::Scale(0));
+    sim.until_ready(renamed, 1, secs(5));
+}
+
+#[test]
+fn a_remote_volume_has_one_writer_across_nodes() {
+    let service = |name: &str| {
+        bundle(name).volume("data").exclusive().describe(|descriptor| {
+            descriptor.system.name = "shop".parse().expect("a name");
+            descriptor.volumes[0].access = VolumeAccess::SharedWith(Vec::new());
+            descriptor.remote_volumes = std::mem::take(&mut descriptor.volumes);
+        })
+    };
+    let mut sim = Sim::with_seed(5).start();
+    let db = sim.load(service("db"));
+    let renamed = sim.load(service("postgres").scale(0));
+
+    sim.ok(0, db, Request::Scale(2));
+    sim.ok(0, renamed, Request::Scale(1));
+    sim.run(secs(10));
+    assert_eq!([db, renamed].map(|id| sim.ready(id)), [1, 0]);
+
+    sim.ok(0, db, Request::Scale(0));
+    sim.until_ready(renamed, 1, secs(5));
 }
 
 #[test]
