@@ -1,10 +1,10 @@
 //! `conduct run --once`: loads a service or an image as a job, shows its output, and removes it again. Schedules
 //! load their jobs in the same way.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::hash::{BuildHasher as _, RandomState};
-use std::io::IsTerminal as _;
+use std::io::{IsTerminal as _, Write as _};
 use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
@@ -45,6 +45,9 @@ pub(crate) struct JobOptions {
     /// Run it once as a job, show its output, and exit with its status
     #[arg(long, alias = "rm", overrides_with = "once", conflicts_with_all = FOR_SCALES)]
     pub once: bool,
+    /// Parsed only to be rejected with a remedy.
+    #[arg(short = 't', long, alias = "tty", overrides_with = "interactive", hide = true)]
+    interactive: bool,
     #[command(flatten)]
     settings: JobSettings,
     #[command(flatten)]
@@ -76,7 +79,7 @@ impl JobOptions {
         let JobSettings { command, env, system, secret, memory } = &self.settings;
         let has_settings =
             !env.is_empty() || system.is_some() || !secret.is_empty() || memory.is_some();
-        self.once || !command.is_empty() || has_settings
+        self.once || self.interactive || !command.is_empty() || has_settings
     }
 }
 
@@ -105,6 +108,16 @@ pub(crate) async fn run(
     wait: &WaitOptions,
     session: &mut Session<'_>,
 ) -> Result<Exit, Error> {
+    let exec = session.command("exec");
+    if options.interactive {
+        return Err(Failure::new(
+            Exit::Usage,
+            "-i and -t are unsupported: a job has no input and no terminal",
+        )
+        .hint(format_args!("Use a running instance: {exec} {} COMMAND", plain(source)))
+        .hint("If the command needs neither, remove the option.")
+        .into());
+    }
     let service = service(source, &options.sources, session).await?;
     refuse_input(source, session).await?;
     let id = match service {
@@ -199,6 +212,13 @@ async fn service(
             pack_service(&project.name, &project.services[0], sources, session).await?;
         return Ok(Some((project.name, bundle, configuration)));
     }
+    if !session.options.env_files.is_empty() {
+        let text =
+            format!("--env-file has no effect: no local Compose file defines {}", plain(name));
+        return Err(Failure::new(Exit::Usage, text)
+            .hint("Set variables with: --env NAME=VALUE")
+            .into());
+    }
     let qualified = match session.options.project {
         Some(_) => session.qualify(name).await?,
         None => name.to_owned(),
@@ -242,6 +262,49 @@ fn mounted_secrets(conf: &Value) -> BTreeSet<String> {
     secrets.filter_map(|it| Some(it.get("source")?.as_str().ok()?.to_owned())).collect()
 }
 
+/// Removes the volume mounts of a service. While it runs, its single-writer bind mounts and remote volumes
+/// become read-only; returns their targets.
+fn restrict_mounts(conf: &mut Value, is_running: bool) -> Vec<String> {
+    fn entries(object: Option<&Value>) -> impl Iterator<Item = (&str, &Value)> {
+        let object = object.and_then(|value| value.as_object().ok());
+        object.into_iter().flat_map(Object::entries).map(|entry| (entry.key, entry.value))
+    }
+
+    let original = conf.clone();
+    let is_remote_writer = is_running && conf.remove(&["remote-volumes"]).is_some();
+    let mut read_only = Vec::new();
+    for (name, component) in entries(original.get("components")) {
+        for (target, mount) in entries(component.at("container.mounts")) {
+            let path = ["components", name, "container", "mounts", target];
+            let text =
+                |key| mount.get(key).and_then(|value| value.as_str().ok()).unwrap_or_default();
+            let has_writer = match text("type") {
+                "volume" => {
+                    conf.remove(&path);
+                    continue;
+                }
+                "host" => {
+                    is_running
+                        && Path::new(text("source")).ancestors().any(|directory| {
+                            let volume = conduct_compose::host_volume_name(directory);
+                            component
+                                .get("volumes")
+                                .and_then(|all| all.get(&volume)?.get("shared-with"))
+                                .is_some()
+                        })
+                }
+                "cifs" | "nfs" | "nfs4" => is_remote_writer,
+                _ => false,
+            };
+            if has_writer && mount.get("read-only") != Some(&true.into()) {
+                conf.set(&[&path[..], &["read-only"]].concat(), true);
+                read_only.push(target.to_owned());
+            }
+        }
+    }
+    read_only
+}
+
 async fn load_service(
     name: &str,
     (project, bundle, configuration): PackedService,
@@ -261,6 +324,14 @@ async fn load_service(
         ));
     }
     drop(volumes);
+    let is_running = session.bundles().await?.iter().any(|release| {
+        conf.get("name") == Some(&release.name().into()) && release.scale() > release.completed
+    });
+    for target in restrict_mounts(&mut conf, is_running) {
+        session.output.warning(plain(&format!(
+            "{target} is read-only in the job, because {name} is running and writes to it"
+        )));
+    }
     conf.overlay(overlay(&bundle, (None, Some(&project)), options));
     conf.remove(&["annotations", conduct_compose::ANNOTATION]);
     let sidecars = conf.remove(&["annotations", conduct_compose::SIDECARS_ANNOTATION]);
@@ -393,7 +464,9 @@ fn overlay(
 async fn follow(id: &str, limit: Duration, session: &mut Session<'_>) -> Result<Exit, Error> {
     let client = session.client()?;
     client.scale(id, 1, None, false).await?;
-    let (begin, mut shown, mut answered) = (Instant::now(), 0_u64, Instant::now());
+    let begin = Instant::now();
+    let mut answered = begin;
+    let mut output = JobOutput::default();
     'connect: loop {
         let mut stream =
             match client.follow_logs(id, &LogQuery { job: true, ..LogQuery::default() }).await {
@@ -403,24 +476,15 @@ async fn follow(id: &str, limit: Duration, session: &mut Session<'_>) -> Result<
                 }
                 stream => stream?,
             };
-        // Each stream begins with the first line.
-        let mut received = 0;
         loop {
             let next = timeout(QUIET, stream.next()).await;
             answered = Instant::now();
             match next {
                 Ok(Ok(Some(frame))) => match frame.event.as_deref() {
                     Some("end") => break 'connect,
-                    Some("lagged") => {
-                        session.output.warning("some lines are missing here: they came too fast");
-                    }
-                    _ => {
-                        received += 1;
-                        if received > shown {
-                            shown = received;
-                            show(&frame.data, session)?;
-                        }
-                    }
+                    // The line numbers tell whether anything new was skipped.
+                    Some("lagged") => {}
+                    _ => output.show(&frame.data, session)?,
                 },
                 Ok(_) => break sleep(PAUSE).await,
                 Err(_) => match check_progress(&client, id, begin.elapsed(), limit).await {
@@ -430,19 +494,53 @@ async fn follow(id: &str, limit: Duration, session: &mut Session<'_>) -> Result<
             }
         }
     }
-    result(client.bundles().await?.iter().find(|it| it.bundle_id == id))
+    let exit = result(client.bundles().await?.iter().find(|it| it.bundle_id == id))?;
+    if output.dropped_lines > 0 {
+        let text = format!(
+            "the job succeeded, but {} lines of its output were dropped",
+            output.dropped_lines
+        );
+        return Err(Failure::new(Exit::Failed, text)
+            .detail("The output of a job passes through its log, which has a rate limit.")
+            .hint(format_args!(
+                "For large output such as a dump, use: {} -T SERVICE COMMAND",
+                session.command("exec")
+            ))
+            .into());
+    }
+    Ok(exit)
 }
 
-fn show(json: &str, session: &mut Session<'_>) -> Result<(), Failure> {
-    let line: LogLine =
-        serde_json::from_str(json).or_fail(Exit::Failed, "could not read the output of the job")?;
-    match line.stream {
-        LogStream::Stderr if session.is_for_people() => {
-            use std::io::Write as _;
-            writeln!(std::io::stderr(), "{}", line.message)
-                .or_fail(Exit::Failed, "could not write the output of the job")
+/// Reproduces the output of a job from its log.
+#[derive(Default)]
+struct JobOutput {
+    /// The last line shown of each instance. After a reconnect, the log starts again from the beginning.
+    shown: BTreeMap<String, u64>,
+    dropped_lines: u64,
+}
+
+impl JobOutput {
+    fn show(&mut self, json: &str, session: &mut Session<'_>) -> Result<(), Failure> {
+        let line: LogLine = serde_json::from_str(json)
+            .or_fail(Exit::Failed, "could not read the output of the job")?;
+        let shown = self.shown.entry(line.instance.clone()).or_default();
+        let Some(dropped) = line.sequence.checked_sub(*shown + 1) else { return Ok(()) };
+        *shown = line.sequence;
+        if dropped > 0 && self.dropped_lines == 0 {
+            session.output.warning("the output is incomplete from here on");
         }
-        _ => session.show_next(&line.message, &serde_json::json!(line)),
+        self.dropped_lines += dropped;
+
+        if !session.is_for_people() {
+            return session.show_next(&line.message, &serde_json::json!(line));
+        }
+        let bytes = if line.raw.is_empty() { (line.message + "\n").into_bytes() } else { line.raw };
+        match line.stream {
+            LogStream::Stdout => session.output.print_bytes(&bytes),
+            LogStream::Stderr => std::io::stderr()
+                .write_all(&bytes)
+                .or_fail(Exit::Failed, "could not write the output of the job"),
+        }
     }
 }
 

@@ -33,6 +33,15 @@ pub(crate) struct GlobalOptions {
     /// `-f` before a command that has no such option.
     #[arg(long = "compose-file", value_name = "FILE", global = true, hide = true)]
     pub compose_files: Vec<String>,
+    /// File with variables for the Compose files [env: COMPOSE_ENV_FILES] [default: .env]
+    #[arg(
+        long = "env-file",
+        id = "env_file",
+        value_name = "FILE",
+        global = true,
+        hide_short_help = true
+    )]
+    pub env_files: Vec<PathBuf>,
     #[command(flatten)]
     pub cluster: ClusterOptions,
     #[command(flatten)]
@@ -181,6 +190,8 @@ pub(crate) struct Session<'o> {
 
 #[derive(Debug, Clone)]
 pub(crate) struct Cluster {
+    /// What messages call it: its context, or else where it is.
+    pub name: String,
     pub client: Arc<Client>,
     pub api: ApiVersion,
     pub chosen_by: ChosenBy,
@@ -227,6 +238,7 @@ impl<'o> Session<'o> {
             Limits::default(),
         ));
         self.cluster = Some(Cluster {
+            name: plain(name),
             client,
             api: ApiVersion::Two,
             chosen_by: ChosenBy::Context,
@@ -383,7 +395,10 @@ impl<'o> Session<'o> {
             ("api-version", options.api_version.map(|it| it.to_string())),
         ];
         let others = others.into_iter().filter_map(|(name, value)| Some((name, value?)));
-        let options = hosts.chain(others).map(|(name, value)| format!(" --{name} {value}"));
+        let env_files =
+            self.options.env_files.iter().map(|path| ("env-file", path.display().to_string()));
+        let options =
+            hosts.chain(others).chain(env_files).map(|(name, value)| format!(" --{name} {value}"));
         format!("conduct {words}{}", options.collect::<String>())
     }
 
@@ -454,8 +469,30 @@ impl<'o> Session<'o> {
         if nodes.is_empty() {
             return Err(Failure::new(Exit::Usage, "no host is given"));
         }
+        let name = plain(&self.cluster_name(&nodes[0], &chosen_by));
         let client = Arc::new(Client::new(nodes, Limits::default()));
-        Ok(Cluster { client, api, chosen_by, ingress })
+        Ok(Cluster { name, client, api, chosen_by, ingress })
+    }
+
+    fn cluster_name(&self, node: &Target, chosen_by: &ChosenBy) -> String {
+        let address = format!("{}:{}", node.host, node.port);
+        let context_name = || {
+            let contexts = self.contexts().ok()?;
+            let chosen =
+                self.options.cluster.context.clone().or_else(|| variable("CONDUCT_CONTEXT"));
+            let (name, _) = contexts
+                .current()
+                .into_iter()
+                .chain(contexts.iter())
+                .filter(|(_, context)| context.hosts.contains(&address))
+                .min_by_key(|(name, _)| chosen.as_deref() != Some(*name))?;
+            Some(format!("{name} ({address})"))
+        };
+        match chosen_by {
+            ChosenBy::Sandbox(_) => "sandbox".to_owned(),
+            ChosenBy::Machine => "localhost".to_owned(),
+            _ => context_name().unwrap_or(address),
+        }
     }
 
     pub(crate) fn contexts(&self) -> Result<Contexts, Failure> {

@@ -84,7 +84,10 @@ fn a_project_changes_only_where_its_files_change_and_a_failed_update_is_rolled_b
 
     let before = web();
     let again = conduct("apply");
-    assert_eq!(again.stderr, "migrate: unchanged\nextra: unchanged\nweb: unchanged\n");
+    assert_eq!(
+        again.stderr.split_once('\n').unwrap().1,
+        "migrate: unchanged\nextra: unchanged\nweb: unchanged\n"
+    );
     let exported = conduct("project export shop");
     assert!(!exported.ok().contains("first-secret"));
     write("exported.yaml", exported.ok());
@@ -119,7 +122,10 @@ fn a_project_changes_only_where_its_files_change_and_a_failed_update_is_rolled_b
     conduct("rollback").ok();
     assert_eq!((&job()["bundle"], job()["scale"].as_u64()), (&first["bundle"], Some(0)));
 
-    assert_eq!(conduct("down").stderr, "web: removed\nmigrate: removed\n");
+    assert_eq!(
+        conduct("down").stderr.split_once('\n').unwrap().1,
+        "web: removed\nmigrate: removed\n"
+    );
     assert!(node.bundles().unwrap().is_empty());
 }
 
@@ -175,10 +181,7 @@ fn a_built_service_keeps_its_volume_through_updates_and_a_host_mount_needs_the_r
     conduct("apply --env VERSION=bad").failed(1, "Rolled back");
     conduct("apply --env VERSION=2").ok();
     let down = conduct("down");
-    assert!(
-        down.stderr.starts_with("app: removed\nvolume notes/folder.data: stays on"),
-        "{down:?}"
-    );
+    assert!(down.stderr.contains("app: removed\nvolume notes/folder.data: stays on"), "{down:?}");
     assert!(cluster[0].bundles().unwrap().is_empty());
     conduct("apply --env VERSION=3").ok();
     let app = instances(&cluster[0], "notes-app").remove(0);

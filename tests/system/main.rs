@@ -30,6 +30,7 @@ mod containers;
 mod crash_points;
 mod daemon_health;
 mod daemon_restarts;
+mod data_safety;
 mod databases;
 mod disk_failures;
 mod domains;

@@ -63,6 +63,8 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         session.show(&text, &json!({"project": project.name, "services": names}))?;
         return Ok(Exit::Done);
     }
+    let cluster = session.cluster()?;
+    session.output.note(format_args!("Applying {} to cluster {}", project.name, cluster.name));
     let plan = Plan::new(project, &args.plan, session).await?;
     if is_applied(&plan) {
         for step in &plan.steps {
@@ -77,7 +79,6 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         let failure = Failure::unfinished(format_args!("{name} is not ready."));
         return Err(failure.hint(format_args!("Details: {why}")).into());
     }
-    let cluster = session.cluster()?;
     for step in plan.steps.iter().filter(|it| !it.is_loaded) {
         let (archives, mut retries) =
             ((&*step.bundle, Some(&step.configuration)), Retries::default());

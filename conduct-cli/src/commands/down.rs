@@ -8,12 +8,13 @@ use super::volume;
 use crate::compose::FileOptions;
 use crate::errors::Error;
 use crate::retry::retry;
-use crate::session::Session;
+use crate::session::{Cluster, Session};
 use crate::{Exit, Failure, plain, releases};
 
 /// Stop and remove a project, with its history
 ///
-/// Volumes and secrets stay, and the next apply uses them again.
+/// Volumes and secrets stay, and the next apply uses them again. If the project has services that the
+/// Compose file lacks, it asks for confirmation first.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct down --project shop")]
 pub(crate) struct Args {
@@ -24,8 +25,8 @@ pub(crate) struct Args {
     /// Also delete the named volumes of the Compose file, except external and per-node ones, each after a last snapshot
     #[arg(long)]
     volumes: bool,
-    /// Do not ask before volumes are deleted
-    #[arg(short, long, requires = "volumes")]
+    /// Do not ask for confirmation
+    #[arg(short, long)]
     yes: bool,
 }
 
@@ -36,20 +37,44 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         let stop = session.command(&format!("stop {}", plain(name)));
         return Err(failure.hint(format_args!("Stop one service: {stop}")).into());
     }
-    let (project, doomed) = match args.volumes {
-        true => {
-            let project = files.read(&[], session).await?.project;
-            let doomed = own_volumes(&project, session).await?;
-            (project.name, doomed)
-        }
-        false => (files.project_name(session).await?, Vec::new()),
+    let (project, declared, doomed) = if args.volumes {
+        let project = files.read(&[], session).await?.project;
+        let doomed = own_volumes(&project, session).await?;
+        (project.name, Some(project.declared.into_iter().collect()), doomed)
+    } else {
+        let (project, declared) = files.outline(session).await?;
+        (project, declared, Vec::new())
     };
-    let client = session.client()?;
+    let Cluster { name: cluster, client, .. } = session.cluster()?;
     let present = retry(|| client.project(&project)).await?;
+
+    // An unrelated directory can have the same name as the project.
+    let undeclared: Vec<String> = present
+        .iter()
+        .flat_map(|project| &project.services)
+        .filter(|service| declared.as_ref().is_some_and(|names| !names.contains(&service.name)))
+        .map(|service| plain(&service.name))
+        .collect();
+    let mut losses = Vec::new();
+    if !undeclared.is_empty() {
+        losses.push(format!(
+            "That includes services that are not in the Compose file: {}.",
+            undeclared.join(", ")
+        ));
+    }
     if !doomed.is_empty() {
         let names = doomed.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
-        session.confirm(args.yes, &format!("All files of these volumes are deleted: {names}."))?;
+        losses.push(format!("All files of these volumes are deleted: {names}."));
     }
+    if !losses.is_empty() {
+        let losses = losses.join(" ");
+        session.confirm(
+            args.yes,
+            &format!("This removes {project} from cluster {cluster}. {losses}"),
+        )?;
+    }
+
+    session.output.note(format_args!("Removing {project} from cluster {cluster}"));
     let mut documents = Vec::new();
     if let Some(present) = &present {
         let release = retry(|| client.remove_project(&project)).await?;

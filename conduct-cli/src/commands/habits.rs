@@ -9,6 +9,7 @@ use clap::Command;
 const FILE_OPTIONS: [&str; 5] = ["-f", "--file", "--profile", "--env-file", "--project-directory"];
 
 pub(super) fn rewrite(conduct: &Command, arguments: Vec<OsString>) -> Vec<OsString> {
+    let is_job = arguments.iter().any(|word| word == "--rm" || word == "--once");
     let mut words = arguments.into_iter().peekable();
     let (mut line, mut moved) = (Vec::from_iter(words.next()), Vec::new());
     let command = loop {
@@ -40,9 +41,14 @@ pub(super) fn rewrite(conduct: &Command, arguments: Vec<OsString>) -> Vec<OsStri
     {
         match (command.get_name(), word.to_str().unwrap_or_default()) {
             ("exec", "-i" | "-t" | "-it" | "-ti" | "--interactive" | "--tty")
-            | ("run", "-it" | "-ti" | "-T" | "--no-deps")
+            | ("run", "-T" | "--no-deps")
             | ("down", "--remove-orphans") => {}
-            ("exec", "-u" | "--user" | "-w" | "--workdir" | "-e" | "--env") => {
+            ("run", "-it" | "-ti") => line.push("--interactive".into()),
+            // ConductR, where -i names the host, has no jobs.
+            ("run", "-i") if is_job => line.push("--interactive".into()),
+            ("exec", "-u" | "--user" | "-w" | "--workdir")
+            | ("exec" | "run", "-e" | "--env")
+            | (_, "--env-file") => {
                 line.extend([word].into_iter().chain(words.next()));
             }
             ("down", "-v") => line.push("--volumes".into()),
@@ -76,7 +82,9 @@ mod tests {
             ("ps -p shop", "ps --project shop"),
             ("-f a.yaml --profile x up -d", "up -f a.yaml --profile x -d"),
             ("-f a.yaml --profile x logs -f", "logs --compose-file a.yaml -f"),
-            ("run --rm -it db psql -h db -p x", "run --rm db psql -h db -p x"),
+            ("run --rm -it db psql -h db -p x", "run --rm --interactive db psql -h db -p x"),
+            ("run -e A=b -i -t --rm db sh", "run -e A=b --interactive -t --rm db sh"),
+            ("--env-file a.env exec -it db sh", "exec --env-file a.env db sh"),
             ("run -i 10.0.0.1 -p 9005 shop", "run -i 10.0.0.1 -p 9005 shop"),
         ] {
             let words = |line: &str| {

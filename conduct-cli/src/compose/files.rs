@@ -43,9 +43,6 @@ pub(crate) struct FileOptions {
     /// Set a variable for ${NAME} in the files
     #[arg(long, value_name = "NAME=VALUE")]
     env: Vec<String>,
-    /// File with such variables [default: .env]
-    #[arg(long, value_name = "FILE")]
-    env_file: Vec<PathBuf>,
     /// Hide the environment of this program from the files
     #[arg(long)]
     ignore_environment: bool,
@@ -204,6 +201,31 @@ impl FileOptions {
         Ok(choose_name(None, &files, &mut reader)?)
     }
 
+    /// The name of the project and of its services in all profiles. It tolerates errors in the services,
+    /// and prints nothing. The services are `None` if `--project` names the project and there is no file.
+    pub(crate) async fn outline(
+        &self,
+        session: &mut Session<'_>,
+    ) -> Result<(String, Option<Vec<String>>), Error> {
+        let has_file = !self.files.is_empty()
+            || self.project_directory.is_some()
+            || session.has_compose_file();
+        let (mut reader, files) = match (self.open(session).await, &session.options.project) {
+            (Err(_), Some(name)) => return Ok((name.clone(), has_file.then(Vec::new))),
+            (opened, _) => opened?,
+        };
+        let name = choose_name(session.options.project.as_ref(), &files, &mut reader)?;
+        reader.variables.values.insert("COMPOSE_PROJECT_NAME".to_owned(), name.clone());
+
+        // Only a complete read finds included services and numbered replicas.
+        let services = match Project::read(name.clone(), &files, (&self.profile, &[]), &mut reader)
+        {
+            Ok(project) => project.declared.into_iter().collect(),
+            Err(_) => service_keys(&files),
+        };
+        Ok((name, Some(services)))
+    }
+
     /// Reads and checks the files, and prints warnings. Needs no cluster. The `named` services must
     /// exist, and count whatever their profiles are.
     pub(crate) async fn read(
@@ -239,8 +261,7 @@ impl FileOptions {
     /// The names of the services in the files, in any profile. It prints nothing.
     pub(crate) async fn declared(&self, session: &mut Session<'_>) -> Result<Vec<String>, Error> {
         let (_, files) = self.open(session).await?;
-        let services = files.iter().filter_map(|it| it.get("services")?.as_object().ok());
-        Ok(services.flat_map(Object::keys).map(str::to_owned).collect())
+        Ok(service_keys(&files))
     }
 
     async fn open(&self, session: &mut Session<'_>) -> Result<(Reader, Vec<Value>), Error> {
@@ -289,7 +310,7 @@ impl FileOptions {
             .allowed
             .extend(reader.folder.base.as_deref().filter(|_| !has_download).and_then(checkout_of));
         reader.folders_as_volumes = self.folders_as_volumes;
-        self.read_variables(has_download, &mut reader)?;
+        self.read_variables(&session.options.env_files, has_download, &mut reader)?;
         if has_download && given_name(session.options.project.as_ref(), &reader).is_none() {
             let message = "a downloaded Compose file cannot choose its project, because it gets the secrets and volumes of that project";
             return Err(Failure::new(Exit::Usage, message)
@@ -300,7 +321,12 @@ impl FileOptions {
     }
 
     /// `--env` wins over the environment, and that over files.
-    fn read_variables(&self, has_download: bool, reader: &mut Reader) -> Result<(), Failure> {
+    fn read_variables(
+        &self,
+        env_files: &[PathBuf],
+        has_download: bool,
+        reader: &mut Reader,
+    ) -> Result<(), Failure> {
         let inherited = std::env::vars_os()
             .filter(|_| !self.ignore_environment)
             .filter_map(|(name, it)| name.into_string().ok().zip(it.into_string().ok()));
@@ -315,7 +341,13 @@ impl FileOptions {
                 .ok_or_else(|| Failure::new(Exit::Usage, "--env needs NAME=VALUE"))?;
             reader.variables.values.insert(name.to_owned(), value.to_owned());
         }
-        let mut paths = self.env_file.clone();
+        let mut paths = env_files.to_vec();
+        if paths.is_empty()
+            && !self.ignore_environment
+            && let Some(list) = crate::session::variable("COMPOSE_ENV_FILES")
+        {
+            paths.extend(list.split(',').filter(|path| !path.is_empty()).map(PathBuf::from));
+        }
         if paths.is_empty() && reader.folder.base.is_some() {
             paths.extend(
                 reader.folder.find(&".env".into()).map_err(usage)?.filter(|it| it.is_file()),
@@ -334,6 +366,11 @@ impl FileOptions {
         reader.variables.values = found;
         Ok(())
     }
+}
+
+fn service_keys(files: &[Value]) -> Vec<String> {
+    let services = files.iter().filter_map(|file| file.get("services")?.as_object().ok());
+    services.flat_map(Object::keys).map(str::to_owned).collect()
 }
 
 /// The checkout of Git that a folder is part of. Some people keep their home folder in one, which a

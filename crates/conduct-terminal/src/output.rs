@@ -56,9 +56,13 @@ pub fn run<E: Into<ExitCode>>(program: fn(&mut Output) -> Result<E, Failure>) ->
 impl Output {
     /// Prints a result.
     pub fn print(&mut self, text: &str) -> Result<(), Failure> {
+        self.print_bytes(text.as_bytes())
+    }
+
+    pub fn print_bytes(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         self.clear_status();
         let mut stdout = io::stdout().lock();
-        let written = stdout.write_all(text.as_bytes()).and_then(|()| stdout.flush());
+        let written = stdout.write_all(bytes).and_then(|()| stdout.flush());
         written.map_err(|error| stdout_failure(&error))
     }
 

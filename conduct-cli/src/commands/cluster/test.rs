@@ -336,7 +336,7 @@ impl Test<'_> {
 
     async fn remove(&self, client: &Client, session: &mut Session<'_>) -> Result<String, Error> {
         loop {
-            Box::pin(down::run(&arguments(&[])?, session)).await?;
+            Box::pin(down::run(&arguments(&["--yes"])?, session)).await?;
             // `down` does not know a release that was uploaded for an apply that never came.
             let left = self.releases(client).await?;
             if left.is_empty() {

@@ -1,0 +1,202 @@
+//! Everyday commands do not damage a database: renames, scaling, jobs, closed sessions and `down`.
+
+use std::fs;
+use std::io::Write as _;
+use std::process::{Command, Stdio};
+
+use conduct_tests::images::{self, Registry};
+use conduct_tests::{Cluster, Ran, eventually, holds, run};
+
+/// Runs its arguments on a terminal, which closes when this process is killed.
+const TERMINAL: &str = "import pty, sys; pty.spawn(sys.argv[1:])";
+
+/// `db` reports a second writer by exiting. It takes a second to shut down.
+const WRITERS: &str = "
+x-idle: &idle {image: busybox, command: sleep 9999, stop_signal: KILL}
+services:
+  db:
+    image: busybox
+    restart: 'no'
+    command: [sh, -ec, 'mkdir /data/lock; trap \"sleep 1; rmdir /data/lock; exit 0\" TERM; sleep 9999 & wait']
+    volumes: ['data:/data', 'HOST:/host']
+  backup: {<<: *idle, volumes: ['data:/data:ro']}
+  cleanup: {<<: *idle, volumes: ['data:/data']}
+volumes: {data: {x-conduct: {snapshots: false}}}
+";
+
+const POSTGRES: &str = "
+services:
+  db:
+    image: postgres
+    environment: {POSTGRES_PASSWORD: secret, PGUSER: postgres}
+    healthcheck:
+      test: 'if rm /tmp/hang; then sleep 987; fi; pg_isready -h 127.0.0.1 || exit 1'
+      interval: 1s
+      timeout: 2s
+      retries: 100
+";
+
+struct Project {
+    cluster: Cluster,
+    registry: Registry,
+}
+
+impl Project {
+    fn new(compose_file: &str) -> Project {
+        let project = Project { cluster: Cluster::start(1), registry: images::registry() };
+        fs::create_dir(project.cluster.folder().join("shop")).unwrap();
+        project.write("compose.yaml", compose_file);
+        project
+    }
+
+    fn write(&self, name: &str, text: &str) {
+        fs::write(self.cluster.folder().join("shop").join(name), text).unwrap();
+    }
+
+    fn command(&self, line: &str) -> Command {
+        let mut command = self.cluster[0].conduct(&Vec::from_iter(line.split(' ')));
+        command.current_dir(self.cluster.folder().join("shop"));
+        command.envs([self.registry.variable()]).stdin(Stdio::null());
+        command
+    }
+
+    fn run(&self, line: &str) -> Ran {
+        run(&mut self.command(line))
+    }
+}
+
+#[test]
+fn no_rename_scale_rollback_or_job_gives_a_database_a_second_writer() {
+    if !images::available() {
+        return;
+    }
+    let host_directory = tempfile::tempdir().unwrap();
+    let file = WRITERS.replace("HOST", host_directory.path().to_str().unwrap());
+    let project = Project::new(&file);
+    project.run("up").ok();
+
+    project.write("compose.yaml", &file.replace("  db:", "  postgres:"));
+    project.run("up").failed(1, "If db was renamed or removed, apply with --prune");
+    project.run("up --prune").ok();
+
+    project.run("scale postgres=2").failed(5, "2 instances of postgres would write");
+    project.run("scale backup=2").ok();
+    project.run("run --rm postgres touch /host/file").failed(1, "Read-only file system");
+    project.run("run --rm backup true").ok();
+
+    project.run("rollback").ok();
+    project.run("exec db touch /data/lock /host/file").ok();
+}
+
+#[test]
+fn postgresql_as_pid_1_survives_closed_sessions_and_a_health_check_timeout() {
+    if !images::available() {
+        return;
+    }
+    let project = Project::new(POSTGRES);
+    project.run("up").ok();
+    let shell = |script: &str| run(project.command("exec db sh -c").arg(script));
+    let wait_for_processes = |pattern: &str, is_expected: bool| {
+        eventually(&format!("a process matches {pattern}: {is_expected}"), || {
+            let all = shell("cat /proc/[0-9]*/cmdline; true");
+            holds(all.ok().replace('\0', " ").contains(pattern) == is_expected, &all)
+        });
+    };
+    // Crash recovery empties unlogged tables.
+    let assert_no_crash = || assert_eq!(shell("psql -Atc 'TABLE canary'").ok(), "1\n");
+    shell("psql -c 'CREATE UNLOGGED TABLE canary AS SELECT 1'").ok();
+    assert_eq!(shell("cat /proc/1/comm").ok(), "postgres\n");
+
+    for (script, process) in [
+        ("psql -c 'SELECT pg_sleep('$((986 + 1))')' | gzip; : > /tmp/continued", "pg_sleep(987)"),
+        ("yes $((986 + 1)) | cat; : > /tmp/continued", "yes 987"),
+        ("while :; do sleep $((986 + 1)); done", "sleep 987"),
+    ] {
+        let mut exec = project.command("exec -T db sh -c");
+        let mut client = exec.arg(script).stdout(Stdio::piped()).spawn().unwrap();
+        wait_for_processes(process, true);
+        client.kill().and_then(|()| client.wait()).unwrap();
+        wait_for_processes("986 + 1", false);
+        wait_for_processes(process, false);
+        assert_no_crash();
+    }
+    shell("test ! -e /tmp/continued").ok();
+
+    let exec = project.command("exec db sh -s session");
+    let mut terminal = Command::new("python3")
+        .args(["-c", TERMINAL])
+        .arg(exec.get_program())
+        .args(exec.get_args())
+        .envs(exec.get_envs().filter_map(|(name, value)| Some((name, value?))))
+        .current_dir(exec.get_current_dir().unwrap())
+        .stdin(Stdio::piped())
+        .stdout(Stdio::null())
+        .spawn()
+        .unwrap();
+    wait_for_processes("-s session", true);
+    let keys = b"(trap '' HUP; exec sleep 555) &\nsleep 987 &\npsql -U postgres\n";
+    terminal.stdin.as_mut().unwrap().write_all(keys).unwrap();
+    wait_for_processes("psql -U", true);
+    wait_for_processes("sleep 555", true);
+    terminal.kill().and_then(|()| terminal.wait()).unwrap();
+    wait_for_processes("-s session", false);
+    wait_for_processes("psql -U", false);
+    wait_for_processes("sleep 555", true);
+    assert_no_crash();
+
+    // The second check starts only after the first has timed out.
+    for _ in 0..2 {
+        shell("touch /tmp/hang; timeout 60 sh -c 'while [ -e /tmp/hang ]; do sleep 0.1; done'")
+            .ok();
+    }
+    assert_no_crash();
+}
+
+#[test]
+fn a_job_reproduces_its_output_exactly_or_fails() {
+    if !images::available() {
+        return;
+    }
+    let project = Project::new("services: {app: {image: busybox}}");
+
+    let script = r"printf 'a\r\n\377\n'; head -c 40000 /dev/zero";
+    let output = project.command("run --rm app sh -c").arg(script).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    assert!(output.stdout == [&b"a\r\n\xff\n"[..], &vec![0; 40_000]].concat());
+
+    let mut flood = project.command("run --rm app sh -c");
+    let flood = flood.arg("yes | head -n 2000000").stdout(Stdio::null()).output().unwrap();
+    assert_eq!(flood.status.code(), Some(1));
+    assert!(String::from_utf8_lossy(&flood.stderr).contains("output were dropped"), "{flood:?}");
+
+    for flag in ["-i", "-t", "-it"] {
+        project.run(&format!("run --rm {flag} app sh")).failed(2, "conduct exec");
+    }
+}
+
+#[test]
+fn commands_use_the_chosen_env_file_and_down_protects_unknown_services() {
+    if !images::available() {
+        return;
+    }
+    let project = Project::new(
+        "services: {app: {image: busybox, command: sleep 9999, stop_signal: KILL, environment: [DB]}}",
+    );
+    project.write(".env", "DB=dev");
+    project.write("prod.env", "DB=prod\nCOMPOSE_PROJECT_NAME=live");
+
+    let up = project.run("--env-file prod.env up");
+    assert!(up.code == 0 && up.stderr.contains("Applying live to cluster "), "{up:?}");
+    for line in ["--env-file prod.env run --rm app env", "exec --env-file prod.env app env"] {
+        assert!(project.run(line).ok().contains("DB=prod"));
+    }
+    let job = run(project.command("run --rm app env").env("COMPOSE_ENV_FILES", ".env,prod.env"));
+    assert!(job.ok().contains("DB=prod"), "{job:?}");
+
+    project.write("compose.yaml", "name: live\nservices: {other: {image: busybox}}");
+    project.run("down").failed(2, "not in the Compose file: app");
+    project.run("exec app true").ok();
+    let down = project.run("down --yes");
+    assert_eq!(down.ok(), "live is down.\n");
+    assert!(down.stderr.starts_with("Removing live from cluster "), "{down:?}");
+}
