@@ -1,6 +1,8 @@
 //! `conduct status`
 
-use conduct_api::{NodeLoss, paths};
+use std::collections::BTreeMap;
+
+use conduct_api::{Bundle, NodeLoss, NodeVersion, paths};
 use serde_json::json;
 
 use crate::bundles::by_address;
@@ -8,7 +10,9 @@ use crate::errors::Error;
 use crate::session::Session;
 use crate::{Exit, Table, plain, times};
 
-/// Show what would happen if a node were lost
+/// Show current outages, and what would happen if a node were lost
+///
+/// Unhealthy nodes and services with missing instances come first.
 ///
 /// For each node that answers: whether the others keep the quorum, which services stop, and which data
 /// is lost. An interrupted service starts on another node by itself. A stopped one needs a person.
@@ -27,9 +31,14 @@ pub(crate) async fn run(_: &Args, session: &mut Session<'_>) -> Result<Exit, Err
             table.row(if at == 0 { [&*loss.host, quorum, effect] } else { ["", "", effect] });
         }
     }
-    let mut text = table.text();
-    text.extend(quorum_note(&losses).map(|it| plain(&it) + "\n"));
+
+    let mut nodes = client.versions().await?;
+    nodes.sort_by_key(|node| by_address(&node.host));
+    let mut text = describe_outages(&nodes, &client.bundles().await?);
+    text.push_str(&table.text());
+    text.extend(quorum_note(&losses, &nodes).map(|note| plain(&note) + "\n"));
     session.show(&text, &json!(losses))?;
+    super::cluster::warn_of_quarantine(session).await?;
     if losses
         .iter()
         .flat_map(|it| &it.volumes)
@@ -63,12 +72,49 @@ fn effects(loss: &NodeLoss) -> Vec<String> {
     if all.is_empty() { vec!["no service stops, no data is lost".to_owned()] } else { all }
 }
 
-fn quorum_note(losses: &[NodeLoss]) -> Option<String> {
+/// A paragraph that lists unhealthy nodes and services with missing instances. Empty if there are none.
+fn describe_outages(nodes: &[NodeVersion], bundles: &[Bundle]) -> String {
+    let mut lines = Vec::new();
+    for node in nodes {
+        if let Some(problem) = &node.problem {
+            lines.push(plain(&format!("Node {}: {problem}", node.host)));
+        }
+    }
+
+    // During a rollout, a service has instances of two releases.
+    let mut services: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
+    for bundle in bundles {
+        let scale = bundle.bundle_scale.as_ref().map_or(0, |desired| desired.scale);
+        let (ready, desired) = services.entry(bundle.name()).or_default();
+        *ready += bundle.bundle_executions.iter().filter(|instance| instance.is_active).count();
+        *desired += scale.saturating_sub(bundle.completed) as usize;
+    }
+    for (name, (ready, desired)) in services {
+        if ready < desired {
+            lines.push(plain(&format!("Service {name}: {ready} of {desired} ready")));
+        }
+    }
+
+    if lines.is_empty() { String::new() } else { lines.join("\n") + "\n\n" }
+}
+
+fn quorum_note(losses: &[NodeLoss], nodes: &[NodeVersion]) -> Option<String> {
     const WITHOUT: &str =
         "Without a quorum the cluster accepts no changes and replaces no instances.";
     let needed: Vec<&NodeLoss> = losses.iter().filter(|it| !it.keeps_quorum).collect();
+    let absent: Vec<&str> = nodes
+        .iter()
+        .filter(|node| node.is_core)
+        .filter(|node| {
+            matches!(node.problem.as_deref(), Some("down" | "unreachable" | "restarting"))
+        })
+        .map(|node| node.host.as_str())
+        .collect();
     Some(match (losses.len(), needed.as_slice()) {
         (_, []) => return None,
+        _ if !absent.is_empty() => {
+            format!("{WITHOUT} Bring back or replace {}.", absent.join(", "))
+        }
         (1, _) => "No other node answers. A cluster of three survives the loss of any one.".into(),
         (2, [only]) => {
             format!("Only {} keeps the quorum alone. {WITHOUT} Add a third node.", only.host)

@@ -137,7 +137,16 @@ pub(super) async fn check_mirrors(
     }
     let wanted = format!("the volume {}/{first} needs two nodes with DRBD", project.name);
     let hosts = lacking.iter().map(|it| it.host()).collect::<Vec<_>>().join(", ");
+    let nodes = retry(|| client.versions()).await?;
+    let down = nodes.iter().filter(|node| node.problem.as_deref() == Some("down"));
+    let down: Vec<&str> = down.map(|node| node.host.as_str()).collect();
     let failure = match agents.len() {
+        0 | 1 if !down.is_empty() => {
+            let verb = if down.len() == 1 { "is" } else { "are" };
+            let message = format!("{wanted}, and {} {verb} down", down.join(", "));
+            Failure::new(Exit::Refused, plain(&message))
+                .hint("Start or replace the missing nodes, then try again.")
+        }
         0 | 1 => Failure::new(Exit::Refused, plain(&format!("{wanted}, and the cluster has no second node")))
             .hint("Add two nodes, or remove copies: 2."),
         _ => Failure::new(Exit::Refused, plain(&format!("{wanted}, which is missing on {hosts}"))).hint(

@@ -310,12 +310,16 @@ fn apply_refuses_a_mirror_without_drbd_and_names_the_nodes_and_the_package() {
         let address = format!("akka.tcp://conductr-agent@10.0.0.{number}:9004");
         serde_json::json!({"address": address, "hasDrbd": number == 1})
     };
-    for (nodes, expected) in [
-        (1, "shop/data needs two nodes with DRBD, and the cluster has no second node"),
-        (3, "which is missing on 10.0.0.2, 10.0.0.3\nInstall the package drbd-utils there"),
+    for (nodes, versions, expected) in [
+        (1, r#"[{"host": "10.0.0.2", "problem": "down"}]"#, "DRBD, and 10.0.0.2 is down"),
+        (1, "[]", "shop/data needs two nodes with DRBD, and the cluster has no second node"),
+        (3, "[]", "which is missing on 10.0.0.2, 10.0.0.3\nInstall the package drbd-utils there"),
     ] {
         let agents: serde_json::Value = (1..=nodes).map(agent).collect();
-        let node = Fake::new(&format!("> GET /v2/agents\n< 200 application/json\n{agents}"));
+        let node = Fake::new(&format!(
+            "> GET /v2/agents\n< 200 application/json\n{agents}\n\
+             > GET /v2/versions\n< 200 application/json\n{versions}"
+        ));
         conduct(&world, &[], &["apply", "--host", &node.address().to_string()]).failed(5, expected);
         assert!(node.lines().iter().all(|it| it.starts_with("GET")), "{:?}", node.lines());
     }
