@@ -132,7 +132,7 @@ fn a_rotation_fails_no_request_and_leaves_a_removed_core_node_with_keys_that_ope
     wait_listed(&cluster[away], 3, 5);
     // A closed port would count as a restart, for which the others wait much longer.
     [away, agent_away].into_iter().for_each(|node| cluster[node].signal("STOP"));
-    wait_listed(&cluster[0], 2, 3);
+    wait_listed(&cluster[0], 3, 3);
     [away, agent_away].into_iter().for_each(|node| cluster[node].kill());
     set_secret(&cluster[0], SECRET, "first");
     let bundle = Bundle::ready(cluster.folder(), "app", "secrets.password {}");

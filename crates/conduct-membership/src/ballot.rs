@@ -14,7 +14,7 @@ use crate::membership::{DiskRecord, Effect, Membership, Notice, QuarantineReason
 use crate::messages::{Body, Delivery, Header, Standing, State};
 use crate::voters::{
     Accepted, Acceptor, BALLOT_ROUND_MAX, Ballot, BallotMessage, BallotStep, Ballots, KnownVoters,
-    Proposal, VOTERS_MAX, is_forced_between, is_likely_epoch, is_next,
+    Proposal, VOTERS_MAX, VOTERS_MIN, is_forced_between, is_likely_epoch, is_next,
 };
 
 /// At most this many responses to proposers wait for the disk. A proposer without a response asks
@@ -187,7 +187,10 @@ impl Membership {
     }
 
     pub(crate) fn commit_voters(&mut self) {
-        if self.voters.is_ready_to_commit() {
+        // A leaving node exits after the commit, so it waits to hear of it from another node. The
+        // remaining voters may need it for a quorum of the previous ones until then.
+        let would_exit = self.own().state == State::Leaving && !self.is_voter();
+        if self.voters.is_ready_to_commit() && !would_exit {
             self.commit();
         }
     }
@@ -303,7 +306,8 @@ impl Membership {
             let member = self.members.get(key);
             let is_active = member.is_some_and(|member| member.was_active_within(self.now, within));
             (is_active || *key == self.me)
-                && !self.loses_vote(key)
+                && !self.is_down(key)
+                && !self.must_give_up_vote(key)
                 && self.surplus_voter() != Some(*key)
         };
         // The proposer may not know yet that a member is down. This node itself cannot vote without
@@ -348,8 +352,7 @@ impl Membership {
             return Some(accepted.voters.clone());
         }
         let mut keys = known.current.keys.clone();
-        let gone = keys.iter().copied().find(|key| self.loses_vote(key));
-        if let Some(gone) = gone.or_else(|| self.surplus_voter()).filter(|_| keys.len() > 1) {
+        if let Some(gone) = self.voter_to_remove().filter(|_| keys.len() > 1) {
             keys.remove(&gone);
             return Some(Voters { epoch, keys });
         }
@@ -360,11 +363,37 @@ impl Membership {
         Some(Voters { epoch, keys })
     }
 
-    /// Whether a voter has to be removed. One that has forgotten is added again afterwards.
-    fn loses_vote(&self, key: &NodeKey) -> bool {
-        let is_gone =
-            |it: &Member| it.state.is_final() || it.state == State::Leaving || !it.is_core;
-        self.members.get(key).is_some_and(is_gone) || self.voters.has_forgotten(key)
+    /// The next voter to remove. One that is merely down stays if it is among the last
+    /// [`VOTERS_MIN`], so its replacement is added first.
+    fn voter_to_remove(&self) -> Option<NodeKey> {
+        let voters = self.voters();
+        let down = voters.keys.iter().copied().find(|key| self.is_down(key));
+        let Some(leaving) = voters.keys.iter().copied().find(|key| self.must_give_up_vote(key))
+        else {
+            return down
+                .filter(|_| voters.keys.len() > VOTERS_MIN)
+                .or_else(|| self.surplus_voter());
+        };
+
+        // A quorum of the remaining voters must accept the change. If that would need a dead voter,
+        // the dead one goes first.
+        let mut remaining = voters.clone();
+        remaining.keys.remove(&leaving);
+        if remaining.is_quorum_of(|key| !self.is_down(key)) { Some(leaving) } else { down }
+    }
+
+    /// Whether a voter has to be removed however few remain. One that has lost its state is added
+    /// again once it has synced.
+    fn must_give_up_vote(&self, key: &NodeKey) -> bool {
+        match self.members.get(key) {
+            Some(member)
+                if !member.is_core || matches!(member.state, State::Leaving | State::Left) =>
+            {
+                true
+            }
+            Some(member) if member.state == State::Down => self.removed.contains(key),
+            _ => self.voters.has_forgotten(key),
+        }
     }
 
     /// Of the members that may vote and do not, the oldest in the zones with the fewest voters.

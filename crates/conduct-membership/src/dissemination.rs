@@ -439,11 +439,12 @@ impl Membership {
         oldest.is_some()
     }
 
-    /// Members that are down or left, and since when.
+    /// Members without a vote that are down or left, and since when.
     pub(crate) fn final_members(&self) -> impl Iterator<Item = (NodeKey, Time)> {
         let missing = self.failures.iter();
         let missing = missing.filter_map(|(key, failures)| Some((*key, failures.missing?.since)));
         missing
+            .filter(|(key, _)| !self.voters.counts(key))
             .filter(|(key, _)| self.members.get(key).is_some_and(|member| member.state.is_final()))
     }
 
@@ -464,10 +465,19 @@ impl Membership {
         self.report_status(&key);
     }
 
+    /// Members without a vote that have been down or left for [`Timing::forget_after`].
+    pub fn long_absent_members(&self) -> impl Iterator<Item = NodeKey> {
+        self.final_members()
+            .filter(|(_, since)| self.now.since(*since) >= self.timing.forget_after)
+            .map(|(key, _)| key)
+    }
+
+    /// A member that is down stays listed until it is removed, so that its alert keeps firing.
     pub(crate) fn forget_old_members(&mut self) {
         let (now, timing) = (self.now, self.timing);
-        let old = self.final_members().find(|(_, since)| now.since(*since) >= timing.forget_after);
-        if let Some((key, _)) = old {
+        let old =
+            self.long_absent_members().find(|key| !self.is_down(key) || self.removed.contains(key));
+        if let Some(key) = old {
             self.forget_member(key);
         }
         self.failures.retain(|_, failures| !failures.is_obsolete(now, timing.flap_window));

@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 use crate::backlog::Backlog;
 use crate::members::{Failures, Member, Members, Status};
 use crate::messages::{
-    Body, Delivery, DiskWrites, Header, MemberRecord, Message, Refusal, Standing, tag,
+    Body, Delivery, DiskWrites, Header, MemberRecord, Message, Refusal, Standing, State, tag,
 };
 use crate::peers::{LinkChange, Links, Peers, UpdateQueue};
 use crate::random::Random;
@@ -280,6 +280,8 @@ pub struct Membership {
     pub(crate) phase: Phase,
     pub(crate) admission: Admission,
     pub(crate) members: Members,
+    /// See [`Membership::set_removed`].
+    pub(crate) removed: BTreeSet<NodeKey>,
     pub(crate) failures: BTreeMap<NodeKey, Failures>,
     pub(crate) updates: UpdateQueue,
     pub(crate) peers: Peers,
@@ -528,6 +530,16 @@ impl Membership {
     /// So many writes have reached the disk of this node.
     pub fn set_disk_writes(&mut self, writes: u64) {
         self.writes.latest = self.writes.latest.max(writes);
+    }
+
+    /// Sets the nodes that an operator has removed. Once down, they lose their votes and are
+    /// eventually forgotten. Any other member that is down is expected to return.
+    pub fn set_removed(&mut self, removed: BTreeSet<NodeKey>) {
+        self.removed = removed;
+    }
+
+    pub(crate) fn is_down(&self, key: &NodeKey) -> bool {
+        self.members.get(key).is_some_and(|member| member.state == State::Down)
     }
 
     pub(crate) fn own(&self) -> &Member {

@@ -31,6 +31,7 @@ impl Membership {
             phase: Phase::Ended,
             admission: Default::default(),
             members: Default::default(),
+            removed: Default::default(),
             failures: Default::default(),
             updates: Default::default(),
             peers: Default::default(),

@@ -100,7 +100,7 @@ pub struct Timing {
     pub join_every: Span,
     /// A leaving node that still is a voter after this span leaves anyway.
     pub leave_within: Span,
-    /// Members that are down or left are forgotten after this span.
+    /// Members that left or were removed are forgotten after this span.
     pub forget_after: Span,
 }
 

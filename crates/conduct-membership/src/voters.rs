@@ -15,6 +15,9 @@ use serde::{Deserialize, Serialize};
 
 /// More voters make agreement slower and no safer.
 pub(crate) const VOTERS_MAX: usize = 9;
+/// Failures never shrink the voter set below this size. Of two voters only one is a quorum alone, so
+/// its failure would leave the other without a quorum even after the third node has returned.
+pub(crate) const VOTERS_MIN: usize = 3;
 pub(crate) const EPOCH_MAX: u64 = 1 << 48;
 /// No member misses more changes of the voters than this.
 pub(crate) const EPOCH_JUMP_MAX: u64 = 1 << 20;

@@ -8,7 +8,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use conduct_membership::Delivery;
+use conduct_membership::{Delivery, Status};
 use conduct_model::{NodeKey, Span, Time, Voters};
 
 use crate::driver::{Effect, HeldLease, LeaseWish};
@@ -168,7 +168,9 @@ impl Leases {
         }
         // As soon as a quorum may be free.
         let is_enough = |at: &&Time| {
-            shared.membership.is_quorum(|it| asking.refused.get(it).is_none_or(|free| free <= *at))
+            shared.membership.is_quorum(|voter| {
+                !is_down(shared, voter) && asking.refused.get(voter).is_none_or(|free| free <= *at)
+            })
         };
         let free_at = asking.refused.values().filter(is_enough).min().copied().unwrap_or(now);
         let has_answered =
@@ -274,7 +276,10 @@ impl Leases {
         };
         let is_free_of_earlier =
             asking.is_renewal || is_alone(shared) || self.earlier_voters.iter().all(agrees);
-        if !is_valid || !shared.membership.is_quorum(|it| !asking.refused.contains_key(it)) {
+        // Two candidates that waited for a dead voter would keep their own grants and block each other.
+        let may_grant =
+            |voter: &NodeKey| !asking.refused.contains_key(voter) && !is_down(shared, voter);
+        if !is_valid || !shared.membership.is_quorum(may_grant) {
             self.end_failed_round(shared, name);
         } else if shared.membership.is_quorum(|it| asking.granted.contains(it))
             && is_free_of_earlier
@@ -327,6 +332,10 @@ impl Grant {
         let has_rival = self.waiting.values().any(|(_, wish)| *wish == LeaseWish::Eager);
         LeaseMessage::Granted { round, has_rival }
     }
+}
+
+fn is_down(shared: &Shared, voter: &NodeKey) -> bool {
+    shared.membership.status(voter) == Some(Status::Down)
 }
 
 /// Without another member, nobody else can have a lease.

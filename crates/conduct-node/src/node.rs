@@ -394,6 +394,7 @@ impl Node {
             self.shared.step_scheduler(SchedulerInput::Timer);
         }
         if self.sync.tick(&mut self.shared) {
+            self.shared.membership.set_removed(self.shared.cluster.objects.revoked_nodes());
             self.remove_records_of_revoked_nodes();
             self.forget_old_writers();
             self.continue_recovery();

@@ -436,11 +436,13 @@ impl Sync {
 
     /// Lets the cluster forget writers without records.
     pub(crate) fn tidy(&mut self, shared: &mut Shared) -> Option<Written> {
+        // Waiting for them would let the version vector grow without limit. They resync if they return.
+        let absent: Vec<NodeKey> = shared.membership.long_absent_members().collect();
         let members = shared.membership.members();
         let members = members
             .filter(|member| member.status() != Status::Left)
             .map(|member| member.key)
-            .filter(|member| !shared.cluster.is_revoked(member))
+            .filter(|member| !shared.cluster.is_revoked(member) && !absent.contains(member))
             .collect();
         self.tidy.step(shared.now.time, &mut shared.state, &members).ok().flatten()
     }

@@ -31,7 +31,7 @@ macro_rules! kinds {
 pub const KINDS: &[FaultKind] = kinds![
     cut, flap, weather, clog, kill, power, pause, clock, disk, rot, replace, instance, attack,
     drain, join, poison, secret, volume, rollout, policy, agent, duties, wan, leave, recovery,
-    project, claim, mirror
+    project, claim, mirror, outages
 ];
 
 /// The choices for a fault.
@@ -156,6 +156,27 @@ fn power(target: &mut Target<'_>) -> Fault {
         .on(node)
         .begin(move |world| world.power_off(node))
         .end(move |world| world.power_on(node))
+}
+
+/// A second node fails when the first has been declared down, and only then does the first return.
+fn outages(target: &mut Target<'_>) -> Fault {
+    let first = target.node;
+    let second = target.other;
+    let text = format!("n{first} loses power, and returns when n{second} loses power");
+    Fault::new(text).begin(move |world| {
+        let outage = secs(14) + world.profile_delay();
+        world.power_off(first);
+        world.fault_event_at(world.now + outage, move |world| {
+            world.power_off(second);
+            world.power_on(first);
+        });
+        world.fault_event_at(world.now + outage + outage, move |world| {
+            if world.machines.len() == 3 {
+                world.coverage.count("two of three nodes failed in turn");
+            }
+            world.power_on(second);
+        });
+    })
 }
 
 fn pause(target: &mut Target<'_>) -> Fault {

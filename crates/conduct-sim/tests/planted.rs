@@ -188,6 +188,13 @@ fn a_healthy_node_that_is_declared_down_is_noticed() {
 }
 
 #[test]
+fn two_of_three_nodes_without_a_quorum_are_noticed() {
+    assert_caught_by(&["any two of three core nodes form a quorum"], Bug::SecretCut, |sim| {
+        sim.run(secs(20));
+    });
+}
+
+#[test]
 fn an_acknowledgement_on_the_wrong_side_of_a_cut_is_noticed() {
     assert_caught(
         Bug::TwoMajorities,

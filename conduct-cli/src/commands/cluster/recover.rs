@@ -114,7 +114,7 @@ fn choose_survivors(survey: &Survey) -> Result<Vec<&SurveyedNode>, Failure> {
     if survivors.iter().filter(|it| it.is_voter).count() * 2 > voters {
         return Err(refused("most voters answer, so there is nothing to recover".to_owned()).hint(
             "They should accept changes in a few seconds. If not, run on each: conductd doctor",
-        ));
+        ).hint("A voter that has lost its state does not count. Stop its daemon, then recover on another node."));
     }
     if let [_, others @ ..] = &mut survivors[..] {
         others.sort_by_key(|it| !it.is_voter);

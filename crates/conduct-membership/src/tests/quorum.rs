@@ -319,3 +319,19 @@ fn time_in_quarantine_does_not_count_against_an_unreachable_member() {
     assert!(!sends(&node.run_until(12_999), is_vote));
     assert!(sends(&node.run_until(13_100), is_vote));
 }
+
+#[test]
+fn a_dead_member_is_forgotten_only_after_it_was_removed_and_has_lost_its_vote() {
+    for (voters, is_removed, is_listed) in [(3, false, true), (4, true, true), (3, true, false)] {
+        let mut node = Node::quiet(4);
+        node.membership.voters.adopt(known(1, 0..voters));
+        node.membership.apply(key(3), record(3).claim().with(State::Down));
+        if is_removed {
+            node.membership.set_removed([key(3)].into());
+        }
+
+        node.membership.now += Timing::LAN.forget_after;
+        node.membership.forget_old_members();
+        assert_eq!(node.membership.member(&key(3)).is_some(), is_listed, "{voters}, {is_removed}");
+    }
+}

@@ -212,7 +212,7 @@ async fn remove(
     Query(query): Query<RemovalQuery>,
 ) -> Result<Json<Done>, ApiError> {
     let view = app.view().await?;
-    // Members forget a dead node after a day, and its certificate holds longer.
+    // A node that has left is forgotten after a day, but its certificate stays valid.
     let node = name.parse().or_else(|_| find(&view, &name))?;
     let is_running = view.members.get(&node).is_some_and(|member| !is_gone(member));
     if is_running && !query.force && node != view.node {

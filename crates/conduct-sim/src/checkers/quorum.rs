@@ -1,4 +1,5 @@
-//! A node without a quorum refuses changes, and its instances end within 15 s.
+//! A node without a quorum refuses changes, and its instances end within 15 s. Any two of three
+//! nodes form a quorum.
 
 use std::collections::BTreeMap;
 
@@ -7,6 +8,7 @@ use conduct_node::{EventKind, Reply};
 use super::rules::{Rules, one_view_within};
 use crate::disk::DiskFault;
 use crate::fact::Fact;
+use crate::history::Request;
 use crate::instance::Instance;
 use crate::machine::index_of;
 use crate::time::{Moment, millis, secs};
@@ -15,6 +17,8 @@ use crate::world::{Checker, Recovery, World};
 pub(super) fn rules(rules: &mut Rules) {
     rules.always("one voter does the tasks of the whole cluster", OneFirstVoter);
     rules.always("only one side of a cut accepts changes", OneMajority::default());
+    rules.always("failures do not shrink the voter set below three", VoterMinimum::default());
+    rules.always("any two of three core nodes form a quorum", TwoOfThree::default());
     rules.always(
         "without a quorum changes are refused and instances end within 15 s",
         QuarantineDeadline::default(),
@@ -79,6 +83,89 @@ impl Checker for OneMajority {
             }
             _ => None,
         }
+    }
+}
+
+/// Whether an operator has removed a node, or asked one to leave.
+fn was_shrunk_by_operator(world: &World) -> bool {
+    let mut views = world.everyone().into_iter().filter_map(|node| world.view(node));
+    world.history.operations.iter().any(|operation| operation.request == Request::Leave)
+        || world.machines.iter().any(|machine| machine.has_left)
+        || views.any(|view| !view.removed.is_empty())
+}
+
+/// One of the last three voters loses its vote only on request, or to rejoin after losing its state.
+#[derive(Default)]
+struct VoterMinimum {
+    checked_epoch: u64,
+}
+
+impl Checker for VoterMinimum {
+    fn fact(&mut self, world: &World, _: usize, _: &Fact<'_>) -> Option<String> {
+        let previous = &world.views.previous_voters;
+        let current = world.views.newest_voters();
+        let is_new = std::mem::replace(&mut self.checked_epoch, current.epoch) != current.epoch;
+        let is_recovery = current.epoch != previous.epoch + 1;
+        if !is_new || is_recovery || current.keys.len() >= 3 {
+            return None;
+        }
+
+        let dropped = index_of(*previous.keys.difference(&current.keys).next()?);
+        if world.machines[dropped].lost_records.is_some() || was_shrunk_by_operator(world) {
+            return None;
+        }
+        Some(format!("n{dropped} lost its vote, which leaves {} voters", current.keys.len()))
+    }
+}
+
+/// Two healthy, connected core nodes of three leave quarantine, even while faults continue. Unlike
+/// the other rules, this one does not take the cluster's word for who the voters are.
+#[derive(Default)]
+struct TwoOfThree {
+    has_formed: bool,
+    /// Since when each core node has been quarantined although it has a healthy peer.
+    stuck_since: [Option<Moment>; 3],
+}
+
+const QUORUM_TIMEOUT: Moment = secs(10);
+
+impl Checker for TwoOfThree {
+    fn look(&mut self, world: &World) -> Option<String> {
+        let mut cores = world.everyone();
+        cores.retain(|node| !world.is_agent(*node));
+        let has_lost_state = |node: &usize| world.machines[*node].lost_records.is_some();
+        if cores.len() != 3 || cores.iter().any(has_lost_state) {
+            return None;
+        }
+        self.has_formed |= cores.iter().all(|&node| {
+            world.views.of(node).voters.keys.len() == 3
+                && world.node(node).is_some_and(|node| !node.are_voters_changing())
+        });
+
+        let is_healthy = |node: usize| {
+            world.machines[node].is_awake() && world.machines[node].disk.fault == DiskFault::None
+        };
+        let timeout = QUORUM_TIMEOUT + world.profile_delay();
+        for (&node, stuck_since) in cores.iter().zip(&mut self.stuck_since) {
+            let has_peer = cores.iter().any(|&peer| {
+                peer != node && is_healthy(peer) && world.network.are_linked(node, peer)
+            });
+            if !(self.has_formed
+                && is_healthy(node)
+                && has_peer
+                && world.views.of(node).quarantined)
+            {
+                *stuck_since = None;
+                continue;
+            }
+
+            let since = *stuck_since.get_or_insert(world.now);
+            let is_due = world.now.since(since).min(world.good_network_for()) > timeout;
+            if is_due && !was_shrunk_by_operator(world) {
+                return Some(format!("n{node} is quarantined, with a healthy peer since {since}"));
+            }
+        }
+        None
     }
 }
 

@@ -39,6 +39,7 @@ const REQUIRED: &[(&str, u64)] = &[
     ("daemon ended", 100),
     ("paused", 100),
     ("power lost", 10),
+    ("two of three nodes failed in turn", 3),
     ("disk replaced", 10),
     ("wall clock set", 10),
     ("write failed", 10),

@@ -37,6 +37,22 @@ fn the_address_of_a_lost_node_is_on_another_within_nine_seconds() {
 }
 
 #[test]
+fn two_candidates_do_not_block_each_other_while_the_third_voter_is_down() {
+    for seed in 0..20 {
+        let (mut sim, holder) = with_holder(seed, 3);
+        let others = sim.others(&[holder]);
+        sim.power_off(others[0]);
+        sim.run(secs(10));
+        sim.cut(&[holder], &others);
+        sim.run(secs(8));
+        assert_eq!(sim.address_holders(), [0; 0]);
+
+        sim.heal();
+        next_holder(&mut sim, None, secs(4));
+    }
+}
+
+#[test]
 fn the_loss_of_another_node_does_not_move_the_address() {
     for seed in 0..10 {
         let (mut sim, holder) = with_holder(seed, 3 + seed as usize % 3);

@@ -65,7 +65,6 @@ fn two_of_three_go_on_though_one_was_declared_down_and_the_other_voter_against_i
             let views = &world.views;
             [1, 2].iter().all(|host| views.of(*host).members[&0].1 == Status::Down)
         });
-        // Before the two can agree on new voters.
         sim.power_off(2);
         sim.run(secs(3));
         sim.resume(0);

@@ -1,6 +1,6 @@
 //! What a quorum has stays, when voters forget and when they change.
 
-use conduct_node::{Command, Duty, Status};
+use conduct_node::{Command, Duty, Reply, Status};
 use conduct_sim::{Moment, Outcome, Request, Sim, address_of, bundle, millis, secs};
 
 #[test]
@@ -124,4 +124,98 @@ fn one_voter_cannot_renew_the_lease_of_a_node_that_a_quorum_has_declared_down() 
     sim.join(&[4], &[3]);
     sim.run(secs(25));
     assert_eq!((sim.ready(db), sim.processes_on(&[lost], db)), (1, 0), "{}", sim.timeline());
+}
+
+/// Every ordered pair of three nodes, with the remaining node.
+const ORDERS: [[usize; 3]; 6] = [[0, 1, 2], [0, 2, 1], [1, 0, 2], [1, 2, 0], [2, 0, 1], [2, 1, 0]];
+
+fn voters(sim: &Sim) -> Vec<usize> {
+    let mut nodes = sim.everyone();
+    nodes.retain(|node| sim.views.newest_voters().contains(&sim.machines[*node].key()));
+    nodes
+}
+
+#[test]
+fn any_two_of_three_nodes_form_a_quorum_whatever_the_order_of_failures() {
+    let failures: [fn(&mut Sim, usize); 3] = [
+        |sim, node| sim.power_off(node),
+        |sim, node| assert_eq!(sim.command(node, Command::Shutdown), Reply::Done),
+        |sim, node| {
+            let others = sim.others(&[node]);
+            sim.cut(&[node], &others);
+        },
+    ];
+    for fail in failures {
+        for [first, second, survivor] in ORDERS {
+            let mut sim = Sim::with_seed(6).start();
+            let db = sim.load(bundle("db").exclusive());
+            fail(&mut sim, first);
+            sim.run(secs(25));
+            assert_eq!(sim.verdict(survivor, first), Some(Status::Down));
+            let web = sim.add_bundle(bundle("web"));
+            sim.ok(second, web, Request::Load);
+
+            sim.power_off(second);
+            sim.run(secs(20));
+            assert!(sim.is_quarantined(survivor));
+
+            sim.heal();
+            sim.power_on(first);
+            sim.run(secs(5));
+            sim.ok(first, web, Request::Scale(2));
+            sim.until_ready(web, 2, secs(30));
+            sim.until_ready(db, 1, secs(30));
+        }
+    }
+}
+
+#[test]
+fn the_voter_set_shrinks_to_three_and_a_new_core_node_replaces_a_dead_voter() {
+    let mut sim = Sim::with_seed(7).nodes(5).start();
+    for node in 0..3 {
+        sim.power_off(node);
+        sim.run(secs(15));
+    }
+    assert_eq!(voters(&sim), [2, 3, 4]);
+
+    let new = sim.join_by(&[3]);
+    sim.run(secs(10));
+    assert_eq!(voters(&sim), [3, 4, new]);
+}
+
+#[test]
+fn a_dead_voter_stays_down_across_restarts_and_keeps_its_vote_until_it_is_removed() {
+    for nodes in [2, 3] {
+        let mut sim = Sim::with_seed(8).nodes(nodes).start();
+        let dead = nodes - 1;
+        sim.power_off(dead);
+        sim.run(secs(15));
+        for node in 0..dead {
+            sim.kill_daemon(node);
+            sim.start_daemon(node);
+        }
+        sim.run(secs(4));
+        assert_eq!(sim.verdict(0, dead), Some(Status::Down));
+        assert_eq!(voters(&sim), sim.everyone());
+
+        let node = sim.machines[dead].key();
+        sim.command(0, Command::RemoveNode { node });
+        sim.run(secs(5));
+        assert_eq!(voters(&sim), sim.others(&[dead]));
+    }
+}
+
+#[test]
+fn the_last_node_keeps_the_quorum_if_one_of_three_is_down_and_another_leaves() {
+    for [dead, leaving, survivor] in ORDERS {
+        let mut sim = Sim::with_seed(9).start();
+        let web = sim.load(bundle("web").scale(0));
+        sim.power_off(dead);
+        sim.run(secs(15));
+
+        sim.request(leaving, web, Request::Leave);
+        sim.until(secs(10), "the node has left", |world| world.machines[leaving].has_left);
+        sim.run(secs(10));
+        sim.ok(survivor, web, Request::Scale(1));
+    }
 }
