@@ -403,6 +403,42 @@ fn check_ipv6(node: &Node, place: &Path, front: SocketAddr, other: SocketAddr) {
 }
 
 #[test]
+fn flushed_nftables_rules_are_restored() {
+    let Some(_outside) = have_tools().then(start_outside).flatten() else {
+        return;
+    };
+    let directory = tempfile::tempdir().unwrap();
+    let node = start_public_node(directory.path(), &["conduct.network.mode=veth"], 0);
+    let (_, front) = start(&node, &bundle(directory.path(), "front", ""));
+    let egress = format!("call('{}', 80, '{CALLER}')", Outside::IP);
+    // This thread has its own network namespace.
+    let nft = |command: &str| run(Command::new("nft").arg(command)).ok().to_owned();
+    let before = nft("list ruleset");
+    assert!(before.contains("masquerade") && before.contains("\"wire\""), "{before}");
+
+    for flush in ["flush ruleset", "flush chain ip conduct forward"] {
+        nft(flush);
+        within(Duration::from_secs(20), "the host's rules are back", || {
+            let after = nft("list ruleset");
+            holds(after == before, after)
+        });
+        assert_value(front, &egress, Outside::OWN_IP);
+    }
+
+    let in_router = |pid: u32, command: &str| {
+        run(Command::new("nsenter").args(["-n", "-t", &pid.to_string(), "nft", command]))
+    };
+    let router = router_of(&node).unwrap();
+    let tables = in_router(router, "list tables").ok().to_owned();
+    in_router(router, "flush ruleset").ok();
+    eventually("the router's tables are back", || {
+        let after = in_router(router_of(&node).ok_or("no router")?, "list tables");
+        holds(after.stdout.lines().count() == tables.lines().count(), after)
+    });
+    wait_value(front, &egress, Outside::OWN_IP);
+}
+
+#[test]
 fn each_uplink_reaches_the_outside_but_not_the_node_and_leaves_nothing_behind() {
     let tools =
         [("pasta", "passt"), ("runc", "runc"), ("umoci", "umoci"), ("busybox", "busybox-static")];

@@ -21,6 +21,7 @@ mod control;
 mod dialer;
 mod directory;
 mod dns;
+mod firewall;
 mod floating;
 mod forward;
 mod instance;

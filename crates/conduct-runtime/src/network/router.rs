@@ -34,10 +34,12 @@ use crate::isolation::enter_user_namespace;
 use crate::network::conntrack::forget_flows;
 use crate::network::directory::Directory;
 use crate::network::dns;
+use crate::network::firewall::{has_rules, has_table};
 use crate::network::forward::{Forwarder, OpenPort, Port};
 use crate::network::instance::{NetworkSpec, allow_large_packets};
 use crate::network::ipv6::Ipv6;
 use crate::network::links::{Link, Links, MTU_BYTES_MAX, SMALL_BYTES, TICK_INTERVAL};
+use crate::network::mirrors::MirrorEnd;
 use crate::network::namespace::{Outside, ip, namespace_of, nft, reset_settings, sysctl, within};
 use crate::network::plan::{PROBE_PORT, Peer, Plan, Readiness, Setup, Uplink};
 use crate::network::protocol::{Call, Files, Request};
@@ -45,7 +47,7 @@ use crate::network::rules::{LOCAL_MARK, Routes, rules};
 use crate::network::ruleset::{CLOSED, Ruleset};
 use crate::network::sockets::end_connections;
 use crate::network::tunnel::{Tunnel, forbid_fragments, known_mtu_bytes};
-use crate::network::uplink::{Pasta, add_veth_pair, remove_veth_pair, veth_pair};
+use crate::network::uplink::{Pasta, Veth, add_veth_pair, remove_veth_pair, veth_pair};
 use crate::processes::{ROUTER_NAME, shim_of};
 use crate::programs::end_of;
 use crate::protocol::ShimSpec;
@@ -55,6 +57,8 @@ use crate::socket;
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
 /// How long it waits for a daemon while the cluster has no instances.
 const IDLE_TIME_MAX: Duration = Duration::from_secs(3);
+/// How long flushed nftables rules can stay unnoticed.
+const FIREWALL_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The headers of IP and UDP.
 const PROBE_HEADER_BYTES: u16 = 28;
 const FRAGMENT_BYTES_MAX: usize = 64 << 20;
@@ -174,7 +178,7 @@ struct Router {
     forwarder: Arc<Forwarder>,
     ipv6: Arc<Ipv6>,
     /// The node's end of the veth pair to the outside.
-    uplink: Option<String>,
+    uplink: Option<Veth>,
     tunnel_problem: Mutex<Option<String>>,
     links: Mutex<Links>,
     started_at: Instant,
@@ -240,9 +244,9 @@ impl Router {
     ) -> io::Result<(Arc<Router>, UnixListener)> {
         let mut uplink = None;
         if setup.uplink == Uplink::Veth {
-            let (name, commands) = outside.run(add_veth_pair).await?;
+            let (veth, commands) = outside.run(add_veth_pair).await?;
             ip(&commands)?;
-            uplink = Some(name);
+            uplink = Some(veth);
         }
         // Without the file, services get the addresses of their hashes again.
         let known = read_json(&files.service_addresses()).ok().flatten().unwrap_or_default();
@@ -313,6 +317,7 @@ impl Router {
         });
         let pasta_end = pasta.as_ref().map(|it| watch_end(it.pid())).transpose()?;
         let (mut needed_at, mut daemons) = (Instant::now(), self.daemons.subscribe());
+        let mut has_restore_failed = false;
         while self.files.socket().exists() {
             let is_used = |it: &Wanted| {
                 !it.instances.is_empty()
@@ -326,7 +331,7 @@ impl Router {
             }
             tokio::select! {
                 _ = daemons.changed() => {}
-                () = sleep(if is_watched { IDLE_TIME_MAX } else { CHECK_INTERVAL }) => {}
+                () = sleep(if is_watched { FIREWALL_CHECK_INTERVAL } else { CHECK_INTERVAL }) => {}
                 Some(_) = OptionFuture::from(pasta_end.as_ref().map(AsyncFd::readable)) => {
                     return Err(io::Error::other("pasta has ended"));
                 }
@@ -334,11 +339,38 @@ impl Router {
             if is_needed {
                 needed_at = Instant::now();
             }
+
+            let restored = self.restore_host_rules().await;
+            if let Err(error) = &restored
+                && !has_restore_failed
+            {
+                log(&io::Error::other(format!("could not restore nftables rules: {error}")));
+            }
+            has_restore_failed = restored.is_err();
+            // Without its own rules, the router would forward between projects. Its successor
+            // recreates all tables of this namespace.
+            if matches!(has_table(), Ok(false)) {
+                return Err(io::Error::other("the router's nftables rules were flushed"));
+            }
         }
         match self.uplink.clone() {
-            Some(name) => self.outside.run(move || remove_veth_pair(&name)).await,
+            Some(veth) => self.outside.run(move || remove_veth_pair(&veth.interface)).await,
             None => Ok(()),
         }
+    }
+
+    /// Reloads our rules in the host's network after a firewall reload has flushed them.
+    async fn restore_host_rules(&self) -> io::Result<()> {
+        let veth = self.uplink.clone();
+        let has_replicas = !lock(&self.wanted).plan.mirrors.is_empty();
+        let restore = move || {
+            veth.iter().try_for_each(Veth::restore_rules)?;
+            if has_replicas && !has_rules("mirrors")? {
+                MirrorEnd::keep_users_out()?;
+            }
+            Ok(())
+        };
+        self.outside.run(restore).await
     }
 
     /// After an error the caller sees the end of its call.

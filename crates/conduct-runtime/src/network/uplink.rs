@@ -19,6 +19,7 @@ use nix::unistd::geteuid;
 
 use crate::config::{NetworkMode, RuntimeConfig};
 use crate::error::RuntimeError;
+use crate::network::firewall::has_rules;
 use crate::network::namespace::{as_administrator, ip, nft, run, sysctl, tool};
 use crate::network::plan::Uplink;
 
@@ -250,11 +251,30 @@ impl Pasta {
     }
 }
 
+/// The host side of a veth uplink.
+#[derive(Clone)]
+pub(super) struct Veth {
+    pub(super) interface: String,
+    /// The set `unrouted`, as input for `nft`. It cannot be computed again once forwarding is on.
+    unrouted: String,
+}
+
+impl Veth {
+    /// Reloads the host's forwarding and NAT rules if they are gone. Call it in the host's network.
+    pub(super) fn restore_rules(&self) -> io::Result<()> {
+        if has_rules("forward")? && has_rules("postrouting")? {
+            return Ok(());
+        }
+        nft(&format!("{}{NODE_RULES}", self.unrouted)).map(drop)
+    }
+}
+
 /// Connects the node's network, in which this thread has to be, with that of this process. Returns the
 /// node's interface, and the commands of `ip` for the other end. The kernel gives each name only once,
 /// so daemons on one machine need not know each other.
-pub(super) fn add_veth_pair() -> io::Result<(String, String)> {
+pub(super) fn add_veth_pair() -> io::Result<(Veth, String)> {
     enable_forwarding()?;
+    let unrouted = nft("list set ip conduct unrouted\n")?;
     let pid = std::process::id();
     for number in 1..=INTERFACE_ATTEMPTS_MAX {
         let address = Ipv4Addr::from_bits(OUTSIDE_IPS.to_bits() + u32::from(number));
@@ -265,7 +285,7 @@ pub(super) fn add_veth_pair() -> io::Result<(String, String)> {
                 let inside = format!(
                     "address add {address} dev eth0\nlink set eth0 arp off up\nroute add default dev eth0\n"
                 );
-                return added.map(|_| (name, inside));
+                return added.map(|_| (Veth { interface: name, unrouted }, inside));
             }
         }
     }
