@@ -49,6 +49,39 @@ fn a_daemon_that_is_killed_repeatedly_takes_over_its_instances_each_time() {
 }
 
 #[test]
+fn memory_capacity_is_the_same_after_a_restart_and_caps_all_instances() {
+    if !have_root() {
+        return;
+    }
+    let (mut cluster, id) = Cluster::running(1, 1);
+    let capacity = |cluster: &Cluster| {
+        eventually("the node reports its capacity", || {
+            cluster[0].ready()?;
+            let agents = cluster[0].json("/v2/agents")?;
+            let bytes = agents[0]["resourceCapacity"]["memory"].as_u64();
+            bytes.filter(|bytes| *bytes > 0).ok_or_else(|| agents.to_string())
+        })
+    };
+    let before = capacity(&cluster);
+    let pid = cluster[0].instances(&id).unwrap()[0].pid;
+
+    let _used_memory = std::hint::black_box(vec![1_u8; 64 << 20]);
+    cluster[0].kill();
+    cluster.start_node(0);
+    assert_eq!(capacity(&cluster), before);
+
+    // The cgroup of the process is NODE/INSTANCE/run.
+    let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap();
+    let group = |marker: &str| groups.lines().find_map(|line| Some(line.split_once(marker)?.1));
+    let file = match group(":memory:") {
+        Some(group) => format!("/sys/fs/cgroup/memory{group}/../../memory.limit_in_bytes"),
+        None => format!("/sys/fs/cgroup{}/../../memory.max", group("0::").unwrap()),
+    };
+    let cap: u64 = std::fs::read_to_string(file).unwrap().trim().parse().unwrap();
+    assert_eq!(cap >> 20, before >> 20);
+}
+
+#[test]
 fn a_stopped_daemon_takes_over_its_instances_also_without_seeds() {
     let (mut cluster, id) = Cluster::running(3, 3);
     let before = cluster[0].instances(&id).unwrap();

@@ -75,6 +75,7 @@ fn config(
         images: folder.join("images"),
         isolation: IsolationPolicy::default(),
         limits: LimitPolicy::default(),
+        memory_capacity_bytes: None,
     })
 }
 

@@ -115,6 +115,8 @@ pub(crate) struct NodeGroups {
     controllers: BTreeMap<&'static str, PathBuf>,
     /// Why others do not work.
     problem: Option<String>,
+    /// Memory limit of all instances together.
+    memory_cap_bytes: Option<u64>,
     /// Two threads must not write sums of different age.
     reserving: Mutex<()>,
 }
@@ -162,6 +164,7 @@ impl NodeGroups {
             trees: BTreeSet::new(),
             controllers: BTreeMap::new(),
             problem: None,
+            memory_cap_bytes: None,
             reserving: Mutex::new(()),
         }
     }
@@ -201,6 +204,24 @@ impl NodeGroups {
             }
         }
         node
+    }
+
+    /// Limits the memory of all instances together, so that they run out of it before the host does.
+    pub(crate) fn with_memory_cap(mut self, bytes: Option<u64>) -> NodeGroups {
+        self.memory_cap_bytes = bytes;
+        // cgroup v1 rejects a limit below the current usage. The daemon must still adopt its instances.
+        if let Err(error) = self.write_memory_cap() {
+            tracing::warn!(%error, "could not limit the total memory of instances");
+        }
+        self
+    }
+
+    fn write_memory_cap(&self) -> io::Result<()> {
+        let Some((tree, bytes)) = self.controllers.get(MEMORY).zip(self.memory_cap_bytes) else {
+            return Ok(());
+        };
+        let file = if self.is_unified(tree) { "memory.max" } else { "memory.limit_in_bytes" };
+        write(&tree.join(&self.place), file, bytes)
     }
 
     /// Cgroups for `conductd doctor`, separate from those of a running daemon.
@@ -273,6 +294,7 @@ impl NodeGroups {
             self.delegation.iter().try_for_each(Delegation::renew)?;
             self.trees.iter().try_for_each(|tree| self.create_own_group(tree))?;
             self.controllers.iter().try_for_each(|(name, tree)| self.enable(name, tree))?;
+            self.write_memory_cap()?;
         }
         let place = self.place.join(instance);
         let groups = Cgroups {

@@ -83,6 +83,8 @@ pub struct RuntimeConfig {
     /// Folder of the unpacked layers.
     pub images: PathBuf,
     pub limits: LimitPolicy,
+    /// Memory limit of all instances together.
+    pub memory_capacity_bytes: Option<u64>,
     pub isolation: IsolationPolicy,
 }
 

@@ -8,6 +8,7 @@
 //! [`Runtime::order`] takes orders and never blocks. Results arrive as
 //! [`RuntimeEvent`](conduct_node::runtime::RuntimeEvent)s.
 
+mod capacity;
 mod cgroup;
 mod check;
 mod cleanup;
@@ -47,6 +48,7 @@ mod unpacker;
 mod usage;
 mod volumes;
 
+pub use capacity::default_memory_capacity;
 pub use cgroup::test_limits;
 pub use cleanup::stop_all;
 pub use config::{

@@ -65,7 +65,8 @@ impl Runtime {
         if let Err(errno) = nix::sys::prctl::set_child_subreaper(true) {
             tracing::warn!(%errno, "could not become a subreaper; processes of killed shims may stay unnoticed");
         }
-        let groups = NodeGroups::open(&config.name, Some((&config.program, &config.runs)));
+        let groups = NodeGroups::open(&config.name, Some((&config.program, &config.runs)))
+            .with_memory_cap(config.memory_capacity_bytes);
         if let Some(gap) = groups.gap() {
             tracing::warn!("{gap}");
         }

@@ -107,7 +107,7 @@ fn of_machine() -> Option<Usage> {
     })
 }
 
-fn machine_memory(key: &str) -> Option<u64> {
+pub(crate) fn machine_memory(key: &str) -> Option<u64> {
     field("/proc/meminfo", key).map(|kibibytes| kibibytes * 1024)
 }
 

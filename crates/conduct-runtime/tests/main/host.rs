@@ -205,6 +205,7 @@ pub(crate) fn config(folder: &Folder, setup: &Setup, first_port: u16) -> Runtime
         images: folder.path().join("images"),
         isolation: setup.isolation.clone(),
         limits: setup.limits,
+        memory_capacity_bytes: None,
     }
 }
 

@@ -13,7 +13,7 @@ use conduct_node::runtime::RuntimeEvent;
 use conduct_node::{ComponentKind, Duty};
 use conduct_runtime::{
     Hook, IsolationPolicy, NetworkMode, Plan, RuntimeConfig, Service, can_run,
-    detect_component_support, test_isolation, test_mirrors,
+    default_memory_capacity, detect_component_support, test_isolation, test_mirrors,
 };
 use tokio::sync::mpsc;
 use tokio::task::spawn_blocking;
@@ -103,6 +103,7 @@ pub(crate) fn config(
         docker: settings.docker.clone(),
         images: folder("images"),
         limits: settings.limits,
+        memory_capacity_bytes: memory_capacity(settings.capacity),
         isolation: IsolationPolicy { is_off, ..settings.isolation.clone() },
     })
 }
@@ -197,16 +198,11 @@ pub(crate) fn capacity(given: Capacity, state_dir: &Path) -> Resources {
     let cpus = || available_parallelism().map_or(1, std::num::NonZero::get) as u64;
     Resources {
         cpu_millis: given.cpu_millis.unwrap_or_else(|| cpus() * 1000),
-        memory_bytes: given.memory_bytes.unwrap_or_else(available_memory_bytes),
+        memory_bytes: memory_capacity(given).unwrap_or(0),
         disk_bytes: given.disk_bytes.unwrap_or_else(|| free_bytes(state_dir).unwrap_or(0)),
     }
 }
 
-/// What the kernel can give without swapping.
-fn available_memory_bytes() -> u64 {
-    let text = std::fs::read_to_string("/proc/meminfo").unwrap_or_default();
-    let mut lines = text.lines();
-    let line = lines.find_map(|line| line.strip_prefix("MemAvailable:"));
-    let kib = line.and_then(|line| line.split_whitespace().next()?.parse::<u64>().ok());
-    kib.unwrap_or(0) * 1024
+fn memory_capacity(given: Capacity) -> Option<u64> {
+    given.memory_bytes.or_else(default_memory_capacity)
 }
