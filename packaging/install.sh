@@ -14,12 +14,13 @@ Install conduct on this machine
 Usage: install.sh [OPTIONS]
 
 Options:
-  --from FOLDER|URL  Take the files of the release from here, such as on a machine without internet
-  --version VERSION  Install this version [default: the version of this script, or that in --from]
-  --client           Install only conduct, bndl and shazar, such as on a laptop
-  --prefix DIR       Install below DIR [default: /usr/local; with --client and without root ~/.local]
-  --no-restic        Do not ask apt-get or dnf for restic, which takes the snapshots of volumes
-  --uninstall        Remove the installed files. Data and settings stay
+  --from FOLDER|URL    Take the files of the release from here, such as on a machine without internet
+  --version VERSION    Install this version [default: the version of this script, or that in --from]
+  --client             Install only conduct, bndl and shazar, such as on a laptop
+  --prefix DIR         Install below DIR [default: /usr/local; with --client and without root ~/.local]
+  --no-dependencies    Do not install the system packages that a node needs, such as runc and restic
+  --only-dependencies  Install only those packages
+  --uninstall          Remove the installed files. Data and settings stay
 
 CONDUCT_RELEASE_URL names a mirror, and CONDUCT_RELEASE_KEY another public key.
 END
@@ -139,20 +140,68 @@ manages_service() {
     { [ "$prefix" = /usr/local ] || [ "$prefix" = /usr ]; } && has_systemd
 }
 
-# Every volume gets snapshots by default. A machine without access to packages works without them.
-install_restic() {
-    if command -v restic >/dev/null; then return; fi
+# Prints a package unless one of the commands exists: missing_package PACKAGE COMMAND...
+# Another package may provide the command, as Docker's containerd.io provides runc.
+missing_package() {
+    package=$1
+    shift
+    for name; do
+        if command -v "$name" >/dev/null; then return; fi
+    done
+    printf ' %s' "$package"
+}
+
+install_packages() {
     if command -v apt-get >/dev/null; then
-        timeout 60 apt-get update -o Acquire::Retries=0 || true
-        DEBIAN_FRONTEND=noninteractive apt-get install -y --no-install-recommends -o Acquire::Retries=0 restic || true
+        # On a new server, unattended upgrades often hold the lock.
+        DEBIAN_FRONTEND=noninteractive apt-get install -qq --no-install-recommends --no-remove \
+            -o DPkg::Lock::Timeout=120 "$@"
     elif command -v dnf >/dev/null; then
-        dnf install -y restic || true
-    fi </dev/null >/dev/null 2>&1
-    if command -v restic >/dev/null; then
-        echo 'Installed restic, which takes the snapshots of volumes.'
+        dnf install -qy "$@"
     else
-        echo 'warning: could not install restic. Volumes on this machine get no snapshots until you install it.' >&2
+        echo 'This machine has neither apt-get nor dnf.'
+        return 1
+    fi </dev/null 2>&1
+}
+
+install_dependencies() {
+    iproute=iproute2 tini=tini
+    if command -v dnf >/dev/null; then iproute=iproute tini=tini-static; fi
+    required=$(
+        missing_package runc runc crun
+        missing_package nftables nft
+        missing_package "$iproute" ip
+        missing_package e2fsprogs mkfs.ext4
+        missing_package restic restic
+        missing_package drbd-utils drbdsetup
+        missing_package ca-certificates update-ca-certificates update-ca-trust
+    )
+    # For egress next to Docker, ufw or firewalld, and for `init: true`. Older distributions lack them.
+    optional=$(
+        missing_package passt pasta
+        missing_package "$tini" tini-static catatonit docker-init
+    )
+    [ -n "$required$optional" ] || return 0
+
+    echo "Installing packages:$required$optional"
+    if command -v apt-get >/dev/null; then
+        # One unreachable repository does not matter if the others have the packages.
+        timeout 120 apt-get update -qq -o Acquire::Retries=0 </dev/null >/dev/null 2>&1 ||
+            echo 'warning: apt-get update failed' >&2
     fi
+    # shellcheck disable=SC2086
+    if install_packages $required $optional >/dev/null; then return; fi
+
+    # One bad package fails the whole transaction, so find out which one it is.
+    for package in $required; do
+        output=$(install_packages "$package") ||
+            fail "could not install the package $package" "$(echo "$output" | tail -n 3)" \
+                'Install it manually (RHEL needs EPEL), or skip all packages with --no-dependencies.'
+    done
+    for package in $optional; do
+        install_packages "$package" >/dev/null ||
+            echo "warning: could not install the optional package $package" >&2
+    done
 }
 
 install_release() {
@@ -183,6 +232,8 @@ install_release() {
 
     if [ -n "$client" ]; then
         rm -f "$files"/bin/conductd "$files"/bin/conduct-* "$files"/bin/sandbox "$files"/share/man/man1/conductd* "$files"/share/man/man1/sandbox*
+    elif [ -n "$wants_dependencies" ] && manages_service; then
+        install_dependencies
     fi
     mkdir -p "$(dirname "$list")"
     touch "$list"
@@ -192,10 +243,7 @@ install_release() {
         mkdir -p "$files/lib/systemd/system"
         env -i "$prefix/bin/conductd" unit >"$files/$unit"
         put "$unit"
-        if manages_service; then
-            systemctl daemon-reload
-            if [ -n "$wants_restic" ]; then install_restic; fi
-        fi
+        if manages_service; then systemctl daemon-reload; fi
     fi
 
     echo "Installed conduct $version in $prefix/bin: $(cd "$files/bin" && echo *)"
@@ -231,7 +279,7 @@ uninstall() {
 }
 
 main() {
-    from='' version='' client='' prefix='' wants_restic=yes action=install_release
+    from='' version='' client='' prefix='' wants_dependencies=yes action=install_release
     while [ $# -gt 0 ]; do
         case $1 in
             --from | --version | --prefix)
@@ -244,7 +292,8 @@ main() {
                 shift
                 ;;
             --client) client=yes ;;
-            --no-restic) wants_restic= ;;
+            --no-dependencies) wants_dependencies= ;;
+            --only-dependencies) install_dependencies; return ;;
             --uninstall) action=uninstall ;;
             -h | --help) usage && return ;;
             *) wrong_usage "there is no option $1" ;;

@@ -4,11 +4,13 @@ set -eu
 root=$1
 shift
 . /etc/os-release
+# The machines are offline, so install.sh could not install these.
+dependencies="ca-certificates drbd-utils e2fsprogs iproute2 nftables restic runc"
 # mmdebstrap makes the same files as debootstrap, in a third of the time.
 mmdebstrap --quiet --variant=apt --mode=root \
     --aptopt='Acquire::Retries 5' \
     --dpkgopt='force-unsafe-io' --dpkgopt='path-exclude=/usr/share/locale/*' \
-    --include="systemd systemd-sysv dbus openssh-server sudo curl openssl iproute2 nftables runc e2fsprogs $*" \
+    --include="systemd systemd-sysv dbus openssh-server sudo curl openssl $dependencies $*" \
     "$VERSION_CODENAME" "$root" http://deb.debian.org/debian
 cd "$root"
 : > etc/machine-id

@@ -254,6 +254,36 @@ sys.stdin.read()";
 }
 
 #[test]
+fn the_script_installs_missing_dependencies_or_names_the_package() {
+    let Some(directory) = Folder::new(&[]) else { return };
+    directory.write_script(
+        "bin/apt-get",
+        r#"case " $* " in *" $UNAVAILABLE "*) echo 'E: no candidate'; exit 100;; esac
+        for word; do case $word in -* | *=* | install | update) ;; *) echo $word >> installed;; esac; done"#,
+    );
+    for command in ["ip", "mkfs.ext4", "update-ca-certificates", "docker-init"] {
+        directory.write_script(&format!("bin/{command}"), "");
+    }
+    directory.sh("ln -s $(command -v timeout) $(command -v tail) bin").ok();
+    fs::copy(root().join("packaging/install.sh"), directory.path("install.sh")).unwrap();
+    let install_without = |package: &str| {
+        directory.sh(&format!(
+            ": > installed
+            UNAVAILABLE={package} PATH=$PWD/bin /bin/sh -s -- --only-dependencies < install.sh >&2
+            xargs < installed"
+        ))
+    };
+
+    assert_eq!(install_without("nothing").ok(), "runc nftables restic drbd-utils passt\n");
+    install_without("drbd-utils").failed(1, "install the package drbd-utils\n  E: no candidate");
+
+    directory.write_script("bin/crun", "");
+    let ran = install_without("passt");
+    assert_eq!(ran.ok(), "nftables restic drbd-utils\n");
+    assert!(ran.stderr.contains("could not install the optional package passt"), "{ran:?}");
+}
+
+#[test]
 fn each_error_of_the_troubleshooting_page_is_in_the_source() {
     let mut find = Command::new("find");
     find.args(["crates", "conductd", "conduct-cli", "-path", "*/src/*.rs", "!", "-path", "*test*"]);

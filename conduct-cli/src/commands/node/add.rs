@@ -19,6 +19,8 @@ const PARALLEL_MAX: usize = 8;
 /// Core nodes that are tried for join tokens. ssh waits up to 20 s for each.
 const CORES_TRIED_MAX: usize = 3;
 
+const INSTALLER: &str = include_str!("../../../../packaging/install.sh");
+
 /// Checks `install.sh` with the key in `$key`. The script cannot vouch for itself: whoever can change
 /// it can also change the key in it.
 const CHECK_INSTALLER: &str = r#"
@@ -42,6 +44,9 @@ pub(crate) struct Args {
     /// The release for machines without conductd: a folder on this machine, or a URL
     #[arg(long, value_name = "FOLDER|URL")]
     from: Option<String>,
+    /// Do not install missing system packages, such as runc, nftables, restic and drbd-utils
+    #[arg(long)]
+    no_dependencies: bool,
     /// Create another cluster although you are logged in to one
     #[arg(long)]
     new: bool,
@@ -80,15 +85,16 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         session.output.note(plain(&format!("  {}  is a node already{problem}", node.destination)));
     }
 
-    let empty: Vec<&Machine> = new.iter().copied().filter(|it| !it.has("installed")).collect();
-    if let Some(machine) = empty.first() {
-        let release = find_release(args, machine)?;
-        let installed = for_each(session, &empty, PARALLEL_MAX, |machine, say| {
+    let empty = new.iter().find(|machine| !machine.has("installed"));
+    let release = empty.map(|machine| find_release(args, machine)).transpose()?;
+    let installed = for_each(session, &new, PARALLEL_MAX, |machine, say| {
+        if let Some(release) = release.as_ref().filter(|_| !machine.has("installed")) {
             say(&machine.destination, "installing");
-            install(machine, &release)
-        });
-        all_or_first_failure(session, installed)?;
-    }
+            install(machine, release)?;
+        }
+        if args.no_dependencies { Ok(()) } else { install_dependencies(machine, say) }
+    });
+    all_or_first_failure(session, installed)?;
 
     let options: String = args.settings.iter().map(|it| format!(" -D {}", quote(it))).collect();
     let is_agent =
@@ -242,7 +248,7 @@ fn install(machine: &Machine, release: &Release) -> Result<(), Failure> {
     let check = if key.is_some() { CHECK_INSTALLER.trim() } else { "true" };
     let key = quote(&key.unwrap_or_default());
     let script = format!(
-        r#"dir=$(mktemp -d); trap 'rm -rf "$dir"' EXIT; cd "$dir"; {fetch}; key={key}; {check}; root env CONDUCT_RELEASE_KEY="$key" sh install.sh --from {from}"#
+        r#"dir=$(mktemp -d); trap 'rm -rf "$dir"' EXIT; cd "$dir"; {fetch}; key={key}; {check}; root env CONDUCT_RELEASE_KEY="$key" sh install.sh --no-dependencies --from {from}"#
     );
     let send = |input: &mut dyn io::Write| {
         let Release::Folder(folder) = release else {
@@ -259,6 +265,20 @@ fn install(machine: &Machine, release: &Release) -> Result<(), Failure> {
         archive.finish()
     };
     ssh(&machine.destination, "install on", &script, send, &|_| {}).map(drop)
+}
+
+/// Installs missing system packages, even if conductd itself was already on the machine.
+fn install_dependencies(machine: &Machine, say: &dyn Fn(&str, &str)) -> Result<(), Failure> {
+    let script = "root sh -s -- --only-dependencies >&2";
+    let send = |input: &mut dyn io::Write| input.write_all(INSTALLER.as_bytes());
+    let show_progress = |line: &str| {
+        if let Some(packages) = line.strip_prefix("Installing packages: ") {
+            say(&machine.destination, &format!("installing {packages}"));
+        } else if line.starts_with("warning: ") {
+            say(&machine.destination, line);
+        }
+    };
+    ssh(&machine.destination, "install packages on", script, send, &show_progress).map(drop)
 }
 
 fn create_cluster(

@@ -39,7 +39,7 @@
       register: conduct_install
       changed_when: true
 
-    - name: Show the warnings of install.sh, such as a missing restic
+    - name: Show the warnings of install.sh, such as a missing optional package
       ansible.builtin.debug:
         msg: "{{ conduct_install.stderr }}"
       when: conduct_install.stderr | default('') | length > 0
