@@ -1,10 +1,12 @@
-//! The package on a stock Debian server: `cargo soak --server [--hold] [NAME…]`.
+//! The package on stock Debian servers: `cargo soak --server [--hold] [NAME…]`.
 //!
 //! A boot takes minutes, so all cases share one server. Each finds a node without instances, and has to
-//! leave it so. A new case is a function and its line in [`CASES`].
+//! leave it so. A new case is a function and its line in [`CASES`]. That server has the host's Debian
+//! version. Only [`CLUSTER_CASE`] boots its own servers, with Debian 13.
 #![expect(clippy::print_stdout, reason = "the program prints its results")]
 #![expect(clippy::unwrap_used, reason = "all of it is a test")]
 
+mod cluster;
 mod server;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -34,16 +36,31 @@ const CASES: &[Case] = cases![
     mirrored_databases_lose_no_write,
 ];
 
+const CLUSTER_CASE: &str = "three_servers_follow_the_readme_and_survive_a_power_failure";
+
 fn main() -> ExitCode {
     let (options, names): (Vec<String>, Vec<String>) =
         std::env::args().skip(1).partition(|word| word.starts_with('-'));
     let is_chosen = |name: &str| names.is_empty() || names.iter().any(|it| name.contains(it));
     let chosen: Vec<&Case> = CASES.iter().filter(|(name, _)| is_chosen(name)).collect();
-    if chosen.is_empty() || options.iter().any(|it| it != "--hold") {
+    if (chosen.is_empty() && !is_chosen(CLUSTER_CASE)) || options.iter().any(|it| it != "--hold") {
         println!("usage: cargo soak --server [--hold] [NAME…]\ncases:");
         CASES.iter().for_each(|(name, _)| println!("  {name}"));
+        println!("  {CLUSTER_CASE}");
         return ExitCode::FAILURE;
     }
+
+    let should_hold = !options.is_empty();
+    let mut is_good = chosen.is_empty() || run_on_one_server(chosen, should_hold);
+    // It comes last, because it leaves the host's network.
+    if is_chosen(CLUSTER_CASE) {
+        println!("{CLUSTER_CASE}");
+        is_good &= cluster::run_steps(should_hold);
+    }
+    if is_good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+}
+
+fn run_on_one_server(chosen: Vec<&Case>, should_hold: bool) -> bool {
     let server = Server::boot();
     let passes = |(name, case): &Case| {
         let begin = Instant::now();
@@ -54,11 +71,11 @@ fn main() -> ExitCode {
     };
     // What a failed case leaves behind would fail later ones for no reason.
     let is_good = passes(&("install", install)) && chosen.into_iter().all(passes);
-    if !options.is_empty() {
+    if should_hold {
         println!("The server runs until you press Enter. Log in with: {:?}", server.ssh("root"));
         std::io::stdin().read_line(&mut String::new()).unwrap();
     }
-    if is_good { ExitCode::SUCCESS } else { ExitCode::FAILURE }
+    is_good
 }
 
 fn install(server: &Server) {

@@ -1,11 +1,12 @@
 //! [`Server`]: a stock Debian server in QEMU, with its own kernel, control groups of version 2, and
-//! systemd. `build.sh` makes its disk, once per machine. What the server writes is lost when it ends.
+//! systemd. A script builds its disk, once per host. What the server writes is lost when it stops.
 //!
-//! The server is 10.0.2.15 and has no way out. Its outside is [`OUTSIDE`], a registry on this machine.
+//! A single server is 10.0.2.15 and reaches only [`OUTSIDE`], a registry on the host. The servers of a
+//! cluster reach only their bridge.
 
 use std::fs::{self, File};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
-use std::net::TcpListener;
+use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -16,6 +17,10 @@ use tempfile::TempDir;
 
 pub(crate) const OUTSIDE: &str = "10.0.2.100:5000";
 
+pub(crate) const SSH_OPTIONS: &str = "-Fnone -oBatchMode=yes -oLogLevel=error \
+    -oKexAlgorithms=curve25519-sha256 -oStrictHostKeyChecking=no -oUserKnownHostsFile=/dev/null \
+    -oConnectTimeout=60 -oServerAliveInterval=60";
+
 /// Without KVM, and on a busy machine, everything takes fifty times as long.
 const PATIENCE: Duration = Duration::from_secs(900);
 
@@ -25,9 +30,9 @@ const KVM_START_MAX: Duration = Duration::from_secs(10);
 pub(crate) struct Server {
     qemu: Child,
     image: PathBuf,
-    ssh_port: u16,
+    sshd: SocketAddr,
     folder: TempDir,
-    _registry: Registry,
+    _registry: Option<Registry>,
 }
 
 impl Server {
@@ -54,27 +59,57 @@ impl Server {
             "user,model=virtio-net-pci,restrict=on,hostfwd=tcp:127.0.0.1:{ssh_port}-:22,\
              guestfwd=tcp:{OUTSIDE}-cmd:busybox nc {ip} {port}"
         );
-        let disk = format!("file={}/disk,format=raw,if=virtio,snapshot=on", image.display());
-        let accelerator = if has_kvm(&image, folder.path()) { "kvm" } else { "tcg" };
-        println!("booting with {accelerator}");
-        let mut qemu = qemu(accelerator, &image, folder.path());
-        qemu.arg("-initrd").arg(image.join("initrd")).args(["-nic", &network, "-drive", &disk]);
+        let mut qemu = qemu(choose_accelerator(&image), &image, folder.path(), "");
+        qemu.args(["-smp", "2", "-m", "3072", "-nic", &network]);
         qemu.args(["-drive", "file=files,format=raw,if=virtio,readonly=on"]);
         let qemu = qemu.spawn().expect("QEMU starts");
-        let server = Server { qemu, image, ssh_port, folder, _registry: registry };
+        let sshd = ([127, 0, 0, 1], ssh_port).into();
+        let server = Server { qemu, image, sshd, folder, _registry: Some(registry) };
         // Otherwise each login would start root's own systemd.
         let prepare = "tar -xf /dev/vdb -C /opt; loginctl enable-linger";
         server.wait_until("the server has booted", prepare);
         server
     }
 
+    /// Boots servers without conduct. Server N is 10.0.0.N, on the existing tap device `portN`.
+    pub(crate) fn boot_on_bridge(image: &Path, count: u8) -> Vec<Server> {
+        let accelerator = choose_accelerator(image);
+        let start = |number: u8| {
+            let folder = tempfile::tempdir().unwrap();
+            let options = format!(
+                "quiet cryptomgr.notests systemd.ssh_auto=no systemd.hostname=server{number} \
+                 net.ifnames=0 ip=10.0.0.{number}::10.0.0.254:255.255.255.0::eth0:off"
+            );
+            let network = format!(
+                "tap,model=virtio-net-pci,script=no,downscript=no,ifname=port{number},\
+                 mac=02:00:00:00:00:{number:02x}"
+            );
+            let mut qemu = qemu(accelerator, image, folder.path(), &options);
+            qemu.args(["-nodefaults", "-m", "1536", "-nic", &network]);
+            Server {
+                qemu: qemu.spawn().expect("QEMU starts"),
+                image: image.to_owned(),
+                sshd: ([10, 0, 0, number], 22).into(),
+                folder,
+                _registry: None,
+            }
+        };
+
+        let servers: Vec<Server> = (1..=count).map(start).collect();
+        for server in &servers {
+            server.wait_until("the server has booted", "true");
+        }
+        servers
+    }
+
+    pub(crate) fn power_off(&mut self) {
+        end(&mut self.qemu);
+    }
+
     pub(crate) fn ssh(&self, user: &str) -> Command {
         let mut ssh = Command::new("ssh");
-        ssh.args(["-F", "none", "-i"]).arg(self.image.join("key"));
-        ssh.args(["-oBatchMode=yes", "-oLogLevel=error", "-oKexAlgorithms=curve25519-sha256"]);
-        ssh.args(["-oStrictHostKeyChecking=no", "-oUserKnownHostsFile=/dev/null"]);
-        ssh.args(["-oConnectTimeout=60", "-oServerAliveInterval=60"]);
-        ssh.arg(format!("-p{}", self.ssh_port)).arg(format!("{user}@127.0.0.1"));
+        ssh.args(SSH_OPTIONS.split(' ')).arg("-i").arg(self.image.join("key"));
+        ssh.arg(format!("-p{}", self.sshd.port())).arg(format!("{user}@{}", self.sshd.ip()));
         ssh
     }
 
@@ -146,27 +181,37 @@ fn end(qemu: &mut Child) {
 }
 
 /// Its console is the file `console` in `folder`. It ends with this process.
-fn qemu(accelerator: &str, image: &Path, folder: &Path) -> Command {
+fn qemu(accelerator: &str, image: &Path, folder: &Path, kernel_options: &str) -> Command {
     let mut qemu = Command::new("setpriv");
-    qemu.args(["--pdeathsig", "KILL", "qemu-system-x86_64", "-accel", accelerator, "-smp", "2"]);
-    qemu.args(
-        "-m 3072 -display none -vga none -device virtio-rng-pci -serial file:console".split(' '),
-    );
+    qemu.args(["--pdeathsig", "KILL", "qemu-system-x86_64", "-accel", accelerator]);
+    qemu.args("-display none -vga none -device virtio-rng-pci -serial file:console".split(' '));
     // The emulator translates a program anew for each address, which triples the time of a start.
     let options = if accelerator == "tcg" { "norandmaps mitigations=off" } else { "" };
-    let options = format!("root=/dev/vda console=ttyS0 tsc=reliable {options}");
+    let options = format!("root=/dev/vda console=ttyS0 tsc=reliable {options} {kernel_options}");
     qemu.arg("-kernel").arg(image.join("kernel")).args(["-append", &options]);
+    let disk = format!("file={}/disk,format=raw,if=virtio,snapshot=on", image.display());
+    qemu.arg("-initrd").arg(image.join("initrd")).args(["-drive", &disk]);
     // Without these, an emulated processor spends its time on encryption.
     qemu.args(["-cpu", "qemu64,+aes,+pclmulqdq,+ssse3,+sse4.1,+sse4.2,+popcnt"]);
     qemu.current_dir(folder).stdin(Stdio::null());
     qemu
 }
 
+fn choose_accelerator(image: &Path) -> &'static str {
+    let directory = tempfile::tempdir().unwrap();
+    let accelerator = if has_kvm(image, directory.path()) { "kvm" } else { "tcg" };
+    println!("booting with {accelerator}");
+    accelerator
+}
+
 /// Inside of other virtual machines, `/dev/kvm` can open and never run a guest.
 fn has_kvm(image: &Path, folder: &Path) -> bool {
-    let mut probe = qemu("kvm", image, folder);
-    let mut probe =
-        probe.args(["-nic", "none"]).stderr(Stdio::null()).spawn().expect("QEMU starts");
+    let mut probe = qemu("kvm", image, folder, "");
+    let mut probe = probe
+        .args(["-m", "1024", "-nic", "none"])
+        .stderr(Stdio::null())
+        .spawn()
+        .expect("QEMU starts");
     let deadline = Instant::now() + KVM_START_MAX;
     let has_started = || fs::metadata(folder.join("console")).is_ok_and(|it| it.len() > 0);
     while !has_started() && Instant::now() < deadline && probe.try_wait().unwrap().is_none() {
@@ -180,9 +225,14 @@ fn has_kvm(image: &Path, folder: &Path) -> bool {
 fn image(package: &Path) -> PathBuf {
     let recommended = run(Command::new("dpkg-deb").arg("--field").arg(package).arg("Recommends"));
     let packages: Vec<&str> = recommended.ok().trim().split(", ").collect();
-    let recipe = root().join("tests/server/build.sh");
+    build_image("build.sh", &packages)
+}
+
+/// Runs a build script unless its result is cached. Returns the directory with the disk.
+pub(crate) fn build_image(script: &str, packages: &[&str]) -> PathBuf {
+    let recipe = root().join("tests/server").join(script);
     let mut key = DefaultHasher::new();
-    (fs::read(&recipe).unwrap(), &packages).hash(&mut key);
+    (fs::read(&recipe).unwrap(), packages).hash(&mut key);
     let folder = images::cache().join(format!("server-{:016x}", key.finish()));
     let lock = File::create(folder.with_extension("lock")).unwrap();
     lock.lock().unwrap();

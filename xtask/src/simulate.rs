@@ -73,6 +73,13 @@ fn soak_server(words: &[String]) -> Result<(), String> {
         ("docker-registry", "docker-registry"),
         ("python3", "python3"),
         ("openssl", "openssl"),
+        ("dpkg-scanpackages", "dpkg-dev"),
+        ("ip", "iproute2"),
+        ("pebble", "pebble"),
+        ("named", "bind9"),
+        ("nsupdate", "bind9-dnsutils"),
+        ("curl", "curl"),
+        ("psql", "postgresql-client"),
     ])?;
     // An emulated processor is too slow for three daemons that are not optimized.
     let mut test = cargo(&["test", "--release", "--workspace", "--test", "server", "--"]);
