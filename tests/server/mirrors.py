@@ -321,6 +321,7 @@ def wait_for_writes():
 
 def primary_off(primary, mirror, third):
     power_off(primary)
+    until("status reports the failover", lambda: "failover in progress" in conduct("status", third, False))
     why = until("why reports the failover", lambda: "failing over" in (said := conduct("why mirrors-postgres", third, False)) and said)
     assert "restore" not in why, why
     wait_for_writes()

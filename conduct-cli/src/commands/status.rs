@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 
-use conduct_api::{Bundle, NodeLoss, NodeVersion, paths};
+use conduct_api::{Bundle, NodeLoss, NodeVersion, Volume, paths};
 use serde_json::json;
 
 use crate::bundles::by_address;
@@ -34,7 +34,7 @@ pub(crate) async fn run(_: &Args, session: &mut Session<'_>) -> Result<Exit, Err
 
     let mut nodes = client.versions().await?;
     nodes.sort_by_key(|node| by_address(&node.host));
-    let mut text = describe_outages(&nodes, &client.bundles().await?);
+    let mut text = describe_outages(&nodes, &client.bundles().await?, &client.volumes().await?);
     text.push_str(&table.text());
     text.extend(quorum_note(&losses, &nodes).map(|note| plain(&note) + "\n"));
     session.show(&text, &json!(losses))?;
@@ -72,13 +72,17 @@ fn effects(loss: &NodeLoss) -> Vec<String> {
     if all.is_empty() { vec!["no service stops, no data is lost".to_owned()] } else { all }
 }
 
-/// A paragraph that lists unhealthy nodes and services with missing instances. Empty if there are none.
-fn describe_outages(nodes: &[NodeVersion], bundles: &[Bundle]) -> String {
+/// A paragraph that lists unhealthy nodes, failovers and services with missing instances. Empty if there are none.
+fn describe_outages(nodes: &[NodeVersion], bundles: &[Bundle], volumes: &[Volume]) -> String {
     let mut lines = Vec::new();
     for node in nodes {
         if let Some(problem) = &node.problem {
             lines.push(plain(&format!("Node {}: {problem}", node.host)));
         }
+    }
+
+    for volume in volumes.iter().filter(|volume| volume.state == "failing over") {
+        lines.push(plain(&format!("Volume {}: failover in progress", volume.id)));
     }
 
     // During a rollout, a service has instances of two releases.
