@@ -206,6 +206,8 @@ fn start_database(cluster: &mut Cluster) {
         let volume = cluster.volume()?;
         holds(volume["state"] == "ready" && volume["mirror"].is_object(), volume)
     });
+    // Unlike the official image, the test image runs `initdb --no-sync`.
+    cluster.servers[cluster.primary()].run("sync");
 }
 
 fn power_off_primary(cluster: &mut Cluster) {
