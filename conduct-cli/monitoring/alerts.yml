@@ -21,7 +21,7 @@ groups:
         expr: max by (member) (conduct_member_disk_failing) == 1
         labels: {severity: critical}
         annotations:
-          summary: "The disk of {{ $labels.member }} is full, fails or hangs."
+          summary: "The disk of {{ $labels.member }} is full, failing or unresponsive."
       - alert: SinglePointOfFailure
         expr: >-
           max by (member, risk) (conduct_member_loss_risk) == 1

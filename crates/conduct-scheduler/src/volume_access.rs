@@ -228,7 +228,9 @@ impl<'a> Pair<'a> {
         self.mirror.standing == Standing::Current
             && self.volume.operation.is_none()
             && self.is_second_whole()
-            && self.second().is_some_and(|it| it.problem.is_none() && !it.device.is_stalled)
+            && self
+                .second()
+                .is_some_and(|state| state.problem.is_none() && !state.device.is_stalled)
     }
 
     /// `Some` if the mirror is gone or damaged, with the reason if its node is to blame.
@@ -244,9 +246,17 @@ impl<'a> Pair<'a> {
         }
     }
 
+    /// Under any order: a node whose disk hangs cannot confirm a new one.
+    pub(crate) fn is_primary_stalled(&self) -> bool {
+        self.states[0].0.and_then(CopyState::mirrored).is_some_and(|state| state.device.is_stalled)
+    }
+
     /// By the last report, even if it is old or its node is down.
     pub(crate) fn is_second_newer(&self) -> bool {
-        self.states[1].0.and_then(CopyState::mirrored).is_some_and(|it| it.device.has_newer_data)
+        self.states[1]
+            .0
+            .and_then(CopyState::mirrored)
+            .is_some_and(|state| state.device.has_newer_data)
     }
 
     /// What a volume waits for while its primary is down, damaged or unverified.
@@ -264,7 +274,7 @@ impl<'a> Pair<'a> {
                     None => VolumeProblem::FailingOver(copy.node),
                 }
             }
-            (Some((copy, _)), _) if self.is_second_newer() => VolumeProblem::NewerReplica(copy),
+            (_, Some(copy)) if self.is_second_newer() => VolumeProblem::NewerReplica(copy),
             (Some((_, state)), _) if is_unverified && !state.has_disk_fault() => {
                 VolumeProblem::Changing(node)
             }
@@ -285,7 +295,7 @@ impl<'a> Pair<'a> {
 
     fn problem(&self) -> Option<VolumeProblem> {
         let node = self.present.node;
-        if self.cluster.is_gone(&node) || self.is_primary_lost() {
+        if self.cluster.is_gone(&node) || self.is_primary_lost() || self.is_second_newer() {
             return Some(self.problem_without_primary());
         }
         let primary = self.primary();

@@ -168,9 +168,8 @@ pub(super) const fn image_bytes(size_bytes: u64) -> u64 {
 
 /// DRBD drops an extent from its activity log without flushing the image, so a crash could leave a difference
 /// that it does not know of. Without the log, it compares the whole volume after a crash of the primary.
-fn activity_log_option(image: &Path) -> io::Result<&'static str> {
-    let is_covered = image.metadata()?.len() <= ACTIVITY_LOG_BYTES;
-    Ok(if is_covered { "--al-updates=yes" } else { "--al-updates=no" })
+const fn activity_log_option(image_bytes: u64) -> &'static str {
+    if image_bytes <= ACTIVITY_LOG_BYTES { "--al-updates=yes" } else { "--al-updates=no" }
 }
 
 pub(super) const fn metadata_bytes(image_bytes: u64) -> u64 {
@@ -329,7 +328,10 @@ impl Resource {
         // A file keeps its loop device, which only one user can have open for writing.
         let open = |file| run("losetup", "--find --nooverlap --show", &[file]);
         let attach = || {
-            let options = format!("{DISK_OPTIONS} {FENCING} {}", activity_log_option(image)?);
+            let options = format!(
+                "{DISK_OPTIONS} {FENCING} {}",
+                activity_log_option(image.metadata()?.len())
+            );
             let (image, metadata, minor) = (open(image)?, open(metadata)?, self.minor);
             // After a crash, the blocks that were in use may differ from those of the peer.
             run("drbdmeta", &format!("- v08 {metadata} flex-external apply-al"), &[])?;
@@ -393,9 +395,9 @@ impl Resource {
         self.order("verify", "")
     }
 
-    /// Call it when the image has grown.
-    pub(super) fn adjust_activity_log(&self, image: &Path) -> io::Result<()> {
-        self.order("disk-options", activity_log_option(image)?)
+    /// Call it before the image grows.
+    pub(super) fn adjust_activity_log(&self, image_bytes: u64) -> io::Result<()> {
+        self.order("disk-options", activity_log_option(image_bytes))
     }
 
     /// Takes what both images have. The new part is zeros in both.

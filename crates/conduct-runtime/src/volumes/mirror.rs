@@ -2,7 +2,7 @@
 //! [`MirrorOrder::next_step`] names, and reports what it sees. The device goes on while the daemon is away.
 
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -109,11 +109,12 @@ impl Replica {
         let mut follower =
             Follower { replica: self, slow: None, problem: None, reported: None, progress: None };
         while !cancel.is_cancelled() {
+            let last = follower.reported.as_ref().map(|(state, _)| state.clone());
             if wishes.has_changed().unwrap_or(true) {
                 follower.reported = None;
             }
             let wish = *wishes.borrow_and_update();
-            let (event, pause) = follower.turn_or_report_stall(wish, &events).await;
+            let (event, pause) = follower.turn_or_report_stall(wish, last, &events).await;
             if let Some(event) = event
                 && events.send(RuntimeEvent::Volume(event)).await.is_err()
             {
@@ -170,8 +171,13 @@ impl Replica {
         if !is_attached || device.disk == Disk::Unverified {
             device.disk = generation.disk();
         }
-        if device.disk != Disk::Incomplete && self.has_unflushed_resync(&generation)? {
-            device.disk = if is_attached { Disk::Unflushed } else { Disk::Incomplete };
+        if !is_attached && self.has_lost_resync(&generation)? {
+            device.disk = Disk::Incomplete;
+        } else if is_attached
+            && device.disk != Disk::Incomplete
+            && self.has_unflushed_resync(&generation)?
+        {
+            device.disk = Disk::Unflushed;
         }
         Ok(())
     }
@@ -182,10 +188,13 @@ impl Replica {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
             flushed => flushed?,
         };
-        // Newer data must be kept, and the fsync that committed it has flushed the whole image.
-        let is_flushed =
-            flushed == generation.history_uuid.to_be_bytes() || generation.has_newer_data();
-        Ok(generation.disk() == Disk::Incomplete || !is_flushed)
+        Ok(generation.disk() == Disk::Incomplete
+            || flushed != generation.history_uuid.to_be_bytes())
+    }
+
+    /// For a copy that is not attached. Newer data is kept: the fsync that committed it flushed the whole image.
+    fn has_lost_resync(&self, generation: &Generation) -> io::Result<bool> {
+        Ok(self.has_unflushed_resync(generation)? && !generation.has_newer_data())
     }
 
     fn flush(&self) -> io::Result<()> {
@@ -194,6 +203,11 @@ impl Replica {
         File::open(self.folder.image())?.sync_all().inspect_err(|_| self.mark_failed())?;
 
         let mark = self.folder.flush_mark();
+        if mark.try_exists()? {
+            // In place, which also works on a full disk.
+            File::options().write(true).open(&mark)?.write_all(&finished.to_be_bytes())?;
+            return sync(&mark);
+        }
         let new = mark.with_extension("new");
         fs::write(&new, finished.to_be_bytes())?;
         sync(&new)?;
@@ -296,7 +310,7 @@ impl Replica {
         let resource = Arc::new(Resource::create(&self.copy)?);
         self.change_kernel(|it| it.resource = Some(Arc::clone(&resource)));
         let (image, metadata) = (self.folder.image(), self.folder.mirror_metadata());
-        if self.has_unflushed_resync(&self.generation()?)? {
+        if self.has_lost_resync(&self.generation()?)? {
             tracing::warn!(volume = %self.copy.volume, "resync was interrupted, repeating it in full");
             write_metadata(&image, &metadata, Origin::Blank { seed: None })?;
         }
@@ -340,6 +354,7 @@ impl Replica {
             MirrorStep::Reserve => {
                 let (image, metadata) = (self.folder.image(), self.folder.mirror_metadata());
                 let size = image_bytes(order.size_bytes);
+                resource.adjust_activity_log(size)?;
                 for (path, bytes) in [(metadata, metadata_bytes(size)), (image, size)] {
                     let file = File::options().write(true).open(&path)?;
                     reserve(&file, bytes)?;
@@ -348,7 +363,7 @@ impl Replica {
                         run("losetup", "--set-capacity", &[&device])?;
                     }
                 }
-                resource.adjust_activity_log(&self.folder.image())
+                Ok(())
             }
             MirrorStep::Grow => {
                 resource.grow()?;
@@ -475,11 +490,13 @@ impl Follower {
     async fn turn_or_report_stall(
         &mut self,
         wish: Wish,
+        last: Option<MirrorState>,
         events: &mpsc::Sender<RuntimeEvent>,
     ) -> (Option<VolumeEvent>, Duration) {
         let copy = self.replica.copy.clone();
-        let last = self.reported.clone().filter(|(state, _)| state.is_serving());
-        let Some((mut state, _)) = last else { return self.turn(wish).await };
+        let Some(mut state) = last.filter(MirrorState::is_serving) else {
+            return self.turn(wish).await;
+        };
         let outcome = {
             let mut turn = pin!(self.turn(wish));
             if let Ok(outcome) = timeout(STALL_TIMEOUT, &mut turn).await {

@@ -14,7 +14,7 @@
 //! has no peer. Only then is the old one outdated. So a copy that turns out unusable costs nothing.
 //! In a planned switch, the copies change places only when the primary has unmounted, and is still in sync.
 //!
-//! A primary that has rebooted yields to a current mirror that has not. Otherwise it waits until the mirror
+//! A primary that has rebooted yields to a current replica that has not. Otherwise it waits until the replica
 //! confirms that it has no newer data: [`Standing::Compared`].
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -193,7 +193,7 @@ impl Mirrors {
         let primary = primary.filter(|it| it.device.disk == Disk::Whole);
         let is_in_sync = primary.is_some_and(|it| it.device.peer == Peer::InSync);
         let has_lost_peer = primary.is_some_and(|it| match it.device.peer {
-            _ if it.is_stuck() => false,
+            _ if it.is_stuck() || it.device.is_stalled => false,
             Peer::InSync => {
                 !it.device.is_primary && self.has_lasted(slots.now, pair.present, Wait::Takeover)
             }
@@ -223,8 +223,8 @@ impl Mirrors {
         }
     }
 
-    /// Lets an unverified primary continue if the mirror has no newer data. Reports can be late, so only one
-    /// counts that the mirror made while it was disconnected and not allowed to connect.
+    /// Lets an unverified primary continue if the replica has no newer data. Reports can be late, so only one
+    /// counts that the replica made while it was disconnected and not allowed to connect.
     fn compare_after_reboot(
         &mut self,
         slots: &mut Slots,
@@ -243,6 +243,8 @@ impl Mirrors {
 
         let standing = match (pair.mirror.standing, second.device.link) {
             (Standing::Blank | Standing::Compared, _) => return,
+            // It may be a former primary that wrote alone. The volume fails over to it instead.
+            (Standing::Current, _) if second.device.disk == Disk::Whole => return,
             (Standing::Outdated, _) => Standing::Joining,
             (_, None) => Standing::Compared,
             // The new link disconnects it.
@@ -260,7 +262,7 @@ impl Mirrors {
         let mut is_broken = false;
         for pair in &pairs {
             is_broken |= pair.is_primary_lost()
-                || pair.primary().is_some_and(|state| state.device.is_stalled)
+                || pair.is_primary_stalled()
                 || pair.primary().is_some_and(MirrorState::is_stuck)
                     && self.has_lasted(slots.now, pair.present, Wait::Takeover);
         }
@@ -294,7 +296,14 @@ impl Mirrors {
         let pairs = pairs(slots, cluster, members);
         let primary = pairs[0].present;
         let requested = pairs.iter().find_map(|it| it.mirror.switch).map(|it| it.to);
-        if !pairs.iter().all(|it| it.is_primary_whole() && it.volume.operation.is_none()) {
+        // A failover of one volume waits until the others have replicas on the same node.
+        let failing = pairs.iter().filter(|pair| !pair.is_primary_whole());
+        let targets: Vec<_> = failing.filter_map(|pair| Some(pair.mirror.copy?.node)).collect();
+        let required = targets.first().copied().or(requested);
+        let has_good_copy = |pair: &Pair<'_>| pair.is_primary_whole() || pair.can_take_over();
+        if !pairs.iter().all(|pair| has_good_copy(pair) && pair.volume.operation.is_none())
+            || targets.iter().any(|node| Some(*node) != required)
+        {
             return;
         }
         let (mut kept, mut failed, mut avoided) = (BTreeMap::new(), Vec::new(), Vec::new());
@@ -308,7 +317,7 @@ impl Mirrors {
                 kept.insert(name, copy.node);
             }
         }
-        let node = requested.or(kept.values().next().copied());
+        let node = required.or(kept.values().next().copied());
         let all =
             members.iter().zip(&pairs).map(|(name, it)| (name.clone(), Some(it.size_bytes())));
         let all: BTreeMap<_, _> = all.collect();
@@ -336,7 +345,7 @@ impl Mirrors {
         };
         // A service can only take over where all its volumes are. So a good copy gives way to a node for all.
         let found = place(&sizes, node)
-            .or_else(|why| if node == requested { Err(why) } else { place(&all, None) });
+            .or_else(|why| if node == required { Err(why) } else { place(&all, None) });
         match found {
             Ok((sizes, node)) => {
                 for name in sizes.keys().filter(|name| kept.get(name) != Some(&node)) {
@@ -518,9 +527,10 @@ fn change_places(slots: &mut Slots, name: &VolumeName) {
     }
 }
 
-/// The copy is deleted when the volume can do without it.
+/// The copy is deleted when the volume can do without it. One with newer data is kept for the operator.
 fn drop_copy(slots: &mut Slots, cluster: &ClusterView, name: &VolumeName) {
-    if let Some(copy) = mirror_mut(slots, name).take_copy() {
+    let is_newer = pair(slots, cluster, name).is_some_and(|pair| pair.is_second_newer());
+    if let Some(copy) = mirror_mut(slots, name).take_copy().filter(|_| !is_newer) {
         let system = slots.system.clone();
         make_obsolete(cluster, (&system, name), volume_mut(slots, name), copy.epoch);
     }

@@ -321,7 +321,7 @@ impl Checker {
             of_cluster.insert(("NodeDown", member), (30, format!("The node {member} is down.")));
         }
         for member in readings.failing_disks.iter().map(String::as_str) {
-            let message = format!("The disk of {member} is full, fails or hangs.");
+            let message = format!("The disk of {member} is full, failing or unresponsive.");
             of_cluster.insert(("DiskFailing", member), (0, message));
         }
         for DomainAlert { name, domain, seconds, message } in &readings.domains {

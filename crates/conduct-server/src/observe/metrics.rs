@@ -463,7 +463,7 @@ fn add_cluster(page: &mut Page, view: &View) {
     );
     page.add(
         "conduct_member_disk_failing",
-        "1 for each member whose disk is full, fails or hangs.",
+        "1 for each member whose disk is full, failing or unresponsive.",
         failing_disks(view).map(|host| (labels(&[("member", &host)]), 1.0)),
     );
     let risks = risks(view).into_iter();

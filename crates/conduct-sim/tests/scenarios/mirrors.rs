@@ -279,6 +279,25 @@ fn a_rebooted_copy_waits_for_the_one_that_outlived_its_disk() {
 }
 
 #[test]
+fn two_volumes_of_a_service_survive_reboots_in_any_order() {
+    for seed in 0..18 {
+        let mut sim = Sim::with_seed(seed).start();
+        let db = sim.load(bundle("db").volume("data").volume("log").mirrored());
+        sim.run(secs(5));
+        let first = seed as usize % 3;
+        if seed % 2 == 0 {
+            fail_disk_unnoticed(&mut sim, seed as usize / 6);
+        }
+        (0..3).for_each(|node| sim.power_off(node));
+        for node in first..first + 3 {
+            sim.power_on(node % 3);
+            sim.run(millis(300 * seed));
+        }
+        sim.until_ready(db, 1, secs(60));
+    }
+}
+
+#[test]
 fn an_operator_can_use_a_rebooted_copy_whose_peer_is_lost() {
     for is_primary in [true, false] {
         let (mut sim, db) = database(5);

@@ -173,7 +173,7 @@ fn advice(view: &View, id: &VolumeId, service: &str) -> Option<String> {
         if !answers(view, &replica.node) {
             let host = host_of(view, replica.node);
             return Some(format!("Start that node and {host}, which has a current replica"));
-        } else if volume.copies.contains_key(&replica) {
+        } else if volume.copies.get(&replica).is_some_and(|state| !state.has_disk_fault()) {
             return None;
         }
     }
