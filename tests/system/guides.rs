@@ -408,7 +408,7 @@ fn check_request(table: &RoutingTable, line: &str) {
     let (host, rest) = uri.split_at(uri.find('/').expect("a path"));
     let (path, query) = rest.split_once('?').map_or((rest, ""), |(path, query)| (path, query));
     let host = host.split(':').next().expect("a first piece");
-    let found = Router::new(table).find(method, host, path);
+    let found = Router::new(table).find(method, host, path, usize::MAX).ok();
     let seen = found.map(|chosen| {
         let path = chosen.path.unwrap_or_else(|| path.to_owned());
         if query.is_empty() { path } else { format!("{path}?{query}") }
