@@ -315,7 +315,7 @@ services:
   nfs: {<<: *idle, volumes: ["exported:/data"], scale: 2}
   cifs: {<<: *idle, volumes: [{type: volume, source: shared, target: /data, volume: {subpath: inner}}]}
 volumes:
-  exported: {driver_opts: {type: nfs, o: "addr=localhost,nfsvers=4,rw", device: ":/srv/files"}}
+  exported: {driver_opts: {type: nfs, o: "addr=localhost,nfsvers=4,rw", device: ":/srv/files"}, x-conduct: {shared: true}}
   shared: {driver_opts: {type: cifs, o: "username=anna,password=se,,cret", device: //10.0.2.15/files}}"#;
 
 fn folders_of_file_servers_are_mounted_and_one_that_hangs_stops_nothing_else(server: &Server) {

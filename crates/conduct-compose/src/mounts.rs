@@ -131,6 +131,8 @@ struct Mount {
 struct Sharing {
     is_writer: bool,
     has_replicas: bool,
+    /// One of its writable mounts lacks `shared: true`.
+    needs_single_writer: bool,
     has_other_users: bool,
     /// Bundle names.
     other_writers: BTreeSet<String>,
@@ -141,7 +143,7 @@ impl Sharing {
     fn set_access(&self, keys: &mut Value) {
         if !self.is_writer {
             keys.set(&["read-only"], true);
-        } else if self.has_replicas {
+        } else if !self.needs_single_writer {
             keys.set(&["shared"], true);
         } else if self.has_other_users {
             keys.set(&["shared-with"], self.writer_list());
@@ -233,7 +235,12 @@ impl<'d> Mounts<'d> {
 
     fn add(&self, mount: &Mount, service: &mut Service, reader: &mut Reader) -> Parsed<()> {
         let place = &mount.place;
-        let supported = ["bind", "read_only", "source", "target", "tmpfs", "type", "volume"];
+        let mut supported =
+            vec!["bind", "read_only", "source", "target", "tmpfs", "type", "volume"];
+        if is_bind(place) {
+            supported.push("x-conduct");
+            flag(&block(place, "x-conduct", &["shared"], &[], reader), "shared")?;
+        }
         reader.problems.check_keys(place, &supported, &["consistency"]);
         block(
             place,
@@ -329,9 +336,10 @@ impl<'d> Mounts<'d> {
         service.mount(&mount.target, mapping(&options, fields));
 
         let sharing = self.sharing(service, |source| *source == mount.source);
-        if mount.is_read_only || service.is_global() || shared.unwrap_or(sharing.has_replicas) {
+        if mount.is_read_only || service.is_global() || shared == Some(true) {
             return Ok(());
         }
+        self.check_replicas(mount, service)?;
         // Numbered replicas share it on purpose, and adding one must not restart the others.
         if family(&service.definition).is_none() {
             service.conf.set(&["remote-volumes", key], sharing.writer_list());
@@ -453,6 +461,7 @@ impl<'d> Mounts<'d> {
         }
         let roots = self.data.iter().filter(|it| contains(it, path) || contains(path, it));
         for root in roots.filter(|_| is_tied && !reader.folders_as_volumes) {
+            self.check_replicas(mount, service)?;
             let name = host_volume_name(root);
             let mut keys = mapping(place, [("snapshots", false.into())]);
             let sharing = self.sharing(service, |source| is_inside(source, root));
@@ -512,10 +521,42 @@ impl<'d> Mounts<'d> {
                 format!("{} and {} would be one volume, {name}", shown(root), shown(other));
             return Err(Mistake::at(&mount.place, message).help("rename one of the folders"));
         }
+        self.check_replicas(mount, service)?;
         let mut keys = mapping(&mount.place, []);
         self.sharing(service, |source| is_inside(source, root)).set_access(&mut keys);
         service.volumes.insert(name.to_owned(), volume);
         mount_volume((name, keys), &subpath, mount, service)
+    }
+
+    /// Whether a bind mount, or the top-level volume of another mount, has `shared: true`.
+    fn is_shared(&self, mount: &Mount) -> bool {
+        let place = &mount.place;
+        let volume = || self.document.get("volumes")?.get(place.get("source")?.as_str().ok()?);
+        let declaration = if is_bind(place) { Some(place) } else { volume() };
+        declaration.and_then(|keys| keys.at("x-conduct.shared")?.as_bool().ok()) == Some(true)
+    }
+
+    /// Rejects replicas that write to one directory without an opt-in, because they may be a database.
+    fn check_replicas(&self, mount: &Mount, service: &Service) -> Parsed<()> {
+        let sharing = self.sharing(service, |source| *source == mount.source);
+        if !sharing.has_replicas || mount.is_read_only || self.is_shared(mount) {
+            return Ok(());
+        }
+
+        let place = &mount.place;
+        let source = required(place, "source")?.as_str()?;
+        let target = required(place, "target")?.as_str()?;
+        let remedy = if is_bind(place) {
+            format!(
+                "write the mount as {{type: bind, source: {source:?}, target: {target:?}, \
+                 x-conduct: {{shared: true}}}}"
+            )
+        } else {
+            "add x-conduct: {shared: true} to the top-level volume".to_owned()
+        };
+        Err(Mistake::at(place, format!("several replicas would write to {source}")).help(format!(
+            "if they only read it, add :ro; if the application allows several writers, {remedy}"
+        )))
     }
 
     fn sharing(&self, service: &Service, is_source: impl Fn(&Source) -> bool) -> Sharing {
@@ -533,6 +574,7 @@ impl<'d> Mounts<'d> {
                 let host = self.host_of(name);
                 if host == own_host {
                     sharing.is_writer |= !mount.is_read_only;
+                    sharing.needs_single_writer |= !mount.is_read_only && !self.is_shared(mount);
                     continue;
                 }
                 sharing.has_other_users = true;
@@ -555,6 +597,10 @@ impl<'d> Mounts<'d> {
         }
         name
     }
+}
+
+fn is_bind(mount: &Value) -> bool {
+    mount.get("type") == Some(&"bind".into())
 }
 
 fn is_inside(source: &Source, root: &Path) -> bool {
@@ -852,6 +898,10 @@ mod tests {
 
     /// The `bundle.conf` overlays of `services`, ordered by name.
     fn overlays(services: &str) -> Vec<Value> {
+        try_overlays(services).unwrap()
+    }
+
+    fn try_overlays(services: &str) -> Result<Vec<Value>, String> {
         let mut reader = Reader::default();
         let volumes = "{data: , nas: {driver_opts: {type: nfs, device: 'nas:/db'}}}";
         let files = [reader
@@ -865,8 +915,7 @@ mod tests {
             .collect();
 
         let errors = reader.problems.into_lists().1;
-        assert!(errors.is_empty(), "{errors:?}");
-        overlays
+        if errors.is_empty() { Ok(overlays) } else { Err(format!("{errors:?}")) }
     }
 
     #[test]
@@ -895,5 +944,27 @@ mod tests {
         assert_eq!(all[0]["exclusive"], true);
         assert_eq!(all[0]["remote-volumes"], json!({"nas": []}));
         assert_eq!(all[1].get("remote-volumes"), None);
+    }
+
+    #[test]
+    fn replicas_write_to_one_directory_only_after_an_opt_in() {
+        let service = |mount: &str, keys: &str| {
+            try_overlays(&format!("db: {{image: db, volumes: [{mount}], {keys}}}"))
+        };
+        for source in ["./db", "/srv/db", "nas"] {
+            let error = service(&format!("'{source}:/data'"), "scale: 2").unwrap_err();
+            assert!(error.contains(&format!("replicas would write to {source}")), "{error}");
+        }
+        service("'/srv/db:/data'", "deploy: {mode: global}").unwrap();
+
+        for (source, name) in [("./db", "folder.db"), ("/srv/db", "host.srv.db")] {
+            let mount = format!(
+                "{{type: bind, source: {source}, target: /data, x-conduct: {{shared: true}}}}"
+            );
+            for scale in ["scale: 1", "scale: 2"] {
+                let all = service(&mount, scale).unwrap();
+                assert_eq!(all[0]["components"]["main"]["volumes"][name]["shared"], true);
+            }
+        }
     }
 }

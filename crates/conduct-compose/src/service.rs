@@ -335,7 +335,7 @@ impl Service {
             } else if self.replicas > 1 && !volume.allows_replicas {
                 let message =
                     format!("{} replicas would write to the volume {name}", self.replicas);
-                let help = "if the program allows that, add x-conduct: {shared: true} to the top-level \
+                let help = "if the application allows that, add x-conduct: {shared: true} to the top-level \
                             volume; for a volume for each replica, add x-conduct: {numbered: true} to the service";
                 reader.problems.add(*Mistake::at(&volume.place, message).help(help).0);
             }

@@ -237,8 +237,8 @@ fn check_writers(descriptor: &Descriptor, scale: u32) -> Result<(), ApiError> {
     match descriptor.service().zip(volume) {
         Some((service, volume)) if scale > 1 => Err(ApiError::conflict(format_args!(
             "{scale} instances of {service} would write to the volume {volume}\n\
-             if the program allows that, add x-conduct: {{shared: true}} to the top-level volume, \
-             or for a bind mount, set deploy.replicas in the Compose file"
+             if the application allows that, add x-conduct: {{shared: true}} to the top-level volume, \
+             or to a bind mount in the long syntax"
         ))),
         _ => Ok(()),
     }
