@@ -8,6 +8,7 @@ use std::path::Path;
 
 use conduct_model::Digest;
 use conduct_tests::images::{self, Registry};
+use conduct_tests::networks::Outside;
 use conduct_tests::tools::have_root;
 use conduct_tests::{Bundle, Cluster, Node, Ran, eventually, holds, http, run};
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
@@ -35,7 +36,7 @@ fn bind(source: &Path) -> String {
 #[track_caller]
 fn wait_for_event(node: &Node, text: &str) {
     eventually(text, || {
-        let events = node.get("/v2/events?count=200")?.text();
+        let events = node.get("/v2/events?count=100")?.text();
         holds(events.contains(text), events)
     });
 }
@@ -85,7 +86,7 @@ fn a_directory_grant_gives_access_to_nothing_outside_the_directory() {
         up(&ci, &registry, "shop", &bind(&outside)).failed(5, "outside the scope of ci");
     }
     let shared = format!("volumes: ['{}:/data:rshared']", data.display());
-    up(&ci, &registry, "shop", &shared).failed(5, "needs the role admin");
+    up(&ci, &registry, "shop", &shared).failed(5, "needs the admin role");
 
     up(&ci, &registry, "shop", &bind(&data)).ok();
     eventually("the container plants a symlink", || {
@@ -147,7 +148,7 @@ fn secrets_and_volumes_of_a_privileged_service_need_the_rights_to_deploy_it() {
         ("PUT", "/v2/projects/shop", &release.to_string()),
         ("POST", "/v2/volumes/shop/data", r#"{"action": "restore", "snapshot": "ab"}"#),
     ] {
-        team.ask(node, method, path, body).check_error(403, "scope", reason);
+        team.ask(node, method, path, body).check_error(403, "role", reason);
     }
     for keys in shared {
         team.load(&service("shop-neighbor", keys)).failed(5, reason);
@@ -156,7 +157,45 @@ fn secrets_and_volumes_of_a_privileged_service_need_the_rights_to_deploy_it() {
 
     assert_eq!(team.ask(node, "PUT", "/v2/secrets/shop/other", "value").status, 200);
     let ci = Person::scoped(node, "ci", &["shop-*", "dir:/srv/shop"]);
-    assert_eq!(ci.ask(node, "PUT", "/v2/secrets/shop/script", "value").status, 200);
+    ci.ask(node, "PUT", "/v2/secrets/shop/script", "evil").check_error(403, "role", reason);
+    ci.load(&service("shop-writer", shared[1])).failed(5, reason);
+    ci.load(&service("shop-reader", shared[0])).ok();
+
+    ci.load(&service("shop-own", &format!("{mount}\nsecrets.other {{}}"))).ok();
+    assert_eq!(ci.ask(node, "PUT", "/v2/secrets/shop/other", "new").status, 200);
+    assert_eq!(team.ask(node, "PUT", "/v2/secrets/shop/other", "evil").status, 403);
+}
+
+#[test]
+fn reading_the_time_zone_of_a_node_needs_no_grant() {
+    if !images::available() {
+        return;
+    }
+    let cluster = Cluster::with(1, &[WITH_TOKENS]);
+    let registry = images::registry();
+    let ci = Person::scoped(&cluster[0], "ci", &["shop*"]);
+
+    up(&ci, &registry, "shop", "volumes: ['/etc/localtime:/zone']").failed(5, "outside the scope");
+    up(&ci, &registry, "shop", "volumes: ['/etc/localtime:/zone:ro']").ok();
+    eventually("the container runs", || {
+        let ran = ci.conduct("exec shop-app true");
+        holds(ran.code == 0, ran)
+    });
+}
+
+#[test]
+fn a_scoped_token_cannot_pull_from_a_floating_ip() {
+    let Some(_outside) = Outside::start() else { return };
+    let cluster = Cluster::with(1, &[WITH_TOKENS]);
+    let node = &cluster[0];
+    let path = format!("/v2/addresses/{}", Outside::IP);
+    let added = Person::admin(node).ask(node, "PUT", &path, r#"{"interface": "missing"}"#);
+    assert_eq!(added.status, 200, "{}", added.text());
+
+    let team = Person::scoped(node, "team", &["shop-*"]);
+    let body = json!({"source": {"image": format!("{}:1/app:1", Outside::IP)}, "part": "named"});
+    let response = team.ask(node, "POST", "/v2/image-part", &body.to_string());
+    response.check_error(424, "pull-failed", "is not allowed");
 }
 
 #[test]
@@ -184,10 +223,10 @@ fn a_hook_cannot_be_an_arbitrary_binary() {
     let cluster = Cluster::start(1);
     for hook in ["/bin/true", "../../../bin/true"] {
         for command in [&["domain", "acme"][..], &["address", "add", "192.0.2.7"]] {
-            run(cluster[0].conduct(command).args(["--hook", hook])).failed(1, "conduct.hooks-dir");
+            run(cluster[0].conduct(command).args(["--hook", hook])).failed(2, "conduct.hooks-dir");
         }
     }
-    run(&mut cluster[0].conduct(&["domain", "acme", "--lego", "exec"])).failed(1, "--hook");
+    run(&mut cluster[0].conduct(&["domain", "acme", "--lego", "exec"])).failed(2, "use --hook");
 }
 
 #[test]

@@ -110,8 +110,8 @@ fn privileges_need_an_administrator_and_an_unhealthy_container_with_secrets_is_r
     let token = create_token(node, "ci", "deploy", "").replace("Bearer ", "");
     let login = format!("{token}@{}", node.login().unwrap().split_once('@').unwrap().1);
     let as_ci = |options: &[&str]| run(load(node, "busybox", options).env("CONDUCT_TOKEN", &login));
-    as_ci(&["--privileged"]).failed(5, "privileged needs the role admin");
-    as_ci(&["--cap-add", "NET_ADMIN"]).failed(5, "NET_ADMIN needs the role admin");
+    as_ci(&["--privileged"]).failed(5, "privileged needs the admin role");
+    as_ci(&["--cap-add", "NET_ADMIN"]).failed(5, "NET_ADMIN needs the admin role");
     as_ci(&["--user", "0", "--cap-drop", "ALL", "--cap-add", "CHOWN"]).ok();
     run(&mut load(node, "busybox", &["--cap-add", "NET_ADMIN"])).ok();
 

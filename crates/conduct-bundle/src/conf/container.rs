@@ -119,16 +119,21 @@ pub fn wants_own_network(bundle: &Descriptor) -> bool {
         && !has(FileSystemType::Docker)
 }
 
-/// Host paths that the containers of a bundle mount.
+/// Whether a mount only reads the node's time zone, which every container may do.
+pub fn is_time_zone_mount(mount: &HostMount) -> bool {
+    mount.read_only && matches!(mount.path.as_str(), "/etc/localtime" | "/etc/timezone")
+}
+
+/// The bind mounts of a bundle that count as host access.
 pub fn bind_mounts(bundle: &Descriptor) -> impl Iterator<Item = &HostMount> {
     let containers = bundle.components.values().map(|component| &component.container);
     containers.flat_map(|container| container.mounts.values()).filter_map(|mount| match mount {
-        Mount::Host(mount) => Some(mount),
+        Mount::Host(mount) if !is_time_zone_mount(mount) => Some(mount),
         _ => None,
     })
 }
 
-/// Names a setting that requires the role admin, if there is one. That is everything beyond Docker's
+/// Names a setting that requires the admin role, if there is one. That is everything beyond Docker's
 /// defaults except for plain [`bind_mounts`], which a scope can grant.
 pub fn extra_privilege(container: &Container) -> Option<String> {
     if container.privileged {

@@ -15,7 +15,7 @@ mod volumes;
 
 pub use container::{
     MEMORY_LIMIT_BYTES_MIN, bind_mounts, capabilities, extra_privilege, is_ipc_sysctl,
-    needs_node_users, wants_own_network,
+    is_time_zone_mount, needs_node_users, wants_own_network,
 };
 pub use docker::{DOCKER_ARGS, docker_host_options};
 pub use document::{CONF_SOURCE, CONFIGURATION_SOURCE, Conf, ConfTexts, read};

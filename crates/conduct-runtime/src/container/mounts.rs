@@ -7,6 +7,7 @@ use std::io;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
+use conduct_bundle::conf::is_time_zone_mount;
 use conduct_image::unpack::IdRange;
 use conduct_model::{ComponentName, HostMount, Mount};
 use nix::unistd::geteuid;
@@ -107,7 +108,7 @@ pub(super) fn plan_mounts(
                 continue;
             }
             Mount::Host(mount)
-                if !prepared.is_trusted
+                if !(prepared.is_trusted || is_time_zone_mount(mount))
                     || is_below_granted_mount(&config.state, Path::new(&mount.path)) =>
             {
                 prepare_granted_mount(&config.state, mount, &root.account)?

@@ -6,7 +6,7 @@
 use std::path::{Component, Path};
 
 use axum::http::StatusCode;
-use conduct_model::{SecretId, VolumeId, VolumeName};
+use conduct_model::{SecretId, Volume, VolumeId, VolumeName};
 use conduct_node::{AccessToken, Descriptor, View};
 
 use crate::base::caller::{Author, Caller, Role};
@@ -36,8 +36,12 @@ fn is_normalized(path: &Path) -> bool {
 
 /// Whether the caller has a scope. The token of a trigger stands for the administrator who has set it.
 pub(crate) fn is_team(view: &View, caller: &Caller) -> bool {
+    !caller.sees_all() && !is_trigger(view, caller)
+}
+
+fn is_trigger(view: &View, caller: &Caller) -> bool {
     let token = view.objects.get::<AccessToken>(&caller.person.name);
-    !caller.sees_all() && token.is_none_or(|token| token.created_by != Author::TRIGGER)
+    token.is_some_and(|token| token.created_by == Author::TRIGGER)
 }
 
 /// Compares only names. The node that mounts the path rejects symlinks in it.
@@ -53,14 +57,14 @@ fn check_host_access(view: &View, caller: &Caller, service: &Descriptor) -> Resu
     let name = &caller.person.name;
     let role = caller.person.role;
     if let Some(privilege) = service.privilege.as_ref().filter(|_| role < Role::Admin) {
-        let text = format!("{privilege} needs the role admin, and {name} has the role {role}");
+        let text = format!("{privilege} needs the admin role, and {name} has the {role} role");
         return Err(ApiError::new(StatusCode::FORBIDDEN, "role", text));
     }
 
     if let Some(path) = service.bind_mounts.iter().find(|path| !may_mount(caller, path)) {
         let text = format!(
             "the bind mount {path} is outside the scope of {name}\n\
-             use the role admin, or a token that also has: --scope 'dir:{path}'"
+             use the admin role, or a token that also has: --scope 'dir:{path}'"
         );
         return Err(ApiError::new(StatusCode::FORBIDDEN, "scope", text));
     }
@@ -80,6 +84,20 @@ fn check_host_access(view: &View, caller: &Caller, service: &Descriptor) -> Resu
     Ok(())
 }
 
+/// Rejects changes to the inputs of a service whose bind mounts nodes do not restrict. Code in it could
+/// create setuid files on the host, which a `dir:` scope does not allow.
+fn check_control(view: &View, caller: &Caller, service: &Descriptor) -> Result<(), ApiError> {
+    if service.is_trusted && !service.bind_mounts.is_empty() && caller.person.role < Role::Admin {
+        let text = "an administrator deployed it with bind mounts, so this needs the admin role\n\
+                    to manage it with a dir: scope, remove the service and deploy it with that token";
+        return Err(ApiError::new(StatusCode::FORBIDDEN, "role", text));
+    }
+    check_host_access(view, caller, service)
+}
+
+/// What the caller must pass for each service that uses a secret or a volume.
+type Check = fn(&View, &Caller, &Descriptor) -> Result<(), ApiError>;
+
 /// Checks that the caller may run code as this service, by deploying it or by opening a session.
 pub(crate) fn check_service(
     view: &View,
@@ -87,8 +105,11 @@ pub(crate) fn check_service(
     service: &Descriptor,
 ) -> Result<(), ApiError> {
     check_host_access(view, caller, service)?;
-    for secret in &service.secrets {
-        check_secret(view, caller, &secret.id)?;
+    // A trigger replaces only the image of a service that already reads these secrets.
+    if !is_trigger(view, caller) {
+        for secret in &service.secrets {
+            check_secret_users(view, caller, &secret.id, check_host_access)?;
+        }
     }
     for name in volume_names(service) {
         let id = VolumeId { system: service.system.name.clone(), name: name.clone() };
@@ -97,14 +118,27 @@ pub(crate) fn check_service(
     Ok(())
 }
 
+/// Checks that the caller may change a secret.
 pub(crate) fn check_secret(view: &View, caller: &Caller, id: &SecretId) -> Result<(), ApiError> {
-    check_users(view, caller, &format!("the secret {id}"), |service| {
+    check_secret_users(view, caller, id, check_control)
+}
+
+fn check_secret_users(
+    view: &View,
+    caller: &Caller,
+    id: &SecretId,
+    check: Check,
+) -> Result<(), ApiError> {
+    check_users(view, caller, &format!("the secret {id}"), check, |service| {
         service.secrets.iter().any(|secret| secret.id == *id)
     })
 }
 
 pub(crate) fn check_volume(view: &View, caller: &Caller, id: &VolumeId) -> Result<(), ApiError> {
-    check_users(view, caller, &format!("the volume {id}"), |service| {
+    // Such a volume has no files. It only tracks the users of a bind mount.
+    let is_host_directory = id.name.as_str().starts_with(Volume::HOST_PREFIX);
+    let check: Check = if is_host_directory { check_host_access } else { check_control };
+    check_users(view, caller, &format!("the volume {id}"), check, |service| {
         service.system.name == id.system && volume_names(service).any(|name| *name == id.name)
     })
 }
@@ -114,11 +148,12 @@ fn check_users(
     view: &View,
     caller: &Caller,
     resource: &str,
+    check: Check,
     is_user: impl Fn(&Descriptor) -> bool,
 ) -> Result<(), ApiError> {
     for (id, bundle) in &view.bundles {
         if let Some(service) = bundle.descriptor.as_deref().filter(|service| is_user(service))
-            && let Err(cause) = check_host_access(view, caller, service)
+            && let Err(cause) = check(view, caller, service)
         {
             let text = format!(
                 "{resource} requires the same rights as deploying {} ({}), which uses it\n{}",

@@ -17,6 +17,7 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::{Child, ChildStdout};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
+use crate::addresses::floating_addresses;
 use crate::base::app::App;
 use crate::base::caller::Caller;
 use crate::base::error::{ApiError, with_causes};
@@ -46,7 +47,14 @@ struct Order {
 fn node_addresses(app: &App) -> Vec<IpAddr> {
     let view = app.node.latest_view();
     let members = view.members.values().filter_map(|member| member.address);
-    members.map(|address| address.ip()).chain(machine_addresses()).collect()
+    let others = app.net.other_addresses().borrow().clone();
+    members
+        .chain(others.into_values())
+        .map(|address| address.ip())
+        .chain(floating_addresses(&view).map(|(ip, _)| ip))
+        .chain(machine_addresses())
+        .map(|ip| ip.to_canonical())
+        .collect()
 }
 
 /// Whether an address leads to the node itself, to its container router, or to a cloud's metadata service.

@@ -77,7 +77,7 @@ async fn session(
         None if caller.person.role == Role::Admin => {}
         None => {
             return Err(ApiError::conflict(
-                "this node cannot read the service's settings, so a session needs the role admin",
+                "this node cannot read the service's settings, so a session needs the admin role",
             ));
         }
     }
