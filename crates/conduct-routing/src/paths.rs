@@ -16,6 +16,13 @@ pub(crate) fn normalize(path: &str) -> String {
     format!("/{}", kept.join("/"))
 }
 
+/// The path as read by servers that remove parameters before they decode: `/;%2Fx/a` is `//a` to them.
+/// `None` if it has no parameters.
+pub(crate) fn strip_parameters(path: &str) -> Option<String> {
+    let segments = path.split('/').filter_map(|segment| segment.split(';').next());
+    path.contains(';').then(|| segments.collect::<Vec<_>>().join("/"))
+}
+
 /// Like [`normalize`], but the last segment is incomplete: `/.` matches dotfiles, not everything.
 pub(crate) fn normalize_prefix(prefix: &str) -> String {
     // No rule contains `$`.

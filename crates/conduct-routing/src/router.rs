@@ -8,7 +8,9 @@ use regex::bytes::{Captures, Regex, RegexBuilder};
 use regex_automata::nfa::thompson::NFA;
 use regex_automata::util::syntax;
 
-use crate::paths::{has_parent_segment, normalize, normalize_prefix, normalize_regex};
+use crate::paths::{
+    has_parent_segment, normalize, normalize_prefix, normalize_regex, strip_parameters,
+};
 use crate::table::{HttpRoute, RoutingTable, fixed_beginning};
 
 /// Total weight of a project's regular expressions. It bounds their memory and compile time.
@@ -328,7 +330,11 @@ impl Search<'_> {
         if let Some(method) = alias {
             found.extend(self.find(index, method, path, |_| true)?);
         }
-        for index in indexes {
+        let stripped = strip_parameters(path);
+        let readings = stripped.as_deref().into_iter().chain([path]);
+        for (index, path) in
+            readings.flat_map(|path| indexes.iter().map(move |index| (index, path)))
+        {
             let path = index.form.spell(path, normalize);
             for method in alias.into_iter().chain([method]) {
                 for path in path.strip_suffix('/').into_iter().chain([path.as_str()]) {

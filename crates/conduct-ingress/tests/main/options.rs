@@ -101,6 +101,8 @@ async fn no_spelling_of_a_protected_path_gets_past_its_login_or_its_addresses() 
         "/ADMIN",
         "/admin/a.html",
         "/;x/admin",
+        "/;%2Fx/admin",
+        "/;%5cx/admin",
         "/\\admin",
     ] {
         assert_eq!(get(ingress.http, path).await.status, 401, "{path}");
