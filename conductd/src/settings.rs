@@ -468,17 +468,21 @@ impl Effective {
 
     fn ingress_limits(&self) -> Result<conduct_ingress::Limits, SettingsError> {
         let memory = self.value("conduct.ingress.max-memory")?;
-        let memory_bytes_max = memory.as_bytes()? as usize;
-        if memory_bytes_max < 16 << 20 {
+        let mut limits =
+            conduct_ingress::Limits::for_machine(conduct_runtime::total_memory().unwrap_or(0));
+        if memory.as_str().ok() != Some("auto") {
+            limits.memory_bytes_max = memory.as_bytes()? as usize;
+            limits.client_bytes_max = limits.memory_bytes_max / 2;
+        }
+        if limits.memory_bytes_max < 16 << 20 {
             return Err(memory.not("at least 16 MiB").into());
         }
         let connections_max =
             self.whole("conduct.ingress.max-connections", 100, 10_000_000)? as usize;
         Ok(conduct_ingress::Limits {
-            memory_bytes_max,
             connections_max,
             per_address_max: connections_max / 2,
-            ..conduct_ingress::Limits::default()
+            ..limits
         })
     }
 

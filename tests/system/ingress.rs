@@ -194,7 +194,9 @@ fn http2_header_bomb() -> Vec<u8> {
 
 #[test]
 fn the_ingress_stays_below_256_mib_and_serves_others_under_an_http2_memory_attack() {
-    let cluster = Cluster::with(1, &["conduct.ingress.enabled=on"]);
+    // This is the default on nodes with up to 4 GB. On larger ones, many addresses can use more.
+    let budget = "conduct.ingress.max-memory=160MiB";
+    let cluster = Cluster::with(1, &["conduct.ingress.enabled=on", budget]);
     let node = &cluster[0];
     cluster.run(0, &cluster.load(0, &Bundle::answerer(cluster.folder(), "web", "1")), 1);
     let load = start_load(node);

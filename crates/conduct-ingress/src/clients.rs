@@ -163,7 +163,8 @@ impl Clients {
     }
 
     fn client_bytes_max(&self) -> usize {
-        self.limits.memory_bytes_max / if self.is_behind_proxy { 1 } else { 2 }
+        let total = self.limits.memory_bytes_max;
+        if self.is_behind_proxy { total } else { self.limits.client_bytes_max.min(total / 2) }
     }
 
     fn is_over_budget(&self) -> bool {
@@ -240,6 +241,11 @@ impl Clients {
             if matches!(shortage, Shortage::ClientMemory(client) if client != address) {
                 continue;
             }
+            // Light connections may exceed a client's share only while nobody else needs the memory.
+            let sizes =
+                entry.connections.values().map(|account| account.billed_bytes.load(Relaxed));
+            let exceeds_share =
+                shortage == Shortage::Memory && sizes.sum::<usize>() > self.client_bytes_max();
             let first = candidates.len();
             for account in entry.connections.values() {
                 let idle_ms = now_ms.saturating_sub(account.idle_since_ms.load(Relaxed));
@@ -247,6 +253,7 @@ impl Clients {
                 let bytes = account.billed_bytes.load(Relaxed);
                 if bytes > LIGHT_BYTES_MAX
                     || !spares_light
+                    || exceeds_share
                     || is_stale && shortage == Shortage::Memory
                 {
                     let size = if shortage == Shortage::Connections { 1 } else { bytes };
@@ -391,5 +398,37 @@ impl Client {
         }
         let _slow = self.slow.try_acquire().ok()?;
         Some(receive.await)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn many_light_connections_do_not_get_other_clients_evicted() {
+        let clients = Clients::new(Limits::default(), false);
+        let connect = |host: u8, bytes: usize| {
+            let connection = clients.admit(IpAddr::from([192, 0, 2, host])).unwrap();
+            connection.set_billed_bytes(bytes);
+            connection
+        };
+        let flood: Vec<_> = (0..2_000).map(|_| connect(0, 60 << 10)).collect();
+        let downloads: Vec<_> = (1..=50).map(|host| connect(host, 1 << 20)).collect();
+
+        clients.evict(Shortage::Memory);
+
+        let is_evicted = |connection: &Arc<Admitted>| connection.account.is_evicted.load(SeqCst);
+        assert!(flood.iter().any(is_evicted));
+        assert!(!downloads.iter().any(is_evicted));
+    }
+
+    #[test]
+    fn the_total_budget_grows_with_the_machine_but_that_of_a_client_does_not() {
+        for (machine_gib, total_mib) in [(1, 160), (25, 1024)] {
+            let clients = Clients::new(Limits::for_machine(machine_gib << 30), false);
+            assert_eq!(clients.limits.memory_bytes_max, total_mib << 20);
+            assert_eq!(clients.client_bytes_max(), 80 << 20);
+        }
     }
 }

@@ -22,8 +22,10 @@ pub struct Settings {
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Limits {
-    /// Memory budget of all connections. The buffers of one address can take half of it.
+    /// Memory budget of all connections.
     pub memory_bytes_max: usize,
+    /// Memory for the buffers of one address. It never gets more than half of the total.
+    pub client_bytes_max: usize,
     /// Client connections on all ports. More wait in the kernel if none can be evicted.
     pub connections_max: usize,
     /// Connections of one address. More are rejected.
@@ -60,10 +62,21 @@ pub struct Limits {
     pub waiting_time_max: Duration,
 }
 
+impl Limits {
+    /// The defaults, with a total memory budget that grows with the machine's memory.
+    pub fn for_machine(memory_bytes: u64) -> Limits {
+        const MEMORY_PERCENT: u64 = 4;
+        let limits = Limits::default();
+        let share = (memory_bytes * MEMORY_PERCENT / 100) as usize;
+        Limits { memory_bytes_max: limits.memory_bytes_max.max(share), ..limits }
+    }
+}
+
 impl Default for Limits {
     fn default() -> Limits {
         Limits {
             memory_bytes_max: 160 << 20,
+            client_bytes_max: 80 << 20,
             connections_max: 20_000,
             per_address_max: 10_000,
             slow_per_address_max: 256,

@@ -11,13 +11,18 @@ const RESERVE_BASE_BYTES: u64 = 256 << 20;
 const RESERVE_PERCENT: u64 = 5;
 const RESERVE_BYTES_MAX: u64 = 4 << 30;
 
-/// Total memory, or the cgroup limit if that is lower, minus a reserve. `None` without `/proc/meminfo`.
+/// [`total_memory`] minus a reserve.
 pub fn default_memory_capacity() -> Option<u64> {
+    total_memory().map(subtract_reserve)
+}
+
+/// The machine's memory in bytes, or the cgroup limit if that is lower. `None` without `/proc/meminfo`.
+pub fn total_memory() -> Option<u64> {
     let total = machine_memory("MemTotal:")?;
     // A kernel without cgroups lacks the file, and has no limit.
     let memberships = fs::read_to_string("/proc/self/cgroup").unwrap_or_default();
     let limit = cgroup_limit(Path::new("/sys/fs/cgroup"), &memberships);
-    Some(subtract_reserve(limit.map_or(total, |limit| limit.min(total))))
+    Some(limit.map_or(total, |limit| limit.min(total)))
 }
 
 fn subtract_reserve(total: u64) -> u64 {

@@ -48,7 +48,7 @@ mod unpacker;
 mod usage;
 mod volumes;
 
-pub use capacity::default_memory_capacity;
+pub use capacity::{default_memory_capacity, total_memory};
 pub use cgroup::test_limits;
 pub use cleanup::stop_all;
 pub use config::{
