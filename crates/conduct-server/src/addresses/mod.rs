@@ -37,6 +37,7 @@ use crate::base::peer_access::Need;
 use crate::base::peers::{PeerRequest, ask_nodes, reachable};
 use crate::base::route::Route;
 use crate::base::setup::Setup;
+use crate::services::network::PublicPorts;
 
 const ADDRESSES_MAX: usize = 16;
 /// How long open connections get for their last requests before the address moves. New callers repeat their
@@ -168,6 +169,7 @@ async fn hold(
     let addresses = app.part::<Addresses>();
     let (mut views, mut leases, mut is_stopping) =
         (app.node.views(), app.node.leases(), addresses.is_stopping.subscribe());
+    let mut public_ports = app.part::<PublicPorts>().subscribe();
     let (mut wish, mut known, mut duties, mut is_cleared) = (None, None, None, false);
     loop {
         let view = Arc::clone(&views.borrow_and_update());
@@ -177,10 +179,12 @@ async fn hold(
             floating.remove()?;
             is_cleared = true;
         }
-        let is_going = *is_stopping.borrow_and_update()
+        let is_booting = !*public_ports.borrow_and_update();
+        let is_reluctant = *is_stopping.borrow_and_update()
+            || is_booting
             || view.members.get(&view.node).is_some_and(|it| it.draining)
             || view.quarantine.as_ref().is_some_and(|it| it.reason == QuarantineReason::Leaving);
-        let now = Some(if is_going { LeaseWish::Reluctant } else { LeaseWish::Eager });
+        let now = Some(if is_reluctant { LeaseWish::Reluctant } else { LeaseWish::Eager });
         if std::mem::replace(&mut wish, now) != now {
             app.node.wish_lease(lease, now).await;
         }
@@ -199,7 +203,7 @@ async fn hold(
         if view.objects.get(&ip.to_string()).as_ref() != Some(address) {
             return Ok(());
         }
-        if is_going && held.is_some_and(|it| it.has_rival) {
+        if is_reluctant && held.is_some_and(|it| it.has_rival) {
             addresses.leaving.send_modify(|it| _ = it.insert(ip));
             sleep(HANDOVER_TIME).await;
             return Ok(());
@@ -208,6 +212,7 @@ async fn hold(
             Ok(()) = views.changed() => {}
             Ok(()) = leases.changed() => {}
             _ = is_stopping.changed() => {}
+            Ok(()) = public_ports.changed() => {}
         }
     }
 }
