@@ -212,13 +212,7 @@ async fn service(
             pack_service(&project.name, &project.services[0], sources, session).await?;
         return Ok(Some((project.name, bundle, configuration)));
     }
-    if !session.options.env_files.is_empty() {
-        let text =
-            format!("--env-file has no effect: no local Compose file defines {}", plain(name));
-        return Err(Failure::new(Exit::Usage, text)
-            .hint("Set variables with: --env NAME=VALUE")
-            .into());
-    }
+    reject_env_file(name, session)?;
     let qualified = match session.options.project {
         Some(_) => session.qualify(name).await?,
         None => name.to_owned(),
@@ -237,6 +231,16 @@ async fn service(
     let bundle = open(download(release, paths::BUNDLE_ARCHIVE, session).await?, None)?;
     let configuration = open(download(release, paths::BUNDLE_CONFIGURATION, session).await?, None)?;
     Ok(Some((release.attributes.system.clone(), Rc::new(bundle), configuration)))
+}
+
+/// `--env-file` only sets the variables of Compose files, so other jobs would silently lack them.
+fn reject_env_file(name: &str, session: &Session<'_>) -> Result<(), Failure> {
+    if !session.options.env_files.is_empty() {
+        let text =
+            format!("--env-file has no effect: {} is not read from a Compose file", plain(name));
+        return Err(Failure::new(Exit::Usage, text).hint("Set variables with: --env NAME=VALUE"));
+    }
+    Ok(())
 }
 
 /// Anybody can publish an image under a mistyped name, and the job would run it.
@@ -375,6 +379,7 @@ pub(crate) async fn load(
     sources: &SourceOptions,
     session: &mut Session<'_>,
 ) -> Result<String, Error> {
+    reject_env_file(source, session)?;
     let sources = Sources::new(sources, session)?;
     let fetched = sources.fetch(source, Kind::Bundle, None, session).await?;
     let mut conf = ConfOptions::default();
@@ -467,7 +472,7 @@ async fn follow(id: &str, limit: Duration, session: &mut Session<'_>) -> Result<
     let begin = Instant::now();
     let mut answered = begin;
     let mut output = JobOutput::default();
-    'connect: loop {
+    let dropped_bytes: u64 = 'connect: loop {
         let mut stream =
             match client.follow_logs(id, &LogQuery { job: true, ..LogQuery::default() }).await {
                 Err(error) if error.is_connection() && answered.elapsed() < PATIENCE => {
@@ -481,7 +486,10 @@ async fn follow(id: &str, limit: Duration, session: &mut Session<'_>) -> Result<
             answered = Instant::now();
             match next {
                 Ok(Ok(Some(frame))) => match frame.event.as_deref() {
-                    Some("end") => break 'connect,
+                    Some("end") => {
+                        break 'connect serde_json::from_str(&frame.data)
+                            .or_fail(Exit::Failed, "could not read the output of the job")?;
+                    }
                     // The line numbers tell whether anything new was skipped.
                     Some("lagged") => {}
                     _ => output.show(&frame.data, session)?,
@@ -493,7 +501,7 @@ async fn follow(id: &str, limit: Duration, session: &mut Session<'_>) -> Result<
                 },
             }
         }
-    }
+    };
     let exit = result(client.bundles().await?.iter().find(|it| it.bundle_id == id))?;
     if output.dropped_lines > 0 {
         let text = format!(
@@ -506,6 +514,15 @@ async fn follow(id: &str, limit: Duration, session: &mut Session<'_>) -> Result<
                 "For large output such as a dump, use: {} -T SERVICE COMMAND",
                 session.command("exec")
             ))
+            .into());
+    }
+    // No later line reveals a loss at the end of the output.
+    if dropped_bytes > 0 {
+        let text = format!(
+            "the job succeeded, but up to {dropped_bytes} bytes of its output were dropped"
+        );
+        return Err(Failure::new(Exit::Failed, text)
+            .detail("Its node could not write the log; the disk may be full.")
             .into());
     }
     Ok(exit)

@@ -30,7 +30,7 @@ services:
     image: postgres
     environment: {POSTGRES_PASSWORD: secret, PGUSER: postgres}
     healthcheck:
-      test: 'if rm /tmp/hang; then sleep 987; fi; pg_isready -h 127.0.0.1 || exit 1'
+      test: 'if rm /tmp/hang; then /bin/sleep 987; fi; pg_isready -h 127.0.0.1 || exit 1'
       interval: 1s
       timeout: 2s
       retries: 100
@@ -109,8 +109,8 @@ fn postgresql_as_pid_1_survives_closed_sessions_and_a_health_check_timeout() {
 
     for (script, process) in [
         ("psql -c 'SELECT pg_sleep('$((986 + 1))')' | gzip; : > /tmp/continued", "pg_sleep(987)"),
-        ("yes $((986 + 1)) | cat; : > /tmp/continued", "yes 987"),
-        ("while :; do sleep $((986 + 1)); done", "sleep 987"),
+        ("/bin/yes $((986 + 1)) | cat; : > /tmp/continued", "yes 987"),
+        ("while :; do /bin/sleep $((986 + 1)); done", "sleep 987"),
     ] {
         let mut exec = project.command("exec -T db sh -c");
         let mut client = exec.arg(script).stdout(Stdio::piped()).spawn().unwrap();
@@ -134,7 +134,7 @@ fn postgresql_as_pid_1_survives_closed_sessions_and_a_health_check_timeout() {
         .spawn()
         .unwrap();
     wait_for_processes("-s session", true);
-    let keys = b"(trap '' HUP; exec sleep 555) &\nsleep 987 &\npsql -U postgres\n";
+    let keys = b"(trap '' HUP; exec /bin/sleep 555) &\n/bin/sleep 987 &\npsql -U postgres\n";
     terminal.stdin.as_mut().unwrap().write_all(keys).unwrap();
     wait_for_processes("psql -U", true);
     wait_for_processes("sleep 555", true);
@@ -192,6 +192,9 @@ fn commands_use_the_chosen_env_file_and_down_protects_unknown_services() {
     }
     let job = run(project.command("run --rm app env").env("COMPOSE_ENV_FILES", ".env,prod.env"));
     assert!(job.ok().contains("DB=prod"), "{job:?}");
+    project
+        .run("schedule set --env-file prod.env nightly @daily busybox")
+        .failed(2, "--env-file has no effect");
 
     project.write("compose.yaml", "name: live\nservices: {other: {image: busybox}}");
     project.run("down").failed(2, "not in the Compose file: app");

@@ -9,7 +9,8 @@ use clap::Command;
 const FILE_OPTIONS: [&str; 5] = ["-f", "--file", "--profile", "--env-file", "--project-directory"];
 
 pub(super) fn rewrite(conduct: &Command, arguments: Vec<OsString>) -> Vec<OsString> {
-    let is_job = arguments.iter().any(|word| word == "--rm" || word == "--once");
+    let mut options = arguments.iter().take_while(|word| *word != "--" && *word != "--once");
+    let has_rm = options.any(|word| word == "--rm");
     let mut words = arguments.into_iter().peekable();
     let (mut line, mut moved) = (Vec::from_iter(words.next()), Vec::new());
     let command = loop {
@@ -44,8 +45,8 @@ pub(super) fn rewrite(conduct: &Command, arguments: Vec<OsString>) -> Vec<OsStri
             | ("run", "-T" | "--no-deps")
             | ("down", "--remove-orphans") => {}
             ("run", "-it" | "-ti") => line.push("--interactive".into()),
-            // ConductR, where -i names the host, has no jobs.
-            ("run", "-i") if is_job => line.push("--interactive".into()),
+            // Without Docker's --rm, -i names the host.
+            ("run", "-i") if has_rm => line.push("--interactive".into()),
             ("exec", "-u" | "--user" | "-w" | "--workdir")
             | ("exec" | "run", "-e" | "--env")
             | (_, "--env-file") => {
@@ -85,6 +86,7 @@ mod tests {
             ("run --rm -it db psql -h db -p x", "run --rm --interactive db psql -h db -p x"),
             ("run -e A=b -i -t --rm db sh", "run -e A=b --interactive -t --rm db sh"),
             ("--env-file a.env exec -it db sh", "exec --env-file a.env db sh"),
+            ("run --once -i 10.0.0.1 app -- --rm", "run --once -i 10.0.0.1 app -- --rm"),
             ("run -i 10.0.0.1 -p 9005 shop", "run -i 10.0.0.1 -p 9005 shop"),
         ] {
             let words = |line: &str| {

@@ -192,7 +192,7 @@ pub struct LogQuery {
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub follow: bool,
     /// With `follow`: begin with the first line, and end with an event `end` when no instance is left
-    /// to run
+    /// to run. Its data is the number of bytes that the nodes did not store
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub job: bool,
 }
@@ -259,6 +259,8 @@ pub struct LogPage {
     pub has_more: bool,
     /// Lines before these were skipped: the reader is too slow, the files are gone, or the lines are too long.
     pub has_gap: bool,
+    /// In a followed log, the bytes that exited instances wrote but the node did not store.
+    pub dropped_bytes: u64,
 }
 
 /// The header of a response that lists the hosts whose logs or events are missing in it.

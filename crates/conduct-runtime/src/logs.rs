@@ -18,6 +18,7 @@ use conduct_model::{BundleId, InstanceId, Wall};
 
 use crate::error::RuntimeError;
 use crate::folder::{Record, RunFolder, read_json};
+use crate::protocol::ExitRecord;
 
 /// The newest file and those before it, and the size of each.
 pub(crate) const FILES_MAX: u32 = 5;
@@ -65,6 +66,9 @@ pub fn read_logs(runs: &Path, request: &LogRequest) -> Result<LogPage, RuntimeEr
         page.lines.sort_by_key(|line| line.timestamp);
         if let LogPart::Newest(count) = request.part {
             keep_newest(&mut page, count);
+        } else if let Ok(Some(exit)) = read_json::<ExitRecord>(&folder.exit()) {
+            // An unreadable record already counts as a failure of the instance.
+            page.dropped_bytes += exit.output_dropped_bytes;
         }
     }
     Ok(page)
@@ -527,5 +531,17 @@ pub(crate) mod tests {
         let (lines, page) = writer.read(LogPart::After(page.positions), None);
         assert!(page.has_gap);
         assert_eq!(lines, newest.collect::<Vec<_>>());
+    }
+
+    #[test]
+    fn a_follower_learns_of_output_that_was_dropped_after_the_last_line() {
+        let writer = Writer::new();
+        writer.write(1..3);
+        let exit = r#"{"status":{"Code":0},"out_of_memory":false,"at_millis":3,"by_lease":false,"output_dropped_bytes":70}"#;
+        std::fs::write(RunFolder::for_instance(writer.runs.path(), INSTANCE).exit(), exit).unwrap();
+
+        let (lines, page) = writer.read(LogPart::After(LogPositions::new()), None);
+        assert_eq!(lines, [1, 2]);
+        assert_eq!(page.dropped_bytes, 70);
     }
 }

@@ -217,6 +217,6 @@ pub(crate) struct ExitRecord {
     /// The instance became ready without a start signal. A short job ends before the daemon connects.
     #[serde(default)]
     pub(crate) was_ready: bool,
-    /// Bytes of output that were dropped because of the rate limit.
+    /// Bytes of output that were dropped because of the rate limit or a failed write.
     pub(crate) output_dropped_bytes: u64,
 }

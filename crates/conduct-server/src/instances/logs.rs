@@ -262,7 +262,8 @@ impl Follower {
                     let is_read = !self.has_more && read.answers.iter().all(|(_, it)| it.is_ok());
                     if self.is_job && is_read && bundle.is_none_or(|it| is_finished(it)) {
                         self.has_ended = true;
-                        text += &Frame::event("end", "").text();
+                        let dropped: u64 = read.pages().map(|page| page.dropped_bytes).sum();
+                        text += &json_frame("end", &dropped).text();
                     }
                 }
                 Err(error) if error.code == STOPPING => return None,
