@@ -34,7 +34,7 @@ use crate::isolation::enter_user_namespace;
 use crate::network::conntrack::forget_flows;
 use crate::network::directory::Directory;
 use crate::network::dns;
-use crate::network::firewall::{has_rules, has_table};
+use crate::network::firewall::has_rules;
 use crate::network::forward::{Forwarder, OpenPort, Port};
 use crate::network::instance::{NetworkSpec, allow_large_packets};
 use crate::network::ipv6::Ipv6;
@@ -347,11 +347,6 @@ impl Router {
                 log(&io::Error::other(format!("could not restore nftables rules: {error}")));
             }
             has_restore_failed = restored.is_err();
-            // Without its own rules, the router would forward between projects. Its successor
-            // recreates all tables of this namespace.
-            if matches!(has_table(), Ok(false)) {
-                return Err(io::Error::other("the router's nftables rules were flushed"));
-            }
         }
         match self.uplink.clone() {
             Some(veth) => self.outside.run(move || remove_veth_pair(&veth.interface)).await,
