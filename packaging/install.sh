@@ -164,6 +164,17 @@ install_packages() {
     fi </dev/null 2>&1
 }
 
+# DPkg::Lock::Timeout does not cover the lock of the package lists, so retry for two minutes.
+update_package_lists() {
+    retries=60
+    until output=$(LC_ALL=C timeout 120 apt-get update -qq -o Acquire::Retries=0 </dev/null 2>&1); do
+        case $output in *'Could not get lock'*) ;; *) return 1 ;; esac
+        [ "$retries" -gt 0 ] || return 1
+        retries=$((retries - 1))
+        sleep 2
+    done
+}
+
 install_dependencies() {
     iproute=iproute2 tini=tini
     if command -v dnf >/dev/null; then iproute=iproute tini=tini-static; fi
@@ -186,8 +197,7 @@ install_dependencies() {
     echo "Installing packages:$required$optional"
     if command -v apt-get >/dev/null; then
         # One unreachable repository does not matter if the others have the packages.
-        timeout 120 apt-get update -qq -o Acquire::Retries=0 </dev/null >/dev/null 2>&1 ||
-            echo 'warning: apt-get update failed' >&2
+        update_package_lists || echo 'warning: apt-get update failed' >&2
     fi
     # shellcheck disable=SC2086
     if install_packages $required $optional >/dev/null; then return; fi

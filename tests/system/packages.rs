@@ -259,9 +259,14 @@ fn the_script_installs_missing_dependencies_or_names_the_package() {
     directory.write_script(
         "bin/apt-get",
         r#"case " $* " in *" $UNAVAILABLE "*) echo 'E: no candidate'; exit 100;; esac
+        if [ $1 = update ]; then
+            [ -e unlocked ] || { : > unlocked; echo 'E: Could not get lock' >&2; exit 100; }
+            : > updated
+        fi
+        [ -e updated ] || exit 100
         for word; do case $word in -* | *=* | install | update) ;; *) echo $word >> installed;; esac; done"#,
     );
-    for command in ["ip", "mkfs.ext4", "update-ca-certificates", "docker-init"] {
+    for command in ["ip", "mkfs.ext4", "update-ca-certificates", "docker-init", "sleep"] {
         directory.write_script(&format!("bin/{command}"), "");
     }
     directory.sh("ln -s $(command -v timeout) $(command -v tail) bin").ok();

@@ -31,7 +31,9 @@
 
     - name: Check the signature and install
       ansible.builtin.command:
-        argv:
+        argv: "{{ conduct_command + ([] if conduct_install_dependencies | bool else ['--no-dependencies']) }}"
+      vars:
+        conduct_command:
           - sh
           - "{{ conduct_folder.path }}/install.sh"
           - --from
