@@ -62,7 +62,7 @@ declare namespace Api {
   type LayersRequest = { "layers": Array<Record<string, unknown>>; "source": ImageSource | null };
   type LoadForm = { "bundle": string; "bundleConf": string; "bundleConfOverlay": string | null; "configuration": string | null };
   type LogContent = "logs" | "events" | "daemon" | "traces";
-  type LogLine = { "host": string; "instance": string; "message": string; "sequence": number; "stream": LogStream; "timestamp": Timestamp };
+  type LogLine = { "host": string; "instance": string; "message": string; "raw": Array<number>; "sequence": number; "stream": LogStream; "timestamp": Timestamp };
   type LogProtocol = "syslog" | "elasticsearch" | "loki" | "otlp" | "webhook";
   type LogStream = "stdout" | "stderr";
   type LogTarget = { "id": string; "nodes": Record<string, Forwarding>; "settings": LogTargetSettings; "target": string };
