@@ -266,8 +266,8 @@ fn mounted_secrets(conf: &Value) -> BTreeSet<String> {
     secrets.filter_map(|it| Some(it.get("source")?.as_str().ok()?.to_owned())).collect()
 }
 
-/// Removes the volume mounts of a service. While it runs, its single-writer bind mounts and remote volumes
-/// become read-only; returns their targets.
+/// Removes the volume mounts of a service. Its single-writer bind mounts become read-only, and so do its remote
+/// volumes while it runs. Returns their targets.
 fn restrict_mounts(conf: &mut Value, is_running: bool) -> Vec<String> {
     fn entries(object: Option<&Value>) -> impl Iterator<Item = (&str, &Value)> {
         let object = object.and_then(|value| value.as_object().ok());
@@ -287,16 +287,13 @@ fn restrict_mounts(conf: &mut Value, is_running: bool) -> Vec<String> {
                     conf.remove(&path);
                     continue;
                 }
-                "host" => {
-                    is_running
-                        && Path::new(text("source")).ancestors().any(|directory| {
-                            let volume = conduct_compose::host_volume_name(directory);
-                            component
-                                .get("volumes")
-                                .and_then(|all| all.get(&volume)?.get("shared-with"))
-                                .is_some()
-                        })
-                }
+                "host" => Path::new(text("source")).ancestors().any(|directory| {
+                    let volume = conduct_bundle::conf::host_volume_name(directory);
+                    component
+                        .get("volumes")
+                        .and_then(|all| all.get(&volume)?.get("shared-with"))
+                        .is_some()
+                }),
                 "cifs" | "nfs" | "nfs4" => is_remote_writer,
                 _ => false,
             };
@@ -333,7 +330,7 @@ async fn load_service(
     });
     for target in restrict_mounts(&mut conf, is_running) {
         session.output.warning(plain(&format!(
-            "{target} is read-only in the job, because {name} is running and writes to it"
+            "{target} is read-only in the job, because only {name} may write to it"
         )));
     }
     conf.overlay(overlay(&bundle, (None, Some(&project)), options));

@@ -89,6 +89,32 @@ fn no_rename_scale_rollback_or_job_gives_a_database_a_second_writer() {
 }
 
 #[test]
+fn no_second_project_or_symlink_gives_a_bind_mount_a_second_writer() {
+    if !images::available() {
+        return;
+    }
+    let host = tempfile::tempdir().unwrap();
+    fs::create_dir(host.path().join("data")).unwrap();
+    std::os::unix::fs::symlink("data", host.path().join("link")).unwrap();
+    let file = |mount: &str| {
+        let text = format!(
+            "services: {{db: {{image: busybox, command: sleep 9999, stop_signal: KILL, volumes: [{mount}]}}}}\n\
+             volumes: {{all: {{driver_opts: {{type: none, o: bind, device: HOST}}}}}}"
+        );
+        text.replace("HOST", host.path().to_str().unwrap())
+    };
+    let project =
+        Project::new(&file("{type: volume, source: all, target: /data, volume: {subpath: data}}"));
+    project.run("up").ok();
+
+    project.write("compose.yaml", &file("'HOST/link:/data'"));
+    project.run("-p renamed up").failed(1, "project shop already writes to");
+    project.run("run --rm db touch /data/file").failed(1, "Read-only file system");
+    project.run("down").ok();
+    project.run("-p renamed up").ok();
+}
+
+#[test]
 fn postgresql_as_pid_1_survives_closed_sessions_and_a_health_check_timeout() {
     if !images::available() {
         return;

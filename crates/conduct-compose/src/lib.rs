@@ -24,7 +24,7 @@ mod yaml;
 pub use build::{Build, Dockerfile};
 pub use document::{Problems, Reader};
 pub use folder::{Disk, Entry, Folder, read_text};
-pub use mounts::{host_volume_name, replaced_volume};
+pub use mounts::replaced_volume;
 pub use overlay::{Base, overlay};
 pub use project::{Project, is_project_name, name_of_folder};
 pub use record::{ANNOTATION, Record, export};

@@ -4,9 +4,9 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 
-use conduct_bundle::conf::VOLUME_KEYS;
+use conduct_bundle::conf::{VOLUME_KEYS, host_volume_name, volume_name};
 use conduct_hocon::Value;
-use conduct_model::{Digest, Volume};
+use conduct_model::Volume;
 
 use crate::document::Reader;
 use crate::folder::{Entry, Folder};
@@ -17,7 +17,6 @@ use crate::yaml::{Mistake, Parsed, derived, entries, field, flag, items, mapping
 /// Names of volumes begin so if they stand for a folder of the project, or take the place of one of a node.
 const FOLDER_PREFIX: &str = "folder.";
 const PATH_PREFIX: &str = "path.";
-const NAME_BYTES_MAX: usize = 100;
 
 const REMOTE_TYPES: &[&str] = &["cifs", "nfs", "nfs4", "smb3"];
 
@@ -729,7 +728,12 @@ fn parse(volume: &Value, document: &Value, folder: &Folder) -> Parsed<Mount> {
                     let size = flags.find_map(|it| it.strip_prefix("size="));
                     Source::Memory(size.map(|it| bytes(&derived(declared, it))).transpose()?)
                 }
-                Some(path) if flags.any(|it| matches!(it, "bind" | "rbind")) => bind(path),
+                Some(path) if flags.any(|it| matches!(it, "bind" | "rbind")) => {
+                    let subpath = volume.at("volume.subpath").map(Value::as_str).transpose()?;
+                    bind(
+                        &subpath.map_or_else(|| path.to_owned(), |below| format!("{path}/{below}")),
+                    )
+                }
                 _ if option("type").is_some_and(|it| REMOTE_TYPES.contains(&it)) => {
                     Source::Remote(key.to_owned())
                 }
@@ -831,28 +835,6 @@ fn shown(path: &Path) -> String {
         text if text.is_empty() => ".".to_owned(),
         text if path.has_root() || path.starts_with("~") || path.starts_with("..") => text,
         text => format!("./{text}"),
-    }
-}
-
-/// The name of the volume that tracks the users of a bind-mounted directory of a node.
-pub fn host_volume_name(directory: &Path) -> String {
-    volume_name(Volume::HOST_PREFIX, directory)
-}
-
-/// `folder.` and `db/data` give `folder.db.data`. A digest tells paths apart that a name cannot spell.
-fn volume_name(prefix: &str, path: &Path) -> String {
-    let text = path.display().to_string();
-    let parts = text.split('/').filter(|it| !it.is_empty()).map(|part| match part {
-        ".." => "up",
-        "~" => "home",
-        other => other,
-    });
-    let exact = format!("{prefix}{}", parts.collect::<Vec<_>>().join("."));
-    let is_plain = |c: &char| c.is_ascii_alphanumeric() || "._-".contains(*c);
-    let name: String = exact.chars().filter(is_plain).take(NAME_BYTES_MAX).collect();
-    match name == exact {
-        true => name.trim_end_matches('.').to_owned(),
-        false => format!("{name}-{}", Digest::of(exact.as_bytes()).short()),
     }
 }
 

@@ -21,4 +21,4 @@ pub use docker::{DOCKER_ARGS, docker_host_options};
 pub use document::{CONF_SOURCE, CONFIGURATION_SOURCE, Conf, ConfTexts, read};
 pub use networking::check_network_name;
 pub use values::{ConfKind, Reading, Rules, SECRET_KEYS};
-pub use volumes::{IMAGE_VOLUME_PREFIX, VOLUME_KEYS};
+pub use volumes::{IMAGE_VOLUME_PREFIX, VOLUME_KEYS, host_volume_name, volume_name};

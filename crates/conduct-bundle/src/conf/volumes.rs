@@ -6,7 +6,7 @@ use std::path::Path;
 
 use conduct_hocon::{Diagnostic, Value};
 use conduct_model::{
-    BundleName, Container, FileSystemType, Mount, MountPoint, SnapshotPolicy, Span, Volume,
+    BundleName, Container, Digest, FileSystemType, Mount, MountPoint, SnapshotPolicy, Span, Volume,
     VolumeAccess, VolumeName, VolumeUse,
 };
 
@@ -299,5 +299,29 @@ pub(crate) fn check_agreement(reader: &mut Reader<'_>, top: Fields<'_>, componen
     }
     if first.len() > VOLUMES_MAX {
         reader.error(top.span, format!("a bundle has at most {VOLUMES_MAX} volumes"));
+    }
+}
+
+/// The name of the volume that tracks the users of a bind-mounted directory of a node.
+pub fn host_volume_name(directory: &Path) -> String {
+    volume_name(Volume::HOST_PREFIX, directory)
+}
+
+/// `folder.` and `db/data` give `folder.db.data`. A digest tells paths apart that a name cannot spell.
+pub fn volume_name(prefix: &str, path: &Path) -> String {
+    const NAME_BYTES_MAX: usize = 100;
+
+    let text = path.display().to_string();
+    let parts = text.split('/').filter(|it| !it.is_empty()).map(|part| match part {
+        ".." => "up",
+        "~" => "home",
+        other => other,
+    });
+    let exact = format!("{prefix}{}", parts.collect::<Vec<_>>().join("."));
+    let is_plain = |c: &char| c.is_ascii_alphanumeric() || "._-".contains(*c);
+    let name: String = exact.chars().filter(is_plain).take(NAME_BYTES_MAX).collect();
+    match name == exact {
+        true => name.trim_end_matches('.').to_owned(),
+        false => format!("{name}-{}", Digest::of(exact.as_bytes()).short()),
     }
 }

@@ -318,7 +318,7 @@ impl Launcher<'_> {
             environment,
             isolation,
             network,
-            volume_locks: prepared.volumes.values().map(|it| it.lock.clone()).collect(),
+            volume_locks: prepared.volume_locks(&self.config.state)?,
             cgroups: groups.paths.clone(),
             cgroups_aside: groups.runc_paths.clone(),
             memory_limit_bytes: groups.enforced(self.config.limits.of(descriptor)).memory_bytes,

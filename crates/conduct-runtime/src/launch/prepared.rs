@@ -1,9 +1,9 @@
 //! [`Prepared`]: a bundle in its run folder, ready to be launched.
 
 use std::collections::BTreeMap;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
-use conduct_bundle::conf::needs_node_users;
+use conduct_bundle::conf::{bind_mounts, host_volume_name, needs_node_users};
 use conduct_model::{Blob, BundleId, ComponentName, Descriptor, FileSystemType, VolumeName};
 
 use crate::config::RuntimeConfig;
@@ -35,6 +35,23 @@ pub(crate) struct Prepared {
 }
 
 impl Prepared {
+    /// The locks of its volumes, and of the bind mounts that allow only declared writers.
+    pub(crate) fn volume_locks(&self, state: &Path) -> Result<Vec<VolumeLock>, RuntimeError> {
+        let mut locks: Vec<_> = self.volumes.values().map(|volume| volume.lock.clone()).collect();
+        let volumes = self.descriptor.components.values().flat_map(|component| &component.volumes);
+        for (name, _) in volumes.filter(|(_, volume)| !volume.access.allows_replicas()) {
+            for mount in bind_mounts(&self.descriptor).filter(|mount| !mount.read_only) {
+                let path = Path::new(&mount.path);
+                if path.ancestors().any(|directory| host_volume_name(directory) == name.as_str()) {
+                    let volume = self.volumes[name].lock.volume.clone();
+                    let lock = VolumeLock::for_bind_mount(state, volume, path);
+                    locks.push(lock.map_err(RuntimeError::file("lock", path))?);
+                }
+            }
+        }
+        Ok(locks)
+    }
+
     /// The user of its processes. `None`: that of the daemon.
     pub(crate) fn user(&self, config: &RuntimeConfig) -> Result<Option<u32>, RuntimeError> {
         match self.is_isolated {

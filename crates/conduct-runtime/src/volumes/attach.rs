@@ -59,7 +59,12 @@ pub(crate) fn attach(
                 let is_shared = volume.access != VolumeAccess::Exclusive;
                 io::Result::Ok(Attached {
                     data,
-                    lock: VolumeLock { volume: id.clone(), file: copy.lock_file(), is_shared },
+                    lock: VolumeLock {
+                        volume: id.clone(),
+                        file: copy.lock_file(),
+                        is_shared,
+                        host_path: None,
+                    },
                     measured: (!copy.has_file_system()).then_some(measured),
                 })
             };

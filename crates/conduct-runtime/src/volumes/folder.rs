@@ -25,7 +25,7 @@ use std::process::{Command, Stdio};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
-use conduct_model::{VolumeCopy, VolumeId};
+use conduct_model::{Digest, VolumeCopy, VolumeId};
 use conduct_tasks::lock;
 use nix::mount::{MntFlags, umount2};
 use nix::sys::statvfs::{Statvfs, fstatvfs, statvfs};
@@ -445,6 +445,10 @@ pub(crate) struct VolumeLock {
     pub(crate) volume: VolumeId,
     pub(crate) file: PathBuf,
     pub(crate) is_shared: bool,
+    /// The host path, if this locks a bind mount. The files beside `file` then belong to other volumes with
+    /// the same path, and none of them may be locked.
+    #[serde(default)]
+    pub(crate) host_path: Option<PathBuf>,
 }
 
 impl VolumeLock {
@@ -453,7 +457,44 @@ impl VolumeLock {
                       with shared = true can use a volume together";
         CopyLock::take(&self.file, self.is_shared, LOCK_TIME_MAX)
             .and_then(|lock| lock.ok_or_else(|| io::Error::other(in_use)))
+            .and_then(|lock| self.check_other_writers().map(|()| lock))
             .map_err(|error| failed(&self.volume, error))
+    }
+
+    /// The lock of a writable bind mount. The scheduler tracks it as `volume`, and cannot see that another
+    /// project or a symlink names the same directory.
+    pub(crate) fn for_bind_mount(
+        state: &Path,
+        volume: VolumeId,
+        path: &Path,
+    ) -> io::Result<VolumeLock> {
+        let path = match path.canonicalize() {
+            Err(error) if error.kind() == ErrorKind::NotFound => path.to_owned(),
+            resolved => resolved?,
+        };
+        let name = |bytes: &[u8]| Digest::of(bytes).to_string();
+        let directory = state.join("bind-locks").join(name(path.as_os_str().as_encoded_bytes()));
+        fs::DirBuilder::new().recursive(true).mode(FOLDER_MODE).create(&directory)?;
+        let file = directory.join(name(volume.to_string().as_bytes()));
+        fs::write(&file, volume.system.as_str())?;
+        Ok(VolumeLock { volume, file, is_shared: true, host_path: Some(path) })
+    }
+
+    fn check_other_writers(&self) -> io::Result<()> {
+        let (Some(path), Some(directory)) = (&self.host_path, self.file.parent()) else {
+            return Ok(());
+        };
+        for entry in fs::read_dir(directory)? {
+            let other = entry?.path();
+            if other != self.file && CopyLock::take(&other, false, LOCK_TIME_MAX)?.is_none() {
+                return Err(io::Error::other(format!(
+                    "project {} already writes to {}; stop it, or set x-conduct: {{shared: true}} on this mount",
+                    fs::read_to_string(other)?,
+                    path.display()
+                )));
+            }
+        }
+        Ok(())
     }
 }
 

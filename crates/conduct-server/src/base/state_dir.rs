@@ -9,6 +9,7 @@
 //! | `state-snapshots/`, `kept-archives/` | earlier desired states, and their archives | `backups/state_snapshots.rs` |
 //! | `runs/`, `volumes/`, `images/` | instances, their data, their unpacked layers | `conduct-runtime` |
 //! | `ids/` | which system has which user ids, and so owns which files | `conduct-runtime` |
+//! | `bind-locks/` | keep a second project from writing to a bind mount | `conduct-runtime` |
 //! | `granted-mounts/` | host paths that scoped tokens could write to | `conduct-runtime` |
 //! | `seeds` | the members that this node joined by | here |
 //! | `other-addresses` | where members behind NAT were last reached | here |
