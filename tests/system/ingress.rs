@@ -1,6 +1,7 @@
 //! The ingress loses no request while instances, releases and daemons change.
 
 use std::collections::BTreeSet;
+use std::io::{Read as _, Write as _};
 use std::net::{SocketAddr, TcpStream};
 use std::process::Command;
 use std::time::{Duration, Instant};
@@ -175,12 +176,38 @@ fn named(node: &Node, name: &str) -> Vec<u32> {
     node.processes().into_iter().filter(|pid| name_of(pid).trim() == name).collect()
 }
 
+fn frame(kind: u8, flags: u8, stream: u32, payload: &[u8]) -> Vec<u8> {
+    let length = (payload.len() as u32).to_be_bytes();
+    [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
+}
+
+#[test]
+fn indexed_pseudo_headers_count_toward_the_memory_budget() {
+    let cluster = Cluster::with(1, &["conduct.ingress.enabled=on"]);
+    let node = &cluster[0];
+    eventually("the ingress responds", || http::request(node.ingress(), "GET", "/", &[], b""));
+    let [worker] = named(node, "conduct-ingress")[..] else { panic!("not one worker") };
+
+    // Each `:path` enters the HPACK table, and keeps the 16 KB of its frame alive.
+    let block = [&b"\x82\x86\x44\x01/\x01\x01a\x00\x01x\x7f\x81\x7c"[..], &[b'a'; 16_000]].concat();
+    let mut attack = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
+    attack.extend(frame(4, 0, 0, &[]));
+    attack.extend((1..200).step_by(2).flat_map(|stream| frame(1, 5, stream, &block)));
+    let mut attackers = Vec::new();
+    for _ in 0..120 {
+        let mut socket = TcpStream::connect(node.ingress()).unwrap();
+        // Either each request gets a frame in response, or the connection is closed.
+        let _ = socket.write_all(&attack).and_then(|()| socket.read_exact(&mut [0; 1000]));
+        attackers.push(socket);
+    }
+
+    let status = std::fs::read_to_string(format!("/proc/{worker}/status")).unwrap();
+    let used = status.split_once("RssAnon:").unwrap().1.split_whitespace().next().unwrap();
+    assert!(used.parse::<u64>().unwrap() < 128 << 10, "{used} KiB");
+}
+
 /// 5 KB of HTTP/2 that decode to 128 requests of 28 KB each, with no window for their responses.
 fn http2_header_bomb() -> Vec<u8> {
-    let frame = |kind: u8, flags: u8, stream: u32, payload: &[u8]| {
-        let length = (payload.len() as u32).to_be_bytes();
-        [&length[1..], &[kind, flags], &stream.to_be_bytes(), payload].concat()
-    };
     let mut bytes = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n".to_vec();
     bytes.extend(frame(4, 0, 0, &[0, 4, 0, 0, 0, 0]));
     let mut new_header = [&b"\x40\x01x\x7f\xad\x1a"[..], &[b'a'; 3500]].concat();

@@ -8,6 +8,7 @@ use bytes::Bytes;
 use h2::RecvStream;
 use http::HeaderMap;
 
+use crate::hpack::TableMeter;
 use crate::memory::Charge;
 
 /// The frame buffers and HPACK tables of a connection.
@@ -35,6 +36,8 @@ pub(crate) struct InputMeter {
     buffers: Charge,
     queue: Charge,
     partial_headers: Charge,
+    table: TableMeter,
+    pinned_buffers: Charge,
 }
 
 impl InputMeter {
@@ -49,6 +52,8 @@ impl InputMeter {
             buffers: Charge::new(CONNECTION_BYTES),
             queue: Charge::default(),
             partial_headers: Charge::default(),
+            table: TableMeter::default(),
+            pinned_buffers: Charge::default(),
         }
     }
 
@@ -56,6 +61,7 @@ impl InputMeter {
         while !input.is_empty() {
             let skipped = self.skip_bytes.min(input.len());
             self.skip_bytes -= skipped;
+            self.table.scan(&input[..skipped]);
             input = &input[skipped..];
 
             let count = input.len().min(self.header.len() - self.header_bytes);
@@ -66,6 +72,7 @@ impl InputMeter {
                 self.start_frame();
             }
         }
+        self.pinned_buffers.set(self.table.pinned_bytes());
     }
 
     pub(crate) fn note_drained(&mut self) {
@@ -84,6 +91,7 @@ impl InputMeter {
         let [high, middle, low, kind, flags, ..] = self.header;
         self.header_bytes = 0;
         self.skip_bytes = u32::from_be_bytes([0, high, middle, low]) as usize;
+        self.table.start_frame(self.header, self.skip_bytes);
 
         let is_continuation = self.expects_continuation;
         self.expects_continuation =

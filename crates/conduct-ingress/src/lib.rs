@@ -8,7 +8,7 @@
 //! and `proxy.rs` finds the route and an instance of each. `head.rs` and `content.rs` are the two parts of
 //! a message. `instances.rs` keeps the connections to instances. Connections to the ports of tcp rules go
 //! through `tcp.rs`. `traffic.rs` counts both for rollouts, with the help of `exchanges.rs`.
-//! `activity.rs` lets periodic work rest while nobody calls. `memory.rs` and `http2.rs` account for the
+//! `activity.rs` lets periodic work rest while nobody calls. `memory.rs`, `http2.rs` and `hpack.rs` account for the
 //! memory of connections, and `offload.rs` keeps CPU-heavy jobs away from the event loops.
 
 mod activity;
@@ -21,6 +21,7 @@ mod exchanges;
 #[doc(hidden)]
 pub mod fuzz;
 mod head;
+mod hpack;
 mod http2;
 mod instances;
 mod memory;
