@@ -136,6 +136,7 @@ fn postgresql_as_pid_1_survives_closed_sessions_and_a_health_check_timeout() {
     for (script, process) in [
         ("psql -c 'SELECT pg_sleep('$((986 + 1))')' | gzip; : > /tmp/continued", "pg_sleep(987)"),
         ("/bin/yes $((986 + 1)) | cat; : > /tmp/continued", "yes 987"),
+        ("/bin/sleep 986 & /bin/sleep 986 & exec /bin/sleep $((986 + 1))", "sleep 987"),
         ("while :; do /bin/sleep $((986 + 1)); done", "sleep 987"),
     ] {
         let mut exec = project.command("exec -T db sh -c");

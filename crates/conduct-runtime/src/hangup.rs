@@ -27,13 +27,17 @@ const STEP_INTERVAL: Duration = Duration::from_micros(200);
 pub(crate) fn hang_up(command: u32) {
     // The kernel detaches all tracees when the tracing thread exits.
     thread::scope(|scope| {
-        scope.spawn(|| ProcessTree { root: command, traced: BTreeSet::new() }.terminate());
+        scope.spawn(|| {
+            ProcessTree { root: command, traced: BTreeSet::new(), forces_reaping: false }
+                .terminate();
+        });
     });
 }
 
 struct ProcessTree {
     root: u32,
     traced: BTreeSet<u32>,
+    forces_reaping: bool,
 }
 
 struct Process {
@@ -54,6 +58,13 @@ impl ProcessTree {
                 signal(pid, Signal::SIGINT);
             }
         }
+        if self.signal_bottom_up(Signal::SIGKILL) {
+            return;
+        }
+
+        // Some parents never reap, as in `sh -c 'psql & exec psql'`.
+        self.forces_reaping = true;
+        self.traced.iter().copied().for_each(trace);
         if !self.signal_bottom_up(Signal::SIGKILL) {
             self.processes().iter().for_each(|process| signal(process.pid, Signal::SIGKILL));
         }
@@ -80,6 +91,10 @@ impl ProcessTree {
                 }
             }
             let interval = if paused.is_empty() { POLL_INTERVAL } else { STEP_INTERVAL };
+            if self.forces_reaping {
+                #[cfg(target_arch = "x86_64")]
+                paused.iter().for_each(Paused::replace_call_with_wait);
+            }
             paused.into_iter().for_each(Paused::resume);
             thread::sleep(interval);
         }
@@ -147,6 +162,26 @@ impl Paused {
 
         let is_signal = status >> 16 == 0 && libc::WSTOPSIG(status) != SYSTEM_CALL;
         Some(Paused { pid, signal: if is_signal { libc::WSTOPSIG(status) } else { 0 } })
+    }
+
+    /// If it is about to enter a system call, makes it reap a child instead. It must be killed afterwards.
+    #[cfg(target_arch = "x86_64")]
+    fn replace_call_with_wait(&self) {
+        // SAFETY: the registers are plain numbers, and outlive both calls.
+        unsafe {
+            let mut registers: libc::user_regs_struct = std::mem::zeroed();
+            libc::ptrace(libc::PTRACE_GETREGS, self.pid, 0_usize, &raw mut registers);
+            let is_entering = registers.rax as i64 == -i64::from(libc::ENOSYS);
+            if is_entering {
+                // wait4(-1, NULL, WNOHANG, NULL)
+                registers.orig_rax = libc::SYS_wait4 as u64;
+                registers.rdi = u64::MAX;
+                registers.rsi = 0;
+                registers.rdx = libc::WNOHANG as u64;
+                registers.r10 = 0;
+                libc::ptrace(libc::PTRACE_SETREGS, self.pid, 0_usize, &raw const registers);
+            }
+        }
     }
 
     /// Runs it until it enters or leaves a system call. This fails only if it was killed meanwhile.
