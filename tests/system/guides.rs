@@ -443,7 +443,7 @@ fn the_guide_to_the_ingress_is_correct() {
             assert_eq!(RoutingTable::new(&last, &BTreeSet::new()).tcp.len(), 1);
         }
     }
-    assert_eq!(counts, [3, 3, 2], "the number of examples has changed");
+    assert_eq!(counts, [3, 4, 2], "the number of examples has changed");
 }
 
 /// Checks that the reference describes all settings of an example.
