@@ -69,6 +69,9 @@ fn haproxy_loses_no_request_while_instances_releases_and_daemons_change() {
     // Another service changes the configuration, so that HAProxy reloads it.
     let other = run_service(&cluster, "other");
     eventually("HAProxy reaches the other service", || reaches(node, "/other"));
+    for path in ["/other/../web", "/other/%2E.%2fweb", "/other/.."] {
+        assert_eq!(get(node, 9000, path).unwrap().status, 400, "{path}");
+    }
     cluster.run(0, &other, 0);
     eventually("the other service has no route", || {
         holds(get(node, 9000, "/other")?.status != 200, "it has a route")

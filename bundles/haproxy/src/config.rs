@@ -317,6 +317,9 @@ fn write_http_frontend(text: &mut String, settings: &Settings) -> fmt::Result {
     // file is loaded gets its response.
     *text += "    option httplog\n    option idle-close-on-response\n    \
               http-request return status 405 if METH_CONNECT\n";
+    // `/public/../internal` would reach a path that has no route.
+    let parent_segment = r"(/|\\|%2f|%5c)(\.|%2e){2}(/|\\|;|%2f|%5c|%3b|$)";
+    writeln!(text, "    http-request return status 400 if {{ path_reg -i '{parent_segment}' }}")?;
     if settings.trust_forwarded {
         *text += "    option forwardfor\n";
     } else {
