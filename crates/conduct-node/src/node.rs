@@ -469,7 +469,6 @@ impl Node {
             }
             AfterWrite::OwnRecords(version) => self.own_records_stored(version),
             AfterWrite::Synced(epoch) => shared.step_membership(MembershipInput::Synced { epoch }),
-            AfterWrite::Ready(instance) => instances.ready_written(instance),
             AfterWrite::Requests(system) => self.update_scheduler_requests(system),
             AfterWrite::LastReports => self.last_reports_sent(),
             AfterWrite::Confirm(id) => self.confirmations.stored(shared, archives, id),

@@ -65,8 +65,6 @@ pub(crate) enum AfterWrite {
     OwnRecords(u64),
     /// This node has everything that the voters before this epoch have confirmed.
     Synced(u64),
-    /// Notes that others can learn that this instance is ready.
-    Ready(InstanceId),
     /// A node that departs has sent the ends of its instances.
     LastReports,
     /// This node's disk counts for the confirmation.

@@ -23,12 +23,6 @@ impl LocalInstances {
         self.failing_disk = is_failing.then_some(FailingDisk { since: now, next_ends: now });
     }
 
-    pub(crate) fn ready_written(&mut self, instance: InstanceId) {
-        if let Some(local) = self.instances.get_mut(&instance) {
-            local.is_ready_unwritten = false;
-        }
-    }
-
     /// Reports ends before they are on disk: no crash undoes the end of a process. A generation that is
     /// not admitted stays silent, because owners would take it for the one that goes down.
     pub(super) fn send_unwritten_ends(&mut self, shared: &mut Shared) {
@@ -100,10 +94,8 @@ fn is_stuck(shared: &Shared, id: InstanceId, local: &LocalInstance) -> bool {
     let assigned = shared.cluster.assignments.get(&local.record.system).and_then(|it| it.find(id));
     let is_awaited =
         assigned.is_some_and(|(_, it)| matches!(it.phase, Phase::Pending | Phase::HoldsGate));
-    let gets_requests = || {
-        !(local.is_ready_unwritten && shared.config.duty.is_core())
-            && shared.cluster.instances_on(&shared.me).any(|it| it.id() == id && it.is_ready())
-    };
+    let gets_requests =
+        || shared.cluster.instances_on(&shared.me).any(|it| it.id() == id && it.is_ready());
     can_move
         && is_awaited
         && !gets_requests()

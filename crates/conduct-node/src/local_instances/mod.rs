@@ -148,8 +148,6 @@ struct LocalInstance {
     /// The daemon was away for a part of its start.
     daemon_away: bool,
     was_ready: bool,
-    /// It is ready, and the disk does not have that yet. So a core node has not published it.
-    is_ready_unwritten: bool,
     /// Its start has got [`CATCH_UP_SPAN`].
     is_late: bool,
     /// Its record is from an older disk, so a start signal may be forgotten. Its owner remembers.
@@ -800,14 +798,8 @@ impl LocalInstances {
         if let Some(local) = local
             && let Some(next) = next(local, shared.now.time)
         {
-            let gets_ready =
-                (local.state(), &next) == (&InstanceState::Starting, &InstanceState::Ready);
-            local.is_ready_unwritten |= gets_ready;
             local.record.instance.state = next;
             self.note(shared, instance);
-            if gets_ready {
-                shared.persistence.after_writes(AfterWrite::Ready(instance));
-            }
             self.report(instance);
             self.forget_later(shared, instance);
         }
@@ -1217,7 +1209,6 @@ impl LocalInstance {
             is_handed_over: false,
             daemon_away: false,
             was_ready: false,
-            is_ready_unwritten: false,
             is_late: false,
             may_have_signalled: false,
             stopped_for: None,
