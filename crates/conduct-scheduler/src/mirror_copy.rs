@@ -155,6 +155,10 @@ impl MirrorOrder {
 
     /// `None` if the device is as ordered, or has to wait for the other copy or for the owner.
     pub fn next_step(&self, device: &Device) -> Option<MirrorStep> {
+        // The step would hang while it holds the kernel's generic netlink lock, which all volumes need.
+        if device.is_stalled {
+            return None;
+        }
         if device.link.is_some_and(|it| it != self.link) {
             return Some(MirrorStep::Disconnect);
         }

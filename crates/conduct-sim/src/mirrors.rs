@@ -61,7 +61,7 @@ impl World {
         }
     }
 
-    /// The disk below the mirrored copies of a machine hangs, or works again. Steps hang with it.
+    /// The disk below the mirrored copies of a machine hangs, or works again.
     pub fn stall_replicas(&mut self, node: usize, is_stalled: bool) {
         for copy in self.replicas_of(node) {
             self.replica(node, &copy).device.is_stalled = is_stalled;
@@ -159,7 +159,6 @@ impl World {
         self.report_replica(node, copy);
         let Replica { order, device, .. } = *self.replica(node, copy);
         if let Some(order) = order
-            && !device.is_stalled
             && let Some(step) = order.next_step(&device)
             && (step != MirrorStep::Unmount || self.now >= self.volumes.flushed_at)
         {
