@@ -7,7 +7,7 @@ use crate::command::{cargo, output, root, shown, target};
 use crate::files::create_folder;
 
 /// The oldest commit with which the present sources have to work.
-const PINNED_COMMIT: &str = "99aa1c1252383f45a4cde624c3396c6f42dc30a6";
+const PINNED_COMMIT: &str = "23f985e8c52eb8dec0f46098eab5f627a9e528fe";
 
 /// Makes a later version of the present sources.
 const PATCH: &str = "tests/next-version.patch";
