@@ -538,7 +538,7 @@ def queue_of_rebuilds():
     until("one rebuild waits", lambda: states() == ["PausedSyncT", "SyncTarget", "SyncTarget"], pause=0.2)
     wait_for_mirrors()
     assert sum(it["mirror"]["status"] == "current" for it in volumes().values()) == 5
-    conduct("-p large down --volumes --yes")
+    conduct("-p large down -f large.yaml --volumes --yes")
 
 
 def compare_copies(volume):
@@ -593,7 +593,7 @@ def random_data():
         until("the copies are connected", lambda: f"{minor}: cs:Connected" in open("/proc/drbd").read())
         compare_copies(wait_for_mirrors()["noise"])
     sh("sysctl vm.dirty_expire_centisecs=3000")
-    conduct("-p random down --volumes --yes")
+    conduct("-p random down -f random.yaml --volumes --yes")
 
 
 def inspect():
