@@ -9,15 +9,18 @@ use std::time::Duration;
 
 use conduct_model::{BundleId, InstanceId, Time, Wall};
 use conduct_node::Descriptor;
-use conduct_node::runtime::{Adopted, Exit, ExitStatus, Ports, RuntimeEvent, StartInstance};
+use conduct_node::runtime::{
+    Adopted, Exit, ExitStatus, Ports, RuntimeEvent, StartInstance, StopStage,
+};
 use conduct_tasks::{lock, next_tick};
+use futures_util::future::OptionFuture;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf, pipe};
 use tokio::process::Child;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::{JoinSet, spawn_blocking};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::cgroup::NodeGroups;
 use crate::cleanup::{Cleanup, kill_all, kill_rest, remove_leftovers};
@@ -87,6 +90,9 @@ const FIRST_CONNECT_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time limit for sending a message to a shim.
 const SHIM_TIMEOUT: Duration = Duration::from_secs(1);
 
+/// A killed instance that takes longer to exit is stuck in the kernel, usually on a hanging disk.
+const KILL_TIMEOUT: Duration = Duration::from_secs(2);
+
 pub(crate) enum State {
     New,
     Prepared(Box<Prepared>),
@@ -118,12 +124,21 @@ pub(crate) struct InstanceTask {
     state: State,
     /// Commands that came during the start.
     delayed: VecDeque<Command>,
+    /// When the instance counts as stuck, once it has been killed.
+    exit_deadline: Option<Instant>,
 }
 
 impl InstanceTask {
     pub(crate) fn new(shared: Arc<Shared>, instance: InstanceId, state: State) -> InstanceTask {
         let folder = RunFolder::for_instance(&shared.config.runs, instance);
-        InstanceTask { shared, instance, folder, state, delayed: VecDeque::new() }
+        InstanceTask {
+            shared,
+            instance,
+            folder,
+            state,
+            delayed: VecDeque::new(),
+            exit_deadline: None,
+        }
     }
 
     /// Runs until the instance is forgotten.
@@ -144,6 +159,11 @@ impl InstanceTask {
                         self.handle_message(message.ok().flatten()).await;
                         continue;
                     }
+                    Some(()) = OptionFuture::from(self.exit_deadline.map(sleep_until)) => {
+                        self.exit_deadline = None;
+                        self.reset_connections().await;
+                        continue;
+                    }
                 },
                 State::Held(held) => tokio::select! {
                     biased;
@@ -158,6 +178,8 @@ impl InstanceTask {
             };
             match command {
                 None => return,
+                // It is stuck. The node repeats the order when the instance finally exits.
+                Some(Command::Forget) if matches!(self.state, State::Running(_)) => {}
                 Some(Command::Forget) => {
                     self.forget().await;
                     return;
@@ -399,7 +421,13 @@ impl InstanceTask {
 
     async fn stop(&mut self, grace_millis: u64) {
         match &self.state {
-            State::Running(_) => self.send(ToShim::Stop(grace_millis)).await,
+            State::Running(_) => {
+                // The shim may hang on the same disk and never report the kill.
+                if grace_millis == 0 {
+                    self.exit_deadline.get_or_insert(Instant::now() + KILL_TIMEOUT);
+                }
+                self.send(ToShim::Stop(grace_millis)).await;
+            }
             State::Ended(exit) => {
                 let (instance, exit) = (self.instance, *exit);
                 self.report(RuntimeEvent::Ended { instance, exit }).await;
@@ -409,6 +437,15 @@ impl InstanceTask {
                 let exit = Exit::seen(ExitStatus::Unknown, wall_clock());
                 self.end(exit).await;
             }
+        }
+    }
+
+    /// The kernel keeps the connections of a stuck process open, so its clients would wait forever.
+    async fn reset_connections(&self) {
+        let instance = self.instance.short();
+        tracing::warn!(%instance, "killed instance has not exited; resetting its connections");
+        if let Err(error) = self.shared.network.reset_connections(self.instance).await {
+            tracing::warn!(%instance, %error, "could not reset the connections of an instance");
         }
     }
 
@@ -448,6 +485,9 @@ impl InstanceTask {
         };
         match serde_json::from_str(&message) {
             Ok(FromShim::Stopping(stage)) => {
+                if stage == StopStage::Killing {
+                    self.exit_deadline.get_or_insert(Instant::now() + KILL_TIMEOUT);
+                }
                 self.report(RuntimeEvent::Stopping { instance, stage }).await;
             }
             Ok(FromShim::ChildOutOfMemory) => {
@@ -466,6 +506,7 @@ impl InstanceTask {
 
     async fn end(&mut self, exit: Exit) {
         self.state = State::Ended(exit);
+        self.exit_deadline = None;
         self.shared.network.release(self.instance);
         self.update_reservations();
         self.report(RuntimeEvent::Ended { instance: self.instance, exit }).await;
@@ -506,10 +547,6 @@ impl InstanceTask {
 
     /// Marks the run folder as done, so that the cleanup can remove it.
     async fn forget(&mut self) {
-        if let State::Running(_) = self.state {
-            tracing::error!(instance = %self.instance.short(), "cannot forget an instance that still runs");
-            return;
-        }
         self.abandon_hold().await;
         // A daemon that died during the start has left them.
         remove_secrets(&self.folder);

@@ -276,6 +276,11 @@ impl Network {
         lock(&self.addresses).remove(&instance);
     }
 
+    /// Resets all TCP connections in the network namespace of an instance.
+    pub(crate) async fn reset_connections(&self, instance: InstanceId) -> io::Result<()> {
+        self.files.ask::<()>(&Request::ResetConnections(instance)).await.map(drop)
+    }
+
     async fn socket(&self, inside: InstanceId) -> io::Result<Socket> {
         let ((), socket) = self.files.ask(&Request::Socket(inside)).await?;
         Ok(socket.ok_or(ErrorKind::InvalidData)?.into())

@@ -41,6 +41,8 @@ pub(super) enum Request {
     Status,
     /// Never answered. The daemon sees the end of the router, and the router that of the daemon.
     Watch,
+    /// Resets all TCP connections of an instance.
+    ResetConnections(InstanceId),
 }
 
 /// The files of a node's network, in its state folder.

@@ -389,7 +389,7 @@ impl Router {
                 call.send(&reason(self.attach(instance).await), None).await
             }
             Request::Socket(instance) => {
-                let socket = self.socket(instance);
+                let socket = self.in_instance(instance, tcp_socket);
                 let result = socket.as_ref().map(drop).map_err(ToString::to_string);
                 call.send(&result, socket.as_ref().ok().map(AsFd::as_fd)).await
             }
@@ -407,6 +407,10 @@ impl Router {
                     _ => None,
                 };
                 call.send(&reason(Ok(instance)), None).await
+            }
+            Request::ResetConnections(instance) => {
+                let result = self.in_instance(instance, || end_connections(|_| true));
+                call.send(&reason(result), None).await
             }
             Request::Status => call.send(&reason(Ok(self.status().await)), None).await,
             Request::Watch => {
@@ -438,13 +442,17 @@ impl Router {
         }
     }
 
-    fn socket(&self, instance: InstanceId) -> io::Result<Socket> {
+    /// Runs `work` in the network namespace of an instance.
+    fn in_instance<T: Send>(
+        &self,
+        instance: InstanceId,
+        work: impl FnOnce() -> io::Result<T> + Send,
+    ) -> io::Result<T> {
         let wanted = lock(&self.wanted);
-        let found = wanted.instances.values().find(|(it, _)| it.instance == instance);
-        within(
-            &found.ok_or_else(|| io::Error::other("the instance does not run on this node"))?.1,
-            tcp_socket,
-        )
+        let found = wanted.instances.values().find(|(spec, _)| spec.instance == instance);
+        let (_, namespace) =
+            found.ok_or_else(|| io::Error::other("the instance does not run on this node"))?;
+        within(namespace, work)
     }
 
     async fn attach(self: &Arc<Self>, instance: InstanceId) -> io::Result<()> {
