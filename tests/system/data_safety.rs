@@ -107,11 +107,32 @@ fn no_second_project_or_symlink_gives_a_bind_mount_a_second_writer() {
         Project::new(&file("{type: volume, source: all, target: /data, volume: {subpath: data}}"));
     project.run("up").ok();
 
+    project.write("compose.yaml", &file("'HOST:/data'"));
+    project.run("-p parent up").failed(1, "project shop already writes to");
     project.write("compose.yaml", &file("'HOST/link:/data'"));
     project.run("-p renamed up").failed(1, "project shop already writes to");
     project.run("run --rm db touch /data/file").failed(1, "Read-only file system");
     project.run("down").ok();
     project.run("-p renamed up").ok();
+}
+
+#[test]
+fn no_second_project_writes_to_an_nfs_share() {
+    if !images::available() {
+        return;
+    }
+    // No node has the label, so the share is never mounted.
+    let file = |options: &str| {
+        format!(
+            "services: {{db: {{image: busybox, volumes: ['nas:/data'], deploy: {{placement: {{constraints: [node.labels.a==b]}}}}}}}}\n\
+             volumes: {{nas: {{driver_opts: {{type: nfs, {options}}}}}}}"
+        )
+    };
+    let project = Project::new(&file("device: '127.0.0.1:/db'"));
+    project.run("up -d").ok();
+
+    project.write("compose.yaml", &file("device: ':/db/', o: 'rw,addr=127.0.0.1'"));
+    project.run("-p renamed up -d").failed(5, "127.0.0.1:/db");
 }
 
 #[test]

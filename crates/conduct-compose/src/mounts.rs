@@ -340,11 +340,12 @@ impl<'d> Mounts<'d> {
         }
         self.check_replicas(mount, service)?;
         // Numbered replicas share it on purpose, and adding one must not restart the others.
-        if family(&service.definition).is_none() {
+        let is_numbered = family(&service.definition).is_some();
+        if !is_numbered {
             service.conf.set(&["remote-volumes", key], sharing.writer_list());
         }
-        // The only writer may be a database, so it is also fenced during a network partition.
-        if sharing.other_writers.is_empty() || shared == Some(false) {
+        // A writer may be a database, so it is also fenced during a network partition.
+        if !is_numbered || sharing.other_writers.is_empty() || shared == Some(false) {
             service.conf.set(&["exclusive"], derived(&mount.place, true));
         }
         Ok(())
@@ -918,13 +919,14 @@ mod tests {
     }
 
     #[test]
-    fn a_reader_does_not_lift_the_fencing_of_a_remote_volume() {
+    fn other_users_do_not_lift_the_fencing_of_a_remote_volume() {
         let all = overlays(
-            "a: {image: a, volumes: ['nas:/data']}, b: {image: b, volumes: ['nas:/data:ro']}",
+            "a: {image: a, volumes: ['nas:/data']}, b: {image: b, volumes: ['nas:/data:ro']},
+             c: {image: c, volumes: ['nas:/data']}",
         );
 
         assert_eq!(all[0]["exclusive"], true);
-        assert_eq!(all[0]["remote-volumes"], json!({"nas": []}));
+        assert_eq!(all[0]["remote-volumes"], json!({"nas": ["p-c"]}));
         assert_eq!(all[1].get("remote-volumes"), None);
     }
 

@@ -124,6 +124,23 @@ pub struct RemoteMount {
     pub read_only: bool,
 }
 
+impl RemoteMount {
+    /// The mounted directory as `SERVER:/PATH`, whichever syntax declares it.
+    pub fn location(&self) -> String {
+        let parts = match self.source.strip_prefix("//") {
+            Some(share) => share.split_once('/'),
+            None => self.source.split_once(":/"),
+        };
+        let (server, export) = parts.unwrap_or((&self.source, ""));
+        let mut options = self.options.split(',');
+        let server = options.find_map(|option| option.strip_prefix("addr=")).unwrap_or(server);
+
+        let path = export.split('/').chain(self.subpath.as_deref());
+        let path: Vec<_> = path.filter(|part| !part.is_empty()).collect();
+        format!("{}:/{}", server.to_ascii_lowercase(), path.join("/"))
+    }
+}
+
 /// A file or folder of the node.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct HostMount {

@@ -332,6 +332,8 @@ pub enum ClaimedName {
     Service(String),
     Requests(String),
     Port(NonZeroU16),
+    /// Write access to an NFS or CIFS directory, as `SERVER:/PATH`.
+    Share(String),
 }
 
 impl ClaimedName {
@@ -347,6 +349,7 @@ impl fmt::Display for ClaimedName {
             ClaimedName::Service(name) => write!(f, "the service name {name}"),
             ClaimedName::Requests(pattern) => write!(f, "the path {pattern}"),
             ClaimedName::Port(port) => write!(f, "the port {port}"),
+            ClaimedName::Share(share) => write!(f, "write access to {share} without shared: true"),
         }
     }
 }

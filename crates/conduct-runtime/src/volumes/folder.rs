@@ -18,7 +18,7 @@
 
 use std::fs::{self, File, Permissions, TryLockError};
 use std::hash::{BuildHasher, RandomState};
-use std::io::{self, ErrorKind, Seek};
+use std::io::{self, ErrorKind, Seek, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -445,8 +445,8 @@ pub(crate) struct VolumeLock {
     pub(crate) volume: VolumeId,
     pub(crate) file: PathBuf,
     pub(crate) is_shared: bool,
-    /// The host path, if this locks a bind mount. The files beside `file` then belong to other volumes with
-    /// the same path, and none of them may be locked.
+    /// The host path, if this locks a bind mount. The files beside `file` then belong to the other bind mounts
+    /// on this node.
     #[serde(default)]
     pub(crate) host_path: Option<PathBuf>,
 }
@@ -472,11 +472,18 @@ impl VolumeLock {
             Err(error) if error.kind() == ErrorKind::NotFound => path.to_owned(),
             resolved => resolved?,
         };
-        let name = |bytes: &[u8]| Digest::of(bytes).to_string();
-        let directory = state.join("bind-locks").join(name(path.as_os_str().as_encoded_bytes()));
+        let directory = state.join("bind-locks");
         fs::DirBuilder::new().recursive(true).mode(FOLDER_MODE).create(&directory)?;
-        let file = directory.join(name(volume.to_string().as_bytes()));
-        fs::write(&file, volume.system.as_str())?;
+
+        let owner = serde_json::to_vec(&(&volume, &path))?;
+        let file = directory.join(Digest::of(&owner).to_string());
+        // Another shim may be reading the file, so it is never truncated.
+        File::options()
+            .write(true)
+            .create(true)
+            .truncate(false)
+            .open(&file)?
+            .write_all(&owner)?;
         Ok(VolumeLock { volume, file, is_shared: true, host_path: Some(path) })
     }
 
@@ -485,12 +492,24 @@ impl VolumeLock {
             return Ok(());
         };
         for entry in fs::read_dir(directory)? {
-            let other = entry?.path();
-            if other != self.file && CopyLock::take(&other, false, LOCK_TIME_MAX)?.is_none() {
+            let file = entry?.path();
+            // A file is complete before its owner locks it.
+            let Ok((other, other_path)) =
+                serde_json::from_slice::<(VolumeId, PathBuf)>(&fs::read(&file)?)
+            else {
+                continue;
+            };
+            let overlaps = if other.system == self.volume.system {
+                // The project itself declares who may write to nested paths.
+                other != self.volume && other_path == *path
+            } else {
+                other_path.starts_with(path) || path.starts_with(&other_path)
+            };
+            if overlaps && CopyLock::take(&file, false, LOCK_TIME_MAX)?.is_none() {
                 return Err(io::Error::other(format!(
                     "project {} already writes to {}; stop it, or set x-conduct: {{shared: true}} on this mount",
-                    fs::read_to_string(other)?,
-                    path.display()
+                    other.system,
+                    other_path.display()
                 )));
             }
         }

@@ -13,10 +13,10 @@ use conduct_api::{Accepted, Acl, LoadQuery, paths};
 use conduct_bundle::archive::{ArchiveName, find_trailer};
 use conduct_bundle::conf::{self, ConfTexts};
 use conduct_model::{
-    Annotation, Annotations, Blob, BundleId, Descriptor as Conf, Digest, FileSystemType,
+    Annotation, Annotations, Blob, BundleId, Descriptor as Conf, Digest, FileSystemType, Mount,
     VolumeAccess,
 };
-use conduct_node::{Command, ComponentKind, Descriptor, Endpoint, Load, View};
+use conduct_node::{ClaimedName, Command, ComponentKind, Descriptor, Endpoint, Load, View};
 use conduct_runtime::{BundleArchives, UnpackError, Unpacker};
 use serde_json::{Map, Number, Value};
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
@@ -501,7 +501,19 @@ fn descriptor(conf: &Conf, annotation_paths: &[String]) -> Descriptor {
         layers: Vec::new(),
         names: Vec::new(),
     };
-    Descriptor { names: claims::names_of(&descriptor), ..descriptor }
+    let mut names = claims::names_of(&descriptor);
+    if !conf.remote_volumes.is_empty() {
+        names.extend(writable_shares(conf));
+    }
+    Descriptor { names, ..descriptor }
+}
+
+fn writable_shares(conf: &Conf) -> impl Iterator<Item = ClaimedName> {
+    let mounts = conf.components.values().flat_map(|component| component.container.mounts.values());
+    mounts.filter_map(|mount| match mount {
+        Mount::Remote(share) if !share.read_only => Some(ClaimedName::Share(share.location())),
+        _ => None,
+    })
 }
 
 fn compose_record(annotations: &Annotations) -> Option<conduct_compose::Record> {
