@@ -12,7 +12,7 @@ mod calls;
 mod client;
 mod contexts;
 mod error;
-#[cfg(any(test, feature = "fake"))]
+#[doc(hidden)]
 pub mod fake;
 mod images;
 mod keys;

@@ -13,7 +13,7 @@ mod backlog;
 mod ballot;
 mod detector;
 mod dissemination;
-#[cfg(feature = "hostile")]
+#[doc(hidden)]
 mod hostile;
 mod join;
 mod members;

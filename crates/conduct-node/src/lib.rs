@@ -23,7 +23,7 @@ mod confirmations;
 mod driver;
 mod event;
 mod features;
-#[cfg(feature = "hostile")]
+#[doc(hidden)]
 pub mod hostile;
 mod leases;
 mod local_instances;

@@ -17,7 +17,7 @@ mod clock;
 pub mod codec;
 mod delta;
 mod forget;
-#[cfg(any(test, feature = "golden"))]
+#[doc(hidden)]
 #[path = "tests/golden.rs"]
 pub mod golden;
 mod gossip;

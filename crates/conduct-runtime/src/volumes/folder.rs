@@ -478,12 +478,7 @@ impl VolumeLock {
         let owner = serde_json::to_vec(&(&volume, &path))?;
         let file = directory.join(Digest::of(&owner).to_string());
         // Another shim may be reading the file, so it is never truncated.
-        File::options()
-            .write(true)
-            .create(true)
-            .truncate(false)
-            .open(&file)?
-            .write_all(&owner)?;
+        File::options().write(true).create(true).truncate(false).open(&file)?.write_all(&owner)?;
         Ok(VolumeLock { volume, file, is_shared: true, host_path: Some(path) })
     }
 
