@@ -5,7 +5,7 @@ use std::io::{self, IsTerminal as _, Seek as _};
 use std::path::{Path, PathBuf};
 
 use conduct_api::{SavedObject, SavedState};
-use conduct_backup::{Backup, BackupError, Passphrase};
+use conduct_client::backup::{Backup, BackupError, Passphrase};
 use conduct_client::{ByteCounter, S3Object, download, public_url, upload};
 use tempfile::NamedTempFile;
 

@@ -23,7 +23,7 @@ pub mod bndl;
 pub mod commands;
 pub mod shazar;
 
-pub(crate) use conduct_terminal::{
+pub(crate) use conduct_client::terminal::{
     Exit, Failure, OrFail, Output, Progress, Table, binary_size, count, decimal_size, plain,
     seconds,
 };

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use conduct_server::{Settings, notify_service_manager};
+use conduct_daemon::{Settings, notify_service_manager};
 use nix::ifaddrs::getifaddrs;
 use nix::net::if_::InterfaceFlags;
 

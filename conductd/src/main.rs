@@ -25,7 +25,7 @@ use std::io::{self, Write};
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use conduct_server::{EXIT_CONFIG, report_error};
+use conduct_daemon::{EXIT_CONFIG, report_error};
 
 use crate::commands::{
     config, doctor, drain, init, join, leave, run, token, undrain, unit, upgrade,
@@ -69,11 +69,11 @@ fn main() -> ExitCode {
     if let Some(code) = conduct_runtime::run_helper(&words) {
         return code;
     }
-    if let Some(code) = conduct_server::run_ingress_process(&words) {
+    if let Some(code) = conduct_daemon::run_ingress_process(&words) {
         return code;
     }
     if words.len() == 2 && words[1] == "pull" {
-        return conduct_server::pull_main();
+        return conduct_daemon::pull_main();
     }
     // RUST_BACKTRACE is meant for panics. A backtrace of each failed call would overload a large cluster.
     #[expect(unsafe_code, reason = "the standard library has no other switch")]

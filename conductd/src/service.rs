@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use conduct_api::paths;
-use conduct_server::{
+use conduct_daemon::{
     Keys, Settings, create_folder, get_from_daemon, is_first_login_pending, refuse_left,
 };
 use nix::unistd::{User, geteuid};

@@ -7,15 +7,15 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use conduct_client::ReleaseKey;
-use conduct_hocon::{Document, HoconError, Limits, Object, Source, Value, nearest_name};
-use conduct_model::{Role, Span, ZONE};
-use conduct_node::{Duty, Profile, RoleMatching};
-use conduct_runtime::{IsolationPolicy, LimitPolicy, MemoryLimit, NetworkMode, Uplink};
-use conduct_server::{
+use conduct_daemon::{
     Capacity, ExternalAddress, INGRESS_ROLE, IngressSettings, IsolationMode, LogFormat,
     RemoteUpgrades, Settings,
 };
-use conduct_tls::TlsFiles;
+use conduct_hocon::{Document, HoconError, Limits, Object, Source, Value, nearest_name};
+use conduct_io::tls::TlsFiles;
+use conduct_model::{Role, Span, ZONE};
+use conduct_node::{Duty, Profile, RoleMatching};
+use conduct_runtime::{IsolationPolicy, LimitPolicy, MemoryLimit, NetworkMode, Uplink};
 
 /// Every setting with its default, and what it is for. `docs/reference/settings.md` is made of it.
 const REFERENCE: &str = include_str!("reference.conf");
@@ -610,9 +610,9 @@ impl Effective {
 
 #[cfg(test)]
 mod tests {
-    use conduct_server::NEED_RESTART;
-    use conduct_server::changed_settings;
     use std::net::IpAddr;
+
+    use conduct_daemon::{NEED_RESTART, changed_settings};
 
     use super::*;
 

@@ -5,10 +5,10 @@ use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use conduct_daemon::{RemoteUpgrades, Settings};
 use conduct_model::Span;
 use conduct_node::RoleMatching;
 use conduct_runtime::{MemoryLimit, NetworkMode};
-use conduct_server::{RemoteUpgrades, Settings};
 
 const MIB: u64 = 1 << 20;
 const HOUR: Span = Span::secs(3600);

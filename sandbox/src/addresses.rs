@@ -1,13 +1,12 @@
 //! Loopback addresses that nobody uses.
 
-use std::fmt;
-use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, UdpSocket};
 use std::os::linux::net::SocketAddrExt as _;
 use std::os::unix::net::UnixListener;
 use std::str::FromStr;
+use std::{fmt, io};
 
-use conduct_terminal::{Exit, Failure};
+use conduct_client::terminal::{Exit, Failure};
 
 use crate::record::{
     CLUSTER_PORT, CONTROL_PORT, INGRESS_HTTPS_PORT, INGRESS_STATUS_PORT, LOCATOR_PORT, STATUS_PORT,

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use conduct_terminal::{Exit, Failure};
+use conduct_client::terminal::{Exit, Failure};
 
 use crate::faults::has_voters;
 use crate::network::Networks;

@@ -8,8 +8,8 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
+use conduct_client::terminal::{Exit, Failure, OrFail as _};
 use conduct_client::{Client, ClientError, Limits, Target};
-use conduct_terminal::{Exit, Failure, OrFail as _};
 use nix::sys::signal::Signal;
 
 use crate::network::{self, Networks};

@@ -2,16 +2,15 @@
 
 use std::time::Duration;
 
-use conduct_terminal::{Exit, Failure, OrFail as _};
+use conduct_client::terminal::{Exit, Failure, OrFail as _};
 use nix::sys::signal::Signal;
 
-use crate::daemon;
 use crate::place::LockedSandbox;
-use crate::plan;
 use crate::process::{State, started_with};
 use crate::record::{Node, Record, command_for};
 use crate::session::{Ended, Session};
 use crate::status::sandbox_document;
+use crate::{daemon, plan};
 
 /// A signal takes effect within this, also on a busy machine.
 const SIGNAL_PATIENCE: Duration = Duration::from_secs(5);

@@ -6,7 +6,7 @@ use std::os::unix::fs::MetadataExt as _;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use conduct_terminal::{Exit, Failure, OrFail as _, plain};
+use conduct_client::terminal::{Exit, Failure, OrFail as _, plain};
 use serde_json::json;
 
 use crate::place::Folder;

@@ -22,13 +22,12 @@ mod stop;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use conduct_terminal::{Exit, Failure, OrFail as _, Output};
-
+use conduct_client::terminal::{Exit, Failure, OrFail as _, Output};
 use place::Place;
 use session::{Ended, Format, Interrupts, Session};
 
 fn main() -> ExitCode {
-    conduct_terminal::run(sandbox)
+    conduct_client::terminal::run(sandbox)
 }
 
 /// Makes the subcommands, in the order in which `sandbox --help` lists them.

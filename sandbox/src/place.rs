@@ -10,8 +10,8 @@ use std::os::unix::fs::{
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use conduct_client::terminal::{Exit, Failure, OrFail as _, Output};
 use conduct_client::{RunningSandbox, settings_folder};
-use conduct_terminal::{Exit, Failure, OrFail as _, Output};
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
 use serde::Serialize;

@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::str::FromStr;
 
 use clap::{Arg, ArgAction, ArgMatches, Command, FromArgMatches, ValueEnum};
-use conduct_terminal::{Exit, Failure};
+use conduct_client::terminal::{Exit, Failure};
 
 use crate::place::Folder;
 use crate::record::{CLUSTER_PORT, Duty, INGRESS_HTTPS_PORT, INGRESS_STATUS_PORT, Node};

@@ -5,7 +5,7 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{SystemTime, UNIX_EPOCH};
 
-use conduct_terminal::{Exit, Failure};
+use conduct_client::terminal::{Exit, Failure};
 use serde::{Deserialize, Serialize};
 
 use crate::process::{Process, State};

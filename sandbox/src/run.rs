@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::ExitStatus;
 use std::time::{Duration, Instant};
 
-use conduct_terminal::{Exit, Failure, OrFail as _, Table, seconds};
+use conduct_client::terminal::{Exit, Failure, OrFail as _, Table, seconds};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 
@@ -154,7 +154,7 @@ fn show_started(
     if session.format == Format::Json {
         return Ok(());
     }
-    let count = conduct_terminal::count(record.nodes.len(), "node", "nodes");
+    let count = conduct_client::terminal::count(record.nodes.len(), "node", "nodes");
     let state = if args.no_wait { "started" } else { "ready" };
     session.output.note(format_args!("{count} {state} after {}", seconds(took)));
     if let Some(ingress) = record.ingress() {

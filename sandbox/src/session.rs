@@ -3,7 +3,7 @@
 use std::process::ExitCode;
 
 use clap::ValueEnum;
-use conduct_terminal::{Exit, Failure, OrFail as _, Output};
+use conduct_client::terminal::{Exit, Failure, OrFail as _, Output};
 use serde::Serialize;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 

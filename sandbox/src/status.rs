@@ -2,7 +2,7 @@
 
 use conduct_api::Bundle;
 use conduct_client::ClientError;
-use conduct_terminal::{Failure, Table};
+use conduct_client::terminal::{Failure, Table};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 

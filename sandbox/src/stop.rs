@@ -2,7 +2,7 @@
 
 use std::time::Instant;
 
-use conduct_terminal::{Failure, Output, seconds};
+use conduct_client::terminal::{Failure, Output, seconds};
 use serde_json::json;
 
 use crate::daemon;

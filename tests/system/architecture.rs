@@ -245,7 +245,7 @@ fn the_page_names_all_crates() {
 #[test]
 fn the_guarantees_name_only_checkers_and_tests_that_exist() {
     let read = |file: PathBuf| std::fs::read_to_string(file).unwrap();
-    let folders = ["tests", "crates/conduct-sim/tests", "crates/conduct-net/tests"];
+    let folders = ["tests", "crates/core/sim/tests", "crates/host/net/tests"];
     let code: String = folders.iter().flat_map(|it| sources(&root().join(it))).map(read).collect();
     let page = read(root().join("docs/guarantees.md"));
     let names = page.split('`').skip(1).step_by(2);
@@ -253,7 +253,7 @@ fn the_guarantees_name_only_checkers_and_tests_that_exist() {
     let tests: Vec<&str> = others.into_iter().filter(|it| it.contains('_')).collect();
     assert!(!checkers.is_empty() && !tests.is_empty(), "the page has another form");
     for checker in checkers {
-        let file = root().join("crates/conduct-sim/src/checkers").join(checker);
+        let file = root().join("crates/core/sim/src/checkers").join(checker);
         assert!(file.is_file(), "there is no checker {checker}");
     }
     for test in tests {
@@ -272,7 +272,7 @@ fn no_files_import_each_other_in_a_circle() {
 
 #[test]
 fn the_base_of_the_server_imports_no_feature() {
-    let imports = imports(&modules(&root().join("crates/conduct-server")));
+    let imports = imports(&modules(&root().join("crates/server/daemon")));
     assert!(imports["crate::base::app"].contains("crate::base::node"), "{imports:#?}");
     assert_eq!(imports_above_base(&imports), Vec::<String>::new());
 }

@@ -14,13 +14,12 @@ use std::io::IsTerminal;
 use std::process::ExitCode;
 
 use anyhow::Context;
-use conduct_listener::serve_status_page;
+use apply::{Applier, Status};
+use conduct_io::listener::serve_status_page;
+use settings::Settings;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio_util::sync::CancellationToken;
-
-use apply::{Applier, Status};
-use settings::Settings;
 
 #[tokio::main]
 async fn main() -> ExitCode {

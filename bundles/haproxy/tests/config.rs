@@ -2,7 +2,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a test that cannot go on has failed")]
 
-#[path = "../../../crates/conduct-routing/tests/samples/mod.rs"]
+#[path = "../../../crates/core/routing/tests/samples/mod.rs"]
 mod samples;
 
 use std::io::Write;

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use clap::ValueEnum as _;
 use conduct_api::{AuditQuery, BackupRequest, BackupResponse, SavedBundle};
-use conduct_backup::{BackupError, Contents, Encryption, Passphrase};
+use conduct_client::backup::{BackupError, Contents, Encryption, Passphrase};
 use conduct_client::{ByteCounter, Client};
 use serde_json::json;
 

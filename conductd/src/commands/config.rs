@@ -1,10 +1,9 @@
 use std::io::Write;
 use std::process::ExitCode;
 
-use conduct_server::{NEED_RESTART, stdout};
+use conduct_daemon::{NEED_RESTART, stdout};
 
-use crate::settings;
-use crate::settings::SettingsArgs;
+use crate::settings::{self, SettingsArgs};
 
 /// Show the current settings, and where each was set
 #[derive(clap::Args)]

@@ -10,16 +10,16 @@ use std::process::ExitCode;
 use std::time::{Duration, Instant};
 
 use conduct_api::{Agent, Members, UniqueAddress, paths};
+use conduct_daemon::{
+    Keys, KeysError, Settings, check_duty, daemon_pid, find_restic, free_bytes, get_from_daemon,
+    isolation_gap, mirror_gap, read_seeds, stdout, wall,
+};
 use conduct_model::{FileSystemType, Wall};
 use conduct_net::Validity;
 use conduct_node::Duty;
 use conduct_runtime::{
     NetworkMode, NetworkSupport, Uplink, colliding_route, detect_component_support,
     detect_network_support, test_container, test_limits, test_volume_sizes,
-};
-use conduct_server::{
-    Keys, KeysError, Settings, check_duty, daemon_pid, find_restic, free_bytes, get_from_daemon,
-    isolation_gap, mirror_gap, read_seeds, stdout, wall,
 };
 use jiff::Timestamp;
 use nix::sys::resource::{Resource, getrlimit};

@@ -2,7 +2,7 @@ use std::io::Write;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use conduct_server::{AdminRequest, Outcome, ask_daemon, stdout, wait_for_end};
+use conduct_daemon::{AdminRequest, Outcome, ask_daemon, stdout, wait_for_end};
 
 use crate::settings::SettingsArgs;
 

@@ -5,9 +5,9 @@ use std::process::ExitCode;
 
 use anyhow::Context as _;
 use conduct_api::{JoinDuty, JoinTokenRequest};
-use conduct_backup::{Backup, Passphrase};
+use conduct_client::backup::{Backup, Passphrase};
+use conduct_daemon::{BootstrapPermit, Keys, as_owner, create_first_login, stdout};
 use conduct_net::Authority;
-use conduct_server::{BootstrapPermit, Keys, as_owner, create_first_login, stdout};
 
 use super::{doctor, token};
 use crate::addresses::choose_address;

@@ -5,12 +5,12 @@ use std::process::ExitCode;
 
 use anyhow::Context;
 use conduct_api::{JoinDuty, JoinToken};
-use conduct_net::{CertificateRequest, NetError};
-use conduct_runtime::NetworkMode;
-use conduct_server::{
+use conduct_daemon::{
     JoinRequest, Keys, KeysError, Settings, Welcome, advise_on_names, as_owner, check_duty, stdout,
     write_seeds,
 };
+use conduct_net::{CertificateRequest, NetError};
+use conduct_runtime::NetworkMode;
 
 use super::doctor;
 use crate::addresses::address_towards;

@@ -3,7 +3,7 @@ use std::process::ExitCode;
 use std::time::Duration;
 
 use anyhow::Context;
-use conduct_server::{
+use conduct_daemon::{
     EXIT_CONFIG, Ended, Handover, Lasting, Settings, Sockets, StopReason, Upgrades,
     forbid_core_dumps, go_back_after_crash, mark_left, refuse_left, report_error, run_node,
     start_log, write_last_error,

@@ -7,7 +7,7 @@ use std::time::{Duration, Instant};
 use anyhow::Context as _;
 use conduct_api::{JoinDuty, JoinTokenRequest};
 use conduct_client::{Client, ClientError, Limits, Target};
-use conduct_server::{CONTROL_SOCKET, Settings, daemon_pid, stdout};
+use conduct_daemon::{CONTROL_SOCKET, Settings, daemon_pid, stdout};
 
 use crate::settings::SettingsArgs;
 

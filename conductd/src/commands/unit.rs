@@ -2,7 +2,7 @@ use std::io::Write;
 use std::process::ExitCode;
 
 use anyhow::Context;
-use conduct_server::stdout;
+use conduct_daemon::stdout;
 
 use crate::service;
 use crate::settings::SettingsArgs;

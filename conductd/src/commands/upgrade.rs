@@ -5,7 +5,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 use conduct_api::{AllowedVersions, Upgrade, UpgradeState};
-use conduct_server::{ALIVE, ProgramFolder, answers, as_owner, daemon_pid, stdout};
+use conduct_daemon::{ALIVE, ProgramFolder, answers, as_owner, daemon_pid, stdout};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 

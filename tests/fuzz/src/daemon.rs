@@ -4,8 +4,8 @@
 use std::fs;
 use std::sync::{Arc, LazyLock};
 
+use conduct_daemon::fuzz as server;
 use conduct_runtime::fuzz as volumes;
-use conduct_server::fuzz as server;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::cluster::member;

@@ -2,20 +2,20 @@
 
 // These files import nothing of their crates, so the crates need not export them.
 #[allow(dead_code, reason = "the listener uses more of it")]
-#[path = "../../../crates/conduct-listener/src/framing.rs"]
+#[path = "../../../crates/host/io/src/listener/framing.rs"]
 mod framing;
 #[allow(dead_code, reason = "the tunnel uses more of it")]
-#[path = "../../../crates/conduct-runtime/src/network/tunnel/offload.rs"]
+#[path = "../../../crates/host/runtime/src/network/tunnel/offload.rs"]
 mod offload;
 #[allow(dead_code, reason = "other tests use more of it")]
-#[path = "../../../crates/conduct-routing/tests/samples/mod.rs"]
+#[path = "../../../crates/core/routing/tests/samples/mod.rs"]
 mod samples;
 
 use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use conduct_api::{Frame, FrameReader, SessionFrame, TerminalSize};
-use conduct_listener::proxy_protocol::{self, Ends};
+use conduct_io::listener::proxy_protocol::{Ends, self};
 use conduct_model::{Cidr, HttpRule, PathMatch};
 use conduct_routing::{Router, RoutingTable};
 use framing::Framing;

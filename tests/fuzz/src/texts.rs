@@ -28,7 +28,7 @@ pub(crate) const TARGETS: &[Target] = &[
 const COMPOSE_FILES: &str = "conduct-cli/tests/compose-files";
 
 fn conf_seeds() -> Seeds {
-    [examples("bundles", "bundle.conf"), examples("crates/conduct-hocon/tests/corpus", ".conf")]
+    [examples("bundles", "bundle.conf"), examples("crates/formats/hocon/tests/corpus", ".conf")]
         .concat()
 }
 

@@ -10,8 +10,8 @@ use conduct_api::{
     AllowedVersions, NodeVersion, Program, Upgrade, UpgradeFile, UpgradeRequest, UpgradeSource,
     UpgradeState,
 };
+use conduct_client::terminal::seconds;
 use conduct_client::{ByteCounter, ReleaseKey, download, file_digest, public_url};
-use conduct_terminal::seconds;
 use serde_json::json;
 use tempfile::TempDir;
 

@@ -12,7 +12,7 @@ use conduct_api::{
     AuditQuery, RestoreEffect, RestoreItem, SavedBundle, SavedObject, SavedState, SavedVolume,
     Timestamp,
 };
-use conduct_backup::Backup;
+use conduct_client::backup::Backup;
 use conduct_client::{ByteCounter, Client};
 use conduct_model::{Digest, SecretId};
 use serde_json::{Value, json};
@@ -22,11 +22,10 @@ use self::plan::{Mode, Step, plan};
 use crate::archive::{self, Archive};
 use crate::backups::{DecryptOptions, Place, temporary_file};
 use crate::errors::Error;
-use crate::layers;
 use crate::session::{Session, WaitOptions};
 use crate::sources::{Fetched, Temporary};
 use crate::wait::{Goal, wait};
-use crate::{Exit, Failure, OrFail as _, Table, count, plain, seconds, times};
+use crate::{Exit, Failure, OrFail as _, Table, count, layers, plain, seconds, times};
 
 /// Of audit entries in one request. A node takes twice as much.
 const AUDIT_BATCH_BYTES: usize = 512 << 10;

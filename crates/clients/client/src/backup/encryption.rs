@@ -1,0 +1,132 @@
+//! Backups are encrypted with [age](https://age-encryption.org), so its program opens them too.
+
+use std::fs::File;
+use std::io::{self, BufReader, Read, Write};
+use std::path::{Path, PathBuf};
+
+use age::secrecy::{ExposeSecret as _, SecretString};
+use age::stream::{StreamReader, StreamWriter};
+use age::{DecryptError, Decryptor, Encryptor, IdentityFile, pq, scrypt, x25519};
+
+use crate::backup::error::{BackupError, PASSPHRASE_VARIABLE};
+
+/// The beginning of each encrypted file.
+pub(crate) const AGE_START: &[u8] = b"age-encryption.org/";
+
+const PASSPHRASE_CHARS_MIN: usize = 12;
+const KEY_FILE_BYTES_MAX: u64 = 1 << 20;
+
+/// The cost of scrypt as a power of two, and the highest one that is accepted, both as in the program
+/// `age`. The library would measure the machine instead: a busy one would write weak backups, and
+/// refuse good ones.
+const WORK_FACTOR: u8 = 18;
+const WORK_FACTOR_MAX: u8 = 22;
+
+pub struct Passphrase(SecretString);
+
+impl From<String> for Passphrase {
+    fn from(text: String) -> Passphrase {
+        Passphrase(text.into())
+    }
+}
+
+impl Passphrase {
+    /// The first line of the file, or else the value of `CONDUCT_BACKUP_PASSPHRASE`.
+    pub fn find(file: Option<&Path>) -> Result<Option<Passphrase>, BackupError> {
+        let text = match file {
+            Some(path) => Some(read_key_file(path)?.lines().next().unwrap_or_default().to_owned()),
+            None => std::env::var_os(PASSPHRASE_VARIABLE).map(|it| it.to_string_lossy().into()),
+        };
+        Ok(text.map(Passphrase::from))
+    }
+}
+
+fn read_key_file(path: &Path) -> Result<String, BackupError> {
+    File::open(path)
+        .and_then(|file| io::read_to_string(file.take(KEY_FILE_BYTES_MAX)))
+        .map_err(|source| BackupError::KeyFile { path: path.to_owned(), source })
+}
+
+/// The key of one new backup, encrypted for those who may open it.
+pub struct Encryption(Encryptor);
+
+impl Encryption {
+    pub fn with_passphrase(Passphrase(text): Passphrase) -> Result<Encryption, BackupError> {
+        if text.expose_secret().chars().count() < PASSPHRASE_CHARS_MIN {
+            return Err(BackupError::ShortPassphrase { chars_min: PASSPHRASE_CHARS_MIN });
+        }
+        let mut recipient = scrypt::Recipient::new(text);
+        recipient.set_work_factor(WORK_FACTOR);
+        Encryption::new(&[Box::new(recipient)])
+    }
+
+    /// Each of `files` has one public key a line, and may have comments.
+    pub fn to_recipients(keys: &[String], files: &[PathBuf]) -> Result<Encryption, BackupError> {
+        let mut all = Vec::new();
+        for (number, key) in (1..).zip(keys) {
+            all.push(parse_recipient(key, format!("recipient {number}"))?);
+        }
+        for path in files {
+            let (text, count) = (read_key_file(path)?, all.len());
+            for (number, line) in (1..).zip(text.lines().map(str::trim)) {
+                if !line.is_empty() && !line.starts_with('#') {
+                    all.push(parse_recipient(line, format!("{}:{number}", path.display()))?);
+                }
+            }
+            if all.len() == count {
+                return Err(BackupError::NoRecipient { path: path.clone() });
+            }
+        }
+        Encryption::new(&all)
+    }
+
+    fn new(recipients: &[Box<dyn age::Recipient>]) -> Result<Encryption, BackupError> {
+        let encryptor = Encryptor::with_recipients(recipients.iter().map(Box::as_ref));
+        encryptor.map(Encryption).map_err(|error| BackupError::Recipients(error.to_string()))
+    }
+
+    pub(crate) fn encrypt<W: Write>(self, out: W) -> io::Result<StreamWriter<W>> {
+        self.0.wrap_output(out)
+    }
+}
+
+/// The error names only the `place`: the text may be a private key.
+#[expect(deprecated, reason = "the age-keygen of distributions makes only X25519 keys")]
+fn parse_recipient(text: &str, place: String) -> Result<Box<dyn age::Recipient>, BackupError> {
+    match (text.parse::<x25519::Recipient>(), text.parse::<pq::Recipient>()) {
+        (Ok(key), _) => Ok(Box::new(key)),
+        (_, Ok(key)) => Ok(Box::new(key)),
+        _ => Err(BackupError::BadRecipient { place }),
+    }
+}
+
+/// Decrypts while it is read, so nothing gets onto a disk unencrypted.
+pub(crate) fn decrypt(
+    file: File,
+    identity_files: &[PathBuf],
+    passphrase: impl FnOnce() -> Result<Option<Passphrase>, BackupError>,
+) -> Result<StreamReader<BufReader<File>>, BackupError> {
+    let damaged = |error: DecryptError| BackupError::Damaged(error.to_string());
+    let decryptor = Decryptor::new_buffered(BufReader::new(file)).map_err(damaged)?;
+    let has_passphrase = decryptor.is_scrypt();
+    let mut identities: Vec<Box<dyn age::Identity + Send + Sync>> = Vec::new();
+    if has_passphrase {
+        let mut identity = scrypt::Identity::new(passphrase()?.ok_or(BackupError::NoPassphrase)?.0);
+        identity.set_max_work_factor(WORK_FACTOR_MAX);
+        identities.push(Box::new(identity));
+    } else if identity_files.is_empty() {
+        return Err(BackupError::NoIdentity);
+    } else {
+        for path in identity_files {
+            let file = IdentityFile::from_buffer(read_key_file(path)?.as_bytes()).ok();
+            let found = file.and_then(|file| file.into_identities().ok());
+            identities
+                .extend(found.ok_or_else(|| BackupError::BadIdentity { path: path.clone() })?);
+        }
+    }
+    decryptor.decrypt(identities.iter().map(|it| it.as_ref() as _)).map_err(|error| match error {
+        DecryptError::DecryptionFailed if has_passphrase => BackupError::WrongPassphrase,
+        DecryptError::NoMatchingKeys => BackupError::WrongIdentity,
+        error => damaged(error),
+    })
+}

@@ -1,0 +1,85 @@
+//! Receives DNS queries over UDP and TCP. The caller decides what they mean.
+
+use std::io;
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::io::{AsyncReadExt, AsyncWriteExt};
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
+use tokio::sync::Semaphore;
+use tokio::time::timeout;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::listener::accept::{Listener, WhenFull};
+use crate::tasks::{spawn_once, supervised};
+
+pub const DATAGRAM_BYTES_MAX: usize = 4096;
+/// More queries and connections wait in the kernel's queue.
+const QUERIES_MAX: usize = 256;
+const CONNECTIONS_MAX: usize = 512;
+const IDLE_TIME_MAX: Duration = Duration::from_secs(5);
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum Transport {
+    Udp,
+    Tcp,
+}
+
+/// Serves until it is dropped. `answer` returns `None` for bytes that are no query.
+pub async fn serve<F>(
+    udp: UdpSocket,
+    tcp: TcpListener,
+    answer: impl Fn(Vec<u8>, Transport, IpAddr) -> F + Clone + Send + Sync + 'static,
+) where
+    F: Future<Output = Option<Vec<u8>>> + Send + 'static,
+{
+    let listener = Listener {
+        socket: tcp,
+        connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
+        when_full: WhenFull::Wait,
+        tasks: TaskTracker::new(),
+        shutdown: CancellationToken::new(),
+    };
+    let connections = listener.run(|mut socket, caller| {
+        let answer = answer.clone();
+        async move {
+            loop {
+                let query = timeout(IDLE_TIME_MAX, read_message(&mut socket)).await??;
+                let response =
+                    answer(query, Transport::Tcp, caller.ip()).await.ok_or("not a DNS query")?;
+                timeout(IDLE_TIME_MAX, write_message(&mut socket, &response)).await??;
+            }
+        }
+    });
+    let (udp, queries) = (Arc::new(udp), Arc::new(Semaphore::new(QUERIES_MAX)));
+    let datagrams = || async {
+        let mut buffer = vec![0; DATAGRAM_BYTES_MAX];
+        while let Ok(permit) = Arc::clone(&queries).acquire_owned().await {
+            let Ok((length, caller)) = udp.recv_from(&mut buffer).await else { continue };
+            let (udp, response) =
+                (Arc::clone(&udp), answer(buffer[..length].to_vec(), Transport::Udp, caller.ip()));
+            spawn_once("dns-query", async move {
+                if let Some(response) = response.await
+                    && let Err(error) = udp.send_to(&response, caller).await
+                {
+                    tracing::debug!(%error, %caller, "DNS response not sent");
+                }
+                drop(permit);
+            });
+        }
+    };
+    tokio::join!(connections, supervised("dns", datagrams));
+}
+
+pub async fn read_message(socket: &mut TcpStream) -> io::Result<Vec<u8>> {
+    let mut message = vec![0; socket.read_u16().await?.into()];
+    socket.read_exact(&mut message).await?;
+    Ok(message)
+}
+
+pub async fn write_message(socket: &mut TcpStream, message: &[u8]) -> io::Result<()> {
+    let length = u16::try_from(message.len()).map_err(io::Error::other)?;
+    socket.write_all(&[&length.to_be_bytes(), message].concat()).await
+}

@@ -1,0 +1,162 @@
+//! The certificates of a server, as PEM files. They are read again when they change.
+
+use std::io;
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::time::{Duration, SystemTime};
+
+use rustls::ServerConfig;
+use rustls::client::verify_server_name;
+use rustls::pki_types::pem::{self, PemObject};
+use rustls::pki_types::{CertificateDer, PrivateKeyDer, ServerName};
+use rustls::server::{ClientHello, ParsedCertificate, ResolvesServerCert};
+use rustls::sign::CertifiedKey;
+use tokio::sync::watch;
+use tokio_util::sync::CancellationToken;
+use tokio_util::task::TaskTracker;
+
+use crate::tasks::supervised;
+use crate::tls::{Tls, provider};
+
+/// Between two looks at the files.
+const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct TlsFiles {
+    /// The certificate with its chain, as PEM.
+    pub certificate: PathBuf,
+    /// Its key, as PEM. May be the same file.
+    pub key: PathBuf,
+}
+
+#[derive(Debug, thiserror::Error)]
+pub enum TlsError {
+    #[error("could not read {path}")]
+    Read { path: PathBuf, source: io::Error },
+    #[error("{path} has no {missing} as PEM")]
+    Empty { path: PathBuf, missing: &'static str },
+    #[error("could not use the certificate in {path}")]
+    Certificate { path: PathBuf, source: rustls::Error },
+}
+
+/// Time of the last change and size of each file.
+type FileStates = [Option<(SystemTime, u64)>; 2];
+
+#[derive(Clone, Debug)]
+struct Certificate {
+    files: TlsFiles,
+    states: FileStates,
+    loaded: Arc<CertifiedKey>,
+}
+
+#[derive(Clone, Debug)]
+struct Certificates(Vec<Certificate>);
+
+/// Reads certificates, now and whenever their files change. A caller gets the first one that is valid
+/// for the name that it asks for (SNI), or else the first of all.
+pub fn watch(
+    files: &[TlsFiles],
+    tasks: &TaskTracker,
+    shutdown: CancellationToken,
+) -> Result<Tls, TlsError> {
+    let read = |files: &TlsFiles| {
+        Ok(Certificate { files: files.clone(), states: file_states(files), loaded: load(files)? })
+    };
+    let certificates = Certificates(files.iter().map(read).collect::<Result<_, TlsError>>()?);
+    let (config_in, config) = watch::channel(certificates.server_config());
+    tasks.spawn(async move {
+        let reload = || reload_changes(certificates.clone(), config_in.clone());
+        shutdown.run_until_cancelled(supervised("certificate-files", reload)).await;
+    });
+    Ok(Tls(config))
+}
+
+async fn reload_changes(mut certificates: Certificates, config: watch::Sender<Arc<ServerConfig>>) {
+    loop {
+        tokio::time::sleep(CHECK_INTERVAL).await;
+        let mut next = certificates.clone();
+        let reload = tokio::task::spawn_blocking(move || next.reload().then_some(next));
+        if let Ok(Some(next)) = reload.await {
+            config.send_replace(next.server_config());
+            certificates = next;
+        }
+    }
+}
+
+impl Certificates {
+    fn server_config(&self) -> Arc<ServerConfig> {
+        let config = ServerConfig::builder_with_provider(provider())
+            .with_safe_default_protocol_versions()
+            .expect("the provider supports the default versions")
+            .with_no_client_auth()
+            .with_cert_resolver(Arc::new(self.clone()));
+        Arc::new(config)
+    }
+
+    /// Returns whether a file has changed. A broken file does not hold up the others.
+    fn reload(&mut self) -> bool {
+        let mut has_changed = false;
+        for Certificate { files, states, loaded } in &mut self.0 {
+            if std::mem::replace(states, file_states(files)) == *states {
+                continue;
+            }
+            has_changed = true;
+            match load(files) {
+                Ok(new) => {
+                    *loaded = new;
+                    let path = files.certificate.display();
+                    tracing::info!(%path, "loaded the changed certificate");
+                }
+                // Perhaps only one of two files was replaced yet. The other one is another change.
+                Err(error) => {
+                    let cause = std::error::Error::source(&error).map(ToString::to_string);
+                    tracing::warn!(%error, cause, "kept the previous certificate");
+                }
+            }
+        }
+        has_changed
+    }
+}
+
+impl ResolvesServerCert for Certificates {
+    fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
+        let name = hello.server_name().and_then(|name| ServerName::try_from(name).ok());
+        let named = name.and_then(|name| {
+            self.0.iter().find(|it| {
+                let parsed = it.loaded.end_entity_cert().and_then(ParsedCertificate::try_from);
+                parsed.is_ok_and(|parsed| verify_server_name(&parsed, &name).is_ok())
+            })
+        });
+        named.or(self.0.first()).map(|it| Arc::clone(&it.loaded))
+    }
+}
+
+fn file_states(files: &TlsFiles) -> FileStates {
+    [&files.certificate, &files.key].map(|path| {
+        let metadata = std::fs::metadata(path).ok()?;
+        Some((metadata.modified().ok()?, metadata.len()))
+    })
+}
+
+fn load(files: &TlsFiles) -> Result<Arc<CertifiedKey>, TlsError> {
+    let chain: Vec<CertificateDer<'static>> = CertificateDer::pem_file_iter(&files.certificate)
+        .and_then(Iterator::collect)
+        .map_err(|error| read_error(&files.certificate, "certificate", error))?;
+    if chain.is_empty() {
+        return Err(TlsError::Empty { path: files.certificate.clone(), missing: "certificate" });
+    }
+    let key = PrivateKeyDer::from_pem_file(&files.key)
+        .map_err(|error| read_error(&files.key, "private key", error))?;
+    CertifiedKey::from_der(chain, key, &provider())
+        .map(Arc::new)
+        .map_err(|source| TlsError::Certificate { path: files.certificate.clone(), source })
+}
+
+fn read_error(path: &Path, missing: &'static str, error: pem::Error) -> TlsError {
+    let path = path.to_owned();
+    match error {
+        pem::Error::Io(source) => TlsError::Read { path, source },
+        pem::Error::NoItemsFound => TlsError::Empty { path, missing },
+        other => TlsError::Read { path, source: io::Error::other(other) },
+    }
+}

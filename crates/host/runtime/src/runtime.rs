@@ -1,0 +1,295 @@
+//! [`Runtime`] runs the instances of a node: it passes each order to the task of its instance.
+//! [`run_helper`] is the entry point of the helper processes.
+
+use std::collections::BTreeMap;
+use std::ffi::OsString;
+use std::path::{Path, PathBuf};
+use std::process::ExitCode;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use conduct_api::{NodeUsage, SessionAction, SessionRequest};
+use conduct_io::tasks::{spawn_once, supervised};
+use conduct_model::{BundleId, InstanceId};
+use conduct_node::Descriptor;
+use conduct_node::runtime::{RuntimeEvent, RuntimeOrder};
+use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::{Semaphore, mpsc, watch};
+
+use crate::cgroup::NodeGroups;
+use crate::check::check_main;
+use crate::cleanup::shut_down_instances;
+use crate::config::RuntimeConfig;
+use crate::container::{
+    UnpackedLayers, container_main, pre_stop_main, test_container_main, test_layers_main,
+};
+use crate::docker::docker_main;
+use crate::error::RuntimeError;
+use crate::exec::{check_role, copy_main, enter_main};
+use crate::folder::RunFolder;
+use crate::health::probe_main;
+use crate::instance::{
+    COMMANDS_MAX, Command, InstanceTask, MEASUREMENTS_MAX, Shared, State, adopt_instances,
+};
+use crate::isolation::test_isolation_main;
+use crate::launch::ports::PortPool;
+use crate::launch::unpack::unpack_ahead;
+use crate::lease::Stamps;
+use crate::network::{Network, router_main};
+use crate::pause::Pause;
+use crate::secrets::SecretValue;
+use crate::session;
+use crate::shim::shim_main;
+use crate::tool::tool_main;
+use crate::unpacker::{Unpacker, unpack_main};
+use crate::usage::{UsageReader, read_disk_use};
+use crate::volumes::{Volumes, unmount_volumes};
+
+/// Clones share the same state. Instances keep running when it is dropped.
+#[derive(Clone)]
+pub struct Runtime {
+    shared: Arc<Shared>,
+    tasks: Arc<Mutex<BTreeMap<InstanceId, mpsc::Sender<Command>>>>,
+}
+
+impl Runtime {
+    /// Reports the volumes on the disk, and then the instances of an earlier daemon, which it adopts.
+    pub async fn open(
+        config: RuntimeConfig,
+        events: mpsc::Sender<RuntimeEvent>,
+    ) -> Result<Runtime, RuntimeError> {
+        std::fs::create_dir_all(&config.runs)
+            .map_err(RuntimeError::file("create", &config.runs))?;
+        // Processes of a dead shim become children of this process, so that they can be found.
+        if let Err(errno) = nix::sys::prctl::set_child_subreaper(true) {
+            tracing::warn!(%errno, "could not become a subreaper; processes of killed shims may stay unnoticed");
+        }
+        let groups = NodeGroups::open(&config.name, Some((&config.program, &config.runs)))
+            .with_memory_cap(config.memory_capacity_bytes);
+        if let Some(gap) = groups.gap() {
+            tracing::warn!("{gap}");
+        }
+        let config = Arc::new(config);
+        let shared = Arc::new(Shared {
+            volumes: Volumes::open(Arc::clone(&config), events.clone()).await?,
+            pool: PortPool::new(config.host_ip, config.ports.clone()),
+            network: Network::new(Arc::clone(&config)),
+            groups,
+            lease: watch::Sender::new(0),
+            stamps: Stamps::new().map_err(RuntimeError::file("keep leases for", &config.runs))?,
+            setups: Mutex::default(),
+            measurements: Semaphore::new(MEASUREMENTS_MAX),
+            usage: UsageReader::default(),
+            cleanup: Arc::default(),
+            layers: Arc::new(UnpackedLayers::new(Arc::clone(&config))),
+            config,
+            events,
+        });
+        let runtime = Runtime { shared, tasks: Arc::default() };
+        let found = adopt_instances(&runtime.shared).await?;
+        let mut instances = BTreeMap::new();
+        let mut states = Vec::new();
+        for (instance, adopted, state) in found {
+            instances.insert(instance, adopted);
+            states.push((instance, state));
+        }
+        // Without a receiver there will be no orders either.
+        let _ = runtime.shared.events.send(RuntimeEvent::Adopted { instances }).await;
+        for (instance, state) in states {
+            runtime.spawn(instance, state);
+        }
+        Ok(runtime)
+    }
+
+    /// Carries out an order, after earlier ones for the same instance. Never blocks.
+    pub fn order(&self, order: RuntimeOrder) {
+        match order {
+            RuntimeOrder::Prepare { instance, bundle, descriptor, .. } => {
+                self.send(instance, Command::Prepare(bundle, descriptor));
+            }
+            RuntimeOrder::Start(start) => self.send(start.instance, Command::Start(start)),
+            RuntimeOrder::Stop { instance, grace } => {
+                self.send(instance, Command::Stop { grace_millis: grace.as_millis() });
+            }
+            RuntimeOrder::Lease { stamp } => {
+                if let Err(error) = self.shared.stamps.write(stamp.as_millis()) {
+                    tracing::error!(%error, "could not renew the leases of instances");
+                }
+                self.shared.lease.send_replace(stamp.as_millis());
+            }
+            RuntimeOrder::Volume(order) => self.shared.volumes.order(order),
+            RuntimeOrder::Forget { instance } => self.send(instance, Command::Forget),
+        }
+    }
+
+    /// Makes the instance's shim remember the start signal for the next daemon.
+    pub fn remember_start_signal(&self, instance: InstanceId) {
+        if let Some(task) = self.tasks().get(&instance) {
+            let _ = task.try_send(Command::StartSignalled);
+        }
+    }
+
+    /// Gives a running instance the present values of its secrets. Those that it has already have no
+    /// effect.
+    pub async fn update_secrets(&self, instance: InstanceId, values: Vec<SecretValue>) {
+        let task = self.tasks().get(&instance).cloned();
+        if let Some(task) = task {
+            // Fails only if the instance has ended meanwhile.
+            let _ = task.send(Command::Secrets(values)).await;
+        }
+    }
+
+    pub fn network(&self) -> &Network {
+        &self.shared.network
+    }
+
+    /// Serves a session in an instance until it ends. The caller gets errors as frames.
+    pub async fn serve_session(
+        &self,
+        request: &SessionRequest,
+        stream: impl AsyncRead + AsyncWrite,
+    ) {
+        let folder = RunFolder::for_instance(self.runs(), request.instance);
+        let work = |caller| async move {
+            check_role(&folder, request)?;
+            let terminal = match request.action {
+                SessionAction::Connect { port } => {
+                    let failed = |why| {
+                        std::io::Error::other(format!("could not connect to port {port}: {why}"))
+                    };
+                    let connection =
+                        self.network().connect(request.instance, port).await.map_err(failed)?;
+                    return session::forward(caller, connection).await;
+                }
+                SessionAction::Exec { terminal, .. } => terminal,
+                SessionAction::Download { .. } | SessionAction::Upload { .. } => None,
+            };
+            session::run(caller, &self.shared.config.program, &folder, request, terminal).await
+        };
+        session::serve(stream, work).await;
+    }
+
+    pub fn unpacker(&self) -> Unpacker {
+        Unpacker::new(&self.shared.config)
+    }
+
+    pub fn volumes(&self) -> &Volumes {
+        &self.shared.volumes
+    }
+
+    /// What the machine, its instances and its volumes use. Blocks while it reads files of the kernel.
+    pub fn usage(&self) -> Result<NodeUsage, RuntimeError> {
+        self.shared.usage.read(self.runs(), self.shared.volumes.usage())
+    }
+
+    /// The disk space of each running instance. Blocks while it visits all their files.
+    pub fn disk_use(&self) -> Result<BTreeMap<InstanceId, u64>, RuntimeError> {
+        read_disk_use(self.runs())
+    }
+
+    /// Unpacks the images of a bundle whose archives are here. Blocks until that is done.
+    pub fn unpack_images(
+        &self,
+        bundle: BundleId,
+        admitted: &Descriptor,
+    ) -> Result<(), RuntimeError> {
+        unpack_ahead((&self.shared.config, &self.shared.layers), bundle, admitted)
+    }
+
+    /// Removes the unpacked layers that no instance needs and whose archives are gone. Blocks.
+    pub fn remove_unused_layers(&self) -> Result<(), RuntimeError> {
+        self.shared.layers.remove_unused()
+    }
+
+    /// The disk space of all unpacked layers. Blocks.
+    pub fn unpacked_bytes(&self) -> Result<u64, RuntimeError> {
+        self.shared.layers.bytes()
+    }
+
+    /// Stops the processes of an instance, at most for `limit`. `None` if it has none.
+    pub async fn pause(
+        &self,
+        instance: InstanceId,
+        limit: Duration,
+    ) -> std::io::Result<Option<Pause>> {
+        Pause::begin(&RunFolder::for_instance(self.runs(), instance), limit).await
+    }
+
+    /// Folder that holds the run folders of all instances.
+    pub fn runs(&self) -> &Path {
+        &self.shared.config.runs
+    }
+
+    fn tasks(&self) -> MutexGuard<'_, BTreeMap<InstanceId, mpsc::Sender<Command>>> {
+        self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn send(&self, instance: InstanceId, command: Command) {
+        let known = self.tasks().get(&instance).cloned();
+        let task = known.unwrap_or_else(|| self.spawn(instance, State::New));
+        if let Err(error) = task.try_send(command) {
+            tracing::error!(instance = %instance.short(), %error, "could not queue a command for an instance");
+        }
+    }
+
+    fn spawn(&self, instance: InstanceId, state: State) -> mpsc::Sender<Command> {
+        let (sender, commands) = mpsc::channel(COMMANDS_MAX);
+        self.tasks().insert(instance, sender.clone());
+        let runtime = self.clone();
+        let task = InstanceTask::new(Arc::clone(&runtime.shared), instance, state);
+        spawn_once("instance", async move {
+            // After a panic the task goes on with its state, or the instance would lose its lease.
+            let task = tokio::sync::Mutex::new((task, commands));
+            let run = || async {
+                let (task, commands) = &mut *task.lock().await;
+                task.run(commands).await;
+            };
+            supervised("instance", run).await;
+            runtime.tasks().remove(&instance);
+        });
+        sender
+    }
+}
+
+/// Runs a helper process if `args` ask for one: `check` by the program's name, the others by the first
+/// argument.
+pub fn run_helper(args: &[OsString]) -> Option<ExitCode> {
+    let (name, args) = args.split_first()?;
+    if Path::new(name).file_name().is_some_and(|name| name == "check") {
+        let args: Vec<String> = args.iter().map(|arg| arg.to_string_lossy().into_owned()).collect();
+        return Some(check_main(&args));
+    }
+    let (mode, args) = args.split_first()?;
+    match (mode.to_str()?, args) {
+        ("shim", [folder]) => Some(shim_main(PathBuf::from(folder))),
+        ("router", [folder]) => Some(router_main(PathBuf::from(folder))),
+        ("container", [folder, name]) => Some(container_main(folder.into(), name.to_str()?, false)),
+        ("held-container", [folder, name]) => {
+            Some(container_main(folder.into(), name.to_str()?, true))
+        }
+        ("pre-stop", [folder, name]) => Some(pre_stop_main(folder.into(), name.to_str()?)),
+        ("test-container", [directory]) => Some(test_container_main(directory.into())),
+        ("test-layers", [folder]) => Some(test_layers_main(folder.as_ref())),
+        ("docker", [folder, name]) => Some(docker_main(folder.into(), name.to_str()?)),
+        ("enter", [folder]) => Some(enter_main(folder.into())),
+        ("stop-instances", [runs]) => Some(stop_instances_main(runs.as_ref())),
+        ("copy", []) => Some(copy_main()),
+        ("tool", args) => Some(tool_main(args)),
+        ("unpack", []) => Some(unpack_main()),
+        ("probe", []) => Some(probe_main()),
+        ("test-isolation", []) => Some(test_isolation_main()),
+        _ => None,
+    }
+}
+
+/// What systemd runs at a shutdown, for instances that no daemon has stopped. It limits the time. A mirrored
+/// volume would hold the writes of its unmount for ever, once the network is gone.
+#[expect(clippy::print_stderr, reason = "standard error is the journal")]
+fn stop_instances_main(runs: &Path) -> ExitCode {
+    let state = runs.parent().unwrap_or(runs);
+    let unmount =
+        |()| unmount_volumes(state).map_err(RuntimeError::file("unmount the volumes in", state));
+    let Err(why) = shut_down_instances(runs).and_then(unmount) else { return ExitCode::SUCCESS };
+    eprintln!("could not stop the instances: {}", why.with_causes());
+    ExitCode::FAILURE
+}
