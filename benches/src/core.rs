@@ -5,13 +5,14 @@ use std::hint::black_box;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use conduct_model::runtime::ComponentKind;
 use conduct_model::{
     BundleId, Digest as Sha, NodeKey, Resources, Restart, Roles, Span, Spread, System, SystemName,
     Time, Voters, Wall,
 };
 use conduct_scheduler::{
-    ComponentKind, Desired, NodeStatus, Offer, Participation, Requirements, Revision, RoleMatching,
-    Scheduler, SchedulerEffect, SchedulerInput, StoredPromises,
+    Desired, NodeStatus, Offer, Participation, Requirements, Revision, RoleMatching, Scheduler,
+    SchedulerEffect, SchedulerInput, StoredPromises,
 };
 use conduct_state::{
     Delta, Digest, Draft, OfNode, Rank, Reading, RecordKey, State, WriterId, codec,

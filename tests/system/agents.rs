@@ -2,20 +2,19 @@
 //! daemons by itself.
 
 use std::collections::VecDeque;
-use std::fs;
 use std::future::Future;
-use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
+use std::{fs, io};
 
 use bytes::Bytes;
+use conduct_model::runtime::RuntimeEvent;
 use conduct_model::{BundleId, NodeKey, Now, SecretId, Time, VolumeId, Wall};
 use conduct_net::{
     ArchiveBytes, ArchiveSource, Identity, LinkState, Net, NetEvent, RequestHandler, Sender,
 };
-use conduct_node::runtime::RuntimeEvent;
 use conduct_node::{Config, Duty, Effect, Input, LinkEvent, LinkOrder, Restored, Secret, View};
 use conduct_tests::tools::have;
 use conduct_tests::{Bundle, Cluster, Node, eventually, holds, run};

@@ -6,6 +6,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use conduct_membership::Status;
+use conduct_model::runtime::Descriptor;
 use conduct_model::{
     BundleId, RequestId, RolloutPlan, SecretId, SecretName, Span, Strategy, SystemName, Wall,
 };
@@ -13,7 +14,7 @@ use conduct_scheduler::{
     Amounts, Apply, ApplyKind, Excess, ProjectService, RolloutRequest, ServiceChange,
 };
 
-use crate::cluster::{Applies, Descriptor, KeptRollout, SCALE_MAX, Secret};
+use crate::cluster::{Applies, KeptRollout, SCALE_MAX, Secret};
 use crate::features::feature_name;
 use crate::view::{MemberView, View};
 
@@ -378,11 +379,11 @@ impl View {
     fn check_rollout_quota(&self, request: &RolloutRequest) -> Result<(), NotAdmitted> {
         let new = self.readable(request.new)?;
         let (old_cost, old_scale) = match request.old {
-            Some(old) => (self.readable(old)?.cost(), self.bundles[&old].scale()),
+            Some(old) => (Amounts::of_descriptor(self.readable(old)?), self.bundles[&old].scale()),
             None => Default::default(),
         };
         let scale = request.scale.unwrap_or(old_scale).max(1);
-        let (before, after) = (old_cost.times(old_scale), new.cost().times(scale));
+        let (before, after) = (old_cost.times(old_scale), Amounts::of_descriptor(new).times(scale));
         let (system, volumes) = (&new.system.name, self.missing_volumes(new));
         self.check_quota(system, after.minus(before).plus(volumes), None)?;
         let surge = match &request.plan.strategy {
@@ -395,7 +396,8 @@ impl View {
         let surge = surge.max(request.plan.max_surge).min(scale);
         // The first new instances run beside all old ones, and the last old one beside all new ones.
         let last_old = old_cost.times(surge.min(1));
-        let more = new.cost().times(surge).at_least(after.plus(last_old).minus(before));
+        let more =
+            Amounts::of_descriptor(new).times(surge).at_least(after.plus(last_old).minus(before));
         let advice =
             "old and new instances run side by side; to stop an old one first, add --max-surge 0";
         self.check_quota(system, more.plus(volumes), Some(advice))
@@ -407,13 +409,17 @@ impl View {
         let mut volumes = BTreeMap::new();
         for (name, release) in self.services(project) {
             if apply.services.get(&name).is_none_or(|it| !it.is_kept) {
-                let cost = self.readable(release)?.cost();
+                let cost = Amounts::of_descriptor(self.readable(release)?);
                 before = before.plus(cost.times(self.bundles[&release].wanted()));
             }
         }
         for it in apply.services.values().filter(|it| !it.is_kept && it.replicas > 0) {
             let descriptor = self.readable(it.release)?;
-            after = after.plus(descriptor.cost().times(if it.is_job { 0 } else { it.replicas }));
+            after = after.plus(Amounts::of_descriptor(descriptor).times(if it.is_job {
+                0
+            } else {
+                it.replicas
+            }));
             // Services that share their volumes need them once.
             let names: Vec<_> = descriptor.volumes.iter().map(|it| &it.name).collect();
             volumes.insert(names, self.missing_volumes(descriptor));

@@ -7,10 +7,11 @@
 //!
 //! The claim to a subnet has the same stages. Its rules are in `subnets.rs`.
 
+use conduct_model::runtime::{ClaimedName, Descriptor};
 use conduct_model::{BundleId, RequestId, Span, Time};
 use conduct_state::codec;
 
-use crate::cluster::{Claim, ClaimedName, Declared, Descriptor, Object, Objects, PendingClaim};
+use crate::cluster::{Claim, Declared, Object, Objects, PendingClaim};
 use crate::confirmations::Purpose;
 use crate::driver::{ClientHandle, Refusal, Reply};
 use crate::node::{Claimed, Claiming, ClaimingStage, Node, Pending};

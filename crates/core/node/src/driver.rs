@@ -10,18 +10,18 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use conduct_model::runtime::{ComponentKind, Descriptor, RuntimeEvent, RuntimeOrder};
 use conduct_model::{
     Answer, BundleId, Digest, InstanceId, NodeKey, RequestId, Resources, Roles, Span, SystemName,
     Time, Traffic, TunnelEnd, VolumeId, Wall,
 };
-use conduct_scheduler::{ComponentKind, LoadSample, RoleMatching};
+use conduct_scheduler::{LoadSample, RoleMatching};
 use conduct_state::codec;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::{Descriptor, Duty, Object};
+use crate::cluster::{Duty, Object};
 use crate::event::{Event, QuarantineReason};
 use crate::features::FEATURE_LEVEL;
-use crate::runtime::{RuntimeEvent, RuntimeOrder};
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Config {

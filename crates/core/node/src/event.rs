@@ -2,13 +2,12 @@
 
 use std::fmt;
 
+use conduct_model::runtime::{Exit, StopStage};
 use conduct_model::{
     BundleId, Digest, InstanceId, NodeKey, RequestId, Span, SystemName, Uid, VolumeId, Wall,
 };
 use conduct_scheduler::Decision;
 use serde::{Deserialize, Serialize};
-
-use crate::runtime::{Exit, StopStage};
 
 /// Something that happened or was decided, as one node saw it.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -5,7 +5,7 @@
 //!
 //! `check_members` in `admission.rs` refuses a release until all members have reported its level.
 
-use crate::cluster::Descriptor;
+use conduct_model::runtime::Descriptor;
 
 pub(crate) struct Feature {
     /// It completes the sentence "The release needs …".

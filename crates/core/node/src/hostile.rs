@@ -4,21 +4,21 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use conduct_model::runtime::VolumeOrder;
 use conduct_model::{
     BundleId, InstanceId, NodeKey, RequestId, Resources, Span, Traffic, VolumeCopy, VolumeEpoch,
     VolumeId, Wall,
 };
 use conduct_scheduler::{
     Action, Assignment, CopyState, Epoch, InstanceReport, InstanceState, LoadSample, Order,
-    ReportedInstance, Revision, SchedulerMessage, Update, Updates, Version, VolumeOrder,
+    ReportedInstance, Revision, SchedulerMessage, Update, Updates, Version,
 };
 use conduct_state::codec::{self, append_message, finish_packet, new_packet};
 use conduct_state::{Draft, OfNode, Rank, Reading, RecordKey, State, WriteId, WriterId};
 
 use crate::cluster::{AccessToken, Duty, ListedInstance, Object, Revocation, SetObject, drain_key};
-use crate::messages::Report;
 use crate::messages::{
-    Answer, ConfirmAnswer, ConfirmRequest, ConfirmationId, Copy, Message, Subject,
+    Answer, ConfirmAnswer, ConfirmRequest, ConfirmationId, Copy, Message, Report, Subject,
 };
 use crate::node::Node;
 
@@ -217,7 +217,7 @@ impl Node {
 
 fn forged_instance(id: InstanceId, bundle: BundleId) -> ListedInstance {
     let address =
-        conduct_scheduler::Seed { host: [127, 0, 0, 1].into(), endpoints: BTreeMap::new() };
+        conduct_model::runtime::Seed { host: [127, 0, 0, 1].into(), endpoints: BTreeMap::new() };
     ListedInstance {
         scheduled: ReportedInstance {
             id,

@@ -37,7 +37,6 @@ mod quorum_reads;
 mod quotas;
 mod records;
 mod recovery;
-pub mod runtime;
 mod shared;
 mod subnets;
 mod sync;
@@ -47,19 +46,19 @@ mod watch;
 pub use admission::{AdmittedRollout, ApplyAsk, NotAdmitted, RolloutAsk};
 pub use claims::Owners;
 pub use cluster::{
-    AccessToken, Applies, Claim, ClaimedName, Declared, Descriptor, Duty, EndedRollout, Endpoint,
-    KeptRollout, LateChange, LateChanges, LateOutcome, Object, Objects, PendingClaim, Rebalancing,
-    Recovery, RemovedVolume, Secret, SharedNetwork, rollout_name,
+    AccessToken, Applies, Claim, Declared, Duty, EndedRollout, KeptRollout, LateChange,
+    LateChanges, LateOutcome, Object, Objects, PendingClaim, Rebalancing, Recovery, RemovedVolume,
+    Secret, SharedNetwork, rollout_name,
 };
 pub use conduct_membership::Status;
 pub use conduct_scheduler::{Amounts, Excess, Measure, Quota, covers, matches};
 pub use conduct_scheduler::{
     Apply, ApplyFailure, ApplyId, ApplyKind, ApplyResult, ApplyStage, Autoscaled, Autoscaling,
-    Cause, ComponentKind, CopyState, Decision, InstanceState, LoadQuery, LoadSample, Location,
-    Mirror, Move, Operation, OperationKind, Progress, Project, ProjectService, RoleMatching,
-    Rollout, RolloutAction, RolloutCommand, RolloutFailure, RolloutRequest, RolloutResult, Run,
-    RunState, Runs, Schedule, ServiceChange, ServiceFailure, Stage, StopReason, Volume,
-    VolumeAction, VolumeFailure, VolumeRequest,
+    Cause, CopyState, Decision, InstanceState, LoadQuery, LoadSample, Location, Mirror, Move,
+    Operation, OperationKind, Progress, Project, ProjectService, RoleMatching, Rollout,
+    RolloutAction, RolloutCommand, RolloutFailure, RolloutRequest, RolloutResult, Run, RunState,
+    Runs, Schedule, ServiceChange, ServiceFailure, Stage, StopReason, Volume, VolumeAction,
+    VolumeFailure, VolumeRequest,
 };
 pub use conduct_state::Pool;
 pub use conduct_state::codec::{DATAGRAM_BYTES_MAX, FRAME_BYTES_MAX};

@@ -6,14 +6,12 @@
 
 use std::collections::BTreeMap;
 
+use conduct_model::runtime::{Disk, MirrorState, RuntimeOrder, Standing, VolumeEvent, VolumeOrder};
 use conduct_model::{VolumeCopy, VolumeEpoch, VolumeId, VolumeName};
-use conduct_scheduler::{
-    Copies, CopyState, Disk, MirrorState, Rejection, Requirements, Standing, VolumeOrder,
-};
+use conduct_scheduler::{Copies, CopyState, Rejection, Requirements};
 
 use crate::driver::Effect;
 use crate::event::EventKind;
-use crate::runtime::{RuntimeOrder, VolumeEvent};
 use crate::shared::Shared;
 
 #[derive(Default)]

@@ -9,13 +9,12 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use conduct_membership::{AfterWrite as MembershipAfterWrite, DiskKey, DiskRecord};
+use conduct_model::runtime::Seed;
 use conduct_model::{
     BundleId, Digest, InstanceId, NodeKey, RequestId, Span, SystemName, Time, VolumeEpoch,
     VolumeName, Wall,
 };
-use conduct_scheduler::{
-    PromisesStored, ReportedInstance, Requirements, Seed, StoredPromises, Version,
-};
+use conduct_scheduler::{PromisesStored, ReportedInstance, Requirements, StoredPromises, Version};
 use conduct_state::{Pool, Record, State, WriteId, WriterId, Writes, codec};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};

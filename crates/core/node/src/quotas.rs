@@ -3,23 +3,17 @@
 
 use std::collections::BTreeMap;
 
+use conduct_model::runtime::Descriptor;
 use conduct_model::{SystemName, VolumeId};
 use conduct_scheduler::{Amounts, Excess, Ledger, Quota, SchedulerInput, covers, reserved};
 
-use crate::cluster::{Descriptor, Object, Secret};
+use crate::cluster::{Object, Secret};
 use crate::node::Node;
 use crate::view::{BundleView, View};
 
 /// Its name is the pattern of its systems.
 impl Object for Quota {
     const KIND: &'static str = "quota";
-}
-
-impl Descriptor {
-    /// What one instance counts towards quotas.
-    pub fn cost(&self) -> Amounts {
-        Amounts::of_instance(self.needs.plus(&self.burst))
-    }
 }
 
 impl Node {
@@ -97,7 +91,7 @@ impl View {
         let is_covered = |system: &SystemName| covers(pattern, system.as_str());
         let instances = self.bundles.values().filter_map(|bundle| {
             let descriptor = bundle.descriptor.as_ref().filter(|it| is_covered(&it.system.name))?;
-            Some(descriptor.cost().times(count(bundle)))
+            Some(Amounts::of_descriptor(descriptor).times(count(bundle)))
         });
         let volumes = self.volumes.keys().filter(|id| is_covered(&id.system));
         let secrets = Amounts::SECRET.times(self.count_secrets(|it| covers(pattern, it)));

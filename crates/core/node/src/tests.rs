@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use conduct_model::runtime::{Descriptor, Exit, ExitStatus, RuntimeEvent};
 use conduct_model::{BundleId, Digest, InstanceId, NodeKey, Now, RequestId, System, Time, Wall};
 use conduct_state::codec::{PACKET_FORMAT, append_message, finish_packet, new_packet};
 use conduct_state::{Draft, OfBundle, Rank, Reading, RecordKey, State, WriterId, Written};
@@ -14,10 +15,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::LoadedBundle;
 use crate::messages::Message;
-use crate::runtime::{Exit, ExitStatus, RuntimeEvent};
 use crate::{
-    ArchiveEvent, ClientHandle, Command, Config, Descriptor, Duty, Effect, GoneWhy, Input,
-    LinkEvent, Load, Node, Object, Refusal, Reply, Request, Restored, Settled, SettledMember,
+    ArchiveEvent, ClientHandle, Command, Config, Duty, Effect, GoneWhy, Input, LinkEvent, Load,
+    Node, Object, Refusal, Reply, Request, Restored, Settled, SettledMember,
 };
 
 mod formats;

@@ -5,25 +5,25 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
 use conduct_membership::{Member, Status};
+use conduct_model::runtime::{
+    ClaimedName, ComponentKind, Descriptor, MirrorState, Ports, Standing,
+};
 use conduct_model::{
     BundleId, Generation, InstanceId, NodeKey, Now, Resources, Restart, Roles, Subnet, SystemName,
     Time, TunnelEnd, Uid, VolumeId, Wall,
 };
 use conduct_scheduler::{
-    Assignment, Autoscaled, Autoscaling, Closed, ClusterView, ComponentKind, Content, CopyState,
-    DesiredState, Epoch, InstanceState, Location, Mirror, MirrorState, Move, Project, Rollout,
-    RolloutRequest, Runs, Standing, Termination, Version, Volume, VolumeProblem, Wait, rebalance,
-    why,
+    Assignment, Autoscaled, Autoscaling, Closed, ClusterView, Content, CopyState, DesiredState,
+    Epoch, InstanceState, Location, Mirror, Move, Project, Rollout, RolloutRequest, Runs,
+    Termination, Version, Volume, VolumeProblem, Wait, rebalance, why,
 };
 
 use crate::cluster::{
-    ClaimedName, Declared, Descriptor, Duty, EndedRollout, KeptRollout, ListedInstance,
-    LoadedBundle, Objects, unshared_keys,
+    Declared, Duty, EndedRollout, KeptRollout, ListedInstance, LoadedBundle, Objects, unshared_keys,
 };
 use crate::driver::Quarantined;
 use crate::event::QuarantineReason;
 use crate::node::Node;
-use crate::runtime::Ports;
 
 /// What a node knows at one moment.
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -440,7 +440,7 @@ pub struct InstanceView {
     pub state: InstanceState,
     /// Whether requests are sent to it: it is ready and healthy, and its node answers.
     pub active: bool,
-    /// As in [`RuntimeEvent::Names`](crate::runtime::RuntimeEvent::Names).
+    /// As in [`RuntimeEvent::Names`](conduct_model::runtime::RuntimeEvent::Names).
     pub passed_names: u8,
     pub endpoints: BTreeMap<String, Ports>,
 }

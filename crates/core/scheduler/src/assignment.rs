@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
+use conduct_model::runtime::{ComponentKind, Standing};
 use conduct_model::{
     BundleId, Constraint, Digest, InstanceId, NodeKey, RequestId, Resources, Restart, Roles,
     RolloutPlan, SecretName, Span, Spread, Strategy, System, VolumeEpoch, VolumeName, VolumeUse,
@@ -48,21 +49,6 @@ pub struct Requirements {
     /// Whether its instances have no files or ports that tie them to their node.
     pub can_overlap: bool,
     pub spread: Spread,
-}
-
-/// What a node needs for a bundle: a way to run its components, or to keep its volumes.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub enum ComponentKind {
-    /// A plain process.
-    Universal,
-    /// A container from an image's layers, by runc.
-    OciImage,
-    /// A container from an unpacked root, by runc.
-    OciBundle,
-    /// A container of a Docker engine.
-    Docker,
-    /// A copy of a mirrored volume, by DRBD.
-    Mirror,
 }
 
 /// A set of [`ComponentKind`]s.
@@ -397,22 +383,6 @@ pub struct Mirror {
     pub next_size_bytes: Option<u64>,
     /// The last node that could not keep the copy, and why.
     pub failure: Option<(NodeKey, Arc<str>)>,
-}
-
-/// What the mirror of a volume is worth.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub enum Standing {
-    /// It does not exist yet.
-    #[default]
-    Blank,
-    /// It may lack acknowledged writes.
-    Outdated,
-    /// It was in sync, and the primary is told to stop writing alone.
-    Joining,
-    /// It has every acknowledged write.
-    Current,
-    /// It has nothing that the rebooted primary lacks. It is outdated once that primary is promoted.
-    Compared,
 }
 
 /// The primary of a mirrored volume is on its way to another node.
@@ -916,26 +886,6 @@ pub(crate) fn shortened(text: &str, bytes_max: usize) -> Arc<str> {
     match text.len() > bytes_max {
         true => format!("{}{CUT}", &text[..text.floor_char_boundary(bytes_max - CUT.len())]).into(),
         false => text.into(),
-    }
-}
-
-impl ComponentKind {
-    const ALL: [ComponentKind; 5] = [
-        ComponentKind::Universal,
-        ComponentKind::OciImage,
-        ComponentKind::OciBundle,
-        ComponentKind::Docker,
-        ComponentKind::Mirror,
-    ];
-
-    /// What a node lacks that cannot run this kind.
-    const fn tool(self) -> &'static str {
-        match self {
-            ComponentKind::Universal => "processes of its own",
-            ComponentKind::OciImage | ComponentKind::OciBundle => "runc",
-            ComponentKind::Docker => "Docker engine",
-            ComponentKind::Mirror => "DRBD (it needs root and the package drbd-utils)",
-        }
     }
 }
 

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use conduct_model::runtime::{ComponentKind, Disk, MirrorOrder, MirrorState, Seed, VolumeOrder};
 use conduct_model::{
     BundleId, Constraint, InstanceId, NodeKey, Resources, Roles, Span, SystemName, Time,
     VolumeCopy, VolumeEpoch, VolumeId, VolumeName,
@@ -12,10 +13,9 @@ use conduct_model::{
 use serde::{Deserialize, Serialize};
 
 use crate::assignment::{
-    Assigned, ComponentKind, ComponentKinds, Location, Phase, Requirements, Termination, Version,
-    WHY_BYTES_MAX, hash_of_node, shortened,
+    Assigned, ComponentKinds, Location, Phase, Requirements, Termination, Version, WHY_BYTES_MAX,
+    hash_of_node, shortened,
 };
-use crate::mirror_copy::{Disk, MirrorOrder, MirrorState};
 use crate::quotas::Ledger;
 
 /// An instance, as its node reports it.
@@ -56,22 +56,6 @@ pub enum InstanceState {
     Stopping,
     /// No process of it is left.
     Ended(Termination),
-}
-
-/// Where an instance is found by others of its system.
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub struct Seed {
-    pub host: IpAddr,
-    /// By name.
-    pub endpoints: BTreeMap<String, SeedEndpoint>,
-}
-
-#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub struct SeedEndpoint {
-    /// `http`, `tcp` or `udp`.
-    pub protocol: String,
-    /// On its host.
-    pub port: u16,
 }
 
 /// What a node offers to new instances.
@@ -310,33 +294,6 @@ pub enum Action {
     Report,
 }
 
-/// For the store of volumes. An order may come twice, and must then have no second effect. Each is
-/// answered by one `VolumeEvent` about its new copy, unless a `Delete` cancels it.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub enum VolumeOrder {
-    /// Make a copy that is empty, or has the files of a snapshot. Answered by `Complete` or `Failed`.
-    Create { copy: VolumeCopy, size_bytes: Option<u64>, snapshot: Option<String> },
-    /// Make the copy `copy` on the node `to`, which may be this one, equal to this node's copy of the
-    /// epoch `from`. Answered by `Sent` or `Failed`.
-    Send {
-        copy: VolumeCopy,
-        size_bytes: Option<u64>,
-        from: VolumeEpoch,
-        to: NodeKey,
-        /// No instance uses the volume, and none may start meanwhile. Afterwards the store of `to`
-        /// reports `Complete`. Before that the copy is incomplete, and files may change while they are
-        /// read.
-        is_final: bool,
-    },
-    /// Cancel all work for a copy, and delete what this node has of it. Answered by `Deleted`.
-    Delete { copy: VolumeCopy },
-    /// Follow this order until the next one comes. A blank mirror is created first. Answered by
-    /// `Mirrored` after each change, or by `Failed`.
-    Mirror { copy: VolumeCopy, order: MirrorOrder },
-    /// Make a plain copy of it. Answered by `Unmirrored`.
-    Unmirror { copy: VolumeCopy },
-}
-
 /// What a node reports to an owner at once. The records that it writes for everybody come later.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Updates {
@@ -382,17 +339,6 @@ impl Action {
 
 /// After this time the last lease of a daemon that is gone has surely ended its instances.
 pub const LEASE_SPAN_MAX: Span = Span::secs(16);
-
-impl VolumeOrder {
-    pub const fn copy(&self) -> &VolumeCopy {
-        let (VolumeOrder::Create { copy, .. }
-        | VolumeOrder::Send { copy, .. }
-        | VolumeOrder::Delete { copy }
-        | VolumeOrder::Mirror { copy, .. }
-        | VolumeOrder::Unmirror { copy }) = self;
-        copy
-    }
-}
 
 impl Copies {
     /// A node gets no more than this many, so that its report fits into one record.

@@ -2,10 +2,11 @@
 
 use std::collections::BTreeSet;
 
+use conduct_model::runtime::Seed;
 use conduct_model::{BundleId, Restart, Span, SystemName, Time};
 
 use crate::assignment::{Assigned, Phase, SlotId, StopReason};
-use crate::cluster_view::{Action, ClusterView, InstanceState, NodeStatus, Seed};
+use crate::cluster_view::{Action, ClusterView, InstanceState, NodeStatus};
 use crate::explain::Decision;
 use crate::slots::Slots;
 

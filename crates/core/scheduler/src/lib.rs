@@ -26,7 +26,6 @@ mod cluster_view;
 mod controllers;
 mod explain;
 mod gate;
-mod mirror_copy;
 mod orders;
 mod ownership;
 mod placement;
@@ -40,21 +39,19 @@ mod volume_access;
 
 pub use assignment::{
     ApplyFailure, ApplyId, ApplyResult, ApplyStage, Assigned, Assignment, Autoscaled, Cause,
-    ComponentKind, ComponentKinds, Content, Desired, DesiredState, Epoch, Location, Mirror,
-    Operation, OperationKind, Phase, Planned, Progress, Project, ProjectStep, Requirements,
-    Rollout, RolloutFailure, RolloutRequest, RolloutResult, Run, RunState, Runs, ServiceFailure,
-    Slot, SlotId, Stage, Standing, StopReason, Switch, Termination, Version, Volume,
-    VolumeDecision, VolumeFailure,
+    ComponentKinds, Content, Desired, DesiredState, Epoch, Location, Mirror, Operation,
+    OperationKind, Phase, Planned, Progress, Project, ProjectStep, Requirements, Rollout,
+    RolloutFailure, RolloutRequest, RolloutResult, Run, RunState, Runs, ServiceFailure, Slot,
+    SlotId, Stage, StopReason, Switch, Termination, Version, Volume, VolumeDecision, VolumeFailure,
 };
 pub use backoff::{QUICK_END_SPAN, restart_delay};
 pub use cluster_view::{
     Action, Closed, ClusterView, Copies, CopyState, InstanceReport, InstanceState, LEASE_SPAN_MAX,
-    NodeStatus, Offer, Order, Rejection, ReportedInstance, Resource, Revision, RoleMatching, Seed,
-    SeedEndpoint, Update, Updates, VolumeOrder, VolumeProblem, VolumeWait,
+    NodeStatus, Offer, Order, Rejection, ReportedInstance, Resource, Revision, RoleMatching,
+    Update, Updates, VolumeProblem, VolumeWait,
 };
 pub use controllers::quotas::reserved;
 pub use explain::{Decision, DecisionEvent, Wait, Why, why};
-pub use mirror_copy::{Device, Disk, MirrorOrder, MirrorState, MirrorStep, Peer};
 pub use ownership::{
     Claim, Participation, Promise, PromiseWrites, PromisesStored, SchedulerMessage, StoredPromises,
 };

@@ -13,11 +13,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::mem::{replace, take};
 use std::sync::Arc;
 
+use conduct_model::runtime::VolumeOrder;
 use conduct_model::{BundleId, NodeKey, Span, SystemName, Time, Traffic, Voters};
 use serde::{Deserialize, Serialize};
 
 use crate::assignment::{Assignment, Epoch, Version, hash_of_node, mix};
-use crate::cluster_view::{Order, Updates, VolumeOrder};
+use crate::cluster_view::{Order, Updates};
 use crate::requests::LoadSample;
 
 /// A voter that received a message from an owner within this time refuses others.

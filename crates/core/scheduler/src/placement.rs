@@ -8,13 +8,14 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use conduct_model::runtime::ComponentKind;
 use conduct_model::{
     BundleId, Digest, InstanceId, NodeKey, Resources, Restart, Spread, VolumeName, ZONE, label,
 };
 
 use crate::assignment::{
-    Assigned, Assignment, ComponentKind, Desired, DesiredState, Phase, Requirements, Rollout,
-    SlotId, first_bytes, mix,
+    Assigned, Assignment, Desired, DesiredState, Phase, Requirements, Rollout, SlotId, first_bytes,
+    mix,
 };
 use crate::cluster_view::{
     Closed, ClusterView, InstanceState, LOAD_MAX, Node, NodeStatus, Rejection, ReportedInstance,

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 
+use conduct_model::runtime::Descriptor;
 use conduct_model::{BundleId, Resources, SystemName, VolumeName};
 use serde::{Deserialize, Serialize};
 
@@ -43,6 +44,11 @@ pub enum Measure {
 pub struct Amounts([u64; 6]);
 
 impl Amounts {
+    /// What one instance of a bundle counts toward quotas.
+    pub fn of_descriptor(bundle: &Descriptor) -> Amounts {
+        Amounts::of_instance(bundle.needs.plus(&bundle.burst))
+    }
+
     /// From this size on, a limit of an instance means that it has none.
     pub const UNLIMITED_BYTES: u64 = 1 << 50;
 

@@ -4,14 +4,13 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use conduct_model::runtime::{ComponentKind, Disk, MirrorOrder, MirrorState, Peer, Standing};
 use conduct_model::{BundleId, NodeKey, SystemName, VolumeEpoch, VolumeId, VolumeName, VolumeUse};
 
 use crate::assignment::{
-    Assignment, ComponentKind, Desired, DesiredState, Location, Mirror, Requirements, Standing,
-    Volume,
+    Assignment, Desired, DesiredState, Location, Mirror, Requirements, Volume,
 };
 use crate::cluster_view::{ClusterView, CopyState, Rejection, VolumeProblem, VolumeWait};
-use crate::mirror_copy::{Disk, MirrorOrder, MirrorState, Peer};
 
 /// A reason against a mirror names at most so many nodes.
 const REJECTIONS_MAX: usize = 3;

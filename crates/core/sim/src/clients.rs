@@ -3,10 +3,9 @@
 
 use std::sync::Arc;
 
+use conduct_model::runtime::Descriptor;
 use conduct_model::{BundleId, Digest, InstanceId};
-use conduct_node::{
-    ClientHandle, Command, Descriptor, Event, EventKind, Input, Load, Node, Refusal, Reply,
-};
+use conduct_node::{ClientHandle, Command, Event, EventKind, Input, Load, Node, Refusal, Reply};
 
 use crate::bugs::Bug;
 use crate::fact::Fact;

@@ -4,7 +4,7 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::Arc;
 
 use conduct_model::Time;
-use conduct_node::runtime::RuntimeEvent;
+use conduct_model::runtime::RuntimeEvent;
 use conduct_node::{
     ArchiveEvent, Crash as Panic, Effect, End, EventKind, Fingerprint, Input, LinkOrder, Node,
     Settled, SettledMember, Write, entries_of,

@@ -4,8 +4,8 @@ use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::Bytes;
+use conduct_model::runtime::Exit;
 use conduct_model::{BundleId, InstanceId};
-use conduct_node::runtime::Exit;
 use conduct_node::{Effect, Event, LinkOrder, Reply};
 
 use crate::history::OperationId;

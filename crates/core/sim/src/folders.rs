@@ -2,8 +2,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use conduct_model::runtime::{Device, Disk, MirrorOrder, MirrorState};
 use conduct_model::{InstanceId, VolumeCopy, VolumeId};
-use conduct_node::runtime::{Device, Disk, MirrorOrder, MirrorState};
 
 use crate::time::Moment;
 

@@ -4,8 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
+use conduct_model::runtime::{Descriptor, Endpoint};
 use conduct_model::{BundleId, Digest, InstanceId, RequestId, System, Uid};
-use conduct_node::{Apply, ClientHandle, Descriptor, Endpoint, Reply};
+use conduct_node::{Apply, ClientHandle, Reply};
 
 use crate::instance::Program;
 use crate::time::{Dice, Moment};

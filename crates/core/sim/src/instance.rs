@@ -4,9 +4,8 @@ use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
+use conduct_model::runtime::{Adopted, Descriptor, Exit, ExitStatus, Ports};
 use conduct_model::{BundleId, Time, VolumeCopy};
-use conduct_node::Descriptor;
-use conduct_node::runtime::{Adopted, Exit, ExitStatus, Ports};
 
 use crate::time::{Dice, Moment, PerMillion, millis};
 

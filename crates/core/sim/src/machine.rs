@@ -3,8 +3,9 @@
 use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 
+use conduct_model::runtime::ComponentKind;
 use conduct_model::{Digest, InstanceId, NodeKey, Now, Time, Wall};
-use conduct_node::{ComponentKind, Config, Crash, Node, Restored, Settled};
+use conduct_node::{Config, Crash, Node, Restored, Settled};
 use conduct_state::Summary;
 
 use crate::disk::{Disk, Records};

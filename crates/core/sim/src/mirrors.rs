@@ -5,10 +5,10 @@
 //! write takes two ticks: one to reach both copies, and one to be synced and acknowledged. A power failure
 //! loses what was not synced. The kernel goes on while its daemon is away.
 
-use conduct_model::{InstanceId, VolumeCopy};
-use conduct_node::runtime::{
+use conduct_model::runtime::{
     Device, Disk, MirrorOrder, MirrorState, MirrorStep, Peer, VolumeEvent,
 };
+use conduct_model::{InstanceId, VolumeCopy};
 
 use crate::bugs::Bug;
 use crate::folders::{Data, Folder, Replica, Session};

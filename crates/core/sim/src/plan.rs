@@ -1,9 +1,9 @@
 //! The plan of a world: its bundles, the requests of clients, and the faults. The seed decides all
 //! of it before the start. So a plan can be printed, and played again with a part of its faults.
 
+use conduct_model::runtime::{Descriptor, ExitStatus};
 use conduct_model::{BundleId, OnQuarantine, Span, System, VolumeAccess, VolumeUse};
-use conduct_node::runtime::ExitStatus;
-use conduct_node::{Descriptor, Duty, Profile};
+use conduct_node::{Duty, Profile};
 
 use crate::faults::{Fault, FaultKind, KINDS};
 use crate::history::{Request, descriptor};

@@ -3,13 +3,13 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use conduct_model::runtime::{ClaimedName, ExitStatus};
 use conduct_model::{
     BundleId, OnQuarantine, RequestId, Restart, RolloutPlan, SecretId, SecretUse, Span, SystemName,
     Wall,
 };
-use conduct_node::runtime::ExitStatus;
 use conduct_node::{
-    AdmittedRollout, ApplyAsk, ApplyKind, ClaimedName, Command, ProjectService, RolloutAsk, Secret,
+    AdmittedRollout, ApplyAsk, ApplyKind, Command, ProjectService, RolloutAsk, Secret,
     ServiceChange, rollout_name,
 };
 

@@ -1,8 +1,8 @@
 //! A service with several releases, an operator who deploys them, and proxies that report how they
 //! answer.
 
+use conduct_model::runtime::ExitStatus;
 use conduct_model::{BundleId, RequestId, RolloutPlan, Span, Strategy, SystemName, Traffic, Wall};
-use conduct_node::runtime::ExitStatus;
 use conduct_node::{Command, RolloutAction, RolloutCommand, RolloutRequest, View, rollout_name};
 
 use crate::history::{Request, descriptor};

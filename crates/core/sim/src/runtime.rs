@@ -1,11 +1,11 @@
 //! The runtime of each machine: prepares, starts and stops instances. Supervisors hold their leases
 //! whether a daemon runs or not.
 
-use conduct_model::{InstanceId, Span, Time, VolumeCopy, VolumeId};
-use conduct_node::Input;
-use conduct_node::runtime::{
+use conduct_model::runtime::{
     Exit, ExitStatus, Health, Ports, RuntimeEvent, RuntimeOrder, StartInstance, StopStage,
 };
+use conduct_model::{InstanceId, Span, Time, VolumeCopy, VolumeId};
+use conduct_node::Input;
 
 use crate::bugs::Bug;
 use crate::fact::Fact;

@@ -21,8 +21,9 @@
 
 use std::ops::{Deref, DerefMut};
 
+use conduct_model::runtime::Descriptor;
 use conduct_model::{BundleId, Happening, InstanceId, OnQuarantine, Span, VolumeAccess, VolumeUse};
-use conduct_node::{Command, Config, Descriptor, Node, Reply, Status};
+use conduct_node::{Command, Config, Node, Reply, Status};
 
 use crate::checkers;
 use crate::fact::Recording;

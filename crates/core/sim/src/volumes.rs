@@ -4,8 +4,8 @@
 //! An instance writes once when it starts and once when it ends. A folder remembers the last write
 //! that it contains, so a checker sees every write that a move has missed.
 
+use conduct_model::runtime::{RuntimeEvent, VolumeEvent, VolumeOrder};
 use conduct_model::{InstanceId, VolumeCopy, VolumeId};
-use conduct_node::runtime::{RuntimeEvent, VolumeEvent, VolumeOrder};
 use conduct_node::{Command, Input, VolumeAction, VolumeRequest};
 
 use crate::bugs::Bug;

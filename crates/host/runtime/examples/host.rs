@@ -10,8 +10,8 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Instant;
 
+use conduct_model::runtime::{Adopted, RuntimeEvent, RuntimeOrder, StartInstance};
 use conduct_model::{InstanceId, Span};
-use conduct_node::runtime::{Adopted, RuntimeEvent, RuntimeOrder, StartInstance};
 use conduct_runtime::{IsolationPolicy, LimitPolicy, Runtime, RuntimeConfig, Service, run_helper};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::sync::mpsc;

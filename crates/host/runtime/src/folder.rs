@@ -32,8 +32,8 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
+use conduct_model::runtime::Ports;
 use conduct_model::{BundleId, InstanceId};
-use conduct_node::runtime::Ports;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 

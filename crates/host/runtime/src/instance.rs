@@ -8,11 +8,10 @@ use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use conduct_io::tasks::{lock, next_tick};
-use conduct_model::{BundleId, InstanceId, Time, Wall};
-use conduct_node::Descriptor;
-use conduct_node::runtime::{
-    Adopted, Exit, ExitStatus, Ports, RuntimeEvent, StartInstance, StopStage,
+use conduct_model::runtime::{
+    Adopted, Descriptor, Exit, ExitStatus, Ports, RuntimeEvent, StartInstance, StopStage,
 };
+use conduct_model::{BundleId, InstanceId, Time, Wall};
 use futures_util::future::OptionFuture;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::UnixStream;

@@ -6,7 +6,7 @@
 //! identified by its id alone.
 //!
 //! [`Runtime::order`] takes orders and never blocks. Results arrive as
-//! [`RuntimeEvent`](conduct_node::runtime::RuntimeEvent)s.
+//! [`RuntimeEvent`](conduct_model::runtime::RuntimeEvent)s.
 
 mod capacity;
 mod cgroup;

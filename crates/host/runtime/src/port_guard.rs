@@ -11,7 +11,7 @@ use std::ops::RangeInclusive;
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::path::PathBuf;
 
-use conduct_node::runtime::Ports;
+use conduct_model::runtime::Ports;
 use nix::errno::Errno;
 use nix::libc;
 use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};

@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use conduct_model::ReloadSignal;
-use conduct_node::runtime::{ExitStatus, Health, StopStage};
+use conduct_model::runtime::{ExitStatus, Health, StopStage};
 use serde::{Deserialize, Serialize};
 
 use crate::container::Runc;

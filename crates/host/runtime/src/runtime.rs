@@ -10,9 +10,8 @@ use std::time::Duration;
 
 use conduct_api::{NodeUsage, SessionAction, SessionRequest};
 use conduct_io::tasks::{spawn_once, supervised};
+use conduct_model::runtime::{Descriptor, RuntimeEvent, RuntimeOrder};
 use conduct_model::{BundleId, InstanceId};
-use conduct_node::Descriptor;
-use conduct_node::runtime::{RuntimeEvent, RuntimeOrder};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Semaphore, mpsc, watch};
 

@@ -16,6 +16,7 @@ mod rates;
 mod resources;
 mod rollouts;
 mod route_options;
+pub mod runtime;
 mod secrets;
 mod snapshots;
 mod time;

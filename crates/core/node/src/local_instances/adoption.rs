@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 use std::mem::take;
 use std::sync::Arc;
 
+use conduct_model::runtime::{Adopted, RuntimeOrder};
 use conduct_model::{InstanceId, Span, SystemName};
 use conduct_scheduler::{
     Cause, InstanceState, Phase, ReportedInstance, Requirements, Revision, epochs,
@@ -13,7 +14,6 @@ use super::{KnownAssignment, LocalInstance, LocalInstances, cause, order};
 use crate::archives::Archives;
 use crate::event::EventKind;
 use crate::persistence::{Entry, InstanceRecord};
-use crate::runtime::{Adopted, RuntimeOrder};
 use crate::shared::Shared;
 
 /// From SIGTERM to SIGKILL, for unknown instances.

@@ -18,24 +18,26 @@ use std::net::Ipv4Addr;
 use std::sync::Arc;
 
 use conduct_membership::{Delivery, Input as MembershipInput};
+use conduct_model::runtime::{
+    Descriptor, Exit, ExitStatus, Health, Ports, RuntimeEvent, RuntimeOrder, Seed, SeedEndpoint,
+    StartInstance, VolumeOrder,
+};
 use conduct_model::{
     Blob, BundleId, Digest, InstanceId, NodeKey, Resources, Span, SystemName, Time, Wall,
 };
 use conduct_scheduler::{
     Action, Assignment, Cause, Closed, ComponentKinds, Copies, Decision, DecisionEvent, Epoch,
     InstanceReport, InstanceState, LEASE_SPAN_MAX, Offer, Order, Rejection, ReportedInstance,
-    Revision, SchedulerMessage, Seed, SeedEndpoint, Termination, Update, Updates, Version,
-    VolumeOrder, shortage,
+    Revision, SchedulerMessage, Termination, Update, Updates, Version, shortage,
 };
 
 use crate::archives::Archives;
-use crate::cluster::{Descriptor, ListedInstance, digests};
+use crate::cluster::{ListedInstance, digests};
 use crate::driver::{Config, Effect, Refusal, Reply};
 use crate::event::EventKind;
 use crate::local_volumes::LocalVolumes;
 use crate::messages::Message;
 use crate::persistence::{AfterWrite, Entry, InstanceRecord};
-use crate::runtime::{Exit, ExitStatus, Health, Ports, RuntimeEvent, RuntimeOrder, StartInstance};
 use crate::shared::Shared;
 
 /// Requests to a stopping instance have this long to end. A proxy on a busy machine needs seconds;

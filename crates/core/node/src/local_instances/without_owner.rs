@@ -2,10 +2,11 @@
 
 use std::collections::BTreeMap;
 
+use conduct_model::runtime::Seed;
 use conduct_model::{InstanceId, Restart, Span, Time};
 use conduct_scheduler::{
-    Assignment, Cause, Decision, InstanceState, Phase, QUICK_END_SPAN, ReportedInstance, Seed,
-    SlotId, restart_delay,
+    Assignment, Cause, Decision, InstanceState, Phase, QUICK_END_SPAN, ReportedInstance, SlotId,
+    restart_delay,
 };
 
 use super::{LocalInstance, LocalInstances};

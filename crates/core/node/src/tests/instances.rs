@@ -2,6 +2,7 @@
 
 use std::collections::BTreeMap;
 
+use conduct_model::runtime::{Adopted, Health, RuntimeOrder};
 use conduct_model::{Resources, Restart, Span, SystemName};
 use conduct_scheduler::{
     Action, Assigned, Assignment, Cause, Closed, Content, Epoch, InstanceReport, InstanceState,
@@ -14,7 +15,6 @@ use super::*;
 use crate::archives::Archives;
 use crate::local_instances::LocalInstances;
 use crate::persistence::{AfterWrite, Settled, SettledMember};
-use crate::runtime::{Adopted, Health, RuntimeOrder};
 use crate::shared::Shared;
 
 const MIB: u64 = 1 << 20;
@@ -92,7 +92,7 @@ impl Host {
                     disk_bytes: 64 * MIB,
                 },
                 roles: conduct_model::Roles::new(),
-                kinds: [crate::ComponentKind::Universal].into_iter().collect(),
+                kinds: [conduct_model::runtime::ComponentKind::Universal].into_iter().collect(),
                 max_per_node: 1,
                 exclusive: false,
                 start_timeout: Span::secs(60),

@@ -2,10 +2,11 @@
 
 use std::fmt::Debug;
 
+use conduct_model::runtime::VolumeOrder;
 use conduct_model::{BundleId, NodeKey, Time, Traffic, Wall};
 
 use crate::assignment::{Assigned, SlotId, Stranded, Termination, Version};
-use crate::cluster_view::{ClusterView, VolumeOrder};
+use crate::cluster_view::ClusterView;
 use crate::requests::{LoadSample, ProjectWrite, Requests, RolloutEnd};
 use crate::slots::Slots;
 

@@ -20,6 +20,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use conduct_model::runtime::{Disk, MirrorState, Peer, Standing, VolumeOrder};
 use conduct_model::{NodeKey, Span, Time, VolumeCopy, VolumeEpoch, VolumeId, VolumeName};
 
 use super::interface::{Controller, Effect, Notice};
@@ -28,11 +29,9 @@ use super::volumes::{
     publish, stop_users,
 };
 use crate::assignment::{
-    Dice, Location, Mirror, Standing, Switch, Version, Volume, VolumeDecision, VolumeFailure,
-    shortened,
+    Dice, Location, Mirror, Switch, Version, Volume, VolumeDecision, VolumeFailure, shortened,
 };
-use crate::cluster_view::{ClusterView, CopyState, Rejection, VolumeOrder};
-use crate::mirror_copy::{Disk, MirrorState, Peer};
+use crate::cluster_view::{ClusterView, CopyState, Rejection};
 use crate::placement::{NewInstance, place_mirror, rejection};
 use crate::slots::Slots;
 use crate::volume_access::{Pair, changes_copies, group, users};

@@ -12,6 +12,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use conduct_model::runtime::{Standing, VolumeOrder};
 use conduct_model::{
     BundleId, InstanceId, NodeKey, Restart, Span, SystemName, Time, VolumeCopy, VolumeEpoch,
     VolumeId, VolumeName, VolumeUse,
@@ -20,9 +21,9 @@ use conduct_model::{
 use super::interface::{Controller, Effect};
 use crate::assignment::{
     Assigned, Assignment, DesiredState, Dice, Location, Mirror, Operation, OperationKind, Phase,
-    SlotId, Standing, StopReason, Switch, Version, Volume, VolumeDecision, VolumeFailure,
+    SlotId, StopReason, Switch, Version, Volume, VolumeDecision, VolumeFailure,
 };
-use crate::cluster_view::{ClusterView, CopyState, Rejection, VolumeOrder};
+use crate::cluster_view::{ClusterView, CopyState, Rejection};
 use crate::explain::{Decision, DecisionEvent};
 use crate::placement::place_volumes;
 use crate::quotas::Excess;

@@ -1,10 +1,11 @@
 //! The start gate between the instances of two bundles.
 
+use conduct_model::runtime::Seed;
 use conduct_model::{Time, VolumeAccess, VolumeUse};
 
 use super::*;
 use crate::assignment::{BundleAssignment, Phase, SlotId, StopReason};
-use crate::cluster_view::{Closed, InstanceState, NodeStatus, ReportedInstance, Revision, Seed};
+use crate::cluster_view::{Closed, InstanceState, NodeStatus, ReportedInstance, Revision};
 use crate::gate::{give_start_gate, seeds};
 use crate::slots::Slots;
 

@@ -12,9 +12,10 @@ mod scale;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use conduct_model::runtime::ComponentKind;
 use conduct_model::{BundleId, Digest, NodeKey, Resources, Restart, Span, System, SystemName};
 
-use crate::assignment::{ComponentKind, Desired, DesiredState, Epoch, Requirements, Version};
+use crate::assignment::{Desired, DesiredState, Epoch, Requirements, Version};
 use crate::cluster_view::{ClusterView, Offer, RoleMatching};
 
 const MIB: u64 = 1 << 20;

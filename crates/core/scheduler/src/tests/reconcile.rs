@@ -2,13 +2,14 @@
 
 use std::collections::BTreeSet;
 
+use conduct_model::runtime::Seed;
 use conduct_model::{InstanceId, Time};
 
 use super::*;
 use crate::assignment::{Assignment, Cause, Phase, Termination};
 use crate::cluster_view::{
     Action, InstanceReport, InstanceState, NodeStatus, Order, Rejection, ReportedInstance,
-    Revision, Seed, Update, Updates,
+    Revision, Update, Updates,
 };
 use crate::explain::Decision;
 use crate::reconcile::{Decisions, Reconciler};

@@ -3,8 +3,9 @@
 
 use std::collections::BTreeMap;
 
+use conduct_model::runtime::Descriptor;
 use conduct_model::{BundleId, InstanceId};
-use conduct_node::{Decision, Descriptor, EventKind};
+use conduct_node::{Decision, EventKind};
 
 use super::rules::{Rules, down_within};
 use crate::disk::DiskFault;

@@ -3,8 +3,8 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use conduct_model::runtime::ExitStatus;
 use conduct_model::{BundleId, RequestId};
-use conduct_node::runtime::ExitStatus;
 use conduct_node::{
     Apply, ApplyResult, ApplyStage, Decision, EventKind, PendingClaim, Reply, Secret, View,
 };

@@ -2,8 +2,8 @@
 
 use std::collections::BTreeSet;
 
+use conduct_model::runtime::{ExitStatus, Health};
 use conduct_model::{Restart, Span};
-use conduct_node::runtime::{ExitStatus, Health};
 use conduct_sim::{Ending, Outcome, Request, Sim, Start, bundle, millis, mins, secs};
 
 const ALL: [usize; 3] = [0, 1, 2];

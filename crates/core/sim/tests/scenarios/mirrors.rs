@@ -147,7 +147,7 @@ fn copies_on_two_drained_nodes_keep_their_places() {
 }
 
 fn sharing(name: &str) -> BundleSpec {
-    let shared = |it: &mut conduct_node::Descriptor| {
+    let shared = |it: &mut conduct_model::runtime::Descriptor| {
         it.volumes[0].access = conduct_model::VolumeAccess::Shared;
     };
     bundle(name).system("db").volume("data").mirrored().describe(shared)
@@ -425,7 +425,8 @@ fn an_agent_gets_no_copy_of_a_volume_on_a_core_node() {
 #[test]
 fn a_volume_gets_a_mirror_and_loses_it_by_its_bundle() {
     let mut sim = Sim::with_seed(5).start();
-    let sized = |it: &mut conduct_node::Descriptor| it.volumes[0].size_bytes = Some(1 << 20);
+    let sized =
+        |it: &mut conduct_model::runtime::Descriptor| it.volumes[0].size_bytes = Some(1 << 20);
     let plain = sim.load(bundle("db").volume("data").describe(sized));
     let mirrored = sim.load(bundle("db").volume("data").mirrored().scale(0));
     for (from, to, copies) in [(plain, mirrored, 2), (mirrored, plain, 1)] {

@@ -2,9 +2,10 @@
 
 use std::collections::BTreeMap;
 
+use conduct_model::runtime::ClaimedName;
 use conduct_model::{BundleId, RequestId, Span, Wall};
 use conduct_node::{
-    Apply, ApplyAsk, ApplyFailure, ApplyResult, ClaimedName, Command, EndedRollout, Refusal, Reply,
+    Apply, ApplyAsk, ApplyFailure, ApplyResult, Command, EndedRollout, Refusal, Reply,
     RolloutAction, RolloutCommand, Secret, View,
 };
 use conduct_sim::projects::{PROJECT, SERVICES};

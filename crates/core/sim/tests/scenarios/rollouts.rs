@@ -1,7 +1,7 @@
 //! Rollouts replace releases without a gap, go back by themselves, and survive their owners.
 
+use conduct_model::runtime::ExitStatus;
 use conduct_model::{BundleId, RequestId, Span, Strategy, SystemName, Traffic};
-use conduct_node::runtime::ExitStatus;
 use conduct_node::{
     Command, EndedRollout, RolloutFailure, RolloutRequest, RolloutResult, rollout_name,
 };

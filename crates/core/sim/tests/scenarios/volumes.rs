@@ -1,7 +1,7 @@
 //! Instances follow their volumes, and volumes survive what happens to nodes.
 
+use conduct_model::runtime::ExitStatus;
 use conduct_model::{BundleId, VolumeAccess};
-use conduct_node::runtime::ExitStatus;
 use conduct_node::{Command, Refusal, Reply, VolumeAction, VolumeFailure, VolumeView};
 use conduct_sim::{DiskFault, Request, Sim, bundle, millis, secs};
 

@@ -6,8 +6,8 @@ use std::path::{Path, PathBuf};
 use conduct_bundle::archive::LAYERS_NAME;
 use conduct_bundle::conf::{bind_mounts, capabilities, extra_privilege};
 use conduct_image::unpack::{IdRange, Stack, find_account, find_group};
+use conduct_model::runtime::StartInstance;
 use conduct_model::{Annotation, Capability, ComponentName, Container, FileSystemType, Mount};
-use conduct_node::runtime::StartInstance;
 
 use crate::cgroup::Cgroups;
 use crate::config::RuntimeConfig;

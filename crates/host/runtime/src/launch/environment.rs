@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use conduct_model::runtime::{Ports, Seed};
 use conduct_model::{Annotation, BundleId, Descriptor, FileSystemType};
-use conduct_node::runtime::{Ports, Seed};
 
 use crate::config::{RuntimeConfig, Service};
 use crate::network::NetworkSpec;

@@ -18,11 +18,11 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
+use conduct_model::runtime::{Ports, StartInstance};
 use conduct_model::{
     Annotation, BindProtocol, Component, ComponentName, Descriptor, FileSystemType, InstanceId,
     Mount, Part, Restart, Span, Time, Word,
 };
-use conduct_node::runtime::{Ports, StartInstance};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;

@@ -7,7 +7,7 @@ use std::ops::RangeInclusive;
 use std::sync::{Mutex, PoisonError};
 
 use conduct_model::BindProtocol;
-use conduct_node::runtime::Ports;
+use conduct_model::runtime::Ports;
 
 use crate::error::RuntimeError;
 

@@ -8,8 +8,8 @@ use std::sync::Arc;
 
 use conduct_bundle::archive;
 use conduct_bundle::conf::{ConfTexts, bind_mounts, extra_privilege};
+use conduct_model::runtime::StartInstance;
 use conduct_model::{BundleId, Descriptor, Digest, InstanceId};
-use conduct_node::runtime::StartInstance;
 
 use crate::config::RuntimeConfig;
 use crate::container::{Pins, UnpackedLayers, prepare_containers, unpack_images};
@@ -29,7 +29,7 @@ pub(crate) fn prepare(
     folder: &RunFolder,
     instance: InstanceId,
     bundle: BundleId,
-    admitted: &conduct_node::Descriptor,
+    admitted: &conduct_model::runtime::Descriptor,
 ) -> Result<Prepared, RuntimeError> {
     // An earlier attempt may have left an incomplete folder, or an earlier run its files.
     folder.create()?;
@@ -57,7 +57,7 @@ pub(crate) fn prepare(
 pub(crate) fn unpack_ahead(
     (config, layers): (&RuntimeConfig, &Arc<UnpackedLayers>),
     bundle: BundleId,
-    admitted: &conduct_node::Descriptor,
+    admitted: &conduct_model::runtime::Descriptor,
 ) -> Result<(), RuntimeError> {
     let mut pins = Pins::new(layers);
     let folder = RunFolder::at(pins.scratch()?);
@@ -77,7 +77,7 @@ fn unpack(
     config: &RuntimeConfig,
     folder: &RunFolder,
     bundle: BundleId,
-    admitted: &conduct_node::Descriptor,
+    admitted: &conduct_model::runtime::Descriptor,
 ) -> Result<Prepared, RuntimeError> {
     let find = |digest: Digest| {
         (config.archive)(digest).ok_or_else(|| RuntimeError::NoArchive(digest.short()))
@@ -126,7 +126,7 @@ fn unpack(
 /// Reads a descriptor, unless it differs from the one that the cluster has admitted.
 fn read_admitted(
     texts: &ConfTexts,
-    admitted: &conduct_node::Descriptor,
+    admitted: &conduct_model::runtime::Descriptor,
 ) -> Result<Descriptor, String> {
     let differs =
         |what: &str| Err(format!("{what} is not what the cluster has admitted; load it again"));

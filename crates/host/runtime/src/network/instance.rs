@@ -7,8 +7,8 @@ use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
 
+use conduct_model::runtime::Ports;
 use conduct_model::{BundleId, Descriptor, FileSystemType, InstanceId, Subnet, Transport};
-use conduct_node::runtime::Ports;
 use nix::errno::Errno;
 use nix::libc;
 use nix::sched::{CloneFlags, setns, unshare};

@@ -5,8 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
+use conduct_model::runtime::Ports;
 use conduct_model::{AddressRange, BundleId, InstanceId, PublishedPort, Subnet, Transport};
-use conduct_node::runtime::Ports;
 use serde::{Deserialize, Serialize};
 
 use crate::network::mirrors::MirrorPath;

@@ -7,7 +7,7 @@ use std::path::Path;
 
 use conduct_api::{FailingCheck, InstanceChecks};
 use conduct_model::InstanceId;
-use conduct_node::runtime::Health;
+use conduct_model::runtime::Health;
 
 use crate::error::RuntimeError;
 use crate::folder::{RunFolder, read_json, write_json};

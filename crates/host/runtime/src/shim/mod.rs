@@ -13,7 +13,7 @@ use std::process::ExitCode;
 use checks::Checks;
 use children::{Children, Ended, Starter};
 use conduct_model::ReloadSignal;
-use conduct_node::runtime::{ExitStatus, Health, StopStage};
+use conduct_model::runtime::{ExitStatus, Health, StopStage};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};

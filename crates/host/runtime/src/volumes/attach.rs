@@ -11,10 +11,10 @@ use std::time::Duration;
 
 use conduct_image::unpack::Found;
 use conduct_io::tasks::lock;
+use conduct_model::runtime::StartInstance;
 use conduct_model::{
     ComponentName, FileSystemType, Mount, Volume, VolumeAccess, VolumeCopy, VolumeId, VolumeName,
 };
-use conduct_node::runtime::StartInstance;
 use nix::unistd::geteuid;
 
 use crate::config::RuntimeConfig;

@@ -12,7 +12,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
 use conduct_model::VolumeCopy;
-use conduct_node::runtime::{Device, Disk, Peer};
+use conduct_model::runtime::{Device, Disk, Peer};
 use nix::errno::Errno;
 use nix::fcntl::OFlag;
 use nix::unistd::{Whence, lseek};

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant, SystemTime};
 
 use conduct_io::tasks::lock;
 use conduct_model::VolumeCopy;
-use conduct_node::runtime::{
+use conduct_model::runtime::{
     Device, Disk, MirrorOrder, MirrorState, MirrorStep, Peer, RuntimeEvent, Standing, VolumeEvent,
 };
 use tokio::sync::{mpsc, watch};

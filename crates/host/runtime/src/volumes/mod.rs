@@ -18,8 +18,8 @@ use std::time::{Duration, Instant};
 
 use conduct_api::VolumeUsage;
 use conduct_io::tasks::{lock, spawn_once, supervise};
+use conduct_model::runtime::{RuntimeEvent, VolumeEvent, VolumeOrder};
 use conduct_model::{NodeKey, VolumeCopy, VolumeEpoch};
-use conduct_node::runtime::{RuntimeEvent, VolumeEvent, VolumeOrder};
 use folder::{CopyFolder, CopyRecord, Space, blocking, random_number};
 use mirror::{Replica, Wish};
 use tokio::sync::{OwnedRwLockReadGuard, RwLock, Semaphore, mpsc, watch};

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use conduct_bundle::archive::{Archive, Limits};
 use conduct_bundle::conf::ConfTexts;
+use conduct_model::runtime::Descriptor;
 use conduct_model::{BundleId, Digest};
-use conduct_node::Descriptor;
 
 /// The descriptor after an administrator has loaded a bundle from the `archives` below `state`.
 /// `None` if the archives or their `bundle.conf` cannot be read.

@@ -1,6 +1,6 @@
 //! Instances keep running without a daemon, and the next daemon adopts them.
 
-use conduct_node::runtime::{Adopted, ExitStatus};
+use conduct_model::runtime::{Adopted, ExitStatus};
 
 use crate::host::{Host, sigkill};
 use crate::tools::{alive, eventually, host_pid, parent_of};

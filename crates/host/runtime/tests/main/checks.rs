@@ -3,7 +3,7 @@
 use std::io::{BufRead, BufReader, Write};
 use std::net::TcpListener;
 
-use conduct_node::runtime::{Adopted, Health, RuntimeEvent};
+use conduct_model::runtime::{Adopted, Health, RuntimeEvent};
 use serde_json::json;
 
 use crate::containers::image_as_it_is;

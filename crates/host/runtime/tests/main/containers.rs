@@ -3,8 +3,8 @@
 use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 
 use conduct_bundle::archive::{Mode, Packing};
+use conduct_model::runtime::{Adopted, ExitStatus};
 use conduct_model::{BundleId, FileSystemType};
-use conduct_node::runtime::{Adopted, ExitStatus};
 use conduct_runtime::detect_component_support;
 use serde_json::{Value, json};
 

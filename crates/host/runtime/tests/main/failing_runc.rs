@@ -4,8 +4,8 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use conduct_model::runtime::{Adopted, RuntimeOrder};
 use conduct_model::{FileSystemType, Span};
-use conduct_node::runtime::{Adopted, RuntimeOrder};
 use conduct_runtime::detect_component_support;
 use conduct_tests::runs_long_tests;
 

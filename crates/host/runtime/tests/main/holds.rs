@@ -1,7 +1,7 @@
 //! Instances that are set up before their turn at the start gate.
 
+use conduct_model::runtime::{ExitStatus, RuntimeEvent, RuntimeOrder};
 use conduct_model::{BundleId, InstanceId, Span};
-use conduct_node::runtime::{ExitStatus, RuntimeEvent, RuntimeOrder};
 
 use crate::containers::image;
 use crate::host::{Host, next_instance, sigkill};

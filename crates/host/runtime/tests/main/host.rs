@@ -9,13 +9,12 @@ use std::time::Instant;
 
 use conduct_api::{LogPart, LogRequest, LogStream};
 use conduct_bundle::archive::{Mode, Packing, Stamp};
+use conduct_model::runtime::{
+    Adopted, Descriptor, Exit, ExitStatus, Ports, RuntimeEvent, RuntimeOrder, Seed, StartInstance,
+    VolumeEvent, VolumeOrder,
+};
 use conduct_model::{
     BundleId, Digest, InstanceId, Span, System, Time, VolumeCopy, VolumeEpoch, VolumeName,
-};
-use conduct_node::Descriptor;
-use conduct_node::runtime::{
-    Adopted, Exit, ExitStatus, Ports, RuntimeEvent, RuntimeOrder, Seed, StartInstance, VolumeEvent,
-    VolumeOrder,
 };
 use conduct_runtime::{IsolationPolicy, LimitPolicy, Runtime, RuntimeConfig, Service, read_logs};
 use tokio::sync::mpsc;

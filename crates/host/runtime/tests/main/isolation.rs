@@ -3,7 +3,7 @@
 use std::os::unix::fs::PermissionsExt;
 use std::time::{Duration, Instant};
 
-use conduct_node::runtime::{ExitStatus, RuntimeEvent};
+use conduct_model::runtime::{ExitStatus, RuntimeEvent};
 use conduct_runtime::IsolationPolicy;
 
 use crate::host::{Host, Setup, next_instance};

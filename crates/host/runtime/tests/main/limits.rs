@@ -1,6 +1,6 @@
 //! Limits for memory and processes.
 
-use conduct_node::runtime::{ExitStatus, RuntimeEvent};
+use conduct_model::runtime::{ExitStatus, RuntimeEvent};
 use conduct_runtime::{LimitPolicy, MemoryLimit};
 
 use crate::containers::image;

@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 use std::time::Instant;
 
-use conduct_node::runtime::RuntimeEvent;
+use conduct_model::runtime::RuntimeEvent;
 use conduct_tests::runs_long_tests;
 
 use crate::host::{Host, next_instance};

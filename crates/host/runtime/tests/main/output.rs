@@ -2,7 +2,7 @@
 
 use std::time::{Duration, Instant};
 
-use conduct_node::runtime::ExitStatus;
+use conduct_model::runtime::ExitStatus;
 
 use crate::host::Host;
 use crate::tools::{alive, eventually};

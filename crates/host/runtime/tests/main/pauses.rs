@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use conduct_node::runtime::{ExitStatus, RuntimeEvent};
+use conduct_model::runtime::{ExitStatus, RuntimeEvent};
 
 use crate::host::Host;
 use crate::tools::eventually;

@@ -6,7 +6,7 @@ use std::net::{IpAddr, TcpListener};
 use conduct_api::LogStream;
 use conduct_bundle::archive::{Mode, Packing, Stamp};
 use conduct_model::BundleId;
-use conduct_node::runtime::{ExitStatus, Seed, SeedEndpoint};
+use conduct_model::runtime::{ExitStatus, Seed, SeedEndpoint};
 
 use crate::host::{CONF, Host, packing};
 use crate::tools::alive;
@@ -231,7 +231,7 @@ async fn the_newest_two_run_folders_of_a_bundle_are_kept() {
     for _ in 0..5 {
         let (instance, ..) = host.start(bundle).await;
         host.ended(instance).await;
-        let forget = conduct_node::runtime::RuntimeOrder::Forget { instance };
+        let forget = conduct_model::runtime::RuntimeOrder::Forget { instance };
         host.runtime.order(forget);
         let done = host.folder.of(instance, "done.json");
         crate::tools::eventually("it is forgotten", || done.exists()).await;
@@ -250,7 +250,7 @@ async fn the_newest_two_run_folders_of_a_bundle_are_kept() {
 
 #[tokio::test]
 async fn nothing_starts_that_differs_from_what_the_cluster_has_admitted() {
-    type Change = fn(&mut conduct_node::Descriptor);
+    type Change = fn(&mut conduct_model::runtime::Descriptor);
     let mut host = Host::new().await;
     let plain = host.bundle("true", "");
     let mut configuration = packing();
@@ -279,7 +279,7 @@ async fn a_changed_file_of_a_prepared_instance_does_not_change_what_starts() {
     let [prepare, start] = host.orders(instance, bundle, None, Vec::new());
     host.runtime.order(prepare);
     host.wait(|it| {
-        matches!(it, conduct_node::runtime::RuntimeEvent::Prepared { .. }).then_some(())
+        matches!(it, conduct_model::runtime::RuntimeEvent::Prepared { .. }).then_some(())
     })
     .await;
     let file = host.folder.of(instance, "bundle/shop/bundle.conf");

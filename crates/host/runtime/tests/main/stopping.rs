@@ -1,7 +1,7 @@
 //! Stops and exits of instances.
 
+use conduct_model::runtime::{Adopted, ExitStatus, RuntimeEvent, RuntimeOrder, StopStage};
 use conduct_model::{Span, Time};
-use conduct_node::runtime::{Adopted, ExitStatus, RuntimeEvent, RuntimeOrder, StopStage};
 
 use crate::host::{Host, sigkill};
 use crate::tools::{alive, eventually, host_pid};

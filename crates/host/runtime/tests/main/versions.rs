@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 
 use conduct_model::Span;
-use conduct_node::runtime::{Adopted, ExitStatus, Ports};
+use conduct_model::runtime::{Adopted, ExitStatus, Ports};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 

@@ -5,8 +5,8 @@ use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::Path;
 use std::process::Command;
 
+use conduct_model::runtime::{RuntimeEvent, RuntimeOrder, VolumeEvent, VolumeOrder};
 use conduct_model::{Digest, NodeKey, VolumeCopy, VolumeEpoch};
-use conduct_node::runtime::{RuntimeEvent, RuntimeOrder, VolumeEvent, VolumeOrder};
 use conduct_runtime::{test_volume_sizes, unmount_volumes};
 use nix::unistd::geteuid;
 

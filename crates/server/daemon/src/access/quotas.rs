@@ -4,9 +4,11 @@
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
-use conduct_api::{self as api, Cpus, Done, QuotaAmounts, paths, quoted};
+use conduct_api as api;
+use conduct_api::{Cpus, Done, QuotaAmounts, paths, quoted};
+use conduct_model::runtime::Descriptor;
 use conduct_model::{Descriptor as Conf, Resources, SystemName, VolumeAccess};
-use conduct_node::{Amounts, Command, Descriptor, Measure, Quota, View, covers};
+use conduct_node::{Amounts, Command, Measure, Quota, View, covers};
 
 use crate::audit::changes::change;
 use crate::base::app::{App, current_view};

@@ -8,12 +8,12 @@ use anyhow::Context as _;
 use axum::Json;
 use axum::extract::Path;
 use axum::http::{StatusCode, Uri};
-use conduct_api::{
-    self as api, AutoscalingPolicy, AutoscalingQuery, Done, NodeUsage, paths, quoted,
-};
+use conduct_api as api;
+use conduct_api::{AutoscalingPolicy, AutoscalingQuery, Done, NodeUsage, paths, quoted};
 use conduct_client::Web;
+use conduct_model::runtime::Descriptor;
 use conduct_model::{BundleId, Restart, Span, SystemName};
-use conduct_node::{Autoscaling, BundleView, Command, Descriptor, LoadQuery, LoadSample, View};
+use conduct_node::{Autoscaling, BundleView, Command, LoadQuery, LoadSample, View};
 use futures_util::future::join_all;
 use serde_json::Value;
 

@@ -11,8 +11,9 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use conduct_api::RegistryLogin;
 use conduct_client::Credentials;
 use conduct_client::registry::{self, ImageName};
+use conduct_model::runtime::Descriptor;
 use conduct_model::{AccessRole, BundleId, Digest, Span};
-use conduct_node::{AccessToken, Command, Descriptor, View};
+use conduct_node::{AccessToken, Command, View};
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, sleep_until};
 
@@ -21,10 +22,10 @@ use crate::access::with_secret::WithSecret as _;
 use crate::audit::log::Audit;
 use crate::automation::webhooks::{TagPattern, Trigger, TriggerCall, TriggerStatus};
 use crate::base::caller::Author;
-use crate::base::first_voter::{LOOK_INTERVAL, retry_delay};
+use crate::base::clock;
+use crate::base::first_voter::{self, LOOK_INTERVAL, retry_delay};
 use crate::base::node::{NodeHandle, random_id};
 use crate::base::secrets_key::SecretsKey;
-use crate::base::{clock, first_voter};
 use crate::projects::client_program::ClientProgram;
 
 /// To pull, pack and upload an image.

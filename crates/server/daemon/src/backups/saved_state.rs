@@ -3,8 +3,9 @@
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use conduct_api::{SavedBundle, SavedObject, SavedState, SavedVolume, Timestamp};
+use conduct_model::runtime::Descriptor;
 use conduct_model::{BundleId, Restart, VolumeId, VolumeUse};
-use conduct_node::{Apply, BundleView, Claim, Descriptor, Object, Objects, Schedule, Secret, View};
+use conduct_node::{Apply, BundleView, Claim, Object, Objects, Schedule, Secret, View};
 
 use crate::base::app::{loaded_at, name_of};
 use crate::base::clock::wall;

@@ -125,7 +125,7 @@ impl Caller {
 
     /// The same for a loaded bundle, whose system must be theirs too.
     pub(crate) fn sees_bundle(&self, bundle: &conduct_node::BundleView) -> bool {
-        let is_theirs = |it: &conduct_node::Descriptor| {
+        let is_theirs = |it: &conduct_model::runtime::Descriptor| {
             self.sees(&it.name) && self.check_system(it.system.name.as_str()).is_ok()
         };
         self.sees_all() || bundle.descriptor.as_deref().is_some_and(is_theirs)
@@ -239,8 +239,9 @@ mod tests {
     use std::collections::BTreeMap;
     use std::sync::Arc;
 
+    use conduct_model::runtime::Descriptor;
     use conduct_model::{System, Wall};
-    use conduct_node::{BundleView, Descriptor};
+    use conduct_node::BundleView;
 
     use super::*;
     use crate::tests::views::view_with_token;

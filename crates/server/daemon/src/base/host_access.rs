@@ -6,8 +6,9 @@
 use std::path::{Component, Path};
 
 use axum::http::StatusCode;
+use conduct_model::runtime::Descriptor;
 use conduct_model::{SecretId, Volume, VolumeId, VolumeName};
-use conduct_node::{AccessToken, Descriptor, View};
+use conduct_node::{AccessToken, View};
 
 use crate::base::caller::{Author, Caller, Role};
 use crate::base::error::ApiError;

@@ -18,9 +18,9 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use conduct_io::tasks::spawn_once;
+use conduct_model::runtime::RuntimeEvent;
 use conduct_model::{NodeKey, RequestId, Span, Wall};
 use conduct_net::{LinkState, Net, NetEvent};
-use conduct_node::runtime::RuntimeEvent;
 use conduct_node::{
     ArchiveEvent, ArchiveOrder, ClientHandle, Command, Config, Crash, Effect, End, Event,
     EventKind, Fingerprint, Input, LinkEvent, LinkOrder, Node, Reply, Request, Restored, View,

@@ -10,8 +10,8 @@ use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::thread::Builder;
 
 use anyhow::Context;
+use conduct_model::runtime::{Adopted, RuntimeEvent, RuntimeOrder};
 use conduct_model::{BundleId, Happening, InstanceId, NodeKey, System, TraceLine};
-use conduct_node::runtime::{Adopted, RuntimeEvent, RuntimeOrder};
 use conduct_node::{ClientHandle, Command, Effect, Event, Input, Request};
 
 use crate::base::clock;

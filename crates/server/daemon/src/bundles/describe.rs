@@ -6,10 +6,9 @@ use conduct_api::{
     Acl, Attributes, Bundle, BundleConfig, BundleEndpoint, BundlePort, Cpus, Execution,
     ExecutionPorts, Installation, InstanceFailure, Scale, Timestamp,
 };
+use conduct_model::runtime::{Descriptor, Endpoint};
 use conduct_model::{BundleId, Digest, InstanceId, NodeKey, PortScope, PublishedPort, Wall};
-use conduct_node::{
-    BundleView, Cause, Descriptor, Duty, Endpoint, InstanceState, InstanceView, View,
-};
+use conduct_node::{BundleView, Cause, Duty, InstanceState, InstanceView, View};
 
 use crate::base::app::{UNREADABLE, loaded_at};
 use crate::nodes::members::unique_address;

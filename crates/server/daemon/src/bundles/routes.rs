@@ -9,8 +9,9 @@ use bytes::Bytes;
 use conduct_api::{Accepted, Bundle, ScaleQuery, Variable, Why, WhyNode, paths};
 use conduct_bundle::archive::ArchiveName;
 use conduct_bundle::conf::Conf;
+use conduct_model::runtime::Descriptor;
 use conduct_model::{BundleId, Digest, NodeKey};
-use conduct_node::{Command, Descriptor, View};
+use conduct_node::{Amounts, Command, View};
 use conduct_runtime::BundleArchives;
 use futures_util::future::OptionFuture;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
@@ -283,7 +284,12 @@ async fn scale(
             let scale = query.scale.unwrap_or_else(offset);
             check_writers(descriptor, scale)?;
             if let more @ 1.. = scale.saturating_sub(loaded.wanted()) {
-                quotas::check(&view, descriptor, descriptor.cost().times(more), None)?;
+                quotas::check(
+                    &view,
+                    descriptor,
+                    Amounts::of_descriptor(descriptor).times(more),
+                    None,
+                )?;
             }
         }
         check_secrets_are_set(&app, bundle).await?;

@@ -12,11 +12,12 @@ use bytes::{Bytes, BytesMut};
 use conduct_api::{Accepted, Acl, LoadQuery, paths};
 use conduct_bundle::archive::{ArchiveName, find_trailer};
 use conduct_bundle::conf::{self, ConfTexts};
+use conduct_model::runtime::{ClaimedName, ComponentKind, Descriptor, Endpoint};
 use conduct_model::{
     Annotation, Annotations, Blob, BundleId, Descriptor as Conf, Digest, FileSystemType, Mount,
     VolumeAccess,
 };
-use conduct_node::{ClaimedName, Command, ComponentKind, Descriptor, Endpoint, Load, View};
+use conduct_node::{Command, Load, View};
 use conduct_runtime::{BundleArchives, UnpackError, Unpacker};
 use serde_json::{Map, Number, Value};
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
@@ -34,8 +35,8 @@ use crate::bundles::routes::change_bundle;
 use crate::bundles::transfers::{Transfers, Upload, UploadError};
 use crate::images::rights::Rights;
 use crate::images::staged::Staged;
-use crate::services::claims::Grant;
-use crate::services::{claims, network_routes};
+use crate::services::claims::{self, Grant};
+use crate::services::network_routes;
 
 /// Uploads at a time. Each needs a disk and a processor for its digest.
 const UPLOADS_MAX: usize = 4;

@@ -9,8 +9,9 @@ use conduct_api::{
     AcmeSettings, CertificateSource as Source, DnsProvider, Domain, DomainAuthority, Done,
     OwnCertificate, Timestamp, paths, quoted,
 };
+use conduct_model::runtime::Descriptor;
 use conduct_model::{HostPattern, SECRET_BYTES_MAX};
-use conduct_node::{Command, Descriptor, Secret, View};
+use conduct_node::{Command, Secret, View};
 
 use crate::audit::changes::change;
 use crate::base::app::{App, current_view, no_key};

@@ -10,9 +10,9 @@ use std::io::{ErrorKind, Seek as _, SeekFrom, Write as _};
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
+use conduct_model::runtime::Descriptor;
 use conduct_model::{BundleId, Traffic, Wall};
 use conduct_net::Sender;
-use conduct_node::Descriptor;
 use serde::{Deserialize, Serialize};
 
 use crate::base::app::App;

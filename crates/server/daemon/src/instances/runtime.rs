@@ -7,10 +7,10 @@ use std::thread::available_parallelism;
 use std::time::Duration;
 
 use anyhow::Context;
+use conduct_model::runtime::{ComponentKind, RuntimeEvent};
 use conduct_model::{FileSystemType, NodeKey, Resources};
 use conduct_net::Net;
-use conduct_node::runtime::RuntimeEvent;
-use conduct_node::{ComponentKind, Duty};
+use conduct_node::Duty;
 use conduct_runtime::{
     Hook, IsolationPolicy, NetworkMode, Plan, RuntimeConfig, Service, can_run,
     default_memory_capacity, detect_component_support, test_isolation, test_mirrors,

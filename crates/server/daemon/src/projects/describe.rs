@@ -49,7 +49,7 @@ fn in_order(view: &View, mut services: BTreeMap<String, BundleId>) -> Vec<(Strin
     ordered
 }
 
-fn sidecars(descriptor: &conduct_node::Descriptor) -> Option<BTreeMap<String, String>> {
+fn sidecars(descriptor: &conduct_model::runtime::Descriptor) -> Option<BTreeMap<String, String>> {
     let all: serde_json::Value = serde_json::from_str(&descriptor.annotations).ok()?;
     serde_json::from_value(all.get(conduct_compose::SIDECARS_ANNOTATION)?.clone()).ok()
 }

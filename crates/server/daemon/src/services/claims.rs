@@ -8,11 +8,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use axum::http::StatusCode;
+use conduct_model::runtime::{ClaimedName as Name, Descriptor, Endpoint};
 use conduct_model::{Acl, BundleId, HostPattern, HttpRule, PathMatch};
-use conduct_node::{
-    BundleView, Claim, ClaimedName as Name, Command, Descriptor, Endpoint, Owners, Refusal, View,
-    covers, matches,
-};
+use conduct_node::{BundleView, Claim, Command, Owners, Refusal, View, covers, matches};
 use conduct_routing::{RequestPattern, fixed_beginning, shadows};
 
 use crate::base::app::{App, current_view};

@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use conduct_api::NetworkLink;
+use conduct_model::runtime::{ClaimedName, Descriptor};
 use conduct_model::{
     AddressRange, BundleId, NetworkKind, Networking, NodeKey, PortScope, PublishedPort, Subnet,
     Transport, TunnelEnd, VolumeCopy, VolumeId,
 };
 use conduct_net::{OtherAddresses, Sender};
 use conduct_node::{
-    BundleView, ClaimedName, Command, Descriptor, InstanceState, MemberView, Owners, SharedNetwork,
-    Status, View, VolumeView,
+    BundleView, Command, InstanceState, MemberView, Owners, SharedNetwork, Status, View, VolumeView,
 };
 use conduct_runtime::{
     Hook, Link, MirrorEnd, MirrorPath, NetworkMode, Peer, Plan, PlannedEndpoint, PlannedInstance,

@@ -7,10 +7,12 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
-use conduct_api::{self as api, Done, NetworkCheck, NetworkFailure, paths, quoted};
+use conduct_api as api;
+use conduct_api::{Done, NetworkCheck, NetworkFailure, paths, quoted};
 use conduct_bundle::conf::check_network_name;
+use conduct_model::runtime::{ClaimedName, Descriptor};
 use conduct_model::{NetworkKind, Networking, NodeKey, PortScope, SystemName, Transport};
-use conduct_node::{ClaimedName, Command, Descriptor, SharedNetwork, Status, View};
+use conduct_node::{Command, SharedNetwork, Status, View};
 use futures_util::future::join_all;
 
 use crate::audit::changes::change;

@@ -1,7 +1,7 @@
 //! What people are told of the second copy of a volume.
 
 use conduct_api::{MirrorStatus, VolumeLocation, VolumeMirror};
-use conduct_node::runtime::{Peer, Standing};
+use conduct_model::runtime::{Peer, Standing};
 use conduct_node::{CopyState, Location, View, VolumeView};
 
 use crate::base::app::host_of;

@@ -17,7 +17,21 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::assignment::Standing;
+/// What the mirror of a volume is worth.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub enum Standing {
+    /// It does not exist yet.
+    #[default]
+    Blank,
+    /// It may lack acknowledged writes.
+    Outdated,
+    /// It was in sync, and the primary is told to stop writing alone.
+    Joining,
+    /// It has every acknowledged write.
+    Current,
+    /// It has nothing that the rebooted primary lacks. It is outdated once that primary is promoted.
+    Compared,
+}
 
 /// What the owner has decided for one of the two copies.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -28,7 +42,7 @@ pub struct MirrorOrder {
     /// Only copies with the same number connect.
     pub link: u64,
     pub size_bytes: u64,
-    /// See [`Mirror::seed`](crate::Mirror::seed).
+    /// See `Mirror::seed` in the scheduler.
     pub seed: Option<u64>,
 }
 
@@ -145,7 +159,7 @@ impl MirrorOrder {
     }
 
     /// Whether a primary with this disk has every acknowledged write.
-    pub(crate) const fn trusts(&self, disk: Disk) -> bool {
+    pub const fn trusts(&self, disk: Disk) -> bool {
         match disk {
             Disk::Whole => true,
             Disk::Unverified => matches!(self.standing, Standing::Blank | Standing::Compared),
@@ -228,7 +242,7 @@ impl MirrorStep {
 
 impl MirrorState {
     /// Whether its node fails to set up the device, and so knows nothing of the other copy.
-    pub(crate) const fn is_stuck(&self) -> bool {
+    pub const fn is_stuck(&self) -> bool {
         self.problem.is_some() && !self.device.is_primary
     }
 

@@ -1,20 +1,19 @@
 //! The interface between a node and the runtime, which runs the instances.
 
+mod descriptor;
+mod replication;
+
 use std::collections::BTreeMap;
 use std::fmt;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
-use conduct_model::{BundleId, InstanceId, Span, Time, VolumeCopy, VolumeEpoch, VolumeName, Wall};
-use conduct_scheduler::ComponentKind;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::Descriptor;
+use crate::{BundleId, InstanceId, NodeKey, Span, Time, VolumeCopy, VolumeEpoch, VolumeName, Wall};
 
-pub use conduct_scheduler::{
-    Device, Disk, MirrorOrder, MirrorState, MirrorStep, Peer, Seed, SeedEndpoint, Standing,
-    VolumeOrder,
-};
+pub use descriptor::{ClaimedName, ComponentKind, Descriptor, Endpoint};
+pub use replication::{Device, Disk, MirrorOrder, MirrorState, MirrorStep, Peer, Standing};
 
 /// An order may come twice (after a restart, or because an answer was lost), and must then have no
 /// second effect. Answered by [`RuntimeEvent`]s.
@@ -68,6 +67,60 @@ pub struct StartInstance {
     pub lease: Option<Time>,
     /// As in [`RuntimeOrder::Prepare`].
     pub volumes: BTreeMap<VolumeName, VolumeEpoch>,
+}
+
+/// Where an instance is found by others of its system.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct Seed {
+    pub host: IpAddr,
+    /// By name.
+    pub endpoints: BTreeMap<String, SeedEndpoint>,
+}
+
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct SeedEndpoint {
+    /// `http`, `tcp` or `udp`.
+    pub protocol: String,
+    /// On its host.
+    pub port: u16,
+}
+
+/// For the store of volumes. An order may come twice, and must then have no second effect. Each is
+/// answered by one `VolumeEvent` about its new copy, unless a `Delete` cancels it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum VolumeOrder {
+    /// Make a copy that is empty, or has the files of a snapshot. Answered by `Complete` or `Failed`.
+    Create { copy: VolumeCopy, size_bytes: Option<u64>, snapshot: Option<String> },
+    /// Make the copy `copy` on the node `to`, which may be this one, equal to this node's copy of the
+    /// epoch `from`. Answered by `Sent` or `Failed`.
+    Send {
+        copy: VolumeCopy,
+        size_bytes: Option<u64>,
+        from: VolumeEpoch,
+        to: NodeKey,
+        /// No instance uses the volume, and none may start meanwhile. Afterwards the store of `to`
+        /// reports `Complete`. Before that the copy is incomplete, and files may change while they are
+        /// read.
+        is_final: bool,
+    },
+    /// Cancel all work for a copy, and delete what this node has of it. Answered by `Deleted`.
+    Delete { copy: VolumeCopy },
+    /// Follow this order until the next one comes. A blank mirror is created first. Answered by
+    /// `Mirrored` after each change, or by `Failed`.
+    Mirror { copy: VolumeCopy, order: MirrorOrder },
+    /// Make a plain copy of it. Answered by `Unmirrored`.
+    Unmirror { copy: VolumeCopy },
+}
+
+impl VolumeOrder {
+    pub const fn copy(&self) -> &VolumeCopy {
+        let (VolumeOrder::Create { copy, .. }
+        | VolumeOrder::Send { copy, .. }
+        | VolumeOrder::Delete { copy }
+        | VolumeOrder::Mirror { copy, .. }
+        | VolumeOrder::Unmirror { copy }) = self;
+        copy
+    }
 }
 
 /// From the store of volumes.
@@ -132,7 +185,7 @@ pub enum RuntimeEvent {
         why: String,
     },
     /// The instance is ready, according to a check of the runtime or to its supervisor. A signal of
-    /// a client comes as [`Command::SignalStarted`](crate::Command::SignalStarted), which gets an
+    /// a client comes as `Command::SignalStarted`, which gets an
     /// answer.
     Started {
         instance: InstanceId,
