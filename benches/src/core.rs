@@ -1,14 +1,14 @@
 //! Measures placement of instances and exchange of state, without daemons.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::hint::black_box;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use conduct_model::runtime::ComponentKind;
 use conduct_model::{
-    BundleId, Digest as Sha, NodeKey, Resources, Restart, Roles, Span, Spread, System, SystemName,
-    Time, Voters, Wall,
+    BundleId, Digest as Sha, NodeKey, Resources, Restart, Roles, SortedMap, Span, Spread, System,
+    SystemName, Time, Voters, Wall,
 };
 use conduct_scheduler::{
     Desired, NodeStatus, Offer, Participation, Requirements, Revision, RoleMatching, Scheduler,
@@ -44,14 +44,14 @@ fn fastest<T>(mut prepare: impl FnMut() -> T, mut work: impl FnMut(T)) -> Durati
 struct Owner {
     scheduler: Scheduler,
     /// The number of instances that each system has on nodes.
-    placed: BTreeMap<SystemName, usize>,
+    placed: SortedMap<SystemName, usize>,
 }
 
 impl Owner {
     fn of_cluster(nodes: u32) -> Owner {
         let me = (node_key(0), 1);
         let scheduler = Scheduler::new(NOW, me, RoleMatching::All, StoredPromises::default());
-        let mut owner = Owner { scheduler, placed: BTreeMap::new() };
+        let mut owner = Owner { scheduler, placed: SortedMap::new() };
         let voters = Voters { epoch: 1, keys: [me.0].into() };
         owner.step(SchedulerInput::Voters { voters, are_changing: false });
         owner.step(SchedulerInput::Participation(Participation::Full));

@@ -1,10 +1,10 @@
 //! The same work for conduct, Nomad, Docker Swarm and serf, as far as they are installed.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use conduct_model::SortedMap;
 use conduct_tests::{Addresses, eventually, holds, http, kill, run, time_limit, within};
 use serde_json::json;
 
@@ -54,7 +54,7 @@ const PRODUCTS: &[Product] = &[
 ];
 
 /// The values of each run, by product.
-type Results = BTreeMap<&'static str, Vec<Vec<f64>>>;
+type Results = SortedMap<&'static str, Vec<Vec<f64>>>;
 
 pub(crate) fn peers() {
     let (runs, products) = (size("CONDUCT_RUNS", 3), available_products());

@@ -1,10 +1,10 @@
 //! A cluster as its user starts it: `sandbox run` with default settings.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
+use conduct_model::SortedMap;
 use conduct_tests::http::{self, Events};
 use conduct_tests::{holds, kill, within};
 use serde_json::Value;
@@ -106,7 +106,7 @@ components.web {{
         let address = format!("@{}:", self.controls[frozen].ip());
         let frozen_at = Instant::now();
         kill(self.daemons[frozen], "STOP");
-        let (mut false_alarms, mut known) = (0, BTreeMap::new());
+        let (mut false_alarms, mut known) = (0, SortedMap::new());
         while known.len() < frozen {
             let left = DETECTION_TIME_MAX.saturating_sub(frozen_at.elapsed());
             let Ok((node, at, alarm)) = alarms.recv_timeout(left) else {

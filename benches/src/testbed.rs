@@ -1,6 +1,5 @@
 //! Starts any orchestrator, and judges it from outside, by the process table.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Permissions};
 use std::os::unix::fs::{FileExt as _, PermissionsExt as _};
 use std::path::Path;
@@ -9,6 +8,7 @@ use std::sync::LazyLock;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
+use conduct_model::{SortedMap, SortedSet};
 use conduct_tests::{holds, is_alive, kill, program, run, unmount_below, within};
 use nix::sys::prctl::set_child_subreaper;
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
@@ -40,7 +40,7 @@ const ANY_CHILD: Pid = Pid::from_raw(-1);
 pub(crate) struct Testbed {
     folder: TempDir,
     /// A shell can leave children to this program, such as a `tee` for its output.
-    inherited: BTreeSet<u32>,
+    inherited: SortedSet<u32>,
 }
 
 #[derive(Clone, Copy)]
@@ -69,7 +69,7 @@ impl Testbed {
         let folder = tempfile::tempdir().expect("a folder");
         // Instances run as other users.
         fs::set_permissions(folder.path(), Permissions::from_mode(0o755)).expect("it is ours");
-        let mut testbed = Testbed { folder, inherited: BTreeSet::new() };
+        let mut testbed = Testbed { folder, inherited: SortedSet::new() };
         testbed.inherited = testbed.processes().iter().map(|it| it.pid).collect();
         testbed
     }
@@ -132,7 +132,7 @@ impl Testbed {
     }
 
     fn processes(&self) -> Vec<Process> {
-        let mut children = BTreeMap::<u32, Vec<Process>>::new();
+        let mut children = SortedMap::<u32, Vec<Process>>::new();
         for pid in pids().filter(|pid| !self.inherited.contains(pid)) {
             if let Some((parent, process)) = read_process(pid) {
                 children.entry(parent).or_default().push(process);
@@ -152,7 +152,7 @@ impl Testbed {
     /// The polls share the processors with the product, so each reads only a few names.
     pub(crate) fn time_starts(&self, count: usize, cause: impl FnOnce() + Send) -> Duration {
         let mut last_pid = newest_pid();
-        let mut known: BTreeSet<u32> = pids().collect();
+        let mut known: SortedSet<u32> = pids().collect();
         let own = self.processes().into_iter().map(|it| it.pid).filter(|pid| !is_instance(*pid));
         let mut candidates: Vec<Candidate> = own.filter_map(Candidate::open).collect();
         candidates.sort_by_key(|it| it.pid);

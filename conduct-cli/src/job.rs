@@ -1,7 +1,6 @@
 //! `conduct run --once`: loads a service or an image as a job, shows its output, and removes it again. Schedules
 //! load their jobs in the same way.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{IsTerminal as _, Write as _};
@@ -10,10 +9,11 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use conduct_api::{Bundle, LoadQuery, LogLine, LogQuery, LogStream, paths};
-use conduct_bundle::archive::{self as zip, CONF_NAME, Limits, Mode, Packing, Stamp};
+use conduct_bundle::archive as zip;
+use conduct_bundle::archive::{CONF_NAME, Limits, Mode, Packing, Stamp};
 use conduct_client::{Client, ClientError};
 use conduct_hocon::{Object, Value, nearest_name};
-use conduct_model::{Check, SecretName};
+use conduct_model::{Check, SecretName, SortedMap, SortedSet};
 use tokio::io::AsyncReadExt as _;
 #[cfg(unix)]
 use tokio::signal::unix::{SignalKind, signal};
@@ -254,7 +254,7 @@ fn refuse_mistyped(name: &str, services: &[String]) -> Result<(), Failure> {
         .hint(format_args!("For an image, add its tag: {name}:latest")))
 }
 
-fn mounted_secrets(conf: &Value) -> BTreeSet<String> {
+fn mounted_secrets(conf: &Value) -> SortedSet<String> {
     fn values(of: Option<&Value>) -> impl Iterator<Item = &Value> {
         of.and_then(|it| it.as_object().ok())
             .into_iter()
@@ -529,7 +529,7 @@ async fn follow(id: &str, limit: Duration, session: &mut Session<'_>) -> Result<
 #[derive(Default)]
 struct JobOutput {
     /// The last line shown of each instance. After a reconnect, the log starts again from the beginning.
-    shown: BTreeMap<String, u64>,
+    shown: SortedMap<String, u64>,
     dropped_lines: u64,
 }
 

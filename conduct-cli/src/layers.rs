@@ -1,7 +1,6 @@
 //! Gets the layers of an image to a node. The cluster fetches what it can by itself, and this program
 //! sends only the rest.
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::rc::Rc;
 use std::sync::Arc;
@@ -10,7 +9,7 @@ use conduct_api::{ImageSource, LayersRequest, RegistryLogin, UnpackQuery};
 use conduct_client::registry::{ImageCache, ImageName, Pull, is_on_loopback};
 use conduct_client::{ByteCounter, Client, ClientError, Credentials};
 use conduct_image::ImageTexts;
-use conduct_model::{Blob, Digest};
+use conduct_model::{Blob, Digest, SortedMap};
 use futures_util::{StreamExt as _, TryStreamExt as _, stream};
 use tempfile::TempDir;
 
@@ -48,7 +47,7 @@ pub(crate) enum Origin {
     },
     /// Those that the cluster lacked a moment ago.
     Files(
-        BTreeMap<Digest, PathBuf>,
+        SortedMap<Digest, PathBuf>,
         #[expect(dead_code, reason = "it is held for its end")] TempDir,
     ),
     OtherCluster(Arc<Client>),

@@ -1,9 +1,9 @@
 //! The project that a command is about, and its services by their names in the Compose file.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use conduct_api::{Bundle, Project, ProjectService};
+use conduct_model::{SortedMap, SortedSet};
 
 use crate::compose::{FileOptions, no_service};
 use crate::errors::Error;
@@ -26,7 +26,7 @@ pub(crate) struct Source {
     /// `None` for a single bundle.
     pub project: Option<(String, Vec<ProjectService>)>,
     /// The id of each release, with the name of its service.
-    pub releases: BTreeMap<String, String>,
+    pub releases: SortedMap<String, String>,
 }
 
 impl Source {
@@ -40,7 +40,7 @@ impl Source {
             Ok(chosen) => (chosen, with_old),
             Err(error) => (session.former_service(names).await.ok_or(error)?, true),
         };
-        let mut source = Source { project: None, releases: BTreeMap::new() };
+        let mut source = Source { project: None, releases: SortedMap::new() };
         match chosen {
             Chosen::Bundle(it) => _ = source.releases.insert(it.bundle_id, String::new()),
             Chosen::Services(project, services) => {
@@ -358,7 +358,7 @@ pub(crate) fn addresses(bundle: &Bundle, node: Option<&str>, ingress: &Ingress) 
         }
     }
     let nodes = bundle.bundle_executions.iter().map(|it| it.host.as_str());
-    let nodes: BTreeSet<&str> = nodes.filter(|it| node.is_none_or(|node| node == *it)).collect();
+    let nodes: SortedSet<&str> = nodes.filter(|it| node.is_none_or(|node| node == *it)).collect();
     for port in &bundle.bundle_config.ports {
         let hosts = match port.scope.as_str() {
             "node" => nodes.clone(),

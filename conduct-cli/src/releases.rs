@@ -1,11 +1,11 @@
 //! Follows a release of a project. The cluster carries it out, so this program may end at any time.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use conduct_api::{
     Project, ProjectRelease, ReleaseService, ReleaseState, ServiceAction, ServiceProgress,
 };
+use conduct_model::SortedMap;
 use tokio::time::{Instant, sleep};
 
 use crate::errors::Error;
@@ -88,7 +88,7 @@ async fn watch(
     session: &mut Session<'_>,
 ) -> Result<(Option<Project>, ProjectRelease), Error> {
     let (client, mut answered_at) = (session.client()?, Instant::now());
-    let (mut shown, mut state) = (BTreeMap::new(), ReleaseState::Applying);
+    let (mut shown, mut state) = (SortedMap::new(), ReleaseState::Applying);
     let (mut checked_at, mut has_quorum) = (Instant::now(), true);
     loop {
         // A node without a quorum still answers, with old news. This call leads on to another one.
@@ -143,7 +143,7 @@ async fn watch(
 /// Prints what is new of a service, also the steps that were too short to be seen.
 async fn show(
     service: &ReleaseService,
-    shown: &mut BTreeMap<String, Shown>,
+    shown: &mut SortedMap<String, Shown>,
     session: &mut Session<'_>,
 ) -> Result<(), Error> {
     let (name, action) = (plain(&service.name), service.action);

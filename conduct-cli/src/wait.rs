@@ -1,9 +1,9 @@
 //! Waiting for the effect of a request. Each change of an instance is printed when it happens.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use conduct_api::{Bundle, Execution, LogQuery, Why};
+use conduct_model::SortedMap;
 use tokio::time::Instant;
 
 use crate::errors::Error;
@@ -173,7 +173,7 @@ impl FailingChecks {
         let Ok(why) = answer else { return Ok(()) };
         let mut problems = why.failing_checks;
         if why.unplaceable > 0 {
-            let reasons: std::collections::BTreeSet<_> =
+            let reasons: conduct_model::SortedSet<_> =
                 why.nodes.iter().map(|it| &it.reason).collect();
             problems
                 .extend(reasons.into_iter().map(|it| format!("no node takes an instance: {it}")));
@@ -257,7 +257,7 @@ fn is_stopping(execution: &Execution) -> bool {
 /// The instances that were seen, by id.
 #[derive(Debug, Default)]
 struct Instances {
-    known: BTreeMap<String, Seen>,
+    known: SortedMap<String, Seen>,
     looked_at: Option<Duration>,
 }
 

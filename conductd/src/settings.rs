@@ -1,6 +1,5 @@
 //! The settings of the daemon: `reference.conf`, then a file, the environment, the command line.
 
-use std::collections::BTreeMap;
 use std::num::NonZeroU16;
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -13,7 +12,7 @@ use conduct_daemon::{
 };
 use conduct_hocon::{Document, HoconError, Limits, Object, Source, Value, nearest_name};
 use conduct_io::tls::TlsFiles;
-use conduct_model::{Role, Span, ZONE};
+use conduct_model::{Role, SortedMap, Span, ZONE};
 use conduct_node::{Duty, Profile, RoleMatching};
 use conduct_runtime::{IsolationPolicy, LimitPolicy, MemoryLimit, NetworkMode, Uplink};
 
@@ -507,7 +506,7 @@ impl Effective {
         Ok(pairs.map(|(certificate, key)| TlsFiles { certificate, key }).collect())
     }
 
-    fn external_services(&self) -> Result<BTreeMap<String, Vec<ExternalAddress>>, SettingsError> {
+    fn external_services(&self) -> Result<SortedMap<String, Vec<ExternalAddress>>, SettingsError> {
         let entries = self.value("conduct.locator.external")?.as_object()?;
         let service = |name: &str, value: &Value| {
             let texts = match value.as_str() {

@@ -305,7 +305,7 @@ fn machine_memory_bytes() -> Option<u64> {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
+    use conduct_model::SortedSet;
 
     use super::*;
     use crate::settings::{self, Sources};
@@ -378,13 +378,13 @@ mod tests {
 
     #[test]
     fn each_setting_is_checked_or_known_to_need_no_check() {
-        let mut known: BTreeSet<&str> = NEVER_SUSPICIOUS.split_whitespace().collect();
+        let mut known: SortedSet<&str> = NEVER_SUSPICIOUS.split_whitespace().collect();
         for line in SUSPICIOUS.trim().lines() {
             let setting = line.trim().split_once('=').unwrap().0;
             assert_eq!(reported(line), [setting], "{line}");
             known.insert(setting);
         }
-        let all: BTreeSet<&str> = settings::all().map(|it| &it.path["conduct.".len()..]).collect();
+        let all: SortedSet<&str> = settings::all().map(|it| &it.path["conduct.".len()..]).collect();
         let open: Vec<_> = all.symmetric_difference(&known).collect();
         assert!(open.is_empty(), "add a check, or change NEVER_SUSPICIOUS: {open:?}");
     }

@@ -1,7 +1,8 @@
 //! What changed between two configurations, and how to apply it with the least disturbance.
 
-use std::collections::BTreeMap;
 use std::fmt;
+
+use conduct_model::SortedMap;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Change {
@@ -64,12 +65,12 @@ impl Change {
 #[derive(PartialEq, Eq)]
 struct Content<'a> {
     lines: Vec<&'a str>,
-    servers: BTreeMap<ServerName, String>,
+    servers: SortedMap<ServerName, String>,
 }
 
 impl<'a> Content<'a> {
     fn parse(text: &'a str) -> Content<'a> {
-        let mut content = Content { lines: Vec::new(), servers: BTreeMap::new() };
+        let mut content = Content { lines: Vec::new(), servers: SortedMap::new() };
         let mut backend = None;
         for line in text.lines().map(str::trim) {
             let words: Vec<&str> = line.split_ascii_whitespace().collect();

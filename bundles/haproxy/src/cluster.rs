@@ -1,6 +1,5 @@
 //! Follows the routes of the cluster, and reports to the node which of them HAProxy has applied.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::time::Duration;
 
@@ -8,7 +7,7 @@ use conduct_api::{RequestCount, Routes, TrafficReport};
 use conduct_client::{Client, ClientError};
 use conduct_haproxy::changes::ServerName;
 use conduct_haproxy::config::server_name;
-use conduct_model::{Acl, RateLimit, System};
+use conduct_model::{Acl, RateLimit, SortedMap, System};
 use conduct_routing::{EndpointId, ExposedEndpoint, Share};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
@@ -88,10 +87,10 @@ pub(crate) async fn report_traffic(
     socket: AdminSocket,
     exposed: watch::Receiver<Option<Exposed>>,
 ) {
-    let mut before: Option<BTreeMap<ServerName, RequestCount>> = None;
+    let mut before: Option<SortedMap<ServerName, RequestCount>> = None;
     loop {
         sleep(TRAFFIC_INTERVAL).await;
-        let mut bundles = BTreeMap::new();
+        let mut bundles = SortedMap::new();
         for endpoint in
             exposed.borrow().iter().flat_map(|it| &it.endpoints).filter(|it| it.share.is_some())
         {
@@ -104,7 +103,7 @@ pub(crate) async fn report_traffic(
             // The applier reports a process that does not answer.
             false => socket.traffic().await.ok(),
         };
-        let mut reports: BTreeMap<String, RequestCount> = BTreeMap::new();
+        let mut reports: SortedMap<String, RequestCount> = SortedMap::new();
         for (server, total) in totals.iter().flatten() {
             let Some((bundle, before)) = bundles.get(&server.name).zip(before.as_ref()) else {
                 continue;

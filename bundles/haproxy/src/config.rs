@@ -4,14 +4,15 @@
 //! endpoint they belong. Whatever comes from a descriptor has a type without syntax of HAProxy and is
 //! quoted besides, so no bundle can add a line of its own.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Write};
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU16;
 use std::ops::Range;
 use std::str::FromStr;
 
-use conduct_model::{BundleName, Digest, HttpRule, PathMatch, Rate, RateLimit, RewritePart};
+use conduct_model::{
+    BundleName, Digest, HttpRule, PathMatch, Rate, RateLimit, RewritePart, SortedMap, SortedSet,
+};
 use conduct_routing::{EndpointId, HttpRoute, RequestPattern, RoutingTable, Share};
 
 /// Requests that an instance gets at a time. More wait in HAProxy.
@@ -25,11 +26,11 @@ pub struct Settings {
     /// Connections begin with a header of the PROXY protocol.
     pub accept_proxy: bool,
     /// Ports whose instances get a header of the PROXY protocol.
-    pub send_proxy: BTreeSet<NonZeroU16>,
+    pub send_proxy: SortedSet<NonZeroU16>,
     /// Passes `X-Forwarded-…` headers of callers on instead of replacing them.
     pub trust_forwarded: bool,
     /// Endpoints that ask for a name and a password.
-    pub users: BTreeMap<EndpointId, Vec<User>>,
+    pub users: SortedMap<EndpointId, Vec<User>>,
     /// Where the statistics page is.
     pub stats: Option<SocketAddr>,
     /// The socket for commands to the running process.
@@ -78,9 +79,9 @@ impl Settings {
             http_port: HTTP_PORT,
             tls: None,
             accept_proxy: false,
-            send_proxy: BTreeSet::new(),
+            send_proxy: SortedSet::new(),
             trust_forwarded: false,
-            users: BTreeMap::new(),
+            users: SortedMap::new(),
             stats: None,
             admin_socket,
             file_descriptors_max: 20_000,
@@ -88,7 +89,7 @@ impl Settings {
     }
 
     /// The ports that no bundle gets.
-    pub fn reserved_ports(&self) -> BTreeSet<NonZeroU16> {
+    pub fn reserved_ports(&self) -> SortedSet<NonZeroU16> {
         let tls = self.tls.iter().map(|tls| tls.port);
         let stats = self.stats.and_then(|stats| NonZeroU16::new(stats.port()));
         tls.chain(stats).chain([self.http_port]).collect()
@@ -198,7 +199,7 @@ fn write_routes(text: &mut String, table: &RoutingTable, settings: &Settings) ->
         writeln!(text)?;
     }
 
-    let mut counts: BTreeMap<&EndpointId, u32> = BTreeMap::new();
+    let mut counts: SortedMap<&EndpointId, u32> = SortedMap::new();
     let mut backends = String::new();
     write_http_frontend(text, settings)?;
     for route in &table.http {
@@ -426,7 +427,7 @@ fn write_stickiness(text: &mut String, releases: &[(Range<u8>, Vec<SocketAddr>)]
 fn write_instances(
     text: &mut String,
     table: &RoutingTable,
-    instances: &BTreeSet<SocketAddr>,
+    instances: &SortedSet<SocketAddr>,
     options: &str,
 ) -> fmt::Result {
     const WEIGHT_MAX: f64 = 256.0;

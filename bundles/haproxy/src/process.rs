@@ -1,6 +1,5 @@
 //! HAProxy itself: checks and loads its configuration, and takes commands while it runs.
 
-use std::collections::BTreeMap;
 use std::io::{self, Write};
 use std::path::{Path, PathBuf};
 use std::process::{ExitStatus, Stdio};
@@ -8,6 +7,7 @@ use std::time::Duration;
 
 use conduct_api::RequestCount;
 use conduct_haproxy::changes::{ServerCommand, ServerName};
+use conduct_model::SortedMap;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -199,7 +199,9 @@ impl AdminSocket {
     }
 
     /// The requests to each server since the file was loaded.
-    pub(crate) async fn traffic(&self) -> Result<BTreeMap<ServerName, RequestCount>, ProcessError> {
+    pub(crate) async fn traffic(
+        &self,
+    ) -> Result<SortedMap<ServerName, RequestCount>, ProcessError> {
         // 4 selects servers.
         let answer = self.ask("show stat -1 4 -1").await?;
         let mut rows = answer.lines().map(|line| line.split(',').collect::<Vec<_>>());

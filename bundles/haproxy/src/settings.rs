@@ -1,6 +1,5 @@
 //! What the environment says. `runtime-config.sh` of a configuration bundle is the place for it.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 use std::str::FromStr;
@@ -9,6 +8,7 @@ use anyhow::{Context, anyhow, bail};
 use conduct_api::Login;
 use conduct_client::{Client, Limits, Scheme, Target};
 use conduct_haproxy::config::{self, Tls, User};
+use conduct_model::{SortedMap, SortedSet};
 use conduct_routing::EndpointId;
 
 /// HAProxy expects it before a path that does not begin at the root.
@@ -66,7 +66,7 @@ impl Settings {
         let ports = ports.split([',', ' ']).filter(|port| !port.is_empty());
         haproxy.send_proxy = ports
             .map(|port| parse("HAPROXY_SEND_PROXY", port))
-            .collect::<Result<BTreeSet<_>, _>>()?;
+            .collect::<Result<SortedSet<_>, _>>()?;
         let stats_port: u16 = parse("HAPROXY_STATS_PORT", &text("HAPROXY_STATS_PORT", "8999"))?;
         let stats = SocketAddr::new(ip("HAPROXY_STATS_IP")?, stats_port);
         haproxy.stats = (stats_port > 0).then_some(stats);
@@ -177,8 +177,8 @@ fn switch(
 }
 
 /// One user per line, `bundle/endpoint user password`. A password may be hashed by `crypt(3)`.
-fn parse_users(text: &str) -> anyhow::Result<BTreeMap<EndpointId, Vec<User>>> {
-    let mut users: BTreeMap<EndpointId, Vec<User>> = BTreeMap::new();
+fn parse_users(text: &str) -> anyhow::Result<SortedMap<EndpointId, Vec<User>>> {
+    let mut users: SortedMap<EndpointId, Vec<User>> = SortedMap::new();
     for (number, line) in text.lines().map(str::trim).enumerate() {
         if line.is_empty() || line.starts_with('#') {
             continue;

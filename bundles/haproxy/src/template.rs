@@ -14,10 +14,10 @@
 //! | `{{#eachBackendServer}} … {{/eachBackendServer}}` | inside `ifAcl`: its body for each instance, with `{{serverName}}`, `{{host}}` and `{{port}}` |
 //! | `{{#haproxyConf bundles}} … {{/haproxyConf}}` | its body. `{{serviceFrontends}}` and `{{serviceBackends}}` are empty: no endpoint has `services` any more |
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::str::FromStr;
 
+use conduct_model::SortedSet;
 use conduct_routing::{ExposedEndpoint, RoutingTable};
 
 use crate::config::{Settings, render_routes, server_name};
@@ -233,14 +233,14 @@ struct Filler<'a> {
     context: Context<'a>,
     text: String,
     /// System, version and name of the endpoints that were handled inside the current `eachAcls`.
-    handled: Option<BTreeSet<[String; 3]>>,
+    handled: Option<SortedSet<[String; 3]>>,
 }
 
 /// What the blocks around a part provide.
 #[derive(Clone, Copy, Default)]
 struct Scope<'a> {
     /// Of `ifAcl`.
-    instances: Option<&'a BTreeSet<SocketAddr>>,
+    instances: Option<&'a SortedSet<SocketAddr>>,
     /// Of `eachBackendServer`.
     instance: Option<SocketAddr>,
     /// In `haproxyConf`.
@@ -298,7 +298,7 @@ impl Filler<'_> {
                 _ => return error(block.line, "eachAcls has one option, defaultHttpPort=PORT"),
             }
         }
-        if self.handled.replace(BTreeSet::new()).is_some() {
+        if self.handled.replace(SortedSet::new()).is_some() {
             return error(block.line, "eachAcls stands inside another eachAcls");
         }
         self.parts(&block.body, scope)?;
@@ -321,7 +321,7 @@ impl Filler<'_> {
         };
         let wanted = [system, version, endpoint].map(String::clone);
         let matching = self.context.endpoints.iter().filter(|exposed| key(exposed) == wanted);
-        let instances: BTreeSet<SocketAddr> =
+        let instances: SortedSet<SocketAddr> =
             matching.flat_map(|exposed| &exposed.instances).copied().collect();
         if instances.is_empty() {
             return self.parts(&block.otherwise, scope);

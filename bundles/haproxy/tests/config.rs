@@ -12,7 +12,7 @@ use std::process::Command;
 use conduct_haproxy::changes::Change;
 use conduct_haproxy::config::{Quotable, Settings, Tls, User, render};
 use conduct_haproxy::template::{Context, Template};
-use conduct_model::{HttpRule, PathMatch};
+use conduct_model::{HttpRule, PathMatch, SortedSet};
 use conduct_routing::{ExposedEndpoint, RoutingTable};
 use proptest::prelude::*;
 use samples::{endpoint, shop};
@@ -135,7 +135,8 @@ fn any_endpoint() -> impl Strategy<Value = ExposedEndpoint> {
     let name = prop_oneof![Just("shop".to_owned()), "[a-z\u{e4}\u{f6}.+~@_-]{1,8}"];
     let rules = proptest::collection::vec(any_rule(), 0..4);
     let ports = proptest::collection::vec(20_000_u16..20_050, 0..2);
-    let instances = proptest::collection::btree_set(any::<SocketAddr>(), 0..3);
+    let instances =
+        proptest::collection::btree_set(any::<SocketAddr>(), 0..3).prop_map(SortedSet::from_iter);
     (name, rules, ports, instances).prop_filter_map(
         "names are checked where they are made",
         |(name, rules, ports, instances)| {

@@ -1,11 +1,11 @@
 //! `bndl validate`, and the validation before a bundle is packed.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 
 use conduct_bundle::archive::{Archive, ArchiveName, Mode, Packing, SCRIPT_NAME, Stamp};
 use conduct_bundle::conf::{Conf, ConfKind, Rules};
 use conduct_hocon::{Diagnostic, Object, Severity, Span, Value};
+use conduct_model::SortedMap;
 use serde_json::json;
 
 use super::options::{ConfOptions, ValidationRule};
@@ -104,7 +104,7 @@ impl Report {
                 failure.hint(format_args!("Make a bundle of it: bndl {name} -o bundle.zip"))
             );
         }
-        let mut files = BTreeMap::new();
+        let mut files = SortedMap::new();
         let mut problems = Vec::new();
         let mut packing = Packing::new("", Stamp::EARLIEST).expect("no folder is needed");
         if let Err(failure) = source.add_files(&mut packing) {
@@ -206,7 +206,7 @@ fn archive_problems(archive: &Archive<File>, name: &str) -> Vec<Diagnostic> {
 }
 
 /// Files that the `bundle.conf` names and that are missing. Values know their places in the text.
-fn file_problems(conf: &Value, files: &BTreeMap<&str, Mode>) -> Vec<Diagnostic> {
+fn file_problems(conf: &Value, files: &SortedMap<&str, Mode>) -> Vec<Diagnostic> {
     let components = conf.get("components").and_then(|components| components.as_object().ok());
     let mut problems = Vec::new();
     for entry in components.into_iter().flat_map(Object::entries) {
@@ -230,7 +230,7 @@ fn file_problems(conf: &Value, files: &BTreeMap<&str, Mode>) -> Vec<Diagnostic> 
 }
 
 /// The tag that an annotation names has to be in the layout. With an index only unpacking can tell.
-fn tag_problem(conf: &Value, component: &str, files: &BTreeMap<&str, Mode>) -> Option<Diagnostic> {
+fn tag_problem(conf: &Value, component: &str, files: &SortedMap<&str, Mode>) -> Option<Diagnostic> {
     let keys = ["annotations", "com", "lightbend", "conductr", "oci-image-tags", component];
     let value = keys.iter().try_fold(conf, |value, key| value.get(key))?;
     let tag = value.as_str().ok()?;
@@ -242,7 +242,7 @@ fn tag_problem(conf: &Value, component: &str, files: &BTreeMap<&str, Mode>) -> O
 }
 
 /// A program that is named by its path from the root should be there, and be executable.
-fn command_problem(component: &Value, files: &BTreeMap<&str, Mode>) -> Option<Diagnostic> {
+fn command_problem(component: &Value, files: &SortedMap<&str, Mode>) -> Option<Diagnostic> {
     let word = component.get("start-command")?.as_list().ok()?.first().copied()?;
     let path = word.as_str().ok()?;
     let inside = path.strip_prefix("./").unwrap_or(path);

@@ -104,8 +104,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             let present =
                 plan.present.iter().flat_map(|it| &it.services).map(|it| it.name.as_str());
             let kept = present.filter(|name| !plan.pruned.iter().any(|it| it == name));
-            let kept: std::collections::BTreeSet<_> =
-                project.with_instances().chain(kept).collect();
+            let kept: conduct_model::SortedSet<_> = project.with_instances().chain(kept).collect();
             kept.into_iter().map(str::to_owned).collect()
         }),
         secrets: secrets.map(|(name, _)| (name.clone(), value(name))).collect(),

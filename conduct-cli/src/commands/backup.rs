@@ -1,6 +1,5 @@
 //! `conduct backup`
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, IsTerminal as _, Write};
@@ -10,6 +9,7 @@ use clap::ValueEnum as _;
 use conduct_api::{AuditQuery, BackupRequest, BackupResponse, SavedBundle};
 use conduct_client::backup::{BackupError, Contents, Encryption, Passphrase};
 use conduct_client::{ByteCounter, Client};
+use conduct_model::SortedMap;
 use serde_json::json;
 
 use crate::backups::{DecryptOptions, Place, describe, temporary_file};
@@ -170,7 +170,7 @@ async fn back_up(
 
     let folder = tempfile::tempdir().or_fail(Exit::Failed, "could not make a temporary folder")?;
     let archives = state.bundles.iter().flat_map(SavedBundle::archives);
-    let archives: BTreeMap<_, _> =
+    let archives: SortedMap<_, _> =
         archives.map(|digest| (digest, folder.path().join(digest.to_string()))).collect();
     let counter = ByteCounter::default();
     let downloads = async {

@@ -2,12 +2,12 @@
 //!
 //! The scripts for bash, zsh and fish call this command again with the words that a person has typed.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use clap::{Arg, ArgAction, Args as _, Command, FromArgMatches as _, ValueHint};
 use clap_complete::Shell;
 use conduct_api::Agent;
+use conduct_model::SortedMap;
 
 use super::command_line;
 use crate::Exit;
@@ -106,10 +106,10 @@ async fn candidates(
     before: &[String],
     last: &str,
     session: &mut Session<'_>,
-) -> BTreeMap<String, String> {
+) -> SortedMap<String, String> {
     let mut conduct = command_line();
     conduct.build();
-    let mut found = BTreeMap::new();
+    let mut found = SortedMap::new();
     let Some(Position { command, positionals, option, global_words }) =
         Position::after(&conduct, before)
     else {

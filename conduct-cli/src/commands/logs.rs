@@ -1,11 +1,11 @@
 //! `conduct logs`
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use conduct_api::{LogLevel, LogLine, LogPattern, LogQuery, Timestamp};
 use conduct_client::{Client, ClientError};
+use conduct_model::SortedMap;
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -182,7 +182,7 @@ async fn follow(
     session: &mut Session<'_>,
 ) -> Result<Exit, Error> {
     let (client, (sender, mut received)) = (session.client()?, mpsc::channel(QUEUE_MAX));
-    let (mut streams, mut retry, mut shown) = (JoinSet::new(), Retry::default(), BTreeMap::new());
+    let (mut streams, mut retry, mut shown) = (JoinSet::new(), Retry::default(), SortedMap::new());
     if args.lines == Some(0) {
         shown.extend(earlier.drain(..).map(|(_, it)| (it.instance, it.sequence)));
     }

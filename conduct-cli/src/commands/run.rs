@@ -1,9 +1,8 @@
 //! `conduct run`: start a bundle, or change its number of instances.
 
-use std::collections::BTreeSet;
-
 use conduct_api::{Accepted, Bundle, EventLine, LogQuery, LogStream, Why};
 use conduct_client::ApiVersion;
+use conduct_model::SortedSet;
 use serde_json::json;
 
 use crate::bundles::{by_address, instances};
@@ -272,7 +271,7 @@ fn start_failure(name: &str, events: &[EventLine], request: &str) -> String {
     let sentence = last.description.split(" bundle=").next().unwrap_or_default();
     let cause = plain(sentence.split_once(": ").map_or(sentence, |(_, cause)| cause));
     // Only the node that launches an instance tells of it under its own name.
-    let hosts: BTreeSet<_> =
+    let hosts: SortedSet<_> =
         events.iter().filter(|it| is(it, ".launched")).map(|it| it.host.as_str()).collect();
     let place = match hosts.len() {
         0 => String::new(),

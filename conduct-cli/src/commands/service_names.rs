@@ -1,8 +1,7 @@
 //! `conduct service-names`
 
-use std::collections::BTreeSet;
-
 use conduct_api::Bundle;
+use conduct_model::SortedSet;
 use serde_json::json;
 
 use crate::bundles::routes_table;
@@ -34,7 +33,7 @@ pub(crate) async fn run(_: &Args, session: &mut Session<'_>) -> Result<Exit, Err
     session.show(&text, &document.collect())?;
     for same in services.chunk_by(|a, b| a.0 == b.0) {
         // Releases of one bundle share their names on purpose.
-        let names: BTreeSet<&str> = same.iter().map(|(_, bundle)| bundle.name()).collect();
+        let names: SortedSet<&str> = same.iter().map(|(_, bundle)| bundle.name()).collect();
         if names.len() > 1 {
             let (service, names) = (same[0].0, Vec::from_iter(names).join(", "));
             session.output.warning(plain(&format!("several bundles have the service name {service}: {names}; rename it if they do not offer the same service")));

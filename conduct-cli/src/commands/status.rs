@@ -1,8 +1,7 @@
 //! `conduct status`
 
-use std::collections::BTreeMap;
-
 use conduct_api::{Bundle, NodeLoss, NodeVersion, Volume, paths};
+use conduct_model::SortedMap;
 use serde_json::json;
 
 use crate::bundles::by_address;
@@ -86,7 +85,7 @@ fn describe_outages(nodes: &[NodeVersion], bundles: &[Bundle], volumes: &[Volume
     }
 
     // During a rollout, a service has instances of two releases.
-    let mut services: BTreeMap<&str, (usize, usize)> = BTreeMap::new();
+    let mut services: SortedMap<&str, (usize, usize)> = SortedMap::new();
     for bundle in bundles {
         let scale = bundle.bundle_scale.as_ref().map_or(0, |desired| desired.scale);
         let (ready, desired) = services.entry(bundle.name()).or_default();

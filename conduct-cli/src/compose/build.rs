@@ -4,7 +4,6 @@
 //! A builder names layers by their content, a cluster by their compressed form. A file for each layer
 //! remembers the second name, so that no layer is read twice.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, BufRead as _, BufReader, BufWriter, Write as _};
 use std::path::{Path, PathBuf};
@@ -15,7 +14,7 @@ use conduct_compose::{Build, Dockerfile};
 use conduct_image::{
     DockerArchive, Files, ImageTexts, Layout, Platform, TarIndex, is_compressed, portable_config,
 };
-use conduct_model::{Blob, Digest};
+use conduct_model::{Blob, Digest, SortedMap};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde_json::{Value, json};
@@ -201,7 +200,7 @@ impl<'a> Workshop<'a> {
             return Ok(Fetched { temporary: vec![Temporary::Folder(self.folder)], ..fetched });
         }
         let (memory, mut files, mut variants) =
-            (self.sources.built_layers()?, BTreeMap::new(), Vec::new());
+            (self.sources.built_layers()?, SortedMap::new(), Vec::new());
         for image in images {
             let config = self.builder.inspect(image).or_fail(Exit::Failed, &failed)?;
             let contents = config["rootfs"]["diff_ids"].as_array().into_iter().flatten();
@@ -246,7 +245,7 @@ impl<'a> Workshop<'a> {
         image: &str,
         (contents, known): (&[Digest], &[Option<Blob>]),
         failed: &str,
-    ) -> Result<BTreeMap<usize, (Blob, PathBuf)>, Failure> {
+    ) -> Result<SortedMap<usize, (Blob, PathBuf)>, Failure> {
         let is_wanted = |at: &usize| known.get(*at).is_some_and(Option::is_none);
         let folder = tempfile::tempdir_in(self.folder.path()).or_fail(Exit::Failed, failed)?.keep();
         if self.builder == Builder::Docker {

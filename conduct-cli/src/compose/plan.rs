@@ -1,7 +1,6 @@
 //! Makes the archives of all services and compares them with the cluster, without changing it. Equal
 //! files give equal archives, so a service is unchanged if the cluster has its digests.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::path::Path;
@@ -9,15 +8,15 @@ use std::rc::Rc;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use conduct_api::{Bundle, ServiceAction, paths};
-use conduct_bundle::archive::{self as zip, CONF_NAME, FileContent, Limits, Mode, Packing, Stamp};
-use conduct_bundle::conf;
+use conduct_bundle::archive::{CONF_NAME, FileContent, Limits, Mode, Packing, Stamp};
+use conduct_bundle::{archive as zip, conf};
 use conduct_compose::{
     ANNOTATION, Base, Entry, IMAGE_COMPONENT, Origin, Problems, Project, PullPolicy, Record,
     SIDECARS_ANNOTATION, Service, add_sidecar_image, overlay,
 };
 use conduct_hocon::Value;
 use conduct_image::Platform;
-use conduct_model::{BundleId, Tag};
+use conduct_model::{BundleId, SortedMap, SortedSet, Tag};
 
 use super::build::{Builder, Workshop};
 use super::files::{FileOptions, Files, platform_of, report, usage};
@@ -84,7 +83,7 @@ pub(crate) struct Plan<'p> {
     /// In the order of the project.
     pub steps: Vec<Step<'p>>,
     /// The secrets that are new or have another value, by their names.
-    pub secrets: BTreeMap<&'p str, &'p [u8]>,
+    pub secrets: SortedMap<&'p str, &'p [u8]>,
     /// The numbered replicas above the scale. With `--prune`, all services that have left the files.
     pub pruned: Vec<String>,
     /// As the cluster has it.
@@ -242,7 +241,7 @@ impl<'p> Plan<'p> {
     }
 
     /// The volumes with files of the services that should run, without their project.
-    pub(crate) fn volume_names(&self) -> BTreeSet<&String> {
+    pub(crate) fn volume_names(&self) -> SortedSet<&String> {
         let running = self.steps.iter().filter(|it| it.service.replicas > 0);
         let all = running.flat_map(|it| &it.service.volumes);
         all.filter(|(_, it)| it.host_folder.is_none()).map(|(name, _)| name).collect()
@@ -304,11 +303,11 @@ pub(crate) async fn changed_secrets<'p>(
     project: &str,
     services: &'p [Service],
     session: &mut Session<'_>,
-) -> Result<BTreeMap<&'p str, &'p [u8]>, Error> {
+) -> Result<SortedMap<&'p str, &'p [u8]>, Error> {
     let client = session.client()?;
     let stored = retry(|| client.secrets()).await?;
-    let mut changed = BTreeMap::new();
-    for (name, value) in services.iter().flat_map(|it| &it.secrets).collect::<BTreeMap<_, _>>() {
+    let mut changed = SortedMap::new();
+    for (name, value) in services.iter().flat_map(|it| &it.secrets).collect::<SortedMap<_, _>>() {
         let id = format!("{project}/{name}");
         let exists = stored.iter().any(|it| it.id == id);
         match value {
@@ -557,8 +556,8 @@ fn configure(
 }
 
 /// A digest of the mounted files, by the target of the mount.
-fn digests_of_mounts(service: &Service) -> anyhow::Result<BTreeMap<String, String>> {
-    let mut digests = BTreeMap::new();
+fn digests_of_mounts(service: &Service) -> anyhow::Result<SortedMap<String, String>> {
+    let mut digests = SortedMap::new();
     for part in service.parts() {
         let of =
             if part.name == service.name { String::new() } else { format!(" in {}", part.name) };

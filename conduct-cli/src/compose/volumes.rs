@@ -2,13 +2,13 @@
 //! service without its files, fills new volumes from folders of the project, and finds the nodes that
 //! have the folders and devices that services name.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use conduct_api::{Agent, NodePaths, Volume, VolumeAction, VolumeChange};
 use conduct_compose::{FirstFiles, Project, Service, TrackedVolume, replaced_volume};
+use conduct_model::{SortedMap, SortedSet};
 
 use super::build::write_blob;
 use crate::errors::Error;
@@ -20,7 +20,7 @@ use crate::{Exit, Failure, OrFail as _, plain};
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// The volumes of a project that exist or are being made, by their names.
-struct Present(BTreeMap<String, Volume>);
+struct Present(SortedMap<String, Volume>);
 
 impl Present {
     async fn of(project: &str, session: &mut Session<'_>) -> Result<Present, Error> {
@@ -54,9 +54,9 @@ pub(super) async fn check_volumes(
     }
     let (client, present) = (session.client()?, Present::of(project, session).await?);
     let agents = retry(|| client.agents()).await?;
-    let mut noted = BTreeSet::new();
+    let mut noted = SortedSet::new();
     let is_used = |name: &str| services.iter().any(|it| it.volumes.contains_key(name));
-    let (mut problems, mut hints, mut exit) = (Vec::new(), BTreeSet::new(), Exit::Refused);
+    let (mut problems, mut hints, mut exit) = (Vec::new(), SortedSet::new(), Exit::Refused);
     for service in services {
         let label = &service.name;
         for (name, source) in service.copies.iter().filter(|(name, _)| present.host(name).is_some())
@@ -162,7 +162,7 @@ async fn find_paths(
     session: &mut Session<'_>,
 ) -> Result<(Vec<NodePaths>, Option<String>), Error> {
     let wanted = services.iter().flat_map(|it| it.node_paths.keys().map(String::as_str));
-    let (client, wanted) = (session.client()?, Vec::from_iter(wanted.collect::<BTreeSet<_>>()));
+    let (client, wanted) = (session.client()?, Vec::from_iter(wanted.collect::<SortedSet<_>>()));
     match wanted.is_empty() {
         true => Ok(Default::default()),
         false => match retry(|| client.find_on_nodes(&wanted)).await {
@@ -205,7 +205,7 @@ pub(super) async fn keep_near_paths(
         }
         if service.volumes.is_empty() && !service.is_global() && service.constraints.is_empty() {
             let best = best_nodes(&[service], &nodes);
-            let mut others: BTreeSet<&str> =
+            let mut others: SortedSet<&str> =
                 nodes.iter().map(|it| it.host.as_str()).filter(|it| !best.contains(it)).collect();
             match (&silent, service.node_paths.keys().find(|it| is_nowhere(it))) {
                 (Some(hosts), Some(path)) => {
@@ -322,7 +322,7 @@ async fn create(
     let folder = tempfile::tempdir().or_fail(Exit::Failed, "could not make a temporary folder")?;
     let path = folder.path().join("files");
     session.output.note(plain(&format!("{label}: filling it from {}", first.source)));
-    let mut losses = BTreeMap::new();
+    let mut losses = SortedMap::new();
     let blob = write_blob(&path, false, |out| pack(first, out, &mut losses)).map_err(|error| {
         let failure =
             Failure::new(Exit::Failed, plain(&format!("could not read {}: {error}", first.source)));
@@ -370,9 +370,9 @@ async fn await_copy(id: &str, session: &mut Session<'_>) -> Result<String, Error
 fn pack(
     first: &FirstFiles,
     out: &mut dyn io::Write,
-    losses: &mut BTreeMap<&str, PathBuf>,
+    losses: &mut SortedMap<&str, PathBuf>,
 ) -> io::Result<()> {
-    let (mut tar, mut linked) = (tar::Builder::new(out), BTreeMap::new());
+    let (mut tar, mut linked) = (tar::Builder::new(out), SortedMap::new());
     tar.follow_symlinks(false);
     // A node would take a large sparse entry for a decompression bomb.
     tar.sparse(false);
@@ -413,7 +413,7 @@ fn pack(
         if before.is_dir() {
             let names = std::fs::read_dir(&path)
                 .and_then(|all| all.map(|it| Ok(it?.file_name())).collect());
-            let names: BTreeSet<_> = names.map_err(at)?;
+            let names: SortedSet<_> = names.map_err(at)?;
             let children = names.iter().rev().map(|it| (path.join(it), name.join(it)));
             waiting.extend(children.filter(|(path, _)| !first.left_out.contains(path)));
         }

@@ -2,13 +2,13 @@
 //! by this program, or by a node if only that reaches it.
 
 use std::cell::{OnceCell, RefCell};
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use conduct_api::ClusterImages;
 use conduct_client::registry::{self, Content, ImageCache, ImageName, Pull, Pulled};
 use conduct_client::{ByteCounter, Client, ClientError, Credentials};
 use conduct_image::{ImageTexts, Platform};
+use conduct_model::SortedMap;
 use futures_util::{StreamExt as _, stream};
 
 use crate::Output;
@@ -42,9 +42,9 @@ pub(super) struct ImageResolver {
     /// The inner `None`: the cluster takes images only with their layers.
     cluster: OnceCell<Option<ClusterImages>>,
     /// By registry. Asking a credential helper takes long.
-    logins: RefCell<BTreeMap<String, Option<Credentials>>>,
+    logins: RefCell<SortedMap<String, Option<Credentials>>>,
     /// By name and platform.
-    answers: RefCell<BTreeMap<String, Answer>>,
+    answers: RefCell<SortedMap<String, Answer>>,
 }
 
 impl ImageResolver {
@@ -94,7 +94,7 @@ impl ImageResolver {
         images: &[(ImageName, Option<&Platform>)],
         output: &mut Output,
     ) -> Result<(), ClientError> {
-        let mut wanted = BTreeMap::new();
+        let mut wanted = SortedMap::new();
         for (image, platform) in images {
             if let Some(platforms) = self.platforms(*platform).await? {
                 let login = self.login(&image.registry, output).await;

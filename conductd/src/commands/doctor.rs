@@ -1,6 +1,5 @@
 //! Each check leaves the machine as it was, and waits for the network for at most a few seconds.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, BufRead, BufReader, ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -14,7 +13,7 @@ use conduct_daemon::{
     Keys, KeysError, Settings, check_duty, daemon_pid, find_restic, free_bytes, get_from_daemon,
     isolation_gap, mirror_gap, read_seeds, stdout, wall,
 };
-use conduct_model::{FileSystemType, Wall};
+use conduct_model::{FileSystemType, SortedSet, Wall};
 use conduct_net::Validity;
 use conduct_node::Duty;
 use conduct_runtime::{
@@ -535,7 +534,7 @@ fn check_dns(resolv_conf: &str, port: u16) -> Finding {
 }
 
 /// The members that the daemon knows, or else those that it would start with.
-fn find_peers(settings: &Settings) -> anyhow::Result<BTreeSet<SocketAddr>> {
+fn find_peers(settings: &Settings) -> anyhow::Result<SortedSet<SocketAddr>> {
     let folder = &settings.state_dir;
     let Ok(members) = get_from_daemon(folder, paths::MEMBERS) else {
         return Ok(settings.seeds.iter().copied().chain(read_seeds(folder)?).collect());

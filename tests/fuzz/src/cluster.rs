@@ -1,10 +1,10 @@
 //! What nodes send to each other: packets, their messages, and deltas of the replicated state.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use conduct_model::{BundleId, Digest, NodeKey, Now, RequestId, System, Time, Wall};
+use conduct_model::{BundleId, Digest, NodeKey, Now, RequestId, SortedMap, System, Time, Wall};
 use conduct_model::runtime::Descriptor;
 use conduct_node::{AccessToken, ArchiveEvent, ClientHandle, Command, Config, Duty, Effect, Input, LeaseWish, Load, Node, Request, Restored, Settled, SettledMember, hostile};
 use conduct_state::{Delta, Reading, State, WriterId};
@@ -105,7 +105,7 @@ fn conversation() -> Vec<(u8, Bytes)> {
     let descriptor = Arc::new(Descriptor::plain("web", system));
     let load =
         Load { bundle: web(), descriptor, bundle_bytes: ARCHIVE_BYTES, configuration_bytes: 0 };
-    let mut commands = BTreeMap::<u64, Command>::from([
+    let mut commands = SortedMap::<u64, Command>::from([
         (10, Command::Load(Box::new(load))),
         (20, Command::Scale { bundle: web(), scale: 4, affinity: None }),
         (30, Command::WishLease { name: "address".to_owned(), wish: Some(LeaseWish::Eager) }),
@@ -188,7 +188,7 @@ fn state_delta(bytes: &[u8]) {
         }
     }
     let disk = own.snapshot().into_iter().filter_map(|(key, value)| Some((key, value?)));
-    let restored = State::restore(key(1), own.writer(), disk.collect::<BTreeMap<_, _>>(), None);
+    let restored = State::restore(key(1), own.writer(), disk.collect::<SortedMap<_, _>>(), None);
     assert!(restored.damage.is_empty(), "a peer has damaged the disk: {:?}", restored.damage);
 }
 
@@ -202,7 +202,7 @@ fn delta_seeds() -> Seeds {
     // A restored state has no recent events, so it sends its records.
     let disk = peer.snapshot().into_iter().filter_map(|(key, value)| Some((key, value?)));
     let next_writer = WriterId::from_u64(20);
-    let restored = State::restore(key(2), next_writer, disk.collect::<BTreeMap<_, _>>(), None);
+    let restored = State::restore(key(2), next_writer, disk.collect::<SortedMap<_, _>>(), None);
     let whole = restored.state.delta(&state(1).digest(), FRAME_BYTES_MAX / 2);
     let whole = codec::encode(&whole.expect("it is current").expect("it has records"));
     let digest = codec::encode(&peer.digest());

@@ -11,12 +11,11 @@ mod offload;
 #[path = "../../../crates/core/routing/tests/samples/mod.rs"]
 mod samples;
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
 use conduct_api::{Frame, FrameReader, SessionFrame, TerminalSize};
 use conduct_io::listener::proxy_protocol::{Ends, self};
-use conduct_model::{Cidr, HttpRule, PathMatch};
+use conduct_model::{Cidr, HttpRule, PathMatch, SortedSet};
 use conduct_routing::{Router, RoutingTable};
 use framing::Framing;
 use offload::{Joiner, VIRTIO_BYTES};
@@ -155,7 +154,7 @@ fn routing(bytes: &[u8]) {
         options.allow.push("10.0.0.0/8".parse::<Cidr>().unwrap());
         endpoint.acls[0].http.push(rule.at_host(rule_host.parse().ok()).with_options(options));
     }
-    let router = Router::new(&RoutingTable::new([&endpoint], &BTreeSet::new()));
+    let router = Router::new(&RoutingTable::new([&endpoint], &SortedSet::new()));
     if let Ok(found) = router.find("HEAD", &host, &path, 1 << 20) {
         assert!(found.protected.contains(&found.route), "a request evades its rule");
     }

@@ -1,6 +1,5 @@
 //! Compose files, HOCON, and short texts such as names of images and tokens.
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fmt::Display;
 use std::path::{Path, PathBuf};
@@ -10,10 +9,7 @@ use std::sync::Mutex;
 use conduct_api::{JoinDuty, JoinToken, LogPattern, Login, Timestamp};
 use conduct_compose::{Disk, Environment, Project, Reader, Record, Variables};
 use conduct_image::{Platform, Reference};
-use conduct_model::{
-    Address, AddressRange, BundleId, Check, Cidr, Constraint, Digest, ImageName, NodeKey, Rate,
-    RedirectTarget, RequestId, SecretId, VolumeEpoch, VolumeId, Word,
-};
+use conduct_model::{Address, AddressRange, BundleId, Check, Cidr, Constraint, Digest, ImageName, NodeKey, Rate, RedirectTarget, RequestId, SecretId, SortedMap, VolumeEpoch, VolumeId, Word};
 
 use crate::support::{Seeds, Target, examples, parts, seeds_of};
 
@@ -89,7 +85,7 @@ fn compose(bytes: &[u8]) {
     let Some(project) = project.filter(|_| errors.is_empty()) else { return };
     let _ = project.merged_file();
     for service in &project.services {
-        let record = Record::new(service, BTreeMap::new());
+        let record = Record::new(service, SortedMap::new());
         assert_eq!(record.differences(&record), Vec::<String>::new());
         let _ = conduct_compose::export("shop", &[(service.name.as_str(), &record, Some(2))]);
     }

@@ -1,6 +1,5 @@
 //! `conduct cluster upgrade`
 
-use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -12,6 +11,7 @@ use conduct_api::{
 };
 use conduct_client::terminal::seconds;
 use conduct_client::{ByteCounter, ReleaseKey, download, file_digest, public_url};
+use conduct_model::SortedMap;
 use serde_json::json;
 use tempfile::TempDir;
 
@@ -230,7 +230,7 @@ fn way_back(
     is_all: bool,
     session: &Session<'_>,
 ) -> Option<String> {
-    let mut hosts: BTreeMap<String, Vec<String>> = BTreeMap::new();
+    let mut hosts: SortedMap<String, Vec<String>> = SortedMap::new();
     for (node, options) in upgraded {
         hosts.entry(options.clone()).or_default().push(plain(&node.host));
     }
@@ -253,7 +253,7 @@ pub(crate) fn name(program: &Program) -> String {
 /// Finds, downloads and checks the files of an upgrade, once for each architecture.
 #[derive(Default)]
 struct Releases {
-    files: BTreeMap<String, (PathBuf, UpgradeFile)>,
+    files: SortedMap<String, (PathBuf, UpgradeFile)>,
     downloads: Vec<TempDir>,
 }
 

@@ -1,13 +1,12 @@
 //! `conduct domain acme`
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Read as _;
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
 
 use conduct_api::{AcmeSettings, DnsProvider, ExternalAccount, paths};
-use conduct_model::SECRET_BYTES_MAX;
+use conduct_model::{SECRET_BYTES_MAX, SortedMap};
 use serde_json::json;
 
 use crate::errors::Error;
@@ -89,7 +88,7 @@ pub(super) async fn run(args: &Args, session: &mut Session<'_>) -> Result<(), Er
 }
 
 fn changed(args: &Args, before: AcmeSettings) -> Result<AcmeSettings, Failure> {
-    let environment = || args.env_file.as_deref().map_or(Ok(BTreeMap::new()), read_variables);
+    let environment = || args.env_file.as_deref().map_or(Ok(SortedMap::new()), read_variables);
     let dns = match (args.rfc2136.as_ref().zip(args.key_file.as_ref()), &args.lego, &args.hook) {
         (Some((server, key)), ..) => Some(read_update_key(server, key)?),
         (_, Some(it), _) => {
@@ -131,7 +130,7 @@ pub(super) fn read_text(path: &Path) -> Result<String, Failure> {
     Ok(text)
 }
 
-fn read_variables(path: &Path) -> Result<BTreeMap<String, String>, Failure> {
+fn read_variables(path: &Path) -> Result<SortedMap<String, String>, Failure> {
     let text = read_text(path)?;
     let lines = text.lines().map(str::trim).zip(1..);
     let variable = |(line, number): (&str, u32)| {

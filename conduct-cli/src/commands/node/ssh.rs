@@ -1,12 +1,12 @@
 //! Scripts that run on machines over SSH, and the facts that they find there.
 
-use std::collections::BTreeMap;
 use std::io::{self, BufRead as _, BufReader, IsTerminal as _, Read as _, Write as _};
 use std::net::IpAddr;
 use std::process::{Command, Stdio};
 use std::sync::mpsc;
 
 use conduct_client::Context;
+use conduct_model::SortedMap;
 
 use crate::session::Session;
 use crate::{Exit, Failure, OrFail as _, plain};
@@ -43,7 +43,7 @@ systemctl is-active --quiet conductd || echo "stopped yes"
 #[derive(Debug, Clone)]
 pub(super) struct Machine {
     pub destination: String,
-    pub facts: BTreeMap<String, String>,
+    pub facts: SortedMap<String, String>,
 }
 
 impl Machine {

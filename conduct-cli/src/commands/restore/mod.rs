@@ -4,7 +4,6 @@
 mod plan;
 mod volumes;
 
-use std::collections::BTreeSet;
 use std::io::{self, IsTerminal as _};
 use std::time::Duration;
 
@@ -14,7 +13,7 @@ use conduct_api::{
 };
 use conduct_client::backup::Backup;
 use conduct_client::{ByteCounter, Client};
-use conduct_model::{Digest, SecretId};
+use conduct_model::{Digest, SecretId, SortedSet};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -491,7 +490,7 @@ async fn restore_audit(client: &Client, backup: &Backup) -> Result<(), Error> {
     let mut present = client.audit(&AuditQuery::default()).await?;
     let mut next = present.next().await?;
     // Of the entries that the cluster has at the time of the present one.
-    let mut known = BTreeSet::new();
+    let mut known = SortedSet::new();
     let (mut batch, mut bytes) = (Vec::new(), 0);
     for entry in saved {
         let entry = entry.or_fail(Exit::Failed, FAILED)?;

@@ -2,12 +2,10 @@
 
 mod snapshots;
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use conduct_api::{NodeUsage, SnapshotReason, Volume, VolumeAction, VolumeChange, VolumeLocation};
-use conduct_model::AccessRole;
-use conduct_model::{VolumeEpoch, VolumeId};
+use conduct_model::{AccessRole, SortedMap, VolumeEpoch, VolumeId};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep};
 
@@ -279,7 +277,7 @@ async fn show(session: &mut Session<'_>, id: &VolumeId) -> Result<Exit, Error> {
     let volume = session.answer(client.volume(&id.to_string())).await?;
     let (used, document) = with_usage(&volume, &client.usage().await?);
     let copy = |it: &VolumeLocation| format!("{} on {}", it.epoch, it.host);
-    let mut users = BTreeMap::<&str, (u32, u32)>::new();
+    let mut users = SortedMap::<&str, (u32, u32)>::new();
     for user in &volume.users {
         let (ready, scale) = users.entry(&user.name).or_default();
         (*ready, *scale) = (*ready + user.ready, *scale + user.scale);

@@ -1,12 +1,11 @@
 //! The clusters that a person has logged in to, as `kubectl` and `docker` keep them, and the daemon on this
 //! machine, which needs no login.
 
-use std::collections::BTreeMap;
 use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
-use conduct_model::Digest;
+use conduct_model::{Digest, SortedMap};
 use serde::{Deserialize, Serialize};
 
 use crate::target::{Target, TargetError};
@@ -28,7 +27,7 @@ pub struct Contexts {
     current: Option<String>,
     /// When the current one was chosen, in milliseconds since 1970.
     chosen_at: u64,
-    contexts: BTreeMap<String, Context>,
+    contexts: SortedMap<String, Context>,
 }
 
 impl Context {

@@ -16,7 +16,6 @@
 //! it and nothing else; `< endless` goes on and on; `< stream` sends the paragraphs below it as
 //! events, then heartbeats; `< ending` does the same and ends.
 
-use std::collections::BTreeMap;
 use std::io::{self, BufRead, BufReader, Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -24,6 +23,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::Duration;
 
+use conduct_model::SortedMap;
 use rustls::{ServerConfig, ServerConnection, StreamOwned};
 
 /// Between the events of a stream: apart from each other, so that they are several.
@@ -43,15 +43,15 @@ pub struct Seen {
     /// `GET /v2/bundles`.
     pub line: String,
     /// By name in small letters.
-    pub headers: BTreeMap<String, String>,
+    pub headers: SortedMap<String, String>,
     /// What came behind them.
     pub body: Vec<u8>,
 }
 
 #[derive(Debug)]
 struct Shared {
-    script: BTreeMap<String, Vec<Reply>>,
-    asked: Mutex<BTreeMap<String, usize>>,
+    script: SortedMap<String, Vec<Reply>>,
+    asked: Mutex<SortedMap<String, usize>>,
     seen: Mutex<Vec<Seen>>,
     is_over: AtomicBool,
     tls: Option<Arc<ServerConfig>>,
@@ -129,8 +129,8 @@ fn locked<T>(mutex: &Mutex<T>) -> MutexGuard<'_, T> {
     mutex.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn parse(script: &str) -> BTreeMap<String, Vec<Reply>> {
-    let mut all: BTreeMap<String, Vec<Reply>> = BTreeMap::new();
+fn parse(script: &str) -> SortedMap<String, Vec<Reply>> {
+    let mut all: SortedMap<String, Vec<Reply>> = SortedMap::new();
     let mut request = String::new();
     for line in script.lines() {
         if let Some(line) = line.strip_prefix("> ") {
@@ -259,7 +259,7 @@ fn read_request(wire: &mut Box<dyn Wire>) -> io::Result<Seen> {
     let list = target.split_once('?').filter(|_| method == "GET").map(|(path, _)| path);
     let target = list.filter(|it| it.ends_with("/bundles")).unwrap_or(target);
     let line = format!("{method} {target}");
-    let mut headers = BTreeMap::new();
+    let mut headers = SortedMap::new();
     loop {
         let mut header = String::new();
         reader.read_line(&mut header)?;

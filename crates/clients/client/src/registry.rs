@@ -486,7 +486,7 @@ impl Pulled {
         fs::create_dir_all(&to).map_err(unwritable(&to))?;
         // An image may have the same layer twice.
         let blobs = self.layers.iter().map(|it| it.digest).chain([self.digest, self.config]);
-        for digest in blobs.collect::<std::collections::BTreeSet<_>>() {
+        for digest in blobs.collect::<conduct_model::SortedSet<_>>() {
             let (from, to) = (cache.blob(digest), to.join(digest.to_string()));
             fs::hard_link(&from, &to)
                 .or_else(|_| fs::copy(&from, &to).map(drop))

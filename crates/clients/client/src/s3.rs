@@ -1,12 +1,11 @@
 //! Downloads from and uploads to Amazon S3 and compatible storage, with the settings of the AWS command line.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 
 use bytes::Bytes;
-use conduct_model::Digest;
+use conduct_model::{Digest, SortedMap};
 use jiff::Timestamp;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use reqwest::{Method, Response, StatusCode, Url};
@@ -24,7 +23,7 @@ use crate::web::{Web, parse_url, public_url, successful};
 const ENCODED: &AsciiSet =
     &NON_ALPHANUMERIC.remove(b'-').remove(b'.').remove(b'_').remove(b'~').remove(b'/');
 
-type Profile = BTreeMap<String, String>;
+type Profile = SortedMap<String, String>;
 
 /// What `s3://BUCKET/KEY` means with the settings of this user.
 #[derive(Debug)]
@@ -113,7 +112,7 @@ impl S3Object {
     ) -> Result<Response, ClientError> {
         let url = parse_url(&self.url_in(region))?;
         let method = if file.is_some() { Method::PUT } else { Method::GET };
-        let mut headers = BTreeMap::new();
+        let mut headers = SortedMap::new();
         if let Some(key) = key {
             sign(&method, &url, &mut headers, key, region, Timestamp::now());
         }
@@ -240,7 +239,7 @@ impl<'a> S3Folder<'a> {
         url.set_query(call.query.as_deref());
         let range =
             call.range.as_ref().map(|it| ("range", format!("bytes={}-{}", it.start, it.end - 1)));
-        let mut headers = BTreeMap::from_iter(range);
+        let mut headers = SortedMap::from_iter(range);
         sign(&call.method, &url, &mut headers, &self.key, region, Timestamp::now());
         let mut request = self.web.request(call.method.clone(), &url)?;
         if call.method == Method::PUT {
@@ -279,7 +278,7 @@ fn is_name(text: &str) -> bool {
 fn sign(
     method: &Method,
     url: &Url,
-    headers: &mut BTreeMap<&'static str, String>,
+    headers: &mut SortedMap<&'static str, String>,
     key: &AccessKey,
     region: &str,
     now: Timestamp,
@@ -344,7 +343,7 @@ async fn find_access_key() -> Result<Option<AccessKey>, ClientError> {
 /// The profile that `AWS_PROFILE` names, else `conductr` as in ConductR's client, else the default.
 fn read_profile() -> Result<Profile, ClientError> {
     let folder = std::env::home_dir().unwrap_or_default().join(".aws");
-    let mut profiles = BTreeMap::new();
+    let mut profiles = SortedMap::new();
     for (name, usual) in
         [("AWS_CONFIG_FILE", "config"), ("AWS_SHARED_CREDENTIALS_FILE", "credentials")]
     {
@@ -359,7 +358,7 @@ fn read_profile() -> Result<Profile, ClientError> {
     profiles.remove(&name).ok_or_else(|| ClientError::Settings(missing()))
 }
 
-fn parse_profiles(text: &str, profiles: &mut BTreeMap<String, Profile>) {
+fn parse_profiles(text: &str, profiles: &mut SortedMap<String, Profile>) {
     let mut profile = None;
     // A key without a value names a service. The indented lines below it are for that service.
     let mut is_other_service = false;

@@ -5,9 +5,7 @@
 //! the current voters and a quorum of the new ones. An acceptor writes both to disk before it sends
 //! them.
 
-use std::collections::BTreeSet;
-
-use conduct_model::{NodeKey, Span, Time, Voters};
+use conduct_model::{NodeKey, SortedSet, Span, Time, Voters};
 
 use crate::members::Member;
 use crate::membership::{DiskRecord, Effect, Membership, Notice, QuarantineReason, Then};
@@ -456,7 +454,7 @@ impl Membership {
             accepted_before: None,
             is_inherited: false,
             is_promised: false,
-            agreed: BTreeSet::new(),
+            agreed: SortedSet::new(),
         });
         for voter in voters {
             self.send_ballot(voter, epoch, ballot, BallotStep::Prepare);
@@ -522,7 +520,7 @@ impl Membership {
         proposal.is_promised = true;
         proposal.agreed.clear();
         let (voters, is_inherited) = (proposal.voters.clone(), proposal.is_inherited);
-        let all: BTreeSet<NodeKey> = current.keys.union(&voters.keys).copied().collect();
+        let all: SortedSet<NodeKey> = current.keys.union(&voters.keys).copied().collect();
         for voter in all {
             let step = BallotStep::Accept { voters: voters.clone(), is_inherited };
             self.send_ballot(voter, epoch, ballot, step);

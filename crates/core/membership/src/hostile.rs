@@ -1,8 +1,6 @@
 //! The messages of an agent with a changed program, for tests of what other nodes believe.
 
-use std::collections::BTreeSet;
-
-use conduct_model::{Generation, NodeKey, Voters};
+use conduct_model::{Generation, NodeKey, SortedSet, Voters};
 
 use crate::membership::Membership;
 use crate::messages::{
@@ -24,7 +22,7 @@ impl Membership {
         let header = Header { epoch, standing: Standing::Committed, ..self.header() };
         let as_voter = |jump| KnownVoters {
             cluster,
-            current: Voters { epoch: epoch + jump, keys: BTreeSet::from([self.me]) },
+            current: Voters { epoch: epoch + jump, keys: SortedSet::from([self.me]) },
             previous: None,
         };
         let later = Generation { number: target.generation.number + 1, nonce: 0 };

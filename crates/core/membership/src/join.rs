@@ -4,10 +4,9 @@
 //! So a cluster that was stopped altogether comes back in any order.
 
 use std::cmp::Ordering;
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 
-use conduct_model::{Generation, NodeKey, Span, Voters};
+use conduct_model::{Generation, NodeKey, SortedSet, Span, Voters};
 
 use crate::members::{MEMBERS_MAX, Member, Members, Missing, OwnVote, Status};
 use crate::membership::{
@@ -207,7 +206,7 @@ impl Membership {
         self.random.draw(&mut asked, ASKED_AT_ONCE);
         self.random.draw(&mut members, ASKED_AT_ONCE - asked.len() / 2);
         asked.extend(members);
-        for key in asked.into_iter().collect::<BTreeSet<NodeKey>>() {
+        for key in asked.into_iter().collect::<SortedSet<NodeKey>>() {
             self.send_hello(key);
             if tries >= SILENT_TRIES && self.is_only_remembered(&key) {
                 self.effects.push(Effect::AskKernel(key));
@@ -459,7 +458,7 @@ impl Membership {
         }
         let cluster = self.random.next() | 1;
         self.members.change(&self.me, |member| member.join_order = 1);
-        let current = Voters { epoch: 1, keys: BTreeSet::from([self.me]) };
+        let current = Voters { epoch: 1, keys: SortedSet::from([self.me]) };
         self.adopt_voters(KnownVoters { cluster, current, previous: None });
         if self.is_joining() {
             self.become_member();
@@ -528,7 +527,7 @@ impl Membership {
 
     /// Whether an operator may make these nodes the voters: core members that this node knows, and
     /// this node among them.
-    pub fn may_force_voters(&self, keys: &BTreeSet<NodeKey>) -> bool {
+    pub fn may_force_voters(&self, keys: &SortedSet<NodeKey>) -> bool {
         let is_core = |key| self.members.get(key).is_some_and(|member| member.is_core);
         self.voters.exist()
             && keys.len() <= VOTERS_MAX
@@ -537,7 +536,7 @@ impl Membership {
     }
 
     /// Sets the voters without a quorum, after more than half of them were lost for good.
-    pub(crate) fn force_voters(&mut self, keys: BTreeSet<NodeKey>) {
+    pub(crate) fn force_voters(&mut self, keys: SortedSet<NodeKey>) {
         if !self.may_force_voters(&keys) {
             return;
         }

@@ -1,9 +1,8 @@
 //! The member table, and the failures of members.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
-use conduct_model::{Generation, NodeKey, Span, Time};
+use conduct_model::{Generation, NodeKey, SortedMap, SortedSet, Span, Time};
 
 use crate::messages::{Claim, MemberRecord, ShortKey, State};
 use crate::random::mix;
@@ -308,12 +307,12 @@ pub(crate) struct Failures {
     /// Set while the member is unreachable, restarting, down or left.
     pub(crate) missing: Option<Missing>,
     /// Voters that would vote the member down, and when they last said so.
-    pub(crate) pre_votes: BTreeMap<NodeKey, Time>,
+    pub(crate) pre_votes: SortedMap<NodeKey, Time>,
     /// Other voters that voted this generation down.
-    pub(crate) votes: BTreeSet<NodeKey>,
+    pub(crate) votes: SortedSet<NodeKey>,
     pub(crate) own_vote: OwnVote,
     /// Voters that report that a quorum declared this generation down.
-    pub(crate) reported_down_by: BTreeSet<NodeKey>,
+    pub(crate) reported_down_by: SortedSet<NodeKey>,
     pub(crate) flaps: Option<Flaps>,
     /// How many suspicions of this node it has refuted since it last answered a probe.
     pub(crate) mute_refutations: u8,

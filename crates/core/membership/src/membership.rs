@@ -4,10 +4,9 @@
 //! `step.rs` calls the rules for each input and timer. The rules of one subject are in one file:
 //! `join.rs`, `detector.rs`, `dissemination.rs`, `quorum.rs`, `ballot.rs`.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use conduct_model::{Generation, NodeKey, Span, Time, Voters};
+use conduct_model::{Generation, NodeKey, SortedMap, SortedSet, Span, Time, Voters};
 use serde::{Deserialize, Serialize};
 
 use crate::backlog::Backlog;
@@ -103,7 +102,7 @@ pub enum Input {
     Stop,
     /// Make these nodes the voters without a quorum, if [`Membership::may_force_voters`] allows it.
     /// Two halves of a cluster that both do this become two clusters.
-    ForceVoters(BTreeSet<NodeKey>),
+    ForceVoters(SortedSet<NodeKey>),
 }
 
 #[derive(Debug)]
@@ -281,8 +280,8 @@ pub struct Membership {
     pub(crate) admission: Admission,
     pub(crate) members: Members,
     /// See [`Membership::set_removed`].
-    pub(crate) removed: BTreeSet<NodeKey>,
-    pub(crate) failures: BTreeMap<NodeKey, Failures>,
+    pub(crate) removed: SortedSet<NodeKey>,
+    pub(crate) failures: SortedMap<NodeKey, Failures>,
     pub(crate) updates: UpdateQueue,
     pub(crate) peers: Peers,
     pub(crate) links: Links,
@@ -330,7 +329,7 @@ pub(crate) enum Phase {
 #[derive(Debug, Default)]
 pub(crate) struct Admission {
     /// Members that sent something to this node: they know it and can admit it.
-    pub(crate) senders: BTreeSet<NodeKey>,
+    pub(crate) senders: SortedSet<NodeKey>,
     /// When a member first reported that an earlier generation of this node is still alive.
     pub(crate) lingering_since: Option<Time>,
 }
@@ -410,7 +409,7 @@ pub(crate) struct Quorum {
     pub(crate) needs_leases: bool,
     pub(crate) reported_contact: Option<Time>,
     /// Voters that answered the quorum check under way.
-    pub(crate) check: Option<BTreeSet<NodeKey>>,
+    pub(crate) check: Option<SortedSet<NodeKey>>,
     /// When the last quorum check began.
     pub(crate) check_began: Option<Time>,
     /// When the last quorum check outside quarantine began.
@@ -418,7 +417,7 @@ pub(crate) struct Quorum {
     pub(crate) quarantine: Quarantine,
     pub(crate) last_attempt: SyncAttempt,
     /// Voters that voted this generation down. Their votes are final.
-    pub(crate) declared_down_by: BTreeSet<NodeKey>,
+    pub(crate) declared_down_by: SortedSet<NodeKey>,
     pub(crate) has_forgotten: bool,
 }
 
@@ -439,9 +438,9 @@ impl Default for Quarantine {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Exit {
     /// Voters whose state was requested.
-    pub(crate) requested: BTreeSet<NodeKey>,
+    pub(crate) requested: SortedSet<NodeKey>,
     /// Voters whose state was pulled.
-    pub(crate) pulled: BTreeSet<NodeKey>,
+    pub(crate) pulled: SortedSet<NodeKey>,
 }
 
 impl Membership {
@@ -534,7 +533,7 @@ impl Membership {
 
     /// Sets the nodes that an operator has removed. Once down, they lose their votes and are
     /// eventually forgotten. Any other member that is down is expected to return.
-    pub fn set_removed(&mut self, removed: BTreeSet<NodeKey>) {
+    pub fn set_removed(&mut self, removed: SortedSet<NodeKey>) {
         self.removed = removed;
     }
 
@@ -634,7 +633,7 @@ impl Membership {
 #[derive(Debug, Default)]
 pub(crate) struct Agents {
     /// Members whose changes this voter has not sent to the agents yet.
-    pub(crate) changed: BTreeSet<NodeKey>,
+    pub(crate) changed: SortedSet<NodeKey>,
     /// The earliest time at which the suspicion of an agent raises this node's incarnation.
     pub(crate) next_refutation: Time,
 }

@@ -6,9 +6,9 @@
 //! share a connection. The twelfth is the next by key, so that every member is chosen. A member
 //! that chose this node is probed back, so each member is probed by at least twelve others.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
-use conduct_model::{NodeKey, Span, Time};
+use conduct_model::{NodeKey, SortedMap, SortedSet, Span, Time};
 
 use crate::members::{MEMBERS_MAX, Member, Members};
 use crate::messages::{ShortKey, Update};
@@ -93,7 +93,7 @@ fn weight(one: &NodeKey, other: &NodeKey) -> u64 {
 }
 
 /// The members that `me` chooses beside the voters.
-fn choose(members: &Members, me: &NodeKey, voters: &BTreeSet<NodeKey>) -> Vec<NodeKey> {
+fn choose(members: &Members, me: &NodeKey, voters: &SortedSet<NodeKey>) -> Vec<NodeKey> {
     let next = members.next_after(me).map(|member| member.key);
     let next = next.filter(|key| !voters.contains(key));
     // Only core nodes pass updates on, so they choose each other first.
@@ -128,7 +128,7 @@ impl Peers {
         now: Time,
         members: &Members,
         me: &NodeKey,
-        voters: &BTreeSet<NodeKey>,
+        voters: &SortedSet<NodeKey>,
         probe_every: Span,
         random: &mut Random,
     ) {
@@ -277,7 +277,7 @@ pub enum LinkChange {
 
 /// The connections, as far as the transport has reported them.
 #[derive(Debug, Default)]
-pub(crate) struct Links(BTreeMap<NodeKey, Link>);
+pub(crate) struct Links(SortedMap<NodeKey, Link>);
 
 #[derive(Clone, Copy, Debug)]
 struct Link {
@@ -308,7 +308,7 @@ impl Links {
     /// and those to disconnect from.
     pub(crate) fn want(
         &mut self,
-        peers: &BTreeSet<NodeKey>,
+        peers: &SortedSet<NodeKey>,
         now: Time,
     ) -> (Vec<NodeKey>, Vec<NodeKey>) {
         let (mut connect, mut disconnect) = (Vec::new(), Vec::new());
@@ -367,7 +367,7 @@ pub(crate) enum Topic {
 pub(crate) struct UpdateQueue {
     queue: VecDeque<Topic>,
     /// How often each update in the queue was sent.
-    sent: BTreeMap<Topic, u32>,
+    sent: SortedMap<Topic, u32>,
     /// This many messages are sent even without updates, because their headers have changed.
     headers: u32,
 }
@@ -475,9 +475,9 @@ mod tests {
     #[test]
     fn every_member_is_probed_by_at_least_twelve() {
         let members = members(200);
-        let mut pairs: BTreeSet<(NodeKey, NodeKey)> = BTreeSet::new();
+        let mut pairs: SortedSet<(NodeKey, NodeKey)> = SortedSet::new();
         for me in (0..200).map(key) {
-            let chosen = choose(&members, &me, &BTreeSet::new());
+            let chosen = choose(&members, &me, &SortedSet::new());
             assert_eq!(chosen.len(), CHOSEN);
             pairs.extend(chosen.into_iter().flat_map(|other| [(me, other), (other, me)]));
         }
@@ -532,6 +532,6 @@ mod tests {
         let members = members(10);
         let (mut peers, mut random) = (peers(&members, 0, 9), Random::new(1));
         let receivers = (0..9).flat_map(|_| peers.next_for_gossip(1, |_| true, &mut random));
-        assert_eq!(receivers.collect::<BTreeSet<NodeKey>>().len(), 9);
+        assert_eq!(receivers.collect::<SortedSet<NodeKey>>().len(), 9);
     }
 }

@@ -6,9 +6,7 @@
 //! Without a quorum it goes into quarantine. There it changes nothing until a quorum answers and
 //! the state of those voters was pulled.
 
-use std::collections::BTreeSet;
-
-use conduct_model::{NodeKey, Span, Time};
+use conduct_model::{NodeKey, SortedSet, Span, Time};
 
 use crate::members::Status;
 use crate::membership::{
@@ -136,7 +134,7 @@ impl Membership {
         self.voters().keys.len() < 3 && self.voters.is_quorum(|key| *key == self.me)
     }
 
-    fn is_quorum_with_own(&self, others: &BTreeSet<NodeKey>) -> bool {
+    fn is_quorum_with_own(&self, others: &SortedSet<NodeKey>) -> bool {
         self.voters.is_quorum(|key| *key == self.me || others.contains(key))
     }
 
@@ -184,7 +182,7 @@ impl Membership {
     fn begin_quorum_check(&mut self) {
         self.cancel_quorum_check();
         self.quorum.check_began = Some(self.now);
-        self.quorum.check = Some(BTreeSet::new());
+        self.quorum.check = Some(SortedSet::new());
         self.probe_all_voters();
     }
 
@@ -414,7 +412,7 @@ impl Membership {
 
     /// Whether so many voters have forgotten, this one among them, that the rest is no quorum, and
     /// `others` are all other voters. Then nobody can take this node in, and nobody knows more.
-    fn is_all_that_is_left(&self, others: &BTreeSet<NodeKey>) -> bool {
+    fn is_all_that_is_left(&self, others: &SortedSet<NodeKey>) -> bool {
         self.voters.has_forgotten(&self.me)
             && !self.voters.is_quorum(|_| true)
             && self.other_voters().iter().all(|key| others.contains(key))

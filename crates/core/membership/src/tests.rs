@@ -3,9 +3,7 @@
 
 mod quorum;
 
-use std::collections::BTreeSet;
-
-use conduct_model::{Digest, Generation, NodeKey, Span, Time, Voters};
+use conduct_model::{Digest, Generation, NodeKey, SortedSet, Span, Time, Voters};
 
 use crate::members::Member;
 use crate::membership::{
@@ -380,7 +378,7 @@ fn any_state(random: &mut Random) -> State {
 }
 
 fn any_voters(random: &mut Random) -> Voters {
-    let keys: BTreeSet<NodeKey> = (0..random.next() % 7).map(key).collect();
+    let keys: SortedSet<NodeKey> = (0..random.next() % 7).map(key).collect();
     let epoch = any_number(random);
     Voters { epoch, keys }
 }

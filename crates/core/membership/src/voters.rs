@@ -8,9 +8,9 @@
 //! A voter that has forgotten counts for no quorum. It still belongs to the voters that a quorum is
 //! more than half of, until the others have removed it.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
-use conduct_model::{NodeKey, Time, Voters};
+use conduct_model::{NodeKey, SortedMap, SortedSet, Time, Voters};
 use serde::{Deserialize, Serialize};
 
 /// More voters make agreement slower and no safer.
@@ -111,7 +111,7 @@ pub(crate) struct Proposal {
     pub(crate) is_inherited: bool,
     pub(crate) is_promised: bool,
     /// Acceptors that promised; once a quorum has promised, acceptors that accepted.
-    pub(crate) agreed: BTreeSet<NodeKey>,
+    pub(crate) agreed: SortedSet<NodeKey>,
 }
 
 fn is_valid(voters: &Voters) -> bool {
@@ -163,7 +163,7 @@ impl BallotMessage {
 pub(crate) struct VoterTable {
     known: KnownVoters,
     /// The current and the previous voters.
-    contacts: BTreeMap<NodeKey, VoterContact>,
+    contacts: SortedMap<NodeKey, VoterContact>,
     /// The epoch on this node's own disk, the only one that it reports.
     pub(crate) written_epoch: u64,
     /// The epoch for which this node is synced: it has all that earlier voters confirmed.
@@ -212,7 +212,7 @@ impl VoterTable {
     }
 
     /// The current and the previous voters.
-    pub(crate) fn all(&self) -> BTreeSet<NodeKey> {
+    pub(crate) fn all(&self) -> SortedSet<NodeKey> {
         self.contacts.keys().copied().collect()
     }
 
@@ -344,7 +344,7 @@ mod tests {
 
     fn keys(count: usize) -> Vec<NodeKey> {
         let key = |number: usize| NodeKey::from_digest(Digest::of(&number.to_be_bytes()));
-        let keys: BTreeSet<NodeKey> = (0..count).map(key).collect();
+        let keys: SortedSet<NodeKey> = (0..count).map(key).collect();
         keys.into_iter().collect()
     }
 

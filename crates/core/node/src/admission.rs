@@ -3,12 +3,11 @@
 //! The caller reads a quorum first. Two requests through different nodes may both be admitted: then the
 //! owner lets one rollout fail, and the later apply take over.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use conduct_membership::Status;
 use conduct_model::runtime::Descriptor;
 use conduct_model::{
-    BundleId, RequestId, RolloutPlan, SecretId, SecretName, Span, Strategy, SystemName, Wall,
+    BundleId, RequestId, RolloutPlan, SecretId, SecretName, SortedMap, SortedSet, Span, Strategy,
+    SystemName, Wall,
 };
 use conduct_scheduler::{
     Amounts, Apply, ApplyKind, Excess, ProjectService, RolloutRequest, ServiceChange,
@@ -59,10 +58,10 @@ pub enum AdmittedRollout {
 pub struct ApplyAsk {
     pub kind: ApplyKind,
     /// With whether the client has chosen how long a new release is watched.
-    pub services: BTreeMap<String, (ProjectService, bool)>,
+    pub services: SortedMap<String, (ProjectService, bool)>,
     /// The other services that stay in the project. `None` keeps all.
-    pub keeps: Option<BTreeSet<String>>,
-    pub secrets: BTreeMap<SecretName, RequestId>,
+    pub keeps: Option<SortedSet<String>>,
+    pub secrets: SortedMap<SecretName, RequestId>,
     pub rolls_back: bool,
     pub deadline: Span,
     pub by: String,
@@ -170,8 +169,8 @@ impl View {
         let mut apply = Apply {
             number: last.map_or(0, |it| it.number).saturating_add(1),
             kind: ask.kind,
-            services: BTreeMap::new(),
-            removed: BTreeSet::new(),
+            services: SortedMap::new(),
+            removed: SortedSet::new(),
             secrets: ask.secrets,
             changed_secrets: Vec::new(),
             rolls_back: ask.rolls_back,
@@ -264,8 +263,8 @@ impl View {
                 None => format!("{subject} has no earlier release to go back to"),
             })
         })?;
-        let mut services = BTreeMap::new();
-        let mut keeps = BTreeSet::new();
+        let mut services = SortedMap::new();
+        let mut keeps = SortedSet::new();
         for (name, it) in
             target.services.iter().filter(|it| service.is_none_or(|name| name == it.0))
         {
@@ -292,7 +291,7 @@ impl View {
             kind: ApplyKind::Rollback(target.number),
             services,
             keeps: Some(keeps).filter(|_| service.is_none()),
-            secrets: if service.is_none() { target.secrets.clone() } else { BTreeMap::new() },
+            secrets: if service.is_none() { target.secrets.clone() } else { SortedMap::new() },
             rolls_back: true,
             deadline: target.deadline,
             commit: target.commit.clone().filter(|_| service.is_none()),
@@ -406,7 +405,7 @@ impl View {
     /// Refuses an apply whose end a quota has no room for. A step that has none makes it go back.
     fn check_apply_quota(&self, project: &SystemName, apply: &Apply) -> Result<(), NotAdmitted> {
         let (mut before, mut after) = (Amounts::default(), Amounts::default());
-        let mut volumes = BTreeMap::new();
+        let mut volumes = SortedMap::new();
         for (name, release) in self.services(project) {
             if apply.services.get(&name).is_none_or(|it| !it.is_kept) {
                 let cost = Amounts::of_descriptor(self.readable(release)?);
@@ -467,7 +466,7 @@ pub(crate) fn check_members<'m>(
 
 fn rollback_target<'a>(
     applies: &'a Applies,
-    running: &BTreeMap<String, BundleId>,
+    running: &SortedMap<String, BundleId>,
     service: Option<&str>,
     to: Option<u64>,
 ) -> Option<&'a Apply> {

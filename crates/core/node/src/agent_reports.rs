@@ -1,10 +1,8 @@
 //! How the reports of an agent reach a voter: the agent repeats them, and the voter limits them.
 //! A core node reports the same way while its disk fails.
 
-use std::collections::BTreeMap;
-
 use conduct_membership::Delivery;
-use conduct_model::{NodeKey, Span, Time};
+use conduct_model::{NodeKey, SortedMap, Span, Time};
 use conduct_state::{OfNode, Rank, RecordKey};
 
 use crate::cluster::PAGES;
@@ -23,7 +21,7 @@ const BURST_SPAN: Span = Span::secs(5);
 /// The latest reports of this node, if a voter writes them.
 #[derive(Debug, Default)]
 pub(crate) struct OwnReports {
-    latest: BTreeMap<OfNode, (Rank, Report)>,
+    latest: SortedMap<OfNode, (Rank, Report)>,
     pub(crate) last_number: u64,
     /// Reports up to this number were sent at least once.
     sent_number: u64,
@@ -54,7 +52,7 @@ impl OwnReports {
     pub(crate) fn set_pages<T: Default>(
         &mut self,
         shared: &Shared,
-        mut pages: BTreeMap<u8, T>,
+        mut pages: SortedMap<u8, T>,
         report: fn(u8, T) -> Report,
     ) {
         for page in 0..PAGES {
@@ -106,7 +104,7 @@ impl OwnReports {
 
 /// Until when the reports of each agent have used up its share of this node's writes.
 #[derive(Debug, Default)]
-pub(crate) struct ReportLimits(BTreeMap<NodeKey, Time>);
+pub(crate) struct ReportLimits(SortedMap<NodeKey, Time>);
 
 impl ReportLimits {
     pub(crate) fn admit(&mut self, now: Time, agent: NodeKey, bytes: usize) -> bool {

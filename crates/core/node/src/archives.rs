@@ -1,10 +1,8 @@
 //! The archives of bundles: which ones are on this node's disk, how the node fetches missing ones,
 //! and how enough core nodes get a copy.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use conduct_membership::Delivery;
-use conduct_model::{BundleId, Digest, NodeKey, Span, Time};
+use conduct_model::{BundleId, Digest, NodeKey, SortedMap, SortedSet, Span, Time};
 use conduct_state::WriteId;
 
 use crate::cluster::{ARCHIVES_MAX, NodeState};
@@ -26,12 +24,12 @@ const WAITING_MAX: usize = 256;
 #[derive(Debug, Default)]
 pub(crate) struct Archives {
     /// With their sizes.
-    here: BTreeMap<Digest, u64>,
-    fetches: BTreeMap<Digest, Fetch>,
+    here: SortedMap<Digest, u64>,
+    fetches: SortedMap<Digest, Fetch>,
     /// When archives without a loaded bundle are deleted.
-    unneeded: BTreeMap<Digest, Time>,
+    unneeded: SortedMap<Digest, Time>,
     /// Uploads that this node forwards to another one while they arrive.
-    forwarded: BTreeMap<Digest, NodeKey>,
+    forwarded: SortedMap<Digest, NodeKey>,
     is_full: bool,
     has_changed: bool,
     waiting: Vec<Waiting>,
@@ -42,7 +40,7 @@ struct Fetch {
     bytes: u64,
     from: Option<NodeKey>,
     /// Nodes that could not provide the archive.
-    failed: BTreeSet<NodeKey>,
+    failed: SortedSet<NodeKey>,
     /// When the node tries again, if no fetch is under way.
     retry_at: Time,
 }
@@ -149,7 +147,8 @@ impl Archives {
         if is_known || self.here.len() >= ARCHIVES_MAX {
             return;
         }
-        let fetch = Fetch { bytes, from: None, failed: BTreeSet::new(), retry_at: shared.now.time };
+        let fetch =
+            Fetch { bytes, from: None, failed: SortedSet::new(), retry_at: shared.now.time };
         self.fetches.insert(digest, fetch);
         self.fetch(shared, digest, source);
     }
@@ -358,12 +357,12 @@ const HANDED_OVER_COPIES: usize = 2;
 #[derive(Debug)]
 pub(crate) struct Copies {
     /// Bundles to check, and since when.
-    changed: BTreeMap<BundleId, Time>,
-    newly_changed: BTreeSet<BundleId>,
+    changed: SortedMap<BundleId, Time>,
+    newly_changed: SortedSet<BundleId>,
     has_all_changed: bool,
     next_look: Time,
-    running: BTreeMap<BundleId, Running>,
-    declined: BTreeMap<(BundleId, NodeKey), Time>,
+    running: SortedMap<BundleId, Running>,
+    declined: SortedMap<(BundleId, NodeKey), Time>,
 }
 
 #[derive(Debug)]
@@ -376,12 +375,12 @@ struct Running {
 impl Default for Copies {
     fn default() -> Copies {
         Copies {
-            changed: BTreeMap::new(),
-            newly_changed: BTreeSet::new(),
+            changed: SortedMap::new(),
+            newly_changed: SortedSet::new(),
             has_all_changed: true,
             next_look: Time::ZERO,
-            running: BTreeMap::new(),
-            declined: BTreeMap::new(),
+            running: SortedMap::new(),
+            declined: SortedMap::new(),
         }
     }
 }

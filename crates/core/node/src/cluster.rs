@@ -9,19 +9,14 @@
 //! `tests/formats.txt` find a field in a wrong place. See "Versions" in `docs/protocol.md`.
 
 use std::cell::LazyCell;
-use std::collections::{BTreeMap, BTreeSet};
-use std::fmt;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::num::NonZeroU16;
 use std::ops::Bound;
 use std::sync::Arc;
 
 use conduct_model::runtime::{ClaimedName, ComponentKind, Descriptor};
 use conduct_model::{
-    AccessRole, Blob, BundleId, Constraint, Digest, InstanceId, Networking, NodeKey, OnQuarantine,
-    RateLimit, RequestId, Resources, Restart, Roles, SecretId, SecretName, SecretUse,
-    SnapshotPolicy, Span, Spread, System, SystemName, TunnelEnd, VolumeId, VolumeName, VolumeUse,
-    Wall,
+    AccessRole, BundleId, Digest, InstanceId, NodeKey, RateLimit, RequestId, SecretId, SecretName,
+    SortedMap, SortedSet, Span, System, SystemName, TunnelEnd, VolumeId, Wall,
 };
 use conduct_scheduler::{
     Apply, ApplyId, ApplyKind, ApplyResult, Assignment, Autoscaling, InstanceState, Moves, Offer,
@@ -143,7 +138,7 @@ pub(crate) struct ListedInstance {
     /// When its processes were started.
     pub since: Wall,
     /// The ports that its program binds, if they differ from those for other hosts.
-    pub bind_ports: BTreeMap<String, u16>,
+    pub bind_ports: SortedMap<String, u16>,
     /// Its health check fails, but not often enough yet to end it. It gets no requests.
     pub fails_check: bool,
     /// Its own address. `None` in the network of its node.
@@ -310,7 +305,7 @@ impl Object for Apply {
 
 /// The applies of one project, oldest first.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Applies(pub BTreeMap<ApplyId, Apply>);
+pub struct Applies(pub SortedMap<ApplyId, Apply>);
 
 impl Applies {
     const KEPT_MAX: usize = 10;
@@ -485,14 +480,14 @@ pub(crate) struct SetObject {
 
 /// All objects, by kind and name. A copy shares the kinds that do not change.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Objects(BTreeMap<Arc<str>, Arc<ObjectsOfKind>>);
+pub struct Objects(SortedMap<Arc<str>, Arc<ObjectsOfKind>>);
 
-type ObjectsOfKind = BTreeMap<Arc<str>, Arc<SetObject>>;
+type ObjectsOfKind = SortedMap<Arc<str>, Arc<SetObject>>;
 
 /// The keys that do not lead to the same allocation in both maps. It reads no value.
 pub(crate) fn unshared_keys<'a, K: Ord, V>(
-    one: &'a BTreeMap<K, Arc<V>>,
-    other: &'a BTreeMap<K, Arc<V>>,
+    one: &'a SortedMap<K, Arc<V>>,
+    other: &'a SortedMap<K, Arc<V>>,
 ) -> Vec<&'a K> {
     let (mut one, mut other, mut keys) = (one.iter().peekable(), other.iter().peekable(), vec![]);
     loop {
@@ -562,7 +557,7 @@ impl Objects {
     }
 
     /// The systems that have applies.
-    pub fn projects(&self) -> BTreeSet<SystemName> {
+    pub fn projects(&self) -> SortedSet<SystemName> {
         let names = self.0.get(Apply::KIND).into_iter().flat_map(|it| it.keys());
         names.filter_map(|it| it.split_once('/')?.0.parse().ok()).collect()
     }
@@ -632,7 +627,7 @@ impl Objects {
     }
 
     /// The releases that the kept rollouts and applies name.
-    pub fn releases_in_histories(&self) -> BTreeSet<BundleId> {
+    pub fn releases_in_histories(&self) -> SortedSet<BundleId> {
         let rollouts = self.rollouts();
         let deployed =
             rollouts.iter().flat_map(|it| it.replaced().into_iter().chain([it.release()]));
@@ -641,7 +636,7 @@ impl Objects {
     }
 
     /// The nodes that were removed from the cluster.
-    pub fn revoked_nodes(&self) -> BTreeSet<NodeKey> {
+    pub fn revoked_nodes(&self) -> SortedSet<NodeKey> {
         self.iter::<Revocation>().filter_map(|(name, _)| name.parse().ok()).collect()
     }
 
@@ -718,12 +713,12 @@ impl ArchivePage {
     pub(crate) fn pages<'a>(
         archives: impl Iterator<Item = &'a Digest>,
         full: bool,
-    ) -> BTreeMap<u8, ArchivePage> {
-        let mut pages: BTreeMap<u8, ArchivePage> = BTreeMap::new();
+    ) -> SortedMap<u8, ArchivePage> {
+        let mut pages: SortedMap<u8, ArchivePage> = SortedMap::new();
         if full {
             pages.entry(0).or_default().full = true;
         }
-        let prefixes: BTreeSet<ArchivePrefix> = archives.map(prefix).collect();
+        let prefixes: SortedSet<ArchivePrefix> = archives.map(prefix).collect();
         for prefix in prefixes {
             let page = pages.entry(prefix[0] >> 4).or_default();
             page.archives.push(prefix);
@@ -772,31 +767,31 @@ pub(crate) struct Cluster {
     /// That of this node.
     feature_level: u16,
     /// The loaded bundles that need a higher one.
-    pub(crate) too_new: BTreeSet<BundleId>,
-    pub(crate) bundles: BTreeMap<BundleId, Bundle>,
-    pub(crate) with_volumes: BTreeSet<BundleId>,
-    pub(crate) systems: BTreeMap<SystemName, BTreeSet<BundleId>>,
+    pub(crate) too_new: SortedSet<BundleId>,
+    pub(crate) bundles: SortedMap<BundleId, Bundle>,
+    pub(crate) with_volumes: SortedSet<BundleId>,
+    pub(crate) systems: SortedMap<SystemName, SortedSet<BundleId>>,
     /// Each archive with the loaded bundles that need it.
-    needed: BTreeSet<(Digest, BundleId)>,
-    pub(crate) nodes: BTreeMap<NodeKey, NodeState>,
-    pub(crate) assignments: BTreeMap<SystemName, Arc<Assignment>>,
+    needed: SortedSet<(Digest, BundleId)>,
+    pub(crate) nodes: SortedMap<NodeKey, NodeState>,
+    pub(crate) assignments: SortedMap<SystemName, Arc<Assignment>>,
     /// The systems whose assignment has a rollout, a project, schedules or volumes.
-    pub(crate) beyond_slots: BTreeSet<SystemName>,
+    pub(crate) beyond_slots: SortedSet<SystemName>,
     /// The agents on which instances of a system count, or did at its last change.
-    agents: BTreeMap<SystemName, BTreeSet<NodeKey>>,
+    agents: SortedMap<SystemName, SortedSet<NodeKey>>,
     pub(crate) objects: Objects,
     /// Records that this version cannot read, or must not read.
-    pub(crate) unreadable: BTreeSet<RecordKey>,
+    pub(crate) unreadable: SortedSet<RecordKey>,
     pub(crate) declared: Declared,
     /// The bundles that have changed since the last view. `None` stands for all.
-    pub(crate) changed: Option<BTreeSet<BundleId>>,
+    pub(crate) changed: Option<SortedSet<BundleId>>,
 }
 
 /// Each service name, path and port with the loaded bundles that declare it. Views share it.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Declared(Arc<BTreeMap<Arc<ClaimedName>, Arc<Declarers>>>);
+pub struct Declared(Arc<SortedMap<Arc<ClaimedName>, Arc<Declarers>>>);
 
-pub(crate) type Declarers = BTreeMap<BundleId, Arc<Descriptor>>;
+pub(crate) type Declarers = SortedMap<BundleId, Arc<Descriptor>>;
 
 impl Declared {
     pub(crate) fn by(&self, name: &ClaimedName) -> Option<&Declarers> {
@@ -827,10 +822,10 @@ pub(crate) struct Bundle {
 #[derive(Debug, Default)]
 pub(crate) struct NodeState {
     /// Those that count: of an agent only the instances that are assigned to it.
-    instances: BTreeMap<u8, Arc<InstancePage>>,
+    instances: SortedMap<u8, Arc<InstancePage>>,
     /// All that the node reports, if it is an agent.
-    claimed: Option<BTreeMap<u8, Arc<InstancePage>>>,
-    archives: BTreeMap<u8, Arc<ArchivePage>>,
+    claimed: Option<SortedMap<u8, Arc<InstancePage>>>,
+    archives: SortedMap<u8, Arc<ArchivePage>>,
     pub(crate) routing: Option<Routing>,
 }
 
@@ -920,14 +915,14 @@ impl NodeState {
 
     fn is_empty(&self) -> bool {
         self.instances.is_empty()
-            && self.claimed.as_ref().is_none_or(BTreeMap::is_empty)
+            && self.claimed.as_ref().is_none_or(SortedMap::is_empty)
             && self.archives.is_empty()
             && self.routing.is_none()
     }
 }
 
 /// Replaces a page. An empty page is removed.
-fn replace<T: Default>(pages: &mut BTreeMap<u8, Arc<T>>, page: u8, now: Option<Arc<T>>) -> Arc<T> {
+fn replace<T: Default>(pages: &mut SortedMap<u8, Arc<T>>, page: u8, now: Option<Arc<T>>) -> Arc<T> {
     let before = match now {
         Some(now) => pages.insert(page, now),
         None => pages.remove(&page),
@@ -1091,7 +1086,7 @@ impl Cluster {
     }
 
     /// The systems that may have open requests of operators.
-    pub(crate) fn requested_systems(&self) -> BTreeSet<SystemName> {
+    pub(crate) fn requested_systems(&self) -> SortedSet<SystemName> {
         let objects = REQUEST_KINDS.iter().filter_map(|kind| self.objects.0.get(*kind));
         let names = objects.flat_map(|it| it.keys());
         names.filter_map(|it| it.split('/').next()?.parse().ok()).collect()
@@ -1224,9 +1219,9 @@ impl Cluster {
         let by_assignments = LazyCell::new(|| {
             let all = self.assignments.iter();
             let all = all.flat_map(|(system, it)| it.bundles.keys().map(move |id| (id, system)));
-            all.collect::<BTreeMap<_, _>>()
+            all.collect::<SortedMap<_, _>>()
         });
-        let (mut seen, mut systems) = (BTreeSet::new(), BTreeSet::new());
+        let (mut seen, mut systems) = (SortedSet::new(), SortedSet::new());
         let is_assigned = |listed: &&ListedInstance| {
             let bundle = listed.scheduled.bundle;
             let loaded = self.descriptor(&bundle).map(|it| &it.system.name);
@@ -1258,7 +1253,7 @@ impl Cluster {
     }
 
     /// The agents whose instances must be reviewed after a change of a system.
-    pub(crate) fn take_agents_of(&mut self, system: &SystemName) -> BTreeSet<NodeKey> {
+    pub(crate) fn take_agents_of(&mut self, system: &SystemName) -> SortedSet<NodeKey> {
         let mut agents = self.agents.remove(system).unwrap_or_default();
         let assigned = self.assignments.get(system).into_iter().flat_map(|it| it.instances());
         let is_agent = |node: &NodeKey| self.nodes.get(node).is_some_and(|it| it.claimed.is_some());
@@ -1287,7 +1282,7 @@ impl Cluster {
 
     fn set_archives(&mut self, node: NodeKey, page: u8, now: Option<Arc<ArchivePage>>) -> Change {
         // Bundles with an unreadable record may need any of these archives.
-        let mut bundles: BTreeSet<BundleId> = self.unread_bundles().collect();
+        let mut bundles: SortedSet<BundleId> = self.unread_bundles().collect();
         let before = self.nodes.get(&node).and_then(|known| known.archives.get(&page));
         let before = before.map_or(&[][..], |page| &page.archives);
         let after = now.as_ref().map_or(&[][..], |page| &page.archives);
@@ -1301,7 +1296,7 @@ impl Cluster {
         let has = |cluster: &Cluster| {
             let known = cluster.nodes.get(&node);
             let has = |bundle: &&BundleId| known.is_some_and(|it| cluster.has_all(it, bundle));
-            bundles.iter().filter(has).copied().collect::<BTreeSet<_>>()
+            bundles.iter().filter(has).copied().collect::<SortedSet<_>>()
         };
         let had = has(self);
         self.change_node(node, |known| replace(&mut known.archives, page, now));
@@ -1345,10 +1340,10 @@ impl Cluster {
 
     /// The services that a service calls, directly or through others. None if it is part of a circle,
     /// in which no service could stop first.
-    pub(crate) fn dependencies(&self, service: &System) -> BTreeSet<&System> {
+    pub(crate) fn dependencies(&self, service: &System) -> SortedSet<&System> {
         let bundles = self.systems.get(&service.name).into_iter().flatten();
         let project: Vec<_> = bundles.filter_map(|bundle| self.descriptor(bundle)).collect();
-        let (mut found, mut callers) = (BTreeSet::new(), vec![service.clone()]);
+        let (mut found, mut callers) = (SortedSet::new(), vec![service.clone()]);
         while let Some(caller) = callers.pop() {
             let releases = project.iter().filter(|it| it.system == caller);
             for name in releases.flat_map(|it| &it.depends_on) {
@@ -1357,7 +1352,7 @@ impl Cluster {
                 callers.extend(called.filter(|it| found.insert(*it)).cloned());
             }
         }
-        if found.contains(service) { BTreeSet::new() } else { found }
+        if found.contains(service) { SortedSet::new() } else { found }
     }
 
     /// Whether a bundle is loaded, even if its record is unreadable.
@@ -1416,7 +1411,7 @@ impl Cluster {
     }
 
     /// The systems with a record that is unreadable or too new. Other nodes decide for them.
-    pub(crate) fn barred_systems(&self) -> BTreeSet<SystemName> {
+    pub(crate) fn barred_systems(&self) -> SortedSet<SystemName> {
         let unreadable = self.unreadable.iter().filter_map(|key| match key {
             RecordKey::Assignment(system) => Some(system.clone()),
             RecordKey::Bundle(bundle, _) => self.system_of(bundle),

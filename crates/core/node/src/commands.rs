@@ -1,12 +1,10 @@
 //! The commands of clients. Loading, scaling, draining and setting objects write a record, which a
 //! quorum of the voters confirms before the client gets its answer.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use conduct_membership::Input as MembershipInput;
-use conduct_membership::RestartAnswer;
-use conduct_model::{BundleId, Digest, NodeKey, RequestId, SystemName, Wall};
+use conduct_membership::{Input as MembershipInput, RestartAnswer};
+use conduct_model::{BundleId, Digest, NodeKey, RequestId, SortedMap, SystemName, Wall};
 use conduct_scheduler::{
     InstanceState, RolloutEnd, RolloutRequest, Schedule, SchedulerInput, SchedulerMessage,
 };
@@ -178,7 +176,7 @@ impl Node {
                 Some(Reply::Done)
             }
             Command::Traffic(counts) => {
-                let mut systems: BTreeMap<SystemName, Vec<_>> = BTreeMap::new();
+                let mut systems: SortedMap<SystemName, Vec<_>> = SortedMap::new();
                 for (bundle, traffic) in counts {
                     if let Some(descriptor) = shared.cluster.descriptor(&bundle) {
                         systems

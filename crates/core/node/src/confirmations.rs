@@ -5,10 +5,10 @@
 //! The node asks just enough voters, those first that answer fast. If one does not answer in time,
 //! the node asks the next one. A late answer still counts.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use conduct_membership::{Delivery, Status};
-use conduct_model::{Digest, NodeKey, RequestId, Span, SystemName, Time, Wall};
+use conduct_model::{
+    Digest, NodeKey, RequestId, SortedMap, SortedSet, Span, SystemName, Time, Wall,
+};
 use conduct_scheduler::{SchedulerInput, Version};
 use conduct_state::{OfBundle, RecordKey, WriteId};
 
@@ -60,16 +60,16 @@ struct Electorate<'a> {
     /// How many voters are not down, this node included if it votes.
     not_down: u32,
     /// Whether these nodes are a quorum.
-    is_quorum: &'a dyn Fn(&BTreeSet<NodeKey>) -> bool,
+    is_quorum: &'a dyn Fn(&SortedSet<NodeKey>) -> bool,
 }
 
 #[derive(Default)]
 pub(crate) struct Confirmations {
     last: u64,
-    open: BTreeMap<ConfirmationId, Confirmation>,
+    open: SortedMap<ConfirmationId, Confirmation>,
     /// The number of this node's writes that each voter is known to have, on the present
     /// connection.
-    known: BTreeMap<NodeKey, u64>,
+    known: SortedMap<NodeKey, u64>,
 }
 
 /// One write that waits for the disks of a quorum.
@@ -81,15 +81,15 @@ pub(crate) struct Confirmation {
     /// When the node gives up.
     pub(crate) deadline: Time,
     /// Voters that have it on disk.
-    confirmed: BTreeSet<NodeKey>,
+    confirmed: SortedSet<NodeKey>,
     /// Those of them that have the archives too.
-    holding: BTreeSet<NodeKey>,
+    holding: SortedSet<NodeKey>,
     /// Voters that cannot get the archives.
-    unable: BTreeSet<NodeKey>,
+    unable: SortedSet<NodeKey>,
     /// Voters whose disk fails.
-    refused: BTreeSet<NodeKey>,
+    refused: SortedSet<NodeKey>,
     /// Voters that were asked, and when.
-    asked: BTreeMap<NodeKey, Time>,
+    asked: SortedMap<NodeKey, Time>,
     /// How often voters answered that they lack earlier writes.
     repeats: u32,
     /// How often the write was made again after a concurrent request replaced it.
@@ -142,11 +142,11 @@ impl Confirmations {
             purpose,
             archives,
             deadline,
-            confirmed: BTreeSet::new(),
-            holding: BTreeSet::new(),
-            unable: BTreeSet::new(),
-            refused: BTreeSet::new(),
-            asked: BTreeMap::new(),
+            confirmed: SortedSet::new(),
+            holding: SortedSet::new(),
+            unable: SortedSet::new(),
+            refused: SortedSet::new(),
+            asked: SortedMap::new(),
             repeats: 0,
             renewals: 0,
             due: deadline,
@@ -283,7 +283,7 @@ impl Confirmations {
         let others = voters_to_ask(shared, archives, id, &confirmation.archives);
         let membership = &shared.membership;
         let is_quorum =
-            |nodes: &BTreeSet<NodeKey>| membership.is_quorum(|voter| nodes.contains(voter));
+            |nodes: &SortedSet<NodeKey>| membership.is_quorum(|voter| nodes.contains(voter));
         let is_not_down = |voter: &&NodeKey| {
             let status = membership.status(voter);
             **voter == shared.me || !matches!(status, Some(Status::Down | Status::Left) | None)
@@ -430,8 +430,8 @@ impl Confirmation {
 
     fn is_enough(
         &self,
-        confirmed: &BTreeSet<NodeKey>,
-        holding: &BTreeSet<NodeKey>,
+        confirmed: &SortedSet<NodeKey>,
+        holding: &SortedSet<NodeKey>,
         electorate: &Electorate<'_>,
     ) -> bool {
         let disks = electorate.not_down.min(2);
@@ -447,9 +447,9 @@ impl Confirmation {
         let waits = |at: &Time| now.since(*at) < REPLACE_SPAN;
         let pending = self.asked.iter().filter(|(_, at)| waits(at)).map(|(node, _)| *node);
         let pending = pending.filter(|node| !self.refused.contains(node));
-        let mut hoped: BTreeSet<NodeKey> = self.confirmed.iter().copied().chain(pending).collect();
+        let mut hoped: SortedSet<NodeKey> = self.confirmed.iter().copied().chain(pending).collect();
         hoped.insert(electorate.me);
-        let able = |hoped: &BTreeSet<NodeKey>| hoped.difference(&self.unable).copied().collect();
+        let able = |hoped: &SortedSet<NodeKey>| hoped.difference(&self.unable).copied().collect();
         let mut asked = Vec::new();
         // First voters that were never asked, then those that did not answer.
         for again in [false, true] {
@@ -522,8 +522,8 @@ pub(crate) enum Stage {
 /// The changes that clients requested through this node within a day.
 #[derive(Debug, Default)]
 pub(crate) struct Requests {
-    requests: BTreeMap<RequestId, Request>,
-    by_age: BTreeSet<(Wall, RequestId)>,
+    requests: SortedMap<RequestId, Request>,
+    by_age: SortedSet<(Wall, RequestId)>,
 }
 
 impl Requests {
@@ -617,7 +617,7 @@ mod tests {
     fn electorate<'a>(
         others: &'a [NodeKey],
         not_down: u32,
-        is_quorum: &'a dyn Fn(&BTreeSet<NodeKey>) -> bool,
+        is_quorum: &'a dyn Fn(&SortedSet<NodeKey>) -> bool,
     ) -> Electorate<'a> {
         Electorate { me: key(0), others, not_down, is_quorum }
     }
@@ -631,7 +631,7 @@ mod tests {
     #[test]
     fn just_enough_voters_are_asked_and_a_silent_one_is_replaced() {
         let others = [key(1), key(2), key(3), key(4)];
-        let quorum = |nodes: &BTreeSet<NodeKey>| nodes.len() >= 3;
+        let quorum = |nodes: &SortedSet<NodeKey>| nodes.len() >= 3;
         let voters = electorate(&others, 5, &quorum);
         let mut confirms = Confirmations::default();
         let id = begin(&mut confirms, Vec::new());
@@ -650,7 +650,7 @@ mod tests {
     #[test]
     fn one_disk_is_enough_only_while_no_second_voter_stands() {
         let others = [key(1)];
-        let tie = |nodes: &BTreeSet<NodeKey>| nodes.contains(&key(0));
+        let tie = |nodes: &SortedSet<NodeKey>| nodes.contains(&key(0));
         let mut confirms = Confirmations::default();
         let id = begin(&mut confirms, Vec::new());
         confirms.open.get_mut(&id).unwrap().count(key(0), false);
@@ -663,7 +663,7 @@ mod tests {
     #[test]
     fn a_load_waits_for_its_archive_on_two_disks() {
         let others = [key(1), key(2)];
-        let quorum = |nodes: &BTreeSet<NodeKey>| nodes.len() >= 2;
+        let quorum = |nodes: &SortedSet<NodeKey>| nodes.len() >= 2;
         let voters = electorate(&others, 3, &quorum);
         let mut confirms = Confirmations::default();
         let id = begin(&mut confirms, vec![(Digest::of(b"archive"), 7)]);

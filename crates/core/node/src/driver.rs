@@ -4,7 +4,6 @@
 //! each event, and executes the returned [`Effect`]s in their order. The node waits for none of
 //! them: the result of an effect is a later input.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -12,8 +11,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use conduct_model::runtime::{ComponentKind, Descriptor, RuntimeEvent, RuntimeOrder};
 use conduct_model::{
-    Answer, BundleId, Digest, InstanceId, NodeKey, RequestId, Resources, Roles, Span, SystemName,
-    Time, Traffic, TunnelEnd, VolumeId, Wall,
+    Answer, BundleId, Digest, InstanceId, NodeKey, RequestId, Resources, Roles, SortedSet, Span,
+    SystemName, Time, Traffic, TunnelEnd, VolumeId, Wall,
 };
 use conduct_scheduler::{LoadSample, RoleMatching};
 use conduct_state::codec;
@@ -35,7 +34,7 @@ pub struct Config {
     /// The resources that all its instances can use together.
     pub capacity: Resources,
     /// The kinds of components that it can run.
-    pub kinds: BTreeSet<ComponentKind>,
+    pub kinds: SortedSet<ComponentKind>,
     pub role_matching: RoleMatching,
     pub profile: Profile,
     /// How many core nodes should have each archive.
@@ -81,7 +80,7 @@ impl Config {
             duty: Duty::Both,
             roles: Roles::new(),
             capacity: Resources { cpu_millis: 4_000, memory_bytes: 8 << 30, disk_bytes: 64 << 30 },
-            kinds: BTreeSet::from([ComponentKind::Universal]),
+            kinds: SortedSet::from([ComponentKind::Universal]),
             role_matching: RoleMatching::Off,
             profile: Profile::Lan,
             nr_of_replicas: 3,

@@ -1,13 +1,12 @@
 //! The packets of an agent with a changed program, for tests of what other nodes believe.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use conduct_model::runtime::VolumeOrder;
 use conduct_model::{
-    BundleId, InstanceId, NodeKey, RequestId, Resources, Span, Traffic, VolumeCopy, VolumeEpoch,
-    VolumeId, Wall,
+    BundleId, InstanceId, NodeKey, RequestId, Resources, SortedMap, Span, Traffic, VolumeCopy,
+    VolumeEpoch, VolumeId, Wall,
 };
 use conduct_scheduler::{
     Action, Assignment, CopyState, Epoch, InstanceReport, InstanceState, LoadSample, Order,
@@ -217,7 +216,7 @@ impl Node {
 
 fn forged_instance(id: InstanceId, bundle: BundleId) -> ListedInstance {
     let address =
-        conduct_model::runtime::Seed { host: [127, 0, 0, 1].into(), endpoints: BTreeMap::new() };
+        conduct_model::runtime::Seed { host: [127, 0, 0, 1].into(), endpoints: SortedMap::new() };
     ListedInstance {
         scheduled: ReportedInstance {
             id,
@@ -229,7 +228,7 @@ fn forged_instance(id: InstanceId, bundle: BundleId) -> ListedInstance {
         },
         pid: None,
         since: Wall::from_millis(u64::MAX),
-        bind_ports: BTreeMap::new(),
+        bind_ports: SortedMap::new(),
         fails_check: false,
         passed_names: 0,
         address: None,

@@ -6,10 +6,8 @@
 //! Nothing is on disk. Instead, a voter that has started grants nothing but renewals until all earlier
 //! leases have run out. For as long after a change of the voters, a candidate needs a quorum of the earlier ones too.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use conduct_membership::{Delivery, Status};
-use conduct_model::{NodeKey, Span, Time, Voters};
+use conduct_model::{NodeKey, SortedMap, SortedSet, Span, Time, Voters};
 
 use crate::driver::{Effect, HeldLease, LeaseWish};
 use crate::messages::{LeaseMessage, Message, Round};
@@ -32,8 +30,8 @@ const WAITING_SPAN: Span = Span::secs(9);
 pub(crate) struct Leases {
     /// The latest round of this process.
     round: Option<Round>,
-    candidacies: BTreeMap<String, Candidacy>,
-    grants: BTreeMap<String, Grant>,
+    candidacies: SortedMap<String, Candidacy>,
+    grants: SortedMap<String, Grant>,
     /// From then on, no lease is left that an earlier process of this voter has granted.
     settled_at: Option<Time>,
     voters: Option<Voters>,
@@ -54,9 +52,9 @@ struct Asking {
     since: Time,
     voters_epoch: u64,
     is_renewal: bool,
-    granted: BTreeSet<NodeKey>,
+    granted: SortedSet<NodeKey>,
     /// With the time at which each voter expects to be free.
-    refused: BTreeMap<NodeKey, Time>,
+    refused: SortedMap<NodeKey, Time>,
     has_rival: bool,
 }
 
@@ -65,7 +63,7 @@ struct Grant {
     to: Option<(NodeKey, Round)>,
     until: Time,
     /// Refused candidates, and when they asked.
-    waiting: BTreeMap<NodeKey, (Time, LeaseWish)>,
+    waiting: SortedMap<NodeKey, (Time, LeaseWish)>,
 }
 
 impl Leases {
@@ -150,8 +148,8 @@ impl Leases {
             since: shared.now.time,
             voters_epoch,
             is_renewal,
-            granted: BTreeSet::new(),
-            refused: BTreeMap::new(),
+            granted: SortedSet::new(),
+            refused: SortedMap::new(),
             has_rival: false,
         });
         let ask = LeaseMessage::Ask { round, voters_epoch, is_renewal, wish: candidacy.wish };

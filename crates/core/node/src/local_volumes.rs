@@ -4,10 +4,8 @@
 //! The disk is the only record of a copy. So a node that has lost its volumes reports that, whatever
 //! its other state says.
 
-use std::collections::BTreeMap;
-
 use conduct_model::runtime::{Disk, MirrorState, RuntimeOrder, Standing, VolumeEvent, VolumeOrder};
-use conduct_model::{VolumeCopy, VolumeEpoch, VolumeId, VolumeName};
+use conduct_model::{SortedMap, VolumeCopy, VolumeEpoch, VolumeId, VolumeName};
 use conduct_scheduler::{Copies, CopyState, Rejection, Requirements};
 
 use crate::driver::Effect;
@@ -25,7 +23,7 @@ impl LocalVolumes {
     pub(crate) fn rejection<'a>(
         &self,
         requirements: &Requirements,
-        epochs: &BTreeMap<VolumeName, VolumeEpoch>,
+        epochs: &SortedMap<VolumeName, VolumeEpoch>,
         mut writers: impl Iterator<Item = Option<&'a Requirements>>,
     ) -> Option<Rejection> {
         let first = &requirements.volumes.first()?.name;

@@ -25,7 +25,6 @@
 //! | an operator has forced voters | `recovery.rs`: `voters_forced` |
 //! | a write is on disk | here: `perform_after_write` |
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 
 use bytes::Bytes;
@@ -34,7 +33,8 @@ use conduct_membership::{
     Timing,
 };
 use conduct_model::{
-    BundleId, Digest, Generation, NodeKey, Now, RequestId, Span, SystemName, Time, Uid, ZONE, label,
+    BundleId, Digest, Generation, NodeKey, Now, RequestId, SortedMap, SortedSet, Span, SystemName,
+    Time, Uid, ZONE, label,
 };
 use conduct_scheduler::{Scheduler, SchedulerInput, SchedulerMessage};
 use conduct_state::codec::{self, CodecError, DATAGRAM_BYTES_MAX};
@@ -79,17 +79,17 @@ pub struct Node {
     pub(crate) own_reports: OwnReports,
     pub(crate) report_limits: ReportLimits,
     /// Where the latest connection of each peer came from. Unlike its address, it cannot make that up.
-    pub(crate) link_ips: BTreeMap<NodeKey, IpAddr>,
+    pub(crate) link_ips: SortedMap<NodeKey, IpAddr>,
     /// Nodes whose reports changed in this step.
-    pub(crate) changed_reports: BTreeSet<NodeKey>,
+    pub(crate) changed_reports: SortedSet<NodeKey>,
     /// The systems that the scheduler leaves to other nodes.
-    pub(crate) barred: BTreeSet<SystemName>,
+    pub(crate) barred: SortedSet<SystemName>,
     /// Until then unknown messages are skipped without an event.
     unknown_reported_until: Time,
     pub(crate) confirmations: Confirmations,
     pub(crate) reads: QuorumReads,
     pub(crate) requests: Requests,
-    pub(crate) claims: BTreeMap<RequestId, Claiming>,
+    pub(crate) claims: SortedMap<RequestId, Claiming>,
     pub(crate) leases: Leases,
     pub(crate) pending_recovery: Option<PendingRecovery>,
     pub(crate) quarantine: Option<QuarantineReason>,
@@ -97,7 +97,7 @@ pub struct Node {
     pub(crate) has_generation: bool,
     pub(crate) was_released: bool,
     /// The addresses of peers that the driver knows.
-    pub(crate) addresses: BTreeMap<NodeKey, SocketAddr>,
+    pub(crate) addresses: SortedMap<NodeKey, SocketAddr>,
     pub(crate) departure: Option<Departure>,
     pub(crate) membership_timer: Time,
     /// The time of the last [`Effect::Arm`].
@@ -241,20 +241,20 @@ impl Node {
             own_records: OwnRecords::OUTDATED,
             own_reports: OwnReports::default(),
             report_limits: ReportLimits::default(),
-            link_ips: BTreeMap::new(),
-            changed_reports: BTreeSet::new(),
-            barred: BTreeSet::new(),
+            link_ips: SortedMap::new(),
+            changed_reports: SortedSet::new(),
+            barred: SortedSet::new(),
             unknown_reported_until: Time::ZERO,
             confirmations: Confirmations::default(),
             reads: QuorumReads::default(),
             requests: Requests::restore(entries.requests),
-            claims: BTreeMap::new(),
+            claims: SortedMap::new(),
             leases: Leases::default(),
             pending_recovery: entries.recovery,
             quarantine: None,
             has_generation: false,
             was_released: false,
-            addresses: BTreeMap::new(),
+            addresses: SortedMap::new(),
             departure: None,
             membership_timer: Time::NEVER,
             timer_set_for: Time::NEVER,

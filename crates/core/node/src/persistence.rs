@@ -3,7 +3,7 @@
 //! A node never waits for its disk. A step that writes something goes on, and effects that others
 //! could rely on wait here until the write is on disk. So a slow disk delays only these effects.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
@@ -11,8 +11,8 @@ use bytes::Bytes;
 use conduct_membership::{AfterWrite as MembershipAfterWrite, DiskKey, DiskRecord};
 use conduct_model::runtime::Seed;
 use conduct_model::{
-    BundleId, Digest, InstanceId, NodeKey, RequestId, Span, SystemName, Time, VolumeEpoch,
-    VolumeName, Wall,
+    BundleId, Digest, InstanceId, NodeKey, RequestId, SortedMap, SortedSet, Span, SystemName, Time,
+    VolumeEpoch, VolumeName, Wall,
 };
 use conduct_scheduler::{PromisesStored, ReportedInstance, Requirements, StoredPromises, Version};
 use conduct_state::{Pool, Record, State, WriteId, WriterId, Writes, codec};
@@ -77,7 +77,7 @@ pub(crate) struct Persistence {
     /// How many writes the disk had when the daemon started.
     earlier: u64,
     /// Entries of the next write; a later value of a key replaces an earlier one.
-    batch: BTreeMap<Bytes, Option<Bytes>>,
+    batch: SortedMap<Bytes, Option<Bytes>>,
     waiting: Vec<AfterWrite>,
     in_flight: VecDeque<InFlight>,
     health: Health,
@@ -116,7 +116,7 @@ impl Default for Persistence {
         Persistence {
             earlier: 0,
             last: 0,
-            batch: BTreeMap::new(),
+            batch: SortedMap::new(),
             waiting: Vec::new(),
             in_flight: VecDeque::new(),
             health: Health::Good,
@@ -252,7 +252,7 @@ impl Persistence {
         let Some(first) = self.in_flight.iter().position(|write| write.n >= n) else {
             return;
         };
-        let mut batch = BTreeMap::new();
+        let mut batch = SortedMap::new();
         let mut waiting = Vec::new();
         for write in self.in_flight.drain(first..) {
             let writes = write.writes.into_iter();
@@ -337,7 +337,7 @@ pub(crate) struct InstanceRecord {
     pub(crate) requirements: Arc<Requirements>,
     pub(crate) instance: ReportedInstance,
     /// The copies that it uses.
-    pub(crate) volumes: BTreeMap<VolumeName, VolumeEpoch>,
+    pub(crate) volumes: SortedMap<VolumeName, VolumeEpoch>,
     /// Its own address, from its latest launch.
     pub(crate) address: Option<Ipv4Addr>,
 }
@@ -437,7 +437,7 @@ pub(crate) struct Entries {
     pub(crate) membership: Vec<DiskRecord>,
     pub(crate) instances: Vec<InstanceRecord>,
     /// Instances whose records this version cannot read.
-    pub(crate) unreadable_instances: BTreeSet<InstanceId>,
+    pub(crate) unreadable_instances: SortedSet<InstanceId>,
     pub(crate) obeyed: Vec<(SystemName, Version)>,
     pub(crate) promises: StoredPromises,
     pub(crate) requests: Vec<(RequestId, RequestRecord)>,
@@ -519,15 +519,15 @@ impl Fingerprint {
 /// The inputs that this node skips, and the one that it is handling now.
 #[derive(Debug, Default)]
 pub(crate) struct CrashGuard {
-    skipped: BTreeSet<Fingerprint>,
-    reported: BTreeSet<Fingerprint>,
+    skipped: SortedSet<Fingerprint>,
+    reported: SortedSet<Fingerprint>,
     message: Option<Bytes>,
     record: Option<Arc<Record>>,
 }
 
 impl CrashGuard {
     pub(crate) fn new(crashes: &[Crash]) -> CrashGuard {
-        let mut by_input: BTreeMap<Fingerprint, Vec<Wall>> = BTreeMap::new();
+        let mut by_input: SortedMap<Fingerprint, Vec<Wall>> = SortedMap::new();
         for crash in crashes {
             by_input.entry(crash.handling).or_default().push(crash.at);
         }

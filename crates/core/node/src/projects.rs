@@ -1,9 +1,7 @@
 //! The records that a node writes as the owner of a project: secrets, results, and the removal of what
 //! has left the history. The decisions are in `conduct-scheduler`, `controllers/projects.rs`.
 
-use std::collections::BTreeSet;
-
-use conduct_model::{BundleId, RequestId, SecretId, Span, SystemName};
+use conduct_model::{BundleId, RequestId, SecretId, SortedSet, Span, SystemName};
 use conduct_scheduler::{Apply, ProjectWrite, RolloutCommand};
 
 use crate::cluster::{Applies, LoadedBundle, Secret, rollout_name};
@@ -67,13 +65,14 @@ impl Node {
         let (is_down, surplus) = (kept.is_down(), kept.surplus());
         let removed = Applies(surplus.iter().filter_map(|it| kept.0.remove_entry(it)).collect());
 
-        let mut unused: BTreeSet<BundleId> = removed.releases().collect();
+        let mut unused: SortedSet<BundleId> = removed.releases().collect();
         let rollouts = cluster.objects.rollouts();
         let deployed =
             rollouts.iter().flat_map(|it| it.replaced().into_iter().chain([it.release()]));
         if is_down {
-            let names: BTreeSet<_> = removed.0.values().flat_map(|it| it.services.keys()).collect();
-            let deployed: BTreeSet<_> = deployed.collect();
+            let names: SortedSet<_> =
+                removed.0.values().flat_map(|it| it.services.keys()).collect();
+            let deployed: SortedSet<_> = deployed.collect();
             let loaded = cluster.systems.get(system).into_iter().flatten();
             unused.extend(loaded.filter(|it| {
                 let service = cluster.descriptor(it).and_then(|it| it.service());

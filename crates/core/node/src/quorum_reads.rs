@@ -1,10 +1,8 @@
 //! Quorum reads: the node gets the records of a quorum of the voters. Every acknowledged change is on
 //! one of them, so the node then knows all changes that were acknowledged before the read began.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use conduct_membership::Delivery;
-use conduct_model::{NodeKey, RequestId, Span, SystemName, Time};
+use conduct_model::{NodeKey, RequestId, SortedMap, SortedSet, Span, SystemName, Time};
 use conduct_scheduler::{SchedulerInput, Version};
 
 use crate::driver::{ClientHandle, Refusal, Reply};
@@ -22,7 +20,7 @@ const READS_MAX: usize = 1_024;
 /// By random numbers, so that no answer to an earlier read counts, not even after a restart.
 #[derive(Debug, Default)]
 pub(crate) struct QuorumReads {
-    reads: BTreeMap<u64, Read>,
+    reads: SortedMap<u64, Read>,
     /// The epoch of the last [`Reader::Voter`] that has not failed.
     synced_epoch: Option<u64>,
 }
@@ -41,7 +39,7 @@ pub(crate) enum Reader {
 #[derive(Debug)]
 struct Read {
     reader: Reader,
-    answered: BTreeSet<NodeKey>,
+    answered: SortedSet<NodeKey>,
     next_try: Time,
     deadline: Time,
 }
@@ -52,7 +50,7 @@ impl QuorumReads {
         if self.reads.len() >= READS_MAX {
             return Some(Reply::Refused(Refusal::Busy { waiting: self.reads.len() }));
         }
-        let (now, answered) = (shared.now.time, BTreeSet::from([shared.me]));
+        let (now, answered) = (shared.now.time, SortedSet::from([shared.me]));
         let read = Read { reader, answered, next_try: now, deadline: now + READ_SPAN_MAX };
         self.reads.insert(shared.random.bits(), read);
         None

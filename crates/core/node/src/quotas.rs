@@ -1,10 +1,8 @@
 //! Quotas as a node sees them: what the scheduler needs to enforce them (`conduct-scheduler`,
 //! `controllers/quotas.rs`), and which requests of clients cannot fit.
 
-use std::collections::BTreeMap;
-
 use conduct_model::runtime::Descriptor;
-use conduct_model::{SystemName, VolumeId};
+use conduct_model::{SortedMap, SystemName, VolumeId};
 use conduct_scheduler::{Amounts, Excess, Ledger, Quota, SchedulerInput, covers, reserved};
 
 use crate::cluster::{Object, Secret};
@@ -23,7 +21,7 @@ impl Node {
         }
         let cluster = &self.shared.cluster;
         let quotas = cluster.objects.iter().map(|(pattern, it)| (pattern.to_owned(), it));
-        let mut ledger = Ledger { quotas: quotas.collect(), reserved: BTreeMap::new() };
+        let mut ledger = Ledger { quotas: quotas.collect(), reserved: SortedMap::new() };
         let limited = cluster.assignments.keys().filter(|it| ledger.quotas_of(it).next().is_some());
         let all = limited.filter_map(|system| Some((system.clone(), self.reserved_by(system)?)));
         ledger.reserved = all.collect();

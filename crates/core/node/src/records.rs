@@ -1,13 +1,12 @@
 //! Changes of records, and their consequences for clients, for the scheduler, and for the instances
 //! of this node.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::mem::{replace, take};
 use std::sync::Arc;
 
 use bytes::Bytes;
 use conduct_membership::{Delivery, Input as MembershipInput, Status};
-use conduct_model::{BundleId, NodeKey, RateLimit, SystemName, Voters, Wall};
+use conduct_model::{BundleId, NodeKey, RateLimit, SortedMap, SortedSet, SystemName, Voters, Wall};
 use conduct_scheduler::{
     Assignment, Autoscaling, Desired, DesiredState, NodeStatus, Participation, PromiseWrites,
     Quota, SchedulerEffect, SchedulerInput,
@@ -408,7 +407,7 @@ impl Node {
             self.watch.routes_changed();
         }
         let needed = digests(&bundle, before.map(|it| &*it.descriptor));
-        let needed: BTreeSet<_> = needed.chain(digests(&bundle, now.as_deref())).collect();
+        let needed: SortedSet<_> = needed.chain(digests(&bundle, now.as_deref())).collect();
         let systems = [
             before.map(|before| before.descriptor.system.name.clone()),
             now.map(|now| now.system.name.clone()),
@@ -547,7 +546,7 @@ impl Node {
             RecordKey::Node(node, OfNode::Report) => Some(*node),
             _ => None,
         });
-        for node in reports.collect::<BTreeSet<NodeKey>>() {
+        for node in reports.collect::<SortedSet<NodeKey>>() {
             self.update_scheduler_report(node);
         }
         let systems: Vec<SystemName> = self.shared.cluster.systems.keys().cloned().collect();
@@ -882,8 +881,8 @@ impl Node {
         }
     }
 
-    pub(crate) fn instance_pages(&self) -> BTreeMap<u8, InstancePage> {
-        let mut pages: BTreeMap<u8, InstancePage> = BTreeMap::new();
+    pub(crate) fn instance_pages(&self) -> SortedMap<u8, InstancePage> {
+        let mut pages: SortedMap<u8, InstancePage> = SortedMap::new();
         for instance in self.instances.list() {
             pages.entry(ListedInstance::page(instance.id())).or_default().push(instance);
         }
@@ -954,7 +953,7 @@ impl Node {
     }
 
     /// Writes the pages of a list. An empty page has no record.
-    fn write_pages<T>(&mut self, part: fn(u8) -> OfNode, mut pages: BTreeMap<u8, T>)
+    fn write_pages<T>(&mut self, part: fn(u8) -> OfNode, mut pages: SortedMap<u8, T>)
     where
         T: Serialize + DeserializeOwned + PartialEq + Send + Sync + 'static,
     {

@@ -5,9 +5,7 @@
 //! lost voters may still use, and it says which writes the survivors had. A node that learns of the forced
 //! voters notes its latest changes first. Those that the survivors did not have are its [`LateChanges`].
 
-use std::collections::BTreeMap;
-
-use conduct_model::{BundleId, RequestId, Wall};
+use conduct_model::{BundleId, RequestId, SortedMap, Wall};
 use conduct_scheduler::SchedulerInput;
 use conduct_state::{OfBundle, Record, RecordKey, WriteId};
 
@@ -85,7 +83,7 @@ impl Node {
     }
 
     fn write_late_changes(&mut self, mut changes: Vec<KnownChange>, recovery: &Recovery) {
-        let known: BTreeMap<_, _> =
+        let known: SortedMap<_, _> =
             recovery.known.iter().map(|it| (it.writer, it.version)).collect();
         changes.retain(|it| known.get(&it.write.writer) < Some(&it.write.version));
         if changes.is_empty() {
@@ -126,7 +124,7 @@ impl Node {
     fn latest_changes(&self) -> Vec<KnownChange> {
         let state = &self.shared.state;
         let records = state.records().filter_map(|it| Some((it.id(), self.describe(it)?)));
-        let mut changes: BTreeMap<WriteId, (Wall, String)> = records.collect();
+        let mut changes: SortedMap<WriteId, (Wall, String)> = records.collect();
         // All members had the writes of a forgotten writer.
         let requests = self.requests.records().filter(|it| state.vector().covers(it.write));
         for request in requests {

@@ -7,9 +7,7 @@
 //! written the grant, and that grant can still arrive. So its pending record keeps the number for the
 //! same member, and the next command for that member takes this number.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use conduct_model::{NodeKey, RequestId};
+use conduct_model::{NodeKey, RequestId, SortedMap, SortedSet};
 use conduct_state::codec;
 use serde::{Deserialize, Serialize};
 
@@ -55,11 +53,11 @@ pub(crate) enum SubnetDecision {
 
 impl Objects {
     /// Ascending. Each number is in one list only.
-    pub(crate) fn subnets_by_node(&self) -> BTreeMap<NodeKey, Vec<u16>> {
-        let grants: BTreeSet<SubnetGrant> = self.iter().map(|(_, it)| it).collect();
-        let holders: BTreeMap<u16, NodeKey> =
+    pub(crate) fn subnets_by_node(&self) -> SortedMap<NodeKey, Vec<u16>> {
+        let grants: SortedSet<SubnetGrant> = self.iter().map(|(_, it)| it).collect();
+        let holders: SortedMap<u16, NodeKey> =
             grants.iter().map(|it| (it.number, it.node)).collect();
-        let mut subnets: BTreeMap<NodeKey, Vec<u16>> = BTreeMap::new();
+        let mut subnets: SortedMap<NodeKey, Vec<u16>> = SortedMap::new();
         for (number, node) in holders {
             subnets.entry(node).or_default().push(number);
         }
@@ -138,7 +136,7 @@ impl Node {
         let cluster = &self.shared.cluster;
         let granted = cluster.objects.iter::<SubnetGrant>().map(|(_, it)| (it.number, it.node));
         let pending = cluster.objects.iter::<PendingSubnet>().map(|(_, it)| (it.number, it.node));
-        let mut users: BTreeMap<u16, Vec<NodeKey>> = BTreeMap::new();
+        let mut users: SortedMap<u16, Vec<NodeKey>> = SortedMap::new();
         for (number, user) in granted.chain(pending) {
             users.entry(number).or_default().push(user);
         }

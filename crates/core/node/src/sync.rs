@@ -2,10 +2,8 @@
 //! with a peer. If the states differ, each node pulls the writes that it lacks. See
 //! `docs/protocol.md`, "How a change reaches everyone".
 
-use std::collections::BTreeMap;
-
 use conduct_membership::{Delivery, Member, Status, SyncAttempt};
-use conduct_model::{NodeKey, Span, Time, Wall};
+use conduct_model::{NodeKey, SortedMap, Span, Time, Wall};
 use conduct_state::codec::DATAGRAM_BYTES_MAX;
 use conduct_state::{
     Comparison, Digest, State, StateError, Summary, Tidy, WriterId, Written, gossip_copies,
@@ -74,13 +72,13 @@ pub(crate) struct Sync {
     members_changed: bool,
     differences: u32,
     state_number: StateNumber,
-    pulls: BTreeMap<NodeKey, Pull>,
+    pulls: SortedMap<NodeKey, Pull>,
     /// The peer that is sending a state in several parts. Other peers would send the same records,
     /// so their pulls wait.
     sender: Option<NodeKey>,
-    reported: BTreeMap<NodeKey, Time>,
+    reported: SortedMap<NodeKey, Time>,
     /// For each agent that is ahead of this node.
-    unknown_writes: BTreeMap<NodeKey, UnknownWrite>,
+    unknown_writes: SortedMap<NodeKey, UnknownWrite>,
     tidy: Tidy,
 }
 
@@ -116,10 +114,10 @@ impl Sync {
             members_changed: true,
             differences: 0,
             state_number: 0,
-            pulls: BTreeMap::new(),
-            unknown_writes: BTreeMap::new(),
+            pulls: SortedMap::new(),
+            unknown_writes: SortedMap::new(),
             sender: None,
-            reported: BTreeMap::new(),
+            reported: SortedMap::new(),
             tidy: Tidy::default(),
         }
     }

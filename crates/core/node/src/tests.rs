@@ -1,12 +1,13 @@
 //! Tests of one node with a fast disk. The tests write its packets. Clusters are tested in the
 //! simulator.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
 use conduct_model::runtime::{Descriptor, Exit, ExitStatus, RuntimeEvent};
-use conduct_model::{BundleId, Digest, InstanceId, NodeKey, Now, RequestId, System, Time, Wall};
+use conduct_model::{
+    BundleId, Digest, InstanceId, NodeKey, Now, RequestId, SortedMap, System, Time, Wall,
+};
 use conduct_state::codec::{PACKET_FORMAT, append_message, finish_packet, new_packet};
 use conduct_state::{Draft, OfBundle, Rank, Reading, RecordKey, State, WriterId, Written};
 use proptest::collection::vec;
@@ -30,7 +31,7 @@ struct Driver {
     millis: u64,
     events: Vec<&'static str>,
     replies: Vec<Reply>,
-    disk: BTreeMap<Bytes, Bytes>,
+    disk: SortedMap<Bytes, Bytes>,
 }
 
 fn key(n: u8) -> NodeKey {
@@ -58,7 +59,7 @@ impl Driver {
             millis: 0,
             events: Vec::new(),
             replies: Vec::new(),
-            disk: BTreeMap::new(),
+            disk: SortedMap::new(),
         };
         driver.step(Input::Start);
         driver

@@ -1,6 +1,5 @@
 //! The view of a node: everything that it knows, for clients.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
@@ -9,8 +8,8 @@ use conduct_model::runtime::{
     ClaimedName, ComponentKind, Descriptor, MirrorState, Ports, Standing,
 };
 use conduct_model::{
-    BundleId, Generation, InstanceId, NodeKey, Now, Resources, Restart, Roles, Subnet, SystemName,
-    Time, TunnelEnd, Uid, VolumeId, Wall,
+    BundleId, Generation, InstanceId, NodeKey, Now, Resources, Restart, Roles, SortedMap,
+    SortedSet, Subnet, SystemName, Time, TunnelEnd, Uid, VolumeId, Wall,
 };
 use conduct_scheduler::{
     Assignment, Autoscaled, Autoscaling, Closed, ClusterView, Content, CopyState, DesiredState,
@@ -32,23 +31,23 @@ pub struct View {
     pub uid: Uid,
     /// Why it accepts no changes, if so.
     pub quarantine: Option<Quarantined>,
-    pub members: BTreeMap<NodeKey, MemberView>,
+    pub members: SortedMap<NodeKey, MemberView>,
     /// Nodes that were removed lately. Events and instances may still name them.
-    pub removed: BTreeMap<NodeKey, MemberView>,
+    pub removed: SortedMap<NodeKey, MemberView>,
     pub voters: Vec<NodeKey>,
     pub voters_epoch: u64,
     /// A view shares those that have not changed with the view before it.
-    pub bundles: BTreeMap<BundleId, Arc<BundleView>>,
+    pub bundles: SortedMap<BundleId, Arc<BundleView>>,
     pub declared: Declared,
-    pub volumes: BTreeMap<VolumeId, VolumeView>,
+    pub volumes: SortedMap<VolumeId, VolumeView>,
     /// The present or last rollout of each system. Requests and results are objects.
-    pub rollouts: BTreeMap<SystemName, Rollout>,
+    pub rollouts: SortedMap<SystemName, Rollout>,
     /// How far the present or last apply of each project is. Requests and results are objects.
-    pub projects: BTreeMap<SystemName, Project>,
+    pub projects: SortedMap<SystemName, Project>,
     /// The node that has last decided for each project.
-    pub project_owners: BTreeMap<SystemName, NodeKey>,
+    pub project_owners: SortedMap<SystemName, NodeKey>,
     /// The history of each schedule, by `SYSTEM/NAME`.
-    pub schedules: BTreeMap<String, Runs>,
+    pub schedules: SortedMap<String, Runs>,
     /// The objects that operators set.
     pub objects: Objects,
     /// Rises whenever active instances or endpoints change. A proxy that has applied this view
@@ -98,18 +97,18 @@ impl View {
 
     /// The bundles of which the two views can say different things: of themselves, their policies, their
     /// share of the requests, or the names that they own. It is cheap for views that follow each other.
-    pub fn changed_bundles(&self, other: &View) -> BTreeSet<BundleId> {
+    pub fn changed_bundles(&self, other: &View) -> SortedSet<BundleId> {
         if !self.objects.without_claims().eq(other.objects.without_claims()) {
             return self.bundles.keys().chain(other.bundles.keys()).copied().collect();
         }
         let claims = self.objects.changed_claims(&other.objects);
         let mut own = Vec::from_iter(claims.iter().flat_map(|it| self.bundles_shown_as(it)));
         own.extend(unshared_keys(&self.bundles, &other.bundles));
-        let mut changed = BTreeSet::from_iter(own.iter().copied());
+        let mut changed = SortedSet::from_iter(own.iter().copied());
         for view in [self, other] {
             let descriptors = own.iter().filter_map(|it| view.bundles.get(it)?.descriptor.as_ref());
             let rivals = descriptors.flat_map(|it| &it.names).filter_map(|it| view.declared.by(it));
-            changed.extend(rivals.flat_map(BTreeMap::keys));
+            changed.extend(rivals.flat_map(SortedMap::keys));
             let rollouts = view.rollouts.values().filter(|it| !it.has_ended());
             changed.extend(rollouts.flat_map(|it| it.old.into_iter().chain([it.new])));
         }
@@ -183,10 +182,10 @@ impl View {
     }
 
     /// The loaded releases of each service of a project, and of those that it has had.
-    pub fn releases_by_service(&self, project: &SystemName) -> BTreeMap<String, Vec<BundleId>> {
+    pub fn releases_by_service(&self, project: &SystemName) -> SortedMap<String, Vec<BundleId>> {
         let applies = self.objects.applies(project);
         let names = applies.0.into_values().flat_map(|it| it.services.into_keys());
-        let mut services: BTreeMap<_, _> = names.map(|name| (name, Vec::new())).collect();
+        let mut services: SortedMap<_, _> = names.map(|name| (name, Vec::new())).collect();
         for (id, bundle) in &self.bundles {
             let descriptor = bundle.descriptor.as_ref().filter(|it| it.system.name == *project);
             let service = descriptor.and_then(|it| services.get_mut(it.service()?));
@@ -197,10 +196,10 @@ impl View {
 
     /// The release that stands for each service of a project: the one that runs, or else the one that
     /// ran last.
-    pub fn services(&self, project: &SystemName) -> BTreeMap<String, BundleId> {
+    pub fn services(&self, project: &SystemName) -> SortedMap<String, BundleId> {
         let applies = self.objects.applies(project);
         let Some((_, apply)) = applies.current().or(applies.0.last_key_value()) else {
-            return BTreeMap::new();
+            return SortedMap::new();
         };
         let rollouts = self.objects.rollouts();
         let chosen = |(name, releases): (String, Vec<BundleId>)| {
@@ -218,8 +217,8 @@ impl View {
 
     /// The stopped releases that were replaced, or that have not succeeded. The name of a service
     /// does not mean them.
-    pub fn spare_releases(&self) -> BTreeSet<BundleId> {
-        let mut spare = BTreeSet::new();
+    pub fn spare_releases(&self) -> SortedSet<BundleId> {
+        let mut spare = SortedSet::new();
         for rollout in
             self.objects.rollouts().iter().filter(|it| it.replaced() != Some(it.release()))
         {
@@ -356,7 +355,7 @@ pub struct BundleView {
     pub installations: Vec<NodeKey>,
     /// The nodes that its owner has chosen for instances.
     pub assigned: Vec<NodeKey>,
-    pub instances: BTreeMap<InstanceId, InstanceView>,
+    pub instances: SortedMap<InstanceId, InstanceView>,
     /// `None` until a client sets it.
     pub desired: Option<DesiredView>,
     /// The last decision of the autoscaler since a client has set the scale.
@@ -384,7 +383,7 @@ impl BundleView {
 pub struct VolumeView {
     pub decided: Option<Volume>,
     /// What the members report, also those that are down.
-    pub copies: BTreeMap<Location, CopyState>,
+    pub copies: SortedMap<Location, CopyState>,
     /// The instances that the same decision has on the node of the volume. That node's own report can be
     /// older, and still name an instance of the copy before.
     pub assigned: Vec<InstanceId>,
@@ -442,7 +441,7 @@ pub struct InstanceView {
     pub active: bool,
     /// As in [`RuntimeEvent::Names`](conduct_model::runtime::RuntimeEvent::Names).
     pub passed_names: u8,
-    pub endpoints: BTreeMap<String, Ports>,
+    pub endpoints: SortedMap<String, Ports>,
 }
 
 /// Why fewer instances run than desired.
@@ -459,9 +458,9 @@ pub struct Why {
     /// The archive cannot be copied to any node.
     pub archive: Option<String>,
     /// Per node, the first reason against it, with its numbers.
-    pub nodes: BTreeMap<NodeKey, String>,
+    pub nodes: SortedMap<NodeKey, String>,
     /// Why instances keep running on these drained nodes.
-    pub stays: BTreeMap<NodeKey, String>,
+    pub stays: SortedMap<NodeKey, String>,
 }
 
 impl Node {
@@ -486,15 +485,15 @@ impl Node {
 
     /// The same, made from the changes since `last`, which is the previous result of this function.
     pub fn next_view(&mut self, last: Option<&View>) -> View {
-        let changed = self.shared.cluster.changed.replace(BTreeSet::new());
+        let changed = self.shared.cluster.changed.replace(SortedSet::new());
         self.view_after(last.zip(changed))
     }
 
-    fn view_after(&self, last: Option<(&View, BTreeSet<BundleId>)>) -> View {
+    fn view_after(&self, last: Option<(&View, SortedSet<BundleId>)>) -> View {
         let cluster = &self.shared.cluster;
         let mut subnets = cluster.objects.subnets_by_node();
         let members = self.shared.membership.members();
-        let (removed, members): (BTreeMap<_, _>, BTreeMap<_, _>) = members
+        let (removed, members): (SortedMap<_, _>, SortedMap<_, _>) = members
             .map(|it| (it.key, self.member(it, subnets.get(&it.key).cloned().unwrap_or_default())))
             .partition(|(key, _)| self.shared.is_removed(key));
         let last = last.filter(|(last, _)| {
@@ -507,10 +506,10 @@ impl Node {
                 changed.extend(&cluster.with_volumes);
                 (last.bundles.clone(), changed)
             }
-            None => (BTreeMap::new(), cluster.loaded_bundles().collect()),
+            None => (SortedMap::new(), cluster.loaded_bundles().collect()),
         };
         let loaded = changed.iter().filter(|it| cluster.is_loaded(it));
-        let mut new: BTreeMap<_, _> = loaded.map(|it| (*it, self.bundle(*it))).collect();
+        let mut new: SortedMap<_, _> = loaded.map(|it| (*it, self.bundle(*it))).collect();
         let are_needed = !new.is_empty();
         for (node, instance) in cluster.instances().take_while(|_| are_needed) {
             if let Some(bundle) = new.get_mut(&instance.scheduled.bundle)
@@ -568,8 +567,8 @@ impl Node {
     fn volumes<'a>(
         &self,
         assignments: impl Iterator<Item = (&'a SystemName, &'a Arc<Assignment>)>,
-    ) -> BTreeMap<VolumeId, VolumeView> {
-        let mut volumes: BTreeMap<VolumeId, VolumeView> = BTreeMap::new();
+    ) -> SortedMap<VolumeId, VolumeView> {
+        let mut volumes: SortedMap<VolumeId, VolumeView> = SortedMap::new();
         for (system, assignment) in assignments {
             for (name, volume) in &assignment.volumes {
                 let id = VolumeId { system: system.clone(), name: name.clone() };
@@ -593,8 +592,8 @@ impl Node {
     /// The problem of a volume explains the other problems of its bundles.
     fn note_volume_problems(
         &self,
-        bundles: &mut BTreeMap<BundleId, BundleView>,
-        volumes: &BTreeMap<VolumeId, VolumeView>,
+        bundles: &mut SortedMap<BundleId, BundleView>,
+        volumes: &SortedMap<VolumeId, VolumeView>,
     ) {
         let mut nodes = None;
         for (id, bundle) in bundles {
@@ -711,7 +710,7 @@ impl Node {
             loads: loads.collect(),
             installations: replicas.filter(|node| self.shared.counts(node)).collect(),
             assigned: slots.filter_map(|slot| Some(slot.assigned()?.node)).collect(),
-            instances: BTreeMap::new(),
+            instances: SortedMap::new(),
             desired: (recorded.is_some() || scale > 0).then(|| DesiredView {
                 scale,
                 affinity: self.affinity(&bundle),
@@ -796,7 +795,7 @@ impl Node {
             full_volume(descriptor, &self.volumes(self.shared.cluster.assignments.iter())),
         );
         let members = self.shared.membership.members();
-        let hosts: BTreeMap<NodeKey, IpAddr> =
+        let hosts: SortedMap<NodeKey, IpAddr> =
             members.map(|it| (it.key, it.address().ip())).collect();
         let mut replicas = self.shared.cluster.nodes_with_archives(&bundle);
         let archive = (!replicas.any(|node| self.shared.serves(&node)))
@@ -854,8 +853,8 @@ impl Node {
 
 /// Whether the same instances and archives count on these members, with the same addresses.
 fn is_same_for_instances(
-    before: &BTreeMap<NodeKey, MemberView>,
-    now: &BTreeMap<NodeKey, MemberView>,
+    before: &SortedMap<NodeKey, MemberView>,
+    now: &SortedMap<NodeKey, MemberView>,
 ) -> bool {
     before.keys().eq(now.keys())
         && (before.values().zip(now.values()))
@@ -864,7 +863,7 @@ fn is_same_for_instances(
 
 fn full_volume(
     descriptor: &Descriptor,
-    volumes: &BTreeMap<VolumeId, VolumeView>,
+    volumes: &SortedMap<VolumeId, VolumeView>,
 ) -> Option<String> {
     let system = &descriptor.system.name;
     let used = descriptor.volumes.iter();

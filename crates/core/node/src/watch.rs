@@ -5,10 +5,8 @@
 //! state with the present one. So a client that applies all events has the present view, in
 //! whatever order the changes came.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use conduct_membership::ShortKey;
-use conduct_model::{BundleId, InstanceId, NodeKey, RequestId, SystemName};
+use conduct_model::{BundleId, InstanceId, NodeKey, RequestId, SortedMap, SortedSet, SystemName};
 use conduct_scheduler::{InstanceState, Rollout};
 
 use crate::cluster::{ListedInstance, Routing};
@@ -36,24 +34,24 @@ struct Published {
     gets_requests: bool,
 }
 
-type PublishedInstances = BTreeMap<InstanceId, Published>;
+type PublishedInstances = SortedMap<InstanceId, Published>;
 
 #[derive(Debug, Default)]
 pub(crate) struct Watch {
     /// The last published status of each node, without nodes that are gone. Simulations have one
     /// entry per pair of nodes, so the keys are short.
-    reaches: BTreeMap<ShortKey, Reach>,
+    reaches: SortedMap<ShortKey, Reach>,
     /// Rises whenever other instances get requests.
     routing_version: u64,
     /// The routes that the proxy on this node has applied, if it has one.
     applied: Option<Routing>,
     /// Stopping instances on all nodes, with their nodes and the first routing version of this node
     /// that does not contain them.
-    stopping: BTreeMap<InstanceId, (NodeKey, u64)>,
+    stopping: SortedMap<InstanceId, (NodeKey, u64)>,
     /// Those of this node that [`Watch::take_withdrawn`] returned.
-    withdrawn: BTreeSet<InstanceId>,
+    withdrawn: SortedSet<InstanceId>,
     /// The rollouts that have not ended, with the shares of their new releases.
-    shares: BTreeMap<SystemName, (RequestId, Option<u8>)>,
+    shares: SortedMap<SystemName, (RequestId, Option<u8>)>,
 }
 
 impl Watch {
@@ -111,7 +109,7 @@ impl Watch {
         self.publish(shared, node, &was, &is);
         let listed = shared.cluster.instances_on_page(&node, page);
         let stopping = listed.filter(|it| it.scheduled.state == InstanceState::Stopping);
-        let stopping: BTreeSet<InstanceId> = stopping.map(ListedInstance::id).collect();
+        let stopping: SortedSet<InstanceId> = stopping.map(ListedInstance::id).collect();
         self.stopping.retain(|instance, (of, _)| {
             *of != node || ListedInstance::page(*instance) != page || stopping.contains(instance)
         });

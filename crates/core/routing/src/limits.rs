@@ -1,11 +1,10 @@
 //! Rate limits, by the generic cell rate algorithm: one time for each client stands for its bucket of
 //! tokens.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
 use std::time::Duration;
 
-use conduct_model::{Rate, RateLimit};
+use conduct_model::{Rate, RateLimit, SortedMap};
 
 /// Further clients of a service share one bucket until others have been idle for long enough.
 const CLIENTS_MAX: usize = 50_000;
@@ -16,7 +15,7 @@ const CLEANUP_INTERVAL: Duration = Duration::from_secs(1);
 pub struct Limiter {
     /// When each bucket is full again.
     service: Duration,
-    clients: BTreeMap<IpAddr, Duration>,
+    clients: SortedMap<IpAddr, Duration>,
     other_clients: Duration,
     next_cleanup: Duration,
 }

@@ -1,9 +1,8 @@
 //! Finds the route of a request, its access rules, and the path that the instance sees.
 
 use std::borrow::Cow;
-use std::collections::BTreeMap;
 
-use conduct_model::{HttpRule, PathMatch, Rewrite, RewritePart, SystemName};
+use conduct_model::{HttpRule, PathMatch, Rewrite, RewritePart, SortedMap, SystemName};
 use regex::bytes::{Captures, Regex, RegexBuilder};
 use regex_automata::nfa::thompson::NFA;
 use regex_automata::util::syntax;
@@ -28,7 +27,7 @@ pub struct Router {
     routes: Vec<CompiledRoute>,
     index: Index,
     /// The routes of each project that has access rules, by their normalized paths.
-    normalized: BTreeMap<SystemName, [Index; 2]>,
+    normalized: SortedMap<SystemName, [Index; 2]>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -77,9 +76,9 @@ impl Form {
 #[derive(Debug, Default)]
 struct Index {
     form: Form,
-    by_host: BTreeMap<String, Paths>,
+    by_host: SortedMap<String, Paths>,
     /// By the ending of a wildcard, with its dot.
-    by_ending: BTreeMap<String, Paths>,
+    by_ending: SortedMap<String, Paths>,
     any_host: Paths,
 }
 
@@ -117,10 +116,10 @@ impl Index {
 /// The routes for one pattern of hosts. Each list is in the order of the table.
 #[derive(Debug, Default)]
 struct Paths {
-    exact: BTreeMap<String, Vec<usize>>,
+    exact: SortedMap<String, Vec<usize>>,
     regexes: Vec<usize>,
     /// By the length of the prefix.
-    prefixes: BTreeMap<usize, BTreeMap<String, Vec<usize>>>,
+    prefixes: SortedMap<usize, SortedMap<String, Vec<usize>>>,
     /// Rules without a host, which may be another team's, get none of its requests and cookies.
     is_domain: bool,
 }
@@ -192,7 +191,7 @@ impl CompiledRegex {
 impl Router {
     pub fn new(table: &RoutingTable) -> Router {
         let mut router = Router::default();
-        let mut weights = BTreeMap::new();
+        let mut weights = SortedMap::new();
         for (route, HttpRoute { rule, project, .. }) in table.http.iter().enumerate() {
             router.index.insert(route, rule);
             router.routes.push(CompiledRoute {

@@ -1,10 +1,9 @@
 //! [`TableSources`] keeps a table current, and builds only the part that a change can reach.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
 
-use conduct_model::{BundleName, EndpointName, System};
+use conduct_model::{BundleName, EndpointName, SortedMap, SortedSet, System};
 
 use crate::table::{ExposedEndpoint, HttpRoute, Precedence, RoutingTable};
 
@@ -12,9 +11,9 @@ use crate::table::{ExposedEndpoint, HttpRoute, Precedence, RoutingTable};
 #[derive(Default)]
 pub struct TableSources {
     /// Those of all releases of a bundle.
-    endpoints: BTreeMap<BundleName, Vec<ExposedEndpoint>>,
-    users: BTreeMap<Subject, BTreeSet<BundleName>>,
-    reserved_ports: BTreeSet<NonZeroU16>,
+    endpoints: SortedMap<BundleName, Vec<ExposedEndpoint>>,
+    users: SortedMap<Subject, SortedSet<BundleName>>,
+    reserved_ports: SortedSet<NonZeroU16>,
 }
 
 /// The routes of a bundle depend on another bundle only if both have one of these.
@@ -47,13 +46,13 @@ impl TableSources {
     pub fn update(
         &mut self,
         table: &mut RoutingTable,
-        changes: BTreeMap<BundleName, Vec<ExposedEndpoint>>,
-        reserved_ports: &BTreeSet<NonZeroU16>,
+        changes: SortedMap<BundleName, Vec<ExposedEndpoint>>,
+        reserved_ports: &SortedSet<NonZeroU16>,
     ) -> bool {
         let ports = self.reserved_ports.symmetric_difference(reserved_ports);
         let mut open: Vec<Subject> = ports.copied().map(Subject::Port).collect();
         self.reserved_ports.clone_from(reserved_ports);
-        let mut reached = BTreeSet::new();
+        let mut reached = SortedSet::new();
         for (bundle, now) in changes {
             if self.endpoints_of(&bundle) != now {
                 // The rivals that it leaves can get what it had.
@@ -62,7 +61,7 @@ impl TableSources {
                 reached.insert(bundle);
             }
         }
-        let mut visited = BTreeSet::new();
+        let mut visited = SortedSet::new();
         while let Some(subject) = open.pop() {
             let users = self.users.get(&subject);
             for bundle in users.filter(|_| visited.insert(subject)).into_iter().flatten() {
@@ -98,7 +97,7 @@ impl TableSources {
 }
 
 /// `part` is the table of `bundles`, which share nothing with the others.
-fn replace_part(table: &mut RoutingTable, bundles: &BTreeSet<BundleName>, part: RoutingTable) {
+fn replace_part(table: &mut RoutingTable, bundles: &SortedSet<BundleName>, part: RoutingTable) {
     let RoutingTable { http, tcp, clashes, endpoints, awaited, releases, rate_limits, .. } = table;
     let stays = |bundle: &BundleName| !bundles.contains(bundle);
     http.retain(|it| stays(&it.endpoint.bundle));

@@ -1,15 +1,14 @@
 //! The routing table: all routes, in the order in which they are tried.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
 use std::ops::Range;
 
 use conduct_model::{
-    Acl, BundleName, EndpointName, HostPattern, HttpRule, Method, PathMatch, RateLimit, System,
-    SystemName, Wall,
+    Acl, BundleName, EndpointName, HostPattern, HttpRule, Method, PathMatch, RateLimit, SortedMap,
+    SortedSet, System, SystemName, Wall,
 };
 use serde::{Deserialize, Serialize};
 
@@ -61,18 +60,18 @@ pub struct EndpointId {
 pub struct RoutingTable {
     /// The first route that matches a request is taken.
     pub http: Vec<HttpRoute>,
-    pub tcp: BTreeMap<NonZeroU16, TcpRoute>,
+    pub tcp: SortedMap<NonZeroU16, TcpRoute>,
     pub clashes: Vec<Clash>,
     /// Those that have ready instances, or should have.
-    pub endpoints: BTreeSet<EndpointId>,
+    pub endpoints: SortedSet<EndpointId>,
     /// Those without a ready instance whose callers wait for the next one.
-    pub awaited: BTreeSet<EndpointId>,
+    pub awaited: SortedSet<EndpointId>,
     /// The instances whose requests proxies count, with the ids of their bundles.
-    pub releases: BTreeMap<SocketAddr, (String, Share)>,
+    pub releases: SortedMap<SocketAddr, (String, Share)>,
     /// The name and the id of the bundle of each instance, for metrics.
-    pub bundles: BTreeMap<SocketAddr, (BundleName, String)>,
+    pub bundles: SortedMap<SocketAddr, (BundleName, String)>,
     /// Each is for all HTTP routes of a bundle together.
-    pub rate_limits: BTreeMap<BundleName, RateLimit>,
+    pub rate_limits: SortedMap<BundleName, RateLimit>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -81,14 +80,14 @@ pub struct HttpRoute {
     pub project: SystemName,
     pub endpoint: EndpointId,
     /// Without any, a proxy answers with 503.
-    pub instances: BTreeSet<SocketAddr>,
+    pub instances: SortedSet<SocketAddr>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct TcpRoute {
     pub endpoint: EndpointId,
     /// At least one, unless the endpoint is awaited.
-    pub instances: BTreeSet<SocketAddr>,
+    pub instances: SortedSet<SocketAddr>,
 }
 
 /// Something that a bundle declares and does not get.
@@ -99,7 +98,7 @@ pub enum Clash {
     Identity {
         system: System,
         endpoint: EndpointName,
-        bundles: BTreeSet<BundleName>,
+        bundles: SortedSet<BundleName>,
     },
     Requests {
         rule: HttpRule,
@@ -124,7 +123,7 @@ impl HttpRoute {
             rule: rule.clone(),
             project: exposed.system.name.clone(),
             endpoint: exposed.id.clone(),
-            instances: BTreeSet::new(),
+            instances: SortedSet::new(),
         }
     }
 }
@@ -134,10 +133,10 @@ impl RoutingTable {
     /// endpoints makes no difference. `reserved_ports` belong to the proxy itself.
     pub fn new<'a>(
         endpoints: impl IntoIterator<Item = &'a ExposedEndpoint>,
-        reserved_ports: &BTreeSet<NonZeroU16>,
+        reserved_ports: &SortedSet<NonZeroU16>,
     ) -> RoutingTable {
         let mut table = RoutingTable::default();
-        let mut http: BTreeMap<Precedence, HttpRoute> = BTreeMap::new();
+        let mut http: SortedMap<Precedence, HttpRoute> = SortedMap::new();
         let routed = table.by_seniority(endpoints);
         let replicas = Replicas::among(&routed);
         let (running, unready): (Vec<_>, Vec<_>) =
@@ -186,7 +185,7 @@ impl RoutingTable {
     }
 
     /// Every instance that a route leads to.
-    pub fn instances(&self) -> BTreeSet<SocketAddr> {
+    pub fn instances(&self) -> SortedSet<SocketAddr> {
         let http = self.http.iter().flat_map(|route| &route.instances);
         let tcp = self.tcp.values().flat_map(|route| &route.instances);
         http.chain(tcp).copied().collect()
@@ -194,8 +193,8 @@ impl RoutingTable {
 
     /// Splits the instances of a route by the numbers of their requests. Empty if all get equal shares,
     /// such as for a route that only one release of a canary has.
-    pub fn split(&self, instances: &BTreeSet<SocketAddr>) -> Vec<(Range<u8>, Vec<SocketAddr>)> {
-        let mut parts: BTreeMap<(u8, u8), Vec<SocketAddr>> = BTreeMap::new();
+    pub fn split(&self, instances: &SortedSet<SocketAddr>) -> Vec<(Range<u8>, Vec<SocketAddr>)> {
+        let mut parts: SortedMap<(u8, u8), Vec<SocketAddr>> = SortedMap::new();
         for address in instances {
             match self.releases.get(address).and_then(|(_, share)| share.numbers.clone()) {
                 Some(numbers) => {
@@ -213,7 +212,7 @@ impl RoutingTable {
     }
 
     /// Whether callers of a route stay with one release.
-    pub fn is_sticky(&self, instances: &BTreeSet<SocketAddr>) -> bool {
+    pub fn is_sticky(&self, instances: &SortedSet<SocketAddr>) -> bool {
         instances.iter().filter_map(|it| self.releases.get(it)).any(|(_, share)| share.is_sticky)
     }
 
@@ -222,9 +221,9 @@ impl RoutingTable {
         &mut self,
         endpoints: impl IntoIterator<Item = &'a ExposedEndpoint>,
     ) -> Vec<&'a ExposedEndpoint> {
-        let mut first_loaded_at: BTreeMap<&BundleName, Wall> = BTreeMap::new();
-        let mut bundles: BTreeMap<(&System, &EndpointName), BTreeSet<&BundleName>> =
-            BTreeMap::new();
+        let mut first_loaded_at: SortedMap<&BundleName, Wall> = SortedMap::new();
+        let mut bundles: SortedMap<(&System, &EndpointName), SortedSet<&BundleName>> =
+            SortedMap::new();
         let mut routed = Vec::new();
         for exposed in endpoints {
             let EndpointId { bundle, endpoint } = &exposed.id;
@@ -257,7 +256,7 @@ impl RoutingTable {
 
     fn add_rule(
         &mut self,
-        routes: &mut BTreeMap<Precedence, HttpRoute>,
+        routes: &mut SortedMap<Precedence, HttpRoute>,
         exposed: &ExposedEndpoint,
         rule: &HttpRule,
     ) {
@@ -289,7 +288,7 @@ impl RoutingTable {
         }
         let route = self.tcp.entry(port).or_insert_with(|| TcpRoute {
             endpoint: exposed.id.clone(),
-            instances: BTreeSet::new(),
+            instances: SortedSet::new(),
         });
         if replicas.are_one(&route.endpoint, &exposed.id) {
             route.instances.extend(&exposed.instances);
@@ -309,7 +308,7 @@ impl RoutingTable {
 
 /// The endpoints of numbered replicas, each with its system and its service. They share no HTTP rule, because
 /// logins and cookies belong to one endpoint.
-struct Replicas<'a>(BTreeMap<&'a EndpointId, (&'a SystemName, &'a str)>);
+struct Replicas<'a>(SortedMap<&'a EndpointId, (&'a SystemName, &'a str)>);
 
 impl<'a> Replicas<'a> {
     fn among(endpoints: &[&'a ExposedEndpoint]) -> Replicas<'a> {

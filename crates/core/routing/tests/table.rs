@@ -4,10 +4,9 @@
 
 mod samples;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
-use conduct_model::{BundleName, RateLimit, RouteOptions, System, Wall};
+use conduct_model::{BundleName, RateLimit, RouteOptions, SortedMap, SortedSet, System, Wall};
 use conduct_routing::{
     Clash, ExposedEndpoint, RouteError, Router, RoutingTable, Share, TableSources, shadows,
 };
@@ -19,7 +18,7 @@ fn at(port: u16) -> SocketAddr {
 }
 
 fn table(endpoints: &[ExposedEndpoint]) -> RoutingTable {
-    RoutingTable::new(endpoints, &BTreeSet::new())
+    RoutingTable::new(endpoints, &SortedSet::new())
 }
 
 /// The bundle that gets a request, and the path that it sees.
@@ -79,12 +78,12 @@ fn releases_of_one_bundle_share_requests_unless_they_rewrite_them_differently() 
     let mut new = endpoint("shop", &["path-beg=/"], &[at(2)]);
     new.loaded_at = Wall::from_millis(5);
     let shared = table(&[new.clone(), old.clone()]);
-    assert_eq!(shared.http[0].instances, BTreeSet::from([at(1), at(2)]));
+    assert_eq!(shared.http[0].instances, SortedSet::from([at(1), at(2)]));
     assert_eq!(shared.clashes, []);
 
     new.acls = endpoint("shop", &["path-beg=/ rewrite=/new"], &[]).acls;
-    assert_eq!(table(&[new.clone(), old]).http[0].instances, BTreeSet::from([at(1)]));
-    assert_eq!(table(&[new]).http[0].instances, BTreeSet::from([at(2)]));
+    assert_eq!(table(&[new.clone(), old]).http[0].instances, SortedSet::from([at(1)]));
+    assert_eq!(table(&[new]).http[0].instances, SortedSet::from([at(2)]));
 }
 
 #[test]
@@ -105,7 +104,7 @@ fn numbered_replicas_share_their_ports_with_nobody_else() {
     endpoints.push(replica("kv-0", "shop", "kv", &[at(3)]));
     endpoints.push(replica("other-db-0", "other", "db", &[at(4)]));
     let RoutingTable { tcp, clashes, .. } = table(&endpoints);
-    assert_eq!(tcp.values().next().unwrap().instances, BTreeSet::from([at(1), at(2)]));
+    assert_eq!(tcp.values().next().unwrap().instances, SortedSet::from([at(1), at(2)]));
     assert_eq!(clashes.len(), 2, "{clashes:?}");
 }
 
@@ -117,7 +116,7 @@ fn of_two_bundles_that_claim_the_same_the_first_keeps_it() {
     let mut endpoints = vec![late, endpoint("early", &rules, &[at(1)])];
     assert_eq!(get(&endpoints, "/a"), "early /a");
     let RoutingTable { tcp, clashes, .. } = table(&endpoints);
-    assert_eq!(tcp.values().next().unwrap().instances, BTreeSet::from([at(1)]));
+    assert_eq!(tcp.values().next().unwrap().instances, SortedSet::from([at(1)]));
     let texts: Vec<String> = clashes.iter().map(ToString::to_string).collect();
     assert_eq!(
         texts,
@@ -136,7 +135,7 @@ fn of_two_bundles_that_claim_the_same_the_first_keeps_it() {
 fn a_port_of_the_proxy_is_not_given_to_a_bundle() {
     let port = 9000.try_into().unwrap();
     let greedy = endpoint("greedy", &["tcp=9000"], &[at(1)]);
-    let table = RoutingTable::new([&greedy], &BTreeSet::from([port]));
+    let table = RoutingTable::new([&greedy], &SortedSet::from([port]));
     assert!(table.tcp.is_empty());
     let text = "port 9000 is used by the proxy itself and does not go to greedy/web";
     assert_eq!(table.clashes[0].to_string(), text);
@@ -168,11 +167,11 @@ fn a_domain_and_a_protected_release_get_no_requests_through_other_rules() {
         RouteOptions { allow: vec!["10.0.0.0/8".parse().unwrap()], ..RouteOptions::default() };
     let mut new = with(endpoint("shop", &["path-beg=/shop"], &[at(3)]), allow);
     new.loaded_at = Wall::from_millis(old.loaded_at.as_millis() + 1);
-    let table = RoutingTable::new(&[bank, old, new], &BTreeSet::new());
+    let table = RoutingTable::new(&[bank, old, new], &SortedSet::new());
     let router = Router::new(&table);
     assert_eq!(router.find("GET", "bank.example", "/shop", 0), Err(RouteError::NotFound));
     let found = router.find("GET", "other.example", "/shop", 0).unwrap();
-    assert_eq!(table.http[found.route].instances, BTreeSet::from([at(2)]));
+    assert_eq!(table.http[found.route].instances, SortedSet::from([at(2)]));
 }
 
 #[test]
@@ -264,7 +263,7 @@ proptest! {
         steps in proptest::collection::vec(
             (
                 proptest::collection::vec(any_bundle(), 0..3),
-                proptest::collection::btree_set(7000_u16..7003, 0..2),
+                proptest::collection::btree_set(7000_u16..7003, 0..2).prop_map(SortedSet::from_iter),
             ),
             1..12,
         ),
@@ -274,7 +273,7 @@ proptest! {
             table
         };
         let (mut sources, mut followed) = (TableSources::default(), RoutingTable::default());
-        let mut all = BTreeMap::new();
+        let mut all = SortedMap::new();
         for (changes, reserved) in steps {
             let reserved = reserved.into_iter().filter_map(std::num::NonZeroU16::new).collect();
             all.extend(changes.clone());

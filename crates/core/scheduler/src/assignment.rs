@@ -3,15 +3,14 @@
 //! One owner at a time writes the assignment of a system, as a whole, and a later version replaces
 //! an earlier one. It says what should run where; what does run is in the reports of the nodes.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
 use conduct_model::runtime::{ComponentKind, Standing};
 use conduct_model::{
     BundleId, Constraint, Digest, InstanceId, NodeKey, RequestId, Resources, Restart, Roles,
-    RolloutPlan, SecretName, Span, Spread, Strategy, System, VolumeEpoch, VolumeName, VolumeUse,
-    Wall,
+    RolloutPlan, SecretName, SortedMap, SortedSet, Span, Spread, Strategy, System, VolumeEpoch,
+    VolumeName, VolumeUse, Wall,
 };
 use serde::{Deserialize, Serialize};
 
@@ -77,7 +76,7 @@ pub struct Desired {
 }
 
 /// The desired state of one system: an entry for each of its loaded bundles.
-pub type DesiredState = BTreeMap<BundleId, Desired>;
+pub type DesiredState = SortedMap<BundleId, Desired>;
 
 /// One term of ownership of one system. Orders of earlier epochs are refused.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -108,12 +107,12 @@ pub struct SlotId {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Assignment {
     pub version: Version,
-    pub bundles: BTreeMap<BundleId, BundleAssignment>,
-    pub volumes: BTreeMap<VolumeName, Volume>,
+    pub bundles: SortedMap<BundleId, BundleAssignment>,
+    pub volumes: SortedMap<VolumeName, Volume>,
     /// The present rollout, or the last one.
     pub rollout: Option<Rollout>,
     /// By the name of the schedule.
-    pub schedules: BTreeMap<String, Runs>,
+    pub schedules: SortedMap<String, Runs>,
     /// `None` unless a quota limits the system.
     pub quota: Option<QuotaState>,
     pub stranded: Vec<Stranded>,
@@ -129,9 +128,9 @@ pub struct Assignment {
 pub struct Project {
     pub apply: ApplyId,
     pub stage: ApplyStage,
-    pub releases: BTreeMap<BundleId, Planned>,
+    pub releases: SortedMap<BundleId, Planned>,
     /// The versions to go back to. `None` for a new secret.
-    pub secrets_before: BTreeMap<SecretName, Option<RequestId>>,
+    pub secrets_before: SortedMap<SecretName, Option<RequestId>>,
     /// The latest rollouts, oldest first. Only the last one can be without a result.
     pub steps: Vec<ProjectStep>,
     /// Counts the scales and rollouts, which get their ids from it.
@@ -467,7 +466,7 @@ pub enum VolumeDecision {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct BundleAssignment {
     /// By number.
-    pub slots: BTreeMap<u32, Slot>,
+    pub slots: SortedMap<u32, Slot>,
     /// As in [`Desired::request`]: another one begins anew.
     pub request: u64,
     /// Since the last start that succeeded.
@@ -749,8 +748,8 @@ impl Project {
         Project {
             apply,
             stage: ApplyStage::Applying,
-            releases: BTreeMap::new(),
-            secrets_before: BTreeMap::new(),
+            releases: SortedMap::new(),
+            secrets_before: SortedMap::new(),
             steps: Vec::new(),
             changes: 0,
         }
@@ -1044,10 +1043,10 @@ impl Assignment {
     pub const fn empty(version: Version) -> Assignment {
         Assignment {
             version,
-            bundles: BTreeMap::new(),
-            volumes: BTreeMap::new(),
+            bundles: SortedMap::new(),
+            volumes: SortedMap::new(),
             rollout: None,
-            schedules: BTreeMap::new(),
+            schedules: SortedMap::new(),
             quota: None,
             stranded: Vec::new(),
             unconfirmed: Vec::new(),
@@ -1144,7 +1143,7 @@ impl Assignment {
     }
 
     /// The instances that may run if this decision holds.
-    pub(crate) fn wanted(&self) -> BTreeSet<InstanceId> {
+    pub(crate) fn wanted(&self) -> SortedSet<InstanceId> {
         let assigned = self.instances().map(|(_, it)| it).filter(|it| !it.is_stopping());
         let all = assigned.chain(self.stranded.iter().map(|it| &it.assigned));
         all.map(|it| it.instance).collect()
@@ -1158,7 +1157,7 @@ impl Assignment {
     }
 
     /// The instances that may run, whether this decision holds or not. A node ends all others.
-    pub fn tolerated(&self) -> BTreeSet<InstanceId> {
+    pub fn tolerated(&self) -> SortedSet<InstanceId> {
         let mut all = self.wanted();
         all.extend(&self.unconfirmed);
         all

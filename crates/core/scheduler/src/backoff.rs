@@ -1,8 +1,6 @@
 //! How long an instance waits after the one before it has failed.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use conduct_model::{BundleId, InstanceId, Span, Time};
+use conduct_model::{BundleId, InstanceId, SortedMap, SortedSet, Span, Time};
 
 use crate::assignment::{Assignment, mix};
 
@@ -31,7 +29,7 @@ pub const QUICK_END_SPAN: Span = Span::secs(60);
 #[derive(Clone, Debug)]
 pub(crate) struct CrashLoops {
     /// When bundles may start again whose starts failed, but not often enough for a crash loop.
-    starts_at: BTreeMap<BundleId, Time>,
+    starts_at: SortedMap<BundleId, Time>,
     pub(crate) retrying: Option<BundleId>,
     /// When a bundle was last retried, or its crash loop began.
     last_retry: Time,
@@ -39,7 +37,7 @@ pub(crate) struct CrashLoops {
     /// The next one after it is the next to be retried.
     last_retried: Option<BundleId>,
     /// Bundles that something changed for since their last start: they are worth an earlier retry.
-    worth_retrying: BTreeSet<BundleId>,
+    worth_retrying: SortedSet<BundleId>,
     /// As in [`ClusterView::new_offers`].
     offers: Option<u64>,
 }
@@ -56,12 +54,12 @@ const FIRST_RETRY_SPAN: Span = Span::secs(60);
 impl CrashLoops {
     pub(crate) const fn new(now: Time) -> CrashLoops {
         CrashLoops {
-            starts_at: BTreeMap::new(),
+            starts_at: SortedMap::new(),
             retrying: None,
             last_retry: now,
             not_before: now,
             last_retried: None,
-            worth_retrying: BTreeSet::new(),
+            worth_retrying: SortedSet::new(),
             offers: None,
         }
     }
@@ -107,7 +105,7 @@ impl CrashLoops {
     }
 
     /// Chooses the bundle to retry now, if it is time for one.
-    pub(crate) fn retry(&mut self, now: Time, looping: &BTreeSet<BundleId>) -> Option<BundleId> {
+    pub(crate) fn retry(&mut self, now: Time, looping: &SortedSet<BundleId>) -> Option<BundleId> {
         self.worth_retrying.retain(|bundle| looping.contains(bundle));
         let waited = now.since(self.last_retry);
         if self.retrying.is_some() || waited < EARLY_RETRY_SPAN || now < self.not_before {
@@ -122,7 +120,7 @@ impl CrashLoops {
         Some(bundle)
     }
 
-    pub(crate) fn next_due(&self, now: Time, looping: &BTreeSet<BundleId>) -> Option<Time> {
+    pub(crate) fn next_due(&self, now: Time, looping: &SortedSet<BundleId>) -> Option<Time> {
         let starts_at = self.starts_at.values().filter(|at| **at > now).min().copied();
         let retry_at = match self.worth_retrying.is_empty() {
             true => self.last_retry + RETRY_SPAN,

@@ -1,14 +1,13 @@
 //! What nodes report, and what this node knows of all of them: which are reachable, what each
 //! offers, and what runs there.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use conduct_model::runtime::{ComponentKind, Disk, MirrorOrder, MirrorState, Seed, VolumeOrder};
+use conduct_model::runtime::{ComponentKind, Disk, MirrorState, Seed};
 use conduct_model::{
-    BundleId, Constraint, InstanceId, NodeKey, Resources, Roles, Span, SystemName, Time,
-    VolumeCopy, VolumeEpoch, VolumeId, VolumeName,
+    BundleId, Constraint, InstanceId, NodeKey, Resources, Roles, SortedMap, SortedSet, Span,
+    SystemName, Time, VolumeCopy, VolumeEpoch, VolumeId, VolumeName,
 };
 use serde::{Deserialize, Serialize};
 
@@ -82,9 +81,9 @@ pub struct Offer {
 
 /// The copies of volumes that a node has, or works on.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub struct Copies(Arc<BTreeMap<SystemName, BTreeMap<VolumeName, CopyStates>>>);
+pub struct Copies(Arc<SortedMap<SystemName, SortedMap<VolumeName, CopyStates>>>);
 
-type CopyStates = BTreeMap<VolumeEpoch, CopyState>;
+type CopyStates = SortedMap<VolumeEpoch, CopyState>;
 
 /// The source of a move reports its progress under the epoch of the new copy.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -278,7 +277,7 @@ pub enum Action {
         bundle: BundleId,
         requirements: Arc<Requirements>,
         /// The only copies that it may use.
-        volumes: BTreeMap<VolumeName, VolumeEpoch>,
+        volumes: SortedMap<VolumeName, VolumeEpoch>,
     },
     /// Start its process: it holds the start gate.
     Start {
@@ -377,7 +376,7 @@ impl Copies {
     }
 
     pub(crate) fn is_full(&self) -> bool {
-        self.0.values().flat_map(BTreeMap::values).map(BTreeMap::len).sum::<usize>()
+        self.0.values().flat_map(SortedMap::values).map(SortedMap::len).sum::<usize>()
             >= Copies::COUNT_MAX
     }
 
@@ -386,7 +385,7 @@ impl Copies {
     }
 
     /// The systems whose copies differ.
-    pub(crate) fn differences(&self, other: &Copies) -> BTreeSet<SystemName> {
+    pub(crate) fn differences(&self, other: &Copies) -> SortedSet<SystemName> {
         let systems = self.0.keys().chain(other.0.keys());
         systems.filter(|system| self.0.get(*system) != other.0.get(*system)).cloned().collect()
     }
@@ -481,11 +480,11 @@ impl InstanceState {
 #[derive(Clone, Debug)]
 pub struct ClusterView {
     role_matching: RoleMatching,
-    nodes: BTreeMap<NodeKey, Node>,
+    nodes: SortedMap<NodeKey, Node>,
     /// Nodes that came and went, by the time from which on they get instances again.
-    flapping: BTreeSet<(Time, NodeKey)>,
+    flapping: SortedSet<(Time, NodeKey)>,
     /// Nodes that an operator drains. Their own reports say so only later.
-    pub(crate) drain_requests: BTreeSet<NodeKey>,
+    pub(crate) drain_requests: SortedSet<NodeKey>,
     pub(crate) ledger: Ledger,
     changes: u64,
     new_offers: u64,
@@ -523,9 +522,9 @@ pub(crate) struct Node {
     pub(crate) offer: Offer,
     /// Of its last report that named all its instances.
     listed: Revision,
-    pub(crate) instances: BTreeMap<InstanceId, ReportedInstance>,
+    pub(crate) instances: SortedMap<InstanceId, ReportedInstance>,
     /// For instances that the node does not report yet.
-    pub(crate) reserved: BTreeMap<InstanceId, (BundleId, Resources)>,
+    pub(crate) reserved: SortedMap<InstanceId, (BundleId, Resources)>,
     /// What it offers, less what is reserved.
     pub(crate) free: Resources,
     /// How much of its scarcest resource is taken, from 0 to [`LOAD_MAX`].
@@ -545,10 +544,10 @@ impl ClusterView {
     pub const fn new(role_matching: RoleMatching) -> ClusterView {
         ClusterView {
             role_matching,
-            nodes: BTreeMap::new(),
-            flapping: BTreeSet::new(),
-            drain_requests: BTreeSet::new(),
-            ledger: Ledger { quotas: BTreeMap::new(), reserved: BTreeMap::new() },
+            nodes: SortedMap::new(),
+            flapping: SortedSet::new(),
+            drain_requests: SortedSet::new(),
+            ledger: Ledger { quotas: SortedMap::new(), reserved: SortedMap::new() },
             changes: 0,
             new_offers: 0,
             now: Time::ZERO,
@@ -728,10 +727,10 @@ impl ClusterView {
         key: NodeKey,
         offer: &Offer,
         instances: &[ReportedInstance],
-    ) -> BTreeSet<BundleId> {
+    ) -> SortedSet<BundleId> {
         let known = self.nodes.get(&key);
         if known.is_some_and(|node| offer.revision < node.offer.revision) {
-            return BTreeSet::new();
+            return SortedSet::new();
         }
         self.update(key, |node| {
             node.has_reported = true;
@@ -740,11 +739,11 @@ impl ClusterView {
                 node.listed = offer.revision;
             }
         });
-        let reported: BTreeSet<InstanceId> = instances.iter().map(|it| it.id).collect();
+        let reported: SortedSet<InstanceId> = instances.iter().map(|it| it.id).collect();
         let known = self.nodes.get(&key).into_iter().flat_map(|node| node.instances.keys());
         // A node that is still asking for its instances leaves out what it has not found yet.
         let gone = known.filter(|id| !offer.adopting && !reported.contains(id));
-        let mut touched = BTreeSet::new();
+        let mut touched = SortedSet::new();
         for id in gone.copied().collect::<Vec<_>>() {
             touched.extend(self.remove(key, id));
         }
@@ -779,7 +778,7 @@ impl ClusterView {
         }
     }
 
-    pub(crate) fn set_drain_requests(&mut self, nodes: BTreeSet<NodeKey>) {
+    pub(crate) fn set_drain_requests(&mut self, nodes: SortedSet<NodeKey>) {
         self.changes += u64::from(!self.drain_requests.is_subset(&nodes));
         self.drain_requests = nodes;
     }
@@ -876,8 +875,8 @@ impl Node {
             has_reported: false,
             offer: Offer::default(),
             listed: Revision::default(),
-            instances: BTreeMap::new(),
-            reserved: BTreeMap::new(),
+            instances: SortedMap::new(),
+            reserved: SortedMap::new(),
             free: Resources::default(),
             load: 0,
         }

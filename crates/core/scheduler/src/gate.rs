@@ -1,9 +1,7 @@
 //! The start gate: one instance of a version of a system starts at a time.
 
-use std::collections::BTreeSet;
-
 use conduct_model::runtime::Seed;
-use conduct_model::{BundleId, Restart, Span, SystemName, Time};
+use conduct_model::{BundleId, Restart, SortedSet, Span, SystemName, Time};
 
 use crate::assignment::{Assigned, Phase, SlotId, StopReason};
 use crate::cluster_view::{Action, ClusterView, InstanceState, NodeStatus};
@@ -35,7 +33,7 @@ pub(crate) fn give_start_gate(slots: &mut Slots, cluster: &ClusterView) {
         }
     }
     let bundles = slots.assignment.bundles.keys();
-    let gates: BTreeSet<&SystemName> = bundles.filter_map(|it| gate_of(slots, *it)).collect();
+    let gates: SortedSet<&SystemName> = bundles.filter_map(|it| gate_of(slots, *it)).collect();
     let free = gates.into_iter().filter(|gate| !is_anything_starting(slots, cluster, gate));
     let changes = free.map(|gate| {
         let holder = gate_holders(slots).find(|id| uses_gate(slots, *id, gate));

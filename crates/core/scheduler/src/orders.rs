@@ -1,10 +1,9 @@
 //! From decisions to orders: a quorum has each decision on disk before a node is ordered anything.
 
-use std::collections::BTreeMap;
 use std::mem::take;
 use std::sync::Arc;
 
-use conduct_model::{InstanceId, NodeKey, Time};
+use conduct_model::{InstanceId, NodeKey, SortedMap, Time};
 
 use crate::assignment::{Assigned, Assignment, Phase, SlotId, Version};
 use crate::cluster_view::{Action, ClusterView, InstanceState, Order};
@@ -48,8 +47,8 @@ impl Orders {
         &mut self,
         slots: &mut Slots,
         cluster: &ClusterView,
-    ) -> BTreeMap<NodeKey, Vec<Order>> {
-        let mut orders: BTreeMap<NodeKey, Vec<Order>> = BTreeMap::new();
+    ) -> SortedMap<NodeKey, Vec<Order>> {
+        let mut orders: SortedMap<NodeKey, Vec<Order>> = SortedMap::new();
         let Some(version) = self.confirmed else {
             return orders;
         };

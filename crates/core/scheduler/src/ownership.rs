@@ -9,12 +9,13 @@
 //! Nobody is elected while the voters change. The change is committed only when a quorum of the new
 //! voters has all assignments that the previous ones confirmed.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::mem::{replace, take};
 use std::sync::Arc;
 
 use conduct_model::runtime::VolumeOrder;
-use conduct_model::{BundleId, NodeKey, Span, SystemName, Time, Traffic, Voters};
+use conduct_model::{
+    BundleId, NodeKey, SortedMap, SortedSet, Span, SystemName, Time, Traffic, Voters,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::assignment::{Assignment, Epoch, Version, hash_of_node, mix};
@@ -185,7 +186,7 @@ pub(crate) enum ElectionEffect {
 /// This node as voter and as candidate, for all systems.
 #[derive(Clone, Debug)]
 pub(crate) struct Elections {
-    systems: BTreeMap<SystemName, Election>,
+    systems: SortedMap<SystemName, Election>,
     shared: Shared,
 }
 
@@ -199,15 +200,15 @@ struct Shared {
     /// The previous voters still count.
     are_voters_changing: bool,
     participation: Participation,
-    unreachable: BTreeSet<NodeKey>,
+    unreachable: SortedSet<NodeKey>,
     /// When the last message of each voter came.
-    last_messages: BTreeMap<NodeKey, Time>,
-    due: BTreeSet<(Time, SystemName)>,
+    last_messages: SortedMap<NodeKey, Time>,
+    due: SortedSet<(Time, SystemName)>,
     forgotten: u64,
     /// Owners have higher epochs than this.
     floor: u64,
     effects: Vec<ElectionEffect>,
-    outboxes: BTreeMap<NodeKey, Outbox>,
+    outboxes: SortedMap<NodeKey, Outbox>,
     promises: Vec<(SystemName, Option<Promise>)>,
     after_write: Vec<AfterPromise>,
     forgotten_rose: bool,
@@ -248,11 +249,11 @@ struct Election {
     /// No number is claimed twice.
     last_claimed: Option<Epoch>,
     /// The latest epochs that their owners are known to have given up.
-    released: BTreeSet<Epoch>,
+    released: SortedSet<Epoch>,
     /// This node owned it, and another epoch took its place.
     was_replaced: bool,
     /// The epoch that this node gave up, and the voters that have not acknowledged that yet.
-    releasing: Option<(Epoch, BTreeSet<NodeKey>)>,
+    releasing: Option<(Epoch, SortedSet<NodeKey>)>,
     /// When the release was sent to them last.
     release_sent: Option<Time>,
     /// Nothing of the system is left; the election goes once every voter knows of the release.
@@ -277,8 +278,8 @@ struct Campaign {
     /// The own promise is on its way to disk. It comes last, so that a claim that others refuse
     /// leaves nothing behind here.
     is_promising: bool,
-    promised: BTreeSet<NodeKey>,
-    refused: BTreeSet<NodeKey>,
+    promised: SortedSet<NodeKey>,
+    refused: SortedSet<NodeKey>,
     /// The longest that any of them wants to be left alone.
     wait: Span,
     /// The latest assignment of those that promised.
@@ -294,13 +295,13 @@ impl Elections {
             voters: Voters::default(),
             are_voters_changing: false,
             participation: Participation::Suspended,
-            unreachable: BTreeSet::new(),
-            last_messages: BTreeMap::new(),
-            due: BTreeSet::new(),
+            unreachable: SortedSet::new(),
+            last_messages: SortedMap::new(),
+            due: SortedSet::new(),
             forgotten: stored.forgotten,
             floor: 0,
             effects: Vec::new(),
-            outboxes: BTreeMap::new(),
+            outboxes: SortedMap::new(),
             promises: Vec::new(),
             after_write: Vec::new(),
             forgotten_rose: false,
@@ -765,9 +766,9 @@ impl Shared {
     }
 
     /// Whether a reachable voter has not acknowledged a release.
-    fn awaits_acknowledgement(&self, releasing: &Option<(Epoch, BTreeSet<NodeKey>)>) -> bool {
+    fn awaits_acknowledgement(&self, releasing: &Option<(Epoch, SortedSet<NodeKey>)>) -> bool {
         let is_left =
-            |left: &BTreeSet<NodeKey>| left.iter().any(|it| !self.unreachable.contains(it));
+            |left: &SortedSet<NodeKey>| left.iter().any(|it| !self.unreachable.contains(it));
         releasing.as_ref().is_some_and(|(_, left)| is_left(left))
     }
 }
@@ -788,7 +789,7 @@ impl Election {
             retry_at: None,
             turn_at: None,
             last_claimed: None,
-            released: BTreeSet::new(),
+            released: SortedSet::new(),
             was_replaced: false,
             releasing: None,
             release_sent: None,
@@ -957,8 +958,8 @@ impl Election {
             since: shared.now,
             asked: shared.now,
             is_promising: false,
-            promised: BTreeSet::new(),
-            refused: BTreeSet::new(),
+            promised: SortedSet::new(),
+            refused: SortedSet::new(),
             wait: Span::ZERO,
             latest: None,
         });
@@ -1148,7 +1149,7 @@ impl Election {
         // They may know only the assignment, and not the claims that came after it.
         let mut known = self.highest().into_iter().chain(self.assigned_epoch());
         if let Some(epoch) = known.find(|it| it.owner == me && self.released.contains(it)) {
-            let (_, left) = self.releasing.get_or_insert_with(|| (epoch, BTreeSet::new()));
+            let (_, left) = self.releasing.get_or_insert_with(|| (epoch, SortedSet::new()));
             left.extend(added);
             self.release_sent = None;
         }

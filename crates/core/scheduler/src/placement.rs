@@ -5,12 +5,12 @@
 //! remembers.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use conduct_model::runtime::ComponentKind;
 use conduct_model::{
-    BundleId, Digest, InstanceId, NodeKey, Resources, Restart, Spread, VolumeName, ZONE, label,
+    BundleId, Digest, InstanceId, NodeKey, Resources, Restart, SortedMap, SortedSet, Spread,
+    VolumeName, ZONE, label,
 };
 
 use crate::assignment::{
@@ -114,22 +114,22 @@ pub fn place(cluster: &ClusterView, new: &NewInstance<'_>) -> Option<NodeKey> {
 /// Then come nodes without a service to stay apart from, and then the zones with the fewest of both.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Neighbours {
-    pub(crate) replicas: BTreeMap<NodeKey, u32>,
+    pub(crate) replicas: SortedMap<NodeKey, u32>,
     /// Of other releases of the service.
-    pub(crate) releases: BTreeMap<NodeKey, u32>,
-    apart: BTreeMap<NodeKey, u32>,
+    pub(crate) releases: SortedMap<NodeKey, u32>,
+    apart: SortedMap<NodeKey, u32>,
     /// The other numbered replicas of its service. It never shares a node with one.
-    siblings: BTreeMap<NodeKey, Arc<str>>,
+    siblings: SortedMap<NodeKey, Arc<str>>,
 }
 
 /// A neighbour with a volume counts so many times: one without can still move away.
 const STAYS_WEIGHT: u32 = 100;
 
 pub(crate) static NO_NEIGHBOURS: Neighbours = Neighbours {
-    replicas: BTreeMap::new(),
-    releases: BTreeMap::new(),
-    apart: BTreeMap::new(),
-    siblings: BTreeMap::new(),
+    replicas: SortedMap::new(),
+    releases: SortedMap::new(),
+    apart: SortedMap::new(),
+    siblings: SortedMap::new(),
 };
 
 impl Neighbours {
@@ -152,7 +152,7 @@ impl Neighbours {
                         .filter(|_| it.requirements.name != own.name)?,
                 ))
             });
-        let mut placed = BTreeSet::new();
+        let mut placed = SortedSet::new();
         for (other, node) in instances.chain(planned).chain(volumes) {
             let (counts, weight) = match desired.get(&other).map(|it| &it.requirements) {
                 _ if other == bundle => (&mut neighbours.replicas, 1),
@@ -199,7 +199,7 @@ pub(crate) struct Crowding {
 pub(crate) struct Crowd<'a> {
     requirements: &'a Requirements,
     neighbours: &'a Neighbours,
-    zones: BTreeMap<u64, (u32, u32)>,
+    zones: SortedMap<u64, (u32, u32)>,
 }
 
 impl<'a> Crowd<'a> {
@@ -208,7 +208,7 @@ impl<'a> Crowd<'a> {
         requirements: &'a Requirements,
         neighbours: &'a Neighbours,
     ) -> Crowd<'a> {
-        let mut zones: BTreeMap<u64, (u32, u32)> = BTreeMap::new();
+        let mut zones: SortedMap<u64, (u32, u32)> = SortedMap::new();
         let replicas = neighbours.replicas.iter().map(|(node, count)| (node, (*count, 0)));
         let apart = neighbours.apart.iter().map(|(node, count)| (node, (0, *count)));
         for (node, (replicas, apart)) in replicas.chain(apart) {
@@ -221,7 +221,7 @@ impl<'a> Crowd<'a> {
     }
 
     pub(crate) fn at(&self, node: &Node) -> Crowding {
-        let count = |counts: &BTreeMap<NodeKey, u32>| counts.get(&node.key).copied().unwrap_or(0);
+        let count = |counts: &SortedMap<NodeKey, u32>| counts.get(&node.key).copied().unwrap_or(0);
         let mut zones = [(0, 0); LEVELS];
         for (counts, zone) in zones.iter_mut().zip(zones_of(node, self.requirements)) {
             *counts = self.zones.get(&zone).copied().unwrap_or_default();
@@ -243,7 +243,7 @@ fn zones_of(node: &Node, requirements: &Requirements) -> impl Iterator<Item = u6
 }
 
 /// The nodes that an operator wants instances to move to.
-pub type Moves = BTreeMap<InstanceId, NodeKey>;
+pub type Moves = SortedMap<InstanceId, NodeKey>;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub struct Move {
@@ -260,7 +260,7 @@ const MOVES_MAX: usize = 100;
 /// target less loaded than its source was, and none spreads the instances of a bundle less.
 pub fn rebalance(mut cluster: ClusterView, systems: &[(DesiredState, &Assignment)]) -> Vec<Move> {
     let all = systems.iter().flat_map(|(desired, _)| desired.values());
-    let followed: BTreeSet<BundleId> = all.filter_map(|it| it.affinity).collect();
+    let followed: SortedSet<BundleId> = all.filter_map(|it| it.affinity).collect();
     let mut movable = Vec::new();
     for (desired, assignment) in systems {
         for (id, assigned) in
@@ -320,7 +320,7 @@ pub(crate) fn can_move(assignment: &Assignment, assigned: &Assigned, desired: &D
 pub(crate) fn place_volumes(
     cluster: &ClusterView,
     system: (&DesiredState, &Assignment),
-    sizes: &BTreeMap<VolumeName, Option<u64>>,
+    sizes: &SortedMap<VolumeName, Option<u64>>,
     wishes: (Option<NodeKey>, &[(NodeKey, Rejection)]),
     planned: &[(BundleId, NodeKey)],
 ) -> Result<NodeKey, Vec<(NodeKey, Rejection)>> {
@@ -332,7 +332,7 @@ pub(crate) fn place_volumes(
 pub(crate) fn place_mirror(
     cluster: &ClusterView,
     system: (&DesiredState, &Assignment),
-    sizes: &BTreeMap<VolumeName, Option<u64>>,
+    sizes: &SortedMap<VolumeName, Option<u64>>,
     (requested, excluded): (Option<NodeKey>, &[(NodeKey, Rejection)]),
     (primary, avoided): (NodeKey, &[NodeKey]),
 ) -> Result<NodeKey, Vec<(NodeKey, Rejection)>> {
@@ -347,12 +347,12 @@ pub(crate) fn place_mirror(
 fn place_copies(
     cluster: &ClusterView,
     (desired, assignment): (&DesiredState, &Assignment),
-    sizes: &BTreeMap<VolumeName, Option<u64>>,
+    sizes: &SortedMap<VolumeName, Option<u64>>,
     (requested, excluded): (Option<NodeKey>, &[(NodeKey, Rejection)]),
     planned: &[(BundleId, NodeKey)],
     (primary, avoid): (Option<NodeKey>, &[NodeKey]),
 ) -> Result<NodeKey, Vec<(NodeKey, Rejection)>> {
-    let users: BTreeMap<_, _> = sizes.keys().flat_map(|name| users(desired, name)).collect();
+    let users: SortedMap<_, _> = sizes.keys().flat_map(|name| users(desired, name)).collect();
     let mut rejected_by = excluded.to_vec();
     for (bundle, desired) in &users {
         rejected_by.extend(rejections(cluster, &NewInstance::first(*bundle, desired)));

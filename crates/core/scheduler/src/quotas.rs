@@ -1,10 +1,9 @@
 //! Quotas: how much the systems that match a pattern may have together.
 
-use std::collections::BTreeMap;
 use std::fmt;
 
 use conduct_model::runtime::Descriptor;
-use conduct_model::{BundleId, Resources, SystemName, VolumeName};
+use conduct_model::{BundleId, Resources, SortedMap, SystemName, VolumeName};
 use serde::{Deserialize, Serialize};
 
 /// `*` stands for any characters. The first place of a part between two stars is as good as any later
@@ -102,7 +101,7 @@ impl std::iter::Sum for Amounts {
 /// The limits for all systems together that a pattern [`covers`]. The pattern is its name.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Quota {
-    pub limits: BTreeMap<Measure, u64>,
+    pub limits: SortedMap<Measure, u64>,
 }
 
 impl Quota {
@@ -166,9 +165,9 @@ impl fmt::Display for Excess {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Ledger {
     /// By pattern.
-    pub quotas: BTreeMap<String, Quota>,
+    pub quotas: SortedMap<String, Quota>,
     /// As [`reserved`](crate::reserved) computes it.
-    pub reserved: BTreeMap<SystemName, Amounts>,
+    pub reserved: SortedMap<SystemName, Amounts>,
 }
 
 impl Ledger {
@@ -195,9 +194,9 @@ impl Ledger {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Shares {
     /// Never 0.
-    pub(crate) instances: BTreeMap<BundleId, u32>,
+    pub(crate) instances: SortedMap<BundleId, u32>,
     /// Sizes in bytes; 0 for a volume without a size.
-    pub(crate) volumes: BTreeMap<VolumeName, u64>,
+    pub(crate) volumes: SortedMap<VolumeName, u64>,
 }
 
 /// The part of an assignment that only systems under a quota have.
@@ -207,7 +206,7 @@ pub struct QuotaState {
     /// Includes what is granted.
     pub(crate) claim: Option<Shares>,
     /// How many instances of a bundle get no share, and why.
-    pub waiting: BTreeMap<BundleId, (u32, Excess)>,
+    pub waiting: SortedMap<BundleId, (u32, Excess)>,
 }
 
 /// Thousandths of a processor, without needless zeros: `0.5 CPUs`.

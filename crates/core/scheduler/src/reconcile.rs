@@ -5,11 +5,10 @@
 //! sends orders. So a new owner that reads the assignment knows everything that the owner before it
 //! may have ordered. [`Reconciler::reconcile`] lists the steps.
 
-use std::collections::BTreeMap;
 use std::mem::take;
 use std::sync::Arc;
 
-use conduct_model::{NodeKey, SystemName, Time};
+use conduct_model::{NodeKey, SortedMap, SystemName, Time};
 
 use crate::assignment::{Assignment, DesiredState, Epoch, Version};
 use crate::cluster_view::{ClusterView, InstanceReport, InstanceState, Order, Update};
@@ -36,7 +35,7 @@ pub(crate) struct Decisions {
     /// To be put on the disks of a quorum of voters that promised no later epoch.
     pub(crate) proposal: Option<Arc<Assignment>>,
     pub(crate) effects: Vec<Effect>,
-    pub(crate) orders: BTreeMap<NodeKey, Vec<Order>>,
+    pub(crate) orders: SortedMap<NodeKey, Vec<Order>>,
     /// A node obeys an owner of this later epoch.
     pub(crate) later_epoch: Option<Epoch>,
     /// A node obeyed this epoch before this owner had it: it was forgotten and used again.

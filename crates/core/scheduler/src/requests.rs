@@ -1,10 +1,10 @@
 //! What operators ask of the owner of a system, and the records that answer them.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use conduct_model::{
-    BundleId, NodeKey, RequestId, RolloutPlan, SecretName, Span, VolumeEpoch, VolumeName, Wall,
+    BundleId, NodeKey, RequestId, RolloutPlan, SecretName, SortedMap, SortedSet, Span, VolumeEpoch,
+    VolumeName, Wall,
 };
 use serde::{Deserialize, Serialize};
 
@@ -17,12 +17,12 @@ pub struct Requests {
     pub volumes: VolumeRequests,
     pub rollouts: RolloutRequests,
     /// For the rollouts of an apply, which have no request among the records.
-    pub step_commands: BTreeMap<RequestId, RolloutCommand>,
+    pub step_commands: SortedMap<RequestId, RolloutCommand>,
     pub project: ProjectRequests,
     /// By the name of the service.
-    pub autoscaling: BTreeMap<String, Autoscaling>,
+    pub autoscaling: SortedMap<String, Autoscaling>,
     /// By name.
-    pub schedules: BTreeMap<String, Schedule>,
+    pub schedules: SortedMap<String, Schedule>,
     pub moves: Moves,
 }
 
@@ -34,11 +34,11 @@ pub struct Apply {
     /// Counts from 1. A higher number takes over from a lower one.
     pub number: u64,
     pub kind: ApplyKind,
-    pub services: BTreeMap<String, ProjectService>,
+    pub services: SortedMap<String, ProjectService>,
     /// The services that leave the project.
-    pub removed: BTreeSet<String>,
+    pub removed: SortedSet<String>,
     /// The version that each secret of the project's files should have.
-    pub secrets: BTreeMap<SecretName, RequestId>,
+    pub secrets: SortedMap<SecretName, RequestId>,
     /// Those of them that had another value, for people.
     pub changed_secrets: Vec<SecretName>,
     pub rolls_back: bool,
@@ -89,14 +89,14 @@ pub enum ServiceChange {
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ProjectRequests {
     /// Those without a result.
-    pub applies: BTreeMap<ApplyId, Apply>,
+    pub applies: SortedMap<ApplyId, Apply>,
     pub has_history: bool,
     /// Whether records and releases wait for their removal.
     pub is_untidy: bool,
     /// The version of each secret. Like the next, it is filled only while there is an open apply.
-    pub secrets: BTreeMap<SecretName, RequestId>,
+    pub secrets: SortedMap<SecretName, RequestId>,
     /// The versions whose values are kept.
-    pub kept_secrets: BTreeSet<(SecretName, RequestId)>,
+    pub kept_secrets: SortedSet<(SecretName, RequestId)>,
 }
 
 /// A record that the node writes for the owner. Each is asked for again until the records show it.
@@ -133,7 +133,7 @@ pub enum RolloutAction {
 }
 
 /// The requests of a system that have no result yet.
-pub type RolloutRequests = BTreeMap<RequestId, (RolloutRequest, Option<RolloutCommand>)>;
+pub type RolloutRequests = SortedMap<RequestId, (RolloutRequest, Option<RolloutCommand>)>;
 
 /// The records that end a request. The node writes the scales first: a node that knows the result
 /// knows them too.
@@ -188,7 +188,7 @@ pub enum VolumeAction {
 }
 
 /// The latest request for each volume of a system.
-pub type VolumeRequests = BTreeMap<VolumeName, (RequestId, VolumeRequest)>;
+pub type VolumeRequests = SortedMap<VolumeName, (RequestId, VolumeRequest)>;
 
 // Autoscaling.
 

@@ -3,10 +3,11 @@
 //! It hands what happens to the owners that it concerns, and what they decide to the outside. On a
 //! node that is no voter it only remembers who the owners are.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use conduct_model::{BundleId, NodeKey, Span, SystemName, Time, Voters, Wall};
+use conduct_model::{
+    BundleId, NodeKey, SortedMap, SortedSet, Span, SystemName, Time, Voters, Wall,
+};
 
 use crate::assignment::{Assignment, DesiredState, Epoch, Version};
 use crate::cluster_view::{
@@ -57,7 +58,7 @@ pub enum SchedulerInput {
     /// This node cannot read a record of the system, and leaves it to others.
     Barred { system: SystemName, barred: bool },
     /// All nodes that an operator drains.
-    Drains(BTreeSet<NodeKey>),
+    Drains(SortedSet<NodeKey>),
     /// All quotas, whenever one changes. As for `Node`.
     Quotas(Ledger),
     /// What a system under a quota has now; `None` if it has no assignment. As for `Node`.
@@ -123,24 +124,24 @@ pub struct Scheduler {
     voters: Voters,
     elections: Elections,
     cluster: ClusterView,
-    desired: BTreeMap<SystemName, DesiredState>,
-    requests: BTreeMap<SystemName, Requests>,
+    desired: SortedMap<SystemName, DesiredState>,
+    requests: SortedMap<SystemName, Requests>,
     /// Systems whose assignment still names something.
-    assigned: BTreeSet<SystemName>,
-    barred: BTreeSet<SystemName>,
+    assigned: SortedSet<SystemName>,
+    barred: SortedSet<SystemName>,
     /// Of the systems that this node owns.
-    owned: BTreeMap<SystemName, Reconciler>,
+    owned: SortedMap<SystemName, Reconciler>,
     /// The system of every bundle that is desired or assigned.
-    systems: BTreeMap<BundleId, SystemName>,
+    systems: SortedMap<BundleId, SystemName>,
     /// Owned systems that a change of the cluster may help.
-    waiting: BTreeSet<SystemName>,
+    waiting: SortedSet<SystemName>,
     /// When they may look for room again, and whether there is any that they have not seen.
     next_look: Time,
     has_room: bool,
     /// [`ClusterView::new_offers`] when they last looked.
     offers: u64,
-    due: BTreeSet<(Time, SystemName)>,
-    due_at: BTreeMap<SystemName, Time>,
+    due: SortedSet<(Time, SystemName)>,
+    due_at: SortedMap<SystemName, Time>,
     effects: Vec<SchedulerEffect>,
 }
 
@@ -159,18 +160,18 @@ impl Scheduler {
             voters: Voters::default(),
             elections: Elections::new(now, me, stored),
             cluster: ClusterView::new(role_rule),
-            desired: BTreeMap::new(),
-            requests: BTreeMap::new(),
-            assigned: BTreeSet::new(),
-            barred: BTreeSet::new(),
-            owned: BTreeMap::new(),
-            systems: BTreeMap::new(),
-            waiting: BTreeSet::new(),
+            desired: SortedMap::new(),
+            requests: SortedMap::new(),
+            assigned: SortedSet::new(),
+            barred: SortedSet::new(),
+            owned: SortedMap::new(),
+            systems: SortedMap::new(),
+            waiting: SortedSet::new(),
             next_look: Time::ZERO,
             has_room: false,
             offers: 0,
-            due: BTreeSet::new(),
-            due_at: BTreeMap::new(),
+            due: SortedSet::new(),
+            due_at: SortedMap::new(),
             effects: Vec::new(),
         }
     }
@@ -378,7 +379,7 @@ impl Scheduler {
         let copies = self.cluster.node(&node).map(|it| it.offer.copies.clone()).unwrap_or_default();
         let touched = self.cluster.report(node, offer, instances);
         let systems = touched.iter().filter_map(|bundle| self.systems.get(bundle));
-        let mut systems: BTreeSet<SystemName> = systems.cloned().collect();
+        let mut systems: SortedSet<SystemName> = systems.cloned().collect();
         systems.append(&mut copies.differences(&offer.copies));
         for system in systems {
             self.reconcile(&system, |owner, _| owner.look_again());
@@ -394,7 +395,7 @@ impl Scheduler {
             return;
         }
         self.cluster.update_instances(from, &updates);
-        let mut by_system: BTreeMap<SystemName, Vec<Update>> = BTreeMap::new();
+        let mut by_system: SortedMap<SystemName, Vec<Update>> = SortedMap::new();
         for update in updates.updates {
             by_system.entry(update.system.clone()).or_default().push(update);
         }

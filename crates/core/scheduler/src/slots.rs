@@ -3,12 +3,12 @@
 //! Only this file puts an instance into a slot, changes its phase, or takes it out. Each change
 //! becomes part of the next proposal, and the orders that follow from it wait until a quorum has it.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 use std::sync::Arc;
 
 use conduct_model::{
-    BundleId, Digest, InstanceId, NodeKey, Restart, Span, SystemName, Time, VolumeName,
+    BundleId, Digest, InstanceId, NodeKey, Restart, SortedMap, SortedSet, Span, SystemName, Time,
+    VolumeName,
 };
 
 use crate::assignment::{
@@ -51,9 +51,9 @@ pub(crate) struct Slots {
     pub(crate) replan: bool,
     /// The number of the decision that last changed a volume: orders wait until that is confirmed.
     pub(crate) volumes_decided: u64,
-    pub(crate) memory: BTreeMap<SlotId, SlotMemory>,
+    pub(crate) memory: SortedMap<SlotId, SlotMemory>,
     /// The instances that run on if no further decision is confirmed.
-    pub(crate) confirmed_instances: BTreeSet<InstanceId>,
+    pub(crate) confirmed_instances: SortedSet<InstanceId>,
     /// The instance that moves to another node because that spreads its service better.
     pub(crate) move_back: Option<(InstanceId, NodeKey)>,
     pub(crate) crash_loops: CrashLoops,
@@ -65,13 +65,13 @@ pub(crate) struct Slots {
 #[derive(Debug, Default)]
 pub(crate) struct Obstacles {
     /// Who rejected a bundle, and until when it is not asked again.
-    pub(crate) rejections: BTreeMap<BundleId, Vec<(NodeKey, Rejection, Time)>>,
+    pub(crate) rejections: SortedMap<BundleId, Vec<(NodeKey, Rejection, Time)>>,
     /// Bundles whose volumes have to be created first, and on which nodes.
     pub(crate) missing_volumes: Vec<(BundleId, NodeKey)>,
     /// The volumes that a quota has no room for.
-    pub(crate) volumes_over_quota: BTreeMap<VolumeName, Excess>,
+    pub(crate) volumes_over_quota: SortedMap<VolumeName, Excess>,
     /// Bundles that the last plan could not place completely.
-    pub(crate) unplaced: BTreeSet<BundleId>,
+    pub(crate) unplaced: SortedSet<BundleId>,
 }
 
 /// What an owner remembers of a slot beyond its record, by its own clock.
@@ -279,7 +279,7 @@ impl Slots {
     }
 
     /// The desired bundles that are in a crash loop.
-    pub(crate) fn crash_looping(&self) -> BTreeSet<BundleId> {
+    pub(crate) fn crash_looping(&self) -> SortedSet<BundleId> {
         let is_desired = |bundle| self.desired.get(bundle).is_some_and(|it| it.scale > 0);
         let problems = self.assignment.bundles.iter();
         let looping = problems.filter(|(bundle, it)| it.is_crash_loop() && is_desired(bundle));

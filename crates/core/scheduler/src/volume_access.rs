@@ -1,11 +1,13 @@
 //! Whether an instance may start on its volumes: only on the present copy of each, and not beside
 //! another writer. The node checks both again (`conduct-node`, `local_volumes`).
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use conduct_model::runtime::{ComponentKind, Disk, MirrorOrder, MirrorState, Peer, Standing};
-use conduct_model::{BundleId, NodeKey, SystemName, VolumeEpoch, VolumeId, VolumeName, VolumeUse};
+use conduct_model::{
+    BundleId, NodeKey, SortedMap, SortedSet, SystemName, VolumeEpoch, VolumeId, VolumeName,
+    VolumeUse,
+};
 
 use crate::assignment::{
     Assignment, Desired, DesiredState, Location, Mirror, Requirements, Volume,
@@ -26,7 +28,7 @@ pub(crate) fn node_of(assignment: &Assignment, requirements: &Requirements) -> O
 pub fn epochs(
     assignment: &Assignment,
     requirements: &Requirements,
-) -> BTreeMap<VolumeName, VolumeEpoch> {
+) -> SortedMap<VolumeName, VolumeEpoch> {
     let present =
         |it: &VolumeUse| Some((it.name.clone(), assignment.volumes.get(&it.name)?.present?.epoch));
     requirements.volumes.iter().filter_map(present).collect()
@@ -343,8 +345,8 @@ impl<'a> Pair<'a> {
 }
 
 /// The volume and all that must be on the same node, because bundles use them together.
-pub(crate) fn group(desired: &DesiredState, name: &VolumeName) -> BTreeSet<VolumeName> {
-    let (mut group, mut open) = (BTreeSet::new(), vec![name]);
+pub(crate) fn group(desired: &DesiredState, name: &VolumeName) -> SortedSet<VolumeName> {
+    let (mut group, mut open) = (SortedSet::new(), vec![name]);
     while let Some(name) = open.pop() {
         if group.insert(name.clone()) {
             let volumes = users(desired, name).into_iter().map(|(_, it)| &it.requirements.volumes);
@@ -397,7 +399,7 @@ pub(crate) fn uncreated(
     desired: &DesiredState,
     assignment: &Assignment,
     requirements: &Requirements,
-) -> BTreeMap<VolumeName, Option<u64>> {
+) -> SortedMap<VolumeName, Option<u64>> {
     let names = requirements.volumes.iter().map(|it| &it.name);
     let new = names.filter(|name| assignment.volumes.get(*name).and_then(Volume::future).is_none());
     new.map(|name| (name.clone(), declared_size(desired, name))).collect()

@@ -1,7 +1,7 @@
 //! Bugs for tests of the checkers. They are in the driver of the nodes, never in the product, and
 //! each breaks a promise that a checker must notice.
 
-use std::collections::BTreeSet;
+use conduct_model::SortedSet;
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Bug {
@@ -66,7 +66,7 @@ pub enum Bug {
 /// The planted bugs of one simulation.
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Bugs {
-    planted: BTreeSet<Bug>,
+    planted: SortedSet<Bug>,
     has_struck: bool,
 }
 

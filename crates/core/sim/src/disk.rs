@@ -1,15 +1,16 @@
 //! The disk with a node's state. A write is safe only after the sync. An unsynced write may be lost
 //! in a crash. Safe records may rot.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
+use conduct_model::{SortedMap, SortedSet};
 use conduct_node::Write;
 
 use crate::time::{Dice, Moment, PerMillion, micros, millis};
 
-pub(crate) type Records = BTreeMap<Bytes, Bytes>;
+pub(crate) type Records = SortedMap<Bytes, Bytes>;
 
 #[derive(Clone, Debug, Default)]
 pub struct Disk {
@@ -17,7 +18,7 @@ pub struct Disk {
     /// Records that all disks of a large cluster have in common, in memory once, and those of them
     /// that were removed from this disk.
     common: Arc<Records>,
-    removed: BTreeSet<Bytes>,
+    removed: SortedSet<Bytes>,
     /// Writes that wait for their sync, by their numbers.
     unsynced: VecDeque<(u64, Vec<Write>)>,
     busy_until: Moment,
@@ -220,7 +221,7 @@ mod tests {
     #[test]
     fn records_that_disks_share_change_only_on_the_disk_that_is_written() {
         let record = |key: &'static str| (Bytes::from_static(key.as_bytes()), Bytes::new());
-        let common = Arc::new(BTreeMap::from(["b", "d", "e"].map(record)));
+        let common = Arc::new(SortedMap::from(["b", "d", "e"].map(record)));
         let (mut one, mut other) = (Disk::default(), Disk::default());
         one.share(&common);
         other.share(&common);

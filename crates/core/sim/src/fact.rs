@@ -1,11 +1,10 @@
 //! Results of a run: facts for the checkers, the coverage, and the fingerprint.
 
-use std::collections::BTreeMap;
 use std::fmt;
 
 use bytes::Bytes;
 use conduct_model::runtime::Exit;
-use conduct_model::{BundleId, InstanceId};
+use conduct_model::{BundleId, InstanceId, SortedMap};
 use conduct_node::{Effect, Event, LinkOrder, Reply};
 
 use crate::history::OperationId;
@@ -84,7 +83,7 @@ pub struct Violation {
 
 /// How often each situation occurred that should occur now and then.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Coverage(pub BTreeMap<&'static str, u64>);
+pub struct Coverage(pub SortedMap<&'static str, u64>);
 
 impl Coverage {
     pub(crate) fn count(&mut self, label: &'static str) {

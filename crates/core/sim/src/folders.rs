@@ -1,20 +1,18 @@
 //! The folders of volumes: what each machine has, and what all together should have.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use conduct_model::runtime::{Device, Disk, MirrorOrder, MirrorState};
-use conduct_model::{InstanceId, VolumeCopy, VolumeId};
+use conduct_model::{InstanceId, SortedMap, SortedSet, VolumeCopy, VolumeId};
 
 use crate::time::Moment;
 
 /// The volumes on one machine.
 #[derive(Clone, Debug, Default)]
 pub struct VolumeStore {
-    pub folders: BTreeMap<VolumeCopy, Folder>,
+    pub folders: SortedMap<VolumeCopy, Folder>,
     /// The latest order for each copy that is not answered yet, by a number.
-    pub(crate) jobs: BTreeMap<VolumeCopy, u64>,
+    pub(crate) jobs: SortedMap<VolumeCopy, u64>,
     /// For the folders that are mirrored.
-    pub replicas: BTreeMap<VolumeCopy, Replica>,
+    pub replicas: SortedMap<VolumeCopy, Replica>,
 }
 
 /// One copy under DRBD. Its [`Folder`] has what the kernel reads, which a power failure can set back.
@@ -67,32 +65,32 @@ pub enum Data {
 /// What all machines together should have.
 #[derive(Clone, Debug, Default)]
 pub struct VolumeHistory {
-    pub latest: BTreeMap<VolumeId, Data>,
+    pub latest: SortedMap<VolumeId, Data>,
     /// Volumes that had a folder on a disk that was replaced.
-    pub lost: BTreeSet<VolumeId>,
+    pub lost: SortedSet<VolumeId>,
     /// What those folders had.
     pub(crate) wiped: Vec<Data>,
     /// The folders that nodes have deleted, in that order.
     pub(crate) erased: Vec<(VolumeCopy, Data)>,
     /// The copies whose deletion an operator has asked for.
-    pub(crate) released: BTreeSet<VolumeCopy>,
+    pub(crate) released: SortedSet<VolumeCopy>,
     /// For each write, the one before it in its folder.
-    pub(crate) previous: BTreeMap<u64, u64>,
+    pub(crate) previous: SortedMap<u64, u64>,
     pub(crate) count: u64,
     /// The writes to mirrored volumes that no program has learned of, each with the last one before it that
     /// a program has.
-    pub(crate) unacknowledged: BTreeMap<u64, Data>,
+    pub(crate) unacknowledged: SortedMap<u64, Data>,
     /// The last acknowledged write of each family of copies.
-    pub(crate) acknowledged: BTreeMap<u64, Data>,
+    pub(crate) acknowledged: SortedMap<u64, Data>,
     /// What copies had when they became the primary or acknowledged a write, and what they should have had.
     pub(crate) promotions: Vec<(VolumeCopy, Data, Data)>,
     pub(crate) acknowledgements: Vec<(VolumeCopy, Data, Data)>,
     /// Until then, an unmount of a mirrored volume is busy with what programs have not synced.
     pub flushed_at: Moment,
     /// When each volume last acknowledged a write.
-    pub written_at: BTreeMap<VolumeId, Moment>,
+    pub written_at: SortedMap<VolumeId, Moment>,
     /// Pairs of machines whose copies cannot reach each other, although their daemons can.
-    pub(crate) split: BTreeSet<(usize, usize)>,
+    pub(crate) split: SortedSet<(usize, usize)>,
     pub(crate) is_ticking: bool,
 }
 

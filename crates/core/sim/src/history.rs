@@ -1,11 +1,10 @@
 //! The requests of clients, their outcomes, and the possible scales of a bundle.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::sync::Arc;
 
 use conduct_model::runtime::{Descriptor, Endpoint};
-use conduct_model::{BundleId, Digest, InstanceId, RequestId, System, Uid};
+use conduct_model::{BundleId, Digest, InstanceId, RequestId, SortedMap, SortedSet, System, Uid};
 use conduct_node::{Apply, ClientHandle, Reply};
 
 use crate::instance::Program;
@@ -129,9 +128,9 @@ pub struct Releases {
 #[derive(Clone, Debug, Default)]
 pub struct History {
     pub operations: Vec<Operation>,
-    pub bundles: BTreeMap<BundleId, Bundle>,
+    pub bundles: SortedMap<BundleId, Bundle>,
     /// The names of the bundles whose scales rollouts, autoscaling or schedules set.
-    pub deployed: BTreeSet<String>,
+    pub deployed: SortedSet<String>,
     /// In the order in which clients have sent them.
     pub(crate) applies: Vec<(RequestId, Apply)>,
     pub(crate) claims: Vec<SentClaim>,
@@ -289,9 +288,9 @@ fn with_offsets(
 /// The clients that wait for answers of nodes.
 #[derive(Debug)]
 pub(crate) struct Clients {
-    waiting: BTreeMap<ClientHandle, (usize, ClientKind)>,
+    waiting: SortedMap<ClientHandle, (usize, ClientKind)>,
     /// Answers to commands of a scenario.
-    replies: BTreeMap<ClientHandle, Reply>,
+    replies: SortedMap<ClientHandle, Reply>,
     last_handle: u64,
     pub(crate) dice: Dice,
 }
@@ -311,8 +310,8 @@ pub(crate) enum ClientKind {
 impl Clients {
     pub(crate) fn new(seed: u64) -> Clients {
         Clients {
-            waiting: BTreeMap::new(),
-            replies: BTreeMap::new(),
+            waiting: SortedMap::new(),
+            replies: SortedMap::new(),
             last_handle: 0,
             dice: Dice::of(seed, "clients", 0),
         }

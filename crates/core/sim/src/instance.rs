@@ -1,11 +1,10 @@
 //! The instances on machines, and the behaviour of their programs.
 
-use std::collections::BTreeMap;
 use std::ops::Range;
 use std::sync::Arc;
 
 use conduct_model::runtime::{Adopted, Descriptor, Exit, ExitStatus, Ports};
-use conduct_model::{BundleId, Time, VolumeCopy};
+use conduct_model::{BundleId, SortedMap, Time, VolumeCopy};
 
 use crate::time::{Dice, Moment, PerMillion, millis};
 
@@ -107,7 +106,7 @@ pub struct Instance {
     /// When the supervisor sends SIGKILL, after it has sent SIGTERM because the lease ran out. A
     /// later stamp does not change that.
     pub(crate) kill_at: Option<Time>,
-    pub(crate) ports: BTreeMap<String, Ports>,
+    pub(crate) ports: SortedMap<String, Ports>,
     /// The pid that the instance has or had.
     pub(crate) pid: u32,
     /// The generation of the daemon that prepares the instance: a preparation ends with its daemon.
@@ -158,7 +157,7 @@ impl Instance {
             volumes: Vec::new(),
             lease: None,
             kill_at: None,
-            ports: BTreeMap::new(),
+            ports: SortedMap::new(),
             pid: 0,
             prepared_by,
             is_restarted: false,

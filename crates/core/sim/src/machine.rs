@@ -1,10 +1,9 @@
 //! A machine with its clocks, disk, archives and instances, and the daemon on it.
 
-use std::collections::BTreeMap;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use conduct_model::runtime::ComponentKind;
-use conduct_model::{Digest, InstanceId, NodeKey, Now, Time, Wall};
+use conduct_model::{Digest, InstanceId, NodeKey, Now, SortedMap, Time, Wall};
 use conduct_node::{Config, Crash, Node, Restored, Settled};
 use conduct_state::Summary;
 
@@ -18,9 +17,9 @@ pub struct Machine {
     pub config: Config,
     pub clock: Clock,
     pub disk: Disk,
-    pub archives: BTreeMap<Digest, Archive>,
-    pub(crate) transfers: BTreeMap<Digest, Transfer>,
-    pub instances: BTreeMap<InstanceId, Instance>,
+    pub archives: SortedMap<Digest, Archive>,
+    pub(crate) transfers: SortedMap<Digest, Transfer>,
+    pub instances: SortedMap<InstanceId, Instance>,
     pub volumes: VolumeStore,
     /// How often the machine was switched on.
     pub(crate) boot: u32,
@@ -109,9 +108,9 @@ impl Machine {
             config,
             clock: Clock::new(&mut dice),
             disk: Disk::default(),
-            archives: BTreeMap::new(),
-            transfers: BTreeMap::new(),
-            instances: BTreeMap::new(),
+            archives: SortedMap::new(),
+            transfers: SortedMap::new(),
+            instances: SortedMap::new(),
             volumes: VolumeStore::default(),
             boot: 1,
             last_pid: 0,

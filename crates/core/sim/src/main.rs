@@ -9,7 +9,6 @@
 mod cores;
 mod measure;
 
-use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::fs;
 use std::path::PathBuf;
@@ -21,7 +20,7 @@ use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, Result};
 use clap::Parser;
-use conduct_model::TraceLine;
+use conduct_model::{SortedMap, TraceLine};
 use conduct_sim::checkers::{all as all_rules, compare_decisions, missing_coverage};
 use conduct_sim::faults::FaultKind;
 use conduct_sim::run::{Report, run};
@@ -364,7 +363,7 @@ fn compare_runs(plan: &Plan, first: &Report) -> Option<Violation> {
 }
 
 fn count_failures(failures: &[(Plan, Violation)]) {
-    let mut rules: BTreeMap<&str, Vec<&(Plan, Violation)>> = BTreeMap::new();
+    let mut rules: SortedMap<&str, Vec<&(Plan, Violation)>> = SortedMap::new();
     for failure in failures {
         rules.entry(failure.1.rule).or_default().push(failure);
     }

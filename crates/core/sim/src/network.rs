@@ -1,11 +1,12 @@
 //! The network: links and their quality, which machines can reach each other, and connections.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::fmt;
 use std::net::SocketAddr;
 use std::ops::{Index, IndexMut};
 
 use bytes::Bytes;
+use conduct_model::SortedMap;
 
 use crate::time::{Dice, Moment, PerMillion, micros, millis, secs};
 
@@ -347,7 +348,7 @@ pub(crate) struct Packet {
 pub(crate) struct Attacker {
     pub(crate) is_active: bool,
     /// When it last carried a packet of each sender across a cut, which the receiver had not got before.
-    pub(crate) bridged: BTreeMap<usize, Moment>,
+    pub(crate) bridged: SortedMap<usize, Moment>,
     dice: Dice,
     recorded: Vec<Packet>,
 }
@@ -358,7 +359,7 @@ impl Attacker {
     fn new(seed: u64) -> Attacker {
         Attacker {
             is_active: false,
-            bridged: BTreeMap::new(),
+            bridged: SortedMap::new(),
             dice: Dice::of(seed, "attacker", 0),
             recorded: Vec::new(),
         }
@@ -532,7 +533,7 @@ impl End {
 #[derive(Debug, Default)]
 pub(crate) struct Connections {
     /// Per machine, its end of the connection to each peer.
-    by_peer: Vec<BTreeMap<usize, EndId>>,
+    by_peer: Vec<SortedMap<usize, EndId>>,
     ends: Vec<End>,
 }
 
@@ -548,7 +549,7 @@ impl Connections {
         }
         let needed = node.max(peer) + 1;
         if self.by_peer.len() < needed {
-            self.by_peer.resize_with(needed, BTreeMap::new);
+            self.by_peer.resize_with(needed, SortedMap::new);
         }
         for (node, peer) in [(node, peer), (peer, node)] {
             self.by_peer[node].insert(peer, EndId(self.ends.len() as u32));

@@ -1,12 +1,10 @@
 //! A project of five dependent services, an operator who applies good and bad releases of it, and teams
 //! that claim the same name.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use conduct_model::runtime::{ClaimedName, ExitStatus};
 use conduct_model::{
-    BundleId, OnQuarantine, RequestId, Restart, RolloutPlan, SecretId, SecretUse, Span, SystemName,
-    Wall,
+    BundleId, OnQuarantine, RequestId, Restart, RolloutPlan, SecretId, SecretUse, SortedMap,
+    SortedSet, Span, SystemName, Wall,
 };
 use conduct_node::{
     AdmittedRollout, ApplyAsk, ApplyKind, Command, ProjectService, RolloutAsk, Secret,
@@ -80,7 +78,7 @@ impl World {
     /// What `conduct apply --prune` asks for.
     pub fn apply_ask(
         &self,
-        releases: &BTreeMap<&str, (BundleId, u32)>,
+        releases: &SortedMap<&str, (BundleId, u32)>,
         version: RequestId,
     ) -> ApplyAsk {
         let service = |(name, &(release, replicas)): (&&str, &(BundleId, u32))| {
@@ -103,7 +101,7 @@ impl World {
         ApplyAsk {
             kind: if releases.is_empty() { ApplyKind::Down } else { ApplyKind::Files },
             services: releases.iter().map(service).collect(),
-            keeps: Some(BTreeSet::new()),
+            keeps: Some(SortedSet::new()),
             secrets: releases.keys().take(1).map(|_| (secret().name, version)).collect(),
             rolls_back: true,
             deadline: DEADLINE,
@@ -159,10 +157,10 @@ impl World {
                     self.send_change(node, Command::set(&rollout_name(&system(), id), &*restart));
                 }
             }
-            3 => _ = self.apply(node, self.apply_ask(&BTreeMap::new(), RequestId::from_u128(0))),
+            3 => _ = self.apply(node, self.apply_ask(&SortedMap::new(), RequestId::from_u128(0))),
             _ => {
                 let broken = dice.below(12) as usize;
-                let mut releases = BTreeMap::new();
+                let mut releases = SortedMap::new();
                 for (number, (service, _)) in SERVICES.into_iter().enumerate() {
                     let is_sound = |it: &&BundleId| {
                         let program = &self.history.bundles[*it].program;

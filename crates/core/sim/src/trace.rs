@@ -3,10 +3,12 @@
 //! The simulator, a test cluster and a live one (`conductd run --trace FILE`) write the same lines,
 //! so a problem in a trace is always a problem of the cluster.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::fmt;
 
-use conduct_model::{Answer, Happening, InstanceId, NodeKey, RequestId, System, TraceLine};
+use conduct_model::{
+    Answer, Happening, InstanceId, NodeKey, RequestId, SortedMap, System, TraceLine,
+};
 
 /// The number of traced events, and the problems.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -54,9 +56,9 @@ fn merge(traces: Vec<Vec<TraceLine>>) -> Vec<TraceLine> {
 #[derive(Debug, Default)]
 struct Cluster {
     report: Report,
-    nodes: BTreeMap<NodeKey, Node>,
-    answers: BTreeMap<RequestId, Answer>,
-    instances: BTreeMap<InstanceId, Instance>,
+    nodes: SortedMap<NodeKey, Node>,
+    answers: SortedMap<RequestId, Answer>,
+    instances: SortedMap<InstanceId, Instance>,
     disturbed: Option<u64>,
 }
 

@@ -1,9 +1,9 @@
 //! The view of the cluster that a client of each node has, from the events of that node.
 //! `checkers/events.rs` proves that it equals the node's own view.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
-use conduct_model::{BundleId, InstanceId, NodeKey, Uid, Voters};
+use conduct_model::{BundleId, InstanceId, NodeKey, SortedMap, SortedSet, Uid, Voters};
 use conduct_node::QuarantineReason::Leaving;
 use conduct_node::{Event, EventKind, Status, View};
 
@@ -17,8 +17,8 @@ pub struct Views {
     newest_voters: Voters,
     pub(crate) previous_voters: Voters,
     /// When a node last reported that another one returned, or is unreachable.
-    returns: BTreeMap<(usize, usize), VecDeque<Moment>>,
-    losses: BTreeMap<(usize, usize), Moment>,
+    returns: SortedMap<(usize, usize), VecDeque<Moment>>,
+    losses: SortedMap<(usize, usize), Moment>,
 }
 
 const RETURNS_MAX: usize = 4;
@@ -30,11 +30,11 @@ pub struct NodeView {
     pub(crate) generation: u32,
     pub quarantined: bool,
     pub voters: Voters,
-    pub members: BTreeMap<usize, (Uid, Status)>,
-    pub bundles: BTreeSet<BundleId>,
-    pub instances: BTreeMap<InstanceId, InstanceView>,
+    pub members: SortedMap<usize, (Uid, Status)>,
+    pub bundles: SortedSet<BundleId>,
+    pub instances: SortedMap<InstanceId, InstanceView>,
     /// Bundles with the machines that have their archives.
-    pub archives: BTreeSet<(BundleId, usize)>,
+    pub archives: SortedSet<(BundleId, usize)>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

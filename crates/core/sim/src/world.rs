@@ -4,9 +4,11 @@
 //! the archive store execute the effects of nodes, and plan the results. Checkers compare the real
 //! state with the views of nodes.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
-use conduct_model::{BundleId, Digest, InstanceId, NodeKey, TraceLine, Voters};
+use conduct_model::{
+    BundleId, Digest, InstanceId, NodeKey, SortedMap, SortedSet, TraceLine, Voters,
+};
 use conduct_node::{Decision as Scheduling, Effect, EventKind, Node, Pool, Profile, View};
 
 use crate::bugs::{Bug, Bugs};
@@ -47,16 +49,16 @@ pub struct World {
     /// A node that reads this text in the record of a bundle crashes, until it skips the record.
     pub(crate) poison: Option<&'static str>,
     /// How many good copies of an archive rotted or were lost with their disk.
-    pub(crate) lost_copies: BTreeMap<Digest, usize>,
+    pub(crate) lost_copies: SortedMap<Digest, usize>,
     /// Archives that had no good copy at some time.
-    pub(crate) lost_archives: BTreeSet<Digest>,
+    pub(crate) lost_archives: SortedSet<Digest>,
     /// Since all faults ended.
     pub recovery: Option<Recovery>,
     pub(crate) bugs: Bugs,
     /// The profile of all nodes.
     pub(crate) profile: Profile,
     /// Instances that an owner has given a successor. They run beside that for a while.
-    pub(crate) moving: BTreeSet<InstanceId>,
+    pub(crate) moving: SortedSet<InstanceId>,
     /// The only voter that is left, until an operator has made it a quorum.
     pub(crate) survivor: Option<usize>,
     /// Whether the core nodes want a floating address.
@@ -167,12 +169,12 @@ impl World {
             bad_network: None,
             changed: Moment::ZERO,
             poison: None,
-            lost_copies: BTreeMap::new(),
-            lost_archives: BTreeSet::new(),
+            lost_copies: SortedMap::new(),
+            lost_archives: SortedSet::new(),
             recovery: None,
             bugs: Bugs::default(),
             profile: Profile::Lan,
-            moving: BTreeSet::new(),
+            moving: SortedSet::new(),
             survivor: None,
             has_address: false,
             rules,

@@ -1,9 +1,10 @@
 //! Messages between states: the latest writes one by one, or all records that the receiver lacks if
 //! it is further behind.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
+use conduct_model::{SortedMap, SortedSet};
 use serde::{Deserialize, Serialize};
 
 use crate::clock::{Vector, WriteId, WriterId};
@@ -30,7 +31,7 @@ const WRITE_ID_BYTES: usize = 18;
 #[derive(Clone, Debug, Serialize, Deserialize)]
 pub(crate) struct Event {
     pub(crate) write: Write,
-    pub(crate) removes: BTreeSet<WriteId>,
+    pub(crate) removes: SortedSet<WriteId>,
 }
 
 #[derive(Clone, Debug, Serialize, Deserialize)]
@@ -103,7 +104,7 @@ pub(crate) struct Progress {
 /// The parts of an unfinished transfer.
 #[derive(Clone, Default)]
 pub(crate) struct Held {
-    pub(crate) records: BTreeMap<WriteId, Arc<Record>>,
+    pub(crate) records: SortedMap<WriteId, Arc<Record>>,
     pub(crate) progress: Progress,
 }
 
@@ -146,14 +147,14 @@ pub enum Comparison {
 #[derive(Clone, Default)]
 pub(crate) struct Recent {
     pub(crate) events: VecDeque<Arc<Event>>,
-    counts: BTreeMap<WriterId, u64>,
+    counts: SortedMap<WriterId, u64>,
 }
 
 impl Event {
     pub(crate) fn new(
         id: WriteId,
         record: Option<Arc<Record>>,
-        removes: BTreeSet<WriteId>,
+        removes: SortedSet<WriteId>,
     ) -> Event {
         let write = record.map_or(Write::Removal(id), Write::Record);
         Event { write, removes }
@@ -208,7 +209,7 @@ impl Recent {
     }
 
     /// Some writes of these writers were skipped, so the remembered ones have gaps.
-    pub(crate) fn forget(&mut self, skipped: &BTreeSet<WriterId>) {
+    pub(crate) fn forget(&mut self, skipped: &SortedSet<WriterId>) {
         self.events.retain(|e| !skipped.contains(&e.id().writer));
         self.counts.retain(|writer, _| !skipped.contains(writer));
     }

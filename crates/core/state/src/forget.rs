@@ -8,10 +8,9 @@
 //! A node that was removed from the cluster could return with an old disk, and bring back forgotten
 //! records. So each such record replaces the previous ones, and every member must know those.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use conduct_model::{NodeKey, Span, Time};
+use conduct_model::{NodeKey, SortedSet, Span, Time};
 use serde::{Deserialize, Serialize};
 
 use crate::StateError;
@@ -48,7 +47,7 @@ impl State {
 
     fn forget(&mut self, writers: Vec<WriterId>) -> Result<Written, StateError> {
         let known = self.store.about(&RecordKey::Forgotten).iter();
-        let replaced: BTreeSet<WriteId> = known.map(|record| record.id()).collect();
+        let replaced: SortedSet<WriteId> = known.map(|record| record.id()).collect();
         if replaced.len() > REQUIRED_MAX {
             return Err(StateError::Full("records to replace", REQUIRED_MAX));
         }
@@ -72,7 +71,7 @@ impl State {
         let records = self.store.about(&RecordKey::Forgotten).iter().filter(counts);
         let read: Vec<WriteId> = records.clone().map(|record| record.id()).collect();
         if read != self.forgetting.read {
-            let mut writers = BTreeSet::new();
+            let mut writers = SortedSet::new();
             let mut forget_round = ForgetRound::default();
             // Records in the format of a newer version are left to the nodes of that version.
             for forgotten in records.filter_map(|record| record.read::<Forgotten>().ok()) {
@@ -87,9 +86,9 @@ impl State {
     }
 
     fn drop_forgotten(&mut self) {
-        let mut forgotten = BTreeSet::clone(&self.store.forgotten);
+        let mut forgotten = SortedSet::clone(&self.store.forgotten);
         forgotten.remove(&self.writer);
-        let mut gone = BTreeSet::new();
+        let mut gone = SortedSet::new();
         for writer in &forgotten {
             let left = self.store.of_writer(*writer, 0, u64::MAX).iter();
             gone.extend(left.map(|record| record.id()));
@@ -117,7 +116,7 @@ struct Round {
     known: Vector,
     writers: Vec<(WriterId, u64)>,
     /// Members that know it.
-    agreed: BTreeSet<NodeKey>,
+    agreed: SortedSet<NodeKey>,
 }
 
 impl Tidy {
@@ -145,7 +144,7 @@ impl Tidy {
         &mut self,
         now: Time,
         state: &mut State,
-        members: &BTreeSet<NodeKey>,
+        members: &SortedSet<NodeKey>,
     ) -> Result<Option<Written>, StateError> {
         let left = state.writers_without_records();
         let Some(round) = &self.round else {
@@ -153,7 +152,7 @@ impl Tidy {
                 begun: now,
                 known: state.digest().known,
                 writers: left,
-                agreed: BTreeSet::from([state.node()]),
+                agreed: SortedSet::from([state.node()]),
             });
             return Ok(None);
         };

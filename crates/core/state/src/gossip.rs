@@ -144,9 +144,7 @@ impl GossipQueue {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeSet;
-
-    use conduct_model::Digest;
+    use conduct_model::{Digest, SortedSet};
 
     use super::*;
 
@@ -157,7 +155,7 @@ mod tests {
     fn queue(versions: std::ops::RangeInclusive<u64>) -> GossipQueue {
         let mut queue = GossipQueue::default();
         for version in versions {
-            queue.push(Arc::new(Event::new(id(version), None, BTreeSet::new())));
+            queue.push(Arc::new(Event::new(id(version), None, SortedSet::new())));
         }
         queue
     }

@@ -4,12 +4,11 @@
 //! passes on the records of a newer one unchanged.
 
 use std::any::Any;
-use std::collections::BTreeMap;
 use std::fmt;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError, Weak};
 
-use conduct_model::{BundleId, Digest, NodeKey, RequestId, SystemName};
+use conduct_model::{BundleId, Digest, NodeKey, RequestId, SortedMap, SystemName};
 use serde::de::{DeserializeOwned, Error, Visitor};
 use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
@@ -395,7 +394,7 @@ pub struct Pool(Arc<Mutex<Shared>>);
 
 #[derive(Default, Debug)]
 struct Shared {
-    records: BTreeMap<u64, Weak<Record>>,
+    records: SortedMap<u64, Weak<Record>>,
     /// If there are more records than this, those without another owner are removed.
     sweep_at: usize,
 }

@@ -4,10 +4,9 @@
 //! unload also ends requests that its node did not know, and a new load starts without old
 //! requests.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use conduct_model::{BundleId, RequestId, Span, Wall};
+use conduct_model::{BundleId, RequestId, SortedSet, Span, Wall};
 use serde::Serialize;
 
 use crate::StateError;
@@ -200,7 +199,7 @@ impl State {
         let together =
             own.iter().filter(|r| r.loads() == first.loads() && (is_sum(r) || is_ripe(r)));
         let loads = first.loads().to_vec();
-        let (mut amount, mut replaced) = (0i64, BTreeSet::new());
+        let (mut amount, mut replaced) = (0i64, SortedSet::new());
         for record in together {
             amount = amount.saturating_add(record.amount());
             replaced.insert(record.id());
@@ -248,7 +247,7 @@ impl State {
         if !loads.all(|load| winner.loads().contains(load)) {
             return Ok(None);
         }
-        let lost = BTreeSet::from([lost.id()]);
+        let lost = SortedSet::from([lost.id()]);
         self.write(None, lost).map(Some)
     }
 

@@ -1,9 +1,9 @@
 //! The state of one node: its own writes, the changes of each step, and the encoding on disk.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::sync::Arc;
 
-use conduct_model::{Digest as Sha, NodeKey};
+use conduct_model::{Digest as Sha, NodeKey, SortedMap, SortedSet};
 use serde::{Deserialize, Serialize};
 
 use crate::StateError;
@@ -31,7 +31,7 @@ pub struct State {
     pub(crate) recent: Recent,
     pub(crate) gossip: GossipQueue,
     /// Events that arrived before an event that they depend on.
-    pub(crate) early: BTreeMap<WriteId, Arc<Event>>,
+    pub(crate) early: SortedMap<WriteId, Arc<Event>>,
     pub(crate) held: Held,
     pub(crate) forgetting: Forgetting,
     pub(crate) clock: Clock,
@@ -43,7 +43,7 @@ pub struct State {
 pub(crate) struct Pending {
     pub(crate) event: Arc<Event>,
     /// The records that it removed. `None` where other nodes removed the record too.
-    pub(crate) removed: BTreeMap<WriteId, Option<Arc<Record>>>,
+    pub(crate) removed: SortedMap<WriteId, Option<Arc<Record>>>,
 }
 
 /// The content of the records about forgotten writers.
@@ -109,7 +109,7 @@ impl State {
             pending: VecDeque::new(),
             recent: Recent::default(),
             gossip: GossipQueue::default(),
-            early: BTreeMap::new(),
+            early: SortedMap::new(),
             held: Held::default(),
             forgetting: Forgetting::default(),
             clock: Clock::default(),
@@ -206,7 +206,7 @@ impl State {
     /// Removes all known records of a key. `None` if there are none.
     pub fn remove(&mut self, key: &RecordKey) -> Result<Option<Written>, StateError> {
         let known = self.store.about(key).iter();
-        let removes: BTreeSet<WriteId> = known.map(|record| record.id()).collect();
+        let removes: SortedSet<WriteId> = known.map(|record| record.id()).collect();
         match removes.is_empty() {
             true => Ok(None),
             false => self.write(None, removes).map(Some),
@@ -217,7 +217,7 @@ impl State {
     pub(crate) fn write(
         &mut self,
         draft: Option<Draft>,
-        removes: BTreeSet<WriteId>,
+        removes: SortedSet<WriteId>,
     ) -> Result<Written, StateError> {
         if removes.len() > REMOVES_MAX {
             return Err(StateError::Full("records to replace", REMOVES_MAX));
@@ -284,7 +284,7 @@ impl State {
         let mut store = self.store.clone();
         let mut returned = Vec::new();
         for Pending { event, removed } in self.pending.iter().rev() {
-            store.remove(&BTreeSet::from([event.id()]));
+            store.remove(&SortedSet::from([event.id()]));
             store.insert(removed.values().flatten().cloned());
             returned.extend(removed.keys());
         }
@@ -559,7 +559,7 @@ impl State {
     /// removed.
     pub fn adopt(&mut self, salvage: Salvage) -> Applied {
         let Salvage { vector, records } = salvage;
-        let records: BTreeMap<WriteId, Arc<Record>> =
+        let records: SortedMap<WriteId, Arc<Record>> =
             records.into_iter().map(|r| (r.id(), r)).collect();
         for (writer, version) in vector.iter().chain(records.keys().map(|d| (d.writer, d.version)))
         {

@@ -4,9 +4,9 @@
 //! Sorted vectors of shared records take eight bytes for each record and index, and an unchanged
 //! copy takes nothing: a simulation has the states of thousands of nodes.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use conduct_model::{SortedMap, SortedSet};
 use crdts::{CvRDT, LWWReg};
 
 use crate::clock::{Vector, WriteId, WriterId, insert_tight};
@@ -23,7 +23,7 @@ pub(crate) struct Store {
     dependents: Arc<Vec<(WriteId, WriteId)>>,
     pub(crate) vector: Vector,
     /// All writes of these writers count as known.
-    pub(crate) forgotten: Arc<BTreeSet<WriterId>>,
+    pub(crate) forgotten: Arc<SortedSet<WriterId>>,
     /// The sum of all fingerprints: equal sets of records have equal sums.
     sum: u128,
     diff: Diff,
@@ -32,11 +32,11 @@ pub(crate) struct Store {
 /// The changes of one step.
 #[derive(Clone, Default)]
 pub(crate) struct Diff {
-    pub(crate) added: BTreeMap<WriteId, Arc<Record>>,
-    pub(crate) removed: BTreeMap<WriteId, Arc<Record>>,
+    pub(crate) added: SortedMap<WriteId, Arc<Record>>,
+    pub(crate) removed: SortedMap<WriteId, Arc<Record>>,
     /// Removed records that lost all their loads.
-    pub(crate) void: BTreeSet<WriteId>,
-    pub(crate) writers: BTreeSet<WriterId>,
+    pub(crate) void: SortedSet<WriteId>,
+    pub(crate) writers: SortedSet<WriterId>,
 }
 
 /// The record that counts for one key, before and after a step.
@@ -194,7 +194,7 @@ impl Store {
     }
 
     /// Removes those of the records that exist.
-    pub(crate) fn remove(&mut self, ids: &BTreeSet<WriteId>) -> Vec<Arc<Record>> {
+    pub(crate) fn remove(&mut self, ids: &SortedSet<WriteId>) -> Vec<Arc<Record>> {
         let there = ids.iter().filter_map(|id| self.get(*id));
         let removed: Vec<Arc<Record>> = there.cloned().collect();
         for record in &removed {
@@ -233,7 +233,7 @@ impl Store {
         while let Some(id) = changed.pop() {
             let looked_at = self.dependents(id).chain([id]);
             let void = |id: &WriteId| self.get(*id).is_some_and(|record| self.is_void(record));
-            let void: BTreeSet<WriteId> = looked_at.filter(void).collect();
+            let void: SortedSet<WriteId> = looked_at.filter(void).collect();
             if !void.is_empty() {
                 removed.extend(self.remove(&void));
                 self.diff.void.extend(&void);
@@ -251,7 +251,7 @@ impl Store {
     /// The keys for which another record counts than before `diff`, in their order. For a load also
     /// keys with more or fewer records.
     pub(crate) fn changes(&self, diff: &Diff) -> Vec<Change> {
-        let mut keys: BTreeMap<&RecordKey, Vec<&Arc<Record>>> = BTreeMap::new();
+        let mut keys: SortedMap<&RecordKey, Vec<&Arc<Record>>> = SortedMap::new();
         for record in diff.added.values().chain(diff.removed.values()) {
             keys.entry(record.key()).or_default();
             let dependents = self.dependents(record.id());

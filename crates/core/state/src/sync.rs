@@ -1,9 +1,8 @@
 //! How states learn each other's writes: the content of messages, and how a state applies them.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
-use conduct_model::NodeKey;
+use conduct_model::{NodeKey, SortedSet};
 
 use crate::StateError;
 use crate::clock::{Vector, WriteId, WriterId};
@@ -356,7 +355,7 @@ impl State {
         records: Vec<Arc<Record>>,
         writers: &[KnownWriter],
     ) -> Result<Applied, StateError> {
-        let (mut known, mut there) = (Vector::default(), BTreeSet::new());
+        let (mut known, mut there) = (Vector::default(), SortedSet::new());
         for KnownWriter { last, records } in writers {
             self.refuse_unknown_own(last.writer, last.version)?;
             if self.store.forgotten.contains(&last.writer) {
@@ -388,7 +387,7 @@ impl State {
         let removed = records.filter(|id| removed_there(*id)).collect();
         self.store.remove(&removed);
         self.forget_removed(removed_there);
-        let mut skipped = BTreeSet::new();
+        let mut skipped = SortedSet::new();
         for (writer, version) in known.iter() {
             if version > self.store.vector.get(writer) {
                 self.store.set_version(writer, version);

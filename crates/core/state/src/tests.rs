@@ -1,8 +1,10 @@
 //! Tests of a few states through the public interface.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
-use conduct_model::{BundleId, Digest as Sha, NodeKey, RequestId, Time, Wall};
+use conduct_model::{
+    BundleId, Digest as Sha, NodeKey, RequestId, SortedMap, SortedSet, Time, Wall,
+};
 use proptest::prelude::*;
 
 use crate::codec::{decode, encode};
@@ -77,7 +79,7 @@ fn desired(state: &State, name: u64) -> Option<u32> {
     state.scale(bundle(name)).map(|scale| scale.desired)
 }
 
-fn bundles(state: &State) -> BTreeSet<BundleId> {
+fn bundles(state: &State) -> SortedSet<BundleId> {
     state.records().filter_map(|r| r.key().bundle()).collect()
 }
 
@@ -441,7 +443,7 @@ fn records_of_a_newer_version_are_kept_passed_on_and_end_with_their_bundle() {
     assert!(states[0].is_empty());
 }
 
-type Disk = BTreeMap<Vec<u8>, Vec<u8>>;
+type Disk = SortedMap<Vec<u8>, Vec<u8>>;
 
 fn write(disk: &mut Disk, writes: Writes) {
     for (key, value) in writes {
@@ -576,7 +578,7 @@ fn after_a_removal() -> ([State; 3], State) {
 
 /// The first node forgets writers, after all others answered. Returns whether it forgot any.
 fn tidy(states: &mut [State; 3], tidy: &mut Tidy, begun: Time) -> bool {
-    let members: BTreeSet<NodeKey> = states.iter().map(State::node).collect();
+    let members: SortedSet<NodeKey> = states.iter().map(State::node).collect();
     assert!(tidy.step(begun, &mut states[0], &members).unwrap().is_none());
     for state in &states[1..] {
         tidy.received(state.node(), &state.digest());
@@ -622,7 +624,7 @@ fn a_removed_node_is_forgotten_by_everyone_and_cannot_bring_anything_back() {
 #[test]
 fn nobody_is_forgotten_while_a_member_is_away_or_knows_more() {
     let (mut states, mut gone) = after_a_removal();
-    let members: BTreeSet<NodeKey> = states.iter().map(State::node).collect();
+    let members: SortedSet<NodeKey> = states.iter().map(State::node).collect();
     let mut alone = Tidy::default();
     for minutes in [0, 60, 6_000] {
         let now = Time::from_millis(minutes * 60_000);

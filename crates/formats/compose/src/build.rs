@@ -1,9 +1,9 @@
 //! What the key `build` of a service asks for.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use conduct_hocon::Value;
+use conduct_model::SortedMap;
 
 use crate::document::Reader;
 use crate::syntax::Environment;
@@ -16,7 +16,7 @@ pub struct Build {
     /// Options that both builders know.
     pub options: Vec<String>,
     /// The builder gets them in its environment, because they are secrets.
-    pub variables: BTreeMap<String, String>,
+    pub variables: SortedMap<String, String>,
 }
 
 #[derive(Debug, PartialEq, Eq)]
@@ -102,7 +102,7 @@ impl Build {
                 false => format!("--ssh={}={}", word(id, key)?, word(&path(key)?, key)?),
             });
         }
-        let mut variables = BTreeMap::new();
+        let mut variables = SortedMap::new();
         for usage in items(build.get("secrets")) {
             let name = usage.get("source").unwrap_or(usage).as_str()?;
             let Some(declared) = document.get("secrets").and_then(|it| it.get(name)) else {

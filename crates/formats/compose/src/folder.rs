@@ -1,13 +1,13 @@
 //! The files of this machine that a Compose file may name. A file from a stranger must not be able to
 //! copy `~/.ssh` into a container, neither by `..` nor by a link.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsString;
 use std::fmt::{Debug, Display};
 use std::path::{Path, PathBuf};
 
 use conduct_bundle::archive::EntryPath;
 use conduct_hocon::Value;
+use conduct_model::{SortedMap, SortedSet};
 
 use crate::yaml::{Mistake, Parsed};
 
@@ -43,9 +43,9 @@ pub struct Folder {
     /// More folders that the user has allowed. All paths here are canonical.
     pub allowed: Vec<PathBuf>,
     /// The files of secrets, which are left out of mounted folders.
-    pub secrets: BTreeSet<PathBuf>,
+    pub secrets: SortedSet<PathBuf>,
     /// What has a volume of its own, and is left out too.
-    pub(crate) data: BTreeSet<PathBuf>,
+    pub(crate) data: SortedSet<PathBuf>,
 }
 
 /// An entry of a configuration's archive.
@@ -128,7 +128,7 @@ impl Folder {
 
     /// What does not go with the files of a folder. The history of the project stays here, unlike a
     /// repository among data.
-    pub(crate) fn left_out(&self, folder: &Path) -> BTreeSet<PathBuf> {
+    pub(crate) fn left_out(&self, folder: &Path) -> SortedSet<PathBuf> {
         let history = self.base.iter().chain(&self.allowed).map(|it| it.join(".git"));
         self.secrets
             .iter()
@@ -167,7 +167,7 @@ impl Folder {
         &self,
         path: &Value,
         name: &str,
-        found: &mut BTreeMap<String, Entry>,
+        found: &mut SortedMap<String, Entry>,
     ) -> Parsed<()> {
         let mut pending = vec![(self.resolve(path)?, name.to_owned())];
         while let Some((real, name)) = pending.pop() {

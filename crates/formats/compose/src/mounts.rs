@@ -1,12 +1,11 @@
 //! What `volumes`, `volumes_from` and `tmpfs` of a service mean. A mount depends on what all services do
 //! with its source: once one of them writes to a folder, that folder holds data for all of them.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Component, Path, PathBuf};
 
 use conduct_bundle::conf::{VOLUME_KEYS, host_volume_name, volume_name};
 use conduct_hocon::Value;
-use conduct_model::Volume;
+use conduct_model::{SortedMap, SortedSet, Volume};
 
 use crate::document::Reader;
 use crate::folder::{Entry, Folder};
@@ -134,7 +133,7 @@ struct Sharing {
     needs_single_writer: bool,
     has_other_users: bool,
     /// Bundle names.
-    other_writers: BTreeSet<String>,
+    other_writers: SortedSet<String>,
 }
 
 impl Sharing {
@@ -161,7 +160,7 @@ pub(crate) struct Mounts<'d> {
     /// With the definition of each service.
     all: Vec<(&'d Value, Mount)>,
     /// The files and folders of the project, and those of nodes, that hold data. None is inside another.
-    data: BTreeSet<PathBuf>,
+    data: SortedSet<PathBuf>,
 }
 
 impl<'d> Mounts<'d> {
@@ -177,8 +176,8 @@ impl<'d> Mounts<'d> {
             Source::Project(path) if holds_data(path, service, folder) => Some(path.clone()),
             _ => None,
         });
-        let mut data = BTreeSet::<PathBuf>::new();
-        for path in written.collect::<BTreeSet<_>>() {
+        let mut data = SortedSet::<PathBuf>::new();
+        for path in written.collect::<SortedSet<_>>() {
             if !data.iter().any(|it| contains(it, &path)) {
                 data.insert(path);
             }
@@ -589,7 +588,7 @@ impl<'d> Mounts<'d> {
     /// The service whose instances run this one: itself, unless it is a sidecar.
     fn host_of<'s>(&'s self, mut name: &'s str) -> &'s str {
         let services = self.document.get("services");
-        let mut seen = BTreeSet::new();
+        let mut seen = SortedSet::new();
         while let Some(host) = services.and_then(|all| joined_service(all.get(name)?))
             && seen.insert(host)
         {
@@ -657,8 +656,8 @@ fn mount_volume(
 /// Those of a service, with those of `volumes_from`. Of two with one target, its own counts.
 fn mounts_of(service: &str, document: &Value, folder: &Folder) -> Vec<Parsed<Mount>> {
     let services = document.get("services");
-    let (mut mounts, mut mistakes) = (BTreeMap::new(), Vec::new());
-    let (mut waiting, mut seen) = (vec![(service, false)], BTreeSet::new());
+    let (mut mounts, mut mistakes) = (SortedMap::new(), Vec::new());
+    let (mut waiting, mut seen) = (vec![(service, false)], SortedSet::new());
     while let Some((name, is_read_only)) = waiting.pop() {
         let Some(definition) = services.and_then(|it| it.get(name)).filter(|_| seen.insert(name))
         else {

@@ -1,11 +1,10 @@
 //! What the ports, networks, name servers and sysctls of a service mean in terms of `bundle.conf`.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use conduct_bundle::conf::check_network_name;
 use conduct_hocon::{Object, Value};
-use conduct_model::{Networking, PortScope, PublishedPort, Transport};
+use conduct_model::{Networking, PortScope, PublishedPort, SortedMap, SortedSet, Transport};
 
 use crate::document::Problems;
 use crate::syntax::port_range;
@@ -17,10 +16,10 @@ const PORTS_MAX: usize = 256;
 #[derive(Default)]
 pub(crate) struct Ports {
     /// Its TCP ports, and for each the ports of the ingress that lead to it.
-    pub(crate) tcp: BTreeMap<u16, BTreeSet<u16>>,
-    udp: BTreeSet<u16>,
+    pub(crate) tcp: SortedMap<u16, SortedSet<u16>>,
+    udp: SortedSet<u16>,
     /// The published ports that the ingress does not serve.
-    direct: BTreeSet<PublishedPort>,
+    direct: SortedSet<PublishedPort>,
 }
 
 impl Ports {
@@ -224,7 +223,7 @@ pub(crate) fn read_networks(
     if used.is_empty() && entries(declared(DEFAULT)).next().is_some() {
         used.push((DEFAULT, &unnamed));
     }
-    let (mut kinds, mut addresses) = (BTreeMap::new(), Vec::new());
+    let (mut kinds, mut addresses) = (SortedMap::new(), Vec::new());
     for (key, usage) in used {
         let ignored = [
             "driver_opts",
@@ -254,7 +253,7 @@ pub(crate) fn read_networks(
     if let Some(first) = addresses.first() {
         conf.set(&["networking", "addresses"], derived(first, addresses.clone()));
     }
-    if kinds != BTreeMap::from([(DEFAULT, "normal")]) {
+    if kinds != SortedMap::from([(DEFAULT, "normal")]) {
         for (name, kind) in kinds {
             conf.set(&["networking", "networks", name], kind);
         }

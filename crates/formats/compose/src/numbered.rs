@@ -1,9 +1,8 @@
 //! `x-conduct: {numbered: true}`: the replicas of `db` become the services `db-0`, `db-1` and so on, each with
 //! volumes of its own. So they have names, and releases, rollbacks and volumes need no other rules for them.
 
-use std::collections::BTreeMap;
-
 use conduct_hocon::Value;
+use conduct_model::SortedMap;
 
 use crate::mounts::is_on_one_node;
 use crate::service::joined_service;
@@ -17,7 +16,7 @@ const REPLICAS_MAX: i64 = 50;
 
 /// The names of the replicas of each numbered service.
 #[derive(Default)]
-pub(crate) struct Numbered(BTreeMap<String, Vec<String>>);
+pub(crate) struct Numbered(SortedMap<String, Vec<String>>);
 
 impl Numbered {
     /// Replaces the numbered services of a document by their replicas.
@@ -27,7 +26,7 @@ impl Numbered {
         budget: &mut Budget,
     ) -> Parsed<Numbered> {
         let (original, mut numbered) = (document.clone(), Numbered::default());
-        let mut own_volumes = BTreeMap::new();
+        let mut own_volumes = SortedMap::new();
         for (name, definition) in entries(original.get("services")) {
             let own = field(definition, "x-conduct").map(|it| flag(it, "numbered")).transpose()?;
             if own.flatten() != Some(true) {

@@ -1,10 +1,8 @@
 //! The `bundle.conf` of a service's configuration, which is laid over that of its image or bundle.
 
-use std::collections::BTreeMap;
-
 use conduct_bundle::conf::{Conf, Rules};
 use conduct_hocon::{Diagnostic, Value};
-use conduct_model::{BundleName, Check, ImageName};
+use conduct_model::{BundleName, Check, ImageName, SortedMap};
 
 use crate::document::Problems;
 use crate::service::{
@@ -234,7 +232,7 @@ fn set_endpoints(
     original: &Value,
     component: &mut Value,
 ) -> Parsed<()> {
-    let mut names: BTreeMap<u16, &str> = BTreeMap::new();
+    let mut names: SortedMap<u16, &str> = SortedMap::new();
     let has_only_udp = service.ports.has_only_udp() && routes(service).is_empty();
     for (name, endpoint) in entries(original.get("endpoints")) {
         if let Base::Image(_) = base {
@@ -255,7 +253,7 @@ fn set_endpoints(
     let acl = |family, requests: Value| {
         mapping(&requests, [(family, mapping(&requests, [("requests", requests.clone())]))])
     };
-    let mut acls: BTreeMap<u16, Vec<Value>> = BTreeMap::new();
+    let mut acls: SortedMap<u16, Vec<Value>> = SortedMap::new();
     for (port, public) in &service.ports.tcp {
         let requests = Value::list(public.iter().map(|it| u32::from(*it).into()));
         acls.entry(*port).or_default().extend((!public.is_empty()).then(|| acl("tcp", requests)));

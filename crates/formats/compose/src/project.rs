@@ -1,10 +1,9 @@
 //! What concerns several services of a project: its name, profiles, and the order of starts.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 
 use conduct_hocon::Value;
-use conduct_model::{Networking, Transport};
+use conduct_model::{Networking, SortedMap, SortedSet, Transport};
 
 use crate::document::Reader;
 use crate::folder::Folder;
@@ -26,7 +25,7 @@ pub struct Project {
     /// Those of the active profiles, with sidecars inside their hosts. Each comes after those that it depends on.
     pub services: Vec<Service>,
     /// The names of the services of all profiles.
-    pub declared: BTreeSet<String>,
+    pub declared: SortedSet<String>,
     /// The merged files, and the same as services are read from it.
     written: Value,
     document: Value,
@@ -62,7 +61,7 @@ impl Project {
     pub fn keep_only(&mut self, named: &[String], with_dependencies: bool) {
         let named = self.numbered.resolve(named);
         let is_named = |service: &&Service| service.parts().any(|it| named.contains(&it.name));
-        let mut needed: BTreeSet<String> =
+        let mut needed: SortedSet<String> =
             self.services.iter().filter(is_named).map(|it| it.name.clone()).collect();
         for service in self.services.iter().rev().filter(|_| with_dependencies) {
             if needed.contains(&service.name) {
@@ -95,7 +94,7 @@ impl Project {
     }
 
     /// The volumes with two copies.
-    pub fn mirrored_volumes(&self) -> BTreeSet<String> {
+    pub fn mirrored_volumes(&self) -> SortedSet<String> {
         let parts = self.services.iter().flat_map(Service::parts);
         let all = parts.flat_map(|it| entries(it.component.get("volumes")));
         let mirrored = all.filter(|(_, it)| {
@@ -223,7 +222,7 @@ fn read_services(
     let mounts = Mounts::survey(project, document, reader);
     add_awaited_healthchecks(&mut definitions);
     let hosts = find_hosts(&definitions)?;
-    let (mut jobs, mut pending) = (BTreeSet::new(), Vec::new());
+    let (mut jobs, mut pending) = (SortedSet::new(), Vec::new());
     for (name, definition) in &definitions {
         let bytes_max = FULL_NAME_BYTES_MAX.saturating_sub(project.len() + 1);
         if name.len() > bytes_max {
@@ -245,7 +244,7 @@ fn read_services(
     let mut services = in_order(pending)?;
     move_into_hosts(&mut services, &hosts, &mut reader.problems);
     services.sort_by(|one, other| one.name.cmp(&other.name));
-    let mut publishers = BTreeMap::new();
+    let mut publishers = SortedMap::new();
     for service in &services {
         service.check_volumes(reader);
         let earlier =
@@ -304,7 +303,7 @@ fn in_order(mut pending: Vec<Service>) -> Parsed<Vec<Service>> {
     Ok(ordered)
 }
 
-type Definitions = BTreeMap<String, Value>;
+type Definitions = SortedMap<String, Value>;
 
 fn active_definitions(
     document: &Value,
@@ -334,7 +333,7 @@ fn active_definitions(
 
 /// `links: [db:database]` is a dependency and an alias.
 fn replace_links(definitions: &mut Definitions) -> Parsed<()> {
-    let mut aliases: BTreeMap<String, Vec<Value>> = BTreeMap::new();
+    let mut aliases: SortedMap<String, Vec<Value>> = SortedMap::new();
     for definition in definitions.values_mut() {
         for link in items(definition.remove(&["links"]).as_ref()) {
             let (target, alias) = link.as_str()?.split_once(':').unzip();
@@ -363,7 +362,7 @@ fn replace_links(definitions: &mut Definitions) -> Parsed<()> {
 fn add_awaited_healthchecks(definitions: &mut Definitions) {
     let all = definitions.values().flat_map(|it| entries(it.get("depends_on")));
     let awaited = all.filter(|(_, it)| it.get("condition") == Some(&"service_healthy".into()));
-    let awaited: BTreeSet<String> = awaited.map(|(name, _)| name.to_owned()).collect();
+    let awaited: SortedSet<String> = awaited.map(|(name, _)| name.to_owned()).collect();
     for (name, definition) in definitions {
         if awaited.contains(name)
             && field(definition, "healthcheck").is_none()
@@ -378,10 +377,10 @@ fn add_awaited_healthchecks(definitions: &mut Definitions) {
 fn dependencies<'d>(
     definition: &'d Value,
     all: &Definitions,
-    jobs: &mut BTreeSet<&'d str>,
+    jobs: &mut SortedSet<&'d str>,
     reader: &mut Reader,
-) -> Parsed<BTreeSet<&'d str>> {
-    let mut names = BTreeSet::new();
+) -> Parsed<SortedSet<&'d str>> {
+    let mut names = SortedSet::new();
     for (name, dependency) in entries(definition.get("depends_on")) {
         reader.problems.check_keys(dependency, &["condition", "required"], &["restart"]);
         if !all.contains_key(name) && flag(dependency, "required")? != Some(false) {

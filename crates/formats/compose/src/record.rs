@@ -1,7 +1,6 @@
 //! Each release carries the part of the Compose file that it was made from.
 
-use std::collections::{BTreeMap, BTreeSet};
-
+use conduct_model::{SortedMap, SortedSet};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
@@ -18,13 +17,13 @@ pub struct Record {
     definition: Value,
     declarations: Value,
     /// A digest of the mounted files, by the target of the mount.
-    files: BTreeMap<String, String>,
+    files: SortedMap<String, String>,
     /// Their definitions, by their names.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    sidecars: BTreeMap<String, Value>,
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    sidecars: SortedMap<String, Value>,
     /// Only if sidecars make it differ from that of the definition.
     #[serde(skip_serializing_if = "Option::is_none")]
-    depends_on: Option<BTreeSet<String>>,
+    depends_on: Option<SortedSet<String>>,
 }
 
 fn definition_of(service: &Service) -> Value {
@@ -42,10 +41,10 @@ fn definition_of(service: &Service) -> Value {
 }
 
 impl Record {
-    pub fn new(service: &Service, files: BTreeMap<String, String>) -> Record {
+    pub fn new(service: &Service, files: SortedMap<String, String>) -> Record {
         let written =
             entries(service.definition.get("depends_on")).map(|(name, _)| name.to_owned());
-        let written: BTreeSet<String> = written.collect();
+        let written: SortedSet<String> = written.collect();
         Record {
             definition: definition_of(service),
             declarations: canonical(&service.declarations).to_json(),
@@ -124,7 +123,7 @@ fn compare(path: &str, old: &Value, new: &Value, lines: &mut Vec<String>) {
     /// ends up in the logs of build servers.
     const SHOWN: [&str; 9] =
         ["cpus", "deploy", "expose", "image", "mem_", "ports", "restart", "stop_", "user"];
-    let keys: BTreeSet<&String> =
+    let keys: SortedSet<&String> =
         [old, new].into_iter().filter_map(Value::as_object).flat_map(|it| it.keys()).collect();
     for key in &keys {
         compare(format!("{path}.{key}").trim_start_matches('.'), &old[key], &new[key], lines);

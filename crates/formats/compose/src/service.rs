@@ -1,14 +1,13 @@
 //! What each key of a Compose service means in terms of `bundle.conf`. Values are checked here only if
 //! they have to be converted; the reader of `bundle.conf` checks the others.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
 use conduct_bundle::conf::is_ipc_sysctl;
 use conduct_hocon::{Kind, Object, Value};
-use conduct_model::{Constraint, SECRET_BYTES_MAX};
+use conduct_model::{Constraint, SECRET_BYTES_MAX, SortedMap, SortedSet};
 
 use crate::build::Build;
 use crate::document::{Reader, pairs};
@@ -202,7 +201,7 @@ pub struct FirstFiles {
     /// As a path from the project.
     pub source: String,
     pub path: PathBuf,
-    pub left_out: BTreeSet<PathBuf>,
+    pub left_out: SortedSet<PathBuf>,
 }
 
 impl FirstFiles {
@@ -214,7 +213,7 @@ pub struct Service {
     pub name: String,
     pub replicas: u32,
     /// The services that must be ready before it starts.
-    pub depends_on: BTreeSet<String>,
+    pub depends_on: SortedSet<String>,
     /// Another service waits until this one has ended.
     pub is_job: bool,
     pub origin: Origin,
@@ -233,14 +232,14 @@ pub struct Service {
     /// Services of the project that should run on other nodes.
     pub(crate) apart_from: Vec<String>,
     /// The volumes that the cluster keeps track of.
-    pub volumes: BTreeMap<String, TrackedVolume>,
+    pub volumes: SortedMap<String, TrackedVolume>,
     /// The folders and devices that its node should have, and whether it cannot start without them.
-    pub node_paths: BTreeMap<String, bool>,
+    pub node_paths: SortedMap<String, bool>,
     /// The sources of copies, by the volume that each would be if it held data.
-    pub copies: BTreeMap<String, String>,
+    pub copies: SortedMap<String, String>,
     /// External secrets have no value here.
-    pub secrets: BTreeMap<String, Option<Vec<u8>>>,
-    pub files: BTreeMap<String, Entry>,
+    pub secrets: SortedMap<String, Option<Vec<u8>>>,
+    pub files: SortedMap<String, Entry>,
     pub update: Update,
     /// The services that share its network. Its dependencies, volumes, secrets and files include theirs.
     pub sidecars: Vec<Service>,
@@ -253,7 +252,7 @@ fn hostnames(name: &str, definition: &Value) -> Vec<Value> {
         ["container_name", "hostname"].into_iter().filter_map(|key| field(definition, key));
     let all =
         others.chain(aliases).chain(family(definition)).cloned().chain([derived(definition, name)]);
-    all.map(|it| (it.to_line(), it)).collect::<BTreeMap<_, _>>().into_values().collect()
+    all.map(|it| (it.to_line(), it)).collect::<SortedMap<_, _>>().into_values().collect()
 }
 
 /// The name of a sidecar's component. It sorts after that of the host, which stays the first one.
@@ -289,12 +288,12 @@ impl Service {
         let mut service = Service {
             name: name.to_owned(),
             replicas: 1,
-            depends_on: BTreeSet::new(),
+            depends_on: SortedSet::new(),
             is_job: false,
             origin: reader.problems.keep(origin)?,
             platform: None,
             pull_policy: PullPolicy::default(),
-            node_paths: BTreeMap::new(),
+            node_paths: SortedMap::new(),
             definition: definition.clone(),
             declarations: Value::object(),
             conf: mapping(definition, [("hostnames", hostnames(name, definition).into())]),
@@ -302,10 +301,10 @@ impl Service {
             ports: Ports::default(),
             constraints: Vec::new(),
             apart_from: Vec::new(),
-            volumes: BTreeMap::new(),
-            copies: BTreeMap::new(),
-            secrets: BTreeMap::new(),
-            files: BTreeMap::new(),
+            volumes: SortedMap::new(),
+            copies: SortedMap::new(),
+            secrets: SortedMap::new(),
+            files: SortedMap::new(),
             update: Update { parallelism: 1, ..Update::default() },
             sidecars: Vec::new(),
         };
@@ -885,7 +884,7 @@ fn origin(definition: &Value, document: &Value, reader: &mut Reader) -> Parsed<O
             }
             _ => {
                 // Packing follows links, so all of them are checked first.
-                reader.folder.collect(bundle, FILES, &mut BTreeMap::new())?;
+                reader.folder.collect(bundle, FILES, &mut SortedMap::new())?;
                 let path = reader.folder.resolve(bundle)?;
                 if reader.folder.secrets.iter().any(|secret| secret.starts_with(&path)) {
                     let mistake =

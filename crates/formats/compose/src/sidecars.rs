@@ -1,9 +1,8 @@
 //! A service with `network_mode: service:NAME` is a *sidecar*: a further component in the bundle of its
 //! *host* NAME. So each instance has both containers, with one network.
 
-use std::collections::BTreeMap;
-
 use conduct_hocon::Value;
+use conduct_model::SortedMap;
 
 use crate::document::Problems;
 use crate::service::{IMAGE_COMPONENT, Origin, Service, UNLIMITED_BYTES, duration, joined_service};
@@ -35,9 +34,9 @@ const KEYS_OF_HOST: &[&str] = &[
 
 /// The host of each sidecar. One that joins another sidecar has the same host.
 pub(crate) fn find_hosts(
-    definitions: &BTreeMap<String, Value>,
-) -> Parsed<BTreeMap<String, String>> {
-    let mut hosts = BTreeMap::new();
+    definitions: &SortedMap<String, Value>,
+) -> Parsed<SortedMap<String, String>> {
+    let mut hosts = SortedMap::new();
     for (name, mut definition) in definitions {
         let mut chain = vec![name.as_str()];
         while let Some(next) = joined_service(definition) {
@@ -63,7 +62,7 @@ pub(crate) fn find_hosts(
 /// Moves the sidecars into their hosts. Dependencies on a sidecar, and its own, become those of its host.
 pub(crate) fn move_into_hosts(
     services: &mut Vec<Service>,
-    hosts: &BTreeMap<String, String>,
+    hosts: &SortedMap<String, String>,
     problems: &mut Problems,
 ) {
     let sidecars: Vec<_> = services.extract_if(.., |it| hosts.contains_key(&it.name)).collect();

@@ -1,10 +1,10 @@
 //! The small languages inside the texts of a Compose file: variables, `.env` files, commands,
 //! durations, sizes and ports.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use conduct_hocon::{Decimal, Kind, Value};
+use conduct_model::{SortedMap, SortedSet};
 
 use crate::yaml::{Mistake, Parsed, derived};
 
@@ -14,13 +14,13 @@ const EXPANDED_BYTES_MAX: usize = 1 << 20;
 const NESTING_MAX: usize = 16;
 const RANGE_PORTS_MAX: usize = 128;
 
-pub type Environment = BTreeMap<String, String>;
+pub type Environment = SortedMap<String, String>;
 
 #[derive(Debug, Default)]
 pub struct Variables {
     pub values: Environment,
     /// Names that were used without a value and without a default.
-    pub missing: BTreeSet<String>,
+    pub missing: SortedSet<String>,
 }
 
 impl Variables {

@@ -1,11 +1,11 @@
 //! Reads YAML into the values that `bundle.conf` is made of. They keep their lines, so a mistake is
 //! shown in the Compose file even if only the reader of `bundle.conf` finds it.
 
-use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::Arc;
 
 use conduct_hocon::{Diagnostic, HoconError, Kind, Object, Position, Source, Span, Value};
+use conduct_model::SortedMap;
 use saphyr_parser::{Event, Marker, Parser, ScalarStyle, StrInput};
 
 /// For all files of a project together, with aliases, variables and `extends` expanded.
@@ -140,7 +140,7 @@ pub(crate) fn parse(name: &str, text: &str, budget: &mut Budget) -> Parsed<Value
     let text = text.trim_start_matches('\u{feff}');
     let source = Source::new(name, indent_continuations(text).as_deref().unwrap_or(text));
     let parser = Parser::new_from_str(source.text());
-    let mut reader = Reader { source: &source, parser, anchors: BTreeMap::new(), budget };
+    let mut reader = Reader { source: &source, parser, anchors: SortedMap::new(), budget };
     let mut document = None;
     loop {
         match reader.next_event()? {
@@ -181,7 +181,7 @@ fn indent_continuations(text: &str) -> Option<String> {
 struct Reader<'a> {
     source: &'a Arc<Source>,
     parser: Parser<'a, StrInput<'a>>,
-    anchors: BTreeMap<usize, Value>,
+    anchors: SortedMap<usize, Value>,
     budget: &'a mut Budget,
 }
 
@@ -326,7 +326,7 @@ pub(crate) fn canonical(value: &Value) -> Value {
         Kind::List(items) => derived(value, Value::list(items.iter().map(canonical))),
         Kind::Object(_) => {
             let fields = entries(Some(value)).filter(|(key, _)| !key.starts_with(DISCARD));
-            let sorted: BTreeMap<_, _> = fields.map(|(key, it)| (key, canonical(it))).collect();
+            let sorted: SortedMap<_, _> = fields.map(|(key, it)| (key, canonical(it))).collect();
             derived(value, Object::from_iter(sorted))
         }
         _ => value.clone(),

@@ -1,10 +1,9 @@
 //! Writes an image as an OCI layout that contains only this image. Bundles contain images in this
 //! form.
 
-use std::collections::BTreeMap;
 use std::io::{self, Cursor, Read};
 
-use conduct_model::{Blob, Digest, is_tag};
+use conduct_model::{Blob, Digest, SortedMap, is_tag};
 use flate2::Crc;
 use serde_json::{Map, Value, json};
 use sha2::{Digest as _, Sha256};
@@ -49,7 +48,7 @@ pub struct Image {
     pub tag: String,
     pub config: ImageConfig,
     /// The labels of the image and the annotations of its manifest.
-    pub annotations: BTreeMap<String, String>,
+    pub annotations: SortedMap<String, String>,
     /// Names or tags of the other images in the source.
     pub others: Vec<String>,
     /// The platforms that were available; empty without a choice.
@@ -68,7 +67,7 @@ impl ImageTexts {
         let config = bytes(config);
         let named = descriptor(CONFIG, Digest::of(&config), config.len() as u64);
         let layers = layers.iter().map(|it| descriptor(LAYER_GZIP, it.digest, it.bytes));
-        let manifest = manifest(&named, &layers.collect::<Vec<_>>(), &BTreeMap::new());
+        let manifest = manifest(&named, &layers.collect::<Vec<_>>(), &SortedMap::new());
         ImageTexts { manifest: bytes(&manifest), config }
     }
 
@@ -188,7 +187,7 @@ impl Export {
     ) -> Result<Export, ImageError> {
         let image = archive.choose(choice)?;
         let tag = image.tag.clone().filter(|tag| is_tag(tag)).unwrap_or_else(|| NO_TAG.to_owned());
-        let mut blobs = BTreeMap::new();
+        let mut blobs = SortedMap::new();
         let mut layers = Vec::new();
         for (name, digest) in &image.layers {
             let gzip = StoredGzip::new(open_tar(&image.files, name, *digest)?);
@@ -219,7 +218,7 @@ impl Export {
     }
 }
 
-type Parts = BTreeMap<String, ExportFile>;
+type Parts = SortedMap<String, ExportFile>;
 
 /// The files that a layout needs besides its blobs: a file per tag for old readers, an index for
 /// current ones.
@@ -252,7 +251,7 @@ fn descriptor(media_type: &str, digest: Digest, size: u64) -> Descriptor {
         digest: format!("sha256:{digest}"),
         size,
         platform: None,
-        annotations: BTreeMap::new(),
+        annotations: SortedMap::new(),
     }
 }
 
@@ -272,7 +271,7 @@ fn as_json(descriptor: &Descriptor) -> Map<String, Value> {
 fn manifest(
     config: &Descriptor,
     layers: &[Descriptor],
-    annotations: &BTreeMap<String, String>,
+    annotations: &SortedMap<String, String>,
 ) -> Value {
     let layers: Vec<Value> = layers.iter().map(|layer| Value::Object(as_json(layer))).collect();
     let mut manifest = json!({

@@ -1,11 +1,11 @@
 //! The files of an image, in a folder or in a tar.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, BufReader, Read, Seek, SeekFrom, Take};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
+use conduct_model::SortedMap;
 use serde::de::DeserializeOwned;
 
 use crate::ImageError;
@@ -168,7 +168,8 @@ fn open_below(root: &Path, name: &str) -> Result<FileReader, ImageError> {
 
 fn walk(folder: &Path) -> io::Result<Vec<String>> {
     let mut files = Vec::new();
-    let mut open: BTreeMap<PathBuf, String> = BTreeMap::from([(folder.to_owned(), String::new())]);
+    let mut open: SortedMap<PathBuf, String> =
+        SortedMap::from([(folder.to_owned(), String::new())]);
     while let Some((path, prefix)) = open.pop_first() {
         let entries = match fs::read_dir(&path) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
@@ -215,7 +216,7 @@ const ENTRIES_MAX: usize = 200_000;
 pub struct TarIndex {
     path: PathBuf,
     entries: Vec<TarEntry>,
-    by_name: BTreeMap<String, usize>,
+    by_name: SortedMap<String, usize>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -249,7 +250,7 @@ impl TarIndex {
         let shown = || path.display().to_string();
         let file = File::open(path).map_err(ImageError::read(shown()))?;
         let mut index =
-            TarIndex { path: path.to_owned(), entries: Vec::new(), by_name: BTreeMap::new() };
+            TarIndex { path: path.to_owned(), entries: Vec::new(), by_name: SortedMap::new() };
         index.scan(file).map_err(ImageError::read(shown()))?;
         Ok(index)
     }

@@ -1,11 +1,10 @@
 //! OCI image layouts, with tags in `index.json` or, as in early versions, in one file per tag below
 //! `refs`.
 
-use std::collections::BTreeMap;
 use std::io::Read as _;
 use std::path::Path;
 
-use conduct_model::{Blob, Digest, is_tag};
+use conduct_model::{Blob, Digest, SortedMap, is_tag};
 use serde::Deserialize;
 
 use crate::files::{FileReader, parse};
@@ -109,8 +108,8 @@ impl Layout {
     }
 
     /// All tags with their images.
-    fn tags(&self) -> Result<BTreeMap<String, Vec<Descriptor>>, ImageError> {
-        let mut tags: BTreeMap<String, Vec<Descriptor>> = BTreeMap::new();
+    fn tags(&self) -> Result<SortedMap<String, Vec<Descriptor>>, ImageError> {
+        let mut tags: SortedMap<String, Vec<Descriptor>> = SortedMap::new();
         for tag in self.files.below("refs")? {
             if is_tag(&tag) {
                 let descriptor = self.files.json(&format!("refs/{tag}"))?;
@@ -121,7 +120,7 @@ impl Layout {
             return Ok(tags);
         }
         let index: Index = self.files.json("index.json")?;
-        let mut named: BTreeMap<String, Vec<Descriptor>> = BTreeMap::new();
+        let mut named: SortedMap<String, Vec<Descriptor>> = SortedMap::new();
         for descriptor in index.manifests {
             named.entry(tag_of(&descriptor)).or_default().push(descriptor);
         }

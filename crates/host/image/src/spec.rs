@@ -1,9 +1,8 @@
 //! The JSON of images, as far as this crate needs it. Tools write `null` for empty lists and maps.
 
-use std::collections::BTreeMap;
 use std::fmt;
 
-use conduct_model::{Blob, Digest};
+use conduct_model::{Blob, Digest, SortedMap};
 use serde::{Deserialize, Deserializer, Serialize};
 
 use crate::{ImageError, Platform};
@@ -32,8 +31,8 @@ pub struct Descriptor {
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub platform: Option<Platform>,
     /// Includes the tag.
-    #[serde(default, deserialize_with = "or_null", skip_serializing_if = "BTreeMap::is_empty")]
-    pub annotations: BTreeMap<String, String>,
+    #[serde(default, deserialize_with = "or_null", skip_serializing_if = "SortedMap::is_empty")]
+    pub annotations: SortedMap<String, String>,
 }
 
 impl Descriptor {
@@ -75,7 +74,7 @@ pub struct Manifest {
     #[serde(default, deserialize_with = "or_null")]
     pub layers: Vec<Descriptor>,
     #[serde(default, deserialize_with = "or_null")]
-    pub annotations: BTreeMap<String, String>,
+    pub annotations: SortedMap<String, String>,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -111,17 +110,17 @@ pub struct RunConfig {
     pub cmd: Vec<String>,
     /// Keys are `port` or `port/protocol`; the values are empty.
     #[serde(deserialize_with = "or_null", skip_serializing)]
-    pub exposed_ports: BTreeMap<String, serde_json::Value>,
+    pub exposed_ports: SortedMap<String, serde_json::Value>,
     /// Keys are paths; the values are empty.
     #[serde(deserialize_with = "or_null", skip_serializing)]
-    pub volumes: BTreeMap<String, serde_json::Value>,
+    pub volumes: SortedMap<String, serde_json::Value>,
     #[serde(deserialize_with = "or_null")]
     pub working_dir: String,
     /// `user` or `user:group`, names or ids.
     #[serde(deserialize_with = "or_null")]
     pub user: String,
     #[serde(deserialize_with = "or_null", skip_serializing)]
-    pub labels: BTreeMap<String, String>,
+    pub labels: SortedMap<String, String>,
     /// A name such as `SIGQUIT`, or a number.
     #[serde(deserialize_with = "or_null")]
     pub stop_signal: String,
@@ -266,7 +265,7 @@ mod tests {
             digest: "sha512:00".to_owned(),
             size: 0,
             platform: None,
-            annotations: BTreeMap::new(),
+            annotations: SortedMap::new(),
         };
         let refused = descriptor.blob().expect_err("not sha256").to_string();
         assert!(refused.contains("sha512:00"), "{refused}");

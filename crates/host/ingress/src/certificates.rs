@@ -1,10 +1,10 @@
 //! TLS with callers, who get the certificate for the name that they ask for, and with instances.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock, Mutex};
 
 use conduct_io::tasks::lock;
 use conduct_io::tls::{certified_key, provider};
+use conduct_model::SortedMap;
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
 use rustls::crypto::CryptoProvider;
 use rustls::crypto::ring::Ticketer;
@@ -17,7 +17,7 @@ pub(crate) const HTTP2: &[u8] = b"h2";
 const HTTP1: &[u8] = b"http/1.1";
 
 /// By name or wildcard, each with the text that it was read from.
-type Loaded = BTreeMap<String, (String, Arc<CertifiedKey>)>;
+type Loaded = SortedMap<String, (String, Arc<CertifiedKey>)>;
 
 #[derive(Default)]
 pub(crate) struct Certificates(Mutex<Arc<Loaded>>);
@@ -30,7 +30,7 @@ impl std::fmt::Debug for Certificates {
 
 impl Certificates {
     /// A name whose new text cannot be used keeps its certificate.
-    pub(crate) fn replace(&self, texts: BTreeMap<String, String>) {
+    pub(crate) fn replace(&self, texts: SortedMap<String, String>) {
         let before = Arc::clone(&lock(&self.0));
         let load = |(name, text): (String, String)| {
             let known = before.get(&name).cloned();

@@ -4,7 +4,6 @@
 //! instead would let whoever came first lock everybody else out.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::net::IpAddr;
 use std::pin::{Pin, pin};
@@ -15,6 +14,7 @@ use std::task::Poll;
 use std::time::{Duration, Instant};
 
 use conduct_io::tasks::lock;
+use conduct_model::SortedMap;
 use conduct_routing::network_of;
 use tokio::sync::{Notify, Semaphore};
 use tokio::time::timeout;
@@ -54,14 +54,14 @@ pub(crate) struct Clients {
 
 #[derive(Default)]
 struct Registry {
-    clients: BTreeMap<IpAddr, Entry>,
+    clients: SortedMap<IpAddr, Entry>,
     last_id: u64,
     warned_at: Option<Instant>,
 }
 
 struct Entry {
     client: Arc<Client>,
-    connections: BTreeMap<u64, Arc<Account>>,
+    connections: SortedMap<u64, Arc<Account>>,
 }
 
 pub(crate) struct Client {
@@ -145,7 +145,7 @@ impl Clients {
                 slow: Semaphore::new(self.limits.slow_per_address_max),
                 handshakes: Semaphore::new(HANDSHAKES_PER_TURN_MAX),
             }),
-            connections: BTreeMap::new(),
+            connections: SortedMap::new(),
         });
         if entry.connections.len() >= self.limits.per_address_max {
             return None;

@@ -662,7 +662,7 @@ impl Drop for RequestUnderWay {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
+    use conduct_model::SortedMap;
 
     use super::*;
 
@@ -677,7 +677,7 @@ mod tests {
     #[test]
     fn every_instance_gets_equally_many_requests() {
         let instances = instances(3);
-        let mut counts = BTreeMap::new();
+        let mut counts = SortedMap::new();
         for _ in 0..30 {
             let chosen = instances.choose(None).unwrap();
             *counts.entry(chosen.address).or_insert(0) += 1;

@@ -38,7 +38,6 @@ mod threads;
 mod traces;
 mod traffic;
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -48,6 +47,7 @@ use std::time::Duration;
 use conduct_io::listener::proxy_protocol::{self, Ends};
 use conduct_io::listener::{accept, serve_status_page};
 use conduct_io::tasks::{spawn_once, supervised};
+use conduct_model::SortedMap;
 use rustls::ServerConfig;
 use serde_json::json;
 use tokio::net::{TcpListener, TcpStream};
@@ -154,7 +154,7 @@ impl Ingress {
     }
 
     /// By name or wildcard: a chain and its key, as PEM.
-    pub fn set_certificates(&self, certificates: BTreeMap<String, String>) {
+    pub fn set_certificates(&self, certificates: SortedMap<String, String>) {
         self.certificates.replace(certificates);
     }
 
@@ -211,7 +211,7 @@ impl Ingress {
 
 impl Server {
     async fn follow_ports(self: Arc<Server>, mut ports: watch::Receiver<Ports>) {
-        let mut listening: BTreeMap<SocketAddr, (Purpose, DropGuard)> = BTreeMap::new();
+        let mut listening: SortedMap<SocketAddr, (Purpose, DropGuard)> = SortedMap::new();
         loop {
             let open = ports.borrow_and_update().open.clone();
             listening.retain(|address, (purpose, _)| {

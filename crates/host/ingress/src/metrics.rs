@@ -1,12 +1,12 @@
 //! Counts HTTP requests, and writes the lines of the access log. Both are collected from time to time.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, SystemTime};
 
 use conduct_io::tasks::lock;
+use conduct_model::SortedMap;
 use conduct_routing::RoutingTable;
 use serde::{Deserialize, Serialize};
 
@@ -60,9 +60,9 @@ impl Counts {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct NewCounts {
     /// By the id of the bundle.
-    pub releases: BTreeMap<String, Counts>,
+    pub releases: SortedMap<String, Counts>,
     /// Requests that the ingress has answered without an instance, by status.
-    pub refused: BTreeMap<u16, u64>,
+    pub refused: SortedMap<u16, u64>,
 }
 
 #[derive(Debug, Default)]
@@ -74,13 +74,13 @@ pub(crate) struct Meter {
 
 #[derive(Debug, Default)]
 pub(crate) struct Metrics {
-    meters: Mutex<BTreeMap<String, Arc<Meter>>>,
-    refused: Mutex<BTreeMap<u16, u64>>,
+    meters: Mutex<SortedMap<String, Arc<Meter>>>,
+    refused: Mutex<SortedMap<u16, u64>>,
 }
 
 impl Metrics {
     /// The meter of each instance in a new table.
-    pub(crate) fn meters(&self, table: &RoutingTable) -> BTreeMap<SocketAddr, Arc<Meter>> {
+    pub(crate) fn meters(&self, table: &RoutingTable) -> SortedMap<SocketAddr, Arc<Meter>> {
         let mut meters = lock(&self.meters);
         let instances = table.bundles.iter();
         instances
@@ -108,7 +108,7 @@ impl Metrics {
             0 => 0,
             _ => count.swap(0, Ordering::Relaxed),
         };
-        let mut releases = BTreeMap::new();
+        let mut releases = SortedMap::new();
         lock(&self.meters).retain(|id, meter| {
             let is_used = Arc::strong_count(meter) > 1;
             let latencies = meter.latencies.each_ref().map(take);

@@ -3,13 +3,12 @@
 //! A project runs one job at a time, and its clients take turns. So a backlog of one project does not
 //! delay the others.
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
 use conduct_io::tasks::lock;
-use conduct_model::SystemName;
+use conduct_model::{SortedMap, SystemName};
 use conduct_routing::network_of;
 use tokio::sync::Semaphore;
 use tokio::task::spawn_blocking;
@@ -26,7 +25,7 @@ pub(crate) struct Offload {
 #[derive(Default)]
 struct Queues {
     /// One queue per project, and one in front of it for each of its clients.
-    by_owner: BTreeMap<(SystemName, Option<IpAddr>), Weak<Semaphore>>,
+    by_owner: SortedMap<(SystemName, Option<IpAddr>), Weak<Semaphore>>,
     /// The number of entries at which unused ones are removed.
     cleanup_threshold: usize,
 }

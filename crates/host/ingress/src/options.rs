@@ -1,12 +1,11 @@
 //! The options of a route: who may pass, redirects, and what changes in a response.
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use conduct_io::tasks::lock;
-use conduct_model::{Digest, Login, RedirectTarget, RouteOptions, SystemName};
+use conduct_model::{Digest, Login, RedirectTarget, RouteOptions, SortedSet, SystemName};
 
 use crate::head::{Head, Kind, Length};
 use crate::memory::Charge;
@@ -20,7 +19,7 @@ const COMPRESSED_BYTES_MIN: u64 = 1024;
 /// Checks passwords. That takes a tenth of a second on purpose, so it happens beside the event loops.
 #[derive(Default)]
 pub(crate) struct Logins {
-    known: Arc<Mutex<BTreeSet<Digest>>>,
+    known: Arc<Mutex<SortedSet<Digest>>>,
 }
 
 impl Logins {

@@ -1,11 +1,11 @@
 //! The sockets at which the ingress listens. Whoever has the right to open them does that with [`Ports`],
 //! and hands them to the ingress.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener};
 use std::sync::Arc;
 
+use conduct_model::{SortedMap, SortedSet};
 use serde::{Deserialize, Serialize};
 use socket2::{Domain, SockFilter, SockRef, Socket, TcpKeepalive, Type};
 
@@ -36,19 +36,19 @@ pub enum Purpose {
 /// Where the ingress should listen.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct WantedPorts {
-    pub sockets: BTreeMap<SocketAddr, Purpose>,
+    pub sockets: SortedMap<SocketAddr, Purpose>,
     /// Floating addresses that the machine may not have now.
-    pub floating: BTreeSet<IpAddr>,
+    pub floating: SortedSet<IpAddr>,
     /// Those of them that move to another node in a moment. A caller's first packet is dropped, so that
     /// it sends the next one there.
-    pub leaving: BTreeSet<IpAddr>,
+    pub leaving: SortedSet<IpAddr>,
 }
 
 #[derive(Clone, Debug, Default)]
 pub struct Ports {
-    pub open: BTreeMap<SocketAddr, (Purpose, Arc<TcpListener>)>,
+    pub open: SortedMap<SocketAddr, (Purpose, Arc<TcpListener>)>,
     /// Why the others could not be opened.
-    pub failed: BTreeMap<SocketAddr, String>,
+    pub failed: SortedMap<SocketAddr, String>,
 }
 
 impl Ports {
@@ -97,7 +97,7 @@ fn listen(address: SocketAddr, is_floating: bool) -> io::Result<TcpListener> {
 }
 
 /// Lets the kernel drop each SYN for one of these addresses.
-fn drop_first_packets(socket: &TcpListener, addresses: &BTreeSet<IpAddr>) -> io::Result<()> {
+fn drop_first_packets(socket: &TcpListener, addresses: &SortedSet<IpAddr>) -> io::Result<()> {
     const SYN: u32 = 0x02;
     const FLAGS_OFFSET: u32 = 13;
     /// `SKF_NET_OFF`: where the header of IP begins.

@@ -1,6 +1,5 @@
 //! The routing that is applied, and the report that it is.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::num::NonZeroU16;
 use std::pin::pin;
@@ -8,7 +7,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use conduct_io::tasks::spawn_once;
-use conduct_model::{BundleName, RateLimit, RouteOptions, SystemName};
+use conduct_model::{BundleName, RateLimit, RouteOptions, SortedMap, SortedSet, SystemName};
 use conduct_routing::{EndpointId, Limiter, Router, RoutingTable};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -36,11 +35,11 @@ pub struct Routing {
     /// Of the cluster's account with its authority. With it, any node answers any challenge of ACME.
     pub acme_thumbprint: String,
     /// The hosts whose challenges it answers. A host can be here before it has a route.
-    pub domains: BTreeSet<String>,
+    pub domains: SortedSet<String>,
     /// At other addresses, a public port serves only domains.
-    pub own_ips: BTreeSet<IpAddr>,
+    pub own_ips: SortedSet<IpAddr>,
     /// Each floating address, with whether it moves to another node now.
-    pub floating: BTreeMap<IpAddr, bool>,
+    pub floating: SortedMap<IpAddr, bool>,
     /// The share of new traces that is recorded, if a log target wants traces.
     pub trace_percent: Option<u8>,
 }
@@ -52,15 +51,15 @@ pub(crate) struct Routes {
     pub(crate) is_configured: bool,
     pub(crate) routing: Arc<Routing>,
     /// For each floating address: its connections end after their present request.
-    pub(crate) closing: BTreeMap<IpAddr, CancellationToken>,
+    pub(crate) closing: SortedMap<IpAddr, CancellationToken>,
     pub(crate) router: Router,
     /// In the order of [`RoutingTable::http`].
     pub(crate) http: Vec<Instances>,
-    pub(crate) tcp: BTreeMap<NonZeroU16, Instances>,
-    pub(crate) limits: BTreeMap<BundleName, Arc<ServiceLimit>>,
-    pub(crate) meters: BTreeMap<SocketAddr, Arc<Meter>>,
+    pub(crate) tcp: SortedMap<NonZeroU16, Instances>,
+    pub(crate) limits: SortedMap<BundleName, Arc<ServiceLimit>>,
+    pub(crate) meters: SortedMap<SocketAddr, Arc<Meter>>,
     /// It outlives the instances of an endpoint.
-    promptness: BTreeMap<EndpointId, Arc<Promptness>>,
+    promptness: SortedMap<EndpointId, Arc<Promptness>>,
 }
 
 /// It keeps its counts while routes change, as long as the limit is the same.
@@ -89,7 +88,7 @@ pub(crate) async fn follow(
     shutdown: CancellationToken,
 ) {
     let Settings { limits, status_port, .. } = settings;
-    let mut instances: BTreeMap<SocketAddr, Arc<Instance>> = BTreeMap::new();
+    let mut instances: SortedMap<SocketAddr, Arc<Instance>> = SortedMap::new();
     // Instances that left the routing, and until when their last requests are waited for.
     let mut draining: Vec<(Arc<Instance>, Instant)> = Vec::new();
     let mut version = 0;
@@ -159,14 +158,14 @@ impl Routes {
 
     fn new(
         routing: &Arc<Routing>,
-        instances: &BTreeMap<SocketAddr, Arc<Instance>>,
+        instances: &SortedMap<SocketAddr, Arc<Instance>>,
         before: &Routes,
         (metrics, shutdown): (&Metrics, &CancellationToken),
     ) -> Routes {
         let known = |id: &EndpointId| before.promptness.get(id).cloned().unwrap_or_default();
-        let promptness: BTreeMap<EndpointId, Arc<Promptness>> =
+        let promptness: SortedMap<EndpointId, Arc<Promptness>> =
             routing.table.endpoints.iter().map(|id| (id.clone(), known(id))).collect();
-        let behind = |endpoint: &EndpointId, addresses: &BTreeSet<SocketAddr>| {
+        let behind = |endpoint: &EndpointId, addresses: &SortedSet<SocketAddr>| {
             let of = |addresses: Vec<SocketAddr>| {
                 let known = addresses.iter().filter_map(|address| instances.get(address));
                 Instances::new(endpoint.clone(), known.cloned().collect())

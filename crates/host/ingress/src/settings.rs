@@ -1,9 +1,9 @@
 //! What an operator may choose, and the limits that protect the ingress and its instances.
 
-use std::collections::BTreeSet;
 use std::num::NonZeroU16;
 use std::time::Duration;
 
+use conduct_model::SortedSet;
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -11,7 +11,7 @@ pub struct Settings {
     /// Connections begin with a header of the PROXY protocol; others are refused.
     pub accept_proxy: bool,
     /// Ports whose instances get a header of the PROXY protocol.
-    pub send_proxy: BTreeSet<NonZeroU16>,
+    pub send_proxy: SortedSet<NonZeroU16>,
     /// Passes `X-Forwarded-…` headers of callers on instead of replacing them.
     pub trust_forwarded: bool,
     pub access_log: bool,

@@ -4,11 +4,10 @@
 //! A slow request is no failure, and some protocols never answer. So silence counts only if the instance
 //! answers no request at all, and the endpoint has been answering promptly in its earlier releases.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use conduct_model::{Span, Traffic};
+use conduct_model::{SortedMap, Span, Traffic};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
@@ -17,7 +16,7 @@ use crate::instances::{Instance, PROMPT_TIME, Promptness};
 /// By the id of the bundle. Only bundles of the present routing are counted, which limits the size.
 #[derive(Debug)]
 pub struct TrafficCounter {
-    counted: Mutex<BTreeMap<String, Traffic>>,
+    counted: Mutex<SortedMap<String, Traffic>>,
     has_counted: Notify,
     silence_max: Duration,
 }
@@ -44,7 +43,7 @@ impl TrafficCounter {
     }
 
     /// Waits for requests, and returns those since the last call.
-    pub async fn take(&self) -> BTreeMap<String, Traffic> {
+    pub async fn take(&self) -> SortedMap<String, Traffic> {
         self.has_counted.notified().await;
         std::mem::take(&mut *self.counted.lock().unwrap_or_else(PoisonError::into_inner))
     }

@@ -4,10 +4,8 @@
 //! while its authority is the present one and no removed node has it. A key that the cluster has
 //! admitted always counts: nobody but its node has it.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use conduct_io::tls::NODE_NAME;
-use conduct_model::{Digest, NodeKey};
+use conduct_model::{Digest, NodeKey, SortedMap, SortedSet};
 use rustls::pki_types::{CertificateDer, ServerName};
 use tokio::sync::watch;
 
@@ -17,7 +15,7 @@ use crate::identity::{is_core, node_of, unusable, verify};
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Admitted {
     /// With `true` for core nodes. A certificate with the other duty is refused.
-    pub nodes: BTreeMap<NodeKey, bool>,
+    pub nodes: SortedMap<NodeKey, bool>,
     /// All other keys are refused, also with a certificate of the present authority.
     pub is_closed: bool,
 }
@@ -32,7 +30,7 @@ pub struct Sender {
 pub(crate) struct Gate {
     /// It has signed the certificate of this node.
     pub(crate) authority: CertificateDer<'static>,
-    pub(crate) revoked: BTreeSet<NodeKey>,
+    pub(crate) revoked: SortedSet<NodeKey>,
     pub(crate) admitted: Admitted,
 }
 

@@ -1,7 +1,7 @@
 //! This node's end of the network: its port, the connections with its peers, and the frames,
 //! datagrams and requests that travel over them.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
@@ -10,7 +10,7 @@ use std::time::Duration;
 use bytes::{Bytes, BytesMut};
 use conduct_io::tasks::{spawn_once, supervise, supervised};
 use conduct_io::tls::{CORE_NAME, NODE_NAME};
-use conduct_model::{Digest, NodeKey};
+use conduct_model::{Digest, NodeKey, SortedMap, SortedSet};
 use quinn::crypto::rustls::HandshakeData;
 use quinn::{
     ClientConfig, Connection, ConnectionError, Endpoint, Incoming, RecvStream, SendStream,
@@ -92,7 +92,7 @@ pub struct Config {
     /// What [`Net::other_addresses`] had before the node restarted.
     pub other_addresses: OtherAddresses,
     /// See [`Net::set_revoked`].
-    pub revoked: BTreeSet<NodeKey>,
+    pub revoked: SortedSet<NodeKey>,
     /// See [`Net::set_admitted`].
     pub admitted: Admitted,
     pub archives: Arc<dyn ArchiveSource>,
@@ -154,7 +154,7 @@ struct Shared {
     clients: RwLock<Clients>,
     gate: watch::Sender<Gate>,
     events: mpsc::Sender<NetEvent>,
-    peers: Mutex<BTreeMap<NodeKey, Peer>>,
+    peers: Mutex<SortedMap<NodeKey, Peer>>,
     archives: Archives,
     join_handler: Option<Arc<dyn JoinHandler>>,
     request_handler: Arc<dyn RequestHandler>,
@@ -269,7 +269,7 @@ impl Net {
     }
 
     /// Closes the connections with these nodes, and refuses them in every handshake.
-    pub fn set_revoked(&self, nodes: BTreeSet<NodeKey>) {
+    pub fn set_revoked(&self, nodes: SortedSet<NodeKey>) {
         if self.shared.gate.borrow().revoked != nodes {
             self.shared.gate.send_modify(|gate| gate.revoked = nodes);
         }
@@ -465,7 +465,7 @@ impl Net {
     }
 
     /// Drops all packets from and to these addresses, below QUIC, until the next call.
-    pub fn cut(&self, addresses: BTreeSet<SocketAddr>) {
+    pub fn cut(&self, addresses: SortedSet<SocketAddr>) {
         self.shared.cuts.set(addresses);
     }
 
@@ -489,7 +489,7 @@ impl Net {
 
 /// What is known of peers.
 impl Net {
-    fn peers(&self) -> MutexGuard<'_, BTreeMap<NodeKey, Peer>> {
+    fn peers(&self) -> MutexGuard<'_, SortedMap<NodeKey, Peer>> {
         self.shared.peers.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -4,12 +4,11 @@
 //! reach. Then core nodes that are connected to both ends pass on its packets, which they cannot read.
 //! QUIC knows such a peer by a made-up address, its *stand-in*.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use conduct_model::{Digest, NodeKey};
+use conduct_model::{Digest, NodeKey, SortedMap};
 use tokio::sync::watch;
 
 /// The first byte of a packet to a relay. The key of the receiver and the packet of QUIC follow. Packets
@@ -31,7 +30,7 @@ const RELAY_TRUSTED_TIME: Duration = Duration::from_secs(1);
 const RELAYS_TRIED_MAX: usize = 3;
 
 /// Where peers were reached, if that is not where they are listed.
-pub type OtherAddresses = BTreeMap<NodeKey, SocketAddr>;
+pub type OtherAddresses = SortedMap<NodeKey, SocketAddr>;
 
 /// The best comes first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
@@ -83,9 +82,9 @@ impl SharedPaths {
 }
 
 pub(crate) struct Paths {
-    peers: BTreeMap<NodeKey, Known>,
+    peers: SortedMap<NodeKey, Known>,
     pub(crate) others: watch::Sender<OtherAddresses>,
-    neighbours: BTreeMap<SocketAddr, NodeKey>,
+    neighbours: SortedMap<SocketAddr, NodeKey>,
     stand_in_ip: IpAddr,
     /// By port, from 1 on.
     stand_ins: Vec<NodeKey>,

@@ -1,6 +1,6 @@
 //! The UDP socket below QUIC: its size, its timers, the packets of relays, and the cuts of tests.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::fmt;
 use std::io::{self, ErrorKind, IoSliceMut};
 use std::net::{IpAddr, SocketAddr};
@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::task::{Context, Poll};
 use std::time::{Duration, Instant};
 
+use conduct_model::SortedSet;
 use quinn::udp::{RecvMeta, Transmit};
 use quinn::{
     AsyncTimer, AsyncUdpSocket, Endpoint, EndpointConfig, Runtime, ServerConfig, TokioRuntime,
@@ -113,16 +114,16 @@ impl AsyncTimer for Timer {
 /// one machine without being root: everything above sees what a cut wire would show.
 #[derive(Clone, Default, Debug)]
 pub(crate) struct Cuts {
-    addresses: watch::Sender<BTreeSet<SocketAddr>>,
+    addresses: watch::Sender<SortedSet<SocketAddr>>,
     packets_dropped: Arc<AtomicU64>,
 }
 
 impl Cuts {
-    pub(crate) fn set(&self, addresses: BTreeSet<SocketAddr>) {
+    pub(crate) fn set(&self, addresses: SortedSet<SocketAddr>) {
         self.addresses.send_replace(addresses);
     }
 
-    pub(crate) fn subscribe(&self) -> watch::Receiver<BTreeSet<SocketAddr>> {
+    pub(crate) fn subscribe(&self) -> watch::Receiver<SortedSet<SocketAddr>> {
         self.addresses.subscribe()
     }
 

@@ -1,6 +1,5 @@
 //! Real endpoints on loopback.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -8,7 +7,7 @@ use std::time::{Duration, UNIX_EPOCH};
 
 use bytes::Bytes;
 use conduct_io::tls::{CORE_NAME, certified_key, client_config};
-use conduct_model::{Digest, NodeKey, Span};
+use conduct_model::{Digest, NodeKey, SortedMap, SortedSet, Span};
 use conduct_net::{
     Admitted, ArchiveBytes, ArchiveSource, Authority, BoxFuture, CertificateRequest, Config,
     Identity, JoinHandler, LinkState, Net, NetError, NetEvent, RequestHandler, join,
@@ -68,8 +67,8 @@ fn config(identity: Identity) -> Config {
     Config {
         bind: localhost(),
         identity,
-        other_addresses: BTreeMap::new(),
-        revoked: BTreeSet::new(),
+        other_addresses: SortedMap::new(),
+        revoked: SortedSet::new(),
         admitted: Admitted::default(),
         archives: Arc::new(Archive(Vec::new())),
         join_handler: None,
@@ -235,7 +234,7 @@ async fn unfinished_handshakes_keep_no_node_out() {
         joiners
             .spawn(async move { join(localhost(), address, Digest::of(b"any"), b"").await.err() });
     }
-    let mut packets = BTreeMap::new();
+    let mut packets = SortedMap::new();
     while packets.len() < 100 {
         let mut packet = vec![0; 2048];
         let (length, from) = collector.recv_from(&mut packet).await.unwrap();
@@ -382,11 +381,11 @@ async fn a_cut_drops_packets_until_it_is_healed() {
     one.keep(&two);
     one.wait_connected(two.key).await;
     two.wait_connected(one.key).await;
-    one.net.cut(BTreeSet::from([two.address]));
+    one.net.cut(SortedSet::from([two.address]));
     one.net.send_datagram(two.key, Bytes::from_static(b"dropped"));
     assert!(!one.net.is_port_closed(two.key).await);
     wait_until(async || one.net.packets_cut() > 0).await;
-    one.net.cut(BTreeSet::new());
+    one.net.cut(SortedSet::new());
     one.net.send_datagram(two.key, Bytes::from_static(b"received"));
     // QUIC never repeats a datagram.
     assert_eq!(two.wait_datagram().await.1, "received");
@@ -399,7 +398,7 @@ async fn a_connection_keeps_trying_during_a_long_cut_so_that_it_works_as_soon_as
     one.keep(&two);
     one.wait_connected(two.key).await;
     two.wait_connected(one.key).await;
-    two.net.cut(BTreeSet::from([one.address]));
+    two.net.cut(SortedSet::from([one.address]));
     // More than QUIC sends without an answer.
     one.net.send_frame(two.key, Bytes::from(vec![7; 100_000]));
     let mut rounds_with_packets = 0;
@@ -411,7 +410,7 @@ async fn a_connection_keeps_trying_during_a_long_cut_so_that_it_works_as_soon_as
     }
     // QUIC by itself doubles its pauses, and sends in five of these rounds.
     assert!(rounds_with_packets >= 8, "{rounds_with_packets}");
-    two.net.cut(BTreeSet::new());
+    two.net.cut(SortedSet::new());
     one.net.send_datagram(two.key, Bytes::from_static(b"probe"));
     assert_eq!(two.wait_frame().await.1.len(), 100_000);
 }
@@ -465,7 +464,7 @@ async fn a_certificate_of_an_exposed_or_replaced_authority_counts_only_for_an_ad
     minted.wait_connected(member.key).await;
     assert!(is_served(&minted).await);
 
-    let nodes = BTreeMap::from([(known.key, true), (agent.node(), false)]);
+    let nodes = SortedMap::from([(known.key, true), (agent.node(), false)]);
     member.net.set_admitted(Admitted { nodes: nodes.clone(), is_closed: true });
     minted.wait_link(member.key, |state| *state == LinkState::Lost).await;
     assert!(is_served(&known).await && !is_served(&minted).await && !is_served(&promoted).await);
@@ -569,8 +568,8 @@ async fn strangers_and_nodes_that_are_revoked_or_cut_off_have_no_streams() {
     assert!(matches!(open(&cut, revoked.key).await, Err(NetError::WrongNode { .. })));
     let streams =
         [open(&revoked, server.key).await.unwrap(), open(&cut, server.key).await.unwrap()];
-    server.net.set_revoked(BTreeSet::from([revoked.key]));
-    server.net.cut(BTreeSet::from([cut.address]));
+    server.net.set_revoked(SortedSet::from([revoked.key]));
+    server.net.cut(SortedSet::from([cut.address]));
     for _ in &streams {
         let mut incoming = server.net.accept_stream().await.unwrap();
         assert!(timeout(TIME_MAX, incoming.stream.read_u8()).await.unwrap().is_err());

@@ -104,13 +104,13 @@ fn run_command(runtime: &Runtime, line: &str) -> Result<(), Box<dyn std::error::
             let state = runtime.runs().parent().ok_or("runs are in the state folder")?;
             let descriptor = Arc::new(admission::admitted(state, bundle).ok_or("no such bundle")?);
             runtime.order(RuntimeOrder::Prepare {
-                volumes: std::collections::BTreeMap::new(),
+                volumes: conduct_model::SortedMap::new(),
                 instance,
                 bundle,
                 descriptor: Arc::clone(&descriptor),
             });
             runtime.order(RuntimeOrder::Start(Box::new(StartInstance {
-                volumes: std::collections::BTreeMap::new(),
+                volumes: conduct_model::SortedMap::new(),
                 instance,
                 bundle,
                 descriptor,

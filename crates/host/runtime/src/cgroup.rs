@@ -7,15 +7,14 @@
 //! container. Where a machine lacks a controller or the permission, instances still run, and
 //! [`NodeGroups::gap`] names the limits that do not hold. Any other error fails the start.
 
-use std::collections::{BTreeMap, BTreeSet};
-use std::fs::File;
-use std::io::Read;
+use std::fs::{self, File};
+use std::io::{self, Read};
 use std::os::fd::{AsFd, AsRawFd, FromRawFd};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
-use std::{fs, io};
 
+use conduct_model::{SortedMap, SortedSet};
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, AtFlags};
 use nix::libc::{EFD_CLOEXEC, EFD_NONBLOCK, eventfd};
@@ -72,9 +71,9 @@ struct Mounts {
     /// Version 2. It can exist beside version 1.
     unified: Option<PathBuf>,
     /// Version 1 has one hierarchy per controller.
-    separate: BTreeMap<&'static str, PathBuf>,
+    separate: SortedMap<&'static str, PathBuf>,
     /// All hierarchies, including those that only runc uses.
-    all: BTreeSet<PathBuf>,
+    all: SortedSet<PathBuf>,
 }
 
 impl Mounts {
@@ -110,9 +109,9 @@ pub(crate) struct NodeGroups {
     /// The node's own group below it, relative to each hierarchy.
     place: PathBuf,
     /// The hierarchies in which the node has its group.
-    trees: BTreeSet<PathBuf>,
+    trees: SortedSet<PathBuf>,
     /// The hierarchy of each controller that works.
-    controllers: BTreeMap<&'static str, PathBuf>,
+    controllers: SortedMap<&'static str, PathBuf>,
     /// Why others do not work.
     problem: Option<String>,
     /// Memory limit of all instances together.
@@ -161,8 +160,8 @@ impl NodeGroups {
             delegation: None,
             top: PathBuf::new(),
             place: Path::new(ROOT_GROUP).join(name),
-            trees: BTreeSet::new(),
-            controllers: BTreeMap::new(),
+            trees: SortedSet::new(),
+            controllers: SortedMap::new(),
             problem: None,
             memory_cap_bytes: None,
             reserving: Mutex::new(()),
@@ -187,7 +186,7 @@ impl NodeGroups {
             }
         }
         let trees = node.mounts.unified.iter().chain(node.mounts.separate.values());
-        for tree in trees.cloned().collect::<BTreeSet<_>>() {
+        for tree in trees.cloned().collect::<SortedSet<_>>() {
             match node.create_own_group(&tree) {
                 Ok(()) => node.trees.extend([tree]),
                 Err(why) => _ = node.problem.get_or_insert(why.to_string()),
@@ -386,8 +385,8 @@ impl NodeGroups {
     }
 
     /// The existing groups of the node's instances.
-    pub(crate) fn existing(&self) -> BTreeMap<String, Cgroups> {
-        let mut found: BTreeMap<String, Cgroups> = BTreeMap::new();
+    pub(crate) fn existing(&self) -> SortedMap<String, Cgroups> {
+        let mut found: SortedMap<String, Cgroups> = SortedMap::new();
         for group in self.mounts.all.iter().flat_map(|tree| children(&tree.join(&self.place))) {
             let instance = group.file_name().unwrap_or_default().to_string_lossy().into_owned();
             found.entry(instance).or_default().paths.push(group);

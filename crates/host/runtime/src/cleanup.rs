@@ -1,14 +1,13 @@
 //! Removes what instances leave behind. [`Cleanup`] removes old run folders in the background,
 //! [`stop_all`] stops all instances of a node without a daemon.
 
-use std::collections::BTreeSet;
 use std::io::{BufRead, BufReader, Write};
 use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
 use conduct_io::tasks::lock;
-use conduct_model::{BundleId, Digest, InstanceId};
+use conduct_model::{BundleId, Digest, InstanceId, SortedSet};
 use nix::sys::signal::Signal;
 use tokio::task::spawn_blocking;
 
@@ -45,7 +44,7 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct Cleanup {
     last_full_run: Mutex<Option<Instant>>,
     /// The archives that may have too many folders. Starts of others need not read all folders.
-    ended: Mutex<BTreeSet<Digest>>,
+    ended: Mutex<SortedSet<Digest>>,
 }
 
 impl Cleanup {
@@ -240,7 +239,7 @@ pub(crate) fn kill_users(runs: &Path, lock: &Path) -> std::io::Result<()> {
         // A look at the memory of a process can wait for its write, until it is killed.
         let known = [supervised(&folder), Vec::from_iter(shim_of(&folder)), groups.pids()].concat();
         groups.kill();
-        let (mut killed, mut found) = (BTreeSet::new(), known);
+        let (mut killed, mut found) = (SortedSet::new(), known);
         loop {
             found.iter().for_each(|pid| signal(*pid, Signal::SIGKILL));
             killed.extend(found);

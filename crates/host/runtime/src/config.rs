@@ -1,6 +1,5 @@
 //! Settings of the runtime: [`RuntimeConfig`], and the limits of instances, [`LimitPolicy`].
 
-use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::num::NonZeroU32;
 use std::ops::RangeInclusive;
@@ -8,7 +7,7 @@ use std::path::PathBuf;
 use std::pin::Pin;
 
 use conduct_bundle::conf::MEMORY_LIMIT_BYTES_MIN;
-use conduct_model::{AddressRange, BundleId, Descriptor, Digest, NodeKey, VolumeCopy};
+use conduct_model::{AddressRange, BundleId, Descriptor, Digest, NodeKey, SortedSet, VolumeCopy};
 use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::cgroup::Limits;
@@ -45,7 +44,7 @@ pub struct RuntimeConfig {
     /// Ports that endpoints can get.
     pub ports: RangeInclusive<u16>,
     /// No instance can bind these, at any address of the node.
-    pub daemon_ports: BTreeSet<u16>,
+    pub daemon_ports: SortedSet<u16>,
     pub network: NetworkMode,
     pub range: AddressRange,
     /// UDP, for WireGuard.

@@ -2,12 +2,12 @@
 //! [`copy_tree`] copies and [`remove_tree`] removes them. Nothing here follows links or recurses,
 //! since such folders can be built to mislead.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown, symlink};
 use std::path::{Path, PathBuf};
 
+use conduct_model::{SortedMap, SortedSet};
 use nix::sys::statfs::{OVERLAYFS_SUPER_MAGIC, statfs};
 
 /// The unit of `st_blocks`. Also the least that a file counts, since empty files use up inodes.
@@ -45,11 +45,11 @@ pub fn tree_bytes(folder: &Path) -> io::Result<u64> {
 #[derive(Default)]
 pub(crate) struct Usage {
     pub(crate) bytes: u64,
-    devices: BTreeSet<u64>,
+    devices: SortedSet<u64>,
     /// Device and inode of files that can be found more than once.
-    counted: BTreeSet<(u64, u64)>,
+    counted: SortedSet<(u64, u64)>,
     /// Files that do not count.
-    pub(crate) given: BTreeSet<FileVersion>,
+    pub(crate) given: SortedSet<FileVersion>,
 }
 
 impl Usage {
@@ -186,7 +186,7 @@ pub(crate) fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
 pub(crate) struct TreeCopy {
     folders: Vec<(PathBuf, Metadata)>,
     /// The copies of files that have several names, by inode.
-    linked: BTreeMap<u64, PathBuf>,
+    linked: SortedMap<u64, PathBuf>,
 }
 
 impl TreeCopy {

@@ -4,7 +4,6 @@
 //! The component's process is `docker run`. It forwards signals and output, and ends with the
 //! container's exit code.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::convert::Infallible;
 use std::fs::File;
 use std::io::{self, Read, Seek, SeekFrom};
@@ -14,7 +13,7 @@ use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
 use conduct_bundle::conf::{DOCKER_ARGS, docker_host_options};
-use conduct_model::ComponentName;
+use conduct_model::{ComponentName, SortedMap, SortedSet};
 use serde::{Deserialize, Serialize};
 
 use crate::cgroup::Limits;
@@ -88,11 +87,11 @@ pub(crate) struct DockerRun {
     /// The path in the container, and the folder on the node.
     pub(crate) volumes: Vec<(PathBuf, PathBuf)>,
     pub(crate) limits: Limits,
-    pub(crate) environment: BTreeMap<String, String>,
+    pub(crate) environment: SortedMap<String, String>,
     /// Whether options with access to the node are refused.
     pub(crate) is_isolated: bool,
     /// The engine opens published ports itself, so the kernel does not guard these against it.
-    pub(crate) daemon_ports: BTreeSet<u16>,
+    pub(crate) daemon_ports: SortedSet<u16>,
     pub(crate) secrets: Option<PathBuf>,
 }
 

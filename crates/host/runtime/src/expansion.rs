@@ -4,10 +4,10 @@
 //! So the start script runs isolated and only prints the expanded command and variables into a pipe.
 //! A helper outside reads them as data, [`Expansion`]. The bundle controls every byte of it.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, BufRead, Seek, Write};
 
+use conduct_model::SortedMap;
 use nix::sys::memfd::{MFdFlags, memfd_create};
 
 /// The kernel's usual limit for the arguments and variables of a program.
@@ -32,7 +32,7 @@ pub(crate) const SCRIPT_END: &str = r#"{
 pub(crate) struct Expansion {
     pub(crate) args: Vec<String>,
     /// The variables that `CONTAINER_ENV` names.
-    pub(crate) variables: BTreeMap<String, String>,
+    pub(crate) variables: SortedMap<String, String>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -68,7 +68,7 @@ impl Expansion {
 }
 
 /// What the script of a start command would print, if it has nothing to expand.
-pub(crate) fn fixed_expansion(args: &[String], environment: &BTreeMap<String, String>) -> Vec<u8> {
+pub(crate) fn fixed_expansion(args: &[String], environment: &SortedMap<String, String>) -> Vec<u8> {
     let names = environment.get("CONTAINER_ENV").into_iter().flat_map(|it| it.split(':'));
     let variables = names.filter_map(|name| Some(format!("v{name}={}\0", environment.get(name)?)));
     let fields = args.iter().map(|arg| format!("a{arg}\0")).chain(variables);

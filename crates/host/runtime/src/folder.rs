@@ -26,14 +26,13 @@
 //!   exit.json      exit status
 //! ```
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use conduct_model::runtime::Ports;
-use conduct_model::{BundleId, InstanceId};
+use conduct_model::{BundleId, InstanceId, SortedMap};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -279,7 +278,11 @@ pub(crate) enum Stage {
     /// The folder is complete. No program of the instance was started yet, but its shim may wait.
     Prepared,
     /// The shim was started, or was about to be.
-    Started { ports: BTreeMap<String, Ports>, address: Option<std::net::Ipv4Addr>, has_lease: bool },
+    Started {
+        ports: SortedMap<String, Ports>,
+        address: Option<std::net::Ipv4Addr>,
+        has_lease: bool,
+    },
 }
 
 impl Record {

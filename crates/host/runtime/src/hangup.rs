@@ -7,10 +7,10 @@
 //! A shell would run its next command as soon as it has reaped the previous one. To signal it in
 //! between, parents are paused at each system call with ptrace. Where ptrace is forbidden, they are polled.
 
-use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 use std::{fs, thread};
 
+use conduct_model::SortedSet;
 use nix::libc::{self, c_int};
 use nix::sys::signal::Signal;
 use nix::unistd::{Pid, getpgid};
@@ -28,7 +28,7 @@ pub(crate) fn hang_up(command: u32) {
     // The kernel detaches all tracees when the tracing thread exits.
     thread::scope(|scope| {
         scope.spawn(|| {
-            ProcessTree { root: command, traced: BTreeSet::new(), forces_reaping: false }
+            ProcessTree { root: command, traced: SortedSet::new(), forces_reaping: false }
                 .terminate();
         });
     });
@@ -36,7 +36,7 @@ pub(crate) fn hang_up(command: u32) {
 
 struct ProcessTree {
     root: u32,
-    traced: BTreeSet<u32>,
+    traced: SortedSet<u32>,
     forces_reaping: bool,
 }
 
@@ -73,7 +73,7 @@ impl ProcessTree {
     /// Returns whether the root has exited within the grace period.
     fn signal_bottom_up(&mut self, termination: Signal) -> bool {
         let deadline = Instant::now() + Duration::from_secs(GRACE_SECONDS.into());
-        let mut signaled = BTreeSet::new();
+        let mut signaled = SortedSet::new();
 
         while Instant::now() < deadline {
             if status_field(self.root, "State:").is_none_or(|state| state.starts_with('Z')) {

@@ -1,7 +1,7 @@
 //! The task of one instance, [`InstanceTask`]: it prepares, starts and stops the instance, and
 //! reads the messages of its shim. [`adopt_instances`] finds the instances of an earlier daemon.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::path::Path;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, Weak};
@@ -11,7 +11,7 @@ use conduct_io::tasks::{lock, next_tick};
 use conduct_model::runtime::{
     Adopted, Descriptor, Exit, ExitStatus, Ports, RuntimeEvent, StartInstance, StopStage,
 };
-use conduct_model::{BundleId, InstanceId, Time, Wall};
+use conduct_model::{BundleId, InstanceId, SortedMap, SortedSet, Time, Wall};
 use futures_util::future::OptionFuture;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::UnixStream;
@@ -65,7 +65,7 @@ pub(crate) struct Shared {
     pub(crate) lease: watch::Sender<u64>,
     pub(crate) stamps: Stamps,
     /// The turns of each bundle's instances to be set up ahead of their start.
-    pub(crate) setups: Mutex<BTreeMap<BundleId, Weak<Semaphore>>>,
+    pub(crate) setups: Mutex<SortedMap<BundleId, Weak<Semaphore>>>,
     pub(crate) measurements: Semaphore,
     pub(crate) usage: UsageReader,
     pub(crate) cleanup: Arc<Cleanup>,
@@ -110,7 +110,7 @@ pub(crate) struct Starting {
 
 /// A started instance with a connection to its shim.
 pub(crate) struct Running {
-    pub(crate) ports: BTreeMap<String, Ports>,
+    pub(crate) ports: SortedMap<String, Ports>,
     pub(crate) shim: Option<Child>,
     pub(crate) reader: Lines<BufReader<OwnedReadHalf>>,
     pub(crate) writer: OwnedWriteHalf,
@@ -252,7 +252,7 @@ impl InstanceTask {
             turn = turns.acquire() => turn,
             () = sleep(SETUP_WAIT_MAX) => return Ok(State::Prepared(Box::new(prepared))),
         };
-        let (instance, seeds, volumes) = (self.instance, Vec::new(), BTreeMap::new());
+        let (instance, seeds, volumes) = (self.instance, Vec::new(), SortedMap::new());
         let start = StartInstance { instance, bundle, descriptor, seeds, lease: None, volumes };
         let starting = self.launch(prepared, &start, Some(hold)).await?;
         let (held, _) = self.follow(starting, None, commands).await?;
@@ -699,7 +699,7 @@ pub(crate) async fn adopt_instances(
 /// Kills processes in control groups that belong to no running instance. They exist if a daemon
 /// died before it wrote a record.
 async fn kill_strays(shared: &Arc<Shared>, found: &[FoundInstance]) {
-    let alive: BTreeSet<String> = found
+    let alive: SortedSet<String> = found
         .iter()
         .filter(|(_, adopted, _)| matches!(adopted, Adopted::Alive { .. }))
         .map(|(instance, ..)| instance.to_string())

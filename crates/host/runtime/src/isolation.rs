@@ -11,7 +11,6 @@
 //! the kernel kills everything inside. The root file system starts empty and gets only the listed
 //! paths, each under the name that it has on the node. The network is the shim's.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, Read, Write};
 use std::net::Shutdown;
@@ -22,6 +21,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 
+use conduct_model::SortedMap;
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, open, openat};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
@@ -86,7 +86,7 @@ pub(crate) struct IsolationSpec {
     pub(crate) own: Vec<(PathBuf, Access)>,
     /// Paths that the bundle has chosen, each with the one of its own folders that also appears there.
     #[serde(default)]
-    pub(crate) volumes: BTreeMap<PathBuf, PathBuf>,
+    pub(crate) volumes: SortedMap<PathBuf, PathBuf>,
     pub(crate) home: PathBuf,
     /// Files of the system, each with the file that the instance sees in its place.
     #[serde(default)]

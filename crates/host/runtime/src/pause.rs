@@ -5,10 +5,10 @@
 //! connection. So no instance stays paused after its daemon was killed or frozen. SIGSTOP does the
 //! work, because the freezer of control groups needs root.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 use std::{fs, io};
 
+use conduct_model::SortedSet;
 use nix::sys::signal::Signal;
 use tokio::io::AsyncWriteExt;
 use tokio::net::unix::OwnedWriteHalf;
@@ -28,7 +28,7 @@ const KERNEL_WAIT_MILLIS_MAX: u64 = 1000;
 /// The instance continues when this is dropped.
 pub struct Pause {
     /// Inodes of the files that its processes can change without a system call.
-    pub mapped_files: BTreeSet<u64>,
+    pub mapped_files: SortedSet<u64>,
     _connection: (ShimReader, OwnedWriteHalf),
 }
 
@@ -72,14 +72,14 @@ fn mapped_files(pid: u32) -> Vec<u64> {
 pub(crate) struct Paused {
     since: u64,
     pub(crate) until: u64,
-    stopped: BTreeSet<u32>,
+    stopped: SortedSet<u32>,
     pub(crate) is_complete: bool,
 }
 
 impl Paused {
     pub(crate) fn new(now: u64, millis: u64) -> Paused {
         let until = now.saturating_add(millis);
-        Paused { since: now, until, stopped: BTreeSet::new(), is_complete: false }
+        Paused { since: now, until, stopped: SortedSet::new(), is_complete: false }
     }
 
     pub(crate) fn due(&self, now: u64) -> u64 {
@@ -88,7 +88,7 @@ impl Paused {
 
     /// Stops the processes that still run. Only a list that was made while all of them stood still is
     /// complete, so it takes one more call after the last has stopped.
-    pub(crate) fn advance(&mut self, processes: impl Fn() -> BTreeSet<u32>, now: u64) {
+    pub(crate) fn advance(&mut self, processes: impl Fn() -> SortedSet<u32>, now: u64) {
         let is_patient = now < self.since + KERNEL_WAIT_MILLIS_MAX;
         let stood_still = self.stopped.iter().all(|pid| stands_still(*pid, is_patient));
         let mut has_new = false;

@@ -4,7 +4,6 @@
 //! systemd's `SocketBindDeny`. The program stays with the group, so it also holds while no daemon runs.
 //! It needs root and version 2 of control groups, which can be mounted beside version 1.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::ops::RangeInclusive;
@@ -12,6 +11,7 @@ use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::path::PathBuf;
 
 use conduct_model::runtime::Ports;
+use conduct_model::{SortedMap, SortedSet};
 use nix::errno::Errno;
 use nix::libc;
 use nix::sys::statfs::{CGROUP2_SUPER_MAGIC, statfs};
@@ -27,7 +27,7 @@ const HOOKS: [u32; 2] = [8, 9];
 pub(crate) fn guard_ports(
     config: &RuntimeConfig,
     groups: &[PathBuf],
-    own: &BTreeMap<String, Ports>,
+    own: &SortedMap<String, Ports>,
     is_scoped: bool,
 ) -> Result<(), RuntimeError> {
     // The daemon has warned at its start.
@@ -63,7 +63,7 @@ fn unified(groups: &[PathBuf]) -> Option<&PathBuf> {
 
 /// Fails only for reasons that last. Others must fail the start of the instance.
 fn can_load() -> nix::Result<()> {
-    match load(&program(&BTreeSet::new(), &(0..=0), &BTreeSet::new()), HOOKS[0]) {
+    match load(&program(&SortedSet::new(), &(0..=0), &SortedSet::new()), HOOKS[0]) {
         Err(error @ (Errno::EPERM | Errno::ENOSYS | Errno::EINVAL)) => Err(error),
         _ => Ok(()),
     }
@@ -82,9 +82,9 @@ struct Instruction {
 
 /// Refuses the ports of the daemon, and those of the `pool` that are not the instance's `own`.
 fn program(
-    daemon: &BTreeSet<u16>,
+    daemon: &SortedSet<u16>,
     pool: &RangeInclusive<u16>,
-    own: &BTreeSet<u16>,
+    own: &SortedSet<u16>,
 ) -> Vec<Instruction> {
     const PORT: u8 = 2;
     const USER_PORT_OFFSET: i16 = 24;

@@ -4,12 +4,11 @@
 //! The shim can be older or newer than the daemon. So fields are only ever added, and unknown
 //! messages are ignored.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use conduct_model::ReloadSignal;
 use conduct_model::runtime::{ExitStatus, Health, StopStage};
+use conduct_model::{ReloadSignal, SortedMap};
 use serde::{Deserialize, Serialize};
 
 use crate::container::Runc;
@@ -31,7 +30,7 @@ pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct ShimSpec {
     pub(crate) components: Vec<ComponentSpec>,
-    pub(crate) environment: BTreeMap<String, String>,
+    pub(crate) environment: SortedMap<String, String>,
     /// `None`: the components have the daemon's rights.
     pub(crate) isolation: Option<IsolationSpec>,
     /// `None`: the components use the node's network.

@@ -1,7 +1,6 @@
 //! [`Runtime`] runs the instances of a node: it passes each order to the task of its instance.
 //! [`run_helper`] is the entry point of the helper processes.
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
@@ -11,7 +10,7 @@ use std::time::Duration;
 use conduct_api::{NodeUsage, SessionAction, SessionRequest};
 use conduct_io::tasks::{spawn_once, supervised};
 use conduct_model::runtime::{Descriptor, RuntimeEvent, RuntimeOrder};
-use conduct_model::{BundleId, InstanceId};
+use conduct_model::{BundleId, InstanceId, SortedMap};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Semaphore, mpsc, watch};
 
@@ -48,7 +47,7 @@ use crate::volumes::{Volumes, unmount_volumes};
 #[derive(Clone)]
 pub struct Runtime {
     shared: Arc<Shared>,
-    tasks: Arc<Mutex<BTreeMap<InstanceId, mpsc::Sender<Command>>>>,
+    tasks: Arc<Mutex<SortedMap<InstanceId, mpsc::Sender<Command>>>>,
 }
 
 impl Runtime {
@@ -86,7 +85,7 @@ impl Runtime {
         });
         let runtime = Runtime { shared, tasks: Arc::default() };
         let found = adopt_instances(&runtime.shared).await?;
-        let mut instances = BTreeMap::new();
+        let mut instances = SortedMap::new();
         let mut states = Vec::new();
         for (instance, adopted, state) in found {
             instances.insert(instance, adopted);
@@ -182,7 +181,7 @@ impl Runtime {
     }
 
     /// The disk space of each running instance. Blocks while it visits all their files.
-    pub fn disk_use(&self) -> Result<BTreeMap<InstanceId, u64>, RuntimeError> {
+    pub fn disk_use(&self) -> Result<SortedMap<InstanceId, u64>, RuntimeError> {
         read_disk_use(self.runs())
     }
 
@@ -219,7 +218,7 @@ impl Runtime {
         &self.shared.config.runs
     }
 
-    fn tasks(&self) -> MutexGuard<'_, BTreeMap<InstanceId, mpsc::Sender<Command>>> {
+    fn tasks(&self) -> MutexGuard<'_, SortedMap<InstanceId, mpsc::Sender<Command>>> {
         self.tasks.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeMap;
 
+use conduct_model::SortedMap;
 use nix::libc::{BPF_ABS, BPF_JGE, BPF_JGT, BPF_JMP, BPF_LD, BPF_RET, BPF_W, SECCOMP_RET_ALLOW};
 use seccompiler::{
     BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter,
@@ -434,7 +435,7 @@ pub(crate) fn apply() -> Result<(), seccompiler::Error> {
         SeccompRule::new(vec![SeccompCondition::new(0, SeccompCmpArgLen::Dword, operator, value)?])
     };
     let personalities = PERSONALITIES.iter().map(|it| first_argument(SeccompCmpOp::Eq, *it));
-    let mut by_name: BTreeMap<_, _> = allowed().into_iter().map(|it| (it, Vec::new())).collect();
+    let mut by_name: SortedMap<_, _> = allowed().into_iter().map(|it| (it, Vec::new())).collect();
     by_name.extend([
         ("socket", vec![first_argument(SeccompCmpOp::Ne, AF_VSOCK)?]),
         ("clone", vec![first_argument(SeccompCmpOp::MaskedEq(NAMESPACES), 0)?]),
@@ -447,7 +448,7 @@ pub(crate) fn apply() -> Result<(), seccompiler::Error> {
 
 /// A call without rules is allowed with any arguments.
 fn program(
-    mut by_name: BTreeMap<&str, Vec<SeccompRule>>,
+    mut by_name: SortedMap<&str, Vec<SeccompRule>>,
 ) -> Result<BpfProgram, seccompiler::Error> {
     let rules = Sysno::iter().filter_map(|it| Some((it.id().into(), by_name.remove(it.name())?)));
     let (plain, checked): (BTreeMap<i64, _>, _) = rules.partition(|(_, rules)| rules.is_empty());
@@ -495,7 +496,7 @@ pub fn confine_to_sockets() -> Result<(), seccompiler::Error> {
         ])
     };
     let thread = libc::CLONE_THREAD as u64;
-    let mut by_name: BTreeMap<_, _> = ALLOWED.split(' ').map(|it| (it, Vec::new())).collect();
+    let mut by_name: SortedMap<_, _> = ALLOWED.split(' ').map(|it| (it, Vec::new())).collect();
     by_name.extend([
         ("socket", vec![tcp(libc::AF_INET)?, tcp(libc::AF_INET6)?]),
         ("clone", vec![rule(&[(0, SeccompCmpOp::MaskedEq(NAMESPACES | thread), thread)])?]),
@@ -542,7 +543,7 @@ pub(crate) fn confine_to_files(calls: FileCalls) -> Result<(), seccompiler::Erro
     use nix::libc;
     let uncounted = (libc::MAP_SHARED | libc::MAP_GROWSDOWN) as u64;
     let own_pid = [std::process::id() as i32];
-    let mut by_name = BTreeMap::from_iter(PLAIN.split(' ').map(|name| (name, Vec::new())));
+    let mut by_name = SortedMap::from_iter(PLAIN.split(' ').map(|name| (name, Vec::new())));
     by_name.extend([
         ("fcntl", one_of(1, &[libc::F_GETFD, libc::F_SETFD, libc::F_GETFL])?),
         // The kernel counts neither kind of mapping toward `RLIMIT_DATA`.
@@ -671,7 +672,7 @@ mod tests {
     #[test]
     fn a_filter_allows_exactly_the_named_calls_of_its_architecture() {
         let is_one = SeccompCondition::new(0, SeccompCmpArgLen::Dword, SeccompCmpOp::Eq, 1);
-        let mut by_name = BTreeMap::from_iter(allowed().into_iter().map(|it| (it, Vec::new())));
+        let mut by_name = SortedMap::from_iter(allowed().into_iter().map(|it| (it, Vec::new())));
         by_name.insert("socket", vec![SeccompRule::new(vec![is_one.unwrap()]).unwrap()]);
         let program = program(by_name).unwrap();
         let architecture = program[1].k;

@@ -4,14 +4,13 @@
 //! The processes of an instance and each of its containers have different users, so each gets its own
 //! folder, mounted read-only. These folders lie in one that only the daemon's user can enter.
 
-use std::collections::BTreeSet;
 use std::fs::{self, Permissions};
 use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, fchown, symlink};
 use std::path::{Path, PathBuf};
 
 use conduct_model::{
-    Component, ComponentName, Descriptor, Mount, OnChange, ReloadSignal, SecretUse,
+    Component, ComponentName, Descriptor, Mount, OnChange, ReloadSignal, SecretUse, SortedSet,
 };
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 
@@ -53,7 +52,7 @@ pub struct SecretValue {
 #[derive(Default)]
 pub(crate) struct Rotation {
     pub(crate) needs_restart: bool,
-    pub(crate) signals: BTreeSet<ReloadSignal>,
+    pub(crate) signals: SortedSet<ReloadSignal>,
 }
 
 /// The folder with the files for processes, if the instance has secrets.

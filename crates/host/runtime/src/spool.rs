@@ -3,14 +3,13 @@
 //! Its folder has a hard link to each log file, so a file stays when the instance rotates it away or is
 //! cleaned up, and nothing is copied. `cursors.json` says how far each instance was sent.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use conduct_api::LogStream;
-use conduct_model::{BundleId, InstanceId, Wall};
+use conduct_model::{BundleId, InstanceId, SortedMap, SortedSet, Wall};
 use serde::{Deserialize, Serialize};
 
 use crate::folder::RunFolder;
@@ -47,16 +46,16 @@ pub struct Spool {
     /// As it is on the disk.
     saved: State,
     /// The links of each instance, by the numbers of their first lines.
-    files: BTreeMap<InstanceId, BTreeSet<u64>>,
+    files: SortedMap<InstanceId, SortedSet<u64>>,
     /// The inode of each `output.log` that was handled.
-    seen: BTreeMap<InstanceId, u64>,
+    seen: SortedMap<InstanceId, u64>,
     /// The next batch begins after this instance, so that none starves the others.
     last_read: Option<InstanceId>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 struct State {
-    instances: BTreeMap<InstanceId, (BundleId, String, Cursor)>,
+    instances: SortedMap<InstanceId, (BundleId, String, Cursor)>,
     dropped: u64,
     /// The part of `dropped` that no record has told yet.
     untold: u64,
@@ -119,7 +118,7 @@ impl Spool {
             saved.and_then(|it| serde_json::from_slice(&it).ok()).unwrap_or_default();
         let mut state = saved.clone();
         state.instances.retain(|_, (_, name, _)| is_wanted(name));
-        let mut files: BTreeMap<InstanceId, BTreeSet<u64>> = BTreeMap::new();
+        let mut files: SortedMap<InstanceId, SortedSet<u64>> = SortedMap::new();
         for entry in fs::read_dir(folder)? {
             let path = entry?.path();
             let link = path.file_name().and_then(|name| {
@@ -132,7 +131,7 @@ impl Spool {
                 None => fs::remove_file(path)?,
             }
         }
-        let (runs, folder, seen) = (runs.to_owned(), folder.to_owned(), BTreeMap::new());
+        let (runs, folder, seen) = (runs.to_owned(), folder.to_owned(), SortedMap::new());
         Ok(Spool { runs, folder, settings, state, saved, files, seen, last_read: None })
     }
 
@@ -149,7 +148,7 @@ impl Spool {
     /// Links new log files, and removes the links that were sent or exceed the limit. `name_of` returns
     /// the name of a bundle that the target wants. Returns the number of bytes that wait.
     pub fn collect(&mut self, name_of: impl Fn(BundleId) -> Option<String>) -> io::Result<u64> {
-        let folders: BTreeMap<_, _> =
+        let folders: SortedMap<_, _> =
             RunFolder::all(&self.runs).map_err(io::Error::other)?.into_iter().collect();
         self.seen.retain(|instance, _| folders.contains_key(instance));
         for (instance, folder) in &folders {

@@ -3,7 +3,6 @@
 //! Each job gets a new helper. It sees only the job's input and output directory, can make only file
 //! system calls, and has limits on memory and time. If it crashes, that one job fails.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, Write as _};
 use std::os::unix::process::CommandExt as _;
@@ -15,7 +14,7 @@ use conduct_bundle::archive::{self, Archive, extract};
 use conduct_bundle::conf::ConfTexts;
 use conduct_image::unpack::{IdRange, Limits, Stack, unpack_for_overlay, unpack_layers};
 use conduct_image::{Descriptor, Files, ImageError, Layer, Layout, Platform, RunConfig};
-use conduct_model::Blob;
+use conduct_model::{Blob, SortedSet};
 use nix::sys::prctl;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::Signal;
@@ -308,7 +307,7 @@ fn enter_sandbox() -> Result<Job, ImageFailure> {
 }
 
 impl Job {
-    fn inputs(&self) -> BTreeSet<PathBuf> {
+    fn inputs(&self) -> SortedSet<PathBuf> {
         match self {
             Job::Bundle { archives, .. } => {
                 archives.configuration.iter().chain([&archives.bundle]).cloned().collect()

@@ -1,6 +1,5 @@
 //! Reads what the machine and its instances use, from control groups and `/proc`.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
@@ -9,7 +8,7 @@ use std::time::{Duration, Instant};
 
 use conduct_api::{InstanceUsage, NodeUsage, Usage, VolumeUsage};
 use conduct_io::tasks::lock;
-use conduct_model::InstanceId;
+use conduct_model::{InstanceId, SortedMap};
 use nix::sys::statvfs::statvfs;
 
 use crate::disk_limit::written_bytes;
@@ -52,7 +51,7 @@ impl Activity {
 
 /// Remembers the last usage of each instance.
 #[derive(Default)]
-pub(crate) struct UsageReader(Mutex<BTreeMap<InstanceId, (Usage, Option<Activity>)>>);
+pub(crate) struct UsageReader(Mutex<SortedMap<InstanceId, (Usage, Option<Activity>)>>);
 
 impl UsageReader {
     pub(crate) fn read(
@@ -86,7 +85,7 @@ impl UsageReader {
 }
 
 /// What counts towards the `disk-space` of each running instance, without its volumes.
-pub(crate) fn read_disk_use(runs: &Path) -> Result<BTreeMap<InstanceId, u64>, RuntimeError> {
+pub(crate) fn read_disk_use(runs: &Path) -> Result<SortedMap<InstanceId, u64>, RuntimeError> {
     let running = RunFolder::all(runs)?.into_iter().filter(|(_, it)| it.record().exists());
     let measure = |(instance, folder): (InstanceId, RunFolder)| {
         folder.disk_limit().exists().then(|| Some((instance, written_bytes(&folder).ok()?)))?

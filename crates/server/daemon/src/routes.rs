@@ -5,7 +5,6 @@
 //! who may call it, and the handler that the entry names. Then let the reference be written again:
 //! `CONDUCT_REFERENCE=write cargo test --workspace reference`.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, OnceLock};
 
 use axum::extract::{Request, State};
@@ -15,6 +14,7 @@ use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Router};
 use bytes::Bytes;
+use conduct_model::SortedMap;
 use serde_json::{Value, json};
 
 use crate::access::check::{AccessRules, admit, allow_consoles};
@@ -188,7 +188,7 @@ const DESCRIPTION: &str = "The control API (port 9005), the status service (9007
 /// The table as an OpenAPI document.
 fn document() -> Value {
     let mut paths = json!({});
-    let mut schemas = BTreeMap::new();
+    let mut schemas = SortedMap::new();
     for section in sections() {
         for route in section.routes {
             let mut operation = route.operation.json;
@@ -391,7 +391,7 @@ mod tests {
 
     #[test]
     fn every_route_has_its_own_path_and_says_what_it_is_for() {
-        let mut seen = std::collections::BTreeSet::new();
+        let mut seen = conduct_model::SortedSet::new();
         for section in sections() {
             for route in section.routes {
                 let purpose = text(&route.operation.json["description"]);

@@ -1,7 +1,6 @@
 //! Bundles: what was requested, what runs, and why something does not.
 
-use std::collections::BTreeMap;
-
+use conduct_model::SortedMap;
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use utoipa::{IntoParams, ToSchema};
@@ -90,7 +89,8 @@ pub struct Attributes {
 #[serde(default)]
 pub struct BundleConfig {
     /// Endpoints by name.
-    pub endpoints: BTreeMap<String, BundleEndpoint>,
+    #[schema(value_type = BTreeMap<String, BundleEndpoint>)]
+    pub endpoints: SortedMap<String, BundleEndpoint>,
     /// The published ports that the ingress does not serve.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<BundlePort>,
@@ -147,7 +147,8 @@ pub struct Execution {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub start_time: Option<Timestamp>,
     /// Ports by the name of the endpoint.
-    pub endpoints: BTreeMap<String, ExecutionPorts>,
+    #[schema(value_type = BTreeMap<String, ExecutionPorts>)]
+    pub endpoints: SortedMap<String, ExecutionPorts>,
     /// The same as `isActive`. Old clients know only this one.
     pub is_started: bool,
     /// Whether the instance is ready and gets requests.

@@ -1,7 +1,6 @@
 //! What the console in the browser needs beyond the other resources.
 
-use std::collections::BTreeMap;
-
+use conduct_model::SortedMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -19,15 +18,20 @@ use crate::volumes::Volume;
 pub struct Overview {
     pub cluster: ClusterSummary,
     /// By key.
-    pub nodes: BTreeMap<String, NodeSummary>,
+    #[schema(value_type = BTreeMap<String, NodeSummary>)]
+    pub nodes: SortedMap<String, NodeSummary>,
     /// By name.
-    pub projects: BTreeMap<String, Project>,
+    #[schema(value_type = BTreeMap<String, Project>)]
+    pub projects: SortedMap<String, Project>,
     /// By id, without `bundleInstallations`.
-    pub bundles: BTreeMap<String, Bundle>,
+    #[schema(value_type = BTreeMap<String, Bundle>)]
+    pub bundles: SortedMap<String, Bundle>,
     /// By id.
-    pub rollouts: BTreeMap<String, Rollout>,
+    #[schema(value_type = BTreeMap<String, Rollout>)]
+    pub rollouts: SortedMap<String, Rollout>,
     /// By `SYSTEM/NAME`.
-    pub volumes: BTreeMap<String, Volume>,
+    #[schema(value_type = BTreeMap<String, Volume>)]
+    pub volumes: SortedMap<String, Volume>,
     /// Keys of the maps that exist no more.
     pub removed: Vec<String>,
 }
@@ -121,7 +125,8 @@ pub struct Variable {
 pub struct ComposeRequest {
     pub project: String,
     /// Texts by the name of their file: Compose files, `.env`, and the files that those name.
-    pub files: BTreeMap<String, String>,
+    #[schema(value_type = BTreeMap<String, String>)]
+    pub files: SortedMap<String, String>,
     /// The names of the Compose files among them. Later ones override earlier ones.
     pub compose_files: Vec<String>,
     /// Only show what would change.

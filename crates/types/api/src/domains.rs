@@ -1,8 +1,8 @@
 //! Domains with their certificates, and addresses that move between nodes.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use conduct_model::SortedMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -96,9 +96,17 @@ pub enum DnsProvider {
         secret: String,
     },
     /// The program `lego` makes the order, with one of its providers.
-    Lego { provider: String, environment: BTreeMap<String, String> },
+    Lego {
+        provider: String,
+        #[schema(value_type = BTreeMap<String, String>)]
+        environment: SortedMap<String, String>,
+    },
     /// A program on the core nodes, called with `present` or `cleanup`, the name and the value.
-    Hook { program: String, environment: BTreeMap<String, String> },
+    Hook {
+        program: String,
+        #[schema(value_type = BTreeMap<String, String>)]
+        environment: SortedMap<String, String>,
+    },
 }
 
 /// An address that one node at a time holds.

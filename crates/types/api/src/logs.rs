@@ -1,9 +1,8 @@
 //! Log lines and events, and the queries that select them: of clients, and between nodes.
 
-use std::collections::BTreeMap;
 use std::str::FromStr;
 
-use conduct_model::{BundleId, InstanceId};
+use conduct_model::{BundleId, InstanceId, SortedMap};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -239,7 +238,7 @@ pub enum LogPart {
 }
 
 /// How far the log of each instance was read.
-pub type LogPositions = BTreeMap<InstanceId, LogPosition>;
+pub type LogPositions = SortedMap<InstanceId, LogPosition>;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LogPosition {

@@ -1,9 +1,9 @@
 //! Log targets, alerts, and the targets for Prometheus.
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::str::FromStr;
 
+use conduct_model::SortedMap;
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -87,7 +87,8 @@ pub struct LogTargetSettings {
 pub struct LogTargetAccess {
     /// `tcp://` or `tls://` for syslog, else `http://` or `https://`.
     pub url: String,
-    pub headers: BTreeMap<String, String>,
+    #[schema(value_type = BTreeMap<String, String>)]
+    pub headers: SortedMap<String, String>,
     /// The authority of the server. Without it, nodes trust those of their machines.
     pub ca_pem: Option<String>,
 }
@@ -107,7 +108,8 @@ pub struct LogTarget {
     pub target: String,
     pub settings: LogTargetSettings,
     /// By the IP address of each node that has answered.
-    pub nodes: BTreeMap<String, Forwarding>,
+    #[schema(value_type = BTreeMap<String, Forwarding>)]
+    pub nodes: SortedMap<String, Forwarding>,
 }
 
 /// How far one node is with one log target.
@@ -148,7 +150,8 @@ pub struct ScrapeQuery {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 pub struct ScrapeTarget {
     pub targets: Vec<String>,
-    pub labels: BTreeMap<String, String>,
+    #[schema(value_type = BTreeMap<String, String>)]
+    pub labels: SortedMap<String, String>,
 }
 
 /// A file of a support bundle.

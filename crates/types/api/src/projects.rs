@@ -1,7 +1,6 @@
 //! Projects: how one is applied, what it runs, and its releases.
 
-use std::collections::BTreeMap;
-
+use conduct_model::SortedMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -12,11 +11,13 @@ use crate::values::Timestamp;
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
 pub struct ProjectApply {
     /// By name.
-    pub services: BTreeMap<String, ServiceApply>,
+    #[schema(value_type = BTreeMap<String, ServiceApply>)]
+    pub services: SortedMap<String, ServiceApply>,
     /// The other services that stay as they are. The rest is removed. Default: all stay.
     pub keep: Option<Vec<String>>,
     /// By name, without the project. A value is in Base64; `null` keeps the present one.
-    pub secrets: BTreeMap<String, Option<String>>,
+    #[schema(value_type = BTreeMap<String, Option<String>>)]
+    pub secrets: SortedMap<String, Option<String>>,
     /// Leave the project as it is if a service fails.
     pub no_rollback: bool,
     /// How long each service may take. Default: 5 minutes.
@@ -86,8 +87,9 @@ pub struct ProjectService {
     pub is_job: bool,
     pub depends_on: Vec<String>,
     /// The services that run in its instances and share their network, each with its image.
-    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
-    pub sidecars: BTreeMap<String, String>,
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    #[schema(value_type = BTreeMap<String, String>)]
+    pub sidecars: SortedMap<String, String>,
 }
 
 /// One apply or rollback of a project.

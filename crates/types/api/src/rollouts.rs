@@ -1,7 +1,6 @@
 //! Rollouts: how one is asked for, and how far it is.
 
-use std::collections::BTreeMap;
-
+use conduct_model::SortedMap;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -117,7 +116,8 @@ pub enum RolloutAction {
 
 /// The requests since the last report of a proxy, by the id of the bundle.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
-pub struct TrafficReport(pub BTreeMap<String, RequestCount>);
+#[schema(value_type = BTreeMap<String, RequestCount>)]
+pub struct TrafficReport(pub SortedMap<String, RequestCount>);
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(deny_unknown_fields)]

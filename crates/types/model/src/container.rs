@@ -1,12 +1,11 @@
 //! How a container differs from its image, and how the health of a component is checked.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::num::{NonZeroU16, NonZeroU32};
 
-use crate::Span;
 use crate::choices::{Capability, Confinement, Namespace, Propagation, Ulimit};
 use crate::names::{Hostname, MountPoint, SecretName, VolumeName};
+use crate::{SortedMap, SortedSet, Span};
 
 /// The default runs an image as Docker does. No text here is expanded.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -24,22 +23,22 @@ pub struct Container {
     /// A small first process forwards signals and collects ended processes.
     pub init: bool,
     pub privileged: bool,
-    pub cap_add: BTreeSet<Capability>,
-    pub cap_drop: BTreeSet<Capability>,
+    pub cap_add: SortedSet<Capability>,
+    pub cap_drop: SortedSet<Capability>,
     pub shm_bytes: Option<u64>,
-    pub ulimits: BTreeMap<Ulimit, LimitPair>,
-    pub mounts: BTreeMap<MountPoint, Mount>,
+    pub ulimits: SortedMap<Ulimit, LimitPair>,
+    pub mounts: SortedMap<MountPoint, Mount>,
     /// More lines for `/etc/hosts`.
-    pub extra_hosts: BTreeMap<Hostname, IpAddr>,
+    pub extra_hosts: SortedMap<Hostname, IpAddr>,
     /// More groups of its user, as names or numbers.
     pub group_add: Vec<String>,
     pub devices: Vec<Device>,
-    pub host_namespaces: BTreeSet<Namespace>,
-    pub unconfined: BTreeSet<Confinement>,
+    pub host_namespaces: SortedSet<Namespace>,
+    pub unconfined: SortedSet<Confinement>,
     /// Processes and threads. `None`: the default of the node.
     pub pids_limit: Option<NonZeroU32>,
     /// Those for shared memory, semaphores and message queues.
-    pub sysctls: BTreeMap<String, String>,
+    pub sysctls: SortedMap<String, String>,
     /// They run after the program has started. If one fails, the start has failed.
     pub post_start: Vec<Hook>,
     /// They run before the stop signal, within the time for the stop.
@@ -72,7 +71,7 @@ pub struct Hook {
     pub command: Vec<String>,
     pub user: Option<String>,
     pub working_dir: Option<String>,
-    pub environment: BTreeMap<String, String>,
+    pub environment: SortedMap<String, String>,
 }
 
 /// `u64::MAX` is unlimited.
@@ -160,7 +159,7 @@ pub struct HealthChecks {
     /// Runs from then on. The instance is replaced when it fails too often.
     pub liveness: Probe,
     /// Each name leads to the instance only while its check passes.
-    pub names: BTreeMap<Hostname, Probe>,
+    pub names: SortedMap<Hostname, Probe>,
 }
 
 impl HealthChecks {

@@ -1,7 +1,6 @@
 //! A bundle as its `bundle.conf` describes it.
 
 use std::borrow::Borrow;
-use std::collections::BTreeMap;
 use std::fmt;
 use std::num::NonZeroU32;
 use std::str::FromStr;
@@ -15,8 +14,8 @@ use crate::names::{
     ServiceName, Tag, VolumeName, text_type,
 };
 use crate::{
-    Constraint, Networking, Resources, Roles, SecretUse, SnapshotPolicy, Span, Spread, System,
-    Volume, VolumeAccess, VolumeUse,
+    Constraint, Networking, Resources, Roles, SecretUse, SnapshotPolicy, SortedMap, Span, Spread,
+    System, Volume, VolumeAccess, VolumeUse,
 };
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -32,7 +31,7 @@ pub struct Descriptor {
     pub tags: Vec<Tag>,
     pub annotations: Annotations,
     /// At least one.
-    pub components: BTreeMap<ComponentName, Component>,
+    pub components: SortedMap<ComponentName, Component>,
     /// Whether two instances must never run at the same time, even while the cluster is partitioned.
     pub exclusive: bool,
     /// NFS and CIFS volumes whose writers the scheduler limits. They tie no instance to a node.
@@ -68,12 +67,12 @@ pub struct Component {
     pub file_system_type: FileSystemType,
     /// If it is empty, the image says what to run.
     pub start_command: Vec<Word>,
-    pub endpoints: BTreeMap<EndpointName, Endpoint>,
-    pub volumes: BTreeMap<VolumeName, Volume>,
+    pub endpoints: SortedMap<EndpointName, Endpoint>,
+    pub volumes: SortedMap<VolumeName, Volume>,
     /// If the start command is `check`.
     pub check: Option<Check>,
     /// Variables that the program gets as they stand.
-    pub environment: BTreeMap<String, String>,
+    pub environment: SortedMap<String, String>,
     /// None is the signal of the image, or SIGTERM.
     pub stop_signal: Option<StopSignal>,
     pub health: Option<HealthChecks>,
@@ -117,12 +116,12 @@ impl Descriptor {
     }
 
     /// The volumes of all components, each once. The path is that of any of its components.
-    pub fn volumes(&self) -> BTreeMap<&VolumeName, &Volume> {
+    pub fn volumes(&self) -> SortedMap<&VolumeName, &Volume> {
         self.components.values().flat_map(|component| &component.volumes).collect()
     }
 
     /// Each with the first component that declares it.
-    pub fn snapshot_policies(&self) -> BTreeMap<VolumeName, SnapshotPolicy> {
+    pub fn snapshot_policies(&self) -> SortedMap<VolumeName, SnapshotPolicy> {
         let policies = self.components.iter().rev().flat_map(|(component, declared)| {
             declared.volumes.iter().filter_map(move |(name, volume)| {
                 let component = Some(component.to_string());
@@ -168,7 +167,7 @@ impl Descriptor {
 }
 
 /// Values that a descriptor carries for others. Dots in a name nest.
-pub type Annotations = BTreeMap<String, Annotation>;
+pub type Annotations = SortedMap<String, Annotation>;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum Annotation {

@@ -6,6 +6,7 @@
 mod acl;
 mod check;
 mod choices;
+mod collections;
 mod container;
 mod descriptor;
 mod ids;
@@ -33,6 +34,7 @@ pub use choices::{
     AccessRole, BindProtocol, Capability, ChoiceError, Confinement, FileSystemType, Namespace,
     Network, OnChange, OnQuarantine, Propagation, ReloadSignal, Restart, StopSignal, Ulimit,
 };
+pub use collections::{SortedMap, SortedSet};
 pub use container::{
     Container, Device, HealthChecks, Hook, HostMount, LimitPair, Mount, Probe, ProbeTest,
     RemoteMount,

@@ -1,28 +1,29 @@
 //! The network of containers: its addresses, and what a service asks of it.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::{SortedMap, SortedSet};
+
 /// The default is one network for the whole system, with a way to the outside.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Networking {
     /// By name. If there are none, it is in [`Networking::DEFAULT_NETWORK`].
-    pub networks: BTreeMap<String, NetworkKind>,
+    pub networks: SortedMap<String, NetworkKind>,
     /// Those that the ingress does not serve: all but TCP ports for everybody.
     pub ports: Vec<PublishedPort>,
     /// Asked for outside names, in place of the node's name servers.
     pub dns: Vec<IpAddr>,
     pub dns_search: Vec<String>,
     /// Each name begins with `net.`.
-    pub sysctls: BTreeMap<String, String>,
+    pub sysctls: SortedMap<String, String>,
     /// Names for its node in `/etc/hosts`. With any, it may call the programs of its node.
-    pub host_gateways: BTreeSet<String>,
+    pub host_gateways: SortedSet<String>,
     /// Its neighbours reach it at these addresses too, as by its host name.
-    pub addresses: BTreeSet<Ipv4Addr>,
+    pub addresses: SortedSet<Ipv4Addr>,
 }
 
 impl Networking {

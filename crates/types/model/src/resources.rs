@@ -1,16 +1,16 @@
 //! What a bundle needs and a node has.
 
-use std::collections::BTreeSet;
 use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::SortedSet;
 use crate::names::Role;
 
 /// The roles of a node, or those that a bundle asks for.
-pub type Roles = BTreeSet<Role>;
+pub type Roles = SortedSet<Role>;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Resources {

@@ -1,9 +1,8 @@
 //! How a release replaces another one, and what proxies have measured meanwhile.
 
-use std::collections::BTreeMap;
-
 use serde::{Deserialize, Serialize};
 
+use crate::SortedMap;
 use crate::time::Span;
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -62,7 +61,7 @@ pub struct Traffic {
     /// Answered with a status from 500 on, or not at all.
     pub errors: u64,
     /// Numbers of requests by [`Traffic::bucket`]. A proxy may leave them out.
-    pub latencies: BTreeMap<u8, u64>,
+    pub latencies: SortedMap<u8, u64>,
 }
 
 impl Traffic {

@@ -1,13 +1,13 @@
 //! What the ingress does with the requests of one rule, besides passing them on.
 
 use std::borrow::Borrow;
-use std::collections::BTreeMap;
 use std::fmt;
 use std::net::IpAddr;
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::SortedMap;
 use crate::names::text_type;
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -20,10 +20,10 @@ pub struct RouteOptions {
     pub redirect: Option<RedirectTarget>,
     /// They replace those of responses. An empty value removes a header.
     #[serde(skip_serializing_if = "is_default")]
-    pub headers: BTreeMap<FieldName, FieldValue>,
+    pub headers: SortedMap<FieldName, FieldValue>,
     /// The same for requests.
     #[serde(skip_serializing_if = "is_default")]
-    pub request_headers: BTreeMap<FieldName, FieldValue>,
+    pub request_headers: SortedMap<FieldName, FieldValue>,
     #[serde(skip_serializing_if = "is_default")]
     pub hsts_seconds: Option<u64>,
     #[serde(skip_serializing_if = "is_default")]

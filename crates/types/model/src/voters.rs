@@ -1,17 +1,15 @@
 //! Which nodes count for a quorum.
 
-use std::collections::BTreeSet;
-
 use serde::{Deserialize, Serialize};
 
-use crate::NodeKey;
+use crate::{NodeKey, SortedSet};
 
 /// The nodes whose votes count. A later epoch replaces an earlier one.
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub struct Voters {
     /// Rises by one with each voter that is added or removed.
     pub epoch: u64,
-    pub keys: BTreeSet<NodeKey>,
+    pub keys: SortedSet<NodeKey>,
 }
 
 impl Voters {
@@ -22,7 +20,7 @@ impl Voters {
     /// A quorum is more than half of the voters, or exactly half with the voter that has the lowest key.
     /// Other nodes do not count.
     pub fn is_quorum<'a>(&self, agreeing: impl IntoIterator<Item = &'a NodeKey>) -> bool {
-        let agreeing: BTreeSet<&NodeKey> = agreeing.into_iter().collect();
+        let agreeing: SortedSet<&NodeKey> = agreeing.into_iter().collect();
         self.is_quorum_of(|key| agreeing.contains(key))
     }
 
@@ -43,7 +41,7 @@ mod tests {
     use crate::Digest;
 
     fn voters(count: u8) -> (Voters, Vec<NodeKey>) {
-        let keys: BTreeSet<NodeKey> =
+        let keys: SortedSet<NodeKey> =
             (0..count).map(|n| NodeKey::from_digest(Digest::of(&[n]))).collect();
         (Voters { epoch: 1, keys: keys.clone() }, keys.into_iter().collect())
     }

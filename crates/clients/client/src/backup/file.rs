@@ -12,7 +12,6 @@
 //! An encrypted backup is this zip file as a whole in the format of age, because configurations have
 //! passwords too.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader, Read, Seek, Write};
 use std::path::PathBuf;
@@ -21,7 +20,7 @@ use conduct_api::{AuditEntry, Bundle, SavedBundle, SavedSecrets, SavedState, Tim
 use conduct_bundle::archive::{
     Archive, ArchiveName, Entry, FileContent, Limits, Mode, Packing, Stamp,
 };
-use conduct_model::{BundleId, Digest, Wall};
+use conduct_model::{BundleId, Digest, SortedMap, SortedSet, Wall};
 use serde::de::DeserializeOwned;
 use sha2::{Digest as _, Sha256};
 
@@ -45,7 +44,7 @@ pub struct Contents {
     /// Only for an encrypted backup.
     pub secrets: Option<SavedSecrets>,
     /// A file for each archive that the state names.
-    pub archives: BTreeMap<Digest, PathBuf>,
+    pub archives: SortedMap<Digest, PathBuf>,
     /// A file with one entry a line.
     pub audit: Option<PathBuf>,
     /// Further entries, with their names.
@@ -150,7 +149,7 @@ impl Backup {
             return Err(BackupError::Damaged("it does not have the digest at its end".to_owned()));
         }
         let archives = self.state.bundles.iter().flat_map(SavedBundle::archives);
-        for digest in archives.collect::<BTreeSet<_>>() {
+        for digest in archives.collect::<SortedSet<_>>() {
             self.copy_archive(digest, &mut io::sink())?;
         }
         self.audit()?.try_fold(0, |count, entry| entry.map(|_| count + 1))

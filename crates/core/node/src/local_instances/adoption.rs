@@ -1,11 +1,10 @@
 //! After a restart of the daemon: which instances on its disk still run, and in which state.
 
-use std::collections::BTreeMap;
 use std::mem::take;
 use std::sync::Arc;
 
 use conduct_model::runtime::{Adopted, RuntimeOrder};
-use conduct_model::{InstanceId, Span, SystemName};
+use conduct_model::{InstanceId, SortedMap, Span, SystemName};
 use conduct_scheduler::{
     Cause, InstanceState, Phase, ReportedInstance, Requirements, Revision, epochs,
 };
@@ -25,7 +24,7 @@ impl LocalInstances {
         &mut self,
         shared: &mut Shared,
         archives: &mut Archives,
-        mut found: BTreeMap<InstanceId, Adopted>,
+        mut found: SortedMap<InstanceId, Adopted>,
     ) {
         self.is_adopting = false;
         self.has_changed = true;

@@ -12,7 +12,6 @@ mod adoption;
 mod failing_disk;
 mod without_owner;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::mem::{replace, take};
 use std::net::Ipv4Addr;
 use std::sync::Arc;
@@ -23,7 +22,8 @@ use conduct_model::runtime::{
     StartInstance, VolumeOrder,
 };
 use conduct_model::{
-    Blob, BundleId, Digest, InstanceId, NodeKey, Resources, Span, SystemName, Time, Wall,
+    Blob, BundleId, Digest, InstanceId, NodeKey, Resources, SortedMap, SortedSet, Span, SystemName,
+    Time, Wall,
 };
 use conduct_scheduler::{
     Action, Assignment, Cause, Closed, ComponentKinds, Copies, Decision, DecisionEvent, Epoch,
@@ -78,11 +78,11 @@ const CONTACT_AGE_MAX: Span = Span::secs(8);
 const OWNERS_SPAN: Span = Span::secs(5);
 
 pub(crate) struct LocalInstances {
-    instances: BTreeMap<InstanceId, LocalInstance>,
-    systems: BTreeMap<SystemName, LocalSystem>,
+    instances: SortedMap<InstanceId, LocalInstance>,
+    systems: SortedMap<SystemName, LocalSystem>,
     volumes: LocalVolumes,
     /// Instances that the runtime found without a record, until they have ended.
-    strays: BTreeSet<InstanceId>,
+    strays: SortedSet<InstanceId>,
     /// The daemon has started on an empty disk. Until then, instances that it cannot find may still run.
     orphans_until: Time,
     /// Counts the changes of this node's offer and instances.
@@ -90,11 +90,11 @@ pub(crate) struct LocalInstances {
     /// The resources for all instances together, used or not.
     capacity: Resources,
     /// Why this node takes no instances.
-    closed: BTreeSet<Closed>,
+    closed: SortedSet<Closed>,
     failing_disk: Option<FailingDisk>,
     /// The daemon has just started, and the runtime has not reported its instances yet.
     is_adopting: bool,
-    due: BTreeSet<(Time, InstanceId)>,
+    due: SortedSet<(Time, InstanceId)>,
     lease_renewed: Time,
     /// This is the only node, so its instances cannot run twice.
     are_leases_suspended: bool,
@@ -103,17 +103,17 @@ pub(crate) struct LocalInstances {
     /// In quarantine: when the node next looks for instances to restart.
     next_restarts: Option<Time>,
     /// Owners that get reports of these instances, and these answers, at the end of the step.
-    owner_updates: BTreeMap<NodeKey, (BTreeSet<InstanceId>, Vec<Update>)>,
+    owner_updates: SortedMap<NodeKey, (SortedSet<InstanceId>, Vec<Update>)>,
     has_changed: bool,
     /// Instances whose records are from another version and unreadable. They may run. Their
     /// assignments have the necessary data.
-    unreadable: BTreeSet<InstanceId>,
+    unreadable: SortedSet<InstanceId>,
     /// Events of the runtime that wait until those assignments are known: at most a few per
     /// instance.
     delayed_events: Vec<RuntimeEvent>,
     /// While the machine shuts down: the instances that owners have ordered to stop. They stop in
     /// [`LocalInstances::continue_shutdown`].
-    shutdown: Option<BTreeSet<InstanceId>>,
+    shutdown: Option<SortedSet<InstanceId>>,
 }
 
 /// The part of a system that is on this node.
@@ -122,7 +122,7 @@ struct LocalSystem {
     /// Orders of earlier decisions are refused.
     obeyed: Option<Version>,
     assignment: KnownAssignment,
-    instances: BTreeSet<InstanceId>,
+    instances: SortedSet<InstanceId>,
 }
 
 #[derive(Default)]
@@ -163,7 +163,7 @@ struct LocalInstance {
     passed_names: u8,
     pid: Option<u32>,
     since: Wall,
-    ports: BTreeMap<String, Ports>,
+    ports: SortedMap<String, Ports>,
     /// When it ended, if this daemon saw that.
     ended_at: Time,
     /// How often in a row this node has restarted it without a quorum, each time soon after its start.
@@ -182,15 +182,15 @@ impl LocalInstances {
     pub(crate) fn new(
         config: &Config,
         generation: u64,
-        (records, unreadable): (Vec<InstanceRecord>, BTreeSet<InstanceId>),
+        (records, unreadable): (Vec<InstanceRecord>, SortedSet<InstanceId>),
         obeyed: Vec<(SystemName, Version)>,
         blank_since: Option<Time>,
     ) -> LocalInstances {
-        let mut closed = BTreeSet::from([Closed::Quarantined]);
+        let mut closed = SortedSet::from([Closed::Quarantined]);
         if !config.duty.runs_instances() {
             closed.insert(Closed::CoreOnly);
         }
-        let mut systems: BTreeMap<SystemName, LocalSystem> = BTreeMap::new();
+        let mut systems: SortedMap<SystemName, LocalSystem> = SortedMap::new();
         for (system, version) in obeyed {
             systems.entry(system).or_default().obey(version);
         }
@@ -204,19 +204,19 @@ impl LocalInstances {
             instances: instances.map(|it| (it.instance.id, LocalInstance::restored(it))).collect(),
             systems,
             volumes: LocalVolumes::default(),
-            strays: BTreeSet::new(),
+            strays: SortedSet::new(),
             orphans_until: blank_since.map_or(Time::ZERO, |at| at + LEASE_SPAN_MAX),
             revision: Revision { generation, change: 0 },
             capacity: config.capacity,
             closed,
             failing_disk: None,
             is_adopting: true,
-            due: BTreeSet::new(),
+            due: SortedSet::new(),
             lease_renewed: Time::ZERO,
             are_leases_suspended: false,
             needs_leases: false,
             next_restarts: None,
-            owner_updates: BTreeMap::new(),
+            owner_updates: SortedMap::new(),
             has_changed: true,
             unreadable,
             delayed_events: Vec::new(),
@@ -336,7 +336,7 @@ impl LocalInstances {
     /// From now on, an instance serves until those on this node that depend on it have ended. Returns
     /// how long all of them can take to stop, one after the other.
     pub(crate) fn begin_shutdown(&mut self) -> Span {
-        self.shutdown = Some(BTreeSet::new());
+        self.shutdown = Some(SortedSet::new());
         let live = self.instances.values().filter(|local| !local.has_ended());
         let graces = live.map(|local| local.record.requirements.stop_grace);
         graces.fold(Span::ZERO, |sum, grace| sum + DRAIN_SPAN_MAX + grace + KILL_SPAN_MAX)
@@ -349,8 +349,8 @@ impl LocalInstances {
             return;
         };
         let live = || self.instances.iter().filter(|(_, local)| !local.has_ended());
-        let services: BTreeSet<_> = live().map(|(_, it)| &it.record.requirements.system).collect();
-        let needed: BTreeSet<_> =
+        let services: SortedSet<_> = live().map(|(_, it)| &it.record.requirements.system).collect();
+        let needed: SortedSet<_> =
             services.into_iter().flat_map(|it| shared.cluster.dependencies(it)).collect();
         let due = live().filter(|(id, local)| {
             let is_needed = local.serves() && needed.contains(&local.record.requirements.system);
@@ -983,7 +983,7 @@ impl LocalInstances {
         };
         let tolerated = assignment.as_ref().map(|it| it.tolerated()).unwrap_or_default();
         let named = assignment.iter().flat_map(|assignment| assignment.instances());
-        let named: BTreeSet<InstanceId> = named.map(|(_, it)| it.instance).collect();
+        let named: SortedSet<InstanceId> = named.map(|(_, it)| it.instance).collect();
         for instance in local.instances.clone() {
             let Some(here) = self.instances.get(&instance) else {
                 continue;
@@ -1219,7 +1219,7 @@ impl LocalInstance {
             passed_names: 0,
             pid: None,
             since: Wall::default(),
-            ports: BTreeMap::new(),
+            ports: SortedMap::new(),
             ended_at: Time::ZERO,
             own_restarts: 0,
         }
@@ -1252,7 +1252,7 @@ impl LocalInstance {
         &mut self,
         shared: &Shared,
         (pid, since): (u32, Wall),
-        (address, ports): (Option<Ipv4Addr>, BTreeMap<String, Ports>),
+        (address, ports): (Option<Ipv4Addr>, SortedMap<String, Ports>),
     ) {
         let descriptor = self.find_descriptor(shared);
         let protocol = |name: &String| {

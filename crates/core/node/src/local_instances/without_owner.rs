@@ -1,9 +1,7 @@
 //! Without a quorum no owner decides. Then the node itself restarts the instances that keep running.
 
-use std::collections::BTreeMap;
-
 use conduct_model::runtime::Seed;
-use conduct_model::{InstanceId, Restart, Span, Time};
+use conduct_model::{InstanceId, Restart, SortedMap, Span, Time};
 use conduct_scheduler::{
     Assignment, Cause, Decision, InstanceState, Phase, QUICK_END_SPAN, ReportedInstance, SlotId,
     restart_delay,
@@ -40,7 +38,7 @@ impl LocalInstances {
             let own =
                 own.map(|it| &it.instance).chain(replaced).filter_map(|it| self.instances.get(it));
             // For each gate: the instance that is starting, or else the one that has waited longest.
-            let mut next: BTreeMap<_, (bool, Time, InstanceId)> = BTreeMap::new();
+            let mut next: SortedMap<_, (bool, Time, InstanceId)> = SortedMap::new();
             for local in own.filter(|local| local.record.requirements.keeps_running) {
                 use InstanceState::{Prepared, Preparing, Starting};
                 let is_starting = matches!(local.state(), Preparing | Prepared | Starting);

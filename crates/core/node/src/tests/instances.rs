@@ -1,9 +1,7 @@
 //! The instances of one node, with their owner, its disk and its runtime in the tester's hand.
 
-use std::collections::BTreeMap;
-
 use conduct_model::runtime::{Adopted, Health, RuntimeOrder};
-use conduct_model::{Resources, Restart, Span, SystemName};
+use conduct_model::{Resources, Restart, SortedMap, Span, SystemName};
 use conduct_scheduler::{
     Action, Assigned, Assignment, Cause, Closed, Content, Epoch, InstanceReport, InstanceState,
     Order, Phase, Rejection, Requirements, Resource, SchedulerMessage, Slot, StopReason,
@@ -27,7 +25,7 @@ struct Host {
     web: Requirements,
     /// How long the disk takes for a write.
     write_span: Span,
-    disk: BTreeMap<Bytes, Bytes>,
+    disk: SortedMap<Bytes, Bytes>,
 }
 
 fn id(n: u128) -> InstanceId {
@@ -80,7 +78,7 @@ impl Host {
     fn new() -> Host {
         let mut host = Host {
             now: Time::from_millis(10_000),
-            node: Host::node(&BTreeMap::new()),
+            node: Host::node(&SortedMap::new()),
             effects: Vec::new(),
             updates: Vec::new(),
             web: Requirements {
@@ -106,14 +104,14 @@ impl Host {
                 volumes: Vec::new(),
             },
             write_span: Span::ZERO,
-            disk: BTreeMap::new(),
+            disk: SortedMap::new(),
         };
         host.begin();
-        host.runtime(RuntimeEvent::Adopted { instances: BTreeMap::new() });
+        host.runtime(RuntimeEvent::Adopted { instances: SortedMap::new() });
         host
     }
 
-    fn node(disk: &BTreeMap<Bytes, Bytes>) -> Node {
+    fn node(disk: &SortedMap<Bytes, Bytes>) -> Node {
         let capacity =
             Resources { cpu_millis: 1_000, memory_bytes: 200 * MIB, disk_bytes: 1 << 30 };
         let records = disk.iter().map(|(key, value)| (key.clone(), value.clone())).collect();
@@ -215,7 +213,7 @@ impl Host {
         self.order(
             version,
             instance,
-            Action::Prepare { bundle: web(), requirements, volumes: BTreeMap::new() },
+            Action::Prepare { bundle: web(), requirements, volumes: SortedMap::new() },
         );
     }
 
@@ -228,7 +226,7 @@ impl Host {
         self.runtime(RuntimeEvent::Launched {
             instance,
             pid: 7,
-            ports: BTreeMap::new(),
+            ports: SortedMap::new(),
             address: None,
         });
     }
@@ -357,7 +355,7 @@ fn an_owner_that_was_replaced_is_not_obeyed_even_after_a_restart() {
     for restarts in [false, true] {
         if restarts {
             host.restart();
-            host.runtime(RuntimeEvent::Adopted { instances: BTreeMap::new() });
+            host.runtime(RuntimeEvent::Adopted { instances: SortedMap::new() });
         }
         host.prepare(version(7), id(1));
         assert_eq!(host.last_report(), Some(&InstanceReport::Superseded(later)));
@@ -369,7 +367,7 @@ fn an_owner_that_was_replaced_is_not_obeyed_even_after_a_restart() {
 fn a_node_on_an_empty_disk_cannot_say_that_an_instance_has_ended() {
     let mut host = Host::new();
     host.node = Node::new(Driver::now(0), config(1), 7, Restored::default());
-    host.runtime(RuntimeEvent::Adopted { instances: BTreeMap::new() });
+    host.runtime(RuntimeEvent::Adopted { instances: SortedMap::new() });
     host.order(version(1), id(9), Action::Report);
     assert_eq!(host.last_report(), Some(&InstanceReport::Orphaned));
 }
@@ -552,7 +550,7 @@ fn a_restarted_daemon_takes_over_what_the_runtime_finds() {
     host.order(version(1), id(8), Action::Report);
     assert_eq!(host.last_report(), Some(&InstanceReport::Adopting));
 
-    let alive = || Adopted::Alive { pid: 7, ports: BTreeMap::new(), started: true, address: None };
+    let alive = || Adopted::Alive { pid: 7, ports: SortedMap::new(), started: true, address: None };
     let ended = |code| Adopted::Ended(Exit::seen(ExitStatus::Code(code), Wall::default()));
     let instances = [
         (id(1), alive()),
@@ -580,7 +578,7 @@ fn the_address_of_an_instance_is_listed_through_a_restart_of_the_daemon() {
     let listed = |host: &Host| host.node.instances.list().next().unwrap().address;
     let [first, second] = [4, 5].map(|it| Some([10, 224, 0, it].into()));
     host.launch(1, instance);
-    let ports = BTreeMap::new;
+    let ports = SortedMap::new;
     host.runtime(RuntimeEvent::Launched { instance, pid: 7, ports: ports(), address: first });
     host.restart();
     assert!(host.node.instances.is_adopting());
@@ -602,7 +600,7 @@ fn an_instance_whose_record_cannot_be_read_stops_only_if_no_assignment_names_it(
     }
     host.restart();
     host.close(Closed::Quarantined, true);
-    let alive = || Adopted::Alive { pid: 7, ports: BTreeMap::new(), started: true, address: None };
+    let alive = || Adopted::Alive { pid: 7, ports: SortedMap::new(), started: true, address: None };
     let instances = [(id(1), alive()), (id(2), alive())].into();
     host.runtime(RuntimeEvent::Adopted { instances });
     let is_stop = |it: &Effect| matches!(it, Effect::Runtime(RuntimeOrder::Stop { .. }));

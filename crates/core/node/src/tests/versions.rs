@@ -54,7 +54,7 @@ impl Driver {
             kind: ApplyKind::Files,
             services: [("db".to_owned(), (service, false))].into(),
             keeps: None,
-            secrets: BTreeMap::new(),
+            secrets: SortedMap::new(),
             rolls_back: true,
             deadline: Span::secs(60),
             by: String::new(),

@@ -4,10 +4,9 @@
 //! set, until a user sets one again. So the autoscaler never overwrites a command: `conduct stop` wins,
 //! also against an owner that is cut off.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 
-use conduct_model::{BundleId, NodeKey, Span, Time};
+use conduct_model::{BundleId, NodeKey, SortedMap, SortedSet, Span, Time};
 
 use super::interface::{Controller, Notice};
 use crate::assignment::{Autoscaled, Load, Metric, Requirements};
@@ -39,10 +38,10 @@ impl Load {
 #[derive(Debug, Default)]
 pub(crate) struct Autoscalers {
     /// By the name of the service.
-    policies: BTreeMap<String, Autoscaling>,
+    policies: SortedMap<String, Autoscaling>,
     /// The services that a rollout is requested for.
-    rolling: BTreeSet<String>,
-    autoscalers: BTreeMap<BundleId, Autoscaler>,
+    rolling: SortedSet<String>,
+    autoscalers: SortedMap<BundleId, Autoscaler>,
 }
 
 impl Controller for Autoscalers {
@@ -119,7 +118,7 @@ struct Autoscaler {
     interval_began: Time,
     requests: u64,
     /// The last sample of each node in this interval.
-    cpu: BTreeMap<NodeKey, (u64, u32)>,
+    cpu: SortedMap<NodeKey, (u64, u32)>,
     query: Option<u64>,
     /// Since when fewer instances would do, and the highest load since then.
     calm: Option<(Time, Load)>,
@@ -130,7 +129,7 @@ impl Autoscaler {
         Autoscaler {
             interval_began: now,
             requests: 0,
-            cpu: BTreeMap::new(),
+            cpu: SortedMap::new(),
             query: None,
             calm: None,
         }

@@ -2,10 +2,9 @@
 //!
 //! This controller writes the attempts of the runs that [`super::schedules`] begins.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 
-use conduct_model::Restart;
+use conduct_model::{Restart, SortedMap, SortedSet};
 
 use super::interface::Controller;
 use super::schedules::publish_run;
@@ -19,7 +18,7 @@ use crate::slots::Slots;
 #[derive(Debug, Default)]
 pub(crate) struct Jobs {
     /// By the name of the schedule.
-    retries: BTreeMap<String, u32>,
+    retries: SortedMap<String, u32>,
 }
 
 impl Controller for Jobs {
@@ -120,7 +119,7 @@ fn give_instances_to_runs(slots: &mut Slots) {
     if slots.assignment.active_runs().next().is_none() {
         return;
     }
-    let taken: BTreeSet<_> = slots.assignment.active_runs().filter_map(|it| it.instance).collect();
+    let taken: SortedSet<_> = slots.assignment.active_runs().filter_map(|it| it.instance).collect();
     let instances = slots.assignment.instances().map(|(id, it)| (id.bundle, *it));
     let (taken, mut free): (Vec<_>, Vec<_>) =
         instances.partition(|(_, it)| taken.contains(&it.instance));

@@ -17,11 +17,12 @@
 //! A primary that has rebooted yields to a current replica that has not. Otherwise it waits until the replica
 //! confirms that it has no newer data: [`Standing::Compared`].
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use conduct_model::runtime::{Disk, MirrorState, Peer, Standing, VolumeOrder};
-use conduct_model::{NodeKey, Span, Time, VolumeCopy, VolumeEpoch, VolumeId, VolumeName};
+use conduct_model::{
+    NodeKey, SortedMap, SortedSet, Span, Time, VolumeCopy, VolumeEpoch, VolumeId, VolumeName,
+};
 
 use super::interface::{Controller, Effect, Notice};
 use super::volumes::{
@@ -63,9 +64,9 @@ enum Wait {
 pub(crate) struct Mirrors {
     dice: Dice,
     /// When each condition that held in the last step will have lasted long enough.
-    deadlines: BTreeMap<(Location, Wait), Time>,
+    deadlines: SortedMap<(Location, Wait), Time>,
     /// The conditions that hold in this step.
-    holding: BTreeSet<(Location, Wait)>,
+    holding: SortedSet<(Location, Wait)>,
     rejections: Vec<(NodeKey, Rejection, Time)>,
     orders: Repeater,
     follows_recovery: bool,
@@ -305,7 +306,7 @@ impl Mirrors {
         {
             return;
         }
-        let (mut kept, mut failed, mut avoided) = (BTreeMap::new(), Vec::new(), Vec::new());
+        let (mut kept, mut failed, mut avoided) = (SortedMap::new(), Vec::new(), Vec::new());
         for (name, pair) in members.iter().zip(&pairs) {
             let Some(copy) = pair.mirror.copy else { continue };
             if let Some(why) = pair.second_failure() {
@@ -319,7 +320,7 @@ impl Mirrors {
         let node = required.or(kept.values().next().copied());
         let all =
             members.iter().zip(&pairs).map(|(name, it)| (name.clone(), Some(it.size_bytes())));
-        let all: BTreeMap<_, _> = all.collect();
+        let all: SortedMap<_, _> = all.collect();
         let mut sizes = all.clone();
         sizes.retain(|name, _| node.is_none() || kept.get(name) != node.as_ref());
         for (name, node, why) in failed {
@@ -536,7 +537,7 @@ fn drop_copy(slots: &mut Slots, cluster: &ClusterView, name: &VolumeName) {
 }
 
 /// The mirrored volumes that are on one node because bundles use them together.
-fn groups(slots: &Slots) -> BTreeSet<Vec<VolumeName>> {
+fn groups(slots: &Slots) -> SortedSet<Vec<VolumeName>> {
     let node = |name: &VolumeName| {
         let volume = slots.assignment.volumes.get(name).filter(|it| it.mirror.is_some())?;
         Some(volume.present?.node)

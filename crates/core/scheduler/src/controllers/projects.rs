@@ -9,10 +9,9 @@
 //! All progress is in [`Project`], a part of the assignment, and so are the scales. A new owner continues
 //! from there, and an owner that was replaced can change nothing.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use conduct_model::{
-    BundleId, Digest, RequestId, Restart, RolloutPlan, SecretName, Span, Time, Wall,
+    BundleId, Digest, RequestId, Restart, RolloutPlan, SecretName, SortedMap, SortedSet, Span,
+    Time, Wall,
 };
 
 use super::interface::{Controller, Effect, Notice};
@@ -86,13 +85,13 @@ struct Trial {
 pub(crate) struct Projects {
     requests: ProjectRequests,
     /// The rollouts of clients that have no result yet.
-    rollouts: BTreeSet<RequestId>,
+    rollouts: SortedSet<RequestId>,
     reading: Option<(ApplyId, Reading)>,
-    waits: BTreeMap<BundleId, Wait>,
-    trials: BTreeMap<BundleId, Trial>,
+    waits: SortedMap<BundleId, Wait>,
+    trials: SortedMap<BundleId, Trial>,
     /// The releases that began before the services that they call were ready. One that has failed then
     /// (`true`) begins again when those are ready.
-    early: BTreeMap<BundleId, bool>,
+    early: SortedMap<BundleId, bool>,
     /// Since when only the ends of instances are missing.
     finished_at: Option<Time>,
     /// The decision that last changed the stage: records are written once it is confirmed.
@@ -378,7 +377,7 @@ impl Projects {
     fn goals(&self, slots: &Slots) -> Result<Vec<Goal>, ApplyFailure> {
         let project = slots.assignment.project.as_ref().expect("an apply has begun");
         let (apply, is_forward) = (self.apply(slots), project.stage == ApplyStage::Applying);
-        let mut goals = BTreeMap::new();
+        let mut goals = SortedMap::new();
         let mut before: Vec<_> =
             project.releases.iter().filter(|it| it.1.scale_before > 0).collect();
         before.sort_by_key(|(_, it)| it.scale_before);

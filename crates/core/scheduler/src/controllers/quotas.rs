@@ -8,9 +8,7 @@
 //! assignment, reads a quorum once the claim is confirmed, and keeps only what still fits beside the
 //! shares and claims of the others. Of two owners that claim at once, at least one sees the other.
 
-use std::collections::BTreeMap;
-
-use conduct_model::{BundleId, Span, SystemName, Time, VolumeName};
+use conduct_model::{BundleId, SortedMap, Span, SystemName, Time, VolumeName};
 
 use super::interface::{Controller, Effect, Notice};
 use super::volumes::requested_sizes;
@@ -42,9 +40,9 @@ impl Shares {
     fn wanted(
         desired: &DesiredState,
         assignment: &Assignment,
-        requested: BTreeMap<VolumeName, u64>,
+        requested: SortedMap<VolumeName, u64>,
     ) -> Shares {
-        let mut wanted = Shares { instances: BTreeMap::new(), volumes: requested };
+        let mut wanted = Shares { instances: SortedMap::new(), volumes: requested };
         for (bundle, desired) in desired {
             let slots = assignment.bundles.get(bundle).into_iter().flat_map(|it| it.slots.values());
             let completed = slots.filter(|it| it.content == Content::Completed).count() as u32;
@@ -64,7 +62,7 @@ impl Shares {
     }
 
     fn raise_to(&mut self, other: &Shares) {
-        fn raise<K: Ord + Clone, V: Ord + Copy>(own: &mut BTreeMap<K, V>, to: &BTreeMap<K, V>) {
+        fn raise<K: Ord + Clone, V: Ord + Copy>(own: &mut SortedMap<K, V>, to: &SortedMap<K, V>) {
             for (key, &value) in to {
                 own.entry(key.clone()).and_modify(|it| *it = value.max(*it)).or_insert(value);
             }
@@ -74,7 +72,7 @@ impl Shares {
     }
 
     fn lower_to(&mut self, other: &Shares) {
-        fn lower<K: Ord, V: Ord + Copy>(own: &mut BTreeMap<K, V>, to: &BTreeMap<K, V>) {
+        fn lower<K: Ord, V: Ord + Copy>(own: &mut SortedMap<K, V>, to: &SortedMap<K, V>) {
             own.retain(|key, it| to.get(key).map(|&value| *it = value.min(*it)).is_some());
         }
         lower(&mut self.instances, &other.instances);
@@ -129,8 +127,8 @@ impl Assignment {
 /// As much of `wanted` as the quotas have room for.
 struct Fit {
     shares: Shares,
-    bundles: BTreeMap<BundleId, Excess>,
-    volumes: BTreeMap<VolumeName, Excess>,
+    bundles: SortedMap<BundleId, Excess>,
+    volumes: SortedMap<VolumeName, Excess>,
 }
 
 impl Fit {
@@ -142,7 +140,7 @@ impl Fit {
         first: &[BundleId],
     ) -> Fit {
         let (shares, mut own) = (granted.clone(), granted.amounts(desired));
-        let mut fit = Fit { shares, bundles: BTreeMap::new(), volumes: BTreeMap::new() };
+        let mut fit = Fit { shares, bundles: SortedMap::new(), volumes: SortedMap::new() };
         let mut take = |more: Amounts| {
             let mut quotas = room.iter();
             let excess =
@@ -236,13 +234,13 @@ impl QuotaOwner {
         &mut self,
         (now, next): (Time, Version),
         ledger: &Ledger,
-        (desired, requested): (&DesiredState, BTreeMap<VolumeName, u64>),
+        (desired, requested): (&DesiredState, SortedMap<VolumeName, u64>),
         assignment: &mut Assignment,
-    ) -> BTreeMap<VolumeName, Excess> {
+    ) -> SortedMap<VolumeName, Excess> {
         let room = ledger.room(&self.system);
         if room.is_empty() {
             (assignment.quota, self.claiming) = (None, Claiming::NotBefore(Time::ZERO));
-            return BTreeMap::new();
+            return SortedMap::new();
         }
         let wanted = Shares::wanted(desired, assignment, requested);
         let mut state = assignment.quota.take().unwrap_or_else(|| {

@@ -1,10 +1,9 @@
 //! Keeps as many instances of each bundle as its scale says: which are missing or too many
 //! ([`plan`]), and which have to move or restart.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::mem::{discriminant, take};
 
-use conduct_model::{BundleId, InstanceId, NodeKey, Restart, Span, Time};
+use conduct_model::{BundleId, InstanceId, NodeKey, Restart, SortedMap, SortedSet, Span, Time};
 
 use super::interface::Controller;
 use super::rollouts::restart_node;
@@ -31,9 +30,9 @@ const PLAN_SPAN: Span = Span::secs(1);
 pub(crate) struct Replicas {
     moves: Moves,
     /// How many instances of a bundle no node can take.
-    missing: BTreeMap<BundleId, u32>,
+    missing: SortedMap<BundleId, u32>,
     /// As they were published.
-    volume_waits: BTreeMap<BundleId, VolumeWait>,
+    volume_waits: SortedMap<BundleId, VolumeWait>,
     /// When the last plan was made and [`ClusterView::changes`] at that moment, if it found no node for
     /// some instance.
     last_shortage: Option<(Time, u64)>,
@@ -106,7 +105,7 @@ impl Replicas {
             self.missing.keys().chain(self.volume_waits.keys()).copied().collect();
     }
 
-    fn note_volume_waits(&mut self, slots: &mut Slots, waits: BTreeMap<BundleId, VolumeWait>) {
+    fn note_volume_waits(&mut self, slots: &mut Slots, waits: SortedMap<BundleId, VolumeWait>) {
         let before = std::mem::replace(&mut self.volume_waits, waits.clone());
         let is_over = |it: &&BundleId| !waits.contains_key(it) && !self.missing.contains_key(it);
         for bundle in before.keys().filter(is_over).copied().collect::<Vec<_>>() {
@@ -118,7 +117,7 @@ impl Replicas {
     }
 
     /// Tells whenever the number of instances changes that no node can take.
-    fn note_shortages(&mut self, slots: &mut Slots, shortages: BTreeMap<BundleId, Shortage>) {
+    fn note_shortages(&mut self, slots: &mut Slots, shortages: SortedMap<BundleId, Shortage>) {
         let over = self.missing.keys().filter(|bundle| !shortages.contains_key(bundle));
         for bundle in over.copied().collect::<Vec<_>>() {
             self.count_missing(slots, bundle, 0);
@@ -233,7 +232,7 @@ fn distinct(rejections: Vec<(NodeKey, Rejection)>) -> Vec<(NodeKey, Rejection)> 
         kinds.extend(is_new.then(|| discriminant(why)));
         is_new
     });
-    let known: BTreeSet<Rejection> = first.iter().map(|(_, why)| why.clone()).collect();
+    let known: SortedSet<Rejection> = first.iter().map(|(_, why)| why.clone()).collect();
     others.retain(|(_, why)| !known.contains(why));
     first.append(&mut others);
     first.truncate(Decision::REJECTIONS_MAX);
@@ -264,11 +263,11 @@ impl Situation<'_> {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct Holds {
     /// Slots that wait for their restart delay.
-    pub(crate) slots: BTreeSet<SlotId>,
+    pub(crate) slots: SortedSet<SlotId>,
     /// Bundles that failed to start: how many of their instances may be on their way up.
-    pub(crate) starts_max: BTreeMap<BundleId, usize>,
+    pub(crate) starts_max: SortedMap<BundleId, usize>,
     /// Who rejected a bundle a moment ago, and why.
-    pub(crate) rejections: BTreeMap<BundleId, Vec<(NodeKey, Rejection)>>,
+    pub(crate) rejections: SortedMap<BundleId, Vec<(NodeKey, Rejection)>>,
 }
 
 /// What an owner changes in its assignment.
@@ -282,11 +281,11 @@ pub(crate) struct Plan {
     pub(crate) starts: Vec<(SlotId, InstanceId, NodeKey)>,
     /// Bundles whose missing volumes are created on these nodes first.
     pub(crate) creations: Vec<(BundleId, NodeKey)>,
-    pub(crate) shortages: BTreeMap<BundleId, Shortage>,
+    pub(crate) shortages: SortedMap<BundleId, Shortage>,
     /// An instance stays on a drained node until another node has room.
     pub(crate) waits_for_room: bool,
     /// Bundles that should run, and whose volumes have a problem that lasts.
-    pub(crate) volume_waits: BTreeMap<BundleId, VolumeWait>,
+    pub(crate) volume_waits: SortedMap<BundleId, VolumeWait>,
 }
 
 /// Instances that no node can take.
@@ -317,7 +316,7 @@ pub(crate) fn plan(cluster: &mut ClusterView, situation: &Situation<'_>) -> Plan
     missing.sort_unstable();
     let taken = situation.assignment.slots_taken() - plan.clears.len();
     let mut room =
-        SlotRoom { left: Assignment::SLOTS_MAX.saturating_sub(taken), begun: BTreeSet::new() };
+        SlotRoom { left: Assignment::SLOTS_MAX.saturating_sub(taken), begun: SortedSet::new() };
     for (_, number, bundle) in missing {
         fill_slot(cluster, situation, SlotId { bundle, number }, &mut room, &mut plan);
     }
@@ -460,7 +459,7 @@ fn new_instance<'a>(
 struct SlotRoom {
     left: usize,
     /// Bundles that got their first slot.
-    begun: BTreeSet<BundleId>,
+    begun: SortedSet<BundleId>,
 }
 
 impl SlotRoom {

@@ -6,11 +6,10 @@
 //! and a new owner continues from the assignment alone.
 
 use std::cmp::Reverse;
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use conduct_model::{
-    BundleId, InstanceId, NodeKey, RequestId, RolloutPlan, Span, Strategy, Time, Traffic,
+    BundleId, InstanceId, NodeKey, RequestId, RolloutPlan, SortedMap, Span, Strategy, Time, Traffic,
 };
 
 use super::global;
@@ -127,7 +126,7 @@ impl Rollout {
 #[derive(Debug, Default)]
 pub(crate) struct Rollouts {
     owner: RolloutOwner,
-    step_commands: BTreeMap<RequestId, RolloutCommand>,
+    step_commands: SortedMap<RequestId, RolloutCommand>,
     /// The number of the decision that last changed the rollout: its end is written once that is
     /// confirmed.
     last_decision: u64,
@@ -272,7 +271,7 @@ struct RolloutOwner {
     progress_at: Option<Time>,
     /// When the stage had all instances that it needs.
     complete_at: Option<Time>,
-    ready_at: BTreeMap<InstanceId, Time>,
+    ready_at: SortedMap<InstanceId, Time>,
     /// Of the old and of the new release, in the present stage.
     traffic: (Traffic, Traffic),
 }

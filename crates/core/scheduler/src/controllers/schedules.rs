@@ -4,10 +4,9 @@
 //! writes a [`Run`] for it into the assignment. So each time has at most one run, whichever nodes
 //! fail. Each active run adds one to the scale of its job.
 
-use std::collections::BTreeMap;
 use std::mem::take;
 
-use conduct_model::{Time, Wall};
+use conduct_model::{SortedMap, Time, Wall};
 
 use super::interface::{Controller, Notice};
 use crate::assignment::{Assigned, Phase, Run, RunState, Runs, StopReason};
@@ -18,7 +17,7 @@ use crate::slots::Slots;
 
 /// By name.
 #[derive(Debug, Default)]
-pub(crate) struct Schedules(BTreeMap<String, Schedule>);
+pub(crate) struct Schedules(SortedMap<String, Schedule>);
 
 impl Controller for Schedules {
     fn set_requests(&mut self, _: &mut Slots, requests: &Requests) {

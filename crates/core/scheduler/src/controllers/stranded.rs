@@ -4,10 +4,9 @@
 //! again, and the most crowded instance of the service ends, usually its replacement. So a daemon that
 //! was away for a while costs no restart, and the service is spread again at once.
 
-use std::collections::BTreeMap;
 use std::mem::take;
 
-use conduct_model::{InstanceId, Span, Time};
+use conduct_model::{InstanceId, SortedMap, Span, Time};
 
 use super::interface::{Controller, Notice};
 use crate::assignment::{Assignment, Phase, Stranded};
@@ -20,7 +19,7 @@ const STRANDED_SPAN_MAX: Span = Span::secs(3_600);
 #[derive(Debug, Default)]
 pub(crate) struct StrandedInstances {
     /// When this owner gives each of them up.
-    deadlines: BTreeMap<InstanceId, Time>,
+    deadlines: SortedMap<InstanceId, Time>,
 }
 
 impl Controller for StrandedInstances {

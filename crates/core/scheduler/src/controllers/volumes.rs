@@ -9,13 +9,12 @@
 //! present copy, it was never used, or an operator has asked for exactly that. Any other copy may hold
 //! the only data, so it stays until an operator decides.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use conduct_model::runtime::{Standing, VolumeOrder};
 use conduct_model::{
-    BundleId, InstanceId, NodeKey, Restart, Span, SystemName, Time, VolumeCopy, VolumeEpoch,
-    VolumeId, VolumeName, VolumeUse,
+    BundleId, InstanceId, NodeKey, Restart, SortedMap, SortedSet, Span, SystemName, Time,
+    VolumeCopy, VolumeEpoch, VolumeId, VolumeName, VolumeUse,
 };
 
 use super::interface::{Controller, Effect};
@@ -42,9 +41,9 @@ pub(crate) struct VolumeOwner {
     /// The source of nonces and revisions.
     dice: Dice,
     /// Sizes to which this owner has tried to grow volumes, and whether they were mirrored then.
-    tried_sizes: BTreeSet<(VolumeName, u64, bool)>,
+    tried_sizes: SortedSet<(VolumeName, u64, bool)>,
     /// The present copy of each volume when it was last reported, and whether it was full.
-    observed: BTreeMap<VolumeName, (Location, bool)>,
+    observed: SortedMap<VolumeName, (Location, bool)>,
     orders: Repeater,
 }
 
@@ -85,7 +84,7 @@ impl Repeater {
 #[derive(Clone, Debug, Default)]
 pub(crate) struct VolumeChanges {
     pub(crate) events: Vec<(VolumeName, VolumeDecision)>,
-    pub(crate) stops: BTreeSet<SlotId>,
+    pub(crate) stops: SortedSet<SlotId>,
     /// Nodes that could not create a volume, with the bundles that need it.
     pub(crate) rejections: Vec<(BundleId, NodeKey, Rejection)>,
 }
@@ -96,7 +95,7 @@ pub(crate) struct VolumeStep<'a> {
     pub(crate) cluster: &'a mut ClusterView,
     pub(crate) desired: &'a DesiredState,
     pub(crate) assignment: &'a mut Assignment,
-    over_quota: &'a BTreeMap<VolumeName, Excess>,
+    over_quota: &'a SortedMap<VolumeName, Excess>,
     pub(crate) changes: VolumeChanges,
 }
 
@@ -109,7 +108,7 @@ impl VolumeStep<'_> {
         self.handle_requests();
         self.grow();
         let operations = self.assignment.volumes.values().filter_map(|it| it.operation.as_ref());
-        for target in operations.map(|it| it.target).collect::<BTreeSet<_>>() {
+        for target in operations.map(|it| it.target).collect::<SortedSet<_>>() {
             self.advance(target);
         }
         let (cluster, system) = (&*self.cluster, &self.owner.system);
@@ -313,7 +312,7 @@ impl VolumeStep<'_> {
         size_bytes: Option<u64>,
     ) -> Result<(), VolumeFailure> {
         let own = self.assignment.volumes[name].present.ok_or(VolumeFailure::NotCreated)?.node;
-        let (mut sizes, mut excluded) = (BTreeMap::new(), Vec::new());
+        let (mut sizes, mut excluded) = (SortedMap::new(), Vec::new());
         for member in group(self.desired, name) {
             let Some(volume) = self.assignment.volumes.get(&member) else { continue };
             if volume.operation.is_some() || volume.mirror.is_some() {
@@ -404,7 +403,7 @@ impl VolumeStep<'_> {
         &mut self,
         kind: &OperationKind,
         node: NodeKey,
-        sizes: BTreeMap<VolumeName, Option<u64>>,
+        sizes: SortedMap<VolumeName, Option<u64>>,
     ) -> Location {
         let highest = sizes.keys().map(|name| self.highest_number(name)).max().unwrap_or(0);
         let (number, nonce) = (highest.saturating_add(1), self.owner.dice.draw() as u32);
@@ -417,7 +416,7 @@ impl VolumeStep<'_> {
         &mut self,
         kind: &OperationKind,
         target: Location,
-        sizes: BTreeMap<VolumeName, Option<u64>>,
+        sizes: SortedMap<VolumeName, Option<u64>>,
     ) {
         for (name, size_bytes) in sizes {
             let last_number = self.highest_number(&name).max(target.epoch.number);
@@ -574,7 +573,7 @@ pub(crate) fn requested_sizes(
     requests: &VolumeRequests,
     desired: &DesiredState,
     assignment: &Assignment,
-) -> BTreeMap<VolumeName, u64> {
+) -> SortedMap<VolumeName, u64> {
     let revision = |name| assignment.volumes.get(name).map(|it| it.revision);
     let open = requests.iter().filter(|(name, it)| it.1.based_on == revision(*name));
     let sizes = open.filter_map(|(name, (_, it))| {
@@ -665,7 +664,7 @@ pub(super) fn stop_users(slots: &mut Slots, cluster: &ClusterView, name: &Volume
 }
 
 /// Makes what has changed since `before` part of the next proposal.
-pub(super) fn note_decision(slots: &mut Slots, before: &BTreeMap<VolumeName, Volume>) {
+pub(super) fn note_decision(slots: &mut Slots, before: &SortedMap<VolumeName, Volume>) {
     if slots.assignment.volumes != *before {
         (slots.has_changed, slots.replan) = (true, true);
         slots.volumes_decided = slots.next_version.sequence;

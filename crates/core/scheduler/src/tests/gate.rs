@@ -23,7 +23,7 @@ fn slot(name: &str) -> SlotId {
 }
 
 fn address(number: u8) -> Seed {
-    Seed { host: [10, 0, 0, number].into(), endpoints: BTreeMap::new() }
+    Seed { host: [10, 0, 0, number].into(), endpoints: SortedMap::new() }
 }
 
 impl Gate {

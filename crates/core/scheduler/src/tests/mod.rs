@@ -9,11 +9,12 @@ mod reconcile;
 
 mod scale;
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use conduct_model::runtime::ComponentKind;
-use conduct_model::{BundleId, Digest, NodeKey, Resources, Restart, Span, System, SystemName};
+use conduct_model::{
+    BundleId, Digest, NodeKey, Resources, Restart, SortedMap, Span, System, SystemName,
+};
 
 use crate::assignment::{Desired, DesiredState, Epoch, Requirements, Version};
 use crate::cluster_view::{ClusterView, Offer, RoleMatching};
@@ -72,7 +73,7 @@ impl Bundle {
 
 fn desired(bundles: &[(&Bundle, u32)]) -> DesiredState {
     let desired = bundles.iter().map(|(bundle, scale)| (bundle.id, bundle.desired(*scale)));
-    desired.collect::<BTreeMap<_, _>>()
+    desired.collect::<SortedMap<_, _>>()
 }
 
 fn system(name: &str) -> SystemName {

@@ -1,8 +1,8 @@
 //! Voters and candidates, with every message and write in the tester's hand.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
-use conduct_model::{SystemName, Time, Voters};
+use conduct_model::{SortedSet, SystemName, Time, Voters};
 
 use super::*;
 use crate::assignment::Assignment;
@@ -15,11 +15,11 @@ use crate::ownership::{
 struct Voting {
     now: Time,
     voters: Voters,
-    nodes: BTreeMap<NodeKey, Elections>,
-    disks: BTreeMap<NodeKey, BTreeMap<SystemName, Promise>>,
-    forgotten: BTreeMap<NodeKey, u64>,
+    nodes: SortedMap<NodeKey, Elections>,
+    disks: SortedMap<NodeKey, SortedMap<SystemName, Promise>>,
+    forgotten: SortedMap<NodeKey, u64>,
     /// Who owns what, as the effects say.
-    owners: BTreeSet<(NodeKey, SystemName)>,
+    owners: SortedSet<(NodeKey, SystemName)>,
     won: Vec<(NodeKey, Epoch)>,
     /// What each new owner began with.
     assignments: Vec<Option<Arc<Assignment>>>,
@@ -40,14 +40,14 @@ fn written(epoch: Epoch, sequence: u64) -> Arc<Assignment> {
 
 impl Voting {
     fn new(count: u8) -> Voting {
-        let keys: BTreeSet<NodeKey> = (0..count).map(key).collect();
+        let keys: SortedSet<NodeKey> = (0..count).map(key).collect();
         let mut voting = Voting {
             now: Time::ZERO,
             voters: Voters { epoch: 1, keys: keys.clone() },
-            nodes: BTreeMap::new(),
-            disks: BTreeMap::new(),
-            forgotten: BTreeMap::new(),
-            owners: BTreeSet::new(),
+            nodes: SortedMap::new(),
+            disks: SortedMap::new(),
+            forgotten: SortedMap::new(),
+            owners: SortedSet::new(),
             won: Vec::new(),
             assignments: Vec::new(),
             messages: 0,
@@ -785,7 +785,7 @@ fn a_claim_ends_with_a_later_epoch_with_another_owner_or_when_no_quorum_is_left(
 
 #[test]
 fn pauses_between_claims_last_300_to_1000_ms_and_differ_by_node_system_and_claim() {
-    let mut pauses = BTreeSet::new();
+    let mut pauses = SortedSet::new();
     // Even keys with the same bit everywhere must not make the pauses alike.
     for (byte, name) in [(0x00, "shop"), (0x00, "blog"), (0xff, "shop"), (0xff, "blog")] {
         let me = key_of(byte);

@@ -1,8 +1,6 @@
 //! Which node takes what, and what a cluster believes of its nodes.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use conduct_model::{InstanceId, Resources, Time};
+use conduct_model::{InstanceId, Resources, SortedMap, SortedSet, Time};
 
 use super::*;
 use crate::assignment::{Cause, SlotId, Termination};
@@ -147,13 +145,13 @@ fn nodes_within_a_tenth_of_the_least_loaded_share_the_instances_and_no_others_ge
         offer
     };
     let cluster = cluster(&[("a", loaded(20)), ("b", loaded(30)), ("c", loaded(31))]);
-    let mut chosen: BTreeMap<NodeKey, u32> = BTreeMap::new();
+    let mut chosen: SortedMap<NodeKey, u32> = SortedMap::new();
     for n in 0..100 {
         let bundle = Bundle::new(&format!("bundle {n}"));
         let node = place(&cluster, &new_instance(&bundle)).expect("it fits");
         *chosen.entry(node).or_default() += 1;
     }
-    assert_eq!(chosen.keys().copied().collect::<BTreeSet<_>>(), [node("a"), node("b")].into());
+    assert_eq!(chosen.keys().copied().collect::<SortedSet<_>>(), [node("a"), node("b")].into());
     assert!(chosen.values().all(|count| *count > 30), "{chosen:?}");
 }
 

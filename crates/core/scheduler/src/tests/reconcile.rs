@@ -1,9 +1,7 @@
 //! An owner with its nodes and its quorum in the tester's hand.
 
-use std::collections::BTreeSet;
-
 use conduct_model::runtime::Seed;
-use conduct_model::{InstanceId, Time};
+use conduct_model::{InstanceId, SortedSet, Time};
 
 use super::*;
 use crate::assignment::{Assignment, Cause, Phase, Termination};
@@ -107,7 +105,7 @@ impl Owner {
         self.change += 1;
         let revision = Revision { generation: 1, change: self.change };
         let is_prepared = state == InstanceState::Prepared;
-        let (host, endpoints) = ([10, 0, 0, 1].into(), BTreeMap::new());
+        let (host, endpoints) = ([10, 0, 0, 1].into(), SortedMap::new());
         let report = InstanceReport::Admitted {
             instance: ReportedInstance {
                 id,
@@ -141,7 +139,7 @@ impl Owner {
     fn starts(&self) -> usize {
         let is_start = |order: &Order| matches!(order.action, Action::Start { .. });
         let starts = self.orders.iter().filter(|(_, order)| is_start(order));
-        starts.map(|(_, order)| order.instance).collect::<BTreeSet<_>>().len()
+        starts.map(|(_, order)| order.instance).collect::<SortedSet<_>>().len()
     }
 
     /// Lets the instance that holds the start gate begin, and end like this.

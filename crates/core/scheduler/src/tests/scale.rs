@@ -1,8 +1,6 @@
 //! What is missing, and what is too much.
 
-use std::collections::BTreeSet;
-
-use conduct_model::InstanceId;
+use conduct_model::{InstanceId, SortedSet};
 
 use super::*;
 use crate::assignment::{
@@ -28,7 +26,7 @@ impl Case {
 
     fn plan(&self, cluster: &mut ClusterView) -> Plan {
         let situation = Situation {
-            moves: &BTreeMap::new(),
+            moves: &SortedMap::new(),
             desired: &self.desired,
             assignment: &self.assignment,
             holds: &self.holds,
@@ -71,7 +69,7 @@ fn draining() -> Offer {
     Offer { closed: Some(Closed::Draining), ..offer(1024) }
 }
 
-fn nodes_of(plan: &Plan) -> BTreeSet<NodeKey> {
+fn nodes_of(plan: &Plan) -> SortedSet<NodeKey> {
     plan.starts.iter().map(|(.., node)| *node).collect()
 }
 
@@ -84,7 +82,7 @@ fn instances_spread_over_nodes_and_the_rest_is_missing_with_reasons() {
     assert_eq!(nodes_of(&plan), [node("a"), node("c")].into());
     let shortage = &plan.shortages[&web.id];
     let reasons = shortage.rejections.iter().map(|(node, why)| (*node, why.to_string()));
-    let reasons: BTreeMap<NodeKey, String> = reasons.collect();
+    let reasons: SortedMap<NodeKey, String> = reasons.collect();
     assert_eq!(shortage.missing, 2);
     assert_eq!(reasons[&node("a")], "already runs web (max-per-node = 1)");
     assert_eq!(reasons[&node("b")], "needs 512 MiB of memory, 300 MiB free");

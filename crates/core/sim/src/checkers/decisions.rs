@@ -1,8 +1,6 @@
 //! Nodes act only on decisions that a quorum has, and no later owner loses such a decision.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use conduct_model::{BundleId, InstanceId, SystemName};
+use conduct_model::{BundleId, InstanceId, SortedMap, SortedSet, SystemName};
 use conduct_node::{Cause, Decision, EventKind, QuarantineReason};
 
 use super::rules::Rules;
@@ -21,18 +19,18 @@ pub(super) fn rules(rules: &mut Rules) {
 #[derive(Default)]
 struct NoLostDecision {
     /// The instances that an owner has ordered to start, and when, until any owner gives them up.
-    wanted: BTreeMap<InstanceId, Moment>,
+    wanted: SortedMap<InstanceId, Moment>,
     /// When an owner learned that each was ready.
-    started: BTreeMap<InstanceId, Moment>,
+    started: SortedMap<InstanceId, Moment>,
     /// The same for owners that cannot write, and so tell no other node of it yet.
-    unwritten: BTreeMap<InstanceId, usize>,
+    unwritten: SortedMap<InstanceId, usize>,
     /// The daemon under which each instance was started. The next one does not know why an instance
     /// was stopping.
-    daemons: BTreeMap<InstanceId, (BundleId, usize, u32)>,
+    daemons: SortedMap<InstanceId, (BundleId, usize, u32)>,
     /// The highest epoch of each system, and its owner.
-    owners: BTreeMap<SystemName, (u64, usize)>,
+    owners: SortedMap<SystemName, (u64, usize)>,
     /// The daemons that cannot write to their disks.
-    failing: BTreeSet<(usize, u32)>,
+    failing: SortedSet<(usize, u32)>,
 }
 
 impl NoLostDecision {

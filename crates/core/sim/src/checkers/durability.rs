@@ -4,9 +4,7 @@
 //! Two kinds of bundles are exempt: those whose record crashes its readers, and those whose archive
 //! rotted or was lost with its disk on all machines at once.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use conduct_model::{BundleId, NodeKey};
+use conduct_model::{BundleId, NodeKey, SortedMap, SortedSet};
 use conduct_node::{ApplyKind, EventKind, Reply, state_on_disk};
 use conduct_state::{Pool, State};
 
@@ -43,9 +41,9 @@ struct AcknowledgedIsDurable {
     /// All disks have nearly the same records, and each disk is read with every acknowledgement.
     /// The last reads keep the shared records in memory.
     records: Pool,
-    read: BTreeMap<NodeKey, State>,
+    read: SortedMap<NodeKey, State>,
     /// When a release of the project was first unloaded, after an operator had asked to remove it.
-    taken_down: BTreeMap<BundleId, Moment>,
+    taken_down: SortedMap<BundleId, Moment>,
 }
 
 /// All nodes know a load after this, unless something is wrong.
@@ -186,7 +184,7 @@ fn is_alone(world: &World, asked: &Operation) -> bool {
 struct NoResurrection {
     /// When a bundle was gone, and the nodes that were awake then. Another node may learn of the
     /// load before the unload; none of these may.
-    gone: BTreeMap<BundleId, (Moment, BTreeSet<usize>)>,
+    gone: SortedMap<BundleId, (Moment, SortedSet<usize>)>,
 }
 
 impl Checker for NoResurrection {

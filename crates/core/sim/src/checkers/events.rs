@@ -1,8 +1,8 @@
 //! A client that takes a snapshot and applies all events has the same view as the node.
 
-use std::collections::BTreeMap;
 use std::fmt::Debug;
 
+use conduct_model::SortedMap;
 use conduct_node::Status;
 
 use super::rules::Rules;
@@ -17,7 +17,7 @@ pub(super) fn rules(rules: &mut Rules) {
 /// The events of a daemon are numbered without gaps, and lead to its present view.
 #[derive(Default)]
 struct EventStream {
-    next: BTreeMap<usize, u64>,
+    next: SortedMap<usize, u64>,
     turn: usize,
 }
 
@@ -54,7 +54,7 @@ impl Checker for EventStream {
             return None;
         }
         let known = NodeView::new(&world.view(node)?);
-        let verdicts = |view: &NodeView| -> BTreeMap<usize, Status> {
+        let verdicts = |view: &NodeView| -> SortedMap<usize, Status> {
             view.members.iter().map(|(member, (_, verdict))| (*member, *verdict)).collect()
         };
         let difference = differ(&view.quarantined, &known.quarantined)

@@ -1,10 +1,8 @@
 //! The desired number of instances runs, and never too many. Those of a lost node end before or
 //! while their replacements run; `exclusive` ones never overlap.
 
-use std::collections::BTreeMap;
-
 use conduct_model::runtime::Descriptor;
-use conduct_model::{BundleId, InstanceId};
+use conduct_model::{BundleId, InstanceId, SortedMap};
 use conduct_node::{Decision, EventKind};
 
 use super::rules::{Rules, down_within};
@@ -31,7 +29,7 @@ pub(super) fn rules(rules: &mut Rules) {
 /// or has placed a later one.
 #[derive(Default)]
 struct NeverTwice {
-    placed: BTreeMap<InstanceId, (Moment, u32)>,
+    placed: SortedMap<InstanceId, (Moment, u32)>,
 }
 
 impl Checker for NeverTwice {
@@ -79,7 +77,7 @@ fn must_not_overlap(descriptor: &Descriptor) -> bool {
 struct NotTooMany {
     /// When each machine left quarantine. It may still run instances from the time of the cut, and
     /// voters that were added since may make a majority of the machines that were cut off.
-    released: BTreeMap<usize, Moment>,
+    released: SortedMap<usize, Moment>,
 }
 
 /// Nodes may act on an earlier scale for this long: the change spreads, instances drain, SIGTERM,

@@ -1,8 +1,6 @@
 //! Nodes agree on the members, and no working node is declared down.
 
-use std::collections::BTreeMap;
-
-use conduct_model::Uid;
+use conduct_model::{SortedMap, Uid};
 use conduct_node::{EventKind, Node, Status};
 
 use super::rules::{Rules, one_view_within};
@@ -22,8 +20,8 @@ pub(super) fn rules(rules: &mut Rules) {
 #[derive(Default)]
 struct OwnGeneration {
     /// The node and the generation that had a uid while the node accepted changes.
-    shown: BTreeMap<Uid, (usize, u32)>,
-    latest: BTreeMap<usize, Uid>,
+    shown: SortedMap<Uid, (usize, u32)>,
+    latest: SortedMap<usize, Uid>,
 }
 
 impl Checker for OwnGeneration {

@@ -1,9 +1,7 @@
 //! Each time of a schedule has at most one run, and runs do not overlap. Autoscaling keeps its limits,
 //! and ends at the minimum when the load is gone.
 
-use std::collections::BTreeMap;
-
-use conduct_model::{InstanceId, Wall};
+use conduct_model::{InstanceId, SortedMap, Wall};
 use conduct_node::{Autoscaling, Schedule};
 
 use super::instances::{can_be_ended, may_wait};
@@ -23,7 +21,7 @@ pub(super) fn rules(rules: &mut Rules) {
 #[derive(Default)]
 struct RunsOnce {
     /// By due time and number of the attempt.
-    attempts: BTreeMap<(Wall, u32), InstanceId>,
+    attempts: SortedMap<(Wall, u32), InstanceId>,
 }
 
 impl Checker for RunsOnce {

@@ -1,10 +1,8 @@
 //! Every apply ends as the new or the old project, and its services start in the order of their
 //! dependencies. A name belongs to one system, and a crash blocks none.
 
-use std::collections::{BTreeMap, BTreeSet};
-
 use conduct_model::runtime::ExitStatus;
-use conduct_model::{BundleId, RequestId};
+use conduct_model::{BundleId, RequestId, SortedMap, SortedSet};
 use conduct_node::{
     Apply, ApplyResult, ApplyStage, Decision, EventKind, PendingClaim, Reply, Secret, View,
 };
@@ -29,7 +27,7 @@ pub(super) fn rules(rules: &mut Rules) {
 struct AllOrNothing {
     /// The numbers of the applies that an owner has called a success. It may have lost its post before
     /// a quorum knew that.
-    succeeded: BTreeSet<u64>,
+    succeeded: SortedSet<u64>,
 }
 
 impl Checker for AllOrNothing {
@@ -79,7 +77,7 @@ impl AllOrNothing {
                 return Some(format!("apply {} has ended as {result:?}", project.apply.number));
             }
         };
-        let mut running: BTreeMap<&str, Vec<(BundleId, u32)>> = BTreeMap::new();
+        let mut running: SortedMap<&str, Vec<(BundleId, u32)>> = SortedMap::new();
         for (release, planned) in project.releases.iter().filter(|(_, it)| it.scale > 0) {
             let service = world.history.bundles[release].descriptor.service()?;
             running.entry(service).or_default().push((*release, planned.scale));
@@ -112,8 +110,8 @@ impl AllOrNothing {
 /// that it is applied with.
 #[derive(Default)]
 struct InOrder {
-    started: BTreeSet<BundleId>,
-    served: BTreeSet<BundleId>,
+    started: SortedSet<BundleId>,
+    served: SortedSet<BundleId>,
 }
 
 impl Checker for InOrder {
@@ -176,7 +174,7 @@ fn unfinished(world: &World, recovery: &Recovery) -> Option<String> {
 /// A node that was declared down during its claim may get it acknowledged, and lose the name.
 #[derive(Default)]
 struct OneOwner {
-    answered: BTreeSet<usize>,
+    answered: SortedSet<usize>,
     granted: Vec<BundleId>,
 }
 

@@ -1,8 +1,7 @@
 //! A node without a quorum refuses changes, and its instances end within 15 s. Any two of three
 //! nodes form a quorum.
 
-use std::collections::BTreeMap;
-
+use conduct_model::SortedMap;
 use conduct_node::{EventKind, Reply};
 
 use super::rules::{Rules, one_view_within};
@@ -38,7 +37,7 @@ struct OneMajority {
     changes: usize,
     accepted: Vec<usize>,
     /// The voters of each epoch, as each node has adopted them, and when.
-    voters: BTreeMap<u64, BTreeMap<usize, (Vec<usize>, Moment)>>,
+    voters: SortedMap<u64, SortedMap<usize, (Vec<usize>, Moment)>>,
 }
 
 impl Checker for OneMajority {

@@ -1,8 +1,6 @@
 //! A crash, restart or upgrade of a daemon stops no instance, and loses none.
 
-use std::collections::BTreeMap;
-
-use conduct_model::Wall;
+use conduct_model::{SortedMap, Wall};
 
 use super::rules::Rules;
 use crate::fact::Fact;
@@ -58,7 +56,7 @@ const MINUTE_MILLIS: u64 = 60_000;
 impl Checker for NoCrashLoop {
     fn finish(&mut self, world: &World) -> Option<String> {
         world.machines.iter().enumerate().find_map(|(node, machine)| {
-            let mut causes: BTreeMap<_, Vec<Wall>> = BTreeMap::new();
+            let mut causes: SortedMap<_, Vec<Wall>> = SortedMap::new();
             for crash in &machine.crashes {
                 causes.entry(crash.handling).or_default().push(crash.at);
             }

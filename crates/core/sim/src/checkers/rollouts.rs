@@ -1,9 +1,7 @@
 //! A rollout keeps the capacity of its service, never runs beside another one of its system, and ends
 //! with one release.
 
-use std::collections::BTreeMap;
-
-use conduct_model::{BundleId, InstanceId, RequestId};
+use conduct_model::{BundleId, InstanceId, RequestId, SortedMap};
 use conduct_node::{Decision, EventKind, Rollout, RolloutResult, Stage, StopReason, View};
 
 use super::instances::BACK_OFF_MAX;
@@ -26,9 +24,9 @@ const UNNOTICED: Moment = secs(40);
 #[derive(Default)]
 struct KeepsCapacity {
     /// By service, of the rollout that each node has last decided about as an owner.
-    minimums: BTreeMap<(usize, String), u32>,
+    minimums: SortedMap<(usize, String), u32>,
     /// The instances that rollouts stop, with their service and its minimum at that decision.
-    stopped: BTreeMap<InstanceId, (String, u32)>,
+    stopped: SortedMap<InstanceId, (String, u32)>,
 }
 
 impl KeepsCapacity {
@@ -134,7 +132,7 @@ struct OneAtATime;
 impl Checker for OneAtATime {
     fn finish(&mut self, world: &World) -> Option<String> {
         let view = world.view(*world.recovery.as_ref()?.core.first()?)?;
-        let mut balances: BTreeMap<BundleId, i32> =
+        let mut balances: SortedMap<BundleId, i32> =
             world.releases.all.iter().map(|it| (*it, 0)).collect();
         for rollout in view.objects.rollouts().iter().filter(|it| it.has_succeeded()) {
             let Some(balance) = balances.get_mut(&rollout.release()) else { continue };

@@ -1,8 +1,6 @@
 //! Instances of a system start one at a time, each after the previous one reported ready.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use conduct_model::InstanceId;
+use conduct_model::{InstanceId, SortedMap, SortedSet};
 use conduct_node::{Decision, EventKind};
 
 use super::rules::Rules;
@@ -21,10 +19,10 @@ pub(super) fn rules(rules: &mut Rules) {
 #[derive(Default)]
 struct OneStartAtATime {
     /// Instances that their owner has decided to stop: new instances must not join them.
-    stopping: BTreeSet<InstanceId>,
+    stopping: SortedSet<InstanceId>,
     /// When a machine last was outside of the majority. Its instances do not count for the owner,
     /// even if machines reach each other through a third one.
-    outside: BTreeMap<usize, Moment>,
+    outside: SortedMap<usize, Moment>,
 }
 
 /// Two machines that could talk for this long know each other's instances.

@@ -1,8 +1,7 @@
 //! The replicated state converges: nodes that know the same writes have the same records, in
 //! whatever order the writes came, and removed records leave nothing behind.
 
-use std::collections::BTreeMap;
-
+use conduct_model::SortedMap;
 use conduct_node::Node;
 use conduct_state::{State, Summary, WriterId, codec};
 
@@ -90,7 +89,7 @@ fn merge(into: &State, from: &State, is_one_sided: bool) -> Option<State> {
 }
 
 /// The content of a state: the vector, and a hash of the records.
-fn content(state: &State) -> (BTreeMap<WriterId, u64>, u64) {
+fn content(state: &State) -> (SortedMap<WriterId, u64>, u64) {
     let vector = state.digest().vector().iter().collect();
     (vector, state.summary().records)
 }
@@ -111,9 +110,9 @@ fn difference(one: &State, other: &State) -> String {
 #[derive(Default)]
 struct SameRecords {
     /// The hash of the records for a set of writes, and the node that had them first.
-    known: BTreeMap<u64, (u64, usize)>,
+    known: SortedMap<u64, (u64, usize)>,
     /// The state of each node at the last check.
-    seen: BTreeMap<usize, Summary>,
+    seen: SortedMap<usize, Summary>,
 }
 
 /// The cluster moves on, so only the latest sets of writes matter.

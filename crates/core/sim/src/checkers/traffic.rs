@@ -5,9 +5,9 @@
 //! until the daemon had its 15 s to restart, even if the machine loses power meanwhile. A node in
 //! quarantine may lack events of other nodes, so only its own instances are checked.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 
-use conduct_model::InstanceId;
+use conduct_model::{InstanceId, SortedSet};
 use conduct_node::{EventKind, Status};
 
 use super::rules::Rules;
@@ -24,7 +24,7 @@ pub(super) fn rules(rules: &mut Rules) {
 #[derive(Default)]
 struct ReadyMeansReady {
     /// With their nodes. A machine forgets that when a restart under the same name fails.
-    were_ready: BTreeSet<(usize, InstanceId)>,
+    were_ready: SortedSet<(usize, InstanceId)>,
     /// Instances that ended, with their nodes.
     ended: VecDeque<(Moment, usize, InstanceId)>,
     looked: Moment,

@@ -1,9 +1,7 @@
 //! Starts, failures and ends of instances.
 
-use std::collections::BTreeSet;
-
 use conduct_model::runtime::{ExitStatus, Health};
-use conduct_model::{Restart, Span};
+use conduct_model::{Restart, SortedSet, Span};
 use conduct_sim::{Ending, Outcome, Request, Sim, Start, bundle, millis, mins, secs};
 
 const ALL: [usize; 3] = [0, 1, 2];
@@ -90,7 +88,7 @@ fn a_start_that_fails_is_tried_on_other_nodes_and_at_most_three_times_a_minute()
         assert!(starts - last <= 3, "{starts} after {last}");
         last = starts;
     }
-    let tried: BTreeSet<usize> = sim.starts(shop).into_iter().collect();
+    let tried: SortedSet<usize> = sim.starts(shop).into_iter().collect();
     assert!(tried.len() > 1, "all tries on {tried:?}");
 }
 
@@ -230,7 +228,7 @@ fn instances_with_an_old_secret_restart_one_at_a_time_on_their_nodes() {
         assert!(sim.ready(web) >= 2, "{}", sim.timeline());
     }
     let after = sim.instances_on(&everywhere, web);
-    let nodes = |all: &[(usize, _)]| all.iter().map(|(node, _)| *node).collect::<BTreeSet<_>>();
+    let nodes = |all: &[(usize, _)]| all.iter().map(|(node, _)| *node).collect::<SortedSet<_>>();
     assert_eq!(nodes(&after), nodes(&before));
     assert!(after.iter().all(|instance| !before.contains(instance)));
     assert_eq!(sim.starts(web).len(), 6);

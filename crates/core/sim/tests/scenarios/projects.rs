@@ -1,9 +1,7 @@
 //! An apply goes on without its client and its owner, and ends as the new or the old project.
 
-use std::collections::BTreeMap;
-
 use conduct_model::runtime::ClaimedName;
-use conduct_model::{BundleId, RequestId, Span, Wall};
+use conduct_model::{BundleId, RequestId, SortedMap, Span, Wall};
 use conduct_node::{
     Apply, ApplyAsk, ApplyFailure, ApplyResult, Command, EndedRollout, Refusal, Reply,
     RolloutAction, RolloutCommand, Secret, View,
@@ -11,7 +9,7 @@ use conduct_node::{
 use conduct_sim::projects::{PROJECT, SERVICES};
 use conduct_sim::{Request, Sim, Start, World, bundle, millis, secs};
 
-pub(crate) type Releases = BTreeMap<&'static str, (BundleId, u32)>;
+pub(crate) type Releases = SortedMap<&'static str, (BundleId, u32)>;
 
 /// New releases of all services, with a new secret.
 pub(crate) fn prepare(sim: &mut Sim, broken: &str) -> (Releases, RequestId) {
@@ -61,7 +59,7 @@ fn running_project(seed: u64) -> (Sim, (Releases, RequestId)) {
 fn assert_runs(sim: &Sim, (releases, secret): &(Releases, RequestId)) {
     let view = view(sim);
     let scaled = view.bundles.iter().filter(|(_, it)| it.scale() > 0);
-    let scaled: BTreeMap<_, _> = scaled.map(|(id, it)| (*id, it.scale())).collect();
+    let scaled: SortedMap<_, _> = scaled.map(|(id, it)| (*id, it.scale())).collect();
     assert_eq!(scaled, releases.values().copied().collect(), "{}", sim.timeline());
     assert_eq!(view.objects.version::<Secret>("store/password"), Some(*secret));
 }

@@ -1,8 +1,6 @@
 //! No two members have the same subnet, whichever core nodes grant them.
 
-use std::collections::BTreeMap;
-
-use conduct_model::{AddressRange, NodeKey, TunnelEnd};
+use conduct_model::{AddressRange, NodeKey, SortedMap, TunnelEnd};
 use conduct_node::{Command, Refusal, Reply};
 use conduct_sim::{Dice, Moment, Sim, micros, millis, secs};
 
@@ -24,7 +22,7 @@ struct Race {
     dice: Dice,
     cores: Vec<usize>,
     /// Each number that any node has ever shown, with its member.
-    holders: BTreeMap<u16, NodeKey>,
+    holders: SortedMap<u16, NodeKey>,
 }
 
 impl Race {
@@ -84,7 +82,7 @@ fn core_nodes_that_grant_at_once_never_give_one_subnet_to_two_members() {
         (0..3).for_each(|_| _ = sim.add_agent());
         sim.until_gathered(secs(20));
         let dice = Dice::of(seed, "subnets", 0);
-        let mut race = Race { sim, seed, dice, cores, holders: BTreeMap::new() };
+        let mut race = Race { sim, seed, dice, cores, holders: SortedMap::new() };
         for _ in 0..3 {
             race.ask(2);
             // The fault comes while the commands are under way.

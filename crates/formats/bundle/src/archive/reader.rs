@@ -1,12 +1,11 @@
 //! Reads archives and checks their content.
 
 use std::cell::RefCell;
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::{self, BufReader, Read, Seek, SeekFrom, Write};
 use std::path::PathBuf;
 
-use conduct_model::{Blob, Digest};
+use conduct_model::{Blob, Digest, SortedSet};
 use flate2::bufread::DeflateDecoder;
 use sha2::{Digest as _, Sha256};
 
@@ -121,7 +120,7 @@ impl<R: Read + Seek> Archive<R> {
             let (digest, bytes) = line.split_once(' ')?;
             Some(Blob { digest: digest.parse().ok()?, bytes: bytes.parse().ok()? })
         };
-        let mut layers = BTreeSet::new();
+        let mut layers = SortedSet::new();
         for entry in self.entries().iter().filter(is_list) {
             let text = self.read(entry, Blob::LAYERS_MAX as u64 * LINE_BYTES_MAX)?;
             for line in String::from_utf8_lossy(&text).lines() {

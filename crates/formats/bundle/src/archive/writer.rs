@@ -1,11 +1,10 @@
 //! Collects files and writes them as an archive.
 
-use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
 use std::io::{self, Read, Seek, Write};
 use std::path::{Path, PathBuf};
 
-use conduct_model::Digest;
+use conduct_model::{Digest, SortedMap};
 
 use crate::archive::error::{ArchiveError, Defect, Limits, quoted};
 use crate::archive::format::{End, Mode, Record, Stamp};
@@ -26,7 +25,7 @@ use crate::archive::trailer::trailer_text;
 pub struct Packing<'a> {
     folder: Option<EntryPath>,
     stamp: Stamp,
-    items: BTreeMap<EntryPath, Item<'a>>,
+    items: SortedMap<EntryPath, Item<'a>>,
 }
 
 /// A file or folder of a [`Packing`].
@@ -41,7 +40,7 @@ impl<'a> Packing<'a> {
     /// level if it is empty.
     pub fn new(folder: &str, stamp: Stamp) -> Result<Packing<'a>, ArchiveError> {
         let folder = if folder.is_empty() { None } else { Some(entry_path(folder)?) };
-        Ok(Packing { folder, stamp, items: BTreeMap::new() })
+        Ok(Packing { folder, stamp, items: SortedMap::new() })
     }
 
     /// Adds a file with these bytes.

@@ -1,6 +1,5 @@
 //! Reads the blocks `container`, `environment` and `health` of a component.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::num::NonZeroU16;
 use std::str::FromStr;
@@ -9,7 +8,7 @@ use conduct_hocon::{Diagnostic, Value};
 use conduct_model::{
     BindProtocol, Capability, Component, ComponentName, Container, Descriptor, Device,
     FileSystemType, HealthChecks, Hook, HostMount, LimitPair, Mount, Network, OnChange, Probe,
-    ProbeTest, RemoteMount, SecretUse, Span,
+    ProbeTest, RemoteMount, SecretUse, SortedMap, SortedSet, Span,
 };
 
 use crate::conf::values::{
@@ -229,7 +228,7 @@ pub(crate) fn container(reader: &mut Reader<'_>, component: Fields<'_>) -> Conta
     let Some(fields) = block(reader, component, "container", CONTAINER) else {
         return Container::default();
     };
-    let sysctls: BTreeMap<String, String> =
+    let sysctls: SortedMap<String, String> =
         map(reader, fields, "sysctls", |reader, value| reader.kept(literal(value)));
     for name in sysctls.keys().filter(|name| !is_ipc_sysctl(name)) {
         let message = format!("{name} is no sysctl for shared memory, semaphores or messages");
@@ -265,7 +264,7 @@ fn choices<T: FromStr<Err: Error> + Ord>(
     reader: &mut Reader<'_>,
     fields: Fields<'_>,
     key: &str,
-) -> BTreeSet<T> {
+) -> SortedSet<T> {
     reader.optional(fields, key, |value| list(key, value)).into_iter().flatten().collect()
 }
 
@@ -315,8 +314,8 @@ fn program(value: &Value) -> Result<Vec<String>, Refusal> {
 pub(crate) fn environment(
     reader: &mut Reader<'_>,
     component: Fields<'_>,
-) -> BTreeMap<String, String> {
-    let all: BTreeMap<String, String> =
+) -> SortedMap<String, String> {
+    let all: SortedMap<String, String> =
         map(reader, component, "environment", |reader, value| reader.kept(literal(value)));
     for name in all.keys().filter(|name| name.is_empty() || name.contains(['=', '\0'])) {
         reader.error(component.span, format!("{name:?} cannot be the name of a variable"));
@@ -462,7 +461,7 @@ pub(crate) fn map<K: FromStr<Err: Error> + Ord, V>(
     parent: Fields<'_>,
     key: &str,
     read: impl Fn(&mut Reader<'_>, &Value) -> Option<V>,
-) -> BTreeMap<K, V> {
+) -> SortedMap<K, V> {
     let value = parent.object.get(key).filter(|value| !value.is_null());
     let object =
         value.and_then(|it| reader.kept(it.as_object().map_err(|error| refusal(error.named(key)))));

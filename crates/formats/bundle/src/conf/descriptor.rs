@@ -1,6 +1,5 @@
 //! Reads the top level of a `bundle.conf`, and its components.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::error::Error;
 use std::str::FromStr;
 
@@ -8,8 +7,8 @@ use conduct_hocon::{Diagnostic, Entry, Source, Value};
 use conduct_model::{
     BundleName, Check, CompatibilityVersion, Component, ComponentName, Container, Descriptor,
     EndpointName, EnvName, FileSystemType, HealthChecks, Liveness, Network, OnChange, OnQuarantine,
-    ReloadSignal, Resources, Restart, Role, SecretId, SecretName, SecretUse, Span as Duration,
-    Spread, StopSignal, System, SystemName, Tag, Target, VolumeAccess, Word,
+    ReloadSignal, Resources, Restart, Role, SecretId, SecretName, SecretUse, SortedMap, SortedSet,
+    Span as Duration, Spread, StopSignal, System, SystemName, Tag, Target, VolumeAccess, Word,
 };
 
 use crate::conf::endpoints::{self, Names};
@@ -88,7 +87,7 @@ fn descriptor(reader: &mut Reader<'_>, fields: Fields<'_>) -> Option<Descriptor>
         container::check_references(reader, fields, name, component, &secrets);
     }
     let names = components.values().flat_map(|it| &it.health).flat_map(|it| it.names.keys());
-    if names.clone().count() != names.clone().collect::<BTreeSet<_>>().len() {
+    if names.clone().count() != names.clone().collect::<SortedSet<_>>().len() {
         reader.error(fields.span, "two components have a check for the same name");
     } else if names.count() > HealthChecks::NAMES_MAX {
         let message =
@@ -107,7 +106,7 @@ fn descriptor(reader: &mut Reader<'_>, fields: Fields<'_>) -> Option<Descriptor>
         reader.report(Diagnostic::error(place, message).help(help));
     }
     warn_of_unset_variables(reader, fields, &components);
-    let mut seen = BTreeSet::new();
+    let mut seen = SortedSet::new();
     let tags = tags.unwrap_or_default().into_iter().filter(|tag| seen.insert(tag.clone()));
     let descriptor = Descriptor {
         version: version?,
@@ -284,7 +283,7 @@ fn secret(reader: &mut Reader<'_>, entry: Entry<'_>, system: Option<&System>) ->
 fn warn_of_unset_variables(
     reader: &mut Reader<'_>,
     fields: Fields<'_>,
-    components: &BTreeMap<ComponentName, Component>,
+    components: &SortedMap<ComponentName, Component>,
 ) {
     let prefixes: Vec<String> = components
         .values()
@@ -313,7 +312,7 @@ fn warn_of_unset_variables(
 }
 
 fn checks(
-    components: &BTreeMap<ComponentName, Component>,
+    components: &SortedMap<ComponentName, Component>,
 ) -> impl Iterator<Item = (&ComponentName, &Check)> {
     components.iter().filter_map(|(name, component)| Some((name, component.check.as_ref()?)))
 }
@@ -325,7 +324,7 @@ const FAILURES_MAX: u32 = 1000;
 fn read_components(
     reader: &mut Reader<'_>,
     fields: Fields<'_>,
-) -> Option<BTreeMap<ComponentName, Component>> {
+) -> Option<SortedMap<ComponentName, Component>> {
     reader.demand(fields, "components");
     let value = fields.object.get("components").filter(|value| !value.is_null())?;
     let object = match value.as_object() {
@@ -339,8 +338,8 @@ fn read_components(
         reader.error(value.span(), "components is empty, but a bundle needs at least one");
         return None;
     }
-    let mut all = Some(BTreeMap::new());
-    let (mut names, mut declared) = (Names::default(), BTreeMap::new());
+    let mut all = Some(SortedMap::new());
+    let (mut names, mut declared) = (Names::default(), SortedMap::new());
     for entry in object.entries().filter(|entry| !entry.value.is_null()) {
         let name = name::<ComponentName>(reader, entry);
         let component = component(reader, entry, &mut names, &mut declared);

@@ -1,12 +1,11 @@
 //! Reads the endpoints of components and their ACLs.
 
-use std::collections::BTreeMap;
 use std::num::NonZeroU16;
 
 use conduct_hocon::{Diagnostic, Entry, Span, Value, nearest_name};
 use conduct_model::{
     Acl, BindProtocol, Endpoint, EndpointName, FieldName, FieldValue, HostPattern, HttpRule,
-    Method, PathMatch, PathRegex, Rewrite, RouteOptions, RouteProtocol, ServiceName,
+    Method, PathMatch, PathRegex, Rewrite, RouteOptions, RouteProtocol, ServiceName, SortedMap,
     Span as Duration, UriPath,
 };
 
@@ -19,7 +18,7 @@ use crate::conf::values::{
 /// a bundle.
 #[derive(Default)]
 pub(crate) struct Names {
-    by_prefix: BTreeMap<String, String>,
+    by_prefix: SortedMap<String, String>,
 }
 
 /// Prefixes of variables that every instance gets. An endpoint must not replace them.
@@ -31,9 +30,9 @@ pub(crate) fn read(
     reader: &mut Reader<'_>,
     fields: Fields<'_>,
     names: &mut Names,
-) -> Option<BTreeMap<EndpointName, Endpoint>> {
+) -> Option<SortedMap<EndpointName, Endpoint>> {
     let Some(value) = fields.object.get("endpoints").filter(|value| !value.is_null()) else {
-        return Some(BTreeMap::new());
+        return Some(SortedMap::new());
     };
     let object = match value.as_object() {
         Ok(object) => object,
@@ -42,7 +41,7 @@ pub(crate) fn read(
             return None;
         }
     };
-    let mut all = Some(BTreeMap::new());
+    let mut all = Some(SortedMap::new());
     for entry in object.entries().filter(|entry| !entry.value.is_null()) {
         let name = name::<EndpointName>(reader, entry);
         let is_new = name.as_ref().is_none_or(|name| names.add(reader, name, entry.key_span));
@@ -222,7 +221,7 @@ fn inherit_options(reader: &mut Reader<'_>, mut rules: Vec<(HttpRule, Value)>) -
     let mut order: Vec<usize> = (0..rules.len()).collect();
     order.sort_by_cached_key(|it| (rules[*it].0.host().cloned(), place(&rules[*it].0)));
     // In this order, those around a rule are on the stack when it comes.
-    let (mut around, mut seen) = (Vec::<(String, usize)>::new(), BTreeMap::new());
+    let (mut around, mut seen) = (Vec::<(String, usize)>::new(), SortedMap::new());
     for index in order {
         let ((rule, value), (path, kind, has_method)) = (&rules[index], place(&rules[index].0));
         let key = (rule.host().cloned(), format!("{:?}", (rule.matcher(), rule.method())));
@@ -245,7 +244,7 @@ fn inherit_options(reader: &mut Reader<'_>, mut rules: Vec<(HttpRule, Value)>) -
 
 fn inherited(own: &RouteOptions, outer: &RouteOptions, rule: &Value) -> RouteOptions {
     let from = |key: &str| if rule.get(key).is_some() { own } else { outer };
-    let join = |outer: &BTreeMap<_, _>, own: &BTreeMap<_, _>| {
+    let join = |outer: &SortedMap<_, _>, own: &SortedMap<_, _>| {
         outer.clone().into_iter().chain(own.clone()).collect()
     };
     RouteOptions {
@@ -329,7 +328,7 @@ fn some<T: std::str::FromStr<Err: std::error::Error>>(
     if all.is_empty() { Err(Box::new(Diagnostic::error(value.span(), message))) } else { Ok(all) }
 }
 
-fn headers(value: &Value) -> Result<BTreeMap<FieldName, FieldValue>, Refusal> {
+fn headers(value: &Value) -> Result<SortedMap<FieldName, FieldValue>, Refusal> {
     let header = |Entry { key, value, .. }| {
         let text = if value.is_null() { "" } else { value.as_str().map_err(refusal)? };
         Ok((parsed(value, &key.to_ascii_lowercase())?, parsed(value, text.trim())?))

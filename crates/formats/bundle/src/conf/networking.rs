@@ -1,11 +1,10 @@
 //! Reads the block `networking`. A process of root writes its values to `/etc/hosts`, `resolv.conf`,
 //! `/proc/sys` and the firewall, so no value may contain what would be syntax there.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
 use conduct_hocon::{Diagnostic, Entry, Object, Value};
-use conduct_model::{NetworkKind, Networking, PortScope, PublishedPort, Transport};
+use conduct_model::{NetworkKind, Networking, PortScope, PublishedPort, SortedMap, Transport};
 
 use crate::conf::container::block;
 use crate::conf::values::{Fields, Reader, Refusal, items, refusal};
@@ -113,10 +112,10 @@ fn map<T>(
     key: &str,
     entries_max: usize,
     read: fn(Entry<'_>) -> Result<T, Refusal>,
-) -> BTreeMap<String, T> {
+) -> SortedMap<String, T> {
     let object = reader.optional(fields, key, |it| it.as_object().cloned().map_err(refusal));
     let entries = object.iter().flat_map(Object::entries).filter(|it| !it.value.is_null());
-    let mut all = BTreeMap::new();
+    let mut all = SortedMap::new();
     for entry in entries {
         if all.len() == entries_max {
             reader.error(entry.key_span, format!("{key} has at most {entries_max} entries"));

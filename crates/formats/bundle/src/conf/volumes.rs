@@ -1,13 +1,12 @@
 //! Reads the block `volumes` of a component.
 
-use std::collections::BTreeMap;
 use std::num::NonZeroU32;
 use std::path::Path;
 
 use conduct_hocon::{Diagnostic, Value};
 use conduct_model::{
-    BundleName, Container, Digest, FileSystemType, Mount, MountPoint, SnapshotPolicy, Span, Volume,
-    VolumeAccess, VolumeName, VolumeUse,
+    BundleName, Container, Digest, FileSystemType, Mount, MountPoint, SnapshotPolicy, SortedMap,
+    Span, Volume, VolumeAccess, VolumeName, VolumeUse,
 };
 
 use crate::conf::container::{flag, literals, map};
@@ -44,7 +43,7 @@ const KERNEL_FOLDERS: &[&str] = &["/dev", "/proc", "/sys"];
 
 /// By the name of each component: its type, if that is known, and its volumes.
 pub(crate) type OfComponents =
-    BTreeMap<String, (Option<FileSystemType>, BTreeMap<VolumeName, Volume>)>;
+    SortedMap<String, (Option<FileSystemType>, SortedMap<VolumeName, Volume>)>;
 
 /// Wrong volumes are reported and left out. A volume gives way to a mount at its path, and a volume
 /// of the image also to another volume.
@@ -53,19 +52,19 @@ pub(crate) fn read(
     component: Fields<'_>,
     kind: Option<FileSystemType>,
     container: &Container,
-) -> BTreeMap<VolumeName, Volume> {
+) -> SortedMap<VolumeName, Volume> {
     let Some(block) = component.object.get("volumes") else {
-        return BTreeMap::new();
+        return SortedMap::new();
     };
     if block.as_object().is_ok_and(conduct_hocon::Object::is_empty) {
         reader.report(Diagnostic::error(block.span(), "volumes is empty").help("leave it out"));
     }
-    let declared: BTreeMap<VolumeName, Volume> =
+    let declared: SortedMap<VolumeName, Volume> =
         map(reader, component, "volumes", |reader, value| volume(reader, value, kind));
     let is_of_image = |name: &VolumeName| name.as_str().starts_with(IMAGE_VOLUME_PREFIX);
     let mut declared: Vec<_> = declared.into_iter().collect();
     declared.sort_by_key(|(name, _)| is_of_image(name));
-    let mut kept: BTreeMap<VolumeName, Volume> = BTreeMap::new();
+    let mut kept: SortedMap<VolumeName, Volume> = SortedMap::new();
     for (name, volume) in declared {
         let mounts_it = |it: &Mount| matches!(it, Mount::Volume { name: own, .. } if *own == name);
         let is_mounted = volume.path.is_some() || container.mounts.values().any(mounts_it);
@@ -109,7 +108,7 @@ pub(crate) fn read(
 
 /// Reads `remote-volumes`, which lists the other writers of each NFS or CIFS volume.
 pub(crate) fn read_remote(reader: &mut Reader<'_>, top: Fields<'_>) -> Vec<VolumeUse> {
-    let volumes: BTreeMap<VolumeName, VolumeAccess> =
+    let volumes: SortedMap<VolumeName, VolumeAccess> =
         map(reader, top, "remote-volumes", |reader, value| reader.kept(shared_with(value)));
     if volumes.len() > VOLUMES_MAX {
         reader.error(top.span, format!("a bundle has at most {VOLUMES_MAX} remote volumes"));
@@ -259,7 +258,7 @@ fn mode(value: &Value) -> Result<u32, Refusal> {
 
 /// Reports volumes that several components declare differently, or that would have one variable.
 pub(crate) fn check_agreement(reader: &mut Reader<'_>, top: Fields<'_>, components: &OfComponents) {
-    let (mut first, mut of_processes) = (BTreeMap::new(), BTreeMap::new());
+    let (mut first, mut of_processes) = (SortedMap::new(), SortedMap::new());
     for (component, (kind, volumes)) in components {
         let value = top.object.get("components").and_then(|all| all.get(component.as_str()));
         let block = value.and_then(|it| it.get("volumes"));

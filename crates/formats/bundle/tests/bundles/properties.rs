@@ -1,17 +1,17 @@
 //! Properties for random folders, texts and damage.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io::Cursor;
 
 use conduct_bundle::archive::{Archive, Limits, Mode, Packing, Stamp, extract};
 use conduct_bundle::fuzz;
+use conduct_model::SortedMap;
 use proptest::prelude::*;
 
 use crate::conf::MINIMAL;
 use crate::raw_zip::{Raw, zip};
 
-type Tree = BTreeMap<String, (u32, Vec<u8>)>;
+type Tree = SortedMap<String, (u32, Vec<u8>)>;
 
 /// Files in folders, without names that cannot exist together.
 fn trees() -> impl Strategy<Value = Tree> {

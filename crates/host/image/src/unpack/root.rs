@@ -1,12 +1,12 @@
 //! The root folder of an unpacked image, and safe access to the files below it.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::{OsStr, OsString};
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::{OsStrExt as _, OsStringExt as _};
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use conduct_model::{SortedMap, SortedSet};
 use nix::dir::Dir;
 use nix::errno::Errno;
 use nix::fcntl::{AtFlags, OFlag, OpenHow, ResolveFlag, open, openat2, readlinkat};
@@ -34,7 +34,7 @@ pub(super) struct Root {
     new_directories: u64,
     /// Mode and time of folders, set at the end: until then folders must be writable, and each new
     /// file changes their time.
-    folders: BTreeMap<Vec<OsString>, (u32, i64)>,
+    folders: SortedMap<Vec<OsString>, (u32, i64)>,
 }
 
 /// An open folder below the root.
@@ -50,7 +50,7 @@ impl Root {
         let failed = |source| ImageError::Write { path: path.to_owned(), source };
         fs::create_dir_all(path).map_err(failed)?;
         let fd = open(path, FOLDER, Mode::empty()).map_err(|errno| failed(errno.into()))?;
-        let root = Root { fd, ids, depth_max, new_directories: 0, folders: BTreeMap::new() };
+        let root = Root { fd, ids, depth_max, new_directories: 0, folders: SortedMap::new() };
         root.set_default_attributes(&root.fd).map_err(write_error(&[]))?;
         Ok(root)
     }
@@ -266,7 +266,7 @@ impl EntryName<'_> {
 /// Names that the current layer has written, each with the inode of its folder. Paths would not
 /// identify them, since links give a folder several paths.
 #[derive(Debug, Default)]
-pub(super) struct Written(BTreeSet<(u64, OsString)>);
+pub(super) struct Written(SortedSet<(u64, OsString)>);
 
 impl Written {
     pub(super) fn insert(&mut self, folder: &Folder, name: &OsStr) {

@@ -1,13 +1,12 @@
 //! Builds images by hand and with real tools.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io::Read as _;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use conduct_image::Export;
-use conduct_model::Digest;
+use conduct_model::{Digest, SortedMap};
 use serde_json::{Value, json};
 use tempfile::TempDir;
 
@@ -114,8 +113,8 @@ pub(crate) fn write_out(export: &Export, folder: &Path) {
 }
 
 /// Paths below a folder with kind, mode and content.
-pub(crate) fn contents(folder: &Path) -> BTreeMap<String, String> {
-    let mut found = BTreeMap::new();
+pub(crate) fn contents(folder: &Path) -> SortedMap<String, String> {
+    let mut found = SortedMap::new();
     let mut open = vec![folder.to_owned()];
     while let Some(path) = open.pop() {
         for entry in fs::read_dir(path).expect("a folder") {

@@ -1,8 +1,7 @@
 //! What both proxies do alike: which request reaches whom, as what.
 
-use std::collections::BTreeMap;
-
 use bytes::Bytes;
+use conduct_model::SortedMap;
 use http_body_util::Full;
 use hyper::Request;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -96,13 +95,13 @@ async fn instances_of_all_releases_take_turns() {
     let mut new = endpoint("shop", &["path-beg=/"], &[two.at]);
     new.system.version = "2".parse().unwrap();
     for proxy in both_proxies(&[endpoint("shop", &["path-beg=/"], &[one.at]), new]).await {
-        let mut counts: BTreeMap<String, usize> = BTreeMap::new();
+        let mut counts: SortedMap<String, usize> = SortedMap::new();
         for _ in 0..20 {
             let answer = get(proxy.http, "/").await;
             let name = answer.line("instance ").unwrap().to_owned();
             *counts.entry(name).or_default() += 1;
         }
-        let even = BTreeMap::from([("one".to_owned(), 10), ("two".to_owned(), 10)]);
+        let even = SortedMap::from([("one".to_owned(), 10), ("two".to_owned(), 10)]);
         assert_eq!(counts, even, "{}", proxy.name);
     }
 }

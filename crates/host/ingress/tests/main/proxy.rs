@@ -1,6 +1,5 @@
 //! Both proxies, with the same routes.
 
-use std::collections::BTreeSet;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::{Child, Command, Stdio};
 use std::sync::Mutex;
@@ -8,6 +7,7 @@ use std::time::Duration;
 
 use conduct_haproxy::config;
 use conduct_ingress::{Ingress, Ports, Purpose, Routing, Settings, WantedPorts};
+use conduct_model::SortedSet;
 use conduct_routing::{ExposedEndpoint, RoutingTable};
 pub(crate) use conduct_tests::free_port;
 use tempfile::TempDir;
@@ -119,7 +119,7 @@ impl Embedded {
     }
 
     pub(crate) fn publish(&self, version: u64, endpoints: &[ExposedEndpoint]) {
-        let table = RoutingTable::new(endpoints, &BTreeSet::new());
+        let table = RoutingTable::new(endpoints, &SortedSet::new());
         let ports: Vec<u16> = table.tcp.keys().map(|it| it.get()).collect();
         let (acme_thumbprint, domains) = ("thumb".to_owned(), ["shop.example".to_owned()].into());
         self.ingress.set_routing(Routing {

@@ -2,11 +2,11 @@
 //! program, user and variables from the file of an `oci-bundle` component. That file never decides
 //! what its container is allowed to do.
 
-use std::collections::BTreeMap;
 use std::path::{Component, Path, PathBuf};
 
 use conduct_image::or_null;
 use conduct_image::unpack::{Account, IdRange};
+use conduct_model::SortedMap;
 use nix::unistd::{getegid, geteuid};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -48,7 +48,7 @@ const READ_ONLY: &[&str] =
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub(super) struct Process {
     pub(super) args: Vec<String>,
-    pub(super) environment: BTreeMap<String, String>,
+    pub(super) environment: SortedMap<String, String>,
     pub(super) host_name: String,
 }
 
@@ -276,7 +276,7 @@ struct Config {
     #[serde(default, deserialize_with = "or_null")]
     mounts: Vec<Mount>,
     #[serde(default, deserialize_with = "or_null")]
-    hooks: BTreeMap<String, Option<Vec<IgnoredAny>>>,
+    hooks: SortedMap<String, Option<Vec<IgnoredAny>>>,
 }
 
 #[derive(Deserialize)]
@@ -398,7 +398,7 @@ mod tests {
     fn built() -> Value {
         let process = Process {
             args: vec!["/bin/web".to_owned()],
-            environment: BTreeMap::from([("A".to_owned(), "1 2".to_owned())]),
+            environment: SortedMap::from([("A".to_owned(), "1 2".to_owned())]),
             host_name: "host".to_owned(),
         };
         config(

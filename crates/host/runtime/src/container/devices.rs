@@ -1,13 +1,12 @@
 //! The devices of the node that a container gets: by their paths, or as files of the Container Device
 //! Interface describe them. `nvidia-ctk cdi generate` writes such a file for GPUs.
 
-use std::collections::BTreeMap;
 use std::fs::{self, Metadata};
 use std::io;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
-use conduct_model::Device;
+use conduct_model::{Device, SortedMap};
 use nix::errno::Errno;
 use nix::sys::stat::{Mode, SFlag, major, minor, mknod};
 use nix::unistd::geteuid;
@@ -26,12 +25,12 @@ const OWN_NAMES: &[&str] = &["console", "fd", "mqueue", "ptmx", "pts", "shm"];
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Devices {
     /// By their paths in the container, each with the rule that allows it. One that is mounted has only that.
-    pub(super) nodes: BTreeMap<String, (Option<Value>, Value)>,
+    pub(super) nodes: SortedMap<String, (Option<Value>, Value)>,
     /// `NAME=value`.
     pub(super) environment: Vec<String>,
     pub(super) mounts: Vec<OciMount>,
     /// By the moment at which they run.
-    pub(super) hooks: BTreeMap<String, Vec<Value>>,
+    pub(super) hooks: SortedMap<String, Vec<Value>>,
     pub(super) groups: Vec<u32>,
 }
 

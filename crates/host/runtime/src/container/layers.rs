@@ -8,7 +8,6 @@
 //!   .<random>/     being unpacked or removed
 //! ```
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -19,7 +18,7 @@ use std::thread;
 
 use conduct_image::Layer;
 use conduct_image::unpack::{IdRange, Stack};
-use conduct_model::{Blob, Digest};
+use conduct_model::{Blob, Digest, SortedMap, SortedSet};
 use nix::unistd::syncfs;
 use serde::{Deserialize, Serialize};
 
@@ -46,8 +45,8 @@ pub(crate) struct UnpackedLayers {
 #[derive(Default)]
 struct Uses {
     /// Needed by instances that no run folder shows yet.
-    pinned: BTreeMap<String, usize>,
-    unpacking: BTreeSet<String>,
+    pinned: SortedMap<String, usize>,
+    unpacking: SortedSet<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -124,7 +123,7 @@ impl Pins {
     ) -> Result<(Stack, u32), ImageFailure> {
         // A bundle can put any digest on a file. That must neither reveal nor replace another project's layer.
         if store.bundle.is_some() {
-            for blob in BTreeSet::from_iter(layers) {
+            for blob in SortedSet::from_iter(layers) {
                 Layer::stored(&store.directory, *blob).open()?.finish()?;
             }
         }
@@ -337,8 +336,8 @@ fn move_folder(from: &Path, to: &Path) -> io::Result<()> {
 }
 
 /// What the instances use that have not ended.
-fn folders_of_instances(runs: &Path) -> Result<BTreeSet<PathBuf>, RuntimeError> {
-    let mut used = BTreeSet::new();
+fn folders_of_instances(runs: &Path) -> Result<SortedSet<PathBuf>, RuntimeError> {
+    let mut used = SortedSet::new();
     for (_, folder) in RunFolder::all(runs)? {
         if folder.record().exists() && !folder.exit().exists() {
             for file in folder.container_roots() {

@@ -1,7 +1,6 @@
 //! Volumes and mounts of a container. [`prepare_mounts`] copies the files of mounts, and
 //! [`plan_mounts`] lists all and finds those of the node.
 
-use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{PermissionsExt, chown};
@@ -9,7 +8,7 @@ use std::path::{Path, PathBuf};
 
 use conduct_bundle::conf::is_time_zone_mount;
 use conduct_image::unpack::IdRange;
-use conduct_model::{ComponentName, HostMount, Mount};
+use conduct_model::{ComponentName, HostMount, Mount, SortedMap};
 use nix::unistd::geteuid;
 
 use crate::config::RuntimeConfig;
@@ -83,11 +82,11 @@ pub(super) fn plan_mounts(
     name: &ComponentName,
     secrets: Option<&Path>,
     root: &ContainerRoot,
-) -> io::Result<BTreeMap<PathBuf, MountSource>> {
+) -> io::Result<SortedMap<PathBuf, MountSource>> {
     let own = |path, read_only| MountSource::Own { path, read_only };
     let (descriptor, volumes) = (&prepared.descriptor, prepared.mounted_volumes(name));
     let whole = |path| MountSource::Volume { path, subpath: None, read_only: false };
-    let mut all: BTreeMap<_, _> = volumes.map(|(at, path)| (at, whole(path))).collect();
+    let mut all: SortedMap<_, _> = volumes.map(|(at, path)| (at, whole(path))).collect();
     all.extend(secrets.map(|files| (CONTAINER_SECRETS.into(), own(files.to_owned(), true))));
     let container = &descriptor.components[name].container;
     for (index, (target, mount)) in container.mounts.iter().enumerate() {

@@ -1,12 +1,11 @@
 //! Settings of a container. They are stored in the run folder, because the process that creates the
 //! container is not the daemon.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use conduct_image::Healthcheck;
 use conduct_image::unpack::{Account, IdRange, Stack};
-use conduct_model::{Hook, MountPoint};
+use conduct_model::{Hook, MountPoint, SortedMap};
 use serde::{Deserialize, Serialize};
 
 use crate::cgroup::Limits;
@@ -109,7 +108,7 @@ pub(crate) struct Plan {
     pub(crate) system_ids: IdRange,
     pub(crate) devices: Devices,
     /// By path in the container.
-    pub(crate) mounts: BTreeMap<PathBuf, MountSource>,
+    pub(crate) mounts: SortedMap<PathBuf, MountSource>,
     pub(crate) options: Options,
     /// Folder with the container's secrets.
     pub(crate) secrets: Option<PathBuf>,
@@ -126,7 +125,7 @@ pub(crate) struct Plan {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Options {
     /// Replace variables of the image and of scripts.
-    pub(crate) environment: BTreeMap<String, String>,
+    pub(crate) environment: SortedMap<String, String>,
     /// `None`: that of the node.
     pub(crate) hostname: Option<String>,
     /// It joins the user namespace that owns the network of its shim.
@@ -138,7 +137,7 @@ pub(crate) struct Options {
     pub(crate) has_node_ipc: bool,
     pub(crate) lacks_seccomp: bool,
     pub(crate) sees_system_paths: bool,
-    pub(crate) sysctls: BTreeMap<String, String>,
+    pub(crate) sysctls: SortedMap<String, String>,
     pub(crate) post_start: Vec<Hook>,
     pub(crate) pre_stop: Vec<Hook>,
     /// Whether it has access to the node that no scope can grant.
@@ -148,7 +147,7 @@ pub(crate) struct Options {
     pub(crate) pids_limit: Option<u32>,
     pub(crate) shm_bytes: Option<u64>,
     /// Soft and hard limit, by names such as `nofile`.
-    pub(crate) ulimits: BTreeMap<String, (u64, u64)>,
+    pub(crate) ulimits: SortedMap<String, (u64, u64)>,
     /// Those of the instance, as far as this machine enforces them.
     pub(crate) limits: Limits,
 }

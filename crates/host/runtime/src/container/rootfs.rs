@@ -4,7 +4,6 @@
 //! [`mount_rootfs`] works in a new mount namespace, which only runc inherits. So the node never sees
 //! these mounts, and they end with the container.
 
-use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
@@ -13,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use conduct_image::unpack::{IdRange, Stack, make_opaque};
+use conduct_model::SortedSet;
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, OpenHow, ResolveFlag, openat2};
 use nix::libc;
@@ -253,7 +253,7 @@ pub(super) fn mount_sys(target: &Path, is_writable: bool) -> io::Result<()> {
     let below = mounts.lines().filter_map(|line| line.split(' ').nth(1)?.strip_prefix("/sys/"));
     mount(Some("/sys"), target, NONE, MsFlags::MS_BIND | MsFlags::MS_REC, NONE)?;
     // Sorted, so a mount below another one has vanished when its turn comes.
-    for path in below.map(|path| target.join(path)).collect::<BTreeSet<_>>() {
+    for path in below.map(|path| target.join(path)).collect::<SortedSet<_>>() {
         if path.is_dir() {
             mount(Some("tmpfs"), &path, Some("tmpfs"), flags, Some("mode=555"))?;
         }

@@ -2,7 +2,6 @@
 //! starts the container of a component, [`detect_component_support`] finds out which components
 //! this machine can run.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::fs::File;
 use std::io::{self, Read};
@@ -15,7 +14,7 @@ use std::time::Duration;
 
 use conduct_api::ExecOptions;
 use conduct_image::unpack::find_account;
-use conduct_model::{FileSystemType, Hook};
+use conduct_model::{FileSystemType, Hook, SortedMap, SortedSet};
 use nix::sched::{CloneFlags, setns};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
@@ -366,7 +365,7 @@ const ULIMITS: &[(&str, Resource)] = &[
 /// Lowers ulimits to those of the daemon. Otherwise a bundle could take real-time priority, or dump
 /// its secrets. Only open files and locked memory can be higher, since the memory limit covers them.
 #[expect(clippy::print_stderr, reason = "standard error is the instance's log")]
-fn fit_ulimits(wanted: &mut BTreeMap<String, (u64, u64)>) -> nix::Result<()> {
+fn fit_ulimits(wanted: &mut SortedMap<String, (u64, u64)>) -> nix::Result<()> {
     // Images expect more than the usual soft limit of 1,024.
     let (_, files_max) = getrlimit(Resource::RLIMIT_NOFILE)?;
     wanted.entry("nofile".to_owned()).or_insert((files_max, files_max));
@@ -394,10 +393,10 @@ fn command_line(args: Vec<String>, plan: &Plan) -> Result<Vec<String>, CreateErr
 /// Variables of the image, those of scripts that `CONTAINER_ENV` names, and those of `environment`.
 fn environment(
     plan: &Plan,
-    of_scripts: BTreeMap<String, String>,
+    of_scripts: SortedMap<String, String>,
     host_name: &str,
-) -> BTreeMap<String, String> {
-    let mut all: BTreeMap<String, String> = plan.root.environment.iter().cloned().collect();
+) -> SortedMap<String, String> {
+    let mut all: SortedMap<String, String> = plan.root.environment.iter().cloned().collect();
     all.entry("PATH".to_owned()).or_insert_with(|| PATH_DEFAULT.to_owned());
     all.entry("HOSTNAME".to_owned()).or_insert_with(|| host_name.to_owned());
     all.extend(variables(&plan.devices.environment));
@@ -465,7 +464,7 @@ const VERSION_MAX: Duration = Duration::from_secs(5);
 /// Component types that this machine can run.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ComponentSupport {
-    pub kinds: BTreeSet<FileSystemType>,
+    pub kinds: SortedSet<FileSystemType>,
     /// Missing programs and known vulnerabilities, one sentence each.
     pub warnings: Vec<String>,
 }

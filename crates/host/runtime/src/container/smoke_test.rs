@@ -1,7 +1,6 @@
 //! [`test_container`] runs a real container for `conductd doctor`, through the code that starts the
 //! containers of instances. It needs no image: the container mounts the shell of the node.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
@@ -9,7 +8,7 @@ use std::{fs, io};
 
 use conduct_bundle::conf::capabilities;
 use conduct_image::unpack::Stack;
-use conduct_model::Container;
+use conduct_model::{Container, SortedMap};
 use nix::sched::{CloneFlags, setns};
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::Pid;
@@ -89,7 +88,7 @@ fn prepare(runtime: &Path, run: &RunFolder, cgroups: &Cgroups) -> io::Result<Pla
     fs::create_dir_all(run.layers().join(NAME))?;
 
     let volume = MountSource::Volume { path: volume, subpath: None, read_only: false };
-    let mut mounts = BTreeMap::from([(PathBuf::from("/data"), volume)]);
+    let mut mounts = SortedMap::from([(PathBuf::from("/data"), volume)]);
     for directory in SHELL_DIRECTORIES.iter().map(Path::new).filter(|path| path.exists()) {
         let path = directory.canonicalize()?;
         let source = MountSource::Host {

@@ -1,10 +1,9 @@
 //! The environment variables of an instance.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use conduct_model::runtime::{Ports, Seed};
-use conduct_model::{Annotation, BundleId, Descriptor, FileSystemType};
+use conduct_model::{Annotation, BundleId, Descriptor, FileSystemType, SortedMap};
 
 use crate::config::{RuntimeConfig, Service};
 use crate::network::NetworkSpec;
@@ -18,7 +17,7 @@ const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/s
 pub(crate) struct Instance<'a> {
     pub(crate) bundle: BundleId,
     pub(crate) descriptor: &'a Descriptor,
-    pub(crate) ports: &'a BTreeMap<String, Ports>,
+    pub(crate) ports: &'a SortedMap<String, Ports>,
     pub(crate) network: Option<&'a NetworkSpec>,
     pub(crate) seeds: &'a [Seed],
 }
@@ -27,8 +26,8 @@ pub(crate) struct Instance<'a> {
 pub(crate) fn environment(
     config: &RuntimeConfig,
     instance: &Instance<'_>,
-) -> BTreeMap<String, String> {
-    let mut all: BTreeMap<String, String> = BTreeMap::new();
+) -> SortedMap<String, String> {
+    let mut all: SortedMap<String, String> = SortedMap::new();
     let mut set = |name: &str, value: String| {
         all.insert(name.to_owned(), value);
     };
@@ -102,7 +101,7 @@ pub(crate) fn has_seeds(descriptor: &Descriptor) -> bool {
         && Annotation::find(&descriptor.annotations, &[conduct_compose::ANNOTATION]).is_none()
 }
 
-pub(crate) fn set_seeds(all: &mut BTreeMap<String, String>, own: &Descriptor, seeds: &[Seed]) {
+pub(crate) fn set_seeds(all: &mut SortedMap<String, String>, own: &Descriptor, seeds: &[Seed]) {
     let mut set = |name: &str, value: String| _ = all.insert(name.to_owned(), value);
     for (name, _) in own.endpoints().filter(|_| has_seeds(own)) {
         set_others(&mut set, &name.env_prefix(), name.as_str(), seeds);

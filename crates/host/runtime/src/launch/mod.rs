@@ -10,7 +10,6 @@ pub(crate) mod prepared;
 pub(crate) mod script;
 pub(crate) mod unpack;
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::OwnedFd;
@@ -21,7 +20,7 @@ use std::time::Duration;
 use conduct_model::runtime::{Ports, StartInstance};
 use conduct_model::{
     Annotation, BindProtocol, Component, ComponentName, Descriptor, FileSystemType, InstanceId,
-    Mount, Part, Restart, Span, Time, Word,
+    Mount, Part, Restart, SortedMap, SortedSet, Span, Time, Word,
 };
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
@@ -69,7 +68,7 @@ const START_AFTER: &str = "conduct-start-after";
 pub(crate) struct Launch {
     /// The caller must wait for this process.
     pub(crate) shim: Child,
-    pub(crate) ports: BTreeMap<String, Ports>,
+    pub(crate) ports: SortedMap<String, Ports>,
     reports: BufReader<ChildStdout>,
     spec: ShimSpec,
     groups: Cgroups,
@@ -175,7 +174,7 @@ fn write_spec(
     folder: &RunFolder,
     spec: &ShimSpec,
     start: &StartInstance,
-    ports: &BTreeMap<String, Ports>,
+    ports: &SortedMap<String, Ports>,
 ) -> Result<(), RuntimeError> {
     write_json(&folder.shim_spec(), spec)?;
     if spec.hold.is_some() {
@@ -227,7 +226,7 @@ impl Launcher<'_> {
         folder: &RunFolder,
         prepared: &Prepared,
         start: &StartInstance,
-        ports: &BTreeMap<String, Ports>,
+        ports: &SortedMap<String, Ports>,
         network: Option<NetworkSpec>,
     ) -> Result<Launch, RuntimeError> {
         if !prepared.descriptor.secrets.is_empty() {
@@ -253,7 +252,7 @@ impl Launcher<'_> {
         folder: &RunFolder,
         prepared: &Prepared,
         start: &StartInstance,
-        ports: &BTreeMap<String, Ports>,
+        ports: &SortedMap<String, Ports>,
         network: Option<NetworkSpec>,
         groups: &Cgroups,
     ) -> Result<ShimSpec, RuntimeError> {
@@ -337,7 +336,7 @@ impl Launcher<'_> {
         name: &ComponentName,
         container: Option<ContainerSpec>,
         ip: IpAddr,
-        ports: &BTreeMap<String, Ports>,
+        ports: &SortedMap<String, Ports>,
     ) -> Result<ComponentSpec, RuntimeError> {
         let (descriptor, component) = (&prepared.descriptor, &prepared.descriptor.components[name]);
         let image: ContainerRoot =
@@ -426,7 +425,7 @@ impl Launcher<'_> {
         let processes =
             processes.filter(|(_, it)| it.file_system_type == FileSystemType::Universal);
         let volumes = processes.clone().flat_map(|(_, it)| it.volumes.keys());
-        let volumes: BTreeSet<_> =
+        let volumes: SortedSet<_> =
             volumes.map(|name| prepared.volumes[name].data.clone()).collect();
         let folders = folder.writable().into_iter().filter(|path| path.exists());
         let folders = folders.chain(volumes).map(write);
@@ -447,7 +446,7 @@ impl Launcher<'_> {
     fn published_ports(
         &self,
         component: &Component,
-        ports: &BTreeMap<String, Ports>,
+        ports: &SortedMap<String, Ports>,
     ) -> Vec<String> {
         let mappings = component.endpoints.iter().map(|(name, endpoint)| {
             let Ports { bind, host } = ports[name.as_str()];
@@ -481,8 +480,8 @@ impl Launcher<'_> {
         &self,
         prepared: &Prepared,
         has_own_network: bool,
-    ) -> Result<BTreeMap<String, Ports>, RuntimeError> {
-        let mut ports: BTreeMap<String, Ports> = BTreeMap::new();
+    ) -> Result<SortedMap<String, Ports>, RuntimeError> {
+        let mut ports: SortedMap<String, Ports> = SortedMap::new();
         let components = prepared.descriptor.components.values();
         let endpoints = components.flat_map(|component| {
             let kind = component.file_system_type;

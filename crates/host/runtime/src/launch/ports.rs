@@ -1,17 +1,16 @@
 //! The ports of this node that instances get.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 use std::ops::RangeInclusive;
 use std::sync::{Mutex, PoisonError};
 
-use conduct_model::BindProtocol;
 use conduct_model::runtime::Ports;
+use conduct_model::{BindProtocol, SortedMap, SortedSet};
 
 use crate::error::RuntimeError;
 
-pub(crate) fn release_ports(pool: &PortPool, ports: &BTreeMap<String, Ports>) {
+pub(crate) fn release_ports(pool: &PortPool, ports: &SortedMap<String, Ports>) {
     for port in ports.values() {
         pool.release(port.host);
     }
@@ -27,12 +26,12 @@ pub(crate) struct PortPool {
 #[derive(Debug)]
 struct State {
     next: u16,
-    used: BTreeSet<u16>,
+    used: SortedSet<u16>,
 }
 
 impl PortPool {
     pub(crate) fn new(ip: IpAddr, range: RangeInclusive<u16>) -> PortPool {
-        let state = Mutex::new(State { next: *range.start(), used: BTreeSet::new() });
+        let state = Mutex::new(State { next: *range.start(), used: SortedSet::new() });
         PortPool { ip, range, state }
     }
 

@@ -1,10 +1,11 @@
 //! [`Prepared`]: a bundle in its run folder, ready to be launched.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
 use conduct_bundle::conf::{bind_mounts, host_volume_name, needs_node_users};
-use conduct_model::{Blob, BundleId, ComponentName, Descriptor, FileSystemType, VolumeName};
+use conduct_model::{
+    Blob, BundleId, ComponentName, Descriptor, FileSystemType, SortedMap, VolumeName,
+};
 
 use crate::config::RuntimeConfig;
 use crate::disk_limit::MeasuredVolume;
@@ -30,7 +31,7 @@ pub(crate) struct Prepared {
     /// Top folder of the configuration.
     pub(crate) configuration: Option<PathBuf>,
     /// Empty until [`Prepared::with_volumes`].
-    pub(crate) volumes: BTreeMap<VolumeName, Attached>,
+    pub(crate) volumes: SortedMap<VolumeName, Attached>,
     pub(crate) is_isolated: bool,
 }
 
@@ -92,7 +93,7 @@ impl Prepared {
     }
 
     /// The `environment` of a component, without the variables that it cannot replace.
-    pub(crate) fn variables(&self, name: &ComponentName) -> BTreeMap<String, String> {
+    pub(crate) fn variables(&self, name: &ComponentName) -> SortedMap<String, String> {
         let component = &self.descriptor.components[name];
         let mut all = component.environment.clone();
         let secrets =

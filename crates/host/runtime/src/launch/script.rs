@@ -1,11 +1,10 @@
 //! The start scripts of components, and how words are written for the shell.
 
-use std::collections::BTreeMap;
 use std::fs::Permissions;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 
-use conduct_model::{EnvName, FileSystemType, Part, Word};
+use conduct_model::{EnvName, FileSystemType, Part, SortedMap, Word};
 
 use crate::error::RuntimeError;
 use crate::expansion::{SCRIPT_END, SCRIPT_START};
@@ -31,7 +30,7 @@ pub(crate) fn script(
     root: &Path,
     runtime_configs: &[&Path],
     kind: FileSystemType,
-    variables: &BTreeMap<String, String>,
+    variables: &SortedMap<String, String>,
     words: &str,
 ) -> String {
     let mut text = format!("cd {} || exit\n", shell_quoted(&root.display().to_string()));
@@ -96,7 +95,7 @@ mod tests {
             Path::new("/"),
             &[],
             FileSystemType::Universal,
-            &BTreeMap::new(),
+            &SortedMap::new(),
             &shell_words(&print.collect::<Vec<_>>()),
         );
         let ran = Command::new("bash").args(["-c", &text]).env("PORT", "8080").output();
@@ -122,7 +121,7 @@ mod tests {
             Path::new("/"),
             &[&config],
             FileSystemType::Universal,
-            &BTreeMap::new(),
+            &SortedMap::new(),
             &shell_words(&["echo", "hello $WHO"].map(word)),
         );
         let ran = Command::new("bash").args(["-c", &text]).output().unwrap();

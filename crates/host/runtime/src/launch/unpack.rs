@@ -1,6 +1,5 @@
 //! Unpacks a bundle into its run folder, and attaches its volumes.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::PathBuf;
@@ -9,7 +8,7 @@ use std::sync::Arc;
 use conduct_bundle::archive;
 use conduct_bundle::conf::{ConfTexts, bind_mounts, extra_privilege};
 use conduct_model::runtime::StartInstance;
-use conduct_model::{BundleId, Descriptor, Digest, InstanceId};
+use conduct_model::{BundleId, Descriptor, Digest, InstanceId, SortedMap};
 
 use crate::config::RuntimeConfig;
 use crate::container::{Pins, UnpackedLayers, prepare_containers, unpack_images};
@@ -119,7 +118,7 @@ fn unpack(
         is_trusted: admitted.is_trusted,
         root,
         configuration,
-        volumes: BTreeMap::new(),
+        volumes: SortedMap::new(),
     })
 }
 

@@ -1,7 +1,6 @@
 //! The daemon's side of the network: it starts the router, keeps its plan up to date, gives instances
 //! their addresses, and connects to them.
 
-use std::collections::BTreeMap;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr};
@@ -16,7 +15,9 @@ use boringtun::x25519::{PublicKey, StaticSecret};
 use conduct_bundle::conf::capabilities;
 use conduct_io::tasks::lock;
 use conduct_model::runtime::{Ports, StartInstance};
-use conduct_model::{BindProtocol, Descriptor, FileSystemType, InstanceId, Subnet, Transport};
+use conduct_model::{
+    BindProtocol, Descriptor, FileSystemType, InstanceId, SortedMap, Subnet, Transport,
+};
 use socket2::Socket;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::TcpStream;
@@ -51,7 +52,7 @@ pub struct Network {
     sent: tokio::sync::Mutex<Option<(Setup, Plan)>>,
     /// The result of the last refresh, unless it failed. Reading it does not wait for the next one.
     refreshed: Mutex<Option<Refreshed>>,
-    addresses: Mutex<BTreeMap<InstanceId, Ipv4Addr>>,
+    addresses: Mutex<SortedMap<InstanceId, Ipv4Addr>>,
 }
 
 impl Network {
@@ -207,7 +208,7 @@ impl Network {
         &self,
         start: &StartInstance,
         descriptor: &Descriptor,
-        ports: &BTreeMap<String, Ports>,
+        ports: &SortedMap<String, Ports>,
         (uplink, is_held): (Uplink, bool),
     ) -> io::Result<NetworkSpec> {
         let owner = self.owner(descriptor)?;

@@ -1,17 +1,16 @@
 //! Who is where in the network, as one router sees it: the plan of the daemon, corrected by the instances
 //! that really run on this node. It decides what names mean and where ports lead, and has no effects.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
-use conduct_model::{Digest, PortScope, Subnet, Transport};
+use conduct_model::{Digest, PortScope, SortedMap, SortedSet, Subnet, Transport};
 
 use crate::network::forward::Port;
 use crate::network::instance::NetworkSpec;
 use crate::network::plan::{DOMAIN, MIRROR_PORT, Plan, PlannedInstance, Readiness, Release, Setup};
 
 /// By name: `SYSTEM/HOSTNAME` or `SERVICE.conduct`.
-pub(super) type ServiceAddresses = BTreeMap<String, Ipv4Addr>;
+pub(super) type ServiceAddresses = SortedMap<String, Ipv4Addr>;
 
 /// Names with the same hash that get an address.
 const COLLISIONS_MAX: u32 = 1024;
@@ -20,9 +19,9 @@ pub(super) struct Directory {
     pub(super) setup: Setup,
     pub(super) plan: Plan,
     pub(super) services: ServiceAddresses,
-    pub(super) public_targets: BTreeSet<(Ipv4Addr, Transport, u16)>,
+    pub(super) public_targets: SortedSet<(Ipv4Addr, Transport, u16)>,
     /// The instances on this node, by their addresses.
-    attached: BTreeMap<Ipv4Addr, NetworkSpec>,
+    attached: SortedMap<Ipv4Addr, NetworkSpec>,
 }
 
 /// What a name means.
@@ -38,7 +37,7 @@ impl Directory {
     pub(super) fn new(
         setup: Setup,
         mut plan: Plan,
-        attached: BTreeMap<Ipv4Addr, NetworkSpec>,
+        attached: SortedMap<Ipv4Addr, NetworkSpec>,
         known: &ServiceAddresses,
     ) -> Directory {
         for release in &mut plan.releases {
@@ -66,10 +65,10 @@ impl Directory {
                 });
             }
         }
-        let names: BTreeSet<String> = plan.releases.iter().flat_map(service_keys).collect();
+        let names: SortedSet<String> = plan.releases.iter().flat_map(service_keys).collect();
         let mut services = known.clone();
         services.retain(|name, ip| names.contains(name) && setup.range.contains(*ip));
-        let mut taken: BTreeSet<Ipv4Addr> = services.values().copied().collect();
+        let mut taken: SortedSet<Ipv4Addr> = services.values().copied().collect();
         for name in names {
             if services.contains_key(&name) {
                 continue;
@@ -82,7 +81,7 @@ impl Directory {
             services.extend(places.find(|it| taken.insert(*it)).map(|it| (name, it)));
         }
         let directory =
-            Directory { setup, plan, services, public_targets: BTreeSet::new(), attached };
+            Directory { setup, plan, services, public_targets: SortedSet::new(), attached };
         Directory { public_targets: directory.find_public_targets(), ..directory }
     }
 
@@ -153,8 +152,8 @@ impl Directory {
     }
 
     /// The ports of instances on this node that other nodes lead outside callers to.
-    fn find_public_targets(&self) -> BTreeSet<(Ipv4Addr, Transport, u16)> {
-        let mut targets = BTreeSet::new();
+    fn find_public_targets(&self) -> SortedSet<(Ipv4Addr, Transport, u16)> {
+        let mut targets = SortedSet::new();
         for release in &self.plan.releases {
             for instance in
                 release.instances.iter().filter(|it| self.is_local(it) && it.has_own_network())
@@ -176,8 +175,8 @@ impl Directory {
     }
 
     /// The ports that the router holds open, with their targets and whether people must know of a failure.
-    pub(super) fn ports(&self) -> BTreeMap<Port, (Vec<SocketAddr>, bool)> {
-        let (Setup { subnet, host_ip, .. }, mut ports) = (&self.setup, BTreeMap::new());
+    pub(super) fn ports(&self) -> SortedMap<Port, (Vec<SocketAddr>, bool)> {
+        let (Setup { subnet, host_ip, .. }, mut ports) = (&self.setup, SortedMap::new());
         let mut add = |is_outside, transport, address: (IpAddr, u16), targets, is_needed| {
             let port = Port { is_outside, transport, address: address.into(), mirror: None };
             ports.entry(port).or_insert((targets, is_needed));
@@ -194,7 +193,7 @@ impl Directory {
         for (transport, port, target) in self.attached.values().flat_map(NetworkSpec::host_ports) {
             add(true, transport, (*host_ip, port), vec![target], true);
         }
-        let mut published: BTreeMap<_, (&str, PortScope, Vec<SocketAddr>)> = BTreeMap::new();
+        let mut published: SortedMap<_, (&str, PortScope, Vec<SocketAddr>)> = SortedMap::new();
         for release in &self.plan.releases {
             for instance in release.instances.iter().filter(|it| it.address == subnet.host()) {
                 for (name, endpoint) in &release.endpoints {
@@ -244,7 +243,7 @@ impl Directory {
     }
 
     /// The addresses of the names that have a check.
-    pub(super) fn checked_addresses(&self) -> BTreeSet<Ipv4Addr> {
+    pub(super) fn checked_addresses(&self) -> SortedSet<Ipv4Addr> {
         let keys = self.plan.releases.iter().flat_map(|release| {
             release.checked_names.iter().map(|name| format!("{}/{name}", release.system))
         });

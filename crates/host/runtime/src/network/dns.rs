@@ -1,6 +1,5 @@
 //! The name server of instances. It answers for the names of the cluster, and passes on all others.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
@@ -9,6 +8,7 @@ use std::time::Duration;
 use conduct_io::listener::bind;
 use conduct_io::listener::dns::{self, Transport};
 use conduct_io::tasks::lock;
+use conduct_model::SortedMap;
 use hickory_proto::op::{Message, MessageType, Metadata, ResponseCode};
 use hickory_proto::rr::rdata::PTR;
 use hickory_proto::rr::{Name, RData, Record};
@@ -36,7 +36,7 @@ struct NameServer {
     directory: watch::Receiver<Arc<Directory>>,
     forwarder: Arc<Forwarder>,
     queries: Semaphore,
-    shares: Mutex<BTreeMap<String, Arc<Semaphore>>>,
+    shares: Mutex<SortedMap<String, Arc<Semaphore>>>,
 }
 
 pub(super) fn start(

@@ -1,7 +1,6 @@
 //! The ports that the router holds open: host ports and published ports lead into the network, and the
 //! status service, the locator and instances in the node's network out of it.
 
-use std::collections::BTreeMap;
 use std::io::{self, ErrorKind, PipeReader, PipeWriter};
 use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, SocketAddrV4};
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -10,7 +9,7 @@ use std::time::Duration;
 
 use conduct_io::listener::{Listener, WhenFull, bind};
 use conduct_io::tasks::lock;
-use conduct_model::{AddressRange, Subnet, Transport};
+use conduct_model::{AddressRange, SortedMap, Subnet, Transport};
 use nix::fcntl::{FcntlArg, SpliceFFlags, fcntl, splice};
 use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
@@ -63,7 +62,7 @@ pub(super) struct Forwarder {
     outside: Outside,
     turn: AtomicUsize,
     /// For each instance, both ends of the connections that the router has made for it.
-    callers: Mutex<BTreeMap<IpAddr, Vec<(SocketAddr, SocketAddr)>>>,
+    callers: Mutex<SortedMap<IpAddr, Vec<(SocketAddr, SocketAddr)>>>,
     /// Empty pipes. A connection holds a pipe only while bytes are in it.
     pipes: Mutex<Vec<(PipeReader, PipeWriter)>>,
 }
@@ -257,7 +256,7 @@ impl Forwarder {
         socket: Arc<UdpSocket>,
         targets: watch::Receiver<Vec<SocketAddr>>,
     ) {
-        let mut flows: BTreeMap<SocketAddr, Flow> = BTreeMap::new();
+        let mut flows: SortedMap<SocketAddr, Flow> = SortedMap::new();
         let mut buffer = vec![0; UDP_BYTES_MAX];
         loop {
             let Ok((length, caller)) = socket.recv_from(&mut buffer).await else { continue };

@@ -1,6 +1,5 @@
 //! The own network of an instance, as its programs see it.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Permissions};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
@@ -8,7 +7,9 @@ use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
 
 use conduct_model::runtime::Ports;
-use conduct_model::{BundleId, Descriptor, FileSystemType, InstanceId, Subnet, Transport};
+use conduct_model::{
+    BundleId, Descriptor, FileSystemType, InstanceId, SortedMap, SortedSet, Subnet, Transport,
+};
 use nix::errno::Errno;
 use nix::libc;
 use nix::sched::{CloneFlags, setns, unshare};
@@ -50,11 +51,11 @@ pub(crate) struct NetworkSpec {
     pub(crate) address: Ipv4Addr,
     pub(crate) host_name: String,
     /// By endpoint.
-    pub(super) ports: BTreeMap<String, (Transport, Ports)>,
-    pub(super) sysctls: BTreeMap<String, String>,
+    pub(super) ports: SortedMap<String, (Transport, Ports)>,
+    pub(super) sysctls: SortedMap<String, String>,
     /// Its programs can bind to these too.
     #[serde(default)]
-    pub(super) fixed_addresses: BTreeSet<Ipv4Addr>,
+    pub(super) fixed_addresses: SortedSet<Ipv4Addr>,
     /// What `host-gateway` means.
     pub(super) node_ip: Ipv4Addr,
     pub(super) is_node_on_loopback: bool,

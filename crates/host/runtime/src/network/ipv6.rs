@@ -5,14 +5,14 @@
 //! the target has accepted, the router connects to the waiting socket from the target's address. TCP
 //! calls that a simultaneous open. So an instance never gets a connection that its target has refused.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, ErrorKind, IoSliceMut};
 use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::os::fd::AsRawFd;
 use std::sync::Arc;
 
-use conduct_model::Transport;
+use conduct_model::{SortedMap, Transport};
 use nix::libc;
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockaddrIn6, recvmsg, setsockopt, sockopt};
 use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
@@ -161,7 +161,7 @@ impl Ipv6 {
 
     async fn take_calls(self: Arc<Self>, log: UdpSocket, datagrams: UdpSocket) {
         // By instance, the oldest first.
-        let mut all = BTreeMap::<_, VecDeque<(Call, mpsc::Sender<Vec<u8>>)>>::new();
+        let mut all = SortedMap::<_, VecDeque<(Call, mpsc::Sender<Vec<u8>>)>>::new();
         let mut buffer = vec![0; UDP_BYTES_MAX];
         loop {
             let received = tokio::select! {

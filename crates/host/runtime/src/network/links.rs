@@ -3,11 +3,10 @@
 //!
 //! [`Links`] only decides. The router sends its probes through the tunnel, and reports the answers.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::Ipv4Addr;
 use std::time::Duration;
 
-use conduct_model::Subnet;
+use conduct_model::{SortedMap, SortedSet, Subnet};
 use serde::{Deserialize, Serialize};
 
 use crate::network::plan::Peer;
@@ -55,7 +54,7 @@ impl Link {
 
 /// Times count from the start of the router.
 #[derive(Default)]
-pub(super) struct Links(BTreeMap<Subnet, Path>);
+pub(super) struct Links(SortedMap<Subnet, Path>);
 
 struct Path {
     /// Rounds of probes since the last answer.
@@ -182,7 +181,7 @@ impl Links {
     }
 
     /// The nodes that answer on no path.
-    pub(super) fn lost(&self, now: Duration) -> BTreeSet<Subnet> {
+    pub(super) fn lost(&self, now: Duration) -> SortedSet<Subnet> {
         self.0.iter().filter(|(_, it)| it.is_lost(now)).map(|(subnet, _)| *subnet).collect()
     }
 

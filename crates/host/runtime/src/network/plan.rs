@@ -1,12 +1,13 @@
 //! What the daemon tells its router.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
 use conduct_model::runtime::Ports;
-use conduct_model::{AddressRange, BundleId, InstanceId, PublishedPort, Subnet, Transport};
+use conduct_model::{
+    AddressRange, BundleId, InstanceId, PublishedPort, SortedMap, SortedSet, Subnet, Transport,
+};
 use serde::{Deserialize, Serialize};
 
 use crate::network::mirrors::MirrorPath;
@@ -54,18 +55,18 @@ pub struct Plan {
     pub is_core: bool,
     pub peers: Vec<Peer>,
     /// The peers whose daemons do not answer.
-    pub silent: BTreeSet<Subnet>,
+    pub silent: SortedSet<Subnet>,
     /// The daemon has just started, so the silence of a peer says nothing about its instances yet.
     pub is_early: bool,
     /// The addresses of all members, and those for broadcasts. Instances reach only `public_ports` there.
-    pub node_ips: BTreeSet<Ipv4Addr>,
+    pub node_ips: SortedSet<Ipv4Addr>,
     #[serde(default)]
-    pub node_ipv6s: BTreeSet<Ipv6Addr>,
+    pub node_ipv6s: SortedSet<Ipv6Addr>,
     /// All addresses of this machine but loopback, the one for `host.docker.internal` first.
     pub machine_ips: Vec<Ipv4Addr>,
     /// Where this node opens published ports, the most important address first.
     pub public_ips: Vec<IpAddr>,
-    pub public_ports: BTreeSet<(Transport, u16)>,
+    pub public_ports: SortedSet<(Transport, u16)>,
     /// Of two systems that publish the same port, the first one here gets it.
     pub releases: Vec<Release>,
     #[serde(default)]
@@ -105,7 +106,7 @@ impl Plan {
             silent,
             is_early: false,
             node_ips,
-            node_ipv6s: BTreeSet::new(),
+            node_ipv6s: SortedSet::new(),
             machine_ips,
             public_ips,
             public_ports,
@@ -130,7 +131,7 @@ pub struct Release {
     pub id: BundleId,
     pub system: String,
     /// Instances reach each other if they share one. The names are unique in the cluster.
-    pub networks: BTreeSet<String>,
+    pub networks: SortedSet<String>,
     /// In lower case.
     pub hostnames: Vec<String>,
     /// More host names. Each leads only to the instances that pass its check.
@@ -138,15 +139,15 @@ pub struct Release {
     pub checked_names: Vec<String>,
     /// For its neighbours, these lead where its first host name does.
     #[serde(default)]
-    pub addresses: BTreeSet<Ipv4Addr>,
+    pub addresses: SortedSet<Ipv4Addr>,
     pub has_outside: bool,
     /// It may call all programs of its own node.
     pub reaches_node: bool,
     pub name_servers: Vec<IpAddr>,
-    pub endpoints: BTreeMap<String, PlannedEndpoint>,
+    pub endpoints: SortedMap<String, PlannedEndpoint>,
     pub published: Vec<PublishedPort>,
     /// The nodes that run its instances, or are about to.
-    pub subnets: BTreeSet<Subnet>,
+    pub subnets: SortedSet<Subnet>,
     pub instances: Vec<PlannedInstance>,
 }
 
@@ -171,7 +172,7 @@ pub struct PlannedInstance {
     /// One bit for each of [`Release::checked_names`], the lowest first.
     #[serde(default)]
     pub passed_names: u8,
-    pub ports: BTreeMap<String, Ports>,
+    pub ports: SortedMap<String, Ports>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

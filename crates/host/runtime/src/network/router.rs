@@ -3,7 +3,6 @@
 //!
 //! If it dies, the daemon starts another one, which connects the running instances again.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -15,7 +14,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
 use conduct_io::tasks::lock;
-use conduct_model::{InstanceId, Subnet, Transport};
+use conduct_model::{InstanceId, SortedMap, SortedSet, Subnet, Transport};
 use futures_util::future::OptionFuture;
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
@@ -186,7 +185,7 @@ struct Router {
     peers_changed: Notify,
     directory: watch::Sender<Arc<Directory>>,
     /// The addresses that have had an interface. It lasts until the last connection of its instance ends.
-    interfaces: Mutex<BTreeSet<Ipv4Addr>>,
+    interfaces: Mutex<SortedSet<Ipv4Addr>>,
     wanted: Mutex<Wanted>,
     applied: tokio::sync::Mutex<Applied>,
     /// How many daemons watch the router. Also announces that the socket was removed.
@@ -196,9 +195,9 @@ struct Router {
 struct Wanted {
     plan: Plan,
     /// By address, with the network namespace.
-    instances: BTreeMap<Ipv4Addr, (NetworkSpec, Arc<File>)>,
+    instances: SortedMap<Ipv4Addr, (NetworkSpec, Arc<File>)>,
     /// The peers to which no path works.
-    lost: BTreeSet<Subnet>,
+    lost: SortedSet<Subnet>,
     version: u64,
 }
 
@@ -208,23 +207,23 @@ struct Applied {
     /// `None` if it is not known what the kernel has.
     rules: Option<Ruleset>,
     routes: Routes,
-    ports: BTreeMap<Port, OpenPort>,
-    closed_ports: BTreeMap<Port, String>,
+    ports: SortedMap<Port, OpenPort>,
+    closed_ports: SortedMap<Port, String>,
     /// The addresses on lost nodes that no instance has any more.
-    gone: BTreeSet<Ipv4Addr>,
+    gone: SortedSet<Ipv4Addr>,
     /// For the address of each name with a check: the last instances that it has led to.
-    followed: BTreeMap<Ipv4Addr, BTreeSet<Ipv4Addr>>,
+    followed: SortedMap<Ipv4Addr, SortedSet<Ipv4Addr>>,
 }
 
 impl Applied {
     /// The addresses whose names have left all their instances for others. A caller that waits for the
     /// primary of a database on a dead node would never learn that there is a new one.
-    fn follow_names(&mut self, addresses: &BTreeSet<Ipv4Addr>) -> BTreeSet<Ipv4Addr> {
+    fn follow_names(&mut self, addresses: &SortedSet<Ipv4Addr>) -> SortedSet<Ipv4Addr> {
         self.followed.retain(|address, _| addresses.contains(address));
         let mut moved = addresses.clone();
         moved.retain(|address| {
             let routes = self.routes.iter().filter(|(from, _)| from == address);
-            let targets: BTreeSet<_> = routes.map(|(_, to)| *to).collect();
+            let targets: SortedSet<_> = routes.map(|(_, to)| *to).collect();
             !targets.is_empty()
                 && self
                     .followed
@@ -250,7 +249,7 @@ impl Router {
         }
         // Without the file, services get the addresses of their hashes again.
         let known = read_json(&files.service_addresses()).ok().flatten().unwrap_or_default();
-        let directory = Directory::new(setup.clone(), plan.clone(), BTreeMap::new(), &known);
+        let directory = Directory::new(setup.clone(), plan.clone(), SortedMap::new(), &known);
         let directory = watch::Sender::new(Arc::new(directory));
         let forwarder = Forwarder::new(setup.range, setup.subnet, outside.clone());
         let router = Arc::new(Router {
@@ -268,8 +267,8 @@ impl Router {
             interfaces: Mutex::default(),
             wanted: Mutex::new(Wanted {
                 plan,
-                instances: BTreeMap::new(),
-                lost: BTreeSet::new(),
+                instances: SortedMap::new(),
+                lost: SortedSet::new(),
                 version: 1,
             }),
             applied: tokio::sync::Mutex::default(),
@@ -533,7 +532,7 @@ impl Router {
             }
             let instances = wanted.instances.iter().map(|(ip, (it, _))| (*ip, it.clone()));
             let mut plan = wanted.plan.clone();
-            let mut gone: BTreeSet<_> =
+            let mut gone: SortedSet<_> =
                 wanted.lost.iter().flat_map(|it| it.instance_addresses()).collect();
             for instance in plan.releases.iter_mut().flat_map(|it| &mut it.instances) {
                 if wanted.lost.contains(&Subnet::of(instance.address)) {
@@ -580,7 +579,7 @@ impl Router {
         Ok(())
     }
 
-    fn end_connections_with(&self, gone: BTreeSet<Ipv4Addr>) {
+    fn end_connections_with(&self, gone: SortedSet<Ipv4Addr>) {
         let instances: Vec<_> = lock(&self.wanted).instances.values().cloned().collect();
         spawn_blocking(move || {
             for (spec, namespace) in instances {
@@ -659,7 +658,7 @@ impl Router {
         for socket in [&direct, &routed] {
             tokio::spawn(Arc::clone(&self).answer_probes(Arc::clone(socket)));
         }
-        let (mut tunnel, mut routes) = (None, BTreeMap::new());
+        let (mut tunnel, mut routes) = (None, SortedMap::new());
         loop {
             let peers = self.directory.borrow().plan.peers.clone();
             let follow = async {
@@ -727,8 +726,8 @@ impl Router {
     }
 
     /// `routes` has the MTU of each subnet that the kernel has a route to.
-    async fn route(&self, routes: &mut BTreeMap<Subnet, u16>, links: &[Link]) -> io::Result<()> {
-        let wanted: BTreeMap<_, _> =
+    async fn route(&self, routes: &mut SortedMap<Subnet, u16>, links: &[Link]) -> io::Result<()> {
+        let wanted: SortedMap<_, _> =
             links.iter().map(|it| (it.to, it.usable_mtu_bytes())).collect();
         if wanted != *routes {
             let gateway = self.setup.subnet.gateway();

@@ -5,11 +5,10 @@
 //!
 //! Interfaces: `i…` lead to instances, `wg0` to other nodes, `eth0` to the outside.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Display;
 use std::net::{IpAddr, Ipv4Addr};
 
-use conduct_model::{Digest, Subnet, Transport};
+use conduct_model::{Digest, SortedMap, SortedSet, Subnet, Transport};
 
 use crate::network::directory::{Directory, service_keys, serving};
 use crate::network::instance::NODE_AT_LOCALHOST;
@@ -32,13 +31,13 @@ const TARGET: &str = "ip daddr . meta l4proto . th dport";
 const TARGET_TYPE: &str = "ipv4_addr . inet_proto . inet_service";
 
 /// Each service address with each instance that it leads to.
-pub(super) type Routes = BTreeSet<(Ipv4Addr, Ipv4Addr)>;
+pub(super) type Routes = SortedSet<(Ipv4Addr, Ipv4Addr)>;
 
 pub(super) fn rules(directory: &Directory) -> (Ruleset, Routes) {
     let releases = directory.plan.releases.iter();
     let local: Vec<_> =
         releases.filter(|it| it.instances.iter().any(|it| directory.is_local(it))).collect();
-    let names: BTreeSet<&String> = local.iter().flat_map(|it| &it.networks).collect();
+    let names: SortedSet<&String> = local.iter().flat_map(|it| &it.networks).collect();
     let networks = names.into_iter().map(|it| (it, hash(it))).collect();
     let mut table =
         Table { directory, local, networks, rules: Ruleset::default(), routes: Routes::new() };
@@ -55,7 +54,7 @@ struct Table<'a> {
     /// The releases with instances on this node. Only what concerns them becomes a rule.
     local: Vec<&'a Release>,
     /// Their networks. Rules name them by hashes, so no name that a user has chosen gets into a rule.
-    networks: BTreeMap<&'a String, String>,
+    networks: SortedMap<&'a String, String>,
     rules: Ruleset,
     routes: Routes,
 }
@@ -69,7 +68,7 @@ impl<'a> Table<'a> {
         self.map(name, kind, keys.into_iter().map(|it| (it.to_string(), String::new())).collect());
     }
 
-    fn map(&mut self, name: &str, kind: &'static str, elements: BTreeMap<String, String>) {
+    fn map(&mut self, name: &str, kind: &'static str, elements: SortedMap<String, String>) {
         self.rules.sets.insert(name.to_owned(), Set { kind, elements });
     }
 
@@ -187,10 +186,10 @@ impl<'a> Table<'a> {
     /// The members of each network, and what other nodes may reach.
     fn add_networks(&mut self) {
         let Directory { plan, .. } = self.directory;
-        let agents: BTreeSet<_> =
+        let agents: SortedSet<_> =
             plan.peers.iter().filter(|it| !it.is_core).map(|it| it.subnet).collect();
         let cores = list(plan.peers.iter().filter(|it| it.is_core).map(|it| it.subnet));
-        let mut members: BTreeMap<String, (Vec<_>, Vec<_>, BTreeSet<Subnet>)> = BTreeMap::new();
+        let mut members: SortedMap<String, (Vec<_>, Vec<_>, SortedSet<Subnet>)> = SortedMap::new();
         let mut open = Vec::new();
         for release in &plan.releases {
             let endpoints = || {
@@ -240,7 +239,7 @@ impl<'a> Table<'a> {
     /// What the instances on this node may reach. Releases with the same rights share a chain.
     fn add_callers(&mut self) {
         let Directory { setup, plan, .. } = self.directory;
-        let mut callers = BTreeMap::new();
+        let mut callers = SortedMap::new();
         for release in &self.local {
             let mut rules: String = release
                 .networks
@@ -269,15 +268,15 @@ impl<'a> Table<'a> {
     }
 
     fn add_services(&mut self) {
-        let mut services: BTreeMap<String, Vec<&'a Release>> = BTreeMap::new();
+        let mut services: SortedMap<String, Vec<&'a Release>> = SortedMap::new();
         for release in self.directory.plan.releases.iter().filter(|_| !self.local.is_empty()) {
             let is_neighbour = self.is_neighbour(release);
-            let keys: BTreeSet<_> = service_keys(release).collect();
+            let keys: SortedSet<_> = service_keys(release).collect();
             for key in keys.into_iter().filter(|it| is_neighbour || !it.contains('/')) {
                 services.entry(key).or_default().push(release);
             }
         }
-        let mut addresses = BTreeMap::new();
+        let mut addresses = SortedMap::new();
         for (key, releases) in services {
             let Some(address) = self.directory.services.get(&key).copied() else { continue };
             let mut rules = String::new();
@@ -300,8 +299,8 @@ impl<'a> Table<'a> {
     }
 
     /// Several systems may have chosen the same address, so it counts only for callers of the same one.
-    fn add_fixed_addresses(&mut self, services: &BTreeMap<String, String>) {
-        let (directory, mut fixed) = (self.directory, BTreeMap::new());
+    fn add_fixed_addresses(&mut self, services: &SortedMap<String, String>) {
+        let (directory, mut fixed) = (self.directory, SortedMap::new());
         for release in directory.plan.releases.iter().filter(|it| !it.addresses.is_empty()) {
             let address = service_keys(release).find_map(|key| directory.services.get(&key));
             let Some(verdict) = address.and_then(|it| services.get(&it.to_string())) else {
@@ -318,7 +317,7 @@ impl<'a> Table<'a> {
 
     /// The locator and the variables of an instance name host ports. Calls to them stay in the network.
     fn add_host_ports(&mut self) {
-        let mut targets = BTreeMap::new();
+        let mut targets = SortedMap::new();
         for release in self.directory.plan.releases.iter().filter(|_| !self.local.is_empty()) {
             let is_neighbour = self.is_neighbour(release);
             let endpoints = release
@@ -369,7 +368,7 @@ fn take_turns(targets: &[(Ipv4Addr, Option<u16>)]) -> String {
 }
 
 /// `None` stands for all protocols, and port 0 for all ports. A target without a port keeps the one called.
-type TargetsByPort = BTreeMap<Option<(Transport, u16)>, Vec<(Ipv4Addr, Option<u16>)>>;
+type TargetsByPort = SortedMap<Option<(Transport, u16)>, Vec<(Ipv4Addr, Option<u16>)>>;
 
 /// Where a service name leads, or a host name of these releases. `key` is one of their `service_keys`.
 fn targets_by_port(releases: &[&Release], key: &str) -> TargetsByPort {
@@ -399,7 +398,7 @@ fn targets_by_port(releases: &[&Release], key: &str) -> TargetsByPort {
 
 /// `None` without elements, because nftables has no way to write that.
 fn list<T: Display>(elements: impl IntoIterator<Item = T>) -> Option<String> {
-    let elements: BTreeSet<String> = elements.into_iter().map(|it| it.to_string()).collect();
+    let elements: SortedSet<String> = elements.into_iter().map(|it| it.to_string()).collect();
     (!elements.is_empty()).then(|| format!("{{ {} }}", Vec::from_iter(elements).join(", ")))
 }
 

@@ -1,7 +1,8 @@
 //! What the table `ip conduct` contains, and the commands of `nft` that lead from one content to the next.
 
-use std::collections::BTreeMap;
 use std::io;
+
+use conduct_model::SortedMap;
 
 use crate::network::namespace::nft;
 
@@ -25,15 +26,15 @@ const ELEMENTS_PER_COMMAND_MAX: usize = 256;
 pub(super) struct Ruleset {
     /// The chains that never change, with those that the kernel calls.
     pub(super) hooks: String,
-    pub(super) chains: BTreeMap<String, String>,
-    pub(super) sets: BTreeMap<String, Set>,
+    pub(super) chains: SortedMap<String, String>,
+    pub(super) sets: SortedMap<String, Set>,
 }
 
 /// Also a map. Then its type and its values have a colon.
 pub(super) struct Set {
     pub(super) kind: &'static str,
     /// Each key with the text that follows it.
-    pub(super) elements: BTreeMap<String, String>,
+    pub(super) elements: SortedMap<String, String>,
 }
 
 impl Ruleset {

@@ -1,7 +1,6 @@
 //! [`Shim`], the supervisor process of one instance. It must outlive the daemon, so it has one
 //! thread, no async runtime, and needs only its run folder.
 
-use std::collections::BTreeSet;
 use std::fs::File;
 use std::io::Write;
 use std::os::fd::{AsFd, BorrowedFd};
@@ -12,8 +11,8 @@ use std::process::ExitCode;
 
 use checks::Checks;
 use children::{Children, Ended, Starter};
-use conduct_model::ReloadSignal;
 use conduct_model::runtime::{ExitStatus, Health, StopStage};
+use conduct_model::{ReloadSignal, SortedSet};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
@@ -542,13 +541,13 @@ impl Shim {
     }
 
     /// All processes of the instance: those in its groups, and adopted ones.
-    fn remaining(&self) -> BTreeSet<u32> {
+    fn remaining(&self) -> SortedSet<u32> {
         let adopted = listed_children(std::process::id());
         self.without_helpers(self.groups.pids().into_iter().chain(adopted))
     }
 
     /// Leaves out the process that holds the isolation.
-    fn without_helpers(&self, pids: impl Iterator<Item = u32>) -> BTreeSet<u32> {
+    fn without_helpers(&self, pids: impl Iterator<Item = u32>) -> SortedSet<u32> {
         let init = self.isolation.as_ref().map(Isolation::init_pid);
         pids.filter(|pid| Some(*pid) != init).collect()
     }

@@ -1,7 +1,6 @@
 //! Gives an instance its volumes. [`attach`] finds their folders just before the start, and fills
 //! the empty ones; the shim locks them with [`VolumeLock`].
 
-use std::collections::BTreeMap;
 use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
@@ -13,7 +12,8 @@ use conduct_image::unpack::Found;
 use conduct_io::tasks::lock;
 use conduct_model::runtime::StartInstance;
 use conduct_model::{
-    ComponentName, FileSystemType, Mount, Volume, VolumeAccess, VolumeCopy, VolumeId, VolumeName,
+    ComponentName, FileSystemType, Mount, SortedMap, Volume, VolumeAccess, VolumeCopy, VolumeId,
+    VolumeName,
 };
 use nix::unistd::geteuid;
 
@@ -38,8 +38,8 @@ pub(crate) fn attach(
     folder: &RunFolder,
     prepared: &Prepared,
     start: &StartInstance,
-) -> Result<BTreeMap<VolumeName, Attached>, RuntimeError> {
-    let (descriptor, mut all) = (&prepared.descriptor, BTreeMap::new());
+) -> Result<SortedMap<VolumeName, Attached>, RuntimeError> {
+    let (descriptor, mut all) = (&prepared.descriptor, SortedMap::new());
     let mut budget = CopyBudget::new(&config.limits, descriptor);
     for (component, declared) in &descriptor.components {
         for (name, volume) in &declared.volumes {

@@ -4,15 +4,14 @@
 //!
 //! No file in `/etc` is used. `mirror.rs` takes these steps in the order that the cluster decides.
 
-use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 
-use conduct_model::VolumeCopy;
 use conduct_model::runtime::{Device, Disk, Peer};
+use conduct_model::{SortedMap, VolumeCopy};
 use nix::errno::Errno;
 use nix::fcntl::OFlag;
 use nix::unistd::{Whence, lseek};
@@ -423,8 +422,8 @@ fn drbdsetup(words: &str) -> io::Result<()> {
 }
 
 /// The words about each device, by its minor.
-fn split_status(text: &str) -> BTreeMap<u32, Vec<&str>> {
-    let (mut all, mut minor) = (BTreeMap::<_, Vec<_>>::new(), None);
+fn split_status(text: &str) -> SortedMap<u32, Vec<&str>> {
+    let (mut all, mut minor) = (SortedMap::<_, Vec<_>>::new(), None);
     for word in text.split_whitespace() {
         match word.strip_suffix(':').and_then(|it| it.parse().ok()) {
             None => minor.into_iter().for_each(|it| all.entry(it).or_default().push(word)),

@@ -10,7 +10,6 @@ mod mirror;
 mod transfer;
 mod wire;
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, OnceLock, Weak};
@@ -19,7 +18,7 @@ use std::time::{Duration, Instant};
 use conduct_api::VolumeUsage;
 use conduct_io::tasks::{lock, spawn_once, supervise};
 use conduct_model::runtime::{RuntimeEvent, VolumeEvent, VolumeOrder};
-use conduct_model::{NodeKey, VolumeCopy, VolumeEpoch};
+use conduct_model::{NodeKey, SortedMap, VolumeCopy, VolumeEpoch};
 use folder::{CopyFolder, CopyRecord, Space, blocking, random_number};
 use mirror::{Replica, Wish};
 use tokio::sync::{OwnedRwLockReadGuard, RwLock, Semaphore, mpsc, watch};
@@ -61,8 +60,8 @@ pub struct Volumes(Arc<Store>);
 struct Store {
     config: Arc<RuntimeConfig>,
     events: mpsc::Sender<RuntimeEvent>,
-    work: Mutex<BTreeMap<VolumeCopy, Weak<Work>>>,
-    complete: Mutex<BTreeMap<VolumeCopy, CompleteCopy>>,
+    work: Mutex<SortedMap<VolumeCopy, Weak<Work>>>,
+    complete: Mutex<SortedMap<VolumeCopy, CompleteCopy>>,
     receivers: Semaphore,
 }
 

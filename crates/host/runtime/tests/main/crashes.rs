@@ -1,9 +1,8 @@
 //! Daemons and shims that are killed at any time of a start or a stop.
 
-use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
 
-use conduct_model::{BundleId, InstanceId};
+use conduct_model::{BundleId, InstanceId, SortedMap};
 
 use crate::driver::Driver;
 use crate::host::{Folder, next_instance, packing, ports, script_of};
@@ -37,7 +36,7 @@ fn a_daemon_that_is_killed_fifty_times_adopts_all_instances_each_time() {
     let bundle = bundle(&folder, "exec sleep 1000");
     let mut driver = Driver::start(&folder, first_port, &[]);
     driver.adoption().expect("the daemon starts");
-    let mut pids: BTreeMap<InstanceId, u32> = BTreeMap::new();
+    let mut pids: SortedMap<InstanceId, u32> = SortedMap::new();
     for _ in 0..INSTANCES {
         let instance = next_instance();
         driver.order_start(instance, bundle);
@@ -49,7 +48,7 @@ fn a_daemon_that_is_killed_fifty_times_adopts_all_instances_each_time() {
         driver.kill();
         driver = Driver::start(&folder, first_port, &[]);
         let adoption = driver.adoption().expect("the daemon starts");
-        assert_eq!(BTreeMap::from_iter(adoption.alive), pids);
+        assert_eq!(SortedMap::from_iter(adoption.alive), pids);
         slowest = slowest.max(adoption.took);
     }
     println!("{INSTANCES} instances, {KILLS} kills: adopted within {slowest:?}");

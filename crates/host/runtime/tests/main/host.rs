@@ -1,6 +1,5 @@
 //! [`Host`]: the runtime over a temporary folder with bundles. It can be stopped and reopened.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -14,7 +13,8 @@ use conduct_model::runtime::{
     VolumeEvent, VolumeOrder,
 };
 use conduct_model::{
-    BundleId, Digest, InstanceId, Span, System, Time, VolumeCopy, VolumeEpoch, VolumeName,
+    BundleId, Digest, InstanceId, SortedMap, Span, System, Time, VolumeCopy, VolumeEpoch,
+    VolumeName,
 };
 use conduct_runtime::{IsolationPolicy, LimitPolicy, Runtime, RuntimeConfig, Service, read_logs};
 use tokio::sync::mpsc;
@@ -113,7 +113,7 @@ pub(crate) struct Setup {
     /// Changes what the cluster has admitted.
     pub(crate) admission: fn(&mut Descriptor),
     /// What instances are started with.
-    pub(crate) epochs: BTreeMap<VolumeName, VolumeEpoch>,
+    pub(crate) epochs: SortedMap<VolumeName, VolumeEpoch>,
 }
 
 impl Default for Setup {
@@ -125,7 +125,7 @@ impl Default for Setup {
             runc: "runc".into(),
             docker: "docker".into(),
             admission: |_| {},
-            epochs: BTreeMap::new(),
+            epochs: SortedMap::new(),
         }
     }
 }
@@ -136,7 +136,7 @@ pub(crate) struct Host {
     pub(crate) first_port: u16,
     pub(crate) runtime: Runtime,
     pub(crate) events: mpsc::Receiver<RuntimeEvent>,
-    pub(crate) adopted: BTreeMap<InstanceId, Adopted>,
+    pub(crate) adopted: SortedMap<InstanceId, Adopted>,
     pub(crate) found: Vec<VolumeCopy>,
     /// The last report, which can come while a test waits for something else.
     is_volume_full: bool,
@@ -332,7 +332,7 @@ impl Host {
                 instance,
                 bundle,
                 descriptor: Arc::clone(&descriptor),
-                volumes: BTreeMap::new(),
+                volumes: SortedMap::new(),
             },
             RuntimeOrder::Start(Box::new(StartInstance {
                 instance,
@@ -340,7 +340,7 @@ impl Host {
                 descriptor,
                 seeds,
                 lease,
-                volumes: BTreeMap::new(),
+                volumes: SortedMap::new(),
             })),
         ]
     }
@@ -364,7 +364,7 @@ impl Host {
     pub(crate) async fn start(
         &mut self,
         bundle: BundleId,
-    ) -> (InstanceId, u32, BTreeMap<String, Ports>) {
+    ) -> (InstanceId, u32, SortedMap<String, Ports>) {
         let instance = self.order_start(bundle, None, Vec::new());
         let (pid, ports) = self.launched(instance).await;
         (instance, pid, ports)
@@ -425,7 +425,7 @@ impl Host {
         }
     }
 
-    pub(crate) async fn launched(&mut self, which: InstanceId) -> (u32, BTreeMap<String, Ports>) {
+    pub(crate) async fn launched(&mut self, which: InstanceId) -> (u32, SortedMap<String, Ports>) {
         self.wait(|event| match event {
             RuntimeEvent::Launched { instance, pid, ports, .. } if *instance == which => {
                 Some((*pid, ports.clone()))

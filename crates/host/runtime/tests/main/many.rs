@@ -1,8 +1,8 @@
 //! Many instances at once.
 
-use std::collections::BTreeSet;
 use std::time::Instant;
 
+use conduct_model::SortedSet;
 use conduct_model::runtime::RuntimeEvent;
 use conduct_tests::runs_long_tests;
 
@@ -23,7 +23,7 @@ async fn many_instances_run_at_once_and_leave_nothing() {
     packing.bytes("bundle.conf", conduct_bundle::archive::Mode::FILE, conf).unwrap();
     let bundle = conduct_model::BundleId::plain(host.folder.store(&packing));
     let started_at = Instant::now();
-    let mut waiting = BTreeSet::new();
+    let mut waiting = SortedSet::new();
     for _ in 0..count {
         let instance = next_instance();
         for order in host.orders(instance, bundle, None, Vec::new()) {

@@ -1,12 +1,11 @@
 //! Environment of instances, and starts that fail.
 
-use std::collections::BTreeMap;
 use std::net::{IpAddr, TcpListener};
 
 use conduct_api::LogStream;
 use conduct_bundle::archive::{Mode, Packing, Stamp};
-use conduct_model::BundleId;
 use conduct_model::runtime::{ExitStatus, Seed, SeedEndpoint};
+use conduct_model::{BundleId, SortedMap};
 
 use crate::host::{CONF, Host, packing};
 use crate::tools::alive;
@@ -21,7 +20,7 @@ async fn an_instance_gets_its_command_variables_and_ports_and_its_output_is_stor
     );
     let seed = |last, port| Seed {
         host: IpAddr::from([10, 0, 0, last]),
-        endpoints: BTreeMap::from([(
+        endpoints: SortedMap::from([(
             "web".to_owned(),
             SeedEndpoint { protocol: "http".to_owned(), port },
         )]),
@@ -174,7 +173,7 @@ async fn instances_get_all_documented_variables() {
         }
         tokio::task::yield_now().await;
     };
-    let output: BTreeMap<String, String> = host
+    let output: SortedMap<String, String> = host
         .lines(instance, count)
         .await
         .iter()

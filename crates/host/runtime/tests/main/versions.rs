@@ -1,10 +1,8 @@
 //! Daemons and shims of different versions. The messages of the first version are written out here:
 //! they must work as long as instances can be that old.
 
-use std::collections::BTreeMap;
-
-use conduct_model::Span;
 use conduct_model::runtime::{Adopted, ExitStatus, Ports};
+use conduct_model::{SortedMap, Span};
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader};
 use tokio::net::{UnixListener, UnixStream};
 
@@ -49,7 +47,7 @@ async fn a_shim_of_the_first_version_works_with_this_daemon() {
         Adopted::Alive {
             address: None,
             pid: 4711,
-            ports: BTreeMap::from([("web".to_owned(), ports)]),
+            ports: SortedMap::from([("web".to_owned(), ports)]),
             started: true
         }
     );

@@ -8,7 +8,6 @@
 //!
 //! Which bundles a caller may see and change is decided by the handlers, with [`Caller::sees`].
 
-use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -22,7 +21,7 @@ use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use conduct_io::listener::proxy_protocol::Ends;
-use conduct_model::{AddressRange, Digest, RequestId};
+use conduct_model::{AddressRange, Digest, RequestId, SortedMap};
 use conduct_node::{AccessToken, View};
 use futures_util::StreamExt as _;
 use tokio::sync::watch;
@@ -431,7 +430,7 @@ const FAILING_ADDRESSES_MAX: usize = 1024;
 
 /// When the last answer to a wrong token from each address is due.
 #[derive(Debug, Default)]
-struct Failures(Mutex<BTreeMap<IpAddr, Instant>>);
+struct Failures(Mutex<SortedMap<IpAddr, Instant>>);
 
 impl Failures {
     /// When a wrong token that came `now` from this address may be answered.

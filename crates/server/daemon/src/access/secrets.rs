@@ -5,7 +5,6 @@
 //! they are, so that it can restart instances while it is cut off. The runtime gets the values before each
 //! start, and again whenever one of them changes.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -16,7 +15,8 @@ use axum::http::StatusCode;
 use bytes::Bytes;
 use conduct_api::{Done, SecretInfo, Timestamp, paths, quoted};
 use conduct_model::{
-    BundleId, Digest, InstanceId, RequestId, SecretId, SecretName, SecretUse, SystemName,
+    BundleId, Digest, InstanceId, RequestId, SecretId, SecretName, SecretUse, SortedMap, SortedSet,
+    SystemName,
 };
 use conduct_net::{Net, Sender};
 use conduct_node::{Command, Duty, InstanceState, Object as _, Secret, Status, View};
@@ -35,8 +35,7 @@ use crate::base::host_access;
 use crate::base::node::random_id;
 use crate::base::openapi::List;
 use crate::base::peer_access::Need;
-use crate::base::peers;
-use crate::base::peers::PeerRequest;
+use crate::base::peers::{self, PeerRequest};
 use crate::base::route::Route;
 use crate::base::secrets_key::SecretsKey;
 
@@ -260,7 +259,7 @@ pub(crate) fn plan_versions(
     view: &View,
     caller: &Caller,
     project: &SystemName,
-    values: BTreeMap<SecretName, Option<Vec<u8>>>,
+    values: SortedMap<SecretName, Option<Vec<u8>>>,
 ) -> Result<Vec<Version>, ApiError> {
     let (mut versions, mut added) = (Vec::new(), 0);
     for (name, value) in values {
@@ -329,7 +328,7 @@ pub(crate) fn kept_value(
 pub(crate) fn check_secrets_will_be_set(
     view: &View,
     release: BundleId,
-    applied: &BTreeMap<SecretName, RequestId>,
+    applied: &SortedMap<SecretName, RequestId>,
 ) -> Result<(), ApiError> {
     missing_secret(view, release, |id| applied.contains_key(&id.name))
         .map_or(Ok(()), |it| Err(ApiError::conflict(it)))
@@ -400,7 +399,7 @@ fn describe(view: &View, id: &SecretId, secret: Secret) -> SecretInfo {
         id: id.to_string(),
         changed_at: Timestamp(secret.changed_at),
         changed_by: secret.changed_by,
-        used_by: BTreeSet::from_iter(users(view, id).map(|(_, name)| name.to_owned()))
+        used_by: SortedSet::from_iter(users(view, id).map(|(_, name)| name.to_owned()))
             .into_iter()
             .collect(),
     }
@@ -422,7 +421,7 @@ pub(crate) struct Secrets {
 }
 
 /// What an agent got from core nodes, with the version of each value.
-type Received = BTreeMap<SecretId, (RequestId, Vec<u8>)>;
+type Received = SortedMap<SecretId, (RequestId, Vec<u8>)>;
 
 impl Secrets {
     fn received(&self) -> MutexGuard<'_, Received> {
@@ -447,7 +446,7 @@ impl Secrets {
     /// Gives the runtime the present values for each ready instance, until the daemon stops. An
     /// instance that is still starting may not handle signals yet.
     pub(crate) async fn keep_current(mut self, runtime: Runtime) {
-        let mut delivered: BTreeMap<InstanceId, Vec<Option<RequestId>>> = BTreeMap::new();
+        let mut delivered: SortedMap<InstanceId, Vec<Option<RequestId>>> = SortedMap::new();
         loop {
             let view = self.views.borrow_and_update().clone();
             self.received().retain(|id, _| is_needed(&view, id));

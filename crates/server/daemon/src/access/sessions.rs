@@ -9,7 +9,6 @@
 //!
 //! The token of a program that works for a caller is a session too: a [`Delegation`].
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -18,7 +17,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use axum::http::{HeaderMap, HeaderValue, header};
 use conduct_api::Login;
-use conduct_model::{Digest, Span, Wall};
+use conduct_model::{Digest, SortedMap, Span, Wall};
 use serde::{Deserialize, Serialize};
 
 use crate::base::clock::wall;
@@ -43,7 +42,7 @@ pub(crate) struct Session {
 #[derive(Debug, Default)]
 pub(crate) struct Sessions {
     /// By the digest of their secrets.
-    open: Mutex<BTreeMap<Digest, Session>>,
+    open: Mutex<SortedMap<Digest, Session>>,
     /// Lets them outlast a restart of the daemon.
     file: Option<PathBuf>,
 }
@@ -76,7 +75,7 @@ impl Sessions {
         Sessions { open: Mutex::new(open.into_iter().collect()), file }
     }
 
-    fn open(&self) -> MutexGuard<'_, BTreeMap<Digest, Session>> {
+    fn open(&self) -> MutexGuard<'_, SortedMap<Digest, Session>> {
         self.open.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -144,7 +143,7 @@ impl Sessions {
 
     /// The file is overwritten in place. A full disk or a crash may then lose sessions, but cannot bring
     /// back one that has ended.
-    fn save(&self, open: &BTreeMap<Digest, Session>) {
+    fn save(&self, open: &SortedMap<Digest, Session>) {
         let Some(file) = &self.file else { return };
         let text = serde_json::to_vec(&Vec::from_iter(open)).expect("sessions are JSON");
         let opened =

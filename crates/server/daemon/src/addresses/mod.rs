@@ -3,7 +3,6 @@
 //! `conduct-node` decides which node holds the lease of an address. This file gives the address a lifetime
 //! that ends with the lease, so the kernel removes it also when the daemon has died.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io;
 use std::net::IpAddr;
 use std::process::Stdio;
@@ -16,7 +15,7 @@ use axum::extract::Path;
 use conduct_api as api;
 use conduct_api::{Done, paths, quoted};
 use conduct_io::tasks::{spawn_once, supervise};
-use conduct_model::Time;
+use conduct_model::{SortedMap, SortedSet, Time};
 use conduct_net::Sender;
 use conduct_node::{Command, Duty, HeldLease, LeaseWish, Object, QuarantineReason, View};
 use conduct_runtime::FloatingIp;
@@ -67,15 +66,15 @@ pub(crate) fn floating_addresses(view: &View) -> impl Iterator<Item = (IpAddr, F
 /// The addresses as this node has them.
 #[derive(Default)]
 pub(crate) struct Addresses {
-    held: watch::Sender<BTreeMap<IpAddr, HeldLease>>,
+    held: watch::Sender<SortedMap<IpAddr, HeldLease>>,
     /// Those that it gives up in a moment.
-    pub(crate) leaving: watch::Sender<BTreeSet<IpAddr>>,
-    problems: Mutex<BTreeMap<IpAddr, String>>,
+    pub(crate) leaving: watch::Sender<SortedSet<IpAddr>>,
+    problems: Mutex<SortedMap<IpAddr, String>>,
     is_stopping: watch::Sender<bool>,
 }
 
 impl Addresses {
-    fn problems(&self) -> MutexGuard<'_, BTreeMap<IpAddr, String>> {
+    fn problems(&self) -> MutexGuard<'_, SortedMap<IpAddr, String>> {
         self.problems.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -113,7 +112,7 @@ pub(crate) async fn hand_over(app: &App) {
 }
 
 async fn follow_addresses(app: App) {
-    let (mut views, mut tasks) = (app.node.views(), BTreeMap::<IpAddr, JoinHandle<()>>::new());
+    let (mut views, mut tasks) = (app.node.views(), SortedMap::<IpAddr, JoinHandle<()>>::new());
     loop {
         let view = Arc::clone(&views.borrow_and_update());
         tasks.retain(|_, task| !task.is_finished());
@@ -278,7 +277,7 @@ pub(crate) struct HeldAddresses;
 impl PeerRequest for HeldAddresses {
     const NAME: &'static str = "heldAddresses";
     /// `None` from a node without an ingress.
-    type Response = Option<(Vec<IpAddr>, BTreeMap<IpAddr, String>)>;
+    type Response = Option<(Vec<IpAddr>, SortedMap<IpAddr, String>)>;
 
     fn need(&self) -> Need<'_> {
         Need::CoreDuty

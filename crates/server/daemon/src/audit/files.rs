@@ -8,7 +8,7 @@
 //!
 //! Everything here blocks.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::fmt;
 use std::fs::{self, File};
 use std::io::ErrorKind;
@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use anyhow::Context;
 use conduct_api::{AuditEntry, AuditQuery, AuditResult, Timestamp};
-use conduct_model::{Digest, NodeKey, Span, Wall};
+use conduct_model::{Digest, NodeKey, SortedMap, Span, Wall};
 use serde::{Deserialize, Serialize};
 
 use crate::base::node::random_id;
@@ -141,7 +141,7 @@ pub(crate) struct Tail {
     digest: Option<Digest>,
 }
 
-pub(crate) type Listing = BTreeMap<FileName, Tail>;
+pub(crate) type Listing = SortedMap<FileName, Tail>;
 
 /// Whether the files of an agent may grow. Beyond its share they would push out those of other nodes.
 pub(crate) fn has_room_for_agent(listing: &Listing, file: FileName) -> bool {
@@ -214,7 +214,7 @@ fn clip(entry: &mut AuditEntry) {
 /// The files that are kept: of each kind the newest that fit, unless they are too old.
 fn retained(files: &Listing, now: Wall) -> Listing {
     let oldest = Wall::from_millis(now.as_millis().saturating_sub(RETENTION.as_millis()));
-    let mut used = BTreeMap::<Kind, u64>::new();
+    let mut used = SortedMap::<Kind, u64>::new();
     let kept = files.iter().rev().filter(|(name, tail)| {
         let used = used.entry(name.kind).or_default();
         *used = used.saturating_add(tail.bytes.max(FILE_COST_BYTES_MIN));
@@ -239,7 +239,7 @@ pub(crate) struct AuditFiles {
     own: NodeKey,
     reserve: Reserve,
     /// The files that get new entries, and their lengths. Every write holds this lock.
-    current: Mutex<BTreeMap<Kind, (FileName, u64)>>,
+    current: Mutex<SortedMap<Kind, (FileName, u64)>>,
 }
 
 impl AuditFiles {
@@ -253,7 +253,7 @@ impl AuditFiles {
         Ok(AuditFiles { folder, own, reserve, current: Mutex::default() })
     }
 
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<Kind, (FileName, u64)>> {
+    fn lock(&self) -> MutexGuard<'_, SortedMap<Kind, (FileName, u64)>> {
         self.current.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -268,7 +268,7 @@ impl AuditFiles {
 
     /// Adds entries of a backup, in files of their own. Returns the end of each file, which is synced.
     pub(crate) fn import(&self, entries: Vec<AuditEntry>) -> anyhow::Result<Vec<Position>> {
-        let (mut current, mut ends) = (BTreeMap::new(), BTreeMap::new());
+        let (mut current, mut ends) = (SortedMap::new(), SortedMap::new());
         for entry in entries {
             let kind = if entry.change.is_some() { Kind::Changes } else { Kind::Refusals };
             let _writing = self.lock();
@@ -280,7 +280,7 @@ impl AuditFiles {
 
     fn append_to(
         &self,
-        current: &mut BTreeMap<Kind, (FileName, u64)>,
+        current: &mut SortedMap<Kind, (FileName, u64)>,
         kind: Kind,
         entry: AuditEntry,
     ) -> anyhow::Result<Position> {
@@ -466,7 +466,7 @@ impl AuditFiles {
     pub(crate) fn read(self: &Arc<Self>, query: AuditQuery) -> anyhow::Result<Reader> {
         let mut unread = VecDeque::from(self.names()?);
         unread.retain(|name| query.since.is_none_or(|since| name.end() > since.0));
-        Ok(Reader { files: Arc::clone(self), query, unread, pending: BTreeMap::new() })
+        Ok(Reader { files: Arc::clone(self), query, unread, pending: SortedMap::new() })
     }
 }
 
@@ -489,7 +489,7 @@ pub(crate) struct Reader {
     query: AuditQuery,
     unread: VecDeque<FileName>,
     /// By time, file and offset. The note that a file is damaged has no offset.
-    pending: BTreeMap<(Wall, FileName, Option<u64>), AuditEntry>,
+    pending: SortedMap<(Wall, FileName, Option<u64>), AuditEntry>,
 }
 
 impl Reader {
@@ -516,7 +516,7 @@ impl Reader {
         }
         let later = match self.unread.front() {
             Some(next) => self.pending.split_off(&(next.begun, *next, None)),
-            None => BTreeMap::new(),
+            None => SortedMap::new(),
         };
         Ok(Some(std::mem::replace(&mut self.pending, later).into_values().collect()))
     }

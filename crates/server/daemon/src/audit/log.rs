@@ -4,7 +4,7 @@
 //! in a second line, for whose copies nobody waits. Core nodes fetch from the voters what they have
 //! missed. `files.rs` has the files; `docs/decisions/0005-audit-log.md` has the reasons.
 
-use std::collections::{BTreeMap, BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex, OnceLock};
 use std::time::Duration;
@@ -13,7 +13,7 @@ use anyhow::Context;
 use axum::http::StatusCode;
 use conduct_api::{AuditEntry, AuditQuery, AuditResult, AuditVerification, Timestamp};
 use conduct_io::tasks::{lock, spawn_once};
-use conduct_model::{AccessRole, BundleId, NodeKey, RequestId, Voters};
+use conduct_model::{AccessRole, BundleId, NodeKey, RequestId, SortedMap, SortedSet, Voters};
 use conduct_net::{Net, Sender};
 use conduct_node::{AccessToken, Command, Duty, Reply, Status, View};
 use futures_util::stream::{self, BoxStream, FuturesUnordered, StreamExt as _};
@@ -72,21 +72,21 @@ struct Inner {
     /// The network needs the log to answer requests, so it comes later.
     net: OnceLock<Net>,
     /// Locked while lines are sent to the voter, so that concurrent changes share a request and a sync.
-    sent: Mutex<BTreeMap<NodeKey, Arc<tokio::sync::Mutex<SyncedBytes>>>>,
+    sent: Mutex<SortedMap<NodeKey, Arc<tokio::sync::Mutex<SyncedBytes>>>>,
     /// Locked while files are fetched, so that each comes from one voter only.
     fetching: tokio::sync::Mutex<()>,
     authors: Mutex<VecDeque<Author>>,
     refusals: Mutex<RefusalLimit>,
     /// The bytes that each caller has added.
-    shares: Mutex<Window<BTreeMap<String, u64>>>,
+    shares: Mutex<Window<SortedMap<String, u64>>>,
     /// Who did what from where.
-    uses: Mutex<Window<BTreeSet<[String; 3]>>>,
+    uses: Mutex<Window<SortedSet<[String; 3]>>>,
     tasks: TaskTracker,
     runtime: Handle,
 }
 
 /// How much a voter has confirmed of the newest files of this node.
-type SyncedBytes = BTreeMap<FileName, u64>;
+type SyncedBytes = SortedMap<FileName, u64>;
 const SYNCED_FILES_MAX: usize = 8;
 
 /// A change that is recorded, and whose result is not yet.
@@ -98,14 +98,14 @@ pub(crate) struct PendingChange {
 }
 
 /// The other voters that can be expected to answer.
-fn alive_voters(view: &View) -> BTreeSet<NodeKey> {
+fn alive_voters(view: &View) -> SortedSet<NodeKey> {
     let is_alive = |key| view.members.get(key).is_some_and(|it| it.status == Status::Alive);
     view.voters.iter().filter(|key| **key != view.node && is_alive(*key)).copied().collect()
 }
 
 /// Whether this node and these others are a quorum. One of two voters can be a quorum, but one disk
 /// is too few while there is a second.
-fn is_durable(view: &View, others: &BTreeSet<NodeKey>) -> bool {
+fn is_durable(view: &View, others: &SortedSet<NodeKey>) -> bool {
     let voters = Voters { epoch: view.voters_epoch, keys: view.voters.iter().copied().collect() };
     voters.is_quorum(others.iter().chain([&view.node]))
         && (!others.is_empty() || alive_voters(view).is_empty())
@@ -418,7 +418,7 @@ impl Audit {
     async fn copy_to_quorum(&self, position: Position) -> anyhow::Result<bool> {
         let deadline = Instant::now() + RECORD_TIME_MAX;
         let mut views = self.0.node.views();
-        let (mut asked, mut confirmed) = (BTreeSet::new(), BTreeSet::new());
+        let (mut asked, mut confirmed) = (SortedSet::new(), SortedSet::new());
         let mut copies = FuturesUnordered::new();
         let mut last_error = anyhow::anyhow!("too few voters answer");
         loop {
@@ -584,14 +584,14 @@ impl<T: Default> Window<T> {
 #[derive(Default)]
 struct RefusalLimit {
     recorded: u32,
-    addresses: BTreeMap<String, AddressRefusals>,
+    addresses: SortedMap<String, AddressRefusals>,
 }
 
 #[derive(Default)]
 struct AddressRefusals {
     recorded: u32,
     omitted: u64,
-    codes: BTreeSet<&'static str>,
+    codes: SortedSet<&'static str>,
 }
 
 impl RefusalLimit {

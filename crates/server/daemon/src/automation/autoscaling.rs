@@ -1,7 +1,6 @@
 //! Autoscaling: the policies of services, and the measurement of their load for the owners of their
 //! systems, where `conduct-scheduler` decides. The ingress counts requests by itself.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -12,7 +11,7 @@ use conduct_api as api;
 use conduct_api::{AutoscalingPolicy, AutoscalingQuery, Done, NodeUsage, paths, quoted};
 use conduct_client::Web;
 use conduct_model::runtime::Descriptor;
-use conduct_model::{BundleId, Restart, Span, SystemName};
+use conduct_model::{BundleId, Restart, SortedMap, Span, SystemName};
 use conduct_node::{Autoscaling, BundleView, Command, LoadQuery, LoadSample, View};
 use futures_util::future::join_all;
 use serde_json::Value;
@@ -207,7 +206,7 @@ const QUERY_TIME_MAX: Duration = Duration::from_secs(4);
 pub(crate) async fn report_load(app: App) {
     let node = &app.node;
     let (mut views, web) = (node.views(), Web::default());
-    let (mut before, mut problems) = (NodeUsage::default(), BTreeMap::new());
+    let (mut before, mut problems) = (NodeUsage::default(), SortedMap::new());
     while views.wait_for(|it| it.objects.count::<Autoscaling>() > 0).await.is_ok() {
         let (view, next) = (views.borrow().clone(), tokio::time::sleep(INTERVAL));
         let usage = read_own_usage(&app).await.unwrap_or_else(|error| {

@@ -1,19 +1,19 @@
 //! Notifiers report alerts, rollouts and failed jobs. The first voter delivers the notifications in their
 //! order, each at least once.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use axum::Json;
 use axum::extract::Path;
+use conduct_api as api;
 use conduct_api::{
-    self as api, Alert, DELIVERY_HEADER, Done, Notification, NotifierRequest, ReleaseState,
-    RolloutState, SIGNATURE_HEADER, TIMESTAMP_HEADER, Timestamp, Webhook, paths,
+    Alert, DELIVERY_HEADER, Done, Notification, NotifierRequest, ReleaseState, RolloutState,
+    SIGNATURE_HEADER, TIMESTAMP_HEADER, Timestamp, Webhook, paths,
 };
 use conduct_client::Web;
-use conduct_model::{Digest, Span, Wall};
+use conduct_model::{Digest, SortedSet, Span, Wall};
 use conduct_node::{Apply, Command, Object, RunState, Schedule, Status, View};
 use futures_util::future::join_all;
 use lettre::message::header::ContentType;
@@ -29,8 +29,7 @@ use crate::base::app::{App, current_view, no_key};
 use crate::base::caller::{Caller, Role};
 use crate::base::clock::wall;
 use crate::base::error::ApiError;
-use crate::base::first_voter;
-use crate::base::first_voter::{LOOK_INTERVAL, retry_delay};
+use crate::base::first_voter::{self, LOOK_INTERVAL, retry_delay};
 use crate::base::node::NodeHandle;
 use crate::base::openapi::List;
 use crate::base::route::Route;
@@ -85,7 +84,7 @@ pub(crate) struct NotifierSecret {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct NotifierStatus {
     /// Those of [`Notifier::notifications`] that have arrived.
-    pub(crate) delivered: BTreeSet<String>,
+    pub(crate) delivered: SortedSet<String>,
     pub(crate) problem: Option<String>,
 }
 

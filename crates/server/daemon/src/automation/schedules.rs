@@ -1,16 +1,16 @@
 //! Jobs on a schedule. This file knows cron expressions and time zones. The owner of the system starts
 //! the runs: `conduct-scheduler`, `schedules.rs`.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use axum::Json;
 use axum::extract::Path;
+use conduct_api as api;
 use conduct_api::{
-    self as api, Done, JobRun, JobRunState, ScheduleAction, ScheduleChange, SchedulePolicy,
-    Timestamp, paths, quoted,
+    Done, JobRun, JobRunState, ScheduleAction, ScheduleChange, SchedulePolicy, Timestamp, paths,
+    quoted,
 };
-use conduct_model::{BundleId, Restart, Span, SystemName, Wall};
+use conduct_model::{BundleId, Restart, SortedSet, Span, SystemName, Wall};
 use conduct_node::{Command, Run, RunState, Schedule, View};
 use croner::Cron;
 use jiff::ZonedDateTime;
@@ -117,7 +117,7 @@ fn to_wall(time: &ZonedDateTime) -> Option<Wall> {
 /// Tells the node each second which times have come and are not handled yet. So a new owner learns of
 /// them too.
 pub(crate) async fn report_due_times(node: NodeHandle) {
-    let (mut views, mut unreadable) = (node.views(), BTreeSet::new());
+    let (mut views, mut unreadable) = (node.views(), SortedSet::new());
     while views
         .wait_for(|it| it.voters.contains(&it.node) && it.objects.count::<Schedule>() > 0)
         .await
@@ -382,7 +382,7 @@ mod tests {
             let midnight =
                 format!("{day}T00:00:00+02:00").parse::<Timestamp>().unwrap().0.as_millis();
             let minutes = (0..20 * 60).map(|it| Wall::from_millis(midnight + it * 60_000));
-            let due: BTreeSet<Wall> = minutes.filter_map(|it| times.latest(it)).collect();
+            let due: SortedSet<Wall> = minutes.filter_map(|it| times.latest(it)).collect();
             assert_eq!(due.iter().filter(|it| it.as_millis() > midnight).count(), 1, "{day}");
         }
     }

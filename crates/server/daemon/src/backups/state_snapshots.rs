@@ -4,7 +4,6 @@
 //! `kept-archives/` has a hard link to each archive that a snapshot names. A link costs nothing while its
 //! bundle is loaded.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::MetadataExt as _;
@@ -14,7 +13,7 @@ use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use conduct_api::{SavedBundle, SavedObject, SavedState, StateSnapshot, Timestamp};
-use conduct_model::{Digest, Span, Wall};
+use conduct_model::{Digest, SortedSet, Span, Wall};
 use conduct_node::{Object as _, Objects, Secret};
 use tokio::task::spawn_blocking;
 
@@ -208,7 +207,7 @@ impl Files {
 
     fn remove_surplus(&self) -> anyhow::Result<()> {
         let (mut hourly, mut requested) = (0, 0);
-        let (mut named, mut unloaded) = (BTreeSet::new(), Vec::new());
+        let (mut named, mut unloaded) = (SortedSet::new(), Vec::new());
         let snapshots = self.list()?;
         for snapshot in snapshots.iter().rev() {
             let (count, max) = match snapshot.is_hourly {
@@ -275,7 +274,7 @@ mod tests {
         }
         let times: Vec<Wall> = files.list().unwrap().iter().map(|it| it.taken_at.0).collect();
         assert_eq!(times, (7..=30).map(hour).collect::<Vec<_>>());
-        let kept: BTreeSet<PathBuf> = list(&files.kept).unwrap().into_iter().collect();
+        let kept: SortedSet<PathBuf> = list(&files.kept).unwrap().into_iter().collect();
         assert_eq!(kept, (7..=30).map(|it| archive_path(&files.kept, digest(it))).collect());
         assert!(is_due(&files.list().unwrap(), hour(2)), "the clock was set back");
     }

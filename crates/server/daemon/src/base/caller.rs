@@ -236,11 +236,10 @@ pub(crate) fn user_name(user: u32) -> String {
 
 #[cfg(test)]
 mod tests {
-    use std::collections::BTreeMap;
     use std::sync::Arc;
 
     use conduct_model::runtime::Descriptor;
-    use conduct_model::{System, Wall};
+    use conduct_model::{SortedMap, System, Wall};
     use conduct_node::BundleView;
 
     use super::*;
@@ -295,7 +294,7 @@ mod tests {
                 loads: Vec::new(),
                 installations: Vec::new(),
                 assigned: Vec::new(),
-                instances: BTreeMap::new(),
+                instances: SortedMap::new(),
                 desired: None,
                 autoscaled: None,
                 restarts: 0,

@@ -1,7 +1,6 @@
 //! `conduct.testing.cut-file`: the peers whose packets are dropped, one `ip:port` a line. A file
 //! with the word `panic` makes the task that reads it panic.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::net::SocketAddr;
@@ -10,6 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use conduct_io::tasks::supervise;
+use conduct_model::SortedSet;
 use conduct_net::Net;
 use nix::sys::inotify::{AddWatchFlags, InitFlags, Inotify};
 use tokio::io::AsyncReadExt;
@@ -70,9 +70,9 @@ fn version(file: &Path) -> Option<(SystemTime, u64, u64)> {
     Some((found.modified().ok()?, found.len(), found.ino()))
 }
 
-fn read(file: &Path) -> io::Result<BTreeSet<SocketAddr>> {
+fn read(file: &Path) -> io::Result<SortedSet<SocketAddr>> {
     match fs::metadata(file) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(BTreeSet::new()),
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(SortedSet::new()),
         Err(error) => return Err(error),
         Ok(found) if found.len() > FILE_BYTES_MAX => {
             return Err(io::Error::other("it is too long"));
@@ -100,7 +100,7 @@ mod tests {
         fs::write(&file, "127.0.10.2:9004\n\n [::1]:9004 \n").unwrap();
         let peers = read(&file).unwrap();
         let expected = ["127.0.10.2:9004", "[::1]:9004"].map(|it| it.parse().unwrap());
-        assert_eq!(peers, BTreeSet::from(expected));
+        assert_eq!(peers, SortedSet::from(expected));
         let before = version(&file);
         fs::write(&file, "127.0.10.2\n").unwrap();
         assert!(read(&file).unwrap_err().to_string().contains("127.0.10.2"));

@@ -4,7 +4,7 @@
 //! reads slowly costs no more than its connection. When it is further behind than the log reaches,
 //! it gets the event `lagged`, and the stream ends.
 
-use std::collections::{BTreeSet, VecDeque};
+use std::collections::VecDeque;
 use std::convert::Infallible;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -14,7 +14,7 @@ use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use conduct_api::{Frame, ServiceHost, UniqueAddress};
-use conduct_model::BundleId;
+use conduct_model::{BundleId, SortedSet};
 use conduct_node::{Event, View};
 use futures_util::stream::{self, Stream, StreamExt as _};
 use serde::Serialize;
@@ -273,7 +273,7 @@ pub(crate) type FindChanges = Box<dyn FnMut(&Arc<View>) -> Vec<Change> + Send>;
 
 /// What was removed from a set, and then what was added.
 pub(crate) fn differences<T: Clone + Ord>(
-    (before, now): (&BTreeSet<T>, &BTreeSet<T>),
+    (before, now): (&SortedSet<T>, &SortedSet<T>),
     added: fn(T) -> Change,
     removed: fn(T) -> Change,
 ) -> Vec<Change> {
@@ -290,7 +290,7 @@ pub(crate) fn compare_bundles<T: Clone + Ord + Send + 'static>(
     let mut known = PerBundle::new(items);
     Box::new(move |view| {
         let Replaced { before, now } = known.follow(view);
-        differences((&BTreeSet::from_iter(before), &BTreeSet::from_iter(now)), added, removed)
+        differences((&SortedSet::from_iter(before), &SortedSet::from_iter(now)), added, removed)
     })
 }
 

@@ -1,11 +1,11 @@
 //! Work that one node does for the whole cluster: a task for each object of a kind, on the first voter
 //! that answers.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use conduct_io::tasks::supervise;
+use conduct_model::SortedMap;
 use conduct_node::{Command, Object, Reply};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -23,7 +23,7 @@ pub(crate) async fn for_each<T, F>(
     T: Object + Clone + Send + 'static,
     F: Future<Output = ()> + Send + 'static,
 {
-    let (mut views, mut tasks) = (node.views(), BTreeMap::new());
+    let (mut views, mut tasks) = (node.views(), SortedMap::new());
     loop {
         let view = Arc::clone(&views.borrow_and_update());
         let mut before = std::mem::take(&mut tasks);

@@ -1,10 +1,9 @@
 //! [`NodeHandle`]: how everything outside the loop of the node reaches it.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
-use conduct_model::{BundleId, RequestId};
+use conduct_model::{BundleId, RequestId, SortedMap};
 use conduct_node::{Command, Event, HeldLease, LeaseWish, Move, Reply, View, Why};
 use rand::TryRng;
 use tokio::sync::{Semaphore, broadcast, mpsc, oneshot, watch};
@@ -61,7 +60,7 @@ pub(crate) struct LoopEnds {
     pub(crate) leases: watch::Sender<HeldLeases>,
 }
 
-pub(crate) type HeldLeases = BTreeMap<String, HeldLease>;
+pub(crate) type HeldLeases = SortedMap<String, HeldLease>;
 
 impl NodeHandle {
     pub(crate) fn new(first_view: Arc<View>) -> (NodeHandle, LoopEnds) {

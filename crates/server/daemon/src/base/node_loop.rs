@@ -8,7 +8,7 @@
 //! This thread also answers probes, so callers must not occupy it. Answers that take long are computed
 //! elsewhere, and requests wait in their queue when they have used up their share of its time.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::fs;
 use std::future::pending;
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -19,7 +19,7 @@ use std::time::{Duration, Instant};
 
 use conduct_io::tasks::spawn_once;
 use conduct_model::runtime::RuntimeEvent;
-use conduct_model::{NodeKey, RequestId, Span, Wall};
+use conduct_model::{NodeKey, RequestId, SortedMap, Span, Wall};
 use conduct_net::{LinkState, Net, NetEvent};
 use conduct_node::{
     ArchiveEvent, ArchiveOrder, ClientHandle, Command, Config, Crash, Effect, End, Event,
@@ -162,7 +162,7 @@ pub(crate) struct NodeLoop {
     /// Runs the tasks that effects start.
     worker_runtime: Handle,
     /// Who waits for the reply to a command.
-    clients: BTreeMap<ClientHandle, oneshot::Sender<Reply>>,
+    clients: SortedMap<ClientHandle, oneshot::Sender<Reply>>,
     last_client: u64,
     /// When the node wants its next `Input::Timer`.
     timer: conduct_model::Time,
@@ -193,7 +193,7 @@ impl NodeLoop {
             trace,
             metrics: Metrics::new(registry),
             worker_runtime: Handle::current(),
-            clients: BTreeMap::new(),
+            clients: SortedMap::new(),
             last_client: 0,
             timer: conduct_model::Time::NEVER,
             end: None,

@@ -4,11 +4,10 @@
 //! The duty of a peer is that of its certificate. Each request names its [`Need`], and there is no
 //! default, so that a new request needs a decision.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use conduct_model::{BundleId, Digest, NodeKey, SecretId, VolumeCopy, VolumeId};
+use conduct_model::{BundleId, Digest, NodeKey, SecretId, SortedMap, VolumeCopy, VolumeId};
 use conduct_net::Sender;
 use conduct_node::{BundleView, Location, OperationKind, Status, View};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -129,7 +128,7 @@ pub(crate) fn is_same_service(one: &BundleView, other: &BundleView) -> bool {
 #[derive(Clone)]
 pub(crate) struct PeerAccess {
     views: watch::Receiver<Arc<View>>,
-    shares: Arc<Mutex<BTreeMap<NodeKey, Share>>>,
+    shares: Arc<Mutex<SortedMap<NodeKey, Share>>>,
 }
 
 /// What one agent uses of this node.
@@ -185,7 +184,7 @@ impl PeerAccess {
     }
 
     /// Without those of former members.
-    fn shares(&self) -> MutexGuard<'_, BTreeMap<NodeKey, Share>> {
+    fn shares(&self) -> MutexGuard<'_, SortedMap<NodeKey, Share>> {
         let view = Arc::clone(&self.views.borrow());
         let mut shares = self.shares.lock().unwrap_or_else(PoisonError::into_inner);
         if shares.len() > view.members.len() {

@@ -1,12 +1,12 @@
 //! Answers the requests and streams of other daemons, after `peer_access.rs` has let them pass.
 
-use std::collections::BTreeMap;
 use std::fmt::Display;
 use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use conduct_io::tasks::{spawn_once, supervise};
+use conduct_model::SortedMap;
 use conduct_net::{IncomingStream, RequestHandler, Sender};
 use futures_util::future::BoxFuture;
 use serde::Serialize;
@@ -27,8 +27,8 @@ type Serve = fn(App, IncomingStream) -> BoxFuture<'static, anyhow::Result<()>>;
 /// The requests that the features have declared, by their names.
 #[derive(Default)]
 pub(crate) struct Handlers {
-    requests: BTreeMap<&'static str, Respond>,
-    streams: BTreeMap<&'static str, Serve>,
+    requests: SortedMap<&'static str, Respond>,
+    streams: SortedMap<&'static str, Serve>,
 }
 
 impl Handlers {
@@ -91,7 +91,7 @@ impl RequestHandler for PeerServer {
     }
 }
 
-fn find<T: Copy>(handlers: &BTreeMap<&str, T>, bytes: &[u8]) -> Result<T, String> {
+fn find<T: Copy>(handlers: &SortedMap<&str, T>, bytes: &[u8]) -> Result<T, String> {
     let (name, IgnoredAny) = decode(bytes).map_err(unknown)?;
     handlers.get(name.as_str()).copied().ok_or_else(|| unknown(name))
 }

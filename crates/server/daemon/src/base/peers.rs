@@ -4,14 +4,13 @@
 //!
 //! A request travels as the JSON `{"NAME": fields}`, or as `"NAME"` if it has no fields.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::http::{HeaderMap, HeaderValue};
 use bytes::Bytes;
 use conduct_api::SILENT_HEADER;
 use conduct_io::tasks::spawn_once;
-use conduct_model::NodeKey;
+use conduct_model::{NodeKey, SortedMap};
 use conduct_net::{Net, NetError, Sender};
 use conduct_node::{MemberView, Status, View};
 use futures_util::future::join_all;
@@ -129,7 +128,7 @@ pub(crate) fn decode<R: DeserializeOwned>(bytes: &[u8]) -> serde_json::Result<(S
     if let Ok(name) = serde_json::from_slice(bytes) {
         return Ok((name, serde_json::from_str("null")?));
     }
-    let mut requests: BTreeMap<String, R> = serde_json::from_slice(bytes)?;
+    let mut requests: SortedMap<String, R> = serde_json::from_slice(bytes)?;
     let only = requests.pop_first().filter(|_| requests.is_empty());
     only.ok_or_else(|| serde::de::Error::custom("a request has one name"))
 }

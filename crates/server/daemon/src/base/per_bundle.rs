@@ -1,16 +1,15 @@
 //! [`PerBundle`]: what a task derives from each bundle of the view, updated for those that have changed.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use conduct_model::BundleId;
+use conduct_model::{BundleId, SortedMap};
 use conduct_node::View;
 
 pub(crate) struct PerBundle<T> {
     /// Reads only what [`View::changed_bundles`] compares. The view has the bundle.
     derive: fn(&View, BundleId) -> Vec<T>,
     view: Option<Arc<View>>,
-    items: BTreeMap<BundleId, Vec<T>>,
+    items: SortedMap<BundleId, Vec<T>>,
 }
 
 /// The items of the bundles whose items have changed.
@@ -21,7 +20,7 @@ pub(crate) struct Replaced<T> {
 
 impl<T: Clone + PartialEq> PerBundle<T> {
     pub(crate) fn new(derive: fn(&View, BundleId) -> Vec<T>) -> PerBundle<T> {
-        PerBundle { derive, view: None, items: BTreeMap::new() }
+        PerBundle { derive, view: None, items: SortedMap::new() }
     }
 
     pub(crate) fn follow(&mut self, view: &Arc<View>) -> Replaced<T> {

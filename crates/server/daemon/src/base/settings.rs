@@ -1,6 +1,5 @@
 //! The settings of the daemon, as values. `conductd` reads them.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
@@ -10,7 +9,7 @@ use std::time::Duration;
 use conduct_client::ReleaseKey;
 use conduct_ingress::Purpose;
 use conduct_io::tls::{CORE_NAME, TlsFiles};
-use conduct_model::{AddressRange, Roles, Span};
+use conduct_model::{AddressRange, Roles, SortedMap, SortedSet, Span};
 use conduct_node::{Duty, Profile, RoleMatching};
 use conduct_runtime::{IsolationPolicy, LimitPolicy, NetworkMode};
 use nix::ifaddrs::getifaddrs;
@@ -59,7 +58,7 @@ pub struct Settings {
     pub control_tls: Vec<TlsFiles>,
     pub annotations: Vec<String>,
     pub locator_max_age: Duration,
-    pub external_services: BTreeMap<String, Vec<ExternalAddress>>,
+    pub external_services: SortedMap<String, Vec<ExternalAddress>>,
     pub ingress: Option<IngressSettings>,
     pub capacity: Capacity,
     pub endpoint_ports: RangeInclusive<u16>,
@@ -104,7 +103,7 @@ impl Settings {
     }
 
     /// The ports that the daemon listens on, which no bundle gets.
-    pub fn own_ports(&self) -> BTreeSet<u16> {
+    pub fn own_ports(&self) -> SortedSet<u16> {
         let ingress = self.ingress.iter().flat_map(|it| it.own_ports().map(|(port, _)| port));
         [self.cluster_port, self.control_port, self.status_port, self.locator_port, self.dns_port]
             .into_iter()
@@ -116,7 +115,7 @@ impl Settings {
     }
 
     /// The ports for browsers, which a project can have as long as there is no domain.
-    pub(crate) fn public_ports(&self) -> BTreeSet<u16> {
+    pub(crate) fn public_ports(&self) -> SortedSet<u16> {
         self.ingress
             .iter()
             .flat_map(IngressSettings::public_ports)
@@ -147,7 +146,7 @@ impl Settings {
 
     /// The names and addresses by which clients may call the control API.
     pub fn certificate_names(&self) -> Vec<String> {
-        let mut ips = BTreeSet::from([self.ip, self.control_address().ip(), self.local_ip()]);
+        let mut ips = SortedSet::from([self.ip, self.control_address().ip(), self.local_ip()]);
         if self.control_ip.is_unspecified() {
             ips.extend(machine_addresses());
         }
@@ -256,7 +255,7 @@ pub fn changed_settings(old: &str, new: &str) -> Vec<String> {
     fn values(listing: &str) -> impl Iterator<Item = (&str, &str)> {
         listing.lines().filter_map(|line| line.rsplit_once("  # ")?.0.split_once(" = "))
     }
-    let old: BTreeMap<&str, &str> = values(old).collect();
+    let old: SortedMap<&str, &str> = values(old).collect();
     let changed = values(new).filter(|(path, value)| old.get(path).is_some_and(|it| it != value));
     changed.map(|(path, _)| path.to_owned()).collect()
 }

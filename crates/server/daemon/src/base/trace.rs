@@ -2,7 +2,6 @@
 //! simulator. Its checker reads the traces of several nodes of one machine together, because all count
 //! time from the start of the machine.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write};
 use std::path::Path;
@@ -11,7 +10,9 @@ use std::thread::Builder;
 
 use anyhow::Context;
 use conduct_model::runtime::{Adopted, RuntimeEvent, RuntimeOrder};
-use conduct_model::{BundleId, Happening, InstanceId, NodeKey, System, TraceLine};
+use conduct_model::{
+    BundleId, Happening, InstanceId, NodeKey, SortedMap, SortedSet, System, TraceLine,
+};
 use conduct_node::{ClientHandle, Command, Effect, Event, Input, Request};
 
 use crate::base::clock;
@@ -23,11 +24,11 @@ pub(crate) struct Trace {
     node: NodeKey,
     lines: Lines,
     /// Clients whose replies belong into the trace.
-    clients: BTreeSet<ClientHandle>,
+    clients: SortedSet<ClientHandle>,
     /// Instances that are ordered and have no process yet.
-    ordered: BTreeMap<InstanceId, (BundleId, System)>,
+    ordered: SortedMap<InstanceId, (BundleId, System)>,
     /// Instances that run according to the trace.
-    running: BTreeMap<InstanceId, Stage>,
+    running: SortedMap<InstanceId, Stage>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -48,7 +49,7 @@ impl Trace {
         let (running, lines) =
             open().with_context(|| format!("could not write the trace {}", path.display()))?;
         let mut trace =
-            Trace { node, lines, clients: BTreeSet::new(), ordered: BTreeMap::new(), running };
+            Trace { node, lines, clients: SortedSet::new(), ordered: SortedMap::new(), running };
         trace.add(Happening::Born);
         Ok(trace)
     }
@@ -154,7 +155,7 @@ impl Trace {
     }
 
     /// After a restart of the daemon: some instances may have ended meanwhile.
-    fn adopted(&mut self, instances: &BTreeMap<InstanceId, Adopted>) {
+    fn adopted(&mut self, instances: &SortedMap<InstanceId, Adopted>) {
         let gone = |id: &InstanceId| !matches!(instances.get(id), Some(Adopted::Alive { .. }));
         let ended: Vec<InstanceId> = self.running.keys().copied().filter(gone).collect();
         for instance in ended {
@@ -220,12 +221,12 @@ fn write(mut file: impl Write, lines: &Receiver<String>) {
 }
 
 /// The instances that run according to the trace of an earlier start.
-fn running_in(path: &Path, node: NodeKey) -> io::Result<BTreeMap<InstanceId, Stage>> {
+fn running_in(path: &Path, node: NodeKey) -> io::Result<SortedMap<InstanceId, Stage>> {
     let text = match fs::read_to_string(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
         read => read?,
     };
-    let mut running = BTreeMap::new();
+    let mut running = SortedMap::new();
     for line in text.lines() {
         let line: TraceLine = serde_json::from_str(line).map_err(io::Error::other)?;
         if line.node != node {

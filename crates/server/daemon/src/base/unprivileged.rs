@@ -1,12 +1,12 @@
 //! Programs that read what strangers have written, without the daemon's rights.
 
-use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{PermissionsExt as _, chown};
 use std::path::PathBuf;
 
 use anyhow::Context as _;
+use conduct_model::SortedSet;
 use nix::unistd::geteuid;
 use tempfile::TempDir;
 use tokio::process::Command;
@@ -37,7 +37,7 @@ pub(crate) fn home_for(user: u32, files: Vec<(PathBuf, String)>) -> anyhow::Resu
         .permissions(fs::Permissions::from_mode(0o700))
         .tempdir_in("/var/tmp")
         .context("could not make a folder in /var/tmp")?;
-    let mut made = BTreeSet::from([home.path().to_owned()]);
+    let mut made = SortedSet::from([home.path().to_owned()]);
     for (name, text) in files {
         let path = home.path().join(name);
         fs::create_dir_all(path.parent().context("a file has no name")?)

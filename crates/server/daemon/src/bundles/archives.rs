@@ -2,7 +2,6 @@
 //! Everything here waits for the disk, except [`Archives::order_delete`] and
 //! [`Archives::confirm_arrival`].
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Read, Seek, SeekFrom, Write};
 use std::os::unix::fs::MetadataExt;
@@ -12,7 +11,7 @@ use std::sync::mpsc::{SyncSender, sync_channel};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{Builder, JoinHandle};
 
-use conduct_model::{Blob, Digest};
+use conduct_model::{Blob, Digest, SortedMap};
 use conduct_runtime::reserve_bytes;
 use sha2::{Digest as _, Sha256};
 
@@ -289,7 +288,7 @@ struct Files {
     /// Locked while files are moved and removed, which may take long.
     folder: Mutex<()>,
     /// Locked for a moment only. Most archives have no entry.
-    states: Mutex<BTreeMap<Digest, FileState>>,
+    states: Mutex<SortedMap<Digest, FileState>>,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]

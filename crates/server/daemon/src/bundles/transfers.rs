@@ -4,7 +4,6 @@
 //!
 //! Volumes are copied elsewhere: `conduct-runtime`, `volumes/transfer.rs`.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::io;
 use std::os::unix::fs::FileExt;
@@ -15,7 +14,7 @@ use std::time::{Duration, Instant};
 use axum::http::StatusCode;
 use bytes::Bytes;
 use conduct_io::tasks::spawn_once;
-use conduct_model::{Blob, Digest, NodeKey};
+use conduct_model::{Blob, Digest, NodeKey, SortedMap, SortedSet};
 use conduct_net::{ArchiveBytes, ArchiveSource, Net, NetError, Sender};
 use conduct_node::{ArchiveEvent, ArchiveOrder, FetchFailure, GoneWhy};
 use futures_util::future::BoxFuture;
@@ -52,10 +51,10 @@ struct Inner {
     net: OnceLock<Net>,
     /// To the node.
     events: mpsc::Sender<ArchiveEvent>,
-    uploads: Mutex<BTreeMap<Digest, Arc<Progress>>>,
+    uploads: Mutex<SortedMap<Digest, Arc<Progress>>>,
     /// Which peer has lately begun to fetch which archive.
-    sent: Mutex<BTreeSet<(NodeKey, Digest)>>,
-    fetches: Mutex<BTreeMap<Digest, Fetch>>,
+    sent: Mutex<SortedSet<(NodeKey, Digest)>>,
+    fetches: Mutex<SortedMap<Digest, Fetch>>,
 }
 
 impl Transfers {
@@ -100,11 +99,11 @@ impl Transfers {
         self.0.net.get().expect("it is set before anybody asks")
     }
 
-    fn uploads(&self) -> MutexGuard<'_, BTreeMap<Digest, Arc<Progress>>> {
+    fn uploads(&self) -> MutexGuard<'_, SortedMap<Digest, Arc<Progress>>> {
         self.0.uploads.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    fn fetches(&self) -> MutexGuard<'_, BTreeMap<Digest, Fetch>> {
+    fn fetches(&self) -> MutexGuard<'_, SortedMap<Digest, Fetch>> {
         self.0.fetches.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -1,6 +1,5 @@
 //! Loading bundles: from the body of a request to a record that the cluster keeps.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -15,7 +14,7 @@ use conduct_bundle::conf::{self, ConfTexts};
 use conduct_model::runtime::{ClaimedName, ComponentKind, Descriptor, Endpoint};
 use conduct_model::{
     Annotation, Annotations, Blob, BundleId, Descriptor as Conf, Digest, FileSystemType, Mount,
-    VolumeAccess,
+    SortedMap, VolumeAccess,
 };
 use conduct_node::{Command, Load, View};
 use conduct_runtime::{BundleArchives, UnpackError, Unpacker};
@@ -522,7 +521,7 @@ fn compose_record(annotations: &Annotations) -> Option<conduct_compose::Record> 
     serde_json::from_str(record.as_text()?).ok()
 }
 
-fn endpoints(conf: &Conf) -> BTreeMap<String, Endpoint> {
+fn endpoints(conf: &Conf) -> SortedMap<String, Endpoint> {
     let endpoints = conf.endpoints().map(|(name, it)| {
         let acls: Vec<Acl> = it.acls.iter().map(Acl::from).collect();
         let acls = match acls.as_slice() {

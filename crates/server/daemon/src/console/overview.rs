@@ -1,11 +1,11 @@
 //! The one stream from which the console gets the state of the cluster, its changes, and its events.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use axum::response::Response;
 use conduct_api::{Bundle, ClusterSummary, NodeSummary, Overview};
+use conduct_model::SortedMap;
 use conduct_node::{Duty, View};
 use futures_util::stream::{self, StreamExt as _};
 
@@ -142,10 +142,10 @@ fn overview(app: &App, caller: &Caller, view: &View) -> Overview {
 /// What a client that has `before` needs to get `now`.
 fn difference(before: &Overview, now: &Overview) -> Option<Overview> {
     fn changed<T: Clone + PartialEq>(
-        before: &BTreeMap<String, T>,
-        now: &BTreeMap<String, T>,
+        before: &SortedMap<String, T>,
+        now: &SortedMap<String, T>,
         removed: &mut Vec<String>,
-    ) -> BTreeMap<String, T> {
+    ) -> SortedMap<String, T> {
         removed.extend(before.keys().filter(|key| !now.contains_key(*key)).cloned());
         let changed = now.iter().filter(|(key, value)| before.get(*key) != Some(value));
         changed.map(|(key, value)| (key.clone(), value.clone())).collect()

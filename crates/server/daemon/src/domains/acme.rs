@@ -1,7 +1,6 @@
 //! One order from an authority of ACME. The order and its key are on a quorum before it is completed, so the
 //! next node goes on with it if this one dies.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::Read as _;
 use std::os::unix::fs::OpenOptionsExt as _;
@@ -13,7 +12,7 @@ use anyhow::Context as _;
 use base64::prelude::{BASE64_URL_SAFE_NO_PAD, Engine as _};
 use bytes::Bytes;
 use conduct_api::{AcmeSettings, CertificateSource as Source, DnsProvider};
-use conduct_model::{HostPattern, SecretId};
+use conduct_model::{HostPattern, SecretId, SortedMap};
 use conduct_node::{Command, View};
 use http_body_util::{BodyExt as _, Limited};
 use hyper::header::RETRY_AFTER;
@@ -391,7 +390,7 @@ impl<'a> Client<'a> {
         &self,
         account: &Account,
         name: &HostPattern,
-        (provider, environment): (&str, &BTreeMap<String, String>),
+        (provider, environment): (&str, &SortedMap<String, String>),
     ) -> anyhow::Result<String> {
         const USER: &str = "cluster";
         let stored: Option<StoredAccount> = read_secret(

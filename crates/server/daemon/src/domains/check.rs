@@ -1,12 +1,11 @@
 //! Finds out whether an authority would reach the cluster at a name. It allows only a few failed orders an hour.
 
-use std::collections::BTreeSet;
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use conduct_api::AcmeSettings;
-use conduct_model::HostPattern;
+use conduct_model::{HostPattern, SortedSet};
 use conduct_node::{Duty, View};
 use futures_util::future::join_all;
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
@@ -62,8 +61,8 @@ pub(super) async fn choose_proof(
         return Ok(by_dns.unwrap_or(Proof::Http));
     }
     let cores = view.members.values().filter(|it| it.duty.is_some_and(Duty::is_core));
-    let nodes: BTreeSet<IpAddr> = cores.filter_map(|it| it.address).map(|it| it.ip()).collect();
-    let floating: BTreeSet<IpAddr> = floating_addresses(view).map(|(ip, _)| ip).collect();
+    let nodes: SortedSet<IpAddr> = cores.filter_map(|it| it.address).map(|it| it.ip()).collect();
+    let floating: SortedSet<IpAddr> = floating_addresses(view).map(|(ip, _)| ip).collect();
     let advice =
         records_to_create(name, if floating.is_empty() { &nodes } else { &floating }, settings);
     let mut found =
@@ -121,7 +120,7 @@ pub(super) async fn choose_proof(
 
 fn records_to_create(
     name: &HostPattern,
-    addresses: &BTreeSet<IpAddr>,
+    addresses: &SortedSet<IpAddr>,
     settings: &AcmeSettings,
 ) -> String {
     let usable = addresses.iter().filter(|it| settings.directory.is_some() || !is_private(**it));

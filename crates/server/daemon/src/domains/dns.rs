@@ -1,6 +1,5 @@
 //! DNS as a client: the addresses of a name, and the records of DNS-01, by RFC 2136 or through a hook.
 
-use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::process::Stdio;
@@ -9,6 +8,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use conduct_api::DnsProvider;
+use conduct_model::SortedMap;
 use hickory_proto::op::{Message, Query, ResponseCode};
 use hickory_proto::rr::{Name, RData, RecordType};
 use hickory_proto::serialize::binary::BinEncodable as _;
@@ -193,7 +193,7 @@ pub(super) const PROGRAM_ID: u32 = 65_530;
 /// Runs a program without the daemon's rights. An error has its last words, without the values of its variables.
 pub(super) async fn run(
     mut command: Command,
-    environment: &BTreeMap<String, String>,
+    environment: &SortedMap<String, String>,
 ) -> anyhow::Result<()> {
     let inherited = ["PATH", "https_proxy", "no_proxy"]
         .into_iter()

@@ -1,12 +1,11 @@
 //! When certificates are ordered. Only the core node that holds the lease for them does.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
 use conduct_api::{AcmeSettings, CertificateSource as Source};
 use conduct_io::tasks::spawn_once;
-use conduct_model::{HostPattern, RequestId, Wall};
+use conduct_model::{HostPattern, RequestId, SortedMap, SortedSet, Wall};
 use conduct_node::{Command, LeaseWish, Object, Secret, View};
 use serde::{Deserialize, Serialize};
 use tokio::sync::{Mutex, Semaphore};
@@ -102,14 +101,14 @@ pub(super) async fn order_due(app: App) {
         account: Mutex::new(()),
     });
     let (mut views, mut leases, mut wish) = (app.node.views(), app.node.leases(), None);
-    let mut attempts: BTreeMap<(HostPattern, Option<RequestId>), AbortOnDropHandle<()>> =
-        BTreeMap::new();
+    let mut attempts: SortedMap<(HostPattern, Option<RequestId>), AbortOnDropHandle<()>> =
+        SortedMap::new();
     let mut domains = PerBundle::new(domains_of);
     loop {
         let (view, now) = (Arc::clone(&views.borrow_and_update()), wall());
         domains.follow(&view);
         let certificates = stored(&app, &view);
-        let names: BTreeSet<_> =
+        let names: SortedSet<_> =
             domains.iter().filter(|it| needs_acme(&certificates, it)).collect();
         let is_wanted = !names.is_empty() || view.objects.count::<OrderProblem>() > 0;
         let next_wish = is_wanted.then_some(LeaseWish::Eager);

@@ -1,7 +1,5 @@
 //! What people see and set of domains.
 
-use std::collections::BTreeSet;
-
 use axum::Json;
 use axum::extract::Path;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
@@ -10,7 +8,7 @@ use conduct_api::{
     OwnCertificate, Timestamp, paths, quoted,
 };
 use conduct_model::runtime::Descriptor;
-use conduct_model::{HostPattern, SECRET_BYTES_MAX};
+use conduct_model::{HostPattern, SECRET_BYTES_MAX, SortedSet};
 use conduct_node::{Command, Secret, View};
 
 use crate::audit::changes::change;
@@ -57,7 +55,7 @@ fn describe(
     app: &App,
     (view, stored): (&View, &Stored),
     name: &HostPattern,
-    services: &BTreeSet<&str>,
+    services: &SortedSet<&str>,
 ) -> Domain {
     let (served, needs_acme) = (stored.served(name), needs_acme(stored, name));
     let problem = problem_of(view, name).filter(|_| needs_acme);
@@ -100,10 +98,10 @@ async fn list(app: App, caller: Caller) -> Result<List<Domain>, ApiError> {
 
 /// In sentences.
 pub(crate) fn problems_of(app: &App, view: &View, bundle: &Descriptor) -> Vec<String> {
-    let names: BTreeSet<_> = domain_rules(bundle).filter_map(|it| it.domain().cloned()).collect();
+    let names: SortedSet<_> = domain_rules(bundle).filter_map(|it| it.domain().cloned()).collect();
     let problem = |name: &HostPattern| {
         let Domain { is_ready, problem, .. } =
-            describe(app, (view, &stored(app, view)), name, &BTreeSet::new());
+            describe(app, (view, &stored(app, view)), name, &SortedSet::new());
         let lacks = if is_ready { "gets no new certificate" } else { "has no trusted certificate" };
         Some(format!("{name} {lacks}: {}", problem?))
     };
@@ -152,7 +150,7 @@ pub(crate) fn domain_alerts(app: &App, view: &View) -> Vec<DomainAlert> {
     wanted_domains(view)
         .into_keys()
         .chain(own)
-        .collect::<BTreeSet<_>>()
+        .collect::<SortedSet<_>>()
         .into_iter()
         .filter_map(alert)
         .collect()

@@ -1,13 +1,12 @@
 //! Certificates with their keys. Each is one secret of the cluster, so it is encrypted, replaced as a whole,
 //! and in backups. A name has a secret for each source, so no source can overwrite another.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::Context as _;
 use conduct_api::CertificateSource as Source;
-use conduct_model::{Digest, HostPattern, RequestId, SecretId, Wall};
+use conduct_model::{Digest, HostPattern, RequestId, SecretId, SortedMap, Wall};
 use conduct_net::Sender;
 use conduct_node::{Command, Object, Secret, View};
 use serde::de::DeserializeOwned;
@@ -148,10 +147,10 @@ impl Certificate {
 #[derive(Default)]
 pub(crate) struct Certificates(Mutex<(Versions, Arc<Stored>)>);
 
-type Versions = BTreeMap<String, RequestId>;
+type Versions = SortedMap<String, RequestId>;
 
 #[derive(Default)]
-pub(super) struct Stored(BTreeMap<(HostPattern, Source), (RequestId, Arc<Certificate>)>);
+pub(super) struct Stored(SortedMap<(HostPattern, Source), (RequestId, Arc<Certificate>)>);
 
 fn versions(view: &View) -> Versions {
     let names = view
@@ -170,7 +169,7 @@ pub(super) fn stored(app: &App, view: &View) -> Arc<Stored> {
         app.part::<Certificates>().0.lock().unwrap_or_else(PoisonError::into_inner),
     );
     if cache.0 != now {
-        let known: BTreeMap<String, _> =
+        let known: SortedMap<String, _> =
             cache.1.0.values().map(|it| (it.1.id().to_string(), it)).collect();
         let read = |(name, version): (&String, &RequestId)| match known.get(name) {
             Some((known, certificate)) if known == version => {
@@ -181,7 +180,7 @@ pub(super) fn stored(app: &App, view: &View) -> Arc<Stored> {
                 Arc::new(read_secret::<Certificate>(app, view, &name.parse().ok()?)?),
             )),
         };
-        let all: BTreeMap<_, _> =
+        let all: SortedMap<_, _> =
             now.iter().filter_map(read).map(|it| ((it.1.name.clone(), it.1.source), it)).collect();
         // One that no key opens yet is tried again.
         let is_complete = all.len() == now.len();
@@ -248,7 +247,7 @@ fn may_have_keys(view: &View, agent: conduct_model::NodeKey) -> bool {
 /// keeps those that it has.
 pub(crate) async fn follow_certificates(
     app: App,
-    sender: watch::Sender<Option<Arc<BTreeMap<String, String>>>>,
+    sender: watch::Sender<Option<Arc<SortedMap<String, String>>>>,
 ) {
     let (mut views, mut last, mut fetched) = (app.node.views(), None::<Arc<Stored>>, None);
     app.node.settled().await;
@@ -283,8 +282,8 @@ pub(crate) async fn follow_certificates(
     }
 }
 
-async fn fetch(app: &App, view: &View) -> Result<BTreeMap<String, String>, String> {
-    let mut all = BTreeMap::<String, String>::new();
+async fn fetch(app: &App, view: &View) -> Result<SortedMap<String, String>, String> {
+    let mut all = SortedMap::<String, String>::new();
     while may_have_keys(view, app.own) {
         let after = all.keys().next_back().cloned().unwrap_or_default();
         let page = ask_core_nodes(&app.net, view, &ShareCertificates { after }).await?;

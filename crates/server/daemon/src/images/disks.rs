@@ -1,12 +1,11 @@
 //! What takes the space on the disks of the nodes.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::fs::MetadataExt as _;
 
 use axum::Json;
 use axum::http::HeaderMap;
 use conduct_api::{DiskReport, NodeDisk, ServiceImages, paths};
-use conduct_model::Blob;
+use conduct_model::{Blob, SortedMap, SortedSet};
 use conduct_net::Sender;
 use conduct_node::View;
 use conduct_runtime::tree_bytes;
@@ -45,8 +44,8 @@ async fn report(app: App, caller: Caller) -> Result<(HeaderMap, Json<DiskReport>
 }
 
 fn services(view: &View) -> Vec<ServiceImages> {
-    let mut all: BTreeMap<&str, (u32, BTreeSet<Blob>)> = BTreeMap::new();
-    let mut users: BTreeMap<Blob, BTreeSet<&str>> = BTreeMap::new();
+    let mut all: SortedMap<&str, (u32, SortedSet<Blob>)> = SortedMap::new();
+    let mut users: SortedMap<Blob, SortedSet<&str>> = SortedMap::new();
     for release in view.bundles.values().filter_map(|it| it.descriptor.as_deref()) {
         let (releases, layers) = all.entry(&release.name).or_default();
         *releases += 1;
@@ -88,7 +87,7 @@ impl PeerRequest for MeasureDisk {
 fn measure(app: &App) -> anyhow::Result<NodeDisk> {
     let (usage, folder) = (app.runtime.usage()?, |name| app.settings.state_dir.join(name));
     // A layer can be a link in each of these folders.
-    let mut counted = BTreeSet::new();
+    let mut counted = SortedSet::new();
     let mut new_bytes = |name| {
         let files =
             list(&folder(name)).unwrap_or_default().into_iter().filter_map(|it| it.metadata().ok());

@@ -1,6 +1,5 @@
 //! Brings the layers of an image to this node without its client: from other nodes, or from a registry.
 
-use std::collections::BTreeSet;
 use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -14,7 +13,7 @@ use conduct_api::{
     ClusterImages, ImagePart, ImagePartRequest, ImageSource, LayersProgress, LayersRequest, paths,
 };
 use conduct_client::registry::MANIFEST_BYTES_MAX;
-use conduct_model::{Blob, Digest, NodeKey};
+use conduct_model::{Blob, Digest, NodeKey, SortedSet};
 use conduct_node::{Duty, Status};
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};
 use tokio::time::timeout;
@@ -70,7 +69,7 @@ async fn describe(app: App, caller: Caller) -> Result<Json<ClusterImages>, ApiEr
     let members =
         view.members.values().filter(|it| it.status != Status::Left && !it.platform.is_empty());
     let runners = members.filter(|it| it.duty.is_some_and(Duty::runs_instances));
-    let platforms: BTreeSet<String> = runners.map(|it| it.platform.clone()).collect();
+    let platforms: SortedSet<String> = runners.map(|it| it.platform.clone()).collect();
     let pushed = visible_images(&view, &caller).map(|(name, _)| name.to_owned()).collect();
     Ok(Json(ClusterImages { platforms: platforms.into_iter().collect(), pushed }))
 }
@@ -131,7 +130,7 @@ async fn gather(app: App, caller: Caller, body: Body) -> Result<Response, ApiErr
     let view = app.view().await?;
     app.check_quorum(&view)?;
     let (rights, staged) = (Rights::of(&view, &caller), Arc::clone(app.part::<Staged>()));
-    let mut wanted: BTreeSet<Blob> = layers.into_iter().collect();
+    let mut wanted: SortedSet<Blob> = layers.into_iter().collect();
     wanted.retain(|it| !staged.has(&rights, *it));
     let can_come = |it: &&Blob| source.is_some() || rights.visible.contains_key(&it.digest);
     let (total_bytes, done) =

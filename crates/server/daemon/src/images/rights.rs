@@ -2,9 +2,7 @@
 //! the private image of another. It needs a release or a pushed image of its own with that layer, or has
 //! to bring the bytes.
 
-use std::collections::{BTreeMap, BTreeSet};
-
-use conduct_model::{Blob, Digest, ImageName, NodeKey, Span, Wall};
+use conduct_model::{Blob, Digest, ImageName, NodeKey, SortedMap, SortedSet, Span, Wall};
 use conduct_node::{Object, View};
 use serde::{Deserialize, Serialize};
 
@@ -70,12 +68,12 @@ pub(crate) struct Rights {
     /// Names what the caller has brought. `None`: the caller sees everything.
     pub(super) owner: Option<String>,
     /// The blobs of the releases and pushed images that the caller sees, with the nodes that have them.
-    pub(super) visible: BTreeMap<Digest, BTreeSet<NodeKey>>,
+    pub(super) visible: SortedMap<Digest, SortedSet<NodeKey>>,
 }
 
 impl Rights {
     pub(crate) fn of(view: &View, caller: &Caller) -> Rights {
-        let mut visible: BTreeMap<Digest, BTreeSet<NodeKey>> = BTreeMap::new();
+        let mut visible: SortedMap<Digest, SortedSet<NodeKey>> = SortedMap::new();
         for bundle in view.bundles.values().filter(|it| caller.sees_bundle(it)) {
             for layer in bundle.descriptor.iter().flat_map(|it| &it.layers) {
                 let cores = bundle.installations.iter().filter(|it| !view.is_agent(**it));

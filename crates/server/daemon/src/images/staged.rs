@@ -7,7 +7,6 @@
 //!   <upload>.<owner>.part      a blob that is arriving; it survives a restart
 //! ```
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -16,7 +15,7 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use bytes::Bytes;
 use conduct_api::LAYERS_MISSING;
-use conduct_model::{Blob, Digest};
+use conduct_model::{Blob, Digest, SortedMap, SortedSet};
 use conduct_node::View;
 use conduct_runtime::reserve_bytes;
 use tokio::sync::OwnedMutexGuard;
@@ -39,7 +38,7 @@ type Slot = Arc<tokio::sync::Mutex<Option<Incoming>>>;
 pub(crate) struct Staged {
     folder: PathBuf,
     transfers: Transfers,
-    parts: Mutex<BTreeMap<PathBuf, Slot>>,
+    parts: Mutex<SortedMap<PathBuf, Slot>>,
 }
 
 impl Staged {
@@ -47,7 +46,7 @@ impl Staged {
         Staged { folder: state_dir.join(STAGED_FOLDER), transfers, parts: Mutex::default() }
     }
 
-    fn parts(&self) -> MutexGuard<'_, BTreeMap<PathBuf, Slot>> {
+    fn parts(&self) -> MutexGuard<'_, SortedMap<PathBuf, Slot>> {
         self.parts.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
@@ -130,7 +129,7 @@ impl Staged {
             let ending = rights.owner.as_ref().map(|it| format!(".{it}.part"));
             let is_own =
                 |it: &&PathBuf| ending.as_ref().is_some_and(|own| file_name(it).ends_with(own));
-            let is_full = |parts: &BTreeMap<PathBuf, Slot>| {
+            let is_full = |parts: &SortedMap<PathBuf, Slot>| {
                 parts.len() >= PARTS_MAX || parts.keys().filter(is_own).count() >= OWN_PARTS_MAX
             };
             if is_full(&parts) {
@@ -148,7 +147,7 @@ impl Staged {
     }
 }
 
-fn pushed_here(view: &View) -> BTreeSet<Digest> {
+fn pushed_here(view: &View) -> SortedSet<Digest> {
     let here = view.objects.iter::<PushedImage>().filter(|(_, it)| it.node == view.node);
     here.flat_map(|(_, it)| it.digests().collect::<Vec<_>>()).collect()
 }

@@ -2,8 +2,6 @@
 //! stop first is then away only for the start of the new one. The node of a mirror does the same for the
 //! services that it may have to take over.
 
-use std::collections::BTreeMap;
-use std::collections::btree_map::Entry;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -13,7 +11,7 @@ use axum::extract::{Path, Query};
 use conduct_api::{UnpackQuery, Unpacking, paths};
 use conduct_io::tasks::{lock, spawn_once};
 use conduct_model::runtime::ComponentKind;
-use conduct_model::{Blob, BundleId, VolumeId};
+use conduct_model::{Blob, BundleId, SortedMap, VolumeId};
 use conduct_net::Sender;
 use conduct_node::{Command, Duty, Reply, View};
 use conduct_runtime::reserve_bytes;
@@ -92,7 +90,7 @@ async fn unpack(
 type Outcome = SetOnce<(Result<(), String>, Instant)>;
 
 #[derive(Default)]
-pub(super) struct Tasks(Mutex<BTreeMap<BundleId, Arc<Outcome>>>);
+pub(super) struct Tasks(Mutex<SortedMap<BundleId, Arc<Outcome>>>);
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Unpack {
@@ -132,18 +130,18 @@ impl PeerRequest for Unpack {
 
 pub(super) async fn unpack_for_mirrors(app: App) {
     // With the time of the next try, if it has failed.
-    let mut tried: BTreeMap<BundleId, Option<Instant>> = BTreeMap::new();
+    let mut tried: SortedMap<BundleId, Option<Instant>> = SortedMap::new();
     loop {
         conduct_io::tasks::next_tick(MIRROR_INTERVAL).await;
         let wanted = mirrored_here(&app.node.latest_view());
         tried.retain(|id, next| wanted.contains(id) && next.is_none_or(|it| it > Instant::now()));
         for bundle in wanted {
-            if let Entry::Vacant(next) = tried.entry(bundle) {
+            if !tried.contains_key(&bundle) {
                 let result = fetch_and_unpack(app.clone(), bundle).await;
                 if let Err(error) = &result {
                     tracing::warn!(%bundle, "a takeover will have to wait for its image: {error:#}");
                 }
-                next.insert(result.is_err().then(|| Instant::now() + MIRROR_RETRY_TIME));
+                tried.insert(bundle, result.is_err().then(|| Instant::now() + MIRROR_RETRY_TIME));
             }
         }
     }

@@ -4,7 +4,6 @@
 //! in memory, so the supervisor passes it on without reading it. The three can be of different versions, so
 //! messages are only ever added, and unknown ones are skipped.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, ErrorKind, IoSlice, IoSliceMut, Seek as _, SeekFrom, Write as _};
 use std::net::SocketAddr;
@@ -13,7 +12,7 @@ use std::os::unix::fs::FileExt as _;
 use std::path::{Path, PathBuf};
 
 use conduct_ingress::{NewCounts, Purpose, TraceSpan};
-use conduct_model::{AddressRange, Traffic};
+use conduct_model::{AddressRange, SortedMap, Traffic};
 use nix::fcntl::{FcntlArg, SealFlag, fcntl};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
@@ -35,7 +34,7 @@ pub(super) struct Launch {
     pub(super) range: AddressRange,
     pub(super) settings: conduct_ingress::Settings,
     /// It does not start without these.
-    pub(super) ports: BTreeMap<SocketAddr, Purpose>,
+    pub(super) ports: SortedMap<SocketAddr, Purpose>,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -80,8 +79,8 @@ pub(super) enum Message {
 
 #[derive(Default, Serialize, Deserialize)]
 pub(super) struct OpenPorts {
-    pub(super) open: BTreeMap<SocketAddr, Purpose>,
-    pub(super) failed: BTreeMap<SocketAddr, String>,
+    pub(super) open: SortedMap<SocketAddr, Purpose>,
+    pub(super) failed: SortedMap<SocketAddr, String>,
 }
 
 /// What a worker has seen since its last report.
@@ -90,7 +89,7 @@ pub(super) struct OpenPorts {
 pub(super) struct Report {
     pub(super) counts: NewCounts,
     /// By the id of the bundle.
-    pub(super) traffic: BTreeMap<String, Traffic>,
+    pub(super) traffic: SortedMap<String, Traffic>,
     pub(super) spans: Vec<TraceSpan>,
 }
 

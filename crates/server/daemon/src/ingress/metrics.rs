@@ -1,10 +1,10 @@
 //! The HTTP requests that the ingress has reported to this daemon.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use conduct_ingress::{Counts, LATENCY_BUCKETS_MICROS, NewCounts};
+use conduct_model::SortedMap;
 use conduct_routing::RoutingTable;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
@@ -20,8 +20,8 @@ pub(crate) struct RequestMetrics(Arc<Mutex<Totals>>);
 #[derive(Debug, Default)]
 struct Totals {
     /// By the id of the bundle.
-    releases: BTreeMap<String, Release>,
-    refused: BTreeMap<u16, u64>,
+    releases: SortedMap<String, Release>,
+    refused: SortedMap<u16, u64>,
 }
 
 #[derive(Debug)]

@@ -15,7 +15,6 @@ mod startup;
 mod supervisor;
 mod worker;
 
-use std::collections::BTreeMap;
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder};
 use std::io;
@@ -27,6 +26,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use conduct_io::tasks::spawn_once;
+use conduct_model::SortedMap;
 use conduct_node::Command;
 use conduct_runtime::{end_ingress, ingress_socket, reap_orphans};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
@@ -175,7 +175,7 @@ async fn connect(launch: &Launch) -> anyhow::Result<Channel> {
 }
 
 type Inputs =
-    (watch::Receiver<Option<Arc<Wanted>>>, watch::Receiver<Option<Arc<BTreeMap<String, String>>>>);
+    (watch::Receiver<Option<Arc<Wanted>>>, watch::Receiver<Option<Arc<SortedMap<String, String>>>>);
 
 async fn keep_running(
     app: App,

@@ -1,13 +1,12 @@
 //! What the ingress of this node should do: its routes, its ports, and whether load balancers should use it.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fs::File;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
 use conduct_ingress::{Purpose, Routing, Tracer, WantedPorts};
-use conduct_model::{BundleId, BundleName};
+use conduct_model::{BundleId, BundleName, SortedMap, SortedSet};
 use conduct_node::{
     BundleView, Command, InstanceState, MemberView, QuarantineReason, Quarantined, Status, View,
 };
@@ -72,7 +71,7 @@ pub(super) async fn follow_view(
         let view = Arc::clone(&views.borrow_and_update());
         let is_booting = !*public_ports.borrow_and_update();
         let is_leaving = leaving.borrow_and_update().clone();
-        let floating: BTreeMap<_, _> =
+        let floating: SortedMap<_, _> =
             floating_addresses(&view).map(|(ip, _)| (ip, is_leaving.contains(&ip))).collect();
         let machine_ips: &Vec<_> = machine.get_or_insert_with(|| machine_addresses().collect());
         domains.follow(&view);
@@ -135,14 +134,14 @@ pub(super) async fn follow_view(
 fn endpoints_by_name(
     sources: &TableSources,
     Replaced { before, now }: Replaced<ExposedEndpoint>,
-    others: &BTreeSet<BundleName>,
-) -> BTreeMap<BundleName, Vec<ExposedEndpoint>> {
-    let gone: BTreeSet<&str> = before.iter().map(|it| it.bundle_id.as_str()).collect();
+    others: &SortedSet<BundleName>,
+) -> SortedMap<BundleName, Vec<ExposedEndpoint>> {
+    let gone: SortedSet<&str> = before.iter().map(|it| it.bundle_id.as_str()).collect();
     let kept = |bundle: &BundleName| {
         let all = sources.endpoints_of(bundle).iter();
         (bundle.clone(), all.filter(|it| !gone.contains(it.bundle_id.as_str())).cloned().collect())
     };
-    let mut changes: BTreeMap<_, Vec<_>> = others.iter().map(kept).collect();
+    let mut changes: SortedMap<_, Vec<_>> = others.iter().map(kept).collect();
     changes.extend(before.iter().chain(&now).map(|it| kept(&it.id.bundle)));
     for endpoint in now {
         changes.entry(endpoint.id.bundle.clone()).or_default().push(endpoint);
@@ -158,10 +157,10 @@ fn wanted_ports(view: &View, settings: &IngressSettings, routing: &Routing) -> W
         .map(|(port, purpose)| (SocketAddr::new(settings.ip, port), purpose));
     let mut public = settings.public_ports();
     if routing.domains.is_empty() && !public.is_empty() {
-        let published: BTreeSet<u16> = running(view).flat_map(machine_ports).collect();
+        let published: SortedSet<u16> = running(view).flat_map(machine_ports).collect();
         public.retain(|(at, _)| !published.contains(&at.port()));
     }
-    let mut sockets: BTreeMap<_, _> = public.into_iter().chain(own).collect();
+    let mut sockets: SortedMap<_, _> = public.into_iter().chain(own).collect();
     for (address, purpose) in
         sockets.clone().into_iter().filter(|(at, _)| !at.ip().is_unspecified())
     {
@@ -172,7 +171,7 @@ fn wanted_ports(view: &View, settings: &IngressSettings, routing: &Routing) -> W
     let leaving = routing.floating.iter().filter(|(_, is_leaving)| **is_leaving).map(|(ip, _)| *ip);
     WantedPorts {
         sockets,
-        floating: routing.floating.keys().copied().collect::<BTreeSet<IpAddr>>(),
+        floating: routing.floating.keys().copied().collect::<SortedSet<IpAddr>>(),
         leaving: leaving.collect(),
     }
 }
@@ -180,8 +179,8 @@ fn wanted_ports(view: &View, settings: &IngressSettings, routing: &Routing) -> W
 /// The endpoints that have a ready instance, and those that are awaited, with when the next one was last in sight.
 #[derive(Default)]
 struct Served {
-    endpoints: BTreeMap<BundleName, BTreeMap<EndpointId, Option<Instant>>>,
-    awaited: BTreeSet<BundleName>,
+    endpoints: SortedMap<BundleName, SortedMap<EndpointId, Option<Instant>>>,
+    awaited: SortedSet<BundleName>,
 }
 
 impl Served {
@@ -190,7 +189,7 @@ impl Served {
     fn follow(&mut self, view: &View, bundle: &BundleName, endpoints: &mut [ExposedEndpoint]) {
         let before = self.endpoints.remove(bundle).unwrap_or_default();
         let ready = endpoints.iter().filter(|it| !it.instances.is_empty());
-        let mut now: BTreeMap<_, _> = ready.map(|it| (it.id.clone(), None)).collect();
+        let mut now: SortedMap<_, _> = ready.map(|it| (it.id.clone(), None)).collect();
         let wanted = endpoints.iter().filter(|it| it.is_wanted).map(|it| &it.id);
         for (id, seen_at) in wanted.filter_map(|id| Some((id, before.get(id)?))) {
             if !now.contains_key(id) {
@@ -277,13 +276,13 @@ fn missing_services(view: &View) -> Vec<&str> {
         wanted.filter_map(|it| Some((it.descriptor.as_deref()?, it)))
     };
     let public = wanted().filter(|(it, _)| it.endpoints.values().any(|it| !it.acls.is_empty()));
-    let public: BTreeSet<_> = public.map(|(it, _)| &it.system.name).collect();
+    let public: SortedSet<_> = public.map(|(it, _)| &it.system.name).collect();
     // Instances that have ended with their lease are still assigned, and the quorum replaces them.
     let has_worked = |bundle: &BundleView| match bundle.instances.is_empty() {
         true => !bundle.assigned.is_empty() && !bundle.is_crash_loop,
         false => bundle.instances.values().any(|it| it.state == InstanceState::Ready),
     };
-    let mut missing = BTreeSet::new();
+    let mut missing = SortedSet::new();
     for (service, bundle) in wanted() {
         if public.contains(&service.system.name)
             && !service.endpoints.is_empty()

@@ -1,10 +1,10 @@
 //! Keeps the public ports of a booting node closed until it can serve. A browser skips a closed port
 //! and tries the next address of a domain, but it shows a 503 to the user.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
+use conduct_model::{SortedMap, SortedSet};
 use conduct_node::{InstanceState, Status, View};
 use conduct_runtime::{InstanceDialer, open_router_link};
 use futures_util::future::join_all;
@@ -23,7 +23,7 @@ const PROBES_MAX: usize = 32;
 
 pub(super) async fn open_ports_when_ready(
     app: App,
-    certificates: watch::Receiver<Option<Arc<BTreeMap<String, String>>>>,
+    certificates: watch::Receiver<Option<Arc<SortedMap<String, String>>>>,
 ) {
     app.node.settled().await;
     let mut usable_since = None;
@@ -62,7 +62,7 @@ fn knows_instances(view: &View) -> bool {
 /// and its tunnels. Returns whether each attempt succeeded.
 async fn probe_instances(app: &App, view: &View) -> Vec<bool> {
     let endpoints = exposed_endpoints(view, true);
-    let addresses: BTreeSet<_> =
+    let addresses: SortedSet<_> =
         endpoints.into_iter().flat_map(|endpoint| endpoint.instances).collect();
     let stride = addresses.len().div_ceil(PROBES_MAX).max(1);
 

@@ -4,7 +4,6 @@
 //! Callers wait in the kernel's queue meanwhile. A supervisor of another version, or with other settings,
 //! takes over its sockets and its workers. These go on serving the connections that they have.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -17,7 +16,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use conduct_ingress::{Ports, WantedPorts};
 use conduct_io::tasks::{lock, spawn_once};
-use conduct_model::Digest;
+use conduct_model::{Digest, SortedMap};
 use conduct_runtime::{INGRESS_NAMES, ingress_socket, open_router_link};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use tokio::io::Interest;
@@ -71,7 +70,7 @@ struct Supervisor {
     given: watch::Sender<Given>,
     wanted: Mutex<WantedPorts>,
     /// By the number of their channels.
-    workers: watch::Sender<BTreeMap<i32, Worker>>,
+    workers: watch::Sender<SortedMap<i32, Worker>>,
     /// To the daemon that attends now.
     reports: Mutex<Option<mpsc::Sender<File>>>,
 }
@@ -145,7 +144,7 @@ async fn start(launch: Launch, path: &Path) -> anyhow::Result<(Arc<Supervisor>, 
         let inherited = timeout(HANDOVER_TIME_MAX, inherit(old, &mut given)).await;
         inherited.context("the running ingress does not answer")??;
     }
-    let inherited: BTreeMap<_, _> =
+    let inherited: SortedMap<_, _> =
         given.ports.open.iter().map(|(at, (purpose, _))| (*at, *purpose)).collect();
     let sockets = inherited.clone().into_iter().chain(launch.ports.clone()).collect();
     let wanted = WantedPorts { sockets, ..WantedPorts::default() };
@@ -246,7 +245,7 @@ impl Given {
             channel.send(&Message::Attended(self.is_attended), None).await?;
         }
         let purposes = |it: &Ports| {
-            it.open.iter().map(|(at, (purpose, _))| (*at, *purpose)).collect::<BTreeMap<_, _>>()
+            it.open.iter().map(|(at, (purpose, _))| (*at, *purpose)).collect::<SortedMap<_, _>>()
         };
         let (open, failed) = (purposes(&self.ports), self.ports.failed.clone());
         let mut has_changed = open != purposes(&before.ports) || failed != before.ports.failed;

@@ -1,7 +1,6 @@
 //! The process that serves callers. It has no privilege and can open no file: all that it has comes from its
 //! supervisor, through its standard input.
 
-use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::io;
 use std::net::TcpListener;
@@ -13,6 +12,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use conduct_ingress::{Dialer, Ingress, NewCounts, Ports, REST_MAX};
+use conduct_model::SortedMap;
 use conduct_runtime::{INGRESS_NAMES, InstanceDialer, confine_to_sockets};
 use futures_util::FutureExt as _;
 use nix::sys::prctl;
@@ -66,7 +66,7 @@ pub(super) async fn run(launch: Launch) -> anyhow::Result<()> {
 
     let (is_attended, is_retired) = (watch::Sender::new(false), watch::Sender::new(false));
     let obey = async {
-        let mut sockets = BTreeMap::new();
+        let mut sockets = SortedMap::new();
         while let Ok(received) = channel.receive().await {
             let done = match received {
                 (Message::Socket(..) | Message::Ports, _) if *is_retired.borrow() => Ok(()),

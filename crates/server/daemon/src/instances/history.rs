@@ -4,14 +4,14 @@
 //! The file `curves` in the state folder has a line of JSON for each slot. Lines are appended without a
 //! sync, because a lost or damaged line is only a gap in a curve.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::fs;
 use std::io::{ErrorKind, Seek as _, SeekFrom, Write as _};
 use std::path::PathBuf;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use conduct_model::runtime::Descriptor;
-use conduct_model::{BundleId, Traffic, Wall};
+use conduct_model::{BundleId, SortedMap, Traffic, Wall};
 use conduct_net::Sender;
 use serde::{Deserialize, Serialize};
 
@@ -67,7 +67,7 @@ impl Sample {
     }
 }
 
-pub(crate) type Slot = BTreeMap<Subject, Sample>;
+pub(crate) type Slot = SortedMap<Subject, Sample>;
 
 #[derive(Debug)]
 pub(crate) struct History {

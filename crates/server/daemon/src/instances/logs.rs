@@ -1,6 +1,5 @@
 //! What the instances of a bundle or a project write, on all nodes.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,7 +10,7 @@ use conduct_api::{
     CUT_HEADER, Frame, LogLevel, LogLine, LogPage, LogPart, LogPattern, LogPositions, LogQuery,
     LogRequest, Timestamp, paths,
 };
-use conduct_model::{BundleId, NodeKey, SystemName};
+use conduct_model::{BundleId, NodeKey, SortedMap, SortedSet, SystemName};
 use conduct_net::Sender;
 use conduct_node::{BundleView, Duty, View};
 use conduct_runtime::read_logs;
@@ -138,7 +137,7 @@ struct LogReader {
     app: App,
     request: LogRequest,
     /// How far the logs of each node were read.
-    positions: BTreeMap<NodeKey, LogPositions>,
+    positions: SortedMap<NodeKey, LogPositions>,
     /// When the first lines were read.
     begun_at: Option<Timestamp>,
 }
@@ -162,7 +161,7 @@ impl Read {
 
 impl LogReader {
     fn new(app: &App, request: LogRequest) -> LogReader {
-        LogReader { app: app.clone(), request, positions: BTreeMap::new(), begun_at: None }
+        LogReader { app: app.clone(), request, positions: SortedMap::new(), begun_at: None }
     }
 
     async fn read(&mut self) -> Result<Read, ApiError> {
@@ -323,8 +322,8 @@ async fn follow_project(
         caller,
         project,
         query,
-        readers: BTreeMap::new(),
-        ended: BTreeSet::new(),
+        readers: SortedMap::new(),
+        ended: SortedSet::new(),
         pause: read_interval(),
     };
     Ok(event_stream(stream::unfold(follower, |mut follower| async move {
@@ -338,9 +337,9 @@ struct ProjectFollower {
     project: SystemName,
     query: ProjectLogQuery,
     /// With the name of the service.
-    readers: BTreeMap<BundleId, (String, LogReader)>,
+    readers: SortedMap<BundleId, (String, LogReader)>,
     /// Releases without instances whose last lines were read. Most releases of a project are old.
-    ended: BTreeSet<BundleId>,
+    ended: SortedSet<BundleId>,
     pause: Interval,
     _slot: OwnedSemaphorePermit,
 }

@@ -1,6 +1,5 @@
 //! What `conduct-runtime` needs from the daemon, and what it tells the node of the machine's resources.
 
-use std::collections::BTreeSet;
 use std::path::Path;
 use std::sync::Arc;
 use std::thread::available_parallelism;
@@ -8,7 +7,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use conduct_model::runtime::{ComponentKind, RuntimeEvent};
-use conduct_model::{FileSystemType, NodeKey, Resources};
+use conduct_model::{FileSystemType, NodeKey, Resources, SortedSet};
 use conduct_net::Net;
 use conduct_node::Duty;
 use conduct_runtime::{
@@ -136,7 +135,7 @@ pub fn isolation_gap(settings: &Settings, program: &Path) -> anyhow::Result<Opti
 }
 
 /// The kinds of components that this machine can run. Logs why it cannot run others.
-pub(crate) fn component_kinds(settings: &Settings) -> BTreeSet<ComponentKind> {
+pub(crate) fn component_kinds(settings: &Settings) -> SortedSet<ComponentKind> {
     let found = detect_component_support(&settings.runc, &settings.docker);
     for note in found.warnings {
         tracing::warn!("{note}");
@@ -157,7 +156,7 @@ pub fn mirror_gap(settings: &Settings) -> Option<String> {
 /// boot. Ends when no kind is missing.
 pub(crate) async fn wait_for_missing_kinds(
     settings: Settings,
-    mut known: BTreeSet<ComponentKind>,
+    mut known: SortedSet<ComponentKind>,
     events: mpsc::Sender<RuntimeEvent>,
 ) {
     let all = KINDS.map(|(it, kind)| (Some(it), kind)).into_iter();

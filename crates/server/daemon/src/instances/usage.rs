@@ -1,12 +1,11 @@
 //! What nodes and their instances use, now and in the last hour.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use axum::Json;
 use axum::extract::Path;
 use conduct_api::{NodeUsage, ReleaseTraffic, RolloutTraffic, Timestamp, Usage, UsagePoint, paths};
-use conduct_model::{BundleId, NodeKey, Span, Traffic, Wall};
+use conduct_model::{BundleId, NodeKey, SortedMap, SortedSet, Span, Traffic, Wall};
 use conduct_net::Sender;
 use conduct_node::View;
 use serde::{Deserialize, Serialize};
@@ -69,7 +68,7 @@ pub(crate) fn routes() -> Vec<Route> {
 async fn usage(app: App, caller: Caller) -> Result<List<NodeUsage>, ApiError> {
     let view = app.view().await?;
     let bundles = view.bundles.values().filter(|bundle| caller.sees_bundle(bundle));
-    let visible: BTreeSet<String> =
+    let visible: SortedSet<String> =
         bundles.flat_map(|bundle| bundle.instances.keys()).map(ToString::to_string).collect();
     let answers = ask_nodes(reachable(&view, |_, _| true), |node| app.call(node, ReadUsage)).await;
     let nodes = view.members.keys().map(|node| {
@@ -132,11 +131,11 @@ fn samples_between(view: &View, before: &Reading, after: &Reading) -> Slot {
     }
     let usages = [before, after].map(|reading| {
         let instances = reading.usage.instances.iter();
-        instances.map(|it| (it.instance.as_str(), &it.usage)).collect::<BTreeMap<_, _>>()
+        instances.map(|it| (it.instance.as_str(), &it.usage)).collect::<SortedMap<_, _>>()
     });
     let requests = [before, after].map(|reading| {
         let counts = reading.requests.iter();
-        counts.map(|it| (it.digest.as_str(), (it.requests, it.errors))).collect::<BTreeMap<_, _>>()
+        counts.map(|it| (it.digest.as_str(), (it.requests, it.errors))).collect::<SortedMap<_, _>>()
     });
     for (id, bundle) in &view.bundles {
         let Some(release) = bundle.descriptor.as_deref() else { continue };
@@ -167,9 +166,9 @@ async fn read_history(
     app: &App,
     nodes: Vec<NodeKey>,
     request: HistoryRequest,
-) -> BTreeMap<Wall, Sample> {
+) -> SortedMap<Wall, Sample> {
     let answers = ask_nodes(nodes, |node| app.call(node, request.clone())).await;
-    let mut sums: BTreeMap<Wall, Sample> = BTreeMap::new();
+    let mut sums: SortedMap<Wall, Sample> = SortedMap::new();
     for (at, sample) in answers.iter().flat_map(|(_, answer)| answer).flatten() {
         sums.entry(*at).or_default().add(sample);
     }

@@ -4,7 +4,6 @@
 //! joins, and signs its own certificates. An agent asks any core node, and keeps the names that it has
 //! joined with. The key of a node stays for life.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::io::ErrorKind;
 use std::net::SocketAddr;
@@ -16,7 +15,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow};
 use conduct_api::SavedAuthority;
 use conduct_io::tls::{ServerConfig, Tls};
-use conduct_model::{AddressRange, Digest, Span, Wall};
+use conduct_model::{AddressRange, Digest, SortedSet, Span, Wall};
 use conduct_net::{Authority, Identity, Net, NetError};
 use conduct_node::{Duty, Status, View};
 use prometheus_client::metrics::gauge::Gauge;
@@ -569,7 +568,7 @@ pub(crate) struct NodeKeys {
     /// It has signed the node's certificate. A core node encrypts with its key for secrets.
     pub(crate) authority: Digest,
     /// The authorities whose keys are on the node's disk.
-    pub(crate) held: BTreeSet<Digest>,
+    pub(crate) held: SortedSet<Digest>,
 }
 
 #[cfg(test)]

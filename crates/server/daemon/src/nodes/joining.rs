@@ -1,7 +1,7 @@
 //! Join tokens, and how a machine gets a certificate from a core node: with such a token, or as an agent
 //! that is admitted already. The token decides the duty and the names, whatever the machine asks for.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -16,7 +16,7 @@ use conduct_api::{
     Timestamp, paths, quoted,
 };
 use conduct_io::tls::CORE_NAME;
-use conduct_model::{AddressRange, Digest, NodeKey, Span, Time, Wall};
+use conduct_model::{AddressRange, Digest, NodeKey, SortedMap, Span, Time, Wall};
 use conduct_net::{BoxFuture, JoinHandler, requesting_node};
 use conduct_node::{Command, Duty, Object, Objects, Status, View};
 use serde::{Deserialize, Serialize};
@@ -448,7 +448,7 @@ fn check_join(
 
 /// Refused tries to join, by address.
 #[derive(Default)]
-pub(crate) struct RefusedTries(Mutex<BTreeMap<IpAddr, VecDeque<Time>>>);
+pub(crate) struct RefusedTries(Mutex<SortedMap<IpAddr, VecDeque<Time>>>);
 
 impl RefusedTries {
     fn are_too_many(&self, from: IpAddr, now: Time) -> bool {

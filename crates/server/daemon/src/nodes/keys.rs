@@ -4,7 +4,6 @@
 //! Each phase of a rotation is a record of its own that never changes, and the furthest one counts. So
 //! a node that writes late cannot take a rotation back.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -12,7 +11,7 @@ use axum::Json;
 use axum::http::HeaderValue;
 use axum::response::Response;
 use conduct_api::{AUTHORITIES_HEADER, JoinDuty, KeyStatus, KeyedNode, RotationPhase, paths};
-use conduct_model::{Digest, NodeKey, Voters};
+use conduct_model::{Digest, NodeKey, SortedMap, SortedSet, Voters};
 use conduct_net::Sender;
 use conduct_node::{Command, Object, Objects, Status, View};
 use futures_util::{StreamExt as _, stream};
@@ -64,7 +63,7 @@ impl Object for Admission {
 
 impl Admission {
     /// Without removed nodes.
-    pub(crate) fn all(objects: &Objects) -> BTreeMap<NodeKey, Admission> {
+    pub(crate) fn all(objects: &Objects) -> SortedMap<NodeKey, Admission> {
         let revoked = objects.revoked_nodes();
         let all = objects.iter().filter_map(|(name, it)| Some((name.parse().ok()?, it)));
         all.filter(|(node, _)| !revoked.contains(node)).collect()
@@ -105,7 +104,7 @@ pub(crate) struct Rotation {
     /// The new authority, once a node has created it.
     pub(crate) authority: Option<Digest>,
     /// The nodes that were removed before that. They never get it.
-    pub(crate) removed: BTreeSet<NodeKey>,
+    pub(crate) removed: SortedSet<NodeKey>,
 }
 
 impl Object for Rotation {
@@ -143,7 +142,7 @@ pub(crate) struct Rotations {
     /// In ascending order.
     records: Vec<Rotation>,
     /// The removed nodes that may have been core nodes.
-    removed_cores: BTreeSet<NodeKey>,
+    removed_cores: SortedSet<NodeKey>,
 }
 
 /// What the first voter does next.
@@ -222,7 +221,7 @@ impl Rotations {
 
     pub(crate) fn next_step(
         &self,
-        nodes: &BTreeMap<NodeKey, Participant>,
+        nodes: &SortedMap<NodeKey, Participant>,
         voters: &Voters,
     ) -> RotationStep {
         let Some(rotation) = self.running() else {
@@ -261,7 +260,7 @@ fn is_down(view: &View, node: NodeKey) -> bool {
     view.members.get(&node).is_none_or(|it| matches!(it.status, Status::Down | Status::Left))
 }
 
-pub(crate) async fn ask_participants(app: &App, view: &View) -> BTreeMap<NodeKey, Participant> {
+pub(crate) async fn ask_participants(app: &App, view: &View) -> SortedMap<NodeKey, Participant> {
     let mut nodes = Admission::all(&view.objects);
     nodes.retain(|node, _| !is_down(view, *node));
     let ask = |(node, admission): (NodeKey, Admission)| async move {
@@ -301,12 +300,12 @@ pub(crate) async fn name_authorities(app: App, mut response: Response) -> Respon
 async fn status(app: App) -> Result<Json<KeyStatus>, ApiError> {
     let view = app.view().await?;
     let rotations = Rotations::of(&view.objects);
-    let mut awaited = BTreeMap::new();
+    let mut awaited = SortedMap::new();
     if let Some(rotation) = rotations.running() {
         awaited = ask_participants(&app, &view).await;
         awaited.retain(|_, node| rotation.awaits(node));
     }
-    let mut duties: BTreeMap<NodeKey, (JoinDuty, String)> = BTreeMap::new();
+    let mut duties: SortedMap<NodeKey, (JoinDuty, String)> = SortedMap::new();
     for (node, Admission { duty, address, .. }) in Admission::all(&view.objects) {
         let is_member = view.members.contains_key(&node);
         let host = if is_member { host_of(&view, node) } else { address.to_string() };
@@ -345,7 +344,7 @@ async fn rotate(app: App, caller: Caller) -> Result<Json<KeyStatus>, ApiError> {
             number: rotations.number() + 1,
             phase: RotationPhase::Requested,
             authority: None,
-            removed: BTreeSet::new(),
+            removed: SortedSet::new(),
         };
         app.change(caller, "rotate", "the keys of the cluster", request.command()).await?;
     }
@@ -381,7 +380,7 @@ mod tests {
 
     fn record(phase: RotationPhase) -> Rotation {
         let authority = (phase != Requested).then(|| Digest::of(b"new"));
-        Rotation { number: 1, phase, authority, removed: BTreeSet::from([key(9)]) }
+        Rotation { number: 1, phase, authority, removed: SortedSet::from([key(9)]) }
     }
 
     fn rotations(phases: &[RotationPhase], removed: &[u8]) -> Rotations {
@@ -394,7 +393,7 @@ mod tests {
     fn step(phase: RotationPhase, nodes: &str, removed: &[u8]) -> RotationStep {
         let (old, new) = (Digest::of(b"old"), Digest::of(b"new"));
         let nodes = (0..).zip(nodes.chars()).filter(|(_, it)| *it != '-').map(|(number, state)| {
-            let held = BTreeSet::from([if state == 'o' || number == 3 { old } else { new }]);
+            let held = SortedSet::from([if state == 'o' || number == 3 { old } else { new }]);
             let keys = NodeKeys { authority: if state == 's' { new } else { old }, held };
             (key(number), Participant { is_core: number < 3, keys: (state != '?').then_some(keys) })
         });

@@ -1,11 +1,12 @@
 //! Answers "what happens if I lose a node?". [`Layout::of`] reads what is where, and [`Layout::loss`]
 //! computes the answer for one node. `conduct status`, the console and an alert show it.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use conduct_api::{NodeLoss, Timestamp, VolumeLoss, paths};
-use conduct_model::{Constraint, NodeKey, Resources, Restart, Roles, VolumeId, Voters};
+use conduct_model::{
+    Constraint, NodeKey, Resources, Restart, Roles, SortedMap, SortedSet, VolumeId, Voters,
+};
 use conduct_node::{Duty, Status, View};
 
 use crate::base::app::{App, host_of};
@@ -77,10 +78,10 @@ impl Risk {
 
 struct Layout {
     /// Those that answer.
-    nodes: BTreeMap<NodeKey, Node>,
+    nodes: SortedMap<NodeKey, Node>,
     voters: Voters,
     /// Those that have instances, by name and system.
-    services: BTreeMap<(String, String), Service>,
+    services: SortedMap<(String, String), Service>,
     volumes: Vec<Volume>,
 }
 
@@ -139,7 +140,7 @@ impl Layout {
             };
             (*key, node)
         });
-        let mut services: BTreeMap<(String, String), Service> = BTreeMap::new();
+        let mut services: SortedMap<(String, String), Service> = SortedMap::new();
         for bundle in view.bundles.values() {
             let Some(it) = &bundle.descriptor else { continue };
             let is_job = it.restart == Restart::Never;
@@ -192,7 +193,7 @@ impl Layout {
                 .is_quorum_of(|it| is_left(it) && !self.nodes[it].lacks_daemon),
             ..NodeLoss::default()
         };
-        let (keeps_quorum, mut taken) = (loss.keeps_quorum, BTreeMap::new());
+        let (keeps_quorum, mut taken) = (loss.keeps_quorum, SortedMap::new());
         for ((name, _), service) in &self.services {
             let goes_on = |(node, is_kept): &(_, bool)| is_left(node) && (keeps_quorum || *is_kept);
             if service.instances.iter().any(goes_on) {
@@ -228,7 +229,7 @@ impl Layout {
         &self,
         Replacement { needs, constraints, archives }: &Replacement,
         is_left: &dyn Fn(&NodeKey) -> bool,
-        taken: &mut BTreeMap<NodeKey, Resources>,
+        taken: &mut SortedMap<NodeKey, Resources>,
     ) -> bool {
         let found = self.nodes.iter().find(|(key, node)| {
             let wanted = taken.get(*key).map_or(*needs, |it| it.plus(needs));
@@ -251,7 +252,7 @@ impl Layout {
         let loss = self.loss(lost);
         let unsaved =
             loss.volumes.iter().filter(|it| it.snapshot_at.is_none() && it.kept_on.is_none());
-        let unsaved: BTreeSet<&String> = unsaved.map(|it| &it.id).collect();
+        let unsaved: SortedSet<&String> = unsaved.map(|it| &it.id).collect();
         let applies = |risk: &Risk| match risk {
             Risk::Quorum => !loss.keeps_quorum,
             Risk::Data => {
@@ -284,7 +285,7 @@ mod tests {
         Layout {
             nodes: (0..nodes).map(node).collect(),
             voters: Voters { epoch: 1, keys: (0..nodes).map(key).collect() },
-            services: BTreeMap::new(),
+            services: SortedMap::new(),
             volumes: Vec::new(),
         }
     }

@@ -335,7 +335,7 @@ pub(crate) fn agent_changes() -> FindChanges {
         let address = |member| Agent::uri(&authority(member), uid(member));
         agents.map(|it| UniqueAddress { address: address(it), uid: uid(it) }).collect()
     };
-    let mut known = std::collections::BTreeSet::new();
+    let mut known = conduct_model::SortedSet::new();
     Box::new(move |view| {
         let before = std::mem::replace(&mut known, agents(view));
         differences((&before, &known), Change::AgentAdded, Change::AgentRemoved)

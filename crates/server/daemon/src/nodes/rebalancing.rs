@@ -1,10 +1,9 @@
 //! The moves that even out the load of the nodes. `conduct-scheduler` plans them and carries them out.
 
-use std::collections::BTreeMap;
-
 use axum::Json;
-use conduct_api::{self as api, Done, paths};
-use conduct_model::SystemName;
+use conduct_api as api;
+use conduct_api::{Done, paths};
+use conduct_model::{SortedMap, SystemName};
 use conduct_node::{Command, Move, Rebalancing, View};
 
 use crate::base::app::{App, current_view, host_of, name_of};
@@ -59,7 +58,7 @@ async fn plan_moves(app: App) -> Result<List<api::Move>, ApiError> {
 
 async fn begin_moves(app: App, caller: Caller) -> Result<List<api::Move>, ApiError> {
     let (view, moves) = (current_view(&app).await?, app.node.rebalance().await?);
-    let mut systems: BTreeMap<&SystemName, Rebalancing> = BTreeMap::new();
+    let mut systems: SortedMap<&SystemName, Rebalancing> = SortedMap::new();
     for Move { bundle, instance, to, .. } in &moves {
         if let Some(descriptor) = view.bundles.get(bundle).and_then(|it| it.descriptor.as_ref()) {
             systems.entry(&descriptor.system.name).or_default().moves.insert(*instance, *to);

@@ -1,10 +1,10 @@
 //! What an operator needs to know before and after forcing new voters.
 
-use std::collections::BTreeMap;
 use std::time::Duration;
 
 use axum::Json;
 use conduct_api::{Knowledge, LateChange, Survey, SurveyedNode, Timestamp, paths};
+use conduct_model::SortedMap;
 use conduct_net::Sender;
 use conduct_node::{LateChanges, LateOutcome, Secret, Status, View};
 use futures_util::future::join_all;
@@ -91,7 +91,7 @@ async fn survey(app: App) -> Result<Json<Survey>, ApiError> {
 async fn late_changes(app: App) -> Result<List<LateChange>, ApiError> {
     let view = app.view().await?;
     // Several nodes list the same change.
-    let mut all = BTreeMap::new();
+    let mut all = SortedMap::new();
     for (_, late) in view.objects.iter::<LateChanges>() {
         for change in late.changes {
             let listed = all.entry((change.at, change.what.clone())).or_insert(LateChange {

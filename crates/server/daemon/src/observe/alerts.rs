@@ -4,11 +4,11 @@
 //! (`conduct-cli`, `monitoring/alerts.yml`). It records its alerts in the replicated state, where
 //! `conduct monitor alerts` and notifiers find them. The first voter also checks what concerns the whole cluster.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::time::Duration;
 
 use conduct_api::{Alert, MirrorStatus, Timestamp, paths};
-use conduct_model::Wall;
+use conduct_model::{SortedMap, Wall};
 use conduct_net::Sender;
 use conduct_node::{Command, Duty, Object, QuarantineReason, Status, View};
 use serde::{Deserialize, Serialize};
@@ -207,12 +207,12 @@ struct Readings {
     /// Why this node has no tunnel.
     tunnel_problem: Option<String>,
     loss_risks: Vec<(String, Risk)>,
-    services: BTreeMap<String, Service>,
+    services: SortedMap<String, Service>,
     volumes: Vec<OwnVolume>,
     failing_log_targets: Vec<String>,
     certificate_end: Wall,
     domains: Vec<DomainAlert>,
-    trends: BTreeMap<Series, f64>,
+    trends: SortedMap<Series, f64>,
 }
 
 impl Readings {
@@ -276,9 +276,9 @@ impl Readings {
 #[derive(Default)]
 struct Checker {
     /// The trends, once a minute.
-    history: VecDeque<(Wall, BTreeMap<Series, f64>)>,
+    history: VecDeque<(Wall, SortedMap<Series, f64>)>,
     /// Since when each condition holds, by name and subject.
-    pending: BTreeMap<(&'static str, String), Wall>,
+    pending: SortedMap<(&'static str, String), Wall>,
 }
 
 impl Checker {
@@ -297,9 +297,9 @@ impl Checker {
         readings: &'r Readings,
         trend: Trend,
         now: Wall,
-    ) -> BTreeMap<&'r str, f64> {
+    ) -> SortedMap<&'r str, f64> {
         let is_own = trend != Trend::Restarts;
-        let mut sums = BTreeMap::new();
+        let mut sums = SortedMap::new();
         for (series, value) in readings.series(trend) {
             let earlier = match self.earlier(series, now) {
                 Some((earlier, age)) if !is_own || age + 1 >= trend.minutes() => earlier,
@@ -315,7 +315,7 @@ impl Checker {
     /// enough.
     fn check(&mut self, readings: &Readings, host: &str, now: Wall) -> [Vec<(Alert, bool)>; 2] {
         // With the seconds for which each has to hold.
-        let (mut of_cluster, mut own) = (BTreeMap::new(), BTreeMap::new());
+        let (mut of_cluster, mut own) = (SortedMap::new(), SortedMap::new());
 
         for member in readings.down_members.iter().map(String::as_str) {
             of_cluster.insert(("NodeDown", member), (30, format!("The node {member} is down.")));
@@ -327,7 +327,7 @@ impl Checker {
         for DomainAlert { name, domain, seconds, message } in &readings.domains {
             of_cluster.insert((*name, domain.as_str()), (*seconds, message.clone()));
         }
-        let mut costs: BTreeMap<&str, Vec<&str>> = BTreeMap::new();
+        let mut costs: SortedMap<&str, Vec<&str>> = SortedMap::new();
         for (member, risk) in &readings.loss_risks {
             costs.entry(member).or_default().push(risk.cost());
         }
@@ -541,7 +541,7 @@ mod tests {
 
     /// The first and the last minute in which each alert fires, in 90 minutes of these readings.
     fn fired(readings: impl Fn(u64) -> Readings) -> Vec<(String, u64, u64)> {
-        let (mut checker, mut fired) = (Checker::default(), BTreeMap::new());
+        let (mut checker, mut fired) = (Checker::default(), SortedMap::new());
         for minute in 0..90 {
             let found = checker
                 .check(&readings(minute), "10.0.0.1", Wall::from_millis(minute * MINUTE))

@@ -1,11 +1,10 @@
 //! Sends the events of this node to the core nodes, so that the history survives the loss of this one.
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::Duration;
 
 use conduct_io::tasks::supervise;
-use conduct_model::NodeKey;
+use conduct_model::{NodeKey, SortedMap};
 use conduct_net::{Net, Sender};
 use conduct_node::View;
 use serde::{Deserialize, Serialize};
@@ -30,7 +29,7 @@ const BATCH_PAUSE: Duration = Duration::from_millis(50);
 const RETRY_PAUSE: Duration = Duration::from_secs(1);
 
 pub(crate) async fn run(store: Arc<EventStore>, node: NodeHandle, net: Net) {
-    let (mut views, mut tasks) = (node.views(), BTreeMap::new());
+    let (mut views, mut tasks) = (node.views(), SortedMap::new());
     loop {
         let view = Arc::clone(&views.borrow_and_update());
         let recipients = recipients(&view);

@@ -5,7 +5,7 @@
 //! `POSITION POSITION_ON_ITS_NODE NODE JSON`. The newest events are also in memory, so they can be read
 //! while the disk is full.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::VecDeque;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind, Write as _};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -14,7 +14,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use conduct_io::tasks::lock;
-use conduct_model::{BundleId, NodeKey, Span, Wall};
+use conduct_model::{BundleId, NodeKey, SortedMap, Span, Wall};
 use conduct_node::Event;
 use memchr::memmem;
 use serde::{Deserialize, Serialize};
@@ -66,7 +66,7 @@ struct Memory {
     /// Events up to this position are only on the disk.
     before_recent: u64,
     /// How far the events of each node have arrived, by its own positions.
-    origins: BTreeMap<NodeKey, u64>,
+    origins: SortedMap<NodeKey, u64>,
 }
 
 #[derive(Debug, Default)]
@@ -108,7 +108,7 @@ impl EventStore {
         let (mut memory, mut writer) = (Memory::default(), Writer::default());
         for first in files(folder)? {
             let text = read(folder, first)?;
-            let mut origins = BTreeMap::new();
+            let mut origins = SortedMap::new();
             for line in text.lines().filter_map(Line::parse) {
                 origins.insert(line.node, line.origin);
                 writer.written = writer.written.max(line.position);

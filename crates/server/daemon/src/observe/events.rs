@@ -1,13 +1,12 @@
 //! Events: lists from all nodes, and streams. `event_store.rs` keeps their history.
 
-use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use axum::extract::{Path, Query, RawQuery};
 use axum::http::HeaderMap;
 use axum::response::Response;
 use conduct_api::{EventLine, EventQuery, Frame, Timestamp, paths};
-use conduct_model::{BundleId, Span, Wall};
+use conduct_model::{BundleId, SortedSet, Span, Wall};
 use conduct_net::Sender;
 use conduct_node::{Duty, Event, EventKind, View};
 use futures_util::stream::{self, Stream};
@@ -305,7 +304,7 @@ async fn bundle_stream(
     RawQuery(query): RawQuery,
     headers: HeaderMap,
 ) -> Result<Response, ApiError> {
-    let wanted: BTreeSet<String> =
+    let wanted: SortedSet<String> =
         query_values(query.as_deref(), "events").map(|kind| kind.to_ascii_lowercase()).collect();
     let views = app.node.views();
     app.feed.follow(&headers, move |change| {

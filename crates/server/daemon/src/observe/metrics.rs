@@ -1,7 +1,6 @@
 //! Health and metrics of this node, and the targets for Prometheus.
 
 use std::cell::LazyCell;
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::{Duration, Instant};
@@ -11,7 +10,7 @@ use axum::http::{StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use conduct_api::{MirrorStatus, NodeUsage, ScrapeQuery, ScrapeTarget, Usage, VolumeMirror, paths};
-use conduct_model::{BundleId, InstanceId, Span};
+use conduct_model::{BundleId, InstanceId, SortedMap, SortedSet, Span};
 use conduct_node::{BundleView, Cause, Decision, Event, EventKind, InstanceState, Status, View};
 use prometheus_client::encoding::EncodeLabelSet;
 use prometheus_client::metrics::counter::Counter;
@@ -258,9 +257,9 @@ pub(crate) struct Metrics {
     instances: Family<ByState, Gauge>,
     gauges: [Gauge; GAUGES.len()],
     /// By reason. Only the owner of a system counts them.
-    failures: Mutex<BTreeMap<(BundleId, &'static str), u64>>,
+    failures: Mutex<SortedMap<(BundleId, &'static str), u64>>,
     usage: watch::Sender<Option<(Instant, Arc<NodeUsage>)>>,
-    disk_use: watch::Sender<BTreeMap<InstanceId, u64>>,
+    disk_use: watch::Sender<SortedMap<InstanceId, u64>>,
     scrapes: watch::Sender<()>,
     pub(crate) statsd: Statsd,
 }
@@ -454,7 +453,7 @@ fn bundle_labels(id: &BundleId, bundle: &BundleView) -> String {
 /// All nodes report the same.
 fn add_cluster(page: &mut Page, view: &View) {
     let down = view.members.iter().filter(|(_, it)| it.status == Status::Down);
-    let down: BTreeSet<_> =
+    let down: SortedSet<_> =
         down.map(|(key, _)| labels(&[("member", &host_of(view, *key))])).collect();
     page.add(
         "conduct_member_down",
@@ -489,7 +488,7 @@ fn add_cluster(page: &mut Page, view: &View) {
         "1 while the starts of a bundle fail again and again.",
         |it| it.is_crash_loop.into(),
     );
-    let mut rollouts: BTreeMap<String, f64> = BTreeMap::new();
+    let mut rollouts: SortedMap<String, f64> = SortedMap::new();
     for kept in view.objects.rollouts() {
         let state = match kept.ended {
             None => "active",
@@ -508,11 +507,11 @@ fn add_instances(
     page: &mut Page,
     view: &View,
     usage: &NodeUsage,
-    disk_use: &BTreeMap<InstanceId, u64>,
+    disk_use: &SortedMap<InstanceId, u64>,
 ) {
-    let usage: BTreeMap<&str, &Usage> =
+    let usage: SortedMap<&str, &Usage> =
         usage.instances.iter().map(|it| (&*it.instance, &it.usage)).collect();
-    let (mut states, mut instances) = (BTreeMap::<String, f64>::new(), Vec::new());
+    let (mut states, mut instances) = (SortedMap::<String, f64>::new(), Vec::new());
     for (id, bundle) in &view.bundles {
         let of_bundle = LazyCell::new(|| bundle_labels(id, bundle));
         for (instance, it) in bundle.instances.iter().filter(|(_, it)| it.node == view.node) {
@@ -627,7 +626,7 @@ fn set_states<'a>(
     states: &[&'a str],
     found: impl Iterator<Item = &'a str>,
 ) {
-    let mut counts: BTreeMap<&str, i64> = states.iter().map(|state| (*state, 0)).collect();
+    let mut counts: SortedMap<&str, i64> = states.iter().map(|state| (*state, 0)).collect();
     found.for_each(|state| *counts.entry(state).or_default() += 1);
     for (state, count) in counts {
         let state = state.to_owned();

@@ -1,10 +1,10 @@
 //! Receives StatsD and DogStatsD, and shows it in `/metrics` as `statsd_NAME`.
 
-use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
+use conduct_model::SortedMap;
 use tokio::net::UdpSocket;
 
 use crate::observe::series::{Page, labels};
@@ -38,7 +38,7 @@ struct Series {
 #[derive(Debug, Default)]
 struct Received {
     /// By name, and by labels.
-    families: BTreeMap<String, (Kind, BTreeMap<String, Series>)>,
+    families: SortedMap<String, (Kind, SortedMap<String, Series>)>,
     series: usize,
     ignored: u64,
 }
@@ -108,7 +108,7 @@ impl Received {
             "h" | "d" => (Kind::Summary, ""),
             _ => return None,
         };
-        let (mut weight, mut tags) = (1.0, BTreeMap::new());
+        let (mut weight, mut tags) = (1.0, SortedMap::new());
         for part in parts {
             if let Some(rate) = part.strip_prefix('@') {
                 weight = 1.0 / rate.parse::<f64>().ok().filter(|it| (1e-9..=1.0).contains(it))?;
@@ -139,7 +139,7 @@ impl Received {
             return None;
         }
         self.series += usize::from(is_new);
-        let (_, family) = self.families.entry(name).or_insert((kind, BTreeMap::new()));
+        let (_, family) = self.families.entry(name).or_insert((kind, SortedMap::new()));
         let changed = Instant::now();
         let series = family.entry(labels).or_insert(Series {
             sum: 0.0,

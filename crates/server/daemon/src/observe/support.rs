@@ -1,9 +1,8 @@
 //! The support bundle: state, logs and metrics of all nodes, without secrets.
 
-use std::collections::BTreeSet;
-
 use base64::prelude::{BASE64_STANDARD_NO_PAD, Engine as _};
 use conduct_api::{SupportFile, paths};
+use conduct_model::SortedSet;
 use conduct_net::Sender;
 use conduct_node::{Secret, View};
 use futures_util::future::join_all;
@@ -123,7 +122,7 @@ async fn collect(app: App, caller: Caller) -> Result<List<SupportFile>, ApiError
 
 /// The forms in which the secrets of the cluster may appear in a text, the longest first.
 fn secret_texts(view: &View, key: &SecretsKey) -> Vec<String> {
-    let mut texts = BTreeSet::new();
+    let mut texts = SortedSet::new();
     // A certificate has the name of its domain, which the reader needs. No text has its key.
     for (name, secret) in
         view.objects.iter::<Secret>().filter(|(name, _)| !name.starts_with(CERTIFICATES))
@@ -140,7 +139,7 @@ fn secret_texts(view: &View, key: &SecretsKey) -> Vec<String> {
 
 /// Logs are cut into lines, and programs print parts of a secret: a value of its JSON, the value of
 /// `NAME=VALUE`, the password of a URL, or a long word.
-fn add_forms(value: &[u8], texts: &mut BTreeSet<String>) {
+fn add_forms(value: &[u8], texts: &mut SortedSet<String>) {
     const WORD_BYTES_MIN: usize = 12;
     texts.insert(BASE64_STANDARD_NO_PAD.encode(value));
     for line in String::from_utf8_lossy(value).lines().map(str::trim) {
@@ -212,7 +211,7 @@ mod tests {
 
     #[test]
     fn a_secret_is_removed_in_all_its_forms() {
-        let mut forms = BTreeSet::new();
+        let mut forms = SortedSet::new();
         add_forms(b"pa\"ss\nKEY=01234\npg://me:sesame@db", &mut forms);
         add_forms(br#"{"headers":{"a":"hunter2"}}"#, &mut forms);
         let forms: Vec<String> = forms.into_iter().collect();

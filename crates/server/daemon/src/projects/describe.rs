@@ -1,12 +1,10 @@
 //! Projects and their releases, as clients see them.
 
-use std::collections::BTreeMap;
-
+use conduct_api as api;
 use conduct_api::{
-    self as api, ProjectRelease, ReleaseService, ReleaseState, ServiceAction, ServiceProgress,
-    Timestamp,
+    ProjectRelease, ReleaseService, ReleaseState, ServiceAction, ServiceProgress, Timestamp,
 };
-use conduct_model::{BundleId, RequestId, SystemName};
+use conduct_model::{BundleId, RequestId, SortedMap, SystemName};
 use conduct_node::{
     Applies, Apply, ApplyFailure, ApplyKind, ApplyResult, ApplyStage, DesiredView, Progress,
     ServiceChange, View,
@@ -35,7 +33,7 @@ fn depends_on(view: &View, release: BundleId) -> &[String] {
 }
 
 /// Each service after those that it depends on.
-fn in_order(view: &View, mut services: BTreeMap<String, BundleId>) -> Vec<(String, BundleId)> {
+fn in_order(view: &View, mut services: SortedMap<String, BundleId>) -> Vec<(String, BundleId)> {
     let mut ordered = Vec::new();
     while !services.is_empty() {
         let waiting: Vec<String> = services.keys().cloned().collect();
@@ -49,7 +47,7 @@ fn in_order(view: &View, mut services: BTreeMap<String, BundleId>) -> Vec<(Strin
     ordered
 }
 
-fn sidecars(descriptor: &conduct_model::runtime::Descriptor) -> Option<BTreeMap<String, String>> {
+fn sidecars(descriptor: &conduct_model::runtime::Descriptor) -> Option<SortedMap<String, String>> {
     let all: serde_json::Value = serde_json::from_str(&descriptor.annotations).ok()?;
     serde_json::from_value(all.get(conduct_compose::SIDECARS_ANNOTATION)?.clone()).ok()
 }

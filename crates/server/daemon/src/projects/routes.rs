@@ -1,7 +1,6 @@
 //! The routes of projects. An apply is one record, which the owner of the project carries out without
 //! its client: `conduct-scheduler`, `controllers/projects.rs`.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, PoisonError, Weak};
 
 use axum::Json;
@@ -9,13 +8,12 @@ use axum::body::Body;
 use axum::extract::Path;
 use axum::http::StatusCode;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use conduct_api::{
-    self as api, ProjectApply, ProjectRelease, ProjectRollback, ServiceApply, paths, quoted,
-};
+use conduct_api as api;
+use conduct_api::{ProjectApply, ProjectRelease, ProjectRollback, ServiceApply, paths, quoted};
 use conduct_compose::is_project_name;
 use conduct_model::{
-    BundleId, RequestId, RolloutPlan, SECRET_BYTES_MAX, SecretId, SecretName, Span, SystemName,
-    Wall,
+    BundleId, RequestId, RolloutPlan, SECRET_BYTES_MAX, SecretId, SecretName, SortedMap, SortedSet,
+    Span, SystemName, Wall,
 };
 use conduct_node::{
     Apply, ApplyAsk, ApplyKind, Command, ProjectService, Secret, ServiceChange, View, rollout_name,
@@ -82,7 +80,7 @@ pub(crate) fn routes() -> Vec<Route> {
 
 /// The requests for one project take turns on a node, so that each release gets its own number.
 #[derive(Default)]
-pub(crate) struct Turns(std::sync::Mutex<BTreeMap<String, Weak<Mutex<()>>>>);
+pub(crate) struct Turns(std::sync::Mutex<SortedMap<String, Weak<Mutex<()>>>>);
 
 async fn take_turn(app: &App, project: &str) -> OwnedMutexGuard<()> {
     let turn = {
@@ -139,13 +137,13 @@ async fn apply(
     let view = current_view(&app).await?;
     let deadline = asked.deadline_ms.map_or(Apply::DEADLINE, Span::millis);
     let changes_max = (CHANGES_MAX / asked.services.len()).min(CHANGES_PER_SERVICE_MAX);
-    let mut services = BTreeMap::new();
+    let mut services = SortedMap::new();
     for (name, it) in &asked.services {
         let (_, release) = app.bundle(&caller, &it.bundle).await?;
         let service = service(it, release, deadline, changes_max)?;
         services.insert(name.clone(), (service, it.monitor_ms.is_some()));
     }
-    let mut values = BTreeMap::new();
+    let mut values = SortedMap::new();
     for (name, value) in &asked.secrets {
         let malformed =
             |why: &str| ApiError::malformed(format!("the secret {} {why}", quoted(name)));
@@ -159,8 +157,8 @@ async fn apply(
     let ask = ApplyAsk {
         kind: ApplyKind::Files,
         services,
-        keeps: asked.keep.map(BTreeSet::from_iter),
-        secrets: BTreeMap::new(),
+        keeps: asked.keep.map(SortedSet::from_iter),
+        secrets: SortedMap::new(),
         rolls_back: !asked.no_rollback,
         deadline,
         by: caller.person.name.clone(),
@@ -209,7 +207,7 @@ async fn roll_back(
     let (project, author) = (find(&view, &caller, &name)?, (caller.person.name.clone(), wall()));
     let ask =
         view.rollback_ask(&project, (service.as_deref(), to), author).map_err(not_admitted)?;
-    let mut values = BTreeMap::new();
+    let mut values = SortedMap::new();
     for (name, version) in &ask.secrets {
         let id = SecretId { system: project.clone(), name: name.clone() };
         values.insert(name.clone(), Some(secrets::kept_value(&app, &view, &id, *version)?));
@@ -227,16 +225,16 @@ async fn down(
     let project = find(&view, &caller, &name)?;
     let ask = ApplyAsk {
         kind: ApplyKind::Down,
-        services: BTreeMap::new(),
-        keeps: Some(BTreeSet::new()),
-        secrets: BTreeMap::new(),
+        services: SortedMap::new(),
+        keeps: Some(SortedSet::new()),
+        secrets: SortedMap::new(),
         rolls_back: false,
         deadline: Apply::DEADLINE,
         by: caller.person.name.clone(),
         at: wall(),
         commit: None,
     };
-    submit(&app, caller, (&view, &project), ask, BTreeMap::new()).await
+    submit(&app, caller, (&view, &project), ask, SortedMap::new()).await
 }
 
 /// Nothing that runs changes before the last write here, which is the apply itself. A secret without a
@@ -246,7 +244,7 @@ async fn submit(
     caller: Caller,
     (view, project): (&View, &SystemName),
     mut ask: ApplyAsk,
-    values: BTreeMap<SecretName, Option<Vec<u8>>>,
+    values: SortedMap<SecretName, Option<Vec<u8>>>,
 ) -> Result<Json<ProjectRelease>, ApiError> {
     let (id, name) = (caller.request, rollout_name(project, caller.request));
     if let Some(repeated) = view.objects.get::<Apply>(&name) {
@@ -327,7 +325,7 @@ async fn remove_unused_releases(
 /// Removes the values of secrets that were sent for such an apply, of any project: there may be no other
 /// apply of the same.
 async fn remove_unused_values(app: &App, view: &View) -> Result<(), ApiError> {
-    let projects: BTreeSet<SystemName> = secrets::kept(view).map(|(id, _)| id.system).collect();
+    let projects: SortedSet<SystemName> = secrets::kept(view).map(|(id, _)| id.system).collect();
     for project in projects {
         let (applies, versions) =
             (view.objects.applies(&project), view.objects.secret_versions(&project));
@@ -335,7 +333,7 @@ async fn remove_unused_values(app: &App, view: &View) -> Result<(), ApiError> {
         let applied = applies.0.values().flat_map(|it| it.secrets.values().copied());
         let before =
             view.projects.get(&project).into_iter().flat_map(|it| it.secrets_before.values());
-        let used: BTreeSet<RequestId> =
+        let used: SortedSet<RequestId> =
             present.chain(applied).chain(before.flatten().copied()).collect();
         for (name, version, _) in versions.into_iter().filter(|(_, it, _)| !used.contains(it)) {
             let name = Secret::kept_name(&SecretId { system: project.clone(), name }, version);

@@ -3,17 +3,17 @@
 
 pub(crate) mod deployments;
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
+use conduct_api as api;
 use conduct_api::{
-    self as api, RequestCount, RolloutChange, RolloutStart, RolloutState, RolloutStrategy,
-    Timestamp, TrafficReport, Unresolved, paths, quoted,
+    RequestCount, RolloutChange, RolloutStart, RolloutState, RolloutStrategy, Timestamp,
+    TrafficReport, Unresolved, paths, quoted,
 };
-use conduct_model::{RequestId, RolloutPlan, Span, Strategy, Traffic};
+use conduct_model::{RequestId, RolloutPlan, SortedSet, Span, Strategy, Traffic};
 use conduct_node::{
     AdmittedRollout, Command, EndedRollout, KeptRollout, NotAdmitted, Rollout, RolloutAction,
     RolloutAsk, RolloutCommand, RolloutFailure, RolloutRequest, RolloutResult, Stage, View,
@@ -240,7 +240,7 @@ async fn prune(app: &App, service: &str) -> Result<(), ApiError> {
     }
     let releases = removed.iter().flat_map(|it| it.replaced().into_iter().chain([it.release()]));
     let used = app.view().await?.objects.releases_in_histories();
-    for bundle in releases.collect::<BTreeSet<_>>().difference(&used) {
+    for bundle in releases.collect::<SortedSet<_>>().difference(&used) {
         if view.bundles.get(bundle).is_some_and(|it| it.scale() == 0) {
             app.send(Command::Unload { bundle: *bundle }).await?;
         }

@@ -4,12 +4,11 @@
 //! A token with a scope can claim only names that its scope covers, or that it has a [`Grant`] for.
 //! Otherwise it could take names before the team comes that they are meant for.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use axum::http::StatusCode;
 use conduct_model::runtime::{ClaimedName as Name, Descriptor, Endpoint};
-use conduct_model::{Acl, BundleId, HostPattern, HttpRule, PathMatch};
+use conduct_model::{Acl, BundleId, HostPattern, HttpRule, PathMatch, SortedMap, SortedSet};
 use conduct_node::{BundleView, Claim, Command, Owners, Refusal, View, covers, matches};
 use conduct_routing::{RequestPattern, fixed_beginning, shadows};
 
@@ -121,8 +120,8 @@ pub(crate) fn domains_of(view: &View, id: BundleId) -> Vec<HostPattern> {
 }
 
 /// The domains that need a certificate, each with the names of its bundles.
-pub(crate) fn wanted_domains(view: &View) -> BTreeMap<HostPattern, BTreeSet<&str>> {
-    let mut domains: BTreeMap<_, BTreeSet<_>> = BTreeMap::new();
+pub(crate) fn wanted_domains(view: &View) -> SortedMap<HostPattern, SortedSet<&str>> {
+    let mut domains: SortedMap<_, SortedSet<_>> = SortedMap::new();
     for bundle in running(view) {
         for host in domain_rules(bundle).filter_map(|it| it.domain().cloned()) {
             domains.entry(host).or_default().insert(bundle.name.as_str());

@@ -1,6 +1,5 @@
 //! The service locator: leads callers to an instance of a service.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -11,8 +10,8 @@ use axum::extract::OriginalUri;
 use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
 use conduct_api::{Frame, ServiceHost, quoted};
-use conduct_model::BundleId;
 use conduct_model::runtime::{ClaimedName, Endpoint};
+use conduct_model::{BundleId, SortedMap, SortedSet};
 use conduct_node::{AccessToken, BundleView, Status, View, covers};
 use conduct_routing::{Candidate, balance};
 use conduct_runtime::connection_owner;
@@ -201,7 +200,7 @@ pub(crate) async fn answer(
             })
         }
         Lookup::Events(version, service) => {
-            let wanted: BTreeSet<String> = query_values(uri.query(), "event").collect();
+            let wanted: SortedSet<String> = query_values(uri.query(), "event").collect();
             app.feed.follow(&headers, move |change| {
                 let (event, host) = match change {
                     Change::HostAdded(of, host) if *of == service => ("running", host),
@@ -288,7 +287,7 @@ async fn license() -> ApiError {
 
 /// The ready instances of all services.
 #[derive(Debug)]
-struct Instances(BTreeMap<String, Vec<Instance>>);
+struct Instances(SortedMap<String, Vec<Instance>>);
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
 struct Instance {
@@ -301,7 +300,7 @@ struct Instance {
 
 impl Instances {
     fn of(view: &View) -> Instances {
-        let mut services: BTreeMap<String, Vec<Instance>> = BTreeMap::new();
+        let mut services: SortedMap<String, Vec<Instance>> = SortedMap::new();
         for (service, instances) in view.bundles.keys().flat_map(|it| services_of(view, *it)) {
             services.entry(service.to_owned()).or_default().extend(instances);
         }
@@ -380,11 +379,11 @@ const PROBE_SPAN: Duration = Duration::from_millis(500);
 
 /// A map that is emptied regularly.
 #[derive(Debug)]
-struct Recent<T>(Mutex<(Instant, BTreeMap<SocketAddr, T>)>);
+struct Recent<T>(Mutex<(Instant, SortedMap<SocketAddr, T>)>);
 
 impl<T> Default for Recent<T> {
     fn default() -> Recent<T> {
-        Recent(Mutex::new((Instant::now(), BTreeMap::new())))
+        Recent(Mutex::new((Instant::now(), SortedMap::new())))
     }
 }
 
@@ -392,11 +391,11 @@ impl<T> Recent<T> {
     fn with<R>(
         &self,
         age_max: Duration,
-        work: impl FnOnce(&mut BTreeMap<SocketAddr, T>) -> R,
+        work: impl FnOnce(&mut SortedMap<SocketAddr, T>) -> R,
     ) -> R {
         let mut recent = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if recent.0.elapsed() > age_max {
-            *recent = (Instant::now(), BTreeMap::new());
+            *recent = (Instant::now(), SortedMap::new());
         }
         work(&mut recent.1)
     }
@@ -406,7 +405,7 @@ impl<T> Recent<T> {
 #[derive(Debug, Default)]
 pub(crate) struct Locator {
     instances: PerView<Instances>,
-    external: BTreeMap<String, Vec<ExternalAddress>>,
+    external: SortedMap<String, Vec<ExternalAddress>>,
     turn: AtomicUsize,
     lookups: Recent<usize>,
     /// Whether an address refuses connections.
@@ -415,7 +414,7 @@ pub(crate) struct Locator {
 
 impl Locator {
     /// `external` has services outside the cluster. They are used while no instance is ready.
-    pub(crate) fn new(external: BTreeMap<String, Vec<ExternalAddress>>) -> Locator {
+    pub(crate) fn new(external: SortedMap<String, Vec<ExternalAddress>>) -> Locator {
         Locator { external, ..Locator::default() }
     }
 

@@ -1,7 +1,6 @@
 //! Joins the network of containers with its node: makes the plan for the router from the view, asks for
 //! the subnets of new members, and reports the paths to other nodes.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -11,8 +10,8 @@ use anyhow::Context as _;
 use conduct_api::NetworkLink;
 use conduct_model::runtime::{ClaimedName, Descriptor};
 use conduct_model::{
-    AddressRange, BundleId, NetworkKind, Networking, NodeKey, PortScope, PublishedPort, Subnet,
-    Transport, TunnelEnd, VolumeCopy, VolumeId,
+    AddressRange, BundleId, NetworkKind, Networking, NodeKey, PortScope, PublishedPort, SortedMap,
+    SortedSet, Subnet, Transport, TunnelEnd, VolumeCopy, VolumeId,
 };
 use conduct_net::{OtherAddresses, Sender};
 use conduct_node::{
@@ -214,7 +213,7 @@ fn plan(
         )
     })?;
     let subnets = view.members.keys().filter_map(|it| Some((*it, subnet_of(view, *it, range)?)));
-    let subnets: BTreeMap<NodeKey, Subnet> = subnets.collect();
+    let subnets: SortedMap<NodeKey, Subnet> = subnets.collect();
     let peer = |(key, it): (&NodeKey, &MemberView)| {
         let subnet = *subnets.get(key).filter(|_| *key != view.node)?;
         Some(Peer {
@@ -259,7 +258,7 @@ fn plan(
         .iter()
         .flat_map(|it| [it.port, it.https_port])
         .chain(settings.public_ports());
-    let mut public_ports: BTreeSet<_> = ingress.map(|it| (Transport::Tcp, it)).collect();
+    let mut public_ports: SortedSet<_> = ingress.map(|it| (Transport::Tcp, it)).collect();
     for descriptor in view
         .bundles
         .values()
@@ -313,7 +312,7 @@ fn plan(
     })
 }
 
-fn mirror_paths(view: &View, subnets: &BTreeMap<NodeKey, Subnet>) -> Vec<MirrorPath> {
+fn mirror_paths(view: &View, subnets: &SortedMap<NodeKey, Subnet>) -> Vec<MirrorPath> {
     let path = |(id, volume): (&VolumeId, &VolumeView)| {
         let (one, two) = (volume.present()?, volume.mirror()?.copy?);
         let (own, other) =
@@ -341,9 +340,9 @@ pub(crate) fn public_ips(chosen: IpAddr, machine: &[IpAddr]) -> Vec<IpAddr> {
 struct Planner<'a> {
     view: &'a View,
     settings: &'a Settings,
-    subnets: &'a BTreeMap<NodeKey, Subnet>,
+    subnets: &'a SortedMap<NodeKey, Subnet>,
     owners: Owners<'a>,
-    reserved: BTreeSet<std::num::NonZeroU16>,
+    reserved: SortedSet<std::num::NonZeroU16>,
 }
 
 impl Planner<'_> {
@@ -351,7 +350,7 @@ impl Planner<'_> {
         let (bundle, system) = (&self.view.bundles[&id], descriptor.system.name.as_str());
         let Networking { networks, dns, host_gateways, .. } = &descriptor.networking;
         let default =
-            BTreeMap::from([(Networking::DEFAULT_NETWORK.to_owned(), NetworkKind::Normal)]);
+            SortedMap::from([(Networking::DEFAULT_NETWORK.to_owned(), NetworkKind::Normal)]);
         // Each with whether it leads to the outside.
         let joined = if networks.is_empty() { &default } else { networks }.iter().filter_map(
             |(name, kind)| {
@@ -366,7 +365,7 @@ impl Planner<'_> {
                     .then(|| (format!("/{name}"), !shared.is_internal))
             },
         );
-        let joined: BTreeMap<String, bool> = joined.collect();
+        let joined: SortedMap<String, bool> = joined.collect();
         let endpoints = descriptor.endpoints.iter().map(|(name, it)| {
             let service_name = it.service_name.as_ref();
             let service_name = service_name
@@ -456,7 +455,7 @@ pub(crate) async fn broken_tunnels(app: &App, view: &View) -> Result<Vec<(String
         // If this node lacks a router that it needs, the others report that.
         _ => Vec::new(),
     };
-    let broken: BTreeSet<Subnet> =
+    let broken: SortedSet<Subnet> =
         links.iter().filter(|it| it.round_trip.is_none()).map(|it| it.to).collect();
     let describe = |(key, member): (&NodeKey, &MemberView)| {
         let subnet = subnet_of(view, *key, app.settings.network_range)?;

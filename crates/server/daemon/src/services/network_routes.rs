@@ -1,7 +1,6 @@
 //! Networks that several projects share, what a bundle may ask of the network, and the check of the
 //! paths between nodes.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
 use axum::Json;
@@ -11,7 +10,9 @@ use conduct_api as api;
 use conduct_api::{Done, NetworkCheck, NetworkFailure, paths, quoted};
 use conduct_bundle::conf::check_network_name;
 use conduct_model::runtime::{ClaimedName, Descriptor};
-use conduct_model::{NetworkKind, Networking, NodeKey, PortScope, SystemName, Transport};
+use conduct_model::{
+    NetworkKind, Networking, NodeKey, PortScope, SortedSet, SystemName, Transport,
+};
 use conduct_node::{Command, SharedNetwork, Status, View};
 use futures_util::future::join_all;
 
@@ -61,7 +62,7 @@ fn users(view: &View, network: &str, is_shown: impl Fn(&Descriptor) -> bool) -> 
     let users = running(view).filter(|it| {
         it.networking.networks.get(network) == Some(&NetworkKind::External) && is_shown(it)
     });
-    users.map(|it| it.name.clone()).collect::<BTreeSet<_>>().into_iter().collect()
+    users.map(|it| it.name.clone()).collect::<SortedSet<_>>().into_iter().collect()
 }
 
 /// A caller with a scope sees only its own projects, and only the networks that allow one of them.
@@ -84,7 +85,7 @@ async fn set(
     Json(asked): Json<api::SharedNetwork>,
 ) -> Result<Json<Done>, ApiError> {
     check_network_name(&name).map_err(ApiError::malformed)?;
-    let projects: BTreeSet<String> = asked.projects.into_iter().collect();
+    let projects: SortedSet<String> = asked.projects.into_iter().collect();
     if !(1..=PROJECTS_MAX).contains(&projects.len()) {
         return Err(ApiError::malformed(format!("a network needs 1 to {PROJECTS_MAX} projects")));
     }
@@ -197,13 +198,13 @@ pub(crate) fn check_bundle(
         Err(ApiError::new(StatusCode::CONFLICT, "name-taken", text))
     };
     check_public_ports(view, &settings.public_ports(), bundle)?;
-    let (direct, own_ports): (BTreeSet<_>, _) =
+    let (direct, own_ports): (SortedSet<_>, _) =
         (direct_ports(bundle).collect(), settings.own_ports());
     if let Some(port) = direct.iter().find(|(_, port)| own_ports.contains(port)) {
         return taken(*port, "conductd");
     }
     // Claims decide between two ports of the ingress.
-    let all: BTreeSet<_> = direct_ports(bundle).chain(ingress_ports(bundle)).collect();
+    let all: SortedSet<_> = direct_ports(bundle).chain(ingress_ports(bundle)).collect();
     for other in running(view).filter(|it| it.system.name != bundle.system.name) {
         let shared = direct_ports(other).find(|it| all.contains(it));
         if let Some(port) = shared.or_else(|| ingress_ports(other).find(|it| direct.contains(it))) {
@@ -216,7 +217,7 @@ pub(crate) fn check_bundle(
 /// Either the domains of all projects have the ports for browsers, or the proxy of one project.
 fn check_public_ports(
     view: &View,
-    ports: &BTreeSet<u16>,
+    ports: &SortedSet<u16>,
     bundle: &Descriptor,
 ) -> Result<(), ApiError> {
     let domain = |bundle| domain_rules(bundle).next()?.domain().cloned();

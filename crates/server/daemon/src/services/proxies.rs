@@ -3,7 +3,6 @@
 //! An instance is stopped only when no proxy sends requests to it any more. For this the node is told
 //! which version of the routes all proxies have applied.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 use std::num::NonZeroU16;
 use std::sync::Arc;
@@ -15,7 +14,7 @@ use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use conduct_api::{Acl, Frame, Routes, ServerAddress, Timestamp, paths};
 use conduct_model::runtime::{ClaimedName, Descriptor, Endpoint};
-use conduct_model::{BundleId, Strategy, Transport};
+use conduct_model::{BundleId, SortedMap, SortedSet, Strategy, Transport};
 use conduct_net::Sender;
 use conduct_node::{Command, View};
 use conduct_routing::{EndpointId, ExposedEndpoint, RoutingTable, Share};
@@ -82,7 +81,7 @@ async fn list(app: App, caller: Caller) -> Result<Json<Routes>, ApiError> {
     let lost = running
         .filter(|it| caller.sees(&it.name))
         .flat_map(|it| owners.conflicts(it).into_iter().map(|(_, sentence)| sentence));
-    let lost: BTreeSet<String> = lost.collect();
+    let lost: SortedSet<String> = lost.collect();
     Ok(Json(Routes {
         routing: app.part::<Proxies>().name_of(view.routing_version),
         endpoints: endpoints.iter().map(render).collect(),
@@ -225,12 +224,12 @@ fn share(view: &View, bundle: BundleId) -> Option<Share> {
 }
 
 /// Ports of this node, which no bundle gets. Only an ingress opens ports for bundles.
-pub(crate) fn reserved_ports(view: &View, settings: &Settings) -> BTreeSet<NonZeroU16> {
+pub(crate) fn reserved_ports(view: &View, settings: &Settings) -> SortedSet<NonZeroU16> {
     ports_of_node(settings, running(view).any(|it| domain_rules(it).next().is_some()))
 }
 
 /// The public ports are reserved only while some bundle has a domain.
-pub(crate) fn ports_of_node(settings: &Settings, has_domains: bool) -> BTreeSet<NonZeroU16> {
+pub(crate) fn ports_of_node(settings: &Settings, has_domains: bool) -> SortedSet<NonZeroU16> {
     let own = settings.own_ports().into_iter().filter(|_| settings.ingress.is_some());
     let public = settings.public_ports().into_iter().filter(|_| has_domains);
     own.chain(public).filter_map(NonZeroU16::new).collect()
@@ -313,7 +312,7 @@ const NAME_CHARS_MAX: usize = 64;
 pub(crate) struct Proxies {
     /// Another one after each start of the daemon, so that its versions have other names.
     run: u32,
-    reports: watch::Sender<BTreeMap<String, Report>>,
+    reports: watch::Sender<SortedMap<String, Report>>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -339,7 +338,7 @@ impl Proxies {
     /// The ingress or the router has applied the view with this routing version.
     pub(crate) fn applied_in_daemon(&self, proxy: &str, version: u64) {
         let report = Report { version, valid_until: None };
-        let insert = |reports: &mut BTreeMap<String, Report>| {
+        let insert = |reports: &mut SortedMap<String, Report>| {
             reports.insert(proxy.to_owned(), report) != Some(report)
         };
         self.reports.send_if_modified(insert);

@@ -8,14 +8,13 @@
 //! No lease gets longer. If the machine dies or is cut off, its instances end and are replaced as after
 //! any restart of a daemon that does not come back, and none runs twice.
 
-use std::collections::BTreeSet;
 use std::net::SocketAddr;
 use std::os::unix::process::parent_id;
 use std::path::Path;
 use std::time::Duration;
 
 use conduct_api::{UpgradeState, paths};
-use conduct_model::{NodeKey, Voters};
+use conduct_model::{NodeKey, SortedSet, Voters};
 use conduct_net::{Identity, Net, Sender, open_stream_as};
 use conduct_node::{Command, Refusal, Reply, View};
 use conduct_runtime::{listed_children, renew_leases};
@@ -122,7 +121,7 @@ impl Keeper {
         let others =
             others.filter_map(|(key, address)| Some(self.ask(&identity, *key, (*address)?)));
         let mut answers: FuturesUnordered<_> = others.collect();
-        let mut waiting = BTreeSet::from([identity.node()]);
+        let mut waiting = SortedSet::from([identity.node()]);
         loop {
             // The voters beyond a quorum should wait too, but a dead one must not delay the next round.
             let time_max = if voters.is_quorum(&waiting) { INTERVAL } else { ANSWER_TIME_MAX };

@@ -3,7 +3,6 @@
 //! Other versions decode it by field position, so new fields go at the end. See "Versions" in
 //! `docs/protocol.md`.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::num::NonZeroU16;
 
@@ -11,7 +10,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Blob, Constraint, Digest, Networking, OnQuarantine, Resources, Restart, Roles, SecretUse,
-    SnapshotPolicy, Span, Spread, System, VolumeName, VolumeUse,
+    SnapshotPolicy, SortedMap, SortedSet, Span, Spread, System, VolumeName, VolumeUse,
 };
 
 /// The descriptor of a bundle, merged with its configuration: the parts that nodes use or show. The
@@ -32,9 +31,9 @@ pub struct Descriptor {
     /// JSON.
     pub annotations: String,
     /// The kinds of its components. Only nodes that can run all of them get instances.
-    pub kinds: BTreeSet<ComponentKind>,
+    pub kinds: SortedSet<ComponentKind>,
     /// By name.
-    pub endpoints: BTreeMap<String, Endpoint>,
+    pub endpoints: SortedMap<String, Endpoint>,
     /// There are never more instances than desired, not even across a cut: a replacement starts
     /// only after the lease of the lost instance has ended.
     pub exclusive: bool,
@@ -53,7 +52,7 @@ pub struct Descriptor {
     pub volumes: Vec<VolumeUse>,
     /// NFS and CIFS volumes whose writers the scheduler limits. They tie no instance to a node.
     pub remote_volumes: Vec<VolumeUse>,
-    pub snapshots: BTreeMap<VolumeName, SnapshotPolicy>,
+    pub snapshots: SortedMap<VolumeName, SnapshotPolicy>,
     /// Whether a new instance may start while the one that it replaces still runs.
     pub can_overlap: bool,
     /// Of the texts of `bundle.conf` that were checked. Nodes start nothing that has other texts.
@@ -101,8 +100,8 @@ impl Descriptor {
             roles: Roles::new(),
             tags: Vec::new(),
             annotations: String::new(),
-            kinds: BTreeSet::from([ComponentKind::Universal]),
-            endpoints: BTreeMap::new(),
+            kinds: SortedSet::from([ComponentKind::Universal]),
+            endpoints: SortedMap::new(),
             exclusive: false,
             on_quarantine: OnQuarantine::Stop,
             max_per_node: 1,
@@ -112,7 +111,7 @@ impl Descriptor {
             restart: Restart::default(),
             constraints: Vec::new(),
             hostnames: Vec::new(),
-            snapshots: BTreeMap::new(),
+            snapshots: SortedMap::new(),
             volumes: Vec::new(),
             remote_volumes: Vec::new(),
             can_overlap: true,

@@ -3,14 +3,15 @@
 mod descriptor;
 mod replication;
 
-use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, Ipv4Addr};
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{BundleId, InstanceId, NodeKey, Span, Time, VolumeCopy, VolumeEpoch, VolumeName, Wall};
+use crate::{
+    BundleId, InstanceId, NodeKey, SortedMap, Span, Time, VolumeCopy, VolumeEpoch, VolumeName, Wall,
+};
 
 pub use descriptor::{ClaimedName, ComponentKind, Descriptor, Endpoint};
 pub use replication::{Device, Disk, MirrorOrder, MirrorState, MirrorStep, Peer, Standing};
@@ -27,7 +28,7 @@ pub enum RuntimeOrder {
         bundle: BundleId,
         descriptor: Arc<Descriptor>,
         /// The copies that it uses. They are complete on this disk.
-        volumes: BTreeMap<VolumeName, VolumeEpoch>,
+        volumes: SortedMap<VolumeName, VolumeEpoch>,
     },
     /// Allocate ports, record the instance on disk, start its supervisor with its lease, and its
     /// components. Answered by `Launched` or `Failed`, later by `Started` and at the end by
@@ -66,7 +67,7 @@ pub struct StartInstance {
     /// in quarantine.
     pub lease: Option<Time>,
     /// As in [`RuntimeOrder::Prepare`].
-    pub volumes: BTreeMap<VolumeName, VolumeEpoch>,
+    pub volumes: SortedMap<VolumeName, VolumeEpoch>,
 }
 
 /// Where an instance is found by others of its system.
@@ -74,7 +75,7 @@ pub struct StartInstance {
 pub struct Seed {
     pub host: IpAddr,
     /// By name.
-    pub endpoints: BTreeMap<String, SeedEndpoint>,
+    pub endpoints: SortedMap<String, SeedEndpoint>,
 }
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -162,7 +163,7 @@ pub enum RuntimeEvent {
     /// reports its earlier instances unchanged, and stops none of them.
     Adopted {
         /// A known instance that is missing here has ended, for an unknown reason.
-        instances: BTreeMap<InstanceId, Adopted>,
+        instances: SortedMap<InstanceId, Adopted>,
     },
     /// The run directory is ready.
     Prepared {
@@ -174,7 +175,7 @@ pub enum RuntimeEvent {
         /// Its main process.
         pid: u32,
         /// By endpoint.
-        ports: BTreeMap<String, Ports>,
+        ports: SortedMap<String, Ports>,
         /// Its own address. `None` in the network of its node.
         address: Option<Ipv4Addr>,
     },
@@ -234,7 +235,7 @@ pub enum Adopted {
         /// Its main process.
         pid: u32,
         /// By endpoint.
-        ports: BTreeMap<String, Ports>,
+        ports: SortedMap<String, Ports>,
         /// Whether its supervisor saw the start signal.
         started: bool,
         /// Its own address. `None` in the network of its node.

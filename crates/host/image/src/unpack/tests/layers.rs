@@ -1,9 +1,9 @@
 //! The result of several layers: later files replace earlier ones, whiteouts remove lower ones.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 
+use conduct_model::SortedMap;
 use proptest::prelude::*;
 
 use super::super::Limits;
@@ -117,7 +117,7 @@ enum Op {
     HideAll(String),
 }
 
-type Model = BTreeMap<String, bool>;
+type Model = SortedMap<String, bool>;
 
 fn ops() -> impl Strategy<Value = Vec<Op>> {
     let folder = || {

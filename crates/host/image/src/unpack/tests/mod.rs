@@ -5,12 +5,11 @@ mod image;
 mod layers;
 mod limits;
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io::Write as _;
 use std::path::{Path, PathBuf};
 
-use conduct_model::Digest;
+use conduct_model::{Digest, SortedMap};
 use tempfile::TempDir;
 
 use super::{Limits, unpack_layers};
@@ -58,7 +57,7 @@ impl World {
             digest: format!("sha256:{digest}"),
             size: bytes.len() as u64,
             platform: None,
-            annotations: BTreeMap::new(),
+            annotations: SortedMap::new(),
         };
         Layer::new(&Files::folder(self.home.path()), &descriptor).expect("a digest")
     }

@@ -1,11 +1,10 @@
 //! The kernel's WireGuard. Its interface is in the router's namespace, and its socket stays in the one in
 //! which the interface was created: that of the node.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 
-use conduct_model::Subnet;
+use conduct_model::{SortedMap, Subnet};
 use nix::libc;
 
 use crate::network::links::Link;
@@ -33,7 +32,7 @@ pub(super) struct KernelTunnel {
     family: u16,
     peers: Vec<Peer>,
     /// The key of the peer that carries the packets of each subnet.
-    carriers: BTreeMap<Subnet, [u8; 32]>,
+    carriers: SortedMap<Subnet, [u8; 32]>,
 }
 
 impl KernelTunnel {
@@ -55,7 +54,8 @@ impl KernelTunnel {
             },
         )?;
         let family = u16::from_ne_bytes(family.ok_or(io::ErrorKind::InvalidData)?);
-        let tunnel = KernelTunnel { netlink, family, peers: Vec::new(), carriers: BTreeMap::new() };
+        let tunnel =
+            KernelTunnel { netlink, family, peers: Vec::new(), carriers: SortedMap::new() };
         tunnel
             .set(&[attribute(PRIVATE_KEY, &key), attribute(PORT, &port.to_ne_bytes())].concat())?;
         Ok(tunnel)

@@ -1,7 +1,6 @@
 //! WireGuard in user space: packets of the interface `wg0` travel encrypted over one UDP
 //! socket in the node's network. `boringtun` has the protocol.
 
-use std::collections::BTreeMap;
 use std::fs::File;
 use std::io::{self, IoSlice, IoSliceMut, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
@@ -13,7 +12,7 @@ use boringtun::noise::rate_limiter::RateLimiter;
 use boringtun::noise::{Packet, Tunn, TunnResult};
 use boringtun::x25519::{PublicKey, StaticSecret};
 use conduct_io::tasks::lock;
-use conduct_model::{AddressRange, Subnet};
+use conduct_model::{AddressRange, SortedMap, Subnet};
 use nix::errno::Errno;
 use nix::libc;
 use nix::sys::socket::{
@@ -51,11 +50,11 @@ pub(super) struct UserTunnel {
 
 #[derive(Default)]
 struct Peers {
-    by_subnet: BTreeMap<Subnet, Arc<Session>>,
+    by_subnet: SortedMap<Subnet, Arc<Session>>,
     /// Packets name their receiver by a number.
-    by_index: BTreeMap<u32, Arc<Session>>,
+    by_index: SortedMap<u32, Arc<Session>>,
     next_index: u32,
-    relays: BTreeMap<Subnet, Subnet>,
+    relays: SortedMap<Subnet, Subnet>,
 }
 
 struct Session {

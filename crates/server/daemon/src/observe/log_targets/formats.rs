@@ -1,13 +1,12 @@
 //! Records and spans, as each protocol writes them.
 
-use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::sync::Arc;
 use std::time::SystemTime;
 
 use conduct_api::{EventLine, LogLevel, Timestamp};
 use conduct_ingress::TraceSpan;
-use conduct_model::Wall;
+use conduct_model::{SortedMap, Wall};
 use serde::{Deserialize, Deserializer, Serialize};
 use serde_json::{Map, Value, json};
 
@@ -96,7 +95,7 @@ impl Record {
             name.chars().take(32).map(|c| if c.is_ascii_alphanumeric() { c } else { '_' }).collect()
         };
         let fields = object.into_iter().filter(|(it, _)| !it.is_empty()).take(FIELDS_MAX);
-        let fields: BTreeMap<String, String> =
+        let fields: SortedMap<String, String> =
             fields.map(|(it, value)| (name(&it), text(value))).collect();
         (message.filter(|_| is_complete), fields.into_iter().collect())
     }
@@ -204,7 +203,7 @@ pub(super) fn elasticsearch(records: &[Record]) -> String {
 
 /// The push API. Only values that rarely change are labels; the others are structured metadata.
 pub(super) fn loki(records: &[Record]) -> String {
-    let mut streams: BTreeMap<_, Vec<String>> = BTreeMap::new();
+    let mut streams: SortedMap<_, Vec<String>> = SortedMap::new();
     for record in records {
         let metadata =
             record.attributes().filter(|(name, _)| !["bundleName", "stream"].contains(name));

@@ -3,7 +3,6 @@
 //! Each target has its own task and its own [`Spool`], so a dead one delays no other. A cursor moves
 //! only after the target has confirmed a batch: after a crash, the last batch is sent again.
 
-use std::collections::BTreeMap;
 use std::io::ErrorKind;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -12,7 +11,7 @@ use anyhow::Context as _;
 use conduct_api::{Forwarding, LogContent, LogLevel, LogStream, LogTargetAccess};
 use conduct_ingress::Tracer;
 use conduct_io::tasks::{lock, supervise};
-use conduct_model::BundleId;
+use conduct_model::{BundleId, SortedMap};
 use conduct_node::{EventKind, View};
 use conduct_runtime::{Spool, SpoolBatch, SpoolSettings};
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
@@ -52,7 +51,7 @@ pub(super) async fn run(app: App) {
     let state = (app.node.clone(), Arc::clone(&tracer));
     let spans = supervise("spans", state, |(node, tracer)| spans::record(node, tracer));
     let _spans = AbortOnDropHandle::new(spans);
-    let (mut views, mut tasks, mut cleaned) = (app.node.views(), BTreeMap::new(), None);
+    let (mut views, mut tasks, mut cleaned) = (app.node.views(), SortedMap::new(), None);
     loop {
         let view = Arc::clone(&views.borrow_and_update());
         let targets = LogTarget::all(&view);

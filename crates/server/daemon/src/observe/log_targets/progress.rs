@@ -1,9 +1,9 @@
 //! [`Progress`]: what `conduct monitor log-target list` and `/metrics` say about each log target.
 
-use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use conduct_api::Forwarding;
+use conduct_model::SortedMap;
 use conduct_net::Sender;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -20,7 +20,7 @@ type Labels = [(&'static str, String); 1];
 /// How far this node is with each target.
 #[derive(Debug, Default)]
 pub(crate) struct Progress {
-    targets: Mutex<BTreeMap<String, Forwarding>>,
+    targets: Mutex<SortedMap<String, Forwarding>>,
     up: Family<Labels, Gauge>,
     pending: Family<Labels, Gauge>,
     sent: Family<Labels, Counter>,
@@ -41,11 +41,11 @@ impl Progress {
         registry.register("dropped", "Lines that the target will never get", self.dropped.clone());
     }
 
-    fn targets(&self) -> MutexGuard<'_, BTreeMap<String, Forwarding>> {
+    fn targets(&self) -> MutexGuard<'_, SortedMap<String, Forwarding>> {
         self.targets.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    pub(crate) fn all(&self) -> BTreeMap<String, Forwarding> {
+    pub(crate) fn all(&self) -> SortedMap<String, Forwarding> {
         self.targets().clone()
     }
 
@@ -77,7 +77,7 @@ impl Progress {
         self.targets().entry(name.to_owned()).or_default().dropped = dropped;
     }
 
-    pub(super) fn retain<T>(&self, targets: &BTreeMap<String, T>) {
+    pub(super) fn retain<T>(&self, targets: &SortedMap<String, T>) {
         for (name, _) in self.targets().extract_if(.., |name, _| !targets.contains_key(name)) {
             let labels = [("target", name)];
             [&self.up, &self.pending].iter().for_each(|it| _ = it.remove(&labels));
@@ -92,7 +92,7 @@ pub(crate) struct ReadProgress;
 
 impl PeerRequest for ReadProgress {
     const NAME: &'static str = "forwarding";
-    type Response = BTreeMap<String, Forwarding>;
+    type Response = SortedMap<String, Forwarding>;
 
     fn need(&self) -> Need<'_> {
         Need::CoreDuty

@@ -1,12 +1,11 @@
 //! Agents send their records through a core node, so that they never get the URL or the password of a
 //! log target. The core node writes the requests itself: an agent can add records, and nothing else.
 
-use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
-use conduct_model::{Digest, NodeKey, RequestId};
+use conduct_model::{Digest, NodeKey, RequestId, SortedMap};
 use conduct_net::{Net, Sender};
 use conduct_node::View;
 use serde::{Deserialize, Serialize};
@@ -72,7 +71,7 @@ type Versions = [Option<RequestId>; 2];
 /// On a core node.
 #[derive(Default)]
 pub(crate) struct LogRelay {
-    connections: Mutex<BTreeMap<String, (Versions, Arc<Connection>)>>,
+    connections: Mutex<SortedMap<String, (Versions, Arc<Connection>)>>,
 }
 
 impl LogRelay {

@@ -1,16 +1,15 @@
 //! The log targets of the cluster, and their routes. Each daemon sends its own part: `forwarder.rs`.
 
-use std::collections::BTreeMap;
-
 use anyhow::Context as _;
 use axum::Json;
 use axum::extract::Path;
 use axum::http::{HeaderName, HeaderValue};
+use conduct_api as api;
 use conduct_api::{
-    self as api, Done, LogContent, LogProtocol, LogTargetAccess, LogTargetRequest,
-    LogTargetSettings, paths, quoted,
+    Done, LogContent, LogProtocol, LogTargetAccess, LogTargetRequest, LogTargetSettings, paths,
+    quoted,
 };
-use conduct_model::{RequestId, Wall};
+use conduct_model::{RequestId, SortedMap, Wall};
 use conduct_node::{Command, Object, Secret, View, matches};
 use serde::{Deserialize, Serialize};
 
@@ -74,7 +73,7 @@ impl WithSecret for LogTarget {
 
 impl LogTarget {
     /// Those that were added, and the log store in the cluster while it should run.
-    pub(crate) fn all(view: &View) -> BTreeMap<String, LogTarget> {
+    pub(crate) fn all(view: &View) -> SortedMap<String, LogTarget> {
         let has_store =
             service_endpoints(view, LOG_STORE_SERVICE).iter().any(|(it, ..)| it.scale() > 0);
         let store = has_store.then(|| {

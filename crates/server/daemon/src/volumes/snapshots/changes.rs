@@ -1,7 +1,6 @@
 //! Finds out whether files of a volume have changed. restic reads a file again only if its change time
 //! differs from that in the snapshot before, and that time can miss writes.
 
-use std::collections::BTreeSet;
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};
 use std::os::fd::AsRawFd;
@@ -9,6 +8,7 @@ use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
 use std::path::Path;
 use std::time::{Duration, SystemTime};
 
+use conduct_model::SortedSet;
 use nix::fcntl::AT_FDCWD;
 use nix::libc::{O_DIRECTORY, O_NOFOLLOW};
 use nix::sys::stat::{UtimensatFlags, utimensat};
@@ -28,7 +28,7 @@ pub(super) fn newest_change(folder: &Path) -> io::Result<SystemTime> {
 pub(super) fn mark_uncertain(
     folder: &Path,
     changed_since: SystemTime,
-    mapped: &BTreeSet<u64>,
+    mapped: &SortedSet<u64>,
 ) -> io::Result<SystemTime> {
     walk(folder, 0, &|path, file| {
         if !file.is_file() || change_time(file) < changed_since && !mapped.contains(&file.ino()) {
@@ -87,7 +87,7 @@ mod tests {
         std::os::unix::fs::symlink(outside.path(), volume.path().join("link")).unwrap();
         let read = || files.each_ref().map(|file| file.metadata().unwrap());
         let (before, written) = (read(), newest_change(volume.path()).unwrap());
-        let mapped = BTreeSet::from([before[0].ino(), before[2].ino()]);
+        let mapped = SortedSet::from([before[0].ino(), before[2].ino()]);
         let never = SystemTime::now() + Duration::from_secs(60);
         // The kernel's clock for files ticks every few milliseconds.
         let mut marks =

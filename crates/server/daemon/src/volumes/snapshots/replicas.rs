@@ -4,7 +4,6 @@
 //! by their digests, so replicas that missed something are repaired by copying what they lack. A volume
 //! gets a second repository, with another id, if no node with the first one answers.
 
-use std::collections::{BTreeMap, BTreeSet};
 use std::io::{self, ErrorKind, SeekFrom};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
@@ -14,7 +13,7 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
 use conduct_io::tasks::spawn_once;
-use conduct_model::{Digest, NodeKey, VolumeId};
+use conduct_model::{Digest, NodeKey, SortedMap, SortedSet, VolumeId};
 use conduct_net::{Net, Sender};
 use conduct_node::{Status, View};
 use futures_util::future::{join_all, try_join_all};
@@ -288,8 +287,8 @@ pub(super) struct Nodes {
 /// What the nodes have of a volume.
 pub(super) struct Found {
     /// With the nodes that have a replica.
-    pub(super) repositories: BTreeMap<u64, Vec<NodeKey>>,
-    answered: BTreeSet<NodeKey>,
+    pub(super) repositories: SortedMap<u64, Vec<NodeKey>>,
+    answered: SortedSet<NodeKey>,
     pub(super) unreachable: Vec<String>,
 }
 
@@ -305,8 +304,8 @@ impl Nodes {
         let members: Vec<_> = members.filter(|(_, status)| *status != Status::Left).collect();
         let answers = join_all(members.iter().copied().map(ask)).await;
         let mut found = Found {
-            repositories: BTreeMap::new(),
-            answered: BTreeSet::new(),
+            repositories: SortedMap::new(),
+            answered: SortedSet::new(),
             unreachable: Vec::new(),
         };
         for ((node, _), answer) in members.into_iter().zip(answers) {
@@ -378,7 +377,7 @@ async fn read_bytes(connection: &mut ByteStream, count: u64) -> anyhow::Result<V
 fn choose(
     volume: &VolumeId,
     own: NodeKey,
-    answered: &BTreeSet<NodeKey>,
+    answered: &SortedSet<NodeKey>,
     present: &[NodeKey],
     is_alone: bool,
 ) -> Vec<NodeKey> {
@@ -442,7 +441,7 @@ impl Replicas {
     }
 
     pub(super) fn hosts(&self) -> Vec<String> {
-        let hosts: BTreeSet<_> =
+        let hosts: SortedSet<_> =
             self.on.iter().map(|node| host_of(&self.nodes.view, *node)).collect();
         hosts.into_iter().collect()
     }
@@ -455,7 +454,7 @@ impl Replicas {
     }
 
     /// The files that any replica has, with their sizes.
-    pub(super) async fn list(&self, kind: Kind) -> anyhow::Result<BTreeMap<Option<Digest>, u64>> {
+    pub(super) async fn list(&self, kind: Kind) -> anyhow::Result<SortedMap<Option<Digest>, u64>> {
         let lists = self.ask_all::<Listing>(ReplicaRequest::List(self.id, kind)).await?;
         Ok(lists.into_iter().flatten().collect())
     }

@@ -1,10 +1,8 @@
 //! When a snapshot is due, and which ones are forgotten. Both follow from the snapshots that exist, so
 //! a restart of the daemon or a move of the volume changes neither.
 
-use std::collections::BTreeSet;
-
 use conduct_api::{Snapshot, SnapshotReason};
-use conduct_model::{SnapshotPolicy, Span, Wall};
+use conduct_model::{SnapshotPolicy, SortedSet, Span, Wall};
 
 /// After a failure, unless the schedule is tighter.
 const RETRY_SPAN: Span = Span::secs(5 * 60);
@@ -28,7 +26,7 @@ pub(super) fn to_forget<'a>(
     policy: Option<&SnapshotPolicy>,
     now: Wall,
 ) -> Vec<&'a str> {
-    let (mut counted, mut days) = (0, BTreeSet::new());
+    let (mut counted, mut days) = (0, SortedSet::new());
     let is_kept = |snapshot: &&Snapshot| match (snapshot.expires_at, policy) {
         (Some(end), _) => now < end.0,
         (None, None) => true,

@@ -1,13 +1,12 @@
 //! The task of each volume of this node. It takes the snapshots that are due, keeps them on another node,
 //! and tells the cluster their [`SnapshotStatus`].
 
-use std::collections::BTreeMap;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use conduct_api::{SnapshotList, SnapshotReason};
 use conduct_io::tasks::supervise;
-use conduct_model::{NodeKey, SnapshotPolicy, Uid, VolumeCopy, VolumeId, Wall};
+use conduct_model::{NodeKey, SnapshotPolicy, SortedMap, Uid, VolumeCopy, VolumeId, Wall};
 use conduct_net::Sender;
 use conduct_node::{Command, InstanceState, Status, View};
 use serde::{Deserialize, Serialize};
@@ -33,7 +32,7 @@ const PUBLISH_RETRY_PAUSE: Duration = Duration::from_secs(5);
 impl Snapshots {
     /// Runs a task for each volume of this node.
     pub(super) async fn follow_volumes(self: Arc<Self>) {
-        let mut tasks: BTreeMap<VolumeCopy, AbortOnDropHandle<()>> = BTreeMap::new();
+        let mut tasks: SortedMap<VolumeCopy, AbortOnDropHandle<()>> = SortedMap::new();
         loop {
             conduct_io::tasks::next_tick(SCHEDULE_CHECK_INTERVAL).await;
             let view = self.node.latest_view();

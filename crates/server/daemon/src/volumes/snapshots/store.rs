@@ -1,6 +1,5 @@
 //! [`Snapshots`]: lists and restores the snapshots of volumes, and deletes those of removed volumes.
 
-use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -8,7 +7,7 @@ use std::time::Duration;
 use anyhow::Context as _;
 use conduct_api::{Snapshot, SnapshotDestination, SnapshotList, Timestamp};
 use conduct_client::Web;
-use conduct_model::{Digest, NodeKey, Span, VolumeCopy, VolumeId, Wall};
+use conduct_model::{Digest, NodeKey, SortedMap, Span, VolumeCopy, VolumeId, Wall};
 use conduct_net::Net;
 use conduct_node::{Command, Duty, RemovedVolume, Status, View};
 use conduct_runtime::Runtime;
@@ -24,10 +23,10 @@ use tokio::time::sleep;
 use crate::base::clock;
 use crate::base::node::{NodeHandle, random_id};
 use crate::base::secrets_key::SecretsKey;
-use crate::volumes::snapshots::replicas::{Nodes, Replicas, volume_path};
+use crate::volumes::snapshots::replicas::{self, Nodes, Replicas, volume_path};
 use crate::volumes::snapshots::restic::{Contents, Location, Repository, Restic};
+use crate::volumes::snapshots::rules;
 use crate::volumes::snapshots::status::SnapshotStatus;
-use crate::volumes::snapshots::{replicas, rules};
 
 pub(super) const SCHEDULE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// After a failure to delete the snapshots of a removed volume.
@@ -56,7 +55,7 @@ pub(crate) struct Snapshots {
     pub(super) web: Web,
     /// `None` on an agent.
     pub(super) key: Option<SecretsKey>,
-    pub(super) volumes: Mutex<BTreeMap<VolumeId, VolumeState>>,
+    pub(super) volumes: Mutex<SortedMap<VolumeId, VolumeState>>,
     /// Instances are paused for one snapshot at a time, because an instance can have several volumes.
     pub(super) pausing: tokio::sync::Mutex<()>,
     pub(super) scheduled: Semaphore,
@@ -257,7 +256,7 @@ impl Snapshots {
         Some(self.ages.get(&labels(volume))?.get())
     }
 
-    pub(super) fn volumes(&self) -> MutexGuard<'_, BTreeMap<VolumeId, VolumeState>> {
+    pub(super) fn volumes(&self) -> MutexGuard<'_, SortedMap<VolumeId, VolumeState>> {
         self.volumes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 

@@ -7,7 +7,6 @@
 //! 4. The command `after` runs, also after a failure.
 //! 5. The snapshot is marked as complete, and those that are not needed any more are deleted.
 
-use std::collections::BTreeSet;
 use std::io;
 use std::path::Path;
 use std::pin::pin;
@@ -20,7 +19,7 @@ use conduct_api::{
     SnapshotReport,
 };
 use conduct_io::tasks::spawn_once;
-use conduct_model::{InstanceId, SnapshotPolicy, Span, VolumeId};
+use conduct_model::{InstanceId, SnapshotPolicy, SortedSet, Span, VolumeId};
 use conduct_net::Sender;
 use conduct_node::{Command, InstanceState};
 use conduct_runtime::HeldCopy;
@@ -319,7 +318,7 @@ impl Job<'_> {
         let paused = async {
             let pauses = instances.iter().map(|it| self.snapshots.runtime.pause(*it, time_max));
             let pauses: Vec<_> = try_join_all(pauses).await?.into_iter().flatten().collect();
-            let mapped: BTreeSet<u64> =
+            let mapped: SortedSet<u64> =
                 pauses.iter().flat_map(|it| it.mapped_files.iter().copied()).collect();
             let newest = self.inspect(move |folder| mark_uncertain(folder, began, &mapped)).await?;
             drop(closed_gate);
