@@ -12,6 +12,7 @@ use std::backtrace::{Backtrace, BacktraceStatus};
 use std::collections::BTreeMap;
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::pin::Pin;
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 use std::task::Poll;
 use std::time::Duration;
@@ -42,7 +43,7 @@ where
     S: Clone + Send + 'static,
     F: Future<Output = ()> + Send + 'static,
 {
-    tokio::spawn(supervised(name, move || run(state.clone())))
+    spawn_once(name, supervised(name, move || run(state.clone())))
 }
 
 /// Runs the future that `start` makes, and a new one after each panic, until one ends by itself.
@@ -80,7 +81,17 @@ pub fn spawn_once<F>(name: &'static str, work: F) -> JoinHandle<F::Output>
 where
     F: Future<Output: Send + 'static> + Send + 'static,
 {
+    // Tokio compiles its task machinery once for every type that it spawns.
+    let work: Pin<Box<dyn Future<Output = F::Output> + Send>> = Box::pin(work);
     tokio::spawn(NAME.scope(name, work))
+}
+
+/// Like Tokio's function, but compiled once per result type instead of once per closure.
+pub fn spawn_blocking<T: Send + 'static>(
+    work: impl FnOnce() -> T + Send + 'static,
+) -> JoinHandle<T> {
+    let work: Box<dyn FnOnce() -> T + Send> = Box::new(work);
+    tokio::task::spawn_blocking(work)
 }
 
 /// Locks what a task may have held when it panicked. The task that starts again needs it too.

@@ -6,10 +6,9 @@ use std::path::Path;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
-use conduct_io::tasks::lock;
+use conduct_io::tasks::{lock, spawn_blocking};
 use conduct_model::{BundleId, Digest, InstanceId, SortedSet};
 use nix::sys::signal::Signal;
-use tokio::task::spawn_blocking;
 
 use crate::cgroup::{Cgroups, NodeGroups};
 use crate::config::RuntimeConfig;

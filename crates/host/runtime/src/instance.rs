@@ -7,7 +7,7 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use conduct_io::tasks::{lock, next_tick};
+use conduct_io::tasks::{lock, next_tick, spawn_blocking};
 use conduct_model::runtime::{
     Adopted, Descriptor, Exit, ExitStatus, Ports, RuntimeEvent, StartInstance, StopStage,
 };
@@ -18,7 +18,7 @@ use tokio::net::UnixStream;
 use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf, pipe};
 use tokio::process::Child;
 use tokio::sync::{Semaphore, mpsc, watch};
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::cgroup::NodeGroups;

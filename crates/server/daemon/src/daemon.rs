@@ -150,7 +150,7 @@ pub async fn run_node(
         Ended::Left | Ended::Refused(_) => &[end_ingress, end_router],
     };
     let end_helpers = move || helpers.iter().try_for_each(|end| end(&runs));
-    if let Err(error) = tokio::task::spawn_blocking(end_helpers).await? {
+    if let Err(error) = conduct_io::tasks::spawn_blocking(end_helpers).await? {
         tracing::warn!(%error, "could not end the ingress or the network of containers");
     }
     drop(state_dir);

@@ -157,9 +157,10 @@ impl Launch {
         if !ended.is_ok_and(|it| it.is_ok_and(|status| status.code().is_some())) {
             let folder = folder.clone();
             // Fails only when the daemon ends.
-            let _ =
-                tokio::task::spawn_blocking(move || crate::cleanup::kill_rest(&folder, instance))
-                    .await;
+            let _ = conduct_io::tasks::spawn_blocking(move || {
+                crate::cleanup::kill_rest(&folder, instance);
+            })
+            .await;
         }
         self.groups.kill();
         self.groups.remove();

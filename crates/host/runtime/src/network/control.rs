@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use boringtun::x25519::{PublicKey, StaticSecret};
 use conduct_bundle::conf::capabilities;
-use conduct_io::tasks::lock;
+use conduct_io::tasks::{lock, spawn_blocking};
 use conduct_model::runtime::{Ports, StartInstance};
 use conduct_model::{
     BindProtocol, Descriptor, FileSystemType, InstanceId, SortedMap, Subnet, Transport,
@@ -21,7 +21,6 @@ use conduct_model::{
 use socket2::Socket;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::TcpStream;
-use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use crate::config::{NetworkMode, RuntimeConfig};

@@ -12,6 +12,7 @@ use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6};
 use std::os::fd::AsRawFd;
 use std::sync::Arc;
 
+use conduct_io::tasks::spawn_blocking;
 use conduct_model::{SortedMap, Transport};
 use nix::libc;
 use nix::sys::socket::{ControlMessageOwned, MsgFlags, SockaddrIn6, recvmsg, setsockopt, sockopt};
@@ -19,7 +20,6 @@ use socket2::{Domain, Protocol, SockRef, Socket, TcpKeepalive, Type};
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
 use tokio::sync::{OnceCell, mpsc, watch};
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::network::directory::Directory;

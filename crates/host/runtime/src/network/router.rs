@@ -13,7 +13,7 @@ use std::process::ExitCode;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
-use conduct_io::tasks::lock;
+use conduct_io::tasks::{lock, spawn_blocking};
 use conduct_model::{InstanceId, SortedMap, SortedSet, Subnet, Transport};
 use futures_util::future::OptionFuture;
 use nix::sched::{CloneFlags, setns, unshare};
@@ -25,7 +25,6 @@ use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncReadExt as _, Interest};
 use tokio::net::{UdpSocket, UnixListener};
 use tokio::sync::{Notify, watch};
-use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use crate::folder::{RunFolder, read_json};

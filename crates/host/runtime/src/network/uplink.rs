@@ -168,7 +168,8 @@ pub(crate) async fn choose_uplink(
         || !descriptor.hostnames.is_empty()
         || descriptor.networking != Networking::default();
     let (mode, host_ip, bundle) = (config.network, config.host_ip, descriptor.name.as_str());
-    let support = tokio::task::spawn_blocking(move || detect_network_support(mode, host_ip)).await;
+    let support =
+        conduct_io::tasks::spawn_blocking(move || detect_network_support(mode, host_ip)).await;
     match support.map_err(|error| RuntimeError::Network(error.into()))? {
         NetworkSupport::Full(uplink) => Ok(Some(uplink)),
         NetworkSupport::Missing(why) if is_needed => {

@@ -418,7 +418,7 @@ pub(super) fn random_number() -> u128 {
 pub(super) async fn blocking<T: Send + 'static>(
     work: impl FnOnce() -> io::Result<T> + Send + 'static,
 ) -> io::Result<T> {
-    tokio::task::spawn_blocking(work).await?
+    conduct_io::tasks::spawn_blocking(work).await?
 }
 
 /// Whether a volume with a size gets a file system of its own. The error says what is missing.

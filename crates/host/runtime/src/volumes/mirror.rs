@@ -10,13 +10,13 @@ use std::sync::{Arc, Mutex, Weak};
 use std::thread::ScopedJoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
-use conduct_io::tasks::lock;
+use conduct_io::tasks::{lock, spawn_blocking};
 use conduct_model::VolumeCopy;
 use conduct_model::runtime::{
     Device, Disk, MirrorOrder, MirrorState, MirrorStep, Peer, RuntimeEvent, Standing, VolumeEvent,
 };
 use tokio::sync::{mpsc, watch};
-use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 

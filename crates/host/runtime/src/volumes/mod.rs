@@ -16,13 +16,12 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use conduct_api::VolumeUsage;
-use conduct_io::tasks::{lock, spawn_once, supervise};
+use conduct_io::tasks::{lock, spawn_blocking, spawn_once, supervise};
 use conduct_model::runtime::{RuntimeEvent, VolumeEvent, VolumeOrder};
 use conduct_model::{NodeKey, SortedMap, VolumeCopy, VolumeEpoch};
 use folder::{CopyFolder, CopyRecord, Space, blocking, random_number};
 use mirror::{Replica, Wish};
 use tokio::sync::{OwnedRwLockReadGuard, RwLock, Semaphore, mpsc, watch};
-use tokio::task::spawn_blocking;
 use tokio_util::sync::CancellationToken;
 use transfer::{SentFiles, receive_tree, send_tree};
 use wire::{Message, PassId, Wire, cancelled, unexpected};

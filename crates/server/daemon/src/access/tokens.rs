@@ -9,9 +9,9 @@ use axum::{Extension, Json};
 use conduct_api::{
     Access, Done, Login, LoginState, NewToken, Timestamp, Token, TokenRequest, paths, quoted,
 };
+use conduct_io::tasks::spawn_blocking;
 use conduct_model::{Digest, Span, Wall};
 use conduct_node::{AccessToken, Command};
-use tokio::task::spawn_blocking;
 
 use crate::access::check::AccessRules;
 use crate::access::sessions::{KEY_HEADER, SESSION_LIFE, Sessions, cookie_name};

@@ -14,14 +14,14 @@ use axum::Json;
 use axum::extract::Path;
 use conduct_api as api;
 use conduct_api::{Done, paths, quoted};
-use conduct_io::tasks::{spawn_once, supervise};
+use conduct_io::tasks::{spawn_blocking, spawn_once, supervise};
 use conduct_model::{SortedMap, SortedSet, Time};
 use conduct_net::Sender;
 use conduct_node::{Command, Duty, HeldLease, LeaseWish, Object, QuarantineReason, View};
 use conduct_runtime::FloatingIp;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tokio_util::task::AbortOnDropHandle;
 

@@ -12,14 +12,14 @@ use std::time::Duration;
 use anyhow::Context;
 use axum::http::StatusCode;
 use conduct_api::{AuditEntry, AuditQuery, AuditResult, AuditVerification, Timestamp};
-use conduct_io::tasks::{lock, spawn_once};
+use conduct_io::tasks::{lock, spawn_blocking, spawn_once};
 use conduct_model::{AccessRole, BundleId, NodeKey, RequestId, SortedMap, SortedSet, Voters};
 use conduct_net::{Net, Sender};
 use conduct_node::{AccessToken, Command, Duty, Reply, Status, View};
 use futures_util::stream::{self, BoxStream, FuturesUnordered, StreamExt as _};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
-use tokio::task::{JoinHandle, spawn_blocking};
+use tokio::task::JoinHandle;
 use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tokio_util::task::TaskTracker;
 

@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use conduct_api::{SavedBundle, SavedObject, SavedState, StateSnapshot, Timestamp};
+use conduct_io::tasks::spawn_blocking;
 use conduct_model::{Digest, SortedSet, Span, Wall};
 use conduct_node::{Object as _, Objects, Secret};
-use tokio::task::spawn_blocking;
 
 use crate::backups::saved_state::saved_state;
 use crate::base::clock;

@@ -126,7 +126,7 @@ pub(crate) fn encode(name: &str, request: &impl Serialize) -> Bytes {
 /// The name and the fields of a request.
 pub(crate) fn decode<R: DeserializeOwned>(bytes: &[u8]) -> serde_json::Result<(String, R)> {
     if let Ok(name) = serde_json::from_slice(bytes) {
-        return Ok((name, serde_json::from_str("null")?));
+        return Ok((name, serde_json::from_slice(b"null")?));
     }
     let mut requests: SortedMap<String, R> = serde_json::from_slice(bytes)?;
     let only = requests.pop_first().filter(|_| requests.is_empty());

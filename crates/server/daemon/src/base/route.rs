@@ -1,6 +1,7 @@
 //! What a feature says about each of its routes: who may call it, the handler, and the description. The
 //! types of the query, the body and the response come from the signature of the handler: `openapi.rs`.
 
+use std::sync::Arc;
 use std::time::Duration;
 
 use axum::body::{Body, to_bytes};
@@ -9,6 +10,7 @@ use axum::handler::Handler;
 use axum::middleware::{Next, from_fn};
 use axum::response::Response;
 use axum::routing::{self, MethodRouter};
+use futures_util::future::BoxFuture;
 use serde::de::DeserializeOwned;
 use serde_json::json;
 use utoipa::{IntoParams, ToSchema};
@@ -31,6 +33,24 @@ pub(crate) struct Route {
     /// The handler reads the body itself, and limits its size and speed.
     is_upload: bool,
     pub(crate) operation: Operation,
+}
+
+/// A handler without its type, so that axum's wrappers are compiled once instead of once per route.
+#[derive(Clone)]
+struct BoxedHandler(Arc<dyn Fn(Request, App) -> BoxFuture<'static, Response> + Send + Sync>);
+
+impl BoxedHandler {
+    fn new<T>(handler: impl Handler<T, App>) -> BoxedHandler {
+        BoxedHandler(Arc::new(move |request, app| Box::pin(handler.clone().call(request, app))))
+    }
+}
+
+impl Handler<(), App> for BoxedHandler {
+    type Future = BoxFuture<'static, Response>;
+
+    fn call(self, request: Request, app: App) -> Self::Future {
+        (self.0)(request, app)
+    }
 }
 
 /// The names in paths, and what a client writes there.
@@ -111,7 +131,14 @@ impl Route {
         H: Handler<T, App> + Signature<A>,
         T: 'static,
     {
-        Route::new(role.into(), "GET", path, routing::get(handler), H::describe, purpose)
+        Route::new(
+            role.into(),
+            "GET",
+            path,
+            routing::get(BoxedHandler::new(handler)),
+            H::describe,
+            purpose,
+        )
     }
 
     pub(crate) fn put<H, T, A>(
@@ -124,7 +151,14 @@ impl Route {
         H: Handler<T, App> + Signature<A>,
         T: 'static,
     {
-        Route::new(role.into(), "PUT", path, routing::put(handler), H::describe, purpose)
+        Route::new(
+            role.into(),
+            "PUT",
+            path,
+            routing::put(BoxedHandler::new(handler)),
+            H::describe,
+            purpose,
+        )
     }
 
     pub(crate) fn post<H, T, A>(
@@ -137,7 +171,14 @@ impl Route {
         H: Handler<T, App> + Signature<A>,
         T: 'static,
     {
-        Route::new(role.into(), "POST", path, routing::post(handler), H::describe, purpose)
+        Route::new(
+            role.into(),
+            "POST",
+            path,
+            routing::post(BoxedHandler::new(handler)),
+            H::describe,
+            purpose,
+        )
     }
 
     pub(crate) fn delete<H, T, A>(
@@ -150,7 +191,14 @@ impl Route {
         H: Handler<T, App> + Signature<A>,
         T: 'static,
     {
-        Route::new(role.into(), "DELETE", path, routing::delete(handler), H::describe, purpose)
+        Route::new(
+            role.into(),
+            "DELETE",
+            path,
+            routing::delete(BoxedHandler::new(handler)),
+            H::describe,
+            purpose,
+        )
     }
 
     /// All methods.
@@ -164,7 +212,15 @@ impl Route {
         H: Handler<T, App> + Signature<A>,
         T: 'static,
     {
-        Route::new(role.into(), "ANY", path, routing::any(handler), H::describe, purpose).upload()
+        Route::new(
+            role.into(),
+            "ANY",
+            path,
+            routing::any(BoxedHandler::new(handler)),
+            H::describe,
+            purpose,
+        )
+        .upload()
     }
 
     /// Without this, the whole body is read before the handler runs.

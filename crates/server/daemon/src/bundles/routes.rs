@@ -440,7 +440,7 @@ async fn conf(app: &App, view: &View, bundle: BundleId) -> Result<String, ApiErr
         let merged = Conf::parse(&texts.bundle, texts.overlay.as_deref());
         Ok(merged.map_err(|error| unreadable(&error))?.render())
     };
-    let merged = tokio::task::spawn_blocking(merge).await;
+    let merged = conduct_io::tasks::spawn_blocking(merge).await;
     merged.map_err(|error| unreadable(&error))?
 }
 

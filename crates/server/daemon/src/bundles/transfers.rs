@@ -13,7 +13,7 @@ use std::time::{Duration, Instant};
 
 use axum::http::StatusCode;
 use bytes::Bytes;
-use conduct_io::tasks::spawn_once;
+use conduct_io::tasks::{spawn_blocking, spawn_once};
 use conduct_model::{Blob, Digest, NodeKey, SortedMap, SortedSet};
 use conduct_net::{ArchiveBytes, ArchiveSource, Net, NetError, Sender};
 use conduct_node::{ArchiveEvent, ArchiveOrder, FetchFailure, GoneWhy};
@@ -22,7 +22,6 @@ use futures_util::stream;
 use serde::{Deserialize, Serialize};
 use tokio::io::AsyncRead;
 use tokio::sync::{mpsc, watch};
-use tokio::task::spawn_blocking;
 use tokio_util::io::StreamReader;
 use tokio_util::sync::CancellationToken;
 

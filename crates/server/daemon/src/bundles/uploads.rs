@@ -11,6 +11,7 @@ use bytes::{Bytes, BytesMut};
 use conduct_api::{Accepted, Acl, LoadQuery, paths};
 use conduct_bundle::archive::{ArchiveName, find_trailer};
 use conduct_bundle::conf::{self, ConfTexts};
+use conduct_io::tasks::spawn_blocking;
 use conduct_model::runtime::{ClaimedName, ComponentKind, Descriptor, Endpoint};
 use conduct_model::{
     Annotation, Annotations, Blob, BundleId, Descriptor as Conf, Digest, FileSystemType, Mount,
@@ -20,7 +21,6 @@ use conduct_node::{Command, Load, View};
 use conduct_runtime::{BundleArchives, UnpackError, Unpacker};
 use serde_json::{Map, Number, Value};
 use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
-use tokio::task::spawn_blocking;
 use utoipa::ToSchema;
 
 use crate::base::app::App;

@@ -5,12 +5,12 @@ use std::os::unix::fs::MetadataExt as _;
 use axum::Json;
 use axum::http::HeaderMap;
 use conduct_api::{DiskReport, NodeDisk, ServiceImages, paths};
+use conduct_io::tasks::spawn_blocking;
 use conduct_model::{Blob, SortedMap, SortedSet};
 use conduct_net::Sender;
 use conduct_node::View;
 use conduct_runtime::tree_bytes;
 use serde::{Deserialize, Serialize};
-use tokio::task::spawn_blocking;
 
 use crate::base::app::{App, host_of};
 use crate::base::caller::{Caller, Role};

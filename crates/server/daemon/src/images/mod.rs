@@ -18,8 +18,8 @@ pub(crate) mod unpack;
 use std::sync::Arc;
 use std::time::Duration;
 
+use conduct_io::tasks::spawn_blocking;
 use conduct_node::Command;
-use tokio::task::spawn_blocking;
 
 use crate::base::app::App;
 use crate::base::first_voter;

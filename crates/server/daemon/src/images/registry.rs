@@ -15,11 +15,11 @@ use bytes::BytesMut;
 use conduct_api::UPLOADED_HEADER;
 use conduct_client::registry::{MANIFEST_BYTES_MAX, media_type_of};
 use conduct_image::{Descriptor, Index, Manifest};
+use conduct_io::tasks::spawn_blocking;
 use conduct_model::{Blob, Digest, ImageName};
 use conduct_node::{Command, View};
 use futures_util::StreamExt as _;
 use serde_json::json;
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tokio_util::io::ReaderStream;
 

@@ -15,11 +15,11 @@ use std::time::Duration;
 use axum::http::StatusCode;
 use bytes::Bytes;
 use conduct_api::LAYERS_MISSING;
+use conduct_io::tasks::spawn_blocking;
 use conduct_model::{Blob, Digest, SortedMap, SortedSet};
 use conduct_node::View;
 use conduct_runtime::reserve_bytes;
 use tokio::sync::OwnedMutexGuard;
-use tokio::task::spawn_blocking;
 
 use crate::base::error::ApiError;
 use crate::base::state_dir::{DiskError, free_bytes, sync_folder};

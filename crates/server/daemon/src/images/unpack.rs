@@ -9,7 +9,7 @@ use anyhow::{Context as _, bail};
 use axum::Json;
 use axum::extract::{Path, Query};
 use conduct_api::{UnpackQuery, Unpacking, paths};
-use conduct_io::tasks::{lock, spawn_once};
+use conduct_io::tasks::{lock, spawn_blocking, spawn_once};
 use conduct_model::runtime::ComponentKind;
 use conduct_model::{Blob, BundleId, SortedMap, VolumeId};
 use conduct_net::Sender;
@@ -17,7 +17,6 @@ use conduct_node::{Command, Duty, Reply, View};
 use conduct_runtime::reserve_bytes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::SetOnce;
-use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use crate::base::app::{App, host_of};

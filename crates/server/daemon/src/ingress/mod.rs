@@ -25,13 +25,12 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use conduct_io::tasks::spawn_once;
+use conduct_io::tasks::{spawn_blocking, spawn_once};
 use conduct_model::SortedMap;
 use conduct_node::Command;
 use conduct_runtime::{end_ingress, ingress_socket, reap_orphans};
 use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
 use crate::base::app::App;

@@ -1,12 +1,12 @@
 //! The health checks of instances that fail, for `conduct why`.
 
 use conduct_api::{FailingCheck, InstanceChecks, Why};
+use conduct_io::tasks::spawn_blocking;
 use conduct_model::{BundleId, InstanceId, NodeKey};
 use conduct_net::Sender;
 use conduct_node::{InstanceState, View};
 use conduct_runtime::read_checks;
 use serde::{Deserialize, Serialize};
-use tokio::task::spawn_blocking;
 
 use crate::base::app::{App, host_of};
 use crate::base::caller::{Caller, Role};

@@ -10,6 +10,7 @@ use conduct_api::{
     CUT_HEADER, Frame, LogLevel, LogLine, LogPage, LogPart, LogPattern, LogPositions, LogQuery,
     LogRequest, Timestamp, paths,
 };
+use conduct_io::tasks::spawn_blocking;
 use conduct_model::{BundleId, NodeKey, SortedMap, SortedSet, SystemName};
 use conduct_net::Sender;
 use conduct_node::{BundleView, Duty, View};
@@ -18,7 +19,6 @@ use futures_util::future::join_all;
 use futures_util::stream;
 use serde::{Deserialize, Serialize};
 use tokio::sync::OwnedSemaphorePermit;
-use tokio::task::spawn_blocking;
 use tokio::time::{Interval, MissedTickBehavior};
 use utoipa::{IntoParams, ToSchema};
 

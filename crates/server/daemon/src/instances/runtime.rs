@@ -6,6 +6,7 @@ use std::thread::available_parallelism;
 use std::time::Duration;
 
 use anyhow::Context;
+use conduct_io::tasks::spawn_blocking;
 use conduct_model::runtime::{ComponentKind, RuntimeEvent};
 use conduct_model::{FileSystemType, NodeKey, Resources, SortedSet};
 use conduct_net::Net;
@@ -15,7 +16,6 @@ use conduct_runtime::{
     default_memory_capacity, detect_component_support, test_isolation, test_mirrors,
 };
 use tokio::sync::mpsc;
-use tokio::task::spawn_blocking;
 
 use crate::access::secrets::Secrets;
 use crate::base::peer_access::first_files;

@@ -89,7 +89,7 @@ async fn find_sender(
     let runs = app.runtime.runs().to_owned();
     let sender =
         move || connection_owner(&runs, connection.source, connection.destination, &instances);
-    let sender = tokio::task::spawn_blocking(sender).await.map_err(ApiError::internal)?;
+    let sender = conduct_io::tasks::spawn_blocking(sender).await.map_err(ApiError::internal)?;
     sender.filter(|sender| named.is_none_or(|it| it == *sender)).ok_or_else(|| {
         let text = "the caller is no instance of this bundle";
         ApiError::new(StatusCode::FORBIDDEN, "forbidden", text)

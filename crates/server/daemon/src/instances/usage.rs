@@ -5,11 +5,11 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::Path;
 use conduct_api::{NodeUsage, ReleaseTraffic, RolloutTraffic, Timestamp, Usage, UsagePoint, paths};
+use conduct_io::tasks::spawn_blocking;
 use conduct_model::{BundleId, NodeKey, SortedMap, SortedSet, Span, Traffic, Wall};
 use conduct_net::Sender;
 use conduct_node::View;
 use serde::{Deserialize, Serialize};
-use tokio::task::spawn_blocking;
 
 use crate::base::app::{App, host_of};
 use crate::base::caller::{Caller, Role};

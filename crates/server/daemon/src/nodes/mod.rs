@@ -14,7 +14,7 @@ pub(crate) mod shutdown;
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::task::spawn_blocking;
+use conduct_io::tasks::spawn_blocking;
 use tokio::time::sleep;
 
 use crate::base::app::App;

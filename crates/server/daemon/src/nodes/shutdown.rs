@@ -30,7 +30,7 @@ pub(crate) async fn follow_machine(state_dir: &StateDir) {
     };
     let request =
         move || admin::ask_daemon(&state_dir, AdminRequest::Shutdown, SHUTDOWN_TIME_MAX, report);
-    let error = match tokio::task::spawn_blocking(request).await {
+    let error = match conduct_io::tasks::spawn_blocking(request).await {
         Ok(Ok(Outcome::Done)) => return std::future::pending().await,
         Ok(Ok(Outcome::TimedOut(left))) => format!("{left} are left after {SHUTDOWN_TIME_MAX:?}"),
         Ok(Err(error)) => format!("{error:#}"),

@@ -13,13 +13,12 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use conduct_io::tasks::lock;
+use conduct_io::tasks::{lock, spawn_blocking};
 use conduct_model::{BundleId, NodeKey, SortedMap, Span, Wall};
 use conduct_node::Event;
 use memchr::memmem;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 
 use crate::base::clock::wall;
 

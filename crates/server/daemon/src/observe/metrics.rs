@@ -10,6 +10,7 @@ use axum::http::{StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use conduct_api::{MirrorStatus, NodeUsage, ScrapeQuery, ScrapeTarget, Usage, VolumeMirror, paths};
+use conduct_io::tasks::spawn_blocking;
 use conduct_model::{BundleId, InstanceId, SortedMap, SortedSet, Span};
 use conduct_node::{BundleView, Cause, Decision, Event, EventKind, InstanceState, Status, View};
 use prometheus_client::encoding::EncodeLabelSet;
@@ -20,7 +21,6 @@ use prometheus_client::metrics::histogram::Histogram;
 use prometheus_client::registry::{Registry, Unit};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{broadcast, watch};
-use tokio::task::spawn_blocking;
 
 use crate::base::app::{App, host_of, name_of};
 use crate::base::caller::{ANYONE, Caller, Role};

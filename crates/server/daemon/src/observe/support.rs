@@ -117,7 +117,7 @@ async fn collect(app: App, caller: Caller) -> Result<List<SupportFile>, ApiError
             .map(|it| SupportFile { text: without_secrets(it.text, &secrets), ..it })
             .collect()
     };
-    Ok(List(tokio::task::spawn_blocking(clean).await.map_err(ApiError::internal)?))
+    Ok(List(conduct_io::tasks::spawn_blocking(clean).await.map_err(ApiError::internal)?))
 }
 
 /// The forms in which the secrets of the cluster may appear in a text, the longest first.

@@ -10,10 +10,10 @@ use axum::extract::{OriginalUri, Path};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::{IntoResponse, Response};
 use conduct_api::{Frame, LoadQuery, Rollout, RolloutStart, RolloutState};
+use conduct_io::tasks::spawn_blocking;
 use conduct_model::{BundleId, Digest, RequestId};
 use conduct_node::{Decision, EventKind};
 use serde_json::{Value, json};
-use tokio::task::spawn_blocking;
 
 use crate::base::app::App;
 use crate::base::caller::{Caller, Role};
@@ -24,8 +24,7 @@ use crate::base::route::{Route, query_values};
 use crate::bundles::multipart::Form;
 use crate::bundles::routes::open_archive;
 use crate::bundles::transfers::{Transfers, Upload};
-use crate::bundles::uploads;
-use crate::bundles::uploads::Archives;
+use crate::bundles::uploads::{self, Archives};
 use crate::rollouts;
 
 pub(crate) fn routes() -> Vec<Route> {

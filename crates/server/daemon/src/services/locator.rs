@@ -250,7 +250,7 @@ async fn hosts_for(
     let here: Vec<_> = here.map(|(id, _)| *id).collect();
     let (runs, ends) = (app.runtime.runs().to_owned(), caller.connection);
     let sender = move || connection_owner(&runs, ends.source, ends.destination, &here);
-    let sender = tokio::task::spawn_blocking(sender).await;
+    let sender = conduct_io::tasks::spawn_blocking(sender).await;
     if sender.map_err(ApiError::internal)?.is_none() {
         hosts.iter_mut().for_each(|it| (it.authorization, it.user_info) = (None, None));
     }

@@ -13,6 +13,7 @@ use axum::extract::{Path, Query};
 use axum::http::{HeaderMap, StatusCode};
 use axum::response::Response;
 use conduct_api::{Acl, Frame, Routes, ServerAddress, Timestamp, paths};
+use conduct_io::tasks::spawn_blocking;
 use conduct_model::runtime::{ClaimedName, Descriptor, Endpoint};
 use conduct_model::{BundleId, SortedMap, SortedSet, Strategy, Transport};
 use conduct_net::Sender;
@@ -21,7 +22,6 @@ use conduct_routing::{EndpointId, ExposedEndpoint, RoutingTable, Share};
 use conduct_runtime::other_listener;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until};
 
 use crate::base::app::{App, host_of, loaded_at};

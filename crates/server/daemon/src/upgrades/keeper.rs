@@ -14,6 +14,7 @@ use std::path::Path;
 use std::time::Duration;
 
 use conduct_api::{UpgradeState, paths};
+use conduct_io::tasks::spawn_blocking;
 use conduct_model::{NodeKey, SortedSet, Voters};
 use conduct_net::{Identity, Net, Sender, open_stream_as};
 use conduct_node::{Command, Refusal, Reply, View};
@@ -23,7 +24,6 @@ use futures_util::stream::FuturesUnordered;
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep_until, timeout_at};
 
 use super::files::ProgramFolder;

@@ -21,13 +21,13 @@ use conduct_api::{
     NodeVersion, Program, Upgrade, UpgradeFile, UpgradeRequest, UpgradeSource, UpgradeState, paths,
 };
 use conduct_client::file_digest;
+use conduct_io::tasks::spawn_blocking;
 use conduct_net::Sender;
 use conduct_node::View;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::signal::unix::Signal;
 use tokio::sync::{Mutex, OnceCell};
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 

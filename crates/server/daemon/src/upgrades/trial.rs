@@ -318,7 +318,7 @@ impl Trial {
     async fn wait_healthy(&self, pid: Pid) -> anyhow::Result<()> {
         let wait_for = async |path: &'static str| loop {
             let state_dir = self.state_dir.clone();
-            if tokio::task::spawn_blocking(move || answers(&state_dir, path)).await? {
+            if conduct_io::tasks::spawn_blocking(move || answers(&state_dir, path)).await? {
                 return anyhow::Ok(());
             }
             sleep(PROBE_INTERVAL).await;

@@ -8,12 +8,12 @@ use anyhow::Context as _;
 use axum::Json;
 use axum::http::{HeaderMap, StatusCode};
 use conduct_api::{NodePaths, paths, quoted};
+use conduct_io::tasks::spawn_blocking;
 use conduct_model::{Blob, Digest};
 use conduct_net::Sender;
 use conduct_node::Duty;
 use conduct_runtime::{LayerJob, Layers, has_named_device, portable_ids};
 use serde::{Deserialize, Serialize};
-use tokio::task::spawn_blocking;
 
 use crate::base::app::{App, host_of};
 use crate::base::caller::{Caller, Role};

@@ -10,12 +10,11 @@ use std::time::Duration;
 use anyhow::Context as _;
 use conduct_api::{Forwarding, LogContent, LogLevel, LogStream, LogTargetAccess};
 use conduct_ingress::Tracer;
-use conduct_io::tasks::{lock, supervise};
+use conduct_io::tasks::{lock, spawn_blocking, supervise};
 use conduct_model::{BundleId, SortedMap};
 use conduct_node::{EventKind, View};
 use conduct_runtime::{Spool, SpoolBatch, SpoolSettings};
 use tokio::sync::broadcast::error::{RecvError, TryRecvError};
-use tokio::task::spawn_blocking;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 

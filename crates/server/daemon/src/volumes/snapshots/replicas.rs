@@ -12,7 +12,7 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
-use conduct_io::tasks::spawn_once;
+use conduct_io::tasks::{spawn_blocking, spawn_once};
 use conduct_model::{Digest, NodeKey, SortedMap, SortedSet, VolumeId};
 use conduct_net::{Net, Sender};
 use conduct_node::{Status, View};
@@ -23,7 +23,6 @@ use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use tokio::fs;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncSeekExt, AsyncWrite, AsyncWriteExt};
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::base::app::{App, host_of};

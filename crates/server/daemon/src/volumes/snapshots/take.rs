@@ -18,7 +18,7 @@ use conduct_api::{
     SessionAction, SessionFrame, SessionRequest, SnapshotEvent, SnapshotProgress, SnapshotReason,
     SnapshotReport,
 };
-use conduct_io::tasks::spawn_once;
+use conduct_io::tasks::{spawn_blocking, spawn_once};
 use conduct_model::{InstanceId, SnapshotPolicy, SortedSet, Span, VolumeId};
 use conduct_net::Sender;
 use conduct_node::{Command, InstanceState};
@@ -27,7 +27,6 @@ use futures_util::future::try_join_all;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};
 use tokio::sync::watch;
-use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::base::app::{App, host_of};
