@@ -1,20 +1,20 @@
 //! The bytes of the objects, requests and secrets that the features of the daemon define.
 
 use conduct_api::{
-    AcmeSettings, AllowedVersions, LogRequest, SessionFrame, SessionRequest, SnapshotDestination,
-    SnapshotEvent, TerminalSize, Upgrade, UpgradeRequest, paths,
+    AcmeSettings, AllowedVersions, SessionFrame, SnapshotDestination, SnapshotEvent, TerminalSize,
+    Upgrade, paths,
 };
-use conduct_model::VolumeCopy;
 use conduct_node::{Event, Object};
 use conduct_state::golden::{Golden, Rules};
 
 use crate::access::secrets::DecryptSecret;
 use crate::access::with_secret::WithSecret;
-use crate::addresses::{FloatingAddress, HeldAddresses};
+use crate::addresses::HeldAddresses;
 use crate::audit::files::Chunk;
 use crate::audit::log::{ListAudit, ReadAudit};
 use crate::automation::notifiers::{Notifier, NotifierStatus};
 use crate::automation::webhooks::{Trigger, TriggerCall, TriggerStatus};
+use crate::base::members::FloatingAddress;
 use crate::base::peers::{PeerRequest, StreamRequest};
 use crate::base::sockets::{CONTROL_SOCKET, SOCKETS_VARIABLE};
 use crate::bundles::transfers::TakeArchive;
@@ -27,6 +27,8 @@ use crate::images::rights::PushedImage;
 use crate::images::unpack::Unpack;
 use crate::instances::checks::ReadChecks;
 use crate::instances::history::HistoryRequest;
+use crate::instances::logs::ReadLogs;
+use crate::instances::sessions::OpenSession;
 use crate::instances::usage::ReadUsage;
 use crate::nodes::admin::DrainSender;
 use crate::nodes::identity::{JoinRequest, Welcome};
@@ -43,11 +45,12 @@ use crate::observe::log_targets::routes::LogTarget;
 use crate::observe::support::Diagnostics;
 use crate::services::network::Links;
 use crate::services::proxies::HeldPorts;
-use crate::upgrades::ReadVersion;
 use crate::upgrades::files::History;
 use crate::upgrades::keeper::{ABSTAINS, AwaitRestart, DOWN, WAITS};
 use crate::upgrades::trial::{ALIVE, HANDOVER_VARIABLE, Handover, TRIAL_VARIABLE};
+use crate::upgrades::{ReadVersion, StartUpgrade};
 use crate::volumes::folders::FindPaths;
+use crate::volumes::routes::ReceiveVolume;
 use crate::volumes::snapshots::bucket::UseBucket;
 use crate::volumes::snapshots::credentials::AskCredentials;
 use crate::volumes::snapshots::replicas::UseReplica;
@@ -112,7 +115,7 @@ fn add_requests(golden: &mut Golden) {
         golden, add, PeerRequest:
         AlertLog AskCredentials AskKnowledge Chunk DecryptSecret Diagnostics DrainSender
         EventRequest FetchKeys FindPaths HeldAddresses HeldPorts HistoryRequest Links ListAudit
-        LogRequest MeasureDisk ReadAudit ReadChecks ReadProgress ReadUsage ReadVersion
+        ReadLogs MeasureDisk ReadAudit ReadChecks ReadProgress ReadUsage ReadVersion
         RecordSnapshots ReportKeys ShareCertificates StoreEvents TakeArchive Unpack
     }
     golden.add_json::<JoinRequest>("request to join");
@@ -127,8 +130,8 @@ fn add_streams(golden: &mut Golden) {
     }
     add_all! {
         golden, add, StreamRequest:
-        AwaitRestart LogBatch SessionRequest TakeSnapshot UpgradeRequest UseBucket UseReplica
-        VolumeCopy
+        AwaitRestart LogBatch OpenSession TakeSnapshot StartUpgrade UseBucket UseReplica
+        ReceiveVolume
     }
     golden.add_fixed("stream awaitRestart response", &[WAITS, ABSTAINS, DOWN]);
     golden.add_json::<Batch>("stream logBatch content");

@@ -17,7 +17,7 @@ use conduct_api::{Done, paths, quoted};
 use conduct_io::tasks::{spawn_blocking, spawn_once, supervise};
 use conduct_model::{SortedMap, SortedSet, Time};
 use conduct_net::Sender;
-use conduct_node::{Command, Duty, HeldLease, LeaseWish, Object, QuarantineReason, View};
+use conduct_node::{Command, Duty, HeldLease, LeaseWish, QuarantineReason, View};
 use conduct_runtime::FloatingIp;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -30,6 +30,7 @@ use crate::base::app::{App, current_view, host_of};
 use crate::base::caller::{Caller, Role};
 use crate::base::error::ApiError;
 use crate::base::first_voter::retry_delay;
+use crate::base::members::{FloatingAddress, floating_addresses};
 use crate::base::openapi::List;
 use crate::base::peer_access::Need;
 use crate::base::peers::{PeerRequest, ask_nodes, reachable};
@@ -47,21 +48,6 @@ const STOP_TIME_MAX: Duration = Duration::from_secs(2);
 const ANNOUNCEMENT_PAUSES_MILLIS: [u64; 5] = [0, 200, 800, 2_000, 5_000];
 const HOOK_TIME_MAX: Duration = Duration::from_secs(60);
 const RETRY_PAUSE: Duration = Duration::from_secs(5);
-
-/// Its name is the address.
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct FloatingAddress {
-    interface: Option<String>,
-    hook: Option<String>,
-}
-
-impl Object for FloatingAddress {
-    const KIND: &'static str = "floating-address";
-}
-
-pub(crate) fn floating_addresses(view: &View) -> impl Iterator<Item = (IpAddr, FloatingAddress)> {
-    view.objects.iter().filter_map(|(name, it)| Some((name.parse().ok()?, it)))
-}
 
 /// The addresses as this node has them.
 #[derive(Default)]

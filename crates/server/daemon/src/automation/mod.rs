@@ -1,4 +1,4 @@
-//! What the cluster does without a person: triggers and their webhooks, notifiers, schedules and
+//! What the cluster does without a person: triggers and their webhooks, schedules and
 //! autoscaling.
 
 pub(crate) mod autoscaling;
@@ -12,12 +12,10 @@ use crate::projects::client_program::ClientProgram;
 
 pub(crate) fn start(setup: &mut Setup) -> anyhow::Result<()> {
     if let Some(key) = setup.app.secrets_key.clone() {
-        let for_triggers = key.clone();
         setup.task("triggers", move |app| {
             let program = ClientProgram::clone(app.part::<ClientProgram>());
-            triggers::run(app.node.clone(), for_triggers.clone(), program, app.audit().clone())
+            triggers::run(app.node.clone(), key.clone(), program, app.audit().clone())
         });
-        setup.task("notifiers", move |app| notifiers::run(app.node.clone(), key.clone()));
     }
     setup.task("autoscaling", autoscaling::report_load);
     setup.server_task("schedules", |app| schedules::report_due_times(app.node.clone()));

@@ -10,6 +10,7 @@ pub(crate) mod first_voter;
 pub(crate) mod hooks;
 pub(crate) mod host_access;
 pub(crate) mod log;
+pub(crate) mod members;
 pub(crate) mod node;
 pub(crate) mod node_loop;
 pub(crate) mod openapi;

@@ -11,7 +11,7 @@ use conduct_model::{BundleId, Digest, InstanceId, NodeKey, PortScope, PublishedP
 use conduct_node::{BundleView, Cause, Duty, InstanceState, InstanceView, View};
 
 use crate::base::app::{UNREADABLE, loaded_at};
-use crate::nodes::members::unique_address;
+use crate::base::members::unique_address;
 use crate::volumes::snapshots::status::with_advice;
 
 pub(crate) fn error_of(bundle: &BundleView) -> Option<String> {

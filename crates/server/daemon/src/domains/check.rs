@@ -12,8 +12,8 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
-use crate::addresses::floating_addresses;
 use crate::base::app::App;
+use crate::base::members::floating_addresses;
 use crate::base::node::random_id;
 use crate::domains::dns::addresses_of;
 use crate::domains::store::thumbprint;

@@ -17,6 +17,7 @@ use crate::base::caller::{Caller, Role};
 use crate::base::clock::wall;
 use crate::base::error::ApiError;
 use crate::base::hooks;
+use crate::base::members::find;
 use crate::base::openapi::List;
 use crate::base::route::Route;
 use crate::base::settings::IngressSettings;
@@ -25,7 +26,6 @@ use crate::domains::authority::Authority;
 use crate::domains::dns::algorithm;
 use crate::domains::orders::{OrderProblem, needs_acme, problem_of};
 use crate::domains::store::{CERTIFICATES, Certificate, DomainAgent, Stored, seal, stored};
-use crate::nodes::members::find;
 use crate::services::claims::{domain_rules, wanted_domains};
 
 const DAY_MILLIS: u64 = 24 * 60 * 60 * 1000;

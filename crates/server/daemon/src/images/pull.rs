@@ -17,10 +17,10 @@ use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::{Child, ChildStdout};
 use tokio::sync::{Semaphore, SemaphorePermit};
 
-use crate::addresses::floating_addresses;
 use crate::base::app::App;
 use crate::base::caller::Caller;
 use crate::base::error::{ApiError, with_causes};
+use crate::base::members::floating_addresses;
 use crate::base::settings::machine_addresses;
 use crate::base::unprivileged::unprivileged;
 

@@ -14,8 +14,9 @@ use conduct_routing::{Clash, EndpointId, ExposedEndpoint, TableSources};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::addresses::{Addresses, floating_addresses};
+use crate::addresses::Addresses;
 use crate::base::app::App;
+use crate::base::members::floating_addresses;
 use crate::base::node::{NodeHandle, random_id};
 use crate::base::per_bundle::{PerBundle, Replaced};
 use crate::base::settings::{INGRESS_ROLE, IngressSettings, machine_addresses};

@@ -174,7 +174,7 @@ impl LogReader {
             *key == view.node || member.duty.is_none_or(Duty::runs_instances)
         });
         nodes.sort_by_key(|node| !runs(node));
-        let ask = |node| self.app.call(node, self.request_to(&node));
+        let ask = |node| self.app.call(node, ReadLogs(self.request_to(&node)));
         let mut answers = ask_nodes(nodes, ask).await;
         if answers.iter().all(|(_, answer)| answer.is_err()) {
             let error = answers.into_iter().find_map(|(_, answer)| answer.err());
@@ -416,7 +416,12 @@ fn is_stopped(bundle: &BundleView) -> bool {
     bundle.scale() == 0 && bundle.instances.is_empty()
 }
 
-impl PeerRequest for LogRequest {
+/// Asks a node for a page of its logs.
+#[derive(Serialize, Deserialize)]
+#[serde(transparent)]
+pub(crate) struct ReadLogs(LogRequest);
+
+impl PeerRequest for ReadLogs {
     const NAME: &'static str = "logs";
     type Response = LogPage;
 
@@ -426,6 +431,6 @@ impl PeerRequest for LogRequest {
 
     async fn answer(self, app: &App, _: Sender) -> anyhow::Result<Self::Response> {
         let runs = app.runtime.runs().to_owned();
-        Ok(spawn_blocking(move || read_logs(&runs, &self)).await??)
+        Ok(spawn_blocking(move || read_logs(&runs, &self.0)).await??)
     }
 }

@@ -25,6 +25,7 @@ use crate::base::settings::{Capacity, IsolationMode, Settings};
 use crate::base::state_dir::free_bytes;
 use crate::bundles::transfers::Transfers;
 use crate::volumes::folders;
+use crate::volumes::routes::ReceiveVolume;
 use crate::volumes::snapshots::store::Snapshots;
 
 const KINDS: [(FileSystemType, ComponentKind); 4] = [
@@ -93,7 +94,7 @@ pub(crate) fn config(
         open_volume_stream: Box::new(move |peer, copy| {
             let net = net.clone();
             Box::pin(async move {
-                let stream = open_stream(&net, peer, &copy).await;
+                let stream = open_stream(&net, peer, &ReceiveVolume(copy)).await;
                 let failed = |error| format!("{:#}", anyhow::Error::from(error));
                 Ok(Box::new(stream.map_err(failed)?) as _)
             })

@@ -17,6 +17,7 @@ use conduct_net::Sender;
 use futures_util::{SinkExt as _, StreamExt as _};
 use hyper_util::rt::TokioIo;
 use ring::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
+use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _, copy_bidirectional};
 use tokio_websockets::{Limits, Message, ServerBuilder};
 
@@ -98,7 +99,7 @@ async fn session(
 
     let is_admin = caller.person.role == Role::Admin;
     let session = SessionRequest { instance, component: query.component, action, is_admin };
-    let mut to_instance = app.open(running.node, session).await.map_err(|error| {
+    let mut to_instance = app.open(running.node, OpenSession(session)).await.map_err(|error| {
         let error = SourceError::Failed(error.into());
         let (host, why) = (host_of(&view, running.node), with_causes(&error));
         ApiError::new(
@@ -215,7 +216,12 @@ fn describe(action: &SessionAction) -> String {
 }
 
 /// Exchanges the frames of a session with an instance of the receiver.
-impl StreamRequest for SessionRequest {
+/// Asks a node for a session in one of its instances.
+#[derive(Serialize, Deserialize)]
+#[serde(transparent)]
+pub(crate) struct OpenSession(SessionRequest);
+
+impl StreamRequest for OpenSession {
     const NAME: &'static str = "session";
 
     fn need(&self) -> Need<'_> {
@@ -223,7 +229,7 @@ impl StreamRequest for SessionRequest {
     }
 
     async fn serve(self, app: &App, _: Sender, stream: ByteStream) -> anyhow::Result<()> {
-        app.runtime.serve_session(&self, stream).await;
+        app.runtime.serve_session(&self.0, stream).await;
         Ok(())
     }
 

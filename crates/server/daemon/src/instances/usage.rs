@@ -15,13 +15,13 @@ use crate::base::app::{App, host_of};
 use crate::base::caller::{Caller, Role};
 use crate::base::clock::wall;
 use crate::base::error::{ApiError, with_causes};
+use crate::base::members;
 use crate::base::openapi::List;
 use crate::base::peer_access::Need;
 use crate::base::peers::{PeerRequest, ask_nodes, reachable};
 use crate::base::route::Route;
 use crate::ingress::metrics::{RequestCounts, RequestMetrics};
 use crate::instances::history::{History, HistoryRequest, SLOT_MILLIS, Sample, Slot, Subject};
-use crate::nodes::members;
 use crate::volumes::routes::allowed_id;
 use crate::{projects, rollouts};
 

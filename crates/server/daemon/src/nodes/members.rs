@@ -20,6 +20,7 @@ use crate::base::app::{App, host_of};
 use crate::base::caller::{Caller, Role};
 use crate::base::error::ApiError;
 use crate::base::feed::{Change, FindChanges, differences, json_frame};
+use crate::base::members::{authority, find, is_gone, uid, unique_address, verdict_name};
 use crate::base::openapi::List;
 use crate::base::route::Route;
 
@@ -342,30 +343,6 @@ pub(crate) fn agent_changes() -> FindChanges {
     })
 }
 
-/// Finds the member that a caller names: by `ip:port`, URI, ip, key or the beginning of the key.
-pub(crate) fn find(view: &View, name: &str) -> Result<NodeKey, ApiError> {
-    const KEY_CHARS_MIN: usize = 7;
-    let wanted = UniqueAddress::authority(name);
-    let prefix = wanted.to_ascii_lowercase();
-    let is_named = |(key, member): &(&NodeKey, &MemberView)| {
-        authority(member) == wanted
-            || member.address.is_some_and(|it| it.ip().to_string() == wanted)
-            || (prefix.len() >= KEY_CHARS_MIN && key.to_string().starts_with(&prefix))
-    };
-    let name = quoted(name);
-    match view.members.iter().filter(is_named).collect::<Vec<_>>().as_slice() {
-        [] => Err(ApiError::not_found(format!("no member was found for {name}"))),
-        [(key, _)] => Ok(**key),
-        // A machine that has joined again has the address of its old node.
-        several => {
-            let lines =
-                several.iter().map(|(key, it)| format!("{key}  {}", verdict_name(it.status)));
-            let (count, lines) = (several.len(), lines.collect::<Vec<_>>().join("\n"));
-            Err(ApiError::not_found(format!("{name} matches {count} nodes; give a key\n{lines}")))
-        }
-    }
-}
-
 pub(crate) fn resources(resources: &Resources) -> AgentResources {
     AgentResources {
         nr_of_cpus: Cpus { millis: resources.cpu_millis },
@@ -387,28 +364,6 @@ fn member(view: &View, key: NodeKey, member: &MemberView) -> Member {
     }
 }
 
-/// The address of a node. One whose address is not known yet has an address that nobody has.
-pub(crate) fn unique_address(view: &View, node: NodeKey) -> UniqueAddress {
-    match view.member_or_removed(node) {
-        Some(member) => UniqueAddress::new(&authority(member), uid(member)),
-        None => UniqueAddress::new("0.0.0.0:0", 0),
-    }
-}
-
-/// Clients read 32 bits with a sign.
-fn uid(member: &MemberView) -> i32 {
-    member.uid.as_u64() as i32
-}
-
-fn authority(member: &MemberView) -> String {
-    let address = member.address.map(|it| it.to_string());
-    address.unwrap_or_else(|| "0.0.0.0:0".to_owned())
-}
-
-pub(crate) fn is_gone(member: &MemberView) -> bool {
-    matches!(member.status, Status::Down | Status::Left)
-}
-
 fn is_reachable(member: &MemberView) -> bool {
     member.status == Status::Alive
 }
@@ -419,16 +374,6 @@ fn status(member: &MemberView) -> &'static str {
         Status::Left => "Removed",
         _ if member.duty.is_none() || !member.ready => "Joining",
         Status::Alive | Status::Unreachable | Status::Restarting => "Up",
-    }
-}
-
-pub(crate) const fn verdict_name(verdict: Status) -> &'static str {
-    match verdict {
-        Status::Alive => "reachable",
-        Status::Unreachable => "unreachable",
-        Status::Restarting => "restarting",
-        Status::Down => "down",
-        Status::Left => "left",
     }
 }
 

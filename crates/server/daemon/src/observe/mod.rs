@@ -50,6 +50,11 @@ pub(crate) fn start(setup: &mut Setup) -> anyhow::Result<()> {
             async move { app.part::<Metrics>().statsd.receive(&socket).await }
         });
     }
+    if let Some(key) = setup.app.secrets_key.clone() {
+        setup.task("notifiers", move |app| {
+            crate::automation::notifiers::run(app.node.clone(), key.clone())
+        });
+    }
     log_targets::start(setup);
     Ok(())
 }

@@ -53,7 +53,7 @@ const PIECE_BYTES: usize = 256 * 1024;
 
 pub(crate) fn start(setup: &mut Setup) -> anyhow::Result<()> {
     setup.peers.answer::<ReadVersion>();
-    setup.peers.serve::<UpgradeRequest>();
+    setup.peers.serve::<StartUpgrade>();
     setup.peers.serve::<AwaitRestart>();
     Ok(())
 }
@@ -461,7 +461,12 @@ impl PeerRequest for ReadVersion {
 
 /// Replaces the program of the receiver. The file follows, and the receiver answers as to a
 /// [`PeerRequest`].
-impl StreamRequest for UpgradeRequest {
+/// Asks a node to upgrade its daemon.
+#[derive(Serialize, Deserialize)]
+#[serde(transparent)]
+pub(crate) struct StartUpgrade(UpgradeRequest);
+
+impl StreamRequest for StartUpgrade {
     const NAME: &'static str = "upgrade";
 
     fn need(&self) -> Need<'_> {
@@ -470,7 +475,7 @@ impl StreamRequest for UpgradeRequest {
 
     async fn serve(self, app: &App, _: Sender, mut stream: ByteStream) -> anyhow::Result<()> {
         let upgrades = app.part::<Upgrades>();
-        let answer = upgrades.receive(&self, &mut stream).await;
+        let answer = upgrades.receive(&self.0, &mut stream).await;
         let answered = async {
             stream.write_all(&json(&answer)).await?;
             stream.shutdown().await
@@ -482,7 +487,7 @@ impl StreamRequest for UpgradeRequest {
 
     async fn refuse(&self, why: String, stream: &mut ByteStream) -> anyhow::Result<()> {
         // The sender reads only after it has sent the file.
-        copy(&mut (&mut *stream).take(self.file_bytes()), &mut tokio::io::sink()).await?;
+        copy(&mut (&mut *stream).take(self.0.file_bytes()), &mut tokio::io::sink()).await?;
         Ok(stream.write_all(&json::<()>(&Err(why))).await?)
     }
 }

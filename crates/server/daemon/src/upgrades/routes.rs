@@ -24,11 +24,11 @@ use tokio_util::io::StreamReader;
 use crate::base::app::{App, host_of};
 use crate::base::caller::{Caller, Role};
 use crate::base::error::{ApiError, SourceError, with_causes};
+use crate::base::members::{find, verdict_name};
 use crate::base::openapi::List;
 use crate::base::peers::open_stream;
 use crate::base::route::{BODY_TIME_MAX, Route};
-use crate::nodes::members::{find, verdict_name};
-use crate::upgrades::{ReadVersion, Upgrades, copy};
+use crate::upgrades::{ReadVersion, StartUpgrade, Upgrades, copy};
 
 const NODES_AT_ONCE: usize = 64;
 
@@ -153,7 +153,7 @@ async fn send(
         upgrades.start();
         return Ok(answer);
     }
-    let mut stream = open_stream(&app.net, node, &request).await?;
+    let mut stream = open_stream(&app.net, node, &StartUpgrade(request.clone())).await?;
     copy(&mut file.take(request.file_bytes()), &mut stream).await?;
     let (mut answer, mut stream) = (Vec::new(), stream.take(UpgradeRequest::LINE_BYTES_MAX));
     let late = |_| anyhow::anyhow!("the node did not check the program within {ANSWER_TIME_MAX:?}");

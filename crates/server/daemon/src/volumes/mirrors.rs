@@ -5,7 +5,7 @@ use conduct_model::runtime::{Peer, Standing};
 use conduct_node::{CopyState, Location, View, VolumeView};
 
 use crate::base::app::host_of;
-use crate::nodes::members::is_gone;
+use crate::base::members::is_gone;
 
 pub(crate) fn location(view: &View, at: Location) -> VolumeLocation {
     VolumeLocation {

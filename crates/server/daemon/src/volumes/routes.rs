@@ -6,8 +6,9 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
+use conduct_api as api;
 use conduct_api::{
-    self as api, MirrorStatus, Timestamp, VolumeChange, VolumeLocation, VolumeUser, paths, quoted,
+    MirrorStatus, Timestamp, VolumeChange, VolumeLocation, VolumeUser, paths, quoted,
 };
 use conduct_model::{Volume, VolumeCopy, VolumeId};
 use conduct_net::Sender;
@@ -15,19 +16,20 @@ use conduct_node::{
     Command, Location, OperationKind, RemovedVolume, View, VolumeAction, VolumeFailure,
     VolumeRequest, VolumeView,
 };
+use serde::{Deserialize, Serialize};
 
 use crate::base::app::{App, host_of};
 use crate::base::caller::{Caller, Role};
 use crate::base::clock::wall;
 use crate::base::error::ApiError;
 use crate::base::host_access;
+use crate::base::members::{find, is_gone};
 use crate::base::openapi::List;
 use crate::base::peer_access::{FIRST_FILES, Need};
 use crate::base::peers::{ByteStream, StreamRequest};
 use crate::base::route::Route;
 use crate::images::rights::Rights;
 use crate::images::staged::Staged;
-use crate::nodes::members::{find, is_gone};
 use crate::volumes::mirrors::{describe_mirror, is_failing_over, location};
 use crate::volumes::snapshots::status::{possible_loss, snapshot_elsewhere};
 
@@ -297,15 +299,20 @@ fn describe(view: &View, id: &VolumeId) -> api::Volume {
 }
 
 /// Copies a volume of the sender to the receiver, as this copy.
-impl StreamRequest for VolumeCopy {
+/// Asks a node to store the copy of a volume that follows.
+#[derive(Serialize, Deserialize)]
+#[serde(transparent)]
+pub(crate) struct ReceiveVolume(pub VolumeCopy);
+
+impl StreamRequest for ReceiveVolume {
     const NAME: &'static str = "volume";
 
     fn need(&self) -> Need<'_> {
-        Need::Move(self)
+        Need::Move(&self.0)
     }
 
     async fn serve(self, app: &App, _: Sender, stream: ByteStream) -> anyhow::Result<()> {
-        app.runtime.volumes().receive(self, Box::new(stream)).await;
+        app.runtime.volumes().receive(self.0, Box::new(stream)).await;
         Ok(())
     }
 }
