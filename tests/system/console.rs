@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use crate::access::{WITH_LOGIN, create_token};
 
 fn sources() -> PathBuf {
-    root().join("crates/server/daemon/console")
+    root().join("crates/server/observe/console")
 }
 
 fn npm(arguments: &[&str]) {

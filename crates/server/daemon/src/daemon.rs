@@ -5,10 +5,40 @@ use std::sync::Arc;
 
 use anyhow::Context;
 use axum::http::Extensions;
+use conduct_access::identity::Keyring;
+use conduct_access::secrets::Secrets;
+use conduct_admin::backups;
+use conduct_admin::nodes::joining::{BootstrapPermit, Signer};
+use conduct_admin::nodes::{self, key_rotation, shutdown};
+use conduct_admin::upgrades::{self, Upgrades};
+use conduct_base::app::Shared;
+use conduct_base::audit::files::AuditFiles;
+use conduct_base::audit::log::Audit;
+use conduct_base::clock::Alarm;
+use conduct_base::feed::Feed;
+use conduct_base::node::NodeHandle;
+use conduct_base::node_loop::{EffectHandlers, Ended, Inputs, NodeLoop, StartedNode};
+use conduct_base::peer_access::PeerAccess;
+use conduct_base::peer_server::{Handlers, PeerServer};
+use conduct_base::process::{self, Heartbeat, Signals, StopReason, notify_service_manager};
+use conduct_base::records::Records;
+use conduct_base::settings::Settings;
+use conduct_base::setup::Setup;
+use conduct_base::sockets::Sockets;
+use conduct_base::state_dir::{Reserve, StateDir, read_other_addresses, read_seeds};
+use conduct_base::trace::Trace;
+use conduct_base::{audit, cuts};
 use conduct_io::tasks::supervise;
 use conduct_net::{JoinHandler, Net};
 use conduct_node::{ArchiveEvent, Config};
+use conduct_observe::console;
+use conduct_observe::event_store::EventStore;
 use conduct_runtime::{Runtime, end_ingress, end_router};
+use conduct_storage::archives::Archives;
+use conduct_storage::transfers::{PeerArchives, Transfers};
+use conduct_storage::{images, volumes};
+use conduct_traffic::{addresses, domains, ingress, services};
+use conduct_workloads::{automation, bundles, instances, projects};
 use futures_util::FutureExt as _;
 use prometheus_client::registry::Registry;
 use tokio::runtime::{Builder, Handle};
@@ -16,37 +46,8 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::mpsc;
 use tokio_util::sync::CancellationToken;
 
-use crate::access::secrets::Secrets;
-use crate::audit::files::AuditFiles;
-use crate::audit::log::Audit;
-use crate::base::app::Shared;
-use crate::base::clock::Alarm;
-use crate::base::cuts;
-use crate::base::feed::Feed;
-use crate::base::node::NodeHandle;
-use crate::base::node_loop::{EffectHandlers, Ended, Inputs, NodeLoop, StartedNode};
-use crate::base::peer_access::PeerAccess;
-use crate::base::peer_server::{Handlers, PeerServer};
-use crate::base::process::{self, Heartbeat, Signals, StopReason, notify_service_manager};
-use crate::base::records::Records;
-use crate::base::settings::Settings;
-use crate::base::setup::Setup;
-use crate::base::sockets::Sockets;
-use crate::base::state_dir::{Reserve, StateDir, read_other_addresses, read_seeds};
-use crate::base::trace::Trace;
-use crate::bundles::archives::Archives;
-use crate::bundles::transfers::{PeerArchives, Transfers};
-use crate::instances::{self, runtime};
-use crate::nodes::identity::Keyring;
-use crate::nodes::joining::{BootstrapPermit, Signer};
-use crate::nodes::{self, key_rotation, shutdown};
-use crate::observe::event_store::EventStore;
+use crate::runtime;
 use crate::servers::Servers;
-use crate::upgrades::{self, Upgrades};
-use crate::{
-    access, addresses, audit, automation, backups, bundles, console, domains, images, ingress,
-    observe, projects, services, volumes,
-};
 
 /// Events that wait for the node. When the queue is full, senders wait; datagrams are dropped.
 const NET_EVENTS_MAX: usize = 4096;
@@ -59,7 +60,7 @@ pub struct Lasting(pub anyhow::Error);
 
 /// In the order of their start. `routes.rs` has the list of their routes.
 const FEATURES: &[fn(&mut Setup) -> anyhow::Result<()>] = &[
-    access::start,
+    conduct_access::start,
     audit::start,
     nodes::start,
     bundles::start,
@@ -72,7 +73,7 @@ const FEATURES: &[fn(&mut Setup) -> anyhow::Result<()>] = &[
     backups::start,
     projects::start,
     automation::start,
-    observe::start,
+    conduct_observe::start,
     upgrades::start,
     console::start,
 ];

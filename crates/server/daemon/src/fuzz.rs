@@ -4,15 +4,14 @@ use std::sync::Arc;
 
 use axum::body::Body;
 use axum::http::{HeaderMap, HeaderValue, header};
+use conduct_access::claims::Grant;
 use conduct_io::listener::dns::Transport;
 use conduct_model::Wall;
 use conduct_node::View;
-
-use crate::automation::schedules::Times;
-use crate::bundles::multipart::{Form, PartHead};
-use crate::images::registry::is_its_path;
-use crate::services::claims::Grant;
-use crate::services::locator::{Locator, Lookup};
+use conduct_storage::images::registry::is_its_path;
+use conduct_traffic::services::locator::{Locator, Lookup};
+use conduct_workloads::automation::schedules::Times;
+use conduct_workloads::bundles::multipart::{Form, PartHead};
 
 /// The parts of a form must not depend on the pieces in which it arrives.
 pub async fn multipart(content_type: &str, body: &[u8]) {
@@ -47,9 +46,10 @@ async fn read_form(
 
 /// Reads a message as a query to this node, and as the answer of another server.
 pub async fn dns(view: &Arc<View>, message: &[u8]) {
-    let _ = crate::services::external::parse(message);
+    let _ = conduct_traffic::services::external::parse(message);
     let locator = Locator::default();
-    let response = crate::services::dns::answer(&locator, view, message, Transport::Udp).await;
+    let response =
+        conduct_traffic::services::dns::answer(&locator, view, message, Transport::Udp).await;
     assert!(response.is_none_or(|it| it[..2] == message[..2]), "a response has another id");
 }
 

@@ -14,18 +14,19 @@ use axum::middleware::from_fn_with_state;
 use axum::response::{IntoResponse, Response};
 use axum::{Extension, Router};
 use bytes::Bytes;
+use conduct_access::check::{AccessRules, admit, allow_consoles};
+use conduct_admin::{backups, nodes, upgrades};
+use conduct_base::app::App;
+use conduct_base::audit;
+use conduct_base::caller::{ANYONE, Role};
+use conduct_base::error::ApiError;
+use conduct_base::route::Route;
 use conduct_model::SortedMap;
+use conduct_observe::console;
+use conduct_storage::{images, volumes};
+use conduct_traffic::{addresses, domains, services};
+use conduct_workloads::{automation, bundles, instances, projects, rollouts};
 use serde_json::{Value, json};
-
-use crate::access::check::{AccessRules, admit, allow_consoles};
-use crate::base::app::App;
-use crate::base::caller::{ANYONE, Role};
-use crate::base::error::ApiError;
-use crate::base::route::Route;
-use crate::{
-    access, addresses, audit, automation, backups, bundles, console, domains, images, instances,
-    nodes, observe, projects, rollouts, services, upgrades, volumes,
-};
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub(crate) enum Port {
@@ -64,7 +65,7 @@ fn sections() -> Vec<Section> {
         section(
             "Triggers and notifiers",
             Port::Control,
-            [automation::webhooks::routes(), automation::notifiers::routes()].concat(),
+            [automation::webhooks::routes(), conduct_observe::notifiers::routes()].concat(),
         ),
         section(
             "Autoscaling, rate limits and rebalancing",
@@ -90,34 +91,34 @@ fn sections() -> Vec<Section> {
         ),
         section("Members and agents", Port::Control, nodes::members::routes()),
         section("Versions and upgrades", Port::Control, upgrades::routes::routes()),
-        section("Events", Port::Control, observe::events::routes()),
-        section("Access", Port::Control, access::tokens::routes()),
-        section("Quotas", Port::Control, access::quotas::routes()),
+        section("Events", Port::Control, conduct_observe::events::routes()),
+        section("Access", Port::Control, conduct_access::tokens::routes()),
+        section("Quotas", Port::Control, conduct_access::quotas::routes()),
         section(
             "Join tokens and keys",
             Port::Control,
-            [nodes::joining::routes(), nodes::keys::routes()].concat(),
+            [nodes::joining::routes(), conduct_access::keys::routes()].concat(),
         ),
         section("Audit log", Port::Control, audit::routes::routes()),
-        section("Secrets", Port::Control, access::secrets::routes()),
+        section("Secrets", Port::Control, conduct_access::secrets::routes()),
         section(
             "Volumes",
             Port::Control,
             [volumes::routes::routes(), volumes::folders::routes()].concat(),
         ),
-        section("Snapshots", Port::Control, volumes::snapshots::routes::routes()),
+        section("Snapshots", Port::Control, conduct_storage::snapshots::routes::routes()),
         section("Backups", Port::Control, backups::routes::routes()),
         section("Recovery", Port::Control, nodes::recovery::routes()),
         section("Routes for proxies", Port::Control, services::proxies::routes()),
-        section("Log targets", Port::Control, observe::log_targets::routes::routes()),
+        section("Log targets", Port::Control, conduct_observe::log_targets::routes::routes()),
         section(
             "Health",
             Port::Control,
             [
-                observe::metrics::routes(),
-                observe::alerts::routes(),
+                conduct_observe::metrics::routes(),
+                conduct_observe::alerts::routes(),
                 nodes::losses::routes(),
-                observe::support::routes(),
+                conduct_observe::support::routes(),
             ]
             .concat(),
         ),
@@ -348,7 +349,7 @@ mod tests {
         for (name, expected) in [
             ("docs/reference/api.md", page()),
             ("docs/reference/openapi.json", document_text()),
-            ("crates/server/daemon/console/api-types.d.ts", console_types()),
+            ("crates/server/observe/console/api-types.d.ts", console_types()),
         ] {
             let path = format!("{folder}/{name}");
             if std::env::var("CONDUCT_REFERENCE").is_ok_and(|mode| mode == "write") {

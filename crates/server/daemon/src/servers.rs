@@ -8,13 +8,28 @@ use anyhow::Context;
 use axum::body::Body;
 use axum::middleware::{from_fn_with_state, map_response, map_response_with_state};
 use axum::{Extension, Router};
+use conduct_access::check::{AccessRules, protect_response};
+use conduct_access::identity::Keyring;
+use conduct_access::keys::name_authorities;
+use conduct_access::sessions::Sessions;
+use conduct_admin::nodes::admin::{self, AdminServer};
 use conduct_api::SESSION_PROTOCOL;
+use conduct_base::app::{App, Shared};
+use conduct_base::audit::log::Audit;
+use conduct_base::caller::{Author, Connection, Transport};
+use conduct_base::error::complete_error;
+use conduct_base::node::random_id;
+use conduct_base::peer_server::PeerServer;
+use conduct_base::settings::Settings;
+use conduct_base::setup::Setup;
+use conduct_base::sockets::{CONTROL_SOCKET, Sockets, async_listener};
 use conduct_io::listener::proxy_protocol::Ends;
 use conduct_io::listener::{
     ConnectionError, HttpSettings, Listener, SlowRequest, WhenFull, serve_http,
 };
 use conduct_io::tasks::supervised;
 use conduct_io::tls::{Tls, speaks_tls};
+use conduct_observe::metrics::{Metrics, measure};
 use futures_util::TryFutureExt as _;
 use hyper::body::Incoming;
 use nix::unistd::geteuid;
@@ -26,21 +41,6 @@ use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 use tower::Service;
 
-use crate::access::check::{AccessRules, protect_response};
-use crate::access::sessions::Sessions;
-use crate::audit::log::Audit;
-use crate::base::app::{App, Shared};
-use crate::base::caller::{Author, Connection, Transport};
-use crate::base::error::complete_error;
-use crate::base::node::random_id;
-use crate::base::peer_server::PeerServer;
-use crate::base::settings::Settings;
-use crate::base::setup::Setup;
-use crate::base::sockets::{CONTROL_SOCKET, Sockets, async_listener};
-use crate::nodes::admin::{self, AdminServer};
-use crate::nodes::identity::Keyring;
-use crate::nodes::keys::name_authorities;
-use crate::observe::metrics::{Metrics, measure};
 use crate::routes::{Port, router};
 
 /// How long callers may take to get their answers when the daemon ends.

@@ -1,64 +1,61 @@
 //! The bytes of the objects, requests and secrets that the features of the daemon define.
 
+use conduct_access::identity::{JoinRequest, Welcome};
+use conduct_access::keys::{Admission, ReportKeys, Rotation};
+use conduct_access::secrets::DecryptSecret;
+use conduct_access::with_secret::WithSecret;
+use conduct_admin::nodes::admin::DrainSender;
+use conduct_admin::nodes::joining::{JoinTokenUse, KnownJoinToken};
+use conduct_admin::nodes::key_rotation::FetchKeys;
+use conduct_admin::nodes::recovery::AskKnowledge;
+use conduct_admin::upgrades::files::History;
+use conduct_admin::upgrades::keeper::{ABSTAINS, AwaitRestart, DOWN, WAITS};
+use conduct_admin::upgrades::trial::{ALIVE, HANDOVER_VARIABLE, Handover, TRIAL_VARIABLE};
+use conduct_admin::upgrades::{ReadVersion, StartUpgrade};
 use conduct_api::{
     AcmeSettings, AllowedVersions, SessionFrame, SnapshotDestination, SnapshotEvent, TerminalSize,
     Upgrade, paths,
 };
+use conduct_base::audit::files::Chunk;
+use conduct_base::audit::log::{ListAudit, ReadAudit};
+use conduct_base::history::HistoryRequest;
+use conduct_base::members::FloatingAddress;
+use conduct_base::peers::{PeerRequest, StreamRequest};
+use conduct_base::sockets::{CONTROL_SOCKET, SOCKETS_VARIABLE};
 use conduct_node::{Event, Object};
+use conduct_observe::alerts::AlertLog;
+use conduct_observe::event_copies::StoreEvents;
+use conduct_observe::event_store::EventRequest;
+use conduct_observe::log_targets::progress::ReadProgress;
+use conduct_observe::log_targets::relay::{Batch, LogBatch, Outcome};
+use conduct_observe::log_targets::routes::LogTarget;
+use conduct_observe::notifiers::{Notifier, NotifierStatus};
+use conduct_observe::support::Diagnostics;
 use conduct_state::golden::{Golden, Rules};
-
-use crate::access::secrets::DecryptSecret;
-use crate::access::with_secret::WithSecret;
-use crate::addresses::HeldAddresses;
-use crate::audit::files::Chunk;
-use crate::audit::log::{ListAudit, ReadAudit};
-use crate::automation::notifiers::{Notifier, NotifierStatus};
-use crate::automation::webhooks::{Trigger, TriggerCall, TriggerStatus};
-use crate::base::members::FloatingAddress;
-use crate::base::peers::{PeerRequest, StreamRequest};
-use crate::base::sockets::{CONTROL_SOCKET, SOCKETS_VARIABLE};
-use crate::bundles::transfers::TakeArchive;
-use crate::domains::acme::{PendingOrder, StoredAccount};
-use crate::domains::authority::Authority;
-use crate::domains::orders::OrderProblem;
-use crate::domains::store::{Certificate, DomainAgent, ShareCertificates, Thumbprint};
-use crate::images::disks::MeasureDisk;
-use crate::images::rights::PushedImage;
-use crate::images::unpack::Unpack;
-use crate::instances::checks::ReadChecks;
-use crate::instances::history::HistoryRequest;
-use crate::instances::logs::ReadLogs;
-use crate::instances::sessions::OpenSession;
-use crate::instances::usage::ReadUsage;
-use crate::nodes::admin::DrainSender;
-use crate::nodes::identity::{JoinRequest, Welcome};
-use crate::nodes::joining::{JoinTokenUse, KnownJoinToken};
-use crate::nodes::key_rotation::FetchKeys;
-use crate::nodes::keys::{Admission, ReportKeys, Rotation};
-use crate::nodes::recovery::AskKnowledge;
-use crate::observe::alerts::AlertLog;
-use crate::observe::event_copies::StoreEvents;
-use crate::observe::event_store::EventRequest;
-use crate::observe::log_targets::progress::ReadProgress;
-use crate::observe::log_targets::relay::{Batch, LogBatch, Outcome};
-use crate::observe::log_targets::routes::LogTarget;
-use crate::observe::support::Diagnostics;
-use crate::services::network::Links;
-use crate::services::proxies::HeldPorts;
-use crate::upgrades::files::History;
-use crate::upgrades::keeper::{ABSTAINS, AwaitRestart, DOWN, WAITS};
-use crate::upgrades::trial::{ALIVE, HANDOVER_VARIABLE, Handover, TRIAL_VARIABLE};
-use crate::upgrades::{ReadVersion, StartUpgrade};
-use crate::volumes::folders::FindPaths;
-use crate::volumes::routes::ReceiveVolume;
-use crate::volumes::snapshots::bucket::UseBucket;
-use crate::volumes::snapshots::credentials::AskCredentials;
-use crate::volumes::snapshots::replicas::UseReplica;
-use crate::volumes::snapshots::schedule::RecordSnapshots;
-use crate::volumes::snapshots::status::SnapshotStatus;
-use crate::volumes::snapshots::take::TakeSnapshot;
-
-pub(crate) mod views;
+use conduct_storage::images::disks::MeasureDisk;
+use conduct_storage::images::rights::PushedImage;
+use conduct_storage::images::unpack::Unpack;
+use conduct_storage::snapshots::bucket::UseBucket;
+use conduct_storage::snapshots::credentials::AskCredentials;
+use conduct_storage::snapshots::replicas::UseReplica;
+use conduct_storage::snapshots::schedule::RecordSnapshots;
+use conduct_storage::snapshots::status::SnapshotStatus;
+use conduct_storage::snapshots::take::TakeSnapshot;
+use conduct_storage::transfers::TakeArchive;
+use conduct_storage::volumes::folders::FindPaths;
+use conduct_storage::volumes::routes::ReceiveVolume;
+use conduct_traffic::addresses::HeldAddresses;
+use conduct_traffic::domains::acme::{PendingOrder, StoredAccount};
+use conduct_traffic::domains::authority::Authority;
+use conduct_traffic::domains::orders::OrderProblem;
+use conduct_traffic::domains::store::{Certificate, DomainAgent, ShareCertificates, Thumbprint};
+use conduct_traffic::services::network::Links;
+use conduct_traffic::services::proxies::HeldPorts;
+use conduct_workloads::automation::webhooks::{Trigger, TriggerCall, TriggerStatus};
+use conduct_workloads::instances::checks::ReadChecks;
+use conduct_workloads::instances::logs::ReadLogs;
+use conduct_workloads::instances::sessions::OpenSession;
+use conduct_workloads::instances::usage::ReadUsage;
 
 const TIME: &str = "2017-06-29T18:41:05.657Z";
 const AUDIT_FILE: &str =
@@ -88,7 +85,8 @@ macro_rules! add_all {
 #[test]
 fn objects_requests_and_secrets_have_their_golden_bytes() {
     let rules = Rules { texts: TEXTS, empty: &[] };
-    let mut golden = Golden::of_crate(env!("CARGO_MANIFEST_DIR"), rules);
+    let mut golden = Golden::of_crate(env!("CARGO_MANIFEST_DIR"), rules)
+        .with_sources(concat!(env!("CARGO_MANIFEST_DIR"), "/.."));
     macro_rules! objects {
         ($($object:ident)*) => { $(golden.add::<$object>($object::KIND);)* };
     }

@@ -39,6 +39,7 @@ pub struct Rules {
 
 /// The file `src/tests/formats.txt` of one crate.
 pub struct Golden {
+    file: PathBuf,
     sources: PathBuf,
     rules: Rules,
     unchecked: Vec<Line>,
@@ -63,12 +64,26 @@ impl Golden {
     /// `folder` is that of the crate.
     pub fn of_crate(folder: &str, rules: Rules) -> Golden {
         let sources = Path::new(folder).join("src");
-        let text =
-            fs::read_to_string(sources.join("tests/formats.txt")).expect("the file is there");
+        let file = sources.join("tests/formats.txt");
+        let text = fs::read_to_string(&file).expect("the file is there");
         let lines = text.lines().filter(|it| !it.starts_with('#'));
         let lines = lines.map(|it| Line::parse(it).unwrap_or_else(|| panic!("malformed: {it}")));
         let (missing, problems, names, sampled) = Default::default();
-        Golden { sources, rules, unchecked: lines.collect(), missing, problems, names, sampled }
+        Golden {
+            file,
+            sources,
+            rules,
+            unchecked: lines.collect(),
+            missing,
+            problems,
+            names,
+            sampled,
+        }
+    }
+
+    /// Looks in this directory, instead of the crate, for types that must be added.
+    pub fn with_sources(self, directory: &str) -> Golden {
+        Golden { sources: directory.into(), ..self }
     }
 
     /// A whole message, payload or disk entry. A type that can get no fields is added as `[T; 1]`.
@@ -184,7 +199,7 @@ impl Golden {
             "{} has no golden bytes; run this test with CONDUCT_GOLDEN=write",
             first.path
         );
-        let file = self.sources.join("tests/formats.txt");
+        let file = self.file.clone();
         let mut text = fs::read_to_string(&file).expect("the file is there");
         text.extend(self.missing.iter().map(|line| format!("{line}\n")));
         fs::write(&file, text).expect("the file is writable");
@@ -216,7 +231,7 @@ fn contains(now: &Value, old: &Value) -> bool {
 
 /// The texts between each `start` and the next `end`.
 fn find_in_sources(path: &Path, start: &str, end: char) -> Vec<String> {
-    if path.file_stem().is_some_and(|it| it == "tests") {
+    if path.file_stem().is_some_and(|name| name == "tests" || name == "node_modules") {
         return Vec::new();
     }
     if let Ok(entries) = fs::read_dir(path) {

@@ -1,0 +1,208 @@
+//! Error responses: a status, a code for programs, and a text for people.
+
+use std::error::Error;
+use std::fmt::Display;
+
+use axum::http::{HeaderValue, StatusCode, header};
+use axum::response::{IntoResponse, Response};
+use conduct_api::{ERROR_CODE_HEADER, Unresolved};
+use conduct_model::NodeKey;
+use conduct_node::Refusal;
+
+use crate::node::NodeGone;
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ApiError {
+    pub status: StatusCode,
+    pub code: &'static str,
+    /// Sentences, one a line.
+    pub text: String,
+    /// The audit log has an entry for the request.
+    pub is_recorded: bool,
+}
+
+/// The code of an [`ApiError`] from a daemon that is shutting down.
+pub const STOPPING: &str = "stopping";
+
+impl ApiError {
+    pub fn new(status: StatusCode, code: &'static str, text: impl Display) -> ApiError {
+        ApiError { status, code, text: text.to_string(), is_recorded: false }
+    }
+
+    /// The text consists of the error and all of its causes.
+    pub fn of(status: StatusCode, code: &'static str, error: &dyn Error) -> ApiError {
+        ApiError::new(status, code, with_causes(error))
+    }
+
+    pub fn malformed(text: impl Display) -> ApiError {
+        ApiError::new(StatusCode::BAD_REQUEST, "malformed", text)
+    }
+
+    pub fn not_found(text: impl Display) -> ApiError {
+        ApiError::new(StatusCode::NOT_FOUND, "not-found", text)
+    }
+
+    pub fn conflict(text: impl Display) -> ApiError {
+        ApiError::new(StatusCode::CONFLICT, "conflict", text)
+    }
+
+    /// A bug, or a broken machine.
+    pub fn internal(text: impl Display) -> ApiError {
+        ApiError::new(StatusCode::INTERNAL_SERVER_ERROR, "internal", text)
+    }
+
+    pub fn too_many(code: &'static str, text: impl Display) -> ApiError {
+        ApiError::new(StatusCode::TOO_MANY_REQUESTS, code, text)
+    }
+
+    pub fn too_large(bytes_max: u64) -> ApiError {
+        let text = format!("the request has more than {bytes_max} bytes, which is the most");
+        ApiError::new(StatusCode::PAYLOAD_TOO_LARGE, "too-large", text)
+    }
+
+    pub fn too_slow() -> ApiError {
+        let text = "the request came too slowly";
+        ApiError::new(StatusCode::REQUEST_TIMEOUT, "slow", text)
+    }
+
+    /// `what` could not be read, neither on this node nor on another.
+    pub fn unreadable(what: impl Display, error: &SourceError) -> ApiError {
+        let (status, code) = match error {
+            SourceError::Absent | SourceError::Silent(_) => {
+                (StatusCode::SERVICE_UNAVAILABLE, "unavailable")
+            }
+            SourceError::Failed(_) => (StatusCode::INTERNAL_SERVER_ERROR, "failed"),
+        };
+        let text = format!("could not read {what}: {}", with_causes(error));
+        ApiError::new(status, code, text)
+    }
+}
+
+pub fn with_causes(error: &dyn Error) -> String {
+    let mut text = error.to_string();
+    let mut cause = error.source();
+    while let Some(error) = cause {
+        text = format!("{text}: {error}");
+        cause = error.source();
+    }
+    text
+}
+
+impl From<NodeGone> for ApiError {
+    fn from(error: NodeGone) -> ApiError {
+        ApiError::new(StatusCode::SERVICE_UNAVAILABLE, STOPPING, error)
+    }
+}
+
+impl From<Unresolved> for ApiError {
+    fn from(error: Unresolved) -> ApiError {
+        let (status, code) = match error {
+            Unresolved::Unknown { .. } => (StatusCode::NOT_FOUND, "unknown-bundle"),
+            Unresolved::Ambiguous { .. } => (StatusCode::MULTIPLE_CHOICES, "ambiguous-bundle"),
+        };
+        ApiError::new(status, code, error)
+    }
+}
+
+impl From<Refusal> for ApiError {
+    fn from(refusal: Refusal) -> ApiError {
+        use Refusal as R;
+        use StatusCode as S;
+        let (status, code) = match refusal {
+            R::NotLoaded(_) | R::AffinityNotLoaded(_) => (S::NOT_FOUND, "unknown-bundle"),
+            R::StillRunning { .. } => (S::CONFLICT, "still-running"),
+            R::ArchiveMissing(_) => (S::SERVICE_UNAVAILABLE, "archive-missing"),
+            R::ExclusiveKept => (S::BAD_REQUEST, "exclusive-kept"),
+            R::RecordSize { .. } | R::ScaleSize { .. } | R::NameSize { .. } => {
+                (S::BAD_REQUEST, "too-large")
+            }
+            R::NoSuchNode(_) => (S::NOT_FOUND, "unknown-node"),
+            R::NodeSilent(_) => (S::SERVICE_UNAVAILABLE, "node-silent"),
+            R::RemovesItself => (S::CONFLICT, "removes-itself"),
+            R::NeededForQuorum(_) => (S::CONFLICT, "needed-for-quorum"),
+            R::QuorumSilent => (S::SERVICE_UNAVAILABLE, "quorum-silent"),
+            R::RequestIdReused => (S::UNPROCESSABLE_ENTITY, "request-id-reused"),
+            R::Busy { .. } => (S::TOO_MANY_REQUESTS, "busy"),
+            R::NoRoomForArchive(_) => (S::FORBIDDEN, "no-room"),
+            R::NameTaken(_) => (S::CONFLICT, "name-taken"),
+            R::NodeTooOld(_) => (S::CONFLICT, "node-too-old"),
+            R::Departing => (S::CONFLICT, "departing"),
+            R::HasVolume(_) => (S::CONFLICT, "has-volume"),
+            R::DiskFailed => (S::SERVICE_UNAVAILABLE, "disk-failed"),
+            R::NoSuchInstance(_) => (S::NOT_FOUND, "unknown-instance"),
+            R::SignalLate(_) => (S::GONE, "signal-late"),
+            R::NotConfirmed { .. } => (S::CONFLICT, "not-confirmed"),
+            R::MajorityPresent => (S::CONFLICT, "majority-present"),
+            R::NoCluster => (S::SERVICE_UNAVAILABLE, "no-cluster"),
+            R::Full { .. } => (S::FORBIDDEN, "full"),
+            R::SubnetContested(_) | R::NoSubnetLeft(_) => (S::CONFLICT, "conflict"),
+            R::NoCore(_) => (S::SERVICE_UNAVAILABLE, "no-core"),
+        };
+        ApiError::of(status, code, &refusal)
+    }
+}
+
+impl IntoResponse for ApiError {
+    fn into_response(self) -> Response {
+        let ApiError { status, code, ref text, .. } = self;
+        if status.is_server_error() {
+            let line = text.replace('\n', "; ");
+            tracing::warn!(code, status = status.as_u16(), "{line}");
+        }
+        let mut response = plain(status, format!("{text}\n"));
+        let headers = response.headers_mut();
+        headers.insert(ERROR_CODE_HEADER, HeaderValue::from_static(code));
+        if matches!(status, StatusCode::TOO_MANY_REQUESTS | StatusCode::SERVICE_UNAVAILABLE) {
+            headers.insert(header::RETRY_AFTER, HeaderValue::from_static("1"));
+        }
+        if status == StatusCode::UNAUTHORIZED {
+            let schemes = HeaderValue::from_static("Bearer, Basic realm=\"conduct\"");
+            headers.insert(header::WWW_AUTHENTICATE, schemes);
+        }
+        // For the audit log.
+        response.extensions_mut().insert(self);
+        response
+    }
+}
+
+/// Old clients read the text of an error only when it has exactly this content type.
+const PLAIN: &str = "text/plain; charset=UTF-8";
+
+pub fn plain(status: StatusCode, text: String) -> Response {
+    (status, [(header::CONTENT_TYPE, PLAIN)], text).into_response()
+}
+
+/// Gives the error responses of the framework the form of ours.
+pub async fn complete_error(mut response: Response) -> Response {
+    let status = response.status();
+    let is_error = status.is_client_error() || status.is_server_error();
+    if !is_error || response.headers().contains_key(ERROR_CODE_HEADER) {
+        return response;
+    }
+    if status == StatusCode::METHOD_NOT_ALLOWED {
+        let text = "this path does not accept this method";
+        let allow = response.headers_mut().remove(header::ALLOW);
+        response = ApiError::new(status, "method-not-allowed", text).into_response();
+        if let Some(allow) = allow {
+            response.headers_mut().insert(header::ALLOW, allow);
+        }
+        return response;
+    }
+    let headers = response.headers_mut();
+    headers.insert(ERROR_CODE_HEADER, HeaderValue::from_static("malformed"));
+    headers.insert(header::CONTENT_TYPE, HeaderValue::from_static(PLAIN));
+    response
+}
+
+pub type BoxError = Box<dyn Error + Send + Sync>;
+
+/// Why something could not be read on this or another node.
+#[derive(Debug, thiserror::Error)]
+pub enum SourceError {
+    #[error("no node that answers has it")]
+    Absent,
+    #[error("node {} does not answer", .0.short())]
+    Silent(NodeKey),
+    #[error("it could not be read")]
+    Failed(#[source] BoxError),
+}

@@ -1,0 +1,29 @@
+//! Hooks: executables that the operator of a node has installed in `conduct.hooks-dir`. The API
+//! selects one by name, so that no token can run another binary on the node.
+
+use anyhow::ensure;
+use tokio::process::Command;
+
+use crate::settings::Settings;
+
+const NAME_BYTES_MAX: usize = 255;
+
+pub fn check_name(name: &str) -> anyhow::Result<()> {
+    let is_valid = name.len() <= NAME_BYTES_MAX
+        && name.starts_with(|c: char| c.is_ascii_alphanumeric())
+        && name.chars().all(|c| c.is_ascii_alphanumeric() || ".-_".contains(c));
+    ensure!(
+        is_valid,
+        "a hook is a file name of letters, digits, dots, dashes and underscores, not a path\n\
+         install it on each core node in conduct.hooks-dir (default: /etc/conduct/hooks)"
+    );
+    Ok(())
+}
+
+/// Checks the name again, because a restored backup can contain any value.
+pub fn command(settings: &Settings, name: &str) -> anyhow::Result<Command> {
+    check_name(name)?;
+    let path = std::path::absolute(settings.hooks_dir.join(name))?;
+    ensure!(path.is_file(), "{} is not installed", path.display());
+    Ok(Command::new(path))
+}

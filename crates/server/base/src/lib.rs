@@ -1,0 +1,35 @@
+//! What every feature of the daemon uses: the node loop, peer requests, routes, the audit log and the
+//! state directory.
+
+pub mod app;
+pub mod audit;
+pub mod caller;
+pub mod clock;
+pub mod cuts;
+pub mod error;
+pub mod feed;
+pub mod first_voter;
+#[doc(hidden)]
+pub mod fixtures;
+pub mod history;
+pub mod hooks;
+pub mod host_access;
+pub mod log;
+pub mod members;
+pub mod node;
+pub mod node_loop;
+pub mod openapi;
+pub mod peer_access;
+pub mod peer_server;
+pub mod peers;
+pub mod per_bundle;
+pub mod process;
+pub mod records;
+pub mod route;
+pub mod secrets_key;
+pub mod settings;
+pub mod setup;
+pub mod sockets;
+pub mod state_dir;
+pub mod trace;
+pub mod unprivileged;

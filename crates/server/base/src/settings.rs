@@ -1,0 +1,345 @@
+//! The settings of the daemon, as values. `conductd` reads them.
+
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::ops::RangeInclusive;
+use std::path::PathBuf;
+use std::str::FromStr;
+use std::time::Duration;
+
+use conduct_client::ReleaseKey;
+use conduct_ingress::Purpose;
+use conduct_io::tls::{CORE_NAME, TlsFiles};
+use conduct_model::{AddressRange, Roles, SortedMap, SortedSet, Span};
+use conduct_node::{Duty, Profile, RoleMatching};
+use conduct_runtime::{IsolationPolicy, LimitPolicy, NetworkMode};
+use nix::ifaddrs::getifaddrs;
+
+/// A node with this role has an ingress, unless its settings say otherwise.
+pub const INGRESS_ROLE: &str = "proxy";
+
+/// A reload does not change these. Other nodes, open sockets or running instances depend on them.
+pub const NEED_RESTART: [&str; 9] = [
+    "conduct.ip",
+    "conduct.state-dir",
+    "conduct.duty",
+    "conduct.cluster.port",
+    "conduct.control.ip",
+    "conduct.control.port",
+    "conduct.status.port",
+    "conduct.locator.port",
+    "conduct.ingress.ip",
+];
+
+#[derive(Debug, Clone)]
+pub struct Settings {
+    pub ip: IpAddr,
+    /// Absolute.
+    pub state_dir: PathBuf,
+    pub seeds: Vec<SocketAddr>,
+    pub duty: Duty,
+    pub roles: Roles,
+    pub role_matching: RoleMatching,
+    pub profile: Profile,
+    pub cluster_port: u16,
+    pub control_ip: IpAddr,
+    pub control_port: u16,
+    pub status_port: u16,
+    pub locator_port: u16,
+    pub dns_ip: Option<IpAddr>,
+    pub dns_port: u16,
+    pub network_mode: NetworkMode,
+    pub network_range: AddressRange,
+    pub tunnel_port: u16,
+    /// Names by which callers may address this node.
+    pub control_names: Vec<String>,
+    /// Callers of the control API need no token.
+    pub is_anonymous: bool,
+    /// The certificate of the control API, unless the cluster's authority signs it.
+    pub control_tls: Vec<TlsFiles>,
+    pub annotations: Vec<String>,
+    pub locator_max_age: Duration,
+    pub external_services: SortedMap<String, Vec<ExternalAddress>>,
+    pub ingress: Option<IngressSettings>,
+    pub capacity: Capacity,
+    pub endpoint_ports: RangeInclusive<u16>,
+    pub replicas: u32,
+    pub archive_bytes_max: u64,
+    pub retain: Span,
+    pub certificate_life: Span,
+    pub start_timeout: Span,
+    pub stop_grace: Span,
+    pub remote_upgrades: RemoteUpgrades,
+    pub release_key: Option<ReleaseKey>,
+    pub upgrade_start_timeout: Duration,
+    /// `None`: the version that the node ran before.
+    pub upgrade_min_version: Option<semver::Version>,
+    pub restic: PathBuf,
+    /// The only directory from which the node runs hooks.
+    pub hooks_dir: PathBuf,
+    pub volume_undo_span: Span,
+    pub first_snapshot_span: Span,
+    pub runc: PathBuf,
+    pub docker: PathBuf,
+    pub limits: LimitPolicy,
+    pub isolation_mode: IsolationMode,
+    pub isolation: IsolationPolicy,
+    pub cut_file: Option<PathBuf>,
+    pub log_level: &'static str,
+    pub log_format: LogFormat,
+    pub spool_bytes_max: u64,
+    pub statsd_address: Option<SocketAddr>,
+}
+
+impl Settings {
+    /// Where peers reach this node.
+    pub fn cluster_address(&self) -> SocketAddr {
+        SocketAddr::new(self.ip, self.cluster_port)
+    }
+
+    /// Where clients reach the control API.
+    pub fn control_address(&self) -> SocketAddr {
+        let ip = if self.control_ip.is_unspecified() { self.ip } else { self.control_ip };
+        SocketAddr::new(ip, self.control_port)
+    }
+
+    /// The ports that the daemon listens on, which no bundle gets.
+    pub fn own_ports(&self) -> SortedSet<u16> {
+        let ingress = self.ingress.iter().flat_map(|it| it.own_ports().map(|(port, _)| port));
+        [self.cluster_port, self.control_port, self.status_port, self.locator_port, self.dns_port]
+            .into_iter()
+            .chain([self.tunnel_port])
+            .chain(ingress)
+            .chain(self.statsd_address.map(|it| it.port()))
+            .filter(|port| *port != 0)
+            .collect()
+    }
+
+    /// The ports for browsers, which a project can have as long as there is no domain.
+    pub fn public_ports(&self) -> SortedSet<u16> {
+        self.ingress
+            .iter()
+            .flat_map(IngressSettings::public_ports)
+            .map(|(at, _)| at.port())
+            .collect()
+    }
+
+    pub fn archive_folder(&self) -> PathBuf {
+        self.state_dir.join("archives")
+    }
+
+    /// The certificate of the control API is from files, and not from the cluster's authority.
+    pub fn has_own_certificate(&self) -> bool {
+        !self.control_tls.is_empty()
+    }
+
+    pub fn dns_address(&self) -> SocketAddr {
+        SocketAddr::new(self.dns_ip.unwrap_or(self.local_ip()), self.dns_port)
+    }
+
+    /// The address of the status service and the service locator, which have no login.
+    pub fn local_ip(&self) -> IpAddr {
+        match self.control_ip.is_loopback() {
+            true => self.control_ip,
+            false => Ipv4Addr::LOCALHOST.into(),
+        }
+    }
+
+    /// The names and addresses by which clients may call the control API.
+    pub fn certificate_names(&self) -> Vec<String> {
+        let mut ips = SortedSet::from([self.ip, self.control_address().ip(), self.local_ip()]);
+        if self.control_ip.is_unspecified() {
+            ips.extend(machine_addresses());
+        }
+        let ips = ips.iter().map(IpAddr::to_string);
+        let core = self.duty.is_core().then(|| CORE_NAME.to_owned());
+        ips.chain(["localhost".to_owned()])
+            .chain(core)
+            .chain(self.control_names.iter().cloned())
+            .collect()
+    }
+}
+
+/// The addresses of all interfaces, without those that are valid on one network only.
+pub fn machine_addresses() -> impl Iterator<Item = IpAddr> {
+    let addresses = getifaddrs().into_iter().flatten().filter_map(|it| it.address);
+    let ips = addresses.filter_map(|address| {
+        let v4 = address.as_sockaddr_in().map(|it| IpAddr::from(it.ip()));
+        v4.or_else(|| Some(address.as_sockaddr_in6()?.ip().into()))
+    });
+    ips.filter(|ip| !matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local()))
+}
+
+#[derive(Debug, Clone)]
+pub struct IngressSettings {
+    pub ip: IpAddr,
+    pub port: u16,
+    pub https_port: u16,
+    /// Where the ports for browsers are open, if anywhere.
+    pub public_ip: Option<IpAddr>,
+    /// 0 is none.
+    pub public_port: u16,
+    pub public_https_port: u16,
+    pub proxy: conduct_ingress::Settings,
+}
+
+impl IngressSettings {
+    /// At its own address, and always open.
+    pub fn own_ports(&self) -> [(u16, Purpose); 3] {
+        [
+            (self.port, Purpose::Http { https_port: self.https_port, is_public: false }),
+            (self.https_port, Purpose::Https { is_public: false }),
+            (self.proxy.status_port, Purpose::Status),
+        ]
+    }
+
+    /// Where browsers reach domains.
+    pub fn domain_port(&self) -> u16 {
+        self.public_ip.map_or(self.https_port, |_| self.public_https_port)
+    }
+
+    /// Without those that cannot be open beside an own port.
+    pub fn public_ports(&self) -> Vec<(SocketAddr, Purpose)> {
+        let Some(ip) = self.public_ip else { return Vec::new() };
+        let overlaps = ip == self.ip || ip.is_unspecified() || self.ip.is_unspecified();
+        let is_free =
+            |port| port != 0 && !(overlaps && self.own_ports().iter().any(|it| it.0 == port));
+        let ports = [
+            (
+                self.public_port,
+                Purpose::Http { https_port: self.public_https_port, is_public: true },
+            ),
+            (self.public_https_port, Purpose::Https { is_public: true }),
+        ];
+        ports
+            .into_iter()
+            .filter(|it| is_free(it.0))
+            .map(|(port, it)| ((ip, port).into(), it))
+            .collect()
+    }
+}
+
+/// What instances may use together. `None` is measured on the machine.
+#[derive(Debug, Clone, Copy)]
+pub struct Capacity {
+    pub cpu_millis: Option<u64>,
+    pub memory_bytes: Option<u64>,
+    pub disk_bytes: Option<u64>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum LogFormat {
+    Auto,
+    Human,
+    Json,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum IsolationMode {
+    On,
+    /// On where the machine allows it.
+    Auto,
+    Off,
+}
+
+/// Which programs a node accepts from `conduct cluster upgrade`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum RemoteUpgrades {
+    Signed,
+    Any,
+    Off,
+}
+
+/// The settings that have different values in two listings of `conductd config`. Those that only one
+/// version of the program knows are left out.
+pub fn changed_settings(old: &str, new: &str) -> Vec<String> {
+    fn values(listing: &str) -> impl Iterator<Item = (&str, &str)> {
+        listing.lines().filter_map(|line| line.rsplit_once("  # ")?.0.split_once(" = "))
+    }
+    let old: SortedMap<&str, &str> = values(old).collect();
+    let changed = values(new).filter(|(path, value)| old.get(path).is_some_and(|it| it != value));
+    changed.map(|(path, _)| path.to_owned()).collect()
+}
+
+/// For example `https://user:secret@name.example:9000/root` or `tcp://10.0.0.9:1883`. With `+srv` it
+/// names an SRV record, which has hosts and ports: `http+srv://_http._tcp.name.example`.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct ExternalAddress {
+    pub protocol: String,
+    pub is_srv: bool,
+    pub user_info: Option<String>,
+    pub host: String,
+    pub port: u16,
+    pub path: Option<String>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum ExternalError {
+    #[error(
+        "an external service is reached by http, https, tcp or udp, with or without +srv, not by \
+         '{0}'"
+    )]
+    Scheme(String),
+    #[error("'{0}' is not a host")]
+    Host(String),
+    #[error("an external service of this kind needs a port: '{0}'")]
+    Port(String),
+    #[error("an address cannot contain {0:?}")]
+    Character(char),
+}
+
+impl FromStr for ExternalAddress {
+    type Err = ExternalError;
+
+    fn from_str(text: &str) -> Result<ExternalAddress, ExternalError> {
+        let is_refused = |c: char| !c.is_ascii_graphic() || "\"<>\\^`{|}".contains(c);
+        if let Some(found) = text.chars().find(|c| is_refused(*c)) {
+            return Err(ExternalError::Character(found));
+        }
+        let (scheme, rest) = text.split_once("://").unwrap_or(("", text));
+        let scheme = scheme.to_ascii_lowercase();
+        let srv = scheme.strip_suffix("+srv");
+        let protocol = srv.unwrap_or(&scheme);
+        if !matches!(protocol, "http" | "https" | "tcp" | "udp") {
+            return Err(ExternalError::Scheme(scheme));
+        }
+        let path = rest.find(['/', '?', '#']).unwrap_or(rest.len());
+        let (authority, path) = rest.split_at(path);
+        let (user_info, authority) = match authority.rsplit_once('@') {
+            Some((user_info, authority)) => (Some(user_info.to_owned()), authority),
+            None => (None, authority),
+        };
+        let (host, port) = host_and_port(authority)?;
+        let port = match (port, protocol, srv.is_some()) {
+            (Some(port), _, false) => port,
+            // The record has the port.
+            (None, _, true) => 0,
+            (None, "http", false) => 80,
+            (None, "https", false) => 443,
+            _ => return Err(ExternalError::Port(authority.to_owned())),
+        };
+        let path = Some(path).filter(|path| path.starts_with('/') && *path != "/");
+        Ok(ExternalAddress {
+            protocol: protocol.to_owned(),
+            is_srv: srv.is_some(),
+            user_info,
+            host,
+            port,
+            path: path.map(str::to_owned),
+        })
+    }
+}
+
+fn host_and_port(authority: &str) -> Result<(String, Option<u16>), ExternalError> {
+    let (host, port) = match authority.rsplit_once(':') {
+        Some((host, port)) if !port.contains(']') => (host, Some(port)),
+        _ => (authority, None),
+    };
+    let host = host.trim_start_matches('[').trim_end_matches(']');
+    let is_name = |c: char| c.is_ascii_alphanumeric() || "-._".contains(c);
+    if host.is_empty() || (host.parse::<IpAddr>().is_err() && !host.chars().all(is_name)) {
+        return Err(ExternalError::Host(authority.to_owned()));
+    }
+    let port = port.map(str::parse).transpose();
+    let port = port.map_err(|_| ExternalError::Port(authority.to_owned()))?;
+    Ok((host.to_owned(), port))
+}

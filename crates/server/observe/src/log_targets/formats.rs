@@ -1,0 +1,361 @@
+//! Records and spans, as each protocol writes them.
+
+use std::fmt::Write as _;
+use std::sync::Arc;
+use std::time::SystemTime;
+
+use conduct_api::{EventLine, LogLevel, Timestamp};
+use conduct_ingress::TraceSpan;
+use conduct_model::{SortedMap, Wall};
+use serde::{Deserialize, Deserializer, Serialize};
+use serde_json::{Map, Value, json};
+
+/// The private enterprise number under which ConductR has its fields.
+const MDC: &str = "mdc@49285";
+/// Of a line that is JSON. Each new name is a column in Elasticsearch.
+const FIELDS_MAX: usize = 32;
+
+/// A log line, a stack trace, or an event.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct Record {
+    pub(super) origin: Arc<Origin>,
+    pub(super) at: Wall,
+    #[serde(deserialize_with = "stream")]
+    pub(super) stream: Stream,
+    /// With the instance, or else with node and stream, it tells a repeated record from a new one.
+    pub(super) sequence: u64,
+    /// Lines of this node that were dropped since the record before.
+    pub(super) dropped: u64,
+    pub(super) level: LogLevel,
+    /// For an event, the JSON of a CloudEvent.
+    pub(super) text: String,
+    pub(super) event: Option<Box<EventLine>>,
+}
+
+/// One of [`STREAMS`].
+type Stream = &'static str;
+const STREAMS: [Stream; 4] = ["stdout", "stderr", "event", "daemon"];
+
+fn stream<'de, D: Deserializer<'de>>(deserializer: D) -> Result<Stream, D::Error> {
+    let name = String::deserialize(deserializer)?;
+    let known = STREAMS.into_iter().find(|it| *it == name);
+    known.ok_or_else(|| serde::de::Error::unknown_variant(&name, &STREAMS))
+}
+
+/// What a record is about. Parts that do not apply are empty.
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+pub(super) struct Origin {
+    pub(super) host: String,
+    pub(super) bundle: String,
+    pub(super) digest: String,
+    pub(super) instance: String,
+}
+
+impl Origin {
+    fn service(&self) -> &str {
+        if self.bundle.is_empty() { "conductd" } else { &self.bundle }
+    }
+}
+
+impl Record {
+    /// With the names of ConductR.
+    fn attributes(&self) -> impl Iterator<Item = (&'static str, String)> {
+        let (Origin { bundle, digest, instance, .. }, event) =
+            (&*self.origin, self.event.as_deref());
+        let all = [
+            ("bundleName", bundle.clone()),
+            ("bundleId", digest.clone()),
+            ("instance", instance.clone()),
+            ("stream", self.stream.to_owned()),
+            ("sequence", self.sequence.to_string()),
+            ("dropped", if self.dropped > 0 { self.dropped.to_string() } else { String::new() }),
+            ("tag", event.map_or("", |_| "conductr").to_owned()),
+            ("class", event.map(|it| it.event.clone()).unwrap_or_default()),
+            ("requestId", event.and_then(|it| it.request_id.clone()).unwrap_or_default()),
+        ];
+        all.into_iter().filter(|(_, value)| !value.is_empty())
+    }
+
+    /// The message and the other fields of a line that is a JSON object. All values become texts, so that
+    /// two bundles cannot disagree about a type.
+    fn fields(&self) -> (Option<String>, Vec<(String, String)>) {
+        let is_object = self.event.is_none() && self.text.starts_with('{');
+        let object = is_object
+            .then(|| serde_json::from_str::<Map<String, Value>>(&self.text).ok())
+            .flatten();
+        let Some(mut object) = object else { return (None, Vec::new()) };
+        let text = |value| match value {
+            Value::String(text) => text,
+            other => other.to_string(),
+        };
+        let message = object.remove("message").or_else(|| object.remove("msg")).map(text);
+        let is_complete = object.len() <= FIELDS_MAX;
+        // The names must suit syslog too.
+        let name = |name: &str| {
+            name.chars().take(32).map(|c| if c.is_ascii_alphanumeric() { c } else { '_' }).collect()
+        };
+        let fields = object.into_iter().filter(|(it, _)| !it.is_empty()).take(FIELDS_MAX);
+        let fields: SortedMap<String, String> =
+            fields.map(|(it, value)| (name(&it), text(value))).collect();
+        (message.filter(|_| is_complete), fields.into_iter().collect())
+    }
+
+    /// Stores treat equal lines at the same time as one. So the sequence fills the smallest digits.
+    fn nanos(&self) -> String {
+        format!("{}{:06}", self.at.as_millis(), self.sequence % 1_000_000)
+    }
+}
+
+pub(super) fn cloud_event(event: &EventLine, bundle: &str) -> String {
+    let mut cloud = json!({
+        "specversion": "1.0",
+        "id": event.id,
+        "source": format!("/conduct/nodes/{}", event.node),
+        "type": event.event,
+        "time": event.timestamp,
+        "datacontenttype": "application/json",
+        "data": event,
+    });
+    if !bundle.is_empty() {
+        cloud["subject"] = bundle.into();
+    }
+    cloud.to_string()
+}
+
+pub(super) fn cloud_events(records: &[Record]) -> String {
+    array(records.iter().map(|it| &it.text))
+}
+
+/// RFC 5424, each message behind its length as in RFC 5425.
+pub(super) fn syslog(records: &[Record]) -> String {
+    const FACILITY_USER: u8 = 1;
+    let mut text = String::new();
+    for record in records {
+        let severity = match record.level {
+            LogLevel::Debug => 7,
+            LogLevel::Info => 6,
+            LogLevel::Warn => 4,
+            LogLevel::Error => 3,
+        };
+        let (origin, (_, fields)) = (&record.origin, record.fields());
+        let program: String =
+            origin.service().chars().filter(char::is_ascii_graphic).take(48).collect();
+        let instance = if origin.instance.is_empty() { "-" } else { &origin.instance };
+        let (priority, time) = (FACILITY_USER * 8 + severity, Timestamp(record.at));
+        let mut message = format!(
+            "<{priority}>1 {time} {} {program} {instance:.7} {} ",
+            origin.host, record.stream
+        );
+        add_element(&mut message, MDC, record.attributes());
+        if !fields.is_empty() {
+            add_element(&mut message, "fields@49285", fields.into_iter());
+        }
+        write!(text, "{} {message} {}", message.len() + 1 + record.text.len(), record.text)
+            .expect("a String accepts every text");
+    }
+    text
+}
+
+fn add_element(
+    message: &mut String,
+    id: &str,
+    parameters: impl Iterator<Item = (impl AsRef<str>, String)>,
+) {
+    message.extend(["[", id]);
+    for (name, mut value) in parameters {
+        if value.contains(['\\', '"', ']']) {
+            value = value.replace('\\', "\\\\").replace('"', "\\\"").replace(']', "\\]");
+        }
+        message.extend([" ", name.as_ref(), "=\"", &value, "\""]);
+    }
+    message.push(']');
+}
+
+/// The bulk API. A repeated record has the same id, and replaces itself.
+pub(super) fn elasticsearch(records: &[Record]) -> String {
+    let mut text = String::new();
+    for record in records {
+        let (origin, (message, fields)) = (&record.origin, record.fields());
+        let id = match (&record.event, record.stream) {
+            (Some(event), _) => event.id.clone(),
+            (None, "daemon") => format!("{}-{}", origin.host, record.nanos()),
+            (None, _) => format!("{}-{}", origin.instance, record.sequence),
+        };
+        let message = record
+            .event
+            .as_ref()
+            .map(|it| &it.description)
+            .or(message.as_ref())
+            .unwrap_or(&record.text);
+        let (time, event) =
+            (Timestamp(record.at), if record.event.is_some() { &record.text } else { "null" });
+        writeln!(
+            text,
+            r#"{{"index":{{"_index":"conductr","_id":{}}}}}
+{{"@timestamp":"{time}","header":{{"timestamp":"{time}","hostname":{},"app-name":{},"pri":{{"facility":"user","severity":"{}"}}}},"message":{},"data":{{"{MDC}":{}}},"fields":{},"event":{event}}}"#,
+            string(&id), string(&origin.host), string(origin.service()), record.level.name(), string(message),
+            object(record.attributes()), object(fields.into_iter()),
+        )
+        .expect("a String accepts every text");
+    }
+    text
+}
+
+/// The push API. Only values that rarely change are labels; the others are structured metadata.
+pub(super) fn loki(records: &[Record]) -> String {
+    let mut streams: SortedMap<_, Vec<String>> = SortedMap::new();
+    for record in records {
+        let metadata =
+            record.attributes().filter(|(name, _)| !["bundleName", "stream"].contains(name));
+        let metadata = object(metadata.chain([("level", record.level.name().to_lowercase())]));
+        let value = format!(r#"["{}",{},{metadata}]"#, record.nanos(), string(&record.text));
+        streams
+            .entry((record.origin.service(), &record.origin.host, record.stream))
+            .or_default()
+            .push(value);
+    }
+    let streams = streams.into_iter().map(|((service, host, stream), values)| {
+        let labels = json!({"service_name": service, "node": host, "stream": stream});
+        format!(r#"{{"stream":{labels},"values":{}}}"#, array(values.iter()))
+    });
+    format!(r#"{{"streams":{}}}"#, array(streams))
+}
+
+/// OTLP in its JSON encoding.
+pub(super) fn otlp_logs(records: &[Record]) -> String {
+    let record = |record: &Record| {
+        let severity = match record.level {
+            LogLevel::Debug => 5,
+            LogLevel::Info => 9,
+            LogLevel::Warn => 13,
+            LogLevel::Error => 17,
+        };
+        let (message, fields) = record.fields();
+        let own = record
+            .attributes()
+            .filter(|(name, _)| !["bundleName", "bundleId", "instance"].contains(name));
+        let attributes = own.map(|(name, value)| (format!("conduct.{name}"), value)).chain(fields);
+        format!(
+            r#"{{"timeUnixNano":"{}","severityNumber":{severity},"severityText":"{}","body":{{"stringValue":{}}},"attributes":{}}}"#,
+            record.nanos(),
+            record.level.name(),
+            string(message.as_ref().unwrap_or(&record.text)),
+            array(attributes.map(|(name, value)| attribute(&name, &value.into()))),
+        )
+    };
+    let resources = records.chunk_by(|a, b| Arc::ptr_eq(&a.origin, &b.origin)).map(|part| {
+        let (resource, records) = (resource(&part[0].origin), array(part.iter().map(record)));
+        format!(r#"{{"resource":{resource},"scopeLogs":[{{"scope":{{"name":"conductd"}},"logRecords":{records}}}]}}"#)
+    });
+    format!(r#"{{"resourceLogs":{}}}"#, array(resources))
+}
+
+pub(super) fn otlp_traces(spans: &[Arc<TraceSpan>], host: &str) -> String {
+    const STATUS_ERROR: u8 = 2;
+    let nanos = |time: SystemTime| {
+        time.duration_since(SystemTime::UNIX_EPOCH).unwrap_or_default().as_nanos()
+    };
+    let spans = spans.iter().map(|span| {
+        let bundle = (!span.bundle.is_empty()).then(|| attribute("conduct.bundle", &span.bundle.as_str().into()));
+        format!(
+            r#"{{"traceId":"{:032x}","spanId":"{:016x}","parentSpanId":"{}","name":{},"kind":{},"startTimeUnixNano":"{}","endTimeUnixNano":"{}","status":{{"code":{}}},"attributes":{}}}"#,
+            span.trace, span.id, span.parent.map(|it| format!("{it:016x}")).unwrap_or_default(), string(&span.name),
+            span.kind as u8, nanos(span.start), nanos(span.end), if span.is_error { STATUS_ERROR } else { 0 },
+            array(span.attributes.iter().map(|(name, value)| attribute(name, value)).chain(bundle)),
+        )
+    });
+    let resource = resource(&Origin { host: host.to_owned(), ..Origin::default() });
+    format!(
+        r#"{{"resourceSpans":[{{"resource":{resource},"scopeSpans":[{{"scope":{{"name":"conductd"}},"spans":{}}}]}}]}}"#,
+        array(spans)
+    )
+}
+
+fn resource(origin: &Origin) -> String {
+    let all = [
+        ("service.name", origin.service()),
+        ("service.version", &origin.digest),
+        ("service.instance.id", &origin.instance),
+        ("host.name", &origin.host),
+    ];
+    let present = all.into_iter().filter(|(_, value)| !value.is_empty());
+    format!(
+        r#"{{"attributes":{}}}"#,
+        array(present.map(|(name, value)| attribute(name, &value.into())))
+    )
+}
+
+fn attribute(name: &str, value: &Value) -> String {
+    match value {
+        Value::Number(number) => format!(r#"{{"key":"{name}","value":{{"intValue":"{number}"}}}}"#),
+        text => format!(r#"{{"key":"{name}","value":{{"stringValue":{text}}}}}"#),
+    }
+}
+
+// JSON is written as text, because a tree of values for each line costs several times as much.
+
+fn string(text: &str) -> String {
+    serde_json::to_string(text).expect("a text is JSON")
+}
+
+fn array(items: impl Iterator<Item = impl AsRef<str>>) -> String {
+    let mut text = "[".to_owned();
+    items
+        .enumerate()
+        .for_each(|(index, it)| text.extend([if index > 0 { "," } else { "" }, it.as_ref()]));
+    text + "]"
+}
+
+/// The names need no escapes.
+fn object(fields: impl Iterator<Item = (impl AsRef<str>, String)>) -> String {
+    let fields: Vec<String> =
+        fields.map(|(name, value)| format!("\"{}\":{}", name.as_ref(), string(&value))).collect();
+    format!("{{{}}}", fields.join(","))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn records() -> [Record; 1] {
+        let [host, bundle, digest, instance] =
+            ["10.0.0.1", "shop", "77ab", "0123456789"].map(str::to_owned);
+        [Record {
+            origin: Arc::new(Origin { host, bundle, digest, instance }),
+            at: Wall::from_millis(1_500),
+            stream: "stderr",
+            sequence: 17,
+            dropped: 2,
+            level: LogLevel::Warn,
+            text: r#"{"msg":"é","a.b \"":["]"]}"#.to_owned(),
+            event: None,
+        }]
+    }
+
+    #[test]
+    fn syslog_counts_bytes_and_escapes_values() {
+        let message = concat!(
+            r#"<12>1 1970-01-01T00:00:01.500Z 10.0.0.1 shop 0123456 stderr [mdc@49285 bundleName="shop" bundleId="77ab" "#,
+            r#"instance="0123456789" stream="stderr" sequence="17" dropped="2"][fields@49285 a_b__="[\"\]\"\]"] "#,
+            r#"{"msg":"é","a.b \"":["]"]}"#,
+        );
+        assert_eq!(syslog(&records()), format!("{} {message}", message.len()));
+    }
+
+    #[test]
+    fn elasticsearch_gets_the_fields_of_conductr_and_those_of_the_line() {
+        let lines: Vec<Value> =
+            elasticsearch(&records()).lines().map(|it| serde_json::from_str(it).unwrap()).collect();
+        assert_eq!(lines[0], json!({"index": {"_index": "conductr", "_id": "0123456789-17"}}));
+        let document = &lines[1];
+        assert_eq!(
+            [
+                &document["message"],
+                &document["header"]["pri"]["severity"],
+                &document["data"][MDC]["dropped"]
+            ],
+            ["é", "WARN", "2"]
+        );
+        assert_eq!(document["fields"], json!({"a_b__": "[\"]\"]"}));
+    }
+}

@@ -1,0 +1,159 @@
+//! How the API shows a bundle and its instances.
+
+use std::path::Path as FilePath;
+
+use conduct_api::{
+    Acl, Attributes, Bundle, BundleConfig, BundleEndpoint, BundlePort, Cpus, Execution,
+    ExecutionPorts, Installation, InstanceFailure, Scale, Timestamp,
+};
+use conduct_base::app::{UNREADABLE, loaded_at};
+use conduct_base::members::unique_address;
+use conduct_model::runtime::{Descriptor, Endpoint};
+use conduct_model::{BundleId, Digest, InstanceId, NodeKey, PortScope, PublishedPort, Wall};
+use conduct_node::{BundleView, Cause, Duty, InstanceState, InstanceView, View};
+use conduct_storage::snapshots::status::with_advice;
+
+pub fn error_of(bundle: &BundleView) -> Option<String> {
+    let unreadable = || "this node cannot read the bundle's record".to_owned();
+    bundle.error.clone().or_else(|| bundle.descriptor.is_none().then(unreadable))
+}
+
+/// The nodes that store a bundle. An agent has a copy only for its own instances.
+pub fn replicas<'v>(view: &'v View, bundle: &'v BundleView) -> impl Iterator<Item = &'v NodeKey> {
+    let duty = |node| view.members.get(node).and_then(|it| it.duty);
+    bundle.installations.iter().filter(move |node| duty(*node).is_none_or(Duty::is_core))
+}
+
+pub fn describe_bundle(
+    view: &View,
+    id: BundleId,
+    bundle: &BundleView,
+    folder: &FilePath,
+) -> Bundle {
+    let descriptor = bundle.descriptor.as_deref();
+    let error = error_of(bundle).map(|it| with_advice(view, bundle, it));
+    // Only the node itself knows where its archives are.
+    let file = |is_here: bool, digest: Digest| match is_here {
+        true => format!("file://{}/{digest}", folder.display()),
+        false => format!("file:{digest}.zip"),
+    };
+    let installations = replicas(view, bundle).map(|node| Installation {
+        unique_address: unique_address(view, *node),
+        bundle_file: file(*node == view.node, id.bundle),
+        configuration_file: id.configuration.map(|it| file(*node == view.node, it)),
+    });
+    // Backups restore bundles in the order in which their first instances were started.
+    let mut executions: Vec<_> = bundle.instances.iter().collect();
+    executions.sort_by_key(|(id, it)| (it.since, **id));
+    let with_process = executions.iter().filter(|(_, it)| it.state.has_process());
+    Bundle {
+        bundle_id: id.to_string(),
+        bundle_digest: id.bundle.to_string(),
+        configuration_digest: id.configuration.map(|digest| digest.to_string()),
+        attributes: attributes(descriptor),
+        bundle_config: descriptor.map(bundle_config).unwrap_or_default(),
+        bundle_scale: bundle.desired.map(|desired| Scale {
+            scale: desired.scale,
+            affinity: desired.affinity.map(|bundle| bundle.to_string()),
+            nr_of_reschedules: bundle.restarts,
+        }),
+        bundle_executions: with_process.map(|(id, it)| execution(**id, it)).collect(),
+        bundle_installations: installations.collect(),
+        has_error: error.is_some(),
+        error,
+        preparing: executions.iter().filter(|(_, it)| is_preparing(it)).count() as u32,
+        loaded_at: loaded_at(bundle).map(Timestamp),
+        completed: bundle.completed,
+        is_spare: false,
+        is_global: descriptor.is_some_and(|it| it.spread.is_global),
+        last_failure: bundle.last_failure.as_ref().map(|end| InstanceFailure {
+            reason: end.to_string(),
+            exit_status: match end.cause {
+                Cause::Exited(status) => Some(status),
+                Cause::Killed(signal) => Some(signal.saturating_add(128)),
+                _ => None,
+            },
+        }),
+    }
+}
+
+fn attributes(descriptor: Option<&Descriptor>) -> Attributes {
+    let Some(descriptor) = descriptor else {
+        return Attributes { bundle_name: UNREADABLE.to_owned(), ..Attributes::default() };
+    };
+    Attributes {
+        bundle_name: descriptor.name.clone(),
+        compatibility_version: descriptor.compatibility_version.clone(),
+        system: descriptor.system.name.to_string(),
+        system_version: descriptor.system.version.to_string(),
+        nr_of_cpus: Cpus { millis: descriptor.needs.cpu_millis },
+        memory: descriptor.needs.memory_bytes,
+        disk_space: descriptor.needs.disk_bytes,
+        roles: descriptor.roles.iter().map(ToString::to_string).collect(),
+        tags: descriptor.tags.clone(),
+        // A node of another version may have written something else.
+        annotations: serde_json::from_str(&descriptor.annotations).unwrap_or_default(),
+    }
+}
+
+fn bundle_config(descriptor: &Descriptor) -> BundleConfig {
+    let endpoint = |(name, it): (&String, &Endpoint)| {
+        let acls: Option<Vec<Acl>> = serde_json::from_str(&it.acls).ok();
+        let endpoint = BundleEndpoint {
+            bind_protocol: it.protocol.clone(),
+            service_name: it.service_name.clone(),
+            acls: acls.map(|it| it.into_iter().map(Acl::masked).collect()),
+        };
+        (name.clone(), endpoint)
+    };
+    let port = |it: &PublishedPort| BundlePort {
+        protocol: it.transport.to_string(),
+        published: it.published,
+        scope: match it.scope {
+            PortScope::Cluster => "cluster",
+            PortScope::Node => "node",
+            PortScope::Loopback => "loopback",
+        }
+        .to_owned(),
+    };
+    BundleConfig {
+        endpoints: descriptor.endpoints.iter().map(endpoint).collect(),
+        ports: descriptor.networking.ports.iter().map(port).collect(),
+    }
+}
+
+fn is_preparing(execution: &InstanceView) -> bool {
+    use InstanceState as S;
+    matches!(execution.state, S::Preparing | S::Prepared)
+}
+
+pub const fn state_name(state: &InstanceState) -> &'static str {
+    match state {
+        InstanceState::Preparing => "preparing",
+        InstanceState::Prepared => "prepared",
+        InstanceState::Starting => "starting",
+        InstanceState::Ready => "running",
+        InstanceState::Unhealthy => "unhealthy",
+        InstanceState::Stopping => "stopping",
+        InstanceState::Ended(_) => "ended",
+    }
+}
+
+fn execution(id: InstanceId, execution: &InstanceView) -> Execution {
+    let ports = execution.endpoints.iter().map(|(name, ports)| {
+        let ports = ExecutionPorts { bind_port: ports.bind, host_port: ports.host };
+        (name.clone(), ports)
+    });
+    Execution {
+        host: execution.host.map(|it| it.to_string()).unwrap_or_default(),
+        address: execution.address.map(|it| it.to_string()),
+        pid: execution.pid,
+        start_time: (execution.since > Wall::default()).then_some(Timestamp(execution.since)),
+        endpoints: ports.collect(),
+        is_started: execution.active,
+        is_active: execution.active,
+        instance: id.to_string(),
+        node: execution.node.to_string(),
+        state: state_name(&execution.state).to_owned(),
+    }
+}

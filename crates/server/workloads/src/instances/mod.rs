@@ -1,0 +1,29 @@
+//! Running instances: their runtime, start signals, logs, usage and sessions.
+
+pub mod checks;
+pub mod logs;
+pub mod sessions;
+pub mod start_signal;
+pub mod usage;
+
+use std::sync::Arc;
+
+use conduct_base::history::{History, HistoryRequest};
+use conduct_base::setup::Setup;
+
+use crate::instances::checks::ReadChecks;
+use crate::instances::logs::ReadLogs;
+use crate::instances::sessions::OpenSession;
+use crate::instances::usage::ReadUsage;
+
+pub fn start(setup: &mut Setup) -> anyhow::Result<()> {
+    let history = History::load(setup.app.settings.state_dir.join("curves"));
+    setup.keep(Arc::new(history));
+    setup.peers.answer::<ReadLogs>();
+    setup.peers.answer::<ReadChecks>();
+    setup.peers.answer::<ReadUsage>();
+    setup.peers.answer::<HistoryRequest>();
+    setup.peers.serve::<OpenSession>();
+    setup.server_task("usage-history", usage::record_usage);
+    Ok(())
+}

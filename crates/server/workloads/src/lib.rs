@@ -1,0 +1,8 @@
+//! What runs on the cluster: projects, bundles, rollouts, instances, schedules, triggers and
+//! autoscaling.
+
+pub mod automation;
+pub mod bundles;
+pub mod instances;
+pub mod projects;
+pub mod rollouts;
