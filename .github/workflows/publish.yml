@@ -42,7 +42,7 @@ jobs:
           persist-credentials: false
       - run: rustup toolchain install --profile minimal "$RUSTUP_TOOLCHAIN"
       - run: cargo install --locked mdbook@0.5.2
-      - run: cargo site
+      - run: cargo xtask site
       - uses: actions/upload-pages-artifact@56afc609e74202658d3ffba0e8f6dda462b719fa # v3.0.1
         with:
           path: target/site

@@ -41,7 +41,7 @@ jobs:
           python3 -m venv "$RUNNER_TEMP/zig"
           "$RUNNER_TEMP/zig/bin/pip" install -r packaging/requirements.txt
           echo "$RUNNER_TEMP/zig/bin" >> "$GITHUB_PATH"
-      - run: cargo dist-all --compile-only --platform ${{ matrix.platform }} --url "$RELEASES" --out programs
+      - run: cargo xtask dist-all --compile-only --platform ${{ matrix.platform }} --url "$RELEASES" --out programs
       - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
         with:
           name: programs-${{ matrix.platform }}
@@ -70,7 +70,7 @@ jobs:
         run: |
           options=()
           for folder in programs/*; do options+=(--programs "${folder#*/}=$folder"); done
-          cargo dist-all "${options[@]}" --unsigned --url "$RELEASES" --out release
+          cargo xtask dist-all "${options[@]}" --unsigned --url "$RELEASES" --out release
       - uses: actions/upload-artifact@ea165f8d65b6e75b540449e92b4886f43607fa02 # v4.6.2
         with:
           name: unsigned

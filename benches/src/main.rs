@@ -1,6 +1,6 @@
 //! Measures real daemons and prints each result with its target.
 //!
-//! `cargo figures` builds optimized programs and runs this. With names it measures only those.
+//! `cargo xtask bench` builds optimized programs and runs this. With names it measures only those.
 //!
 //! | variable | changes |
 //! |---|---|

@@ -1,4 +1,4 @@
-//! Five real daemons under load, while a seeded nemesis causes faults: `cargo soak --real MINUTES`.
+//! Five real daemons under load, while a seeded nemesis causes faults: `cargo xtask chaos MINUTES`.
 //!
 //! One fault follows the other. After each, the cluster has to converge and pass all checks.
 //! A new fault is a function and its line in [`FAULTS`].
@@ -30,7 +30,7 @@ use faults::{FAULTS, Fault, Step};
 use network::NODES;
 use site::{CONVERGENCE_TIME_MAX, IS_INTERRUPTED, Site, wait};
 
-const USAGE: &str = "usage: cargo soak --real MINUTES [--seed N] [--faults a,b] \
+const USAGE: &str = "usage: cargo xtask chaos MINUTES [--seed N] [--faults a,b] \
     [--other-build DIR] [--record FILE]";
 
 const TRACE_CHECK_INTERVAL: Duration = Duration::from_secs(120);
@@ -257,7 +257,7 @@ impl Soak {
         again.extend(record.iter().map(|it| format!(" --record {}", it.display())));
         println!("\nFailed at {:.3} s in {}: {failure}", now().as_secs_f64(), self.step.1);
         println!("Logs and traces: {}", self.site.folder.display());
-        println!("The same faults again: cargo soak --real {again}");
+        println!("The same faults again: cargo xtask chaos {again}");
     }
 }
 

@@ -1,4 +1,4 @@
-//! The package on stock Debian servers: `cargo soak --server [--hold] [NAME…]`.
+//! The package on stock Debian servers: `cargo xtask test-servers [--hold] [NAME…]`.
 //!
 //! A boot takes minutes, so all cases share one server. Each finds a node without instances, and has to
 //! leave it so. A new case is a function and its line in [`CASES`]. That server has the host's Debian
@@ -44,7 +44,7 @@ fn main() -> ExitCode {
     let is_chosen = |name: &str| names.is_empty() || names.iter().any(|it| name.contains(it));
     let chosen: Vec<&Case> = CASES.iter().filter(|(name, _)| is_chosen(name)).collect();
     if (chosen.is_empty() && !is_chosen(CLUSTER_CASE)) || options.iter().any(|it| it != "--hold") {
-        println!("usage: cargo soak --server [--hold] [NAME…]\ncases:");
+        println!("usage: cargo xtask test-servers [--hold] [NAME…]\ncases:");
         CASES.iter().for_each(|(name, _)| println!("  {name}"));
         println!("  {CLUSTER_CASE}");
         return ExitCode::FAILURE;

@@ -1,4 +1,4 @@
-//! Checks what the clients of a cluster under faults have seen: `cargo soak --real`.
+//! Checks what the clients of a cluster under faults have seen: `cargo xtask chaos`.
 //!
 //! The database keeps one list, as in [`crate::databases`]. The web service answers with the number
 //! of its release. Times count from the start of the run, and nodes from 0.

@@ -149,7 +149,7 @@ volumes:
 ";
 
 #[test]
-#[ignore = "its images take minutes to build; cargo soak runs it"]
+#[ignore = "its images take minutes to build; cargo xtask soak runs it"]
 fn wordpress_keeps_its_site_in_mariadb_while_the_project_is_down() {
     if !images::available() {
         return;
@@ -194,7 +194,7 @@ volumes:
 ";
 
 #[test]
-#[ignore = "its images take minutes to build; cargo soak runs it"]
+#[ignore = "its images take minutes to build; cargo xtask soak runs it"]
 fn prometheus_scrapes_a_global_node_exporter_that_sees_the_node() {
     if !images::available() {
         return;

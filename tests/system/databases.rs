@@ -413,7 +413,7 @@ fn databases_survive_kills_and_power_failures() {
 }
 
 #[test]
-#[ignore = "long: cargo soak runs it"]
+#[ignore = "long: cargo xtask soak runs it"]
 fn databases_keep_running_without_their_majority_and_lose_nothing() {
     let Some(mut site) = Site::start(Storage::Sized) else { return };
     let outlast_leases = |site: &Site, home, pids: Vec<u32>| {
@@ -448,7 +448,7 @@ fn databases_keep_running_without_their_majority_and_lose_nothing() {
 }
 
 #[test]
-#[ignore = "long: cargo soak runs it"]
+#[ignore = "long: cargo xtask soak runs it"]
 fn databases_survive_a_frozen_node_and_its_full_disk() {
     let Some(mut site) = Site::start(Storage::SmallDisk) else { return };
     site.repeat("frozen node", |site, _, home| {
@@ -478,7 +478,7 @@ fn wait_for_room(site: &Site) {
 }
 
 #[test]
-#[ignore = "long: cargo soak runs it"]
+#[ignore = "long: cargo xtask soak runs it"]
 fn databases_survive_drains_moves_and_full_volumes() {
     let Some(mut site) = Site::start(Storage::Sized) else { return };
     site.repeat("drain", |site, _, home| {

@@ -184,7 +184,7 @@ fn check_own_and_private(cluster: &Cluster, trusted: &Path) {
 
 /// Three callers keep fetching, each from its node, while one fault follows the other.
 #[test]
-#[ignore = "long: cargo soak runs it"]
+#[ignore = "long: cargo xtask soak runs it"]
 fn short_certificates_are_renewed_in_time_while_nodes_are_killed_and_cut_off() {
     const LIFE: Duration = Duration::from_secs(120);
     const FAULT_TIME: Duration = Duration::from_secs(25);

@@ -58,7 +58,7 @@ fn wait_for_answer(ingress: SocketAddr) {
 }
 
 #[test]
-#[ignore = "long: cargo soak runs it"]
+#[ignore = "long: cargo xtask soak runs it"]
 fn the_guide_leads_from_empty_machines_to_an_application_and_back() {
     if !machines::available() || !have("curl", "curl") {
         return;
@@ -117,7 +117,7 @@ pub(crate) fn cluster(count: u8) -> Machines {
 
 /// One cluster for all checks, because it takes longer to make than they do.
 #[test]
-#[ignore = "long: cargo soak runs it"]
+#[ignore = "long: cargo xtask soak runs it"]
 fn the_service_survives_restarts_and_boots_and_stays_stopped_after_a_drain() {
     if !machines::available() {
         return;
@@ -315,7 +315,7 @@ fn check_without_root(machines: &Machines) {
 }
 
 #[test]
-#[ignore = "long: cargo soak runs it"]
+#[ignore = "long: cargo xtask soak runs it"]
 fn a_node_joins_after_each_of_twenty_boots_with_a_late_network() {
     if !machines::available() {
         return;
@@ -330,7 +330,7 @@ fn a_node_joins_after_each_of_twenty_boots_with_a_late_network() {
 }
 
 #[test]
-#[ignore = "long: cargo soak runs it"]
+#[ignore = "long: cargo xtask soak runs it"]
 fn the_recipes_for_ansible_cloud_init_and_firewalls_work() {
     if !machines::available() {
         return;

@@ -221,7 +221,7 @@ fn a_project_serves_while_daemons_links_and_a_machine_fail() {
 }
 
 #[test]
-#[ignore = "long: cargo soak runs it"]
+#[ignore = "long: cargo xtask soak runs it"]
 fn either_of_two_nodes_serves_without_the_other() {
     for is_database_lost in [false, true] {
         let Some(mut shop) = Shop::start(2, &[]) else { return };

@@ -1,4 +1,4 @@
-//! Packs releases with `cargo dist-all`, and installs them with the real tools.
+//! Packs releases with `cargo xtask dist-all`, and installs them with the real tools.
 //!
 //! One test installs the real programs. The others pack small scripts, which is much faster.
 

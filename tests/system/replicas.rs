@@ -122,7 +122,7 @@ impl Site {
 }
 
 #[test]
-#[ignore = "long: cargo soak runs it"]
+#[ignore = "long: cargo xtask soak runs it"]
 fn patroni_survives_the_node_of_its_primary_and_the_name_follows() {
     let Some(mut site) = Site::start("patroni", &[]) else { return };
     fs::write(site.here().join("client.py"), CLIENT).unwrap();

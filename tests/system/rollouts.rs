@@ -152,7 +152,7 @@ fn no_request_fails_in_any_kind_of_rollout_and_bad_releases_go_back() {
 }
 
 #[test]
-#[ignore = "long: cargo soak runs it"]
+#[ignore = "long: cargo xtask soak runs it"]
 fn a_rollout_ends_with_one_release_when_its_client_and_a_daemon_are_killed() {
     let mut cluster = Cluster::start(3);
     let releases = ["1", "2"].map(|tag| release(&cluster, tag));

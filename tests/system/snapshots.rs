@@ -389,7 +389,7 @@ fn wait_said(node: &Node, line: &str, text: &str) -> String {
 }
 
 #[test]
-#[ignore = "long: cargo soak runs it"]
+#[ignore = "long: cargo xtask soak runs it"]
 fn postgresql_from_a_plain_compose_file_comes_back_after_its_node_is_lost() {
     if !images::available() || !have("runc", "runc") || !have("restic", "restic") {
         return;

@@ -1,6 +1,6 @@
 //! Instances start and restart without unnecessary pauses.
 //!
-//! The limits are generous, because tests run unoptimised programs on busy machines. `cargo figures`
+//! The limits are generous, because tests run unoptimised programs on busy machines. `cargo xtask bench`
 //! measures exact times.
 
 use std::time::Duration;

@@ -31,7 +31,7 @@ fn the_patch_for_the_next_version_still_applies() {
 }
 
 fn daemon_in(variable: &str) -> PathBuf {
-    let folder = std::env::var_os(variable).expect("cargo soak --versions sets the variable");
+    let folder = std::env::var_os(variable).expect("cargo xtask test-versions sets the variable");
     PathBuf::from(folder).join("conductd")
 }
 
@@ -57,7 +57,7 @@ fn run_new_bundles(cluster: &Cluster, stage: &str) {
 }
 
 #[test]
-#[ignore = "it needs the two builds of cargo soak --versions"]
+#[ignore = "it needs the two builds of cargo xtask test-versions"]
 fn a_new_feature_waits_for_the_last_upgrade_and_its_instances_survive_the_way_back() {
     if !images::available() || !have("runc", "runc") {
         return;

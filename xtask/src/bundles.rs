@@ -1,4 +1,4 @@
-//! `cargo bundles`: builds the demo application and packs each of its services as a bundle.
+//! `cargo xtask bundles`: builds the demo application and packs each of its services as a bundle.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -10,8 +10,8 @@ use crate::files::{copy, failed};
 /// The services of Chirper: folder, component and program, archive.
 pub(crate) const CHIRPER: &[&str] = &["friend", "chirp", "activity", "front-end"];
 
-const USAGE: &str = "cargo bundles [--release] or, with programs that are built already, \
-                     cargo bundles --built FOLDER --into FOLDER";
+const USAGE: &str = "cargo xtask bundles [--release] or, with programs that are built already, \
+                     cargo xtask bundles --built FOLDER --into FOLDER";
 
 pub(crate) fn run(words: &[String]) -> Result<(), String> {
     let words: Vec<&str> = words.iter().map(String::as_str).collect();

@@ -1,4 +1,4 @@
-//! `cargo soak --fuzz`: builds `tests/fuzz` with counters for coverage, and runs its targets.
+//! `cargo xtask fuzz`: builds `tests/fuzz` with counters for coverage, and runs its targets.
 
 use std::num::NonZeroU32;
 use std::path::{Path, PathBuf};
@@ -25,7 +25,7 @@ const TARGET_VARIABLE: &str = "CONDUCT_FUZZ_TARGET";
 
 pub(crate) fn run(words: &[String]) -> Result<(), String> {
     let seconds = words.first().and_then(|it| it.parse::<NonZeroU32>().ok());
-    let seconds = seconds.ok_or("usage: cargo soak --fuzz SECONDS [TARGET…]")?;
+    let seconds = seconds.ok_or("usage: cargo xtask fuzz SECONDS [TARGET…]")?;
     let folder = target().join("fuzz");
     let program = build(&folder)?;
     let listed = output(Command::new(&program).env_remove(TARGET_VARIABLE))?;
@@ -100,7 +100,7 @@ fn fuzz(program: &Path, folder: &Path, name: &str, seconds: NonZeroU32) -> Resul
             Some(input) => {
                 println!("  repeat it: {TARGET_VARIABLE}={name} {} {input}", program.display());
             }
-            None => println!("  no input was saved; try again: cargo soak --fuzz {seconds} {name}"),
+            None => println!("  no input was saved; try again: cargo xtask fuzz {seconds} {name}"),
         }
     }
     Ok(outcome.ok)

@@ -3,16 +3,17 @@
 //! Uses only the standard library, so that it compiles quickly.
 #![expect(clippy::print_stdout, clippy::print_stderr, reason = "the program prints its results")]
 
+mod bench;
 mod bundles;
 mod command;
 mod demo;
 mod dist;
-mod figures;
 mod files;
 mod fuzz;
 mod manual;
 mod simulate;
 mod site;
+mod suites;
 mod tools;
 mod verify;
 mod versions;
@@ -20,21 +21,22 @@ mod versions;
 use std::process::ExitCode;
 
 const USAGE: &str = "\
-usage:
-  cargo verify [LAYER…]     check everything, or only the layers named (cargo verify -- --list)
-  cargo verify --quick      format, lints, unit tests and 50 simulated clusters: a few minutes
-  cargo sim [-- ARGS…]      run the simulator (cargo sim -- --help)
-  cargo soak [MINUTES]      simulate new seeds for some minutes (default 60), then all tests in full
-  cargo soak --real MINUTES five real daemons under load and faults (root on Debian): docs/simulation.md
-  cargo soak --server       test the package on a stock Debian server in QEMU (root on Debian)
-  cargo soak --fuzz SECONDS fuzz each parser for so long, or the targets named after the number
-  cargo soak --versions MINUTES
-                            run an older and a newer build in one cluster, also under faults
-  cargo bundles [--release] build the demo application and pack its bundles
-  cargo figures [-- NAME…]  measure real daemons and print the results with their targets
-  cargo dist-all [--help]   build the packages of a release
-  cargo site                build the documentation as a website, and check its links
-  cargo demo [-- --stop]    start a sandbox with the demo application, or stop it";
+usage: cargo xtask COMMAND
+
+  verify [LAYER…]         run all checks, or some of them (--list shows them, --quick picks the fast ones)
+  demo [--stop]           start or stop a local cluster with the demo application
+  sim [ARGS…]             run the simulator (--help lists its options)
+  soak [MINUTES]          simulate new seeds (default: 60 minutes), then run the long tests
+  chaos MINUTES           inject faults into five real daemons under load (root on Debian)
+  test-servers [CASE…]    test the packages on Debian servers in QEMU (root on Debian)
+  test-versions MINUTES   run an older and a newer build in one cluster (root on Debian)
+  fuzz SECONDS [TARGET…]  fuzz each parser for this long (needs a C++ compiler; avoid root)
+  bench [NAME…]           benchmark real daemons and compare the results with their targets
+  bundles [--release]     build the demo application and pack its bundles
+  dist-all [--help]       build the release packages
+  site                    build the documentation website and check its links
+
+Shortcuts: cargo verify, cargo demo, cargo sim";
 
 fn main() -> ExitCode {
     let mut words = std::env::args().skip(1);
@@ -44,12 +46,16 @@ fn main() -> ExitCode {
         "verify" => verify::run(&rest),
         "sim" => simulate::sim(&rest),
         "bundles" => bundles::run(&rest),
-        "soak" => simulate::soak(&rest),
+        "soak" => verify::soak(&rest),
+        "chaos" => suites::chaos(&rest),
+        "test-servers" => suites::test_servers(&rest),
+        "test-versions" => versions::run(&rest),
+        "fuzz" => fuzz::run(&rest),
         "demo" => demo::run(&rest),
-        "figures" => figures::run(&rest),
+        "bench" => bench::run(&rest),
         "dist-all" => dist::run(&rest),
         "site" => site::run(&rest),
-        "help" | "--help" | "-h" => {
+        "" | "help" | "--help" | "-h" => {
             println!("{USAGE}");
             Ok(())
         }

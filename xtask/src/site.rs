@@ -1,4 +1,4 @@
-//! `cargo site`: builds the documentation as a website with mdBook, and checks its links.
+//! `cargo xtask site`: builds the documentation as a website with mdBook, and checks its links.
 //!
 //! The section "Documentation" of the README is the table of contents. Pages that it does not
 //! name are added at the end, so no page can be missing.
@@ -41,7 +41,7 @@ pub(crate) fn run(words: &[String]) -> Result<(), String> {
         [] if shown(cargo(&["build", "--workspace", "--bins"]))?.ok => target().join("debug"),
         [] => return Err("could not build the programs".to_owned()),
         [option, folder] if option == "--programs" => PathBuf::from(folder),
-        _ => return Err("usage: cargo site [--programs DIR]".to_owned()),
+        _ => return Err("usage: cargo xtask site [--programs DIR]".to_owned()),
     };
     let mut sources = Sources::read(root())?;
     for program in manual::PROGRAMS {

@@ -114,6 +114,13 @@ fn missing() -> Vec<&'static Tool> {
     TOOLS.iter().filter(|tool| !is_installed(tool.program)).collect()
 }
 
+/// Each entry is a program and its Debian package.
+pub(crate) fn install_missing(needed: &[(&str, &str)]) -> Result<(), String> {
+    let missing = needed.iter().filter(|(program, _)| !is_installed(program));
+    let missing: Vec<&str> = missing.map(|(_, package)| *package).collect();
+    if missing.is_empty() { Ok(()) } else { install(&missing) }
+}
+
 pub(crate) fn install(packages: &[&str]) -> Result<(), String> {
     if !is_installed("apt-get") {
         return Err("apt-get is not installed".to_owned());

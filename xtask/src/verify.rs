@@ -1,4 +1,4 @@
-//! `cargo verify` and the long tests of `cargo soak`: runs the checks and prints a summary.
+//! `cargo verify` and the long tests of `cargo xtask soak`: runs the checks and prints a summary.
 
 use std::collections::BTreeMap;
 use std::num::NonZero;
@@ -57,7 +57,7 @@ const QUICK: &[Layer] = &[
     Layer { name: "sim", what: "a few simulated clusters", check: || seeds("1..51") },
 ];
 
-/// What `cargo soak` checks after its simulation.
+/// What `cargo xtask soak` checks after its simulation.
 const SOAK: &[Layer] = &[
     Layer { name: "long", what: "all tests in their long form", check: long_tests },
     Layer { name: "alone", what: "long tests that measure times", check: lone_tests },
@@ -68,7 +68,7 @@ const SOAK: &[Layer] = &[
 const LONG_TIMED_TESTS: &[&str] =
     &["isolation_adds", "upgrades::", "install::", "domains::the_guide_leads_from_a_domain"];
 
-/// The first needs the builds of `cargo soak --versions`. The second needs minio.
+/// The first needs the builds of `cargo xtask test-versions`. The second needs minio.
 const NOT_IN_SOAK: &[&str] = &[
     "versions::a_new_feature_waits_for_the_last_upgrade",
     "sources::a_real_s3_server_accepts_the_signature",
@@ -77,8 +77,11 @@ const NOT_IN_SOAK: &[&str] = &[
 /// The summary lists so many of the slowest tests.
 const SLOWEST: usize = 20;
 
-/// Seeds of the simulated clusters. `cargo soak` uses others.
+/// Seeds of the simulated clusters. `cargo xtask soak` uses others.
 const SEEDS: &str = "1..151";
+
+/// How long `cargo xtask soak` simulates by default.
+const SOAK_MINUTES: u32 = 60;
 
 /// Seed for the cases of property tests.
 const PROPERTY_SEED: &str = "7";
@@ -121,7 +124,14 @@ pub(crate) fn run(words: &[String]) -> Result<(), String> {
 }
 
 /// Simulates new seeds for some minutes, and then runs the long checks. A failure does not end it.
-pub(crate) fn soak(minutes: u32) -> Result<(), String> {
+pub(crate) fn soak(arguments: &[String]) -> Result<(), String> {
+    let minutes: u32 = match arguments {
+        [] => SOAK_MINUTES,
+        [minutes] => {
+            minutes.parse().map_err(|_| format!("{minutes:?} is not a number of minutes"))?
+        }
+        _ => return Err("usage: cargo xtask soak [MINUTES]".to_owned()),
+    };
     let begun = Instant::now();
     tools::prepare();
     all_tests()?;

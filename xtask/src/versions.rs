@@ -1,4 +1,4 @@
-//! `cargo soak --versions`: different builds run in one cluster, up and back.
+//! `cargo xtask test-versions`: different builds run in one cluster, up and back.
 
 use std::path::Path;
 use std::process::Command;
@@ -12,12 +12,12 @@ const PINNED_COMMIT: &str = "23f985e8c52eb8dec0f46098eab5f627a9e528fe";
 /// Makes a later version of the present sources.
 const PATCH: &str = "tests/next-version.patch";
 
-pub(crate) fn soak(words: &[String]) -> Result<(), String> {
+pub(crate) fn run(words: &[String]) -> Result<(), String> {
     let minutes = match words {
         [word] => {
             word.parse::<u32>().map_err(|_| format!("{word:?} is not a number of minutes"))?
         }
-        _ => return Err("usage: cargo soak --versions MINUTES".to_owned()),
+        _ => return Err("usage: cargo xtask test-versions MINUTES".to_owned()),
     };
     // Git and the tests run in other folders.
     let work = root().join(target()).join("versions");
@@ -25,13 +25,13 @@ pub(crate) fn soak(words: &[String]) -> Result<(), String> {
     let pinned = build(&git(&work, &["rev-parse", &format!("{PINNED_COMMIT}^{{tree}}")])?, &work)?;
     let next = build(&patched_tree(&work)?, &work)?;
 
-    let mut test = cargo(&["test", "--workspace", "--test", "system", "--", "versions::"]);
+    let mut test = cargo(&["test", "-p", "conduct-tests", "--test", "system", "--", "versions::"]);
     test.arg("--ignored").env("CONDUCT_PINNED_BUILD", &pinned).env("CONDUCT_NEXT_BUILD", &next);
     require(test, "the pinned and the next build do not work together")?;
     let half = minutes.div_ceil(2).to_string();
     for other in [pinned, next] {
-        let soak = cargo(&["soak", "--real", &half, "--other-build", &other]);
-        require(soak, &format!("the present build and {other} failed under faults"))?;
+        let chaos = cargo(&["xtask", "chaos", &half, "--other-build", &other]);
+        require(chaos, &format!("the present build and {other} failed under faults"))?;
     }
     Ok(())
 }

@@ -1,4 +1,4 @@
-//! One libFuzzer program for all parsers of outside input. `cargo soak --fuzz` builds and runs it.
+//! One libFuzzer program for all parsers of outside input. `cargo xtask fuzz` builds and runs it.
 //!
 //! `CONDUCT_FUZZ_TARGET` names the target; without it, the program lists all names. If
 //! `CONDUCT_FUZZ_SEEDS` names a folder, the program first writes its valid examples there.

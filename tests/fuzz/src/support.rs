@@ -61,7 +61,7 @@ pub(crate) fn confined(work: impl FnOnce(&Path)) {
     let before = outside();
     work(&inside);
     assert_eq!(outside(), before, "something outside of the folder has changed");
-    // A path can be too long for this. `cargo soak --fuzz` removes what is left.
+    // A path can be too long for this. `cargo xtask fuzz` removes what is left.
     let _ = make_removable(&inside);
 }
 

@@ -1,4 +1,4 @@
-//! `cargo dist-all`: builds all files of a release. See `docs/releasing.md`.
+//! `cargo xtask dist-all`: builds all files of a release. See `docs/releasing.md`.
 
 mod compile;
 mod contents;
@@ -15,7 +15,7 @@ use crate::command::{is_installed, output, root, target};
 use crate::files::{self, Scratch, failed};
 
 const USAGE: &str = "\
-usage: cargo dist-all [OPTIONS]
+usage: cargo xtask dist-all [OPTIONS]
   --out DIR                  empty folder for the release [default: target/release-files]
   --key FILE                 private Ed25519 key in PEM [default: a key for tests]
   --url URL                  where releases are published: the files are at URL/vVERSION/NAME

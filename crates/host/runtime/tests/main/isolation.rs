@@ -102,7 +102,7 @@ async fn start_time(host: &mut Host) -> Duration {
 }
 
 #[tokio::test]
-#[ignore = "it measures times, so cargo soak runs it alone"]
+#[ignore = "it measures times, so cargo xtask soak runs it alone"]
 async fn isolation_adds_at_most_twenty_milliseconds_to_a_start() {
     const ADDED_MAX: Duration = Duration::from_millis(20);
     let mut isolated = Host::new().await;

@@ -1,4 +1,4 @@
-//! `cargo figures`: measures the programs of a release.
+//! `cargo xtask bench`: measures the programs of a release.
 
 use std::process::Command;
 
