@@ -9,7 +9,7 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use conduct_model::{SortedMap, SortedSet};
-use conduct_tests::{holds, is_alive, kill, program, run, unmount_below, within};
+use conduct_tests::{all_programs, holds, is_alive, kill, run, unmount_below, within};
 use nix::sys::prctl::set_child_subreaper;
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::time::{clock_getcpuclockid, clock_gettime};
@@ -86,7 +86,7 @@ impl Testbed {
 
     /// Spaces separate the words of `line`. It runs in the folder, with our programs on its `PATH`.
     pub(crate) fn command(&self, line: &str) -> Command {
-        let ours = std::path::absolute(program("")).expect("a folder");
+        let ours = std::path::absolute(all_programs()).expect("a folder");
         let path = format!("{}:{}", ours.display(), std::env::var("PATH").unwrap_or_default());
         let mut words = line.split_whitespace();
         let mut command = Command::new(words.next().expect("a program"));

@@ -51,7 +51,8 @@ fn image(packages: &[&str]) -> PathBuf {
 /// A release of the programs under test: a package, an archive, its SBOM and `install.sh`. Tests
 /// share it.
 pub fn release() -> PathBuf {
-    let (programs, folder) = (program(""), program("test-release"));
+    let programs = crate::all_programs();
+    let folder = programs.join("test-release");
     let _only_one = crate::lock("test-release");
     let changed = |path: PathBuf| path.metadata().and_then(|it| it.modified()).ok();
     let names = "conductd conduct bndl shazar sandbox conduct-logstore conduct-visualizer xtask";

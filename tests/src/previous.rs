@@ -4,7 +4,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use crate::programs::{program, root, run};
+use crate::programs::{all_programs, root, run};
 
 /// The folder with `conductd` and `conduct` of the last tagged release before this commit. Without
 /// such a tag, that of the current programs.
@@ -15,7 +15,7 @@ use crate::programs::{program, root, run};
 pub fn programs() -> PathBuf {
     let Some(tag) = tag(&root()) else {
         eprintln!("no release is tagged: the current programs stand for the previous ones");
-        return program("conductd").with_file_name("");
+        return all_programs();
     };
     let home = std::env::home_dir().expect("a home folder");
     let url = std::env::var("CONDUCT_RELEASE_URL").ok().filter(|url| !url.is_empty());

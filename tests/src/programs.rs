@@ -1,10 +1,11 @@
 //! The programs under test, built from the current sources.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::path::{Path, PathBuf};
 use std::process::{Command, Output, Stdio};
-use std::sync::OnceLock;
+use std::sync::Mutex;
 
 /// Folder with programs that are tested instead of building them, for example those of a release.
 const FOLDER_VARIABLE: &str = "CONDUCT_PROGRAMS";
@@ -23,20 +24,38 @@ pub fn root() -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join("..")
 }
 
-/// The path of a program of the workspace. The first call builds all programs, because cargo does
-/// not build the programs of other packages for a test.
+/// The path of a workspace binary. The first call for each name builds it, because Cargo does not build the
+/// binaries of other packages for a test.
 pub fn program(name: &str) -> PathBuf {
-    static FOLDER: OnceLock<PathBuf> = OnceLock::new();
-    FOLDER.get_or_init(folder).join(name)
+    if name == "sandbox" {
+        build("--bin=conductd");
+    }
+    build(&format!("--bin={name}"));
+    build_directory().join(name)
 }
 
-fn folder() -> PathBuf {
-    if let Some(folder) = std::env::var_os(FOLDER_VARIABLE) {
-        return PathBuf::from(folder);
+/// The directory with all workspace binaries, for tests that use it as `PATH` or package it.
+pub fn all_programs() -> PathBuf {
+    build("--bins");
+    build_directory()
+}
+
+fn build_directory() -> PathBuf {
+    if let Some(directory) = std::env::var_os(FOLDER_VARIABLE) {
+        return PathBuf::from(directory);
     }
-    let test = std::env::current_exe().expect("a program knows where it is");
-    let folder =
-        test.parent().and_then(|deps| deps.parent()).expect("tests are in target/PROFILE/deps");
+    let test = std::env::current_exe().expect("the path of this test");
+    test.ancestors().nth(2).expect("tests are in target/PROFILE/deps").to_owned()
+}
+
+/// Builds the targets that a Cargo option selects, once per process.
+fn build(targets: &str) {
+    static BUILT: Mutex<BTreeSet<String>> = Mutex::new(BTreeSet::new());
+    let mut built = BUILT.lock().expect("no earlier build has failed");
+    if std::env::var_os(FOLDER_VARIABLE).is_some() || !built.insert(targets.to_owned()) {
+        return;
+    }
+
     let mut cargo = Command::new(std::env::var_os("CARGO").unwrap_or_else(|| "cargo".into()));
     // Cargo sets variables about the package of this test. With them, build scripts would run again
     // and their dependents would be rebuilt.
@@ -46,21 +65,12 @@ fn folder() -> PathBuf {
             cargo.env_remove(&name);
         }
     }
-    cargo
-        // With these options, dependencies have the same features as for tests, so nothing is built
-        // twice.
-        .args(["build", "--quiet", "--workspace", "--bins", "--test", "system"])
-        .current_dir(root());
-    match folder.file_name().and_then(|name| name.to_str()) {
-        Some("debug") => {}
-        Some(profile) => {
-            cargo.args(["--profile", profile]);
-        }
-        None => panic!("tests are in target/PROFILE/deps"),
+    // With `--workspace`, dependencies have the same features as in tests, so nothing is built twice.
+    cargo.args(["build", "--quiet", "--workspace", targets]).current_dir(root());
+    if let Some(profile) = build_directory().file_name().filter(|name| *name != "debug") {
+        cargo.arg("--profile").arg(profile);
     }
-    let built = cargo.status().expect("cargo is there, it has built this");
-    assert!(built.success(), "the programs under test do not build");
-    folder.to_owned()
+    assert!(cargo.status().expect("cargo starts").success(), "cargo build {targets} failed");
 }
 
 /// Runs a program without input and waits for its end.
@@ -94,7 +104,7 @@ impl Ran {
 
 /// Waits until no other test has the lock with this name. Tests run in threads or in processes.
 pub fn lock(name: &str) -> File {
-    let file = File::create(program(&format!("{name}.lock"))).expect("a file");
+    let file = File::create(build_directory().join(format!("{name}.lock"))).expect("a file");
     file.lock().expect("a lock");
     file
 }
@@ -106,12 +116,12 @@ pub fn derived(from: &Path, script: &str) -> PathBuf {
     let mut key = DefaultHasher::new();
     (from, script).hash(&mut key);
     let name = format!("test-file-{:016x}", key.finish());
-    let (file, _only_one) = (program(&name), lock(&name));
+    let (file, _only_one) = (build_directory().join(&name), lock(&name));
     let changed = |path: &Path| path.metadata().and_then(|it| it.modified());
     // The result gets the time of its source, so that an older source is noticed too.
     let time = changed(from).expect("the source exists");
     if changed(&file).ok() != Some(time) {
-        let folder = tempfile::tempdir_in(program("")).expect("a folder");
+        let folder = tempfile::tempdir_in(build_directory()).expect("a folder");
         let made = folder.path().join("made");
         run(Command::new("sh").args(["-ec", script]).arg(from).arg(&made).current_dir(&folder))
             .ok();

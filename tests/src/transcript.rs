@@ -15,7 +15,7 @@ use std::process::{Command, Stdio};
 
 use tempfile::TempDir;
 
-use crate::programs::program;
+use crate::programs::all_programs;
 use crate::shapes::{self, Ids};
 
 #[derive(Debug, PartialEq, Eq)]
@@ -319,10 +319,8 @@ fn is_on_screen(command: &str) -> bool {
 
 /// Puts the programs under test first.
 fn path_with_programs() -> OsString {
-    let programs = program("bndl");
-    let programs = programs.parent().expect("programs are in a folder");
     let others = std::env::var_os("PATH").unwrap_or_default();
-    let all = std::iter::once(programs.to_owned()).chain(std::env::split_paths(&others));
+    let all = std::iter::once(all_programs()).chain(std::env::split_paths(&others));
     std::env::join_paths(all).expect("no colon in a path")
 }
 

@@ -7,7 +7,7 @@ use std::time::Instant;
 
 use conduct_tests::tools::have;
 use conduct_tests::{
-    Bundle, Cluster, eventually, holds, kill, program, root, run, time_limit, within,
+    Bundle, Cluster, all_programs, eventually, holds, kill, program, root, run, time_limit, within,
 };
 use serde_json::{Value, json};
 
@@ -316,7 +316,7 @@ fn completions(shell: &str, line: &str) -> Option<Vec<String>> {
         return None;
     }
     let (home, empty) = (tempfile::tempdir().unwrap(), tempfile::tempdir().unwrap());
-    let path = format!("{}:{}", program("").display(), std::env::var("PATH").unwrap());
+    let path = format!("{}:{}", all_programs().display(), std::env::var("PATH").unwrap());
     let mut command = Command::new(shell);
     command.args(["-c", script]).env_clear().current_dir(&empty);
     let ran = run(command.env("HOME", home.path()).env("PATH", path).env("LINE", line));

@@ -1,6 +1,5 @@
 //! Runs the commands and checks the examples of all guides.
 
-use std::collections::BTreeSet;
 use std::io::Write;
 use std::path::{Path, PathBuf};
 use std::process::Command;
@@ -8,13 +7,13 @@ use std::process::Command;
 use conduct_bundle::conf;
 use conduct_haproxy::config::Settings;
 use conduct_haproxy::template::{Context, Template};
-use conduct_model::Wall;
+use conduct_model::{SortedSet, Wall};
 use conduct_routing::{EndpointId, ExposedEndpoint, Router, RoutingTable};
 use conduct_tests::networks::Outside;
 use conduct_tests::receiver::Receiver;
 use conduct_tests::tools::{have, have_root};
-use conduct_tests::transcript::Setting;
-use conduct_tests::{Addresses, Cluster, images, program, root, run, stripped, transcript};
+use conduct_tests::transcript::{self, Setting};
+use conduct_tests::{Addresses, Cluster, all_programs, images, program, root, run, stripped};
 
 fn guide(name: &str) -> PathBuf {
     root().join("docs/guide").join(name)
@@ -137,7 +136,7 @@ fn the_guide_to_snapshots_is_correct() {
 /// Packs the bundles of Chirper from the programs under test.
 fn chirper(folder: &Path) {
     let xtask = program("xtask");
-    let built = xtask.parent().expect("programs are in a folder");
+    let built = all_programs();
     let mut command = Command::new(&xtask);
     command.arg("bundles").arg("--built").arg(built);
     run(command.arg("--into").arg(folder)).ok();
@@ -182,7 +181,7 @@ fn in_a_sandbox_with_images(name: &str, is_real: bool) {
         return;
     }
     // Builds and the reservation of addresses need the network of the machine.
-    let _ = (images::layout("redis"), program("sandbox"));
+    let _ = (images::layout("redis"), all_programs());
     let addresses = Addresses::reserve();
     // A sandbox that connects its containers to the outside may change the firewall.
     let Some(_outside) = Outside::start() else { return };
@@ -316,7 +315,7 @@ fn the_guide_to_operations_is_correct() {
     let folder = tempfile::tempdir().unwrap();
     let daemon = stripped(&program("conductd"));
     run(Command::new("cp").arg(daemon).arg(folder.path().join("conductd"))).ok();
-    let (own, built) = (folder.path().display(), program(""));
+    let (own, built) = (folder.path().display(), all_programs());
     let path = format!("{own}:{}:{}", built.display(), std::env::var("PATH").unwrap());
     let variables = [("PATH", path), ("CONDUCT_UPGRADE_START_TIMEOUT", "100s".to_owned())];
     with_own_daemons("operations.md", &variables);
@@ -424,7 +423,7 @@ fn the_guide_to_the_ingress_is_correct() {
         match kind.as_str() {
             "hocon acls" => last = Some(bundle("shop", &text)),
             "requests" => {
-                let table = RoutingTable::new(&last, &BTreeSet::new());
+                let table = RoutingTable::new(&last, &SortedSet::new());
                 text.lines().for_each(|line| check_request(&table, line));
                 counts[0] += 1;
             }
@@ -440,7 +439,7 @@ fn the_guide_to_the_ingress_is_correct() {
             other => panic!("no test for {other:?}"),
         }
         if kind == "hocon acls" && text.contains("tcp") {
-            assert_eq!(RoutingTable::new(&last, &BTreeSet::new()).tcp.len(), 1);
+            assert_eq!(RoutingTable::new(&last, &SortedSet::new()).tcp.len(), 1);
         }
     }
     assert_eq!(counts, [3, 4, 2], "the number of examples has changed");

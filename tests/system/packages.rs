@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use conduct_tests::tools::have;
-use conduct_tests::{Ran, machines, program, root, run};
+use conduct_tests::{Ran, all_programs, machines, program, root, run};
 use serde_json::Value;
 use tempfile::TempDir;
 
@@ -74,7 +74,7 @@ impl Folder {
 #[test]
 fn the_packages_contain_programs_that_run_and_their_documents() {
     let Some(folder) = Folder::new(&[("dpkg-deb", "dpkg"), ("mandoc", "mandoc")]) else { return };
-    let programs = program("").display().to_string();
+    let programs = all_programs().display().to_string();
     symlink(machines::release(), folder.path("release")).unwrap();
     folder.sh("cd release && sha256sum --check --ignore-missing SHA256SUMS").ok();
 

@@ -35,7 +35,7 @@ pub(crate) fn run(words: &[String]) -> Result<(), String> {
 /// [`CHIRPER`].
 pub(crate) fn pack(is_release: bool) -> Result<Vec<PathBuf>, String> {
     // With these options, dependencies have the same features as in other builds.
-    let mut words = vec!["build", "--quiet", "--workspace", "--test", "system", "--bin", "bndl"];
+    let mut words = vec!["build", "--quiet", "--workspace", "--bin", "bndl"];
     words.extend(CHIRPER.iter().flat_map(|service| ["--bin", service]));
     if is_release {
         words.push("--release");

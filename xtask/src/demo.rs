@@ -96,23 +96,11 @@ More about the sandbox: docs/guide/sandbox.md",
 }
 
 fn build() -> Result<(), String> {
-    // As part of the workspace and with a test, like everything that tests start: what was built for
-    // one is there for the other.
-    let words = [
-        "build",
-        "--quiet",
-        "--workspace",
-        "--bin",
-        "conductd",
-        "--bin",
-        "conduct",
-        "--bin",
-        "bndl",
-        "--bin",
-        "sandbox",
-        "--test",
-        "system",
-    ];
+    // With `--workspace`, dependencies have the same features as in tests, so both share one build.
+    let mut words = vec!["build", "--quiet", "--workspace"];
+    for binary in ["conductd", "conduct", "bndl", "sandbox"].iter().chain(bundles::CHIRPER) {
+        words.extend(["--bin", binary]);
+    }
     if shown(cargo(&words))?.ok {
         Ok(())
     } else {
