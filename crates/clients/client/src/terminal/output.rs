@@ -232,7 +232,7 @@ impl Table {
 
     pub fn row<C: AsRef<str>>(&mut self, cells: impl IntoIterator<Item = C>) {
         let cells: Vec<String> = cells.into_iter().map(|cell| plain(cell.as_ref())).collect();
-        debug_assert_eq!(cells.len(), self.headings.len(), "a cell for each column");
+        assert_eq!(cells.len(), self.headings.len(), "a cell for each column");
         self.rows.push(cells);
     }
 

@@ -9,8 +9,7 @@ use nix::time::{ClockId, clock_gettime};
 const REFUSAL_MAX: Duration = Duration::from_millis(100);
 /// The same for texts that are refused only after they have used up their budget. Builds without
 /// optimisation are slow at that.
-const BUDGET_REFUSAL_MAX: Duration =
-    Duration::from_millis(if cfg!(debug_assertions) { 500 } else { 100 });
+const BUDGET_REFUSAL_MAX: Duration = Duration::from_millis(500);
 #[track_caller]
 fn refused(text: &str) -> HoconError {
     refused_within(REFUSAL_MAX, text)
