@@ -25,7 +25,7 @@ import tree_sitter_rust
 ROOT = pathlib.Path(__file__).resolve().parent.parent
 WORK = ROOT / "target/mutants"
 SOURCE = WORK / "source"
-PACKAGES = ("conduct-model", "conduct-membership", "conduct-scheduler", "conduct-node", "conduct-server", "conduct-sim")
+PACKAGES = ("conduct-model", "conduct-membership", "conduct-scheduler", "conduct-node", "conduct-access", "conduct-base", "conduct-sim")
 # Real daemons are too slow for the other rules.
 SYSTEM_TESTS = ("access::", "sessions::", "teams::", "http_security::")
 COMPARISONS = ("==", "!=", "<", "<=", ">", ">=")

@@ -5,56 +5,21 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 
-use conduct_tests::root;
+use conduct_tests::{root, run};
 use serde_json::Value;
 
-/// The layers from bottom to top. A crate uses only crates of lower layers.
+/// The directories of `crates/`, each with the other layers that its crates may use.
 const LAYERS: &[(&str, &[&str])] = &[
-    ("values", &["conduct-model", "conduct-hocon"]),
-    (
-        "rules",
-        &[
-            "conduct-membership",
-            "conduct-state",
-            "conduct-scheduler",
-            "conduct-routing",
-            "conduct-bundle",
-            "conduct-api",
-        ],
-    ),
-    ("node", &["conduct-node", "conduct-compose"]),
-    ("tasks", &["conduct-tasks"]),
-    ("shared by edges", &["conduct-backup", "conduct-listener", "conduct-image", "conduct-tls"]),
-    (
-        "edges",
-        &[
-            "conduct-net",
-            "conduct-runtime",
-            "conduct-client",
-            "conduct-terminal",
-            "conduct-ingress",
-            "conduct-sim",
-        ],
-    ),
-    ("features", &["conduct-server"]),
-    ("wiring", &["conductd", "conduct-cli", "conduct-haproxy", "sandbox"]),
+    ("types", &[]),
+    ("formats", &["types"]),
+    ("core", &["types"]),
+    ("host", &["types", "formats"]),
+    ("clients", &["types", "formats", "host"]),
+    ("server", &["types", "formats", "core", "host", "clients"]),
 ];
 
-/// Crates outside of the layers: tools, tests, and bundles, which use only environment variables
-/// and HTTP.
-const OUTSIDE: &[&str] = &[
-    "xtask",
-    "conduct-tests",
-    "conduct-figures",
-    "conduct-bundle-lib",
-    "conduct-logstore",
-    "conduct-visualizer",
-    "chirper-common",
-    "chirper-friend",
-    "chirper-chirp",
-    "chirper-activity",
-    "chirper-front-end",
-];
+/// The ingress looks up requests in the routing table, which depends on nothing else in the core.
+const LAYER_EXCEPTION: (&str, &str) = ("conduct-ingress", "conduct-routing");
 
 /// The only crates that bundles can use. Otherwise, bundles outside of this repository could not do
 /// the same.
@@ -119,28 +84,61 @@ fn text(value: &Value) -> String {
     value.as_str().expect("a text").to_owned()
 }
 
-fn layer(name: &str) -> Option<usize> {
-    LAYERS.iter().position(|(_, crates)| crates.contains(&name))
+/// The layer of `conduct-NAME`, which is in `crates/LAYER/NAME`.
+fn layer(name: &str) -> Option<&'static (&'static str, &'static [&'static str])> {
+    let name = name.strip_prefix("conduct-")?;
+    LAYERS.iter().find(|(layer, _)| root().join("crates").join(layer).join(name).is_dir())
+}
+
+fn directory(name: &str) -> PathBuf {
+    let (layer, _) = layer(name).unwrap_or_else(|| panic!("{name} is in no layer"));
+    root().join("crates").join(layer).join(name.trim_start_matches("conduct-"))
+}
+
+fn subdirectories(directory: &Path) -> Vec<PathBuf> {
+    std::fs::read_dir(directory).unwrap().map(|entry| entry.unwrap().path()).collect()
+}
+
+fn crate_directories() -> Vec<PathBuf> {
+    subdirectories(&root().join("crates")).iter().flat_map(|layer| subdirectories(layer)).collect()
 }
 
 #[test]
-fn a_crate_uses_only_lower_layers() {
-    let mut wrong = Vec::new();
+fn a_crate_uses_only_its_own_and_lower_layers() {
+    let mut checked = 0;
     for (name, uses) in dependencies() {
-        if OUTSIDE.contains(&name.as_str()) {
-            continue;
+        let Some((own, lower)) = layer(&name) else { continue };
+        for used in uses.iter().filter(|used| (name.as_str(), used.as_str()) != LAYER_EXCEPTION) {
+            let is_allowed =
+                layer(used).is_some_and(|(other, _)| other == own || lower.contains(other));
+            assert!(is_allowed, "{name} ({own}) uses {used}");
         }
-        let Some(own) = layer(&name) else {
-            wrong.push(format!("{name} is in no layer"));
-            continue;
-        };
-        for used in uses {
-            if layer(&used).is_none_or(|below| below >= own) {
-                wrong.push(format!("{name} ({}) uses {used}", LAYERS[own].0));
-            }
-        }
+        checked += 1;
     }
-    assert!(wrong.is_empty(), "dependencies on the same or a higher layer:\n{}", wrong.join("\n"));
+    assert_eq!(checked, crate_directories().len(), "conduct-NAME belongs in crates/LAYER/NAME");
+}
+
+#[test]
+fn testing_one_package_selects_the_features_of_the_workspace_build() {
+    let features = |selection: &str| {
+        let mut tree = Command::new(env!("CARGO"));
+        tree.args(["tree", "--offline", "--prefix=none", "--format={p} {f}", selection]);
+        let output = run(tree.current_dir(root()));
+        let lines = output.ok().lines().map(|line| line.trim_end_matches(" (*)").to_owned());
+        lines.collect::<BTreeSet<_>>()
+    };
+    let workspace = features("--workspace");
+    let unified = features("--package=workspace-hack");
+    let missing: Vec<_> = workspace
+        .difference(&unified)
+        .filter(|line| !line.is_empty() && !line.contains(" (/") && !line.contains("mimalloc"))
+        .collect();
+    assert!(missing.is_empty(), "add these to tests/workspace-hack: {missing:#?}");
+
+    for directory in crate_directories() {
+        let manifest = std::fs::read_to_string(directory.join("Cargo.toml")).unwrap();
+        assert!(manifest.contains("workspace-hack"), "{directory:?} lacks this dev-dependency");
+    }
 }
 
 #[test]
@@ -154,24 +152,10 @@ fn bundles_use_no_internal_crates() {
 }
 
 #[test]
-fn the_folder_of_a_crate_has_its_name() {
-    for name in dependencies().keys().filter(|name| layer(name).is_some()) {
-        // `conduct-haproxy` is in the folder `bundles/haproxy`.
-        let bundle = name.trim_start_matches("conduct-");
-        let here = [
-            root().join("crates").join(name),
-            root().join(name),
-            root().join("bundles").join(bundle),
-        ];
-        assert!(here.iter().any(|folder| folder.join("Cargo.toml").is_file()), "{name}");
-    }
-}
-
-#[test]
 fn pure_crates_have_no_side_effects() {
     let mut wrong = Vec::new();
     for name in PURE {
-        for file in sources(&root().join("crates").join(name).join("src")) {
+        for file in sources(&directory(name).join("src")) {
             let code = std::fs::read_to_string(&file).expect("a source file is text");
             // Tests are at the end of a file.
             let shipped = code.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
@@ -188,22 +172,20 @@ fn pure_crates_have_no_side_effects() {
 
 /// These run in helper processes. A shim notices when that of its instance fails, and a panic ends the router.
 const OUTSIDE_THE_DAEMON: &[&str] = &[
-    "conduct-runtime/src/health.rs",
-    "conduct-runtime/src/network/dns.rs",
-    "conduct-runtime/src/network/forward.rs",
-    "conduct-runtime/src/network/ipv6.rs",
-    "conduct-runtime/src/network/router.rs",
+    "runtime/src/health.rs",
+    "network/src/dns.rs",
+    "network/src/forward.rs",
+    "network/src/ipv6.rs",
+    "network/src/router.rs",
 ];
 
 #[test]
-fn the_daemon_starts_its_tasks_through_conduct_tasks() {
+fn the_daemon_starts_its_tasks_under_supervision() {
     let mut wrong = Vec::new();
-    let all = dependencies();
-    let crates = all["conductd"].iter().chain(&all["conduct-server"]);
-    let crates: BTreeSet<_> = crates.filter(|it| *it != "conduct-tasks").collect();
-    let crates = crates.into_iter();
-    let folders = crates.map(|it| root().join("crates").join(it)).chain([root().join("conductd")]);
-    for file in folders.flat_map(|it| sources(&it.join("src"))) {
+    let directories = crate_directories().into_iter().chain([root().join("conductd")]);
+    let directories = directories.filter(|directory| !directory.ends_with("bundle-lib"));
+    let files = directories.flat_map(|directory| sources(&directory.join("src")));
+    for file in files.filter(|file| !file.ends_with("io/src/tasks.rs")) {
         let code = std::fs::read_to_string(&file).expect("a source file is text");
         let shipped = code.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
         if ["tokio::spawn", "task::spawn("].iter().any(|it| shipped.contains(it))
@@ -263,7 +245,7 @@ fn the_guarantees_name_only_checkers_and_tests_that_exist() {
 
 #[test]
 fn no_files_import_each_other_in_a_circle() {
-    let crates = std::fs::read_dir(root().join("crates")).unwrap().map(|it| it.unwrap().path());
+    let crates = crate_directories().into_iter();
     for folder in crates.chain(["conductd", "conduct-cli", "sandbox"].map(|it| root().join(it))) {
         let circles = in_circles(&imports(&modules(&folder))).join(", ");
         assert!(circles.is_empty(), "in {}: {circles}", folder.display());
@@ -271,14 +253,7 @@ fn no_files_import_each_other_in_a_circle() {
 }
 
 #[test]
-fn the_base_of_the_server_imports_no_feature() {
-    let imports = imports(&modules(&root().join("crates/server/daemon")));
-    assert!(imports["crate::base::app"].contains("crate::base::node"), "{imports:#?}");
-    assert_eq!(imports_above_base(&imports), Vec::<String>::new());
-}
-
-#[test]
-fn circles_and_imports_above_the_base_are_found_however_they_are_written() {
+fn import_cycles_are_found_however_they_are_written() {
     let mut modules: BTreeMap<String, String> = [
         ("crate", "mod base;\nmod shop;\npub use shop::cart::Cart;"),
         ("crate::base", "pub(crate) mod clock;"),
@@ -293,15 +268,10 @@ fn circles_and_imports_above_the_base_are_found_however_they_are_written() {
     .map(|(name, code)| (name.to_owned(), code.to_owned()))
     .into();
     assert!(in_circles(&imports(&modules)).is_empty());
-    assert!(imports_above_base(&imports(&modules)).is_empty());
 
     modules.insert("crate::base::clock".to_owned(), "use crate::Cart;".to_owned());
     let circle = ["crate::base::clock", "crate::shop::cart", "crate::shop::price"];
     assert_eq!(in_circles(&imports(&modules)), circle);
-    assert_eq!(
-        imports_above_base(&imports(&modules)),
-        ["crate::base::clock uses crate::shop::cart"]
-    );
 
     modules.insert("crate::shop::price".to_owned(), "fn tax() { super::start(); }".to_owned());
     assert_eq!(in_circles(&imports(&modules)), ["crate::shop", circle[1], circle[2]]);
@@ -434,13 +404,4 @@ fn in_circles(imports: &Imports) -> Vec<String> {
         reached.contains(start)
     };
     imports.keys().filter(reaches_itself).cloned().collect()
-}
-
-fn imports_above_base(imports: &Imports) -> Vec<String> {
-    let is_base = |module: &str| module.split("::").nth(1) == Some("base");
-    let of_base = imports.iter().filter(|(module, _)| is_base(module));
-    let above = of_base.flat_map(|(module, used)| {
-        used.iter().filter(|it| !is_base(it)).map(move |it| format!("{module} uses {it}"))
-    });
-    above.collect()
 }

@@ -199,7 +199,6 @@ fn in_a_sandbox_with_images(name: &str, is_real: bool) {
 }
 
 #[test]
-#[ignore = "long: cargo xtask soak runs it"]
 fn the_guide_to_databases_is_correct() {
     in_a_sandbox_with_images("databases.md", false);
 }

@@ -1,6 +1,6 @@
 //! The same Compose project on each supported OCI runtime.
 //!
-//! All other container tests use the `runc` in `PATH`. `CONTRIBUTING.md` explains how to run them with
+//! All other container tests use the `runc` in `PATH`. `docs/testing.md` explains how to run them with
 //! another runtime.
 
 use std::collections::BTreeSet;

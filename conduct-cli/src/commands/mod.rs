@@ -274,7 +274,7 @@ mod tests {
         assert!(
             std::fs::read_to_string(path).unwrap_or_default() == page,
             "docs/reference/commands.md does not match the commands; write it again with: \
-             CONDUCT_REFERENCE=write cargo test --workspace reference"
+             CONDUCT_REFERENCE=write cargo test -p conduct-cli -p conduct-daemon reference"
         );
     }
 

@@ -3,7 +3,7 @@
 //!
 //! To add a route, write two things into a file of its feature: an entry in `routes()`, which says
 //! who may call it, and the handler that the entry names. Then let the reference be written again:
-//! `CONDUCT_REFERENCE=write cargo test --workspace reference`.
+//! `CONDUCT_REFERENCE=write cargo test -p conduct-cli -p conduct-daemon reference`.
 
 use std::sync::{Arc, OnceLock};
 
@@ -239,7 +239,7 @@ mod tests {
 
     fn page() -> String {
         let mut page = format!(
-            "# The interfaces of a node\n\nMade from the table of routes in `conduct-server`. Every \
+            "# The interfaces of a node\n\nMade from the table of routes in `conduct-daemon`. Every \
              node serves the same as an OpenAPI document at `/v2/openapi.json`; a copy is beside \
              this page.\n\n{DESCRIPTION}\n\n"
         );
@@ -359,7 +359,7 @@ mod tests {
             assert!(
                 found == expected,
                 "{name} does not match the routes; write it again with: \
-                 CONDUCT_REFERENCE=write cargo test -p conduct-server reference"
+                 CONDUCT_REFERENCE=write cargo test -p conduct-daemon reference"
             );
         }
     }
