@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use clap::ValueEnum;
 use conduct_api::Login;
+use conduct_client::terminal::is_stdout_terminal;
 use conduct_client::{
     ApiVersion, Client, ClientError, Context, Contexts, Limits, RunningSandbox, Scheme, Settings,
     Target, machine_socket, settings_folder,
@@ -67,6 +68,30 @@ pub(crate) struct GlobalOptions {
     /// Scripts for ConductR pass it; without effect.
     #[arg(long, value_name = "DIR", global = true, hide = true)]
     custom_plugins_dir: Option<PathBuf>,
+    #[arg(skip)]
+    pub environment: Environment,
+}
+
+/// The environment variables that select a cluster and the credentials for it.
+#[derive(Debug, Clone)]
+pub struct Environment {
+    /// `CONDUCTR_HOST`
+    pub host: Option<String>,
+    /// `CONDUCT_TOKEN`
+    pub token: Option<String>,
+    /// Overrides `CONDUCTR_CLI_SETTINGS_DIR`.
+    pub settings_dir: Option<PathBuf>,
+}
+
+impl Default for Environment {
+    /// The variables of this process.
+    fn default() -> Environment {
+        Environment {
+            host: variable("CONDUCTR_HOST"),
+            token: variable("CONDUCT_TOKEN"),
+            settings_dir: None,
+        }
+    }
 }
 
 #[derive(Debug, Clone, Default, clap::Args)]
@@ -169,7 +194,8 @@ impl GlobalOptions {
     }
 
     fn folder(&self) -> PathBuf {
-        self.settings_dir.clone().unwrap_or_else(settings_folder)
+        let chosen = self.settings_dir.as_ref().or(self.environment.settings_dir.as_ref());
+        chosen.cloned().unwrap_or_else(settings_folder)
     }
 }
 
@@ -268,7 +294,13 @@ impl<'o> Session<'o> {
                 folder.display()
             ));
         }
-        if variable("CONDUCT_TOKEN").is_some_and(|it| it.contains(&old.to_string())) {
+        if self
+            .options
+            .environment
+            .token
+            .as_ref()
+            .is_some_and(|token| token.contains(&old.to_string()))
+        {
             self.output.warning(format_args!(
                 "the cluster has new keys; in CONDUCT_TOKEN, replace the part after # by {new}"
             ));
@@ -331,9 +363,8 @@ impl<'o> Session<'o> {
     }
 
     pub(crate) fn format(&self) -> Format {
-        use std::io::IsTerminal as _;
         let usual = || {
-            if std::io::stdout().is_terminal() { Format::Table } else { Format::Columns }
+            if is_stdout_terminal() { Format::Table } else { Format::Columns }
         };
         self.options.output.output.unwrap_or_else(usual)
     }
@@ -505,7 +536,7 @@ impl<'o> Session<'o> {
 
     /// The login that a variable or an option names.
     fn find_login(&self, options: &ClusterOptions) -> Result<Option<Context>, Failure> {
-        if let Some(text) = variable("CONDUCT_TOKEN") {
+        if let Some(text) = &self.options.environment.token {
             let Login { token, host, authority } =
                 text.parse::<Login>().or_fail(Exit::Usage, "could not use CONDUCT_TOKEN")?;
             return Ok(Some(Context { hosts: host.into_iter().collect(), authority, token }));
@@ -544,7 +575,7 @@ impl<'o> Session<'o> {
         let one = options
             .ip
             .clone()
-            .or_else(|| variable("CONDUCTR_HOST"))
+            .or_else(|| self.options.environment.host.clone())
             .or_else(|| variable("CONDUCTR_IP"));
         if let Some(one) = one {
             let hosts: Vec<String> = one.split(',').map(|host| host.trim().to_owned()).collect();

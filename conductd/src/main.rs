@@ -3,7 +3,6 @@
 
 mod addresses;
 mod service;
-mod settings;
 mod suspicious_settings;
 
 mod commands {
@@ -26,6 +25,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 use conduct_daemon::{EXIT_CONFIG, report_error};
+use conductd::settings;
 
 use crate::commands::{
     config, doctor, drain, init, join, leave, run, token, undrain, unit, upgrade,

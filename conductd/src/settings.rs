@@ -20,7 +20,7 @@ use conduct_runtime::{IsolationPolicy, LimitPolicy, MemoryLimit, NetworkMode, Up
 const REFERENCE: &str = include_str!("reference.conf");
 
 /// The settings of the node that runs as the service of this machine.
-pub(crate) const MACHINE_FILE: &str = "/etc/conduct.conf";
+pub const MACHINE_FILE: &str = "/etc/conduct.conf";
 
 const FILE_BYTES_MAX: usize = 1024 * 1024;
 
@@ -30,21 +30,21 @@ const CERTIFICATE_LIFE_MIN: Span = Span::secs(1);
 const DEFAULTS: &str = "the defaults";
 
 /// An entry of `reference.conf`.
-pub(crate) struct Setting {
-    pub(crate) path: &'static str,
-    pub(crate) default: &'static str,
-    pub(crate) help: String,
+pub struct Setting {
+    pub path: &'static str,
+    pub default: &'static str,
+    pub help: String,
 }
 
 impl Setting {
     /// `CONDUCT_LOG_LEVEL` for `conduct.log.level`.
-    pub(crate) fn variable(&self) -> String {
+    pub fn variable(&self) -> String {
         self.path.to_ascii_uppercase().replace(['.', '-'], "_")
     }
 }
 
 /// All settings, in the order of `reference.conf`.
-pub(crate) fn all() -> impl Iterator<Item = Setting> {
+pub fn all() -> impl Iterator<Item = Setting> {
     REFERENCE.trim().split("\n\n").map(|entry| {
         let (comment, setting) = entry.rsplit_once('\n').expect("a comment and a setting");
         let (path, default) = setting.split_once(" = ").expect("a path and a default");
@@ -55,7 +55,7 @@ pub(crate) fn all() -> impl Iterator<Item = Setting> {
 
 /// Why settings cannot be used. Each names the setting and the place where it was set.
 #[derive(Debug, thiserror::Error)]
-pub(crate) enum SettingsError {
+pub enum SettingsError {
     #[error("could not read the settings in {path}")]
     File { path: PathBuf, source: std::io::Error },
     #[error("{}", .0.render().trim_start_matches("error: "))]
@@ -80,7 +80,7 @@ fn did_you_mean(nearest: &Option<String>) -> String {
 }
 
 #[derive(clap::Args)]
-pub(crate) struct SettingsArgs {
+pub struct SettingsArgs {
     /// Read settings from this file [default: /etc/conduct.conf, unless conduct.state-dir is given]
     #[arg(
         long,
@@ -89,22 +89,22 @@ pub(crate) struct SettingsArgs {
         hide_env_values = true,
         value_name = "FILE"
     )]
-    pub(crate) config: Option<PathBuf>,
+    pub config: Option<PathBuf>,
     /// Change one setting, for example -Dconduct.ip=10.0.0.1
     #[arg(short = 'D', global = true, value_name = "SETTING=VALUE")]
-    pub(crate) overrides: Vec<String>,
+    pub overrides: Vec<String>,
 }
 
 impl SettingsArgs {
     /// Whether the command is about the service of this machine. Other nodes, such as those of a
     /// sandbox, have their own file or state folder, and must not get its settings.
-    pub(crate) fn means_this_machine(&self) -> bool {
+    pub fn means_this_machine(&self) -> bool {
         let names_folder = std::env::var_os("CONDUCT_STATE_DIR").is_some()
             || self.overrides.iter().any(|it| it.contains("state-dir"));
         self.config.as_ref().map_or(!names_folder, |file| file == Path::new(MACHINE_FILE))
     }
 
-    pub(crate) fn sources(&self) -> Sources {
+    pub fn sources(&self) -> Sources {
         let machine = Some(PathBuf::from(MACHINE_FILE));
         let machine = machine.filter(|file| self.means_this_machine() && file.exists());
         Sources {
@@ -114,26 +114,26 @@ impl SettingsArgs {
         }
     }
 
-    pub(crate) fn read(&self) -> anyhow::Result<Settings> {
+    pub fn read(&self) -> anyhow::Result<Settings> {
         Ok(self.sources().read()?.settings()?)
     }
 }
 
 /// Where settings come from, besides the defaults. Later ones win.
 #[derive(Debug, Default)]
-pub(crate) struct Sources {
-    pub(crate) file: Option<PathBuf>,
-    pub(crate) environment: Vec<(String, String)>,
+pub struct Sources {
+    pub file: Option<PathBuf>,
+    pub environment: Vec<(String, String)>,
     /// `path=value`, as given by `-D`.
-    pub(crate) overrides: Vec<String>,
+    pub overrides: Vec<String>,
 }
 
 /// The value of every setting, and where each was set.
 #[derive(Debug)]
-pub(crate) struct Effective(Value);
+pub struct Effective(Value);
 
 impl Sources {
-    pub(crate) fn read(&self) -> Result<Effective, SettingsError> {
+    pub fn read(&self) -> Result<Effective, SettingsError> {
         let limits = Limits::default().with_input_bytes(FILE_BYTES_MAX);
         let mut document = Document::parse(&Source::new(DEFAULTS, REFERENCE.to_owned()), &limits)?;
         if let Some(path) = &self.file {
@@ -156,7 +156,7 @@ impl Sources {
     }
 
     /// Lines for a settings file with the effect of the environment and the command line.
-    pub(crate) fn lines_beside_file(&self) -> Result<Vec<String>, SettingsError> {
+    pub fn lines_beside_file(&self) -> Result<Vec<String>, SettingsError> {
         let effective = self.read()?;
         let is_given = |setting: &Setting| {
             let own = format!("{}.", setting.path);
@@ -217,12 +217,12 @@ const SWITCH: &[(&str, bool)] = &[("on", true), ("off", false), ("true", true), 
 
 impl Effective {
     /// Whether nobody has set this setting.
-    pub(crate) fn is_default(&self, path: &str) -> bool {
+    pub fn is_default(&self, path: &str) -> bool {
         self.0.at(path).is_some_and(|value| origin(value) == DEFAULTS)
     }
 
     /// Path, value and origin of every setting.
-    pub(crate) fn lines(&self) -> Result<Vec<[String; 3]>, SettingsError> {
+    pub fn lines(&self) -> Result<Vec<[String; 3]>, SettingsError> {
         all()
             .map(|setting| {
                 let value = self.value(setting.path)?;
@@ -232,7 +232,7 @@ impl Effective {
     }
 
     /// A line for each setting, with the place where it was set.
-    pub(crate) fn listing(&self) -> Result<String, SettingsError> {
+    pub fn listing(&self) -> Result<String, SettingsError> {
         Ok(self
             .lines()?
             .iter()
@@ -240,7 +240,7 @@ impl Effective {
             .collect())
     }
 
-    pub(crate) fn settings(&self) -> Result<Settings, SettingsError> {
+    pub fn settings(&self) -> Result<Settings, SettingsError> {
         let settings = Settings {
             ip: self.parsed("conduct.ip", "an IP address of this machine, never 0.0.0.0")?,
             state_dir: self.state_dir()?,

@@ -62,6 +62,7 @@ use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 
 use self::overview::Row::{NamesOnly, OneEach, Shared};
 use self::tree::{Needs as _, subcommands};
+pub use crate::session::Environment;
 use crate::session::{GlobalOptions, Session};
 use crate::{Exit, Failure, OrFail as _, Output};
 
@@ -188,24 +189,59 @@ fn command_line() -> clap::Command {
     command.override_help(help)
 }
 
+/// A parsed command line of `conduct`.
+pub struct Invocation(Args);
+
+pub enum ParseError {
+    /// A command of another tool, with a hint about its equivalent.
+    Explained(Failure),
+    /// Any other usage error, or a request for the help or the version.
+    Clap(clap::Error),
+}
+
+impl Invocation {
+    /// `arguments` start with the name of the binary.
+    pub fn parse(arguments: Vec<std::ffi::OsString>) -> Result<Invocation, ParseError> {
+        let command = command_line();
+        let arguments = backup::rename_output_option(&command, arguments);
+        let arguments = habits::rewrite(&command, arguments);
+        let matches = command.try_get_matches_from(&arguments);
+        let parsed = matches.and_then(|matches| Args::from_arg_matches(&matches));
+        parsed.map(Invocation).map_err(|error| {
+            equivalents::explain(&command_line(), &arguments, &error)
+                .map_or(ParseError::Clap(error), ParseError::Explained)
+        })
+    }
+
+    /// Runs the command to completion.
+    pub fn run(
+        mut self,
+        environment: Environment,
+        runtime: &tokio::runtime::Runtime,
+        output: &mut Output,
+    ) -> Result<Exit, Failure> {
+        self.0.options.environment = environment;
+        let mut session = Session::new(self.0.options.clone(), output);
+        let done = runtime.block_on(run(&self.0, &mut session));
+        session.follow_new_authority();
+        done.map_err(|error| session.explain(error))
+    }
+}
+
 pub fn main(output: &mut Output) -> Result<Exit, Failure> {
-    let command = command_line();
-    let arguments = backup::rename_output_option(&command, std::env::args_os().collect());
-    let arguments = habits::rewrite(&command, arguments);
-    let cli = command.try_get_matches_from(&arguments).and_then(|it| Args::from_arg_matches(&it));
-    let cli = cli.map_err(|error| {
-        equivalents::explain(&command_line(), &arguments, &error).unwrap_or_else(|| error.exit())
-    })?;
+    let invocation = match Invocation::parse(std::env::args_os().collect()) {
+        Ok(invocation) => invocation,
+        Err(ParseError::Explained(failure)) => return Err(failure),
+        Err(ParseError::Clap(error)) => error.exit(),
+    };
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
         .build()
         .or_fail(Exit::Failed, "could not set up the network")?;
-    let mut session = Session::new(cli.options.clone(), output);
-    let done = runtime.block_on(run(&cli, &mut session));
-    session.follow_new_authority();
+    let done = invocation.run(Environment::default(), &runtime, output);
     // A thread may still wait for standard input.
     runtime.shutdown_background();
-    done.map_err(|error| session.explain(error))
+    done
 }
 
 #[cfg(test)]

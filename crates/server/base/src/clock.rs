@@ -2,7 +2,8 @@
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, RawFd};
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::sync::OnceLock;
+use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use conduct_model::{Now, Time, Wall};
 use nix::sys::time::TimeSpec;
@@ -12,9 +13,20 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::runtime::Handle;
 
+static SOURCE: OnceLock<fn() -> Now> = OnceLock::new();
+
+/// Replaces the kernel's clocks for all nodes in this process. `source` must advance together with
+/// Tokio's clock. Call it at most once, before the first node starts.
+pub fn set_clock_source(source: fn() -> Now) {
+    SOURCE.set(source).expect("the clock source is set only once");
+}
+
 /// The time since the machine was started, including the time that it was suspended: a node notices
 /// that it was away. The leases of instances are measured by the same clock.
 pub fn time() -> Time {
+    if let Some(source) = SOURCE.get() {
+        return source().time;
+    }
     let since_boot = clock_gettime(nix::time::ClockId::CLOCK_BOOTTIME);
     let since_boot = since_boot.expect("every Linux has this clock");
     let millis = since_boot.tv_sec() as u64 * 1000 + since_boot.tv_nsec() as u64 / 1_000_000;
@@ -23,6 +35,9 @@ pub fn time() -> Time {
 
 /// The date.
 pub fn wall() -> Wall {
+    if let Some(source) = SOURCE.get() {
+        return source().wall;
+    }
     let since_1970 = SystemTime::now().duration_since(UNIX_EPOCH);
     Wall::from_millis(since_1970.unwrap_or_default().as_millis() as u64)
 }
@@ -63,6 +78,11 @@ impl Alarm {
     /// Waits until `at`, which may be another time with each call.
     pub async fn wait(&mut self, at: Time) {
         while time() < at {
+            if SOURCE.get().is_some() {
+                let millis = at.as_millis().saturating_sub(time().as_millis());
+                tokio::time::sleep(Duration::from_millis(millis)).await;
+                continue;
+            }
             if self.set_to != at {
                 self.set_to = at;
                 self.set();
@@ -88,8 +108,6 @@ impl Alarm {
 
 #[cfg(test)]
 mod tests {
-    use std::time::Duration;
-
     use conduct_model::Span;
     use tokio::time::timeout;
 

@@ -15,10 +15,10 @@ use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use conduct_io::tasks::spawn_once;
-use conduct_model::runtime::RuntimeEvent;
+use conduct_model::runtime::{RuntimeEvent, RuntimeOrder};
 use conduct_model::{NodeKey, RequestId, SortedMap, Span, Wall};
 use conduct_net::{LinkState, Net, NetEvent};
 use conduct_node::{
@@ -26,7 +26,6 @@ use conduct_node::{
     EventKind, Fingerprint, Input, LinkEvent, LinkOrder, Node, Reply, Request, Restored, View,
     ViewMark, Write,
 };
-use conduct_runtime::Runtime;
 use nix::time::ClockId;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::gauge::Gauge;
@@ -35,6 +34,7 @@ use prometheus_client::registry::{Registry, Unit};
 use rand::TryRng as _;
 use tokio::runtime::Handle;
 use tokio::sync::{broadcast, mpsc, oneshot, watch};
+use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::clock::{self, Alarm};
@@ -93,12 +93,15 @@ pub struct Inputs {
     pub shutdown: CancellationToken,
 }
 
+/// Executes an order for the runtime, without blocking.
+pub type OrderHandler = Box<dyn FnMut(RuntimeOrder) + Send>;
+
 /// What carries out effects.
 pub struct EffectHandlers {
     pub net: Net,
     pub closed_ports: mpsc::Sender<NodeKey>,
     pub records: Records,
-    pub runtime: Runtime,
+    pub runtime: OrderHandler,
     /// Carries out an order about an archive, without waiting.
     pub archives: Box<dyn Fn(&ArchiveOrder) + Send>,
     /// Gets each event about an archive just before the node does.
@@ -216,8 +219,7 @@ impl NodeLoop {
         while self.end.is_none() {
             self.heartbeat.beat();
             let wake_at = self.timer.min(clock::time() + HEARTBEAT_INTERVAL);
-            let show_at =
-                tokio::time::sleep_until((self.view_updated + self.view_interval()).into());
+            let show_at = tokio::time::sleep_until(self.view_updated + self.view_interval());
             let callers_pause = callers_paid_at.saturating_duration_since(Instant::now());
             let callers_pause = callers_pause.saturating_sub(CALLER_BURST);
             let input = tokio::select! {
@@ -369,7 +371,7 @@ impl NodeLoop {
                 let writes = writes.into_iter().map(|Write { key, value }| (key, value));
                 records.write(Batch { number: n, writes: writes.collect() });
             }
-            Effect::Runtime(order) => self.handlers.runtime.order(order),
+            Effect::Runtime(order) => (self.handlers.runtime)(order),
             Effect::Archive(order) => (self.handlers.archives)(&order),
             Effect::Publish(event) => {
                 log(&event);

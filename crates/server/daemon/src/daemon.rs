@@ -17,7 +17,7 @@ use conduct_base::audit::log::Audit;
 use conduct_base::clock::Alarm;
 use conduct_base::feed::Feed;
 use conduct_base::node::NodeHandle;
-use conduct_base::node_loop::{EffectHandlers, Ended, Inputs, NodeLoop, StartedNode};
+use conduct_base::node_loop::{EffectHandlers, Ended, Inputs, NodeLoop, OrderHandler, StartedNode};
 use conduct_base::peer_access::PeerAccess;
 use conduct_base::peer_server::{Handlers, PeerServer};
 use conduct_base::process::{self, Heartbeat, Signals, StopReason, notify_service_manager};
@@ -29,6 +29,7 @@ use conduct_base::state_dir::{Reserve, StateDir, read_other_addresses, read_seed
 use conduct_base::trace::Trace;
 use conduct_base::{audit, cuts};
 use conduct_io::tasks::supervise;
+use conduct_model::runtime::RuntimeEvent;
 use conduct_net::{JoinHandler, Net};
 use conduct_node::{ArchiveEvent, Config};
 use conduct_observe::console;
@@ -40,6 +41,7 @@ use conduct_storage::{images, volumes};
 use conduct_traffic::{addresses, domains, ingress, services};
 use conduct_workloads::{automation, bundles, instances, projects};
 use futures_util::FutureExt as _;
+use futures_util::future::LocalBoxFuture;
 use prometheus_client::registry::Registry;
 use tokio::runtime::{Builder, Handle};
 use tokio::signal::unix::{SignalKind, signal};
@@ -78,7 +80,17 @@ const FEATURES: &[fn(&mut Setup) -> anyhow::Result<()>] = &[
     console::start,
 ];
 
-/// Starts everything, runs until the node or a signal ends it, and stops in the opposite order.
+/// Creates the runtime of an embedded node, given the channel for its events.
+pub type RuntimeFactory = Box<dyn FnOnce(mpsc::Sender<RuntimeEvent>) -> OrderHandler>;
+
+enum Mode {
+    /// The node owns its process, which runs `conductd`.
+    Standalone,
+    /// The node is a library in another binary.
+    Embedded(RuntimeFactory),
+}
+
+/// Runs the node of `conductd` until it exits or a signal stops it.
 pub async fn run_node(
     settings: &Settings,
     upgrades: &Arc<Upgrades>,
@@ -88,12 +100,52 @@ pub async fn run_node(
 ) -> anyhow::Result<(Ended, StopReason)> {
     let mut signals = Signals::listen()?;
     let mut upgrade_signal = signal(SignalKind::user_defined2())?;
-    let loop_runtime = start_loop_thread()?;
+    let stop = Box::pin(async {
+        tokio::select! {
+            () = signals.stop() => StopReason::Stop,
+            () = upgrades.prepared(&mut upgrade_signal) => StopReason::Upgrade,
+        }
+    });
+    let running = run(settings, upgrades, trace, sockets, program, Mode::Standalone, stop);
+    let (ended, reason) = Box::pin(running).await?;
+    // The next binary in this process would miss a signal that arrived in the meantime.
+    let reason = signals.stop().now_or_never().map_or(reason, |()| StopReason::Stop);
+    Ok((ended, reason))
+}
+
+/// Runs a node on the current Tokio runtime until it exits or `stop` is cancelled. It has no signal
+/// handlers and no watchdog, and cannot be upgraded. `conductd` is the binary for helper processes.
+pub async fn run_embedded_node(
+    settings: &Settings,
+    conductd: &Path,
+    runtime: RuntimeFactory,
+    stop: CancellationToken,
+) -> anyhow::Result<Ended> {
+    let sockets = Sockets::open(settings)?;
+    let upgrades = Upgrades::new(conductd, settings, String::new(), Vec::new(), |_| Ok(()));
+    let stop = Box::pin(stop.cancelled().map(|()| StopReason::Stop));
+    let running = run(settings, &upgrades, None, &sockets, conductd, Mode::Embedded(runtime), stop);
+    let (ended, _) = Box::pin(running).await?;
+    Ok(ended)
+}
+
+/// Starts everything, runs until the node exits or `stop` completes, and stops in reverse order.
+async fn run(
+    settings: &Settings,
+    upgrades: &Arc<Upgrades>,
+    trace: Option<&Path>,
+    sockets: &Sockets,
+    program: &Path,
+    mode: Mode,
+    stop: LocalBoxFuture<'_, StopReason>,
+) -> anyhow::Result<(Ended, StopReason)> {
+    let is_standalone = matches!(mode, Mode::Standalone);
+    let loop_runtime = if is_standalone { start_loop_thread()? } else { Handle::current() };
     let state_dir = StateDir::lock(&settings.state_dir)?;
     upgrades.tidy();
     let keyring = Keyring::load(settings).map_err(Lasting)?;
     let trace = trace.map(|file| Trace::open(file, keyring.identity().node())).transpose()?;
-    let opening = Box::pin(Base::open(settings, &state_dir, keyring, program, &loop_runtime));
+    let opening = Box::pin(Base::open(settings, &state_dir, keyring, program, mode, &loop_runtime));
     let Some(base) = opening.await? else {
         return Ok((Ended::Panicked, StopReason::Stop));
     };
@@ -109,15 +161,14 @@ pub async fn run_node(
         NodeLoop::new(node, handlers, alarm, heartbeat.clone(), trace, &mut setup.app.registry);
     let servers = Servers::start(setup, &peer_server, sockets)?;
     let (app, stop_node) = (servers.app.clone(), inputs.shutdown.clone());
-    process::start_watchdog(heartbeat)?;
+    if is_standalone {
+        process::start_watchdog(heartbeat)?;
+    }
     let mut running = loop_runtime.spawn(node.run(inputs));
     process::notify_ready();
 
     let stop_reason = async {
-        let reason = tokio::select! {
-            () = signals.stop() => StopReason::Stop,
-            () = upgrades.prepared(&mut upgrade_signal) => StopReason::Upgrade,
-        };
+        let reason = stop.await;
         addresses::hand_over(&app).await;
         if reason == StopReason::Stop {
             shutdown::follow_machine(&state_dir).await;
@@ -155,8 +206,6 @@ pub async fn run_node(
         tracing::warn!(%error, "could not end the ingress or the network of containers");
     }
     drop(state_dir);
-    // The next program in this process would never learn of a signal that has come meanwhile.
-    let reason = signals.stop().now_or_never().map_or(reason, |()| StopReason::Stop);
     Ok((ended, reason))
 }
 
@@ -176,6 +225,7 @@ impl Base {
         state_dir: &StateDir,
         keyring: Arc<Keyring>,
         program: &Path,
+        mode: Mode,
         loop_runtime: &Handle,
     ) -> anyhow::Result<Option<Base>> {
         // What is on disk.
@@ -249,8 +299,9 @@ impl Base {
         let (runtime_events, runtime_inputs) = mpsc::channel(EVENTS_MAX);
         let (key, views) = (secrets_key.clone(), handle.views());
         let secrets = Secrets { key, views, net: net.clone(), received: Arc::default() };
-        let config = runtime::config(
+        let mut config = runtime::config(
             settings,
+            program,
             transfers.clone(),
             secrets.clone(),
             (own, net.clone()),
@@ -262,7 +313,19 @@ impl Base {
         supervise("component-kinds", state, |(it, kinds, events)| {
             runtime::wait_for_missing_kinds(it, kinds, events)
         });
-        let runtime = Runtime::open(config, runtime_events).await?;
+        let (runtime, orders): (Runtime, OrderHandler) = match mode {
+            Mode::Standalone => {
+                let runtime = Runtime::open(config, runtime_events).await?;
+                (runtime.clone(), Box::new(move |order| runtime.order(order)))
+            }
+            Mode::Embedded(create_runtime) => {
+                // Features still use the host runtime, to read archives for example. It gets no
+                // orders, and its events are discarded.
+                config.running_binary = program.to_owned();
+                let (discarded, _) = mpsc::channel(1);
+                (Runtime::open(config, discarded).await?, create_runtime(runtime_events))
+            }
+        };
 
         let (closed_ports, closed_port_inputs) = mpsc::channel(EVENTS_MAX);
         let (for_orders, for_events) = (transfers.clone(), transfers.clone());
@@ -270,7 +333,7 @@ impl Base {
             net: net.clone(),
             closed_ports,
             records,
-            runtime: runtime.clone(),
+            runtime: orders,
             archives: Box::new(move |order| for_orders.perform(order)),
             confirm_archive: Box::new(move |event| for_events.confirm(event)),
             events: ends.events,

@@ -17,9 +17,9 @@ pub use conduct_access::identity::{
 };
 pub use conduct_admin::nodes::admin::{AdminRequest, Outcome, ask_daemon, wait_for_end};
 pub use conduct_admin::nodes::joining::BootstrapPermit;
-pub use conduct_base::clock::wall;
+pub use conduct_base::clock::{set_clock_source, wall};
 pub use conduct_base::log::{start_log, write_last_error};
-pub use conduct_base::node_loop::Ended;
+pub use conduct_base::node_loop::{Ended, OrderHandler};
 pub use conduct_base::process::{
     EXIT_CONFIG, StopReason, forbid_core_dumps, notify_service_manager, stdout,
 };
@@ -34,7 +34,7 @@ pub use conduct_base::state_dir::{
 };
 pub use conduct_storage::images::pull::pull_main;
 pub use conduct_traffic::ingress::run_ingress_process;
-pub use daemon::{Lasting, run_node};
+pub use daemon::{Lasting, RuntimeFactory, run_embedded_node, run_node};
 
 pub use conduct_admin::upgrades::Upgrades;
 pub use conduct_admin::upgrades::files::ProgramFolder;

@@ -5,7 +5,6 @@ use std::sync::Arc;
 use std::thread::available_parallelism;
 use std::time::Duration;
 
-use anyhow::Context;
 use conduct_access::secrets::Secrets;
 use conduct_base::peer_access::first_files;
 use conduct_base::peer_server::PeerServer;
@@ -40,6 +39,7 @@ const TICKS_PER_LATE_CHECK: u32 = 60;
 
 pub(crate) fn config(
     settings: &Settings,
+    program: &Path,
     transfers: Transfers,
     secrets: Secrets,
     (node, net): (NodeKey, Net),
@@ -48,19 +48,18 @@ pub(crate) fn config(
 ) -> anyhow::Result<RuntimeConfig> {
     let service = |port| Service { ip: settings.local_ip(), port };
     let folder = |name| settings.state_dir.join(name);
-    let program = std::env::current_exe().context("this program has no path")?;
-    let is_off = match isolation_gap(settings, &program)? {
+    let is_off = match isolation_gap(settings, program)? {
         Some(why) => {
             tracing::warn!("{why}");
             true
         }
-        None if settings.duty == Duty::Core => !can_isolate_helpers(settings, &program),
+        None if settings.duty == Duty::Core => !can_isolate_helpers(settings, program),
         None => false,
     };
     Ok(RuntimeConfig {
         state: settings.state_dir.clone(),
         runs: folder("runs"),
-        program,
+        program: program.to_owned(),
         running_binary: "/proc/self/exe".into(),
         host_ip: settings.ip,
         ports: settings.endpoint_ports.clone(),

@@ -23,7 +23,13 @@ pub enum Exit {
 
 impl From<Exit> for ExitCode {
     fn from(exit: Exit) -> ExitCode {
-        ExitCode::from(match exit {
+        ExitCode::from(exit.code())
+    }
+}
+
+impl Exit {
+    pub fn code(self) -> u8 {
+        match self {
             Exit::Done => 0,
             Exit::Failed => 1,
             Exit::Usage => 2,
@@ -32,7 +38,7 @@ impl From<Exit> for ExitCode {
             Exit::Refused => 5,
             Exit::Unreachable => 6,
             Exit::Remote(status) => status,
-        })
+        }
     }
 }
 

@@ -4,4 +4,7 @@ mod errors;
 mod output;
 
 pub use errors::{Exit, Failure, OrFail};
-pub use output::{Output, Progress, Table, binary_size, count, decimal_size, plain, run, seconds};
+pub use output::{
+    Captured, Output, Progress, Table, binary_size, capture, count, decimal_size,
+    is_stdout_terminal, plain, run, seconds,
+};

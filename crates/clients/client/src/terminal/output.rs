@@ -1,5 +1,6 @@
 //! Results go to stdout, everything else to stderr.
 
+use std::cell::RefCell;
 use std::fmt::Display;
 use std::io::{self, IsTerminal as _, Write as _};
 use std::process::ExitCode;
@@ -38,7 +39,7 @@ pub fn run<E: Into<ExitCode>>(program: fn(&mut Output) -> Result<E, Failure>) ->
     let mut output = Output {
         quiet: false,
         is_json: false,
-        colour: io::stderr().is_terminal() && !is_plain,
+        colour: is_stderr_terminal() && !is_plain,
         has_status: false,
     };
     match program(&mut output) {
@@ -53,6 +54,37 @@ pub fn run<E: Into<ExitCode>>(program: fn(&mut Output) -> Result<E, Failure>) ->
     }
 }
 
+/// What a command printed during [`capture`].
+#[derive(Debug, Default)]
+pub struct Captured {
+    pub stdout: Vec<u8>,
+    pub stderr: Vec<u8>,
+}
+
+thread_local! {
+    /// Not a field of `Output`, because a [`Table`] also checks for a terminal.
+    static CAPTURED: RefCell<Option<Captured>> = const { RefCell::new(None) };
+}
+
+/// Like [`run`], but collects what the command prints through its [`Output`], as pipes would.
+pub fn capture(command: impl FnOnce(&mut Output) -> Result<Exit, Failure>) -> (Exit, Captured) {
+    CAPTURED.set(Some(Captured::default()));
+    let mut output = Output { quiet: false, is_json: false, colour: false, has_status: false };
+    let exit = command(&mut output).unwrap_or_else(|failure| {
+        output.failure(&failure);
+        failure.exit
+    });
+    (exit, CAPTURED.take().unwrap_or_default())
+}
+
+pub fn is_stdout_terminal() -> bool {
+    CAPTURED.with_borrow(Option::is_none) && io::stdout().is_terminal()
+}
+
+fn is_stderr_terminal() -> bool {
+    CAPTURED.with_borrow(Option::is_none) && io::stderr().is_terminal()
+}
+
 impl Output {
     /// Prints a result.
     pub fn print(&mut self, text: &str) -> Result<(), Failure> {
@@ -61,8 +93,13 @@ impl Output {
 
     pub fn print_bytes(&mut self, bytes: &[u8]) -> Result<(), Failure> {
         self.clear_status();
-        let mut stdout = io::stdout().lock();
-        let written = stdout.write_all(bytes).and_then(|()| stdout.flush());
+        let written = CAPTURED.with_borrow_mut(|captured| match captured {
+            Some(captured) => captured.stdout.write_all(bytes),
+            None => {
+                let mut stdout = io::stdout().lock();
+                stdout.write_all(bytes).and_then(|()| stdout.flush())
+            }
+        });
         written.map_err(|error| stdout_failure(&error))
     }
 
@@ -112,7 +149,7 @@ impl Output {
 
     /// Asks for a line on the terminal. `None` without a terminal.
     pub fn ask(&mut self, question: &str) -> Result<Option<String>, Failure> {
-        if !io::stdin().is_terminal() || !io::stderr().is_terminal() {
+        if !io::stdin().is_terminal() || !is_stderr_terminal() {
             return Ok(None);
         }
         self.say(question);
@@ -125,7 +162,7 @@ impl Output {
 
     /// Shows one line at the bottom of a terminal, until something else is printed.
     pub fn status(&mut self, text: impl Display) {
-        if self.quiet || !io::stderr().is_terminal() {
+        if self.quiet || !is_stderr_terminal() {
             return;
         }
         let width = Term::stderr().size_checked().map_or(80, |(_, width)| usize::from(width));
@@ -142,7 +179,7 @@ impl Output {
             total,
             done: 0,
             next_draw: Instant::now()
-                + if io::stderr().is_terminal() { PROGRESS_AFTER } else { PROGRESS_LINE_INTERVAL },
+                + if is_stderr_terminal() { PROGRESS_AFTER } else { PROGRESS_LINE_INTERVAL },
         }
     }
 
@@ -156,7 +193,10 @@ impl Output {
     fn say(&mut self, text: &str) {
         self.clear_status();
         // Without stderr nobody can be told that it is closed.
-        let _ = io::stderr().lock().write_all(text.as_bytes());
+        let _ = CAPTURED.with_borrow_mut(|captured| match captured {
+            Some(captured) => captured.stderr.write_all(text.as_bytes()),
+            None => io::stderr().lock().write_all(text.as_bytes()),
+        });
     }
 
     fn coloured(&self, text: &str) -> String {
@@ -198,7 +238,7 @@ impl Progress<'_> {
         }
         let of = total.map(|total| format!(" of {}", decimal_size(total)));
         let (label, amount) = (&self.label, decimal_size(done) + &of.unwrap_or_default());
-        if !io::stderr().is_terminal() {
+        if !is_stderr_terminal() {
             self.next_draw = Instant::now() + PROGRESS_LINE_INTERVAL;
             return self.output.note(format_args!("{label}  {amount}"));
         }
@@ -251,7 +291,10 @@ impl Table {
         let columns = 0..self.headings.len();
         let widths: Vec<usize> =
             columns.map(|at| rows.clone().map(|row| chars(&row[at])).max().unwrap_or(0)).collect();
-        let screen = Term::stdout().size_checked().map(|(_, width)| usize::from(width));
+        let screen = Term::stdout()
+            .size_checked()
+            .filter(|_| is_stdout_terminal())
+            .map(|(_, width)| usize::from(width));
         let mut text = String::new();
         for row in rows {
             let mut line = String::new();

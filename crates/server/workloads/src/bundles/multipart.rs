@@ -3,7 +3,7 @@
 //! Anybody may send it, so the headers of parts are limited in size, the body in size and speed.
 //! The contents of parts are passed on and never kept.
 
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use axum::body::Body;
 use axum::http::{HeaderMap, header};
@@ -129,7 +129,7 @@ impl Form {
         loop {
             let earned = Duration::from_secs(self.arrived / BYTES_PER_SECOND_MIN);
             let left = (SILENCE_MAX + earned).saturating_sub(self.waited);
-            let began = Instant::now();
+            let began = tokio::time::Instant::now();
             let frame = tokio::time::timeout(left.min(SILENCE_MAX), self.body.frame()).await;
             self.waited += began.elapsed();
             let frame = frame.map_err(|_| ApiError::too_slow())?;
