@@ -3,6 +3,8 @@
 //! * [`Cluster`] starts nodes, waits for conditions, and removes everything at the end
 //! * [`Node`] is one daemon: what it shows, and how a test stops or restarts it
 //! * [`Bundle`] packs the bundles that tests load
+//! * [`client`] runs commands, and creates tokens and secrets
+//! * [`backend`] lets `tests/in-process` replace the processes and the clock
 //! * [`http`] sends requests byte by byte, also invalid ones
 //! * [`images`] builds images of real software, and starts registries
 //! * [`machines`] boots fresh Debian servers with systemd and sshd
@@ -17,9 +19,13 @@
 //! * [`transcript`] runs the commands of a guide and compares their output
 
 mod addresses;
+pub mod audit;
 pub mod authority;
+pub mod backend;
+pub mod backups;
 pub mod browser;
 pub mod bundle;
+pub mod client;
 mod cluster;
 pub mod databases;
 pub mod figures;
@@ -40,13 +46,14 @@ pub mod tools;
 pub mod transcript;
 
 pub use addresses::{Addresses, free_port};
+pub use backend::run;
 pub use bundle::Bundle;
 pub use cluster::Cluster;
 pub use load::{Load, Tally};
 pub use node::{
     Instance, Node, child_names, host_pid, is_alive, kill, unmount_below, variable_of, wait_ended,
 };
-pub use programs::{Ran, all_programs, derived, lock, program, root, run, stripped};
+pub use programs::{Ran, all_programs, derived, lock, program, root, stripped};
 
 use std::fmt::Debug;
 use std::time::{Duration, Instant};
@@ -91,18 +98,19 @@ fn repeat<T>(
     mut check: impl FnMut() -> Result<T, String>,
     pause_min: fn(Duration) -> Duration,
 ) -> T {
-    let begun = Instant::now();
+    let begun = backend::now();
     loop {
         let checked_at = Instant::now();
         let found = match check() {
             Ok(value) => return value,
             Err(found) => found,
         };
-        assert!(begun.elapsed() < limit, "not within {limit:?}: {condition}. Found: {found}");
+        let waited = backend::now() - begun;
+        assert!(waited < limit, "not within {limit:?}: {condition}. Found: {found}");
         // Checks take the processor from what they wait for.
-        let pause_millis = if begun.elapsed() < Duration::from_secs(2) { 20 } else { 100 };
+        let pause_millis = if waited < Duration::from_secs(2) { 20 } else { 100 };
         let pause = Duration::from_millis(pause_millis).max(pause_min(checked_at.elapsed()));
-        std::thread::sleep(pause);
+        backend::sleep(pause);
     }
 }
 

@@ -10,6 +10,7 @@ use nix::sys::signal::Signal;
 use nix::unistd::Pid;
 use serde_json::Value;
 
+use crate::backend::{self, EmbeddedDaemon};
 use crate::http::{self, Response};
 use crate::programs::{program, run};
 use crate::{Bundle, eventually, holds, time_limit, within};
@@ -33,6 +34,8 @@ pub struct Node {
     variables: Vec<(&'static str, PathBuf)>,
     login: Option<String>,
     daemon: Option<Child>,
+    /// Replaces `daemon` if a backend is installed.
+    embedded: Option<Box<dyn EmbeddedDaemon>>,
 }
 
 /// An instance, as a node shows it.
@@ -69,6 +72,7 @@ impl Node {
             variables: Vec::new(),
             login: None,
             daemon: None,
+            embedded: backend::create_daemon(),
         }
     }
 
@@ -226,6 +230,9 @@ impl Node {
         assert!(self.daemon.is_none(), "{} is running already", self.ip);
         let log = File::options().create(true).append(true).open(self.log_file());
         let log = log.expect("a log file");
+        if let Some(embedded) = &mut self.embedded {
+            return embedded.start(&[&self.settings, settings].concat(), log);
+        }
         let mut command = self.conductd(&["run"]);
         if self.is_traced {
             command.arg("--trace").arg(self.trace_file());
@@ -243,6 +250,9 @@ impl Node {
 
     /// Kills the daemon. Its instances keep running.
     pub fn kill(&mut self) {
+        if let Some(embedded) = &mut self.embedded {
+            embedded.kill();
+        }
         if let Some(mut daemon) = self.daemon.take() {
             daemon.kill().expect("a child of this process");
             daemon.wait().expect("a child of this process");
@@ -252,6 +262,9 @@ impl Node {
     /// Kills the daemon, the shims and the instances.
     pub fn kill_all(&mut self) {
         self.kill();
+        if let Some(embedded) = &mut self.embedded {
+            return embedded.kill_instances();
+        }
         // A killed shim or instance can still start a process.
         eventually("all processes of the node have ended", || {
             let left = self.processes();
@@ -262,11 +275,18 @@ impl Node {
 
     /// Sends the daemon a signal, such as `TERM` or `STOP`.
     pub fn signal(&self, name: &str) {
-        kill(self.pid(), name);
+        match &self.embedded {
+            Some(embedded) => embedded.signal(name),
+            None => kill(self.pid(), name),
+        }
     }
 
     /// Waits until the daemon has ended. Returns its exit code, or -1 after a signal.
     pub fn wait_exit(&mut self) -> i32 {
+        if let Some(embedded) = &mut self.embedded {
+            embedded.wait_stopped();
+            return 0;
+        }
         let mut daemon = self.daemon.take().expect("the daemon runs");
         let status = within(time_limit(), "the daemon ends", || match daemon.try_wait() {
             Ok(Some(status)) => Ok(status),
@@ -511,6 +531,7 @@ pub fn wait_ended(pid: u64) {
 impl Drop for Node {
     #[expect(clippy::print_stderr, reason = "part of the output of a failing test")]
     fn drop(&mut self) {
+        self.embedded = None;
         if let Some(mut daemon) = self.daemon.take() {
             // Errors mean that it has ended already.
             let _ = daemon.kill();

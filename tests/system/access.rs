@@ -3,37 +3,14 @@
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use conduct_tests::http::{Connection, Events, Response};
+use conduct_tests::client::{WITH_LOGIN, ask, create_token};
+use conduct_tests::http::{Connection, Events};
 use conduct_tests::{
     Bundle, Cluster, Node, Ran, eventually, holds, program, run, time_limit, within,
 };
 
-pub(crate) const WITH_LOGIN: &[&str] = &["conduct.control.anonymous=off"];
-
 /// All nodes refuse a revoked token within this time.
 const REVOCATION_MAX: Duration = Duration::from_secs(5);
-
-/// Creates an access token. Returns the value of the header `Authorization` for it.
-pub(crate) fn create_token(node: &Node, name: &str, role: &str, more: &str) -> String {
-    let body = format!("{{\"name\": \"{name}\", \"role\": \"{role}\"{more}}}");
-    let json = [("Content-Type", "application/json")];
-    let response = eventually("the node accepts changes", || {
-        let response = node.request("POST", "/v2/tokens", &json, body.as_bytes())?;
-        if response.status == 503 { Err(response.text()) } else { Ok(response) }
-    });
-    assert_eq!(response.status, 200, "{}", response.text());
-    let login = response.json()["login"].as_str().expect("a login").to_owned();
-    format!("Bearer {}", login.split('@').next().expect("a token"))
-}
-
-/// Sends a request with this value of `Authorization`, and reads only the head of the response.
-fn ask(node: &Node, method: &str, path: &str, authorization: Option<&str>) -> Response {
-    let headers = authorization.map(|value| ("Authorization", value));
-    let headers: Vec<(&str, &str)> = headers.into_iter().collect();
-    let mut connection = Connection::open(node.control()).expect("a connection");
-    connection.request(method, path, &headers, b"").expect("sent");
-    connection.head().expect("a response")
-}
 
 #[test]
 fn every_route_refuses_callers_without_its_role() {

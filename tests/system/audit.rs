@@ -4,37 +4,10 @@ use std::fs;
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
+use conduct_tests::audit::{entries, file_with, wait_entry};
+use conduct_tests::client::{WITH_LOGIN, conduct, create_token};
 use conduct_tests::http::request;
-use conduct_tests::{Bundle, Cluster, Node, eventually, holds, run};
-use serde_json::Value;
-
-use crate::access::{WITH_LOGIN, create_token};
-use crate::rollouts::conduct;
-
-fn entries(node: &Node, options: &str) -> Vec<Value> {
-    let ran = conduct(node, format!("cluster audit -o json {options}").trim_end());
-    ran.ok().lines().map(|line| serde_json::from_str(line).unwrap()).collect()
-}
-
-/// Waits for an entry whose fields begin with these texts.
-#[track_caller]
-fn wait_entry(node: &Node, fields: &[(&str, &str)]) -> Value {
-    let is_wanted = |entry: &&Value| {
-        fields
-            .iter()
-            .all(|(name, text)| entry[name].as_str().is_some_and(|it| it.starts_with(text)))
-    };
-    eventually(&format!("the audit log has {fields:?}"), || {
-        let all = entries(node, "");
-        all.iter().find(is_wanted).cloned().ok_or_else(|| Value::from(all.clone()).to_string())
-    })
-}
-
-/// The file of a node's audit log that contains a text.
-fn file_with(node: &Node, text: &str) -> Option<std::path::PathBuf> {
-    let mut files = fs::read_dir(node.folder().join("audit")).ok()?.map(|it| it.unwrap().path());
-    files.find(|file| fs::read_to_string(file).unwrap().contains(text))
-}
+use conduct_tests::{Bundle, Cluster, eventually, holds, run};
 
 #[test]
 fn changes_are_recorded_with_their_authors_and_outlive_their_node() {

@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 use std::process::Command;
 
+use conduct_tests::client::{conduct, json};
 use conduct_tests::images::Registry;
 use conduct_tests::prometheus::Prometheus;
 use conduct_tests::receiver::Receiver;
@@ -12,7 +13,6 @@ use conduct_tests::{Bundle, Cluster, Load, Node, eventually, holds, http, progra
 use serde_json::Value;
 
 use crate::ingress::{FULL_RATE, check_no_failures, start_load};
-use crate::rollouts::{conduct, json};
 
 #[test]
 fn services_grow_by_requests_by_cpu_and_by_a_query_and_spread_without_a_failed_request() {

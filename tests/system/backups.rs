@@ -1,53 +1,23 @@
 //! A backup brings a cluster back on other machines, and a state snapshot undoes a mistake.
 
-use std::collections::BTreeMap;
 use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
-use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
+use conduct_tests::backups::{RECIPIENT, SECRET, bundles, has_secret, identity_file, token_names};
+use conduct_tests::client::{conduct, set_secret};
 use conduct_tests::tools::have;
 use conduct_tests::{
     Bundle, Cluster, Node, Ran, eventually, holds, run, runs_long_tests, time_limit, within,
 };
 use serde_json::Value;
 
-use crate::key_rotation::set_secret;
-use crate::rollouts::conduct;
-
 const PASSPHRASE: (&str, &str) = ("CONDUCT_BACKUP_PASSPHRASE", "correct horse battery");
-/// A passphrase costs a second of scrypt each time, so most tests use this pair of keys.
-const RECIPIENT: &str = "age1hfycm3uy06ynjkesh0mxtzar0t3tlknsxczmv2j5nv2w558mu9xs4q907u";
-const IDENTITY: &str = "AGE-SECRET-KEY-1LPFG3T0G7759J0K2GDXG78NGHAAU5M4N9SCSYS8Z5K86GCHJ4KMSLADYEK";
-const SECRET: &str = "planted-4f1c9e";
 
 fn with_passphrase(node: &Node, line: &str) -> Ran {
     run(node.conduct(&line.split(' ').collect::<Vec<_>>()).envs([PASSPHRASE]))
-}
-
-/// Writes the private key into the folder, and returns the path of the file.
-fn identity_file(folder: &Path) -> String {
-    let path = folder.join("identity.txt");
-    fs::write(&path, IDENTITY).unwrap();
-    path.display().to_string()
-}
-
-fn has_secret(node: &Node, name: &str, value: &str) -> bool {
-    let response = node.request("POST", &format!("/v2/secrets/{name}"), &[], value.as_bytes());
-    response.unwrap().status == 200
-}
-
-/// Id, scale, affinity and claim of each bundle.
-fn bundles(node: &Node) -> BTreeMap<String, Value> {
-    let state = node.json("/v2/state").unwrap();
-    let all = state["bundles"].as_array().unwrap().iter();
-    all.map(|it| (it["name"].as_str().unwrap().to_owned(), it.clone())).collect()
-}
-
-fn token_names(node: &Node) -> Vec<String> {
-    conduct(node, "token list -o id").ok().lines().map(str::to_owned).collect()
 }
 
 #[test]

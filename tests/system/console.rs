@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use conduct_tests::browser::{Browser, Driver};
+use conduct_tests::client::{WITH_LOGIN, create_token};
 use conduct_tests::http::{self, Events};
 use conduct_tests::tools::have;
 use conduct_tests::{
@@ -15,8 +16,6 @@ use conduct_tests::{
     runs_long_tests,
 };
 use serde_json::{Value, json};
-
-use crate::access::{WITH_LOGIN, create_token};
 
 fn sources() -> PathBuf {
     root().join("crates/server/observe/console")

@@ -5,6 +5,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 
+use conduct_tests::client::set_secret;
 use conduct_tests::tools::have;
 use conduct_tests::{
     Bundle, Cluster, Ran, eventually, holds, host_pid, http, is_alive, kill, program, run,
@@ -12,8 +13,6 @@ use conduct_tests::{
 };
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::stat::{Mode, umask};
-
-use crate::key_rotation::set_secret;
 
 /// Signals its start with busybox, and exits on SIGTERM.
 const SCRIPT: &str = r#"

@@ -7,6 +7,7 @@ use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 
 use conduct_model::Digest;
+use conduct_tests::client::Person;
 use conduct_tests::images::{self, Registry};
 use conduct_tests::networks::Outside;
 use conduct_tests::tools::have_root;
@@ -14,8 +15,6 @@ use conduct_tests::{Bundle, Cluster, Node, Ran, eventually, holds, http, run};
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 use nix::sys::statvfs::{FsFlags, statvfs};
 use serde_json::json;
-
-use crate::teams::Person;
 
 const WITH_TOKENS: &str = "conduct.control.anonymous=off";
 

@@ -6,14 +6,13 @@ use std::net::TcpStream;
 use std::os::unix::fs::{PermissionsExt, chown};
 use std::process::Command;
 
+use conduct_tests::client::{WITH_LOGIN, create_token};
 use conduct_tests::tools::have;
 use conduct_tests::{
     Addresses, Cluster, Node, TIMEOUT, eventually, holds, http, images, program, run,
 };
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::stat::{Mode, umask};
-
-use crate::access::{WITH_LOGIN, create_token};
 
 const NOBODY: u32 = 65_534;
 

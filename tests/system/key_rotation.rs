@@ -10,6 +10,7 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use chacha20poly1305::aead::{Aead as _, Payload};
 use chacha20poly1305::{KeyInit as _, XChaCha20Poly1305};
 use conduct_model::Digest;
+use conduct_tests::client::set_secret;
 use conduct_tests::{
     Addresses, Bundle, Cluster, Node, Ran, eventually, holds, run, time_limit, within,
 };
@@ -59,12 +60,6 @@ fn take_snapshot(node: &Node) -> String {
 fn has_secret(node: &Node, name: &str, value: &str) -> Result<(), String> {
     let compared = node.request("POST", &format!("/v2/secrets/{name}"), &[], value.as_bytes())?;
     holds(compared.status == 200, compared.text())
-}
-
-pub(crate) fn set_secret(node: &Node, name: &str, value: &str) {
-    let set = node.request("PUT", &format!("/v2/secrets/{name}"), &[], value.as_bytes());
-    let set = set.expect("a response");
-    assert_eq!(set.status, 200, "{}", set.text());
 }
 
 #[track_caller]

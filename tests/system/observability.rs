@@ -8,14 +8,13 @@ use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
+use conduct_tests::client::{conduct, json};
 use conduct_tests::http::{self, Events};
 use conduct_tests::prometheus::Prometheus;
 use conduct_tests::receiver::{Received, Receiver};
 use conduct_tests::tools::have;
 use conduct_tests::{Bundle, Cluster, Node, eventually, holds, program, root, run};
 use serde_json::{Value, json};
-
-use crate::rollouts::{conduct, json};
 
 /// A bundle that is ready, runs this Python code, and stays.
 fn writer(cluster: &Cluster, name: &str, code: &str) -> Bundle {

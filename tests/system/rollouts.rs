@@ -5,21 +5,14 @@ use std::collections::BTreeSet;
 use std::process::Stdio;
 use std::time::Instant;
 
+use conduct_tests::client::{conduct, json};
 use conduct_tests::{
-    Bundle, Cluster, Load, Node, Ran, eventually, holds, http, run, runs_long_tests, time_limit,
+    Bundle, Cluster, Load, Node, eventually, holds, http, run, runs_long_tests, time_limit,
     variable_of, within,
 };
 use serde_json::Value;
 
 use crate::ingress::{TCP_PORT, check_no_failures, rate, start_full_load, start_load};
-
-pub(crate) fn conduct(node: &Node, line: &str) -> Ran {
-    run(&mut node.conduct(&line.split(' ').collect::<Vec<_>>()))
-}
-
-pub(crate) fn json(node: &Node, line: &str) -> Value {
-    serde_json::from_str(conduct(node, &format!("{line} --output json")).ok()).expect("JSON")
-}
 
 /// The archive of a release of the service `web`.
 fn release(cluster: &Cluster, tag: &str) -> String {

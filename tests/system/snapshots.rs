@@ -7,14 +7,13 @@ use std::process::{Child, Command};
 use std::time::Duration;
 
 use conduct_model::Digest;
+use conduct_tests::client::create_token;
 use conduct_tests::tools::have;
 use conduct_tests::{
     Addresses, Bundle, Cluster, Node, Ran, eventually, holds, images, kill, root, run,
     runs_long_tests, time_limit, within,
 };
 use serde_json::Value;
-
-use crate::access::create_token;
 
 /// Counts in three files: at any moment `first` ≥ `mapped` ≥ `last` ≥ `first` - 1. The writes to `mapped`
 /// do not change its times.

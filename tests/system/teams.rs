@@ -3,61 +3,11 @@
 use std::fs;
 use std::path::Path;
 
+use conduct_tests::client::Person;
 use conduct_tests::tools::{have, have_root};
-use conduct_tests::{Bundle, Cluster, Node, Ran, eventually, holds, http, run, time_limit, within};
+use conduct_tests::{Bundle, Cluster, Node, eventually, holds, http, time_limit, within};
 
 const SHARED: &[&str] = &["conduct.ingress.enabled=on", "conduct.control.anonymous=off"];
-
-/// Somebody with a login at a node.
-pub(crate) struct Person<'a>(&'a Node, String);
-
-impl<'a> Person<'a> {
-    pub(crate) fn admin(node: &'a Node) -> Person<'a> {
-        Person(node, node.login().unwrap().to_owned())
-    }
-
-    /// A team that can run process bundles, which use the host network.
-    fn team(node: &'a Node, name: &str, scopes: &[&str]) -> Person<'a> {
-        Person::scoped(node, name, &[scopes, &["network:host"]].concat())
-    }
-
-    pub(crate) fn scoped(node: &'a Node, name: &str, scopes: &[&str]) -> Person<'a> {
-        let line =
-            format!("token create {name} --role deploy --scope {}", scopes.join(" --scope "));
-        Person(node, Person::admin(node).conduct(&line).ok().trim().to_owned())
-    }
-
-    pub(crate) fn conduct(&self, line: &str) -> Ran {
-        let words: Vec<&str> = line.split(' ').collect();
-        run(self.0.conduct(&words).env("CONDUCT_TOKEN", &self.1))
-    }
-
-    pub(crate) fn load(&self, bundle: &Bundle) -> Ran {
-        self.conduct(&format!("load -q {}", bundle.archive().display()))
-    }
-
-    #[track_caller]
-    fn start(&self, bundle: &Bundle) -> String {
-        let id = self.load(bundle).ok().trim().to_owned();
-        self.conduct(&format!("run {id} --no-wait")).ok();
-        id
-    }
-
-    pub(crate) fn bearer(&self) -> String {
-        format!("Bearer {}", self.1.split('@').next().unwrap())
-    }
-
-    pub(crate) fn ask(&self, node: &Node, method: &str, path: &str, body: &str) -> http::Response {
-        let token = self.bearer();
-        let headers = [
-            ("Authorization", token.as_str()),
-            ("Content-Type", "application/json"),
-            ("Accept", "application/hocon, application/json"),
-            ("Conduct-Console", "a key of sixteen bytes"),
-        ];
-        http::request(node.control(), method, path, &headers, body.as_bytes()).unwrap()
-    }
-}
 
 /// The rest of the first line of a bundle's output that begins with `start`.
 #[track_caller]

@@ -1,0 +1,153 @@
+//! Runs a daemon on its own thread and Tokio runtime. Dropping the runtime kills it.
+
+use std::fs::{self, File};
+use std::net::{SocketAddr, SocketAddrV4};
+use std::ops::ControlFlow::{Break, Continue};
+use std::os::fd::{AsRawFd as _, RawFd};
+use std::sync::Arc;
+use std::thread::{self, JoinHandle};
+
+use conduct_daemon::{Ended, Settings, run_embedded_node};
+use conduct_tests::backend::EmbeddedDaemon;
+use conduct_tests::{eventually, holds, program};
+use conductd::settings::Sources;
+use nix::sys::socket::{SockaddrIn, getsockname};
+use tokio::sync::mpsc;
+use tokio_util::sync::CancellationToken;
+
+use super::cli::STACK_BYTES;
+use super::clock;
+use super::instances::Instances;
+
+/// Disables everything that depends on the host or needs privileges.
+const OVERRIDES: [&str; 4] = [
+    "conduct.network.mode=host",
+    "conduct.isolation.mode=off",
+    "conduct.runc=/nonexistent",
+    "conduct.docker=/nonexistent",
+];
+
+#[derive(Debug, Default)]
+pub(super) struct Daemon {
+    instances: Instances,
+    running: Option<Running>,
+}
+
+#[derive(Debug)]
+struct Running {
+    /// Closing the channel kills the daemon.
+    signals: mpsc::UnboundedSender<Signal>,
+    /// Returns `None` if the daemon was killed.
+    thread: JoinHandle<Option<Ended>>,
+}
+
+enum Signal {
+    Terminate,
+    Freeze,
+    Resume,
+}
+
+impl EmbeddedDaemon for Daemon {
+    fn start(&mut self, settings: &[String], log: File) {
+        assert!(self.running.is_none(), "the daemon is already running");
+        let overrides = [settings, &OVERRIDES.map(String::from)].concat();
+        let sources = Sources { overrides, ..Sources::default() };
+        let settings = sources.read().unwrap().settings().unwrap();
+        assert!(settings.ingress.is_none(), "tests of the ingress belong in tests/system");
+
+        let (signals, received) = mpsc::unbounded_channel();
+        let instances = self.instances.clone();
+        let thread = thread::Builder::new().stack_size(STACK_BYTES).spawn(move || {
+            let logger = tracing_subscriber::fmt().with_ansi(false).with_writer(Arc::new(log));
+            let _logger = tracing::subscriber::set_default(logger.finish());
+            let ended = run(&settings, instances, received);
+            close_leaked_socket(settings.cluster_address());
+            ended
+        });
+        self.running = Some(Running { signals, thread: thread.unwrap() });
+    }
+
+    fn signal(&self, name: &str) {
+        let signal = match name {
+            "TERM" => Signal::Terminate,
+            "STOP" => Signal::Freeze,
+            "CONT" => Signal::Resume,
+            _ => panic!("an embedded daemon does not support SIG{name}"),
+        };
+        self.running.as_ref().expect("the daemon is running").signals.send(signal).unwrap();
+    }
+
+    fn wait_stopped(&mut self) {
+        let running = self.running.take().expect("the daemon is running");
+        eventually("the daemon exits", || holds(running.thread.is_finished(), "it is running"));
+        assert_eq!(running.thread.join().unwrap(), Some(Ended::Stopped));
+    }
+
+    fn kill(&mut self) {
+        if let Some(Running { signals, thread }) = self.running.take() {
+            drop(signals);
+            let has_panicked = matches!(thread.join(), Err(_) | Ok(Some(Ended::Panicked)));
+            assert!(!has_panicked || thread::panicking(), "the daemon panicked");
+        }
+    }
+
+    fn kill_instances(&mut self) {
+        self.instances.clear();
+    }
+}
+
+impl Drop for Daemon {
+    fn drop(&mut self) {
+        self.kill();
+    }
+}
+
+fn run(
+    settings: &Settings,
+    instances: Instances,
+    mut signals: mpsc::UnboundedReceiver<Signal>,
+) -> Option<Ended> {
+    let conductd = program("conductd");
+    let runtime = clock::runtime();
+    let _entered = runtime.enter();
+    let stop = CancellationToken::new();
+    let connect = Box::new(move |events| instances.connect(events));
+    let mut node = Box::pin(run_embedded_node(settings, &conductd, connect, stop.clone()));
+
+    loop {
+        let next = runtime.block_on(async {
+            tokio::select! {
+                ended = &mut node => Break(ended.expect("the daemon starts")),
+                signal = signals.recv() => Continue(signal),
+            }
+        });
+        match next {
+            Break(ended) => return Some(ended),
+            Continue(None) => return None,
+            Continue(Some(Signal::Terminate)) => stop.cancel(),
+            // Outside of `block_on`, no task runs.
+            Continue(Some(Signal::Freeze)) => {
+                assert!(matches!(signals.blocking_recv()?, Signal::Resume), "the daemon is frozen");
+            }
+            Continue(Some(Signal::Resume)) => {}
+        }
+    }
+}
+
+/// Releases the cluster port, as the exit of a process would. The network and its request handlers own
+/// each other, so the socket outlives the runtime.
+fn close_leaked_socket(address: SocketAddr) {
+    let null = File::open("/dev/null").unwrap();
+    let entries = fs::read_dir("/proc/self/fd").unwrap().flatten();
+    for descriptor in entries.filter_map(|entry| entry.file_name().to_str()?.parse::<RawFd>().ok())
+    {
+        let bound = getsockname::<SockaddrIn>(descriptor).map(SocketAddrV4::from);
+        if bound.map(SocketAddr::V4) == Ok(address) {
+            #[expect(unsafe_code, reason = "the owner of the descriptor is unreachable")]
+            // SAFETY: all tasks that used the socket are gone, and the descriptor remains open.
+            let result =
+                unsafe { nix::libc::dup3(null.as_raw_fd(), descriptor, nix::libc::O_CLOEXEC) };
+            assert_eq!(result, descriptor);
+        }
+    }
+}

@@ -1,0 +1,123 @@
+//! The in-memory runtime. An instance is a map entry that becomes ready shortly after its start and
+//! exits as soon as it is stopped. It has no logs, sockets, volumes or lease.
+
+use std::sync::{Arc, Mutex};
+use std::time::Duration;
+
+use conduct_daemon::{OrderHandler, wall};
+use conduct_model::runtime::{
+    Adopted, Exit, ExitStatus, Ports, RuntimeEvent, RuntimeOrder, StartInstance, StopStage,
+    VolumeEvent,
+};
+use conduct_model::{InstanceId, SortedMap};
+use tokio::sync::mpsc;
+
+/// Instances of a bundle with this tag exit with status 1 instead of becoming ready.
+pub(crate) const CRASH_TAG: &str = "crash";
+
+const STARTUP_TIME: Duration = Duration::from_millis(40);
+/// Above the kernel's limit, so that no test can signal a real process by mistake.
+const FIRST_PID: u32 = 5_000_000;
+const FIRST_PORT: u16 = 10_000;
+
+/// The instances of one node. Like real ones, they outlive their daemon.
+#[derive(Clone, Debug, Default)]
+pub(super) struct Instances(Arc<Mutex<State>>);
+
+#[derive(Debug, Default)]
+struct State {
+    instances: SortedMap<InstanceId, Adopted>,
+    pids_used: u32,
+    ports_used: u16,
+}
+
+impl Instances {
+    pub(super) fn clear(&self) {
+        self.0.lock().unwrap().instances = SortedMap::new();
+    }
+
+    /// Reports the existing instances to a new daemon, then executes its orders one by one.
+    pub(super) fn connect(self, events: mpsc::Sender<RuntimeEvent>) -> OrderHandler {
+        let (orders, mut received) = mpsc::unbounded_channel();
+        tokio::spawn(async move {
+            let instances = self.0.lock().unwrap().instances.clone();
+            events
+                .send(RuntimeEvent::Volume(VolumeEvent::Found { copies: Vec::new() }))
+                .await
+                .ok()?;
+            events.send(RuntimeEvent::Adopted { instances }).await.ok()?;
+
+            while let Some(order) = received.recv().await {
+                let results = self.0.lock().unwrap().execute(order);
+                for event in results {
+                    if matches!(event, RuntimeEvent::Started { .. }) {
+                        tokio::time::sleep(STARTUP_TIME).await;
+                    }
+                    events.send(event).await.ok()?;
+                }
+            }
+            Some(())
+        });
+        Box::new(move |order| orders.send(order).expect("the runtime is running"))
+    }
+}
+
+impl State {
+    fn execute(&mut self, order: RuntimeOrder) -> Vec<RuntimeEvent> {
+        match order {
+            RuntimeOrder::Prepare { instance, .. } => {
+                if let Some(Adopted::Alive { .. }) = self.instances.get(&instance) {
+                    return Vec::new();
+                }
+                self.instances.insert(instance, Adopted::Prepared);
+                vec![RuntimeEvent::Prepared { instance }]
+            }
+            RuntimeOrder::Start(start) => self.start(&start),
+            RuntimeOrder::Stop { instance, .. } => match self.instances.get(&instance) {
+                Some(Adopted::Alive { .. }) => vec![
+                    RuntimeEvent::Stopping { instance, stage: StopStage::Terminating },
+                    self.exit(instance, ExitStatus::Signal(nix::libc::SIGTERM)),
+                ],
+                _ => vec![self.exit(instance, ExitStatus::Unknown)],
+            },
+            RuntimeOrder::Forget { instance } => {
+                self.instances.remove(&instance);
+                Vec::new()
+            }
+            RuntimeOrder::Lease { .. } => Vec::new(),
+            RuntimeOrder::Volume(_) => panic!("tests of volumes belong in tests/system"),
+        }
+    }
+
+    fn start(&mut self, start: &StartInstance) -> Vec<RuntimeEvent> {
+        let instance = start.instance;
+        if !matches!(self.instances.get(&instance), Some(Adopted::Prepared)) {
+            return Vec::new();
+        }
+
+        let pid = FIRST_PID + self.pids_used;
+        self.pids_used += 1;
+        let mut ports = SortedMap::new();
+        for (name, endpoint) in &start.descriptor.endpoints {
+            let host = FIRST_PORT + self.ports_used;
+            self.ports_used += 1;
+            let bind = if endpoint.bind_port == 0 { host } else { endpoint.bind_port };
+            ports.insert(name.clone(), Ports { bind, host });
+        }
+
+        let launched =
+            RuntimeEvent::Launched { instance, pid, ports: ports.clone(), address: None };
+        if start.descriptor.tags.iter().any(|tag| tag == CRASH_TAG) {
+            return vec![launched, self.exit(instance, ExitStatus::Code(1))];
+        }
+        self.instances
+            .insert(instance, Adopted::Alive { pid, ports, started: true, address: None });
+        vec![launched, RuntimeEvent::Started { instance }]
+    }
+
+    fn exit(&mut self, instance: InstanceId, status: ExitStatus) -> RuntimeEvent {
+        let exit = Exit::seen(status, wall());
+        self.instances.insert(instance, Adopted::Ended(exit));
+        RuntimeEvent::Ended { instance, exit }
+    }
+}

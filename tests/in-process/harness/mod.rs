@@ -1,0 +1,82 @@
+//! Runs the clusters of `conduct_tests` inside the test process.
+//!
+//! Nodes, routes, CLI commands, loopback sockets and state directories are real. Instances exist only
+//! in memory ([`instances`]), and time is virtual ([`clock`]). Helpers such as `bndl`, `conductd init`
+//! and the archive unpacker are still child processes.
+
+mod cli;
+pub(crate) mod clock;
+mod daemon;
+pub(crate) mod instances;
+
+use std::fs::File;
+use std::ops::{Deref, DerefMut};
+use std::sync::{Mutex, MutexGuard, Once, PoisonError};
+
+use conduct_tests::backend::{self, Backend};
+
+/// A [`conduct_tests::Cluster`] of embedded daemons.
+pub(crate) struct Cluster(conduct_tests::Cluster);
+
+impl Cluster {
+    pub(crate) fn start(nodes: u8) -> Cluster {
+        Cluster::with(nodes, &[])
+    }
+
+    pub(crate) fn with(nodes: u8, settings: &[&str]) -> Cluster {
+        enter();
+        Cluster(conduct_tests::Cluster::with(nodes, settings))
+    }
+
+    pub(crate) fn with_app(nodes: u8) -> (Cluster, String) {
+        enter();
+        let (cluster, id) = conduct_tests::Cluster::with_app(nodes);
+        (Cluster(cluster), id)
+    }
+
+    pub(crate) fn running(nodes: u8, instances: usize) -> (Cluster, String) {
+        enter();
+        let (cluster, id) = conduct_tests::Cluster::running(nodes, instances);
+        (Cluster(cluster), id)
+    }
+}
+
+impl Deref for Cluster {
+    type Target = conduct_tests::Cluster;
+
+    fn deref(&self) -> &Self::Target {
+        &self.0
+    }
+}
+
+impl DerefMut for Cluster {
+    fn deref_mut(&mut self) -> &mut Self::Target {
+        &mut self.0
+    }
+}
+
+/// Installs the backend, and reserves it for the calling test until its thread exits.
+///
+/// A process has one clock, which any busy thread holds back. So under `cargo test` the tests run one at
+/// a time. nextest gives each its own process.
+fn enter() {
+    static INSTALL: Once = Once::new();
+    static EXCLUSIVE: Mutex<()> = Mutex::new(());
+    thread_local! {
+        static GUARD: MutexGuard<'static, ()> =
+            EXCLUSIVE.lock().unwrap_or_else(PoisonError::into_inner);
+    }
+
+    GUARD.with(|_| ());
+    INSTALL.call_once(|| {
+        // Commands must not prompt on the developer's terminal.
+        nix::unistd::dup2_stdin(File::open("/dev/null").unwrap()).unwrap();
+        clock::start();
+        backend::install(Backend {
+            create_daemon: || Box::<daemon::Daemon>::default(),
+            run: cli::run,
+            now: clock::now,
+            sleep: clock::sleep,
+        });
+    });
+}
