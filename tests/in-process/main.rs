@@ -1,4 +1,29 @@
 //! Tests of decisions, JSON and messages: real nodes, routes and commands in one process.
-#![allow(clippy::unwrap_used, dead_code, reason = "test helpers")]
+//!
+//! [`harness`] explains what is simulated. Tests that need real instances, the ingress, the daemon's exit
+//! code or real time belong in `tests/system`.
+#![allow(clippy::unwrap_used, clippy::print_stdout, reason = "test helpers")]
 
+mod access;
+mod api;
+mod audit;
+mod backups;
+mod cli;
+mod concurrent_changes;
+mod connection_limits;
+mod console;
+mod endpoints;
+mod event_streams;
 mod harness;
+mod host_access;
+mod http_security;
+mod leaving;
+mod node_failures;
+mod node_keys;
+mod observability;
+mod placement;
+mod recovery;
+mod service_locator;
+mod state_directory;
+mod teams;
+mod uploads;

@@ -9,7 +9,7 @@ use std::process::Command;
 use std::sync::OnceLock;
 use std::time::{Duration, Instant};
 
-use crate::programs::{self, Ran};
+use crate::{Ran, run_process};
 
 static BACKEND: OnceLock<Backend> = OnceLock::new();
 
@@ -47,7 +47,7 @@ pub(crate) fn create_daemon() -> Option<Box<dyn EmbeddedDaemon>> {
 pub fn run(command: &mut Command) -> Ran {
     match BACKEND.get().and_then(|backend| (backend.run)(command)) {
         Some(ran) => ran,
-        None => programs::run(command),
+        None => run_process(command),
     }
 }
 

@@ -53,7 +53,7 @@ pub use load::{Load, Tally};
 pub use node::{
     Instance, Node, child_names, host_pid, is_alive, kill, unmount_below, variable_of, wait_ended,
 };
-pub use programs::{Ran, all_programs, derived, lock, program, root, stripped};
+pub use programs::{Ran, all_programs, derived, lock, program, root, run as run_process, stripped};
 
 use std::fmt::Debug;
 use std::time::{Duration, Instant};

@@ -1,110 +1,12 @@
-//! The audit log: changes, attacks, lost nodes, broken disks, and forgery.
+//! What the audit log records of attacks by a local user.
 
-use std::fs;
 use std::os::unix::process::CommandExt as _;
 use std::process::Command;
 
 use conduct_tests::audit::{entries, file_with, wait_entry};
-use conduct_tests::client::{WITH_LOGIN, conduct, create_token};
+use conduct_tests::client::{WITH_LOGIN, create_token};
 use conduct_tests::http::request;
-use conduct_tests::{Bundle, Cluster, eventually, holds, run};
-
-#[test]
-fn changes_are_recorded_with_their_authors_and_outlive_their_node() {
-    let mut cluster = Cluster::with(3, WITH_LOGIN);
-    let shop = Bundle::ready(cluster.folder(), "shop", "");
-    let anna =
-        conduct(&cluster[0], "token create anna --role deploy --scope shop* --scope network:host");
-    cluster[0].log_in(anna.ok().trim());
-    let id = conduct(&cluster[0], &format!("load -q {}", shop.archive().display()));
-    let id = id.ok().trim();
-    cluster[0].scale(id, 2);
-    let scale = format!("scale shop {} from 0 to 2", &id[..7]);
-    let scaled = wait_entry(
-        &cluster[1],
-        &[
-            ("by", "anna"),
-            ("from", "127."),
-            ("host", &cluster[0].ip().to_string()),
-            ("request", "PUT /v2/bundles/"),
-            ("change", &scale),
-            ("bundleId", id),
-            ("result", "done"),
-        ],
-    );
-    let events = conduct(&cluster[1], "events shop -n 100");
-    let mut lines = events.ok().lines().filter(|it| it.contains("2 instances, by anna from 127."));
-    assert!(lines.any(|it| it.contains(scaled["requestId"].as_str().unwrap())), "{events:?}");
-    cluster.run(0, id, 0);
-    for command in ["drain", "undrain"] {
-        run(&mut cluster[0].conductd(&[command])).ok();
-        let change = format!("{command} {}", cluster[0].ip());
-        wait_entry(&cluster[1], &[("change", &change), ("from", "local"), ("result", "done")]);
-    }
-    let fourth = cluster.add_by_token();
-    for change in [
-        "create token admin",
-        "create token anna with the role deploy for shop*",
-        "create join token",
-        "join with",
-    ] {
-        wait_entry(&cluster[1], &[("change", change), ("result", "done")]);
-    }
-    assert!(entries(&cluster[1], "--since 2999-01-01").is_empty());
-
-    // The first node is lost at once after a change that the third has missed.
-    cluster[2].kill();
-    cluster[0].unload(id);
-    cluster[0].kill();
-    cluster[1].kill();
-    cluster.start_node(2);
-    eventually("a node without a quorum warns", || {
-        let ran = conduct(&cluster[2], "cluster audit");
-        holds(ran.stdout.contains(&scale) && ran.stderr.contains("may be missing"), ran)
-    });
-    cluster.start_node(1);
-    cluster.start_node(fourth);
-    for node in [2, fourth] {
-        eventually("nodes fetch what they have missed", || {
-            holds(file_with(&cluster[node], "unload shop").is_some(), node)
-        });
-    }
-    let by_anna = entries(&cluster[2], "--since 1h --by anna");
-    let verbs = by_anna.iter().filter_map(|it| it["change"].as_str()?.split(' ').next());
-    let mut verbs: Vec<&str> = verbs.collect();
-    verbs.dedup();
-    assert_eq!(verbs, ["load", "scale", "unload"]);
-
-    eventually("the node is ready", || cluster[fourth].ready());
-    run(&mut cluster[fourth].conductd(&["leave"])).ok();
-    wait_entry(&cluster[1], &[("request", "conductd leave")]);
-
-    let file = file_with(&cluster[2], &scale).unwrap();
-    let text = fs::read_to_string(&file).unwrap();
-    let line = text.lines().position(|line| line.contains("\"anna\"")).unwrap() + 1;
-    fs::write(&file, text.replace("\"anna\"", "\"bert\"")).unwrap();
-    conduct(&cluster[2], "cluster audit verify")
-        .failed(1, &format!("line {line} of audit/changes-"));
-    fs::remove_file(file).unwrap();
-    assert!(conduct(&cluster[2], "cluster audit verify").ok().contains("is intact"));
-    wait_entry(&cluster[2], &[("by", "anna"), ("change", &scale)]);
-    println!("{}", conduct(&cluster[2], "cluster audit").ok());
-}
-
-#[test]
-fn a_change_that_cannot_be_recorded_on_two_disks_is_refused() {
-    let (cluster, id) = Cluster::with_app(2);
-    for broken in cluster.nodes() {
-        let (folder, away) = (broken.folder().join("audit"), broken.folder().join("away"));
-        fs::rename(&folder, &away).unwrap();
-        let refused = cluster[0].put(&format!("/v2/bundles/{id}?scale=1"));
-        refused.check_error(503, "not-recorded", "nothing was changed");
-        assert_eq!(cluster[0].bundle(&id).unwrap().get("bundleScale"), None);
-        fs::rename(&away, &folder).unwrap();
-    }
-    cluster[0].scale(&id, 1);
-    wait_entry(&cluster[1], &[("change", "scale app"), ("result", "done")]);
-}
+use conduct_tests::{Cluster, run};
 
 /// Each attack comes from an address of its own. Prints the status of each response.
 const ATTACKER: &str = r#"

@@ -1,24 +1,16 @@
-//! A backup brings a cluster back on other machines, and a state snapshot undoes a mistake.
+//! Restoring a backup on other machines.
 
 use std::fs;
-use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::os::unix::fs::PermissionsExt as _;
-use std::process::{Command, Stdio};
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use conduct_tests::backups::{RECIPIENT, SECRET, bundles, has_secret, identity_file, token_names};
 use conduct_tests::client::{conduct, set_secret};
 use conduct_tests::tools::have;
 use conduct_tests::{
-    Bundle, Cluster, Node, Ran, eventually, holds, run, runs_long_tests, time_limit, within,
+    Bundle, Cluster, Node, eventually, holds, run, runs_long_tests, time_limit, within,
 };
-use serde_json::Value;
-
-const PASSPHRASE: (&str, &str) = ("CONDUCT_BACKUP_PASSPHRASE", "correct horse battery");
-
-fn with_passphrase(node: &Node, line: &str) -> Ran {
-    run(node.conduct(&line.split(' ').collect::<Vec<_>>()).envs([PASSPHRASE]))
-}
 
 #[test]
 fn all_bundles_come_back_on_three_new_nodes_within_a_minute() {
@@ -104,202 +96,6 @@ fn all_bundles_come_back_on_three_new_nodes_within_a_minute() {
     assert!(matches!(created[..], [line] if line.ends_with("(from a backup)")), "{created:?}");
     assert!(audit.ok().contains("restore secret app0/password"), "{audit:?}");
     conduct(&new[2], "cluster audit verify").ok();
-}
-
-/// Keeps the body of each `PUT`, and answers each `GET` with it. Sends the head of each request.
-fn file_server() -> (String, std::sync::mpsc::Receiver<String>) {
-    let listener = std::net::TcpListener::bind("127.0.0.1:0").unwrap();
-    let url = format!("http://{}", listener.local_addr().unwrap());
-    let (heads, received) = std::sync::mpsc::channel();
-    std::thread::spawn(move || {
-        let mut file = Vec::new();
-        for mut stream in listener.incoming().flatten() {
-            let mut reader = BufReader::new(&stream);
-            let lines = reader.by_ref().lines().map_while(Result::ok);
-            let head: Vec<String> = lines.take_while(|it| !it.is_empty()).collect();
-            let length = head.iter().find_map(|it| it.strip_prefix("content-length: "));
-            if let Some(length) = length {
-                file.resize(length.parse().unwrap(), 0);
-                reader.read_exact(&mut file).unwrap();
-            }
-            let body = if length.is_some() { &[][..] } else { &file };
-            let status = format!("HTTP/1.0 200 OK\r\ncontent-length: {}\r\n\r\n", body.len());
-            stream.write_all(&[status.as_bytes(), body].concat()).unwrap();
-            heads.send(head.join("\n")).unwrap();
-        }
-    });
-    (url, received)
-}
-
-#[test]
-fn a_backup_goes_through_pipes_and_urls_and_changes_a_used_cluster_only_on_request() {
-    let (old, new) = (Cluster::start(1), Cluster::start(1));
-    let (from, to) = (&old[0], &new[0]);
-    let app = Bundle::ready(old.folder(), "app", "");
-    conduct(from, &format!("load {} --env A=b", app.archive().display())).ok();
-    conduct(from, "run app").ok();
-    set_secret(from, "vault/key", SECRET);
-    from.scale(&from.load(&Bundle::ready(old.folder(), "vault", "secrets.key {}")), 1);
-    conduct(from, "token create anna --role admin").ok();
-    let own = conduct(to, "token create anna --role admin");
-
-    // Without a passphrase the secret is missing.
-    let mut backup = from.conduct(&["backup"]);
-    let mut backup = backup.stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
-    let cloned =
-        to.conduct(&["restore", "-"]).stdin(backup.stdout.take().unwrap()).output().unwrap();
-    let warning = String::from_utf8(backup.wait_with_output().unwrap().stderr).unwrap();
-    assert!(warning.contains("1 secret is not in the backup"), "{warning}");
-    let said = String::from_utf8(cloned.stderr).unwrap();
-    assert_eq!(cloned.status.code(), Some(4), "{said}");
-    assert!(said.contains("vault stays stopped: the secret vault/key is not set"), "{said}");
-    assert_eq!(bundles(to)["app"], bundles(from)["app"]);
-    let token = format!("Bearer {}", own.ok().split('@').next().unwrap());
-    let access = to.request("GET", "/v2/access", &[("Authorization", &token)], b"").unwrap();
-    assert_eq!(access.json()["name"], "anna", "the cluster keeps its own token");
-
-    let (url, heads) = file_server();
-    let s3 = |node: &Node, words: &[&str]| {
-        let keys = [("AWS_ACCESS_KEY_ID", "id"), ("AWS_SECRET_ACCESS_KEY", "key")];
-        let mut command = node.conduct(words);
-        command.env_remove("AWS_PROFILE").envs(keys).env("AWS_ENDPOINT_URL_S3", &url);
-        run(&mut command)
-    };
-    s3(from, &["backup", "vault", "-o", "s3://bucket/vault", "-r", RECIPIENT]).ok();
-    let head = heads.recv().unwrap();
-    assert!(head.starts_with("PUT /bucket/vault ") && head.contains("Credential=id/"), "{head}");
-    let identity = identity_file(new.folder());
-    let restore = ["restore", "s3://bucket/vault", "--identity", &identity];
-    s3(to, &restore).failed(5, "the cluster has 2 bundles already");
-    assert!(!has_secret(to, "vault/key", SECRET));
-    s3(to, &[&restore[..], &["--merge"]].concat()).ok();
-    assert_eq!(bundles(to), bundles(from));
-
-    conduct(from, &format!("backup {url}/all.zip")).ok();
-    conduct(to, "stop app").ok();
-    conduct(to, &format!("restore {url}/all.zip")).failed(5, "nothing was changed");
-    conduct(to, &format!("restore {url}/all.zip --merge")).failed(2, "--yes");
-    conduct(to, &format!("restore {url}/all.zip --merge --yes")).ok();
-    assert_eq!(bundles(to), bundles(from));
-
-    let home = from.folder().join("home");
-    conduct(from, "backup -o plain.zip").ok();
-    conduct(from, &format!("backup locked.backup -r {RECIPIENT}")).ok();
-    assert!(conduct(from, "backup verify plain.zip").ok().contains("2 bundles, 1 token"));
-    for name in ["plain.zip", "locked.backup"] {
-        let mut bytes = fs::read(home.join(name)).unwrap();
-        let middle = bytes.len() / 2;
-        fs::write(home.join("cut"), &bytes[..middle]).unwrap();
-        bytes[middle] ^= 1;
-        fs::write(home.join("flipped"), bytes).unwrap();
-        for command in ["backup verify cut", "backup verify flipped", "restore flipped"] {
-            conduct(from, &format!("{command} --identity {identity}")).failed(1, "damaged");
-        }
-    }
-    conduct(from, "backup nightly").failed(3, "If a file is meant, write ./nightly");
-    conduct(from, "backup missing/a.zip").failed(1, "could not write missing/a.zip");
-    assert!(conduct(from, "cluster audit").ok().contains("back up the cluster with its secrets"));
-}
-
-#[test]
-fn the_program_age_opens_backups_and_what_it_encrypts_is_restored() {
-    if !have("age", "age") || !have("unzip", "unzip") || !have("script", "bsdutils") {
-        return;
-    }
-    let cluster = Cluster::start(1);
-    let (node, home) = (&cluster[0], cluster[0].folder().join("home"));
-    set_secret(node, "app/password", SECRET);
-    conduct(node, "backup plain.zip").ok();
-    let shell = |line: &str| run(Command::new("sh").args(["-ec", line]).current_dir(&home));
-    // The program reads a passphrase only from a terminal.
-    let typed = |times: usize, line: &str| {
-        let lines = format!("{}\n", PASSPHRASE.1).repeat(times);
-        shell(&format!("printf '{lines}' | script -qec '{line}' /dev/null")).ok().to_owned()
-    };
-    assert!(!shell("unzip -l plain.zip").ok().contains("secrets.json"));
-
-    shell("for name in anna ben eve; do age-keygen -o $name; done").ok();
-    shell("echo '# the team' > team; age-keygen -y anna >> team; touch nobody").ok();
-    let ben = shell("age-keygen -y ben").ok().trim().to_owned();
-    conduct(node, &format!("backup keys.age -R team -r {ben}")).ok();
-    shell("age -d -i anna keys.age > anna.zip; age -d -i ben keys.age | cmp - anna.zip").ok();
-    let secrets = shell("unzip -p anna.zip secrets.json");
-    let secrets: Value = serde_json::from_str(secrets.ok()).unwrap();
-    let value = secrets["secrets"][0]["value"].as_str().unwrap();
-    assert_eq!(shell(&format!("echo {value} | base64 -d")).ok(), SECRET);
-    conduct(node, "backup verify keys.age --identity eve").failed(1, "not that of a recipient");
-    conduct(node, "backup verify keys.age --identity team").failed(1, "team is no identity file");
-    conduct(node, "backup a.age -R nobody").failed(2, "nobody has no recipient");
-    let refused = conduct(node, "backup a.age -R anna");
-    refused.failed(2, "anna:3 is no public key");
-    assert!(!refused.stderr.contains("AGE-SECRET-KEY"), "{refused:?}");
-
-    with_passphrase(node, "backup words.age").ok();
-    assert!(shell("sed -n 2p words.age").ok().ends_with(" 18\n"), "the work factor of age");
-    typed(1, "age -d -o words.zip words.age");
-    conduct(node, "backup verify words.age").failed(2, "add --passphrase-file");
-    let mut wrong = node.conduct(&["backup", "verify", "words.age"]);
-    run(wrong.env(PASSPHRASE.0, "another passphrase")).failed(1, "the passphrase is wrong");
-
-    typed(2, "age -p -o again.age words.zip");
-    assert!(with_passphrase(node, "backup verify again.age").ok().contains("1 secret"));
-    shell("age -e -i eve anna.zip > eve.age").ok();
-    for backup in ["eve.age --identity anna --identity eve", "words.zip"] {
-        conduct(node, "secret remove app/password").ok();
-        conduct(node, &format!("restore {backup}")).ok();
-        assert!(has_secret(node, "app/password", SECRET), "{backup}");
-    }
-}
-
-#[test]
-fn an_undo_brings_back_unloaded_bundles_but_no_revoked_token_and_can_be_undone() {
-    let mut cluster = Cluster::with(1, &["conduct.archives.retain=1s"]);
-    let service =
-        "components.ready.endpoints.web { bind-protocol = http, bind-port = 0, service-name = a }";
-    let shop = Bundle::ready(cluster.folder(), "shop", service);
-    let id = cluster.load(0, &shop);
-    cluster.run(0, &id, 1);
-    set_secret(&cluster[0], "shop/password", "first");
-    conduct(&cluster[0], "token create anna --role admin").ok();
-    // The daemon checks once a minute, and after its start, whether a snapshot is due.
-    cluster[0].stop();
-    cluster.start_node(0);
-    let node = &cluster[0];
-    eventually("the hourly snapshot exists", || {
-        let all = node.json("/v2/state/snapshots")?;
-        holds(all[0]["isHourly"] == true, all)
-    });
-    let before = bundles(node);
-
-    set_secret(node, "shop/password", "second");
-    conduct(node, "token remove anna").ok();
-    let other = Bundle::ready(cluster.folder(), "other", service);
-    conduct(node, &format!("load {} --take-over", other.archive().display())).ok();
-    for line in ["run other --take-over", "stop shop", "unload shop"] {
-        conduct(node, line).ok();
-    }
-    eventually("the archive is deleted", || {
-        let archives = fs::read_dir(node.folder().join("archives")).unwrap().count();
-        holds(archives == 1, archives)
-    });
-    let after = bundles(node);
-
-    conduct(node, "restore --undo 2h").failed(3, "no state snapshot that is so old");
-    let refused = conduct(node, "restore --undo 0s");
-    refused.failed(2, "--yes");
-    assert!(refused.stdout.contains("1 → 0 instances, unload"), "{refused:?}");
-    assert_eq!(bundles(node), after);
-    let undone = conduct(node, "restore --undo 0s --yes");
-    undone.ok();
-    assert_eq!(bundles(node), before);
-    cluster.wait_running(0, &id, 1);
-    assert!(has_secret(node, "shop/password", "first"));
-    assert_eq!(token_names(node), [] as [String; 0]);
-
-    let (_, back) = undone.stderr.split_once("present state: conduct ").unwrap();
-    conduct(node, &format!("{} --yes", back.lines().next().unwrap())).ok();
-    assert_eq!(bundles(node), after);
-    assert!(has_secret(node, "shop/password", "second"));
 }
 
 /// Says what its volume had at its start, and leaves a mark there.

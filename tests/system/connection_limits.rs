@@ -2,13 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::fs;
-use std::io::{ErrorKind, Read};
-use std::net::{SocketAddr, TcpStream};
+use std::net::TcpStream;
 use std::process::Command;
 use std::thread;
 use std::time::{Duration, Instant};
 
-use conduct_tests::bundle::BOUNDARY;
 use conduct_tests::http::{Connection, Events};
 use conduct_tests::tools::have;
 use conduct_tests::{Bundle, Cluster, Node, TIMEOUT, eventually, figures, holds, run};
@@ -191,45 +189,4 @@ fn after_a_restart_clients_are_told_to_reconnect_at_different_times() {
         *counts.entry(wait).or_default() += 1;
     }
     assert!(counts.len() > 100, "{counts:?}");
-}
-
-#[test]
-fn a_client_that_sends_its_body_very_slowly_is_disconnected() {
-    let cluster = Cluster::start(1);
-    let control = cluster[0].control();
-    let form = format!("multipart/form-data; boundary={BOUNDARY}");
-    thread::scope(|scope| {
-        for (method, path, content_type) in
-            [("POST", "/v2/bundles", form.as_str()), ("PUT", "/v2/voters", "application/json")]
-        {
-            scope.spawn(move || {
-                let response = send_slowly(control, method, path, content_type);
-                assert!(response.starts_with("HTTP/1.1 408"), "{path}: {response}");
-            });
-        }
-    });
-}
-
-/// Sends one byte per second until the daemon closes the connection. Returns its response.
-fn send_slowly(control: SocketAddr, method: &str, path: &str, content_type: &str) -> String {
-    let headers = [("Content-Type", content_type), ("Content-Length", "10000")];
-    let mut connection = Connection::open(control).expect("a connection");
-    connection.request(method, path, &headers, b"-").expect("sent");
-    connection.socket().set_read_timeout(Some(Duration::from_secs(1))).expect("a valid timeout");
-    let started_at = Instant::now();
-    let mut response = Vec::new();
-    while started_at.elapsed() < TIMEOUT {
-        // Fails if the connection is closed.
-        let _ = connection.send(b"-");
-        let mut buffer = [0; 1024];
-        match connection.socket().read(&mut buffer) {
-            Ok(0) => return String::from_utf8_lossy(&response).into_owned(),
-            Ok(count) => response.extend_from_slice(&buffer[..count]),
-            Err(error) if error.kind() == ErrorKind::ConnectionReset => {
-                return String::from_utf8_lossy(&response).into_owned();
-            }
-            Err(error) => assert_eq!(error.kind(), ErrorKind::WouldBlock, "{error}"),
-        }
-    }
-    panic!("{method} {path}: the connection stays open");
 }

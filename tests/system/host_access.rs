@@ -6,12 +6,11 @@ use std::net::TcpListener;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _};
 use std::path::Path;
 
-use conduct_model::Digest;
 use conduct_tests::client::Person;
 use conduct_tests::images::{self, Registry};
 use conduct_tests::networks::Outside;
 use conduct_tests::tools::have_root;
-use conduct_tests::{Bundle, Cluster, Node, Ran, eventually, holds, http, run};
+use conduct_tests::{Bundle, Cluster, Node, Ran, eventually, holds};
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 use nix::sys::statvfs::{FsFlags, statvfs};
 use serde_json::json;
@@ -117,55 +116,6 @@ fn a_directory_grant_gives_access_to_nothing_outside_the_directory() {
 }
 
 #[test]
-fn secrets_and_volumes_of_a_privileged_service_need_the_rights_to_deploy_it() {
-    let cluster = Cluster::with(1, &[WITH_TOKENS]);
-    let node = &cluster[0];
-    let admin = Person::admin(node);
-    let team = Person::scoped(node, "team", &["shop-*"]);
-    let service = |name: &str, keys: &str| {
-        Bundle::ready(cluster.folder(), name, &format!("system = shop, network = own\n{keys}"))
-    };
-    let shared = [
-        "secrets.script {}",
-        "components.ready.volumes.data = /data",
-        "components.ready.volumes.cache { path = /cache, per-node = true }",
-    ];
-    let mount = "components.ready { file-system-type = oci-bundle
-        container.mounts./host { type = host, source = /srv/shop } }";
-    team.load(&service("shop-early", shared[1])).ok();
-    let agent = admin.load(&service("shop-agent", &format!("{mount}\n{}", shared.join("\n"))));
-    assert_eq!(admin.ask(node, "PUT", "/v2/secrets/shop/script", "true").status, 200);
-
-    let reason = "requires the same rights as deploying shop-agent";
-    let release = json!({
-        "services": {"agent": {"bundle": agent.ok().trim(), "replicas": 0}},
-        "secrets": {"script": "ZXZpbA=="},
-    });
-    for (method, path, body) in [
-        ("PUT", "/v2/secrets/shop/script", "evil"),
-        ("DELETE", "/v2/secrets/shop/script", ""),
-        ("PUT", "/v2/projects/shop", &release.to_string()),
-        ("POST", "/v2/volumes/shop/data", r#"{"action": "restore", "snapshot": "ab"}"#),
-    ] {
-        team.ask(node, method, path, body).check_error(403, "role", reason);
-    }
-    for keys in shared {
-        team.load(&service("shop-neighbor", keys)).failed(5, reason);
-    }
-    team.conduct("run shop-early").failed(5, reason);
-
-    assert_eq!(team.ask(node, "PUT", "/v2/secrets/shop/other", "value").status, 200);
-    let ci = Person::scoped(node, "ci", &["shop-*", "dir:/srv/shop"]);
-    ci.ask(node, "PUT", "/v2/secrets/shop/script", "evil").check_error(403, "role", reason);
-    ci.load(&service("shop-writer", shared[1])).failed(5, reason);
-    ci.load(&service("shop-reader", shared[0])).ok();
-
-    ci.load(&service("shop-own", &format!("{mount}\nsecrets.other {{}}"))).ok();
-    assert_eq!(ci.ask(node, "PUT", "/v2/secrets/shop/other", "new").status, 200);
-    assert_eq!(team.ask(node, "PUT", "/v2/secrets/shop/other", "evil").status, 403);
-}
-
-#[test]
 fn reading_the_time_zone_of_a_node_needs_no_grant() {
     if !images::available() {
         return;
@@ -218,17 +168,6 @@ fn up_warns_of_root_access_and_a_node_can_deny_it_to_administrators() {
 }
 
 #[test]
-fn a_hook_cannot_be_an_arbitrary_binary() {
-    let cluster = Cluster::start(1);
-    for hook in ["/bin/true", "../../../bin/true"] {
-        for command in [&["domain", "acme"][..], &["address", "add", "192.0.2.7"]] {
-            run(cluster[0].conduct(command).args(["--hook", hook])).failed(2, "conduct.hooks-dir");
-        }
-    }
-    run(&mut cluster[0].conduct(&["domain", "acme", "--lego", "exec"])).failed(2, "use --hook");
-}
-
-#[test]
 fn a_scoped_token_cannot_probe_the_ports_of_a_node_through_pulls() {
     let cluster = Cluster::with(1, &[WITH_TOKENS]);
     let team = Person::scoped(&cluster[0], "team", &["shop-*"]);
@@ -242,43 +181,4 @@ fn a_scoped_token_cannot_probe_the_ports_of_a_node_through_pulls() {
         assert_eq!(listener.accept().unwrap_err().kind(), ErrorKind::WouldBlock, "{host}");
         response.check_error(424, "pull-failed", "is not allowed");
     }
-}
-
-#[test]
-fn a_scoped_token_cannot_take_or_shadow_the_images_of_others() {
-    let cluster = Cluster::with(1, &[WITH_TOKENS]);
-    let node = &cluster[0];
-    let shop = Person::scoped(node, "shop", &["shop-*"]);
-    let bank = Person::scoped(node, "bank", &["bank-*"]);
-    let digest = format!("sha256:{}", Digest::of(b"{}"));
-    let blob = format!("/v2/shop/app/blobs/{digest}");
-    let upload = format!("/v2/shop/app/blobs/uploads/?digest={digest}");
-    let manifest = json!({
-        "schemaVersion": 2,
-        "config": {"mediaType": "application/vnd.oci.image.config.v1+json", "digest": digest, "size": 2},
-        "layers": [],
-    })
-    .to_string();
-    assert_eq!(shop.ask(node, "POST", &upload, "{}").status, 201);
-
-    // Knowing the digest is not enough to claim, mount, reference or delete a blob.
-    assert_eq!(bank.ask(node, "POST", &upload, "other bytes").status, 400);
-    let mount = format!("/v2/bank/app/blobs/uploads/?mount={digest}");
-    assert_eq!(bank.ask(node, "POST", &mount, "").status, 202);
-    let response = bank.ask(node, "PUT", "/v2/bank/app/manifests/1", &manifest);
-    assert!(response.text().contains("was not pushed"), "{}", response.text());
-    bank.ask(node, "DELETE", &blob, "");
-    assert_eq!(bank.ask(node, "GET", &blob, "").status, 404);
-    assert_eq!(shop.ask(node, "GET", &blob, "").status, 200);
-
-    // A forged Host header would hide the image of another registry.
-    let headers = [("Authorization", &*shop.bearer()), ("Host", "localhost:5000")];
-    let path = "/v2/shop/app/manifests/1";
-    let response = http::request(node.control(), "PUT", path, &headers, manifest.as_bytes());
-    assert!(response.unwrap().text().contains("only an administrator can push"));
-
-    // A new token inherits nothing from a revoked one with the same name.
-    Person::admin(node).conduct("token remove shop").ok();
-    let successor = Person::scoped(node, "shop", &["other-*"]);
-    assert_eq!(successor.ask(node, "GET", &blob, "").status, 404);
 }

@@ -82,12 +82,3 @@ fn a_machine_that_is_shut_down_hands_over_its_instances_and_returns_as_the_same_
     cluster.settle();
     cluster.wait_running(stopped, &id, 2);
 }
-
-#[test]
-fn the_only_node_of_a_cluster_cannot_be_drained_or_leave() {
-    let cluster = Cluster::start(1);
-    for command in ["drain", "leave"] {
-        run(&mut cluster[0].conductd(&[command])).failed(78, "no other node");
-    }
-    cluster[0].ready().unwrap();
-}

@@ -11,7 +11,6 @@
 
 mod access;
 mod agents;
-mod api;
 mod applications;
 mod architecture;
 mod archive_copies;
@@ -23,7 +22,6 @@ mod claims;
 mod cli;
 mod compose;
 mod compose_keys;
-mod concurrent_changes;
 mod connection_limits;
 mod console;
 mod containers;
@@ -58,7 +56,6 @@ mod oci_runtimes;
 mod original_client;
 mod packages;
 mod projects;
-mod recovery;
 mod registry;
 mod replicas;
 mod rollouts;

@@ -74,25 +74,6 @@ fn a_removed_node_is_disconnected_and_cannot_return_with_its_old_certificate() {
 }
 
 #[test]
-fn copied_keys_form_no_second_cluster_and_restored_keys_join_their_own() {
-    let (mut cluster, id) = Cluster::with_app(3);
-    let (addresses, folder) = (Addresses::reserve(), cluster.folder().join("copy"));
-    copy_keys(&cluster[0], &folder);
-    let mut copy = Node::new(addresses.ip(1), &folder, &[]);
-    copy.start(&[]);
-    assert_eq!(eventually("the copy answers", || copy.json("/v2/voters"))["epoch"], 0);
-    assert!(copy.ready().is_err());
-    assert!(copy.log().contains("has the keys of an existing cluster"), "{}", copy.log());
-    copy.kill();
-
-    cluster[0].kill();
-    fs::remove_file(cluster[0].folder().join("records.redb")).unwrap();
-    cluster[0].start(&[]);
-    cluster.settle();
-    assert_eq!(cluster[0].bundles().unwrap(), [id]);
-}
-
-#[test]
 fn an_agent_has_a_certificate_for_its_own_names_and_cannot_pose_as_another_node() {
     let cluster = Cluster::with(1, &["conduct.control.anonymous=off"]);
     let addresses = Addresses::reserve();

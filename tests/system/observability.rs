@@ -9,11 +9,11 @@ use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
 use conduct_tests::client::{conduct, json};
-use conduct_tests::http::{self, Events};
+use conduct_tests::http;
 use conduct_tests::prometheus::Prometheus;
 use conduct_tests::receiver::{Received, Receiver};
 use conduct_tests::tools::have;
-use conduct_tests::{Bundle, Cluster, Node, eventually, holds, program, root, run};
+use conduct_tests::{Bundle, Cluster, eventually, holds, program, root, run};
 use serde_json::{Value, json};
 
 /// A bundle that is ready, runs this Python code, and stays.
@@ -435,42 +435,6 @@ fn check_dropped_lines(cluster: &Cluster, dead: &Receiver) {
         all.iter().map(|it| 1 + number(it, "dropped")).sum::<u64>(),
         number(&last, "sequence")
     );
-}
-
-#[test]
-fn events_survive_restarts_and_the_loss_of_their_node() {
-    let mut cluster = Cluster::start(3);
-    let mut stream =
-        Events::open(cluster[0].control(), "/v2/events/stream", &[]).expect("a stream");
-    let first = cluster.load(0, &Bundle::web(cluster.folder(), "one"));
-    let last = stream.next_event().expect("an event").id;
-    let second = cluster.load(2, &Bundle::web(cluster.folder(), "two"));
-    let wait_for_load = |node: &Node| {
-        let mut stream =
-            Events::open(node.control(), "/v2/events/stream", &[("Last-Event-ID", &last)])
-                .expect("a stream");
-        while !stream.next_event().expect("an event").data.contains("requested: load two") {}
-    };
-    cluster.nodes()[..2].iter().for_each(wait_for_load);
-    let ids = |node: &Node, bundle: &str| -> Vec<String> {
-        let events = json(node, &format!("events {bundle} -n 100"));
-        list(&events)
-            .iter()
-            .filter(|it| it["event"] == "conductr.requests.requested")
-            .map(|it| text(&it["id"]).to_owned())
-            .collect()
-    };
-    let before = [ids(&cluster[0], &first), ids(&cluster[0], &second)];
-    assert_eq!(before.each_ref().map(Vec::len), [1, 1]);
-
-    cluster[2].kill();
-    cluster[1].stop();
-    cluster[0].stop();
-    cluster.start_node(0);
-    eventually("the node is back", || cluster[0].get("/healthz"));
-    assert_eq!([ids(&cluster[0], &first), ids(&cluster[0], &second)], before);
-    wait_for_load(&cluster[0]);
-    assert_eq!(json(&cluster[0], "monitor alerts")[0]["name"], "NoQuorum");
 }
 
 /// Accepts one mail, and returns the whole conversation.

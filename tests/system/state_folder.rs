@@ -1,6 +1,6 @@
 //! State folders that are damaged, deleted, old, copied or in use, and settings that prevent a start.
 
-use std::fs::{self, File};
+use std::fs;
 use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
@@ -40,21 +40,6 @@ fn a_daemon_warns_of_suspicious_settings_and_exits_with_the_reason_if_it_cannot_
 }
 
 #[test]
-fn a_node_with_truncated_records_gets_them_from_its_peers() {
-    let (mut cluster, id) = Cluster::running(3, 1);
-    cluster[2].kill();
-    let records = cluster[2].folder().join("records.redb");
-    // Within the first page of data. Further behind, a cut can hit only free pages and damage nothing.
-    File::options().write(true).open(&records).unwrap().set_len(5000).unwrap();
-    cluster.start_node(2);
-    cluster.settle();
-    assert!(cluster[2].folder().join("records.damaged-1").exists(), "the damaged file is kept");
-    assert_eq!(cluster[2].bundles().unwrap(), [id.as_str()]);
-    cluster.wait_running(2, &id, 1);
-    cluster.run(2, &id, 3);
-}
-
-#[test]
 fn a_node_whose_folder_was_deleted_returns_as_a_new_node_with_copies_of_all_archives() {
     let (mut cluster, id) = Cluster::running(3, 3);
     let instances = cluster[0].instances(&id).unwrap();
@@ -80,36 +65,6 @@ fn a_node_whose_folder_was_deleted_returns_as_a_new_node_with_copies_of_all_arch
     cluster.run(2, &other, 3);
     cluster.wait_running(0, &id, 3);
     wait_ended(lost.pid);
-}
-
-#[test]
-fn a_node_with_an_old_backup_of_its_folder_does_not_restore_unloaded_bundles() {
-    let mut cluster = Cluster::start(3);
-    let old = cluster.load(0, &Bundle::ready(cluster.folder(), "old", ""));
-    cluster[2].stop();
-    let (folder, backup) = (cluster[2].folder().to_owned(), cluster.folder().join("backup"));
-    copy(&folder, &backup);
-    cluster.start_node(2);
-    cluster.settle();
-
-    cluster[0].unload(&old);
-    let new = cluster.load(0, &Bundle::ready(cluster.folder(), "new", ""));
-    cluster[2].kill();
-    fs::remove_dir_all(&folder).unwrap();
-    fs::rename(&backup, &folder).unwrap();
-    cluster.start_node(2);
-    cluster.settle();
-    let check = || {
-        for node in cluster.nodes() {
-            eventually("only the new bundle is loaded", || {
-                let bundles = node.bundles()?;
-                holds(bundles == [new.as_str()], &bundles)
-            });
-        }
-    };
-    check();
-    cluster.run(2, &new, 3);
-    check();
 }
 
 #[test]

@@ -1,11 +1,10 @@
 //! Teams that share a cluster: what one of them tries to take from the daemon and from the others.
 
-use std::fs;
 use std::path::Path;
 
 use conduct_tests::client::Person;
 use conduct_tests::tools::{have, have_root};
-use conduct_tests::{Bundle, Cluster, Node, eventually, holds, http, time_limit, within};
+use conduct_tests::{Bundle, Cluster, Node, eventually, holds, http};
 
 const SHARED: &[&str] = &["conduct.ingress.enabled=on", "conduct.control.anonymous=off"];
 
@@ -198,113 +197,4 @@ time.sleep(1000)
         let said = format!("{:?} {}", response.header("location"), response.text());
         assert!(said.contains("10.0.0.9") && !said.contains("secret"), "{said}");
     }
-}
-
-#[test]
-fn a_quota_covers_all_projects_of_a_team_through_all_nodes() {
-    let cluster = Cluster::with(3, SHARED);
-    let (node, place) = (&cluster[0], cluster.folder());
-    let (admin, eve) = (Person::admin(node), Person::team(node, "eve", &["eve-*"]));
-    let small = |name: &str, more: &str| {
-        let bundle = Bundle::ready(place, name, &format!("max-per-node = 10\n{more}"));
-        eve.load(&bundle).ok().trim().to_owned()
-    };
-    eve.conduct("quota set eve-* --instances 100").failed(5, "needs the role admin");
-    admin.conduct("quota set eve-* --instances 3 --memory 100MiB").ok();
-    admin.conduct("quota set eve-* --secrets 2").ok();
-    admin.conduct("quota set other --cpus 0.5").ok();
-
-    small("eve-greedy", "memory-limit = 101 MiB");
-    eve.conduct("run eve-greedy").failed(5, "the quota eve-* allows 100 MiB of memory");
-    let ids = ["eve-a", "eve-b", "eve-c"].map(|name| small(name, ""));
-    eve.conduct("run eve-a --scale 4").failed(5, "the quota eve-* allows 3 instances");
-    assert_eq!(eve.ask(node, "PUT", "/v2/bundles/eve-a?scaleOffset=4", "").status, 409);
-
-    std::thread::scope(|scope| {
-        for (node, name) in cluster.nodes().iter().zip(["a", "b", "c"]) {
-            let eve = &eve;
-            scope.spawn(move || {
-                eve.ask(node, "PUT", &format!("/v2/bundles/eve-{name}?scale=3"), "");
-                for key in ["x", "y"] {
-                    eve.ask(node, "PUT", &format!("/v2/secrets/eve-{name}/{key}"), "value");
-                }
-            });
-        }
-    });
-    for key in ["p", "q", "r"] {
-        eve.ask(node, "PUT", &format!("/v2/secrets/eve-new/{key}"), "value");
-    }
-    let refused = eve.ask(node, "PUT", "/v2/secrets/eve-other/key", "value");
-    refused.check_error(409, "quota", "the quota eve-* allows 2 secrets");
-    let running = || ids.iter().map(|id| node.instances(id).unwrap().len()).sum::<usize>();
-    within(time_limit(), "the quota is used up", || {
-        let list = eve.conduct("quota list");
-        assert!(running() <= 3 && !list.ok().contains("other"), "{list:?}");
-        let has = |cell| list.ok().contains(cell);
-        holds(running() == 3 && has("3 of 3") && has("2 of 2"), &list)
-    });
-
-    // Without room for another instance, a release can only replace the old one.
-    for id in &ids {
-        eve.conduct(&format!("stop {id}")).ok();
-    }
-    eve.conduct("run eve-a --scale 3").ok();
-    let next = Bundle::ready(place, "eve-a", "max-per-node = 10, tags = [next]");
-    let deploy = format!("deploy {} --monitor 0", next.archive().display());
-    eve.conduct(&deploy).failed(5, "--max-surge 0");
-    eve.conduct(&format!("{deploy} --max-surge 0")).ok();
-
-    admin.conduct("quota set eve-* --instances 1").ok();
-    eve.conduct("run eve-b").failed(5, "allows 1 instance");
-    assert!(eve.conduct("quota list").ok().contains("3 of 1"));
-    admin.conduct("quota remove eve-*").ok();
-    eve.conduct("run eve-b").ok();
-}
-
-#[test]
-fn a_team_without_a_quota_leaves_room_for_the_secrets_and_the_history_of_others() {
-    let cluster = Cluster::with(1, SHARED);
-    let node = &cluster[0];
-    let (admin, eve) = (Person::admin(node), Person::team(node, "eve", &["eve-*"]));
-    let id = eve.load(&Bundle::ready(cluster.folder(), "eve-web", "")).ok().trim().to_owned();
-    let set = |number: usize| eve.ask(node, "PUT", &format!("/v2/secrets/eve-{number}/key"), "x");
-    assert_eq!(set(0).status, 200);
-    let traffic = format!(r#"{{"{id}": {{"requests": 9, "errors": 9}}}}"#);
-    for (method, path, body, entry) in [
-        ("POST", "/v2/login", "", "log in to the console"),
-        ("POST", "/v2/secrets/eve-0/key", "x", "confirm the value of the secret eve-0/key"),
-        ("GET", "/v2/bundles/eve-web", "", "download the files of eve"),
-        ("POST", "/v2/traffic", &traffic, "report the traffic of eve"),
-    ] {
-        for _ in 0..3 {
-            let response = eve.ask(node, method, path, body);
-            assert!(response.status < 300, "{path}: {}", response.text());
-        }
-        let audit = admin.conduct("cluster audit --by eve");
-        assert_eq!(audit.ok().matches(entry).count(), 1, "{entry}: {audit:?}");
-    }
-
-    for number in 1..512 {
-        assert_eq!(set(number).status, 200);
-    }
-    set(512).check_error(409, "quota", "512 secrets");
-    admin.conduct("quota set eve-* --secrets 513").ok();
-    assert_eq!(set(512).status, 200);
-
-    // The files with the changes of all others stop growing.
-    let files = |kind: &str| {
-        let all = fs::read_dir(node.folder().join("audit")).unwrap().map(|it| it.unwrap());
-        let all = all.filter(|it| it.file_name().to_string_lossy().starts_with(kind));
-        all.map(|it| fs::read_to_string(it.path()).unwrap()).collect::<String>()
-    };
-    eventually("the share of eve is used up", || {
-        (0..50).for_each(|_| assert_eq!(set(0).status, 200));
-        holds(files("surplus").contains("set secret eve-0/key"), ())
-    });
-    let before = files("changes");
-    assert_eq!(set(1).status, 200);
-    assert_eq!(files("changes"), before);
-    admin.conduct("token remove eve").ok();
-    assert!(files("changes").contains("revoke token eve"));
-    admin.conduct("cluster audit verify").ok();
 }

@@ -79,15 +79,3 @@ fn an_instance_waits_for_its_node_and_never_starts_on_an_empty_folder() {
     assert_eq!(inspect(&cluster, 0)["copy"], first);
     assert_eq!(cluster.number_of(&cluster[0].instances(&id).expect("a list")[0]), 2);
 }
-
-#[test]
-fn a_drain_keeps_instances_that_no_other_node_can_take_unless_it_is_forced() {
-    let (cluster, id) = Cluster::running(2, 2);
-    let (host, before) = (cluster[1].ip(), cluster[0].instances(&id).expect("a list"));
-    let stayed = conduct(&cluster, 0, &format!("node drain {host}"));
-    stayed.failed(4, "stays: no other node can take it");
-    stayed.failed(4, "max-per-node = 1");
-    assert_eq!(cluster[0].instances(&id).as_ref(), Ok(&before));
-    conduct(&cluster, 0, &format!("node drain {host} --force")).ok();
-    assert_eq!(cluster[0].instances(&id).expect("a list").len(), 1);
-}

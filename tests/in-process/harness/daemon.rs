@@ -20,10 +20,11 @@ use super::clock;
 use super::instances::Instances;
 
 /// Disables everything that depends on the host or needs privileges.
-const OVERRIDES: [&str; 4] = [
+const OVERRIDES: [&str; 5] = [
     "conduct.network.mode=host",
     "conduct.isolation.mode=off",
     "conduct.runc=/nonexistent",
+    "conduct.restic=/nonexistent",
     "conduct.docker=/nonexistent",
 ];
 

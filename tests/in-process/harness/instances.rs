@@ -1,15 +1,15 @@
 //! The in-memory runtime. An instance is a map entry that becomes ready shortly after its start and
-//! exits as soon as it is stopped. It has no logs, sockets, volumes or lease.
+//! exits as soon as it is stopped. It has no logs, sockets or lease, and its volumes hold no data.
 
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use conduct_daemon::{OrderHandler, wall};
 use conduct_model::runtime::{
-    Adopted, Exit, ExitStatus, Ports, RuntimeEvent, RuntimeOrder, StartInstance, StopStage,
-    VolumeEvent,
+    Adopted, ComponentKind, Exit, ExitStatus, Ports, RuntimeEvent, RuntimeOrder, StartInstance,
+    StopStage, VolumeEvent, VolumeOrder,
 };
-use conduct_model::{InstanceId, SortedMap};
+use conduct_model::{InstanceId, SortedMap, VolumeCopy};
 use tokio::sync::mpsc;
 
 /// Instances of a bundle with this tag exit with status 1 instead of becoming ready.
@@ -27,6 +27,7 @@ pub(super) struct Instances(Arc<Mutex<State>>);
 #[derive(Debug, Default)]
 struct State {
     instances: SortedMap<InstanceId, Adopted>,
+    volumes: Vec<VolumeCopy>,
     pids_used: u32,
     ports_used: u16,
 }
@@ -41,11 +42,10 @@ impl Instances {
         let (orders, mut received) = mpsc::unbounded_channel();
         tokio::spawn(async move {
             let instances = self.0.lock().unwrap().instances.clone();
-            events
-                .send(RuntimeEvent::Volume(VolumeEvent::Found { copies: Vec::new() }))
-                .await
-                .ok()?;
+            let copies = self.0.lock().unwrap().volumes.clone();
+            events.send(RuntimeEvent::Volume(VolumeEvent::Found { copies })).await.ok()?;
             events.send(RuntimeEvent::Adopted { instances }).await.ok()?;
+            events.send(RuntimeEvent::KindAvailable(ComponentKind::OciImage)).await.ok()?;
 
             while let Some(order) = received.recv().await {
                 let results = self.0.lock().unwrap().execute(order);
@@ -85,7 +85,17 @@ impl State {
                 Vec::new()
             }
             RuntimeOrder::Lease { .. } => Vec::new(),
-            RuntimeOrder::Volume(_) => panic!("tests of volumes belong in tests/system"),
+            RuntimeOrder::Volume(VolumeOrder::Create { copy, snapshot: None, .. }) => {
+                if !self.volumes.contains(&copy) {
+                    self.volumes.push(copy.clone());
+                }
+                vec![RuntimeEvent::Volume(VolumeEvent::Complete { copy })]
+            }
+            RuntimeOrder::Volume(VolumeOrder::Delete { copy }) => {
+                self.volumes.retain(|volume| *volume != copy);
+                vec![RuntimeEvent::Volume(VolumeEvent::Deleted { copy })]
+            }
+            RuntimeOrder::Volume(_) => panic!("tests of volume data belong in tests/system"),
         }
     }
 

@@ -13,7 +13,9 @@ use std::fs::File;
 use std::ops::{Deref, DerefMut};
 use std::sync::{Mutex, MutexGuard, Once, PoisonError};
 
+use conduct_model::Digest;
 use conduct_tests::backend::{self, Backend};
+use serde_json::json;
 
 /// A [`conduct_tests::Cluster`] of embedded daemons.
 pub(crate) struct Cluster(conduct_tests::Cluster);
@@ -38,6 +40,37 @@ impl Cluster {
         enter();
         let (cluster, id) = conduct_tests::Cluster::running(nodes, instances);
         (Cluster(cluster), id)
+    }
+
+    /// Pushes an image without files to the registry of the first node. Returns its reference.
+    pub(crate) fn push_image(&self, repository: &str) -> String {
+        let node = &self[0];
+        let push_blob = |media_type: &str, content: &[u8]| {
+            let digest = format!("sha256:{}", Digest::of(content));
+            let path = format!("/v2/{repository}/blobs/uploads/?digest={digest}");
+            assert_eq!(node.request("POST", &path, &[], content).unwrap().status, 201);
+            json!({"mediaType": media_type, "digest": digest, "size": content.len()})
+        };
+
+        let empty_tar = [0; 1024];
+        let layer = push_blob("application/vnd.oci.image.layer.v1.tar", &empty_tar);
+        let config = json!({
+            "os": "linux",
+            "architecture": if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" },
+            "config": {},
+            "rootfs": {"type": "layers", "diff_ids": [layer["digest"]]},
+        });
+        let manifest = json!({
+            "schemaVersion": 2,
+            "mediaType": "application/vnd.oci.image.manifest.v1+json",
+            "config": push_blob("application/vnd.oci.image.config.v1+json", config.to_string().as_bytes()),
+            "layers": [layer],
+        });
+
+        let path = format!("/v2/{repository}/manifests/1");
+        let response = node.request("PUT", &path, &[], manifest.to_string().as_bytes()).unwrap();
+        assert_eq!(response.status, 201, "{}", response.text());
+        format!("{}/{repository}:1", node.control())
     }
 }
 

@@ -1,6 +1,8 @@
 //! The last node standing says what helps, recovers the cluster, and takes the lost nodes back.
 
-use conduct_tests::{Bundle, Cluster, eventually, holds, kill, run};
+use conduct_tests::{Bundle, eventually, holds, run};
+
+use crate::harness::Cluster;
 
 #[test]
 fn the_last_node_recovers_the_cluster_and_lists_what_the_lost_nodes_bring_back() {
@@ -18,14 +20,9 @@ fn the_last_node_recovers_the_cluster_and_lists_what_the_lost_nodes_bring_back()
     });
     cluster[2].kill();
     let late = cluster[0].load(&Bundle::ready(cluster.folder(), "late", ""));
-    for node in 0..2 {
-        cluster[node].kill();
+    for node in 0..3 {
+        cluster[node].kill_all();
     }
-    cluster
-        .nodes()
-        .iter()
-        .flat_map(conduct_tests::Node::processes)
-        .for_each(|pid| kill(pid, "KILL"));
     cluster.start_node(2);
     let lost = format!("{}, {}", cluster[0].ip(), cluster[1].ip());
     eventually("conduct info says what helps", || {

@@ -3,7 +3,9 @@
 use std::fs;
 use std::thread;
 
-use conduct_tests::{Bundle, Cluster, Node, eventually, holds};
+use conduct_tests::{Bundle, Node, eventually, holds};
+
+use crate::harness::Cluster;
 
 /// Waits until all nodes show the same bundles. Returns their ids.
 #[track_caller]

@@ -1,7 +1,9 @@
 //! The control API: responses and errors of each path.
 
 use conduct_tests::http::{Response, request};
-use conduct_tests::{Bundle, Cluster, Node, eventually, holds};
+use conduct_tests::{Bundle, Node, eventually, holds};
+
+use crate::harness::Cluster;
 
 fn send(node: &Node, method: &str, path: &str) -> Response {
     let response = request(node.control(), method, path, &[], b"");

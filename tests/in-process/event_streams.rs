@@ -1,0 +1,155 @@
+//! Event streams of the control API.
+
+use std::time::Duration;
+
+use conduct_tests::http::{Event, Events};
+use conduct_tests::{Bundle, eventually, holds};
+
+use crate::harness::Cluster;
+use crate::harness::clock::Stopwatch;
+use crate::harness::instances::CRASH_TAG;
+
+/// Reads events up to the first one with this name.
+fn read_until(events: &mut Events, name: &str) -> Vec<Event> {
+    let mut seen = Vec::new();
+    loop {
+        let event = events.next_event().expect("an event");
+        let is_last = event.name == name;
+        seen.push(event);
+        if is_last {
+            return seen;
+        }
+    }
+}
+
+#[test]
+fn a_stream_contains_the_events_of_a_bundle_and_heartbeats() {
+    let cluster = Cluster::start(1);
+    let control = cluster[0].control();
+    let mut all = Events::open(control, "/v2/bundles/events", &[]).expect("a stream");
+    let mut some =
+        Events::open(control, "/bundles/events?events=Installation", &[]).expect("a stream");
+    assert_eq!(all.head.header("content-type"), Some("text/event-stream"));
+    let first = all.next_of_any_kind().expect("a heartbeat");
+    assert_eq!((first.name.as_str(), first.data.as_str()), ("", ""));
+    let begun = Stopwatch::start();
+    for _ in 0..3 {
+        all.next_of_any_kind().expect("a heartbeat");
+    }
+    assert!(begun.elapsed() < Duration::from_secs(10), "a heartbeat should come every second");
+
+    let id = cluster.load(0, &Bundle::web(cluster.folder(), "hello"));
+    let received = read_until(&mut all, "bundleInstallationAdded");
+    assert!(received.iter().all(|event| event.data == id), "{received:?}");
+    // Each event has an id from which a client can continue.
+    let sequences: Vec<u64> =
+        received.iter().filter_map(|event| event.id.rsplit_once('-')?.1.parse().ok()).collect();
+    assert!(sequences.len() > 1, "{received:?}");
+    assert!(sequences.is_sorted_by(|a, b| a < b), "{received:?}");
+    let names: Vec<&str> = received.iter().map(|event| event.name.as_str()).collect();
+    assert!(names.contains(&"bundleInfoAdded") && names.contains(&"bundleConfigAdded"));
+    let only = some.next_event().expect("an event");
+    assert_eq!((only.name.as_str(), only.data), ("bundleInstallationAdded", id.clone()));
+
+    cluster.run(0, &id, 1);
+    read_until(&mut all, "bundleExecutionAdded");
+    read_until(&mut all, "bundleExecutionChanged");
+}
+
+#[test]
+fn every_node_reports_an_error_mark_once_and_counts_only_the_copies_of_core_nodes() {
+    let mut cluster = Cluster::start(2);
+    let agent = cluster.add_agent();
+    cluster.start_node(agent);
+    eventually("the agent is ready", || cluster[agent].ready());
+    let path = "/v2/bundles/events?events=error";
+    let streams = cluster.nodes().iter().map(|it| Events::open(it.control(), path, &[]).unwrap());
+    let mut streams: Vec<Events> = streams.collect();
+    let mut expect = |name: &str, id: &str| {
+        for stream in &mut streams {
+            let event = stream.next_event().expect("an event");
+            assert_eq!((event.name.as_str(), event.data.as_str()), (name, id));
+        }
+    };
+    let crashing = format!("tags = [{CRASH_TAG}]");
+    let failing = cluster.load(0, &Bundle::web_with(cluster.folder(), "failing", &crashing));
+    cluster[0].scale(&failing, 1);
+    expect("bundleErrorOccurred", &failing);
+    cluster[0].scale(&failing, 0);
+    expect("bundleErrorCleared", &failing);
+
+    // Another number of missing instances is the same mark.
+    let app = cluster.load(0, &Bundle::ready(cluster.folder(), "app", ""));
+    for scale in [4, 5] {
+        cluster[0].scale(&app, scale);
+        let error = format!("no node can take {} more", scale - 3);
+        eventually(&error, || {
+            cluster[1].bundle(&app).and_then(|it| holds(it["error"] == error, it))
+        });
+    }
+    expect("bundleErrorOccurred", &app);
+    let bundle = cluster.run(0, &app, 3);
+    expect("bundleErrorCleared", &app);
+    assert_eq!(bundle["bundleInstallations"].as_array().map(Vec::len), Some(2), "{bundle}");
+}
+
+#[test]
+fn a_client_that_reconnects_gets_the_events_that_it_missed() {
+    let cluster = Cluster::start(1);
+    let control = cluster[0].control();
+    let mut before = Events::open(control, "/v2/bundles/events", &[]).expect("a stream");
+    let first = cluster.load(0, &Bundle::web(cluster.folder(), "one"));
+    let seen = read_until(&mut before, "bundleInstallationAdded");
+    let last = seen.last().expect("an event").id.clone();
+    assert!(!last.is_empty(), "{seen:?}");
+    drop(before);
+    let second = cluster.load(0, &Bundle::web(cluster.folder(), "two"));
+    let headers = [("Last-Event-ID", last.as_str())];
+    let mut after = Events::open(control, "/v2/bundles/events", &headers).expect("a stream");
+    let missed = read_until(&mut after, "bundleInstallationAdded");
+    assert!(missed.iter().all(|event| event.data == second && event.data != first), "{missed:?}");
+
+    let headers = [("Last-Event-ID", "of-another-life-1")];
+    let mut lost = Events::open(control, "/v2/bundles/events", &headers).expect("a stream");
+    assert_eq!(lost.next_event().expect("an event").name, "lagged");
+}
+
+#[test]
+fn members_and_agents_have_their_own_event_streams() {
+    let mut cluster = Cluster::start(2);
+    let control = cluster[0].control();
+    let mut members = Events::open(control, "/v2/members/events", &[]).expect("a stream");
+    let mut agents = Events::open(control, "/agents/events", &[]).expect("a stream");
+    let third = cluster.add();
+    cluster.start_node(third);
+    let ip = cluster[third].ip().to_string();
+    let check_event = |events: &mut Events, name: &str| {
+        let received = read_until(events, name).pop().expect("an event");
+        let node: serde_json::Value = serde_json::from_str(&received.data).expect("JSON");
+        assert!(node["uid"].is_i64(), "{received:?}");
+        assert!(received.data.contains(&format!("@{ip}:9004")), "{received:?}");
+    };
+    check_event(&mut members, "memberUp");
+    check_event(&mut agents, "agentAdded");
+
+    let path = format!("/v2/members/{ip}");
+    let member = eventually("the node is up", || {
+        let member = cluster[0].json(&path)?;
+        (member["status"] == "Up").then(|| member.clone()).ok_or_else(|| member.to_string())
+    });
+    assert_eq!(member["isUnreachableFrom"], serde_json::json!([]));
+    let operate = |operation: &str| {
+        let kind = [("Content-Type", "application/x-www-form-urlencoded")];
+        let body = format!("operation={operation}");
+        conduct_tests::http::request(control, "PUT", &path, &kind, body.as_bytes())
+            .expect("a response")
+    };
+    assert_eq!(operate("drain").status, 200);
+    assert_eq!(operate("undrain").status, 200);
+    let down = operate("down");
+    assert_eq!(down.status, 409, "{}", down.text());
+
+    cluster[third].kill();
+    check_event(&mut members, "memberDown");
+    check_event(&mut agents, "agentRemoved");
+}

@@ -1,0 +1,58 @@
+//! Damaged and outdated state directories.
+
+use std::fs::{self, File};
+use std::path::Path;
+use std::process::Command;
+
+use conduct_tests::{Bundle, eventually, holds, run};
+
+use crate::harness::Cluster;
+
+fn copy(from: &Path, to: &Path) {
+    run(Command::new("cp").arg("-a").arg(from).arg(to)).ok();
+}
+
+#[test]
+fn a_node_with_truncated_records_gets_them_from_its_peers() {
+    let (mut cluster, id) = Cluster::running(3, 1);
+    cluster[2].kill();
+    let records = cluster[2].folder().join("records.redb");
+    // Within the first page of data. Further behind, a cut can hit only free pages and damage nothing.
+    File::options().write(true).open(&records).unwrap().set_len(5000).unwrap();
+    cluster.start_node(2);
+    cluster.settle();
+    assert!(cluster[2].folder().join("records.damaged-1").exists(), "the damaged file is kept");
+    assert_eq!(cluster[2].bundles().unwrap(), [id.as_str()]);
+    cluster.wait_running(2, &id, 1);
+    cluster.run(2, &id, 3);
+}
+
+#[test]
+fn a_node_with_an_old_backup_of_its_folder_does_not_restore_unloaded_bundles() {
+    let mut cluster = Cluster::start(3);
+    let old = cluster.load(0, &Bundle::ready(cluster.folder(), "old", ""));
+    cluster[2].stop();
+    let (folder, backup) = (cluster[2].folder().to_owned(), cluster.folder().join("backup"));
+    copy(&folder, &backup);
+    cluster.start_node(2);
+    cluster.settle();
+
+    cluster[0].unload(&old);
+    let new = cluster.load(0, &Bundle::ready(cluster.folder(), "new", ""));
+    cluster[2].kill();
+    fs::remove_dir_all(&folder).unwrap();
+    fs::rename(&backup, &folder).unwrap();
+    cluster.start_node(2);
+    cluster.settle();
+    let check = || {
+        for node in cluster.nodes() {
+            eventually("only the new bundle is loaded", || {
+                let bundles = node.bundles()?;
+                holds(bundles == [new.as_str()], &bundles)
+            });
+        }
+    };
+    check();
+    cluster.run(2, &new, 3);
+    check();
+}
