@@ -1,8 +1,8 @@
 //! Removes what instances leave behind. [`Cleanup`] removes old run folders in the background,
 //! [`stop_all`] stops all instances of a node without a daemon.
 
-use std::io::{BufRead, BufReader, Write};
-use std::path::Path;
+use std::io::{self, BufRead, BufReader, Write};
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
@@ -15,11 +15,13 @@ use crate::config::RuntimeConfig;
 use crate::disk::tree_bytes;
 use crate::error::RuntimeError;
 use crate::folder::{Record, RunFolder, read_json};
-use crate::network::{end_ingress, end_router};
+use crate::network::end_router;
 use crate::processes::{processes_of, reap_orphans, shim_of, shims_of, signal, supervised};
+use crate::programs::end_helper;
 use crate::protocol::{CONNECT_TIMEOUT, ContainerSpec, ShimSpec, ToShim};
 use crate::secrets::remove_secrets;
 use crate::socket;
+use crate::volumes::{Evictor, unmount_all};
 
 /// Number of run folders of a bundle that are kept after their instances have ended.
 const FOLDERS_KEPT_MAX: usize = 2;
@@ -195,7 +197,7 @@ pub(crate) fn shut_down_instances(runs: &Path) -> Result<(), RuntimeError> {
 
 /// Returns `false` if no shim is running.
 fn send(folder: &RunFolder, message: &ToShim) -> bool {
-    let send = || -> std::io::Result<()> {
+    let send = || -> io::Result<()> {
         let mut stream = socket::connect(&folder.socket())?;
         stream.set_read_timeout(Some(CONNECT_TIMEOUT))?;
         stream.set_write_timeout(Some(SHIM_TIMEOUT))?;
@@ -230,8 +232,8 @@ pub(crate) fn remove_leftovers(folder: &RunFolder, instance: InstanceId) {
 
 /// Sends SIGKILL to the instances that use the volume with this lock, and to their shims. It does not wait:
 /// a process ends only when its write has returned, but it runs no further.
-pub(crate) fn kill_users(runs: &Path, lock: &Path) -> std::io::Result<()> {
-    for (instance, folder) in RunFolder::all(runs).map_err(std::io::Error::other)? {
+fn kill_users(runs: &Path, lock: &Path) -> io::Result<()> {
+    for (instance, folder) in RunFolder::all(runs).map_err(io::Error::other)? {
         let spec: Option<ShimSpec> = read_json(&folder.shim_spec()).ok().flatten();
         let is_user = |it: &ShimSpec| it.volume_locks.iter().any(|it| it.file == lock);
         let Some((groups, _)) = spec.filter(is_user).map(groups_and_containers) else { continue };
@@ -277,6 +279,25 @@ fn groups_and_containers(spec: ShimSpec) -> (Cgroups, Vec<ContainerSpec>) {
     let containers = spec.components.into_iter();
     let containers = containers.filter_map(|component| component.container);
     (Cgroups::from_paths(spec.cgroups, spec.cgroups_aside), containers.collect())
+}
+
+/// Where the supervisor of the ingress listens, on the node with this folder of runs.
+pub fn ingress_socket(runs: &Path) -> PathBuf {
+    runs.with_file_name("ingress").join("supervisor.sock")
+}
+
+pub fn end_ingress(runs: &Path) -> io::Result<()> {
+    end_helper(&ingress_socket(runs))
+}
+
+/// Unmounts the volumes of a node and detaches its DRBD devices. The data is kept. No daemon may be using
+/// the state directory.
+pub fn unmount_volumes(state: &Path) -> io::Result<()> {
+    unmount_all(&state.join("volumes"), &volume_evictor(state.join("runs")))
+}
+
+pub(crate) fn volume_evictor(runs: PathBuf) -> Evictor {
+    Arc::new(move |lock| kill_users(&runs, lock))
 }
 
 #[cfg(test)]

@@ -8,11 +8,11 @@ use std::pin::Pin;
 
 use conduct_bundle::conf::MEMORY_LIMIT_BYTES_MIN;
 use conduct_model::{AddressRange, BundleId, Descriptor, Digest, NodeKey, SortedSet, VolumeCopy};
-use tokio::io::{AsyncRead, AsyncWrite};
 
 use crate::cgroup::Limits;
-use crate::network::{Plan, Uplink};
+use crate::network::{NetworkMode, Plan};
 use crate::secrets::SecretValue;
+use crate::volumes::VolumeStream;
 
 /// Room in an instance for the threads of runc and of health checks. The group of each container has the
 /// exact limit.
@@ -24,11 +24,6 @@ const PROCESSES_MAX: u64 = 1 << 22;
 pub type Hook<T> = Pin<Box<dyn Future<Output = Result<T, String>> + Send>>;
 
 type OpeningStream = Hook<Box<dyn VolumeStream>>;
-
-/// A byte stream to the store of volumes of another node.
-pub trait VolumeStream: AsyncRead + AsyncWrite + Send + Unpin {}
-
-impl<T: AsyncRead + AsyncWrite + Send + Unpin> VolumeStream for T {}
 
 pub struct RuntimeConfig {
     /// The daemon's state folder, which instances do not see.
@@ -73,7 +68,7 @@ pub struct RuntimeConfig {
     /// Writes the files of a snapshot into the empty folder of a new copy. The future is dropped when
     /// the copy is deleted, and must not write after that.
     pub restore_snapshot: Box<dyn Fn(VolumeCopy, String, PathBuf) -> Hook<()> + Send + Sync>,
-    /// Opens a stream that another node passes to [`Volumes::receive`](crate::Volumes::receive).
+    /// Opens a stream that another node passes to [`Volumes::receive`](crate::volumes::Volumes::receive).
     pub open_volume_stream: Box<dyn Fn(NodeKey, VolumeCopy) -> OpeningStream + Send + Sync>,
     /// `runc`: a path, or a name that is searched in `PATH`.
     pub runc: PathBuf,
@@ -184,12 +179,4 @@ impl MemoryLimit {
 pub struct Service {
     pub ip: IpAddr,
     pub port: u16,
-}
-
-/// What the operator of a node has chosen.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub enum NetworkMode {
-    Auto,
-    Own(Uplink),
-    Host,
 }

@@ -18,10 +18,10 @@ use serde::{Deserialize, Serialize};
 
 use crate::cgroup::Limits;
 use crate::error::{RuntimeError, with_causes};
-use crate::expansion::{Expansion, ExpansionError, memory_file};
+use crate::expansion::{Expansion, ExpansionError};
 use crate::folder::{RunFolder, read_json};
 use crate::processes::INSTANCE_VARIABLE;
-use crate::programs::wait;
+use crate::programs::{memory_file, wait};
 use crate::secrets::{CONTAINER_SECRETS, SECRETS_VARIABLE};
 
 /// Time limit for building an image.

@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use conduct_model::{VolumeCopy, VolumeId};
+use crate::volumes::VolumeError;
 
 pub(crate) type ImageFailure = Box<dyn std::error::Error + Send + Sync>;
 
@@ -45,10 +45,8 @@ pub enum RuntimeError {
     Network(io::Error),
     #[error("could not set the limits of the instance: {0}; run conductd doctor on the node")]
     Limits(io::Error),
-    #[error("could not use the volume {volume}")]
-    Volume { volume: VolumeId, source: ImageFailure },
-    #[error("the folder of the volume {} is missing on this node", .0.volume)]
-    VolumeMissing(VolumeCopy),
+    #[error(transparent)]
+    Volume(#[from] VolumeError),
     #[error("{0}")]
     DiskSpace(String),
     #[error("{0}")]

@@ -4,11 +4,9 @@
 //! So the start script runs isolated and only prints the expanded command and variables into a pipe.
 //! A helper outside reads them as data, [`Expansion`]. The bundle controls every byte of it.
 
-use std::fs::File;
-use std::io::{self, BufRead, Seek, Write};
+use std::io::{self, BufRead};
 
 use conduct_model::SortedMap;
-use nix::sys::memfd::{MFdFlags, memfd_create};
 
 /// The kernel's usual limit for the arguments and variables of a program.
 const BYTES_MAX: u64 = 2 << 20;
@@ -73,12 +71,4 @@ pub(crate) fn fixed_expansion(args: &[String], environment: &SortedMap<String, S
     let variables = names.filter_map(|name| Some(format!("v{name}={}\0", environment.get(name)?)));
     let fields = args.iter().map(|arg| format!("a{arg}\0")).chain(variables);
     fields.chain([".\0".to_owned()]).collect::<String>().into_bytes()
-}
-
-/// A file without a name that is never on a disk, for variables that can be secrets.
-pub(crate) fn memory_file(content: &[u8]) -> io::Result<File> {
-    let mut file = File::from(memfd_create("conduct", MFdFlags::MFD_CLOEXEC)?);
-    file.write_all(content)?;
-    file.rewind()?;
-    Ok(file)
 }

@@ -14,7 +14,8 @@ use conduct_image::unpack::IdRange;
 use conduct_model::{Digest, SystemName};
 use nix::unistd::geteuid;
 
-use crate::error::RuntimeError;
+use crate::isolation::step;
+use crate::volumes::error::VolumeError;
 
 /// Neither distributions nor systemd assign ids from here on.
 pub(crate) const FIRST_USER: u32 = 0x7000_0000;
@@ -28,12 +29,12 @@ pub(crate) const CONTAINER_IDS: u32 = 0x1_0000;
 const FOR_CONTAINERS: Pool = Pool { first: 0x8_0000, ids_each: CONTAINER_IDS, systems_max: 28_000 };
 
 /// The user and group id of a system's processes. `None` without root.
-pub(crate) fn process_user(state: &Path, system: &SystemName) -> Result<Option<u32>, RuntimeError> {
+pub(crate) fn process_user(state: &Path, system: &SystemName) -> Result<Option<u32>, VolumeError> {
     geteuid().is_root().then(|| FOR_PROCESSES.allocate(state, system)).transpose()
 }
 
 /// The ids of a system's containers. Without root there is only the daemon's own id.
-pub(crate) fn container_ids(state: &Path, system: &SystemName) -> Result<IdRange, RuntimeError> {
+pub(crate) fn container_ids(state: &Path, system: &SystemName) -> Result<IdRange, VolumeError> {
     if !geteuid().is_root() {
         return Ok(IdRange { first: geteuid().as_raw(), count: 1 });
     }
@@ -52,7 +53,7 @@ pub fn portable_ids() -> IdRange {
 pub(crate) struct OwnerMap(pub(crate) Option<(u32, IdRange)>);
 
 impl OwnerMap {
-    pub(crate) fn of(state: &Path, system: &SystemName) -> Result<OwnerMap, RuntimeError> {
+    pub(crate) fn of(state: &Path, system: &SystemName) -> Result<OwnerMap, VolumeError> {
         let containers = container_ids(state, system)?;
         Ok(OwnerMap(process_user(state, system)?.map(|user| (user, containers))))
     }
@@ -78,7 +79,7 @@ impl Pool {
         (self.first..self.first + self.systems_max * self.ids_each).contains(&id)
     }
 
-    fn allocate(&self, state: &Path, system: &SystemName) -> Result<u32, RuntimeError> {
+    fn allocate(&self, state: &Path, system: &SystemName) -> Result<u32, VolumeError> {
         let (folder, name) = (state.join("ids"), system.to_string());
         let [a, b, c, d, ..] = *Digest::of(name.as_bytes()).as_bytes();
         let start = u32::from_be_bytes([a, b, c, d]) % self.systems_max;
@@ -96,7 +97,8 @@ impl Pool {
             }
             Err(io::Error::other("other systems have all ids of this node"))
         };
-        search().map_err(RuntimeError::file("allocate user ids in", &folder))
+        step(&format!("allocate user ids in {}", folder.display()), search())
+            .map_err(VolumeError::UserIds)
     }
 }
 
@@ -114,6 +116,6 @@ mod tests {
         assert_eq!(ids, all());
         ids.sort_unstable();
         assert_eq!(ids, [100, 110, 120, 130, 140, 150]);
-        assert!(allocate("g").unwrap_err().with_causes().contains("other systems have all ids"));
+        assert!(allocate("g").unwrap_err().to_string().contains("other systems have all ids"));
     }
 }

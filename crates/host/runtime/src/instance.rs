@@ -41,7 +41,7 @@ use crate::protocol::{CONNECT_TIMEOUT, ExitRecord, FromShim, Hold, ShimSpec, ToS
 use crate::secrets::{Rotation, SecretValue, remove_secrets, rotate_secrets};
 use crate::socket;
 use crate::usage::{Activity, UsageReader};
-use crate::volumes::Volumes;
+use crate::volumes::{VolumeError, Volumes};
 
 /// Maximum number of waiting commands per instance. An instance gets only a handful in all.
 pub(crate) const COMMANDS_MAX: usize = 256;
@@ -351,7 +351,7 @@ impl InstanceTask {
         let (settings, folder, order) = (Arc::clone(config), self.folder.clone(), start.clone());
         let attached = spawn_blocking(move || prepared.with_volumes(&settings, &folder, &order));
         let prepared = attached.await.map_err(|error| RuntimeError::Shim(error.to_string()))?;
-        if let Err(RuntimeError::VolumeMissing(copy)) = &prepared {
+        if let Err(RuntimeError::Volume(VolumeError::Missing(copy))) = &prepared {
             volumes.report_missing(copy.clone()).await;
         }
         let prepared = prepared?;

@@ -33,7 +33,6 @@ use nix::unistd::{self, ForkResult, Gid, Pid, Uid, getegid, geteuid};
 use nix::{NixPath, libc};
 use serde::{Deserialize, Serialize};
 
-use crate::ids::FIRST_USER;
 use crate::seccomp;
 
 /// Programs, libraries and settings of the node. Every instance can read those that exist.
@@ -493,11 +492,12 @@ pub fn test_isolation(program: &Path) -> Result<(), String> {
     Err(format!("{}; isolation needs Linux 5.12 or newer, and {needed}", why.trim()))
 }
 
+/// The process behind [`test_isolation`]. As root, it runs the isolated shell as `user`.
 #[expect(clippy::print_stderr, reason = "test_isolation reads it")]
-pub(crate) fn test_isolation_main() -> ExitCode {
+pub(crate) fn test_isolation_main(user: u32) -> ExitCode {
     let test = || {
         nix::sys::prctl::set_child_subreaper(true)?;
-        let user = geteuid().is_root().then_some(FIRST_USER);
+        let user = geteuid().is_root().then_some(user);
         let isolation = Isolation::create(&IsolationSpec { user, ..IsolationSpec::default() })?;
         let mut command = Command::new("/bin/sh");
         command.args(["-c", ":"]).env_clear();

@@ -11,7 +11,7 @@ use std::time::Duration;
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
 use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
 
-use crate::expansion::memory_file;
+use crate::programs::memory_file;
 use crate::protocol::ToShim;
 
 /// Time from the last contact with a quorum to SIGTERM, and to SIGKILL. Replacements can start

@@ -26,6 +26,7 @@ mod hangup;
 mod health;
 mod ids;
 mod instance;
+mod instance_network;
 mod isolation;
 mod launch;
 mod lease;
@@ -50,11 +51,8 @@ mod volumes;
 
 pub use capacity::{default_memory_capacity, total_memory};
 pub use cgroup::test_limits;
-pub use cleanup::stop_all;
-pub use config::{
-    Hook, IsolationPolicy, LimitPolicy, MemoryLimit, NetworkMode, RuntimeConfig, Service,
-    VolumeStream,
-};
+pub use cleanup::{end_ingress, ingress_socket, stop_all, unmount_volumes};
+pub use config::{Hook, IsolationPolicy, LimitPolicy, MemoryLimit, RuntimeConfig, Service};
 pub use container::{
     ComponentSupport, can_run, detect_component_support, has_named_device, test_container,
 };
@@ -62,13 +60,13 @@ pub use disk::{reserve_bytes, tree_bytes};
 pub use error::RuntimeError;
 pub use ids::portable_ids;
 pub use instance::renew_leases;
+pub use instance_network::connection_owner;
 pub use isolation::test_isolation;
 pub use logs::read_logs;
 pub use network::{
-    DOMAIN, FloatingIp, InstanceDialer, Link, MirrorEnd, MirrorPath, Network, NetworkSupport, Peer,
-    Plan, PlannedEndpoint, PlannedInstance, Readiness, Release, Uplink, colliding_route,
-    connection_owner, detect_network_support, end_ingress, end_router, host_name, ingress_socket,
-    open_router_link, tunnel_key,
+    DOMAIN, FloatingIp, InstanceDialer, Link, MirrorEnd, MirrorPath, Network, NetworkMode,
+    NetworkSupport, Peer, Plan, PlannedEndpoint, PlannedInstance, Readiness, Release, Uplink,
+    colliding_route, detect_network_support, end_router, host_name, open_router_link, tunnel_key,
 };
 pub use pause::Pause;
 pub use processes::{INGRESS_NAMES, listed_children, other_listener, reap_orphans};
@@ -81,4 +79,4 @@ pub use tool::Tool;
 pub use unpacker::{BundleArchives, BundleContents, LayerJob, Layers, UnpackError, Unpacker};
 #[doc(hidden)]
 pub use volumes::fuzz;
-pub use volumes::{HeldCopy, Volumes, test_mirrors, test_volume_sizes, unmount_volumes};
+pub use volumes::{HeldCopy, VolumeStream, Volumes, test_mirrors, test_volume_sizes};

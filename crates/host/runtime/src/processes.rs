@@ -12,6 +12,7 @@ use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid, waitpid};
 use nix::unistd::Pid;
 
 use crate::folder::{RunFolder, read_json};
+use crate::network::ROUTER_NAME;
 
 /// Variable that marks all processes of an instance, so that they can be found. It proves nothing: any
 /// process can set it.
@@ -269,7 +270,5 @@ fn is_address(text: &str, address: SocketAddr) -> bool {
 /// daemon. Without root a shim keeps its score.
 pub(crate) const INSTANCE_OOM_SCORE: i32 = 300;
 
-/// The name of the process.
-pub(crate) const ROUTER_NAME: &CStr = c"conduct-router";
 /// The supervisor of the ingress, and the process that serves.
 pub const INGRESS_NAMES: [&CStr; 2] = [c"conduct-sockets", c"conduct-ingress"];

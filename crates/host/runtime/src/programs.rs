@@ -1,7 +1,8 @@
 //! Finds other programs, and waits for them.
 
 use std::ffi::OsStr;
-use std::io::{self, Read as _};
+use std::fs::{self, File};
+use std::io::{self, ErrorKind, Read as _, Seek as _, Write as _};
 use std::os::fd::{AsFd, FromRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
@@ -10,6 +11,7 @@ use std::time::{Duration, Instant};
 use nix::errno::Errno;
 use nix::libc;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::stat::{Mode, fchmod};
 
 /// A file that becomes readable when the process has ended.
@@ -99,6 +101,38 @@ pub(crate) fn find_program(program: &Path) -> Option<PathBuf> {
 /// `PATH` if neither the environment nor the image sets it.
 pub(crate) const PATH_DEFAULT: &str =
     "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin";
+
+/// A file without a name that is never on a disk, for variables that can be secrets.
+pub(crate) fn memory_file(content: &[u8]) -> io::Result<File> {
+    let mut file = File::from(memfd_create("conduct", MFdFlags::MFD_CLOEXEC)?);
+    file.write_all(content)?;
+    file.rewind()?;
+    Ok(file)
+}
+
+const END_TIME_MAX: Duration = Duration::from_secs(10);
+
+const RETRY_PAUSE: Duration = Duration::from_millis(50);
+
+/// Such a process ends when its socket is gone, and has a lock on the folder until then.
+pub(crate) fn end_helper(socket: &Path) -> io::Result<()> {
+    match fs::remove_file(socket) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
+        removed => removed?,
+    }
+    let (folder, deadline) =
+        (File::open(socket.with_file_name("."))?, Instant::now() + END_TIME_MAX);
+    while folder.try_lock().is_err() {
+        if Instant::now() > deadline {
+            let socket = socket.display();
+            return Err(io::Error::other(format!(
+                "the process of {socket} did not end within {END_TIME_MAX:?}"
+            )));
+        }
+        std::thread::sleep(RETRY_PAUSE);
+    }
+    Ok(())
+}
 
 #[cfg(test)]
 mod tests {

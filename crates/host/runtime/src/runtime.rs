@@ -16,7 +16,7 @@ use tokio::sync::{Semaphore, mpsc, watch};
 
 use crate::cgroup::NodeGroups;
 use crate::check::check_main;
-use crate::cleanup::shut_down_instances;
+use crate::cleanup::{shut_down_instances, unmount_volumes, volume_evictor};
 use crate::config::RuntimeConfig;
 use crate::container::{
     UnpackedLayers, container_main, pre_stop_main, test_container_main, test_layers_main,
@@ -26,14 +26,16 @@ use crate::error::RuntimeError;
 use crate::exec::{check_role, copy_main, enter_main};
 use crate::folder::RunFolder;
 use crate::health::probe_main;
+use crate::ids::FIRST_USER;
 use crate::instance::{
     COMMANDS_MAX, Command, InstanceTask, MEASUREMENTS_MAX, Shared, State, adopt_instances,
 };
+use crate::instance_network::{INSTANCE_LOOKUP, connect};
 use crate::isolation::test_isolation_main;
 use crate::launch::ports::PortPool;
 use crate::launch::unpack::unpack_ahead;
 use crate::lease::Stamps;
-use crate::network::{Network, router_main};
+use crate::network::{Network, NetworkConfig, router_main};
 use crate::pause::Pause;
 use crate::secrets::SecretValue;
 use crate::session;
@@ -41,7 +43,7 @@ use crate::shim::shim_main;
 use crate::tool::tool_main;
 use crate::unpacker::{Unpacker, unpack_main};
 use crate::usage::{UsageReader, read_disk_use};
-use crate::volumes::{Volumes, unmount_volumes};
+use crate::volumes::{Volumes, VolumesConfig};
 
 /// Clones share the same state. Instances keep running when it is dropped.
 #[derive(Clone)]
@@ -69,9 +71,11 @@ impl Runtime {
         }
         let config = Arc::new(config);
         let shared = Arc::new(Shared {
-            volumes: Volumes::open(Arc::clone(&config), events.clone()).await?,
+            volumes: Volumes::open(volumes_config(&config), events.clone())
+                .await
+                .map_err(RuntimeError::file("list", &config.volumes))?,
             pool: PortPool::new(config.host_ip, config.ports.clone()),
-            network: Network::new(Arc::clone(&config)),
+            network: Network::new(network_config(&config)),
             groups,
             lease: watch::Sender::new(0),
             stamps: Stamps::new().map_err(RuntimeError::file("keep leases for", &config.runs))?,
@@ -156,7 +160,9 @@ impl Runtime {
                         std::io::Error::other(format!("could not connect to port {port}: {why}"))
                     };
                     let connection =
-                        self.network().connect(request.instance, port).await.map_err(failed)?;
+                        connect(&self.shared.config, self.network(), request.instance, port)
+                            .await
+                            .map_err(failed)?;
                     return session::forward(caller, connection).await;
                 }
                 SessionAction::Exec { terminal, .. } => terminal,
@@ -249,6 +255,37 @@ impl Runtime {
     }
 }
 
+fn network_config(config: &Arc<RuntimeConfig>) -> NetworkConfig {
+    let hooks = Arc::clone(config);
+    NetworkConfig {
+        runs: config.runs.clone(),
+        program: config.program.clone(),
+        mode: config.network,
+        range: config.range,
+        host_ip: config.host_ip,
+        host_ports: config.ports.clone(),
+        tunnel_port: config.tunnel_port,
+        node_services: [config.status, config.locator]
+            .map(|service| (service.ip, service.port).into()),
+        plan: Box::new(move || (hooks.network_plan)()),
+    }
+}
+
+fn volumes_config(config: &Arc<RuntimeConfig>) -> VolumesConfig {
+    let snapshots = Arc::clone(config);
+    let streams = Arc::clone(config);
+    VolumesConfig {
+        node: config.node,
+        state: config.state.clone(),
+        volumes: config.volumes.clone(),
+        evictor: volume_evictor(config.runs.clone()),
+        restore_snapshot: Box::new(move |copy, snapshot, target| {
+            (snapshots.restore_snapshot)(copy, snapshot, target)
+        }),
+        open_stream: Box::new(move |node, copy| (streams.open_volume_stream)(node, copy)),
+    }
+}
+
 /// Runs a helper process if `args` ask for one: `check` by the program's name, the others by the first
 /// argument.
 pub fn run_helper(args: &[OsString]) -> Option<ExitCode> {
@@ -260,7 +297,7 @@ pub fn run_helper(args: &[OsString]) -> Option<ExitCode> {
     let (mode, args) = args.split_first()?;
     match (mode.to_str()?, args) {
         ("shim", [folder]) => Some(shim_main(PathBuf::from(folder))),
-        ("router", [folder]) => Some(router_main(PathBuf::from(folder))),
+        ("router", [folder]) => Some(router_main(PathBuf::from(folder), INSTANCE_LOOKUP)),
         ("container", [folder, name]) => Some(container_main(folder.into(), name.to_str()?, false)),
         ("held-container", [folder, name]) => {
             Some(container_main(folder.into(), name.to_str()?, true))
@@ -275,7 +312,7 @@ pub fn run_helper(args: &[OsString]) -> Option<ExitCode> {
         ("tool", args) => Some(tool_main(args)),
         ("unpack", []) => Some(unpack_main()),
         ("probe", []) => Some(probe_main()),
-        ("test-isolation", []) => Some(test_isolation_main()),
+        ("test-isolation", []) => Some(test_isolation_main(FIRST_USER)),
         _ => None,
     }
 }

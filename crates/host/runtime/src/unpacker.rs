@@ -26,9 +26,8 @@ use crate::config::RuntimeConfig;
 use crate::disk::{TreeCopy, map_owners, reserve_bytes, tree_bytes};
 use crate::disk_limit::CopyBudget;
 use crate::error::{ImageFailure, with_causes};
-use crate::expansion::memory_file;
 use crate::isolation::{Access, close_inherited_files, confine};
-use crate::programs::capture_output;
+use crate::programs::{capture_output, memory_file};
 use crate::seccomp::{FileCalls, confine_to_files};
 
 const MEMORY_BYTES_MAX: u64 = 512 << 20;

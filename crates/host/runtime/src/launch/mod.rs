@@ -4,6 +4,7 @@
 //! Only one instance of a service starts at a time, so all that can is done before its turn: the shim
 //! starts early, and waits at its [`Hold`].
 
+mod attach;
 pub(crate) mod environment;
 pub(crate) mod ports;
 pub(crate) mod prepared;
@@ -33,12 +34,13 @@ use crate::docker::{DockerRun, image_name};
 use crate::error::RuntimeError;
 use crate::folder::{Record, RunFolder, Stage, boot_id, read_json, write_json};
 use crate::health::{CheckKind, Subject, plan_checks};
+use crate::instance_network::{NAME_FILES, choose_uplink, namespace_owner, write_name_files};
 use crate::isolation::{Access, IsolationSpec, USER_NAME};
 use crate::launch::environment::{Instance, environment, has_seeds, set_seeds};
 use crate::launch::ports::{PortPool, release_ports};
 use crate::launch::prepared::Prepared;
 use crate::launch::script::{shell_quoted, shell_words, write_script};
-use crate::network::{NAME_FILES, Network, NetworkSpec, choose_uplink, write_name_files};
+use crate::network::{Network, NetworkSpec};
 use crate::port_guard::guard_ports;
 use crate::processes::{INSTANCE_VARIABLE, signal_number};
 use crate::protocol::{
@@ -208,11 +210,14 @@ impl Launcher<'_> {
         let uplink = choose_uplink(self.config, descriptor, start.descriptor.is_scoped).await?;
         let ports = self.allocate_ports(prepared, uplink.is_some())?;
         let launch = async {
-            let network = match uplink.map(|it| (it, self.hold.is_some())) {
-                Some(it) => Some(self.network.prepare(start, descriptor, &ports, it).await),
-                None => None,
-            };
-            let network = network.transpose().map_err(RuntimeError::Network)?;
+            let mut network = None;
+            if let Some(uplink) = uplink {
+                let owner =
+                    namespace_owner(self.config, descriptor).map_err(RuntimeError::Network)?;
+                let is_held = self.hold.is_some();
+                let spec = self.network.prepare(start, descriptor, &ports, uplink, is_held, owner);
+                network = Some(spec.await.map_err(RuntimeError::Network)?);
+            }
             write_name_files(folder, descriptor, network.as_ref())?;
             self.launch_with(folder, prepared, start, &ports, network).await
         };

@@ -56,7 +56,7 @@ impl Prepared {
     /// The user of its processes. `None`: that of the daemon.
     pub(crate) fn user(&self, config: &RuntimeConfig) -> Result<Option<u32>, RuntimeError> {
         match self.is_isolated {
-            true => process_user(&config.state, &self.descriptor.system.name),
+            true => Ok(process_user(&config.state, &self.descriptor.system.name)?),
             false => Ok(None),
         }
     }

@@ -16,10 +16,10 @@ use crate::disk::change_owner;
 use crate::disk_limit::DiskLimit;
 use crate::error::RuntimeError;
 use crate::folder::{Record, RunFolder, Stage, boot_id, read_json, write_json};
+use crate::launch::attach::attach;
 use crate::launch::prepared::Prepared;
 use crate::launch::script::make_readable;
 use crate::unpacker::{BundleArchives, Unpacker};
-use crate::volumes::attach;
 
 /// Unpacks the archives of a bundle into its run folder, and prepares its containers. The record is
 /// written last, so a folder without one is incomplete.

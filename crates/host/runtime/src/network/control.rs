@@ -3,49 +3,62 @@
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind, Read, Write};
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
+use std::ops::RangeInclusive;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use boringtun::x25519::{PublicKey, StaticSecret};
-use conduct_bundle::conf::capabilities;
 use conduct_io::tasks::{lock, spawn_blocking};
 use conduct_model::runtime::{Ports, StartInstance};
 use conduct_model::{
-    BindProtocol, Descriptor, FileSystemType, InstanceId, SortedMap, Subnet, Transport,
+    AddressRange, BindProtocol, Descriptor, InstanceId, SortedMap, Subnet, Transport,
 };
+use futures_util::future::BoxFuture;
 use socket2::Socket;
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::TcpStream;
 use tokio::time::{sleep, timeout};
 
-use crate::config::{NetworkMode, RuntimeConfig};
-use crate::expansion::memory_file;
-use crate::folder::{Record, RunFolder, Stage};
-use crate::ids::container_ids;
-use crate::network::forward::{CONNECT_TIME_MAX, connect_as};
+use crate::network::forward::connect_as;
 use crate::network::instance::NetworkSpec;
 use crate::network::links::Link;
 use crate::network::plan::{Plan, Setup, Uplink, host_name};
 use crate::network::protocol::{Call, Files, Request};
 use crate::network::router::Status;
-use crate::network::uplink::{NetworkSupport, detect_network_support};
-use crate::processes::socket_owner;
+use crate::network::uplink::{NetworkMode, NetworkSupport, detect_network_support};
+use crate::programs::{end_helper, memory_file};
 
 /// How long an instance waits for the subnet of its node, and for the router.
 const START_TIME_MAX: Duration = Duration::from_secs(30);
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
-const END_TIME_MAX: Duration = Duration::from_secs(10);
 
 /// The setup of the router, and the address for `host-gateway`.
 type Refreshed = (Setup, Option<Ipv4Addr>);
 
+pub(crate) struct NetworkConfig {
+    /// The parent of the run directories. The router keeps its files next to it.
+    pub(crate) runs: PathBuf,
+    /// The binary that calls [`router_main`](crate::network::router_main) for the argument `router`.
+    pub(crate) program: PathBuf,
+    pub(crate) mode: NetworkMode,
+    pub(crate) range: AddressRange,
+    pub(crate) host_ip: IpAddr,
+    pub(crate) host_ports: RangeInclusive<u16>,
+    /// The UDP port of WireGuard.
+    pub(crate) tunnel_port: u16,
+    /// Services of the node that instances reach at their gateway.
+    pub(crate) node_services: [SocketAddr; 2],
+    /// Computes the current plan for the router.
+    pub(crate) plan: Box<dyn Fn() -> BoxFuture<'static, Result<Plan, String>> + Send + Sync>,
+}
+
 pub struct Network {
-    config: Arc<RuntimeConfig>,
+    config: NetworkConfig,
     files: Files,
     /// What the router has, as far as this daemon knows.
     sent: tokio::sync::Mutex<Option<(Setup, Plan)>>,
@@ -55,7 +68,7 @@ pub struct Network {
 }
 
 impl Network {
-    pub(crate) fn new(config: Arc<RuntimeConfig>) -> Network {
+    pub(crate) fn new(config: NetworkConfig) -> Network {
         let files = Files::beside(&config.runs);
         let (sent, refreshed, addresses) = Default::default();
         Network { config, files, sent, refreshed, addresses }
@@ -99,7 +112,7 @@ impl Network {
         sent: &mut Option<(Setup, Plan)>,
         uplink: Option<Uplink>,
     ) -> io::Result<Refreshed> {
-        let plan = (self.config.network_plan)().await.map_err(io::Error::other)?;
+        let plan = (self.config.plan)().await.map_err(io::Error::other)?;
         let node_ip = plan.machine_ips.first().copied();
         let before = sent.take().filter(|_| self.is_running());
         let uplink = match (uplink, &before) {
@@ -107,7 +120,7 @@ impl Network {
             (None, None) => self.detect_uplink().await?,
         };
         // A way to the outside that is missing for a moment is no reason for a new router.
-        let uplink = match (uplink, self.config.network) {
+        let uplink = match (uplink, self.config.mode) {
             (Uplink::None, NetworkMode::Auto) => self.status().await.map_or(uplink, |it| it.uplink),
             _ => uplink,
         };
@@ -118,8 +131,8 @@ impl Network {
             uplink,
             host_ip: config.host_ip,
             tunnel_port: config.tunnel_port,
-            host_ports: config.ports.clone(),
-            node_services: [config.status, config.locator].map(|it| (it.ip, it.port).into()),
+            host_ports: config.host_ports.clone(),
+            node_services: config.node_services,
             runs: config.runs.clone(),
         };
         let wanted = (setup.clone(), plan);
@@ -134,7 +147,7 @@ impl Network {
     }
 
     async fn detect_uplink(&self) -> io::Result<Uplink> {
-        let (mode, host_ip) = (self.config.network, self.config.host_ip);
+        let (mode, host_ip) = (self.config.mode, self.config.host_ip);
         match spawn_blocking(move || detect_network_support(mode, host_ip)).await? {
             NetworkSupport::Full(uplink) => Ok(uplink),
             NetworkSupport::NoUplink(_) => Ok(Uplink::None),
@@ -208,9 +221,10 @@ impl Network {
         start: &StartInstance,
         descriptor: &Descriptor,
         ports: &SortedMap<String, Ports>,
-        (uplink, is_held): (Uplink, bool),
+        uplink: Uplink,
+        is_held: bool,
+        owner: Option<(u32, u32)>,
     ) -> io::Result<NetworkSpec> {
-        let owner = self.owner(descriptor)?;
         let last = lock(&self.refreshed).clone();
         let (setup, node_ip) = match last {
             Some(last) if is_held && last.0.uplink == uplink && self.is_running() => last,
@@ -248,25 +262,6 @@ impl Network {
         })
     }
 
-    /// See [`NetworkSpec::owner`].
-    fn owner(&self, descriptor: &Descriptor) -> io::Result<Option<(u32, u32)>> {
-        // Each container keeps its own capabilities in that user namespace.
-        let components = || descriptor.main_components().map(|(_, it)| it);
-        let needs = |capability| {
-            components().all(|it| it.file_system_type != FileSystemType::Universal)
-                && components().any(|it| capabilities(&it.container).contains(&capability))
-        };
-        // Older kernels hide these settings from such a network.
-        let has_core_settings =
-            descriptor.networking.sysctls.keys().any(|it| it.starts_with("net.core."));
-        if !needs("NET_ADMIN") && (has_core_settings || !needs("NET_RAW")) {
-            return Ok(None);
-        }
-        let ids =
-            container_ids(&self.config.state, &descriptor.system.name).map_err(io::Error::other)?;
-        Ok((ids.count > 1).then_some((ids.first, ids.count)))
-    }
-
     /// For an instance of an earlier daemon.
     pub(crate) fn mark_used(&self, instance: InstanceId, address: Option<Ipv4Addr>) {
         lock(&self.addresses).extend(address.map(|it| (instance, it)));
@@ -281,91 +276,41 @@ impl Network {
         self.files.ask::<()>(&Request::ResetConnections(instance)).await.map(drop)
     }
 
+    /// Connects to a port inside the network namespace of an instance: on loopback, or else at its
+    /// `address`. The caller sets the timeout.
+    pub(crate) async fn connect(
+        &self,
+        instance: InstanceId,
+        address: Ipv4Addr,
+        port: u16,
+    ) -> io::Result<TcpStream> {
+        let to = async |ip: Ipv4Addr| {
+            connect_as(self.socket(instance).await?, (ip, port).into(), None).await
+        };
+        match to(Ipv4Addr::LOCALHOST).await {
+            Err(_) => to(address).await,
+            connected => connected,
+        }
+    }
+
     async fn socket(&self, inside: InstanceId) -> io::Result<Socket> {
         let ((), socket) = self.files.ask(&Request::Socket(inside)).await?;
         Ok(socket.ok_or(ErrorKind::InvalidData)?.into())
     }
-
-    /// Connects to any port in the own network of an instance on this node, also on its loopback. Without
-    /// an own network, the port must be the bind port of an endpoint.
-    pub(crate) async fn connect(&self, instance: InstanceId, port: u16) -> io::Result<TcpStream> {
-        let folder = RunFolder::for_instance(&self.config.runs, instance);
-        let record =
-            Record::read(&folder).map_err(io::Error::other)?.filter(|_| !folder.exit().exists());
-        let Some(Record { stage: Stage::Started { ports, address, .. }, .. }) = record else {
-            return Err(io::Error::other("the instance does not run on this node"));
-        };
-        let connect = async {
-            let Some(address) = address else {
-                // All other ports of the node belong to others.
-                let ports = ports.values().find(|it| it.bind == port).ok_or_else(|| {
-                    io::Error::other(format!(
-                        "the instance has no own network, and no endpoint with port {port}"
-                    ))
-                })?;
-                return TcpStream::connect((self.config.host_ip, ports.host)).await;
-            };
-            let to = async |ip: Ipv4Addr| {
-                connect_as(self.socket(instance).await?, (ip, port).into(), None).await
-            };
-            match to(Ipv4Addr::LOCALHOST).await {
-                Err(_) => to(address).await,
-                connected => connected,
-            }
-        };
-        let socket = timeout(CONNECT_TIME_MAX, connect).await??;
-        socket.set_nodelay(true)?;
-        Ok(socket)
-    }
 }
 
-/// Which of some instances in `runs` has connected from `remote` to `local`, by itself or through the
-/// router. `None` also if the connection is closed already.
-pub fn connection_owner(
+/// The instance on whose behalf the router has connected from `remote` to `local`. Blocks.
+pub(crate) fn forwarded_instance(
     runs: &Path,
     remote: SocketAddr,
     local: SocketAddr,
-    among: &[InstanceId],
-) -> Option<InstanceId> {
-    match Files::beside(runs).ask_blocking(&Request::Caller(remote, local)) {
-        Ok(Some(instance)) => Some(instance).filter(|it| among.contains(it)),
-        // Without a router no instance calls through one.
-        Ok(None) | Err(_) => socket_owner(runs, remote, local, among),
-    }
+) -> io::Result<Option<InstanceId>> {
+    Files::beside(runs).ask_blocking(&Request::Caller(remote, local))
 }
 
 /// Ends the router of the node with this folder of runs, and with it all that the network has in the kernel.
 pub fn end_router(runs: &Path) -> io::Result<()> {
     end_helper(&Files::beside(runs).socket())
-}
-
-/// Where the supervisor of the ingress listens, on the node with this folder of runs.
-pub fn ingress_socket(runs: &Path) -> PathBuf {
-    runs.with_file_name("ingress").join("supervisor.sock")
-}
-
-pub fn end_ingress(runs: &Path) -> io::Result<()> {
-    end_helper(&ingress_socket(runs))
-}
-
-/// Such a process ends when its socket is gone, and has a lock on the folder until then.
-fn end_helper(socket: &Path) -> io::Result<()> {
-    match fs::remove_file(socket) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        removed => removed?,
-    }
-    let (folder, deadline) =
-        (File::open(socket.with_file_name("."))?, Instant::now() + END_TIME_MAX);
-    while folder.try_lock().is_err() {
-        if Instant::now() > deadline {
-            let socket = socket.display();
-            return Err(io::Error::other(format!(
-                "the process of {socket} did not end within {END_TIME_MAX:?}"
-            )));
-        }
-        std::thread::sleep(RETRY_PAUSE);
-    }
-    Ok(())
 }
 
 /// The public WireGuard key of the node with this folder of runs. The first call creates the private one.

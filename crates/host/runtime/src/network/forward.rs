@@ -25,7 +25,7 @@ use crate::network::mirrors::MirrorEnd;
 use crate::network::namespace::Outside;
 use crate::network::plan::{ENTRY_PORT, MIRROR_PORT};
 
-pub(super) const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
+pub(crate) const CONNECT_TIME_MAX: Duration = Duration::from_secs(5);
 /// Connections to one port. More wait in the kernel.
 const CONNECTIONS_MAX: usize = 4096;
 /// All published ports of all nodes share the entry, and have their own limits.

@@ -1,15 +1,13 @@
 //! The own network of an instance, as its programs see it.
 
-use std::fs::{self, File, Permissions};
+use std::fs::{self, File};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
-use std::os::unix::fs::PermissionsExt;
+use std::path::Path;
 
 use conduct_model::runtime::Ports;
-use conduct_model::{
-    BundleId, Descriptor, FileSystemType, InstanceId, SortedMap, SortedSet, Subnet, Transport,
-};
+use conduct_model::{BundleId, InstanceId, SortedMap, SortedSet, Subnet, Transport};
 use nix::errno::Errno;
 use nix::libc;
 use nix::sched::{CloneFlags, setns, unshare};
@@ -17,8 +15,6 @@ use nix::sys::socket::{getsockopt, sockopt};
 use nix::unistd::{getegid, geteuid};
 use serde::{Deserialize, Serialize};
 
-use crate::error::RuntimeError;
-use crate::folder::RunFolder;
 use crate::isolation::create_user_namespace;
 use crate::network::namespace::{ip, namespace_of, nft, reset_settings, sysctl};
 use crate::network::netlink::{Netlink, attribute};
@@ -26,10 +22,7 @@ use crate::network::plan::Setup;
 use crate::network::protocol::{Files, Request};
 use crate::socket;
 
-const HOSTS: &str = "/etc/hosts";
-pub(super) const RESOLV_CONF: &str = "/etc/resolv.conf";
-/// Instances see their own version of these files: [`RunFolder::name_file`].
-pub(crate) const NAME_FILES: &[&str] = &[RESOLV_CONF, HOSTS];
+pub(crate) const RESOLV_CONF: &str = "/etc/resolv.conf";
 
 /// No packet for 127.0.0.1 leaves an instance, so this address stands for a node there.
 pub(super) const NODE_AT_LOCALHOST: Ipv4Addr = Ipv4Addr::new(127, 255, 255, 254);
@@ -57,14 +50,14 @@ pub(crate) struct NetworkSpec {
     #[serde(default)]
     pub(super) fixed_addresses: SortedSet<Ipv4Addr>,
     /// What `host-gateway` means.
-    pub(super) node_ip: Ipv4Addr,
+    pub(crate) node_ip: Ipv4Addr,
     pub(super) is_node_on_loopback: bool,
     /// The first id of the containers and the number of their ids, if their user namespace owns the
     /// network. Only then do `NET_ADMIN` and `NET_RAW` have an effect.
     pub(crate) owner: Option<(u32, u32)>,
     /// It was connected before its start. No name leads to it until the plan has it.
     #[serde(skip)]
-    pub(super) is_held: bool,
+    pub(crate) is_held: bool,
 }
 
 impl NetworkSpec {
@@ -145,8 +138,8 @@ pub(super) fn allow_large_packets(interface: &str) -> io::Result<()> {
 
 /// Moves this process, a shim, into a new network, so that all its later children are inside. The router
 /// connects that network.
-pub(crate) fn enter_own_network(folder: &RunFolder, spec: &NetworkSpec) -> io::Result<()> {
-    let files = Files::beside(folder.path().parent().ok_or(io::ErrorKind::NotFound)?);
+pub(crate) fn enter_own_network(runs: &Path, spec: &NetworkSpec) -> io::Result<()> {
+    let files = Files::beside(runs);
     let is_root = geteuid().is_root();
     if !is_root {
         // Only within its own user namespace may the router add interfaces.
@@ -199,54 +192,8 @@ pub(crate) fn network_owner() -> io::Result<OwnedFd> {
     Ok(unsafe { OwnedFd::from_raw_fd(owner) })
 }
 
-/// Writes the instance's versions of [`NAME_FILES`].
-pub(crate) fn write_name_files(
-    folder: &RunFolder,
-    descriptor: &Descriptor,
-    network: Option<&NetworkSpec>,
-) -> Result<(), RuntimeError> {
-    let read = |path| read_node_file(path).map_err(RuntimeError::file("read", path));
-    let (mut hosts, mut resolver) = (String::new(), read(RESOLV_CONF)?);
-    let (own_ip, node_ip) =
-        network.map_or((Ipv4Addr::LOCALHOST, Ipv4Addr::LOCALHOST), |it| (it.address, it.node_ip));
-    for container in descriptor.components.values().map(|component| &component.container) {
-        hosts.extend(container.extra_hosts.iter().map(|(name, ip)| format!("{ip} {name}\n")));
-        hosts.extend(container.hostname.iter().map(|name| format!("{own_ip} {name}\n")));
-    }
-    let networking = &descriptor.networking;
-    hosts.extend(networking.host_gateways.iter().map(|name| format!("{node_ip} {name}\n")));
-    if let Some(network) = network {
-        // Plain processes keep the host name of the node. A program can bind to all its names.
-        let node = nix::unistd::gethostname().unwrap_or_default().to_string_lossy().into_owned();
-        let has_process = descriptor
-            .main_components()
-            .any(|(_, it)| it.file_system_type == FileSystemType::Universal);
-        let node = Some(node).filter(|it| has_process && it != "localhost");
-        let names = [network.host_name.clone()].into_iter().chain(node);
-        let names = names.chain(descriptor.hostnames.iter().map(ToString::to_string));
-        hosts.extend(names.map(|name| format!("{own_ip} {name}\n")));
-        hosts.insert_str(0, "127.0.0.1 localhost\n::1 ip6-localhost ip6-loopback\n");
-        let search = match networking.dns_search.as_slice() {
-            [] => {
-                resolver.lines().rfind(|it| it.starts_with("search")).unwrap_or_default().to_owned()
-            }
-            domains => format!("search {}", domains.join(" ")),
-        };
-        // With ndots:0, `db` is tried before `db.example.com`.
-        resolver = format!("nameserver {}\noptions ndots:0\n{search}\n", network.gateway());
-    } else {
-        hosts = format!("{}\n{hosts}", read(HOSTS)?);
-    }
-    [(HOSTS, hosts), (RESOLV_CONF, resolver)].into_iter().try_for_each(|(file, text)| {
-        let path = folder.name_file(file);
-        fs::write(&path, text)
-            .and_then(|()| fs::set_permissions(&path, Permissions::from_mode(0o644)))
-            .map_err(RuntimeError::file("write", &path))
-    })
-}
-
 /// A missing file counts as empty.
-pub(super) fn read_node_file(path: &str) -> io::Result<String> {
+pub(crate) fn read_node_file(path: &str) -> io::Result<String> {
     match fs::read(path) {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
         bytes => Ok(String::from_utf8_lossy(&bytes?).into_owned()),

@@ -39,7 +39,7 @@ mod sockets;
 mod tunnel;
 mod uplink;
 
-pub use control::{Network, connection_owner, end_ingress, end_router, ingress_socket, tunnel_key};
+pub use control::{Network, end_router, tunnel_key};
 pub use dialer::{InstanceDialer, open_router_link};
 pub use floating::FloatingIp;
 pub use links::Link;
@@ -47,11 +47,12 @@ pub use mirrors::{MirrorEnd, MirrorPath};
 pub use plan::{
     DOMAIN, Peer, Plan, PlannedEndpoint, PlannedInstance, Readiness, Release, Uplink, host_name,
 };
-pub use uplink::{NetworkSupport, colliding_route, detect_network_support};
+pub use uplink::{NetworkMode, NetworkSupport, colliding_route, detect_network_support};
 
+pub(crate) use control::{NetworkConfig, forwarded_instance};
+pub(crate) use forward::CONNECT_TIME_MAX;
 pub(crate) use instance::{
-    NAME_FILES, NetworkSpec, enter_own_network, network_owner, write_name_files,
+    NetworkSpec, RESOLV_CONF, enter_own_network, network_owner, read_node_file,
 };
 pub(crate) use namespace::{Namespaces, within};
-pub(crate) use router::router_main;
-pub(crate) use uplink::choose_uplink;
+pub(crate) use router::{InstanceLookup, ROUTER_NAME, RunningInstance, router_main};

@@ -13,8 +13,7 @@ use nix::sched::{CloneFlags, setns};
 use nix::unistd::geteuid;
 use tokio::sync::oneshot;
 
-use crate::expansion::memory_file;
-use crate::programs::find_program;
+use crate::programs::{find_program, memory_file};
 
 /// The namespaces that a process joins to be in an own network.
 pub(crate) struct Namespaces(Vec<File>);

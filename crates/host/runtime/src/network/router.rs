@@ -3,12 +3,13 @@
 //!
 //! If it dies, the daemon starts another one, which connects the running instances again.
 
+use std::ffi::CStr;
 use std::fs::{self, File, Permissions};
 use std::io::{self, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::fs::PermissionsExt;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
@@ -27,7 +28,6 @@ use tokio::net::{UdpSocket, UnixListener};
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
 
-use crate::folder::{RunFolder, read_json};
 use crate::isolation::enter_user_namespace;
 use crate::network::conntrack::forget_flows;
 use crate::network::directory::Directory;
@@ -46,10 +46,11 @@ use crate::network::ruleset::{CLOSED, Ruleset};
 use crate::network::sockets::end_connections;
 use crate::network::tunnel::{Tunnel, forbid_fragments, known_mtu_bytes};
 use crate::network::uplink::{Pasta, Veth, add_veth_pair, remove_veth_pair, veth_pair};
-use crate::processes::{ROUTER_NAME, shim_of};
 use crate::programs::end_of;
-use crate::protocol::ShimSpec;
 use crate::socket;
+
+/// The name of the process.
+pub(crate) const ROUTER_NAME: &CStr = c"conduct-router";
 
 /// How often a router without a daemon looks whether it should end.
 const CHECK_INTERVAL: Duration = Duration::from_millis(250);
@@ -73,8 +74,23 @@ pub(super) struct Status {
     pub(super) closed_ports: Vec<(Transport, SocketAddr, String)>,
 }
 
+/// How the router finds instances, even while no daemon is running. Both functions take the parent of the
+/// run directories.
+#[derive(Clone, Copy)]
+pub(crate) struct InstanceLookup {
+    pub(crate) list: fn(&Path) -> io::Result<Vec<InstanceId>>,
+    /// Fails if the instance has exited or uses the host network.
+    pub(crate) find: fn(&Path, InstanceId) -> io::Result<RunningInstance>,
+}
+
+pub(crate) struct RunningInstance {
+    pub(crate) spec: NetworkSpec,
+    /// The PID of the shim, which holds the network namespace.
+    pub(crate) shim: u32,
+}
+
 /// Standard input has the setup and the first plan. Standard output gets the result of the start.
-pub(crate) fn router_main(folder: PathBuf) -> ExitCode {
+pub(crate) fn router_main(folder: PathBuf, lookup: InstanceLookup) -> ExitCode {
     let report =
         |result: Result<(), String>| writeln!(io::stdout(), "{}", serde_json::json!(result));
     // The daemon starts another router. One that has lost a task would only seem to work.
@@ -89,11 +105,11 @@ pub(crate) fn router_main(folder: PathBuf) -> ExitCode {
         let folder = File::open(&files.0)?;
         folder.lock()?;
         let mut pasta = (setup.uplink == Uplink::Pasta).then(Pasta::prepare).transpose()?;
-        let outside = enter_namespace(&setup)?;
+        let outside = enter_namespace(&setup, lookup)?;
         pasta.as_mut().map_or(Ok(()), Pasta::start)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let served = runtime.block_on(async {
-            let (router, listener) = Router::start(files, setup, plan, outside).await?;
+            let (router, listener) = Router::start(files, setup, plan, outside, lookup).await?;
             // Fails only if the daemon has ended. The next one connects to the socket.
             let _ = report(Ok(()));
             router.run(listener, pasta).await
@@ -114,32 +130,26 @@ fn log(error: &io::Error) {
 }
 
 /// Those with an own network, each with its shim. This thread has to be in the node's network.
-fn running_instances(setup: &Setup) -> io::Result<Vec<(InstanceId, u32)>> {
-    let all = RunFolder::all(&setup.runs).map_err(io::Error::other)?;
-    let with_network = all.into_iter().filter(|(_, folder)| read_spec(folder).is_ok());
+fn running_instances(setup: &Setup, lookup: InstanceLookup) -> io::Result<Vec<(InstanceId, u32)>> {
     let own = fs::read_link("/proc/thread-self/ns/net")?;
     // A shim that is starting has no namespace yet, and will ask by itself.
     let has_namespace =
-        |pid: &u32| fs::read_link(format!("/proc/{pid}/ns/net")).is_ok_and(|it| it != own);
-    Ok(with_network
-        .filter_map(|(id, it)| Some((id, shim_of(&it).filter(has_namespace)?)))
-        .collect())
+        |pid: u32| fs::read_link(format!("/proc/{pid}/ns/net")).is_ok_and(|it| it != own);
+    let with_shim = |instance| {
+        let shim = (lookup.find)(&setup.runs, instance).ok()?.shim;
+        has_namespace(shim).then_some((instance, shim))
+    };
+    Ok((lookup.list)(&setup.runs)?.into_iter().filter_map(with_shim).collect())
 }
 
-fn read_spec(folder: &RunFolder) -> io::Result<NetworkSpec> {
-    let spec: Option<ShimSpec> = read_json(&folder.shim_spec()).map_err(io::Error::other)?;
-    spec.and_then(|it| Some(NetworkSpec { is_held: it.hold.is_some(), ..it.network? }))
-        .ok_or_else(|| io::Error::other("the instance has no own network"))
-}
-
-fn enter_namespace(setup: &Setup) -> io::Result<Outside> {
+fn enter_namespace(setup: &Setup, lookup: InstanceLookup) -> io::Result<Outside> {
     nix::sys::prctl::set_name(ROUTER_NAME)?;
     let (_, files_max) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, files_max, files_max)?;
     // Only root may ask for that.
     let _ = fs::write("/proc/self/oom_score_adj", OOM_SCORE.to_string());
     if !geteuid().is_root() {
-        match running_instances(setup)?.first() {
+        match running_instances(setup, lookup)?.first() {
             Some((_, shim)) => setns(namespace_of(*shim, "user")?, CloneFlags::CLONE_NEWUSER)?,
             None => enter_user_namespace()?,
         }
@@ -173,6 +183,7 @@ struct Router {
     files: Files,
     setup: Setup,
     outside: Outside,
+    lookup: InstanceLookup,
     forwarder: Arc<Forwarder>,
     ipv6: Arc<Ipv6>,
     /// The node's end of the veth pair to the outside.
@@ -239,6 +250,7 @@ impl Router {
         setup: Setup,
         plan: Plan,
         outside: Outside,
+        lookup: InstanceLookup,
     ) -> io::Result<(Arc<Router>, UnixListener)> {
         let mut uplink = None;
         if setup.uplink == Uplink::Veth {
@@ -247,7 +259,8 @@ impl Router {
             uplink = Some(veth);
         }
         // Without the file, services get the addresses of their hashes again.
-        let known = read_json(&files.service_addresses()).ok().flatten().unwrap_or_default();
+        let known = fs::read(files.service_addresses()).unwrap_or_default();
+        let known = serde_json::from_slice(&known).unwrap_or_default();
         let directory = Directory::new(setup.clone(), plan.clone(), SortedMap::new(), &known);
         let directory = watch::Sender::new(Arc::new(directory));
         let forwarder = Forwarder::new(setup.range, setup.subnet, outside.clone());
@@ -257,6 +270,7 @@ impl Router {
             files,
             setup,
             outside,
+            lookup,
             uplink,
             tunnel_problem: Mutex::default(),
             links: Mutex::default(),
@@ -284,7 +298,7 @@ impl Router {
             paths.iter().any(|it| it.own == copy && it.other_subnet.gateway() == caller)
         })?;
         let setup = router.setup.clone();
-        for (instance, _) in router.outside.run(move || running_instances(&setup)).await? {
+        for (instance, _) in router.outside.run(move || running_instances(&setup, lookup)).await? {
             match router.connect(instance).await {
                 Ok((spec, inside)) => router.add_ipv6(&spec, inside).await,
                 Err(why) => log(&why),
@@ -476,13 +490,11 @@ impl Router {
         self: &Arc<Self>,
         instance: InstanceId,
     ) -> io::Result<(NetworkSpec, Arc<File>)> {
-        let folder = RunFolder::for_instance(&self.setup.runs, instance);
-        let spec = read_spec(&folder)?;
+        let RunningInstance { spec, shim } = (self.lookup.find)(&self.setup.runs, instance)?;
         let address = spec.address;
         if Subnet::of(address) != self.setup.subnet {
             return Err(io::Error::other(format!("{address} is not in the subnet of this node")));
         }
-        let shim = shim_of(&folder).ok_or_else(|| io::Error::other("the instance has ended"))?;
         let (end, namespace) = (watch_end(shim)?, Arc::new(namespace_of(shim, "net")?));
         let is_reused = !lock(&self.interfaces).insert(address);
         let (setup, inside, own) = (self.setup.clone(), Arc::clone(&namespace), spec.clone());

@@ -13,12 +13,10 @@ use std::process::{Child, Command, Stdio};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
-use conduct_model::{AddressRange, Descriptor, Networking};
+use conduct_model::AddressRange;
 use nix::sched::{CloneFlags, unshare};
 use nix::unistd::geteuid;
 
-use crate::config::{NetworkMode, RuntimeConfig};
-use crate::error::RuntimeError;
 use crate::network::firewall::has_rules;
 use crate::network::namespace::{as_administrator, ip, nft, run, sysctl, tool};
 use crate::network::plan::Uplink;
@@ -152,38 +150,6 @@ fn test_pasta() -> io::Result<()> {
 fn has_default_route(pid: u32) -> io::Result<bool> {
     let routes = fs::read_to_string(format!("/proc/{pid}/net/route"))?;
     Ok(routes.lines().any(|line| line.split_whitespace().nth(1) == Some("00000000")))
-}
-
-/// `None`: the instance uses the node's network. A service of a scoped token never falls back to it.
-pub(crate) async fn choose_uplink(
-    config: &RuntimeConfig,
-    descriptor: &Descriptor,
-    is_scoped: bool,
-) -> Result<Option<Uplink>, RuntimeError> {
-    if !conduct_bundle::conf::wants_own_network(descriptor) {
-        return Ok(None);
-    }
-    let is_needed = is_scoped
-        || descriptor.network.is_some()
-        || !descriptor.hostnames.is_empty()
-        || descriptor.networking != Networking::default();
-    let (mode, host_ip, bundle) = (config.network, config.host_ip, descriptor.name.as_str());
-    let support =
-        conduct_io::tasks::spawn_blocking(move || detect_network_support(mode, host_ip)).await;
-    match support.map_err(|error| RuntimeError::Network(error.into()))? {
-        NetworkSupport::Full(uplink) => Ok(Some(uplink)),
-        NetworkSupport::Missing(why) if is_needed => {
-            Err(RuntimeError::Network(io::Error::other(why)))
-        }
-        NetworkSupport::NoUplink(why) if is_needed => {
-            tracing::warn!(bundle, why, "instance reaches only services of the cluster");
-            Ok(Some(Uplink::None))
-        }
-        NetworkSupport::Missing(why) | NetworkSupport::NoUplink(why) => {
-            tracing::warn!(bundle, why, "instance uses the node's network");
-            Ok(None)
-        }
-    }
 }
 
 /// A route of this machine that leads to addresses of the range, as `ADDRESS/BITS on INTERFACE`.
@@ -336,4 +302,12 @@ fn enable_forwarding() -> io::Result<()> {
     }
     nft(&rules)?;
     fs::write(SWITCH, "1")
+}
+
+/// What the operator of a node has chosen.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum NetworkMode {
+    Auto,
+    Own(Uplink),
+    Host,
 }

@@ -17,13 +17,13 @@ use nix::unistd::setsid;
 use crate::cgroup::Cgroups;
 use crate::check::EXIT_NOT_ALIVE;
 use crate::error::RuntimeError;
-use crate::expansion::{fixed_expansion, memory_file};
+use crate::expansion::fixed_expansion;
 use crate::folder::RunFolder;
 use crate::isolation::Isolation;
 use crate::processes::{
     INSTANCE_OOM_SCORE, INSTANCE_VARIABLE, handles_signal, signal, signal_by_number,
 };
-use crate::programs::allow_reopening;
+use crate::programs::{allow_reopening, memory_file};
 use crate::protocol::{ComponentSpec, ContainerSpec, Engine, Hold, ProberSpec, ShimSpec};
 use crate::shim::output::Output;
 

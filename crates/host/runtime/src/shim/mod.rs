@@ -136,7 +136,8 @@ impl Shim {
         let groups = Cgroups::from_paths(spec.cgroups.clone(), spec.cgroups_aside.clone());
         write_json(&folder.shim_pid(), &std::process::id())?;
         if let Some(network) = &spec.network {
-            enter_own_network(&folder, network).map_err(RuntimeError::Network)?;
+            let runs = folder.path().parent().unwrap_or(folder.path());
+            enter_own_network(runs, network).map_err(RuntimeError::Network)?;
             network.set_sysctls().map_err(RuntimeError::Shim)?;
         }
         // Init is a copy of this process. It must not inherit the socket and the log.

@@ -26,17 +26,17 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use conduct_io::tasks::lock;
-use conduct_model::{Digest, VolumeCopy, VolumeId};
+use conduct_model::runtime::StartInstance;
+use conduct_model::{Digest, Volume, VolumeAccess, VolumeCopy, VolumeId};
 use nix::mount::{MntFlags, umount2};
 use nix::sys::statvfs::{Statvfs, fstatvfs, statvfs};
 use nix::unistd::{geteuid, syncfs};
 use serde::{Deserialize, Serialize};
 
 use crate::disk::{mebibytes, remove_tree};
-use crate::error::{ImageFailure, RuntimeError};
-use crate::expansion::memory_file;
 use crate::isolation::step;
-use crate::programs::{find_program, wait};
+use crate::programs::{find_program, memory_file, wait};
+use crate::volumes::error::VolumeError;
 
 /// Only the daemon may enter the folders above the data.
 const FOLDER_MODE: u32 = 0o700;
@@ -53,13 +53,13 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 static MOUNTING: Mutex<()> = Mutex::new(());
 
 #[derive(Clone, Debug)]
-pub(super) struct CopyFolder(PathBuf);
+pub(crate) struct CopyFolder(PathBuf);
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct CopyRecord {
+pub(crate) struct CopyRecord {
     /// `None` for a per-node volume.
     pub(super) copy: Option<VolumeCopy>,
-    pub(super) size_bytes: Option<u64>,
+    pub(crate) size_bytes: Option<u64>,
 }
 
 impl CopyFolder {
@@ -85,7 +85,7 @@ impl CopyFolder {
         Ok(level.into_iter().map(CopyFolder).collect())
     }
 
-    pub(super) fn path(&self) -> &Path {
+    pub(crate) fn path(&self) -> &Path {
         &self.0
     }
 
@@ -107,11 +107,11 @@ impl CopyFolder {
         fs::rename(&self.0, &aside.0).map(|()| aside)
     }
 
-    pub(super) fn record(&self) -> io::Result<CopyRecord> {
+    pub(crate) fn record(&self) -> io::Result<CopyRecord> {
         Ok(serde_json::from_slice(&fs::read(self.0.join("copy.json"))?)?)
     }
 
-    pub(super) fn lock_file(&self) -> PathBuf {
+    pub(crate) fn lock_file(&self) -> PathBuf {
         self.0.join("lock")
     }
 
@@ -149,12 +149,12 @@ impl CopyFolder {
         self.0.join("mount")
     }
 
-    pub(super) fn has_file_system(&self) -> bool {
+    pub(crate) fn has_file_system(&self) -> bool {
         self.image().exists()
     }
 
     /// The folder that instances see. Mounts the file system first, if the copy has one.
-    pub(super) fn data(&self) -> io::Result<PathBuf> {
+    pub(crate) fn data(&self) -> io::Result<PathBuf> {
         if !self.image().try_exists()? {
             return Ok(self.0.join("data"));
         }
@@ -309,7 +309,7 @@ fn file_name(name: &str) -> String {
     text
 }
 
-pub(super) fn sync(path: &Path) -> io::Result<()> {
+pub(crate) fn sync(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
@@ -452,13 +452,13 @@ pub(crate) struct VolumeLock {
 }
 
 impl VolumeLock {
-    pub(crate) fn take(&self) -> Result<CopyLock, RuntimeError> {
+    pub(crate) fn take(&self) -> Result<CopyLock, VolumeError> {
         let in_use = "another instance uses it, or it is being moved or removed; only instances \
                       with shared = true can use a volume together";
         CopyLock::take(&self.file, self.is_shared, LOCK_TIME_MAX)
             .and_then(|lock| lock.ok_or_else(|| io::Error::other(in_use)))
             .and_then(|lock| self.check_other_writers().map(|()| lock))
-            .map_err(|error| failed(&self.volume, error))
+            .map_err(|error| VolumeError::unusable(&self.volume, error))
     }
 
     /// The lock of a writable bind mount. The scheduler tracks it as `volume`, and cannot see that another
@@ -513,10 +513,37 @@ impl VolumeLock {
 }
 
 /// Time for the processes of a killed instance to end, and so to give up their lock.
-pub(crate) const LOCK_TIME_MAX: Duration = Duration::from_secs(2);
+pub(super) const LOCK_TIME_MAX: Duration = Duration::from_secs(2);
 
-pub(crate) fn failed(volume: &VolumeId, source: impl Into<ImageFailure>) -> RuntimeError {
-    RuntimeError::Volume { volume: volume.clone(), source: source.into() }
+/// Instances of one project can start at the same time. Only one may create a per-node volume.
+static CREATING: Mutex<()> = Mutex::new(());
+
+/// Finds the copy below `top` that a starting instance uses. Creates a per-node volume on first use.
+pub(crate) fn find_copy(
+    top: &Path,
+    id: &VolumeId,
+    volume: &Volume,
+    start: &StartInstance,
+) -> Result<CopyFolder, VolumeError> {
+    if volume.access == VolumeAccess::PerNode {
+        let folder = CopyFolder::per_node(top, id);
+        let _only_one = lock(&CREATING);
+        if !folder.exists().map_err(|error| VolumeError::unusable(id, error))? {
+            let record = CopyRecord { copy: None, size_bytes: volume.size_bytes };
+            let created = folder.begin(&record).and_then(|_| folder.complete(true));
+            created.map_err(|error| VolumeError::unusable(id, error))?;
+        }
+        return Ok(folder);
+    }
+    let epoch = start.volumes.get(&id.name);
+    let epoch = *epoch
+        .ok_or_else(|| VolumeError::unusable(id, "the cluster has not placed it on this node"))?;
+    let copy = VolumeCopy { volume: id.clone(), epoch };
+    let folder = CopyFolder::of(top, &copy);
+    match folder.exists().map_err(|error| VolumeError::unusable(id, error))? {
+        true => Ok(folder),
+        false => Err(VolumeError::Missing(copy)),
+    }
 }
 
 #[cfg(test)]

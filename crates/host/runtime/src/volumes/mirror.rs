@@ -20,7 +20,6 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::cleanup::kill_users;
 use crate::volumes::drbd::{
     Generation, Origin, Resource, Status, detach_loop_devices, image_bytes, loop_devices,
     metadata_bytes, write_metadata,
@@ -52,10 +51,13 @@ pub(super) enum Wish {
     Plain,
 }
 
+/// Kills the instances that hold the given lock file, without waiting for them to exit.
+pub(crate) type Evictor = Arc<dyn Fn(&Path) -> io::Result<()> + Send + Sync>;
+
 pub(super) struct Replica {
     copy: VolumeCopy,
     folder: CopyFolder,
-    runs: PathBuf,
+    evictor: Evictor,
     /// Makes snapshots and transfers let go of the copy.
     recall: Box<dyn Fn() + Send + Sync>,
     kernel: Mutex<Option<Kernel>>,
@@ -84,14 +86,14 @@ impl Replica {
     pub(super) fn new(
         copy: VolumeCopy,
         folder: CopyFolder,
-        runs: &Path,
+        evictor: &Evictor,
         recall: impl Fn() + Send + Sync + 'static,
     ) -> Replica {
         let (kernel, lock, has_failed) = Default::default();
         Replica {
             copy,
             folder,
-            runs: runs.to_owned(),
+            evictor: Arc::clone(evictor),
             recall: Box::new(recall),
             kernel,
             lock,
@@ -379,14 +381,14 @@ impl Replica {
     fn evict(&self) -> io::Result<Arc<CopyLock>> {
         (self.recall)();
         let (mut shared, file) = (lock(&self.lock), self.folder.lock_file());
-        kill_users(&self.runs, &file)?;
+        (self.evictor)(&file)?;
         let lock = match shared.upgrade() {
             Some(lock) => lock,
             None => Arc::new(self.folder.lock(LOCK_TIME_MAX)?),
         };
         *shared = Arc::downgrade(&lock);
         // A shim may have started a process as it was killed.
-        kill_users(&self.runs, &file)?;
+        (self.evictor)(&file)?;
         Ok(lock)
     }
 
@@ -668,16 +670,15 @@ impl Follower {
 
 /// Unmounts the volumes of a node, and takes the mirrored ones from the kernel. Their data stays. No daemon
 /// may use the state folder.
-pub fn unmount_volumes(state: &Path) -> io::Result<()> {
+pub(crate) fn unmount_all(top: &Path, evictor: &Evictor) -> io::Result<()> {
     let release = |folder: CopyFolder| match folder.is_mirrored() && !folder.is_incomplete() {
         true => {
             let copy = folder.record()?.copy.ok_or(io::ErrorKind::InvalidData)?;
-            Replica::new(copy, folder, &state.join("runs"), || ()).release()
+            Replica::new(copy, folder, evictor, || ()).release()
         }
         false => folder.unmount(),
     };
     // One that fails must not keep the others.
-    let results: Vec<_> =
-        CopyFolder::all(&state.join("volumes"))?.into_iter().map(release).collect();
+    let results: Vec<_> = CopyFolder::all(top)?.into_iter().map(release).collect();
     results.into_iter().collect()
 }

@@ -2,8 +2,8 @@
 //! watches how full the copies are. Which copy counts is decided elsewhere: the store deletes a
 //! complete copy only by an order.
 
-mod attach;
 mod drbd;
+pub(crate) mod error;
 pub(crate) mod folder;
 pub mod fuzz;
 mod mirror;
@@ -20,22 +20,22 @@ use conduct_io::tasks::{lock, spawn_blocking, spawn_once, supervise};
 use conduct_model::runtime::{RuntimeEvent, VolumeEvent, VolumeOrder};
 use conduct_model::{NodeKey, SortedMap, VolumeCopy, VolumeEpoch};
 use folder::{CopyFolder, CopyRecord, Space, blocking, random_number};
+use futures_util::future::BoxFuture;
 use mirror::{Replica, Wish};
 use tokio::sync::{OwnedRwLockReadGuard, RwLock, Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 use transfer::{SentFiles, receive_tree, send_tree};
 use wire::{Message, PassId, Wire, cancelled, unexpected};
 
-use crate::config::{RuntimeConfig, VolumeStream};
 use crate::disk::{map_owners, tree_bytes};
-use crate::error::RuntimeError;
 use crate::ids::OwnerMap;
 
-pub(crate) use attach::attach;
 pub use drbd::test_mirrors;
-pub(crate) use folder::CopyLock;
+pub use error::VolumeError;
 pub use folder::test_volume_sizes;
-pub use mirror::unmount_volumes;
+pub(crate) use folder::{CopyLock, find_copy};
+pub(crate) use mirror::{Evictor, unmount_all};
+pub use wire::VolumeStream;
 
 /// Time for an instance to end, before a final pass or a deletion fails.
 const END_TIME_MAX: Duration = Duration::from_secs(20);
@@ -52,12 +52,28 @@ const MEASURING_SHARE: u32 = 200;
 const FULL_PERCENT: u64 = 95;
 const ROOM_PERCENT: u64 = 90;
 
+type Hook<T> = BoxFuture<'static, Result<T, String>>;
+type OpeningStream = Hook<Box<dyn VolumeStream>>;
+
+pub(crate) struct VolumesConfig {
+    pub(crate) node: NodeKey,
+    /// The state directory, which records the user IDs of each project.
+    pub(crate) state: PathBuf,
+    /// The directory that holds all copies.
+    pub(crate) volumes: PathBuf,
+    pub(crate) evictor: Evictor,
+    /// Restores a snapshot into an empty directory. The future must stop writing when it is dropped.
+    pub(crate) restore_snapshot: Box<dyn Fn(VolumeCopy, String, PathBuf) -> Hook<()> + Send + Sync>,
+    /// Opens a stream that another node passes to [`Volumes::receive`].
+    pub(crate) open_stream: Box<dyn Fn(NodeKey, VolumeCopy) -> OpeningStream + Send + Sync>,
+}
+
 /// Clones share the same state.
 #[derive(Clone)]
 pub struct Volumes(Arc<Store>);
 
 struct Store {
-    config: Arc<RuntimeConfig>,
+    config: VolumesConfig,
     events: mpsc::Sender<RuntimeEvent>,
     work: Mutex<SortedMap<VolumeCopy, Weak<Work>>>,
     complete: Mutex<SortedMap<VolumeCopy, CompleteCopy>>,
@@ -117,12 +133,11 @@ impl HeldCopy {
 impl Volumes {
     /// Deletes incomplete copies, and reports the complete ones.
     pub(crate) async fn open(
-        config: Arc<RuntimeConfig>,
+        config: VolumesConfig,
         events: mpsc::Sender<RuntimeEvent>,
-    ) -> Result<Volumes, RuntimeError> {
+    ) -> io::Result<Volumes> {
         let top = config.volumes.clone();
-        let copies = blocking(move || find_copies(&top)).await;
-        let copies = copies.map_err(RuntimeError::file("list", &config.volumes))?;
+        let copies = blocking(move || find_copies(&top)).await?;
         let complete = copies.iter().map(|copy| (copy.clone(), CompleteCopy::default()));
         let volumes = Volumes(Arc::new(Store {
             config,
@@ -206,7 +221,7 @@ impl Volumes {
         let recall = move || {
             work.upgrade().inspect(|it| std::mem::take(&mut *lock(&it.recall)).cancel());
         };
-        Replica::new(copy.clone(), self.folder(copy), &self.0.config.runs, recall)
+        Replica::new(copy.clone(), self.folder(copy), &self.0.config.evictor, recall)
     }
 
     async fn carry_out(&self, order: VolumeOrder, work: &Work) -> io::Result<VolumeEvent> {
@@ -328,7 +343,7 @@ impl Volumes {
 
     async fn connect(&self, node: NodeKey, copy: VolumeCopy) -> io::Result<Box<dyn VolumeStream>> {
         if node != self.0.config.node {
-            return (self.0.config.open_volume_stream)(node, copy).await.map_err(io::Error::other);
+            return (self.0.config.open_stream)(node, copy).await.map_err(io::Error::other);
         }
         let ((near, far), volumes) = (tokio::io::duplex(OWN_STREAM_BYTES), self.clone());
         spawn_once("volume-copy", async move { volumes.receive(copy, Box::new(far)).await });
@@ -411,7 +426,7 @@ impl Volumes {
             if lock(&self.0.complete).contains_key(copy) {
                 self.report_missing(copy.clone()).await;
             }
-            return Err(io::Error::other(RuntimeError::VolumeMissing(copy.clone())));
+            return Err(io::Error::other(VolumeError::Missing(copy.clone())));
         }
         let recall = lock(&work.recall).clone();
         let folder = blocking(move || folder.data()).await?;
@@ -477,8 +492,7 @@ impl Volumes {
     }
 
     fn owners(&self, copy: &VolumeCopy) -> io::Result<OwnerMap> {
-        let owners = OwnerMap::of(&self.0.config.state, &copy.volume.system);
-        owners.map_err(|error| io::Error::other(error.with_causes()))
+        OwnerMap::of(&self.0.config.state, &copy.volume.system).map_err(io::Error::other)
     }
 }
 

@@ -13,12 +13,10 @@ use std::time::{Duration, Instant};
 
 use conduct_model::VolumeCopy;
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncReadExt, AsyncWriteExt, BufStream};
+use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, BufStream};
 use tokio::runtime::Handle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
-
-use crate::config::VolumeStream;
 
 /// A side that is silent for so long has failed.
 const SILENCE_MAX: Duration = Duration::from_secs(60);
@@ -104,6 +102,11 @@ pub(super) struct Attributes {
     pub(super) accessed: (i64, i64),
     pub(super) modified: (i64, i64),
 }
+
+/// A byte stream to the store of volumes of another node.
+pub trait VolumeStream: AsyncRead + AsyncWrite + Send + Unpin {}
+
+impl<T: AsyncRead + AsyncWrite + Send + Unpin> VolumeStream for T {}
 
 /// Its calls block. They fail when the work is cancelled, or the other side is silent or has failed.
 pub(super) struct Wire {

@@ -5,15 +5,12 @@ use std::fs::{self, Permissions};
 use std::io;
 use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
 use std::path::Path;
-use std::sync::Mutex;
 use std::time::Duration;
 
 use conduct_image::unpack::Found;
-use conduct_io::tasks::lock;
 use conduct_model::runtime::StartInstance;
 use conduct_model::{
-    ComponentName, FileSystemType, Mount, SortedMap, Volume, VolumeAccess, VolumeCopy, VolumeId,
-    VolumeName,
+    ComponentName, FileSystemType, Mount, SortedMap, Volume, VolumeAccess, VolumeId, VolumeName,
 };
 use nix::unistd::geteuid;
 
@@ -26,10 +23,8 @@ use crate::folder::{RunFolder, read_json};
 use crate::ids::{CONTAINER_IDS, container_ids};
 use crate::launch::prepared::{Attached, Prepared};
 use crate::unpacker::{ImageDirectory, Unpacker};
-use crate::volumes::folder::{CopyFolder, CopyLock, CopyRecord, VolumeLock, failed, sync};
-
-/// Instances of one project can start at the same time. Only one may create a per-node volume.
-static CREATING: Mutex<()> = Mutex::new(());
+use crate::volumes::folder::{CopyFolder, CopyLock, VolumeLock, sync};
+use crate::volumes::{VolumeError, find_copy};
 
 /// Never creates a copy that the cluster keeps track of: a database must not start empty because its
 /// folder is gone.
@@ -44,9 +39,9 @@ pub(crate) fn attach(
     for (component, declared) in &descriptor.components {
         for (name, volume) in &declared.volumes {
             let id = VolumeId { system: descriptor.system.name.clone(), name: name.clone() };
-            let copy = find_copy(config, &id, volume, start)?;
+            let copy = find_copy(&config.volumes, &id, volume, start)?;
             let first_use = FirstUse::of(config, folder, prepared, component, (name, volume));
-            let first_use = first_use.map_err(|error| failed(&id, error))?;
+            let first_use = first_use.map_err(|error| VolumeError::unusable(&id, error))?;
             let mut ready = || {
                 let data = copy.data()?;
                 first_use.apply(config, &copy, &data, &mut budget)?;
@@ -68,36 +63,10 @@ pub(crate) fn attach(
                     measured: (!copy.has_file_system()).then_some(measured),
                 })
             };
-            all.insert(name.clone(), ready().map_err(|error| failed(&id, error))?);
+            all.insert(name.clone(), ready().map_err(|error| VolumeError::unusable(&id, error))?);
         }
     }
     Ok(all)
-}
-
-fn find_copy(
-    config: &RuntimeConfig,
-    id: &VolumeId,
-    volume: &Volume,
-    start: &StartInstance,
-) -> Result<CopyFolder, RuntimeError> {
-    if volume.access == VolumeAccess::PerNode {
-        let folder = CopyFolder::per_node(&config.volumes, id);
-        let _only_one = lock(&CREATING);
-        if !folder.exists().map_err(|error| failed(id, error))? {
-            let record = CopyRecord { copy: None, size_bytes: volume.size_bytes };
-            let created = folder.begin(&record).and_then(|_| folder.complete(true));
-            created.map_err(|error| failed(id, error))?;
-        }
-        return Ok(folder);
-    }
-    let epoch = start.volumes.get(&id.name);
-    let epoch = *epoch.ok_or_else(|| failed(id, "the cluster has not placed it on this node"))?;
-    let copy = VolumeCopy { volume: id.clone(), epoch };
-    let folder = CopyFolder::of(&config.volumes, &copy);
-    match folder.exists().map_err(|error| failed(id, error))? {
-        true => Ok(folder),
-        false => Err(RuntimeError::VolumeMissing(copy)),
-    }
 }
 
 /// What an empty volume gets from a component. Users and groups are those of the node.
