@@ -13,8 +13,9 @@ use conduct_daemon::{
 use conduct_hocon::{Document, HoconError, Limits, Object, Source, Value, nearest_name};
 use conduct_io::tls::TlsFiles;
 use conduct_model::{Role, SortedMap, Span, ZONE};
+use conduct_network::{NetworkMode, Uplink};
 use conduct_node::{Duty, Profile, RoleMatching};
-use conduct_runtime::{IsolationPolicy, LimitPolicy, MemoryLimit, NetworkMode, Uplink};
+use conduct_runtime::{IsolationPolicy, LimitPolicy, MemoryLimit};
 
 /// Every setting with its default, and what it is for. `docs/reference/settings.md` is made of it.
 const REFERENCE: &str = include_str!("reference.conf");

@@ -7,8 +7,9 @@ use std::time::Duration;
 
 use conduct_daemon::{RemoteUpgrades, Settings};
 use conduct_model::Span;
+use conduct_network::NetworkMode;
 use conduct_node::RoleMatching;
-use conduct_runtime::{MemoryLimit, NetworkMode};
+use conduct_runtime::MemoryLimit;
 
 const MIB: u64 = 1 << 20;
 const HOUR: Span = Span::secs(3600);

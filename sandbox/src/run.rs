@@ -253,7 +253,7 @@ async fn start(
         started = starting => started.map(Ok),
     };
     if let Ok(Ok(())) = outcome {
-        if let Err(why) = conduct_runtime::test_isolation(&program) {
+        if let Err(why) = conduct_helper::isolation::test_isolation(&program) {
             session
                 .output
                 .warning(format_args!("bundles are not isolated and have your rights: {why}"));

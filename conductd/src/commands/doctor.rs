@@ -15,11 +15,12 @@ use conduct_daemon::{
 };
 use conduct_model::{FileSystemType, SortedSet, Wall};
 use conduct_net::Validity;
-use conduct_node::Duty;
-use conduct_runtime::{
-    NetworkMode, NetworkSupport, Uplink, colliding_route, detect_component_support,
-    detect_network_support, test_container, test_limits, test_volume_sizes,
+use conduct_network::{
+    NetworkMode, NetworkSupport, Uplink, colliding_route, detect_network_support,
 };
+use conduct_node::Duty;
+use conduct_runtime::{detect_component_support, test_container, test_limits};
+use conduct_volumes::test_volume_sizes;
 use jiff::Timestamp;
 use nix::sys::resource::{Resource, getrlimit};
 use nix::unistd::{Uid, geteuid};

@@ -10,7 +10,7 @@ use conduct_daemon::{
     write_seeds,
 };
 use conduct_net::{CertificateRequest, NetError};
-use conduct_runtime::NetworkMode;
+use conduct_network::NetworkMode;
 
 use super::doctor;
 use crate::addresses::address_towards;

@@ -5,7 +5,7 @@ use std::fs;
 use std::sync::{Arc, LazyLock};
 
 use conduct_daemon::fuzz as server;
-use conduct_runtime::fuzz as volumes;
+use conduct_volumes::fuzz as volumes;
 use tokio::runtime::{Builder, Runtime};
 
 use crate::cluster::member;
@@ -59,7 +59,7 @@ fn dns(bytes: &[u8]) {
 fn dns_seeds() -> Seeds {
     let question = |name: &str, kind: u8| {
         let mut query = b"\0\x07\x01\0\0\x01\0\0\0\0\0\0".to_vec();
-        for label in format!("{name}{}.", conduct_runtime::DOMAIN).split('.') {
+        for label in format!("{name}{}.", conduct_network::DOMAIN).split('.') {
             query.push(label.len() as u8);
             query.extend(label.bytes());
         }

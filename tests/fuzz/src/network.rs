@@ -5,7 +5,7 @@
 #[path = "../../../crates/host/io/src/listener/framing.rs"]
 mod framing;
 #[allow(dead_code, reason = "the tunnel uses more of it")]
-#[path = "../../../crates/host/runtime/src/network/tunnel/offload.rs"]
+#[path = "../../../crates/host/network/src/tunnel/offload.rs"]
 mod offload;
 #[allow(dead_code, reason = "other tests use more of it")]
 #[path = "../../../crates/core/routing/tests/samples/mod.rs"]

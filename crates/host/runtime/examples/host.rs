@@ -45,13 +45,13 @@ fn config(
         host_ip: ip,
         ports: first_port..=first_port + 19,
         daemon_ports: [9005].into(),
-        network: conduct_runtime::NetworkMode::Own(conduct_runtime::Uplink::None),
+        network: conduct_network::NetworkMode::Own(conduct_network::Uplink::None),
         range: conduct_model::AddressRange::DEFAULT,
         tunnel_port: 0,
         network_plan: Box::new(|| {
             let subnet = conduct_model::AddressRange::DEFAULT.subnet(0);
             Box::pin(std::future::ready(
-                subnet.map(conduct_runtime::Plan::alone).ok_or_else(String::new),
+                subnet.map(conduct_network::Plan::alone).ok_or_else(String::new),
             ))
         }),
         has_ingress: false,

@@ -14,6 +14,7 @@ use std::os::unix::fs::FileExt;
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
+use conduct_helper::isolation::step;
 use conduct_model::{SortedMap, SortedSet};
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, AtFlags};
@@ -23,7 +24,6 @@ use nix::unistd::{AccessFlags, faccessat};
 use serde::{Deserialize, Serialize};
 
 use crate::delegation::{Delegation, LEAF_GROUP, Stopper};
-use crate::isolation::step;
 
 /// Group of all nodes on a machine whose service manager delegates nothing to them.
 const ROOT_GROUP: &str = "conduct";

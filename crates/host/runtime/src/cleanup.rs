@@ -6,22 +6,22 @@ use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
+use conduct_helper::programs::end_helper;
+use conduct_helper::socket;
 use conduct_io::tasks::{lock, spawn_blocking};
 use conduct_model::{BundleId, Digest, InstanceId, SortedSet};
+use conduct_network::end_router;
+use conduct_volumes::disk::tree_bytes;
+use conduct_volumes::{Evictor, unmount_all};
 use nix::sys::signal::Signal;
 
 use crate::cgroup::{Cgroups, NodeGroups};
 use crate::config::RuntimeConfig;
-use crate::disk::tree_bytes;
 use crate::error::RuntimeError;
 use crate::folder::{Record, RunFolder, read_json};
-use crate::network::end_router;
 use crate::processes::{processes_of, reap_orphans, shim_of, shims_of, signal, supervised};
-use crate::programs::end_helper;
 use crate::protocol::{CONNECT_TIMEOUT, ContainerSpec, ShimSpec, ToShim};
 use crate::secrets::remove_secrets;
-use crate::socket;
-use crate::volumes::{Evictor, unmount_all};
 
 /// Number of run folders of a bundle that are kept after their instances have ended.
 const FOLDERS_KEPT_MAX: usize = 2;

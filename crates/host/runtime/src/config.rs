@@ -8,11 +8,11 @@ use std::pin::Pin;
 
 use conduct_bundle::conf::MEMORY_LIMIT_BYTES_MIN;
 use conduct_model::{AddressRange, BundleId, Descriptor, Digest, NodeKey, SortedSet, VolumeCopy};
+use conduct_network::{NetworkMode, Plan};
+use conduct_volumes::VolumeStream;
 
 use crate::cgroup::Limits;
-use crate::network::{NetworkMode, Plan};
 use crate::secrets::SecretValue;
-use crate::volumes::VolumeStream;
 
 /// Room in an instance for the threads of runc and of health checks. The group of each container has the
 /// exact limit.
@@ -68,7 +68,7 @@ pub struct RuntimeConfig {
     /// Writes the files of a snapshot into the empty folder of a new copy. The future is dropped when
     /// the copy is deleted, and must not write after that.
     pub restore_snapshot: Box<dyn Fn(VolumeCopy, String, PathBuf) -> Hook<()> + Send + Sync>,
-    /// Opens a stream that another node passes to [`Volumes::receive`](crate::volumes::Volumes::receive).
+    /// Opens a stream that another node passes to [`Volumes::receive`](conduct_volumes::Volumes::receive).
     pub open_volume_stream: Box<dyn Fn(NodeKey, VolumeCopy) -> OpeningStream + Send + Sync>,
     /// `runc`: a path, or a name that is searched in `PATH`.
     pub runc: PathBuf,

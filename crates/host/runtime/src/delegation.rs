@@ -8,9 +8,8 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 use std::{fs, io};
 
+use conduct_helper::isolation::step;
 use nix::unistd::geteuid;
-
-use crate::isolation::step;
 
 /// Takes the processes of a group that hands out controllers, since the kernel allows none in it.
 pub(crate) const LEAF_GROUP: &str = "init";

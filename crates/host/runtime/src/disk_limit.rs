@@ -6,10 +6,10 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use conduct_model::{Descriptor, VolumeName};
+use conduct_volumes::disk::{FileVersion, Usage, copy_tree, mebibytes, tree_bytes, version, walk};
 use serde::{Deserialize, Serialize};
 
 use crate::config::LimitPolicy;
-use crate::disk::{FileVersion, Usage, copy_tree, mebibytes, tree_bytes, version, walk};
 use crate::error::RuntimeError;
 use crate::folder::{RunFolder, read_json, write_json};
 
@@ -164,8 +164,9 @@ impl CopyBudget {
 mod tests {
     use std::fs;
 
+    use conduct_volumes::disk::remove_tree;
+
     use super::*;
-    use crate::disk::remove_tree;
 
     const LIMIT: DiskLimit = DiskLimit { bytes_max: 3 << 20, volumes: Vec::new() };
 

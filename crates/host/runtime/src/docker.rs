@@ -13,6 +13,7 @@ use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
 use conduct_bundle::conf::{DOCKER_ARGS, docker_host_options};
+use conduct_helper::programs::{memory_file, wait};
 use conduct_model::{ComponentName, SortedMap, SortedSet};
 use serde::{Deserialize, Serialize};
 
@@ -21,7 +22,6 @@ use crate::error::{RuntimeError, with_causes};
 use crate::expansion::{Expansion, ExpansionError};
 use crate::folder::{RunFolder, read_json};
 use crate::processes::INSTANCE_VARIABLE;
-use crate::programs::{memory_file, wait};
 use crate::secrets::{CONTAINER_SECRETS, SECRETS_VARIABLE};
 
 /// Time limit for building an image.

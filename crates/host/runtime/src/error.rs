@@ -3,7 +3,7 @@
 use std::io;
 use std::path::PathBuf;
 
-use crate::volumes::VolumeError;
+use conduct_volumes::VolumeError;
 
 pub(crate) type ImageFailure = Box<dyn std::error::Error + Send + Sync>;
 

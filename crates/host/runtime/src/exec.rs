@@ -11,7 +11,10 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode};
 
 use conduct_api::{ExecOptions, SessionAction, SessionRequest};
+use conduct_helper::isolation::Entrance;
+use conduct_helper::programs::allow_reopening;
 use conduct_image::copy::{pack, unpack};
+use conduct_network::Namespaces;
 use nix::libc;
 use nix::sched::{CloneFlags, setns};
 use nix::sys::signal::{SigSet, Signal};
@@ -23,10 +26,7 @@ use crate::cgroup::Cgroups;
 use crate::container::{Plan, exec_process};
 use crate::folder::{RunFolder, read_json};
 use crate::hangup::{GRACE_SECONDS, hang_up};
-use crate::isolation::Entrance;
-use crate::network::Namespaces;
 use crate::processes::{signal_by_number, supervised};
-use crate::programs::allow_reopening;
 use crate::protocol::{ComponentSpec, ContainerSpec, Engine, ShimSpec};
 use crate::shim::limit_process;
 

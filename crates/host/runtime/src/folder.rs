@@ -33,10 +33,10 @@ use std::path::{Path, PathBuf};
 
 use conduct_model::runtime::Ports;
 use conduct_model::{BundleId, InstanceId, SortedMap};
+use conduct_volumes::disk::remove_tree;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
-use crate::disk::remove_tree;
 use crate::error::RuntimeError;
 
 /// Others may enter the folder but not list it.

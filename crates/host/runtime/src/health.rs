@@ -12,6 +12,8 @@ use std::os::fd::AsFd;
 use std::process::{ExitCode, Stdio};
 use std::time::{Duration, Instant};
 
+use conduct_helper::isolation::step;
+use conduct_helper::programs::allow_reopening;
 use conduct_image::Healthcheck;
 use conduct_model::{BindProtocol, Component, Hostname, Needed, Probe, ProbeTest, Span};
 use futures_util::StreamExt;
@@ -31,9 +33,7 @@ use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
 use crate::hangup::hang_up;
-use crate::isolation::step;
 use crate::processes::children;
-use crate::programs::allow_reopening;
 
 /// Defaults for a liveness check, and for the time-out of a start check, as in Docker.
 const INTERVAL_DEFAULT: Duration = Duration::from_secs(30);

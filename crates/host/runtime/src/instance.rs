@@ -7,11 +7,15 @@ use std::pin::pin;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
+use conduct_helper::socket;
 use conduct_io::tasks::{lock, next_tick, spawn_blocking};
 use conduct_model::runtime::{
     Adopted, Descriptor, Exit, ExitStatus, Ports, RuntimeEvent, StartInstance, StopStage,
 };
 use conduct_model::{BundleId, InstanceId, SortedMap, SortedSet, Time, Wall};
+use conduct_network::Network;
+use conduct_volumes::disk::remove_tree;
+use conduct_volumes::{VolumeError, Volumes};
 use futures_util::future::OptionFuture;
 use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
 use tokio::net::UnixStream;
@@ -25,7 +29,6 @@ use crate::cgroup::NodeGroups;
 use crate::cleanup::{Cleanup, kill_all, kill_rest, remove_leftovers};
 use crate::config::RuntimeConfig;
 use crate::container::UnpackedLayers;
-use crate::disk::remove_tree;
 use crate::disk_limit::{DISK_CHECK_INTERVAL, DiskLimit};
 use crate::error::RuntimeError;
 use crate::folder::{Record, RunFolder, Stage, boot_id, read_json};
@@ -35,13 +38,10 @@ use crate::launch::unpack::prepare;
 use crate::launch::{Launch, Launcher, hold_of};
 use crate::lease::Stamps;
 use crate::logs::bundle_of;
-use crate::network::Network;
 use crate::processes::supervised;
 use crate::protocol::{CONNECT_TIMEOUT, ExitRecord, FromShim, Hold, ShimSpec, ToShim};
 use crate::secrets::{Rotation, SecretValue, remove_secrets, rotate_secrets};
-use crate::socket;
 use crate::usage::{Activity, UsageReader};
-use crate::volumes::{VolumeError, Volumes};
 
 /// Maximum number of waiting commands per instance. An instance gets only a handful in all.
 pub(crate) const COMMANDS_MAX: usize = 256;

@@ -9,17 +9,17 @@ use std::path::Path;
 
 use conduct_bundle::conf::capabilities;
 use conduct_model::{Descriptor, FileSystemType, InstanceId, Networking};
+use conduct_network::{
+    CONNECT_TIME_MAX, InstanceLookup, Network, NetworkSpec, NetworkSupport, RESOLV_CONF,
+    RunningInstance, Uplink, detect_network_support, forwarded_instance, read_node_file,
+};
+use conduct_volumes::ids::container_ids;
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
 use crate::config::RuntimeConfig;
 use crate::error::RuntimeError;
 use crate::folder::{Record, RunFolder, Stage, read_json};
-use crate::ids::container_ids;
-use crate::network::{
-    CONNECT_TIME_MAX, InstanceLookup, Network, NetworkSpec, NetworkSupport, RESOLV_CONF,
-    RunningInstance, Uplink, detect_network_support, forwarded_instance, read_node_file,
-};
 use crate::processes::{shim_of, socket_owner};
 use crate::protocol::ShimSpec;
 

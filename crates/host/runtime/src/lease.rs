@@ -8,10 +8,10 @@ use std::os::unix::fs::FileExt;
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
+use conduct_helper::programs::memory_file;
 use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
 use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
 
-use crate::programs::memory_file;
 use crate::protocol::ToShim;
 
 /// Time from the last contact with a quorum to SIGTERM, and to SIGKILL. Replacements can start

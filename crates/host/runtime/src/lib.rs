@@ -15,7 +15,6 @@ mod cleanup;
 mod config;
 mod container;
 mod delegation;
-mod disk;
 mod disk_limit;
 mod docker;
 mod error;
@@ -24,30 +23,22 @@ mod expansion;
 mod folder;
 mod hangup;
 mod health;
-mod ids;
 mod instance;
 mod instance_network;
-mod isolation;
 mod launch;
 mod lease;
 mod logs;
-mod network;
 mod pause;
 mod port_guard;
 mod processes;
-mod programs;
 mod protocol;
 mod runtime;
-mod seccomp;
 mod secrets;
 mod session;
 mod shim;
-pub mod socket;
 mod spool;
-mod tool;
 mod unpacker;
 mod usage;
-mod volumes;
 
 pub use capacity::{default_memory_capacity, total_memory};
 pub use cgroup::test_limits;
@@ -56,27 +47,14 @@ pub use config::{Hook, IsolationPolicy, LimitPolicy, MemoryLimit, RuntimeConfig,
 pub use container::{
     ComponentSupport, can_run, detect_component_support, has_named_device, test_container,
 };
-pub use disk::{reserve_bytes, tree_bytes};
 pub use error::RuntimeError;
-pub use ids::portable_ids;
 pub use instance::renew_leases;
 pub use instance_network::connection_owner;
-pub use isolation::test_isolation;
 pub use logs::read_logs;
-pub use network::{
-    DOMAIN, FloatingIp, InstanceDialer, Link, MirrorEnd, MirrorPath, Network, NetworkMode,
-    NetworkSupport, Peer, Plan, PlannedEndpoint, PlannedInstance, Readiness, Release, Uplink,
-    colliding_route, detect_network_support, end_router, host_name, open_router_link, tunnel_key,
-};
 pub use pause::Pause;
 pub use processes::{INGRESS_NAMES, listed_children, other_listener, reap_orphans};
 pub use runtime::{Runtime, run_helper};
-pub use seccomp::confine_to_sockets;
 pub use secrets::SecretValue;
 pub use shim::read_checks;
 pub use spool::{Spool, SpoolBatch, SpoolSettings, SpooledOutput, SpooledRecord};
-pub use tool::Tool;
 pub use unpacker::{BundleArchives, BundleContents, LayerJob, Layers, UnpackError, Unpacker};
-#[doc(hidden)]
-pub use volumes::fuzz;
-pub use volumes::{HeldCopy, VolumeStream, Volumes, test_mirrors, test_volume_sizes};

@@ -7,12 +7,12 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use conduct_model::{InstanceId, Transport};
+use conduct_network::ROUTER_NAME;
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid, waitpid};
 use nix::unistd::Pid;
 
 use crate::folder::{RunFolder, read_json};
-use crate::network::ROUTER_NAME;
 
 /// Variable that marks all processes of an instance, so that they can be found. It proves nothing: any
 /// process can set it.

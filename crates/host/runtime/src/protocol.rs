@@ -7,17 +7,17 @@
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use conduct_helper::isolation::IsolationSpec;
 use conduct_model::runtime::{ExitStatus, Health, StopStage};
 use conduct_model::{ReloadSignal, SortedMap};
+use conduct_network::NetworkSpec;
+use conduct_volumes::VolumeLock;
 use serde::{Deserialize, Serialize};
 
 use crate::container::Runc;
 use crate::docker::remove;
 use crate::error::with_causes;
 use crate::health::Probing;
-use crate::isolation::IsolationSpec;
-use crate::network::NetworkSpec;
-use crate::volumes::folder::VolumeLock;
 
 /// Maximum length of a message.
 pub(crate) const LINE_BYTES_MAX: usize = 64 * 1024;

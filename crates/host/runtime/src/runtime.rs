@@ -8,9 +8,14 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use conduct_api::{NodeUsage, SessionAction, SessionRequest};
+use conduct_helper::isolation::test_isolation_main;
+use conduct_helper::tool::tool_main;
 use conduct_io::tasks::{spawn_once, supervised};
 use conduct_model::runtime::{Descriptor, RuntimeEvent, RuntimeOrder};
 use conduct_model::{BundleId, InstanceId, SortedMap};
+use conduct_network::{Network, NetworkConfig, router_main};
+use conduct_volumes::ids::FIRST_USER;
+use conduct_volumes::{Volumes, VolumesConfig};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::sync::{Semaphore, mpsc, watch};
 
@@ -26,24 +31,19 @@ use crate::error::RuntimeError;
 use crate::exec::{check_role, copy_main, enter_main};
 use crate::folder::RunFolder;
 use crate::health::probe_main;
-use crate::ids::FIRST_USER;
 use crate::instance::{
     COMMANDS_MAX, Command, InstanceTask, MEASUREMENTS_MAX, Shared, State, adopt_instances,
 };
 use crate::instance_network::{INSTANCE_LOOKUP, connect};
-use crate::isolation::test_isolation_main;
 use crate::launch::ports::PortPool;
 use crate::launch::unpack::unpack_ahead;
 use crate::lease::Stamps;
-use crate::network::{Network, NetworkConfig, router_main};
 use crate::pause::Pause;
 use crate::secrets::SecretValue;
 use crate::session;
 use crate::shim::shim_main;
-use crate::tool::tool_main;
 use crate::unpacker::{Unpacker, unpack_main};
 use crate::usage::{UsageReader, read_disk_use};
-use crate::volumes::{Volumes, VolumesConfig};
 
 /// Clones share the same state. Instances keep running when it is dropped.
 #[derive(Clone)]

@@ -12,9 +12,13 @@ use std::time::Duration;
 
 use conduct_bundle::archive::{self, Archive, extract};
 use conduct_bundle::conf::ConfTexts;
+use conduct_helper::isolation::{Access, close_inherited_files, confine};
+use conduct_helper::programs::{capture_output, memory_file};
+use conduct_helper::seccomp::{FileCalls, confine_to_files};
 use conduct_image::unpack::{IdRange, Limits, Stack, unpack_for_overlay, unpack_layers};
 use conduct_image::{Descriptor, Files, ImageError, Layer, Layout, Platform, RunConfig};
 use conduct_model::{Blob, SortedSet};
+use conduct_volumes::disk::{TreeCopy, map_owners, reserve_bytes, tree_bytes};
 use nix::sys::prctl;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::Signal;
@@ -23,12 +27,8 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use crate::config::RuntimeConfig;
-use crate::disk::{TreeCopy, map_owners, reserve_bytes, tree_bytes};
 use crate::disk_limit::CopyBudget;
 use crate::error::{ImageFailure, with_causes};
-use crate::isolation::{Access, close_inherited_files, confine};
-use crate::programs::{capture_output, memory_file};
-use crate::seccomp::{FileCalls, confine_to_files};
 
 const MEMORY_BYTES_MAX: u64 = 512 << 20;
 const RESPONSE_BYTES_MAX: usize = 1 << 20;

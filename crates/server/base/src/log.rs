@@ -68,11 +68,13 @@ const TARGETS: &[&str] = &[
     "conduct_base",
     "conduct_daemon",
     "conduct_net",
+    "conduct_network",
     "conduct_node",
     "conduct_observe",
     "conduct_runtime",
     "conduct_storage",
     "conduct_traffic",
+    "conduct_volumes",
     "conduct_workloads",
 ];
 

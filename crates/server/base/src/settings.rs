@@ -10,8 +10,9 @@ use conduct_client::ReleaseKey;
 use conduct_ingress::Purpose;
 use conduct_io::tls::{CORE_NAME, TlsFiles};
 use conduct_model::{AddressRange, Roles, SortedMap, SortedSet, Span};
+use conduct_network::NetworkMode;
 use conduct_node::{Duty, Profile, RoleMatching};
-use conduct_runtime::{IsolationPolicy, LimitPolicy, NetworkMode};
+use conduct_runtime::{IsolationPolicy, LimitPolicy};
 use nix::ifaddrs::getifaddrs;
 
 /// A node with this role has an ingress, unless its settings say otherwise.

@@ -21,7 +21,7 @@ const RELEASE_TIME_MAX: Duration = Duration::from_secs(3);
 /// Calls the control API of the daemon of a state folder. Returns the body of a successful response.
 pub fn get_from_daemon(state_dir: &Path, path: &str) -> anyhow::Result<String> {
     const TIME_MAX: Duration = Duration::from_secs(5);
-    let socket = conduct_runtime::socket::connect(&state_dir.join(CONTROL_SOCKET));
+    let socket = conduct_helper::socket::connect(&state_dir.join(CONTROL_SOCKET));
     let mut socket = socket.context("the daemon does not answer")?;
     socket.set_read_timeout(Some(TIME_MAX))?;
     write!(socket, "GET {path} HTTP/1.0\r\nhost: localhost\r\n\r\n")?;

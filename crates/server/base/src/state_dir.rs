@@ -7,9 +7,9 @@
 //! | `archives/`, `incoming/` | archives and layers by digest, and those that are not complete yet | `bundles/archives.rs` |
 //! | `staged/` | layers that wait for their release | `images/staged.rs` |
 //! | `state-snapshots/`, `kept-archives/` | earlier desired states, and their archives | `backups/state_snapshots.rs` |
-//! | `runs/`, `volumes/`, `images/` | instances, their data, their unpacked layers | `conduct-runtime` |
-//! | `ids/` | which system has which user ids, and so owns which files | `conduct-runtime` |
-//! | `bind-locks/` | keep a second project from writing to a bind mount | `conduct-runtime` |
+//! | `runs/`, `volumes/`, `images/` | instances, their data, their unpacked layers | `conduct-runtime`, `conduct-volumes` |
+//! | `ids/` | which system has which user ids, and so owns which files | `conduct-volumes` |
+//! | `bind-locks/` | keep a second project from writing to a bind mount | `conduct-volumes` |
 //! | `granted-mounts/` | host paths that scoped tokens could write to | `conduct-runtime` |
 //! | `seeds` | the members that this node joined by | here |
 //! | `other-addresses` | where members behind NAT were last reached | here |

@@ -11,19 +11,22 @@ use conduct_base::peer_server::PeerServer;
 use conduct_base::peers::open_stream;
 use conduct_base::settings::{Capacity, IsolationMode, Settings};
 use conduct_base::state_dir::free_bytes;
+use conduct_helper::isolation::test_isolation;
 use conduct_io::tasks::spawn_blocking;
 use conduct_model::runtime::{ComponentKind, RuntimeEvent};
 use conduct_model::{FileSystemType, NodeKey, Resources, SortedSet};
 use conduct_net::Net;
+use conduct_network::{NetworkMode, Plan};
 use conduct_node::Duty;
 use conduct_runtime::{
-    Hook, IsolationPolicy, NetworkMode, Plan, RuntimeConfig, Service, can_run,
-    default_memory_capacity, detect_component_support, test_isolation, test_mirrors,
+    Hook, IsolationPolicy, RuntimeConfig, Service, can_run, default_memory_capacity,
+    detect_component_support,
 };
 use conduct_storage::snapshots::store::Snapshots;
 use conduct_storage::transfers::Transfers;
 use conduct_storage::volumes::folders;
 use conduct_storage::volumes::routes::ReceiveVolume;
+use conduct_volumes::test_mirrors;
 use tokio::sync::mpsc;
 
 const KINDS: [(FileSystemType, ComponentKind); 4] = [

@@ -120,7 +120,7 @@ fn add_requests(golden: &mut Golden) {
     golden.add_json::<Result<Welcome, String>>("response to join");
 }
 
-/// `replicas.rs` and `conduct-runtime` have the bytes that follow the requests for snapshot files
+/// `replicas.rs` and `conduct-volumes` have the bytes that follow the requests for snapshot files
 /// and for the copy of a volume.
 fn add_streams(golden: &mut Golden) {
     fn add<R: StreamRequest>(golden: &mut Golden) {

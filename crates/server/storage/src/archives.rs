@@ -15,7 +15,7 @@ use conduct_base::state_dir::{
     DiskError, StateDir, create_folder, free_bytes, open_file, sync_folder,
 };
 use conduct_model::{Blob, Digest, SortedMap};
-use conduct_runtime::reserve_bytes;
+use conduct_volumes::disk::reserve_bytes;
 use sha2::{Digest as _, Sha256};
 
 /// Incomplete uploads are removed at the next start, incomplete fetches are continued.

@@ -2,7 +2,7 @@
 //!
 //! A client's upload is offered to a second node while it arrives, so both have it at the same time.
 //!
-//! Volumes are copied elsewhere: `conduct-runtime`, `volumes/transfer.rs`.
+//! Volumes are copied elsewhere: `conduct-volumes`, `transfer.rs`.
 
 use std::fs::File;
 use std::io;

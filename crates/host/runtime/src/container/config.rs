@@ -4,6 +4,7 @@
 
 use std::path::{Component, Path, PathBuf};
 
+use conduct_helper::seccomp;
 use conduct_image::or_null;
 use conduct_image::unpack::{Account, IdRange};
 use conduct_model::SortedMap;
@@ -17,7 +18,6 @@ use crate::container::devices::OciMount;
 use crate::container::plan::{ContainerRoot, MountSource, Plan};
 use crate::error::ImageFailure;
 use crate::processes::INSTANCE_OOM_SCORE;
-use crate::seccomp;
 
 /// Maximum size of a temporary folder. It is in memory and counts towards the instance's memory.
 const TEMPORARY_BYTES_MAX: u64 = 64 << 20;

@@ -6,14 +6,13 @@ use std::io;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
+use conduct_helper::isolation::step;
 use conduct_model::{Device, SortedMap};
 use nix::errno::Errno;
 use nix::sys::stat::{Mode, SFlag, major, minor, mknod};
 use nix::unistd::geteuid;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
-
-use crate::isolation::step;
 
 /// Later ones win.
 const CDI_FOLDERS: [&str; 2] = ["/etc/cdi", "/var/run/cdi"];

@@ -1,12 +1,12 @@
 //! Bind mounts of directories that a scope grants. Their contents are hostile: a container can create
 //! symlinks there, and setuid files that belong to root of the host.
 
-use std::fs;
-use std::io;
 use std::os::fd::OwnedFd;
 use std::os::unix::ffi::OsStrExt as _;
 use std::path::{Path, PathBuf};
+use std::{fs, io};
 
+use conduct_helper::isolation::step;
 use conduct_image::unpack::Account;
 use conduct_model::{Digest, HostMount};
 use nix::errno::Errno;
@@ -17,7 +17,6 @@ use nix::unistd::{fchownat, geteuid};
 
 use crate::container::plan::MountSource;
 use crate::container::rootfs::{KERNEL_FOLDERS, open};
-use crate::isolation::step;
 
 /// In the state directory. It has a file for each path that was mounted writable through a grant.
 const MARKERS: &str = "granted-mounts";

@@ -19,12 +19,12 @@ use std::thread;
 use conduct_image::Layer;
 use conduct_image::unpack::{IdRange, Stack};
 use conduct_model::{Blob, Digest, SortedMap, SortedSet};
+use conduct_volumes::disk::remove_tree;
 use nix::unistd::syncfs;
 use serde::{Deserialize, Serialize};
 
 use crate::config::RuntimeConfig;
 use crate::container::plan::ContainerRoot;
-use crate::disk::remove_tree;
 use crate::error::{ImageFailure, RuntimeError};
 use crate::folder::{RunFolder, boot_id, read_json, write_json};
 use crate::unpacker::{LayerJob, Layers, UnpackError, Unpacker};

@@ -7,21 +7,21 @@ use std::os::unix::fs::{PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
 use conduct_bundle::conf::is_time_zone_mount;
+use conduct_helper::isolation::step;
+use conduct_helper::programs::find_program;
 use conduct_image::unpack::IdRange;
 use conduct_model::{ComponentName, HostMount, Mount, SortedMap};
+use conduct_volumes::disk::change_owner;
 use nix::unistd::geteuid;
 
 use crate::config::RuntimeConfig;
 use crate::container::granted_mounts::{is_below_granted_mount, prepare_granted_mount};
 use crate::container::plan::{CONTAINER_INIT, ContainerRoot, MountSource};
 use crate::container::remote::RemoteSource;
-use crate::disk::change_owner;
 use crate::disk_limit::CopyBudget;
 use crate::error::ImageFailure;
 use crate::folder::RunFolder;
-use crate::isolation::step;
 use crate::launch::prepared::Prepared;
-use crate::programs::find_program;
 use crate::secrets::CONTAINER_SECRETS;
 use crate::unpacker::Unpacker;
 

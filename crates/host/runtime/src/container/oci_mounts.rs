@@ -9,6 +9,7 @@ use std::os::fd::OwnedFd;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 
+use conduct_helper::isolation::step;
 use conduct_image::unpack::Stack;
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, OFlag, OpenHow, ResolveFlag, openat2};
@@ -22,7 +23,6 @@ use crate::container::plan::{MountSource, Plan};
 use crate::container::rootfs::{
     KERNEL_FOLDERS, attach, clone_tree, create_runtime_directory, open,
 };
-use crate::isolation::step;
 
 /// The flags that a bind mount keeps from its source.
 const RESTRICTIONS: [(FsFlags, &str); 4] = [

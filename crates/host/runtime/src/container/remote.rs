@@ -8,12 +8,11 @@ use std::os::unix::fs::MetadataExt;
 use std::path::Path;
 
 use conduct_model::RemoteMount;
+use conduct_network::within;
 use nix::errno::Errno;
 use nix::mount::{MsFlags, mount};
 use nix::unistd::geteuid;
 use serde::{Deserialize, Serialize};
-
-use crate::network::within;
 
 /// The options that are no matter of the file system.
 const FLAGS: &[(&str, MsFlags)] = &[

@@ -11,8 +11,11 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
+use conduct_helper::isolation::{create_user_namespace, enter_user_namespace, step};
 use conduct_image::unpack::{IdRange, Stack, make_opaque};
 use conduct_model::SortedSet;
+use conduct_volumes::disk::{copy_attributes, copy_tree, remove_tree, unlock_tree};
+use conduct_volumes::ids::portable_ids;
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, AtFlags, OFlag, OpenHow, ResolveFlag, openat2};
 use nix::libc;
@@ -23,11 +26,8 @@ use nix::unistd::fchownat;
 use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
 
 use crate::container::plan::{MountSource, Plan};
-use crate::disk::{copy_attributes, copy_tree, remove_tree, unlock_tree};
 use crate::disk_limit::list_given_files;
 use crate::folder::RunFolder;
-use crate::ids::portable_ids;
-use crate::isolation::{create_user_namespace, enter_user_namespace, step};
 
 /// Holds mount points that all containers of a daemon running as root share. They stay empty on the node.
 /// runc strips the rootfs path from mount targets that start with it, but no target can contain a colon.

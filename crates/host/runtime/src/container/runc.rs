@@ -13,8 +13,10 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use conduct_api::ExecOptions;
+use conduct_helper::programs::{PATH_DEFAULT, find_program, wait};
 use conduct_image::unpack::find_account;
 use conduct_model::{FileSystemType, Hook, SortedMap, SortedSet};
+use conduct_network::network_owner;
 use nix::sched::{CloneFlags, setns};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
@@ -30,8 +32,6 @@ use crate::container::plan::{CONTAINER_INIT, Plan};
 use crate::container::rootfs::{mount_namespace_file, mount_rootfs, mount_sys};
 use crate::expansion::{Expansion, ExpansionError};
 use crate::folder::{RunFolder, read_json};
-use crate::network::network_owner;
-use crate::programs::{PATH_DEFAULT, find_program, wait};
 use crate::secrets::{CONTAINER_SECRETS, SECRETS_VARIABLE};
 
 /// Time limit for creating and for starting a container. Usually `start-timeout` ends a start earlier.

@@ -7,8 +7,12 @@ use std::time::Duration;
 use std::{fs, io};
 
 use conduct_bundle::conf::capabilities;
+use conduct_helper::isolation::create_user_namespace;
+use conduct_helper::programs::wait;
 use conduct_image::unpack::Stack;
 use conduct_model::{Container, SortedMap};
+use conduct_volumes::disk::{change_owner, remove_tree};
+use conduct_volumes::ids::portable_ids;
 use nix::sched::{CloneFlags, setns};
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::Pid;
@@ -17,13 +21,9 @@ use crate::cgroup::{Cgroups, DOCTOR_LIMITS, NodeGroups};
 use crate::container::devices::Devices;
 use crate::container::plan::{ContainerRoot, MountSource, Options, Plan};
 use crate::container::runc::{Runc, create_container, find_runtime};
-use crate::disk::{change_owner, remove_tree};
 use crate::error::{ImageFailure, with_causes};
 use crate::expansion::Expansion;
 use crate::folder::{RunFolder, read_json, write_json};
-use crate::ids::portable_ids;
-use crate::isolation::create_user_namespace;
-use crate::programs::wait;
 
 const NAME: &str = "doctor";
 const TIMEOUT: Duration = Duration::from_secs(120);

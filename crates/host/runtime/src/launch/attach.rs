@@ -12,19 +12,18 @@ use conduct_model::runtime::StartInstance;
 use conduct_model::{
     ComponentName, FileSystemType, Mount, SortedMap, Volume, VolumeAccess, VolumeId, VolumeName,
 };
+use conduct_volumes::disk::{change_owner, copy_attributes, remove_tree, sync_tree};
+use conduct_volumes::ids::{CONTAINER_IDS, container_ids};
+use conduct_volumes::{CopyFolder, CopyLock, VolumeError, VolumeLock, find_copy, sync};
 use nix::unistd::geteuid;
 
 use crate::config::RuntimeConfig;
 use crate::container::ContainerRoot;
-use crate::disk::{change_owner, copy_attributes, remove_tree, sync_tree};
 use crate::disk_limit::{CopyBudget, MeasuredVolume};
 use crate::error::{ImageFailure, RuntimeError};
 use crate::folder::{RunFolder, read_json};
-use crate::ids::{CONTAINER_IDS, container_ids};
 use crate::launch::prepared::{Attached, Prepared};
 use crate::unpacker::{ImageDirectory, Unpacker};
-use crate::volumes::folder::{CopyFolder, CopyLock, VolumeLock, sync};
-use crate::volumes::{VolumeError, find_copy};
 
 /// Never creates a copy that the cluster keeps track of: a database must not start empty because its
 /// folder is gone.

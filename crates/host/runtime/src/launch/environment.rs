@@ -4,9 +4,9 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use conduct_model::runtime::{Ports, Seed};
 use conduct_model::{Annotation, BundleId, Descriptor, FileSystemType, SortedMap};
+use conduct_network::NetworkSpec;
 
 use crate::config::{RuntimeConfig, Service};
-use crate::network::NetworkSpec;
 
 /// Variables that instances inherit from the daemon. They inherit no others.
 const INHERITED: &[&str] = &["HOME", "LANG", "LC_ALL", "PATH", "TMPDIR", "TZ", "USER", "JAVA_HOME"];

@@ -18,11 +18,13 @@ use std::path::PathBuf;
 use std::process::Stdio;
 use std::time::Duration;
 
+use conduct_helper::isolation::{Access, IsolationSpec, USER_NAME};
 use conduct_model::runtime::{Ports, StartInstance};
 use conduct_model::{
     Annotation, BindProtocol, Component, ComponentName, Descriptor, FileSystemType, InstanceId,
     Mount, Part, Restart, SortedMap, SortedSet, Span, Time, Word,
 };
+use conduct_network::{Network, NetworkSpec};
 use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::process::{Child, ChildStdout, Command};
 use tokio::time::timeout;
@@ -35,12 +37,10 @@ use crate::error::RuntimeError;
 use crate::folder::{Record, RunFolder, Stage, boot_id, read_json, write_json};
 use crate::health::{CheckKind, Subject, plan_checks};
 use crate::instance_network::{NAME_FILES, choose_uplink, namespace_owner, write_name_files};
-use crate::isolation::{Access, IsolationSpec, USER_NAME};
 use crate::launch::environment::{Instance, environment, has_seeds, set_seeds};
 use crate::launch::ports::{PortPool, release_ports};
 use crate::launch::prepared::Prepared;
 use crate::launch::script::{shell_quoted, shell_words, write_script};
-use crate::network::{Network, NetworkSpec};
 use crate::port_guard::guard_ports;
 use crate::processes::{INSTANCE_VARIABLE, signal_number};
 use crate::protocol::{

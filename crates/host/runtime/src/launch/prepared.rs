@@ -6,15 +6,15 @@ use conduct_bundle::conf::{bind_mounts, host_volume_name, needs_node_users};
 use conduct_model::{
     Blob, BundleId, ComponentName, Descriptor, FileSystemType, SortedMap, VolumeName,
 };
+use conduct_volumes::VolumeLock;
+use conduct_volumes::ids::process_user;
 
 use crate::config::RuntimeConfig;
 use crate::disk_limit::MeasuredVolume;
 use crate::error::RuntimeError;
-use crate::ids::process_user;
 use crate::launch::script::{script, shell_quoted};
 use crate::processes::INSTANCE_VARIABLE;
 use crate::secrets::export_secrets;
-use crate::volumes::folder::VolumeLock;
 
 /// An unpacked bundle.
 pub(crate) struct Prepared {

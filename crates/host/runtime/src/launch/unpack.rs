@@ -9,10 +9,10 @@ use conduct_bundle::archive;
 use conduct_bundle::conf::{ConfTexts, bind_mounts, extra_privilege};
 use conduct_model::runtime::StartInstance;
 use conduct_model::{BundleId, Descriptor, Digest, InstanceId, SortedMap};
+use conduct_volumes::disk::change_owner;
 
 use crate::config::RuntimeConfig;
 use crate::container::{Pins, UnpackedLayers, prepare_containers, unpack_images};
-use crate::disk::change_owner;
 use crate::disk_limit::DiskLimit;
 use crate::error::RuntimeError;
 use crate::folder::{Record, RunFolder, Stage, boot_id, read_json, write_json};

@@ -7,6 +7,8 @@ use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::{Command, Stdio};
 
+use conduct_helper::isolation::Isolation;
+use conduct_helper::programs::{allow_reopening, memory_file};
 use conduct_model::runtime::ExitStatus;
 use nix::errno::Errno;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
@@ -19,11 +21,9 @@ use crate::check::EXIT_NOT_ALIVE;
 use crate::error::RuntimeError;
 use crate::expansion::fixed_expansion;
 use crate::folder::RunFolder;
-use crate::isolation::Isolation;
 use crate::processes::{
     INSTANCE_OOM_SCORE, INSTANCE_VARIABLE, handles_signal, signal, signal_by_number,
 };
-use crate::programs::{allow_reopening, memory_file};
 use crate::protocol::{ComponentSpec, ContainerSpec, Engine, Hold, ProberSpec, ShimSpec};
 use crate::shim::output::Output;
 

@@ -7,7 +7,8 @@ use std::process::Command;
 
 use conduct_model::runtime::{RuntimeEvent, RuntimeOrder, VolumeEvent, VolumeOrder};
 use conduct_model::{Digest, NodeKey, VolumeCopy, VolumeEpoch};
-use conduct_runtime::{test_volume_sizes, unmount_volumes};
+use conduct_runtime::unmount_volumes;
+use conduct_volumes::test_volume_sizes;
 use nix::unistd::geteuid;
 
 use crate::host::Host;

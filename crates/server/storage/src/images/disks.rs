@@ -15,7 +15,7 @@ use conduct_io::tasks::spawn_blocking;
 use conduct_model::{Blob, SortedMap, SortedSet};
 use conduct_net::Sender;
 use conduct_node::View;
-use conduct_runtime::tree_bytes;
+use conduct_volumes::disk::tree_bytes;
 use serde::{Deserialize, Serialize};
 
 use crate::archives::{KEPT_FOLDER, STAGED_FOLDER, list};

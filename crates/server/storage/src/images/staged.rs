@@ -20,7 +20,7 @@ use conduct_base::state_dir::{DiskError, free_bytes, sync_folder};
 use conduct_io::tasks::spawn_blocking;
 use conduct_model::{Blob, Digest, SortedMap, SortedSet};
 use conduct_node::View;
-use conduct_runtime::reserve_bytes;
+use conduct_volumes::disk::reserve_bytes;
 use tokio::sync::OwnedMutexGuard;
 
 use crate::archives::{Incoming, STAGED_FOLDER, archive_path, file_name, list, remove};

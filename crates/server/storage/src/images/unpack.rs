@@ -21,7 +21,7 @@ use conduct_model::runtime::ComponentKind;
 use conduct_model::{Blob, BundleId, SortedMap, VolumeId};
 use conduct_net::Sender;
 use conduct_node::{Command, Duty, Reply, View};
-use conduct_runtime::reserve_bytes;
+use conduct_volumes::disk::reserve_bytes;
 use serde::{Deserialize, Serialize};
 use tokio::sync::SetOnce;
 use tokio::time::{sleep, timeout};

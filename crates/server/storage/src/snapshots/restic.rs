@@ -11,8 +11,8 @@ use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
 use conduct_api::{Snapshot, SnapshotDestination, SnapshotReason, Timestamp};
+use conduct_helper::tool::Tool;
 use conduct_model::NodeKey;
-use conduct_runtime::Tool;
 use nix::sys::stat::Mode;
 use serde::Deserialize;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader};

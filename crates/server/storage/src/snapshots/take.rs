@@ -27,7 +27,7 @@ use conduct_io::tasks::{spawn_blocking, spawn_once};
 use conduct_model::{InstanceId, SnapshotPolicy, SortedSet, Span, VolumeId};
 use conduct_net::Sender;
 use conduct_node::{Command, InstanceState};
-use conduct_runtime::HeldCopy;
+use conduct_volumes::HeldCopy;
 use futures_util::future::try_join_all;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt, AsyncWrite, AsyncWriteExt};

@@ -20,7 +20,8 @@ use conduct_io::tasks::spawn_blocking;
 use conduct_model::{Blob, Digest};
 use conduct_net::Sender;
 use conduct_node::Duty;
-use conduct_runtime::{LayerJob, Layers, has_named_device, portable_ids};
+use conduct_runtime::{LayerJob, Layers, has_named_device};
+use conduct_volumes::ids::portable_ids;
 use serde::{Deserialize, Serialize};
 
 use crate::transfers::Transfers;

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use conduct_base::app::App;
 use conduct_model::{SortedMap, SortedSet};
+use conduct_network::{InstanceDialer, open_router_link};
 use conduct_node::{InstanceState, Status, View};
-use conduct_runtime::{InstanceDialer, open_router_link};
 use futures_util::future::join_all;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};

@@ -11,9 +11,11 @@ use std::thread::Thread;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use conduct_helper::seccomp::confine_to_sockets;
 use conduct_ingress::{Dialer, Ingress, NewCounts, Ports, REST_MAX};
 use conduct_model::SortedMap;
-use conduct_runtime::{INGRESS_NAMES, InstanceDialer, confine_to_sockets};
+use conduct_network::InstanceDialer;
+use conduct_runtime::INGRESS_NAMES;
 use futures_util::FutureExt as _;
 use nix::sys::prctl;
 use nix::sys::resource::{Resource, getrlimit, setrlimit};

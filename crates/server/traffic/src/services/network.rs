@@ -21,13 +21,14 @@ use conduct_model::{
     SortedSet, Subnet, Transport, TunnelEnd, VolumeCopy, VolumeId,
 };
 use conduct_net::{OtherAddresses, Sender};
+use conduct_network::{
+    Link, MirrorEnd, MirrorPath, NetworkMode, Peer, Plan, PlannedEndpoint, PlannedInstance,
+    Readiness, Release, host_name, tunnel_key,
+};
 use conduct_node::{
     BundleView, Command, InstanceState, MemberView, Owners, SharedNetwork, Status, View, VolumeView,
 };
-use conduct_runtime::{
-    Hook, Link, MirrorEnd, MirrorPath, NetworkMode, Peer, Plan, PlannedEndpoint, PlannedInstance,
-    Readiness, Release, host_name, tunnel_key,
-};
+use conduct_runtime::Hook;
 use nix::ifaddrs::getifaddrs;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;

@@ -1,0 +1,321 @@
+//! WireGuard in user space: packets of the interface `wg0` travel encrypted over one UDP
+//! socket in the node's network. `boringtun` has the protocol.
+
+use std::fs::File;
+use std::io::{self, IoSlice, IoSliceMut, Read, Write};
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
+use std::os::fd::AsRawFd;
+use std::sync::{Arc, Mutex, PoisonError, RwLock, RwLockReadGuard};
+
+use boringtun::noise::handshake::parse_handshake_anon;
+use boringtun::noise::rate_limiter::RateLimiter;
+use boringtun::noise::{Packet, Tunn, TunnResult};
+use boringtun::x25519::{PublicKey, StaticSecret};
+use conduct_io::tasks::lock;
+use conduct_model::{AddressRange, SortedMap, Subnet};
+use nix::errno::Errno;
+use nix::libc;
+use nix::sys::socket::{
+    ControlMessage, ControlMessageOwned, MsgFlags, SockaddrStorage, recvmsg, sendmsg, setsockopt,
+    sockopt,
+};
+
+use crate::links::Link;
+use crate::plan::Peer;
+use crate::tunnel::offload::{FRAME_BYTES_MAX, Joiner, VIRTIO_BYTES, split};
+
+const PACKET_BYTES_MAX: usize = 2048;
+/// What the kernel takes in one call, as datagrams of one size.
+const BATCH_BYTES_MAX: usize = 65_507;
+const BATCH_DATAGRAMS_MAX: usize = 64;
+/// Has room for the largest packet after a full batch. `boringtun` panics without room.
+const BUFFER_BYTES: usize = BATCH_BYTES_MAX + FRAME_BYTES_MAX + PACKET_BYTES_MAX;
+const SOCKET_BUFFER_BYTES: usize = 4 << 20;
+/// Above this rate, a sender has to prove its address before a handshake costs any time.
+const HANDSHAKES_PER_SECOND_MAX: u64 = 200;
+const COOKIE_REPLY: u8 = 3;
+const DATA: u8 = 4;
+
+pub(super) struct UserTunnel {
+    range: AddressRange,
+    key: StaticSecret,
+    public_key: PublicKey,
+    limiter: RateLimiter,
+    socket: UdpSocket,
+    /// The kernel sends and receives many datagrams in one call.
+    has_batches: bool,
+    device: File,
+    peers: RwLock<Peers>,
+}
+
+#[derive(Default)]
+struct Peers {
+    by_subnet: SortedMap<Subnet, Arc<Session>>,
+    /// Packets name their receiver by a number.
+    by_index: SortedMap<u32, Arc<Session>>,
+    next_index: u32,
+    relays: SortedMap<Subnet, Subnet>,
+}
+
+struct Session {
+    peer: Peer,
+    index: u32,
+    /// With the address from which its last packet came.
+    state: Mutex<(Tunn, SocketAddr)>,
+}
+
+impl UserTunnel {
+    /// Creates the interface in the network of this thread.
+    pub(super) fn open(
+        range: AddressRange,
+        key: [u8; 32],
+        socket: UdpSocket,
+    ) -> io::Result<Arc<UserTunnel>> {
+        // Only root gets more than the machine's limit.
+        setsockopt(&socket, sockopt::RcvBufForce, &SOCKET_BUFFER_BYTES)
+            .or_else(|_| setsockopt(&socket, sockopt::RcvBuf, &SOCKET_BUFFER_BYTES))?;
+        setsockopt(&socket, sockopt::SndBuf, &SOCKET_BUFFER_BYTES)?;
+        let has_batches = setsockopt(&socket, sockopt::UdpGroSegment, &true).is_ok();
+        forbid_fragments(&socket)?;
+        let key = StaticSecret::from(key);
+        let public_key = PublicKey::from(&key);
+        let limiter = RateLimiter::new(&public_key, HANDSHAKES_PER_SECOND_MAX);
+        let device = open_device().map_err(|why| {
+            io::Error::other(format!(
+                "could not use /dev/net/tun: {why}; provide that device, and run: \
+                 chmod 666 /dev/net/tun"
+            ))
+        })?;
+        let tunnel = Arc::new(UserTunnel {
+            range,
+            key,
+            public_key,
+            limiter,
+            socket,
+            has_batches,
+            device,
+            peers: RwLock::default(),
+        });
+        for work in [UserTunnel::send_packets, UserTunnel::receive_packets] {
+            let tunnel = Arc::clone(&tunnel);
+            std::thread::Builder::new().spawn(move || work(&tunnel))?;
+        }
+        Ok(tunnel)
+    }
+
+    fn peers(&self) -> RwLockReadGuard<'_, Peers> {
+        self.peers.read().unwrap_or_else(PoisonError::into_inner)
+    }
+
+    fn set_peers(&self, wanted: &[Peer]) {
+        let peers = &mut *self.peers.write().unwrap_or_else(PoisonError::into_inner);
+        peers.by_subnet.retain(|_, it| wanted.contains(&it.peer));
+        for peer in wanted {
+            if !peers.by_subnet.contains_key(&peer.subnet) {
+                peers.next_index = (peers.next_index + 1) % (1 << 24);
+                let index = peers.next_index;
+                let tunn =
+                    Tunn::new(self.key.clone(), peer.public_key.into(), None, None, index, None);
+                let session =
+                    Session { peer: peer.clone(), index, state: Mutex::new((tunn, peer.endpoint)) };
+                peers.by_subnet.insert(peer.subnet, Arc::new(session));
+            }
+        }
+        peers.by_index = peers.by_subnet.values().map(|it| (it.index, Arc::clone(it))).collect();
+    }
+
+    /// Also renews keys.
+    pub(super) fn follow(&self, peers: &[Peer], links: &[Link]) {
+        self.set_peers(peers);
+        let relays = links.iter().filter_map(|it| Some((it.to, it.via?))).collect();
+        self.peers.write().unwrap_or_else(PoisonError::into_inner).relays = relays;
+        self.limiter.reset_count();
+        let (peers, mut buffer) = (self.peers(), [0; PACKET_BYTES_MAX]);
+        for link in links {
+            let Some(session) = peers.by_subnet.get(&link.to) else { continue };
+            let (tunn, endpoint) = &mut *lock(&session.state);
+            self.send(tunn.update_timers(&mut buffer), *endpoint);
+            // WireGuard would wait five seconds, or fifteen for a peer that has lost its session. Without a
+            // NAT between them, the peer is where the cluster says.
+            if link.round_trip.is_none() || link.via.is_some() {
+                self.send(
+                    tunn.format_handshake_initiation(&mut buffer, true),
+                    session.peer.endpoint,
+                );
+            }
+        }
+    }
+
+    /// A packet that cannot be sent is lost, as anywhere else on its way.
+    fn send(&self, result: TunnResult<'_>, to: SocketAddr) -> bool {
+        let TunnResult::WriteToNetwork(datagram) = result else { return false };
+        let _ = self.socket.send_to(datagram, to);
+        true
+    }
+
+    /// All datagrams but the last have `size` bytes.
+    fn send_batch(&self, batch: &[u8], size: usize, to: SocketAddr) {
+        let send_at_once = || {
+            let (size, to) = (size as u16, SockaddrStorage::from(to));
+            let (parts, sizes) = ([IoSlice::new(batch)], [ControlMessage::UdpGsoSegments(&size)]);
+            sendmsg(self.socket.as_raw_fd(), &parts, &sizes, MsgFlags::empty(), Some(&to))
+        };
+        // Some network cards and paths take no batches.
+        if !self.has_batches || batch.len() <= size || send_at_once().is_err() {
+            for datagram in batch.chunks(size.max(1)) {
+                let _ = self.socket.send_to(datagram, to);
+            }
+        }
+    }
+
+    fn send_packets(&self) {
+        let (mut frame, mut batch) = (vec![0; FRAME_BYTES_MAX], vec![0; BUFFER_BYTES]);
+        loop {
+            let Ok(length) = (&self.device).read(&mut frame) else { continue };
+            let Some(frame) = frame.get_mut(..length) else { continue };
+            let Some(std::net::IpAddr::V4(to)) =
+                frame.get(VIRTIO_BYTES..).and_then(Tunn::dst_address)
+            else {
+                continue;
+            };
+            let (subnet, peers) = (Subnet::of(to), self.peers());
+            let next =
+                peers.relays.get(&subnet).filter(|_| to != subnet.probe()).unwrap_or(&subnet);
+            let Some(session) = peers.by_subnet.get(next) else { continue };
+            let mut state = lock(&session.state);
+            let (endpoint, mut end, mut size) = (state.1, 0, 0);
+            split(frame, |packet| match state.0.encapsulate(packet, &mut batch[end..]) {
+                TunnResult::WriteToNetwork(datagram) if datagram.first() == Some(&DATA) => {
+                    (end, size) = (end + datagram.len(), size.max(datagram.len()));
+                    if end + size > BATCH_BYTES_MAX.min(BATCH_DATAGRAMS_MAX * size) {
+                        self.send_batch(&batch[..std::mem::take(&mut end)], size, endpoint);
+                    }
+                }
+                handshake => _ = self.send(handshake, endpoint),
+            });
+            drop(state);
+            self.send_batch(&batch[..end], size, endpoint);
+        }
+    }
+
+    fn receive_packets(&self) {
+        let (mut batch, mut buffer) = (vec![0; FRAME_BYTES_MAX], vec![0; BUFFER_BYTES]);
+        // The kernel refuses only malformed packets.
+        let mut joiner = Joiner::new(|frame: &[u8]| _ = (&self.device).write(frame));
+        loop {
+            let Some((length, size, from)) = self.receive_batch(&mut batch) else { continue };
+            for datagram in batch[..length].chunks(size.max(1)) {
+                if let Some(packet) = self.decrypt(datagram, from, &mut buffer) {
+                    joiner.push(packet);
+                }
+            }
+            joiner.flush();
+        }
+    }
+
+    /// The bytes of all datagrams, those of each but the last, and their sender.
+    fn receive_batch(&self, batch: &mut [u8]) -> Option<(usize, usize, SocketAddr)> {
+        let (mut parts, mut space) = ([IoSliceMut::new(batch)], nix::cmsg_space!(libc::c_int));
+        let (socket, flags) = (self.socket.as_raw_fd(), MsgFlags::empty());
+        let message =
+            recvmsg::<SockaddrStorage>(socket, &mut parts, Some(&mut space), flags).ok()?;
+        let size = match message.cmsgs().ok()?.next() {
+            Some(ControlMessageOwned::UdpGroSegments(size)) => size as usize,
+            _ => message.bytes,
+        };
+        let from = message.address?;
+        let ipv4 = from.as_sockaddr_in().map(|it| SocketAddr::from(*it));
+        Some((message.bytes, size, ipv4.or_else(|| Some((*from.as_sockaddr_in6()?).into()))?))
+    }
+
+    /// Also answers handshakes. The packet is the beginning of `buffer`.
+    fn decrypt<'a>(
+        &self,
+        datagram: &[u8],
+        from: SocketAddr,
+        buffer: &'a mut [u8],
+    ) -> Option<&'a [u8]> {
+        let session = self.find_session(datagram, from)?;
+        let (tunn, endpoint) = &mut *lock(&session.state);
+        match tunn.decapsulate(Some(from.ip()), datagram, buffer) {
+            TunnResult::WriteToTunnelV4(packet, source) => {
+                *endpoint = from;
+                let length = packet.len();
+                return self.may_send(&session.peer, source).then_some(&buffer[..length]);
+            }
+            TunnResult::WriteToNetwork(reply) => {
+                // Anybody can ask for a cookie.
+                if reply.first() != Some(&COOKIE_REPLY) {
+                    *endpoint = from;
+                }
+                self.send(TunnResult::WriteToNetwork(reply), from);
+                while self.send(tunn.decapsulate(None, &[], buffer), *endpoint) {}
+            }
+            TunnResult::Done | TunnResult::Err(_) | TunnResult::WriteToTunnelV6(..) => {}
+        }
+        None
+    }
+
+    fn find_session(&self, datagram: &[u8], from: SocketAddr) -> Option<Arc<Session>> {
+        let mut cookie = [0; 64];
+        let index = match self.limiter.verify_packet(Some(from.ip()), datagram, &mut cookie) {
+            Ok(Packet::HandshakeInit(it)) => {
+                let key =
+                    parse_handshake_anon(&self.key, &self.public_key, &it).ok()?.peer_static_public;
+                return self
+                    .peers()
+                    .by_subnet
+                    .values()
+                    .find(|it| it.peer.public_key == key)
+                    .cloned();
+            }
+            Ok(Packet::HandshakeResponse(it)) => it.receiver_idx,
+            Ok(Packet::PacketCookieReply(it)) => it.receiver_idx,
+            Ok(Packet::PacketData(it)) => it.receiver_idx,
+            Err(refusal) => {
+                self.send(refusal, from);
+                return None;
+            }
+        };
+        self.peers().by_index.get(&(index >> 8)).cloned()
+    }
+
+    /// Core nodes also carry the packets of others.
+    fn may_send(&self, peer: &Peer, source: Ipv4Addr) -> bool {
+        Subnet::of(source) == peer.subnet || (peer.is_core && self.range.contains(source))
+    }
+}
+
+#[expect(unsafe_code, reason = "nix has no call for TUN devices")]
+fn open_device() -> io::Result<File> {
+    let device = File::options().read(true).write(true).open("/dev/net/tun")?;
+    // `struct ifreq`: the name in 16 bytes, then the flags.
+    let mut request = [0_u8; size_of::<libc::ifreq>()];
+    request[..3].copy_from_slice(b"wg0");
+    let flags = libc::IFF_TUN | libc::IFF_NO_PI | libc::IFF_VNET_HDR;
+    request[16..18].copy_from_slice(&(flags as u16).to_ne_bytes());
+    // SAFETY: the buffer has the size of the structure, and outlives the call.
+    Errno::result(unsafe {
+        libc::ioctl(device.as_raw_fd(), libc::TUNSETIFF, request.as_mut_ptr())
+    })?;
+    let offloads = libc::c_ulong::from(libc::TUN_F_CSUM | libc::TUN_F_TSO4);
+    // SAFETY: the call takes only numbers. A kernel that refuses it passes finished packets.
+    unsafe { libc::ioctl(device.as_raw_fd(), libc::TUNSETOFFLOAD, offloads) };
+    Ok(device)
+}
+
+/// Packets are sent whole or not at all, whatever the kernel believes of their path. Only then does a
+/// large probe show what the path carries.
+#[expect(unsafe_code, reason = "nix has no name for this option")]
+pub(crate) fn forbid_fragments(socket: &UdpSocket) -> io::Result<()> {
+    let (level, name, value) = match socket.local_addr()? {
+        SocketAddr::V4(_) => (libc::IPPROTO_IP, libc::IP_MTU_DISCOVER, libc::IP_PMTUDISC_PROBE),
+        SocketAddr::V6(_) => {
+            (libc::IPPROTO_IPV6, libc::IPV6_MTU_DISCOVER, libc::IPV6_PMTUDISC_PROBE)
+        }
+    };
+    let (pointer, bytes) = ((&raw const value).cast(), size_of_val(&value) as libc::socklen_t);
+    // SAFETY: the option takes one integer, which outlives the call.
+    Errno::result(unsafe { libc::setsockopt(socket.as_raw_fd(), level, name, pointer, bytes) })?;
+    Ok(())
+}
