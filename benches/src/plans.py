@@ -1,8 +1,8 @@
 """Prints the median milliseconds in which a router without root applies a change among 1,000 instances."""
 
-import json, os, socket, statistics, struct, subprocess, sys, time
+import json, os, socket, statistics, subprocess, sys, time
 
-conductd, folder = sys.argv[1:]
+conductd, folder = sys.argv[1], os.path.abspath(sys.argv[2])
 SERVICES, REPLICAS, CHANGES = 200, 5, 21
 SETUP = dict(
     range=dict(first="10.224.0.0", prefix_bits=12), subnet="10.224.0.0", uplink="none",
@@ -42,8 +42,8 @@ def apply(change):
     with socket.socket(socket.AF_UNIX) as call:
         start = time.perf_counter()
         call.connect(folder + "/router.sock")
-        call.sendall(struct.pack(">I", len(request)) + request)
-        response = json.loads(call.makefile("rb").read()[4:])
+        call.sendall(request + b"\n")
+        response = json.loads(call.makefile("rb").readline())
         assert "Ok" in response, response
         return (time.perf_counter() - start) * 1000
 

@@ -29,10 +29,11 @@ use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::signal::{SigHandler, Signal};
 use nix::sys::stat::{Mode, mkdirat, umask};
 use nix::sys::wait::{WaitStatus, waitpid};
-use nix::unistd::{self, ForkResult, Gid, Pid, Uid, getegid, geteuid};
+use nix::unistd::{self, ForkResult, Pid, getegid, geteuid};
 use nix::{NixPath, libc};
 use serde::{Deserialize, Serialize};
 
+use crate::process::switch_user;
 use crate::seccomp;
 
 /// Programs, libraries and settings of the node. Every instance can read those that exist.
@@ -425,10 +426,7 @@ fn drop_privileges(user: Option<u32>) -> io::Result<()> {
         };
     }
     if let Some(id) = user {
-        let changed = unistd::setgroups(&[])
-            .and_then(|()| unistd::setgid(Gid::from_raw(id)))
-            .and_then(|()| unistd::setuid(Uid::from_raw(id)));
-        step(&format!("change to user {id}"), changed)?;
+        step(&format!("change to user {id}"), switch_user(id))?;
     }
     // Other components already run. They must not look into the new process before its `exec`.
     nix::sys::prctl::set_dumpable(false)?;

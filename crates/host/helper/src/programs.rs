@@ -1,8 +1,8 @@
 //! Finds other programs, and waits for them.
 
 use std::ffi::OsStr;
-use std::fs::{self, File};
-use std::io::{self, ErrorKind, Read as _, Seek as _, Write as _};
+use std::fs::File;
+use std::io::{self, Read as _, Seek as _, Write as _};
 use std::os::fd::{AsFd, FromRawFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitStatus};
@@ -104,30 +104,6 @@ pub fn memory_file(content: &[u8]) -> io::Result<File> {
     file.write_all(content)?;
     file.rewind()?;
     Ok(file)
-}
-
-const END_TIME_MAX: Duration = Duration::from_secs(10);
-
-const RETRY_PAUSE: Duration = Duration::from_millis(50);
-
-/// Such a process ends when its socket is gone, and has a lock on the folder until then.
-pub fn end_helper(socket: &Path) -> io::Result<()> {
-    match fs::remove_file(socket) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-        removed => removed?,
-    }
-    let (folder, deadline) =
-        (File::open(socket.with_file_name("."))?, Instant::now() + END_TIME_MAX);
-    while folder.try_lock().is_err() {
-        if Instant::now() > deadline {
-            let socket = socket.display();
-            return Err(io::Error::other(format!(
-                "the process of {socket} did not end within {END_TIME_MAX:?}"
-            )));
-        }
-        std::thread::sleep(RETRY_PAUSE);
-    }
-    Ok(())
 }
 
 #[cfg(test)]

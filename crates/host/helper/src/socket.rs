@@ -1,30 +1,107 @@
-//! [`listen`] and [`connect`] for Unix sockets at paths of any length. The kernel accepts at most
-//! 107 bytes, but a state folder can be deeper.
+//! Unix sockets at paths of any length, and file descriptor passing. The kernel limits socket paths to
+//! 107 bytes, but a state directory can be deeper.
 
-use std::fs::File;
-use std::io;
-use std::os::fd::AsRawFd;
-use std::os::unix::fs::OpenOptionsExt;
+use std::fs::{self, File, Permissions};
+use std::io::{self, ErrorKind, IoSlice, IoSliceMut};
+use std::mem::MaybeUninit;
+use std::os::fd::{AsRawFd, BorrowedFd};
+use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 
+use rustix::io::retry_on_intr;
+use rustix::net::{
+    RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFlags, SendAncillaryBuffer,
+    SendAncillaryMessage, SendFlags, recvmsg, sendmsg,
+};
 use socket2::{Domain, SockAddr, Socket, Type};
 
 const PATH_BYTES_MAX: usize = 107;
+const BACKLOG_MAX: i32 = 4096;
+const CONTROL_BYTES: usize = rustix::cmsg_space!(ScmRights(1));
 
-pub fn listen(path: &Path) -> io::Result<UnixListener> {
-    open_socket(path, UnixListener::bind)
+#[derive(Clone, Copy)]
+pub enum SocketKind {
+    /// Carries large messages, from one sender at a time.
+    Stream,
+    /// Carries messages of up to 16 KiB atomically. Tasks can send concurrently, and the socket can be
+    /// handed to another process at any time.
+    Packets,
+}
+
+impl SocketKind {
+    pub(crate) fn socket_type(self) -> Type {
+        match self {
+            SocketKind::Stream => Type::STREAM,
+            SocketKind::Packets => Type::SEQPACKET,
+        }
+    }
+
+    fn create_nonblocking(self) -> io::Result<Socket> {
+        Socket::new(Domain::UNIX, self.socket_type().nonblocking(), None)
+    }
+}
+
+/// Opens a non-blocking listener that only this user can connect to. Replaces an existing socket file.
+pub fn listen(path: &Path, kind: SocketKind) -> io::Result<UnixListener> {
+    match fs::remove_file(path) {
+        Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
+        _ => {}
+    }
+
+    let socket = kind.create_nonblocking()?;
+    open_socket(path, |path| socket.bind(&SockAddr::unix(path)?))?;
+    fs::set_permissions(path, Permissions::from_mode(0o600))?;
+    socket.listen(BACKLOG_MAX)?;
+    Ok(socket.into())
 }
 
 pub fn connect(path: &Path) -> io::Result<UnixStream> {
     open_socket(path, UnixStream::connect)
 }
 
-/// Fails if the listener's queue is full. The stream does not block.
-pub fn connect_without_waiting(path: &Path) -> io::Result<UnixStream> {
-    let socket = Socket::new(Domain::UNIX, Type::STREAM.nonblocking(), None)?;
+pub(crate) fn connect_nonblocking(path: &Path, kind: SocketKind) -> io::Result<Socket> {
+    let socket = kind.create_nonblocking()?;
     open_socket(path, |path| socket.connect(&SockAddr::unix(path)?))?;
-    Ok(socket.into())
+    Ok(socket)
+}
+
+/// Writes once to a connected socket, passing `file` along. Returns the number of bytes written.
+pub fn send(
+    socket: BorrowedFd<'_>,
+    bytes: &[u8],
+    file: Option<BorrowedFd<'_>>,
+) -> io::Result<usize> {
+    let mut space = [MaybeUninit::uninit(); CONTROL_BYTES];
+    let mut control = SendAncillaryBuffer::new(&mut space);
+    if file.is_some() {
+        let fits = control.push(SendAncillaryMessage::ScmRights(file.as_slice()));
+        assert!(fits, "the control buffer holds one descriptor");
+    }
+
+    let parts = [IoSlice::new(bytes)];
+    Ok(retry_on_intr(|| sendmsg(socket, &parts, &mut control, SendFlags::NOSIGNAL))?)
+}
+
+/// Reads once. Returns the number of bytes and the first descriptor, and closes any others.
+pub(crate) fn receive(
+    socket: BorrowedFd<'_>,
+    bytes: &mut [u8],
+) -> io::Result<(usize, Option<File>)> {
+    let mut space = [MaybeUninit::uninit(); CONTROL_BYTES];
+    let mut control = RecvAncillaryBuffer::new(&mut space);
+    let mut parts = [IoSliceMut::new(bytes)];
+    let received =
+        retry_on_intr(|| recvmsg(socket, &mut parts, &mut control, RecvFlags::CMSG_CLOEXEC))?;
+    if received.flags.intersects(ReturnFlags::TRUNC | ReturnFlags::CTRUNC) {
+        return Err(io::Error::other("a message was truncated or lost its file descriptor"));
+    }
+
+    let file = control.drain().find_map(|message| match message {
+        RecvAncillaryMessage::ScmRights(mut files) => files.next(),
+        _ => None,
+    });
+    Ok((received.bytes, file.map(File::from)))
 }
 
 /// If the path is too long, the folder is named by a file descriptor.
@@ -53,9 +130,9 @@ mod tests {
     fn sockets_with_long_paths_work() {
         let folder = tempfile::tempdir().expect("a folder");
         let deep = folder.path().join("x".repeat(100)).join("y".repeat(100));
-        std::fs::create_dir_all(&deep).expect("made");
+        fs::create_dir_all(&deep).expect("made");
         for path in [folder.path().join("s"), deep.join("shim.sock")] {
-            let listener = listen(&path).expect("it listens");
+            let listener = listen(&path, SocketKind::Stream).expect("it listens");
             assert!(path.exists());
             connect(&path).expect("reached").write_all(b"x").expect("written");
             let mut received = String::new();

@@ -6,14 +6,13 @@ use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
-use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::Stdio;
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use boringtun::x25519::{PublicKey, StaticSecret};
-use conduct_helper::programs::{end_helper, memory_file};
+use conduct_helper::process::{self, Startup};
+use conduct_helper::programs::memory_file;
 use conduct_io::tasks::{lock, spawn_blocking};
 use conduct_model::runtime::{Ports, StartInstance};
 use conduct_model::{
@@ -21,15 +20,15 @@ use conduct_model::{
 };
 use futures_util::future::BoxFuture;
 use socket2::Socket;
-use tokio::io::{AsyncBufReadExt, BufReader};
 use tokio::net::TcpStream;
-use tokio::time::{sleep, timeout};
+use tokio::process::Command;
+use tokio::time::sleep;
 
 use crate::forward::connect_as;
 use crate::instance::NetworkSpec;
 use crate::links::Link;
 use crate::plan::{Plan, Setup, Uplink, host_name};
-use crate::protocol::{Call, Files, Request};
+use crate::protocol::{Files, Request};
 use crate::router::Status;
 use crate::uplink::{NetworkMode, NetworkSupport, detect_network_support};
 
@@ -156,40 +155,27 @@ impl Network {
     }
 
     pub fn is_running(&self) -> bool {
-        Call::open(&self.files).map_or_else(|it| it.kind() == ErrorKind::WouldBlock, |_| true)
+        self.files.connect().map_or_else(|it| it.kind() == ErrorKind::WouldBlock, |_| true)
     }
 
     async fn start_router(&self, first: &(Setup, Plan)) -> io::Result<()> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.files.0)?;
-        let mut command = std::process::Command::new(&self.config.program);
-        command.arg("router").arg(&self.files.0).current_dir("/").env_remove("NOTIFY_SOCKET");
-        command.stdin(memory_file(&serde_json::to_vec(first)?)?).stdout(Stdio::piped());
-        command.stderr(File::create(self.files.log())?);
-        #[expect(unsafe_code, reason = "only setsid is called between fork and exec")]
-        // SAFETY: setsid is async-signal-safe and touches no memory of this process.
-        unsafe {
-            command.pre_exec(|| Ok(nix::unistd::setsid().map(drop)?));
-        }
-        let mut router = tokio::process::Command::from(command).spawn()?;
-        let (mut output, mut line) =
-            (BufReader::new(router.stdout.take().ok_or(ErrorKind::BrokenPipe)?), String::new());
-        if timeout(START_TIME_MAX, output.read_line(&mut line)).await.is_err() {
-            router.start_kill()?;
-        }
-        // The daemon may outlive the router, which must not stay as a zombie.
-        conduct_io::tasks::spawn_once("router", async move { _ = router.wait().await });
-        let started = serde_json::from_str(&line).unwrap_or(Err("it gave no answer".to_owned()));
-        started.map_err(|why: String| {
-            io::Error::other(format!(
-                "the router did not start: {why}; see {}",
-                self.files.log().display()
-            ))
-        })
+        let log = self.files.log();
+        let mut command = Command::new(&self.config.program);
+        command.arg("router").arg(&self.files.0);
+        command.stdin(memory_file(&serde_json::to_vec(first)?)?).stderr(File::create(&log)?);
+
+        let why = match process::start("router", command).await? {
+            Startup::Ready => return Ok(()),
+            Startup::Failed(why) => why,
+            Startup::NoResponse => "it gave no answer".to_owned(),
+        };
+        Err(io::Error::other(format!("the router did not start: {why}; see {}", log.display())))
     }
 
     /// Returns when the router has ended, or at once if none runs.
     pub async fn ended(&self) {
-        if let Ok(mut call) = Call::open(&self.files)
+        if let Ok(call) = self.files.connect()
             && call.send(&Request::Watch, None).await.is_ok()
         {
             call.closed().await;
@@ -310,7 +296,7 @@ pub fn forwarded_instance(
 
 /// Ends the router of the node with this folder of runs, and with it all that the network has in the kernel.
 pub fn end_router(runs: &Path) -> io::Result<()> {
-    end_helper(&Files::beside(runs).socket())
+    process::stop(&Files::beside(runs).socket())
 }
 
 /// The public WireGuard key of the node with this folder of runs. The first call creates the private one.

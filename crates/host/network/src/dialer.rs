@@ -3,31 +3,31 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsFd as _, OwnedFd};
 use std::path::Path;
 use std::time::Duration;
 
+use conduct_helper::channel::Channel;
 use conduct_model::AddressRange;
 use socket2::Socket;
-use tokio::io::AsyncWriteExt as _;
-use tokio::net::{TcpStream, UnixStream};
+use tokio::net::TcpStream;
 use tokio::sync::Mutex;
 
 use crate::forward::{connect_as, outside_client};
-use crate::protocol::{Call, Files, Request};
+use crate::protocol::{Files, Request};
 
 const RETRY_PAUSE: Duration = Duration::from_millis(50);
 
 /// A connection to the router of the node with this folder of runs, on which only sockets can be asked for.
 pub async fn open_router_link(runs: &Path) -> io::Result<OwnedFd> {
-    let mut call = Call::open(&Files::beside(runs))?;
+    let call = Files::beside(runs).connect()?;
     call.send(&Request::Sockets, None).await?;
-    Ok(call.0.into_std()?.into())
+    call.as_fd().try_clone_to_owned()
 }
 
 pub struct InstanceDialer {
     range: AddressRange,
-    link: Mutex<Option<Call>>,
+    link: Mutex<Option<Channel>>,
 }
 
 impl InstanceDialer {
@@ -51,11 +51,11 @@ impl InstanceDialer {
             // A link that a caller gives up in the middle is not used again.
             let (is_new, known) = (link.is_none(), link.take());
             let ask = async {
-                let mut call = match known {
+                let call = match known {
                     Some(call) => call,
-                    None => Call(UnixStream::from_std(new_link().await?.into())?),
+                    None => Channel::new(new_link().await?)?,
                 };
-                call.0.write_u8(0).await?;
+                call.send(&(), None).await?;
                 let answer = call.receive::<Result<(), String>>().await?;
                 io::Result::Ok((call, answer))
             };
@@ -63,7 +63,7 @@ impl InstanceDialer {
                 Ok((call, (result, socket))) => {
                     *link = Some(call);
                     result.map_err(io::Error::other)?;
-                    break Socket::from(socket.ok_or(io::ErrorKind::InvalidData)?);
+                    break Socket::from(OwnedFd::from(socket.ok_or(io::ErrorKind::InvalidData)?));
                 }
                 // The router is starting.
                 Err(_) if is_new => tokio::time::sleep(RETRY_PAUSE).await,

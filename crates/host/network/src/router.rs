@@ -4,29 +4,29 @@
 //! If it dies, the daemon starts another one, which connects the running instances again.
 
 use std::ffi::CStr;
-use std::fs::{self, File, Permissions};
+use std::fs::{self, File};
 use std::io::{self, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
+use conduct_helper::channel::Channel;
 use conduct_helper::isolation::enter_user_namespace;
+use conduct_helper::process;
 use conduct_helper::programs::end_of;
-use conduct_helper::socket;
+use conduct_helper::socket::{self, SocketKind};
 use conduct_io::tasks::{lock, spawn_blocking};
 use conduct_model::{InstanceId, SortedMap, SortedSet, Subnet, Transport};
 use futures_util::future::OptionFuture;
 use nix::sched::{CloneFlags, setns, unshare};
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::unistd::geteuid;
 use serde::{Deserialize, Serialize};
 use socket2::{Domain, Socket, Type};
+use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
-use tokio::io::{AsyncReadExt as _, Interest};
 use tokio::net::{UdpSocket, UnixListener};
 use tokio::sync::{Notify, watch};
 use tokio::time::{sleep, timeout};
@@ -41,7 +41,7 @@ use crate::links::{Link, Links, MTU_BYTES_MAX, SMALL_BYTES, TICK_INTERVAL};
 use crate::mirrors::MirrorEnd;
 use crate::namespace::{Outside, ip, namespace_of, nft, reset_settings, sysctl, within};
 use crate::plan::{PROBE_PORT, Peer, Plan, Readiness, Setup, Uplink};
-use crate::protocol::{Call, Files, Request};
+use crate::protocol::{Files, MESSAGE_BYTES_MAX, Request};
 use crate::rules::{LOCAL_MARK, Routes, rules};
 use crate::ruleset::{CLOSED, Ruleset, has_rules};
 use crate::sockets::end_connections;
@@ -60,8 +60,8 @@ const FIREWALL_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 /// The headers of IP and UDP.
 const PROBE_HEADER_BYTES: u16 = 28;
 const FRAGMENT_BYTES_MAX: usize = 64 << 20;
-/// The kernel should end any instance before the network of all of them.
-const OOM_SCORE: i32 = -900;
+/// These requests are empty, and come from the untrusted ingress worker.
+const SOCKET_REQUEST_BYTES_MAX: usize = 16;
 
 #[derive(Serialize, Deserialize)]
 pub(crate) struct Status {
@@ -90,36 +90,34 @@ pub struct RunningInstance {
 
 /// Standard input has the setup and the first plan. Standard output gets the result of the start.
 pub fn router_main(folder: PathBuf, lookup: InstanceLookup) -> ExitCode {
-    let report =
-        |result: Result<(), String>| writeln!(io::stdout(), "{}", serde_json::json!(result));
+    let report = |result: Result<(), String>| process::report(&result);
     // The daemon starts another router. One that has lost a task would only seem to work.
     std::panic::set_hook(Box::new(|panic| {
         log(&io::Error::other(panic.to_string()));
         std::process::abort();
     }));
     let run = || {
+        process::detach()?;
         let (setup, plan): (Setup, Plan) = serde_json::from_reader(io::stdin().lock())?;
         let files = Files(folder);
         // The router before this one still has its ports.
-        let folder = File::open(&files.0)?;
-        folder.lock()?;
+        process::lock_directory(&files.socket())?;
         let mut pasta = (setup.uplink == Uplink::Pasta).then(Pasta::prepare).transpose()?;
         let outside = enter_namespace(&setup, lookup)?;
         pasta.as_mut().map_or(Ok(()), Pasta::start)?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
         let served = runtime.block_on(async {
             let (router, listener) = Router::start(files, setup, plan, outside, lookup).await?;
-            // Fails only if the daemon has ended. The next one connects to the socket.
-            let _ = report(Ok(()));
+            report(Ok(()));
             router.run(listener, pasta).await
         });
-        // The lock lasts until the kernel has closed the sockets of all threads.
-        std::mem::forget((runtime, folder));
+        // Dropping the runtime would wait for its blocking tasks.
+        std::mem::forget(runtime);
         served
     };
     let Err(why) = run() else { return ExitCode::SUCCESS };
     log(&why);
-    let _ = report(Err(why.to_string()));
+    report(Err(why.to_string()));
     ExitCode::FAILURE
 }
 
@@ -142,11 +140,7 @@ fn running_instances(setup: &Setup, lookup: InstanceLookup) -> io::Result<Vec<(I
 }
 
 fn enter_namespace(setup: &Setup, lookup: InstanceLookup) -> io::Result<Outside> {
-    nix::sys::prctl::set_name(ROUTER_NAME)?;
-    let (_, files_max) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    setrlimit(Resource::RLIMIT_NOFILE, files_max, files_max)?;
-    // Only root may ask for that.
-    let _ = fs::write("/proc/self/oom_score_adj", OOM_SCORE.to_string());
+    process::mark_critical(ROUTER_NAME)?;
     if !geteuid().is_root() {
         match running_instances(setup, lookup)?.first() {
             Some((_, shim)) => setns(namespace_of(*shim, "user")?, CloneFlags::CLONE_NEWUSER)?,
@@ -306,13 +300,7 @@ impl Router {
         router.apply().await?;
         tokio::spawn(Arc::clone(&router).watch_links(router.open_probe_sockets()?));
 
-        let path = router.files.socket();
-        if path.exists() {
-            fs::remove_file(&path)?;
-        }
-        let listener = socket::listen(&path)?;
-        fs::set_permissions(&path, Permissions::from_mode(0o600))?;
-        listener.set_nonblocking(true)?;
+        let listener = socket::listen(&router.files.socket(), SocketKind::Stream)?;
         Ok((router, UnixListener::from_std(listener)?))
     }
 
@@ -320,8 +308,8 @@ impl Router {
         let router = Arc::clone(&self);
         tokio::spawn(async move {
             loop {
-                match listener.accept().await {
-                    Ok((stream, _)) => _ = tokio::spawn(Arc::clone(&router).serve(Call(stream))),
+                match Channel::accept(&listener).await {
+                    Ok(call) => _ = tokio::spawn(Arc::clone(&router).serve(call)),
                     Err(_) => sleep(CHECK_INTERVAL).await,
                 }
             }
@@ -380,11 +368,13 @@ impl Router {
     }
 
     /// After an error the caller sees the end of its call.
-    async fn serve(self: Arc<Self>, mut call: Call) -> io::Result<()> {
+    async fn serve(self: Arc<Self>, call: Channel) -> io::Result<()> {
         fn reason<T>(result: io::Result<T>) -> Result<T, String> {
             result.map_err(|it| it.to_string())
         }
-        match call.receive().await?.0 {
+        let call = call.with_limit(MESSAGE_BYTES_MAX);
+        let (request, _) = call.receive().await?;
+        match request {
             Request::Apply(wanted) if wanted.0 != self.setup => {
                 fs::remove_file(self.files.socket()).map(|()| self.daemons.send_modify(|_| {}))
             }
@@ -404,12 +394,15 @@ impl Router {
                 let result = socket.as_ref().map(drop).map_err(ToString::to_string);
                 call.send(&result, socket.as_ref().ok().map(AsFd::as_fd)).await
             }
-            Request::Sockets => loop {
-                call.0.read_u8().await?;
-                let socket = tcp_socket();
-                let result = socket.as_ref().map(drop).map_err(ToString::to_string);
-                call.send(&result, socket.as_ref().ok().map(AsFd::as_fd)).await?;
-            },
+            Request::Sockets => {
+                let call = call.with_limit(SOCKET_REQUEST_BYTES_MAX);
+                loop {
+                    call.receive::<()>().await?;
+                    let socket = tcp_socket();
+                    let result = socket.as_ref().map(drop).map_err(ToString::to_string);
+                    call.send(&result, socket.as_ref().ok().map(AsFd::as_fd)).await?;
+                }
+            }
             Request::Caller(source, target) => {
                 let instance = match self.forwarder.caller((source, target)) {
                     Some(IpAddr::V4(ip)) => {

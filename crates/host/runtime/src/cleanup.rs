@@ -1,19 +1,20 @@
 //! Removes what instances leave behind. [`Cleanup`] removes old run folders in the background,
 //! [`stop_all`] stops all instances of a node without a daemon.
 
-use std::io::{self, BufRead, BufReader, Write};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant, SystemTime};
 
-use conduct_helper::programs::end_helper;
-use conduct_helper::socket;
+use conduct_helper::channel::Connection;
+use conduct_helper::process;
 use conduct_io::tasks::{lock, spawn_blocking};
 use conduct_model::{BundleId, Digest, InstanceId, SortedSet};
 use conduct_network::end_router;
 use conduct_volumes::disk::tree_bytes;
 use conduct_volumes::{Evictor, unmount_all};
 use nix::sys::signal::Signal;
+use serde::de::IgnoredAny;
 
 use crate::cgroup::{Cgroups, NodeGroups};
 use crate::config::RuntimeConfig;
@@ -198,12 +199,10 @@ pub(crate) fn shut_down_instances(runs: &Path) -> Result<(), RuntimeError> {
 /// Returns `false` if no shim is running.
 fn send(folder: &RunFolder, message: &ToShim) -> bool {
     let send = || -> io::Result<()> {
-        let mut stream = socket::connect(&folder.socket())?;
-        stream.set_read_timeout(Some(CONNECT_TIMEOUT))?;
-        stream.set_write_timeout(Some(SHIM_TIMEOUT))?;
+        let shim = Connection::connect(&folder.socket(), CONNECT_TIMEOUT)?;
         // The shim sends its status before it reads.
-        BufReader::new(stream.try_clone()?).read_line(&mut String::new())?;
-        stream.write_all(&message.line())
+        shim.receive::<IgnoredAny>()?;
+        shim.send(message, None)
     };
     send().is_ok()
 }
@@ -287,7 +286,7 @@ pub fn ingress_socket(runs: &Path) -> PathBuf {
 }
 
 pub fn end_ingress(runs: &Path) -> io::Result<()> {
-    end_helper(&ingress_socket(runs))
+    process::stop(&ingress_socket(runs))
 }
 
 /// Unmounts the volumes of a node and detaches its DRBD devices. The data is kept. No daemon may be using

@@ -12,6 +12,7 @@ use std::os::fd::AsFd;
 use std::process::{ExitCode, Stdio};
 use std::time::{Duration, Instant};
 
+use conduct_helper::channel::Channel;
 use conduct_helper::isolation::step;
 use conduct_helper::programs::allow_reopening;
 use conduct_image::Healthcheck;
@@ -26,9 +27,9 @@ use hyper_util::rt::{TokioExecutor, TokioIo};
 use nix::sys::signal::{Signal, killpg};
 use nix::unistd::{Pid, getpgid};
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
-use tokio::net::unix::{OwnedWriteHalf, pipe};
-use tokio::net::{TcpStream, UnixStream};
+use tokio::io::AsyncReadExt;
+use tokio::net::TcpStream;
+use tokio::net::unix::pipe;
 use tokio::process::Command;
 use tokio::time::{sleep, timeout};
 
@@ -56,6 +57,8 @@ const OUTPUT_DELAY_MAX: Duration = Duration::from_millis(100);
 
 const NAME_CHARS_MAX: usize = 100;
 const REASON_CHARS_MAX: usize = 600;
+/// The settings of a check include its command line.
+const PROBING_BYTES_MAX: usize = 2 << 20;
 const GRPC_RESPONSE_BYTES_MAX: usize = 1024;
 
 /// Addresses are `host:port`.
@@ -246,16 +249,15 @@ pub(crate) fn probe_main() -> ExitCode {
 }
 
 async fn serve_shim() -> io::Result<()> {
-    let socket = std::os::unix::net::UnixStream::from(io::stdin().as_fd().try_clone_to_owned()?);
-    socket.set_nonblocking(true)?;
-    let (reader, writer) = UnixStream::from_std(socket)?.into_split();
-    let mut lines = BufReader::new(reader).lines();
-    if let Some(line) = lines.next_line().await? {
-        let probing: Probing = serde_json::from_str(&line)?;
-        tokio::select! {
-            () = probing.repeat(writer) => {}
-            _ = lines.next_line() => {}
-        }
+    let shim =
+        Channel::new(io::stdin().as_fd().try_clone_to_owned()?)?.with_limit(PROBING_BYTES_MAX);
+    let (probing, _) = match shim.receive::<Probing>().await {
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(()),
+        received => received?,
+    };
+    tokio::select! {
+        () = probing.repeat(&shim) => {}
+        () = shim.closed() => {}
     }
     Ok(())
 }
@@ -270,7 +272,7 @@ impl Probing {
     }
 
     /// Tries and reports until the shim has closed its socket.
-    async fn repeat(&self, mut shim: OwnedWriteHalf) {
+    async fn repeat(&self, shim: &Channel) {
         let began_at = Instant::now();
         let needed = if self.needs_all { Needed::All } else { Needed::Any };
         let mut pause = if self.kind == CheckKind::Start { Duration::ZERO } else { self.interval };
@@ -289,9 +291,8 @@ impl Probing {
                 Err(why) if is_final => Report::Failed(why),
                 Err(why) => Report::Failing(why),
             };
-            let line = serde_json::to_string(&report).expect("texts are JSON") + "\n";
             let is_done = self.kind == CheckKind::Start && report == Report::Passed;
-            if shim.write_all(line.as_bytes()).await.is_err() || is_done {
+            if shim.send(&report, None).await.is_err() || is_done {
                 return;
             }
             if self.kind == CheckKind::Start {

@@ -2,12 +2,14 @@
 //! reads the messages of its shim. [`adopt_instances`] finds the instances of an earlier daemon.
 
 use std::collections::VecDeque;
+use std::os::fd::AsFd as _;
 use std::path::Path;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
 
-use conduct_helper::socket;
+use conduct_helper::channel::Channel;
+use conduct_helper::socket::SocketKind;
 use conduct_io::tasks::{lock, next_tick, spawn_blocking};
 use conduct_model::runtime::{
     Adopted, Descriptor, Exit, ExitStatus, Ports, RuntimeEvent, StartInstance, StopStage,
@@ -17,9 +19,6 @@ use conduct_network::Network;
 use conduct_volumes::disk::remove_tree;
 use conduct_volumes::{VolumeError, Volumes};
 use futures_util::future::OptionFuture;
-use tokio::io::{AsyncBufReadExt, AsyncWriteExt, BufReader, Lines};
-use tokio::net::UnixStream;
-use tokio::net::unix::{OwnedReadHalf, OwnedWriteHalf, pipe};
 use tokio::process::Child;
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::task::JoinSet;
@@ -105,15 +104,14 @@ pub(crate) struct Starting {
     prepared: Prepared,
     launch: Launch,
     /// A held shim ends when this is closed.
-    to_shim: pipe::Sender,
+    to_shim: Channel,
 }
 
 /// A started instance with a connection to its shim.
 pub(crate) struct Running {
     pub(crate) ports: SortedMap<String, Ports>,
     pub(crate) shim: Option<Child>,
-    pub(crate) reader: Lines<BufReader<OwnedReadHalf>>,
-    pub(crate) writer: OwnedWriteHalf,
+    pub(crate) channel: Channel,
 }
 
 pub(crate) struct InstanceTask {
@@ -154,8 +152,8 @@ impl InstanceTask {
                         self.send(ToShim::OutOfDisk(why)).await;
                         continue;
                     }
-                    message = running.reader.next_line() => {
-                        self.handle_message(message.ok().flatten()).await;
+                    message = running.channel.receive_known() => {
+                        self.handle_message(message.ok().map(|(message, _)| message)).await;
                         continue;
                     }
                     Some(()) = OptionFuture::from(self.exit_deadline.map(sleep_until)) => {
@@ -308,28 +306,28 @@ impl InstanceTask {
             Ok(starting) => self.follow(starting, Some(lease), commands).await,
             Err(why) => Err(why),
         };
-        let (Starting { launch, mut to_shim, .. }, pid) = match started {
+        let (Starting { launch, to_shim, .. }, pid) = match started {
             Ok((starting, pid)) => (starting, pid.unwrap_or_default()),
             Err(why) => return self.fail(&why).await,
         };
         let lease = Some(self.shared.lease.subscribe());
         let connection = tokio::select! {
             connection = connect_to_shim(&self.folder, FIRST_CONNECT_TIMEOUT) => connection,
-            never = feed_shim(&mut to_shim, lease, commands, &mut self.delayed) => match never {},
+            never = feed_shim(&to_shim, lease, commands, &mut self.delayed) => match never {},
         };
         let (instance, address, Launch { shim, ports, .. }) =
             (self.instance, launch.address(), launch);
-        if let Some((_, _, writer)) = &connection {
-            share_stamps(&self.shared, writer);
+        if let Some((_, channel)) = &connection {
+            share_stamps(&self.shared, channel);
         }
         self.report(RuntimeEvent::Launched { instance, pid, ports: ports.clone(), address }).await;
         match connection {
-            Some((status, reader, writer)) => {
+            Some((status, channel)) => {
                 if status.started {
                     self.report(RuntimeEvent::Started { instance }).await;
                 }
                 let shim = Some(shim);
-                self.state = State::Running(Box::new(Running { ports, shim, reader, writer }));
+                self.state = State::Running(Box::new(Running { ports, shim, channel }));
             }
             // The instance may have ended already. None of its processes may run without a shim.
             None => {
@@ -355,8 +353,8 @@ impl InstanceTask {
             volumes.report_missing(copy.clone()).await;
         }
         let prepared = prepared?;
-        let pipe = pipe::pipe().and_then(|(ours, its)| Ok((ours, its.into_nonblocking_fd()?)));
-        let (to_shim, input) = pipe.map_err(|error| RuntimeError::Shim(error.to_string()))?;
+        let (to_shim, input) = Channel::pair(SocketKind::Stream)
+            .map_err(|error| RuntimeError::Shim(error.to_string()))?;
         let launcher = Launcher { config, pool, network, groups, input, hold };
         let launch = launcher.launch(&self.folder, &prepared, start).await?;
         self.update_reservations();
@@ -373,7 +371,7 @@ impl InstanceTask {
             return Err(why);
         }
         // Fails only if the shim has ended, which its next report shows.
-        let _ = held.to_shim.write_all(&ToShim::Start.line()).await;
+        let _ = held.to_shim.send(&ToShim::Start, None).await;
         Ok(held)
     }
 
@@ -467,11 +465,11 @@ impl InstanceTask {
             return;
         };
         // If the shim has ended, the reader notices it.
-        let _ = timeout(SHIM_TIMEOUT, running.writer.write_all(&message.line())).await;
+        let _ = timeout(SHIM_TIMEOUT, running.channel.send(&message, None)).await;
     }
 
     /// Handles a message of the shim. `None` means that the shim has ended.
-    async fn handle_message(&mut self, message: Option<String>) {
+    async fn handle_message(&mut self, message: Option<FromShim>) {
         let instance = self.instance;
         let Some(message) = message else {
             let State::Running(running) = std::mem::replace(&mut self.state, State::New) else {
@@ -482,24 +480,24 @@ impl InstanceTask {
             self.end(exit).await;
             return;
         };
-        match serde_json::from_str(&message) {
-            Ok(FromShim::Stopping(stage)) => {
+        match message {
+            FromShim::Stopping(stage) => {
                 if stage == StopStage::Killing {
                     self.exit_deadline.get_or_insert(Instant::now() + KILL_TIMEOUT);
                 }
                 self.report(RuntimeEvent::Stopping { instance, stage }).await;
             }
-            Ok(FromShim::ChildOutOfMemory) => {
+            FromShim::ChildOutOfMemory => {
                 self.report(RuntimeEvent::ChildOutOfMemory { instance }).await;
             }
-            Ok(FromShim::Started) => self.report(RuntimeEvent::Started { instance }).await,
-            Ok(FromShim::Health(health)) => {
+            FromShim::Started => self.report(RuntimeEvent::Started { instance }).await,
+            FromShim::Health(health) => {
                 self.report(RuntimeEvent::Health { instance, health }).await;
             }
-            Ok(FromShim::Names(passed)) => {
+            FromShim::Names(passed) => {
                 self.report(RuntimeEvent::Names { instance, passed }).await;
             }
-            Ok(FromShim::Status { .. } | FromShim::Paused) | Err(_) => {}
+            FromShim::Status { .. } | FromShim::Paused => {}
         }
     }
 
@@ -564,7 +562,7 @@ impl InstanceTask {
 /// A start can take minutes. Meanwhile the shim has to get the renewals of its lease, and a stop. All
 /// commands are also added to `delayed`.
 async fn feed_shim(
-    shim: &mut pipe::Sender,
+    shim: &Channel,
     mut lease: Option<watch::Receiver<u64>>,
     commands: &mut mpsc::Receiver<Command>,
     delayed: &mut VecDeque<Command>,
@@ -586,7 +584,7 @@ async fn feed_shim(
             else => std::future::pending().await,
         };
         // Fails only if the shim has ended, which the launch notices.
-        let _ = shim.write_all(&message.line()).await;
+        let _ = shim.send(&message, None).await;
     }
 }
 
@@ -622,9 +620,9 @@ async fn watch_disk(shared: Arc<Shared>, folder: RunFolder) -> String {
     }
 }
 
-fn share_stamps(shared: &Shared, shim: &OwnedWriteHalf) {
+fn share_stamps(shared: &Shared, shim: &Channel) {
     // If the shim has ended, the reader notices it.
-    if let Err(error) = shared.stamps.send(shim.as_ref())
+    if let Err(error) = shim.try_send(&ToShim::Stamps, Some(shared.stamps.0.as_fd()))
         && error.kind() != std::io::ErrorKind::BrokenPipe
     {
         tracing::error!(%error, "an instance gets no renewals of its lease");
@@ -651,15 +649,6 @@ fn wall_clock() -> Wall {
     let since = std::time::SystemTime::now().duration_since(std::time::UNIX_EPOCH);
     Wall::from_millis(since.unwrap_or_default().as_millis() as u64)
 }
-
-pub(crate) type ShimReader = Lines<BufReader<OwnedReadHalf>>;
-
-fn split_connection(stream: UnixStream) -> (ShimReader, OwnedWriteHalf) {
-    let (read, write) = stream.into_split();
-    (BufReader::new(read).lines(), write)
-}
-
-pub(crate) type ShimConnection = (Status, ShimReader, OwnedWriteHalf);
 
 pub(crate) type FoundInstance = (InstanceId, Adopted, State);
 
@@ -738,14 +727,14 @@ async fn adopt_instance(
         return (instance, Adopted::Prepared, State::New);
     };
     if record.boot == boot_id()
-        && let Some((status, reader, writer)) = connect_to_shim(&folder, CONNECT_TIMEOUT).await
+        && let Some((status, channel)) = connect_to_shim(&folder, CONNECT_TIMEOUT).await
     {
         for port in ports.values() {
             shared.pool.mark_used(port.host);
         }
         shared.network.mark_used(instance, address);
-        share_stamps(&shared, &writer);
-        let running = Running { ports: ports.clone(), shim: None, reader, writer };
+        share_stamps(&shared, &channel);
+        let running = Running { ports: ports.clone(), shim: None, channel };
         let adopted = Adopted::Alive { pid: status.pid, ports, address, started: status.started };
         return (instance, adopted, State::Running(Box::new(running)));
     }
@@ -763,15 +752,13 @@ async fn adopt_instance(
 /// Renews the leases of all instances below `runs`, from a process that is not their daemon. `stamp` is
 /// the time of a contact with a quorum.
 pub async fn renew_leases(runs: &Path, stamp: Time) -> Result<(), RuntimeError> {
-    let line = ToShim::Lease(stamp.as_millis()).line();
     let mut renewals = JoinSet::new();
     for (_, folder) in RunFolder::all(runs)? {
-        let line = line.clone();
+        let renewal = ToShim::Lease(stamp.as_millis());
         renewals.spawn(async move {
             // An instance that has ended needs no lease, and a slow shim gets the next stamp.
-            if let Some((_, _reader, mut writer)) = connect_to_shim(&folder, CONNECT_TIMEOUT).await
-            {
-                let _ = timeout(SHIM_TIMEOUT, writer.write_all(&line)).await;
+            if let Some((_, channel)) = connect_to_shim(&folder, CONNECT_TIMEOUT).await {
+                let _ = timeout(SHIM_TIMEOUT, channel.send(&renewal, None)).await;
             }
         });
     }
@@ -786,16 +773,15 @@ pub(crate) struct Status {
 }
 
 /// Returns `None` if no shim listens, or if it does not answer within `limit`.
-pub(crate) async fn connect_to_shim(folder: &RunFolder, limit: Duration) -> Option<ShimConnection> {
+pub(crate) async fn connect_to_shim(
+    folder: &RunFolder,
+    limit: Duration,
+) -> Option<(Status, Channel)> {
     let asking = async {
-        // Connecting to a Unix socket does not block.
-        let stream = socket::connect(&folder.socket()).ok()?;
-        stream.set_nonblocking(true).ok()?;
-        let stream = UnixStream::from_std(stream).ok()?;
-        let (mut reader, writer) = split_connection(stream);
-        let line = reader.next_line().await.ok()??;
-        match serde_json::from_str(&line).ok()? {
-            FromShim::Status { pid, started } => Some((Status { pid, started }, reader, writer)),
+        let channel = Channel::connect(&folder.socket(), SocketKind::Stream).ok()?;
+        let (message, _) = channel.receive().await.ok()?;
+        match message {
+            FromShim::Status { pid, started } => Some((Status { pid, started }, channel)),
             _ => None,
         }
     };

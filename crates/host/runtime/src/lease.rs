@@ -2,17 +2,13 @@
 //! shims. A renewal is one write, and wakes no process.
 
 use std::fs::File;
-use std::io::{self, IoSlice, IoSliceMut, Read};
-use std::os::fd::{AsFd, AsRawFd, BorrowedFd, FromRawFd, RawFd};
+use std::io;
+use std::os::fd::{AsFd, BorrowedFd};
 use std::os::unix::fs::FileExt;
-use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
 use conduct_helper::programs::memory_file;
-use nix::sys::socket::{ControlMessage, ControlMessageOwned, MsgFlags, recvmsg, sendmsg};
 use nix::sys::timerfd::{ClockId, Expiration, TimerFd, TimerFlags, TimerSetTimeFlags};
-
-use crate::protocol::ToShim;
 
 /// Time from the last contact with a quorum to SIGTERM, and to SIGKILL. Replacements can start
 /// earlier, except those of exclusive bundles.
@@ -28,7 +24,7 @@ const READS_MAX: usize = 3;
 /// A file in memory with the last contact of the node with a quorum, in milliseconds since boot. It
 /// outlives the daemon.
 #[derive(Debug)]
-pub(crate) struct Stamps(File);
+pub(crate) struct Stamps(pub(crate) File);
 
 impl Stamps {
     pub(crate) fn new() -> io::Result<Stamps> {
@@ -48,48 +44,6 @@ impl Stamps {
             let [stamp, complement] = halves.map(u64::from_ne_bytes);
             (stamp == !complement).then_some(stamp)
         })
-    }
-
-    /// Gives a shim this file, with the first message of a connection.
-    pub(crate) fn send(&self, shim: &impl AsRawFd) -> io::Result<()> {
-        // An empty line is no message.
-        let line = self.read().map_or_else(|| b"\n".to_vec(), |it| ToShim::Lease(it).line());
-        let file = [self.0.as_raw_fd()];
-        let (parts, rights) = ([IoSlice::new(&line)], [ControlMessage::ScmRights(&file)]);
-        sendmsg::<()>(shim.as_raw_fd(), &parts, &rights, MsgFlags::MSG_NOSIGNAL, None)?;
-        Ok(())
-    }
-}
-
-/// The shim's end of a connection with a daemon. It keeps the [`Stamps`] that come with a message.
-pub(crate) struct DaemonSocket {
-    pub(crate) stream: UnixStream,
-    pub(crate) stamps: Option<Stamps>,
-}
-
-impl Read for DaemonSocket {
-    #[expect(unsafe_code, reason = "nix returns received files as numbers")]
-    fn read(&mut self, bytes: &mut [u8]) -> io::Result<usize> {
-        let (mut parts, mut space) = ([IoSliceMut::new(bytes)], nix::cmsg_space!(RawFd));
-        let (socket, flags) = (self.stream.as_raw_fd(), MsgFlags::MSG_CMSG_CLOEXEC);
-        let received = recvmsg::<()>(socket, &mut parts, Some(&mut space), flags)?;
-        if let Some(ControlMessageOwned::ScmRights(files)) = received.cmsgs()?.next() {
-            for file in files {
-                // SAFETY: the kernel has just created this descriptor, so nothing else owns it.
-                self.stamps = Some(Stamps(unsafe { File::from_raw_fd(file) }));
-            }
-        }
-        Ok(received.bytes)
-    }
-}
-
-impl io::Write for DaemonSocket {
-    fn write(&mut self, bytes: &[u8]) -> io::Result<usize> {
-        self.stream.write(bytes)
-    }
-
-    fn flush(&mut self) -> io::Result<()> {
-        Ok(())
     }
 }
 
@@ -156,12 +110,9 @@ mod tests {
 
     /// A lease from 1,000 that follows new stamps, as it gets them from a daemon.
     fn following() -> (Stamps, Lease) {
-        let (stamps, (near, stream)) = (Stamps::new().unwrap(), UnixStream::pair().unwrap());
-        stamps.send(&near).unwrap();
-        let mut socket = DaemonSocket { stream, stamps: None };
-        assert_eq!(socket.read(&mut [0; 64]).unwrap(), 1);
+        let stamps = Stamps::new().unwrap();
         let mut lease = Lease::new(1_000).unwrap();
-        lease.follow(socket.stamps.unwrap());
+        lease.follow(Stamps(stamps.0.try_clone().unwrap()));
         (stamps, lease)
     }
 

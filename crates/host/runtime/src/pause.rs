@@ -8,14 +8,13 @@
 use std::time::Duration;
 use std::{fs, io};
 
+use conduct_helper::channel::Channel;
 use conduct_model::SortedSet;
 use nix::sys::signal::Signal;
-use tokio::io::AsyncWriteExt;
-use tokio::net::unix::OwnedWriteHalf;
 use tokio::time::timeout;
 
 use crate::folder::RunFolder;
-use crate::instance::{ShimReader, connect_to_shim};
+use crate::instance::connect_to_shim;
 use crate::processes::signal;
 use crate::protocol::{CONNECT_TIMEOUT, FromShim, ToShim};
 
@@ -29,32 +28,32 @@ const KERNEL_WAIT_MILLIS_MAX: u64 = 1000;
 pub struct Pause {
     /// Inodes of the files that its processes can change without a system call.
     pub mapped_files: SortedSet<u64>,
-    _connection: (ShimReader, OwnedWriteHalf),
+    _connection: Channel,
 }
 
 impl Pause {
     /// `None` if the instance has no processes.
     pub(crate) async fn begin(folder: &RunFolder, limit: Duration) -> io::Result<Option<Pause>> {
-        let Some((_, mut reader, mut writer)) = connect_to_shim(folder, CONNECT_TIMEOUT).await
-        else {
+        let Some((_, channel)) = connect_to_shim(folder, CONNECT_TIMEOUT).await else {
             return Ok(None);
         };
-        let request = serde_json::to_string(&ToShim::Pause(limit.as_millis() as u64))? + "\n";
-        writer.write_all(request.as_bytes()).await?;
+        channel.send(&ToShim::Pause(limit.as_millis() as u64), None).await?;
         let confirmed = async {
-            while let Some(line) = reader.next_line().await? {
-                if let Ok(FromShim::Paused) = serde_json::from_str(&line) {
-                    return Ok(true);
+            loop {
+                match channel.receive_known().await {
+                    Ok((FromShim::Paused, _)) => return Ok(true),
+                    Ok(_) => {}
+                    Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(false),
+                    Err(error) => return Err(error),
                 }
             }
-            io::Result::Ok(false)
         };
         let late = |_| io::Error::other("the processes of the instance did not stop");
         if !timeout(limit, confirmed).await.map_err(late)?? {
             return Ok(None);
         }
         let mapped_files = crate::processes::supervised(folder).into_iter().flat_map(mapped_files);
-        Ok(Some(Pause { mapped_files: mapped_files.collect(), _connection: (reader, writer) }))
+        Ok(Some(Pause { mapped_files: mapped_files.collect(), _connection: channel }))
     }
 }
 

@@ -19,9 +19,6 @@ use crate::docker::remove;
 use crate::error::with_causes;
 use crate::health::Probing;
 
-/// Maximum length of a message.
-pub(crate) const LINE_BYTES_MAX: usize = 64 * 1024;
-
 /// Time limit for a running shim to send its status. A new daemon renews no lease meanwhile, so a shim
 /// that hangs must not take all the time of the others.
 pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -143,9 +140,10 @@ impl ContainerSpec {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum ToShim {
-    /// The daemon had contact with a quorum at this time, in milliseconds since boot. On a socket it
-    /// brings the file with all later times: [`Stamps`](crate::lease::Stamps).
+    /// The daemon had contact with a quorum at this time, in milliseconds since boot.
     Lease(u64),
+    /// Carries the file with all further renewals: [`Stamps`](crate::lease::Stamps).
+    Stamps,
     /// The [`Hold`] is over. `shim.json` has the final variables and the lease now.
     Start,
     /// Stop the instance: its stop signal, then SIGKILL after this many milliseconds.
@@ -160,14 +158,6 @@ pub(crate) enum ToShim {
     Pause(u64),
     /// The machine shuts down, and no daemon has stopped the instance. It gets its own grace period.
     Shutdown,
-}
-
-impl ToShim {
-    pub(crate) fn line(&self) -> Vec<u8> {
-        let mut line = serde_json::to_vec(self).expect("a message is JSON");
-        line.push(b'\n');
-        line
-    }
 }
 
 /// Messages to the daemon.

@@ -3,16 +3,16 @@
 //! Each job gets a new helper. It sees only the job's input and output directory, can make only file
 //! system calls, and has limits on memory and time. If it crashes, that one job fails.
 
-use std::fs;
-use std::io::{self, Write as _};
 use std::os::unix::process::CommandExt as _;
 use std::path::{Component, Path, PathBuf};
 use std::process::{Command, ExitCode};
 use std::time::Duration;
+use std::{fs, io};
 
 use conduct_bundle::archive::{self, Archive, extract};
 use conduct_bundle::conf::ConfTexts;
 use conduct_helper::isolation::{Access, close_inherited_files, confine};
+use conduct_helper::process::{report, set_memory_limit, set_oom_score};
 use conduct_helper::programs::{capture_output, memory_file};
 use conduct_helper::seccomp::{FileCalls, confine_to_files};
 use conduct_image::unpack::{IdRange, Limits, Stack, unpack_for_overlay, unpack_layers};
@@ -20,7 +20,6 @@ use conduct_image::{Descriptor, Files, ImageError, Layer, Layout, Platform, RunC
 use conduct_model::{Blob, SortedSet};
 use conduct_volumes::disk::{TreeCopy, map_owners, reserve_bytes, tree_bytes};
 use nix::sys::prctl;
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::Signal;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -43,7 +42,7 @@ const BASE_TIMEOUT: Duration = Duration::from_secs(600);
 const COPY_TIMEOUT: Duration = Duration::from_secs(3600);
 
 /// When the node runs out of memory, the kernel kills these helpers before any instance.
-const OOM_SCORE: &str = "1000";
+const OOM_SCORE: i32 = 1000;
 
 /// Runs jobs in helper processes. All methods block, and all paths must be absolute.
 #[derive(Clone)]
@@ -268,7 +267,8 @@ pub(crate) fn unpack_main() -> ExitCode {
             _ => UnpackError::Failed(printable(&with_causes(&*error))),
         })
     });
-    writeln!(io::stdout(), "{}", json!(result)).map_or(ExitCode::FAILURE, |()| ExitCode::SUCCESS)
+    report(&result);
+    ExitCode::SUCCESS
 }
 
 /// Reads the request, and drops all access that its job does not need.
@@ -277,9 +277,8 @@ fn enter_sandbox() -> Result<Job, ImageFailure> {
     // Standard input is a file in memory, which could grow past the memory limit.
     nix::unistd::dup2_stdin(io::stdout())?;
 
-    fs::write("/proc/self/oom_score_adj", OOM_SCORE)?;
-    let memory_bytes = getrlimit(Resource::RLIMIT_DATA)?.1.min(MEMORY_BYTES_MAX);
-    setrlimit(Resource::RLIMIT_DATA, memory_bytes, memory_bytes)?;
+    set_oom_score(OOM_SCORE)?;
+    set_memory_limit(MEMORY_BYTES_MAX)?;
 
     if let Some(target) = job.target().filter(|target| !target.exists()) {
         fs::create_dir(target)?;

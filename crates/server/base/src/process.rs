@@ -1,14 +1,14 @@
 //! The program as a process: output, signals, the watchdog, the service manager.
 
-use std::io::{self, IoSlice, Write};
-use std::os::fd::{AsRawFd, RawFd};
+use std::io::{self, Write};
+use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 use std::os::unix::net::UnixDatagram;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
 use nix::sys::resource::{Resource, setrlimit};
-use nix::sys::socket::{ControlMessage, MsgFlags, UnixAddr, sendmsg};
+use nix::sys::socket::{UnixAddr, connect};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// The command cannot work until a person changes something: service managers do not try again.
@@ -158,16 +158,16 @@ pub fn notify_upgrade() {
 /// Tells systemd a state such as `READY=1`, if it has started this process.
 pub fn notify_service_manager(state: &str) {
     if let Some(path) = std::env::var_os("NOTIFY_SOCKET")
-        && let Err(error) = notify(state, &[], path.as_encoded_bytes())
+        && let Err(error) = notify(state, None, path.as_encoded_bytes())
     {
         tracing::debug!(%error, state, "service manager not notified");
     }
 }
 
 /// Gives systemd a socket for the next start. It closes the socket if the service stays stopped.
-pub(crate) fn store_socket(name: &str, socket: RawFd) -> io::Result<()> {
+pub(crate) fn store_socket(name: &str, socket: BorrowedFd<'_>) -> io::Result<()> {
     std::env::var_os("NOTIFY_SOCKET").map_or(Ok(()), |path| {
-        notify(&format!("FDSTORE=1\nFDNAME={name}"), &[socket], path.as_encoded_bytes())
+        notify(&format!("FDSTORE=1\nFDNAME={name}"), Some(socket), path.as_encoded_bytes())
     })
 }
 
@@ -187,16 +187,14 @@ pub(crate) fn take_stored_sockets() -> Vec<(String, RawFd)> {
     sockets
 }
 
-fn notify(state: &str, descriptors: &[RawFd], path: &[u8]) -> io::Result<()> {
+fn notify(state: &str, file: Option<BorrowedFd<'_>>, path: &[u8]) -> io::Result<()> {
     let address = match path.strip_prefix(b"@") {
         Some(name) => UnixAddr::new_abstract(name)?,
         None => UnixAddr::new(path)?,
     };
     let socket = UnixDatagram::unbound()?;
-    let rights = (!descriptors.is_empty()).then_some(ControlMessage::ScmRights(descriptors));
-    let text = [IoSlice::new(state.as_bytes())];
-    sendmsg(socket.as_raw_fd(), &text, rights.as_slice(), MsgFlags::empty(), Some(&address))?;
-    Ok(())
+    connect(socket.as_raw_fd(), &address)?;
+    conduct_helper::socket::send(socket.as_fd(), state.as_bytes(), file).map(drop)
 }
 
 #[cfg(test)]
@@ -242,7 +240,7 @@ mod tests {
             (UnixDatagram::bind(&path), path.display().to_string()),
             (UnixDatagram::bind_addr(&abstract_address), format!("@{name}")),
         ] {
-            notify("READY=1", &[], address.as_bytes()).unwrap();
+            notify("READY=1", None, address.as_bytes()).unwrap();
             let mut received = [0; 16];
             let length = manager.unwrap().recv(&mut received).unwrap();
             assert_eq!(&received[..length], b"READY=1");

@@ -2,7 +2,7 @@
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener};
-use std::os::fd::{AsRawFd, FromRawFd, OwnedFd, RawFd};
+use std::os::fd::{AsFd, AsRawFd, FromRawFd, OwnedFd, RawFd};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -93,7 +93,7 @@ impl Sockets {
 
     /// Keeps the sockets open for the next process, if systemd restarts the service.
     pub fn store(&self) {
-        if let Err(error) = self.each(|name, listener| store_socket(name, listener.as_raw_fd())) {
+        if let Err(error) = self.each(|name, listener| store_socket(name, listener.as_fd())) {
             tracing::warn!(%error, "ports not handed to the service manager");
         }
     }

@@ -12,21 +12,22 @@ pub(crate) mod script;
 pub(crate) mod unpack;
 
 use std::fs::File;
+use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
-use std::process::Stdio;
 use std::time::Duration;
 
+use conduct_helper::channel::Channel;
 use conduct_helper::isolation::{Access, IsolationSpec, USER_NAME};
+use conduct_helper::process;
 use conduct_model::runtime::{Ports, StartInstance};
 use conduct_model::{
     Annotation, BindProtocol, Component, ComponentName, Descriptor, FileSystemType, InstanceId,
     Mount, Part, Restart, SortedMap, SortedSet, Span, Time, Word,
 };
 use conduct_network::{Network, NetworkSpec};
-use tokio::io::{AsyncBufReadExt, BufReader};
-use tokio::process::{Child, ChildStdout, Command};
+use tokio::process::{Child, Command};
 use tokio::time::timeout;
 
 use crate::cgroup::{Cgroups, NodeGroups};
@@ -71,7 +72,7 @@ pub(crate) struct Launch {
     /// The caller must wait for this process.
     pub(crate) shim: Child,
     pub(crate) ports: SortedMap<String, Ports>,
-    reports: BufReader<ChildStdout>,
+    reports: Channel,
     spec: ShimSpec,
     groups: Cgroups,
 }
@@ -130,14 +131,13 @@ impl Launch {
     pub(crate) async fn next_report(&mut self) -> Result<Option<u32>, RuntimeError> {
         let containers = self.spec.components.iter().filter_map(|one| one.container.as_ref());
         let limit = SHIM_START_TIMEOUT + CONTAINER_START_TIMEOUT * containers.count() as u32;
-        let mut line = String::new();
-        let why = match timeout(limit, self.reports.read_line(&mut line)).await {
-            Ok(Ok(_)) => match serde_json::from_str(&line) {
-                Ok(ShimStart::Held) => return Ok(None),
-                Ok(ShimStart::Ready { pid }) => return Ok(Some(pid)),
-                Ok(ShimStart::Failed(why)) => why,
-                Err(_) => "the supervisor process ended at once".to_owned(),
-            },
+        let why = match timeout(limit, self.reports.receive()).await {
+            Ok(Ok((ShimStart::Held, _))) => return Ok(None),
+            Ok(Ok((ShimStart::Ready { pid }, _))) => return Ok(Some(pid)),
+            Ok(Ok((ShimStart::Failed(why), _))) => why,
+            Ok(Err(error)) if error.kind() == ErrorKind::UnexpectedEof => {
+                "the supervisor process ended at once".to_owned()
+            }
             Ok(Err(error)) => error.to_string(),
             Err(_) => {
                 // The shim has reported nothing, so nothing relies on the instance yet.
@@ -246,8 +246,7 @@ impl Launcher<'_> {
         let launch = || {
             let spec = self.spec(folder, prepared, start, ports, network, &groups)?;
             write_spec(folder, &spec, start, ports)?;
-            let mut shim = self.start_shim(folder)?;
-            let reports = BufReader::new(shim.stdout.take().expect("its output is a pipe"));
+            let (shim, reports) = self.start_shim(folder)?;
             Ok(Launch { shim, ports: ports.clone(), reports, spec, groups: groups.clone() })
         };
         launch().inspect_err(|_| groups.remove())
@@ -466,20 +465,13 @@ impl Launcher<'_> {
     }
 
     /// Nothing runs between fork and exec, so the kernel need not copy the memory of the daemon.
-    fn start_shim(&self, folder: &RunFolder) -> Result<Child, RuntimeError> {
+    fn start_shim(&self, folder: &RunFolder) -> Result<(Child, Channel), RuntimeError> {
         let log = File::create(folder.shim_log())
             .map_err(RuntimeError::file("write", folder.shim_log()))?;
         let input = self.input.try_clone().map_err(|it| RuntimeError::Shim(it.to_string()))?;
         let mut command = Command::new(&self.config.program);
-        command
-            .arg("shim")
-            .arg(folder.path())
-            // With this variable of systemd, runc waits for a container to report itself as ready.
-            .env_remove("NOTIFY_SOCKET")
-            .stdin(input)
-            .stdout(Stdio::piped())
-            .stderr(log);
-        command.spawn().map_err(RuntimeError::file("start", &self.config.program))
+        command.arg("shim").arg(folder.path()).stdin(input).stderr(log);
+        process::spawn(command).map_err(RuntimeError::file("start", &self.config.program))
     }
 
     fn allocate_ports(

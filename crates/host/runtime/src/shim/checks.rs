@@ -6,6 +6,7 @@ use std::os::fd::{AsFd, BorrowedFd};
 use std::path::Path;
 
 use conduct_api::{FailingCheck, InstanceChecks};
+use conduct_helper::channel::Connection;
 use conduct_model::InstanceId;
 use conduct_model::runtime::Health;
 
@@ -15,7 +16,6 @@ use crate::health::{CheckKind, Probing, Report};
 use crate::protocol::{ComponentSpec, ShimSpec};
 use crate::shim::children::Starter;
 use crate::shim::clock::boot_millis;
-use crate::shim::connection::Connection;
 use crate::shim::output::Output;
 
 /// A start check fails at first. Its reason is logged when this takes long.
@@ -81,11 +81,10 @@ impl Checks {
         for component in &starter.spec.components {
             for spec in &component.probers {
                 let stream = starter.start_prober(spec, output)?;
-                stream.set_nonblocking(true)?;
                 all.push(Prober {
                     component: component.name.clone(),
                     probing: spec.probing.clone(),
-                    connection: Some(Connection { stream, received: Vec::new() }),
+                    connection: Some(Connection::nonblocking(stream)?),
                     since: None,
                     logged_at: 0,
                     report: None,
@@ -101,7 +100,7 @@ impl Checks {
     pub(super) fn fds(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
         let working =
             self.probers.iter().chain(&self.of_names).filter(|prober| prober.since.is_some());
-        working.filter_map(|prober| Some(prober.connection.as_ref()?.stream.as_fd()))
+        working.filter_map(|prober| Some(prober.connection.as_ref()?.as_fd()))
     }
 
     /// Lets the checks of this kind work, and reads their reports. Returns whether there was one.
@@ -199,12 +198,12 @@ impl Checks {
 
 impl Prober {
     fn run(&mut self, output: &mut Output, now: u64) -> bool {
-        let Some(connection) = &mut self.connection else {
+        let Some(connection) = &self.connection else {
             return false;
         };
         let mut reports = Vec::new();
-        let is_open = (self.since.is_some() || connection.send(&self.probing))
-            && connection.receive(&mut reports);
+        let is_open = (self.since.is_some() || connection.send(&self.probing, None).is_ok())
+            && connection.drain(|report: Report, _| reports.push(report));
         if !reports.is_empty() && std::mem::take(&mut self.is_excused) {
             reports.retain(|report| *report == Report::Passed);
         }

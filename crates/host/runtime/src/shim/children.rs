@@ -8,6 +8,7 @@ use std::path::Path;
 use std::process::{Command, Stdio};
 
 use conduct_helper::isolation::Isolation;
+use conduct_helper::process::set_oom_score;
 use conduct_helper::programs::{allow_reopening, memory_file};
 use conduct_model::runtime::ExitStatus;
 use nix::errno::Errno;
@@ -320,7 +321,7 @@ const CORE_BYTES_MAX: u64 = 1;
 pub(crate) fn limit_process(groups: &Cgroups) -> io::Result<()> {
     groups.add_process(std::process::id())?;
     // Without the privilege to change the score, the child keeps its own.
-    let _ = std::fs::write("/proc/self/oom_score_adj", INSTANCE_OOM_SCORE.to_string());
+    let _ = set_oom_score(INSTANCE_OOM_SCORE);
     let core_bytes = getrlimit(Resource::RLIMIT_CORE)?.1.min(CORE_BYTES_MAX);
     Ok(setrlimit(Resource::RLIMIT_CORE, core_bytes, core_bytes)?)
 }

@@ -2,17 +2,17 @@
 //! thread, no async runtime, and needs only its run folder.
 
 use std::fs::File;
-use std::io::Write;
 use std::os::fd::{AsFd, BorrowedFd};
-use std::os::unix::fs::PermissionsExt;
 use std::os::unix::net::UnixListener;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
 use checks::Checks;
 use children::{Children, Ended, Starter};
+use conduct_helper::channel::Connection;
 use conduct_helper::isolation::Isolation;
-use conduct_helper::socket;
+use conduct_helper::process::{detach, report, set_oom_score};
+use conduct_helper::socket::{self, SocketKind};
 use conduct_model::runtime::{ExitStatus, Health, StopStage};
 use conduct_model::{ReloadSignal, SortedSet};
 use conduct_network::enter_own_network;
@@ -20,25 +20,22 @@ use conduct_volumes::{CopyLock, VolumeLock};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
-use nix::unistd::{chdir, setsid};
 use output::Output;
 
 use crate::cgroup::{Cgroups, MemoryAlarm};
 use crate::error::RuntimeError;
 use crate::folder::{RunFolder, read_json, write_json};
 use crate::health::CheckKind;
-use crate::lease::{DaemonSocket, Lease, Stamps, TERM_MILLIS};
+use crate::lease::{Lease, Stamps, TERM_MILLIS};
 use crate::pause::Paused;
 use crate::processes::{listed_children, supervised};
 use crate::protocol::{ComponentSpec, ExitRecord, FromShim, Hold, ShimSpec, ShimStart, ToShim};
 use crate::secrets::remove_secrets;
 use crate::shim::clock::{boot_millis, wall_millis};
-use crate::shim::connection::Connection;
 
 mod checks;
 mod children;
 pub(crate) mod clock;
-mod connection;
 mod output;
 
 pub use checks::read_checks;
@@ -67,21 +64,10 @@ pub(crate) fn shim_main(folder: PathBuf) -> ExitCode {
     match Shim::start(folder) {
         Ok(shim) => shim.run(),
         Err(why) => {
-            report_start(&ShimStart::Failed(why.with_causes()));
+            report(&ShimStart::Failed(why.with_causes()));
             ExitCode::FAILURE
         }
     }
-}
-
-/// Reports the result of the start to the daemon. If the daemon has died, the next one connects to
-/// the socket.
-fn report_start(message: &ShimStart) {
-    let Ok(mut line) = serde_json::to_vec(message) else {
-        return;
-    };
-    line.push(b'\n');
-    let mut stdout = std::io::stdout();
-    let _ = stdout.write_all(&line).and_then(|()| stdout.flush());
 }
 
 struct Shim {
@@ -124,14 +110,13 @@ impl Shim {
     fn start(folder: RunFolder) -> Result<Shim, RuntimeError> {
         let spec = read_spec(&folder)?;
         let failed = |what| RuntimeError::file(what, folder.path());
-        // Signals to the daemon's process group must not reach it, and it must keep no folder busy.
-        setsid().and_then(|_| chdir("/")).map_err(|it| failed("detach the shim of")(it.into()))?;
+        detach().map_err(failed("detach the shim of"))?;
         let volume_locks =
             spec.volume_locks.iter().map(VolumeLock::take).collect::<Result<_, _>>()?;
         let signals = block_signals().map_err(failed("watch signals for"))?;
         nix::sys::prctl::set_child_subreaper(true)
             .map_err(|errno| failed("become the reaper of")(errno.into()))?;
-        let _ = std::fs::write("/proc/self/oom_score_adj", SHIM_OOM_SCORE.to_string());
+        let _ = set_oom_score(SHIM_OOM_SCORE);
         let groups = Cgroups::from_paths(spec.cgroups.clone(), spec.cgroups_aside.clone());
         write_json(&folder.shim_pid(), &std::process::id())?;
         if let Some(network) = &spec.network {
@@ -220,7 +205,7 @@ impl Shim {
             }
             // Also report a start whose components have ended already.
             self.report_ready();
-            if let Some((lease, stamps)) = self.lease.as_mut().zip(self.daemons.take_stamps()) {
+            if let Some((lease, stamps)) = self.lease.as_mut().zip(self.daemons.stamps.take()) {
                 lease.follow(stamps);
             }
             for message in messages {
@@ -256,11 +241,11 @@ impl Shim {
         if self.is_held() {
             if !self.hold_is_reported && self.stopping.is_none() && self.children.are_held() {
                 self.hold_is_reported = true;
-                report_start(&ShimStart::Held);
+                report(&ShimStart::Held);
             }
         } else if !self.start_is_reported && self.children.containers_are_created() {
             self.start_is_reported = true;
-            report_start(&ShimStart::Ready { pid: self.children.main_pid() });
+            report(&ShimStart::Ready { pid: self.children.main_pid() });
         }
     }
 
@@ -354,7 +339,7 @@ impl Shim {
         self.is_ready_without_signal = false;
         if !self.start_is_reported {
             self.start_is_reported = true;
-            report_start(&ShimStart::Failed(why));
+            report(&ShimStart::Failed(why));
         }
     }
 
@@ -365,6 +350,8 @@ impl Shim {
                     lease.renew(stamp);
                 }
             }
+            // `DaemonConnections` has kept the file.
+            ToShim::Stamps => {}
             ToShim::Start if !self.is_held() || self.stopping.is_some() => {}
             ToShim::Start => match self.end_hold() {
                 Ok(()) => self.report_ready(),
@@ -639,41 +626,38 @@ const CONNECTIONS_MAX: usize = 4;
 
 pub(super) struct DaemonConnections {
     listener: UnixListener,
-    connections: Vec<Connection<DaemonSocket>>,
-    /// Standard input, a pipe that never blocks. It has the renewals of the lease from before the
+    connections: Vec<Connection>,
+    /// Standard input. It has the renewals of the lease from before the
     /// daemon could connect.
-    input: Option<Connection<File>>,
+    input: Option<Connection>,
+    /// The latest lease file, until the lease takes it.
+    stamps: Option<Stamps>,
 }
 
 impl DaemonConnections {
     pub(super) fn listen(path: &Path) -> Result<DaemonConnections, RuntimeError> {
         let failed = || RuntimeError::file("listen at", path);
-        // An earlier attempt may have left the socket.
-        let _ = std::fs::remove_file(path);
-        let listener = socket::listen(path).map_err(failed())?;
-        std::fs::set_permissions(path, std::fs::Permissions::from_mode(0o600)).map_err(failed())?;
-        listener.set_nonblocking(true).map_err(failed())?;
-        let stream = std::io::stdin().as_fd().try_clone_to_owned().map_err(failed())?.into();
-        let input = Some(Connection { stream, received: Vec::new() });
-        Ok(DaemonConnections { listener, connections: Vec::new(), input })
+        let listener = socket::listen(path, SocketKind::Stream).map_err(failed())?;
+        let input = std::io::stdin().as_fd().try_clone_to_owned().and_then(Connection::nonblocking);
+        let input = Some(input.map_err(failed())?);
+        Ok(DaemonConnections { listener, connections: Vec::new(), input, stamps: None })
     }
 
     pub(super) fn fds(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
-        let connections = self.connections.iter().map(|it| it.stream.stream.as_fd());
-        let input = self.input.iter().map(|input| input.stream.as_fd());
-        std::iter::once(self.listener.as_fd()).chain(connections).chain(input)
+        let connections = self.connections.iter().chain(&self.input).map(AsFd::as_fd);
+        std::iter::once(self.listener.as_fd()).chain(connections)
     }
 
     /// Also returns whether a connection has closed.
     pub(super) fn receive(&mut self) -> (Vec<ToShim>, bool) {
         let (mut messages, before) = (Vec::new(), self.connections.len());
-        self.input.take_if(|input| !input.receive(&mut messages));
-        self.connections.retain_mut(|connection| connection.receive(&mut messages));
+        let mut collect = |message, file: Option<File>| match message {
+            ToShim::Stamps => self.stamps = file.map(Stamps),
+            message => messages.push(message),
+        };
+        self.input.take_if(|input| !input.drain(&mut collect));
+        self.connections.retain(|connection| connection.drain(&mut collect));
         (messages, self.connections.len() < before)
-    }
-
-    fn take_stamps(&mut self) -> Option<Stamps> {
-        self.connections.iter_mut().find_map(|it| it.stream.stamps.take())
     }
 
     /// Accepts new connections, and sends `status` as the first message. Returns whether there was one.
@@ -683,13 +667,11 @@ impl DaemonConnections {
             if self.connections.len() == CONNECTIONS_MAX {
                 self.connections.remove(0);
             }
-            if stream.set_nonblocking(true).is_ok() {
-                let stream = DaemonSocket { stream, stamps: None };
-                let mut connection = Connection { stream, received: Vec::new() };
-                if connection.send(status) {
-                    self.connections.push(connection);
-                    has_new = true;
-                }
+            if let Ok(connection) = Connection::nonblocking(stream)
+                && connection.send(status, None).is_ok()
+            {
+                self.connections.push(connection);
+                has_new = true;
             }
         }
         has_new
@@ -697,6 +679,6 @@ impl DaemonConnections {
 
     /// Sends a message to all daemons. A connection that does not accept it is closed.
     pub(super) fn send(&mut self, message: &FromShim) {
-        self.connections.retain_mut(|connection| connection.send(message));
+        self.connections.retain(|connection| connection.send(message, None).is_ok());
     }
 }

@@ -55,8 +55,7 @@ async fn a_shim_of_the_first_version_works_with_this_daemon() {
     host.stop(instance, Span::secs(8));
     assert_eq!(host.ended(instance).await.status, ExitStatus::Code(5));
     let heard = shim.await.unwrap();
-    // The empty line carries the file with the lease.
-    assert_eq!(heard, ["", r#""started""#, r#"{"stop":8000}"#]);
+    assert_eq!(heard, [r#""stamps""#, r#""started""#, r#"{"stop":8000}"#]);
 }
 
 #[tokio::test]

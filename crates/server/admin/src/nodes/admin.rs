@@ -4,7 +4,6 @@
 //! user can open. A connection carries one request and the answers to it, a line of JSON each.
 
 use std::io::{self, BufRead, BufReader as BlockingReader, ErrorKind, Write};
-use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
@@ -16,8 +15,8 @@ use conduct_base::first_voter;
 use conduct_base::node::{NodeGone, NodeHandle, random_id};
 use conduct_base::peer_access::Need;
 use conduct_base::peers::{PeerRequest, ask_core_nodes};
-use conduct_base::state_dir::{FILE_MODE, daemon_pid};
-use conduct_helper::socket;
+use conduct_base::state_dir::daemon_pid;
+use conduct_helper::socket::{self, SocketKind};
 use conduct_io::tasks::supervised;
 use conduct_net::{Net, Sender};
 use conduct_node::{Command, Reply, Status, View};
@@ -111,14 +110,7 @@ pub fn serve(app: &Shared) -> anyhow::Result<AdminServer> {
 /// Opens a socket that only the daemon's user can use.
 pub fn listen(path: &Path) -> io::Result<UnixListener> {
     // A killed daemon leaves its socket. The lock of the folder says that no daemon uses it.
-    match std::fs::remove_file(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
-    let listener = socket::listen(path)?;
-    std::fs::set_permissions(path, std::fs::Permissions::from_mode(FILE_MODE))?;
-    listener.set_nonblocking(true)?;
-    UnixListener::from_std(listener)
+    UnixListener::from_std(socket::listen(path, SocketKind::Stream)?)
 }
 
 impl AdminServer {

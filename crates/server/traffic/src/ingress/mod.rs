@@ -8,8 +8,8 @@
 //! `routing.rs` says what the ingress should do, and this file tells its supervisor. `worker.rs` runs
 //! `conduct-ingress`.
 
-mod channel;
 pub mod metrics;
+mod protocol;
 pub mod routing;
 mod startup;
 mod supervisor;
@@ -24,23 +24,24 @@ use std::process::{ExitCode, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
-use anyhow::Context as _;
 use conduct_base::app::App;
 use conduct_base::clock;
 use conduct_base::history::History;
 use conduct_base::node::random_id;
 use conduct_base::setup::Setup;
-use conduct_io::tasks::{spawn_blocking, spawn_once};
+use conduct_helper::channel::{Channel, unpack};
+use conduct_helper::process::{self, Startup};
+use conduct_helper::socket::SocketKind;
+use conduct_io::tasks::spawn_blocking;
 use conduct_model::SortedMap;
 use conduct_node::Command;
 use conduct_runtime::{end_ingress, ingress_socket, reap_orphans};
-use tokio::io::{AsyncBufReadExt as _, BufReader};
 use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 
 use crate::domains::store::follow_certificates;
-use crate::ingress::channel::{Channel, Launch, Message, Report, unpack};
 use crate::ingress::metrics::RequestMetrics;
+use crate::ingress::protocol::{Launch, Message, Report};
 use crate::ingress::routing::{Traces, Wanted, follow_view};
 use crate::services::network::PublicPorts;
 use crate::services::proxies::Proxies;
@@ -90,8 +91,8 @@ pub async fn start(setup: &mut Setup) -> anyhow::Result<()> {
     setup.keep(Arc::new(Traces::default()));
     setup.keep(Arc::clone(&metrics));
     // An ingress that has outlived the previous daemon keeps its ports.
-    let is_booting =
-        setup.app.settings.ingress.is_some() && Channel::connect(&ingress_socket(&runs)).is_err();
+    let is_booting = setup.app.settings.ingress.is_some()
+        && Channel::connect(&ingress_socket(&runs), SocketKind::Packets).is_err();
     setup.keep(Arc::new(PublicPorts::new(!is_booting)));
     let Some(settings) = &setup.app.settings.ingress else {
         return Ok(spawn_blocking(move || end_ingress(&runs)).await??);
@@ -139,8 +140,8 @@ pub async fn start(setup: &mut Setup) -> anyhow::Result<()> {
 async fn connect(launch: &Launch) -> anyhow::Result<Channel> {
     let (path, digest) = (ingress_socket(&launch.runs), supervisor::digest_of(launch)?);
     let attend = async || {
-        let channel = Channel::connect(&path)?;
-        let hello = timeout(START_TIME_MAX, channel.receive()).await??;
+        let channel = Channel::connect(&path, SocketKind::Packets)?;
+        let hello = timeout(START_TIME_MAX, channel.receive_known()).await??;
         anyhow::ensure!(
             matches!(hello.0, Message::Hello(it) if it == digest),
             "another ingress runs"
@@ -155,21 +156,12 @@ async fn connect(launch: &Launch) -> anyhow::Result<Channel> {
     let log = supervisor::log_path(&launch.runs);
     // A full disk must not stop it.
     let errors = supervisor::open_log(&log).map_or_else(|_| Stdio::null(), Stdio::from);
-    let mut child = supervisor::process("ingress", launch)?
-        .stdin(Stdio::null())
-        .stdout(Stdio::piped())
-        .stderr(errors)
-        .spawn()?;
-    let (mut output, mut line) =
-        (BufReader::new(child.stdout.take().context("it has an output")?), String::new());
-    if timeout(START_TIME_MAX, output.read_line(&mut line)).await.is_err() {
-        child.start_kill()?;
-    }
-    spawn_once("ingress-supervisor", async move { _ = child.wait().await });
-    match line.as_str() {
-        "\n" => attend().await,
-        "" => anyhow::bail!("the ingress did not start; see {}", log.display()),
-        why => anyhow::bail!("{}", why.trim_end()),
+    let mut command = supervisor::process("ingress", launch)?;
+    command.stdin(Stdio::null()).stderr(errors);
+    match process::start("ingress-supervisor", command).await? {
+        Startup::Ready => attend().await,
+        Startup::Failed(why) => anyhow::bail!("{why}"),
+        Startup::NoResponse => anyhow::bail!("the ingress did not start; see {}", log.display()),
     }
 }
 
@@ -242,7 +234,7 @@ async fn instruct(channel: &Channel, (mut wanted, mut certificates): Inputs) -> 
 
 async fn take_reports(app: &App, channel: &Channel, first_version: u64) -> io::Result<()> {
     loop {
-        match channel.receive().await? {
+        match channel.receive_known().await? {
             (Message::Applied(version), _) => {
                 let version = version
                     .saturating_sub(first_version)

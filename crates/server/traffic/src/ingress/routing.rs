@@ -11,6 +11,7 @@ use conduct_base::members::floating_addresses;
 use conduct_base::node::{NodeHandle, random_id};
 use conduct_base::per_bundle::{PerBundle, Replaced};
 use conduct_base::settings::{INGRESS_ROLE, IngressSettings, machine_addresses};
+use conduct_helper::channel::pack;
 use conduct_ingress::{Purpose, Routing, Tracer, WantedPorts};
 use conduct_model::{BundleId, BundleName, SortedMap, SortedSet};
 use conduct_node::{
@@ -22,7 +23,6 @@ use tokio::time::{Instant, sleep, timeout};
 
 use crate::addresses::Addresses;
 use crate::domains::store::thumbprint;
-use crate::ingress::channel::pack;
 use crate::ingress::metrics::RequestMetrics;
 use crate::ingress::startup::STARTUP_TIMEOUT;
 use crate::services::network::{PublicPorts, is_silent, public_ips};

@@ -5,7 +5,7 @@
 //! takes over its sockets and its workers. These go on serving the connections that they have.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Write as _};
+use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
@@ -14,18 +14,20 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::Context as _;
+use conduct_helper::channel::{Channel, unpack};
+use conduct_helper::process::{detach, lock_directory, mark_critical, report};
+use conduct_helper::socket::{SocketKind, listen};
 use conduct_ingress::{Ports, WantedPorts};
 use conduct_io::tasks::{lock, spawn_once};
 use conduct_model::{Digest, SortedMap};
 use conduct_network::open_router_link;
 use conduct_runtime::{INGRESS_NAMES, ingress_socket};
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use tokio::io::Interest;
+use tokio::net::UnixListener;
 use tokio::process::Command;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::ingress::channel::{Channel, Launch, Message, OpenPorts, listen, unpack};
+use crate::ingress::protocol::{Launch, Message, OpenPorts};
 use crate::ingress::worker::SIGN_OF_LIFE_INTERVAL;
 
 /// How often it looks whether it should end, and tries again to open ports.
@@ -44,8 +46,6 @@ const REPORTS_MAX: usize = 256;
 /// At this size a log becomes the older one of two.
 const ACCESS_LOG_BYTES_MAX: u64 = 64 << 20;
 const LOG_BYTES_MAX: u64 = 4 << 20;
-/// The kernel should end any instance before the way to all of them.
-const OOM_SCORE: i32 = -900;
 
 /// What each worker should have.
 #[derive(Clone, Default)]
@@ -89,19 +89,12 @@ pub(super) fn open_log(path: &Path) -> io::Result<File> {
     File::options().create(true).append(true).mode(0o600).open(path)
 }
 
-/// Standard output gets an empty line when the ports are open, or else the reason.
+/// Reports a successful startup once the ports are open.
 pub(super) async fn run(launch: Launch) -> anyhow::Result<()> {
     let path = ingress_socket(&launch.runs);
     let started = start(launch, &path).await;
-    // Fails only if the daemon has ended. The next one connects to the socket.
-    let _ = writeln!(
-        io::stdout(),
-        "{}",
-        started.as_ref().err().map(|it| format!("{it:#}")).unwrap_or_default()
-    );
-    let (supervisor, folder) = started?;
-    // The lock lasts until the kernel has closed the ports.
-    std::mem::forget(folder);
+    report(&started.as_ref().map(drop).map_err(|error| format!("{error:#}")));
+    let supervisor = started?;
     let (mut needed_at, mut changes) = (Instant::now(), supervisor.given.subscribe());
     let is_calm = |it: &Given| it.is_attended && it.ports.failed.is_empty();
     while path.exists() && needed_at.elapsed() < IDLE_TIME_MAX {
@@ -132,15 +125,11 @@ pub(super) async fn run(launch: Launch) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn start(launch: Launch, path: &Path) -> anyhow::Result<(Arc<Supervisor>, File)> {
-    nix::sys::prctl::set_name(INGRESS_NAMES[0])?;
-    nix::unistd::setsid()?;
-    let (_, files_max) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    setrlimit(Resource::RLIMIT_NOFILE, files_max, files_max)?;
-    // Only root may ask for that.
-    let _ = fs::write("/proc/self/oom_score_adj", OOM_SCORE.to_string());
+async fn start(launch: Launch, path: &Path) -> anyhow::Result<Arc<Supervisor>> {
+    detach()?;
+    mark_critical(INGRESS_NAMES[0])?;
 
-    let (old, mut given) = (Channel::connect(path).ok(), Given::default());
+    let (old, mut given) = (Channel::connect(path, SocketKind::Packets).ok(), Given::default());
     if let Some(old) = &old {
         let inherited = timeout(HANDOVER_TIME_MAX, inherit(old, &mut given)).await;
         inherited.context("the running ingress does not answer")??;
@@ -177,7 +166,7 @@ async fn start(launch: Launch, path: &Path) -> anyhow::Result<(Arc<Supervisor>, 
     if let Some(old) = old {
         old.send(&Message::TakeOver, None).await?;
         while let Ok((Message::Worker { is_retired }, Some(file))) =
-            timeout(HANDOVER_TIME_MAX, old.receive()).await?
+            timeout(HANDOVER_TIME_MAX, old.receive_known()).await?
         {
             let (supervisor, channel) = (Arc::clone(&supervisor), Arc::new(Channel::new(file)?));
             spawn_once("ingress-worker", async move {
@@ -185,18 +174,12 @@ async fn start(launch: Launch, path: &Path) -> anyhow::Result<(Arc<Supervisor>, 
             });
         }
     }
-    let folder = File::open(path.with_file_name("."))?;
-    folder.lock()?;
-    fs::remove_file(path)
-        .or_else(|it| if it.kind() == ErrorKind::NotFound { Ok(()) } else { Err(it) })?;
-    let (listener, visited) = (listen(path)?, Arc::clone(&supervisor));
+    lock_directory(path)?;
+    let listener = UnixListener::from_std(listen(path, SocketKind::Packets)?)?;
+    let visited = Arc::clone(&supervisor);
     spawn_once("ingress-visitors", async move {
         loop {
-            match listener
-                .async_io(Interest::READABLE, socket2::Socket::accept)
-                .await
-                .and_then(|it| Channel::new(it.0))
-            {
+            match Channel::accept(&listener).await {
                 Ok(channel) => {
                     _ = spawn_once("ingress-visitor", Arc::clone(&visited).serve_visitor(channel));
                 }
@@ -205,14 +188,14 @@ async fn start(launch: Launch, path: &Path) -> anyhow::Result<(Arc<Supervisor>, 
         }
     });
     spawn_once("ingress-workers", Arc::clone(&supervisor).keep_worker());
-    Ok((supervisor, folder))
+    Ok(supervisor)
 }
 
 /// The old supervisor goes on meanwhile.
 async fn inherit(old: &Channel, given: &mut Given) -> io::Result<()> {
     old.send(&Message::Inherit, None).await?;
     loop {
-        match old.receive().await? {
+        match old.receive_known().await? {
             (Message::Socket(address, purpose), Some(file)) => {
                 given.ports.open.insert(address, (purpose, Arc::new(OwnedFd::from(file).into())));
             }
@@ -297,7 +280,7 @@ impl Supervisor {
         loop {
             let begun = Instant::now();
             let serve = async {
-                let (channel, far) = Channel::pair()?;
+                let (channel, far) = Channel::pair(SocketKind::Packets)?;
                 let mut child = process("ingress-worker", &self.launch)?
                     // By default mimalloc reserves 1 GiB at once, which would escape the memory limit.
                     .env("MIMALLOC_ARENA_RESERVE", "64MiB")
@@ -356,7 +339,8 @@ impl Supervisor {
         let listen = async {
             let mut silences = 0;
             while silences < SILENCES_MAX {
-                let Ok(received) = timeout(2 * SIGN_OF_LIFE_INTERVAL, channel.receive()).await
+                let Ok(received) =
+                    timeout(2 * SIGN_OF_LIFE_INTERVAL, channel.receive_known()).await
                 else {
                     silences += 1;
                     continue;
@@ -396,7 +380,7 @@ impl Supervisor {
     async fn serve_visitor(self: Arc<Supervisor>, channel: Channel) -> io::Result<()> {
         channel.send(&Message::Hello(digest_of(&self.launch)?), None).await?;
         loop {
-            match channel.receive().await?.0 {
+            match channel.receive_known().await?.0 {
                 Message::Attend => return self.serve_daemon(&channel).await,
                 Message::Inherit => {
                     let given = self.given.borrow().clone();
@@ -443,7 +427,7 @@ impl Supervisor {
                         Some(report) => channel.send(&Message::Report, Some(report.as_fd())).await?,
                         None => return Ok(()),
                     },
-                    received = channel.receive() => match received? {
+                    received = channel.receive_known() => match received? {
                         (Message::Routes { has_instances }, Some(file)) => {
                             self.given.send_modify(|it| it.routes = Some((Arc::new(file), has_instances)));
                         }

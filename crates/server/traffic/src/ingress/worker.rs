@@ -11,6 +11,8 @@ use std::thread::Thread;
 use std::time::Duration;
 
 use anyhow::Context as _;
+use conduct_helper::channel::{Channel, unpack};
+use conduct_helper::process::{set_memory_limit, set_oom_score, switch_user};
 use conduct_helper::seccomp::confine_to_sockets;
 use conduct_ingress::{Dialer, Ingress, NewCounts, Ports, REST_MAX};
 use conduct_model::SortedMap;
@@ -18,12 +20,11 @@ use conduct_network::InstanceDialer;
 use conduct_runtime::INGRESS_NAMES;
 use futures_util::FutureExt as _;
 use nix::sys::prctl;
-use nix::sys::resource::{Resource, getrlimit, setrlimit};
-use nix::unistd::{Gid, Uid, geteuid, setgroups, setresgid, setresuid};
+use nix::unistd::geteuid;
 use tokio::sync::{Mutex, watch};
 use tokio::time::{Instant, sleep, timeout};
 
-use crate::ingress::channel::{Channel, Launch, Message, OpenPorts, Report, unpack};
+use crate::ingress::protocol::{Launch, Message, OpenPorts, Report};
 
 /// Its user and group, if the daemon is root. No account, no instance and no other helper has this id.
 const WORKER_ID: u32 = 65_531;
@@ -43,14 +44,11 @@ const UNBUDGETED_BYTES_MAX: u64 = 512 << 20;
 pub(super) async fn run(launch: Launch) -> anyhow::Result<()> {
     prctl::set_name(INGRESS_NAMES[1])?;
     // The worker handles untrusted input, so it must not inherit the supervisor's OOM protection.
-    if let Err(error) = fs::write("/proc/self/oom_score_adj", "0") {
+    if let Err(error) = set_oom_score(0) {
         tracing::warn!(%error, "could not reset the OOM score");
     }
     if geteuid().is_root() {
-        let (user, group) = (Uid::from_raw(WORKER_ID), Gid::from_raw(WORKER_ID));
-        setgroups(&[])?;
-        setresgid(group, group, group)?;
-        setresuid(user, user, user)?;
+        switch_user(WORKER_ID)?;
     }
     // Other processes of its user must not read the keys of certificates.
     prctl::set_dumpable(false)?;
@@ -69,7 +67,7 @@ pub(super) async fn run(launch: Launch) -> anyhow::Result<()> {
     let (is_attended, is_retired) = (watch::Sender::new(false), watch::Sender::new(false));
     let obey = async {
         let mut sockets = SortedMap::new();
-        while let Ok(received) = channel.receive().await {
+        while let Ok(received) = channel.receive_known().await {
             let done = match received {
                 (Message::Socket(..) | Message::Ports, _) if *is_retired.borrow() => Ok(()),
                 (Message::Socket(address, _), Some(file)) => {
@@ -144,8 +142,7 @@ fn limit_memory(budget_bytes: u64) -> anyhow::Result<()> {
     // The budget counts twice to allow for fragmentation.
     let limit =
         budget_bytes.saturating_mul(2).saturating_add(mapped_kib * 1024 + UNBUDGETED_BYTES_MAX);
-    let limit = limit.min(getrlimit(Resource::RLIMIT_DATA)?.1);
-    Ok(setrlimit(Resource::RLIMIT_DATA, limit, limit)?)
+    Ok(set_memory_limit(limit)?)
 }
 
 fn dialer(
