@@ -324,7 +324,9 @@ impl<'d> Mounts<'d> {
         let subpath = mount.place.at("volume.subpath").map(Value::as_str).transpose()?;
         let subpath =
             subpath.map(|it| normal(it).display().to_string()).filter(|it| !it.is_empty());
+        let is_exclusive = !mount.is_read_only && !service.is_global() && shared != Some(true);
         let fields = [
+            ("exclusive", is_exclusive.into()),
             ("type", text(&options, "type")?.unwrap_or_default().replace("smb3", "cifs").into()),
             ("source", device.clone()),
             ("options", text(&options, "o")?.unwrap_or_default().into()),
@@ -334,7 +336,7 @@ impl<'d> Mounts<'d> {
         service.mount(&mount.target, mapping(&options, fields));
 
         let sharing = self.sharing(service, |source| *source == mount.source);
-        if mount.is_read_only || service.is_global() || shared == Some(true) {
+        if !is_exclusive {
             return Ok(());
         }
         self.check_replicas(mount, service)?;

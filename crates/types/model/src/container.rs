@@ -121,6 +121,8 @@ pub struct RemoteMount {
     /// A folder in it: relative, and without `..`.
     pub subpath: Option<String>,
     pub read_only: bool,
+    /// Only one project can have an exclusive mount of the same directory.
+    pub is_exclusive: bool,
 }
 
 impl RemoteMount {

@@ -40,6 +40,7 @@ const CONTAINER: &[&str] = &[
     "working-dir",
 ];
 const MOUNT: &[&str] = &[
+    "exclusive",
     "must-exist",
     "no-copy",
     "options",
@@ -405,6 +406,7 @@ fn mount(reader: &mut Reader<'_>, value: &Value) -> Option<Mount> {
         "private" => Mount::Private,
         kind @ ("cifs" | "nfs" | "nfs4") => Mount::Remote(RemoteMount {
             file_system: kind.to_owned(),
+            is_exclusive: flag(reader, fields, "exclusive"),
             options: reader.optional(fields, "options", literal).unwrap_or_default(),
             subpath: reader.optional(fields, "subpath", inner_path),
             read_only,

@@ -125,8 +125,14 @@ mod tests {
             (":/export", "soft", None),
         ] {
             let (file_system, source, options) = ("nfs".into(), source.into(), options.into());
-            let mount =
-                RemoteMount { file_system, source, options, subpath: None, read_only: false };
+            let mount = RemoteMount {
+                file_system,
+                source,
+                options,
+                subpath: None,
+                read_only: false,
+                is_exclusive: false,
+            };
             let found = kernel_options(&mount, |host| Ok(format!("<{host}>"))).ok();
             assert_eq!(found.as_ref().map(|(_, it)| &**it), expected);
             assert!(found.is_none_or(|(flags, _)| !flags.contains(MsFlags::MS_RDONLY)));

@@ -502,16 +502,14 @@ fn descriptor(conf: &Conf, annotation_paths: &[String]) -> Descriptor {
         names: Vec::new(),
     };
     let mut names = claims::names_of(&descriptor);
-    if !conf.remote_volumes.is_empty() {
-        names.extend(writable_shares(conf));
-    }
+    names.extend(exclusive_shares(conf));
     Descriptor { names, ..descriptor }
 }
 
-fn writable_shares(conf: &Conf) -> impl Iterator<Item = ClaimedName> {
+fn exclusive_shares(conf: &Conf) -> impl Iterator<Item = ClaimedName> {
     let mounts = conf.components.values().flat_map(|component| component.container.mounts.values());
     mounts.filter_map(|mount| match mount {
-        Mount::Remote(share) if !share.read_only => Some(ClaimedName::Share(share.location())),
+        Mount::Remote(share) if share.is_exclusive => Some(ClaimedName::Share(share.location())),
         _ => None,
     })
 }

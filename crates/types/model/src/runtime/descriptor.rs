@@ -195,7 +195,7 @@ impl fmt::Display for ClaimedName {
             ClaimedName::Service(name) => write!(f, "the service name {name}"),
             ClaimedName::Requests(pattern) => write!(f, "the path {pattern}"),
             ClaimedName::Port(port) => write!(f, "the port {port}"),
-            ClaimedName::Share(share) => write!(f, "write access to {share} without shared: true"),
+            ClaimedName::Share(share) => write!(f, "exclusive write access to {share}"),
         }
     }
 }
