@@ -186,8 +186,8 @@ def list_tests():
     for it in cargo("test", "--workspace", "--no-run"):
         if it.get("executable") and it["profile"]["test"]:
             folder = pathlib.Path(it["manifest_path"]).parent
-            is_system = it["target"]["name"] == "system"
-            if folder.name in PACKAGES or is_system:
+            is_system = it["target"]["name"] in ("system", "in-process")
+            if f"conduct-{folder.name}" in PACKAGES or is_system:
                 names = re.findall(r"(.*): test", subprocess.check_output([it["executable"], "--list"], text=True))
                 tests += [(it["executable"], folder, name) for name in names if not is_system or name.startswith(SYSTEM_TESTS)]
     return tests

@@ -1,14 +1,16 @@
 //! Zip archives, backups, images with their layers, and the archives of `conduct cp`.
 
 use std::fs;
-use std::io::{Cursor, Read as _, Seek as _, self};
+use std::io::{self, Cursor, Read as _, Seek as _};
 use std::path::Path;
 use std::sync::Arc;
 
-use conduct_bundle::archive::{Archive, Mode, Packing, Stamp, self};
+use conduct_bundle::archive::{self, Archive, Mode, Packing, Stamp};
 use conduct_client::backup::Backup;
-use conduct_image::{DockerArchive, DockerChoice, Export, Files, ImageTexts, Layer, Layout, StoredGzip, TarIndex};
-use conduct_image::unpack::{IdRange, Stack, self};
+use conduct_image::unpack::{self, IdRange, Stack};
+use conduct_image::{
+    DockerArchive, DockerChoice, Export, Files, ImageTexts, Layer, Layout, StoredGzip, TarIndex,
+};
 use conduct_model::{Blob, Digest};
 use tar::{EntryType, Header};
 

@@ -4,11 +4,14 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use conduct_model::{BundleId, Digest, NodeKey, Now, RequestId, SortedMap, System, Time, Wall};
 use conduct_model::runtime::Descriptor;
-use conduct_node::{AccessToken, ArchiveEvent, ClientHandle, Command, Config, Duty, Effect, Input, LeaseWish, Load, Node, Request, Restored, Settled, SettledMember, hostile};
+use conduct_model::{BundleId, Digest, NodeKey, Now, RequestId, SortedMap, System, Time, Wall};
+use conduct_node::{
+    AccessToken, ArchiveEvent, ClientHandle, Command, Config, Duty, Effect, Input, LeaseWish, Load,
+    Node, Request, Restored, Settled, SettledMember, hostile,
+};
+use conduct_state::codec::{self, FRAME_BYTES_MAX};
 use conduct_state::{Delta, Reading, State, WriterId};
-use conduct_state::codec::{FRAME_BYTES_MAX, self};
 
 use crate::support::{Seeds, Target};
 

@@ -14,7 +14,7 @@ mod samples;
 use std::net::SocketAddr;
 
 use conduct_api::{Frame, FrameReader, SessionFrame, TerminalSize};
-use conduct_io::listener::proxy_protocol::{Ends, self};
+use conduct_io::listener::proxy_protocol::{self, Ends};
 use conduct_model::{Cidr, HttpRule, PathMatch, SortedSet};
 use conduct_routing::{Router, RoutingTable};
 use framing::Framing;

@@ -9,7 +9,10 @@ use std::sync::Mutex;
 use conduct_api::{JoinDuty, JoinToken, LogPattern, Login, Timestamp};
 use conduct_compose::{Disk, Environment, Project, Reader, Record, Variables};
 use conduct_image::{Platform, Reference};
-use conduct_model::{Address, AddressRange, BundleId, Check, Cidr, Constraint, Digest, ImageName, NodeKey, Rate, RedirectTarget, RequestId, SecretId, SortedMap, VolumeEpoch, VolumeId, Word};
+use conduct_model::{
+    Address, AddressRange, BundleId, Check, Cidr, Constraint, Digest, ImageName, NodeKey, Rate,
+    RedirectTarget, RequestId, SecretId, SortedMap, VolumeEpoch, VolumeId, Word,
+};
 
 use crate::support::{Seeds, Target, examples, parts, seeds_of};
 

@@ -263,7 +263,7 @@ impl AsFd for Channel {
     }
 }
 
-/// A file in memory that nobody can change.
+/// Serializes `value` into a sealed memfd.
 pub fn pack(value: &impl Serialize) -> io::Result<File> {
     let mut file =
         File::from(memfd_create("conduct", MFdFlags::MFD_CLOEXEC | MFdFlags::MFD_ALLOW_SEALING)?);

@@ -69,7 +69,7 @@ pub fn stop(socket: &Path) -> io::Result<()> {
         if Instant::now() > deadline {
             let socket = socket.display();
             return Err(io::Error::other(format!(
-                "the process of {socket} did not end within {STOP_TIMEOUT:?}"
+                "the helper listening on {socket} did not exit within {STOP_TIMEOUT:?}"
             )));
         }
         std::thread::sleep(STOP_POLL_INTERVAL);

@@ -1,5 +1,7 @@
 //! Building blocks for asynchronous servers and clients: supervised tasks, listeners and TLS.
 
+// Clients also build for macOS and Windows.
+#[cfg(target_os = "linux")]
 pub mod listener;
 pub mod tasks;
 pub mod tls;

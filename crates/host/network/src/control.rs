@@ -168,7 +168,7 @@ impl Network {
         let why = match process::start("router", command).await? {
             Startup::Ready => return Ok(()),
             Startup::Failed(why) => why,
-            Startup::NoResponse => "it gave no answer".to_owned(),
+            Startup::NoResponse => "it did not respond".to_owned(),
         };
         Err(io::Error::other(format!("the router did not start: {why}; see {}", log.display())))
     }

@@ -2,7 +2,7 @@
 //!
 //! A B-tree generates tens of kilobytes of machine code for every key and value type, which dominated our
 //! build times. These types store their entries in sorted chunks. A lookup is a binary search, and an
-//! insertion moves at most one chunk of entries, so large maps stay fast too.
+//! insertion shifts one chunk and occasionally the list of chunks, so large maps stay fast too.
 
 /// Implements the iterator traits for a wrapper whose field `0` is another iterator.
 macro_rules! forward_iterator {
