@@ -29,7 +29,9 @@ impl Client {
     }
 
     pub async fn version(&self, node: &str) -> Result<NodeVersion, ClientError> {
-        self.call(Request::get(self.path(paths::VERSION, node)?), "a version").await
+        // On the first request, the node hashes its whole binary.
+        let request = Request::get(self.path(paths::VERSION, node)?);
+        self.send_within(&request, self.limits.change).await?.json("a version").await
     }
 
     /// Returns when the node has checked the program. `None`: the node runs it already.
