@@ -81,7 +81,10 @@ fn with_a_full_disk_a_node_refuses_changes_loses_nothing_and_recovers() {
     let first = wait_ready(&node, &id, 1).remove(0);
 
     // Small changes can still use reserved space, archives cannot.
+    // The daemon is paused, or the ballast could take a reserve that it releases meanwhile.
+    node.signal("STOP");
     let ballast = disk.fill();
+    node.signal("CONT");
     let other = Bundle::ready(folder.path(), "other", "");
     let refused = other.load(node.control()).unwrap();
     assert_eq!(refused.status, 403, "{}", refused.text());
@@ -94,6 +97,8 @@ fn with_a_full_disk_a_node_refuses_changes_loses_nothing_and_recovers() {
     }
     assert!(is_alive(first.pid));
     assert_eq!(scale_of(&node, &id), acknowledged);
+    assert!(node.log().contains("reserve released"));
+    assert_eq!(other.load(node.control()).unwrap().status, 403);
     node.kill();
     node.start(&[]);
     eventually("the node is ready with a full disk", || node.ready());

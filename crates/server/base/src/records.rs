@@ -124,8 +124,7 @@ impl<Report: FnMut(Written)> Writer<Report> {
 
     fn write(&mut self, batches: &[Batch]) -> Written {
         let mut outcome = self.try_write(batches);
-        if matches!(outcome, Err(DiskError::Full(_))) && self.reserve.is_full() {
-            tracing::warn!("disk full, reserve released");
+        if matches!(outcome, Err(DiskError::Full(_))) {
             self.reserve.release();
             outcome = self.try_write(batches);
         }

@@ -42,7 +42,7 @@ const FOLDER_MODE: u32 = 0o700;
 pub const FILE_MODE: u32 = 0o600;
 
 /// Enough for many thousand records when everything else is full.
-const RESERVE_BYTES: u64 = 8 * 1024 * 1024;
+pub const RESERVE_BYTES: u64 = 8 * 1024 * 1024;
 
 #[derive(Debug, thiserror::Error)]
 pub enum DiskError {
@@ -199,10 +199,10 @@ impl Reserve {
     }
 
     pub fn release(&self) {
-        if let Err(error) = fs::remove_file(&self.0)
-            && error.kind() != ErrorKind::NotFound
-        {
-            tracing::warn!(%error, "reserve not released");
+        match fs::remove_file(&self.0) {
+            Ok(()) => tracing::warn!("disk full, reserve released"),
+            Err(error) if error.kind() == ErrorKind::NotFound => {}
+            Err(error) => tracing::warn!(%error, "reserve not released"),
         }
     }
 

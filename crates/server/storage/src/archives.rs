@@ -12,7 +12,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::thread::{Builder, JoinHandle};
 
 use conduct_base::state_dir::{
-    DiskError, StateDir, create_folder, free_bytes, open_file, sync_folder,
+    DiskError, RESERVE_BYTES, StateDir, create_folder, free_bytes, open_file, sync_folder,
 };
 use conduct_model::{Blob, Digest, SortedMap};
 use conduct_volumes::disk::reserve_bytes;
@@ -138,6 +138,10 @@ impl Archives {
 
     /// Begins to write an archive that a client sends.
     pub(crate) fn begin_upload(&self) -> Result<Incoming, DiskError> {
+        // A released reserve is free space too, but only for the node's records.
+        if self.free_bytes()? < 2 * RESERVE_BYTES {
+            return Err(DiskError::Full(self.incomplete.clone()));
+        }
         self.begin_copy(self.bytes_max)
     }
 

@@ -337,8 +337,7 @@ impl AuditFiles {
         };
         match write() {
             // Operators must still be able to stop and unload what fills the disk.
-            Err(DiskError::Full(_)) if name.kind != Kind::Refusals && self.reserve.is_full() => {
-                tracing::warn!("disk full, reserve released");
+            Err(DiskError::Full(_)) if name.kind != Kind::Refusals => {
                 self.reserve.release();
                 write()
             }
