@@ -128,7 +128,8 @@ fn the_guide_to_snapshots_is_correct() {
     if !images::available() || !have("runc", "runc") || !have("restic", "restic") {
         return;
     }
-    let (registry, cluster) = (images::registry(), Cluster::start(3));
+    let (registry, cluster) =
+        (images::registry(), Cluster::with(3, &["conduct.snapshots.first-after=1h"]));
     let variables = [("CONDUCTR_HOST", cluster[0].ip().to_string()), registry.variable()];
     transcript::run(&guide("snapshots.md"), &[], &variables);
 }

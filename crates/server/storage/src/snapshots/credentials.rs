@@ -33,6 +33,10 @@ impl Snapshots {
                 anyhow!("this agent could not get the password for snapshots: {why}")
             });
         }
+        if will_write {
+            // Another node may just have acknowledged a new destination. The caller checks for quorum.
+            self.node.command(random_id(), Command::ReadQuorum).await?;
+        }
         // People make the same with `sha256sum`, as the guide shows.
         let text = format!("{volume}\n{}\n", self.cluster_password(will_write).await?);
         let password = Digest::of(text.as_bytes()).to_string();
