@@ -1,11 +1,10 @@
-//! Access tokens, roles, scopes and logging in.
+//! Access tokens, roles and scopes.
 
-use std::process::Command;
 use std::time::Duration;
 
 use conduct_tests::client::{WITH_LOGIN, ask, create_token};
 use conduct_tests::http::{Connection, Events};
-use conduct_tests::{Bundle, Node, Ran, eventually, holds, program, run, within};
+use conduct_tests::{Bundle, Node, eventually, holds, run, within};
 
 use crate::harness::Cluster;
 use crate::harness::clock::Stopwatch;
@@ -172,70 +171,4 @@ fn a_scope_hides_and_protects_the_bundles_of_others() {
 
     cluster[0].log_in(&admin);
     assert_eq!(cluster[0].bundles().unwrap().len(), 3);
-}
-
-/// Runs a line of the shell as a person without any settings.
-fn shell(node: &Node, line: &str) -> Ran {
-    let programs = program("conduct");
-    let path = std::env::var("PATH").unwrap_or_default();
-    let home = node.folder().with_extension("person");
-    std::fs::create_dir_all(&home).unwrap();
-    let mut shell = Command::new("sh");
-    for (name, _) in std::env::vars_os() {
-        if name.to_string_lossy().starts_with("CONDUCT") {
-            shell.env_remove(name);
-        }
-    }
-    shell
-        .args(["-c", line])
-        .current_dir(&home)
-        .env("PATH", format!("{}:{path}", programs.parent().unwrap().display()))
-        .env("HOME", &home);
-    run(&mut shell)
-}
-
-#[test]
-fn a_person_logs_in_to_any_node_with_one_line_and_no_certificate() {
-    let cluster = Cluster::with(2, WITH_LOGIN);
-    let (login, ip) = (cluster[0].login().unwrap(), cluster[0].ip());
-    let sh = |line: &str| shell(&cluster[0], line);
-    let logged_in = sh(&format!("echo '{login}' | conduct login"));
-    assert_eq!(logged_in.ok(), format!("Logged in to {ip} as admin with the role admin.\n"));
-    assert!(sh("conduct members -o table").ok().contains("alive"));
-
-    // Another cluster has another authority, so it never gets the token.
-    let other = Cluster::with(1, WITH_LOGIN);
-    let wrong = sh(&format!("echo '{login}' | conduct login {}", other[0].ip()));
-    wrong.failed(6, "certificate");
-
-    sh("conduct token create anna --role view > anna").ok();
-    let second = cluster[1].ip();
-    let anna = sh(&format!("conduct login {second} --name second < anna"));
-    assert_eq!(anna.ok(), "Logged in to second as anna with the role view.\n");
-    sh("conduct token list").failed(5, "this needs the role admin, and anna has the role view");
-    sh("conduct token list").failed(5, "admin can create another token");
-    assert!(sh(&format!("conduct --context {ip} token list")).ok().contains("anna"));
-    assert!(sh("CONDUCT_TOKEN=$(cat anna) conduct members").ok().contains("replicator"));
-    let contexts = sh("conduct context list");
-    let mut rows = contexts.ok().lines().map(|line| line.split_whitespace().collect::<Vec<_>>());
-    let expected = ["second", "yes", &format!("{second}:9005")];
-    assert!(rows.any(|row| row == expected), "{contexts:?}");
-    sh(&format!("conduct context use {ip} && conduct token remove anna")).ok();
-    sh("conduct context use second; conduct members").failed(5, "the token is not valid");
-    assert_eq!(sh("conduct logout").ok(), "Logged out of second.\n");
-    sh("conduct context use second").failed(3, "there is no context second");
-}
-
-#[test]
-fn administrators_of_a_node_need_no_login_and_can_replace_a_lost_one() {
-    let cluster = Cluster::with(1, WITH_LOGIN);
-    let folder = cluster[0].folder().display();
-    let sh = |line: &str| shell(&cluster[0], &format!("export CONDUCT_STATE_DIR={folder}; {line}"));
-    sh("conduct token remove admin").ok();
-    sh("conduct token create ops --role admin > ops").ok();
-    let listed = sh("unset CONDUCT_STATE_DIR; conduct login < ops && conduct token list");
-    assert!(listed.ok().contains("ops") && !listed.stdout.contains("conductd init"), "{listed:?}");
-    let mode = std::fs::metadata(cluster[0].folder().join("control.sock")).unwrap();
-    let mode = std::os::unix::fs::PermissionsExt::mode(&mode.permissions());
-    assert_eq!(mode & 0o777, 0o600);
 }

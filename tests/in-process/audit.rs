@@ -17,7 +17,7 @@ fn changes_are_recorded_with_their_authors_and_outlive_their_node() {
     cluster[0].log_in(anna.ok().trim());
     let id = conduct(&cluster[0], &format!("load -q {}", shop.archive().display()));
     let id = id.ok().trim();
-    cluster[0].scale(id, 2);
+    cluster.run(0, id, 2);
     let scale = format!("scale shop {} from 0 to 2", &id[..7]);
     let scaled = wait_entry(
         &cluster[1],

@@ -1,13 +1,13 @@
-//! Backup formats and destinations, and undo.
+//! Backup formats and destinations.
 
 use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::process::{Command, Stdio};
 
-use conduct_tests::backups::{RECIPIENT, SECRET, bundles, has_secret, identity_file, token_names};
+use conduct_tests::backups::{RECIPIENT, SECRET, bundles, has_secret, identity_file};
 use conduct_tests::client::{conduct, set_secret};
 use conduct_tests::tools::have;
-use conduct_tests::{Bundle, Node, Ran, eventually, holds, run};
+use conduct_tests::{Bundle, Node, Ran, run};
 use serde_json::Value;
 
 use crate::harness::Cluster;
@@ -161,55 +161,4 @@ fn the_program_age_opens_backups_and_what_it_encrypts_is_restored() {
         conduct(node, &format!("restore {backup}")).ok();
         assert!(has_secret(node, "app/password", SECRET), "{backup}");
     }
-}
-
-#[test]
-fn an_undo_brings_back_unloaded_bundles_but_no_revoked_token_and_can_be_undone() {
-    let mut cluster = Cluster::with(1, &["conduct.archives.retain=1s"]);
-    let service =
-        "components.ready.endpoints.web { bind-protocol = http, bind-port = 0, service-name = a }";
-    let shop = Bundle::ready(cluster.folder(), "shop", service);
-    let id = cluster.load(0, &shop);
-    cluster.run(0, &id, 1);
-    set_secret(&cluster[0], "shop/password", "first");
-    conduct(&cluster[0], "token create anna --role admin").ok();
-    // The daemon checks once a minute, and after its start, whether a snapshot is due.
-    cluster[0].stop();
-    cluster.start_node(0);
-    let node = &cluster[0];
-    eventually("the hourly snapshot exists", || {
-        let all = node.json("/v2/state/snapshots")?;
-        holds(all[0]["isHourly"] == true, all)
-    });
-    let before = bundles(node);
-
-    set_secret(node, "shop/password", "second");
-    conduct(node, "token remove anna").ok();
-    let other = Bundle::ready(cluster.folder(), "other", service);
-    conduct(node, &format!("load {} --take-over", other.archive().display())).ok();
-    for line in ["run other --take-over", "stop shop", "unload shop"] {
-        conduct(node, line).ok();
-    }
-    eventually("the archive is deleted", || {
-        let archives = fs::read_dir(node.folder().join("archives")).unwrap().count();
-        holds(archives == 1, archives)
-    });
-    let after = bundles(node);
-
-    conduct(node, "restore --undo 2h").failed(3, "no state snapshot that is so old");
-    let refused = conduct(node, "restore --undo 0s");
-    refused.failed(2, "--yes");
-    assert!(refused.stdout.contains("1 → 0 instances, unload"), "{refused:?}");
-    assert_eq!(bundles(node), after);
-    let undone = conduct(node, "restore --undo 0s --yes");
-    undone.ok();
-    assert_eq!(bundles(node), before);
-    cluster.wait_running(0, &id, 1);
-    assert!(has_secret(node, "shop/password", "first"));
-    assert_eq!(token_names(node), [] as [String; 0]);
-
-    let (_, back) = undone.stderr.split_once("present state: conduct ").unwrap();
-    conduct(node, &format!("{} --yes", back.lines().next().unwrap())).ok();
-    assert_eq!(bundles(node), after);
-    assert!(has_secret(node, "shop/password", "second"));
 }

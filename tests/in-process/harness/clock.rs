@@ -4,7 +4,7 @@
 //! computes or syncs a file. It is disabled. Instead, the clock ticks whenever the kernel reports that
 //! all threads of the process are asleep. Computing and waiting for a CPU or a disk take no virtual time.
 //!
-//! Certificates and child processes still use the real clock.
+//! Certificates, child processes and the CLI's relative dates (`--undo 5m`) still use the real clock.
 
 use std::fs::{self, File};
 use std::io::Read as _;
