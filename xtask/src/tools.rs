@@ -12,6 +12,15 @@ struct Tool {
 }
 
 const TOOLS: &[Tool] = &[
+    Tool { program: "git", package: "git", serves: "upgrades from the previous release" },
+    Tool { program: "mount", package: "mount", serves: "volumes and small disks" },
+    Tool { program: "pgrep", package: "procps", serves: "finding and signaling processes" },
+    // This package has no binary.
+    Tool {
+        program: "/var/lib/dpkg/info/python3-venv.list",
+        package: "python3-venv",
+        serves: "the original ConductR client",
+    },
     Tool { program: "openssl", package: "openssl", serves: "the measure for hashing speed" },
     Tool { program: "busybox", package: "busybox-static", serves: "images made on the spot" },
     Tool { program: "mkfs.ext4", package: "e2fsprogs", serves: "volumes with a size" },
