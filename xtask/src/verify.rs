@@ -231,7 +231,7 @@ fn timed_tests() -> Result<Counts, String> {
 fn other_tests() -> Result<Counts, String> {
     let skips = TIMED_TESTS.iter().flat_map(|it| ["--skip", it]);
     // Tests with real daemons often wait.
-    run_tests(&all_tests()?, &Vec::from_iter(skips), cores() * 5 / 2, Form::Short)
+    run_tests(&all_tests()?, &Vec::from_iter(skips), cores() * 3, Form::Short)
 }
 
 fn long_tests() -> Result<Counts, String> {
