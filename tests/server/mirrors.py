@@ -416,14 +416,6 @@ def primary_disk_fails(primary, mirror, third):
     power_on(primary)
 
 
-def primary_disk_hangs(primary, mirror, third):
-    sh(f"dmsetup suspend --nolockfs --noflush n{primary}")
-    try:
-        wait_for_disk_failover(mirror, third)
-    finally:
-        sh(f"dmsetup resume n{primary}")
-
-
 def disk_fails_before_all_off(primary, mirror, third):
     """Writes reach only the mirror, and no daemon learns of it. The primary boots first."""
     file = lambda node: next(it for it in devices(node) if "redis" in it.parts) / "mount/late"
@@ -444,7 +436,7 @@ def disk_fails_before_all_off(primary, mirror, third):
 
 
 FAULTS = [primary_off, mirror_off, primary_cut_off, mirror_cut_off, cut_between_copies, tunnel_cut,
-          primary_frozen, drain, all_off, second_fault, primary_disk_fails, primary_disk_hangs, disk_fails_before_all_off]
+          primary_frozen, drain, all_off, second_fault, primary_disk_fails, disk_fails_before_all_off]
 
 
 def under_writes(fault):
@@ -633,6 +625,30 @@ def throughput():
         print(f"{name}: {own} KiB/s, by hand {hand} KiB/s, {100 * own // hand} %")
     sh("""umount /hand; rmdir /hand; nft delete table ip hand
         for n in 1 2; do drbdsetup down hand$n; ip link delete hand$n; rm /n$n/hand; done""")
+
+
+def primary_disk_hangs():
+    """DRBD 8.4 may never complete a flush that hung. Only a reboot frees that device, so this runs last."""
+    primary, mirror, third = align()
+    WRITERS.extend(map(Writers, [Postgres, Redis]))
+    wait_for_writes()
+    sh(f"dmsetup suspend --nolockfs --noflush n{primary}")
+    try:
+        wait_for_disk_failover(mirror, third)
+    finally:
+        sh(f"dmsetup resume n{primary}")
+
+    def outcome():
+        stale = [volume["mirror"] for volume in volumes(third).values() if volume["mirror"]["status"] != "current"]
+        if not stale:
+            return "recovered"
+        blocked = re.findall(r"cs:StandAlone ro:Primary.* r-.*\n.* lo:0 pe:0 ua:0 ap:[1-9]", open("/proc/drbd").read())
+        assert len(blocked) == len(stale) and all("hangs" in (copy.get("problem") or "") for copy in stale), stale
+        assert "DiskFailing" in conduct("monitor alerts", third, False)
+        return "needs a reboot"
+    print(until("each old copy has resynced or is reported as blocked", outcome, pause=2))
+    wait_for_writes()
+    print("; ".join(writers.check() for writers in WRITERS))
 
 
 def tear_down():

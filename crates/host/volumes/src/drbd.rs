@@ -484,6 +484,10 @@ fn parse_status(text: &str, minor: u32) -> Option<Status> {
     let rebuilds = all.iter().filter_map(|(minor, it)| Some((long_rebuild_kib(it)?, *minor)));
     let shorter_rebuilds =
         long_rebuild_kib(words).map(|kib| rebuilds.filter(|it| *it < (kib, minor)).count());
+    // DRBD 8.4 never completes a flush that its disk finished during a suspension. Such a request is pending
+    // for the application, but neither for the disk nor for the peer.
+    let has_lost_request = !device.is_suspended && number("ap:")? > 0 && number("pe:")? == 0;
+    let is_waiting = number("lo:")? > 0 || has_lost_request;
     Some(Status {
         device,
         is_linked: link != "StandAlone",
@@ -491,7 +495,7 @@ fn parse_status(text: &str, minor: u32) -> Option<Status> {
         is_changing: matches!(disks.0, "Attaching" | "Negotiating"),
         is_rebuild_paused: flags.contains('u'),
         is_rebuild_queued: shorter_rebuilds >= Some(REBUILDS_MAX),
-        progress_kib: (number("lo:")? > 0).then_some(number("dw:")? + number("dr:")?),
+        progress_kib: is_waiting.then_some(number("dw:")? + number("dr:")?),
     })
 }
 
@@ -537,6 +541,16 @@ srcversion: 96ED19D4C144624490A9AB1
     }
 
     #[test]
+    fn a_request_that_stays_pending_after_a_suspension_counts_toward_a_stall() {
+        let progress = |text: &str| parse_status(text, 1000).unwrap().progress_kib;
+        let resumed = PROC_DRBD.replace("s---d-", "r-----");
+
+        assert_eq!(progress(PROC_DRBD), None);
+        assert_eq!(progress(&resumed), Some(2136));
+        assert_eq!(progress(&resumed.replace("pe:0", "pe:1")), None);
+    }
+
+    #[test]
     fn no_image_fills_the_last_word_of_its_bitmap() {
         for size in [32 << 20, (32 << 20) - 1, (32 << 20) + 1, 1_000_000_000] {
             let bytes = image_bytes(size);
@@ -550,7 +564,7 @@ srcversion: 96ED19D4C144624490A9AB1
         let rebuild = |(minor, (state, flags, kib))| {
             format!(
                 "{minor}: cs:{state} ro:Secondary/Primary ds:Inconsistent/UpToDate C {flags} \
-                 dw:0 dr:0 lo:0 wo:f oos:{kib}\n"
+                 dw:0 dr:0 lo:0 pe:0 ap:0 wo:f oos:{kib}\n"
             )
         };
         let rebuilds = [
