@@ -7,7 +7,7 @@ use crate::command::{cargo, output, root, shown, target};
 use crate::files::create_folder;
 
 /// The oldest commit with which the present sources have to work.
-const PINNED_COMMIT: &str = "23f985e8c52eb8dec0f46098eab5f627a9e528fe";
+const PINNED_COMMIT: &str = "820fa20f721c90888849f41dee2234b36502d1d0";
 
 /// Makes a later version of the present sources.
 const PATCH: &str = "tests/next-version.patch";
