@@ -139,8 +139,8 @@ fn attacks_fail_for_bundles_and_ordinary_users_and_succeed_for_an_exempt_bundle(
 fn a_daemon_without_root_isolates_bundles_by_user_namespaces() {
     let Some(target) = Target::start(NOBODY) else { return };
     let node = &target.node;
-    let doctor = run(&mut node.conductd(&["doctor"]));
-    assert!(doctor.ok().contains("isolated by user namespaces"), "{doctor:?}");
+    let doctor = run(node.conductd(&["doctor"]).arg("-Dconduct.isolation.exempt=[]"));
+    assert!(doctor.ok().contains("instances are isolated by user namespaces"), "{doctor:?}");
     assert_eq!(target.attack_as_bundle("attacker"), "");
     target.assert_victim_is_still_starting();
 
