@@ -11,7 +11,7 @@ fn apply(cluster: &Cluster, text: &str, variables: &[&str]) -> Ran {
     let file = cluster.folder().join("compose.yaml");
     fs::write(&file, text).unwrap();
     let mut command = cluster[0].conduct(&["apply"]);
-    command.arg(file).args(variables.iter().flat_map(|it| ["--env", it]));
+    command.arg(file).args(variables.iter().flat_map(|variable| ["--env", variable]));
     run(&mut command)
 }
 
@@ -19,13 +19,13 @@ fn apply(cluster: &Cluster, text: &str, variables: &[&str]) -> Ran {
 fn ready(node: &Node, name: &str) -> Vec<Instance> {
     let bundles = node.json("/v2/bundles").unwrap_or_default();
     let all = bundles.as_array().into_iter().flatten();
-    let named = all.filter(|it| it["attributes"]["bundleName"] == name);
-    let instances = named.flat_map(|it| node.instances(it["bundleId"].as_str().unwrap()));
-    instances.flatten().filter(|it| it.is_ready).collect()
+    let named = all.filter(|bundle| bundle["attributes"]["bundleName"] == name);
+    let instances = named.flat_map(|bundle| node.instances(bundle["bundleId"].as_str().unwrap()));
+    instances.flatten().filter(|instance| instance.is_ready).collect()
 }
 
 fn hosts(instances: &[Instance]) -> BTreeSet<&str> {
-    instances.iter().map(|it| it.host.as_str()).collect()
+    instances.iter().map(|instance| instance.host.as_str()).collect()
 }
 
 const MEMBERS: &str = "

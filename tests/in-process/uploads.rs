@@ -18,7 +18,7 @@ fn start_upload(node: &Node, body: &[u8], bytes: usize) -> Connection {
     connection
 }
 
-/// The sizes of the files in a folder of a node.
+/// The sizes of the files in one of a node's directories.
 fn sizes(node: &Node, folder: &str) -> Vec<u64> {
     let files = fs::read_dir(node.folder().join(folder)).expect("every node has this folder");
     files.filter_map(|file| Some(file.ok()?.metadata().ok()?.len())).collect()

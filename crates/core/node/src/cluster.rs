@@ -873,10 +873,9 @@ impl Duty {
 
 /// What the scheduler needs to know of a bundle.
 fn requirements(bundle: &Descriptor, start_timeout: Span, stop_grace: Span) -> Requirements {
-    let start_timeout = match bundle.kinds.iter().all(|it| *it == ComponentKind::Universal) {
-        true => start_timeout,
-        false => start_timeout + CONTAINER_CREATION_SPAN,
-    };
+    let has_containers = bundle.kinds.iter().any(|kind| *kind != ComponentKind::Universal);
+    let start_timeout =
+        if has_containers { start_timeout + CONTAINER_CREATION_SPAN } else { start_timeout };
     let mirror = bundle.is_mirrored().then_some(ComponentKind::Mirror);
     Requirements {
         name: bundle.name.as_str().into(),

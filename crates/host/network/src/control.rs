@@ -155,7 +155,7 @@ impl Network {
     }
 
     pub fn is_running(&self) -> bool {
-        self.files.connect().map_or_else(|it| it.kind() == ErrorKind::WouldBlock, |_| true)
+        self.files.connect().map_or_else(|error| error.kind() == ErrorKind::WouldBlock, |_| true)
     }
 
     async fn start_router(&self, first: &(Setup, Plan)) -> io::Result<()> {

@@ -30,8 +30,8 @@ pub(crate) enum Request {
     Attach(InstanceId),
     /// A TCP socket in the namespace of an instance.
     Socket(InstanceId),
-    /// From now on each `null` is answered with a TCP socket in the router's namespace. Nothing else can be
-    /// asked, so the ingress may have this call.
+    /// The router responds to each following `null` with a TCP socket in its namespace. The connection
+    /// accepts no other request, so it can be passed to the ingress.
     Sockets,
     /// The instance for which the router has connected from the first address to the second.
     Caller(SocketAddr, SocketAddr),

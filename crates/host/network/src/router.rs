@@ -130,8 +130,9 @@ fn log(error: &io::Error) {
 fn running_instances(setup: &Setup, lookup: InstanceLookup) -> io::Result<Vec<(InstanceId, u32)>> {
     let own = fs::read_link("/proc/thread-self/ns/net")?;
     // A shim that is starting has no namespace yet, and will ask by itself.
-    let has_namespace =
-        |pid: u32| fs::read_link(format!("/proc/{pid}/ns/net")).is_ok_and(|it| it != own);
+    let has_namespace = |pid: u32| {
+        fs::read_link(format!("/proc/{pid}/ns/net")).is_ok_and(|namespace| namespace != own)
+    };
     let with_shim = |instance| {
         let shim = (lookup.find)(&setup.runs, instance).ok()?.shim;
         has_namespace(shim).then_some((instance, shim))
