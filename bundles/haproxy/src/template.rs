@@ -343,9 +343,12 @@ impl Renderer<'_> {
 
         let selected = [system, version, endpoint].map(String::clone);
         let matching = self.context.endpoints.iter().filter(|exposed| key(exposed) == selected);
+        // A template cannot see a route's passwords or IP allowlist, so it cannot enforce them.
+        let acls = matching.clone().flat_map(|exposed| &exposed.acls);
+        let is_protected = acls.flat_map(|acl| &acl.http).any(|rule| rule.options().is_protected());
         let instances: SortedSet<SocketAddr> =
             matching.flat_map(|exposed| &exposed.instances).copied().collect();
-        if instances.is_empty() {
+        if instances.is_empty() || is_protected {
             return self.render_parts(&block.else_body, scope);
         }
 

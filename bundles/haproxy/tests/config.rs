@@ -13,7 +13,7 @@ use std::process::Command;
 use conduct_haproxy::changes::Change;
 use conduct_haproxy::config::{Quotable, Settings, Tls, User, render};
 use conduct_haproxy::template::{Context, Template};
-use conduct_model::{HttpRule, PathMatch, SortedSet};
+use conduct_model::{HttpRule, PathMatch, RouteOptions, SortedSet};
 use conduct_routing::{ExposedEndpoint, RoutingTable};
 use proptest::prelude::*;
 use samples::{endpoint, shop};
@@ -230,6 +230,21 @@ fn if_acl_outside_each_acls_keeps_the_default_rules() {
         "{{#ifAcl bundles 'shop' '1' 'web'}}yes{{/ifAcl}} {{~#eachAcls bundles}}{{/eachAcls}}";
     let text = render_template(template).unwrap();
     assert!(text.starts_with("yes\n") && text.contains("shop:web-acl-1"), "{text}");
+}
+
+#[test]
+fn if_acl_does_not_expose_a_protected_route() {
+    let mut endpoints = shop();
+    let allow = vec!["10.0.0.0/8".parse().unwrap()];
+    let rule = &mut endpoints[0].acls[0].http[1];
+    *rule = rule.clone().with_options(RouteOptions { allow, ..RouteOptions::default() });
+
+    let template: Template =
+        "{{#ifAcl 'shop' '1' 'web'}}open{{else}}closed{{/ifAcl}}".parse().unwrap();
+    let context =
+        Context { endpoints: &endpoints, settings: &settings(), override_config_dir: "/" };
+    let text = template.render(context).unwrap();
+    assert!(text.starts_with("closed"), "{text}");
 }
 
 #[test]
