@@ -98,6 +98,7 @@ impl Owner {
             System { name: name.parse().expect("a name"), version: "1".parse().expect("a name") };
         let requirements = Requirements {
             name: name.into(),
+            service: None,
             system: system.clone(),
             resources: Resources {
                 cpu_millis: 100,
@@ -116,6 +117,8 @@ impl Owner {
             remote_volumes: Vec::new(),
             keeps_running: true,
             can_overlap: true,
+            hardware: Default::default(),
+            is_one_off: false,
             spread: Spread::default(),
         };
 
@@ -124,7 +127,7 @@ impl Owner {
             scale: REPLICAS,
             affinity: None,
             request: 1,
-            secrets: 0,
+            secrets: Vec::new(),
             burst: Resources::default(),
             depends_on: Arc::default(),
             starts_after: Arc::default(),

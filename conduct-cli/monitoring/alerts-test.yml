@@ -9,13 +9,13 @@ tests:
       - {series: 'conduct_member_loss_risk{node="a", member="b", risk="quorum"}', values: '_x45 1x25'}
       - {series: 'conduct_snapshot_restic_missing{volume="never"}', values: '0x49 1x20'}
       - {series: 'up{job="conduct", node="c"}', values: '1x49 0x20'}
-      - {series: 'conduct_bundle_crash_loop{bundle="never-ready"}', values: '0x49 1x20'}
-      - {series: 'conduct_bundle_restarts_total{bundle="crashes"}', values: '7x49 8+1x20'}
-      - {series: 'conduct_bundle_desired_instances{bundle="crashes"}', values: '2x70'}
-      - {series: 'conduct_bundle_restarts_total{bundle="lost-a-node"}', values: '0x54 9x15'}
-      - {series: 'conduct_bundle_desired_instances{bundle="lost-a-node"}', values: '9x70'}
-      - {series: 'conduct_bundle_missing_instances{bundle="waits"}', values: '0x49 1x20'}
-      - {series: 'conduct_bundle_missing_instances{bundle="starts"}', values: '0x57 1x12'}
+      - {series: 'conduct_service_crash_loop{service="never-ready"}', values: '0x49 1x20'}
+      - {series: 'conduct_service_restarts_total{service="crashes"}', values: '7x49 8+1x20'}
+      - {series: 'conduct_service_desired_instances{service="crashes"}', values: '2x70'}
+      - {series: 'conduct_service_restarts_total{service="lost-a-node"}', values: '0x54 9x15'}
+      - {series: 'conduct_service_desired_instances{service="lost-a-node"}', values: '9x70'}
+      - {series: 'conduct_service_missing_instances{service="waits"}', values: '0x49 1x20'}
+      - {series: 'conduct_service_missing_instances{service="starts"}', values: '0x57 1x12'}
       - {series: 'conduct_volume_free_bytes{volume="fast"}', values: '1000-1x70'}
       - {series: 'conduct_volume_free_bytes{volume="slow"}', values: '2000-1x70'}
       - {series: 'conduct_volume_current_copies{volume="alone"}', values: '2x49 1x20'}
@@ -26,10 +26,10 @@ tests:
       - {series: 'conduct_snapshot_interval_seconds{volume="never"}', values: '1200x70'}
       - {series: 'conduct_snapshot_failures_total{volume="never"}', values: '0x49 1+1x20'}
       - {series: 'conduct_certificate_expiry_seconds{node="a"}', values: '607500x70'}
-      - {series: 'conduct_ingress_requests_total{bundle="bad"}', values: '0+100x70'}
-      - {series: 'conduct_ingress_errors_total{bundle="bad"}', values: '0x49 10+10x20'}
-      - {series: 'conduct_ingress_requests_total{bundle="quiet"}', values: '0+1x70'}
-      - {series: 'conduct_ingress_errors_total{bundle="quiet"}', values: '0+1x70'}
+      - {series: 'conduct_ingress_requests_total{service="bad"}', values: '0+100x70'}
+      - {series: 'conduct_ingress_errors_total{service="bad"}', values: '0x49 10+10x20'}
+      - {series: 'conduct_ingress_requests_total{service="quiet"}', values: '0+1x70'}
+      - {series: 'conduct_ingress_errors_total{service="quiet"}', values: '0+1x70'}
       - {series: 'conduct_tunnel_broken{member="b", port="9003"}', values: '_x50 1x20'}
       - {series: 'conduct_tunnel_missing{node="a"}', values: '0x49 1x20'}
       - {series: 'conduct_log_target_up{target="t"}', values: '1x49 0x20'}
@@ -50,9 +50,9 @@ tests:
           - {labels: '{alertname="DiskFailing", member="b"}', value: 1}
           - {labels: '{alertname="SinglePointOfFailure", member="b", risk="quorum"}', value: 1}
           - {labels: '{alertname="ResticMissing", volume="never"}', value: 1}
-          - {labels: '{alertname="CrashLoop", bundle="never-ready"}', value: 1}
-          - {labels: '{alertname="CrashLoop", bundle="crashes"}', value: 1}
-          - {labels: '{alertname="InstancesMissing", bundle="waits"}', value: 1}
+          - {labels: '{alertname="CrashLoop", service="never-ready"}', value: 1}
+          - {labels: '{alertname="CrashLoop", service="crashes"}', value: 1}
+          - {labels: '{alertname="InstancesMissing", service="waits"}', value: 1}
           - {labels: '{alertname="VolumeDegraded", volume="alone"}', value: 1}
           - {labels: '{alertname="ReplicaMismatch", volume="damaged"}', value: 1}
           - {labels: '{alertname="VolumeFull", volume="fast"}', value: 1}
@@ -60,7 +60,7 @@ tests:
           - {labels: '{alertname="SnapshotTooOld", volume="old"}', value: 1}
           - {labels: '{alertname="SnapshotTooOld", volume="never"}', value: 1}
           - {labels: '{alertname="CertificateExpiring", node="a"}', value: 1}
-          - {labels: '{alertname="HighErrorRate", bundle="bad"}', value: 1}
+          - {labels: '{alertname="HighErrorRate", service="bad"}', value: 1}
           - {labels: '{alertname="TunnelBroken", member="b", port="9003"}', value: 1}
           - {labels: '{alertname="TunnelMissing", node="a"}', value: 1}
           - {labels: '{alertname="LogTargetDown", target="t"}', value: 1}

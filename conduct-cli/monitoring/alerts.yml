@@ -31,18 +31,18 @@ groups:
           summary: "The cluster is not prepared for the loss of {{ $labels.member }}: {{ $labels.risk }}. See: conduct status"
       - alert: CrashLoop
         expr: >-
-          max by (bundle) (conduct_bundle_crash_loop) == 1
-          or max by (bundle) (increase(conduct_bundle_restarts_total[10m]) >= 3 * (conduct_bundle_desired_instances > 0))
+          max by (service) (conduct_service_crash_loop) == 1
+          or max by (service) (increase(conduct_service_restarts_total[10m]) >= 3 * (conduct_service_desired_instances > 0))
         labels: {severity: critical}
         annotations:
-          summary: "Instances of {{ $labels.bundle }} keep failing."
+          summary: "Instances of {{ $labels.service }} keep failing."
       - alert: InstancesMissing
         expr: >-
-          max by (bundle) (conduct_bundle_missing_instances) > 0
+          max by (service) (conduct_service_missing_instances) > 0
         for: 5m
         labels: {severity: warning}
         annotations:
-          summary: "{{ $labels.bundle }} is missing {{ $value }} of its instances."
+          summary: "{{ $labels.service }} is missing {{ $value }} of its instances."
       - alert: VolumeFull
         expr: >-
           max by (volume) (conduct_volume_full) == 1
@@ -84,11 +84,11 @@ groups:
           summary: "The certificate of {{ $labels.node }} expires within 7 days."
       - alert: HighErrorRate
         expr: >-
-          sum by (bundle) (increase(conduct_ingress_errors_total[5m])) / (sum by (bundle) (increase(conduct_ingress_requests_total[5m])) >= 20) > 0.05
+          sum by (service) (increase(conduct_ingress_errors_total[5m])) / (sum by (service) (increase(conduct_ingress_requests_total[5m])) >= 20) > 0.05
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.bundle }} fail."
+          summary: "{{ $value | humanizePercentage }} of the requests to {{ $labels.service }} fail."
       - alert: TunnelBroken
         expr: >-
           conduct_tunnel_broken == 1

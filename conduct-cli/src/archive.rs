@@ -9,12 +9,12 @@ use conduct_bundle::archive::{self as zip, ArchiveName, Limits};
 use conduct_bundle::conf::Conf;
 use conduct_client::{ApiVersion, Part};
 use conduct_hocon::Value;
-use conduct_model::BundleName;
+use conduct_model::{BundleName, ServiceSpec};
 
 use crate::bndl::{self, ArchiveFormat, ConfOptions, Format, Source, Target};
 use crate::layers::{Layers, Origin, ThinImage};
 use crate::sources::{FetchedSource, Temporary};
-use crate::{Exit, Failure, OrFail as _, Output};
+use crate::{Exit, Failure, OrFail as _, Output, sanitize};
 
 /// Fallback name for an uploaded archive whose `bundle.conf` has no valid bundle name.
 const DEFAULT_NAME: &str = "bundle";
@@ -30,9 +30,20 @@ pub(crate) struct Archive {
     /// Contents of the archive's `bundle.conf`, if any.
     pub(crate) text: Option<String>,
     pub(crate) conf: Option<Value>,
+    /// The encoded spec, if this is the configuration archive of a service.
+    pub(crate) spec: Option<String>,
     /// Image layers that the archive references but does not contain, grouped by image.
     pub(crate) layers: Vec<Layers>,
     _temporary: Vec<Temporary>,
+}
+
+pub(crate) fn decode_spec(text: &str) -> Result<ServiceSpec, Failure> {
+    conduct_bundle::spec::decode(text).map_err(|reason| {
+        Failure::new(
+            Exit::Failed,
+            format!("could not read the service's settings: {}", sanitize(&reason)),
+        )
+    })
 }
 
 pub(crate) fn is_zip(fetched: &FetchedSource) -> Result<bool, Failure> {
@@ -74,7 +85,8 @@ pub(crate) fn open(fetched: FetchedSource, label: Option<&str>) -> Result<Archiv
     let bytes = archive.bytes();
     let layers =
         vec![Layers { blobs: archive.layers().or_fail(Exit::Failed, name)?, origin: None }];
-    Ok(Archive { path, bytes, file_name, text, conf, layers, _temporary: fetched.temporary })
+    let spec = archive.spec().or_fail(Exit::Failed, name)?;
+    Ok(Archive { path, bytes, file_name, text, conf, spec, layers, _temporary: fetched.temporary })
 }
 
 pub(crate) fn pack(
@@ -174,14 +186,42 @@ impl Archive {
         })
     }
 
-    pub(crate) fn from_configuration(
-        packing: &zip::ArchiveBuilder<'_>,
-        name: &str,
+    /// Packs the configuration archive of a service from its spec and its mounted `files`.
+    pub(crate) fn from_spec(
+        spec: &ServiceSpec,
+        mut files: zip::ArchiveBuilder<'_>,
         output: &mut Output,
     ) -> Result<Archive, Failure> {
+        let name = spec.service.as_ref().map_or("the job", |service| &service.name);
+        let context = format!("could not pack the configuration of {name}");
+        let text = conduct_bundle::spec::encode(spec);
+        conduct_bundle::spec::decode(&text).map_err(|reason| {
+            Failure::new(Exit::Usage, sanitize(&format!("{context}: {reason}")))
+        })?;
+        files.add_bytes(zip::SPEC_NAME, zip::Mode::FILE, text).or_fail(Exit::Failed, context)?;
         write_temporary(name, Some("config"), |target| {
-            bndl::write(packing, target, ArchiveFormat::Zip, output)
+            bndl::write(&files, target, ArchiveFormat::Zip, output)
         })
+    }
+
+    pub(crate) fn read_spec(&self) -> Result<ServiceSpec, Failure> {
+        decode_spec(self.spec.as_deref().unwrap_or_default())
+    }
+
+    /// Copies the configuration archive of a service, replacing its spec.
+    pub(crate) fn with_spec(
+        &self,
+        spec: &ServiceSpec,
+        output: &mut Output,
+    ) -> Result<Archive, Failure> {
+        const CONTEXT: &str = "could not copy the mounted files";
+        let file = File::open(&self.path).or_fail(Exit::Failed, CONTEXT)?;
+        let old = zip::Archive::open(file, Limits::default()).or_fail(Exit::Failed, CONTEXT)?;
+        let mut files = zip::ArchiveBuilder::new(old.root(), zip::ZipTime::EARLIEST)
+            .or_fail(Exit::Failed, CONTEXT)?;
+        files.add_archive(&old).or_fail(Exit::Failed, CONTEXT)?;
+        files.remove(zip::SPEC_NAME);
+        Archive::from_spec(spec, files, output)
     }
 
     /// Returns the `bundle.conf` values that version 1 of the control API expects as form fields.
@@ -221,12 +261,17 @@ pub(crate) fn upload_parts(
     api: ApiVersion,
 ) -> Vec<Part> {
     let mut parts = Vec::new();
-    match api {
-        ApiVersion::One => {
+    match (api, configuration.and_then(|archive| archive.spec.clone())) {
+        (_, Some(text)) => parts.push(Part::Text {
+            name: "serviceSpec",
+            file_name: zip::SPEC_NAME.to_owned(),
+            text,
+        }),
+        (ApiVersion::One, None) => {
             let fields = bundle.form_fields(configuration).into_iter();
             parts.extend(fields.map(|(name, text)| Part::Field { name, text }));
         }
-        ApiVersion::Two => {
+        (ApiVersion::Two, None) => {
             let overlay = configuration.and_then(|archive| archive.text.clone());
             for (name, text) in
                 [("bundleConf", bundle.text.clone()), ("bundleConfOverlay", overlay)]

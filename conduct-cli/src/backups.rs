@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use conduct_api::{SavedObject, SavedState};
 use conduct_client::backup::{Backup, BackupError, Passphrase};
 use conduct_client::{ByteCounter, S3Object, download, redact_url, upload};
+use conduct_model::{SortedSet, split_display_name};
 use tempfile::NamedTempFile;
 
 use crate::errors::transfer_failure;
@@ -141,7 +142,21 @@ pub(crate) fn temporary_file() -> Result<NamedTempFile, Failure> {
     NamedTempFile::new().or_fail(Exit::Failed, "could not create a temporary file")
 }
 
-/// Summarizes a backup's contents, such as `2 bundles, 1 token, 3 secrets, the CA, 40 audit
+/// Counts the services, regardless of how many releases each has, and the plain bundles if any.
+pub(crate) fn count_services(state: &SavedState) -> String {
+    let names = state.bundles.iter().map(|bundle| bundle.name.as_str());
+    let (services, bundles): (Vec<_>, Vec<_>) =
+        names.partition(|name| split_display_name(name).is_some());
+    let services = SortedSet::from_iter(services);
+    let parts = [
+        (!services.is_empty() || bundles.is_empty())
+            .then(|| pluralize(services.len(), "service", "services")),
+        (!bundles.is_empty()).then(|| pluralize(bundles.len(), "bundle", "bundles")),
+    ];
+    parts.into_iter().flatten().collect::<Vec<_>>().join(", ")
+}
+
+/// Summarizes a backup's contents, such as `2 services, 1 token, 3 secrets, the CA, 40 audit
 /// entries`.
 pub(crate) fn describe(
     state: &SavedState,
@@ -153,7 +168,7 @@ pub(crate) fn describe(
         state.objects.iter().filter(|object| object.kind == SavedObject::TOKEN_KIND).count();
     let nonzero = |number, one, many| (number > 0).then(|| pluralize(number, one, many));
     let parts = [
-        Some(pluralize(state.bundles.len(), "bundle", "bundles")),
+        Some(count_services(state)),
         nonzero(tokens, "token", "tokens"),
         nonzero(state.secrets.len(), "secret", "secrets").filter(|_| has_secrets),
         has_ca.then(|| "the CA".to_owned()),

@@ -36,10 +36,14 @@ impl Session<'_> {
     /// Returns how suggested commands should refer to `bundle`: by name if the name is unambiguous,
     /// otherwise by ID.
     pub(crate) async fn reference(&mut self, bundle: &Bundle) -> Result<String, Error> {
+        if bundle.service().is_some() && !bundle.is_spare {
+            return Ok(self.label(&bundle.display_name()));
+        }
+
         // Ignore request failures, since the ID is always a valid fallback.
         let all = self.client()?.bundles_matching(bundle.name()).await.unwrap_or_default();
         Ok(match find(&all, bundle.name()).as_slice() {
-            [one] if one.bundle_id == bundle.bundle_id => self.label(bundle.name()),
+            [one] if one.bundle_id == bundle.bundle_id => self.label(&bundle.display_name()),
             _ => self.id(&bundle.bundle_id),
         })
     }
@@ -59,7 +63,7 @@ impl Session<'_> {
     pub(crate) fn find_unique(&self, all: &[Bundle], reference: &str) -> Result<Bundle, Error> {
         let describe = |bundle: &Bundle| {
             let tag = bundle.tag().map(|tag| format!(" {tag}")).unwrap_or_default();
-            sanitize(&format!("{}  {}{tag}", self.id(&bundle.bundle_id), bundle.name()))
+            sanitize(&format!("{}  {}{tag}", self.id(&bundle.bundle_id), bundle.display_name()))
         };
 
         let found = find(all, reference);
@@ -82,7 +86,8 @@ impl Session<'_> {
 
                 let failure =
                     Failure::new(Exit::NotFound, format_args!("no service matches {reference}"));
-                let suggestion = nearest_name(&reference, all.iter().map(Bundle::name));
+                let names: Vec<String> = all.iter().map(Bundle::display_name).collect();
+                let suggestion = nearest_name(&reference, names.iter().map(String::as_str));
                 let failure = match suggestion {
                     Some(suggestion) => {
                         failure.hint(format_args!("Did you mean {}?", sanitize(suggestion)))
@@ -94,8 +99,10 @@ impl Session<'_> {
                 Err(failure.hint(format_args!("List what is deployed: {list}")).into())
             }
             several => {
-                let message =
-                    format!("{reference} matches {} bundles; use a longer ID", several.len());
+                let message = format!(
+                    "{reference} matches {} releases; use a longer name or ID",
+                    several.len()
+                );
                 let failure = Failure::new(Exit::NotFound, message);
                 Err(several
                     .iter()
@@ -116,6 +123,7 @@ pub(crate) fn find<'b>(all: &'b [Bundle], reference: &str) -> Vec<&'b Bundle> {
             let mut tags = bundle.attributes.tags.iter();
             let (name, tag) = reference.split_once(':').unwrap_or((reference, ""));
             reference == bundle.name()
+                || reference == bundle.display_name()
                 || (name == bundle.name() && tags.any(|candidate| candidate == tag))
         },
         // A bundle's short ID is also a prefix of its configured variants, so prefer the plain

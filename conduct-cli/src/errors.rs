@@ -109,7 +109,7 @@ fn status_failure(status: u16, phrase: &str, code: &str, body: &str, url: &str) 
             .hint("Log in: conduct login")
             .hint("On a node, administrators do not need to log in: sudo conduct …"),
         (429, _) => failure.hint("Try again in a moment."),
-        (504, _) => failure.hint("It may still take effect: see conduct info"),
+        (504, _) => failure.hint("It may still take effect: see conduct events"),
         _ => failure,
     }
 }

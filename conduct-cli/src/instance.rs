@@ -5,7 +5,7 @@ use std::io;
 
 use conduct_api::{Bundle, Execution, SessionAction, SessionFrame};
 use conduct_client::{SessionReceiver, SessionSender};
-use conduct_compose::{SIDECARS_ANNOTATION, sidecar_component};
+use conduct_compose::sidecar_component;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 
 use crate::errors::Error;
@@ -48,10 +48,12 @@ impl Session<'_> {
         component: Option<&str>,
         action: &SessionAction,
     ) -> Result<(SessionSender, SessionReceiver), Error> {
+        let reference = self.enter_project(reference)?;
         let (bundle, instance) = self.instance(reference).await?;
-        let sidecars = bundle.attributes.annotations.get(SIDECARS_ANNOTATION);
-        let sidecar = sidecars
-            .and_then(|sidecars| sidecars.get(reference))
+        let sidecar = bundle
+            .service
+            .as_ref()
+            .and_then(|service| service.sidecars.get(reference))
             .map(|_| sidecar_component(reference));
         let client = self.client()?;
         let component = component.or(sidecar.as_deref());

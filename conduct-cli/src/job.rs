@@ -1,7 +1,6 @@
 //! `conduct run --once`: runs a service or image as a one-off job, streams its output and removes
 //! it afterward. Scheduled jobs are loaded by the same code.
 
-use std::fs::File;
 use std::hash::{BuildHasher as _, RandomState};
 use std::io::{IsTerminal as _, Write as _};
 use std::path::Path;
@@ -9,11 +8,13 @@ use std::rc::Rc;
 use std::time::Duration;
 
 use conduct_api::{Bundle, LoadQuery, LogLine, LogQuery, LogStream, paths};
-use conduct_bundle::archive as zip;
-use conduct_bundle::archive::{ArchiveBuilder, CONF_NAME, Limits, Mode, ZipTime};
+use conduct_bundle::conf::{Blocks, host_volume_name};
 use conduct_client::{Client, ClientError};
-use conduct_hocon::{Object, Value, nearest_name};
-use conduct_model::{Check, SecretName, SortedMap, SortedSet};
+use conduct_hocon::{Value, nearest_name};
+use conduct_model::{
+    Check, FileSystemType, Mount, OnQuarantine, Restart, SecretName, ServiceSpec, SortedMap,
+    SortedSet, Spread, VolumeAccess,
+};
 use tokio::io::AsyncReadExt as _;
 #[cfg(unix)]
 use tokio::signal::unix::{SignalKind, signal};
@@ -63,11 +64,11 @@ pub(crate) struct JobSettings {
     /// Set an environment variable for the job
     #[arg(short, long, value_name = "NAME=VALUE", value_parser = bndl::parse_variable)]
     env: Vec<(String, String)>,
-    /// Project whose host names and secrets the job can use
-    #[arg(long, value_name = "NAME")]
+    /// The ConductR name for `--project`: the job can use its host names and secrets.
+    #[arg(long, hide = true, value_name = "NAME")]
     system: Option<String>,
-    /// Expose a project secret to the job, with the same syntax as conduct load
-    #[arg(long, value_name = "NAME[,KEY=VALUE…]", value_parser = bndl::parse_secret, requires = "system")]
+    /// Expose a secret of --project to the job, with the same syntax as conduct load
+    #[arg(long, value_name = "NAME[,KEY=VALUE…]", value_parser = bndl::parse_secret)]
     secret: Vec<(SecretName, Value)>,
     /// Memory for the job, such as 2GiB
     #[arg(long, value_name = "SIZE", value_parser = bndl::parse_size)]
@@ -145,6 +146,14 @@ pub(crate) async fn run(
     };
 
     let short_id = session.id(&id);
+    // The cluster removes a failed job later, so that it can still be inspected.
+    let outcome = match outcome {
+        Err(Error::Failure(failure)) if matches!(failure.exit, Exit::Remote(_)) => {
+            let why = session.command(&format!("why {short_id}"));
+            return Err(failure.hint(format_args!("Details: {why}")).into());
+        }
+        other => other,
+    };
     if matches!(&outcome, Err(Error::Client(error)) if error.is_connection()) {
         let logs = session.command(&format!("logs {short_id}"));
         session.output.warning(format_args!("the job may still be running; see: {logs}"));
@@ -178,7 +187,6 @@ pub(crate) fn shutdown_signal() -> Result<impl Future<Output = Exit>, Failure> {
 }
 
 struct PackedService {
-    project: String,
     bundle: Rc<Archive>,
     configuration: Archive,
 }
@@ -200,6 +208,7 @@ async fn find_service(
     if declared.iter().any(|service| service == name) {
         let mut project = files.read(&named, session).await?.project;
         project.retain_services(&named, false);
+        project.services.retain(|service| service.policies.pre_start_of.as_deref() != Some(name));
         if project.is_numbered(name) {
             let text = format!(
                 "{} has numbered replicas, and a job would act as an extra replica",
@@ -231,17 +240,19 @@ async fn find_service(
         project.services[0].sidecars.clear();
         let (bundle, configuration) =
             pack_service(&project.name, &project.services[0], sources, session).await?;
-        return Ok(Some(PackedService { project: project.name, bundle, configuration }));
+        return Ok(Some(PackedService { bundle, configuration }));
     }
 
     reject_env_file(name, session)?;
+    // A name with a tag or a slash refers to an image or a file, unless it is `PROJECT/SERVICE`.
     let qualified = match session.options.project {
-        Some(_) => session.qualify(name).await?,
-        None => name.to_owned(),
+        Some(_) if !name.contains([':', '/']) => session.qualify(name).await?,
+        _ => name.to_owned(),
     };
-    // A name with a tag or a slash refers to an image or a file.
-    let all = if name.contains([':', '/']) { Vec::new() } else { session.bundles().await? };
-    let is_service = |bundle: &Bundle| bundle.name() == qualified && bundle.service().is_some();
+    let all = if name.contains(':') { Vec::new() } else { session.bundles().await? };
+    let is_service = |bundle: &Bundle| {
+        bundle.service().is_some() && (bundle.name() == qualified || bundle.display_name() == name)
+    };
     let Some(release) = all
         .iter()
         .filter(|bundle| is_service(bundle) && bundle.configuration_digest.is_some())
@@ -253,11 +264,7 @@ async fn find_service(
 
     let bundle = open(download(release, paths::BUNDLE_ARCHIVE, session).await?, None)?;
     let configuration = open(download(release, paths::BUNDLE_CONFIGURATION, session).await?, None)?;
-    Ok(Some(PackedService {
-        project: release.attributes.system.clone(),
-        bundle: Rc::new(bundle),
-        configuration,
-    }))
+    Ok(Some(PackedService { bundle: Rc::new(bundle), configuration }))
 }
 
 /// Rejects `--env-file` for jobs that don't come from a Compose file. The flag only sets Compose
@@ -282,59 +289,104 @@ fn reject_typo(name: &str, services: &[String]) -> Result<(), Failure> {
         .hint(format_args!("For an image, add its tag: {name}:latest")))
 }
 
-fn mounted_secrets(conf: &Value) -> SortedSet<String> {
-    fn values(object: Option<&Value>) -> impl Iterator<Item = &Value> {
-        object
-            .and_then(|value| value.as_object().ok())
-            .into_iter()
-            .flat_map(Object::entries)
-            .map(|entry| entry.value)
-    }
-    let mounts = values(conf.get("components"))
-        .flat_map(|component| values(component.at("container.mounts")));
-    let secrets = mounts.filter(|mount| mount.get("type") == Some(&"secret".into()));
-    secrets.filter_map(|mount| Some(mount.get("source")?.as_str().ok()?.to_owned())).collect()
+fn mounted_secrets(spec: &ServiceSpec) -> SortedSet<SecretName> {
+    let mounts = spec.components.values().flat_map(|component| component.container.mounts.values());
+    mounts
+        .filter_map(|mount| if let Mount::Secret(name) = mount { Some(name.clone()) } else { None })
+        .collect()
 }
 
 /// Restricts the mounts that a one-off job inherits from its service. Volume mounts are removed,
 /// and bind mounts that allow only one writer become read-only. NFS and CIFS mounts also become
 /// read-only if the service is running. Returns the mount targets that were made read-only.
-fn restrict_mounts(conf: &mut Value, is_running: bool) -> Vec<String> {
-    fn entries(object: Option<&Value>) -> impl Iterator<Item = (&str, &Value)> {
-        let object = object.and_then(|value| value.as_object().ok());
-        object.into_iter().flat_map(Object::entries).map(|entry| (entry.key, entry.value))
-    }
-
-    let original = conf.clone();
-    let is_remote_writer = is_running && conf.remove(&["remote-volumes"]).is_some();
-    let mut read_only = Vec::new();
-    for (name, component) in entries(original.get("components")) {
-        for (target, mount) in entries(component.at("container.mounts")) {
-            let path = ["components", name, "container", "mounts", target];
-            let text =
-                |key| mount.get(key).and_then(|value| value.as_str().ok()).unwrap_or_default();
-            let has_writer = match text("type") {
-                "volume" => {
-                    conf.remove(&path);
-                    continue;
+fn restrict_mounts(spec: &mut ServiceSpec, is_running: bool) -> Vec<String> {
+    let is_remote_writer = is_running && !std::mem::take(&mut spec.remote_volumes).is_empty();
+    let mut restricted = Vec::new();
+    for component in spec.components.values_mut() {
+        let volumes = std::mem::take(&mut component.volumes);
+        let has_writer = |directory: &Path| {
+            let volume = volumes.get(&*host_volume_name(directory));
+            volume.is_some_and(|volume| matches!(volume.access, VolumeAccess::SharedWith(_)))
+        };
+        component.container.mounts.retain(|_, mount| !matches!(mount, Mount::Volume { .. }));
+        for (target, mount) in &mut component.container.mounts {
+            let is_read_only = match mount {
+                Mount::Host(bind) if Path::new(&bind.path).ancestors().any(has_writer) => {
+                    &mut bind.read_only
                 }
-                "host" => Path::new(text("source")).ancestors().any(|directory| {
-                    let volume = conduct_bundle::conf::host_volume_name(directory);
-                    component
-                        .get("volumes")
-                        .and_then(|all| all.get(&volume)?.get("shared-with"))
-                        .is_some()
-                }),
-                "cifs" | "nfs" | "nfs4" => is_remote_writer,
-                _ => false,
+                Mount::Remote(share) if is_remote_writer => &mut share.read_only,
+                _ => continue,
             };
-            if has_writer && mount.get("read-only") != Some(&true.into()) {
-                conf.set(&[&path[..], &["read-only"]].concat(), true);
-                read_only.push(target.to_owned());
+            if !std::mem::replace(is_read_only, true) {
+                restricted.push(target.to_string());
             }
         }
     }
-    read_only
+    restricted
+}
+
+/// Turns the spec of a service into that of a one-off job, which has its own name, receives no
+/// traffic and runs without sidecars.
+fn convert_to_job(spec: &mut ServiceSpec, options: &JobSettings) -> anyhow::Result<()> {
+    let before = mounted_secrets(spec);
+    for name in spec.service.take().unwrap_or_default().sidecars.keys() {
+        spec.components.remove(&*conduct_compose::sidecar_component(name));
+    }
+    // A secret that no component mounts would be exposed to all components.
+    let after = mounted_secrets(spec);
+    spec.secrets
+        .retain(|secret| !before.contains(&secret.id.name) || after.contains(&secret.id.name));
+
+    let id = random_job_id();
+    spec.name = format!("{}-job-{id}", spec.system.name).parse()?;
+    spec.system.version = id.parse()?;
+    spec.restart = Restart::Never;
+    spec.on_quarantine = OnQuarantine::Stop;
+    spec.spread = Spread::default();
+    spec.compose = None;
+    spec.depends_on.clear();
+    spec.starts_after.clear();
+    spec.hostnames.clear();
+    spec.networking.ports.clear();
+    spec.networking.addresses.clear();
+    if let Some(memory) = &options.memory {
+        spec.resources.memory_bytes = memory.as_bytes()?;
+    }
+
+    let mut settings = Value::object();
+    for (name, usage) in &options.secret {
+        settings.set(&["secrets", name.as_str()], usage.clone());
+        spec.secrets.retain(|secret| secret.id.name != *name);
+    }
+    let mut problems = Vec::new();
+    spec.secrets.extend(Blocks(|problem| problems.push(problem)).secrets(&settings, &spec.system));
+    if let Some(problem) = problems.first() {
+        anyhow::bail!("{}", problem.message());
+    }
+
+    let mut command = Some(&options.command).filter(|words| !words.is_empty());
+    spec.components.retain(|_, component| component.check.is_none());
+    for component in spec.components.values_mut() {
+        component.endpoints.clear();
+        component.health = None;
+        component.environment.extend(options.env.iter().cloned());
+        let Some(words) = command.take() else { continue };
+        if matches!(
+            component.file_system_type,
+            FileSystemType::OciImage | FileSystemType::OciBundle
+        ) {
+            component.start_command.clear();
+            component.container.command = Some(words.clone());
+        } else {
+            component.start_command =
+                words.iter().map(|word| word.parse()).collect::<Result<_, _>>()?;
+        }
+    }
+    Ok(())
+}
+
+fn random_job_id() -> String {
+    format!("{:08x}", RandomState::new().hash_one(()) as u32)
 }
 
 async fn load_service(
@@ -343,67 +395,48 @@ async fn load_service(
     options: &JobSettings,
     session: &mut Session<'_>,
 ) -> Result<String, Error> {
-    let PackedService { project, bundle, configuration } = service;
-    let mut conf = configuration.conf.clone().unwrap_or_else(Value::object);
-    let components = conf.get("components").and_then(|value| value.as_object().ok());
-    let mut volumes = components
-        .iter()
-        .flat_map(|object| object.entries())
-        .filter_map(|component| component.value.get("volumes")?.as_object().ok());
-    if volumes.any(|volumes| volumes.entries().any(|volume| !volume.value.is_null())) {
+    let PackedService { bundle, configuration } = service;
+    let mut spec = configuration.read_spec()?;
+    if !spec.volumes().is_empty() {
+        spec.stop_grace.take_if(|grace| *grace == ServiceSpec::STOP_GRACE_WITH_VOLUMES);
         let exec = session.command(&format!("exec {}", sanitize(name)));
         session.output.warning(format_args!(
             "the job does not mount the service's volumes; to access them: {exec}"
         ));
     }
-    drop(volumes);
 
-    let is_running = session.bundles().await?.iter().any(|release| {
-        conf.get("name") == Some(&release.name().into()) && release.scale() > release.completed
-    });
-    for target in restrict_mounts(&mut conf, is_running) {
+    let is_running =
+        session.bundles().await?.iter().any(|release| {
+            spec.name.as_str() == release.name() && release.scale() > release.completed
+        });
+    for target in restrict_mounts(&mut spec, is_running) {
         session.output.warning(sanitize(&format!(
             "{target} is read-only in the job, because only {name} may write to it"
         )));
     }
 
-    conf.overlay(overlay(&bundle, None, Some(&project), options));
-    conf.remove(&["annotations", conduct_compose::ANNOTATION]);
-    let sidecars = conf.remove(&["annotations", conduct_compose::SIDECARS_ANNOTATION]);
-    for name in sidecars.iter().filter_map(|value| value.as_object().ok()).flat_map(Object::keys) {
-        let before = mounted_secrets(&conf);
-        conf.set(&["components", &conduct_compose::sidecar_component(name)], Value::null());
-        // A secret that no component mounts would be exposed to all components.
-        for secret in before.difference(&mounted_secrets(&conf)) {
-            conf.remove(&["secrets", secret]);
-        }
-    }
-    for key in ["apart-from", "apart-group"] {
-        conf.remove(&[key]);
-    }
-
-    let context = "could not pack the job configuration";
-    let file = File::open(&configuration.path).or_fail(Exit::Failed, context)?;
-    let files = zip::Archive::open(file, Limits::default()).or_fail(Exit::Failed, context)?;
-    let mut packing =
-        ArchiveBuilder::new("configuration", ZipTime::EARLIEST).or_fail(Exit::Failed, context)?;
-    packing.add_archive(&files).or_fail(Exit::Failed, context)?;
-    packing.remove(CONF_NAME);
-    packing.add_bytes(CONF_NAME, Mode::FILE, conf.to_hocon()).or_fail(Exit::Failed, context)?;
-    let configuration = Archive::from_configuration(&packing, name, session.output)?;
-    upload_job(&bundle, &configuration, session).await
+    convert_to_job(&mut spec, options).or_fail(Exit::Usage, "could not configure the job")?;
+    let configuration = configuration.with_spec(&spec, session.output)?;
+    upload_job(&bundle, &configuration, true, session).await
 }
 
 async fn upload_job(
     bundle: &Archive,
     configuration: &Archive,
+    once: bool,
     session: &mut Session<'_>,
 ) -> Result<String, Error> {
     let label = &bundle.file_name.label;
-    Ok(upload::load(bundle, Some(configuration), LoadQuery::default(), label, session)
-        .await?
-        .0
-        .bundle_id)
+    Ok(upload::load(
+        bundle,
+        Some(configuration),
+        LoadQuery { once, ..LoadQuery::default() },
+        label,
+        session,
+    )
+    .await?
+    .0
+    .bundle_id)
 }
 
 /// Loads an image or bundle as a job and returns its bundle ID.
@@ -421,14 +454,18 @@ pub(crate) async fn load(
     conf.keys.name = fetched.image.as_ref().map(|image| image.short().to_owned());
     let bundle = Archive::from_bundle(fetched, conf, session.output)?;
 
-    let overlay = overlay(&bundle, schedule, options.system.as_ref(), options).to_hocon();
+    let project = options.system.as_ref().or(session.options.project.as_ref());
+    if project.is_none() && !options.secret.is_empty() {
+        return Err(Failure::new(Exit::Usage, "--secret requires --project").into());
+    }
+    let overlay = overlay(&bundle, schedule, project, options).to_hocon();
     let dir = tempfile::tempdir()
         .and_then(|dir| std::fs::write(dir.path().join("bundle.conf"), overlay).map(|()| dir));
     let dir = dir.or_fail(Exit::Failed, "could not write the job configuration")?;
     let settings = FetchedSource::file(dir.path(), "the job configuration");
     let configuration =
         pack(settings, Some(Format::Configuration), &ConfOptions::default(), session.output)?;
-    upload_job(&bundle, &configuration, session).await
+    upload_job(&bundle, &configuration, schedule.is_none(), session).await
 }
 
 /// Builds the configuration that turns a bundle into a one-off job. The job has its own name,
@@ -443,10 +480,7 @@ fn overlay(
     let default_system =
         schedule.map_or_else(|| format!("{}-job", bundle.file_name.label), str::to_owned);
     let system = project.unwrap_or(&default_system).as_str();
-    let job = schedule.map_or_else(
-        || format!("{:08x}", RandomState::new().hash_one(()) as u32),
-        |schedule| format!("job-{schedule}"),
-    );
+    let job = schedule.map_or_else(random_job_id, |schedule| format!("job-{schedule}"));
     let name = schedule.map_or_else(
         || format!("{}-job-{job}", project.unwrap_or(&bundle.file_name.label)),
         str::to_owned,

@@ -3,7 +3,7 @@
 use std::net::SocketAddr;
 
 use conduct_api::{Bundle, Project, ProjectService};
-use conduct_model::{SortedMap, SortedSet};
+use conduct_model::{SortedMap, SortedSet, service_bundle_name, split_display_name};
 
 use crate::compose::{FileOptions, service_not_found};
 use crate::errors::Error;
@@ -18,6 +18,16 @@ const INGRESS_PORT: u16 = 9000;
 pub(crate) enum Selection {
     /// Services of one project, in dependency order.
     Services(Project, Vec<ProjectService>),
+    Bundle(Box<Bundle>),
+}
+
+/// What a command that changes services acts on.
+pub(crate) enum Target {
+    /// Services of a project. An empty list means all of them.
+    Services {
+        project: String,
+        services: Vec<String>,
+    },
     Bundle(Box<Bundle>),
 }
 
@@ -146,16 +156,59 @@ impl Session<'_> {
         }
     }
 
+    /// Treats `shop/web` like `--project shop web`, and returns `web`. Other references are
+    /// returned unchanged.
+    pub(crate) fn enter_project<'r>(&mut self, reference: &'r str) -> Result<&'r str, Failure> {
+        let Some((project, service)) = split_display_name(reference) else { return Ok(reference) };
+        let selected = self.options.project.get_or_insert_with(|| project.to_owned());
+        if selected != project {
+            let message = sanitize(&format!("{reference} is not in the project {selected}"));
+            return Err(Failure::new(Exit::Usage, message).hint("Use one command per project."));
+        }
+        Ok(service)
+    }
+
+    /// Explains why `project` has no service `name`, which the local Compose file may define.
+    async fn missing_service(&mut self, project: &Project, name: &str) -> Failure {
+        let failure = unknown_service(project, name);
+        if failure.exit != Exit::NotFound
+            || project.services.is_empty()
+            || self.options.project.is_some()
+            || !self.is_declared(name).await
+        {
+            return failure;
+        }
+        let name = sanitize(name);
+        Failure::new(
+            Exit::NotFound,
+            format_args!("{name} is in the Compose file, but is not deployed"),
+        )
+        .hint(format_args!(
+            "Deploy it, even if its profile is inactive: {}",
+            self.command(&format!("up {name}"))
+        ))
+    }
+
+    /// Returns whether the local Compose file defines the service, in any profile.
+    async fn is_declared(&mut self, name: &str) -> bool {
+        self.has_compose_file()
+            && FileOptions::default()
+                .declared_services(self)
+                .await
+                .is_ok_and(|services| services.iter().any(|service| service == name))
+    }
+
     /// Expands the name of a service in the current project to its bundle name, `PROJECT-SERVICE`.
     /// Other bundle references are returned unchanged. A partial name is rejected, because it could
     /// match another project's service.
     pub(crate) async fn qualify(&mut self, reference: &str) -> Result<String, Error> {
+        let reference = self.enter_project(reference)?;
         let Some(project) = self.current_project().await? else {
             self.check_not_declared(reference).await?;
             return Ok(reference.to_owned());
         };
         if project.services.iter().any(|service| service.name == reference) {
-            let name = format!("{}-{reference}", project.name);
+            let name = service_bundle_name(&project.name, reference);
             self.named_project = Some(project.name);
             return Ok(name);
         }
@@ -173,18 +226,14 @@ impl Session<'_> {
         {
             Ok(reference.to_owned())
         } else {
-            Err(unknown_service(&project, reference).into())
+            Err(self.missing_service(&project, reference).await.into())
         }
     }
 
     /// Fails if the local Compose file defines a service called `name`, but the project has not
     /// been deployed. Does not fail if `name` is also the exact name of a loaded bundle.
     async fn check_not_declared(&mut self, name: &str) -> Result<(), Error> {
-        if self.has_compose_file()
-            && FileOptions::default()
-                .declared_services(self)
-                .await
-                .is_ok_and(|services| services.contains(&name.into()))
+        if self.is_declared(name).await
             && self.client()?.bundles().await?.iter().all(|bundle| bundle.name() != name)
         {
             self.project(None).await?;
@@ -194,6 +243,7 @@ impl Session<'_> {
 
     /// Returns the service in the current project that `sidecar` is attached to.
     pub(crate) async fn sidecar_host(&mut self, sidecar: &str) -> Result<Option<String>, Error> {
+        let sidecar = self.enter_project(sidecar)?;
         // An unreadable Compose file is reported later, when the name is resolved.
         let Ok(Some(name)) = self.project_name().await else { return Ok(None) };
         let client = self.client()?;
@@ -218,6 +268,8 @@ impl Session<'_> {
     /// A single name can also refer to a bundle. If there is no current project, it can refer to a
     /// project too.
     pub(crate) async fn select(&mut self, names: &[String]) -> Result<Selection, Error> {
+        let names = names.iter().map(|name| self.enter_project(name).map(str::to_owned));
+        let names = &names.collect::<Result<Vec<_>, _>>()?[..];
         let project = match names {
             [name] => match self.current_project().await? {
                 Some(project) if !matching_services(&project, name).is_empty() => project,
@@ -226,7 +278,7 @@ impl Session<'_> {
             _ => self.project(None).await?,
         };
         if let Some(name) = names.iter().find(|name| matching_services(&project, name).is_empty()) {
-            return Err(unknown_service(&project, name).into());
+            return Err(self.missing_service(&project, name).await.into());
         }
 
         self.named_project = Some(project.name.clone());
@@ -240,17 +292,53 @@ impl Session<'_> {
         Ok(Selection::Services(project, chosen))
     }
 
+    /// Like [`Session::select`], but also recognizes a service by its bundle name or ID.
+    pub(crate) async fn target(&mut self, names: &[String]) -> Result<Target, Error> {
+        let bundle = match self.select(names).await? {
+            Selection::Services(project, services) => {
+                let is_whole = names.is_empty()
+                    || names == [project.name.as_str()]
+                        && (self.named_project.is_none()
+                            || matching_services(&project, &project.name).is_empty());
+                let services =
+                    services.into_iter().map(|service| service.name).filter(|_| !is_whole);
+                return Ok(Target::Services {
+                    project: project.name,
+                    services: services.collect(),
+                });
+            }
+            Selection::Bundle(bundle) => bundle,
+        };
+
+        if let Some(name) = names.iter().find(|name| is_instance_of(&bundle, name)) {
+            let message = format!("{} is an instance, not a service", sanitize(name));
+            let service = self.label(&bundle.display_name());
+            return Err(Failure::new(Exit::Usage, message)
+                .hint(format_args!("To act on all instances, specify {service}."))
+                .into());
+        }
+        // A token that cannot see the whole project can still scale the service's bundle.
+        let project = bundle.attributes.system.clone();
+        if let Some(service) = bundle.service().filter(|_| !bundle.is_spare)
+            && self.client()?.project(&project).await?.is_some()
+        {
+            return Ok(Target::Services { project, services: vec![service.to_owned()] });
+        }
+        Ok(Target::Bundle(bundle))
+    }
+
     async fn former_service(&mut self, names: &[String]) -> Option<Selection> {
         let [name] = names else { return None };
+        let name = self.enter_project(name).ok()?;
         let project = self.project(None).await.ok()?;
         project
             .releases
             .iter()
             .flat_map(|release| &release.services)
-            .find(|service| service.name == *name)?;
+            .find(|service| service.name == name)?;
         Some(Selection::Services(
             project,
-            vec![ProjectService { name: name.clone(), ..Default::default() }],
+            vec![ProjectService { name: name.to_owned(), ..Default::default() }],
         ))
     }
 
@@ -279,14 +367,14 @@ impl Session<'_> {
         Ok(Selection::Bundle(Box::new(self.find_unique(&all, &name)?)))
     }
 
-    /// Returns a bundle's display name. The project prefix is omitted if the user referred to the
-    /// bundle by its service name.
-    pub(crate) fn label(&self, bundle_name: &str) -> String {
-        let service = self
-            .named_project
-            .as_ref()
-            .and_then(|project| bundle_name.strip_prefix(project.as_str())?.strip_prefix('-'));
-        sanitize(service.unwrap_or(bundle_name))
+    /// Shortens the display name `shop/web` to `web` if the command runs in the project `shop`.
+    pub(crate) fn label(&self, display_name: &str) -> String {
+        match split_display_name(display_name) {
+            Some((project, service)) if self.named_project.as_deref() == Some(project) => {
+                sanitize(service)
+            }
+            _ => sanitize(display_name),
+        }
     }
 
     /// Formats a suggested command for `project`, adding `--project` unless it is the current
@@ -352,22 +440,29 @@ pub(crate) fn domain_names(bundle: &Bundle) -> impl Iterator<Item = &str> {
     rules.filter(|rule| rule.options.https).filter_map(|rule| rule.host.as_deref())
 }
 
-/// Returns the service called `name`. If there is none, returns the numbered replicas `name-0`,
-/// `name-1` and so on.
+/// Returns the service called `name`. If there is none, returns its numbered replicas.
 fn matching_services<'p>(project: &'p Project, name: &str) -> Vec<&'p str> {
-    let all = project.services.iter().map(|service| service.name.as_str());
-    let is_replica = |service: &&str| {
-        service
-            .rsplit_once('-')
-            .is_some_and(|(base, number)| base == name && number.parse::<u32>().is_ok())
-    };
-    match all.clone().find(|service| *service == name) {
-        Some(exact) => vec![exact],
-        None => all.filter(is_replica).collect(),
+    let all = project.services.iter();
+    match all.clone().find(|service| service.name == name) {
+        Some(exact) => vec![&exact.name],
+        None => all
+            .filter(|service| service.replica_of.as_deref() == Some(name))
+            .map(|service| &*service.name)
+            .collect(),
     }
 }
 
+fn is_instance_of(bundle: &Bundle, name: &str) -> bool {
+    !bundle.bundle_id.starts_with(name)
+        && !bundle.name().starts_with(name)
+        && bundle.bundle_executions.iter().any(|instance| instance.instance.starts_with(name))
+}
+
 pub(crate) fn unknown_service(project: &Project, name: &str) -> Failure {
+    if project.services.is_empty() {
+        return Failure::new(Exit::NotFound, format_args!("{} is down", sanitize(&project.name)))
+            .hint("Deploy it with conduct up, or restore it with conduct rollback.");
+    }
     if let [first, ..] = matching_services(project, name)[..] {
         return Failure::new(Exit::Usage, sanitize(&format!("{name} has numbered replicas"))).hint(
             sanitize(&format!(
@@ -395,9 +490,11 @@ pub(crate) fn releases_of<'b>(
     service: &str,
     all: &'b [Bundle],
 ) -> impl Iterator<Item = &'b Bundle> + use<'b> {
-    let name = format!("{project}-{service}");
+    let service = service.to_owned();
     let project = project.to_owned();
-    all.iter().filter(move |bundle| bundle.attributes.system == project && bundle.name() == name)
+    all.iter().filter(move |bundle| {
+        bundle.attributes.system == project && bundle.service() == Some(&service)
+    })
 }
 
 /// Returns a service's current bundle, or an empty placeholder if the bundle was just removed.

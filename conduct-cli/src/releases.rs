@@ -1,20 +1,25 @@
-//! Reports the progress of a project release. The cluster performs the deployment, so the CLI can
-//! safely exit at any time.
+//! Submits a project release and reports its progress. The cluster performs the deployment, so the
+//! CLI can safely exit at any time.
 
 use std::time::Duration;
 
 use conduct_api::{
-    Project, ProjectRelease, ReleaseService, ReleaseState, ServiceAction, ServiceProgress,
+    MonitoringState, Project, ProjectChange, ProjectRelease, RELEASE_CONFLICT, ReleaseKind,
+    ReleaseService, ReleaseState, ServiceAction, ServiceProgress, ServiceState, paths,
 };
+use conduct_client::{Client, ClientError};
 use conduct_model::SortedMap;
-use tokio::time::{Instant, sleep};
+use serde_json::json;
+use tokio::time::{Instant, sleep, timeout};
 
 use crate::errors::Error;
-use crate::session::Session;
+use crate::retry::Retries;
+use crate::session::{Session, WaitOptions};
 use crate::wait::{FailingChecks, failure_with_logs};
 use crate::{Exit, Failure, format_seconds, pluralize, sanitize};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const VERDICT_POLL_INTERVAL: Duration = Duration::from_millis(500);
 const QUORUM_INTERVAL: Duration = Duration::from_secs(2);
 
 /// How long to tolerate errors while polling a release's progress. The node may be restarting, and
@@ -31,6 +36,109 @@ struct ReportedProgress {
     progress: ServiceProgress,
     message: Option<String>,
     checks: FailingChecks,
+}
+
+/// Requests a release that is derived from the current one. Such a request is not idempotent, so it
+/// is repeated only if it had no effect.
+pub(crate) async fn submit(
+    client: &Client,
+    path: &str,
+    project: &str,
+    request: &impl serde::Serialize,
+) -> Result<ProjectRelease, ClientError> {
+    let mut retries = Retries::default();
+    loop {
+        let result = client.post(path, project, request).await;
+        match &result {
+            Err(error)
+                if error.code() == Some(RELEASE_CONFLICT)
+                    && retries.wait_for_retry(error).await => {}
+            _ => return result,
+        }
+    }
+}
+
+/// Changes services of the project `name` in one release, and prints their new state.
+pub(crate) async fn change(
+    name: &str,
+    change: &ProjectChange,
+    wait: &WaitOptions,
+    session: &mut Session<'_>,
+) -> Result<Exit, Error> {
+    let client = session.client()?;
+    let (project, id) = match submit(&client, paths::PROJECT_CHANGES, name, change).await {
+        Err(error) if error.code() == Some("unchanged") => {
+            session.output.note("Nothing to change.");
+            (client.project(name).await?, None)
+        }
+        Err(error) => return Err(error.into()),
+        Ok(release) if wait.no_wait => {
+            let text = format!("Release {} of {} was accepted.\n", release.number, sanitize(name));
+            session.show(if session.output.quiet { "" } else { &text }, &json!(release))?;
+            return Ok(Exit::Done);
+        }
+        Ok(release) => {
+            let id = release.id.clone();
+            (follow_within(name, release, wait, session).await?, Some(id))
+        }
+    };
+
+    let is_selected = |name: &String| match change {
+        ProjectChange::Deploy { service, .. } => service == name,
+        ProjectChange::Scale { replicas } => replicas.contains_key(name),
+        ProjectChange::Stop { services }
+        | ProjectChange::Start { services }
+        | ProjectChange::Restart { services } => services.is_empty() || services.contains(name),
+    };
+    let project = project.unwrap_or_default();
+    let lines =
+        project.services.iter().filter(|service| is_selected(&service.name)).map(|service| {
+            let name = sanitize(&service.name);
+            match service.state {
+                ServiceState::Running => {
+                    format!("{name}: {} of {} ready\n", service.ready, service.scale)
+                }
+                state => format!("{name}: {state}\n"),
+            }
+        });
+    let text: String = if session.output.quiet { String::new() } else { lines.collect() };
+    let release = project.releases.iter().find(|release| Some(&release.id) == id.as_ref());
+    session.show(&text, &json!(release))?;
+    Ok(Exit::Done)
+}
+
+/// Like [`follow`], but gives up after `--wait-timeout`.
+pub(crate) async fn follow_within(
+    name: &str,
+    release: ProjectRelease,
+    wait: &WaitOptions,
+    session: &mut Session<'_>,
+) -> Result<Option<Project>, Error> {
+    let number = release.number;
+    if let Ok(result) = timeout(wait.limit(), follow(name, release, session)).await {
+        return result;
+    }
+    let history = session.command_in(name, "history").await;
+    let failure = Failure::unfinished(format_args!("release {number} has not finished"));
+    Err(failure.hint(format_args!("It remains in effect. Check its status: {history}")).into())
+}
+
+/// Returns the release that has taken over the remaining work of a superseded one.
+fn find_successor<'p>(
+    project: &'p Project,
+    release: &ProjectRelease,
+) -> Option<&'p ProjectRelease> {
+    let next = project.releases.iter().find(|next| next.number > release.number)?;
+    let is_continued = |service: &ReleaseService| {
+        !matches!(service.action, ServiceAction::Create | ServiceAction::Replace)
+            || next.services.iter().any(|other| other.bundle == service.bundle)
+    };
+    let replaces_project =
+        next.kind.is_down() || matches!(next.kind, ReleaseKind::Up | ReleaseKind::Rollback);
+    (release.state == ReleaseState::Superseded
+        && !replaces_project
+        && release.services.iter().all(is_continued))
+    .then_some(next)
 }
 
 /// Prints a release's deployment progress until it finishes, and fails if the deployment does not
@@ -52,13 +160,25 @@ pub(crate) async fn follow(
     let reason = sanitize(release.failure.as_deref().unwrap_or_default());
     let failure = match (release.state, &release.failed_bundle) {
         (ReleaseState::Succeeded, _) => return Ok(project),
+        (ReleaseState::Applying, _) => {
+            let promote = session.command_in(name, "rollout promote").await;
+            let abort = session.command_in(name, "rollout abort").await;
+            let failure = Failure::unfinished(format_args!(
+                "release {} is waiting for promotion",
+                release.number
+            ));
+            return Err(failure
+                .hint(format!("Continue: {promote}"))
+                .hint(format!("Roll back: {abort}"))
+                .into());
+        }
         (ReleaseState::Superseded, _) => {
             let later = project
                 .iter()
                 .flat_map(|project| project.releases.last())
                 .find(|latest| latest.id != release.id);
             let by = later.map(|later| format!(" by {}", sanitize(&later.by))).unwrap_or_default();
-            if project.is_none() || later.is_some_and(|later| later.is_down) {
+            if project.is_none() || later.is_some_and(|later| later.kind.is_down()) {
                 let text = format!("{name} was taken down{by} during release {}", release.number);
                 return Err(Failure::new(Exit::Rejected, text).into());
             }
@@ -83,8 +203,11 @@ pub(crate) async fn follow(
         (ReleaseState::RolledBack, Some(number)) => {
             format!("Rolled back: {name} is running release {number}.")
         }
-        (ReleaseState::RolledBack, None) => {
-            format!("Rolled back: {name} has no running services. Its volumes are kept.")
+        (ReleaseState::RolledBack, None) => "Rolled back.".to_owned(),
+        (ReleaseState::Failed, None) => {
+            format!(
+                "{name} has no earlier release to roll back to. Its healthy services keep running."
+            )
         }
         _ => format!(
             "{name} was not rolled back. See what is running: {}",
@@ -94,7 +217,87 @@ pub(crate) async fn follow(
     Err(failure.hint(sanitize(&hint)).into())
 }
 
-async fn watch(
+/// Waits until monitoring has finished, and fails unless it has passed. This covers the release
+/// `own` and those that were being monitored `before` it, because it includes their changes.
+pub(crate) async fn wait_for_verdicts(
+    name: &str,
+    before: Option<&Project>,
+    own: Option<u64>,
+    session: &mut Session<'_>,
+) -> Result<(), Error> {
+    let is_monitored =
+        |release: &&ProjectRelease| release.monitoring == Some(MonitoringState::Running);
+    let earlier = before.into_iter().flat_map(|project| &project.releases);
+    let earlier = earlier.filter(|release| is_monitored(release) || release.ended_at.is_none());
+    let numbers: Vec<u64> = earlier.map(|release| release.number).chain(own).collect();
+    let Some(&last) = numbers.last() else { return Ok(()) };
+
+    session.output.note(format_args!("Monitoring release {last} of {name}"));
+    let history = session.command_in(name, "history").await;
+    let client = session.client()?;
+    let started_at = Instant::now();
+    let mut responded_at = started_at;
+    loop {
+        sleep(VERDICT_POLL_INTERVAL).await;
+        // A node without quorum would report the release as monitored forever.
+        let response = async {
+            client.ready().await?;
+            client.project(name).await
+        };
+        let mut releases = match response.await {
+            Ok(project) => project.map(|project| project.releases).unwrap_or_default(),
+            Err(_) if responded_at.elapsed() < OUTAGE_MAX => continue,
+            Err(error) => return Err(error.into()),
+        };
+        responded_at = Instant::now();
+        // A failure is irrelevant if the latest release was deployed after its rollback began.
+        let older = releases.iter().filter(|release| release.number < last);
+        let reverted: Vec<u64> = older.filter_map(|release| release.reverts).collect();
+        releases.retain(|release| {
+            numbers.contains(&release.number) && !reverted.contains(&release.number)
+        });
+
+        let failed =
+            releases.iter().find(|release| release.monitoring == Some(MonitoringState::Failed));
+        if let Some(failed) = failed {
+            if failed.state == ReleaseState::RollingBack {
+                session.output.status("rolling back".to_owned());
+                continue;
+            }
+            let reason = sanitize(&format!("release {} {}", failed.number, failed.message));
+            let failure = match &failed.failed_bundle {
+                Some(bundle) => failure_with_logs(&reason, bundle, session).await?,
+                None => Failure::new(Exit::Failed, reason),
+            };
+            return Err(failure.hint(format_args!("For details: {history}")).into());
+        }
+
+        let newest = releases.iter().find(|release| release.number == last);
+        if newest.is_none_or(|release| release.monitoring == Some(MonitoringState::Cancelled)) {
+            let text = format!(
+                "a later release or an outage has interrupted the monitoring of release {last}"
+            );
+            return Err(Failure::new(Exit::Rejected, text)
+                .hint(format_args!("For details: {history}"))
+                .into());
+        }
+        if !releases.iter().any(|release| is_monitored(&release) || release.ended_at.is_none()) {
+            return Ok(());
+        }
+        session.output.status(format!("monitoring for {}", format_seconds(started_at.elapsed())));
+    }
+}
+
+/// Returns whether a release can make no more progress until it is promoted.
+fn awaits_promotion(release: &ProjectRelease) -> bool {
+    let has = |progress| release.services.iter().any(|service| service.progress == Some(progress));
+    has(ServiceProgress::Paused)
+        && !has(ServiceProgress::Starting)
+        && !has(ServiceProgress::Replacing)
+}
+
+/// Prints a release's progress until it has finished or awaits promotion.
+pub(crate) async fn watch(
     name: &str,
     mut release: ProjectRelease,
     session: &mut Session<'_>,
@@ -122,7 +325,7 @@ async fn watch(
         }
 
         let project = match client.project(name).await {
-            Ok(None) if release.is_down => {
+            Ok(None) if release.kind.is_down() => {
                 return Ok((None, ProjectRelease { state: ReleaseState::Succeeded, ..release }));
             }
             Ok(project) => project,
@@ -146,6 +349,16 @@ async fn watch(
             }
         }
 
+        while let Some(next) =
+            project.as_ref().and_then(|project| find_successor(project, &release))
+        {
+            let by = sanitize(&next.by);
+            session
+                .output
+                .note(format_args!("Continuing as release {}, with a change by {by}", next.number));
+            release = next.clone();
+        }
+
         for service in &release.services {
             print_progress(service, &mut shown, session).await?;
         }
@@ -155,8 +368,11 @@ async fn watch(
             session.output.note(sanitize(&release.message));
         }
 
-        let waits_for_removal = release.is_down && state == ReleaseState::Succeeded;
-        if release.ended_at.is_some() && project.is_some() && !waits_for_removal {
+        let waits_for_removal =
+            release.kind == ReleaseKind::Purge && state == ReleaseState::Succeeded;
+        if release.ended_at.is_some() && project.is_some() && !waits_for_removal
+            || awaits_promotion(&release)
+        {
             return Ok((project, release));
         }
 
@@ -166,7 +382,7 @@ async fn watch(
             .filter(|service| service.progress == Some(ServiceProgress::Done));
         session.output.status(match state {
             ReleaseState::RollingBack => "rolling back".to_owned(),
-            _ if release.is_down => "stopping".to_owned(),
+            _ if release.kind.is_down() => "stopping".to_owned(),
             _ => format!("{} of {} services done", done.count(), release.services.len()),
         });
         sleep(POLL_INTERVAL).await;
@@ -185,14 +401,24 @@ async fn print_progress(
     else {
         return Ok(());
     };
+    // A rollback restores a job's definition without running it.
+    if service.is_job && service.replicas == 0 {
+        return Ok(());
+    }
+
     let shown = shown.entry(service.name.clone()).or_insert_with(|| {
-        let is_restart = action == ServiceAction::Keep && progress == ServiceProgress::Replacing;
+        let is_restart = matches!(action, ServiceAction::Keep | ServiceAction::Update)
+            && (service.is_restarted || progress == ServiceProgress::Replacing);
         let instances = pluralize(service.replicas as usize, "instance", "instances");
         match action {
-            ServiceAction::Keep if is_restart => {
+            _ if service.is_scheduled => {}
+            _ if is_restart => {
                 session.output.note(format_args!("{name}: restarting"));
             }
-            ServiceAction::Keep => {}
+            ServiceAction::Keep | ServiceAction::Update => {}
+            ServiceAction::Scale if service.replicas == 0 => {
+                session.output.note(format_args!("{name}: stopping"));
+            }
             ServiceAction::Replace => session.output.note(format_args!("{name}: replacing")),
             _ => session.output.note(format_args!("{name}: requested {instances}")),
         }
@@ -225,6 +451,8 @@ async fn print_progress(
     if has_changed {
         session.output.note(match action {
             ServiceAction::Keep if !shown.is_restart => format!("{name}: unchanged"),
+            _ if service.is_scheduled => format!("{name}: scheduled"),
+            ServiceAction::Update if !shown.is_restart => format!("{name}: updated"),
             _ => format!("{name}: {state} after {}", format_seconds(shown.since.elapsed())),
         });
     }

@@ -10,7 +10,8 @@ const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 const RETRY_TIME_MAX: Duration = Duration::from_secs(30);
 
 /// Retries a request while the node is busy (429), unavailable (503) or unable to get the change
-/// confirmed by a quorum (504). The request must be idempotent.
+/// confirmed by a quorum (504), or while another release conflicts with it. The request must be
+/// idempotent.
 pub(crate) async fn retry<T, F>(request: impl Fn() -> F) -> Result<T, ClientError>
 where
     F: Future<Output = Result<T, ClientError>>,
@@ -36,7 +37,8 @@ impl Retries {
     /// Returns whether the request should be retried after `error`. If so, sleeps for the retry
     /// interval first.
     pub(crate) async fn wait_for_retry(&mut self, error: &ClientError) -> bool {
-        let should_retry = matches!(error.status(), Some(429 | 503 | 504))
+        let should_retry = (matches!(error.status(), Some(429 | 503 | 504))
+            || error.code() == Some(conduct_api::RELEASE_CONFLICT))
             && self.first_failure.get_or_insert_with(Instant::now).elapsed() < RETRY_TIME_MAX;
         if should_retry {
             sleep(RETRY_INTERVAL).await;

@@ -33,13 +33,13 @@ const WAIT_SECONDS: u32 = 1800;
 pub(crate) struct FollowOptions {
     /// Seconds to wait for the rollout to finish. The rollout continues after a timeout
     #[arg(long, value_name = "SECONDS", default_value_t = WAIT_SECONDS)]
-    wait_timeout: u32,
+    pub wait_timeout: u32,
     /// Wait for the rollout to finish (default)
     #[arg(long, overrides_with = "no_wait")]
     wait: bool,
     /// Return as soon as the cluster accepts the rollout
     #[arg(long)]
-    no_wait: bool,
+    pub no_wait: bool,
 }
 
 #[derive(Debug, Clone, clap::Args)]
@@ -105,16 +105,18 @@ pub(crate) fn parse_millis(text: &str) -> Result<u64, &'static str> {
 }
 
 impl RolloutOptions {
-    pub(crate) fn wait_options(&self) -> WaitOptions {
-        WaitOptions { wait_timeout: self.follow.wait_timeout, no_wait: self.follow.no_wait }
-    }
-
-    pub(crate) fn queued_if(&self, is_queued: bool) -> RolloutOptions {
-        RolloutOptions { queue: self.queue || is_queued, ..self.clone() }
+    /// Returns the options that apply to a project's release, and rejects all others.
+    pub(crate) fn for_release(&self) -> Result<WaitOptions, Failure> {
+        if self.is_customized() {
+            let message = "a project follows its Compose file and does not accept rollout options";
+            return Err(Failure::new(Exit::Usage, message)
+                .hint("Remove them, and set deploy.update_config or x-conduct.rollout instead."));
+        }
+        Ok(WaitOptions { wait_timeout: self.follow.wait_timeout, no_wait: self.follow.no_wait })
     }
 
     /// Returns whether the user set any rollout option that controls how instances are replaced.
-    pub(crate) fn is_customized(&self) -> bool {
+    fn is_customized(&self) -> bool {
         let counts = [self.scale, self.max_surge, self.max_unavailable, self.pause_after];
         let times = [self.min_ready, self.monitor, self.deadline, self.max_p99, self.interval];
         self.strategy != RolloutStrategy::Rolling
@@ -126,20 +128,8 @@ impl RolloutOptions {
             || self.queue
     }
 
-    pub(crate) const fn should_wait(&self) -> bool {
-        !self.follow.no_wait
-    }
-
-    /// Starts a rollout from bundle ID `old` to bundle ID `new`, and prints the result.
-    pub(crate) async fn roll_out(
-        &self,
-        old: Option<&str>,
-        new: &str,
-        session: &mut Session<'_>,
-    ) -> Result<Exit, Error> {
-        let start = RolloutStart {
-            bundle: new.to_owned(),
-            replace: old.map(str::to_owned),
+    pub(crate) fn to_request(&self) -> RolloutStart {
+        RolloutStart {
             scale: self.scale,
             queue: self.queue,
             strategy: self.strategy,
@@ -154,6 +144,21 @@ impl RolloutOptions {
             steps: self.steps.clone(),
             interval_ms: self.interval,
             sticky: self.sticky,
+            ..RolloutStart::default()
+        }
+    }
+
+    /// Starts a rollout from bundle ID `old` to bundle ID `new`, and prints the result.
+    pub(crate) async fn roll_out(
+        &self,
+        old: Option<&str>,
+        new: &str,
+        session: &mut Session<'_>,
+    ) -> Result<Exit, Error> {
+        let start = RolloutStart {
+            bundle: new.to_owned(),
+            replace: old.map(str::to_owned),
+            ..self.to_request()
         };
 
         let client = session.client()?;
@@ -374,15 +379,9 @@ pub(crate) async fn service_rollouts(
     let service = if rollouts.iter().any(|rollout| rollout.service == service) {
         service
     } else {
-        session.bundle(&service).await?.name().to_owned()
+        session.bundle(&service).await?.display_name()
     };
     rollouts.retain(|rollout| rollout.service == service);
-
-    // Rollouts started by `conduct up` are listed last regardless of age, so drop the stale ones.
-    let is_stale = |rollout: &Rollout| rollout.is_step && rollout.ended_at.is_some();
-    let latest =
-        rollouts.iter().filter(|rollout| !rollout.is_step).map(|rollout| rollout.started_at).max();
-    rollouts.retain(|rollout| !is_stale(rollout) || Some(rollout.started_at) > latest);
 
     if rollouts.is_empty() {
         let failure =

@@ -1,10 +1,12 @@
 //! Prepares and uploads bundles and configurations for `conduct load` and `conduct deploy`.
 
+use std::fs::File;
+use std::io::{self, Read as _};
 use std::time::{Duration, Instant};
 
 use conduct_api::{Accepted, Bundle, LAYERS_MISSING, LoadQuery};
 use conduct_client::{ByteCounter, Upload};
-use conduct_model::Blob;
+use conduct_model::{Blob, BundleId};
 
 use crate::archive::{Archive, is_zip, open, pack, pack_source, upload_parts};
 use crate::bndl::{self, ConfOptions, Format, Source};
@@ -17,7 +19,6 @@ use crate::{Exit, Failure, OrFail as _, Output, sanitize};
 pub(crate) async fn bundle(
     source: &str,
     conf: &ConfOptions,
-    replaced: Option<&Bundle>,
     sources: &Sources,
     session: &mut Session<'_>,
 ) -> Result<Archive, Error> {
@@ -31,11 +32,6 @@ pub(crate) async fn bundle(
         ..ConfOptions::default()
     };
     options.keys.name = fetched.image.as_ref().map(|image| image.short().to_owned());
-    // A Compose service's configuration refers to its image by a fixed name, and has its own checks.
-    if fetched.image.is_some() && replaced.is_some_and(|release| release.service().is_some()) {
-        options.keys.name = Some(conduct_compose::IMAGE_COMPONENT.to_owned());
-        options.image.no_default_check = true;
-    }
     Ok(Archive::from_bundle(fetched, options, session.output)?)
 }
 
@@ -177,6 +173,29 @@ pub(crate) async fn load(
     }
 }
 
+/// Prepares a bundle for the node that runs this process to load: stages its image layers, and
+/// writes its archives to the working directory. Returns the bundle ID.
+pub(crate) async fn stage(
+    bundle: &Archive,
+    configuration: Option<&Archive>,
+    label: &str,
+    session: &mut Session<'_>,
+) -> Result<BundleId, Error> {
+    for layers in &bundle.layers {
+        layers.ensure_on_node(label, session).await?;
+    }
+    for archive in [bundle].into_iter().chain(configuration) {
+        let copy = || {
+            let mut target = File::create(archive.file_name.digest.to_string())?;
+            io::copy(&mut File::open(&archive.path)?.take(archive.bytes), &mut target)
+        };
+        copy().or_fail(Exit::Failed, format_args!("could not write the archive of {label}"))?;
+    }
+
+    let configuration = configuration.map(|archive| archive.file_name.digest);
+    Ok(BundleId { bundle: bundle.file_name.digest, configuration })
+}
+
 pub(crate) async fn download(
     bundle: &Bundle,
     api_path: &str,
@@ -186,7 +205,7 @@ pub(crate) async fn download(
         tempfile::tempdir().or_fail(Exit::Failed, "could not create a temporary directory")?;
     let path = dir.path().join("archive.zip");
     session.client()?.save_archive(&bundle.bundle_id, api_path, &path).await?;
-    let name = format!("{} {}", sanitize(bundle.name()), session.id(&bundle.bundle_id));
+    let name = format!("{} {}", sanitize(&bundle.display_name()), session.id(&bundle.bundle_id));
     Ok(FetchedSource {
         temporary: vec![Temporary::Directory(dir)],
         ..FetchedSource::file(path, &name)

@@ -112,7 +112,7 @@ pub(crate) async fn wait(
         if let Some((scale, bundle)) = goal.conflicting_scale(bundle.as_ref()) {
             let since = *conflict_since.get_or_insert_with(Instant::now);
             if since.elapsed() >= SCALE_PROPAGATION_TIMEOUT {
-                let name = sanitize(bundle.name());
+                let name = sanitize(&bundle.display_name());
                 let scale = pluralize(scale as usize, "instance", "instances");
                 let message = format!("another request scaled {name} to {scale}");
                 let reference = session.reference(bundle).await?;

@@ -150,7 +150,7 @@ fn a_node_has_health_checks_and_metrics() {
         "conduct_gossip_received_bytes_total",
         "conduct_sync_seconds_bucket",
         "conduct_copies 0",
-        "conduct_unprotected_bundles 0",
+        "conduct_unprotected_releases 0",
         "conduct_http_latency_seconds_bucket",
         "conduct_waiting_writes",
         "conduct_gossip_slowdown",

@@ -2,10 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::time::Duration;
 
-use conduct_tests::{CommandOutput, Instance, Node, eventually, holds, run};
+use conduct_model::Digest;
+use conduct_tests::client::conduct;
+use conduct_tests::{Bundle, CommandOutput, Instance, Node, eventually, holds, run};
+use serde_json::json;
 
-use crate::harness::Cluster;
+use crate::harness::instances::CRASH_TAG;
+use crate::harness::{Cluster, clock};
 
 fn deploy(cluster: &Cluster, text: &str, variables: &[&str]) -> CommandOutput {
     let file = cluster.dir().join("compose.yaml");
@@ -86,4 +91,53 @@ fn members_replicas_and_global_services_are_spread_over_nodes_and_zones() {
         again.stderr.contains("probe: unchanged") && again.stdout.contains("4 of 4"),
         "{again:?}"
     );
+}
+
+#[test]
+fn why_names_the_device_or_platform_that_a_node_lacks() {
+    let cluster = Cluster::start(1);
+    let native = if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" };
+    for (name, architecture, device, expected) in [
+        ("fits", native, "/dev/zero", "1 of 1 ready"),
+        ("unplugged", native, "/dev/absent", "does not have the device /dev/absent"),
+        ("foreign", "s390x", "/dev/zero", "which the image is not built for"),
+    ] {
+        let layout = cluster.dir().join(name).join("ready");
+        fs::create_dir_all(layout.join("blobs/sha256")).unwrap();
+        let blob = |content: serde_json::Value| {
+            let text = content.to_string();
+            let digest = Digest::of(text.as_bytes());
+            fs::write(layout.join(format!("blobs/sha256/{digest}")), &text).unwrap();
+            json!({"digest": format!("sha256:{digest}"), "size": text.len()})
+        };
+        let config = blob(json!({"os": "linux", "architecture": architecture}));
+        let index = json!({"manifests": [blob(json!({"config": config}))]});
+        fs::write(layout.join("index.json"), index.to_string()).unwrap();
+
+        let conf = format!(
+            r#"components.ready {{ file-system-type = oci-image, container.devices = ["{device}"] }}"#
+        );
+        let id = cluster[0].load(&Bundle::ready(cluster.dir(), name, &conf));
+        cluster[0].scale(&id, 1);
+        eventually(expected, || {
+            let why = conduct(&cluster[0], &format!("why {name}")).stdout;
+            holds(why.contains(expected), why)
+        });
+    }
+}
+
+#[test]
+#[ignore = "long: cargo xtask soak runs it"]
+fn the_cluster_removes_a_failed_one_off_job_after_keeping_it_for_why() {
+    let cluster = Cluster::start(1);
+    let node = &cluster[0];
+    let app = Bundle::ready(cluster.dir(), "app", &format!("tags = [{CRASH_TAG}]"));
+    run(node.conduct(&["run", "--once"]).arg(app.archive())).failed(1, "exited with status 1");
+    let job = node.bundles().unwrap().remove(0);
+    let stopped = node.load(&app);
+
+    clock::sleep(Duration::from_secs(540));
+    assert!(conduct(node, &format!("why {job}")).ok().contains("status 1"));
+    clock::sleep(Duration::from_secs(130));
+    assert_eq!(node.bundles().unwrap(), [stopped]);
 }

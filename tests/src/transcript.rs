@@ -46,6 +46,25 @@ pub struct Options<'o> {
     pub finally: Option<&'o str>,
     /// Working directory. Defaults to a temporary one.
     pub dir: Option<&'o Path>,
+    /// Whether the page is for Compose users. If so, `conduct` must not print ConductR's terms.
+    pub is_for_compose: bool,
+}
+
+/// Returns the first word in `output` that a Compose user should never see: a ConductR term, or
+/// the bundle name of a service in the example project `shop`.
+pub fn find_conductr_term(output: &str) -> Option<&str> {
+    const TERMS: [&str; 9] = [
+        "bundle",
+        "bundles",
+        "system",
+        "systems",
+        "project-service",
+        "shop-web",
+        "shop-db",
+        "shop-app",
+        "shop-worker",
+    ];
+    words(output).find(|word| TERMS.contains(&word.trim_matches('-').to_lowercase().as_str()))
 }
 
 #[derive(Debug)]
@@ -105,6 +124,19 @@ pub fn run_with(page: &Path, options: &Options<'_>) {
             let Step { line, command, .. } = step;
             let page = page.display();
             mismatches.push(format!("{page}:{line}: `{command}` exited with {status}:\n{output}"));
+        }
+        // These commands print the application's own output.
+        let is_relayed = words(&step.command).any(|word| ["logs", "exec"].contains(&word));
+        if options.is_for_compose
+            && step.command.starts_with("conduct ")
+            && !is_relayed
+            && let Some(term) = find_conductr_term(&output)
+        {
+            mismatches.push(format!(
+                "{}:{}: prints {term:?}:\n{output}",
+                page.display(),
+                step.line
+            ));
         }
         if !accepts_status(status) {
             break;

@@ -187,11 +187,11 @@ fn triggers_notifiers_and_schedules_fail_over_when_their_node_dies() {
     let last = json(&cluster[0], "rollout show web");
     assert_eq!(
         (&last["by"], last["new"].as_str().map(str::len)),
-        (&Value::from("trigger-web"), Some(65)),
+        (&Value::from("trigger"), Some(65)),
         "{last}"
     );
     let audit = run(&mut cluster[0].conduct(&["cluster", "audit", "--by", "trigger"]));
-    assert!(audit.ok().contains("create token trigger-web with the role deploy"), "{audit:?}");
+    assert!(audit.ok().contains("deploy web") && !audit.stdout.contains("token"), "{audit:?}");
     assert_eq!(set(&cluster[0], ""), secret);
 
     receiver.respond_with(503);

@@ -112,13 +112,16 @@ fn up_applies_only_changes_and_rolls_back_failed_updates() {
 
     let before = web();
     conduct("up --env WEB_EXIT=7").failed(1, "Rolled back");
-    let keys = "restart: 'no', healthcheck: !reset null, deploy: {update_config: {monitor: 1m}}";
+    let keys = "restart: 'no', healthcheck: !reset null, deploy: {update_config: {delay: 1m}}";
     write("ends.yaml", &format!("services: {{web: {{{keys}}}}}"));
     conduct("up compose.yaml -f ends.yaml --env WEB_EXIT=0").failed(1, "exited with status 0");
     assert_eq!(web(), before);
 
     write("key.txt", "second-secret");
-    assert_eq!(conduct("diff").ok(), "set secret shop/key\n");
+    assert_eq!(
+        conduct("diff").ok(),
+        "set secret shop/key\nrestart service web\n  secret key: changed\n  → restarts 2 instances without downtime\n"
+    );
     conduct("up").ok();
     eventually("the new secret restarts the services that use it", || {
         holds(web().is_disjoint(&before), web())
@@ -132,7 +135,7 @@ fn up_applies_only_changes_and_rolls_back_failed_updates() {
     assert_eq!((&job()["bundle"], job()["scale"].as_u64()), (&first["bundle"], Some(0)));
 
     assert_eq!(
-        conduct("down").stderr.split_once('\n').unwrap().1,
+        conduct("down --purge").stderr.split_once('\n').unwrap().1,
         "web: removed\nmigrate: removed\n"
     );
     assert!(node.bundles().unwrap().is_empty());
@@ -193,7 +196,7 @@ fn built_service_keeps_its_volume_across_updates_and_bind_mounts_need_admin() {
 
     conduct("up --env VERSION=bad").failed(1, "Rolled back");
     conduct("up --env VERSION=2").ok();
-    let down = conduct("down");
+    let down = conduct("down --purge");
     assert!(down.stderr.contains("app: removed\nvolume notes/bind.data: kept on"), "{down:?}");
     assert!(cluster[0].bundles().unwrap().is_empty());
     conduct("up --env VERSION=3").ok();
@@ -243,8 +246,17 @@ const COMPOSE_WITHOUT_HEALTH_CHECK: &str = r#"
 services:
   web:
     image: busybox
-    command: [nc, -ll, -p, '80', -e, sh, -c, 'while read -r line && [ $${#line} -gt 1 ]; do :; done; ${ANSWER:-printf "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n"}']
+    command: [nc, -ll, -p, '80', -e, sh, -c, 'read -r method path rest; while read -r line && [ $${#line} -gt 1 ]; do :; done; ${ANSWER:-printf "HTTP/1.1 200 OK\r\nConnection: close\r\nContent-Length: 0\r\n\r\n"}']
     stop_signal: KILL
+"#;
+
+/// Continues [`COMPOSE_WITHOUT_HEALTH_CHECK`].
+const BEHIND_NGINX: &str = r#"healthcheck: {test: 'wget -qO- 127.0.0.1/health'}
+  nginx:
+    image: nginx:1
+    depends_on: [web]
+    ports: ['PORT:80']
+    command: [sh, -c, 'echo "server { location / { proxy_pass http://web; } }" > /etc/nginx/conf.d/default.conf; exec nginx -g "daemon off;"']
 "#;
 
 #[test]
@@ -278,9 +290,10 @@ fn broken_release_without_health_check_rolls_back_and_failing_check_is_reported(
         run(&mut apply(project, keys)).ok();
         (0..10).for_each(|_| eventually("the first release responds", works));
         let load = Load::with_new_connections(address, "/", 9);
-        let applied = run(apply(project, keys).env("ANSWER", handler));
+        let applied = run(apply(project, keys).arg("--wait").env("ANSWER", handler));
         println!("{project}: {}{}", applied.stderr, load.finish().summary());
-        applied.failed(1, "requests succeeded (old release: 100%)");
+        applied.failed(1, " requests ");
+        assert!(applied.stderr.to_lowercase().contains("rolled back"), "{applied:?}");
         (0..4).for_each(|_| works().unwrap());
     };
 
@@ -300,6 +313,17 @@ fn broken_release_without_health_check_rolls_back_and_failing_check_is_reported(
         }
         let route = "x-conduct: {routes: [{path-beg: /, port: 80}]}";
         scope.spawn(move || break_release("routed", route, node.ingress(), "sleep 999"));
+
+        let port = ports.next().unwrap();
+        let proxied = BEHIND_NGINX.replace("PORT", &port.to_string());
+        let handler =
+            format!("[ $path = /health ] && {} || {errors}", errors.replace("500", "200"));
+        break_release("proxied", &proxied, (ip, port).into(), &handler);
+        let show = |line| run(&mut conduct(node, &cluster.dir().join("proxied"), line));
+        assert!(show("ps").stderr.contains(&format!("requests to port {port} failed")));
+        assert!(show("events -n 100").ok().contains("release 3 of proxied (rollback to 1)"));
+        let keys = "deploy: {update_config: {monitor: 1s}}";
+        run(apply("watched", keys).args(["-d", "--wait"])).ok();
 
         run(&mut apply("private", "expose: [80]")).ok();
         let undetected = run(apply("private", "expose: [80]").env("ANSWER", "exit"));

@@ -319,7 +319,7 @@ fn users_can_view_and_change_what_their_role_allows() {
     check_view(browser, "releases");
     confirm_action(browser, "Roll back", "conduct rollback shop-web --to");
     browser.wait_for_text("succeeded");
-    navigate(browser, &format!("/bundles/{web}/events"), "rollout of shop-web: succeeded");
+    navigate(browser, &format!("/bundles/{web}/events"), "rollout: succeeded");
     browser.press("Log out");
 
     log_in(browser, &admin);
@@ -336,7 +336,7 @@ fn users_can_view_and_change_what_their_role_allows() {
     });
     check_project_page(browser, &cluster, files);
 
-    navigate(browser, "/audit?search=load+reports", "ada\tload reports-worker");
+    navigate(browser, "/audit?search=load+reports", "ada\tload reports/worker");
     navigate(browser, "/audit", "dave\tpromote the rollout of shop-web");
     check_view(browser, "audit");
     navigate(browser, "/", "All is well: 8 instances ready on 3 nodes.");
@@ -450,6 +450,7 @@ services:
     });
 
     preview("dark", "THEME");
+    browser.wait_for_text("Restarts 1 instance");
     browser.press("Apply");
     browser.wait_for_text("Release 2 succeeded");
     assert!(usage().json().as_array().unwrap().contains(&counted), "chart data survives a release");
@@ -487,7 +488,7 @@ services:
     check_view(browser, "terminal");
     browser.press_keys("exit 3\n");
     browser.wait_for_text("The shell exited with status 3.");
-    navigate(browser, "/audit?search=exec", "ada\texec sh in reports-worker");
+    navigate(browser, "/audit?search=exec", "ada\texec sh in reports/worker");
 }
 
 /// A sandbox with its own home directory. The sandbox is stopped on drop.

@@ -59,6 +59,7 @@ fn run_with_images(name: &str, variables: &[(&str, String)]) -> Option<Receiver>
     ];
     let options = Options {
         variables: &[&common, variables].concat(),
+        is_for_compose: true,
         addresses: Some(("127.0.10.", prefix.to_owned())),
         finally: Some(CLEANUP),
         ..Options::default()
@@ -214,6 +215,7 @@ fn run_in_sandbox(name: &str, dir: &Path, missing: &[&str]) {
             addresses: Some(("127.0.10.", prefix.to_owned())),
             finally: Some("sandbox stop --all --purge"),
             dir: Some(dir),
+            is_for_compose: false,
         },
     );
 }

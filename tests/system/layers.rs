@@ -176,12 +176,12 @@ fn a_layer_is_pulled_once_stored_once_repaired_and_removed_with_its_last_release
         });
     }
     let disks = run(&mut cluster[0].conduct(&["node", "df"]));
-    assert!(disks.ok().contains("shop-one"), "{disks:?}");
+    assert!(disks.ok().contains("shop/one"), "{disks:?}");
 
     let digest = large_digest(&layout);
     let victim = &cluster[1];
     let blob = large_files(victim, ".").into_iter().find(|path| path.ends_with(&digest)).unwrap();
-    run(&mut victim.conduct(&["down", "--project", "other"])).ok();
+    run(&mut victim.conduct(&["down", "--purge", "--project", "other"])).ok();
     run(&mut victim.conduct(&["--project", "shop", "stop"])).ok();
     cluster[1].stop();
     fs::File::options().write(true).open(&blob).unwrap().write_all(b"damage").unwrap();
@@ -209,7 +209,7 @@ fn a_layer_is_pulled_once_stored_once_repaired_and_removed_with_its_last_release
         holds(started.code == 0 && blob.exists(), started)
     });
 
-    run(&mut cluster[0].conduct(&["down", "--project", "shop"])).ok();
+    run(&mut cluster[0].conduct(&["down", "--purge", "--project", "shop"])).ok();
     if conduct_tests::runs_long_tests() {
         for node in cluster.nodes() {
             eventually("the layers are gone", || {

@@ -626,7 +626,7 @@ fn a_hostile_container_reaches_nothing_beyond_its_networks_even_with_forged_addr
     run(&mut node.conduct(&["network", "create", "proxy", "--allow", "shop", "evil"])).ok();
     apply(node, &registry, &evil).ok();
     let in_use = run(&mut node.conduct(&["network", "remove", "proxy"]));
-    assert!(in_use.code != 0 && in_use.stderr.contains("evil-edge, shop-web"), "{in_use:?}");
+    assert!(in_use.code != 0 && in_use.stderr.contains("evil/edge, shop/web"), "{in_use:?}");
 
     let [web, db, cache, hostile, edge] =
         [7001, 7002, 7003, 7004, 7005].map(|port| SocketAddr::from((node.ip(), port)));

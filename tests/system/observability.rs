@@ -300,13 +300,13 @@ fn logs_events_and_traces_reach_their_targets_and_what_is_dropped_is_counted() {
     dead.respond_with(503);
     for target in [
         format!(
-            "es elasticsearch {} --bundle sho* --multiline",
+            "es elasticsearch {} --service sho* --multiline",
             url.replace("//", "//me:target-password@")
         ),
-        format!("loki loki {url} --bundle shop --header X-Scope-OrgID:team"),
-        format!("otel otlp {url} --bundle shop --bundle web --sample 0"),
+        format!("loki loki {url} --service shop --header X-Scope-OrgID:team"),
+        format!("otel otlp {url} --service shop --service web --sample 0"),
         format!("hook webhook {url}/events"),
-        format!("dead loki {} --bundle flood --only logs", dead.url("")),
+        format!("dead loki {} --service flood --only logs", dead.url("")),
     ] {
         conduct(node, &format!("monitor log-target set {target}")).ok();
     }
@@ -504,7 +504,7 @@ fn metrics_rules_and_the_dashboard_are_valid_for_prometheus() {
     let pid = cluster.run(0, &id, 1)["bundleExecutions"][0]["pid"].as_u64().expect("a pid");
 
     conduct_tests::kill(pid, "KILL");
-    let web_labels = format!("{{bundle=\"web\",digest=\"{}\"", &id[..7]);
+    let web_labels = format!("{{service=\"web\",digest=\"{}\"", &id[..7]);
     let metrics = eventually("all kinds of series are there", || {
         let socket = UdpSocket::bind("127.0.0.1:0").expect("a socket");
         socket.send_to(b"shop.orders:1|c|#kind:book\nshop.wait:30|ms", statsd).expect("it is sent");
@@ -517,9 +517,9 @@ fn metrics_rules_and_the_dashboard_are_valid_for_prometheus() {
         ]
         .map(|name| format!("conduct_{name}{web_labels}"));
         let others = [
-            format!("conduct_bundle_instances{web_labels},state=\"running\"}} 1"),
+            format!("conduct_service_instances{web_labels},state=\"running\"}} 1"),
             format!("conduct_instance_failures_total{web_labels},reason=\"killed\"}} 1"),
-            format!("conduct_bundle_restarts_total{web_labels}}} 1"),
+            format!("conduct_service_restarts_total{web_labels}}} 1"),
             "conduct_volume_free_bytes{volume=\"web/data\"}".to_owned(),
             "statsd_shop_orders_total{kind=\"book\"}".to_owned(),
         ];
@@ -534,9 +534,9 @@ fn metrics_rules_and_the_dashboard_are_valid_for_prometheus() {
     run(Command::new("promtool").args(["test", "rules", "alerts-test.yml"]).current_dir(&shipped))
         .ok();
 
-    let targets = node.json("/v2/prometheus/targets?kind=bundles").expect("a list");
+    let targets = node.json("/v2/prometheus/targets?kind=services").expect("a list");
     assert_eq!(
-        [&targets[0]["labels"]["bundle"], &targets[0]["labels"]["__metrics_path__"]],
+        [&targets[0]["labels"]["service"], &targets[0]["labels"]["__metrics_path__"]],
         ["web", "/stats"]
     );
 

@@ -227,7 +227,7 @@ fn commands_accept_compose_service_names_and_a_new_deployment_supersedes_the_old
     };
     assert_eq!(services_in("ps"), ["db", "queue", "api", "pages", "web", "web"]);
 
-    // Waiting for the first service times out, but the second is still scaled.
+    // Waiting times out, but both services are still scaled.
     chain.run("scale db=2 web=1 --wait-timeout 0").failed(4, "remains in effect");
     eventually("both services are scaled", || {
         let services = services_in("ps db web");
@@ -284,21 +284,25 @@ fn commands_accept_compose_service_names_and_a_new_deployment_supersedes_the_old
     fs::write(chain.dir.join("stuck.yaml"), "services: {web: {healthcheck: {test: 'false'}}}")
         .unwrap();
     let first = chain.spawn(0, "up -f compose.yaml -f stuck.yaml --env RELEASE=1");
-    chain.wait_for_step(0, 2, 0);
+    chain.wait_for_step(0, 7, 0);
     let set = chain.run("secret set chain/key --file compose.yaml");
-    set.failed(5, "release 2 of chain sets the secret chain/key");
-    chain.run("stop db").failed(5, "release 2 of chain is still in progress");
+    set.failed(5, "release 7 of chain sets the secret chain/key");
+    // The first client follows the release that takes over its work.
+    chain.run("scale pages=2 --no-wait").ok();
     eventually("conduct why describes the stuck release", || {
         let reason = chain.run("why web");
-        holds(reason.ok().starts_with("web of release 2  0 of 2 ready"), &reason)
+        holds(reason.ok().starts_with("web of release 8  0 of 2 ready"), &reason)
     });
 
     chain.run("cluster rotate-keys --yes").ok();
     let second = chain.run("up --detach --env RELEASE=2");
-    assert_eq!(second.ok(), "Release 3 of chain was accepted.\n");
+    assert_eq!(second.ok(), "Release 9 of chain was accepted.\n");
     let first = first.wait_with_output().unwrap();
     let stderr = String::from_utf8_lossy(&first.stderr);
-    assert!(first.status.code() == Some(5) && stderr.contains("has superseded"), "{stderr}");
+    assert!(
+        first.status.code() == Some(5) && stderr.contains("has superseded release 8"),
+        "{stderr}"
+    );
     chain.wait_for_release(2);
     eventually("the release has succeeded", || {
         chain.latest_release(0).and_then(|release| holds(release["state"] == "succeeded", release))
@@ -330,7 +334,11 @@ fn commands_accept_compose_service_names_and_a_new_deployment_supersedes_the_old
     let ip = chain.cluster[0].ip();
     chain.run(&format!("node drain {ip} --force")).ok();
     chain.run("up").failed(4, "db is not ready");
+    // So does a successful deployment of another service.
+    fs::write(chain.dir.join("new.yaml"), "services: {web: {deploy: {replicas: 0}}}").unwrap();
+    chain.run("up -f compose.yaml -f new.yaml --no-deps web").failed(4, "db is not ready");
     chain.run(&format!("node undrain {ip}")).ok();
+    chain.run("up").ok();
     chain.wait_for_release(0);
 
     let failing = "services: {new: {image: busybox, command: [sh, -c, 'echo why; exit 1']}}";
@@ -341,11 +349,50 @@ fn commands_accept_compose_service_names_and_a_new_deployment_supersedes_the_old
     let mut deployments =
         [3, 4, 5].map(|release| chain.spawn(0, &format!("up --detach --env RELEASE={release}")));
     assert!(deployments.iter_mut().all(|child| child.wait().unwrap().success()));
-    assert_eq!(chain.latest_release(0).unwrap()["number"], 8, "each release has its own number");
+    assert_eq!(chain.latest_release(0).unwrap()["number"], 16, "each release has its own number");
 
     chain.run("down").ok();
+    chain.run("cp web:/www .").failed(3, "chain is down");
+    chain.run("up db").ok();
+    let instance = chain.run("ps -q db").ok().trim().to_owned();
+    let has_old_lines = |line| chain.run(line).ok().lines().any(|line| !line.contains(&instance));
+    assert!(has_old_lines("logs db --previous") && !has_old_lines("logs db"));
+    chain.run("down --purge").ok();
     eventually("nothing is left", || {
         chain.cluster[0].bundles().and_then(|ids| holds(ids.is_empty(), ids))
     });
     chain.run("cp web:/www .").failed(3, "the cluster has no project chain");
+}
+
+#[test]
+fn deployed_image_is_exported_rolled_back_and_replaced_by_the_file() {
+    if !images::available() || !have("runc", "runc") {
+        return;
+    }
+    let cluster = Cluster::with(1, &[]);
+    let registry = Registry::open();
+    let layout = cluster.dir().join("layout");
+    images::with_layers(&layout, &[]);
+    let [first, second, third] = ["1", "2", "3"].map(|tag| {
+        let image = registry.image(&format!("app:{tag}"));
+        images::add_layer(&layout, tag, 1);
+        images::push(&layout, &image, None).ok();
+        image
+    });
+    let file = format!(
+        "name: shop
+services:
+  web: {{image: '{first}', pull_policy: missing, command: sleep 999, stop_signal: KILL}}"
+    );
+    fs::write(cluster.dir().join("compose.yaml"), file).unwrap();
+    let conduct = |args: &[&str]| run(cluster[0].conduct(args).current_dir(cluster.dir()));
+
+    conduct(&["up"]).ok();
+    conduct(&["deploy", &second, "--replace", "web"]).ok();
+    conduct(&["deploy", &third, "--replace", "web"]).ok();
+    assert!(conduct(&["project", "export"]).ok().contains(&third));
+    conduct(&["rollback"]).ok();
+    assert_eq!(conduct(&["exec", "web", "ls", "/app"]).ok(), "1\n2\n");
+    conduct(&["up"]).ok();
+    assert_eq!(conduct(&["exec", "web", "ls", "/app"]).ok(), "1\n");
 }

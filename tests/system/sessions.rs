@@ -201,6 +201,9 @@ fn a_job_runs_once_shows_all_its_output_and_leaves_no_bundle() {
     let failed = run(&mut job("echo once; echo why >&2; exit 3"));
     failed.failed(3, "why\nerror: the job exited with status 3");
     assert_eq!(failed.stdout, "once\n");
+    let [kept] = &cluster[0].bundles().unwrap()[..] else { panic!("the failed job is not kept") };
+    assert!(conduct(&cluster[0], &["why", kept]).ok().contains("status 3"));
+    cluster[0].unload(kept);
     conduct(&cluster[0], &["run", "--once", &image, "missing"]).failed(1, "missing");
     conduct(&cluster[0], &["run", "--once", &image, "--memory", "99TiB", "--wait-timeout", "1"])
         .failed(4, "of memory");

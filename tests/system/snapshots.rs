@@ -463,12 +463,12 @@ fn postgresql_from_a_plain_compose_file_is_restored_after_node_loss() {
     });
     let status =
         wait_for_output(&cluster[other], "status", "shop/data loses the writes since its snapshot");
-    assert!(status.contains("shop-db stops") && status.matches(" kept ").count() == 3, "{status}");
+    assert!(status.contains("shop/db stops") && status.matches(" kept ").count() == 3, "{status}");
     assert!(!cluster[other].get("/metrics").unwrap().text().contains("conduct_member_loss_risk{"));
 
     cluster[home].kill_all();
     let node = &cluster[other];
-    wait_for_output(node, "why shop-db", "conduct volume restore shop/data");
+    wait_for_output(node, "why shop/db", "conduct volume restore shop/data");
     volume(node, &["restore", "shop/data", "--yes"]).ok();
     assert_eq!(sql(node, identity), database);
     if runs_long_tests() {

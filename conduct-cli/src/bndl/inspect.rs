@@ -3,7 +3,7 @@
 use conduct_bundle::archive::{Archive, Entry};
 use conduct_bundle::conf::{Conf, ConfKind, ReadOptions};
 use conduct_hocon::{Diagnostic, Span};
-use conduct_model::{BundleId, Descriptor, Digest, VolumeAccess, Word};
+use conduct_model::{BundleId, Digest, ServiceSpec, VolumeAccess, Word};
 use serde_json::json;
 
 use super::source::{Content, Format, Source};
@@ -130,7 +130,7 @@ fn render_text(archive: &Archive<std::fs::File>, digest: Digest, report: &Report
     format!("{}\n{}", lines.join("\n"), report.problems_text())
 }
 
-fn describe(descriptor: &Descriptor, add: &mut impl FnMut(&str, &str)) {
+fn describe(descriptor: &ServiceSpec, add: &mut impl FnMut(&str, &str)) {
     add("system", &format!("{} {}", descriptor.system.name, descriptor.system.version));
     add("compatible", descriptor.compatibility_version.as_str());
     add("tags", &comma_separated(&descriptor.tags));

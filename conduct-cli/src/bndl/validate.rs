@@ -297,7 +297,6 @@ pub(super) fn ensure_valid(
             kind,
             allow_missing: is_skipped(ValidationRule::Required),
             allow_unknown,
-            ..ReadOptions::default()
         };
         conf.read(&rules).diagnostics
     };

@@ -32,8 +32,8 @@ pub(crate) struct Args {
     #[command(subcommand)]
     action: Option<Action>,
     /// Destination file, http(s) URL or s3 URL [default: stdout]. If --file is given or this value
-    /// has no dot or slash, the value instead names a single bundle to back up
-    #[arg(value_name = "FILE|URL|BUNDLE")]
+    /// has no dot or slash, the value instead names a single service to back up
+    #[arg(value_name = "FILE|URL|SERVICE")]
     target: Option<String>,
     /// Destination file or URL, or - for stdout; -o FILE is also accepted
     #[arg(long, value_name = "FILE|URL")]
@@ -217,7 +217,7 @@ async fn back_up(
         let document = json!({
             "id": name,
             "takenAt": state.taken_at,
-            "bundles": state.bundles.len(),
+            "releases": state.bundles.len(),
             "sizeBytes": bytes,
             "isEncrypted": is_encrypted,
             "hasCa": has_ca,
@@ -331,7 +331,7 @@ async fn verify(
     let document = json!({
         "id": name,
         "takenAt": state.taken_at,
-        "bundles": state.bundles.len(),
+        "releases": state.bundles.len(),
         "isEncrypted": backup.is_encrypted,
         "hasCa": has_ca,
     });

@@ -257,5 +257,5 @@ async fn service_names(session: &mut Session<'_>) -> Vec<String> {
         return project.services.into_iter().map(|service| service.name).collect();
     }
     let bundles = session.bundles().await.unwrap_or_default();
-    bundles.iter().map(|bundle| bundle.name().to_owned()).collect()
+    bundles.iter().map(conduct_api::Bundle::display_name).collect()
 }

@@ -3,7 +3,7 @@
 
 use std::path::Path;
 
-use conduct_api::{Bundle, paths};
+use conduct_api::{Bundle, LoadQuery, ProjectChange, paths};
 use conduct_model::BundleId;
 use serde_json::json;
 
@@ -13,19 +13,22 @@ use crate::errors::Error;
 use crate::rollouts::RolloutOptions;
 use crate::session::Session;
 use crate::sources::{SourceOptions, Sources};
-use crate::{Exit, Failure, bundles, sanitize, upload};
+use crate::{Exit, Failure, bundles, releases, sanitize, upload};
 
 /// Replace the running release of a service, rolling back on failure
 ///
 /// Replaces the release with the same name and compatibility version. The new release inherits its
 /// scale and configuration. Options such as --env modify that configuration; the CONFIGURATION
-/// argument replaces it.
+/// argument replaces it. For a Compose service, use: conduct deploy IMAGE --replace SERVICE
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct deploy shop.zip --strategy canary")]
 pub(crate) struct Args {
     /// New release: a file or image accepted by conduct load, or an already loaded bundle
     #[arg(value_hint = clap::ValueHint::AnyPath)]
     bundle: String,
+    /// Used by nodes: write the archives to the current directory instead of deploying them.
+    #[arg(long, hide = true, requires = "replace")]
+    prepare: bool,
     #[command(flatten)]
     deployment: Deployment,
 }
@@ -34,8 +37,8 @@ pub(crate) struct Args {
 pub(crate) struct Deployment {
     /// Configuration that replaces the current one: a file, directory, URL or registry reference
     configuration: Option<String>,
-    /// Replace this running release, regardless of its compatibility version
-    #[arg(long, value_name = "BUNDLE")]
+    /// Replace this service, or this running release regardless of its compatibility version
+    #[arg(long, value_name = "SERVICE")]
     replace: Option<String>,
     /// Replace only releases with this tag
     #[arg(long, value_name = "TAG", conflicts_with = "replace")]
@@ -58,12 +61,18 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     let deployment = &args.deployment;
     let all = session.bundles().await?;
     let sources = Sources::new(&deployment.sources, session)?;
+    if let Some(old) = deployment.replace.as_ref().filter(|_| args.prepare) {
+        let old = session.find_unique(&all, old)?;
+        let id = prepare(args, &old, &sources, session).await?;
+        session.show(&format!("{id}\n"), &json!(id))?;
+        return Ok(Exit::Done);
+    }
+    if let Some(old) = find_service(args, &all, session).await? {
+        return deploy_service(args, &old, &sources, session).await;
+    }
+
     let Some(loaded) = find_loaded(args, &all, session)? else {
-        let replaced =
-            deployment.replace.as_ref().map(|name| session.find_unique(&all, name)).transpose()?;
-        let archive =
-            upload::bundle(&args.bundle, &deployment.conf, replaced.as_ref(), &sources, session)
-                .await?;
+        let archive = upload::bundle(&args.bundle, &deployment.conf, &sources, session).await?;
         return deployment.deploy(&archive, None, session).await;
     };
 
@@ -81,6 +90,94 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
 
     let archive = open(upload::download(&loaded, paths::BUNDLE_ARCHIVE, session).await?, None)?;
     deployment.deploy(&archive, Some(&loaded), session).await
+}
+
+/// Packages a new image with the settings of `old` for an image trigger. Returns the bundle ID.
+async fn prepare(
+    args: &Args,
+    old: &Bundle,
+    sources: &Sources,
+    session: &mut Session<'_>,
+) -> Result<BundleId, Error> {
+    let conf = &args.deployment.conf;
+    let label = old.display_name();
+    if old.service().is_some() {
+        let (archive, configuration) =
+            crate::compose::derive_service(old, Some(&args.bundle), conf, sources, session).await?;
+        return upload::stage(&archive, Some(&configuration), &label, session).await;
+    }
+
+    let archive = upload::bundle(&args.bundle, conf, sources, session).await?;
+    let base = match old.configuration_digest {
+        Some(_) => Some(upload::download(old, paths::BUNDLE_CONFIGURATION, session).await?),
+        None => None,
+    };
+    let configuration = upload::configure(base, conf, &archive, session.output)?;
+    upload::stage(&archive, configuration.as_ref(), &label, session).await
+}
+
+/// Returns the Compose service that the command changes, if any.
+async fn find_service(
+    args: &Args,
+    all: &[Bundle],
+    session: &mut Session<'_>,
+) -> Result<Option<Bundle>, Error> {
+    let project = session.current_project().await?;
+    let is_service = project
+        .iter()
+        .flat_map(|project| &project.services)
+        .any(|service| service.name == args.bundle)
+        || all
+            .iter()
+            .any(|bundle| bundle.service().is_some() && bundle.display_name() == args.bundle);
+    let found = match &args.deployment.replace {
+        Some(name) => Some(session.bundle(name).await?),
+        None if is_service => Some(session.bundle(&args.bundle).await?),
+        None => find_loaded(args, all, session)?,
+    };
+    Ok(found.filter(|bundle| bundle.service().is_some()))
+}
+
+/// Deploys the Compose service `old` with another image or settings, as a release of its project.
+async fn deploy_service(
+    args: &Args,
+    old: &Bundle,
+    sources: &Sources,
+    session: &mut Session<'_>,
+) -> Result<Exit, Error> {
+    let deployment = &args.deployment;
+    let wait = deployment.rollout.for_release()?;
+    if deployment.configuration.is_some()
+        || deployment.reset_configuration
+        || !deployment.target_tag.is_empty()
+    {
+        let message = "a configuration, --reset-configuration and --target-tag do not apply to Compose services";
+        let hint = format!("Change the Compose file, and run: {}", session.command("up"));
+        return Err(Failure::new(Exit::Usage, message).hint(hint).into());
+    }
+
+    let service = old.service().unwrap_or_default().to_owned();
+    let source = deployment.replace.as_ref().map(|_| args.bundle.as_str());
+    let (archive, configuration) =
+        crate::compose::derive_service(old, source, &deployment.conf, sources, session).await?;
+    let id = BundleId {
+        bundle: archive.file_name.digest,
+        configuration: Some(configuration.file_name.digest),
+    };
+    let bundle = id.to_string();
+    if bundle != old.bundle_id {
+        let label = sanitize(&service);
+        upload::load(&archive, Some(&configuration), LoadQuery::default(), &label, session).await?;
+        sources.prune_cache(&archive.file_name);
+        crate::layers::unpack(&label, &bundle, false, session).await?;
+    }
+    releases::change(
+        &old.attributes.system,
+        &ProjectChange::Deploy { service, bundle },
+        &wait,
+        session,
+    )
+    .await
 }
 
 /// Returns the loaded bundle that the argument refers to, if any. `NAME:TAG` never matches, because
@@ -191,20 +288,6 @@ impl Deployment {
             // A stopped release still has a configuration to inherit.
             let base = old.or(origin
                 .filter(|origin| all.iter().any(|bundle| bundle.bundle_id == origin.bundle_id)));
-            if let Some(base) = base.filter(|base| {
-                keeps_configuration
-                    && origin.is_none()
-                    && base
-                        .attributes
-                        .annotations
-                        .contains_key(conduct_compose::SIDECARS_ANNOTATION)
-            }) {
-                let message =
-                    format!("{} has sidecars, so it has several images", sanitize(base.name()));
-                let hint = format!("Change the Compose file, and run: {}", session.command("up"));
-                return Err(Failure::new(Exit::Rejected, message).hint(hint).into());
-            }
-
             let inherited = match base
                 .filter(|base| keeps_configuration && base.configuration_digest.is_some())
             {

@@ -1,14 +1,15 @@
 //! `conduct diff`: previews the changes that `conduct up` would make.
 
-use conduct_api::{ComposeChange, ServiceAction as Action};
 use serde_json::json;
 
-use crate::compose::{Plan, PlanOptions};
+use crate::Exit;
+use crate::compose::{Plan, PlanOptions, list_changes};
 use crate::errors::Error;
 use crate::session::Session;
-use crate::{Exit, sanitize};
 
 /// Preview the changes that conduct up would make
+///
+/// Shows what restarts or becomes unavailable, and which volumes start empty or are orphaned.
 ///
 /// Resolves tags and builds images to detect whether they have changed. The values of secrets,
 /// environment variables and commands are not shown.
@@ -23,36 +24,27 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
-    let project = args.plan.read_for_cluster(session).await?.project;
-    let plan = Plan::new(&project, &args.plan, session).await?;
+    let has_changes = show(&args.plan, session).await?;
+    Ok(if args.exit_code && has_changes { Exit::Failed } else { Exit::Done })
+}
+
+/// Prints the changes, and returns whether there are any.
+pub(super) async fn show(options: &PlanOptions, session: &mut Session<'_>) -> Result<bool, Error> {
+    let project = options.read_for_cluster(session).await?.project;
+    let plan = Plan::new(&project, options, session).await?;
+    let changes = list_changes(&project, &plan, session).await?;
 
     let mut text = String::new();
-    let mut changes = Vec::new();
-    let mut add = |action: &str, kind: &str, name: &str, details: Vec<String>| {
-        text += &format!("{action} {kind} {}\n", sanitize(name));
-        text.extend(details.iter().map(|line| format!("  {line}\n")));
-        let [action, kind, name] = [action, kind, name].map(str::to_owned);
-        changes.push(ComposeChange { action, kind, name, details });
-    };
-
-    plan.secrets
-        .keys()
-        .for_each(|name| add("set", "secret", &format!("{}/{name}", project.name), Vec::new()));
-    plan.pruned.iter().for_each(|name| add("remove", "service", name, Vec::new()));
-    for step in &plan.steps {
-        let action = match step.action {
-            Action::Create => "create",
-            Action::Replace => "replace",
-            Action::Scale => "scale",
-            Action::Retry => "retry",
-            Action::Keep => continue,
-        };
-        add(action, "service", &step.service.name, step.differences.clone());
+    for change in &changes {
+        let mark = if change.is_disruptive { '!' } else { '→' };
+        text += &format!("{} {} {}\n", change.action, change.kind, change.name);
+        text.extend(change.details.iter().map(|line| format!("  {line}\n")));
+        text.extend(change.consequences.iter().map(|line| format!("  {mark} {line}\n")));
     }
 
     session.show(&text, &json!(changes))?;
     if changes.is_empty() {
         session.output.note(format_args!("{} is up to date.", project.name));
     }
-    Ok(if args.exit_code && !changes.is_empty() { Exit::Failed } else { Exit::Done })
+    Ok(!changes.is_empty())
 }

@@ -11,10 +11,10 @@ use crate::retry::retry;
 use crate::session::{Cluster, Session};
 use crate::{Exit, Failure, releases, sanitize};
 
-/// Stop and remove a project, including its release history
+/// Stop and remove the services of a project
 ///
-/// Volumes and secrets are kept and reused by the next deployment. Prompts for confirmation if the
-/// project has services that are not in the Compose file.
+/// Volumes, secrets and the release history are kept, so conduct rollback restores the project.
+/// Prompts for confirmation if the project has services that are not in the Compose file.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct down --project shop")]
 pub(crate) struct Args {
@@ -23,9 +23,12 @@ pub(crate) struct Args {
     #[command(flatten)]
     files: FileOptions,
     /// Also delete the Compose file's named volumes after a final snapshot. External and per-node
-    /// volumes are kept
+    /// volumes are kept. Implies --purge
     #[arg(long)]
     volumes: bool,
+    /// Also delete the release history, with its images and old secret values
+    #[arg(long)]
+    purge: bool,
     /// Do not prompt for confirmation
     #[arg(short, long)]
     yes: bool,
@@ -79,7 +82,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     session.output.note(format_args!("Removing {project} from cluster {cluster}"));
     let mut documents = Vec::new();
     if let Some(current) = &deployed {
-        let release = retry(|| client.remove_project(&project)).await?;
+        let release = retry(|| client.remove_project(&project, args.purge || args.volumes)).await?;
         releases::follow(&project, release, session).await?;
         for service in current.services.iter().rev() {
             session.output.note(format_args!("{}: removed", sanitize(&service.name)));

@@ -112,7 +112,6 @@ const EQUIVALENTS: &[(&[&str], &str)] = &[
 const OPTIONS: &[(&[&str], &str)] = &[
     (&["up --force-recreate"], "Replace the instances of unchanged services: conduct restart"),
     (&["up --scale"], "Change the number of instances afterwards: conduct scale SERVICE=NUMBER"),
-    (&["up --dry-run"], "Show what would change: conduct diff"),
     (&["ps --format", "ps --status", "ps --filter"], "For scripts: conduct ps --output json"),
     (&["ps --services"], "Show the services of a project: conduct project show"),
     (&["exec --index"], "Use an instance ID instead of the service name. List them: conduct ps"),

@@ -3,7 +3,7 @@
 use std::collections::VecDeque;
 use std::time::Duration;
 
-use conduct_api::{Bundle, EventLine};
+use conduct_api::EventLine;
 use conduct_client::{Client, ClientError, EventStream};
 use serde_json::json;
 use tokio::time::Instant;
@@ -61,8 +61,8 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             .iter()
             .map(|event| format_event(Some(source), event, args, session) + "\n")
             .collect(),
-        _ if session.format() == Format::Table => render_table(&events, &session.bundles().await?),
-        _ => render_conductr_table(&events, source.is_some(), args.utc),
+        Some(_) if session.format() != Format::Table => render_conductr_table(&events, args.utc),
+        _ => render_table(&events, session.format(), args.utc),
     };
     session.show(&text, &json!(events))?;
     Ok(Exit::Done)
@@ -88,40 +88,36 @@ async fn fetch_recent(
     Ok(events)
 }
 
-/// Returns an event's description without the trailing ID fields, such as `bundle=…`.
+/// Returns an event's description without the trailing ID fields, such as `release=…`.
 fn short_description(event: &EventLine) -> &str {
-    event.description.split(" bundle=").next().unwrap_or_default()
+    event.description.split(" release=").next().unwrap_or_default()
 }
 
-fn render_table(events: &[EventLine], bundles: &[Bundle]) -> String {
-    let mut table = Table::new(&["AGE", "NODE", "SERVICE", "INSTANCE", "EVENT"]);
+/// Returns the service that an event is about, or the ID of its release if that was removed.
+fn subject(event: &EventLine) -> String {
+    let id = event.bundle_id.as_deref().unwrap_or_default();
+    event.service.clone().unwrap_or_else(|| format!("{id:.7}"))
+}
+
+fn render_table(events: &[EventLine], format: Format, utc: bool) -> String {
+    let is_relative = format == Format::Table;
+    let first = if is_relative { "AGE" } else { "TIME" };
+    let mut table = Table::new(&[first, "NODE", "SERVICE", "INSTANCE", "EVENT"]);
     for event in events {
-        let id = event.bundle_id.as_deref().unwrap_or_default();
-        let known = bundles.iter().find(|bundle| bundle.bundle_id == id);
-        let service = known.map_or_else(|| format!("{id:.7}"), |bundle| bundle.name().to_owned());
         let instance = format!("{:.7}", event.instance.as_deref().unwrap_or_default());
-        let age = times::age(&event.timestamp.to_string());
-        table.row([&age, &event.host, &service, &instance, short_description(event)]);
+        let time = event.timestamp.to_string();
+        let time = if is_relative { times::age(&time) } else { times::full(&time, utc) };
+        table.row([&time, &event.host, &subject(event), &instance, short_description(event)]);
     }
     table.text()
 }
 
-/// Renders events with the same columns as the ConductR CLI, plus a HOST column for cluster-wide
-/// events.
-fn render_conductr_table(events: &[EventLine], is_single: bool, utc: bool) -> String {
-    let mut headings = vec!["TIME", "HOST", "EVENT", "DESC"];
-    if is_single {
-        headings.remove(1);
-    }
-
-    let mut table = Table::new(&headings);
+/// Renders the events of a bundle with the same columns as the ConductR CLI.
+fn render_conductr_table(events: &[EventLine], utc: bool) -> String {
+    let mut table = Table::new(&["TIME", "EVENT", "DESC"]);
     for event in events {
-        let mut cells = vec![times::full(&event.timestamp.to_string(), utc)];
-        if !is_single {
-            cells.push(event.host.clone());
-        }
-        cells.extend([event.event.clone(), event.description.clone()]);
-        table.row(cells);
+        let time = times::full(&event.timestamp.to_string(), utc);
+        table.row([&time, &event.event, &event.description]);
     }
     table.text()
 }
@@ -214,16 +210,18 @@ fn format_event(
         _ => times::full(&time, args.utc),
     };
 
+    let is_conductr = source.is_some() && session.format() != Format::Table;
     let source = source.filter(|source| source.project.is_some());
     let line = match source.and_then(|source| Some((service_of(source, event)?, source.width()))) {
         Some((service, width)) => {
             let instance = event.instance.as_deref().unwrap_or_default();
             format!("{time} {host} {service:width$} {instance:7.7} | {}", short_description(event))
         }
-        None if session.format() == Format::Table => {
-            format!("{time} {host} {}", event.description.replace(" bundle=", " release="))
-        }
-        None => format!("{time} {host} {} {}", event.event, event.description),
+        None if is_conductr => format!("{time} {host} {} {}", event.event, event.description),
+        None => match &event.service {
+            Some(service) => format!("{time} {host} {service}: {}", event.description),
+            None => format!("{time} {host} {}", event.description),
+        },
     };
     sanitize(line.trim_end())
 }

@@ -1,6 +1,9 @@
 //! `conduct history`: shows the release history of a project or service.
 
-use conduct_api::{Project, ProjectRelease, Rollout, RolloutState, ServiceAction, Timestamp};
+use conduct_api::{
+    Project, ProjectRelease, ReleaseKind, ReleaseService, Rollout, RolloutState, ServiceAction,
+    Timestamp,
+};
 use serde_json::json;
 
 use crate::errors::Error;
@@ -35,7 +38,7 @@ pub(super) async fn resolve_subject(
     let names = name.map_or(&[][..], std::slice::from_ref);
     let bundle = match (session.select(names).await, name) {
         (Ok(Selection::Services(project, _)), Some(name)) if session.named_project.is_some() => {
-            return Ok(Subject::Service(project, name.clone()));
+            return Ok(Subject::Service(project, session.enter_project(name)?.to_owned()));
         }
         (Ok(Selection::Services(project, _)), _) => return Ok(Subject::Project(project)),
         (Ok(Selection::Bundle(bundle)), _) => bundle,
@@ -46,30 +49,12 @@ pub(super) async fn resolve_subject(
     };
 
     let system = &bundle.attributes.system;
-    let service = &bundle.attributes.system_version;
-    if bundle.name() == format!("{system}-{service}")
+    if let Some(service) = bundle.service()
         && let Some(project) = session.client()?.project(system).await?
     {
-        return Ok(Subject::Service(project, service.clone()));
+        return Ok(Subject::Service(project, service.to_owned()));
     }
     Ok(Subject::Standalone(bundle.name().to_owned()))
-}
-
-/// Returns a service's rollouts that were started by `conduct deploy`, `conduct restart` or an
-/// automatic deployment trigger, rather than by deploying the whole project.
-pub(super) async fn fetch_direct_rollouts(
-    project: &Project,
-    service: &str,
-    session: &mut Session<'_>,
-) -> Result<Vec<Rollout>, Error> {
-    let mut rollouts = session.client()?.rollouts().await?;
-    let since = project.releases.first().map(|release| release.started_at);
-    rollouts.retain(|rollout| {
-        !rollout.is_step
-            && rollout.service == format!("{}-{service}", project.name)
-            && Some(rollout.started_at) >= since
-    });
-    Ok(rollouts)
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
@@ -96,37 +81,17 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             (table, json!(project.releases))
         }
         Subject::Service(project, name) => {
-            let mut rows = Vec::new();
+            let mut table = Table::new(&["RELEASE", "TIME", "BY", "COMMIT", "CHANGES", "RESULT"]);
+            let mut releases = Vec::new();
             for release in &project.releases {
-                let changed =
-                    release.services.iter().filter(|service| service.action != ServiceAction::Keep);
-                for service in changed.filter(|service| service.name == name) {
-                    let image =
-                        service.image.clone().unwrap_or_else(|| session.id(&service.bundle));
-                    rows.push((release.started_at, row(release, image), json!(release)));
+                let service = release.services.iter().find(|service| service.name == name);
+                if let Some(change) = service.and_then(|service| describe_service(release, service))
+                {
+                    table.row(row(release, change));
+                    releases.push(release);
                 }
             }
-
-            for rollout in fetch_direct_rollouts(&project, &name, session).await? {
-                let id = session.id(&rollout.new);
-                let tag = rollout.tag.clone().unwrap_or_default();
-                let is_restart = rollout.old.as_ref() == Some(&rollout.new);
-                let [id, tag] = [id, tag].map(|cell| if is_restart { String::new() } else { cell });
-                let cells = [
-                    id,
-                    time(&rollout.started_at),
-                    rollout.by.clone(),
-                    String::new(),
-                    tag,
-                    describe_result(&rollout),
-                ];
-                rows.push((rollout.started_at, cells, json!(rollout)));
-            }
-
-            rows.sort_by_key(|(at, ..)| *at);
-            let mut table = Table::new(&["RELEASE", "TIME", "BY", "COMMIT", "IMAGE", "RESULT"]);
-            rows.iter().for_each(|(_, cells, _)| table.row(cells));
-            (table, rows.into_iter().map(|(.., document)| document).collect())
+            (table, json!(releases))
         }
         Subject::Standalone(name) => {
             let rollouts = service_rollouts(&name, session).await?;
@@ -149,14 +114,32 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     Ok(Exit::Done)
 }
 
+fn describe_service(release: &ProjectRelease, service: &ReleaseService) -> Option<String> {
+    let name = &service.name;
+    Some(match (service.action, &service.image) {
+        (ServiceAction::Keep, _) if service.is_restarted => format!("{name} restarted"),
+        (ServiceAction::Keep, _) => return None,
+        (ServiceAction::Update, _) => format!("{name} (policies)"),
+        (ServiceAction::Scale, _) if service.is_scheduled => format!("{name} scheduled"),
+        (ServiceAction::Scale, _) if release.kind == ReleaseKind::Stop && service.replicas == 0 => {
+            format!("{name} stopped")
+        }
+        (ServiceAction::Scale, _) => format!("{name}={}", service.replicas),
+        (ServiceAction::Replace, Some(image))
+            if release.kind == ReleaseKind::Stop && service.replicas == 0 =>
+        {
+            format!("{name} ({image}) stopped")
+        }
+        (ServiceAction::Replace, Some(image)) => format!("{name} ({image})"),
+        _ => name.clone(),
+    })
+}
+
 fn describe_changes(release: &ProjectRelease) -> String {
-    let services =
-        release.services.iter().filter_map(|service| match (service.action, &service.image) {
-            (ServiceAction::Keep, _) => None,
-            (ServiceAction::Scale, _) => Some(format!("{}={}", service.name, service.replicas)),
-            (ServiceAction::Replace, Some(image)) => Some(format!("{} ({image})", service.name)),
-            _ => Some(service.name.clone()),
-        });
+    if release.kind.is_down() {
+        return "down".to_owned();
+    }
+    let services = release.services.iter().filter_map(|service| describe_service(release, service));
 
     let all = release
         .rollback_to

@@ -41,10 +41,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
 
     // Hide a project's previous releases; `conduct history` lists those.
     let is_old = |bundle: &Bundle| {
-        let attributes = &bundle.attributes;
-        let is_service =
-            bundle.name() == format!("{}-{}", attributes.system, attributes.system_version);
-        is_service && bundle.is_spare && bundle.bundle_executions.is_empty()
+        bundle.service.is_some() && bundle.is_spare && bundle.bundle_executions.is_empty()
     };
     bundles.retain(|bundle| !is_old(bundle));
 

@@ -42,7 +42,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     session.cluster()?;
     let sources = Sources::new(&args.sources, session)?;
     let bundle =
-        upload::bundle(args.bundle.as_deref().unwrap_or("-"), &args.conf, None, &sources, session)
+        upload::bundle(args.bundle.as_deref().unwrap_or("-"), &args.conf, &sources, session)
             .await?;
     let configuration = upload::configuration(
         args.configuration.as_deref(),

@@ -54,7 +54,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
 
 async fn listen(args: &Args, session: &mut Session<'_>) -> Result<Vec<(TcpListener, u16)>, Error> {
     let (bundle, instance) = session.instance(&args.bundle).await?;
-    let name = sanitize(bundle.name());
+    let name = sanitize(&bundle.display_name());
     let ports = match args.ports.as_slice() {
         [] => instance
             .endpoints

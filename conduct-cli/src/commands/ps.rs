@@ -1,6 +1,7 @@
 //! `conduct ps`: lists service instances across all nodes.
 
 use conduct_api::{Bundle, Project, ProjectService};
+use conduct_model::display_name;
 use serde_json::{Value, json};
 
 use crate::bundles::host_sort_key;
@@ -79,16 +80,22 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     super::cluster::warn_if_quarantined(session).await?;
     for (project, services) in &selected {
         for (service, problem) in
-            services.iter().filter_map(|service| Some((service, service.problem.as_ref()?)))
+            services.iter().filter_map(|service| Some((service, problem(service, &bundles)?)))
         {
             let why_command = session.command(&format!(
                 "why {}",
-                session.label(&format!("{}-{}", project.name, service.name))
+                session.label(&display_name(&project.name, &service.name))
             ));
             session.hint(sanitize(&format!("{}: {problem}. Details: {why_command}", service.name)));
         }
-        if let Some(release) = project.releases.last().filter(|release| release.ended_at.is_none())
-        {
+        let last = project.releases.last();
+        let reverted = last.and_then(|last| {
+            project.releases.iter().find(|release| Some(release.number) == last.reverts)
+        });
+        if let Some(release) = reverted.or(last).filter(|release| {
+            release.ended_at.is_none()
+                || release.monitoring == Some(conduct_api::MonitoringState::Failed)
+        }) {
             session.hint(sanitize(&format!(
                 "Release {} of {}: {}",
                 release.number, project.name, release.message
@@ -98,17 +105,26 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     Ok(Exit::Done)
 }
 
+/// Returns what is wrong with a service, including crashes that are not a crash loop yet.
+fn problem(service: &ProjectService, bundles: &[Bundle]) -> Option<String> {
+    service.problem.clone().or_else(|| {
+        let release = bundles.iter().find(|bundle| bundle.bundle_id == service.bundle)?;
+        let failure = release.last_failure.as_ref()?;
+        (service.ready + release.completed < service.scale).then(|| failure.reason.clone())
+    })
+}
+
 async fn find_service(
     bundle: &Bundle,
     session: &mut Session<'_>,
 ) -> Result<(Project, Vec<ProjectService>), Error> {
-    let name = sanitize(bundle.name());
+    let name = sanitize(&bundle.display_name());
     let project = session.client()?.project(&bundle.attributes.system).await?;
     let found = project.and_then(|project| {
         let service = project
             .services
             .iter()
-            .find(|service| service.name == bundle.attributes.system_version)?
+            .find(|service| bundle.service() == Some(&service.name))?
             .clone();
         Some((project, vec![service]))
     });
@@ -128,6 +144,7 @@ fn instance_rows(
     ingress: &Ingress,
 ) -> Vec<Value> {
     let row = |release: &Bundle, node: Option<&str>, state: &str| {
+        let has_crashed = state == "starting" && release.last_failure.is_some();
         let applied = project.releases.iter().flat_map(|entry| &entry.services);
         let applied = applied
             .filter(|entry| entry.bundle == release.bundle_id)
@@ -137,7 +154,7 @@ fn instance_rows(
             "service": service.name,
             "release": release.bundle_id,
             "image": applied.or(service.image.as_ref()),
-            "state": state,
+            "state": if has_crashed { "restarting" } else { state },
             "addresses": addresses(release, node, ingress),
         })
     };
@@ -167,7 +184,7 @@ fn instance_rows(
     });
     let mut rows: Vec<Value> = rows.collect();
     if rows.is_empty() {
-        rows.push(row(&release_of(service, bundles), None, &service.state));
+        rows.push(row(&release_of(service, bundles), None, &service.state.to_string()));
     }
 
     let main_rows = rows.clone();

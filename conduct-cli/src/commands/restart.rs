@@ -1,11 +1,11 @@
 //! `conduct restart`: replaces a service's instances one at a time.
 
-use super::run::scale;
 use crate::errors::Error;
-use crate::projects::{Selection, release_of};
+use crate::projects::Target;
 use crate::rollouts::RolloutOptions;
 use crate::session::Session;
-use crate::{Exit, sanitize};
+use crate::{Exit, releases};
+use conduct_api::ProjectChange;
 
 /// Restart services by replacing their instances one at a time
 ///
@@ -28,37 +28,13 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
-    let mut ids = Vec::new();
-    match session.select(&args.services).await? {
-        Selection::Bundle(bundle) => ids.push(bundle.bundle_id),
-        Selection::Services(_, services) => {
-            for service in services {
-                if service.scale > 0 && !service.is_job && service.state != "completed" {
-                    ids.push(service.bundle);
-                } else if service.scale == 0 && service.replicas > 0 && !service.is_job {
-                    let release = release_of(&service, &session.bundles().await?);
-                    scale(
-                        session,
-                        &release,
-                        service.replicas,
-                        None,
-                        false,
-                        &args.rollout.wait_options(),
-                    )
-                    .await?;
-                } else {
-                    let name = sanitize(&service.name);
-                    let state = sanitize(&service.state);
-                    let start = session.command(&format!("start {name}"));
-                    session.output.note(format_args!("{name}: {state}; start it with: {start}"));
-                }
-            }
+    match session.target(&args.services).await? {
+        Target::Bundle(bundle) => {
+            args.rollout.roll_out(Some(&bundle.bundle_id), &bundle.bundle_id, session).await
+        }
+        Target::Services { project, services } => {
+            let wait = args.rollout.for_release()?;
+            releases::change(&project, &ProjectChange::Restart { services }, &wait, session).await
         }
     }
-
-    let options = args.rollout.queued_if(ids.len() > 1);
-    for id in &ids {
-        options.roll_out(Some(id), id, session).await?;
-    }
-    Ok(Exit::Done)
 }

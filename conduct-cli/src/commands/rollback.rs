@@ -1,22 +1,20 @@
 //! `conduct rollback`: rolls a project or service back to an earlier release.
 
-use conduct_api::{ProjectRelease, ProjectRollback, RolloutState, paths};
+use conduct_api::{ProjectRollback, RolloutState, paths};
 use serde_json::json;
 
-use super::history::{Subject, fetch_direct_rollouts, resolve_subject};
+use super::history::{Subject, resolve_subject};
 use crate::errors::Error;
 use crate::rollouts::{RolloutOptions, service_rollouts};
 use crate::session::Session;
 use crate::{Exit, Failure, releases, sanitize};
 
-/// Minimum length of a bundle ID prefix in `--to`. Shorter numeric values are release numbers.
-const ID_CHARS_MIN: usize = 7;
-
 /// Roll back a project or service to its previous release and settings
 ///
 /// Rolling back a project also restores its previous secrets and any removed services. Jobs, such
 /// as migrations, are not rerun. A rollback creates a new release, so a second rollback undoes the
-/// first.
+/// first. Releases that only scaled, stopped or restarted are skipped, and replica counts set with
+/// conduct scale are kept.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct rollback web")]
 pub(crate) struct Args {
@@ -30,56 +28,22 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
-    let to = args
-        .to
-        .as_ref()
-        .filter(|text| text.len() < ID_CHARS_MIN)
-        .and_then(|text| text.parse().ok());
     let (project, service) = match resolve_subject(args.service.as_ref(), session).await? {
         Subject::Standalone(name) => return roll_back_with_rollout(&name, args, session).await,
-        Subject::Project(_) if args.to.is_some() && to.is_none() => {
-            let failure = Failure::new(Exit::Usage, "--to requires a release number");
-            return Err(failure
-                .hint(format_args!("List the releases: {}", session.command("history")))
-                .into());
-        }
         Subject::Project(project) => (project, None),
-        Subject::Service(project, name) => {
-            let running = project
-                .services
-                .iter()
-                .find(|service| service.name == name)
-                .map(|service| &service.bundle);
-            let released_at = project.releases.last().map(|release| release.started_at);
-            let is_deployed =
-                fetch_direct_rollouts(&project, &name, session).await?.iter().any(|rollout| {
-                    Some(&rollout.new) == running
-                        && rollout.old.as_ref() != running
-                        && Some(rollout.started_at) > released_at
-                });
-            if to.is_none() && (is_deployed || args.to.is_some()) {
-                return roll_back_with_rollout(&format!("{}-{name}", project.name), args, session)
-                    .await;
-            }
-            (project, Some(name))
-        }
+        Subject::Service(project, name) => (project, Some(name)),
     };
-
-    if args.rollout.is_customized() {
-        let failure = Failure::new(
-            Exit::Usage,
-            "a project rollback follows the Compose file and does not accept rollout options",
-        );
-        return Err(failure
-            .hint("Remove them, and use deploy.update_config in the Compose file instead.")
-            .into());
-    }
+    let to = args.to.as_deref().map(str::parse).transpose().map_err(|_| {
+        Failure::new(Exit::Usage, "--to requires a release number")
+            .hint(format_args!("List the releases: {}", session.command("history")))
+    })?;
+    let wait = args.rollout.for_release()?;
 
     let client = session.client()?;
     let subject = sanitize(service.as_ref().unwrap_or(&project.name));
     let request = ProjectRollback { service, to };
-    let release: ProjectRelease =
-        client.post(paths::PROJECT_ROLLBACK, &project.name, &request).await?;
+    let release =
+        releases::submit(&client, paths::PROJECT_ROLLBACK, &project.name, &request).await?;
 
     let to = release.rollback_to.unwrap_or_default();
     let mut text = "is rolling back to";
@@ -93,9 +57,9 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     }
 
     let mut document = json!(release);
-    if args.rollout.should_wait() {
+    if !wait.no_wait {
         let id = release.id.clone();
-        let updated = releases::follow(&project.name, release, session).await?;
+        let updated = releases::follow_within(&project.name, release, &wait, session).await?;
         document = json!(
             updated.iter().flat_map(|project| &project.releases).find(|release| release.id == id)
         );
@@ -121,7 +85,7 @@ async fn roll_back_with_rollout(
         return Err(failure.hint(format_args!("Abort it to roll back: {abort}")).into());
     }
 
-    bundles.retain(|bundle| bundle.name() == history[0].service);
+    bundles.retain(|bundle| bundle.display_name() == history[0].service);
     let is_running =
         |id: &str| bundles.iter().any(|bundle| bundle.bundle_id == id && bundle.scale() > 0);
     let changes = || {

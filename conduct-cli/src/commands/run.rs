@@ -42,7 +42,7 @@ pub(crate) struct StartOptions {
     /// Place instances only on nodes that also run this service
     #[arg(long, value_name = "SERVICE")]
     pub affinity: Option<String>,
-    /// Take over service names, paths and ports owned by other systems; requires the admin role
+    /// Take over service names, paths and ports owned by other projects; requires the admin role
     #[arg(long)]
     pub take_over: bool,
     #[command(flatten)]
@@ -125,7 +125,7 @@ pub(super) async fn follow_scale(
     accepted: &Accepted,
     options: &WaitOptions,
 ) -> Result<Exit, Error> {
-    let name = session.label(before.name());
+    let name = session.label(&before.display_name());
     let id = session.id(&before.bundle_id);
     let previous = before.bundle_scale.as_ref().map_or(0, |desired| desired.scale);
     let is_service = session.named_project.is_some();
@@ -247,7 +247,7 @@ async fn diagnose_failed_start(
 ) -> Result<Failure, Error> {
     let client = session.client()?;
     let id = &accepted.bundle_id;
-    let name = session.label(bundle.name());
+    let name = session.label(&bundle.display_name());
     let events = client.bundle_events(id, EVENTS_MAX).await.unwrap_or_default();
     let message = match bundle.last_failure.as_ref().filter(|_| bundle.completed > 0) {
         Some(job_failure) => format!("{name} {}", sanitize(&job_failure.reason)),
@@ -293,8 +293,8 @@ fn describe_start_failure(name: &str, events: &[EventLine], request: &str) -> St
         return format!("{name} did not start");
     };
 
-    // `try 3 failed: exited with 1 after 359 ms bundle=…`
-    let sentence = last.description.split(" bundle=").next().unwrap_or_default();
+    // `try 3 failed: exited with 1 after 359 ms release=…`
+    let sentence = last.description.split(" release=").next().unwrap_or_default();
     let cause = sanitize(sentence.split_once(": ").map_or(sentence, |(_, cause)| cause));
     // Count hosts by launch events, the only ones emitted by the node that ran the instance.
     let hosts: SortedSet<_> = events
@@ -360,7 +360,7 @@ mod tests {
             });
             serde_json::from_value(value).expect("an event")
         };
-        let failed = "try 3 failed: exited with status 1 after 359 ms bundle=77ab01c instance=1";
+        let failed = "try 3 failed: exited with status 1 after 359 ms release=77ab01c instance=1";
         let events = [
             event("launched", "c", "an earlier one"),
             event("requested", "a", "asked to run it"),

@@ -3,11 +3,13 @@
 use super::run::follow_scale;
 use crate::errors::Error;
 use crate::session::{Session, WaitOptions};
-use crate::{Exit, Failure, sanitize};
+use crate::{Exit, Failure, releases, sanitize};
+use conduct_api::ProjectChange;
+use conduct_model::SortedSet;
 
 /// Scale services and wait until their instances are ready
 ///
-/// The next deployment resets the instance counts to those in the Compose file.
+/// The next conduct up resets the instance counts to those in the Compose file.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct scale web=3 worker=5")]
 pub(crate) struct Args {
@@ -38,8 +40,26 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         targets.push((session.bundle(name).await?, number));
     }
 
-    // Send all requests before waiting, so that a failed wait does not skip any of them.
     let client = session.client()?;
+    let projects: SortedSet<_> = targets
+        .iter()
+        .map(|(bundle, _)| bundle.service().map(|_| &bundle.attributes.system))
+        .collect();
+    if projects.len() > 1 {
+        let failure = Failure::new(Exit::Usage, "the services are not in the same project");
+        return Err(failure.hint("Use one command per project.").into());
+    }
+    if let Some(&Some(project)) = projects.first()
+        && client.project(project).await?.is_some()
+    {
+        let replicas = targets
+            .iter()
+            .filter_map(|(bundle, number)| Some((bundle.service()?.to_owned(), *number)));
+        let change = ProjectChange::Scale { replicas: replicas.collect() };
+        return releases::change(project, &change, &args.wait, session).await;
+    }
+
+    // Send all requests before waiting, so that a failed wait does not skip any of them.
     let mut requests = Vec::new();
     for (bundle, number) in &targets {
         let affinity = bundle.bundle_scale.as_ref().and_then(|desired| desired.affinity.as_deref());

@@ -20,9 +20,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 /// Manage scheduled (cron) jobs
 #[derive(Debug, clap::Args)]
-#[command(
-    after_help = "Example: conduct schedule set report '30 3 * * *' shop:1.4 --system shop -- make-report"
-)]
+#[command(after_help = "Example: conduct schedule run report")]
 pub(crate) struct Args {
     #[command(subcommand)]
     action: Action,
@@ -30,7 +28,7 @@ pub(crate) struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Action {
-    /// Create or replace a schedule
+    /// Schedule a job outside a project; in a Compose file, use x-conduct.schedule
     Set(Box<Set>),
     /// List the schedules with their next and last runs
     #[command(needs = AccessRole::View)]
@@ -63,7 +61,7 @@ enum Action {
 
 #[derive(Debug, clap::Args)]
 struct ScheduleArg {
-    /// Name of the schedule
+    /// Name of the service or schedule
     name: String,
 }
 
@@ -137,7 +135,8 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         }
         Action::Remove(ScheduleArg { name }) => {
             let client = session.client()?;
-            session.request(client.delete(paths::SCHEDULE, name)).await?;
+            let id = find(name, session).await?.id;
+            session.request(client.delete(paths::SCHEDULE, &id)).await?;
             session.report_done(name, format_args!("Removed the schedule {name}."))?;
         }
     }
@@ -147,6 +146,21 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
 async fn set(args: &Set, session: &mut Session<'_>) -> Result<(), Error> {
     let client = session.client()?;
     let name = args.name.as_str();
+    let project = session.current_project().await?;
+    let mut services = project.iter().flat_map(|project| &project.services);
+    if let Some(service) =
+        services.find(|service| service.name == name || service.name == args.source)
+    {
+        let service = sanitize(&service.name);
+        let yaml = format!("x-conduct: {{schedule: {:?}}}", args.cron);
+        return Err(Failure::new(
+            Exit::Rejected,
+            format!("{service} is configured by its Compose file"),
+        )
+        .hint(format_args!("Add a service with {yaml}, then run: conduct up"))
+        .into());
+    }
+
     let loaded = session.bundles().await?;
     let job = job::load(&args.source, Some(name), &args.job, &args.sources, session).await?;
     let policy = SchedulePolicy {
@@ -188,7 +202,8 @@ async fn send_action(
     session: &mut Session<'_>,
 ) -> Result<Schedule, Error> {
     let client = session.client()?;
-    session.request(client.post(paths::SCHEDULE, name, &ScheduleChange { action })).await
+    let id = find(name, session).await?.id;
+    session.request(client.post(paths::SCHEDULE, &id, &ScheduleChange { action })).await
 }
 
 fn format_next_run(schedule: &Schedule, utc: bool) -> String {
@@ -218,7 +233,13 @@ async fn list(utc: bool, session: &mut Session<'_>) -> Result<(), Error> {
 
 async fn find(name: &str, session: &mut Session<'_>) -> Result<Schedule, Error> {
     let schedules: Vec<Schedule> = session.client()?.list(paths::SCHEDULES).await?;
-    schedules.into_iter().find(|schedule| schedule.id == name).ok_or_else(|| {
+    // Only the schedules of services need the Compose file, which may be unreadable.
+    let suffix = format!("/{name}");
+    let may_be_service = schedules.iter().any(|schedule| schedule.id.ends_with(&suffix));
+    let project = if may_be_service { session.project_name().await? } else { None };
+    let with_id = |id: &str| schedules.iter().find(|schedule| schedule.id == id).cloned();
+    let service = project.and_then(|project| with_id(&conduct_model::display_name(&project, name)));
+    service.or_else(|| with_id(name)).ok_or_else(|| {
         let failure =
             Failure::new(Exit::NotFound, format_args!("there is no schedule {}", sanitize(name)));
         failure.hint(format_args!("See all: {}", session.command("schedule list"))).into()
@@ -240,7 +261,8 @@ async fn history(name: &str, utc: bool, session: &mut Session<'_>) -> Result<(),
 }
 
 async fn run_now(name: &str, no_wait: bool, session: &mut Session<'_>) -> Result<(), Error> {
-    let last = find(name, session).await?.runs.last().map_or(0, |run| run.number);
+    let schedule = find(name, session).await?;
+    let last = schedule.runs.last().map_or(0, |run| run.number);
     let runs = send_action(name, ScheduleAction::Run, session).await?.runs;
     let hint = format!(
         "Check its status: {}",
@@ -255,7 +277,7 @@ async fn run_now(name: &str, no_wait: bool, session: &mut Session<'_>) -> Result
     while run.state == JobRunState::Active && !no_wait {
         session.output.status(format_args!("run {} {}", run.number, sanitize(&run.message)));
         tokio::time::sleep(POLL_INTERVAL).await;
-        let latest = find(name, session)
+        let latest = find(&schedule.id, session)
             .await?
             .runs
             .into_iter()

@@ -31,7 +31,7 @@ enum Action {
     Set(Set),
     /// List secrets, without their values
     List,
-    /// Remove a secret that no running bundle uses
+    /// Remove a secret that no running service uses
     Remove {
         #[arg(value_name = "PROJECT/NAME")]
         secret: SecretId,

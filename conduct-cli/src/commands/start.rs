@@ -1,12 +1,15 @@
 //! `conduct start`: starts stopped services.
 
-use super::run::{self, StartOptions, scale};
+use super::run::{self, StartOptions};
 use crate::errors::Error;
-use crate::projects::{Selection, release_of};
+use crate::projects::Target;
 use crate::session::Session;
-use crate::{Exit, Failure, sanitize};
+use crate::{Exit, Failure, releases};
+use conduct_api::ProjectChange;
 
 /// Start stopped services with their previous number of instances
+///
+/// A completed job or a service that was scaled to 0 starts only if you name it.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct start worker")]
 pub(crate) struct Args {
@@ -18,39 +21,18 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
-    args.options.validate(session)?;
-    let (project, services) = match session.select(&args.services).await? {
-        Selection::Bundle(bundle) => return run::start(&bundle, &args.options, session).await,
-        Selection::Services(project, services) => (project, services),
+    let options = &args.options;
+    options.validate(session)?;
+    let (project, services) = match session.target(&args.services).await? {
+        Target::Bundle(bundle) => return run::start(&bundle, options, session).await,
+        Target::Services { project, services } => (project, services),
     };
 
-    let options = &args.options;
-    if options.affinity.is_some() || options.take_over {
-        let message = "--affinity and --take-over do not apply to Compose services";
+    if options.affinity.is_some() || options.take_over || options.scale.is_some() {
+        let message = "--scale, --affinity and --take-over do not apply to Compose services";
         return Err(Failure::new(Exit::Usage, message)
-            .hint("Set placement and routes in the Compose file.")
+            .hint("Use conduct scale, and set placement and routes in the Compose file.")
             .into());
     }
-
-    let bundles = session.bundles().await?;
-    for service in &services {
-        // Only rerun a job if it was named explicitly.
-        let is_named =
-            args.services.contains(&service.name) && args.services != [project.name.clone()];
-        let has_exited =
-            ["completed", "failing"].contains(&service.state.as_str()) && service.ready == 0;
-        if service.scale > 0 && !(has_exited && is_named) && options.scale.is_none() {
-            session.output.note(format_args!(
-                "{}: {}",
-                sanitize(&service.name),
-                sanitize(&service.state)
-            ));
-        } else if let replicas @ 1.. =
-            options.scale.unwrap_or(service.replicas.max(is_named.into()))
-        {
-            scale(session, &release_of(service, &bundles), replicas, None, false, &options.wait)
-                .await?;
-        }
-    }
-    Ok(Exit::Done)
+    releases::change(&project, &ProjectChange::Start { services }, &options.wait, session).await
 }

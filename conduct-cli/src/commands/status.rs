@@ -35,10 +35,11 @@ pub(crate) async fn run(_: &Args, session: &mut Session<'_>) -> Result<Exit, Err
 
     let mut nodes = client.versions().await?;
     nodes.sort_by_key(|node| host_sort_key(&node.host));
-    let mut text = describe_outages(&nodes, &client.bundles().await?, &client.volumes().await?);
+    let outages = describe_outages(&nodes, &client.bundles().await?, &client.volumes().await?);
+    let mut text = if outages.is_empty() { String::new() } else { outages.join("\n") + "\n\n" };
     text.push_str(&table.text());
     text.extend(quorum_note(&losses, &nodes).map(|note| sanitize(&note) + "\n"));
-    session.show(&text, &json!(losses))?;
+    session.show(&text, &json!({"outages": outages, "losses": losses}))?;
 
     super::cluster::warn_if_quarantined(session).await?;
     if losses
@@ -75,9 +76,8 @@ fn describe_effects(loss: &NodeLoss) -> Vec<String> {
     if all.is_empty() { vec!["no service stops, no data is lost".to_owned()] } else { all }
 }
 
-/// Returns a paragraph that lists unhealthy nodes, failovers and services with missing instances,
-/// or an empty string if there are none.
-fn describe_outages(nodes: &[NodeVersion], bundles: &[Bundle], volumes: &[Volume]) -> String {
+/// Returns a line for each unhealthy node, failover and service with missing instances.
+fn describe_outages(nodes: &[NodeVersion], bundles: &[Bundle], volumes: &[Volume]) -> Vec<String> {
     let mut lines = Vec::new();
     for node in nodes {
         if let Some(problem) = &node.problem {
@@ -90,10 +90,10 @@ fn describe_outages(nodes: &[NodeVersion], bundles: &[Bundle], volumes: &[Volume
     }
 
     // During a rollout, a service has instances of two releases.
-    let mut services: SortedMap<&str, (usize, usize)> = SortedMap::new();
+    let mut services: SortedMap<String, (usize, usize)> = SortedMap::new();
     for bundle in bundles {
         let scale = bundle.bundle_scale.as_ref().map_or(0, |desired| desired.scale);
-        let (ready, desired) = services.entry(bundle.name()).or_default();
+        let (ready, desired) = services.entry(bundle.display_name()).or_default();
         *ready += bundle.bundle_executions.iter().filter(|instance| instance.is_active).count();
         *desired += scale.saturating_sub(bundle.completed) as usize;
     }
@@ -103,7 +103,7 @@ fn describe_outages(nodes: &[NodeVersion], bundles: &[Bundle], volumes: &[Volume
         }
     }
 
-    if lines.is_empty() { String::new() } else { lines.join("\n") + "\n\n" }
+    lines
 }
 
 fn quorum_note(losses: &[NodeLoss], nodes: &[NodeVersion]) -> Option<String> {

@@ -38,9 +38,9 @@ struct Create {
     /// Role: view, logs, deploy or admin; each includes the preceding ones
     #[arg(long)]
     role: AccessRole,
-    /// Restrict the token to bundles that match this pattern, such as shop-*; repeatable.
-    /// service:NAME, host:NAME, path:/PREFIX and port:NUMBER let those bundles use a name, path or
-    /// port. dir:/PATH and network:host grant host access [default: all bundles]
+    /// Restrict the token to projects that match this pattern, such as shop-*; repeatable.
+    /// service:NAME, host:NAME, path:/PREFIX and port:NUMBER let those projects use a name, path or
+    /// port. dir:/PATH and network:host grant host access [default: all projects]
     #[arg(long = "scope", value_name = "PATTERN")]
     scopes: Vec<String>,
     /// Token lifetime in days

@@ -127,9 +127,9 @@ fn render_instances(
     for (bundle, instance, load) in rows {
         let restarts = bundle.bundle_scale.as_ref().map_or(0, |desired| desired.nr_of_reschedules);
         let id = &instance.instance;
-        let name = bundle.name();
+        let name = bundle.display_name();
         let host = &instance.host;
-        let names = [session.label(name), id.chars().take(7).collect(), host.clone()];
+        let names = [session.label(&name), id.chars().take(7).collect(), host.clone()];
         table.row(names.into_iter().chain(load.cells()).chain([restarts.to_string()]));
         documents.push(
             json!({"id": id, "name": name, "host": host, "restarts": restarts, "usage": load}),

@@ -1,6 +1,6 @@
 //! `conduct why`: explains why a service is missing instances or not receiving requests.
 
-use conduct_api::{Bundle, BundleDiagnosis, ReleaseService, ServiceProgress};
+use conduct_api::{Bundle, BundleDiagnosis, ReleaseService, ServiceAction, ServiceProgress};
 use serde_json::json;
 
 use crate::bundles::host_sort_key;
@@ -19,7 +19,8 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
     let current = session.bundle(&args.bundle).await?;
-    let pending = find_pending_release(&current, session).await?;
+    let mut pending = find_pending_release(&current, session).await?;
+    let queued = pending.take_if(|(_, service)| service.progress == Some(ServiceProgress::Waiting));
     let bundle = match &pending {
         Some((_, service)) => session.bundle(&service.bundle).await?,
         None => current,
@@ -28,16 +29,20 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     let client = session.client()?;
     let mut reason = session.request(client.why(&bundle.bundle_id)).await?;
     reason.nodes.sort_by_key(|node| host_sort_key(&node.host));
+    reason.waits.extend(queued.as_ref().map(|(number, _)| {
+        format!("queued in release {number}: waiting for the services that deploy before it")
+    }));
 
     let id = session.id(&bundle.bundle_id);
     let scale = bundle.bundle_scale.as_ref().map_or(0, |desired| desired.scale);
     let scale = pending.as_ref().map_or(scale, |(_, service)| bundle.scale_for(service.replicas));
+    let scale = queued.filter(|_| scale == 0).map_or(scale, |(_, service)| service.replicas);
     let nodes = reason.nodes.iter();
     let nodes =
         nodes.map(|node| json!({"node": node.node, "host": node.host, "reason": node.reason}));
     let document = json!({
         "id": reason.bundle_id,
-        "name": bundle.name(),
+        "name": bundle.display_name(),
         "scale": scale,
         "ready": bundle.ready_count(),
         "missing": reason.missing,
@@ -49,9 +54,11 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         "conflicts": reason.conflicts,
         "domains": reason.domains,
         "stays": reason.stays,
+        "restarts": restarts(&bundle),
+        "lastFailure": bundle.last_failure.as_ref().map(|failure| &failure.reason),
     });
 
-    let name = session.label(bundle.name());
+    let name = session.label(&bundle.display_name());
     let subject = match pending {
         Some((number, _)) => format!("{name} of release {number}"),
         None if session.named_project.is_some() => name,
@@ -61,7 +68,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     Ok(Exit::Done)
 }
 
-/// If a deployment is currently replacing this service, returns the new release's number and the
+/// If a deployment is replacing this service or will, returns the new release's number and the
 /// service's status in that release. `conduct why` then diagnoses the new instances, because the
 /// old ones are still serving.
 async fn find_pending_release(
@@ -72,10 +79,19 @@ async fn find_pending_release(
         return Ok(None);
     };
     let Some(last) = session.project(Some(&name)).await?.releases.pop() else { return Ok(None) };
-    let is_replacing = |entry: &ReleaseService| {
-        entry.name == service && entry.progress == Some(ServiceProgress::Replacing)
+    let is_pending = |entry: &ReleaseService| {
+        entry.name == service
+            && match entry.progress {
+                Some(ServiceProgress::Replacing) => true,
+                Some(ServiceProgress::Waiting) => entry.action != ServiceAction::Keep,
+                _ => false,
+            }
     };
-    Ok(last.services.into_iter().find(is_replacing).map(|entry| (last.number, entry)))
+    Ok(last.services.into_iter().find(is_pending).map(|entry| (last.number, entry)))
+}
+
+fn restarts(bundle: &Bundle) -> u64 {
+    bundle.bundle_scale.as_ref().map_or(0, |desired| desired.nr_of_reschedules)
 }
 
 fn render_explanation(
@@ -114,5 +130,10 @@ fn render_explanation(
             .map(|conflict| format!("The ingress cannot route to it: {}", sanitize(conflict))),
     );
     lines.extend(reason.domains.iter().map(|problem| sanitize(problem)));
+    if bundle.service().is_some() && restarts(bundle) > 0 {
+        lines.push(format!("Restarts: {}", restarts(bundle)));
+        let last = bundle.last_failure.iter();
+        lines.extend(last.map(|failure| format!("Last failure: {}", sanitize(&failure.reason))));
+    }
     lines.join("\n") + "\n"
 }

@@ -2,10 +2,16 @@
 //! against the cluster. Parsing is implemented in `conduct-compose`.
 
 mod build;
+mod changes;
 mod files;
 mod plan;
 mod volumes;
 
-pub(crate) use files::{FileOptions, default_file, read_text, service_not_found, usage_error};
-pub(crate) use plan::{Plan, PlanOptions, Step, changed_secrets, fetch_record, pack_service};
-pub(crate) use volumes::{create_volumes, report_bind_mounts};
+pub(crate) use changes::{list_changes, warn_about_orphaned_volumes};
+pub(crate) use files::{
+    FileOptions, LoadedProject, default_file, read_text, service_not_found, usage_error,
+};
+pub(crate) use plan::{
+    Plan, PlanOptions, Step, changed_secrets, derive_service, fetch_record, pack_service,
+};
+pub(crate) use volumes::{create_volumes, prepare_volumes, report_bind_mounts};

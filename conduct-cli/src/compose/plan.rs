@@ -8,20 +8,19 @@ use std::rc::Rc;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use conduct_api::{Bundle, ServiceAction, paths};
-use conduct_bundle::archive::{ArchiveBuilder, CONF_NAME, FileContent, Limits, Mode, ZipTime};
+use conduct_bundle::archive::{ArchiveBuilder, FileContent, Limits, Mode, ZipTime};
 use conduct_bundle::{archive as zip, conf};
 use conduct_compose::{
-    ANNOTATION, Base, Entry, IMAGE_COMPONENT, Origin, Problems, Project, PullPolicy, Record,
-    SIDECARS_ANNOTATION, Service, add_sidecar_image, overlay,
+    Base, Entry, IMAGE_COMPONENT, Origin, Problems, Project, PullPolicy, Record, Service,
+    build_spec, set_environment, with_image,
 };
-use conduct_hocon::Value;
 use conduct_image::Platform;
-use conduct_model::{BundleId, SortedMap, SortedSet, Tag};
+use conduct_model::{BundleId, ServiceSpec, SortedMap, SortedSet, service_bundle_name};
 
 use super::build::{Builder, ImageBuilder};
 use super::files::{FileOptions, LoadedProject, platform_of, report_problems, usage_error};
 use super::volumes::{check_replication, check_volumes, constrain_to_host_paths};
-use crate::archive::{Archive, open};
+use crate::archive::{Archive, decode_spec, open};
 use crate::bndl::ConfOptions;
 use crate::errors::Error;
 use crate::retry::retry;
@@ -110,7 +109,7 @@ pub(crate) struct Step<'p> {
 }
 
 /// Describes a setting that gives the service root access to its node, if there is one.
-fn find_root_access(bundle: &Archive, configuration: &Archive) -> Option<String> {
+fn find_root_access(descriptor: &ServiceSpec) -> Option<String> {
     /// Host directories from which root executes files or accepts commands. Mounting one can give a
     /// service root access to its node.
     const SYSTEM_DIRECTORIES: &[&str] = &[
@@ -133,11 +132,9 @@ fn find_root_access(bundle: &Archive, configuration: &Archive) -> Option<String>
         "/var/run/dbus",
         "/var/spool/cron",
     ];
-    let descriptor =
-        conf::read(bundle.text.as_deref()?, configuration.text.as_deref()).descriptor?;
     let mut components = descriptor.components.values();
     if let Some(component) =
-        components.find(|component| conf::needs_host_user_namespace(&descriptor, component, true))
+        components.find(|component| conf::needs_host_user_namespace(descriptor, component, true))
     {
         return conf::extra_privilege(&component.container);
     }
@@ -147,7 +144,7 @@ fn find_root_access(bundle: &Archive, configuration: &Archive) -> Option<String>
             .iter()
             .any(|system| path.starts_with(system) || Path::new(system).starts_with(path))
     };
-    let mount = conf::bind_mounts(&descriptor)
+    let mount = conf::bind_mounts(descriptor)
         .find(|mount| !mount.read_only && is_system(Path::new(&mount.path)))?;
     Some(format!("the writable bind mount {}", mount.path))
 }
@@ -162,7 +159,6 @@ impl<'p> Plan<'p> {
         let bundles = session.bundles().await?;
         let current = retry(|| client.project(&project.name)).await?;
         let running = current.iter().flat_map(|project| &project.services);
-        check_names(project, &bundles)?;
         check_volumes(&project.name, &project.services, session).await?;
         let secrets = changed_secrets(&project.name, &project.services, session).await?;
 
@@ -203,7 +199,7 @@ impl<'p> Plan<'p> {
             let (record, configuration) =
                 pack_configuration(&project.name, service, &artifact, session.output)?;
             let bundle = Rc::clone(&artifact.archive);
-            if let Some(cause) = find_root_access(&bundle, &configuration) {
+            if let Some(cause) = find_root_access(&configuration.read_spec()?) {
                 session.output.warning(sanitize(&format!(
                     "{} gets root access to its node through {cause}; on a core node, that includes the cluster's keys",
                     service.name
@@ -214,13 +210,17 @@ impl<'p> Plan<'p> {
             let id =
                 BundleId { bundle: digest, configuration: Some(configuration.file_name.digest) };
             let id = id.to_string();
-            let replicas = old.map_or(0, |bundle| {
-                if bundle.is_global { bundle.scale().min(1) } else { bundle.scale() }
-            });
+            let deployed = running.clone().find(|deployed| deployed.name == service.name);
+            let replicas = old
+                .zip(deployed)
+                .map_or(0, |(bundle, old)| comparable_replicas(service, bundle, old.replicas));
 
             let mut differences = Vec::new();
             let action = match old {
-                Some(old) if old.bundle_id != id && replicas > 0 => {
+                Some(old)
+                    if old.bundle_id != id
+                        && (replicas > 0 || service.policies.schedule.is_some()) =>
+                {
                     differences = fetch_record(old, session).await?.differences(&record);
                     if old.bundle_digest != digest.to_string() {
                         differences.push(format!(
@@ -234,13 +234,23 @@ impl<'p> Plan<'p> {
                 Some(old) if old.bundle_id == id && replicas != service.replicas => {
                     ServiceAction::Scale
                 }
-                Some(old) if old.bundle_id == id && is_failing(old) => ServiceAction::Retry,
+                Some(old) if old.bundle_id == id && replicas > 0 && is_failing(old) => {
+                    ServiceAction::Retry
+                }
                 Some(old) if old.bundle_id == id => ServiceAction::Keep,
                 _ => ServiceAction::Create,
             };
             if replicas != service.replicas {
                 differences.push(format!("replicas: {replicas} → {}", service.replicas));
             }
+            differences.extend(
+                deployed.into_iter().flat_map(|deployed| policy_differences(deployed, service)),
+            );
+            let action = if action == ServiceAction::Keep && !differences.is_empty() {
+                ServiceAction::Update
+            } else {
+                action
+            };
             let differences = differences.iter().map(|line| sanitize(line)).collect();
 
             // A stopped release may have lost a layer, so also require an installation.
@@ -254,7 +264,18 @@ impl<'p> Plan<'p> {
             .rev()
             .filter(|service| project.non_sidecar_names().all(|name| name != service.name));
         let mut pruned: Vec<String> = orphans.map(|service| sanitize(&service.name)).collect();
-        for name in pruned.extract_if(.., |name| !options.prune && !project.is_numbered(name)) {
+        let is_generated = |name: &str| {
+            let deployed = current
+                .iter()
+                .flat_map(|project| &project.services)
+                .find(|service| service.name == name);
+            let parent = deployed.and_then(|service| service.policies.pre_start_of.as_ref());
+            project.services.iter().any(|service| Some(&service.name) == parent)
+                || project.is_numbered(
+                    deployed.and_then(|service| service.replica_of.as_deref()).unwrap_or(name),
+                )
+        };
+        for name in pruned.extract_if(.., |name| !options.prune && !is_generated(name)) {
             session.output.warning(if project.declared.contains(&name) {
                 format!("{name} is now a sidecar; --prune removes its old instances")
             } else {
@@ -267,7 +288,7 @@ impl<'p> Plan<'p> {
     /// Returns the names, without the project prefix, of the volumes used by services that have at
     /// least one replica. Bind mounts are excluded.
     pub(crate) fn volume_names(&self) -> SortedSet<&String> {
-        let running = self.steps.iter().filter(|step| step.service.replicas > 0);
+        let running = self.steps.iter().filter(|step| step.service.will_run());
         let all = running.flat_map(|step| &step.service.volumes);
         all.filter(|(_, volume)| volume.host_dir.is_none()).map(|(name, _)| name).collect()
     }
@@ -290,47 +311,91 @@ pub(crate) async fn pack_service(
     Ok((artifact.archive, configuration))
 }
 
-/// Fetches the Compose service definition stored in `bundle`. The definition is empty if the bundle
-/// was not created from a Compose file.
+/// Packs a deployed service with another image or bundle, or with the variables in `options`.
+/// Returns its bundle and configuration archives.
+pub(crate) async fn derive_service(
+    old: &Bundle,
+    source: Option<&str>,
+    options: &ConfOptions,
+    sources: &Sources,
+    session: &mut Session<'_>,
+) -> Result<(Rc<Archive>, Archive), Error> {
+    let hint = format!("Change the Compose file, and run: {}", session.command("up"));
+    let reject = |reason: String| {
+        Failure::new(
+            Exit::Rejected,
+            sanitize(&format!("could not deploy {}: {reason}", old.display_name())),
+        )
+        .hint(&hint)
+    };
+    if (ConfOptions { env: Vec::new(), ..options.clone() }).requires_configuration() {
+        return Err(
+            reject("only its image and --env can be changed with this command".to_owned()).into()
+        );
+    }
+
+    let configuration = open(download(old, paths::BUNDLE_CONFIGURATION, session).await?, None)?;
+    let mut spec = configuration.read_spec()?;
+    let archive = match source {
+        None => Rc::new(open(download(old, paths::BUNDLE_ARCHIVE, session).await?, None)?),
+        Some(source) => {
+            let recorded =
+                Record::of(&spec).map_err(reject)?.platform().and_then(|name| name.parse().ok());
+            let platform = options.image.platform.clone().or(recorded);
+            let fetched = sources.fetch(source, Kind::Bundle, platform.as_ref(), session).await?;
+            let tag = fetched.image.as_ref().map(|image| image.tag.clone());
+            let artifact =
+                Artifact::new(fetched, tag.as_deref(), platform.as_ref(), session.output)?;
+            // Another name for the same content is no reason to restart the service.
+            if artifact.archive.file_name.digest.to_string() != old.bundle_digest {
+                let reference = source.trim_start_matches("docker://");
+                spec = with_image(&spec, &artifact.base, reference).map_err(reject)?;
+            }
+            artifact.archive
+        }
+    };
+    set_environment(&mut spec, &options.env).map_err(reject)?;
+    Ok((archive, configuration.with_spec(&spec, session.output)?))
+}
+
+/// Fetches the Compose definition that a deployed service was built from.
 pub(crate) async fn fetch_record(
     bundle: &Bundle,
     session: &mut Session<'_>,
 ) -> Result<Record, Error> {
+    let spec = fetch_spec(&bundle.bundle_id, session).await?;
+    Ok(Record::of(&spec).map_err(|reason| Failure::new(Exit::Failed, sanitize(&reason)))?)
+}
+
+/// Returns the deployed count to compare with the file's. Instances that an autoscaler or a schedule
+/// has added are not a difference.
+fn comparable_replicas(service: &Service, deployed: &Bundle, requested: u32) -> u32 {
+    match deployed.scale() {
+        _ if service.policies.schedule.is_some() => 0,
+        1.. if service.policies.autoscale.is_some() && service.replicas > 0 => service.replicas,
+        // A rollback skipped this step.
+        0 if service.policies.pre_start_of.is_some() && requested == 0 => service.replicas,
+        1.. if deployed.is_global => 1,
+        scale => scale,
+    }
+}
+
+fn policy_differences(deployed: &conduct_api::ProjectService, service: &Service) -> Vec<String> {
+    let mut lines = conduct_compose::policies::differences(&deployed.policies, &service.policies);
+    if service.policies.schedule.is_some() && deployed.state == conduct_api::ServiceState::Stopped {
+        lines.push("state: stopped → scheduled".to_owned());
+    }
+    lines
+}
+
+pub(super) async fn fetch_spec(id: &str, session: &mut Session<'_>) -> Result<ServiceSpec, Error> {
     let client = session.client()?;
-    let context = format!("could not read the settings of {}", sanitize(bundle.name()));
-    let source = retry(|| client.bundle_conf(&bundle.bundle_id)).await?;
-    let conf = conduct_hocon::parse(&source).or_fail(Exit::Failed, &context)?;
-    let text =
-        conf.get("annotations").and_then(|annotations| annotations.get(ANNOTATION)?.as_str().ok());
-    Ok(serde_json::from_str(text.unwrap_or("{}")).or_fail(Exit::Failed, &context)?)
+    Ok(decode_spec(&retry(|| client.bundle_conf(id)).await?)?)
 }
 
 fn is_failing(bundle: &Bundle) -> bool {
     let has_no_result = bundle.scale() > 0 && bundle.ready_count() == 0 && bundle.completed == 0;
     bundle.last_failure.is_some() && (bundle.has_error || has_no_result)
-}
-
-/// Rejects bundle names that collide with another project's. For example, service `b-c` in project
-/// `a` and service `c` in project `a-b` both map to `a-b-c`.
-fn check_names(project: &Project, bundles: &[Bundle]) -> Result<(), Failure> {
-    for service in &project.services {
-        let name = format!("{}-{}", project.name, service.name);
-        let is_foreign = |bundle: &Bundle| {
-            (&bundle.attributes.system, &bundle.attributes.system_version)
-                != (&project.name, &service.name)
-        };
-        if let Some(other) =
-            bundles.iter().find(|bundle| bundle.name() == name && is_foreign(bundle))
-        {
-            let message = format!(
-                "{name} already exists and belongs to {}",
-                sanitize(&other.attributes.system)
-            );
-            return Err(Failure::new(Exit::Rejected, message)
-                .hint("Rename the service, or the project: --project NAME"));
-        }
-    }
-    Ok(())
 }
 
 /// Returns the secrets that are new or changed. The values are sent to a node for comparison, so
@@ -374,8 +439,7 @@ pub(crate) async fn changed_secrets<'p>(
 #[derive(Clone)]
 struct Artifact {
     archive: Rc<Archive>,
-    /// The image tag, or `None` if the artifact is not a container image.
-    image_tag: Option<String>,
+    base: Base,
 }
 
 /// Pulls or builds the images and bundles that a project's services run.
@@ -431,12 +495,12 @@ impl ArtifactFetcher<'_> {
             }
             Origin::Build(build) => {
                 session.output.note(format_args!("{}: building", service.name));
-                let name = format!("{}-{}", self.project, service.name);
+                let name = service_bundle_name(self.project, &service.name);
                 let builder = ImageBuilder::new(&service.name, self.sources, self.builder)?;
                 (builder.build(&name, build, platform, session).await?, Some("latest".to_owned()))
             }
         };
-        Ok(Artifact::new(fetched, image_tag, platform, session.output)?)
+        Ok(Artifact::new(fetched, image_tag.as_deref(), platform, session.output)?)
     }
 
     /// Fetches an image from its registry, the deployed release or the local builder, according to
@@ -470,7 +534,7 @@ impl ArtifactFetcher<'_> {
             match self.sources.fetch(name, Kind::Image, platform, session).await {
                 Ok(fetched) => {
                     let tag = fetched.image.as_ref().map(|image| image.tag.clone());
-                    return Ok(Artifact::new(fetched, tag, platform, session.output)?);
+                    return Ok(Artifact::new(fetched, tag.as_deref(), platform, session.output)?);
                 }
                 Err(Error::Failure(cause)) if self.pull != Some(PullPolicy::Always) => {
                     failure = cause;
@@ -489,7 +553,7 @@ impl ArtifactFetcher<'_> {
         if let Some(builder) = is_unknown.then(find_builder).flatten() {
             session.output.note(format_args!("{label}: using the local image {name}"));
             let fetched = builder.export_images(name, std::slice::from_ref(name), session).await?;
-            return Ok(Artifact::new(fetched, Some(tag), platform, session.output)?);
+            return Ok(Artifact::new(fetched, Some(&tag), platform, session.output)?);
         }
 
         let artifact = Artifact::from_release(old, name, &tag, session).await?;
@@ -505,7 +569,7 @@ impl ArtifactFetcher<'_> {
 impl Artifact {
     fn new(
         fetched: FetchedSource,
-        image_tag: Option<String>,
+        image_tag: Option<&str>,
         platform: Option<&Platform>,
         output: &mut Output,
     ) -> Result<Artifact, Failure> {
@@ -515,7 +579,14 @@ impl Artifact {
             conf.keys.name = Some(IMAGE_COMPONENT.to_owned());
             conf.image.no_default_check = true;
         }
-        Ok(Artifact { archive: Rc::new(Archive::from_bundle(fetched, conf, output)?), image_tag })
+        Artifact::from_archive(Archive::from_bundle(fetched, conf, output)?, image_tag)
+    }
+
+    fn from_archive(archive: Archive, image_tag: Option<&str>) -> Result<Artifact, Failure> {
+        let conf = archive.conf.as_ref().expect("a bundle has a bundle.conf");
+        let base = Base::read(conf, image_tag)
+            .map_err(|reason| Failure::new(Exit::Usage, sanitize(&reason)))?;
+        Ok(Artifact { archive: Rc::new(archive), base })
     }
 
     /// Downloads a deployed release's image archive from the cluster, if the release was created
@@ -526,14 +597,14 @@ impl Artifact {
         tag: &str,
         session: &mut Session<'_>,
     ) -> Result<Option<Artifact>, Error> {
-        let has_no_sidecars =
-            |bundle: &&Bundle| !bundle.attributes.annotations.contains_key(SIDECARS_ANNOTATION);
-        let Some(release) = release.filter(has_no_sidecars) else { return Ok(None) };
-        if fetch_record(release, session).await?.image() != Some(name) {
-            return Ok(None);
-        }
+        let runs_only_image = |bundle: &&Bundle| {
+            bundle.service.as_ref().is_some_and(|service| {
+                service.sidecars.is_empty() && service.image.as_deref() == Some(name)
+            })
+        };
+        let Some(release) = release.filter(runs_only_image) else { return Ok(None) };
         let archive = open(download(release, paths::BUNDLE_ARCHIVE, session).await?, None)?;
-        Ok(Some(Artifact { archive: Rc::new(archive), image_tag: Some(tag.to_owned()) }))
+        Ok(Some(Artifact::from_archive(archive, Some(tag))?))
     }
 }
 
@@ -550,20 +621,18 @@ fn with_sidecars(
 
     let open = |artifact: &Artifact| {
         let file = File::open(&artifact.archive.path).or_fail(Exit::Failed, CONTEXT)?;
-        let conf = artifact.archive.conf.clone().expect("a bundle has a bundle.conf");
-        zip::Archive::open(file, Limits::default())
-            .or_fail(Exit::Failed, CONTEXT)
-            .map(|archive| (archive, conf))
+        zip::Archive::open(file, Limits::default()).or_fail(Exit::Failed, CONTEXT)
     };
-    let (main, mut conf) = open(host)?;
+    let main = open(host)?;
+    let mut base = host.base.clone();
     let images =
         sidecars.iter().map(|(_, artifact)| open(artifact)).collect::<Result<Vec<_>, _>>()?;
 
     let mut packing =
         ArchiveBuilder::new(IMAGE_COMPONENT, ZipTime::EARLIEST).or_fail(Exit::Failed, CONTEXT)?;
     packing.add_archive(&main).or_fail(Exit::Failed, CONTEXT)?;
-    for ((sidecar, _), (archive, image)) in sidecars.iter().zip(&images) {
-        add_sidecar_image(&mut conf, sidecar, image);
+    for ((sidecar, image), archive) in sidecars.iter().zip(&images) {
+        base.add_sidecar(sidecar, image.base.clone()).map_err(usage_error)?;
         for entry in archive.entries().iter().filter(|entry| !entry.is_dir) {
             let path = entry.path.relative_to(archive.root());
             if let Some((IMAGE_COMPONENT, path)) = path.and_then(|path| path.split_once('/')) {
@@ -575,11 +644,10 @@ fn with_sidecars(
         }
     }
 
-    packing.add_bytes(CONF_NAME, Mode::FILE, conf.to_hocon()).or_fail(Exit::Failed, CONTEXT)?;
     let mut archive = Archive::from_packing(&packing, IMAGE_COMPONENT, output)?;
     let artifacts = std::iter::once(host).chain(sidecars.iter().map(|(_, artifact)| artifact));
     archive.layers = artifacts.flat_map(|artifact| artifact.archive.layers.clone()).collect();
-    Ok(Artifact { archive: Rc::new(archive), image_tag: host.image_tag.clone() })
+    Ok(Artifact { archive: Rc::new(archive), base })
 }
 
 /// Packs a service's settings and mounted files into a configuration archive.
@@ -590,37 +658,14 @@ fn pack_configuration(
     output: &mut Output,
 ) -> Result<(Record, Archive), Failure> {
     let context = format!("could not pack the configuration of {}", service.name);
-    let base = artifact.archive.conf.as_ref().expect("a bundle has a bundle.conf");
     let mut problems = Problems::default();
-    let kind = if artifact.image_tag.is_some() { Base::Image(base) } else { Base::Bundle(base) };
-    let mut conf = overlay(project, service, kind, &mut problems);
+    let mut spec = build_spec(project, service, &artifact.base, &mut problems);
     report_problems(problems, output)?;
 
-    if let Some(tag) = artifact
-        .image_tag
-        .as_deref()
-        .filter(|tag| tag.parse::<Tag>().is_ok() && conf.get("tags").is_none())
-    {
-        conf.set(&["tags"], Value::list([tag.into()]));
-    }
     let record = Record::new(service, mount_digests(service).or_fail(Exit::Failed, &context)?);
-    conf.set(
-        &["annotations", ANNOTATION],
-        serde_json::to_string(&record).expect("a record serializes to JSON"),
-    );
-
-    // The next deployment parses the merged configuration, so it must fit the parser's limits.
-    let mut merged = base.clone();
-    merged.overlay(conf.clone());
-    conduct_hocon::parse_named(CONF_NAME, &merged.to_hocon())
-        .or_fail(Exit::Usage, &context)
-        .map_err(|failure| {
-            failure.hint("Move large variables and the content of configs into files.")
-        })?;
-
-    let mut packing = pack_files(service, "").or_fail(Exit::Failed, &context)?;
-    packing.add_bytes(CONF_NAME, Mode::FILE, conf.to_hocon()).or_fail(Exit::Failed, &context)?;
-    Ok((record, Archive::from_configuration(&packing, &service.name, output)?))
+    record.store_in(&mut spec);
+    let files = pack_files(service, "").or_fail(Exit::Failed, &context)?;
+    Ok((record, Archive::from_spec(&spec, files, output)?))
 }
 
 /// Returns a digest of each mount's files, keyed by mount target.

@@ -8,9 +8,9 @@ use std::io;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use conduct_api::{Agent, NodePaths, Volume, VolumeAction, VolumeChange};
+use conduct_api::{Agent, NewVolume, NodePaths, Volume, VolumeAction, VolumeChange};
 use conduct_compose::{Project, Service, TrackedVolume, VolumeSeed, volume_replacement_hint};
-use conduct_model::{SortedMap, SortedSet};
+use conduct_model::{Digest, SortedMap, SortedSet};
 
 use super::build::write_blob;
 use crate::errors::Error;
@@ -22,10 +22,13 @@ use crate::{Exit, Failure, OrFail as _, sanitize};
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A project's existing volumes, including those still being created, keyed by name.
-struct ExistingVolumes(SortedMap<String, Volume>);
+pub(super) struct ExistingVolumes(pub(super) SortedMap<String, Volume>);
 
 impl ExistingVolumes {
-    async fn fetch(project: &str, session: &mut Session<'_>) -> Result<ExistingVolumes, Error> {
+    pub(super) async fn fetch(
+        project: &str,
+        session: &mut Session<'_>,
+    ) -> Result<ExistingVolumes, Error> {
         let client = session.client()?;
         let prefix = format!("{project}/");
         let volumes = retry(|| client.volumes()).await?.into_iter();
@@ -212,15 +215,17 @@ fn best_nodes<'n>(services: &[&Service], nodes: &'n [NodePaths]) -> Vec<&'n str>
     nodes.iter().filter(|node| Some(count(node)) == most).map(|node| node.host.as_str()).collect()
 }
 
-/// Adds placement constraints so that each service runs on nodes where its bind-mounted paths and
-/// devices exist. Skips services that have volumes, are global, or already have constraints.
+/// Adds placement constraints so that each service runs on nodes where its bind-mounted paths
+/// exist. Skips services that have volumes, are global, or already have constraints.
+///
+/// The scheduler matches devices. One that no node has is rejected here, before anything is stopped.
 pub(super) async fn constrain_to_host_paths(
     project: &mut Project,
     session: &mut Session<'_>,
 ) -> Result<(), Error> {
     let (nodes, unresponsive) = find_paths(&Vec::from_iter(&project.services), session).await?;
     for service in
-        project.services.iter_mut().filter(|service| service.replicas > 0 && !nodes.is_empty())
+        project.services.iter_mut().filter(|service| service.will_run() && !nodes.is_empty())
     {
         let is_missing_everywhere =
             |path: &String| nodes.iter().all(|node| !node.present.contains(path));
@@ -240,6 +245,13 @@ pub(super) async fn constrain_to_host_paths(
         }
 
         if service.volumes.is_empty() && !service.is_global() && service.constraints.is_empty() {
+            let mut nodes = nodes.clone();
+            nodes.retain(|node| {
+                service
+                    .node_paths
+                    .iter()
+                    .all(|(path, is_device)| !is_device || node.present.contains(path))
+            });
             let best = best_nodes(&[service], &nodes);
             let mut others: SortedSet<&str> = nodes
                 .iter()
@@ -269,7 +281,7 @@ pub(super) async fn constrain_to_host_paths(
                 let name = &service.name;
                 let best = best.join(", ");
                 session.output.note(sanitize(&format!(
-                    "{name}: runs only on {best}, where its directories and devices are"
+                    "{name}: runs only on {best}, where its directories are"
                 )));
             }
         }
@@ -295,14 +307,15 @@ fn colocated_services<'p>(first: &'p Service, project: &'p Project) -> Vec<&'p S
     }
 }
 
-/// Creates the volumes that have seed data or must be placed on a specific node. The cluster
-/// creates all other volumes on demand.
-pub(crate) async fn create_volumes(
+/// Returns the volumes to create because they have seed data or must be placed on a specific node,
+/// and uploads that data. The cluster creates all other volumes on demand.
+pub(crate) async fn prepare_volumes(
     project: &Project,
     session: &mut Session<'_>,
-) -> Result<(), Error> {
+) -> Result<Vec<NewVolume>, Error> {
+    let mut planned: Vec<NewVolume> = Vec::new();
     let has_work = |service: &&Service| {
-        service.replicas > 0
+        service.will_run()
             && service
                 .volumes
                 .values()
@@ -349,24 +362,49 @@ pub(crate) async fn create_volumes(
 
         for (name, volume) in &service.volumes {
             let id = format!("{}/{name}", project.name);
-            if existing.host(name).is_none() && (volume.seed.is_some() || node.is_some()) {
-                create(&id, volume, node.clone(), session).await?;
-            } else if existing.0.get(name).is_none_or(|volume| volume.copy.is_some()) {
-                continue;
+            let is_in_group =
+                |name: &&String| group.iter().any(|member| member.volumes.contains_key(*name));
+            let beside = planned.iter().map(|other| &other.name).find(is_in_group).cloned();
+            if existing.host(name).is_some() {
+                wait_for_volume(&id, session).await?;
+            } else if (volume.seed.is_some() || node.is_some() || beside.is_some())
+                && planned.iter().all(|other| other.name != *name)
+            {
+                let change = prepare_volume(&id, volume, node.clone(), session).await?;
+                planned.push(NewVolume { name: name.clone(), change, beside });
             }
-            node = Some(wait_for_volume(&id, session).await?);
         }
+    }
+    Ok(planned)
+}
+
+pub(crate) async fn create_volumes(
+    project: &Project,
+    session: &mut Session<'_>,
+) -> Result<(), Error> {
+    let client = session.client()?;
+    let mut hosts: SortedMap<String, String> = SortedMap::new();
+    let mut seeds = SortedSet::new();
+    for NewVolume { name, mut change, beside } in prepare_volumes(project, session).await? {
+        let id = format!("{}/{name}", project.name);
+        change.node = beside.and_then(|other| hosts.get(&other).cloned()).or(change.node);
+        client.change_volume(&id, &change).await?;
+        hosts.insert(name, wait_for_volume(&id, session).await?);
+        seeds.extend(change.files.and_then(|digest| digest.parse::<Digest>().ok()));
+    }
+
+    for digest in seeds {
+        client.drop_layer(digest).await?;
     }
     Ok(())
 }
 
-async fn create(
+async fn prepare_volume(
     id: &str,
     volume: &TrackedVolume,
     node: Option<String>,
     session: &mut Session<'_>,
-) -> Result<(), Error> {
-    let client = session.client()?;
+) -> Result<VolumeChange, Error> {
     let label = format!("volume {id}");
     let mut change = VolumeChange {
         node,
@@ -374,7 +412,7 @@ async fn create(
         ..VolumeChange::new(VolumeAction::Create)
     };
     let Some(seed) = &volume.seed else {
-        return Ok(client.change_volume(id, &change).await.map(drop)?);
+        return Ok(change);
     };
 
     let dir =
@@ -406,9 +444,7 @@ async fn create(
     }
 
     change.files = Some(blob.digest.to_string());
-    client.change_volume(id, &change).await?;
-    wait_for_volume(id, session).await?;
-    Ok(client.drop_layer(blob.digest).await?)
+    Ok(change)
 }
 
 /// Waits until the volume has been created, and returns the host that stores it.

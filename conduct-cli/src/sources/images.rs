@@ -228,7 +228,7 @@ impl ImageResolver {
             )));
         } else if !unsupported.is_empty() {
             output.warning(format_args!(
-                "{image} does not run on the nodes with {}; exclude them with a constraint",
+                "{image} does not run on the nodes with {}",
                 list(&unsupported)
             ));
         }

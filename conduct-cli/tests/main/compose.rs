@@ -118,7 +118,7 @@ fn hostile_files_are_rejected() {
         (service("volumes: ['./bomb.env:../runtime-config.sh']"), "could not copy"),
         (service("x-conduct: {bundle: ./links}"), is_outside),
         (service("x-conduct: {bundle: 'file:///etc'}"), "there is no file"),
-        (service("x-conduct: {conf: {system: bank}}"), "system cannot be set"),
+        (service("x-conduct: {conf: {system: bank}}"), "system is not supported"),
         (service("secrets: [s]") + "secrets: {s: {file: ../key}}", is_outside),
         (service("configs: [c]") + "configs: {c: {file: links/key}}", is_outside),
         (service("") + "name: ../bank", "is not a valid project name"),

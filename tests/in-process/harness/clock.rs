@@ -62,6 +62,12 @@ pub(crate) fn sleep(duration: Duration) {
     drop(CLOCK.ticked.wait_while(elapsed, |elapsed| *elapsed < deadline));
 }
 
+/// Advances the clock in one step, as if all machines had been suspended.
+pub(crate) fn skip(duration: Duration) {
+    *CLOCK.elapsed.lock().unwrap() += duration;
+    sleep(Duration::from_secs(2));
+}
+
 /// A stopwatch that measures elapsed time on the tests' virtual clock.
 pub(crate) struct Stopwatch(Duration);
 

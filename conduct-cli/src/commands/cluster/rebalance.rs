@@ -13,7 +13,7 @@ use crate::{Exit, Failure, Table, pluralize, sanitize};
 /// Move instances from busy nodes to idle ones, for example after a node rejoins
 ///
 /// Each instance is stopped after its replacement is ready. Jobs, instances with volumes or
-/// affinity, and instances of exclusive bundles are not moved.
+/// affinity, and instances of exclusive services are not moved.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct cluster rebalance --dry-run")]
 pub(crate) struct Args {
@@ -32,7 +32,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     let mut table = Table::new(&["SERVICE", "INSTANCE", "FROM", "TO"]);
     moves.iter().for_each(|planned| {
         table.row([
-            &planned.bundle_name,
+            &planned.service,
             &planned.instance.chars().take(7).collect(),
             &planned.from,
             &planned.to,
@@ -70,10 +70,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     let why_command = session.command(&format!("why {}", session.id(&first.bundle)));
     let text = format!("{} of {} moves timed out and were canceled", pending.len(), moves.len());
     Err(Failure::unfinished(text)
-        .hint(format_args!(
-            "See what {} is waiting for: {why_command}",
-            sanitize(&first.bundle_name)
-        ))
+        .hint(format_args!("See what {} is waiting for: {why_command}", sanitize(&first.service)))
         .into())
 }
 

@@ -93,7 +93,7 @@ fn nodes_table(survey: &Survey) -> String {
             None => ("not responding", String::new()),
             Some(knowledge) => {
                 let counts = [
-                    pluralize(knowledge.bundles as usize, "bundle", "bundles"),
+                    pluralize(knowledge.bundles as usize, "release", "releases"),
                     pluralize(
                         knowledge.instances as usize,
                         "desired instance",
@@ -164,7 +164,7 @@ fn describe_losses(survey: &Survey, last_change: Option<AuditEntry>) -> String {
     }];
 
     let archives = survey.bundles_without_archive.iter();
-    lines.extend(archives.map(|bundle| format!("the archive of {bundle}: load it again")));
+    lines.extend(archives.map(|bundle| format!("the archive of {bundle}: deploy it again")));
     let volumes = survey.unreachable_volumes.iter();
     lines.extend(volumes.map(|volume| format!("the volume {volume}: restore it from a snapshot")));
     lines

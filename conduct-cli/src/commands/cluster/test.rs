@@ -379,7 +379,7 @@ impl ClusterTest<'_> {
 
     async fn remove(&self, client: &Client, session: &mut Session<'_>) -> Result<String, Error> {
         loop {
-            Box::pin(down::run(&parse_args(&["--yes"])?, session)).await?;
+            Box::pin(down::run(&parse_args(&["--purge", "--yes"])?, session)).await?;
             // `down` misses releases that were uploaded but never deployed.
             let leftovers = self.releases(client).await?;
             if leftovers.is_empty() {
@@ -410,7 +410,7 @@ impl ClusterTest<'_> {
         if step == Step::Removal {
             // The hint must name the test project, not the user's `--project`.
             let user_project = session.options.project.replace(project.clone());
-            let down = session.command("down");
+            let down = session.command("down --purge");
             session.options.project = user_project;
             return failure
                 .hint(format_args!("The test project may still exist. Remove it: {down}"));
@@ -503,10 +503,10 @@ fn compose_file(image: Option<&str>, release: &str) -> Value {
     let mut service = json!({
         "environment": {"RELEASE": release},
         "deploy": {"mode": "global", "update_config": {"monitor": "0s"}},
+        "mem_reservation": "16m",
+        "mem_limit": "128m",
         "x-conduct": {
-            "conf": {
-                "memory": "16 MiB", "memory-limit": "128 MiB", "disk-space": "16 MiB", "roles": [],
-            },
+            "conf": {"disk-space": "16 MiB", "roles": []},
             "component": {"health": {"start": start, "liveness": {"type": "none"}}},
         },
     });

@@ -30,7 +30,7 @@ pub(crate) async fn run(_: &Args, session: &mut Session<'_>) -> Result<Exit, Err
     {
         // An alert covers all releases with the same name, so point to the least healthy one.
         let bundles = session.client()?.bundles().await?;
-        let releases = bundles.iter().filter(|bundle| bundle.name() == alert.subject);
+        let releases = bundles.iter().filter(|bundle| bundle.display_name() == alert.subject);
         let severity = |bundle: &&Bundle| {
             (bundle.has_error, bundle.scale() as usize > bundle.ready_count(), bundle.scale())
         };

@@ -50,8 +50,8 @@ struct Set {
     /// Target URL: tcp:// or tls:// for syslog, otherwise http:// or https://; use - to read it
     /// from stdin
     url: String,
-    /// Only include bundles that match this pattern, such as shop-*; repeatable [default: all]
-    #[arg(long = "bundle", value_name = "PATTERN")]
+    /// Only include services that match this pattern, such as shop/*; repeatable [default: all]
+    #[arg(long = "service", value_name = "PATTERN")]
     bundles: Vec<String>,
     /// Content to send: any of logs, events, daemon and traces [default: all that the protocol
     /// supports]

@@ -37,7 +37,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     let targets: Vec<ScrapeTarget> = session.request(client.list(paths::SCRAPE_TARGETS)).await?;
     let nodes = targets
         .iter()
-        .filter(|target| !target.labels.contains_key("bundle"))
+        .filter(|target| !target.labels.contains_key("service"))
         .flat_map(|target| &target.targets);
 
     let mut files =
@@ -131,9 +131,9 @@ fn render_config(nodes: &[&String], tls: &str) -> String {
     format!(
         "global:\n  scrape_interval: 10s\n  evaluation_interval: 10s\n\nrule_files: [alerts.yml]\n\nscrape_configs:\n  \
          - job_name: conduct\n    scheme: https\n{}{}\n  \
-         # Instances do not get the token.\n  - job_name: conduct-bundles\n{}",
+         # Instances do not get the token.\n  - job_name: conduct-services\n{}",
         auth("    "),
         discovery("nodes"),
-        discovery("bundles"),
+        discovery("services"),
     )
 }

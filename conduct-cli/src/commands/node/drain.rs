@@ -220,7 +220,7 @@ async fn wait_until_empty(
                 is_final = false;
                 continue;
             };
-            let name = bundle.name();
+            let name = bundle.display_name();
             let id = session.id(&bundle.bundle_id);
             remaining.reasons.push(sanitize(&format!("{name} {id} stays: {}", stay.reason)));
             remaining

@@ -22,10 +22,15 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     let bundles = session.bundles().await?;
 
     let mut records = Vec::new();
-    for service in &project.services {
+    for service in project.services.iter().filter(|service| service.policies.pre_start_of.is_none())
+    {
         let release = release_of(service, &bundles);
-        let replicas = Some(release.scale()).filter(|_| !release.is_global);
-        records.push((service.name.as_str(), fetch_record(&release, session).await?, replicas));
+        let has_fixed_count =
+            service.policies.schedule.is_none() && service.policies.autoscale.is_none();
+        let replicas = Some(release.scale()).filter(|_| has_fixed_count && !release.is_global);
+        let mut record = fetch_record(&release, session).await?;
+        record.add_policies(&service.policies);
+        records.push((service.name.as_str(), record, replicas));
     }
 
     let services: Vec<_> =

@@ -1,5 +1,6 @@
 //! `conduct project list`: lists projects with their latest release.
 
+use conduct_api::ServiceState;
 use serde_json::json;
 
 use crate::errors::Error;
@@ -16,14 +17,20 @@ pub(crate) async fn run(_: &Args, session: &mut Session<'_>) -> Result<Exit, Err
 
     let mut table = Table::new(&["PROJECT", "SERVICES", "RELEASE", "TIME", "BY", "RESULT"]);
     for project in &projects {
-        let healthy = project
-            .services
-            .iter()
-            .filter(|service| ["running", "completed"].contains(&&*service.state));
+        let healthy = project.services.iter().filter(|service| {
+            matches!(
+                service.state,
+                ServiceState::Running | ServiceState::Completed | ServiceState::Scheduled
+            )
+        });
         let last = project.releases.last().cloned().unwrap_or_default();
         table.row([
             project.name.clone(),
-            format!("{} of {}", healthy.count(), project.services.len()),
+            if project.services.is_empty() {
+                "down".to_owned()
+            } else {
+                format!("{} of {}", healthy.count(), project.services.len())
+            },
             last.number.to_string(),
             times::clock(&last.started_at.to_string(), false),
             last.by,

@@ -25,7 +25,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             service.name.clone(),
             service.image.clone().unwrap_or_default(),
             format!("{} of {}", service.ready, service.scale),
-            service.state.clone(),
+            service.state.to_string(),
             addresses(&release_of(service, &bundles), None, &ingress).join(" "),
         ]);
     }

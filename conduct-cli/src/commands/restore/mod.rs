@@ -13,13 +13,13 @@ use conduct_api::{
 };
 use conduct_client::backup::Backup;
 use conduct_client::{ByteCounter, Client};
-use conduct_model::{Digest, SecretId, SortedSet};
+use conduct_model::{Digest, SecretId, SortedSet, split_display_name, to_bundle_name};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use self::plan::{Mode, Step, plan};
 use crate::archive::{self, Archive};
-use crate::backups::{BackupLocation, DecryptOptions, temporary_file};
+use crate::backups::{BackupLocation, DecryptOptions, count_services, temporary_file};
 use crate::errors::Error;
 use crate::session::{Session, WaitOptions};
 use crate::sources::{FetchedSource, Temporary};
@@ -52,7 +52,7 @@ pub(crate) struct Args {
     #[arg(long, value_name = "TIME", value_parser = times::parse,
           conflicts_with_all = ["backup", "merge", "without_tokens", "passphrase_file", "identity"])]
     undo: Option<Timestamp>,
-    /// Restore even if the cluster has different bundles, instance counts or secrets. Bundles that
+    /// Restore even if the cluster has different services, instance counts or secrets. Services that
     /// are not in the backup are kept
     #[arg(long, alias = "force")]
     merge: bool,
@@ -117,11 +117,11 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     if mode == Mode::Restore && has_changes && is_in_use && !args.merge {
         let message = match current.bundles.len() {
             0 => "the cluster has values that differ from the backup".to_owned(),
-            total => format!("the cluster already has {}", pluralize(total, "bundle", "bundles")),
+            _ => format!("the cluster already has {}", count_services(&current)),
         };
         return Err(Failure::new(Exit::Rejected, message + "; nothing was changed")
             .hint(
-                "To make these changes anyway, add --merge. Bundles that are not in the \
+                "To make these changes anyway, add --merge. Services that are not in the \
                  backup are kept.",
             )
             .into());
@@ -221,7 +221,7 @@ impl Problems {
             (0, _) => Failure::unfinished("Restored, but not everything is ready:"),
             (failed, _) => Failure::new(
                 Exit::Failed,
-                format_args!("could not restore {}:", pluralize(failed, "bundle", "bundles")),
+                format_args!("could not restore {}:", pluralize(failed, "service", "services")),
             ),
         };
         let failure = self.failed.iter().chain(&self.waiting).fold(failure, Failure::detail);
@@ -287,14 +287,16 @@ fn show_plan(
     let mut rows: Vec<[String; 3]> = Vec::new();
     for step in steps {
         let name = format!("{} {}", step.after.name, session.id(&step.after.id.to_string()));
-        rows.push(["bundle".to_owned(), name, describe_step(step, session)]);
+        rows.push(match split_display_name(&step.after.name) {
+            Some((project, _)) if step.before.is_none() && step.scale() == 0 && !step.skips_job => {
+                ["history", project, "add"].map(str::to_owned)
+            }
+            Some(_) => ["service".to_owned(), name, describe_step(step, session)],
+            None => ["bundle".to_owned(), name, describe_step(step, session)],
+        });
     }
     for PlannedItem { item, effect } in items {
-        let (kind, name) = match item {
-            RestoreItem::Object(object) => (object.kind.as_str(), &object.name),
-            RestoreItem::Secret(secret) => ("secret", &secret.name),
-            RestoreItem::Bundle(bundle) => ("bundle", &bundle.name),
-        };
+        let (kind, name) = describe_item(item);
         let change = match effect {
             RestoreEffect::Add => "add",
             RestoreEffect::Replace => "replace",
@@ -305,6 +307,9 @@ fn show_plan(
     for volume in volumes {
         rows.push(["volume", &volume.name, "restore from its latest snapshot"].map(str::to_owned));
     }
+
+    let mut seen = SortedSet::new();
+    rows.retain(|row| seen.insert(row.clone()));
 
     let source = if mode == Mode::Undo { "state snapshot" } else { "backup" };
     let age = times::age(&desired.taken_at.to_string());
@@ -323,6 +328,29 @@ fn show_plan(
     let changes: Vec<Value> = rows.iter().map(change).collect();
     let document = json!({"takenAt": desired.taken_at, "changes": changes});
     session.show(if session.output.quiet { "" } else { &text }, &document)
+}
+
+/// Returns the kind and name under which the plan lists an item. Records that users do not manage
+/// directly are listed as the thing that they are part of.
+fn describe_item(item: &RestoreItem) -> (&str, &str) {
+    let (kind, name) = match item {
+        RestoreItem::Object(object) => (object.kind.as_str(), object.name.as_str()),
+        RestoreItem::Secret(secret) => ("secret", secret.name.as_str()),
+        RestoreItem::Bundle(bundle) => ("service", bundle.name.as_str()),
+    };
+    let history = ("history", name.split_once('/').map_or(name, |(project, _)| project));
+    match kind {
+        SavedObject::APPLY_KIND => history,
+        "secret" => match name.parse::<SecretId>() {
+            Ok(id) if id.is_internal() => ("cluster", "certificates and credentials"),
+            Ok(_) => (kind, name),
+            // An earlier version of a secret, which is kept for rollbacks.
+            Err(_) => history,
+        },
+        "acme-thumbprint" => ("cluster", "certificates and credentials"),
+        "trigger-status" => ("trigger", name),
+        _ => (kind, name),
+    }
 }
 
 fn describe_step(step: &Step, session: &Session<'_>) -> String {
@@ -388,7 +416,7 @@ async fn load_all(
     if backup.is_none() && !problems.failed.is_empty() {
         // Abort the undo: it would stop bundles that may be the replacements for the missing ones.
         problems.add_hint(
-            "Nothing was stopped or started. Load these bundles, then retry the undo.".into(),
+            "Nothing was stopped or started. Upload these releases, then retry the undo.".into(),
         );
         let failure = std::mem::take(problems).into_failure();
         return Err(failure.expect("a bundle has failed").into());
@@ -410,13 +438,17 @@ async fn load(
         None => None,
     };
 
-    let overlay = configuration.as_ref().and_then(|archive| archive.text.as_deref());
-    let conf = conduct_bundle::conf::read(bundle.text.as_deref().unwrap_or_default(), overlay);
+    let conf = conduct_bundle::conf::ConfTexts {
+        bundle: bundle.text.clone().unwrap_or_default(),
+        overlay: configuration.as_ref().and_then(|archive| archive.text.clone()),
+        spec: configuration.as_ref().and_then(|archive| archive.spec.clone()),
+    }
+    .read();
     // The user confirmed a plan based on the names in the bundle list, so the archive must match.
     if let Some(found) = conf
         .descriptor
         .map(|descriptor| descriptor.name)
-        .filter(|actual| actual.as_str() != saved.name)
+        .filter(|actual| actual.as_str() != to_bundle_name(&saved.name))
     {
         let message = format!("the backup lists {name}, but its archive contains {found}");
         return Err(Failure::new(Exit::Failed, message).hint("Use another backup.").into());
@@ -432,6 +464,7 @@ async fn load(
         take_over: backup.is_none(),
         untrusted: saved.is_untrusted,
         scoped: saved.is_scoped,
+        once: false,
     };
     crate::upload::load(&bundle, configuration.as_ref(), query, &name, session).await.map(drop)
 }
@@ -529,7 +562,10 @@ fn check_prerequisites(
 
     if !missing.is_empty() {
         problems.waiting.push(format!("{name} stays stopped: {}", missing.join(", ")));
-        let run = format!("run {} --scale {scale}", session.id(&bundle.id.to_string()));
+        let run = match split_display_name(&name) {
+            Some(_) => format!("scale {name}={scale}"),
+            None => format!("run {} --scale {scale}", session.id(&bundle.id.to_string())),
+        };
         problems.add_hint(format!("Then start {name}: {}", session.command(&run)));
     }
     missing.is_empty()
@@ -626,7 +662,7 @@ async fn wait_until_ready(
             return Ok(());
         }
 
-        let waiting = pluralize(pending.len(), "bundle", "bundles");
+        let waiting = pluralize(pending.len(), "service", "services");
         session.output.status(format_args!("waiting for {waiting}"));
         if let Some(next) = watch.next((Instant::now() + REDRAW_INTERVAL).min(deadline)).await? {
             bundles = next;

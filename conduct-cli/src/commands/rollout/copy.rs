@@ -16,7 +16,7 @@ use crate::{Exit, Failure, sanitize};
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct rollout copy shop --to production")]
 pub(crate) struct Args {
-    /// Service or bundle to copy from this cluster
+    /// Bundle to copy from this cluster
     service: String,
     /// Target cluster, as listed by `conduct context list`
     #[arg(long, value_name = "CONTEXT")]
@@ -30,7 +30,16 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
     let bundle = session.bundle(&args.service).await?;
-    let label = format!("{} {}", sanitize(bundle.name()), session.id(&bundle.bundle_id));
+    if bundle.service().is_some() {
+        let failure = Failure::new(Exit::Usage, "a Compose service cannot be copied");
+        return Err(failure
+            .hint(format_args!(
+                "Deploy its project there: conduct up --context {}",
+                sanitize(&args.to)
+            ))
+            .into());
+    }
+    let label = format!("{} {}", sanitize(&bundle.display_name()), session.id(&bundle.bundle_id));
     let rollouts = session.client()?.rollouts().await?;
     let has_succeeded = rollouts
         .iter()

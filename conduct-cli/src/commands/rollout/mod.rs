@@ -5,7 +5,7 @@ mod trigger;
 
 use std::time::Duration;
 
-use conduct_api::{Rollout, RolloutAction, RolloutState};
+use conduct_api::{ProjectRelease, Rollout, RolloutAction, RolloutChange, RolloutState, paths};
 use conduct_model::AccessRole;
 use serde_json::json;
 
@@ -13,7 +13,7 @@ use crate::commands::tree::Needs as _;
 use crate::errors::Error;
 use crate::rollouts::{FollowOptions, follow, headline, service_rollouts};
 use crate::session::Session;
-use crate::{Exit, Failure, pluralize, sanitize};
+use crate::{Exit, Failure, pluralize, releases, sanitize};
 
 /// How long to wait for a rollout to be aborted. Aborting stops the new release's instances and may
 /// have to start the old release's again.
@@ -42,10 +42,18 @@ enum Action {
     Pause(ServiceArg),
     /// Resume a paused rollout and wait for it to finish
     Resume(FollowArgs),
-    /// Abort a rollout and roll back to the old release
-    Abort(ServiceArg),
+    /// Abort a deployment and roll back to the old release
+    Abort {
+        /// Name of the service [default: the whole project]
+        service: Option<String>,
+    },
     /// Skip all remaining canary steps and pauses, and wait for the rollout to finish
-    Promote(FollowArgs),
+    Promote {
+        /// Name of the service [default: the whole project]
+        service: Option<String>,
+        #[command(flatten)]
+        follow: FollowOptions,
+    },
     Copy(Box<copy::Args>),
     #[command(needs = AccessRole::Admin)]
     Trigger(trigger::Args),
@@ -71,12 +79,14 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         Action::Trigger(args) => return Box::pin(trigger::run(args, session)).await,
         Action::Show { service, wait } => (service, None, wait.then(FollowOptions::default)),
         Action::Pause(args) => (&args.service, Some(RolloutAction::Pause), None),
-        Action::Abort(args) => (&args.service, Some(RolloutAction::Abort), None),
+        Action::Abort { service: None } => return abort_release(session).await,
+        Action::Promote { service: None, follow } => return promote_release(follow, session).await,
+        Action::Abort { service: Some(service) } => (service, Some(RolloutAction::Abort), None),
         Action::Resume(args) => {
             (&args.named.service, Some(RolloutAction::Resume), Some(args.follow.clone()))
         }
-        Action::Promote(args) => {
-            (&args.named.service, Some(RolloutAction::Promote), Some(args.follow.clone()))
+        Action::Promote { service: Some(service), follow } => {
+            (service, Some(RolloutAction::Promote), Some(follow.clone()))
         }
     };
 
@@ -108,6 +118,46 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         }
         _ => Ok(Exit::Done),
     }
+}
+
+/// Sends `action` to the current project. Returns its name and the release in progress.
+async fn change_release(
+    action: RolloutAction,
+    session: &mut Session<'_>,
+) -> Result<(String, ProjectRelease), Error> {
+    let name = session.project(None).await?.name;
+    let client = session.client()?;
+    let change = RolloutChange { action };
+    let release = session.request(client.post(paths::PROJECT_ROLLOUT, &name, &change)).await?;
+    Ok((name, release))
+}
+
+async fn promote_release(
+    options: &FollowOptions,
+    session: &mut Session<'_>,
+) -> Result<Exit, Error> {
+    let (name, release) = change_release(RolloutAction::Promote, session).await?;
+    let text = format!("Release {} of {} was promoted", release.number, sanitize(&name));
+    if !options.no_wait {
+        let limit = Duration::from_secs(options.wait_timeout.into());
+        let result = tokio::time::timeout(limit, releases::follow(&name, release, session)).await;
+        result.map_err(|_| Failure::unfinished(format_args!("{text}, but has not finished")))??;
+    }
+    session.report_done(&name, format_args!("{text}."))?;
+    Ok(Exit::Done)
+}
+
+async fn abort_release(session: &mut Session<'_>) -> Result<Exit, Error> {
+    let (name, release) = change_release(RolloutAction::Abort, session).await?;
+    let (_, release) = releases::watch(&name, release, session).await?;
+    let subject = format!("{} of {}", release.number, sanitize(&name));
+    if release.state != conduct_api::ReleaseState::RolledBack {
+        let text = format!("release {subject} was not rolled back: {}", sanitize(&release.message));
+        let hint = format!("Roll back: {}", session.command("rollback"));
+        return Err(Failure::new(Exit::Rejected, text).hint(hint).into());
+    }
+    session.report_done(&name, format_args!("Release {subject} was rolled back."))?;
+    Ok(Exit::Done)
 }
 
 fn render_status(rollout: &Rollout, session: &Session<'_>) -> String {

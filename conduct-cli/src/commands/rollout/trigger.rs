@@ -16,7 +16,7 @@ use crate::{Exit, Failure, Table, sanitize};
 /// Deploy new images automatically, on a webhook or by polling the registry
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Example: conduct rollout trigger set shop 'registry.example/shop:1.*' --poll 5m -- --strategy canary"
+    after_help = "Example: conduct rollout trigger set shop 'registry.example/shop:1.*' --poll 5m"
 )]
 pub(crate) struct Args {
     #[command(subcommand)]
@@ -50,7 +50,7 @@ struct Set {
     /// Send the credentials saved by conduct registry login to the cluster
     #[arg(long)]
     with_registry_auth: bool,
-    /// Rollout options, as for conduct deploy
+    /// Rollout options, as for conduct deploy. Compose services use those in their Compose file
     #[arg(last = true)]
     options: Vec<String>,
 }
@@ -81,8 +81,12 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             session.show(&table.text(), &json!(triggers))?;
         }
         Action::Remove { service } => {
-            let service = &session.service(service).await?;
-            session.request(client.delete(paths::TRIGGER, service)).await?;
+            // A full name needs no lookup, so it also works after the project was removed.
+            let id = match conduct_model::split_display_name(service) {
+                Some(_) => service.clone(),
+                None => session.service(service).await?,
+            };
+            session.request(client.delete(paths::TRIGGER, &id)).await?;
             session.report_done(service, format_args!("Removed the trigger of {service}."))?;
         }
     }
@@ -90,14 +94,8 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
 }
 
 async fn set(args: &Set, session: &mut Session<'_>) -> Result<(), Error> {
-    // The trigger always adds these two options.
-    let options: Vec<String> = args
-        .options
-        .iter()
-        .filter(|option| !["--queue", "--no-wait"].contains(&option.as_str()))
-        .cloned()
-        .collect();
-    ForwardedOptions::try_parse_from(&options).unwrap_or_else(|error| error.exit());
+    let ForwardedOptions { rollout } =
+        ForwardedOptions::try_parse_from(&args.options).unwrap_or_else(|error| error.exit());
 
     let image = parse_name(&args.image.replace('*', "0"))?;
     let Some((_, pattern)) = args
@@ -135,7 +133,7 @@ async fn set(args: &Set, session: &mut Session<'_>) -> Result<(), Error> {
     let request = TriggerRequest {
         image: format!("{}/{}:{pattern}", image.registry, image.repository),
         poll_ms: args.poll,
-        options,
+        rollout: (!args.options.is_empty()).then(|| rollout.to_request()),
         credentials: credentials.map(|found| RegistryCredentials {
             username: found.username,
             password: found.password,

@@ -22,7 +22,7 @@ pub(crate) struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Action {
-    /// Set the autoscaling limits and targets of a service
+    /// Autoscale a service outside a project; in a Compose file, use x-conduct.autoscale
     Set(Set),
     /// List autoscaled services and the reason for their current scale
     #[command(needs = AccessRole::View)]

@@ -22,7 +22,7 @@ pub(crate) struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Action {
-    /// Set the rate limits of a service; each node's ingress enforces them independently
+    /// Limit a service outside a project; in a Compose file, use x-conduct.rate_limit
     Set {
         /// Name of the service
         service: String,

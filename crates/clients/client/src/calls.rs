@@ -1,10 +1,10 @@
 //! Typed methods for the control API endpoints.
 
 use conduct_api::{
-    Accepted, Access, Agent, Bundle, BundleDiagnosis, Done, DrainQuery, EventLine, EventQuery,
-    LogLine, LogQuery, Members, Move, NetworkCheck, NewToken, NodeUsage, Project, ProjectRelease,
-    RemovalQuery, Rollout, RolloutAction, RolloutChange, RolloutStart, Routes, ScaleQuery,
-    SecretInfo, Token, TokenRequest, TrafficReport, Volume, VolumeChange, paths,
+    Accepted, Access, Agent, Bundle, BundleDiagnosis, Done, DownQuery, DrainQuery, EventLine,
+    EventQuery, LogLine, LogQuery, Members, Move, NetworkCheck, NewToken, NodeUsage, Project,
+    ProjectRelease, RemovalQuery, Rollout, RolloutAction, RolloutChange, RolloutStart, Routes,
+    ScaleQuery, SecretInfo, Token, TokenRequest, TrafficReport, Volume, VolumeChange, paths,
 };
 use reqwest::Method;
 use serde::Serialize;
@@ -35,21 +35,21 @@ impl Client {
     }
 
     pub async fn bundles(&self) -> ApiResult<Vec<Bundle>> {
-        self.call(Request::get(paths::BUNDLES).query(&[("current", true)]), "a list of bundles")
+        self.call(Request::get(paths::BUNDLES).query(&[("current", true)]), "a list of services")
             .await
     }
 
     /// Lists bundles from the node's local state, which may lag behind changes that other nodes
     /// have acknowledged.
     pub(crate) async fn known_bundles(&self) -> ApiResult<Vec<Bundle>> {
-        self.call(Request::get(paths::BUNDLES), "a list of bundles").await
+        self.call(Request::get(paths::BUNDLES), "a list of services").await
     }
 
     /// Lists bundles, asking the server to filter them by name or ID. Callers must still filter the
     /// result, because servers such as ConductR return all bundles. The only guarantee is that a
     /// unique match is included.
     pub async fn bundles_matching(&self, bundle: &str) -> ApiResult<Vec<Bundle>> {
-        self.call(Request::get(paths::BUNDLES).query(&[("bundle", bundle)]), "a list of bundles")
+        self.call(Request::get(paths::BUNDLES).query(&[("bundle", bundle)]), "a list of services")
             .await
     }
 
@@ -235,8 +235,9 @@ impl Client {
         }
     }
 
-    pub async fn remove_project(&self, name: &str) -> ApiResult<ProjectRelease> {
-        let request = Request::new(Method::DELETE, self.path(paths::PROJECT, name)?);
+    pub async fn remove_project(&self, name: &str, purge: bool) -> ApiResult<ProjectRelease> {
+        let request = Request::new(Method::DELETE, self.path(paths::PROJECT, name)?)
+            .query(&DownQuery { purge });
         self.call(request, "a description of a release").await
     }
 

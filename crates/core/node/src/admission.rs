@@ -3,8 +3,8 @@
 //!
 //! Callers read from a quorum first, so that validation sees earlier requests. Two conflicting
 //! requests can still both pass if they reach different nodes at the same time. The project's owner
-//! node resolves this later: of two rollouts, one fails, and of two deployments, the later one
-//! wins.
+//! node resolves this later: of two rollouts, one fails, and of two deployments, one is
+//! rejected.
 
 use conduct_membership::Status;
 use conduct_model::runtime::Descriptor;
@@ -13,7 +13,8 @@ use conduct_model::{
     SystemName, TimeSpan, WallTime,
 };
 use conduct_scheduler::{
-    Amounts, Apply, ApplyKind, Excess, ProjectService, RolloutRequest, ServiceChange,
+    Amounts, Apply, ApplyId, ApplyKind, ApplyResult, ApplyStage, Excess, ProjectService,
+    RolloutRequest, ServiceChange,
 };
 
 use crate::cluster::{ApplyHistory, RolloutHistoryEntry, SCALE_MAX, Secret};
@@ -65,9 +66,7 @@ pub enum AdmittedRollout {
 #[derive(Clone, Debug)]
 pub struct ApplyRequest {
     pub kind: ApplyKind,
-    /// The services to deploy. The flag is true if the client explicitly set a monitoring period
-    /// for the service's rollout.
-    pub services: SortedMap<String, (ProjectService, bool)>,
+    pub services: SortedMap<String, ProjectService>,
     /// Existing services to keep even though they are not in `services`. `None` keeps all of them.
     pub retained_services: Option<SortedSet<String>>,
     pub secrets: SortedMap<SecretName, RequestId>,
@@ -85,6 +84,8 @@ pub enum AdmissionError {
     /// Another rollout or deployment in the same project must finish first.
     InProgress(String),
     Unchanged(String),
+    /// The project is rolling back. The request can be repeated when it has finished.
+    RollingBack(String),
     /// More than one running release with this name is a candidate for replacement.
     Ambiguous(String, Vec<BundleId>),
     /// The request would exceed a quota. Carries an optional hint for the user.
@@ -135,6 +136,14 @@ impl View {
         let old = params
             .replace
             .map_or_else(|| self.unique_predecessor(descriptor), |release| Ok(Some(release)))?;
+        if let Some((project, name)) =
+            old.into_iter().chain([new]).find_map(|id| self.project_service(id))
+        {
+            return Err(AdmissionError::Conflict(format!(
+                "{name} is a service of {project}, so only a release of that project can change it\n\
+                 use conduct up, conduct restart, or conduct deploy IMAGE --replace {project}/{name}"
+            )));
+        }
         let mut can_overlap = descriptor.can_overlap;
         if let Some(old) = old {
             can_overlap &= self.check_predecessor(old, descriptor)?.can_overlap;
@@ -210,9 +219,9 @@ impl View {
             return Err(rollout_in_progress_error(open, "wait for it, or abort it"));
         }
 
-        let applies = self.objects.applies(project);
-        let running = self.services(project);
-        let is_down = request.kind == ApplyKind::Down;
+        let mut applies = self.objects.applies(project);
+        let mut running = self.services(project);
+        let is_down = request.kind.is_down();
         if applies.0.len() >= APPLIES_MAX * if is_down { 2 } else { 1 } {
             let text = format!(
                 "too many releases of {project} have superseded each other; wait for one to finish"
@@ -220,13 +229,26 @@ impl View {
             return Err(AdmissionError::InProgress(text));
         }
 
+        let number = self.next_release_number(project, &applies);
+        // Build on the release that the project is returning to, not on the one that failed.
+        let failed = self.rolling_back(project).and_then(|id| applies.0.remove(&id));
         let current =
-            applies.current().map(|(_, apply)| apply).filter(|apply| apply.kind != ApplyKind::Down);
-        let last =
-            applies.0.keys().last().max(self.projects.get(project).map(|state| &state.apply));
+            applies.current().map(|(_, apply)| apply).filter(|apply| !apply.kind.is_down());
+        if let Some(current) = current.filter(|_| failed.is_some()) {
+            let loaded = current
+                .services
+                .iter()
+                .filter(|(_, spec)| self.bundles.contains_key(&spec.release));
+            running.extend(loaded.map(|(name, spec)| (name.clone(), spec.release)));
+        }
+
+        let inherited = applies.current().filter(|(_, apply)| apply.finished.is_none() && !is_down);
         let mut apply = Apply {
-            number: last.map_or(0, |id| id.number).saturating_add(1),
+            number,
             kind: request.kind,
+            inherits: inherited.map(|(id, _)| *id),
+            changes_definition: request.kind.changes_definition()
+                || inherited.is_some_and(|(_, apply)| apply.changes_definition),
             services: SortedMap::new(),
             removed: SortedSet::new(),
             secrets: request.secrets,
@@ -237,17 +259,14 @@ impl View {
             at: request.at,
             commit: request.commit,
             finished: None,
+            verdict: None,
+            reverts: None,
         };
 
-        for (name, (mut service, has_monitor)) in request.services {
-            let descriptor = self.check_service(project, &name, &service)?;
-            let has_served = applies.succeeded().any(|(_, past)| {
-                past.services.get(&name).is_some_and(|deployed| deployed.release == service.release)
-            });
-            if !has_monitor && !has_served {
-                extend_monitoring_if_public(descriptor, &mut service.plan);
-            }
+        for (name, mut service) in request.services {
+            self.check_service(project, &name, &service)?;
             service.change = match running.get(&name).map(|id| (*id, &self.bundles[id])) {
+                _ if !request.kind.changes_definition() => service.change,
                 Some((release, bundle)) if release == service.release => match bundle.scale() {
                     _ if bundle.last_failure.is_some() && bundle.error.is_some() => {
                         ServiceChange::Retry
@@ -255,7 +274,7 @@ impl View {
                     1.. if bundle.autoscaled.is_some() && service.replicas > 0 => {
                         ServiceChange::Keep
                     }
-                    scale if scale == service.replicas => ServiceChange::Keep,
+                    scale if scale == service.scale() => ServiceChange::Keep,
                     _ => ServiceChange::Scale,
                 },
                 Some((_, bundle)) if bundle.scale() > 0 => ServiceChange::Replace,
@@ -266,25 +285,10 @@ impl View {
 
         // A deployment inherits the remaining work of the unfinished one that it supersedes.
         let is_unfinished = current.is_some_and(|apply| apply.finished.is_none());
-        for (name, previous) in current.iter().flat_map(|apply| &apply.services) {
-            let is_kept =
-                request.retained_services.as_ref().is_none_or(|names| names.contains(name));
-            if is_kept && !apply.services.contains_key(name) {
-                let running_release = running.get(name).filter(|_| !is_unfinished);
-                let service = match running_release.map(|id| (*id, self.bundles[id].scale())) {
-                    None if is_unfinished => previous.clone(),
-                    None => continue,
-                    Some((release, replicas)) => ProjectService {
-                        image: previous.image.clone().filter(|_| release == previous.release),
-                        change: ServiceChange::Keep,
-                        changes: Vec::new(),
-                        is_kept: true,
-                        release,
-                        replicas,
-                        ..previous.clone()
-                    },
-                };
-                apply.services.insert(name.clone(), service);
+        for (name, service) in current.iter().flat_map(|current| self.carry_over(current, &running))
+        {
+            if request.retained_services.as_ref().is_none_or(|names| names.contains(&name)) {
+                apply.services.entry(name).or_insert(service);
             }
         }
 
@@ -309,8 +313,54 @@ impl View {
                 "a project can have at most {SERVICES_MAX} services and {SECRETS_MAX} secrets"
             )));
         }
+        crate::policies::admit(&mut apply, current).map_err(AdmissionError::Conflict)?;
         self.check_apply_quota(project, &apply)?;
         Ok(apply)
+    }
+
+    pub(crate) fn next_release_number(&self, project: &SystemName, applies: &ApplyHistory) -> u64 {
+        let last =
+            applies.0.keys().last().max(self.projects.get(project).map(|state| &state.apply));
+        last.map_or(0, |id| id.number).saturating_add(1)
+    }
+
+    /// Returns the release that has failed and is being rolled back, if any.
+    pub(crate) fn rolling_back(&self, project: &SystemName) -> Option<ApplyId> {
+        let state = self.projects.get(project)?;
+        matches!(state.stage, ApplyStage::RollingBack(_)).then_some(state.apply)
+    }
+
+    /// Returns the services of the release `current` as its successor lists them if it does not
+    /// change them. After a failed release or a restore, what runs can differ from `current`.
+    pub(crate) fn carry_over(
+        &self,
+        current: &Apply,
+        running: &SortedMap<String, BundleId>,
+    ) -> SortedMap<String, ProjectService> {
+        if current.finished.is_none() {
+            return current.services.clone();
+        }
+
+        let keep = |(name, previous): (&String, &ProjectService)| {
+            let release = *running.get(name)?;
+            let bundle = &self.bundles[&release];
+            let is_running = bundle.scale() > 0 && previous.policies.schedule.is_none();
+            let is_global = bundle.descriptor.as_ref().is_some_and(|spec| spec.spread.is_global);
+            let has_fixed_scale = is_running && !is_global && bundle.autoscaled.is_none();
+            let service = ProjectService {
+                release,
+                replicas: if has_fixed_scale { bundle.scale() } else { previous.replicas },
+                is_stopped: previous.is_stopped && !is_running,
+                restart: 0,
+                is_kept: true,
+                image: previous.image.clone().filter(|_| release == previous.release),
+                change: ServiceChange::Keep,
+                changes: Vec::new(),
+                ..previous.clone()
+            };
+            Some((name.clone(), service))
+        };
+        current.services.iter().filter_map(keep).collect()
     }
 
     /// Builds the request that rolls a project, or one of its services, back to deployment number
@@ -339,6 +389,18 @@ impl View {
             })
         })?;
 
+        // Manual scales and stops are kept, unless the client chose a release that only set those.
+        let mut latest =
+            applies.current().into_iter().chain(applies.succeeded()).map(|entry| entry.1);
+        let latest =
+            latest.find(|apply| !apply.kind.is_down()).filter(|_| target.changes_definition);
+        // A release that changes individual services may list no secrets.
+        let mut earlier =
+            applies.succeeded().map(|entry| entry.1).filter(|apply| apply.number <= target.number);
+        let with_secrets = earlier
+            .find(|apply| apply.kind == ApplyKind::Files || !apply.secrets.is_empty())
+            .unwrap_or(target);
+
         let mut services = SortedMap::new();
         let mut retained = SortedSet::new();
         for (name, spec) in
@@ -352,28 +414,32 @@ impl View {
 
             let monitor = spec.plan.monitor.min(RolloutPlan::default().monitor);
             let plan = RolloutPlan { monitor, ..spec.plan.clone() };
-            // A rollback only restores releases. A service that was scaled since keeps its current
-            // scale.
-            let scale = running
-                .get(name)
-                .map(|id| &self.bundles[id])
-                .filter(|bundle| bundle.autoscaled.is_none());
-            let last = applies.current().and_then(|(_, apply)| apply.services.get(name));
-            let scaled = scale
-                .map(|bundle| bundle.scale())
-                .filter(|scale| *scale > 0 && last.is_some_and(|last| last.replicas != *scale));
-            let replicas = if has_run { 0 } else { scaled.unwrap_or(spec.replicas) };
+            let last = latest.and_then(|apply| apply.services.get(name)).unwrap_or(spec);
+            let scaled = if last.is_scaled { last } else { spec };
+            let replicas = if has_run { 0 } else { scaled.replicas };
             let changes = Vec::new();
-            let restored =
-                ProjectService { is_kept: false, plan, replicas, changes, ..spec.clone() };
-            services.insert(name.clone(), (restored, true));
+            let restored = ProjectService {
+                is_kept: false,
+                is_scaled: scaled.is_scaled,
+                is_stopped: last.is_stopped,
+                restart: 0,
+                plan,
+                replicas,
+                changes,
+                ..spec.clone()
+            };
+            services.insert(name.clone(), restored);
         }
 
         Ok(ApplyRequest {
             kind: ApplyKind::Rollback(target.number),
             services,
             retained_services: Some(retained).filter(|_| service.is_none()),
-            secrets: if service.is_none() { target.secrets.clone() } else { SortedMap::new() },
+            secrets: if service.is_none() {
+                with_secrets.secrets.clone()
+            } else {
+                SortedMap::new()
+            },
             rolls_back: true,
             deadline: target.deadline,
             commit: target.commit.clone().filter(|_| service.is_none()),
@@ -392,7 +458,10 @@ impl View {
         running.filter(|(_, descriptor)| is_compatible(descriptor, new))
     }
 
-    fn require_descriptor(&self, bundle: BundleId) -> Result<&Descriptor, AdmissionError> {
+    pub(crate) fn require_descriptor(
+        &self,
+        bundle: BundleId,
+    ) -> Result<&Descriptor, AdmissionError> {
         let descriptor = self.bundles.get(&bundle).and_then(|view| view.descriptor.as_deref());
         descriptor.ok_or_else(|| {
             AdmissionError::Conflict(format!(
@@ -512,7 +581,7 @@ impl View {
         }
 
         for service in
-            apply.services.values().filter(|service| !service.is_kept && service.replicas > 0)
+            apply.services.values().filter(|service| !service.is_kept && service.scale() > 0)
         {
             let descriptor = self.require_descriptor(service.release)?;
             after = after.plus(Amounts::of_descriptor(descriptor).times(if service.is_job {
@@ -576,12 +645,16 @@ fn rollback_target<'a>(
     service: Option<&str>,
     to: Option<u64>,
 ) -> Option<&'a Apply> {
-    let secrets = applies.current().map(|(_, apply)| &apply.secrets);
-    let is_unfinished =
-        applies.current().map(|entry| entry.0) != applies.succeeded().next().map(|entry| entry.0);
+    let (current_id, current) =
+        applies.0.iter().rfind(|(_, apply)| apply.changes_definition && apply.is_in_effect())?;
+    let with_secrets = applies.succeeded().find(|(_, apply)| !apply.secrets.is_empty());
+    let secrets = with_secrets.map(|(_, apply)| &apply.secrets);
+    let is_unfinished = Some(current_id) != applies.definitions().next().map(|entry| entry.0);
     let differs = |apply: &Apply| {
-        let is_different =
-            |(name, spec): (&String, &ProjectService)| running.get(name) != Some(&spec.release);
+        let is_different = |(name, spec): (&String, &ProjectService)| {
+            running.get(name) != Some(&spec.release)
+                || current.services.get(name).is_some_and(|now| now.policies != spec.policies)
+        };
         match service {
             Some(service) => apply.services.get_key_value(service).is_some_and(is_different),
             None => {
@@ -599,10 +672,21 @@ fn rollback_target<'a>(
     };
 
     let succeeded =
-        applies.succeeded().map(|(_, apply)| apply).filter(|apply| apply.kind != ApplyKind::Down);
+        applies.succeeded().map(|(_, apply)| apply).filter(|apply| !apply.kind.is_down());
     let mut candidates =
         succeeded.filter(|apply| service.is_none_or(|name| apply.services.contains_key(name)));
-    candidates.find(|apply| to.map_or_else(|| differs(apply), |to| apply.number == to))
+    // Stopping or scaling after a failed deployment records specs that never finished deploying.
+    let was_deployed = |apply: &Apply| {
+        let mut earlier = applies.0.values().filter(|other| other.number <= apply.number);
+        let origin = earlier.rfind(|other| other.changes_definition && other.is_in_effect());
+        origin.is_some_and(|origin| matches!(origin.finished, Some((_, ApplyResult::Succeeded))))
+    };
+    candidates.find(|apply| {
+        to.map_or_else(
+            || apply.changes_definition && !applies.is_bad(apply) && differs(apply),
+            |to| apply.number == to && was_deployed(apply),
+        )
+    })
 }
 
 fn rollout_in_progress_error(other: &RolloutHistoryEntry, hint: &str) -> AdmissionError {

@@ -8,6 +8,7 @@
 use std::mem::take;
 
 use conduct_membership::Input as MembershipInput;
+use conduct_model::runtime::Hardware;
 use conduct_model::{BundleId, InstanceId, NodeKey, Resources, SystemName};
 use conduct_scheduler::{
     CopyState, InstanceReport, LoadSample, Offer, ReportedInstance, SchedulerMessage, Update,
@@ -288,7 +289,9 @@ impl Shared {
 /// matter because schedulers and clients copy these strings.
 fn has_bounded_strings(report: &NodeReport) -> bool {
     let is_short = |state: &CopyState| state.clone().truncated() == *state;
-    report.build.len().max(report.platform.len()) <= BUILD_BYTES_MAX
+    report.build.len().max(report.offer.platform.len()) <= BUILD_BYTES_MAX
+        && report.offer.devices.iter().map(String::len).sum::<usize>()
+            <= Hardware::DEVICES_BYTES_MAX
         && report.offer.copies.iter().all(|(_, state)| is_short(state))
 }
 

@@ -22,13 +22,15 @@ use conduct_model::{
 use conduct_scheduler::{
     Apply, ApplyId, ApplyKind, ApplyResult, Assignment, Autoscaling, InstanceState, Moves, Offer,
     ProjectRequests, ReportedInstance, Requests, Requirements, Rollout, RolloutCommand,
-    RolloutRequest, RolloutResult, Schedule, Volume, VolumeRequest,
+    RolloutRequest, RolloutResult, Schedule, ScheduleControl, Volume, VolumeRequest,
 };
 use conduct_state::{
     BundleRecordKind, NodeRecordKind, PayloadError, Record, RecordKey, WriteId, codec,
 };
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
+
+use crate::policies::ProjectPolicies;
 
 /// Maximum number of instances per bundle.
 pub(crate) const SCALE_MAX: u32 = 1_000;
@@ -54,7 +56,7 @@ const CONTAINER_CREATION_TIMEOUT: TimeSpan = TimeSpan::secs(60);
 
 /// Object types that represent requests to a project's scheduler. Each object's name starts with
 /// the project name.
-pub(crate) const REQUEST_KINDS: [&str; 8] = [
+pub(crate) const REQUEST_KINDS: [&str; 9] = [
     Apply::KIND,
     VolumeRequest::KIND,
     RolloutRequest::KIND,
@@ -62,6 +64,7 @@ pub(crate) const REQUEST_KINDS: [&str; 8] = [
     FinishedRollout::KIND,
     Autoscaling::KIND,
     Schedule::KIND,
+    ScheduleControl::KIND,
     Rebalancing::KIND,
 ];
 
@@ -96,9 +99,6 @@ pub(crate) struct DesiredScale {
     /// Concurrent scale requests that this request overrode. An event tells their clients that they
     /// were overridden.
     pub concurrent: Vec<RequestId>,
-    /// The bundle's previous instance count if this request scales it to zero, and 0 for any other
-    /// request.
-    pub scale_before_stop: u32,
 }
 
 /// Whether a node is a core node, an agent, or both.
@@ -127,8 +127,6 @@ pub(crate) struct NodeReport {
     /// components that it can run. The node's instances are listed in separate records.
     pub offer: Offer,
     pub tunnel: Option<TunnelEndpoint>,
-    /// The node's platform in OCI notation, such as `linux/amd64`.
-    pub platform: String,
     /// The feature level that the node's binary supports.
     pub feature_level: u16,
 }
@@ -336,16 +334,13 @@ pub struct ApplyHistory(pub SortedMap<ApplyId, Apply>);
 
 impl ApplyHistory {
     const RETAINED_MAX: usize = 10;
+    /// How many distinct versions of the code and configuration are retained regardless of age.
+    const DEFINITIONS_MIN: usize = 3;
 
     /// Returns the project's current deployment, which determines the services that should run. The
     /// deployment may still be in progress.
     pub fn current(&self) -> Option<(&ApplyId, &Apply)> {
-        self.0.iter().rfind(|(_, apply)| {
-            matches!(
-                apply.finished,
-                None | Some((_, ApplyResult::Succeeded | ApplyResult::Failed(_)))
-            )
-        })
+        self.0.iter().rfind(|(_, apply)| apply.is_in_effect())
     }
 
     /// Returns the successful deployments, newest first.
@@ -360,23 +355,38 @@ impl ApplyHistory {
         self.0.values().flat_map(|apply| apply.services.values()).map(|service| service.release)
     }
 
-    /// Returns whether the project has been taken down, meaning that the latest entry in its
-    /// deployment history is a successful removal.
-    pub fn is_down(&self) -> bool {
+    /// Returns whether the latest release has removed the project along with its history.
+    pub fn is_purged(&self) -> bool {
         let last = self.succeeded().next().filter(|entry| Some(entry.0) == self.0.keys().last());
-        last.is_some_and(|(_, apply)| apply.kind == ApplyKind::Down)
+        last.is_some_and(|(_, apply)| apply.kind == ApplyKind::Purge)
     }
 
-    /// Returns the deployments to prune from the history. The last two successful ones are
-    /// retained, so that a rollback is possible after any number of failures.
+    /// Returns the releases that a rollback can choose by default, newest first.
+    pub(crate) fn definitions(&self) -> impl Iterator<Item = (&ApplyId, &Apply)> {
+        self.succeeded().filter(|(_, apply)| apply.changes_definition && !apply.kind.is_down())
+    }
+
+    /// Returns the deployments to prune from the history. A rollback remains possible after any
+    /// number of releases that failed or only scaled.
     pub(crate) fn prunable(&self) -> Vec<ApplyId> {
-        if self.is_down() {
+        if self.is_purged() {
             return self.0.keys().copied().collect();
         }
+        let mut definitions: Vec<_> =
+            self.definitions().filter(|(_, apply)| !self.is_bad(apply)).collect();
+        definitions.dedup_by_key(|&mut (_, apply)| {
+            let services = apply.services.values().map(|spec| (spec.release, &spec.policies));
+            (services.collect::<Vec<_>>(), &apply.secrets)
+        });
+        definitions.truncate(ApplyHistory::DEFINITIONS_MIN);
         let needed: Vec<_> =
-            self.succeeded().take(2).chain(self.current()).map(|entry| entry.0).collect();
+            definitions.into_iter().chain(self.current()).map(|entry| entry.0).collect();
         let oldest = self.0.keys().take(self.0.len().saturating_sub(ApplyHistory::RETAINED_MAX));
-        oldest.filter(|id| !needed.contains(id)).copied().collect()
+        let monitored = self.needed_for_monitoring();
+        oldest
+            .filter(|id| !needed.contains(id) && !monitored.contains(&id.number))
+            .copied()
+            .collect()
     }
 }
 
@@ -388,6 +398,11 @@ impl Object for Autoscaling {
 /// Stores job schedules as replicated objects, keyed by `SYSTEM/NAME`.
 impl Object for Schedule {
     const KIND: &'static str = "schedule";
+}
+
+/// Stores the operator commands for a schedule that a release declares, keyed by `PROJECT/SERVICE`.
+impl Object for ScheduleControl {
+    const KIND: &'static str = "schedule-control";
 }
 
 /// Stores rate limits as replicated objects, keyed by service name.
@@ -524,7 +539,11 @@ pub(crate) struct ObjectRecord {
 /// All replicated objects, indexed by kind and name. Each kind is copy-on-write, so clones are
 /// cheap.
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
-pub struct Objects(SortedMap<Arc<str>, Arc<ObjectsOfKind>>);
+pub struct Objects(
+    SortedMap<Arc<str>, Arc<ObjectsOfKind>>,
+    /// Index over the [`Apply`] objects, so that a lookup does not decode a project's history.
+    Arc<SortedMap<SystemName, ProjectPolicies>>,
+);
 
 type ObjectsOfKind = SortedMap<Arc<str>, Arc<ObjectRecord>>;
 
@@ -709,7 +728,64 @@ impl Objects {
         if objects.is_empty() {
             self.0.remove(kind);
         }
+        if **kind == *Apply::KIND
+            && let Some(Ok(project)) = name.split('/').next().map(str::parse)
+        {
+            self.index_policies(project);
+        }
         before.is_some()
+    }
+
+    fn index_policies(&mut self, project: SystemName) {
+        let applies = self.applies(&project);
+        let policies = ProjectPolicies::derive(&project, &Vec::from_iter(applies.0.values().rev()));
+        if policies == ProjectPolicies::default() {
+            Arc::make_mut(&mut self.1).remove(&project);
+        } else {
+            Arc::make_mut(&mut self.1).insert(project, policies);
+        }
+    }
+
+    /// Iterates over the schedules of bundles and projects, with their system and name.
+    pub fn schedules(&self) -> impl Iterator<Item = (SystemName, &str, Schedule)> {
+        let declared = self.1.iter().flat_map(move |(project, policies)| {
+            policies.schedules.iter().map(move |(name, declared)| {
+                let mut schedule = declared.clone();
+                if declared.control != ScheduleControl::STOPPED {
+                    schedule.control = self.get(name).unwrap_or_default();
+                    schedule.control.since = schedule.control.since.max(declared.control.since);
+                }
+                (project.clone(), name.as_str(), schedule)
+            })
+        });
+        self.by_system().chain(declared)
+    }
+
+    /// Iterates over all autoscaling policies, with their system and bundle name.
+    pub fn autoscalers(&self) -> impl Iterator<Item = (SystemName, &str, Autoscaling)> {
+        let declared = self.1.iter().flat_map(|(project, policies)| {
+            let all = policies.autoscaling.iter();
+            all.map(move |(name, policy)| (project.clone(), name.as_str(), policy.clone()))
+        });
+        self.by_system().chain(declared)
+    }
+
+    pub fn autoscaling(&self, service: &Descriptor) -> Option<Autoscaling> {
+        let system = &service.system.name;
+        let declared = self.1.get(system).and_then(|all| all.autoscaling.get(&service.name));
+        declared.cloned().or_else(|| self.get(&format!("{system}/{}", service.name)))
+    }
+
+    /// Iterates over all rate limits, with their bundle name.
+    pub fn rate_limits(&self) -> impl Iterator<Item = (&str, RateLimit)> {
+        let declared = self.1.values().flat_map(|policies| &policies.rate_limits);
+        self.iter().chain(declared.map(|(name, limit)| (name.as_str(), *limit)))
+    }
+
+    pub fn rate_limit(&self, service: &Descriptor) -> Option<RateLimit> {
+        let policies = self.1.get(&service.system.name);
+        let declared = policies.and_then(|all| all.rate_limits.get(&service.name));
+        declared.copied().or_else(|| self.get(&service.name))
     }
 }
 
@@ -732,6 +808,7 @@ fn check_request(kind: &str, value: &[u8]) -> Result<(), PayloadError> {
         RolloutCommand::KIND => check::<RolloutCommand>(value),
         Autoscaling::KIND => check::<Autoscaling>(value),
         Schedule::KIND => check::<Schedule>(value),
+        ScheduleControl::KIND => check::<ScheduleControl>(value),
         Rebalancing::KIND => check::<Rebalancing>(value),
         _ => Ok(()),
     }
@@ -958,6 +1035,7 @@ fn requirements(
 
     Requirements {
         name: bundle.name.as_str().into(),
+        service: bundle.service().map(Into::into),
         system: bundle.system.clone(),
         resources: bundle.needs,
         roles: bundle.roles.clone(),
@@ -973,6 +1051,8 @@ fn requirements(
         keeps_running: bundle.keeps_running(),
         can_overlap: bundle.can_overlap,
         spread: bundle.spread.clone(),
+        hardware: bundle.hardware.clone(),
+        is_one_off: bundle.is_one_off,
     }
 }
 
@@ -1137,8 +1217,8 @@ impl Cluster {
     /// already has the decoded value, so it calls this directly.
     pub(crate) fn set_assignment(&mut self, system: &SystemName, assignment: Arc<Assignment>) {
         self.mark_key_changed(&RecordKey::Assignment(system.clone()));
-        let Assignment { rollout, project, schedules, volumes, .. } = &*assignment;
-        if rollout.is_none() && project.is_none() && schedules.is_empty() && volumes.is_empty() {
+        let Assignment { rollouts, project, schedules, volumes, .. } = &*assignment;
+        if rollouts.is_empty() && project.is_none() && schedules.is_empty() && volumes.is_empty() {
             self.systems_with_controller_state.remove(system)
         } else {
             self.systems_with_controller_state.insert(system.clone())
@@ -1179,10 +1259,7 @@ impl Cluster {
     /// Returns the rollout that involves `bundle`, even if it has finished.
     pub(crate) fn rollout_of(&self, bundle: &BundleId) -> Option<&Rollout> {
         let assignment = self.assignment_of(bundle)?;
-        assignment
-            .rollout
-            .as_ref()
-            .filter(|rollout| rollout.new == *bundle || rollout.old == Some(*bundle))
+        assignment.rollouts.iter().rfind(|rollout| rollout.involves(*bundle))
     }
 
     /// Returns the projects that may have pending operator requests, such as rollouts or volume
@@ -1222,13 +1299,19 @@ impl Cluster {
             }
         }
 
-        requests.autoscaling =
-            objects.of_system(system).map(|(name, policy)| (name.to_owned(), policy)).collect();
-        requests.schedules =
-            objects.of_system(system).map(|(name, schedule)| (name.to_owned(), schedule)).collect();
+        for (_, name, policy) in objects.autoscalers().filter(|entry| entry.0 == *system) {
+            requests.autoscaling.insert(name.to_owned(), policy);
+        }
+        for (_, name, schedule) in objects.schedules().filter(|entry| entry.0 == *system) {
+            requests.schedules.insert(name.to_owned(), schedule);
+        }
         requests.moves = objects.get::<Rebalancing>(system.as_str()).unwrap_or_default().moves;
         if objects.of_system::<Apply>(system).next().is_some() {
             requests.project = objects.project_requests(system);
+            objects.applies(system).request_monitoring(&mut requests.project, |release, name| {
+                self.descriptor(&release)
+                    .is_some_and(|spec| spec.secrets.iter().any(|used| used.id.name == *name))
+            });
         }
         requests
     }
@@ -1480,8 +1563,8 @@ impl Cluster {
         while let Some(dependent) = dependents.pop() {
             let releases = project.iter().filter(|release| release.system == dependent);
             for name in releases.flat_map(|release| &release.depends_on) {
-                let mut services = project.iter().map(|release| &release.system);
-                let dependency = services.find(|system| system.version.as_str() == name);
+                let dependency = project.iter().find(|release| release.service() == Some(name));
+                let dependency = dependency.map(|release| &release.system);
                 dependents.extend(dependency.filter(|system| found.insert(*system)).cloned());
             }
         }

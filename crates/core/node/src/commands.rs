@@ -77,7 +77,7 @@ impl Node {
 
         let reply = match command {
             Command::Load(load) => {
-                let description = format!("load {}", load.descriptor.name);
+                let description = format!("load {}", load.descriptor.display_name());
                 self.submit_change(client, id, description, Some(load.bundle), |node| {
                     node.load(id, *load)
                 })
@@ -487,7 +487,7 @@ impl Node {
             let members = members.filter(|member| !self.shared.is_removed(&member.key));
             let members: Vec<_> =
                 members.map(|member| self.member_view(member, Vec::new())).collect();
-            check_members(&load.descriptor.name, level, members.iter())
+            check_members(&load.descriptor.display_name(), level, members.iter())
                 .map_err(CommandRejection::NodeTooOld)?;
         }
         Ok(level)
@@ -620,11 +620,6 @@ impl Node {
             affinity,
             replaced: self.replaced_requests(bundle),
             concurrent: Vec::new(),
-            scale_before_stop: match self.requested_scale(bundle) {
-                _ if scale > 0 => 0,
-                Some((running @ 1.., _)) => running,
-                _ => self.scale_before_stop(bundle),
-            },
         };
         let clock = ClockReading::Own(self.shared.now.wall);
         let written = self.shared.state.set_scale(clock, bundle, scale, desired)?;
@@ -754,9 +749,8 @@ impl Node {
         }
 
         let rollout =
-            cluster.assignments.get(system).and_then(|assignment| assignment.rollout.as_ref());
+            cluster.assignments.get(system).and_then(|assignment| assignment.rollout(end.id));
         let Some(request) = cluster.objects.get::<RolloutRequest>(&name) else { return };
-        let rollout = rollout.filter(|rollout| rollout.id == end.id);
         let (old, new) =
             rollout.map_or((request.old, request.new), |rollout| (rollout.old, rollout.new));
         let ended = FinishedRollout { result: end.result, at: self.shared.now.wall, old, new };

@@ -17,7 +17,7 @@ use crate::driver::ClientHandle;
 use crate::messages::{
     ConfirmCondition, ConfirmRequest, ConfirmResponse, ConfirmResult, ConfirmationId, Message,
 };
-use crate::persistence::{AfterWrite, RequestRecord};
+use crate::persistence::{AfterWrite, Entry, Persistence, RequestRecord};
 use crate::shared::{Shared, Work};
 use crate::sync::DELTA_BYTES_MAX;
 
@@ -598,13 +598,18 @@ pub(crate) struct Requests {
 }
 
 impl Requests {
-    pub(crate) fn restore(mut records: Vec<(RequestId, RequestRecord)>) -> Requests {
+    /// Loads the persisted requests, and deletes those that are evicted from the disk.
+    pub(crate) fn restore(
+        mut records: Vec<(RequestId, RequestRecord)>,
+        disk: &mut Persistence,
+    ) -> Requests {
         records.sort_by_key(|(id, record)| (record.at, *id));
         let mut requests = Requests::default();
         for (id, record) in records {
-            // Requests evicted here are only dropped from memory.
             let stage = record.acknowledged.map_or(Stage::Unconfirmed, Stage::Confirmed);
-            let _ = requests.insert(id, record, stage);
+            for evicted in requests.insert(id, record, stage) {
+                disk.write(Entry::Request(evicted), None::<&RequestRecord>);
+            }
         }
         requests
     }

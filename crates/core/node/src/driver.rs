@@ -60,6 +60,8 @@ pub struct Config {
     pub tunnel: Option<TunnelEndpoint>,
     /// The node's platform in OCI notation, such as `linux/amd64`.
     pub platform: String,
+    /// The devices that the node has, among those that loaded bundles need.
+    pub devices: SortedSet<String>,
 }
 
 /// Timing preset for the membership protocol.
@@ -93,6 +95,7 @@ impl Config {
             build: String::new(),
             feature_level: FEATURE_LEVEL,
             platform: String::new(),
+            devices: SortedSet::new(),
             tunnel: None,
         }
     }
@@ -544,20 +547,20 @@ pub struct QuarantineStatus {
 /// The reason why a command was rejected.
 #[derive(Clone, PartialEq, Eq, Debug, thiserror::Error)]
 pub enum CommandRejection {
-    #[error("bundle {} is not loaded", .0.short())]
+    #[error("release {} is not loaded", .0.short())]
     NotLoaded(BundleId),
     #[error("affinity bundle {} is not loaded", .0.short())]
     AffinityNotLoaded(BundleId),
-    #[error("bundle {} still has instances ({instances}), stop them first", bundle.short())]
+    #[error("release {} still has instances ({instances}), stop them first", bundle.short())]
     StillRunning { bundle: BundleId, instances: u32 },
-    #[error("the archive of bundle {} is not on this node", .0.short())]
+    #[error("the archive of release {} is not on this node", .0.short())]
     ArchiveMissing(BundleId),
     /// No other core node has enough free space for the required second copy of the archives.
     #[error("no second node has enough free space for the archive of {}", .0.short())]
     NoSpaceForArchive(BundleId),
     /// The bundle combines `exclusive = true` with `on-quarantine = keep`. Its instance would keep
     /// running on a node without quorum, while the rest of the cluster could start a second one.
-    #[error("a bundle that is exclusive or has volumes cannot keep running in quarantine")]
+    #[error("a service that is exclusive or has volumes cannot keep running in quarantine")]
     ExclusiveKeepsRunning,
     #[error(
         "the volume {0} is on this node\nmove all volumes first: conduct node drain NODE --move-volumes"

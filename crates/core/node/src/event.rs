@@ -278,7 +278,7 @@ impl EventKind {
             K::Launched { pid } => format!("launched as pid {pid}"),
             K::Stopping { stage: StopStage::Terminating } => "sent SIGTERM".to_owned(),
             K::Stopping { stage: StopStage::Killing } => "sent SIGKILL".to_owned(),
-            K::Exited { exit } => format!("exited: {exit}"),
+            K::Exited { exit } => format!("terminated: {exit}"),
             K::ChildOutOfMemory => "a child process was OOM-killed".to_owned(),
             K::Draining { node, on: true } => format!("{} is being drained", name(*node)),
             K::Draining { node, on: false } => format!("{} is no longer drained", name(*node)),
@@ -362,7 +362,7 @@ impl Event {
         let mut add = |name: &str, value: Option<String>| {
             message.extend(value.map(|value| format!(" {name}={value}")));
         };
-        add("bundle", self.bundle.map(|bundle| bundle.short()));
+        add("release", self.bundle.map(|bundle| bundle.short()));
         add("instance", self.instance.map(|instance| instance.short()));
         add("requestId", self.request.map(|request| request.to_string()));
         message

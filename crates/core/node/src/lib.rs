@@ -30,13 +30,17 @@ mod local_instances;
 mod local_volumes;
 mod members;
 mod messages;
+mod monitoring;
 mod node;
+mod operations;
 mod persistence;
+mod policies;
 mod projects;
 mod quorum_reads;
 mod quotas;
 mod records;
 mod recovery;
+mod secrets;
 mod shared;
 mod subnets;
 mod sync;
@@ -54,11 +58,11 @@ pub use conduct_membership::Status;
 pub use conduct_scheduler::{Amounts, Excess, Measure, Quota, covers, matches};
 pub use conduct_scheduler::{
     Apply, ApplyFailure, ApplyId, ApplyKind, ApplyResult, ApplyStage, AutoscaleDecision,
-    Autoscaling, Cause, CopyState, Decision, InstanceState, LoadQuery, LoadSample, Location, Move,
-    Operation, OperationKind, Progress, Project, ProjectService, RoleMatching, Rollout,
-    RolloutAction, RolloutCommand, RolloutFailure, RolloutRequest, RolloutResult, Run, RunState,
-    Runs, Schedule, ServiceChange, ServiceFailure, Stage, StopReason, Volume, VolumeAction,
-    VolumeFailure, VolumeReplica, VolumeRequest,
+    Autoscaling, Cause, CopyState, CronPolicy, Decision, InstanceState, LoadQuery, LoadSample,
+    Location, Move, Operation, OperationKind, Policies, Progress, Project, ProjectService,
+    RoleMatching, Rollout, RolloutAction, RolloutCommand, RolloutFailure, RolloutRequest,
+    RolloutResult, Run, RunState, Runs, Schedule, ScheduleControl, ServiceChange, ServiceFailure,
+    Stage, StopReason, Verdict, Volume, VolumeAction, VolumeFailure, VolumeReplica, VolumeRequest,
 };
 pub use conduct_state::Pool;
 pub use conduct_state::codec::{DATAGRAM_BYTES_MAX, FRAME_BYTES_MAX};
@@ -69,6 +73,7 @@ pub use driver::{
 };
 pub use event::{Event, EventKind, QuarantineReason};
 pub use node::Node;
+pub use operations::ProjectChange;
 pub use persistence::{
     Crash, Fingerprint, Restored, Settled, SettledMember, instance_disk_key, state_disk_entries,
     state_on_disk,

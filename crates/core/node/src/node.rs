@@ -264,7 +264,7 @@ impl Node {
             suppress_unknown_until: Time::ZERO,
             confirmations: Confirmations::default(),
             reads: QuorumReads::default(),
-            requests: Requests::restore(entries.requests),
+            requests: Requests::restore(entries.requests, &mut shared.persistence),
             claims: SortedMap::new(),
             leases: Leases::default(),
             pending_recovery: entries.recovery,

@@ -15,7 +15,9 @@ use conduct_model::{
     BundleId, Digest, InstanceId, NodeKey, RequestId, SortedMap, SortedSet, SystemName, Time,
     TimeSpan, VolumeEpoch, VolumeName, WallTime,
 };
-use conduct_scheduler::{PromisesStored, ReportedInstance, Requirements, StoredPromises, Version};
+use conduct_scheduler::{
+    ApplyId, PromisesStored, ReportedInstance, Requirements, StoredPromises, Version,
+};
 use conduct_state::{Pool, Record, State, WriteId, WriterId, Writes, codec};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -366,6 +368,8 @@ pub(crate) struct InstanceRecord {
     pub(crate) volumes: SortedMap<VolumeName, VolumeEpoch>,
     /// The instance's container IP address as of its latest launch.
     pub(crate) address: Option<Ipv4Addr>,
+    /// The release whose new secret values the instance was started with, if any.
+    pub(crate) secrets_release: Option<ApplyId>,
 }
 
 /// The persisted record of a change that a client requested through this node.

@@ -3,9 +3,9 @@
 //! `controllers/projects.rs` in `conduct-scheduler`.
 
 use conduct_model::{BundleId, RequestId, SecretId, SortedSet, SystemName, TimeSpan};
-use conduct_scheduler::{Apply, ProjectWrite, RolloutCommand};
+use conduct_scheduler::{Apply, ApplyResult, ProjectWrite, RolloutCommand, ScheduleControl};
 
-use crate::cluster::{ApplyHistory, LoadedBundle, Secret, rollout_name};
+use crate::cluster::{ApplyHistory, Claim, LoadedBundle, Secret, rollout_name};
 use crate::node::Node;
 
 /// How long a newly loaded, unreferenced release is protected from pruning, since it may belong to
@@ -22,9 +22,6 @@ impl Node {
         match write {
             ProjectWrite::Secret(name, version) => {
                 let id = SecretId { system: system.clone(), name };
-                let Some(version) = version else {
-                    return self.remove_object::<Secret>(&id.to_string());
-                };
                 if let Some(value) = objects.get::<Secret>(&Secret::versioned_name(&id, version)) {
                     self.set_object_unconfirmed(version, &id.to_string(), &value);
                 }
@@ -34,6 +31,9 @@ impl Node {
                 if let Some(apply) =
                     objects.get::<Apply>(&name).filter(|apply| apply.finished.is_none())
                 {
+                    if apply.kind.is_down() && result == ApplyResult::Succeeded {
+                        self.remove_claims(system, request);
+                    }
                     // Reuse the request ID, so that a client retry does not overwrite the result.
                     let ended = Some((self.shared.now.wall, result));
                     self.set_object_unconfirmed(
@@ -42,9 +42,31 @@ impl Node {
                         &Apply { finished: ended, ..apply },
                     );
                     self.remove_step_commands(system);
+                    self.remove_schedule_controls(system);
                 }
             }
+            ProjectWrite::Reject(request) => {
+                self.remove_object::<Apply>(&rollout_name(system, request));
+            }
+            ProjectWrite::Verdict(request, verdict) => self.write_verdict(system, request, verdict),
+            ProjectWrite::Rollback => self.write_automatic_rollback(system),
             ProjectWrite::Prune => self.prune_project(system),
+        }
+    }
+
+    /// Frees the service names, routes and ports of a project that the release `down` has removed,
+    /// unless a later release needs them again.
+    fn remove_claims(&mut self, system: &SystemName, down: RequestId) {
+        let cluster = &self.shared.cluster;
+        if cluster.objects.applies(system).0.keys().last().is_some_and(|id| id.request != down) {
+            return;
+        }
+
+        let loaded = cluster.systems.get(system).into_iter().flatten();
+        let services =
+            loaded.filter(|id| cluster.descriptor(id).is_some_and(|spec| spec.service().is_some()));
+        for name in services.map(ToString::to_string).collect::<Vec<_>>() {
+            self.remove_object::<Claim>(&name);
         }
     }
 
@@ -52,11 +74,29 @@ impl Node {
         let cluster = &self.shared.cluster;
         let project =
             cluster.assignments.get(system).and_then(|assignment| assignment.project.as_ref());
-        let running = project.and_then(|project| project.active_step()).map(|step| step.id);
-        for id in cluster.requests(system, |_| false).step_commands.into_keys() {
-            if Some(id) != running {
+        let steps = project.into_iter().flat_map(conduct_scheduler::Project::active_steps);
+        let running: Vec<_> = steps.map(|step| step.id).collect();
+        let requests = cluster.requests(system, |_| false);
+        for id in requests.step_commands.into_keys() {
+            if !running.contains(&id)
+                && requests.project.applies.keys().all(|apply| apply.request != id)
+            {
                 self.remove_object::<RolloutCommand>(&rollout_name(system, id));
             }
+        }
+    }
+
+    /// Forgets the operator commands for removed cron jobs, so that a later job with the same name
+    /// neither starts paused nor repeats a manual run.
+    fn remove_schedule_controls(&mut self, system: &SystemName) {
+        let objects = &self.shared.cluster.objects;
+        let names = objects
+            .of_system::<ScheduleControl>(system)
+            .map(|(name, _)| format!("{system}/{name}"));
+        let unused =
+            names.filter(|name| objects.schedules().all(|(_, used, _)| used != name.as_str()));
+        for name in Vec::from_iter(unused) {
+            self.remove_object::<ScheduleControl>(&name);
         }
     }
 
@@ -73,7 +113,7 @@ impl Node {
     fn prune_project(&mut self, system: &SystemName) {
         let cluster = &self.shared.cluster;
         let mut retained = cluster.objects.applies(system);
-        let is_down = retained.is_down();
+        let is_purged = retained.is_purged();
         let prunable = retained.prunable();
         let removed =
             ApplyHistory(prunable.iter().filter_map(|id| retained.0.remove_entry(id)).collect());
@@ -83,7 +123,7 @@ impl Node {
         let deployed = rollouts
             .iter()
             .flat_map(|rollout| rollout.old_release().into_iter().chain([rollout.new_release()]));
-        if is_down {
+        if is_purged {
             let names: SortedSet<_> =
                 removed.0.values().flat_map(|apply| apply.services.keys()).collect();
             let deployed: SortedSet<_> = deployed.collect();
@@ -113,7 +153,7 @@ impl Node {
         let is_current = |version| versions.iter().any(|entry| entry.1 == version && !entry.2);
         let values = versions.iter().filter(|(_, version, is_retained)| {
             let is_unused = uses(&removed, *version) && !uses(&retained, *version);
-            *is_retained && (is_down || is_unused && !is_current(*version))
+            *is_retained && (is_purged || is_unused && !is_current(*version))
         });
         for (name, version, _) in values {
             let id = SecretId { system: system.clone(), name: name.clone() };

@@ -3,7 +3,7 @@
 //! one.
 
 use conduct_model::runtime::Descriptor;
-use conduct_model::{SortedMap, SystemName, VolumeId};
+use conduct_model::{SortedMap, SortedSet, SystemName, VolumeId};
 use conduct_scheduler::{Amounts, Excess, Ledger, Quota, SchedulerInput, covers, reserved_amounts};
 
 use crate::cluster::{Object, Secret};
@@ -83,11 +83,25 @@ impl View {
         missing.sum()
     }
 
-    /// Counts the secrets of all projects whose names satisfy `filter`.
+    /// Counts the secrets of all projects whose names satisfy `filter`, including those that
+    /// deployments in progress add.
     pub fn count_secrets(&self, filter: impl Fn(&str) -> bool) -> u32 {
         let names = self.objects.encoded().filter(|(kind, ..)| *kind == Secret::KIND);
-        let ids = names.filter_map(|(_, name, _)| name.parse::<conduct_model::SecretId>().ok());
-        ids.filter(|id| !id.is_internal() && filter(id.system.as_str())).count() as u32
+        let stored = names.filter_map(|(_, name, _)| Secret::parse_name(name));
+        let (current, retained): (Vec<_>, Vec<_>) = stored
+            .filter(|(id, _)| !id.is_internal() && filter(id.system.as_str()))
+            .partition(|(_, version)| version.is_none());
+        let mut unset: SortedSet<_> = retained.into_iter().map(|(id, _)| id).collect();
+        unset.retain(|id| self.objects.secret_version(id, None).is_none());
+
+        let mut staged = SortedMap::new();
+        let added = unset.iter().filter(|id| {
+            let of_project = staged
+                .entry(id.system.clone())
+                .or_insert_with(|| self.objects.staged_secrets(&id.system));
+            of_project.contains_key(&id.name)
+        });
+        (current.len() + added.count()) as u32
     }
 
     fn volume_usage(&self, id: &VolumeId) -> Amounts {

@@ -382,8 +382,8 @@ impl Node {
                 }
             }
             Change::Object { kind, name, .. } if REQUEST_KINDS.contains(&&*kind) => {
-                // Proxies count the requests to autoscaled services.
-                if *kind == *Autoscaling::KIND {
+                // Proxies count the requests to autoscaled services, and releases set rate limits.
+                if [Autoscaling::KIND, conduct_scheduler::Apply::KIND].contains(&&*kind) {
                     self.watch.invalidate_routes();
                 }
                 if let Some(Ok(system)) = name.split('/').next().map(str::parse) {
@@ -429,7 +429,7 @@ impl Node {
         // A bundle counts as loaded even if its record is unreadable.
         match (existed, self.shared.cluster.is_loaded(&bundle)) {
             (false, true) => {
-                let name = descriptor.as_ref().map(|descriptor| descriptor.name.clone());
+                let name = descriptor.as_ref().map(|descriptor| descriptor.display_name());
                 let name = name.unwrap_or_else(|| bundle.short());
                 self.shared.publish_about(bundle, EventKind::BundleAdded { name });
                 self.watch.handle_bundle_loaded(&mut self.shared, bundle);
@@ -701,14 +701,14 @@ impl Node {
             let scale = self.shared.state.scale(*bundle);
             let secrets = known.loaded.descriptor.secrets.iter();
             let objects = &self.shared.cluster.objects;
-            let secrets =
-                secrets.filter_map(|secret| objects.version::<Secret>(&secret.id.to_string()));
+            let secrets = secrets
+                .map(|secret| (secret.id.name.clone(), objects.secret_version(&secret.id, None)));
             let desired = DesiredBundle {
                 requirements: Arc::clone(&known.requirements),
                 scale: scale.as_ref().map_or(0, |scale| scale.desired.min(SCALE_MAX)),
                 affinity: self.affinity(bundle),
                 request: request_number(scale.as_ref()),
-                secrets: secrets.fold(0, |all, version| mix(&[all, version.as_u128() as u64])),
+                secrets: secrets.collect(),
                 burst: known.loaded.descriptor.burst,
                 depends_on: known.loaded.descriptor.depends_on.as_slice().into(),
                 starts_after: known.loaded.descriptor.starts_after.as_slice().into(),
@@ -716,15 +716,6 @@ impl Node {
             Some((*bundle, desired))
         });
         desired.collect()
-    }
-
-    /// Returns the instance count that a bundle had before a client stopped it. Returns 0 if the
-    /// bundle is not stopped, or if a deployment has since set its count.
-    pub(crate) fn scale_before_stop(&self, bundle: BundleId) -> u32 {
-        let record = self.shared.read::<DesiredScale>(&scale_key(bundle));
-        record
-            .filter(|_| self.planned_scale(bundle).is_none())
-            .map_or(0, |desired| desired.scale_before_stop)
     }
 
     /// Returns the bundle that `bundle` must be colocated with, if any.
@@ -808,9 +799,8 @@ impl Node {
         self.update_scheduler_reserved(system);
         self.revalidate_agent_instances(system);
         let cluster = &self.shared.cluster;
-        let rollout =
-            cluster.assignments.get(system).and_then(|assignment| assignment.rollout.as_ref());
-        self.watch.set_rollout(system, rollout);
+        let assignment = cluster.assignments.get(system);
+        self.watch.set_rollouts(system, assignment.map_or(&[], |known| &known.rollouts));
         let has_assignment = cluster.assignments.contains_key(system);
         let is_conclusive = has_assignment || !cluster.systems.contains_key(system);
         if is_conclusive && !self.shared.is_quarantined() {
@@ -991,7 +981,6 @@ impl Node {
             routing: self.watch.applied_routing().cloned(),
             offer: self.instances.offer(config),
             tunnel: config.tunnel,
-            platform: config.platform.clone(),
             feature_level: config.feature_level,
         }
     }

@@ -187,8 +187,11 @@ impl Node {
         let Some(bundle) = bundle else {
             return description.to_owned();
         };
-        let name =
-            self.shared.cluster.descriptor(&bundle).map_or("bundle", |descriptor| &descriptor.name);
+        let name = self
+            .shared
+            .cluster
+            .descriptor(&bundle)
+            .map_or_else(|| "release".to_owned(), |descriptor| descriptor.display_name());
         format!("{name} {}: {description}", bundle.short())
     }
 }

@@ -10,7 +10,7 @@ use conduct_model::{
 };
 use conduct_state::codec::{PACKET_FORMAT, append_message, finish_packet, new_packet};
 use conduct_state::{
-    BundleRecordKind, ClockReading, Draft, Rank, RecordKey, State, WriterId, Written,
+    BundleRecordKind, ClockReading, Draft, Rank, RecordKey, State, WriteId, WriterId, Written,
 };
 use proptest::collection::vec;
 use proptest::prelude::*;
@@ -18,6 +18,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::LoadedBundle;
 use crate::messages::Message;
+use crate::persistence::{Entry, RequestRecord, to_disk};
 use crate::{
     ArchiveEvent, ClientHandle, Command, CommandRejection, Config, Effect, GoneReason, Input,
     LinkEvent, Load, Node, NodeType, Object, Reply, Request, Restored, Settled, SettledMember,
@@ -145,6 +146,31 @@ fn gossip(state: &mut State, last: &Written) -> Bytes {
     let _ = state.mark_stored(last.id.version);
     let delta = state.own_writes(0, 10_000).expect("the state has local writes");
     packet(&Message::Gossip(delta))
+}
+
+#[test]
+fn requests_evicted_at_startup_are_deleted_from_the_disk() {
+    let [expired, recent] = [1, Driver::now(0).wall.as_millis()].map(|at| {
+        let record = RequestRecord {
+            at: WallTime::from_millis(at),
+            description: "drain".to_owned(),
+            bundle: None,
+            write: WriteId::new(WriterId::from_u64(1), at),
+            acknowledged: Some(1),
+        };
+        (Entry::Request(RequestId::from_u128(at.into())).key(), to_disk(&record))
+    });
+    let restored =
+        Restored { records: vec![expired.clone(), recent.clone()], ..Restored::default() };
+
+    let mut driver = Driver {
+        node: Node::new(Driver::now(0), config(1), 7, restored),
+        disk: [expired.clone(), recent.clone()].into(),
+        ..Driver::single_node()
+    };
+    driver.step(Input::Start);
+
+    assert!(driver.disk.contains_key(&recent.0) && !driver.disk.contains_key(&expired.0));
 }
 
 #[test]

@@ -12,8 +12,8 @@ use conduct_model::{
     SortedSet, Subnet, SystemName, Time, TunnelEndpoint, Uid, VolumeId, WallTime,
 };
 use conduct_scheduler::{
-    Assignment, AutoscaleDecision, Autoscaling, ClosedReason, ClusterView, CopyState, DesiredState,
-    Epoch, InstanceState, Location, Move, Project, Rollout, RolloutRequest, Runs, SlotContent,
+    Assignment, AutoscaleDecision, ClosedReason, ClusterView, CopyState, DesiredState, Epoch,
+    InstanceState, Location, Move, Project, Rollout, RolloutRequest, Runs, SlotContent,
     Termination, Version, Volume, VolumeProblem, VolumeReplica, WaitReason, diagnose, rebalance,
 };
 
@@ -41,9 +41,9 @@ pub struct View {
     pub bundles: SortedMap<BundleId, Arc<BundleView>>,
     pub declared: DeclaredNames,
     pub volumes: SortedMap<VolumeId, VolumeView>,
-    /// Progress of each project's current or most recent rollout. The `objects` field holds the
+    /// Progress of each project's current and most recent rollouts. The `objects` field holds the
     /// rollout requests and results.
-    pub rollouts: SortedMap<SystemName, Rollout>,
+    pub rollouts: SortedMap<SystemName, Vec<Rollout>>,
     /// Progress of each project's current or most recent deployment. Deployment requests and
     /// results are in `objects`.
     pub projects: SortedMap<SystemName, Project>,
@@ -60,6 +60,19 @@ pub struct View {
 }
 
 impl View {
+    /// Returns the name to show to users for a bundle name. Scans all bundles, so prefer
+    /// [`View::display_name_of`] if the ID is known.
+    pub fn display_name(&self, bundle_name: &str) -> String {
+        let mut all = self.bundles.values().filter_map(|bundle| bundle.descriptor.as_deref());
+        all.find(|descriptor| descriptor.name == bundle_name)
+            .map_or_else(|| bundle_name.to_owned(), Descriptor::display_name)
+    }
+
+    /// Returns the name to show to users for a bundle, if it is loaded and readable.
+    pub fn display_name_of(&self, bundle: BundleId) -> Option<String> {
+        Some(self.bundles.get(&bundle)?.descriptor.as_ref()?.display_name())
+    }
+
     pub fn member_or_removed(&self, node: NodeKey) -> Option<&MemberView> {
         self.members.get(&node).or_else(|| self.removed.get(&node))
     }
@@ -123,7 +136,8 @@ impl View {
                 .flat_map(|descriptor| &descriptor.names)
                 .filter_map(|name| view.declared.declarers(name));
             changed.extend(declarers.flat_map(SortedMap::keys));
-            let rollouts = view.rollouts.values().filter(|rollout| !rollout.is_finished());
+            let rollouts =
+                view.rollouts.values().flatten().filter(|rollout| !rollout.is_finished());
             changed
                 .extend(rollouts.flat_map(|rollout| rollout.old.into_iter().chain([rollout.new])));
         }
@@ -148,15 +162,15 @@ impl View {
         self.declared.declarers(name).into_iter().flat_map(|declarers| declarers.keys().copied())
     }
 
-    pub fn autoscaling(&self, service: &Descriptor) -> Option<Autoscaling> {
-        self.objects.get(&format!("{}/{}", service.system.name, service.name))
-    }
-
     /// Returns the unfinished rollout that involves `bundle`, if any.
     pub fn rollout_of(&self, bundle: BundleId) -> Option<&Rollout> {
         let system = &self.bundles.get(&bundle)?.descriptor.as_ref()?.system.name;
-        let rollout = self.rollouts.get(system).filter(|rollout| !rollout.is_finished())?;
-        (rollout.new == bundle || rollout.old == Some(bundle)).then_some(rollout)
+        self.active_rollouts(system).find(|rollout| rollout.involves(bundle))
+    }
+
+    /// Returns a project's unfinished rollouts.
+    pub fn active_rollouts(&self, system: &SystemName) -> impl Iterator<Item = &Rollout> + use<'_> {
+        self.rollouts.get(system).into_iter().flatten().filter(|rollout| !rollout.is_finished())
     }
 
     /// Returns the percentage of a service's traffic that goes to this bundle during a rollout.
@@ -232,23 +246,26 @@ impl View {
             return SortedMap::new();
         };
 
-        let rollouts = self.objects.rollouts();
         let current_release = |(name, releases): (String, Vec<BundleId>)| {
-            let applied = apply.services.get(&name);
-            let deployed = rollouts.iter().rfind(|rollout| {
-                rollout.has_succeeded()
-                    && rollout.request.at > apply.at
-                    && releases.contains(&rollout.new_release())
-            });
-            let last = deployed
-                .map(RolloutHistoryEntry::new_release)
-                .or(applied.map(|service| service.release));
-            let running = releases.iter().copied().filter(|id| self.bundles[id].scale() > 0);
+            let last = apply.services.get(&name).map(|service| service.release);
+            // A run of a cron job can outlast the release that started it.
+            let is_scheduled = apply
+                .services
+                .get(&name)
+                .is_some_and(|service| service.policies.schedule.is_some());
+            let running =
+                releases.iter().copied().filter(|id| !is_scheduled && self.bundles[id].scale() > 0);
             let release = running.max_by_key(|id| Some(*id) == last);
-            Some((name, release.or(applied.and(last).filter(|id| releases.contains(id)))?))
+            Some((name, release.or(last.filter(|id| releases.contains(id)))?))
         };
 
         self.releases_by_service(project).into_iter().filter_map(current_release).collect()
+    }
+
+    /// Returns the project and the name of the service that `bundle` is a version of.
+    pub fn project_service(&self, bundle: BundleId) -> Option<(&SystemName, &str)> {
+        let descriptor = self.bundles.get(&bundle)?.descriptor.as_deref()?;
+        Some((&descriptor.system.name, descriptor.service()?))
     }
 
     /// Returns the stopped releases that were replaced or never rolled out successfully. Service
@@ -430,6 +447,11 @@ pub struct BundleView {
 }
 
 impl BundleView {
+    /// Returns the name to show to users: `shop/web`, or the name of a plain bundle.
+    pub fn display_name(&self) -> String {
+        self.descriptor.as_deref().map_or_else(|| "unreadable".to_owned(), Descriptor::display_name)
+    }
+
     /// Returns the desired number of instances. A rollout does not affect this value until the
     /// rollout has finished.
     pub fn scale(&self) -> u32 {
@@ -485,8 +507,6 @@ pub struct DesiredView {
     pub scale: u32,
     /// Restricts instances to nodes that also run the given bundle.
     pub affinity: Option<BundleId>,
-    /// The previous scale if a client stopped the bundle, otherwise 0.
-    pub scale_before_stop: u32,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -622,9 +642,8 @@ impl Node {
             declared: cluster.declared.clone(),
             volumes,
             rollouts: (assignments.iter())
-                .filter_map(|&(system, assignment)| {
-                    Some((system.clone(), assignment.rollout.clone()?))
-                })
+                .filter(|(_, assignment)| !assignment.rollouts.is_empty())
+                .map(|&(system, assignment)| (system.clone(), assignment.rollouts.clone()))
                 .collect(),
             project_owners: (assignments.iter())
                 .filter(|(_, assignment)| assignment.project.is_some())
@@ -758,7 +777,10 @@ impl Node {
             },
             tunnel: report.as_ref().and_then(|report| report.tunnel),
             subnets,
-            platform: report.as_ref().map(|report| report.platform.clone()).unwrap_or_default(),
+            platform: report
+                .as_ref()
+                .map(|report| report.offer.platform.clone())
+                .unwrap_or_default(),
             feature_level: if member.key == self.shared.me {
                 Some(self.shared.config.feature_level)
             } else {
@@ -823,11 +845,8 @@ impl Node {
             installations: replicas.filter(|node| self.shared.is_live(node)).collect(),
             assigned: slots.filter_map(|slot| Some(slot.assigned()?.node)).collect(),
             instances: SortedMap::new(),
-            desired: (recorded.is_some() || scale > 0).then(|| DesiredView {
-                scale,
-                affinity: self.affinity(&bundle),
-                scale_before_stop: self.scale_before_stop(bundle),
-            }),
+            desired: (recorded.is_some() || scale > 0)
+                .then(|| DesiredView { scale, affinity: self.affinity(&bundle) }),
             autoscaled: current.and_then(|assigned| assigned.autoscaled),
             restarts: assigned.map_or(0, |assigned| assigned.restarts),
             error,
@@ -895,10 +914,7 @@ impl Node {
         }
 
         // The new release of a rollout has no scale of its own yet.
-        let rollout = assignment
-            .rollout
-            .as_ref()
-            .filter(|rollout| rollout.new == bundle && !rollout.is_finished());
+        let rollout = assignment.active_rollouts().find(|rollout| rollout.new == bundle);
         if let (Some(_), Some(new)) = (rollout, desired.get_mut(&bundle)) {
             let assigned = assignment.bundles.get(&bundle);
             let over_quota = assignment.quota.as_ref().and_then(|quota| quota.waiting.get(&bundle));
@@ -931,7 +947,7 @@ impl Node {
             members.map(|member| (member.key, member.address().ip())).collect();
         let mut replicas = self.shared.cluster.nodes_with_archives(&bundle);
         let archive = (!replicas.any(|node| self.shared.is_routable(&node)))
-            .then(|| format!("no reachable node has the archive of {}", descriptor.name));
+            .then(|| format!("no reachable node has the archive of {}", descriptor.display_name()));
 
         Some(move || {
             let diagnosis = diagnose(&nodes, &desired, &assignment, bundle);

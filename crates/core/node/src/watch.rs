@@ -52,8 +52,8 @@ pub(crate) struct Watch {
     /// The instances that [`Watch::take_withdrawn`] has already returned. These are local instances
     /// that are stopping and no longer receive traffic from the proxies.
     withdrawn: SortedSet<InstanceId>,
-    /// The ID of each system's unfinished rollout, and the traffic share of its new release.
-    shares: SortedMap<SystemName, (RequestId, Option<u8>)>,
+    /// The IDs of each system's unfinished rollouts, and the traffic shares of their new releases.
+    shares: SortedMap<SystemName, Vec<(RequestId, Option<u8>)>>,
 }
 
 impl Watch {
@@ -66,15 +66,14 @@ impl Watch {
         self.routing_version += 1;
     }
 
-    pub(crate) fn set_rollout(&mut self, system: &SystemName, rollout: Option<&Rollout>) {
-        let current = rollout
-            .filter(|rollout| !rollout.is_finished())
-            .map(|rollout| (rollout.id, rollout.new_percent()));
-        let before = match current {
-            Some(share) => self.shares.insert(system.clone(), share),
-            None => self.shares.remove(system),
-        };
+    pub(crate) fn set_rollouts(&mut self, system: &SystemName, rollouts: &[Rollout]) {
+        let active = rollouts.iter().filter(|rollout| !rollout.is_finished());
+        let current: Vec<_> = active.map(|rollout| (rollout.id, rollout.new_percent())).collect();
+        let before = self.shares.remove(system).unwrap_or_default();
         self.routing_version += u64::from(before != current);
+        if !current.is_empty() {
+            self.shares.insert(system.clone(), current);
+        }
     }
 
     pub(crate) fn applied_routing(&self) -> Option<&Routing> {

@@ -33,7 +33,7 @@ pub struct ExposedEndpoint {
     /// requests and TCP connections until the replacement is ready.
     pub is_awaited: bool,
     /// The release's share of the traffic. Set only while the proxies count the release's requests
-    /// for a rollout or for autoscaling.
+    /// for a rollout, for autoscaling, or to monitor the releases of a project.
     pub share: Option<Share>,
     pub rate_limit: Option<RateLimit>,
 }
@@ -436,6 +436,41 @@ pub fn literal_prefix(matcher: &PathMatch) -> &str {
 }
 
 impl RouteConflict {
+    /// Describes the conflict for users. `name` maps endpoints to display names.
+    pub fn describe(&self, name: &dyn Fn(&EndpointId) -> String) -> String {
+        let outcome = |kept_by: &EndpointId, rejected: &EndpointId| {
+            format!(
+                "goes to {}, which was loaded first, and not to {}",
+                name(kept_by),
+                name(rejected)
+            )
+        };
+        match self {
+            RouteConflict::Identity { system, endpoint, bundles } => {
+                let names: Vec<&str> = bundles.iter().map(BundleName::as_str).collect();
+                format!(
+                    "the bundles {} have the same system {} {} and endpoint {endpoint}, so none of \
+                     them is exposed; give each bundle its own system",
+                    names.join(" and "),
+                    system.name,
+                    system.version,
+                )
+            }
+            RouteConflict::Requests { rule, kept_by, rejected } => {
+                format!("{} {}", RequestPattern(rule), outcome(kept_by, rejected))
+            }
+            RouteConflict::Port { port, kept_by, rejected } => {
+                format!("port {port} {}", outcome(kept_by, rejected))
+            }
+            RouteConflict::ReservedPort { port, rejected } => {
+                format!(
+                    "port {port} is used by the proxy itself and does not go to {}",
+                    name(rejected)
+                )
+            }
+        }
+    }
+
     /// Returns whether `bundle` loses a route or port because of this conflict.
     pub fn affects(&self, bundle: &str) -> bool {
         match self {
@@ -455,33 +490,7 @@ impl fmt::Display for EndpointId {
 
 impl fmt::Display for RouteConflict {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match self {
-            RouteConflict::Identity { system, endpoint, bundles } => {
-                let names: Vec<&str> = bundles.iter().map(BundleName::as_str).collect();
-                write!(
-                    f,
-                    "the bundles {} have the same system {} {} and endpoint {endpoint}, so none of \
-                     them is exposed; give each bundle its own system",
-                    names.join(" and "),
-                    system.name,
-                    system.version,
-                )
-            }
-            RouteConflict::Requests { rule, kept_by, rejected } => {
-                let requests = RequestPattern(rule);
-                write!(
-                    f,
-                    "{requests} goes to {kept_by}, which was loaded first, and not to {rejected}"
-                )
-            }
-            RouteConflict::Port { port, kept_by, rejected } => write!(
-                f,
-                "port {port} goes to {kept_by}, which was loaded first, and not to {rejected}"
-            ),
-            RouteConflict::ReservedPort { port, rejected } => {
-                write!(f, "port {port} is used by the proxy itself and does not go to {rejected}")
-            }
-        }
+        f.write_str(&self.describe(&EndpointId::to_string))
     }
 }
 

@@ -7,11 +7,12 @@
 use std::fmt;
 use std::sync::Arc;
 
-use conduct_model::runtime::{ComponentKind, SyncState};
+pub use conduct_model::runtime::ApplyId;
+use conduct_model::runtime::{ComponentKind, Hardware, SyncState};
 use conduct_model::{
-    BundleId, Constraint, Digest, InstanceId, NodeKey, RequestId, Resources, Restart, Roles,
-    RolloutPlan, SecretName, SortedMap, SortedSet, Spread, Strategy, System, TimeSpan, VolumeEpoch,
-    VolumeName, VolumeUse, WallTime,
+    BundleId, Constraint, Digest, InstanceId, NodeKey, RequestCounts, RequestId, Resources,
+    Restart, Roles, RolloutPlan, SecretName, SortedMap, SortedSet, Spread, Strategy, System,
+    TimeSpan, VolumeEpoch, VolumeName, VolumeUse, WallTime,
 };
 use serde::{Deserialize, Serialize};
 
@@ -57,6 +58,10 @@ pub struct Requirements {
     /// of the host, because they would conflict.
     pub can_overlap: bool,
     pub spread: Spread,
+    /// The service name within the project. `None` for plain bundles and one-off jobs.
+    pub service: Option<Arc<str>>,
+    pub hardware: Hardware,
+    pub is_one_off: bool,
 }
 
 /// A set of node capabilities ([`ComponentKind`]s), such as container runtimes.
@@ -74,9 +79,9 @@ pub struct DesiredBundle {
     /// ID of the latest request to scale the bundle. When it changes, the restart backoff is reset
     /// and completed instances run again.
     pub request: u64,
-    /// Fingerprint of the versions of the bundle's secrets. When it changes, the count of failed
-    /// starts is reset, because the new secret may fix the failure.
-    pub secrets: u64,
+    /// The bundle's secrets, each with its current version if it is set. When a version changes,
+    /// the count of failed starts is reset, because the new value may fix the failure.
+    pub secrets: Vec<(SecretName, Option<RequestId>)>,
     /// Resources that an instance may use beyond its reservation. Counted against quotas.
     pub burst: Resources,
     /// Services in the same project that this bundle depends on.
@@ -122,8 +127,9 @@ pub struct Assignment {
     pub version: Version,
     pub bundles: SortedMap<BundleId, BundleAssignment>,
     pub volumes: SortedMap<VolumeName, Volume>,
-    /// The current or most recent rollout.
-    pub rollout: Option<Rollout>,
+    /// The rollouts in progress, at most one per service. The last entry is the most recently
+    /// started rollout, which is kept after it finishes.
+    pub rollouts: Vec<Rollout>,
     /// History of scheduled job runs, keyed by schedule name.
     pub schedules: SortedMap<String, Runs>,
     /// Quota reservations, or `None` if no quota applies to the system.
@@ -142,21 +148,47 @@ pub struct Assignment {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Project {
     pub apply: ApplyId,
+    /// The latest releases that were accepted before `apply`, oldest first.
+    pub earlier: Vec<RequestId>,
     pub stage: ApplyStage,
     pub releases: SortedMap<BundleId, PlannedRelease>,
-    /// Secret versions to restore on rollback. `None` marks a newly created secret.
-    pub previous_secrets: SortedMap<SecretName, Option<RequestId>>,
-    /// The most recent rollouts, oldest first. Only the last one can still be in progress.
+    /// Whether the deployment's secret versions become the current ones. Set when it finishes
+    /// without having started a rollback.
+    pub commits_secrets: bool,
+    /// The rollouts in progress and the most recently finished ones, oldest first.
     pub steps: Vec<ProjectStep>,
+    /// Whether a deployment has succeeded since the project was created or last taken down. Until
+    /// then, a failed deployment has nothing to roll back to.
+    pub has_served: bool,
     /// Counter from which the IDs of scale changes and rollouts are derived.
     pub changes: u64,
+    /// The releases that are being monitored, or will be once they are deployed.
+    pub watches: SortedMap<ApplyId, Watch>,
 }
 
-/// Identifies a deployment and defines its order among the project's deployments.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
-pub struct ApplyId {
-    pub number: u64,
-    pub request: RequestId,
+/// The monitoring state of one release.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Watch {
+    /// Traffic before the deployment, keyed by a hash of the route's name.
+    pub baseline: SortedMap<u32, RequestCounts>,
+    pub crashes: SortedMap<BundleId, u32>,
+    pub verdict: Option<Verdict>,
+    /// The services that replaced a running version, and so are not expected to complete.
+    pub long_running: SortedSet<BundleId>,
+}
+
+/// The result of monitoring a release after its deployment.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum Verdict {
+    Passed,
+    /// Monitoring was inconclusive, because later releases replaced all changes, a service was
+    /// stopped, or an outage lasted too long.
+    Cancelled,
+    Failed {
+        failure: ApplyFailure,
+        /// Why the release cannot be rolled back.
+        obstacle: Option<String>,
+    },
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -170,8 +202,8 @@ pub enum ApplyStage {
 pub enum ApplyResult {
     Succeeded,
     RolledBack(ApplyFailure),
-    /// The deployment failed and was not rolled back, because the client disabled rollback or an
-    /// old release failed too.
+    /// The deployment failed and was not rolled back, because it was the first one, the client
+    /// disabled rollback, or an old release failed too.
     Failed(ApplyFailure),
     /// A later deployment replaced this one.
     Superseded,
@@ -188,6 +220,13 @@ pub enum ApplyFailure {
     /// The deployment request was lost: the nodes that stored it failed before it was replicated to
     /// a quorum.
     RecordLost,
+    Aborted,
+    /// The error rate of a route rose after the deployment.
+    Errors {
+        route: String,
+        before: RequestCounts,
+        after: RequestCounts,
+    },
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -200,6 +239,11 @@ pub enum ServiceFailure {
     VolumeInUse {
         volume: VolumeName,
         by: String,
+    },
+    /// The service crashed repeatedly after the deployment.
+    Crashes {
+        count: u32,
+        last: RolloutFailure,
     },
 }
 
@@ -220,8 +264,13 @@ pub struct PlannedRelease {
     /// Fingerprint of the secret versions ([`DesiredBundle::secrets`]) that the running instances
     /// were started with.
     pub secrets: u64,
+    /// The deployment whose secret versions new instances get, until those versions
+    /// become the current ones. `None` if the instances get the current versions.
+    pub secrets_release: Option<ApplyId>,
     /// Whether the deployment restarted the instances because a secret changed.
     pub is_restarted: bool,
+    /// The last restart request that was carried out (`ProjectService::restart`).
+    pub restart: u64,
     pub progress: Progress,
     /// Number of failed attempts to roll back to this release.
     pub failed_rollbacks: u8,
@@ -644,7 +693,7 @@ pub enum Metric {
 pub struct Runs {
     /// The most recent cron occurrence that was handled.
     pub last_due: WallTime,
-    /// Time of the most recent manual trigger (`Schedule::triggered_at`) that was handled.
+    /// Time of the most recent manual trigger (`ScheduleControl::triggered_at`) that was handled.
     pub last_trigger: WallTime,
     /// Recent runs of the scheduled job, oldest first.
     pub runs: Vec<Run>,
@@ -743,6 +792,7 @@ impl Requirements {
         let name = || "volume".parse().expect("the literal is a valid name");
         Requirements {
             name: "volume".into(),
+            service: None,
             system: System { name: name(), version: name() },
             resources,
             roles: Roles::new(),
@@ -757,6 +807,8 @@ impl Requirements {
             remote_volumes: Vec::new(),
             keeps_running: false,
             can_overlap: true,
+            hardware: Hardware::default(),
+            is_one_off: false,
             spread: Spread::default(),
         }
     }
@@ -764,7 +816,15 @@ impl Requirements {
     /// Returns the service name within the project, if the bundle name follows the naming scheme
     /// for project services.
     pub fn service(&self) -> Option<&str> {
-        self.system.service_of(&self.name)
+        self.service.as_deref()
+    }
+
+    /// Returns the name to show to users: `shop/web`, or the name of a plain bundle.
+    pub fn display_name(&self) -> String {
+        match self.service() {
+            Some(service) => conduct_model::display_name(self.system.name.as_str(), service),
+            None => self.name.to_string(),
+        }
     }
 
     /// Returns whether instances of the two services should run on different nodes.
@@ -798,43 +858,89 @@ impl Requirements {
 }
 
 impl Project {
-    pub(crate) const STEPS_MAX: usize = 4;
+    pub(crate) const EARLIER_MAX: usize = 8;
+    /// Maximum number of services that are rolled out in parallel.
+    pub(crate) const ACTIVE_STEPS_MAX: usize = 16;
+    /// Number of finished rollouts that are kept when another one starts.
+    pub(crate) const FINISHED_STEPS_MAX: usize = 3;
 
     pub(crate) const fn new(apply: ApplyId) -> Project {
         Project {
             apply,
+            earlier: Vec::new(),
             stage: ApplyStage::Applying,
             releases: SortedMap::new(),
-            previous_secrets: SortedMap::new(),
+            commits_secrets: false,
             steps: Vec::new(),
+            has_served: false,
             changes: 0,
+            watches: SortedMap::new(),
         }
     }
 
-    /// Returns the rollout step that is in progress.
-    pub fn active_step(&self) -> Option<&ProjectStep> {
-        self.steps.last().filter(|step| step.result.is_none())
+    /// Returns the rollout steps that are in progress.
+    pub fn active_steps(&self) -> impl Iterator<Item = &ProjectStep> {
+        self.steps.iter().filter(|step| step.result.is_none())
+    }
+
+    /// Returns whether the owner has recently accepted a release.
+    pub fn has_accepted(&self, release: RequestId) -> bool {
+        self.apply.request == release || self.earlier.contains(&release)
     }
 
     /// Estimates the encoded size of the deployment state, in slots. One slot is the space that one
-    /// instance takes in the placement record. A release or secret counts as half a slot, and a
-    /// rollout step as four slots.
+    /// instance takes in the placement record. A release counts as half a slot, and a
+    /// rollout step as four slots, or eight while it is in progress.
     fn size_in_slots(&self) -> usize {
-        (self.releases.len() + self.previous_secrets.len()).div_ceil(2) + 4 * (self.steps.len() + 1)
+        self.releases.len().div_ceil(2) + 4 * (self.steps.len() + self.active_steps().count() + 1)
+    }
+}
+
+impl Watch {
+    /// Maximum number of releases of one project that are monitored at the same time.
+    pub(crate) const COUNT_MAX: usize = 8;
+
+    fn size_in_slots(&self) -> usize {
+        2 + self.baseline.len() / 8 + (self.crashes.len() + self.long_running.len()) / 2
+    }
+}
+
+impl ApplyFailure {
+    /// Returns the release of the service that failed, if the failure names one.
+    pub const fn release(&self) -> Option<BundleId> {
+        match self {
+            ApplyFailure::Service { release, .. } => Some(*release),
+            _ => None,
+        }
+    }
+}
+
+impl DesiredBundle {
+    /// Hashes the versions of the bundle's secrets. Versions in `staged` replace the current ones.
+    pub(crate) fn secrets_fingerprint(
+        &self,
+        staged: Option<&SortedMap<SecretName, RequestId>>,
+    ) -> u64 {
+        let versions = self.secrets.iter().filter_map(|(name, current)| {
+            staged.and_then(|versions| versions.get(name).copied()).or(*current)
+        });
+        versions.fold(0, |all, version| mix(all ^ version.as_u128() as u64))
     }
 }
 
 impl PlannedRelease {
     /// Creates a release's deployment state, keeping its current replica count. `recorded` is the
     /// ID of the latest client request to scale the release ([`DesiredBundle::request`]).
-    pub(crate) const fn new(desired: &DesiredBundle, recorded: u64) -> PlannedRelease {
+    pub(crate) fn new(desired: &DesiredBundle, recorded: u64) -> PlannedRelease {
         PlannedRelease {
             scale: desired.scale,
             based_on: recorded,
             request: desired.request,
             previous_scale: desired.scale,
-            secrets: desired.secrets,
+            secrets: desired.secrets_fingerprint(None),
+            secrets_release: None,
             is_restarted: false,
+            restart: 0,
             progress: Progress::Waiting,
             failed_rollbacks: 0,
         }
@@ -859,6 +965,11 @@ impl Rollout {
 
     pub const fn is_finished(&self) -> bool {
         matches!(self.stage, Stage::Ended(_))
+    }
+
+    /// Returns whether `bundle` is the old or the new release.
+    pub fn involves(&self, bundle: BundleId) -> bool {
+        self.new == bundle || self.old == Some(bundle)
     }
 
     pub fn is_restart(&self) -> bool {
@@ -1136,7 +1247,7 @@ impl Assignment {
             version,
             bundles: SortedMap::new(),
             volumes: SortedMap::new(),
-            rollout: None,
+            rollouts: Vec::new(),
             schedules: SortedMap::new(),
             quota: None,
             stranded: Vec::new(),
@@ -1180,11 +1291,22 @@ impl Assignment {
         self.bundles.get(&bundle).filter(|entry| entry.request == request)?.autoscaled
     }
 
+    /// See [`PlannedRelease::secrets_release`].
+    pub fn secrets_release(&self, bundle: BundleId) -> Option<ApplyId> {
+        self.project.as_ref()?.releases.get(&bundle)?.secrets_release
+    }
+
     /// Returns whether a rollout of `service` is in progress.
     pub(crate) fn is_rolling_out(&self, service: &str) -> bool {
-        self.rollout
-            .as_ref()
-            .is_some_and(|rollout| rollout.service == service && !rollout.is_finished())
+        self.active_rollouts().any(|rollout| rollout.service == service)
+    }
+
+    pub fn active_rollouts(&self) -> impl Iterator<Item = &Rollout> {
+        self.rollouts.iter().filter(|rollout| !rollout.is_finished())
+    }
+
+    pub fn rollout(&self, id: RequestId) -> Option<&Rollout> {
+        self.rollouts.iter().find(|rollout| rollout.id == id)
     }
 
     pub(crate) fn active_runs(&self) -> impl Iterator<Item = &Run> {
@@ -1195,7 +1317,7 @@ impl Assignment {
     /// node to schedule it. The record is in use while it tracks any instances, errors, volumes,
     /// deployment state, reserved quota, or an unfinished rollout or job.
     pub fn is_in_use(&self) -> bool {
-        self.rollout.as_ref().is_some_and(|rollout| !rollout.is_finished())
+        self.active_rollouts().next().is_some()
             || !self.volumes.is_empty()
             || self.project.is_some()
             || !self.stranded.is_empty()
@@ -1216,6 +1338,12 @@ impl Assignment {
             .chain([self.stranded.len()])
             .chain(self.quota.as_ref().map(QuotaState::size_in_slots))
             .chain(self.project.as_ref().map(Project::size_in_slots))
+            .chain(
+                self.project
+                    .iter()
+                    .flat_map(|project| project.watches.values())
+                    .map(Watch::size_in_slots),
+            )
             .sum()
     }
 

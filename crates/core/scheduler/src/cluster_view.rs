@@ -12,8 +12,8 @@ use conduct_model::{
 use serde::{Deserialize, Serialize};
 
 use crate::assignment::{
-    AssignedInstance, ComponentKinds, Location, Phase, REASON_BYTES_MAX, Requirements, Termination,
-    Version, node_hash, truncate_text,
+    ApplyId, AssignedInstance, ComponentKinds, Location, Phase, REASON_BYTES_MAX, Requirements,
+    Termination, Version, node_hash, truncate_text,
 };
 use crate::quotas::Ledger;
 
@@ -77,6 +77,10 @@ pub struct Offer {
     pub copies: Copies,
     /// Whether the node is an agent. Set by the voter that stores the agent's report.
     pub is_agent: bool,
+    /// The node's platform in OCI notation, such as `linux/amd64`.
+    pub platform: String,
+    /// The devices that the node has, among those that loaded bundles need.
+    pub devices: SortedSet<String>,
 }
 
 /// The volume copies that a node stores or is transferring.
@@ -241,6 +245,9 @@ pub enum Rejection {
     HasVolume,
     /// The node's version does not support a feature that the bundle needs.
     TooOld,
+    /// The bundle's images are not built for the node's platform, which is given.
+    Platform(Arc<str>),
+    DeviceMissing(Arc<str>),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -295,6 +302,8 @@ pub enum Action {
         prepared_at: Time,
         /// The system's running instances, oldest first.
         seeds: Vec<Seed>,
+        /// The release whose new secret values the instance gets, if any.
+        secrets_release: Option<ApplyId>,
     },
     /// Remove the instance from load balancing, then stop it.
     Stop,
@@ -901,8 +910,8 @@ impl ClusterView {
     fn update(&mut self, key: NodeKey, change: impl FnOnce(&mut Node)) {
         let node = self.nodes.entry(key).or_insert_with(|| Node::new(key));
         let offered = |node: &Node| {
-            let Offer { kinds, capacity, roles, .. } = &node.offer;
-            node.is_schedulable().then(|| (*kinds, *capacity, roles.clone()))
+            let Offer { kinds, capacity, roles, devices, .. } = &node.offer;
+            node.is_schedulable().then(|| (*kinds, *capacity, roles.clone(), devices.clone()))
         };
 
         let before = offered(node);

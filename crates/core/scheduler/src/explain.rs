@@ -59,7 +59,7 @@ pub enum Decision {
     Failed { termination: Termination, restarts_in: TimeSpan },
     // The instance was terminated externally and will restart.
     Interrupted(Termination),
-    // The instance finished and will not restart. Also used for failed jobs.
+    // The instance finished and will not restart.
     Completed(Termination),
     NodeDown,
     // The start timeout expired on an unresponsive node, so other instances may start.
@@ -83,7 +83,8 @@ pub enum Decision {
     // A node without quorum restarted the instance without an owner.
     RestartedLocally,
     // A deployment started, began to roll back, or finished.
-    Apply { system: SystemName, number: u64, stage: Box<ApplyStage> },
+    Apply { system: SystemName, number: u64, rollback_to: Option<u64>, stage: Box<ApplyStage> },
+    JobFailed(Termination),
 }
 
 impl Decision {
@@ -168,13 +169,9 @@ impl Decision {
             Decision::Interrupted(termination) => format!("{termination}, restarts"),
             Decision::Completed(termination) => match termination.cause {
                 Cause::Exited(0) => format!("completed: {termination}"),
-                // SIGTERM means completion for a service but failure for a job, and the event does
-                // not distinguish them.
-                _ if termination.is_completion(Restart::Never) => {
-                    format!("terminated: {termination}")
-                }
-                _ => format!("failed: {termination}"),
+                _ => format!("terminated: {termination}"),
             },
+            Decision::JobFailed(termination) => format!("failed: {termination}"),
             Decision::Returned => "kept running while its node was down".to_owned(),
             Decision::RestartedLocally => {
                 "restarted locally because its node has no quorum".to_owned()
@@ -191,10 +188,11 @@ impl Decision {
             Decision::WaitsForVolume(wait) => wait.describe(name),
             Decision::WaitsForQuota(excess) => excess.to_string(),
             Decision::Rollout(rollout) => {
-                format!("rollout of {}: {}", rollout.service, rollout.describe(name))
+                format!("rollout: {}", rollout.describe(name))
             }
-            Decision::Apply { system, number, stage } => {
-                format!("release {number} of {system}: {}", stage.describe(name))
+            Decision::Apply { system, number, rollback_to, stage } => {
+                let kind = rollback_to.map(|to| format!(" (rollback to {to})")).unwrap_or_default();
+                format!("release {number} of {system}{kind}: {}", stage.describe(name))
             }
             Decision::Autoscaled(decision) => decision.to_string(),
             Decision::Run(schedule, run) => format!("run {} of {schedule} {run}", run.number),
@@ -294,6 +292,9 @@ impl ApplyFailure {
             ApplyFailure::Service { name, cause, .. } => match &**cause {
                 ServiceFailure::Rollout(failure) => format!("{name}: {}", failure.describe(node)),
                 ServiceFailure::Ended(termination) => format!("{name} {termination}"),
+                ServiceFailure::Crashes { count, last } => {
+                    format!("{name} crashed {count} times: {}", last.describe(node))
+                }
                 ServiceFailure::NoCapacity => {
                     format!("not enough capacity for all instances of {name}")
                 }
@@ -304,6 +305,11 @@ impl ApplyFailure {
                 ),
             },
             ApplyFailure::SecretLost(name) => format!("the new value of the secret {name} is lost"),
+            ApplyFailure::Aborted => "the release was aborted".to_owned(),
+            ApplyFailure::Errors { route, before, after } => format!(
+                "{} of {} requests to {route} failed (before the release: {} of {})",
+                after.errors, after.requests, before.errors, before.requests
+            ),
             ApplyFailure::RecordLost => {
                 "the request was lost because the nodes that stored it failed".to_owned()
             }
@@ -504,7 +510,7 @@ impl VolumeWait {
 impl fmt::Display for StopReason {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str(match self {
-            StopReason::ScaledDown => "the service was scaled down",
+            StopReason::ScaledDown => "it was replaced, or the service was scaled down",
             StopReason::Unloaded => "its release was removed",
             StopReason::Moved => "it is moving to another node",
             StopReason::TimeLimit => "it exceeded its timeout",
@@ -562,6 +568,10 @@ impl fmt::Display for Rejection {
             Rejection::Unreported => f.write_str("has not reported its capacity yet"),
             Rejection::Closed(closed) => closed.fmt(f),
             Rejection::Kinds { missing } => write!(f, "has no {missing}"),
+            Rejection::Platform(platform) => {
+                write!(f, "is {platform}, which the image is not built for")
+            }
+            Rejection::DeviceMissing(device) => write!(f, "does not have the device {device}"),
             Rejection::Roles { needed, rule } => write_roles(f, needed, *rule),
             Rejection::Constraint(constraint) => {
                 write!(f, "does not meet the constraint {constraint}")

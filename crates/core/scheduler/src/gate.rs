@@ -1,9 +1,10 @@
 //! The start gate, which lets only one instance of each system version start at a time.
+//! A Compose service can allow more during an update, with `update_config.parallelism`.
 
 use conduct_model::runtime::Seed;
 use conduct_model::{BundleId, Restart, SortedSet, SystemName, Time, TimeSpan};
 
-use crate::assignment::{AssignedInstance, Phase, SlotId, StopReason};
+use crate::assignment::{AssignedInstance, Phase, Project, SlotId, StopReason};
 use crate::cluster_view::{Action, ClusterView, InstanceState, NodeStatus};
 use crate::explain::Decision;
 use crate::slots::Slots;
@@ -40,16 +41,40 @@ pub(crate) fn grant_start_gate(slots: &mut Slots, cluster: &ClusterView) {
     let bundles = slots.assignment.bundles.keys();
     let gates: SortedSet<&SystemName> =
         bundles.filter_map(|bundle| gate_of(slots, *bundle)).collect();
-    let free = gates.into_iter().filter(|gate| !is_anything_starting(slots, cluster, gate));
-    let changes = free.map(|gate| {
-        let holder = gate_holders(slots).find(|id| uses_gate(slots, *id, gate));
-        (holder, next_to_start(slots, cluster, gate))
-    });
-
-    for (holder, next) in changes.filter(|(holder, next)| holder != next).collect::<Vec<_>>() {
-        holder.inspect(|id| slots.set_phase(*id, Phase::Pending));
-        next.inspect(|id| slots.set_phase(*id, Phase::HoldsGate));
+    let mut changes = Vec::new();
+    for gate in gates {
+        let free = parallelism(slots, gate).saturating_sub(count_starting(slots, cluster, gate));
+        if free == 0 {
+            continue;
+        }
+        let next = next_to_start(slots, cluster, gate, free);
+        for (id, assigned) in waiting_instances(slots, gate) {
+            let phase = if next.contains(&id) { Phase::HoldsGate } else { Phase::Pending };
+            changes.extend((phase != assigned.phase).then_some((id, phase)));
+        }
     }
+    for (id, phase) in changes {
+        slots.set_phase(id, phase);
+    }
+}
+
+/// Returns how many of the instances that use `gate` may start at the same time.
+fn parallelism(slots: &Slots, gate: &SystemName) -> usize {
+    let mut steps = slots.assignment.project.iter().flat_map(Project::active_steps);
+    let step = steps.find(|step| gate_of(slots, step.request.new) == Some(gate));
+    let plan = step.map(|step| &step.request.plan);
+    plan.map_or(1, |plan| plan.max_surge.max(plan.max_unavailable) as usize)
+}
+
+/// Returns the instances that use `gate` and have not been ordered to start yet.
+fn waiting_instances<'s>(
+    slots: &'s Slots,
+    gate: &SystemName,
+) -> impl Iterator<Item = (SlotId, &'s AssignedInstance)> {
+    let instances = slots.assignment.instances();
+    instances.filter(|(id, assigned)| {
+        !slots.may_have_started(*id, assigned) && uses_gate(slots, *id, gate)
+    })
 }
 
 /// Returns the starting instances that should be stopped to let others start, and when to stop
@@ -147,11 +172,11 @@ fn revoke_overdue_gates(slots: &mut Slots, cluster: &ClusterView) {
     }
 }
 
-/// Returns whether any instance that uses the start gate `gate` may still be starting. An instance
+/// Counts the instances that use the start gate `gate` and may still be starting. An instance
 /// that has been told to stop can count too, because its start may still be in progress.
-fn is_anything_starting(slots: &Slots, cluster: &ClusterView, gate: &SystemName) -> bool {
-    let mut instances = slots.assignment.instances().filter(|(id, _)| uses_gate(slots, *id, gate));
-    instances.any(|(id, assigned)| match assigned.phase {
+fn count_starting(slots: &Slots, cluster: &ClusterView, gate: &SystemName) -> usize {
+    let instances = slots.assignment.instances().filter(|(id, _)| uses_gate(slots, *id, gate));
+    let starting = instances.filter(|&(id, assigned)| match assigned.phase {
         Phase::HoldsGate => slots.may_have_started(id, assigned),
         Phase::Stopping(_) => {
             let reported = cluster.instance(&assigned.node, assigned.instance);
@@ -160,10 +185,11 @@ fn is_anything_starting(slots: &Slots, cluster: &ClusterView, gate: &SystemName)
                 && !matches!(state, Some(InstanceState::Ready | InstanceState::Stopping))
         }
         Phase::Pending | Phase::Overdue | Phase::Running => false,
-    })
+    });
+    starting.count()
 }
 
-/// Selects the next instance to start. In order of priority, it prefers an instance that:
+/// Selects up to `count` instances to start next. In order of priority, it prefers an instance that:
 ///
 /// - is prepared
 /// - already has permission to start
@@ -171,14 +197,16 @@ fn is_anything_starting(slots: &Slots, cluster: &ClusterView, gate: &SystemName)
 /// - belongs to a release that has been ready before
 /// - has a lower slot number
 /// - has waited longer
-fn next_to_start(slots: &Slots, cluster: &ClusterView, gate: &SystemName) -> Option<SlotId> {
-    let instances = slots.assignment.instances().filter(|(id, assigned)| {
-        matches!(assigned.phase, Phase::Pending | Phase::HoldsGate)
-            && uses_gate(slots, *id, gate)
-            && may_start(slots, cluster, *id, assigned)
-    });
-
-    let next = instances.min_by_key(|(id, assigned)| {
+fn next_to_start(
+    slots: &Slots,
+    cluster: &ClusterView,
+    gate: &SystemName,
+    count: usize,
+) -> Vec<SlotId> {
+    let mut instances: Vec<_> = waiting_instances(slots, gate)
+        .filter(|(id, assigned)| may_start(slots, cluster, *id, assigned))
+        .collect();
+    instances.sort_by_cached_key(|(id, assigned)| {
         let reported = cluster.instance(&assigned.node, assigned.instance);
         let is_prepared =
             reported.is_some_and(|instance| instance.state == InstanceState::Prepared);
@@ -188,7 +216,7 @@ fn next_to_start(slots: &Slots, cluster: &ClusterView, gate: &SystemName) -> Opt
         let is_new = !bundle.is_some_and(|bundle| bundle.is_established);
         (!is_prepared, !has_gate, failed_starts, is_new, id.number, assigned.since, id.bundle)
     });
-    next.map(|(id, _)| id)
+    instances.into_iter().take(count).map(|(id, _)| id).collect()
 }
 
 /// Returns the addresses of the running instances that have the same system name and version as the

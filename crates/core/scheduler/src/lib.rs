@@ -48,8 +48,8 @@ pub use assignment::{
     AutoscaleDecision, Cause, ComponentKinds, DesiredBundle, DesiredState, Epoch, Location,
     Operation, OperationKind, Phase, PlannedRelease, Progress, Project, ProjectStep, Requirements,
     Rollout, RolloutFailure, RolloutRequest, RolloutResult, Run, RunState, Runs, ServiceFailure,
-    Slot, SlotContent, SlotId, Stage, StopReason, Switchover, Termination, Version, Volume,
-    VolumeDecision, VolumeFailure, VolumeReplica,
+    Slot, SlotContent, SlotId, Stage, StopReason, Switchover, Termination, Verdict, Version,
+    Volume, VolumeDecision, VolumeFailure, VolumeReplica, Watch,
 };
 pub use backoff::{EARLY_EXIT_THRESHOLD, restart_delay};
 pub use cluster_view::{
@@ -65,9 +65,10 @@ pub use ownership::{
 pub use placement::{Move, Moves, Neighbors, NewInstance, place, rebalance, shortage};
 pub use quotas::{Amounts, Excess, Ledger, Measure, Quota, QuotaState, covers, matches};
 pub use requests::{
-    Apply, ApplyKind, Autoscaling, LoadQuery, LoadSample, ProjectRequests, ProjectService,
-    ProjectWrite, Requests, RolloutAction, RolloutCommand, RolloutEnd, RolloutRequests, Schedule,
-    ServiceChange, VolumeAction, VolumeRequest, VolumeRequests,
+    Apply, ApplyKind, Autoscaling, CronPolicy, LoadQuery, LoadSample, Policies, ProjectRequests,
+    ProjectService, ProjectWrite, Requests, RolloutAction, RolloutCommand, RolloutEnd,
+    RolloutRequests, Schedule, ScheduleControl, ServiceChange, VolumeAction, VolumeRequest,
+    VolumeRequests, WatchRequest,
 };
 pub use scheduler::{Scheduler, SchedulerEffect, SchedulerInput};
 pub use volume_access::current_epochs;

@@ -153,9 +153,11 @@ fn build_action(
             let volumes = current_epochs(&slots.assignment, &requirements);
             Action::Prepare { bundle: id.bundle, requirements, volumes }
         }
-        OrderKind::Start { prepared_at } => {
-            Action::Start { prepared_at, seeds: gate::seeds(slots, cluster, id.bundle)? }
-        }
+        OrderKind::Start { prepared_at } => Action::Start {
+            prepared_at,
+            seeds: gate::seeds(slots, cluster, id.bundle)?,
+            secrets_release: slots.assignment.secrets_release(id.bundle),
+        },
         OrderKind::Stop => Action::Stop,
         OrderKind::Report => Action::Report,
     })

@@ -7,7 +7,7 @@
 use std::cmp::Reverse;
 use std::sync::Arc;
 
-use conduct_model::runtime::ComponentKind;
+use conduct_model::runtime::{ComponentKind, Hardware};
 use conduct_model::{
     BundleId, Digest, InstanceId, NodeKey, Resources, Restart, SortedMap, SortedSet, Spread,
     VolumeName, ZONE, label,
@@ -187,7 +187,7 @@ impl Neighbors {
                         && requirements.spread.is_numbered
                         && own.spread.group == requirements.spread.group
                     {
-                        neighbors.siblings.insert(node, Arc::clone(&requirements.name));
+                        neighbors.siblings.insert(node, requirements.display_name().into());
                     }
                     (
                         &mut neighbors.anti_affinity,
@@ -362,7 +362,7 @@ pub(crate) fn can_move(
         && !desired.requirements.exclusive
         && desired.requirements.restart != Restart::Never
         && desired.affinity.is_none()
-        && assignment.rollout.as_ref().is_none_or(Rollout::is_finished)
+        && assignment.rollouts.iter().all(Rollout::is_finished)
 }
 
 /// Selects a node that has enough free space for new volumes and can run all bundles that use them.
@@ -500,13 +500,13 @@ pub(crate) fn rejection(
 
 /// Returns whether `node` meets the bundle's static requirements, ignoring its current load.
 pub(crate) fn is_suitable(cluster: &ClusterView, node: &Node, new: &NewInstance<'_>) -> bool {
-    let filters: [Filter; 4] = [unreported, component_kinds, roles, constraints];
+    let filters: [Filter; 5] = [unreported, component_kinds, hardware, roles, constraints];
     filters.iter().all(|filter| filter(cluster, node, new).is_none())
         && node.offer.capacity.covers(&new.requirements.resources)
 }
 
 /// Placement filters in evaluation order. `conduct why` shows the first one that rejects a node.
-const FILTERS: [Filter; 13] = [
+const FILTERS: [Filter; 14] = [
     volume_elsewhere,
     recently_rejected,
     unreachable,
@@ -514,6 +514,7 @@ const FILTERS: [Filter; 13] = [
     unreported,
     closed,
     component_kinds,
+    hardware,
     roles,
     constraints,
     max_per_node,
@@ -564,6 +565,15 @@ fn component_kinds(_: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Optio
     (!missing.is_empty()).then_some(Rejection::Kinds { missing })
 }
 
+fn hardware(_: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Option<Rejection> {
+    let Hardware { devices, platforms } = &new.requirements.hardware;
+    if platforms.as_ref().is_some_and(|supported| !supported.contains(&node.offer.platform)) {
+        return Some(Rejection::Platform(node.offer.platform.as_str().into()));
+    }
+    let missing = devices.difference(&node.offer.devices).next()?;
+    Some(Rejection::DeviceMissing(missing.as_str().into()))
+}
+
 fn roles(cluster: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Option<Rejection> {
     let offered = &node.offer.roles;
     let needed = &new.requirements.roles;
@@ -582,9 +592,11 @@ fn constraints(_: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Option<Re
 }
 
 fn max_per_node(_: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Option<Rejection> {
-    let Requirements { name, max_per_node, .. } = new.requirements;
-    (count_on(node, new.slot.bundle) >= *max_per_node as usize)
-        .then(|| Rejection::MaxPerNode { name: name.clone(), max_per_node: *max_per_node })
+    let Requirements { max_per_node, .. } = new.requirements;
+    (count_on(node, new.slot.bundle) >= *max_per_node as usize).then(|| Rejection::MaxPerNode {
+        name: new.requirements.display_name().into(),
+        max_per_node: *max_per_node,
+    })
 }
 
 /// Keeps the numbered replicas of a service, such as `db-0` and `db-1`, apart by rejecting a node

@@ -3,12 +3,14 @@
 use std::sync::Arc;
 
 use conduct_model::{
-    BundleId, NodeKey, RequestId, RolloutPlan, SecretName, SortedMap, SortedSet, TimeSpan,
-    VolumeEpoch, VolumeName, WallTime,
+    BundleId, NodeKey, RateLimit, RequestId, RolloutPlan, SecretName, SortedMap, SortedSet,
+    TimeSpan, VolumeEpoch, VolumeName, WallTime,
 };
 use serde::{Deserialize, Serialize};
 
-use crate::assignment::{ApplyId, ApplyResult, RolloutRequest, RolloutResult};
+use crate::assignment::{
+    ApplyFailure, ApplyId, ApplyResult, RolloutRequest, RolloutResult, Verdict,
+};
 use crate::placement::Moves;
 
 /// The pending operator requests for one system.
@@ -17,7 +19,8 @@ pub struct Requests {
     pub volumes: VolumeRequests,
     pub rollouts: RolloutRequests,
     /// Operator commands for the rollouts that run as steps of a deployment. They are stored
-    /// separately because such rollouts have no entry in `rollouts`.
+    /// separately because such rollouts have no entry in `rollouts`. A command under the ID of the
+    /// deployment itself applies to all its steps.
     pub step_commands: SortedMap<RequestId, RolloutCommand>,
     pub project: ProjectRequests,
     /// Autoscaling policies, keyed by service name.
@@ -36,12 +39,17 @@ pub struct Apply {
     /// Release number, starting at 1. A higher number supersedes a lower one.
     pub number: u64,
     pub kind: ApplyKind,
+    /// The unfinished release whose remaining work this one includes.
+    pub inherits: Option<ApplyId>,
+    /// False if the release, including any inherited work, only scales, stops, starts or restarts
+    /// services.
+    pub changes_definition: bool,
     pub services: SortedMap<String, ProjectService>,
     /// Services to remove from the project.
     pub removed: SortedSet<String>,
     /// Target version of each secret declared in the project files.
     pub secrets: SortedMap<SecretName, RequestId>,
-    /// Secrets whose value this deployment changes. For display only.
+    /// Secrets whose value this deployment changes.
     pub changed_secrets: Vec<SecretName>,
     pub rolls_back: bool,
     /// How long each service has to become ready before the deployment fails.
@@ -52,6 +60,10 @@ pub struct Apply {
     pub commit: Option<String>,
     /// The deployment's finish time and result, written by the project's owner.
     pub finished: Option<(WallTime, ApplyResult)>,
+    /// When monitoring of the deployed release finished, and its result.
+    pub verdict: Option<(WallTime, Verdict)>,
+    /// For an automatic rollback, the number of the release that failed monitoring.
+    pub reverts: Option<u64>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -59,13 +71,45 @@ pub enum ApplyKind {
     Files,
     /// A rollback to the release with the given number.
     Rollback(u64),
+    /// Removes all services, but keeps the history.
     Down,
+    /// Removes all services, and then the history.
+    Purge,
+    /// Replaces the specs of individual services.
+    Deploy,
+    Scale,
+    Stop,
+    Start,
+    Restart,
+}
+
+impl ApplyKind {
+    pub const fn is_down(self) -> bool {
+        matches!(self, ApplyKind::Down | ApplyKind::Purge)
+    }
+
+    /// Returns whether the release is derived from the current one by changing some services.
+    pub const fn is_operation(self) -> bool {
+        matches!(self, ApplyKind::Deploy) || !self.changes_definition()
+    }
+
+    /// Returns whether the release can change code or configuration.
+    pub const fn changes_definition(self) -> bool {
+        !matches!(self, ApplyKind::Scale | ApplyKind::Stop | ApplyKind::Start | ApplyKind::Restart)
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ProjectService {
     pub release: BundleId,
     pub replicas: u32,
+    /// Whether `replicas` was set by scaling the service, and not by the project files.
+    pub is_scaled: bool,
+    /// A stopped service has no instances, but keeps `replicas` for its next start.
+    pub is_stopped: bool,
+    /// Number of the release that asked to restart the service or rerun the job, or 0. A release
+    /// that inherits the request does not repeat it.
+    pub restart: u64,
     /// Whether the service is a job that must complete before its dependents start.
     pub is_job: bool,
     /// Whether the deployment leaves the service untouched. If so, `release` and `replicas` only
@@ -73,9 +117,33 @@ pub struct ProjectService {
     pub is_kept: bool,
     pub plan: RolloutPlan,
     pub image: Option<String>,
-    /// How the service differs from the previous release. For display only.
+    /// How the service differs from the previous release.
     pub change: ServiceChange,
     pub changes: Vec<String>,
+    pub policies: Policies,
+    /// How long a release that changes this service is monitored after its deployment.
+    pub monitor: TimeSpan,
+}
+
+impl ProjectService {
+    /// Returns the number of instances that the release asks for.
+    pub const fn scale(&self) -> u32 {
+        if self.is_stopped { 0 } else { self.replicas }
+    }
+}
+
+/// The settings of a service that the cluster applies around its instances. They belong to the
+/// release instead of the service's spec, so changing them restarts nothing.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Policies {
+    /// Makes the service a cron job. It has no replicas, and each run adds an instance.
+    pub schedule: Option<CronPolicy>,
+    pub autoscaling: Option<Autoscaling>,
+    pub rate_limit: Option<RateLimit>,
+    /// The canary or blue-green plan. Rollbacks and restarts ignore it.
+    pub rollout: Option<RolloutPlan>,
+    /// The service whose `pre_start` step this job is.
+    pub pre_start_of: Option<String>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -84,6 +152,8 @@ pub enum ServiceChange {
     Replace,
     Scale,
     Retry,
+    /// Only the policies change.
+    Update,
     #[default]
     Keep,
 }
@@ -101,21 +171,55 @@ pub struct ProjectRequests {
     /// The secret versions whose values are still stored, and that a deployment can therefore
     /// switch to. Populated only while a deployment is pending.
     pub kept_secrets: SortedSet<(SecretName, RequestId)>,
+    /// Releases that await a [`Verdict`], including those that are still being deployed.
+    pub watches: SortedMap<ApplyId, WatchRequest>,
+    /// Whether a release has failed monitoring, and its rollback has yet to be written.
+    pub needs_rollback: bool,
+}
+
+/// What to monitor for one release.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub struct WatchRequest {
+    pub period: TimeSpan,
+    /// The services whose crashes count against the release, with their names.
+    pub services: SortedMap<BundleId, String>,
+    /// False if errors are more likely due to a later release that is not being monitored.
+    pub checks_routes: bool,
+    /// Why an earlier release with the same code and secrets failed monitoring.
+    pub earlier_failure: Option<ApplyFailure>,
+    /// Whether a service has been stopped or removed since, so that others are expected to fail.
+    pub has_stopped_service: bool,
+    /// Whether later releases have replaced everything that this one changed.
+    pub is_replaced: bool,
+    /// Whether a later release may still be rolled back, which can restore the replaced changes.
+    pub may_return: bool,
 }
 
 /// A request from the scheduler to update a project's records in the cluster state. The scheduler
 /// repeats the request until it sees the update.
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub enum ProjectWrite {
-    /// Set the secret to the given version, or remove it if `None`.
-    Secret(SecretName, Option<RequestId>),
+    /// Make the given version of the secret the current one.
+    Secret(SecretName, RequestId),
     Result(RequestId, ApplyResult),
+    /// Delete a release that the owner did not accept.
+    Reject(RequestId),
     /// Prune records and releases that have dropped out of the project's deployment history.
     Prune,
+    Verdict(RequestId, Verdict),
+    /// Write the release that rolls back one that has failed monitoring.
+    Rollback,
 }
 
 impl Apply {
+    /// Default for [`ProjectService::monitor`].
+    pub const MONITOR: TimeSpan = TimeSpan::secs(120);
     pub const DEADLINE: TimeSpan = TimeSpan::secs(300);
+
+    /// Returns whether the release was neither rolled back nor superseded before it finished.
+    pub const fn is_in_effect(&self) -> bool {
+        matches!(self.finished, None | Some((_, ApplyResult::Succeeded | ApplyResult::Failed(_))))
+    }
 }
 
 // Rollouts.
@@ -243,11 +347,15 @@ pub enum LoadSample {
 pub struct Schedule {
     /// The bundle to run. Its restart policy must be `Never`.
     pub job: BundleId,
+    pub policy: CronPolicy,
+    pub control: ScheduleControl,
+}
+
+/// When and how a scheduled job runs.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct CronPolicy {
     pub cron: String,
     pub time_zone: String,
-    /// Start of the schedule. Earlier cron occurrences are ignored.
-    pub since: WallTime,
-    pub is_paused: bool,
     pub may_overlap: bool,
     /// Whether the job catches up after an outage by running its most recent missed cron
     /// occurrence.
@@ -255,6 +363,14 @@ pub struct Schedule {
     pub retries: u32,
     /// Timeout for each attempt to run the job.
     pub timeout: Option<TimeSpan>,
+}
+
+/// The effect of operator commands on a schedule.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ScheduleControl {
+    /// Start of the schedule. Earlier cron occurrences are ignored.
+    pub since: WallTime,
+    pub is_paused: bool,
     /// Time at which an operator last triggered a run manually.
     pub triggered_at: WallTime,
     /// Time at which an operator last canceled the job. Runs that were due at or before this time
@@ -262,11 +378,21 @@ pub struct Schedule {
     pub cancelled_at: WallTime,
 }
 
+impl ScheduleControl {
+    /// The state of a stopped service's schedule, which cancels all runs.
+    pub const STOPPED: ScheduleControl = ScheduleControl {
+        since: WallTime::from_millis(0),
+        is_paused: true,
+        triggered_at: WallTime::from_millis(0),
+        cancelled_at: WallTime::from_millis(u64::MAX),
+    };
+}
+
 impl Schedule {
     /// Maximum number of schedules per system.
     pub const COUNT_MAX: usize = 16;
 
-    /// Maximum number of concurrent runs when [`Schedule::may_overlap`] is set.
+    /// Maximum number of concurrent runs when [`CronPolicy::may_overlap`] is set.
     pub const OVERLAP_MAX: usize = 4;
 
     /// How late a cron occurrence can be handled before it counts as missed.

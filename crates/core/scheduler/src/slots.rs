@@ -184,8 +184,8 @@ impl Slots {
             if before.get(&bundle) != Some(&desired) {
                 self.crash_loops.record_change(&self.assignment, Some(bundle));
             }
-            let has_new_secret =
-                before.get(&bundle).is_some_and(|previous| previous.secrets != desired.secrets);
+            let has_new_secret = self.assignment.secrets_release(bundle).is_none()
+                && before.get(&bundle).is_some_and(|previous| previous.secrets != desired.secrets);
             if let Some(entry) = self.assignment.bundles.get_mut(&bundle) {
                 entry.autoscaled.take_if(|_| entry.request != desired.request);
             }
@@ -483,8 +483,13 @@ impl Slots {
         self.events.push(DecisionEvent { bundle, instance, decision });
     }
 
-    pub(crate) fn publish_system_event(&mut self, decision: Decision) {
-        self.events.push(DecisionEvent { bundle: None, instance: None, decision });
+    /// Publishes an event about a release. Events are listed by service, so it is filed under
+    /// `service`, or else under any running service.
+    pub(crate) fn publish_project_event(&mut self, service: Option<BundleId>, decision: Decision) {
+        let mut running = self.requested.iter().filter(|(_, desired)| desired.scale > 0);
+        let any = running.find(|(_, desired)| desired.requirements.service().is_some());
+        let bundle = service.or(any.map(|(id, _)| *id));
+        self.events.push(DecisionEvent { bundle, instance: None, decision });
     }
 
     pub(crate) fn publish_bundle_event(&mut self, bundle: BundleId, decision: Decision) {

@@ -414,7 +414,7 @@ pub(crate) fn check_writer_conflict(
     let first = requirements.volumes.first().or(requirements.remote_volumes.first())?;
     let conflicts = others.filter_map(|(bundle, is_stopping)| match desired.get(&bundle) {
         Some(DesiredBundle { requirements: other, .. }) if !is_stopping => {
-            let problem = VolumeProblem::InUse { by: Arc::clone(&other.name) };
+            let problem = VolumeProblem::InUse { by: Arc::from(other.display_name()) };
             Some((requirements.conflicting_volume(other)?, problem))
         }
         Some(other) => {

@@ -271,7 +271,7 @@ impl World {
 
     /// Sends a local report, such as a measurement, from the simulated daemon to its node state
     /// machine.
-    pub(crate) fn send_report(&mut self, node: usize, command: Command) {
+    pub fn send_report(&mut self, node: usize, command: Command) {
         if self.machines[node].daemon.is_some() {
             self.send_command(node, SimTime::ZERO, ClientKind::Proxy, command);
         }

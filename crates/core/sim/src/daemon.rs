@@ -290,6 +290,12 @@ impl World {
             event.kind = EventKind::Noted { what: String::new() };
         }
 
+        if let EventKind::Scheduling(conduct_node::Decision::Apply {
+            rollback_to: Some(_), ..
+        }) = &event.kind
+        {
+            self.record_automatic_rollbacks(node);
+        }
         self.emit(node, &Fact::Published(&event));
         self.notify_clients(node, &event);
     }

@@ -1,7 +1,7 @@
 //! Workload that exercises policies: an autoscaled, rebalanced service and a scheduled job.
 
 use conduct_model::{BundleId, Restart, TimeSpan, Traffic, WallTime};
-use conduct_node::{Autoscaling, Command, Rebalancing, Schedule};
+use conduct_node::{Autoscaling, Command, CronPolicy, Rebalancing, Schedule, ScheduleControl};
 
 use crate::history::{Request, descriptor};
 use crate::instance::{Behavior, ExitKind};
@@ -27,19 +27,7 @@ pub(crate) const AUTOSCALING: Autoscaling = Autoscaling {
 impl World {
     /// Returns a schedule for `job` with the CLI's default settings.
     pub fn default_schedule(job: BundleId) -> Schedule {
-        Schedule {
-            job,
-            cron: String::new(),
-            time_zone: String::new(),
-            since: WallTime::default(),
-            is_paused: false,
-            may_overlap: false,
-            catches_up: false,
-            retries: 0,
-            timeout: None,
-            triggered_at: WallTime::default(),
-            cancelled_at: WallTime::default(),
-        }
+        Schedule { job, policy: CronPolicy::default(), control: ScheduleControl::default() }
     }
 
     /// Returns the true wall time, unaffected by any machine's skew.
@@ -94,7 +82,8 @@ impl World {
         if bundle.desired.is_none() {
             self.request(node, service, Request::Scale(1));
             self.send_change(node, Command::set("auto/auto", &AUTOSCALING));
-            let schedule = Schedule { catches_up: true, ..World::default_schedule(job) };
+            let mut schedule = World::default_schedule(job);
+            schedule.policy.catches_up = true;
             self.send_change(node, Command::set("job/job", &schedule));
         }
 

@@ -7,8 +7,8 @@ use conduct_model::{
     SortedSet, SystemName, TimeSpan, WallTime,
 };
 use conduct_node::{
-    AdmittedRollout, ApplyKind, ApplyRequest, Command, ProjectService, RolloutParams, Secret,
-    ServiceChange, rollout_name,
+    ApplyKind, ApplyRequest, ApplyResult, ApplyStage, Command, ProjectChange, ProjectService,
+    Secret, ServiceChange, View, rollout_name,
 };
 
 use crate::bugs::Bug;
@@ -27,6 +27,7 @@ const OPTIONAL: &str = "worker";
 
 /// Deployment timeout. Kept short, so that deployments finish soon after fault injection ends.
 const DEADLINE: TimeSpan = TimeSpan::secs(20);
+const MONITOR: TimeSpan = TimeSpan::secs(15);
 /// Time a client needs to load its releases on a healthy cluster.
 const LOAD_TIME: SimTime = millis(1_500);
 
@@ -38,12 +39,30 @@ pub(crate) fn secret() -> SecretId {
     format!("{PROJECT}/password").parse().expect("valid name")
 }
 
+/// Returns whether a node's history agrees with the owner's progress, which the API ensures with a
+/// quorum read, and no failed deployment has left the project partly deployed.
+fn has_consistent_release(view: &View) -> bool {
+    let applies = view.objects.applies(&system());
+    let Some(state) = view.projects.get(&system()) else { return false };
+    let is_known = applies.0.range(state.apply..).all(|(id, apply)| {
+        apply.finished.is_none()
+            || *id == state.apply && matches!(state.stage, ApplyStage::Ended(_))
+    });
+    let definition =
+        applies.0.values().rfind(|apply| apply.changes_definition && apply.is_in_effect());
+    is_known
+        && applies.0.contains_key(&state.apply)
+        && definition
+            .is_some_and(|apply| !matches!(apply.finished, Some((_, ApplyResult::Failed(_)))))
+}
+
 impl World {
     /// Creates a new release of `service` and starts loading it through `node`.
     pub fn publish_service(&mut self, node: usize, service: &str, is_broken: bool) -> BundleId {
         let (_, needs) = SERVICES.iter().find(|(name, _)| *name == service).expect("a service");
         let mut spec = descriptor(&format!("{PROJECT}-{service}"), PROJECT);
         spec.system.version = service.parse().expect("valid name");
+        spec.service = Some(conduct_model::ServiceInfo::named(service));
         spec.max_per_node = 4;
         spec.on_quarantine = OnQuarantine::Keep;
         spec.can_overlap = service != "db";
@@ -94,10 +113,15 @@ impl World {
     ) -> ApplyRequest {
         let service = |(name, &(release, replicas)): (&&str, &(BundleId, u32))| {
             let service = ProjectService {
+                policies: conduct_node::Policies::default(),
+                monitor: TimeSpan::ZERO,
                 release,
                 replicas,
                 is_job: *name == JOB,
                 is_kept: false,
+                is_scaled: false,
+                is_stopped: false,
+                restart: 0,
                 plan: RolloutPlan {
                     deadline: DEADLINE,
                     monitor: TimeSpan::millis(500),
@@ -107,11 +131,11 @@ impl World {
                 change: ServiceChange::default(),
                 changes: Vec::new(),
             };
-            (name.to_string(), (service, true))
+            (name.to_string(), service)
         };
 
         ApplyRequest {
-            kind: if releases.is_empty() { ApplyKind::Down } else { ApplyKind::Files },
+            kind: if releases.is_empty() { ApplyKind::Purge } else { ApplyKind::Files },
             services: releases.iter().map(service).collect(),
             retained_services: Some(SortedSet::new()),
             secrets: releases.keys().take(1).map(|_| (secret().name, version)).collect(),
@@ -139,6 +163,29 @@ impl World {
         Some(id)
     }
 
+    /// Adds the releases that the owner `node` has written to those that clients have submitted.
+    pub(crate) fn record_automatic_rollbacks(&mut self, node: usize) {
+        let Some(view) = self.view(node) else { return };
+        for (id, apply) in view.objects.applies(&system()).0 {
+            if apply.reverts.is_some()
+                && self.history.applies.iter().all(|known| known.0 != id.request)
+            {
+                self.history.applies.push((id.request, apply));
+            }
+        }
+    }
+
+    /// Submits a change to some services and returns its ID, or `None` if the node does not admit it.
+    pub fn change_project(&mut self, node: usize, change: &ProjectChange) -> Option<RequestId> {
+        let request = self.view(node)?.change_request(
+            &system(),
+            change,
+            "operator".to_owned(),
+            WallTime::default(),
+        );
+        self.apply(node, ApplyRequest { deadline: DEADLINE, ..request.ok()? })
+    }
+
     /// Makes a random change to the project through a random node, without waiting for earlier
     /// changes to finish.
     pub(crate) fn operate_project(&mut self) {
@@ -147,7 +194,7 @@ impl World {
         let Some(view) = self.view(node) else { return };
         let running = view.services(&system());
 
-        match rng.below(16) {
+        match rng.below(22) {
             0 | 1 => {
                 if let Ok(request) = view.rollback_request(
                     &system(),
@@ -160,30 +207,30 @@ impl World {
                 }
             }
             2 => {
-                let Some(&new) = running.get("front") else { return };
-                let id = self.clients.random_request_id();
-                let by = String::new();
-                let at = WallTime::default();
-                let replace = Some(new);
-                let scale = None;
-                let request = RolloutParams {
-                    id,
-                    new,
-                    replace,
-                    scale,
-                    is_queued: true,
-                    has_monitor: true,
-                    by,
-                    at,
-                };
-                let plan = |_| Ok(RolloutPlan { deadline: DEADLINE, ..RolloutPlan::default() });
-                if let Ok(AdmittedRollout::New(restart)) = view.admit_rollout(request, plan) {
-                    self.send_change(node, Command::set(&rollout_name(&system(), id), &*restart));
+                let mut request = self.apply_request(&SortedMap::new(), RequestId::from_u128(0));
+                if rng.below(2) == 0 {
+                    request.kind = ApplyKind::Down;
                 }
+                self.apply(node, request);
             }
-            3 => {
-                _ = self
-                    .apply(node, self.apply_request(&SortedMap::new(), RequestId::from_u128(0)));
+            3..10 => {
+                let service = ["api", "front", OPTIONAL][rng.below(3) as usize];
+                let names = Vec::from_iter((rng.below(3) > 0).then(|| service.to_owned()));
+                let change = match rng.below(5) {
+                    0 => ProjectChange::Stop(names),
+                    1 => ProjectChange::Start(names),
+                    2 => ProjectChange::Restart(names),
+                    3 => ProjectChange::Scale([(service.to_owned(), rng.below(4) as u32)].into()),
+                    _ => {
+                        let release = self.publish_service(node, service, false);
+                        ProjectChange::Deploy([(service.to_owned(), release)].into())
+                    }
+                };
+                self.schedule_fault_event(self.now + LOAD_TIME, move |world| {
+                    if world.view(node).is_some_and(|view| has_consistent_release(&view)) {
+                        world.change_project(node, &change);
+                    }
+                });
             }
             _ => {
                 let broken = rng.below(12) as usize;
@@ -207,7 +254,8 @@ impl World {
                 let current = view.objects.version::<Secret>(&secret().to_string());
                 let version = current.filter(|_| rng.below(3) > 0);
                 let version = version.unwrap_or_else(|| self.store_secret(node));
-                let request = self.apply_request(&releases, version);
+                let mut request = self.apply_request(&releases, version);
+                request.services.values_mut().for_each(|service| service.monitor = MONITOR);
                 self.schedule_fault_event(self.now + LOAD_TIME, move |world| {
                     _ = world.apply(node, request);
                 });

@@ -89,7 +89,7 @@ impl World {
         let node = rng.below(self.machines.len() as u64) as usize;
         let Some(view) = self.view(node) else { return };
         let system: SystemName = SERVICE.parse().expect("valid name");
-        let running = view.rollouts.get(&system).filter(|rollout| !rollout.is_finished());
+        let running = view.active_rollouts(&system).next();
 
         let scale = self.releases.scale;
         let mut commands = Vec::new();

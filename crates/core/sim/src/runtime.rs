@@ -2,9 +2,9 @@
 //! enforce leases even while the daemon is down.
 
 use conduct_model::runtime::{
-    Exit, ExitStatus, Health, Ports, RuntimeEvent, RuntimeOrder, StartInstance, StopStage,
+    ApplyId, Exit, ExitStatus, Health, Ports, RuntimeEvent, RuntimeOrder, StartInstance, StopStage,
 };
-use conduct_model::{InstanceId, Time, TimeSpan, VolumeCopy, VolumeId};
+use conduct_model::{InstanceId, SecretId, Time, TimeSpan, VolumeCopy, VolumeId};
 use conduct_node::Input;
 
 use crate::bugs::Bug;
@@ -18,6 +18,7 @@ const LEASE_SIGTERM_DELAY: TimeSpan = TimeSpan::secs(12);
 const LEASE_SIGKILL_DELAY: TimeSpan = TimeSpan::secs(15);
 /// Interval at which an instance retries its readiness signal while the node is unavailable.
 const READY_RETRY_INTERVAL: SimTime = secs(1);
+const SECRET_FETCH_TIME: SimTime = millis(50);
 const READY_RETRIES_MAX: u8 = 30;
 /// Exit status of a process whose readiness signal the node rejects.
 const EXIT_REJECTED: i32 = 70;
@@ -128,6 +129,9 @@ impl World {
         instance.phase = Phase::Launching;
         instance.ports = ports;
         instance.lease = start.lease;
+        if let Some(secret) = start.descriptor.secrets.first() {
+            self.fetch_secret(node, id, secret.id.clone(), start.secrets_release);
+        }
         self.schedule_instance_event(node, millis(3), move |world| world.fork(node, id));
         self.schedule_lease_check(node);
 
@@ -151,6 +155,25 @@ impl World {
             self.machines[node].instances.insert(id, duplicate);
             self.schedule_instance_event(node, millis(3), move |world| world.fork(node, id));
         }
+    }
+
+    /// Records the secret version that the daemon selects for a starting instance, retrying until
+    /// the node has received it.
+    fn fetch_secret(
+        &mut self,
+        node: usize,
+        id: InstanceId,
+        secret: SecretId,
+        release: Option<ApplyId>,
+    ) {
+        self.schedule_instance_event(node, SECRET_FETCH_TIME, move |world| {
+            let Some(view) = world.view(node) else { return };
+            let Some(instance) = world.machines[node].instance_mut(id) else { return };
+            instance.secret = view.objects.secret_version(&secret, release);
+            if instance.secret.is_none() && instance.is_running() {
+                world.fetch_secret(node, id, secret, release);
+            }
+        });
     }
 
     fn fork(&mut self, node: usize, id: InstanceId) {

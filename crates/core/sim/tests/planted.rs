@@ -264,7 +264,9 @@ fn detects_second_writer() {
 fn detects_overlapping_job_runs() {
     let rules = ["a scheduled job never overlaps and runs once per scheduled time"];
     assert_caught(Bug::EarlyEnd, &rules, |sim| {
-        schedule_job(sim, secs(60), 0, |schedule| schedule.timeout = Some(TimeSpan::secs(2)));
+        schedule_job(sim, secs(60), 0, |schedule| {
+            schedule.policy.timeout = Some(TimeSpan::secs(2));
+        });
         report_job_due(sim, 0, 5);
         report_job_due(sim, 0, 5);
     });

@@ -1,7 +1,7 @@
 //! The bundle format: the `bundle.conf` descriptor and bundle archives.
 //!
-//! [`conf`] parses a `bundle.conf` into a [`conduct_model::Descriptor`], reporting all errors at
-//! once. It has no side effects.
+//! [`conf`] parses a `bundle.conf` into a [`conduct_model::ServiceSpec`], reporting all errors at
+//! once. It has no side effects. [`spec`] encodes a spec, and [`rules`] validates one.
 //!
 //! [`archive`] writes reproducible zip files, and safely reads and extracts untrusted ones. Content
 //! is streamed, so memory use stays low regardless of archive size.
@@ -30,3 +30,5 @@ pub mod archive;
 pub mod conf;
 #[doc(hidden)]
 pub mod fuzz;
+pub mod rules;
+pub mod spec;

@@ -3,6 +3,7 @@
 
 use std::path::Path;
 
+use conduct_bundle::conf::Blocks;
 use conduct_hocon::{Diagnostic, Kind, Object, Severity, Value, nearest_name};
 
 use crate::project_dir::ProjectDir;
@@ -37,6 +38,12 @@ impl Problems {
         {
             list.push(problem);
         }
+    }
+
+    /// Returns a reader for blocks such as routes. An unknown key in them is an error, as it is
+    /// everywhere in a Compose file.
+    pub(crate) fn blocks(&mut self) -> Blocks<impl FnMut(Diagnostic)> {
+        Blocks(|problem: Diagnostic| self.add(Diagnostic::error(problem.span(), problem.message())))
     }
 
     pub(crate) fn warn(&mut self, location: &Value, message: impl Into<String>) {

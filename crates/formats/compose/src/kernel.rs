@@ -6,7 +6,7 @@ use conduct_hocon::Value;
 
 use crate::document::Problems;
 use crate::service::Service;
-use crate::yaml::{ComposeError, ComposeResult, field, items, required, spanned, text};
+use crate::yaml::{ComposeError, ComposeResult, field, items, parse_at, required, text};
 
 /// Path of the TUN device, which containers with `NET_ADMIN` get automatically.
 const TUN: &str = "/dev/net/tun";
@@ -27,14 +27,17 @@ impl Service {
             _ => {}
         }
 
+        let container = &mut self.component.container;
         match (key, value.as_str()?.replacen('=', ":", 1).as_str()) {
-            ("pid" | "ipc", "host") => self.add_to_list("host-namespaces", spanned(value, key)),
-            ("userns_mode", "host") => self.add_to_list("host-namespaces", spanned(value, "user")),
+            ("pid" | "ipc", "host") => _ = container.host_namespaces.insert(parse_at(value, key)?),
+            ("userns_mode", "host") => {
+                _ = container.host_namespaces.insert(parse_at(value, "user")?);
+            }
             ("security_opt", "seccomp:unconfined") => {
-                self.add_to_list("unconfined", spanned(value, "seccomp"));
+                container.unconfined.insert(parse_at(value, "seccomp")?);
             }
             ("security_opt", "systempaths:unconfined") => {
-                self.add_to_list("unconfined", spanned(value, "system-paths"));
+                container.unconfined.insert(parse_at(value, "system-paths")?);
             }
             // These values already describe how every container runs.
             ("ipc", "none" | "private" | "shareable")
@@ -50,7 +53,7 @@ impl Service {
                 let visible = self.definition.at("environment.NVIDIA_VISIBLE_DEVICES").cloned();
                 let names = visible.as_ref().map_or(Ok("all"), Value::as_str)?.split(',');
                 for name in names.filter(|name| !matches!(*name, "" | "none" | "void")) {
-                    self.add_device(&format!("nvidia.com/gpu={name}"), value);
+                    self.add_device(&format!("nvidia.com/gpu={name}"), value)?;
                 }
             }
             ("runtime", other) => {
@@ -92,7 +95,7 @@ impl Service {
         if !(short.split(':').take(2).all(|path| path == TUN)
             && added.iter().flatten().any(grants_tun))
         {
-            self.add_device(&short, device);
+            self.add_device(&short, device)?;
         }
         Ok(())
     }
@@ -129,29 +132,19 @@ impl Service {
             Some("cdi") => String::new(),
             driver => format!("{}.com/gpu=", driver.unwrap_or("nvidia")),
         };
-        names.iter().for_each(|name| self.add_device(&format!("{prefix}{name}"), request));
-        Ok(())
+        names.iter().try_for_each(|name| self.add_device(&format!("{prefix}{name}"), request))
     }
 
-    fn add_device(&mut self, device: &str, location: &Value) {
+    fn add_device(&mut self, device: &str, location: &Value) -> ComposeResult<()> {
         let source =
             device.split(':').next().filter(|path| path.starts_with('/')).unwrap_or(device);
         self.node_paths.insert(source.trim_end_matches('/').to_owned(), true);
-        self.add_to_list(
-            "devices",
-            spanned(location, device.replace("/:", ":").trim_end_matches('/')),
-        );
-    }
 
-    /// Appends an item to a list in the `container` block of the generated `bundle.conf`, skipping
-    /// duplicates.
-    pub(crate) fn add_to_list(&mut self, key: &str, item: Value) {
-        let mut all =
-            items(self.component.get("container").and_then(|container| container.get(key)))
-                .to_vec();
-        if !all.contains(&item) {
-            all.push(item);
-            self.component.set(&["container", key], spanned(&all[0].clone(), all));
+        let device = device.replace("/:", ":").trim_end_matches('/').parse();
+        let device = device.map_err(|expected| location.type_error(expected))?;
+        if !self.component.container.devices.contains(&device) {
+            self.component.container.devices.push(device);
         }
+        Ok(())
     }
 }

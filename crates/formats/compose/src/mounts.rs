@@ -7,16 +7,21 @@ use std::path::{Component, Path, PathBuf};
 
 use conduct_bundle::conf::{VOLUME_KEYS, host_volume_name, volume_name};
 use conduct_hocon::Value;
-use conduct_model::{SortedMap, SortedSet, Volume};
+use conduct_model::{
+    HostMount, Mount as ContainerMount, RemoteMount, SnapshotPolicy, SortedMap, SortedSet, Volume,
+    VolumeAccess, service_bundle_name,
+};
 
 use crate::document::Reader;
+use crate::pre_start;
 use crate::project_dir::{Entry, ProjectDir};
 use crate::service::{
     Service, TrackedVolume, VolumeSeed, joined_service, numbered_parent, read_block,
 };
 use crate::syntax::parse_bytes;
 use crate::yaml::{
-    ComposeError, ComposeResult, entries, field, flag, items, mapping, required, spanned, text,
+    ComposeError, ComposeResult, entries, field, flag, items, mapping, parse_as, parse_at,
+    required, spanned, text,
 };
 
 /// Name prefix of volumes that replace a bind-mounted project directory.
@@ -159,20 +164,21 @@ struct Sharing {
 }
 
 impl Sharing {
-    /// Writes a volume's access settings to `bundle.conf`. A service gets write access only if the
-    /// Compose file mounts the volume read-write for it.
-    fn set_access(&self, keys: &mut Value) {
+    /// A service gets write access only if the Compose file mounts the volume read-write for it.
+    fn access(self) -> VolumeAccess {
         if !self.is_writer {
-            keys.set(&["read-only"], true);
+            VolumeAccess::ReadOnly
         } else if !self.needs_single_writer {
-            keys.set(&["shared"], true);
+            VolumeAccess::Shared
         } else if self.has_other_users {
-            keys.set(&["shared-with"], self.writer_list());
+            self.shared_with_writers()
+        } else {
+            VolumeAccess::Exclusive
         }
     }
 
-    fn writer_list(&self) -> Value {
-        Value::list(self.other_writers.iter().map(Value::string))
+    fn shared_with_writers(&self) -> VolumeAccess {
+        VolumeAccess::SharedWith(self.other_writers.iter().cloned().collect())
     }
 }
 
@@ -200,8 +206,9 @@ impl<'d> Mounts<'d> {
             all.extend(mounts.map(|mount| (definition, mount)));
         }
 
-        let writable =
-            all.iter().filter(|(service, mount)| !mount.is_read_only && !is_global(service));
+        let writable = all.iter().filter(|(service, mount)| {
+            !mount.is_read_only && !is_global(service) && pre_start::parent(service).is_none()
+        });
         let writable = writable.filter_map(|(service, mount)| match &mount.source {
             Source::Node(path) if !is_system(path) => Some(path.clone()),
             Source::Project(path) if holds_data(path, service, dir) => Some(path.clone()),
@@ -299,9 +306,11 @@ impl<'d> Mounts<'d> {
         }
 
         match &mount.source {
-            Source::Tmpfs(size) => service.mount_tmpfs(&mount.target, *size, location),
+            Source::Tmpfs(size) => {
+                service.mount(&mount.target, ContainerMount::Tmpfs { bytes: *size }, location)?;
+            }
             Source::Private => {
-                service.mount(&mount.target, mapping(location, [("type", "private".into())]));
+                service.mount(&mount.target, ContainerMount::Private, location)?;
             }
             Source::Named { name, key } => {
                 self.add_named(name, key.as_deref(), mount, service, reader)?;
@@ -321,28 +330,33 @@ impl<'d> Mounts<'d> {
         service: &mut Service,
         reader: &mut Reader,
     ) -> ComposeResult<()> {
-        let mut keys = mapping(&mount.definition, []);
+        let mut settings = Volume::default();
+        let mut shared = None;
         let mut volume = tracked_volume(mount);
         if key.is_some() {
             let (_, declared) = service.declaration("volumes", &mount.definition, self.document)?;
-            keys.overlay(volume_keys(declared, reader)?);
+            let keys = volume_keys(declared, reader)?;
+            settings = reader.problems.blocks().volume(&keys).unwrap_or_default();
+            shared = flag(&keys, "shared")?;
+            if let Some(location) = field(declared, "x-conduct").filter(|_| !service.is_global()) {
+                service.locations.insert(name.to_owned(), location.clone());
+            }
             volume.is_external = flag(declared, "external")? == Some(true);
-            volume.size_bytes = keys.get("size").and_then(|size| size.as_bytes().ok());
+            volume.size_bytes = settings.size_bytes;
         }
 
-        let shared = flag(&keys, "shared")?;
-        if flag(&keys, "per-node")? != Some(true) {
+        if settings.access != VolumeAccess::PerNode {
             let is_same_volume = |source: &Source| matches!(source, Source::Named { name: other, .. } if other == name);
             let sharing = self.sharing(service, is_same_volume);
             volume.allows_replicas = shared.unwrap_or(!sharing.is_writer);
             if shared.is_none() {
-                sharing.set_access(&mut keys);
+                settings.access = sharing.access();
             }
             service.volumes.insert(name.to_owned(), volume);
         }
 
         let subpath = mount.definition.at("volume.subpath").map(Value::as_str).transpose()?;
-        mount_volume(name, keys, &normalize_path(subpath.unwrap_or_default()), mount, service)
+        mount_volume(name, settings, &normalize_path(subpath.unwrap_or_default()), mount, service)
     }
 
     fn add_remote(
@@ -373,15 +387,15 @@ impl<'d> Mounts<'d> {
             .map(|path| normalize_path(path).display().to_string())
             .filter(|path| !path.is_empty());
         let is_exclusive = !mount.is_read_only && !service.is_global() && shared != Some(true);
-        let fields = [
-            ("exclusive", is_exclusive.into()),
-            ("type", text(&options, "type")?.unwrap_or_default().replace("smb3", "cifs").into()),
-            ("source", device.clone()),
-            ("options", text(&options, "o")?.unwrap_or_default().into()),
-            ("subpath", subpath.map_or_else(Value::null, Value::from)),
-            ("read-only", mount.is_read_only.into()),
-        ];
-        service.mount(&mount.target, mapping(&options, fields));
+        let remote = RemoteMount {
+            file_system: text(&options, "type")?.unwrap_or_default().replace("smb3", "cifs"),
+            source: parse_as(device)?,
+            options: text(&options, "o")?.unwrap_or_default().to_owned(),
+            subpath,
+            read_only: mount.is_read_only,
+            is_exclusive,
+        };
+        service.mount(&mount.target, ContainerMount::Remote(remote), &options)?;
 
         let sharing = self.sharing(service, |source| *source == mount.source);
         if !is_exclusive {
@@ -393,11 +407,14 @@ impl<'d> Mounts<'d> {
         // the others.
         let is_numbered = numbered_parent(&service.definition).is_some();
         if !is_numbered {
-            service.conf.set(&["remote-volumes", key], sharing.writer_list());
+            service
+                .settings
+                .remote_volumes
+                .insert(parse_at(declared, key)?, sharing.shared_with_writers());
         }
         // A writer may be a database, so it is also fenced during a network partition.
         if !is_numbered || sharing.other_writers.is_empty() || shared == Some(false) {
-            service.conf.set(&["exclusive"], spanned(&mount.definition, true));
+            service.settings.is_exclusive = true;
         }
         Ok(())
     }
@@ -440,8 +457,8 @@ impl<'d> Mounts<'d> {
         let name = volume_name(PROJECT_DIR_PREFIX, path);
         let is_empty = reader.dir.is_empty(&source_value)?;
         if is_empty && service.is_global() && !mount.is_read_only {
-            let keys = mapping(location, [("per-node", true.into())]);
-            return mount_volume(&name, keys, Path::new(""), mount, service);
+            let settings = Volume { access: VolumeAccess::PerNode, ..Volume::default() };
+            return mount_volume(&name, settings, Path::new(""), mount, service);
         }
         if !mount.is_read_only {
             let message = format!(
@@ -453,7 +470,6 @@ impl<'d> Mounts<'d> {
 
         service.copied_sources.insert(name, source.clone());
         let name = service.mounted_path(&mount.target);
-        service.mount_source(&mount.target, "configuration", &name, mount.is_read_only, location);
         let mut is_missing = is_empty && may_create_source(location)? && reader.dir.base.is_some();
         if is_missing {
             service.files.insert(name.clone(), Entry::Directory);
@@ -494,7 +510,8 @@ impl<'d> Mounts<'d> {
                 format!("{source} is missing or empty, so {} is an empty directory", mount.target),
             );
         }
-        Ok(())
+        let copy = ContainerMount::Configuration { path: name, read_only: mount.is_read_only };
+        service.mount(&mount.target, copy, location)
     }
 
     fn add_host_bind(
@@ -529,11 +546,16 @@ impl<'d> Mounts<'d> {
         for root in roots.filter(|_| is_pinned && !reader.binds_as_volumes) {
             self.check_replicas(mount, service)?;
             let name = host_volume_name(root);
-            let mut keys = mapping(location, [("snapshots", false.into())]);
+            let snapshots = Some(SnapshotPolicy { every: None, ..SnapshotPolicy::default() });
             let sharing = self.sharing(service, |source| is_inside(source, root));
             // Services that mount a parent directory also count as users of this data.
-            Sharing { has_other_users: true, ..sharing }.set_access(&mut keys);
-            service.component.set(&["volumes", &name], keys);
+            let access = Sharing { has_other_users: true, ..sharing }.access();
+            declare_volume(
+                &name,
+                Volume { access, snapshots, ..Volume::default() },
+                location,
+                service,
+            )?;
             service.volumes.insert(
                 name,
                 TrackedVolume { host_dir: Some(display_path(root)), ..tracked_volume(mount) },
@@ -552,26 +574,19 @@ impl<'d> Mounts<'d> {
             reader.problems.warn(location, message);
         }
 
-        let mut keys = mapping(
-            location,
-            [
-                ("type", "host".into()),
-                ("source", source.into()),
-                ("read-only", mount.is_read_only.into()),
-            ],
-        );
+        let mut bind = HostMount {
+            path: source,
+            read_only: mount.is_read_only,
+            propagation: None,
+            must_exist: !may_create_source(location)?,
+        };
         if let Some(propagation) = location.at("bind.propagation") {
             match propagation.as_str()?.trim_start_matches('r') {
                 "" | "private" => {}
-                other => keys.set(&["propagation"], spanned(propagation, other)),
+                other => bind.propagation = Some(parse_at(propagation, other)?),
             }
         }
-        if !may_create_source(location)? {
-            keys.set(&["must-exist"], true);
-        }
-
-        service.mount(&mount.target, keys);
-        Ok(())
+        service.mount(&mount.target, ContainerMount::Host(bind), location)
     }
 
     /// Mounts a volume in place of the bind-mounted data directory `root`.
@@ -601,10 +616,10 @@ impl<'d> Mounts<'d> {
         }
 
         self.check_replicas(mount, service)?;
-        let mut keys = mapping(&mount.definition, []);
-        self.sharing(service, |source| is_inside(source, root)).set_access(&mut keys);
+        let access = self.sharing(service, |source| is_inside(source, root)).access();
+        let settings = Volume { access, ..Volume::default() };
         service.volumes.insert(name.to_owned(), volume);
-        mount_volume(name, keys, subpath, mount, service)
+        mount_volume(name, settings, subpath, mount, service)
     }
 
     /// Returns whether a mount is marked `x-conduct.shared: true`. A bind mount carries this flag
@@ -662,19 +677,21 @@ impl<'d> Mounts<'d> {
                 }
                 sharing.has_other_users = true;
                 if !mount.is_read_only {
-                    sharing.other_writers.insert(format!("{}-{host}", self.project));
+                    sharing.other_writers.insert(service_bundle_name(self.project, host));
                 }
             }
         }
         sharing
     }
 
-    /// Returns the main service that the sidecar `name` is attached to, or `name` itself if it is
-    /// not a sidecar.
+    /// Returns the main service of the sidecar or `pre_start` step `name`, or else `name` itself.
+    /// A step therefore never writes to a volume together with its service's only writer.
     fn host_of<'s>(&'s self, mut name: &'s str) -> &'s str {
         let services = self.document.get("services");
         let mut seen = SortedSet::new();
-        while let Some(host) = services.and_then(|all| joined_service(all.get(name)?))
+        while let Some(host) = services
+            .and_then(|all| all.get(name))
+            .and_then(|own| joined_service(own).or(pre_start::parent(own)))
             && seen.insert(host)
         {
             name = host;
@@ -702,18 +719,27 @@ fn tracked_volume(mount: &Mount) -> TrackedVolume {
     }
 }
 
-/// Declares a volume and mounts it into a service. `keys` holds the volume's `bundle.conf`
-/// settings.
+/// Adds a volume to a service, unless an earlier mount has added it.
+fn declare_volume(
+    name: &str,
+    settings: Volume,
+    location: &Value,
+    service: &mut Service,
+) -> ComposeResult<()> {
+    service.component.volumes.entry(parse_at(location, name)?).or_insert(settings);
+    service.locations.entry(name.to_owned()).or_insert(location.clone());
+    Ok(())
+}
+
 fn mount_volume(
     name: &str,
-    mut keys: Value,
+    mut settings: Volume,
     subpath: &Path,
     mount: &Mount,
     service: &mut Service,
 ) -> ComposeResult<()> {
     let location = &mount.definition;
-    let others = service.component.at("container.mounts");
-    if entries(others).any(|(target, _)| Path::new(target) == Path::new(&mount.target)) {
+    if service.component.container.mounts.contains_key(&*mount.target) {
         let message = format!("a tmpfs, config or secret is also mounted at {}", mount.target);
         return Err(ComposeError::at(location, message).help("remove one of the two mounts"));
     }
@@ -721,27 +747,20 @@ fn mount_volume(
     let no_copy =
         location.get("volume").map(|options| flag(options, "nocopy")).transpose()?.flatten()
             == Some(true);
-    let is_declared =
-        service.component.get("volumes").is_some_and(|volumes| volumes.get(name).is_some());
+    let is_declared = service.component.volumes.contains_key(name);
     let subpath = Some(subpath.display().to_string()).filter(|path| !path.is_empty());
     if is_declared || no_copy || mount.is_read_only || subpath.is_some() {
-        let subpath = subpath.map_or_else(Value::null, Value::from);
-        let fields = [
-            ("type", "volume".into()),
-            ("source", name.into()),
-            ("subpath", subpath),
-            ("read-only", mount.is_read_only.into()),
-            ("no-copy", no_copy.into()),
-        ];
-        service.mount(&mount.target, mapping(location, fields));
+        let volume = ContainerMount::Volume {
+            name: parse_at(location, name)?,
+            subpath,
+            read_only: mount.is_read_only,
+            no_copy,
+        };
+        service.mount(&mount.target, volume, location)?;
     } else {
-        keys.set(&["path"], spanned(location, mount.target.as_str()));
+        settings.path = Some(parse_at(location, &mount.target)?);
     }
-
-    if !is_declared {
-        service.component.set(&["volumes", name], keys);
-    }
-    Ok(())
+    declare_volume(name, settings, location, service)
 }
 
 /// Returns a service's mounts, including those inherited through `volumes_from`. The service's own
@@ -957,8 +976,7 @@ fn display_path(path: &Path) -> String {
     }
 }
 
-/// Translates an entry of the Compose file's top-level `volumes` section into `bundle.conf`
-/// settings. The `bundle.conf` reader validates the values under `x-conduct` later.
+/// Returns the `x-conduct` block of a top-level volume, with the size from `driver_opts`.
 fn volume_keys(declared: &Value, reader: &mut Reader) -> ComposeResult<Value> {
     const HINT: &str = "use driver_opts with type nfs or cifs, or mount the storage on the nodes and \
          bind-mount it, as in /mnt/nas:/data";
@@ -1003,34 +1021,34 @@ fn docker_socket_error(location: &Value, service: &Value) -> ComposeError {
 mod tests {
     use serde_json::{Value, json};
 
-    use crate::{Base, Project, Reader, overlay};
+    use crate::{Base, Project, Reader, build_spec};
 
-    /// Returns the `bundle.conf` overlays for `services`, ordered by name.
-    fn overlays(services: &str) -> Vec<Value> {
-        try_overlays(services).unwrap()
+    /// Returns the specs for `services`, ordered by name.
+    fn specs(services: &str) -> Vec<Value> {
+        try_specs(services).unwrap()
     }
 
-    fn try_overlays(services: &str) -> Result<Vec<Value>, String> {
+    fn try_specs(services: &str) -> Result<Vec<Value>, String> {
         let mut reader = Reader::default();
         let volumes = "{data: , nas: {driver_opts: {type: nfs, device: 'nas:/db'}}}";
         let files = [reader
             .parse("test", &format!("volumes: {volumes}\nservices: {{{services}}}"))
             .unwrap()];
         let project = Project::read("p".to_owned(), &files, &[], &[], &mut reader).unwrap();
-        let overlays = project
+        let specs = project
             .services
             .iter()
-            .map(|service| overlay("p", service, Base::Unknown, &mut reader.problems).to_json())
+            .map(|service| json!(build_spec("p", service, &Base::unknown(), &mut reader.problems)))
             .collect();
 
         let errors = reader.problems.into_lists().1;
-        if errors.is_empty() { Ok(overlays) } else { Err(format!("{errors:?}")) }
+        if errors.is_empty() { Ok(specs) } else { Err(format!("{errors:?}")) }
     }
 
     #[test]
     fn volumes_are_shared_only_with_readers_and_declared_writers() {
         for (source, name) in [("data", "data"), ("/srv/db", "host.srv.db")] {
-            let all = overlays(&format!(
+            let all = specs(&format!(
                 "a: {{image: a, volumes: ['{source}:/data']}},
                  b: {{image: b, volumes: ['{source}:/data:ro'], scale: 2}},
                  c: {{image: c, volumes: ['{source}:/data:ro']}},
@@ -1038,28 +1056,28 @@ mod tests {
             ));
             let volume = |index: usize| &all[index]["components"]["main"]["volumes"][name];
 
-            assert_eq!(volume(0)["shared-with"], json!(["p-c"]));
-            assert_eq!(volume(1)["read-only"], true);
-            assert_eq!(volume(2)["shared-with"], json!(["p-a"]));
+            assert_eq!(volume(0)["access"]["SharedWith"], json!(["p-c"]));
+            assert_eq!(volume(1)["access"], "ReadOnly");
+            assert_eq!(volume(2)["access"]["SharedWith"], json!(["p-a"]));
         }
     }
 
     #[test]
     fn remote_volumes_stay_fenced_when_other_services_use_them() {
-        let all = overlays(
+        let all = specs(
             "a: {image: a, volumes: ['nas:/data']}, b: {image: b, volumes: ['nas:/data:ro']},
              c: {image: c, volumes: ['nas:/data']}",
         );
 
         assert_eq!(all[0]["exclusive"], true);
-        assert_eq!(all[0]["remote-volumes"], json!({"nas": ["p-c"]}));
-        assert_eq!(all[1].get("remote-volumes"), None);
+        assert_eq!(all[0]["remote_volumes"][0]["access"], json!({"SharedWith": ["p-c"]}));
+        assert_eq!(all[1]["remote_volumes"], json!([]));
     }
 
     #[test]
     fn replicas_need_an_opt_in_to_write_to_the_same_directory() {
         let service = |mount: &str, keys: &str| {
-            try_overlays(&format!("db: {{image: db, volumes: [{mount}], {keys}}}"))
+            try_specs(&format!("db: {{image: db, volumes: [{mount}], {keys}}}"))
         };
         for source in ["./db", "/srv/db", "nas"] {
             let error = service(&format!("'{source}:/data'"), "scale: 2").unwrap_err();
@@ -1073,7 +1091,7 @@ mod tests {
             );
             for scale in ["scale: 1", "scale: 2"] {
                 let all = service(&mount, scale).unwrap();
-                assert_eq!(all[0]["components"]["main"]["volumes"][name]["shared"], true);
+                assert_eq!(all[0]["components"]["main"]["volumes"][name]["access"], "Shared");
             }
         }
     }

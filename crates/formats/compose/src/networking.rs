@@ -1,15 +1,18 @@
-//! Translates a service's ports, networks, DNS settings and sysctls into `bundle.conf` settings.
+//! Reads a service's ports, networks, DNS settings and sysctls.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use conduct_bundle::conf::check_network_name;
-use conduct_hocon::{Object, Value};
-use conduct_model::{Networking, PortScope, PublishedPort, SortedMap, SortedSet, Transport};
+use conduct_bundle::rules::check_network_name;
+use conduct_hocon::Value;
+use conduct_model::{
+    NetworkKind, Networking, PortScope, PublishedPort, SortedMap, SortedSet, Transport,
+};
 
 use crate::document::Problems;
 use crate::syntax::parse_port_range;
 use crate::yaml::{
-    ComposeError, ComposeResult, entries, field, flag, items, mapping, required, spanned, text,
+    ComposeError, ComposeResult, entries, field, flag, items, mapping, parse_as, required, spanned,
+    text,
 };
 
 const PORTS_MAX: usize = 256;
@@ -21,7 +24,7 @@ pub(crate) struct Ports {
     pub(crate) tcp: SortedMap<u16, SortedSet<u16>>,
     udp: SortedSet<u16>,
     /// Published ports that bypass the ingress.
-    direct: SortedSet<PublishedPort>,
+    pub(crate) direct: SortedSet<PublishedPort>,
 }
 
 impl Ports {
@@ -116,33 +119,6 @@ impl Ports {
         }
         Ok(())
     }
-
-    /// Writes the published ports to `networking.ports` in `conf`. Default values are omitted to
-    /// stay within the size limit of a bundle configuration.
-    pub(crate) fn write(&self, definition: &Value, conf: &mut Value) {
-        let Some(location) = field(definition, "ports").filter(|_| !self.direct.is_empty()) else {
-            return;
-        };
-
-        let item = |port: &PublishedPort| {
-            let protocol = port.transport.to_string();
-            let published = u32::from(port.published);
-            let mut item =
-                mapping(location, [("protocol", protocol.into()), ("published", published.into())]);
-            if port.target != port.published {
-                item.set(&["target"], u32::from(port.target));
-            }
-            match port.scope {
-                PortScope::Cluster => {}
-                PortScope::Node => item.set(&["scope"], "node"),
-                PortScope::Loopback => item.set(&["scope"], "loopback"),
-            }
-            item
-        };
-
-        let ports = Value::list(self.direct.iter().map(item));
-        conf.set(&["networking", "ports"], spanned(location, ports));
-    }
 }
 
 /// Splits a port definition into target port, published port, address and protocol. Accepts a
@@ -202,9 +178,9 @@ pub(crate) fn read_setting(
     key: &str,
     value: &Value,
     definition: &Value,
-    conf: &mut Value,
+    networking: &mut Networking,
 ) -> ComposeResult<()> {
-    let setting = if key == "sysctls" {
+    let is_set = if key == "sysctls" {
         for (name, value) in entries(Some(value)) {
             if !name.starts_with("net.") {
                 let help = "it applies to the whole node; set it in /etc/sysctl.d on the nodes";
@@ -217,23 +193,30 @@ pub(crate) fn read_setting(
                     format_args!("the sysctl {name} needs a value"),
                 ));
             }
+            networking.sysctls.insert(name.to_owned(), parse_as(value)?);
         }
-        value.clone()
+        !networking.sysctls.is_empty()
     } else {
         // `dns_search: .` means no search domain.
-        let is_set = |entry: &&Value| !matches!(entry.as_str(), Ok("" | "."));
-        spanned(value, Value::list(items(Some(value)).iter().filter(is_set).cloned()))
+        for entry in
+            items(Some(value)).iter().filter(|entry| !matches!(entry.as_str(), Ok("" | ".")))
+        {
+            if key == "dns" {
+                networking.dns.push(parse_as::<IpAddr>(entry)?.to_canonical());
+            } else {
+                networking.dns_search.push(entry.as_str()?.trim_end_matches('.').to_owned());
+            }
+        }
+        key == "dns" && !networking.dns.is_empty()
     };
 
-    if items(Some(&setting)).is_empty() || setting.as_object().is_ok_and(Object::is_empty) {
-        return Ok(());
-    }
-    if key != "dns_search" && uses_host_network(definition) {
+    if is_set && uses_host_network(definition) {
+        // Keeps the rules for the finished spec from reporting this a second time.
+        networking.dns.clear();
+        networking.sysctls.clear();
         let error = ComposeError::unsupported(value, &format!("{key} with network_mode: host"));
         return Err(error.help("remove one of the two; host networking uses the node's settings"));
     }
-
-    conf.set(&["networking", &key.replace('_', "-")], setting);
     Ok(())
 }
 
@@ -243,13 +226,14 @@ pub(crate) fn read_networks(
     service: &str,
     definition: &Value,
     document: &Value,
-    conf: &mut Value,
+    networking: &mut Networking,
     declarations: &mut Value,
     problems: &mut Problems,
 ) {
     const DEFAULT: &str = Networking::DEFAULT_NETWORK;
     if text(definition, "network_mode").is_ok_and(|mode| mode == Some("none")) {
-        return conf.set(&["networking", "networks", &format!("none-{service}")], "internal");
+        networking.networks.insert(format!("none-{service}"), NetworkKind::Internal);
+        return;
     }
 
     let declared = |key: &str| document.get("networks").and_then(|networks| networks.get(key));
@@ -261,7 +245,6 @@ pub(crate) fn read_networks(
     }
 
     let mut kinds = SortedMap::new();
-    let mut addresses = Vec::new();
     for (key, usage) in used {
         let ignored = [
             "driver_opts",
@@ -273,8 +256,10 @@ pub(crate) fn read_networks(
             "priority",
         ];
         problems.check_keys(usage, &["aliases", "ipv4_address"], &ignored);
-        addresses
-            .extend(field(usage, "ipv4_address").filter(|address| **address != "".into()).cloned());
+        if let Some(address) = field(usage, "ipv4_address").filter(|address| **address != "".into())
+        {
+            networking.addresses.extend(problems.ok_or_report(parse_as::<Ipv4Addr>(address)));
+        }
         if key != DEFAULT && declared(key).is_none() {
             let message = format!("{key} is not declared in the top-level networks");
             problems.add(*ComposeError::at(usage, message).0);
@@ -291,23 +276,20 @@ pub(crate) fn read_networks(
         }
     }
 
-    if let Some(first) = addresses.first() {
-        conf.set(&["networking", "addresses"], spanned(first, addresses.clone()));
-    }
-    if kinds != SortedMap::from([(DEFAULT, "normal")]) {
+    if kinds != SortedMap::from([(DEFAULT, NetworkKind::Normal)]) {
         for (name, kind) in kinds {
-            conf.set(&["networking", "networks", name], kind);
+            networking.networks.insert(name.to_owned(), kind);
         }
     }
 }
 
 /// Translates an entry of the Compose file's top-level `networks` section into a network name and
-/// type for `bundle.conf`.
+/// type.
 fn read_declaration<'d>(
     key: &'d str,
     network: &'d Value,
     problems: &mut Problems,
-) -> ComposeResult<(&'d str, &'static str)> {
+) -> ComposeResult<(&'d str, NetworkKind)> {
     problems.check_keys(
         network,
         &["attachable", "driver", "external", "internal", "ipam", "labels", "name"],
@@ -328,9 +310,11 @@ fn read_declaration<'d>(
     let legacy_form = field(network, "external").filter(|external| external.as_object().is_ok());
     let is_external = legacy_form.is_some() || flag(network, "external")? == Some(true);
     let (name, kind) = match (is_external, flag(network, "internal")? == Some(true)) {
-        (false, false) => (key, "normal"),
-        (false, true) => (key, "internal"),
-        (true, false) => (text(legacy_form.unwrap_or(network), "name")?.unwrap_or(key), "external"),
+        (false, false) => (key, NetworkKind::Normal),
+        (false, true) => (key, NetworkKind::Internal),
+        (true, false) => {
+            (text(legacy_form.unwrap_or(network), "name")?.unwrap_or(key), NetworkKind::External)
+        }
         (true, true) => {
             let error = ComposeError::at(network, "internal cannot be combined with external");
             return Err(
@@ -347,22 +331,19 @@ fn read_declaration<'d>(
 mod tests {
     use serde_json::{Value, json};
 
-    use crate::{Base, Project, Reader, Record, overlay};
+    use crate::spec::tests::image;
+    use crate::{Project, Reader, Record, build_spec};
 
     /// Loads a Compose file. Returns the generated configuration and the recorded Compose
     /// definition of service `a`, plus all errors and warnings.
     fn read(text: &str) -> (Value, Value, Vec<String>) {
-        let image = json!({"components": {"main": {"endpoints": {
-            "web": {"bind-protocol": "tcp", "bind-port": 80},
-        }}}});
         let mut reader = Reader::default();
         let files = [reader.parse("test", text).unwrap()];
         let project = Project::read("p".to_owned(), &files, &[], &[], &mut reader).unwrap();
 
         let service = project.services.iter().find(|service| service.name == "a");
-        let base = image.into();
         let conf = service
-            .map(|service| overlay("p", service, Base::Image(&base), &mut Default::default()));
+            .map(|service| build_spec("p", service, &image("1", 80), &mut Default::default()));
         let record = service.map(|service| Record::new(service, Default::default()));
         let (warnings, errors, _) = reader.problems.into_lists();
         let problems = errors
@@ -370,7 +351,11 @@ mod tests {
             .chain(&warnings)
             .map(|diagnostic| diagnostic.message().to_owned())
             .collect();
-        (json!(conf.map(|conf| conf.to_json())), json!(record), problems)
+        (
+            json!(conf.map(|spec| conduct_bundle::spec::encode(&spec).parse::<Value>().unwrap())),
+            json!(record),
+            problems,
+        )
     }
 
     fn conf(text: &str) -> Value {
@@ -387,21 +372,24 @@ mod tests {
         );
 
         let expected = json!([
-            {"protocol": "tcp", "published": 25, "scope": "node"},
-            {"protocol": "tcp", "published": 81, "target": 80, "scope": "loopback"},
-            {"protocol": "udp", "published": 53},
-            {"protocol": "udp", "published": 54},
+            {"transport": "Tcp", "published": 25, "target": 25, "scope": "Node"},
+            {"transport": "Tcp", "published": 81, "target": 80, "scope": "Loopback"},
+            {"transport": "Udp", "published": 53, "target": 53, "scope": "Cluster"},
+            {"transport": "Udp", "published": 54, "target": 54, "scope": "Cluster"},
         ]);
         assert_eq!(conf["networking"], json!({"ports": expected}));
         let endpoints = &conf["components"]["main"]["endpoints"];
-        assert_eq!(endpoints["main-tcp-443"]["acls"], json!([{"tcp": {"requests": [443]}}]));
-        assert_eq!(endpoints["main-tcp-25"], json!({"bind-protocol": "tcp", "bind-port": 25}));
+        assert_eq!(
+            endpoints["main-tcp-443"]["acls"],
+            json!([{"http": [], "tcp": [443], "udp": []}])
+        );
+        assert_eq!(endpoints["main-tcp-25"]["acls"], json!([]));
     }
 
     #[test]
     fn a_service_with_only_udp_ports_has_no_tcp_endpoint_to_wait_for() {
         let conf = conf("services: {a: {image: a, ports: ['53:53/udp']}}");
-        assert_eq!(conf["components"]["main"]["endpoints"], json!({"web": null}));
+        assert_eq!(conf["components"]["main"]["endpoints"], Value::Null);
     }
 
     #[test]
@@ -410,7 +398,7 @@ mod tests {
             "services: {a: {image: a, networks: [x, y, z]}, b: {image: b, links: ['a:c']}}\n\
              networks: {x: , y: {internal: true, name: n}, z: {external: true, name: proxy}}",
         );
-        let expected = json!({"x": "normal", "y": "internal", "proxy": "external"});
+        let expected = json!({"x": "Normal", "y": "Internal", "proxy": "External"});
         assert_eq!(named["networking"]["networks"], expected);
         assert_eq!(named["hostnames"], json!(["a", "c"]));
 
@@ -419,7 +407,7 @@ mod tests {
         };
         assert_eq!(with("{}").0["networking"], Value::Null);
         let internal = with("{internal: true}");
-        assert_eq!(internal.0["networking"]["networks"], json!({"default": "internal"}));
+        assert_eq!(internal.0["networking"]["networks"], json!({"default": "Internal"}));
         assert_ne!(internal.1, with("{}").1);
     }
 
@@ -430,7 +418,7 @@ mod tests {
             sysctls: [net.core.somaxconn=9], extra_hosts: ['x:host-gateway', 'y:host-gateway']}}",
         );
         let expected = json!({
-            "dns": ["1.1.1.1"], "dns-search": ["example.com"], "host-gateways": ["x", "y"],
+            "dns": ["1.1.1.1"], "dns_search": ["example.com"], "host_gateways": ["x", "y"],
             "sysctls": {"net.core.somaxconn": "9"},
         });
         assert_eq!(conf["networking"], expected);

@@ -83,14 +83,8 @@ impl NumberedServices {
         names.iter().flat_map(resolve).collect()
     }
 
-    /// Returns whether `name` is a service with `numbered: true` or one of its replica names, such
-    /// as `db-0`. Numbers beyond the current replica count also match.
-    pub(crate) fn reserves_name(&self, name: &str) -> bool {
-        let parts = name.rsplit_once('-');
-        self.0.contains_key(name)
-            || parts.is_some_and(|(service, number)| {
-                self.0.contains_key(service) && number.parse::<u32>().is_ok()
-            })
+    pub(crate) fn contains(&self, name: &str) -> bool {
+        self.0.contains_key(name) || self.0.values().flatten().any(|replica| replica == name)
     }
 
     /// Rewrites each reference to a service that has `numbered: true` into references to all of its
@@ -136,11 +130,10 @@ fn replica_definition(
     number: usize,
     definition: &Value,
 ) -> ComposeResult<Value> {
-    let number = number.to_string();
     let mut replica = map_strings(definition, &mut |text, _| {
-        Ok(PLACEHOLDERS
-            .iter()
-            .fold(text.to_owned(), |text, placeholder| text.replace(placeholder, &number)))
+        Ok(PLACEHOLDERS.iter().fold(text.to_owned(), |text, placeholder| {
+            text.replace(placeholder, &number.to_string())
+        }))
     })?;
 
     for path in [&["scale"][..], &["deploy", "replicas"], &["x-conduct", "numbered"]] {
@@ -149,8 +142,8 @@ fn replica_definition(
     if field(&replica, "hostname").is_none() {
         replica.set(&["hostname"], spanned(definition, replica_name));
     }
-    replica.set(&["x-conduct", "conf", "numbered"], spanned(definition, true));
-    replica.set(&["x-conduct", "conf", "apart-group"], spanned(definition, name));
+    replica.set(&["x-conduct", "replica", "number"], spanned(definition, number as u64));
+    replica.set(&["x-conduct", "replica", "service"], spanned(definition, name));
     Ok(replica)
 }
 
@@ -251,18 +244,22 @@ volumes:
         let project = read(FILE).unwrap();
         let [_, second, app] = &project.services[..] else { panic!("three services") };
         assert_eq!(Vec::from_iter(second.volumes.keys()), ["data-1"]);
-        assert_eq!(second.conf.get("hostnames").unwrap().as_strings().unwrap(), ["db", "db-1"]);
         assert_eq!(
-            second.component.at("container.command").unwrap().as_strings().unwrap(),
-            ["run", "1"]
+            Vec::from_iter(second.settings.hostnames.iter().map(ToString::to_string)),
+            ["db", "db-1"]
         );
+        assert_eq!(second.component.container.command.clone().unwrap(), ["run", "1"]);
         assert_eq!(Vec::from_iter(&app.depends_on), ["db-0", "db-1"]);
-        assert!(project.is_numbered("db-2") && !project.is_numbered("db-x"));
+        assert!(project.is_numbered("db-1") && !project.is_numbered("db-x"));
         // Only a sole writer to a remote volume is marked exclusive.
-        assert_eq!(
-            [second, app].map(|service| service.conf.get("exclusive").is_some()),
-            [false, true]
-        );
+        assert_eq!([second, app].map(|service| service.settings.is_exclusive), [false, true]);
+    }
+
+    #[test]
+    fn a_declared_volume_is_not_mistaken_for_that_of_a_removed_replica() {
+        let project = read(&format!("{FILE}  data-2024: {{external: true}}")).unwrap();
+        assert_eq!(project.first_replica_volume("data-2024"), "data-2024");
+        assert_eq!(project.first_replica_volume("data-2"), "data-0");
     }
 
     #[test]

@@ -9,14 +9,15 @@ use crate::document::Reader;
 use crate::mounts::{Mounts, normalize_path, service_of_container, volumes_from};
 use crate::normalize::{SECTIONS, normalize_file};
 use crate::numbered::NumberedServices;
-use crate::overlay::{Base, overlay};
 use crate::project_dir::ProjectDir;
 use crate::service::{Service, joined_service, numbered_parent};
 use crate::sidecars::{find_hosts, move_into_hosts};
+use crate::spec::{Base, build_spec};
 use crate::syntax::Environment;
 use crate::yaml::{
     ComposeError, ComposeResult, entries, field, flag, items, map_strings, spanned, text,
 };
+use crate::{policies, pre_start};
 
 const SERVICES_MAX: usize = 200;
 /// Maximum length of the combined `PROJECT-SERVICE` name.
@@ -55,7 +56,8 @@ impl Project {
     ) -> ComposeResult<Project> {
         let mut merged = reader.merge_files(files)?;
         let numbered = NumberedServices::expand(&name, &mut merged, &mut reader.budget)?;
-        let document = simplify(&name, &merged);
+        let mut document = simplify(&name, &merged);
+        pre_start::expand(&mut document, reader)?;
         let services =
             read_services(&name, &document, (profiles, &numbered.resolve(named)), reader);
         let services = reader.problems.ok_or_report(services).unwrap_or_default();
@@ -70,8 +72,13 @@ impl Project {
     /// Retains only the `named` services and, optionally, their transitive dependencies.
     pub fn retain_services(&mut self, named: &[String], with_dependencies: bool) {
         let named = self.numbered.resolve(named);
-        let is_named =
-            |service: &&Service| service.with_sidecars().any(|part| named.contains(&part.name));
+        let is_named = |service: &&Service| {
+            service
+                .with_sidecars()
+                .map(|part| &part.name)
+                .chain(&service.policies.pre_start_of)
+                .any(|name| named.contains(name))
+        };
         let mut needed: SortedSet<String> =
             self.services.iter().filter(is_named).map(|service| service.name.clone()).collect();
         for service in self.services.iter().rev().filter(|_| with_dependencies) {
@@ -90,14 +97,19 @@ impl Project {
     }
 
     /// Returns whether `name` is a service with `numbered: true` or one of its replica names, such
-    /// as `db-0`. Numbers beyond the current replica count also match.
+    /// as `db-0`.
     pub fn is_numbered(&self, name: &str) -> bool {
-        self.numbered.reserves_name(name)
+        self.numbered.contains(name)
     }
 
-    /// Maps the name of a per-replica volume to the first replica's volume, such as `data-2` to
+    /// Maps the volume of a removed replica to the first replica's volume, such as `data-2` to
     /// `data-0`. Other names are returned unchanged.
     pub fn first_replica_volume(&self, volume: &str) -> String {
+        let mut declared = entries(self.document.get("volumes"));
+        if declared.any(|(key, entry)| key == volume || entry.get("name") == Some(&volume.into())) {
+            return volume.to_owned();
+        }
+
         let parts = volume.rsplit_once('-').filter(|(_, number)| number.parse::<u32>().is_ok());
         let is_numbered = |name: &String| {
             self.services.iter().any(|service| {
@@ -110,28 +122,24 @@ impl Project {
     /// Returns the names of the volumes that are configured to be replicated to a second node.
     pub fn replicated_volumes(&self) -> SortedSet<String> {
         let parts = self.services.iter().flat_map(Service::with_sidecars);
-        let all = parts.flat_map(|service| entries(service.component.get("volumes")));
-        let replicated = all.filter(|(_, volume)| {
-            volume.get("copies").is_some_and(|copies| copies.as_u64().is_ok_and(|count| count > 1))
-        });
-        replicated.map(|(name, _)| name.to_owned()).collect()
+        let all = parts.flat_map(|service| &service.component.volumes);
+        all.filter(|(_, volume)| volume.is_replicated).map(|(name, _)| name.to_string()).collect()
     }
 
     pub fn disable_volume_replication(&mut self) {
-        for name in self.replicated_volumes() {
-            for Service { component, sidecars, .. } in &mut self.services {
-                for settings in
-                    sidecars.iter_mut().map(|sidecar| &mut sidecar.component).chain([component])
-                {
-                    settings.remove(&["volumes", &name, "copies"]);
-                }
+        for Service { component, sidecars, .. } in &mut self.services {
+            for part in sidecars.iter_mut().map(|sidecar| &mut sidecar.component).chain([component])
+            {
+                part.volumes.values_mut().for_each(|volume| volume.is_replicated = false);
             }
         }
     }
 
     /// Returns a single normalized Compose file that is equivalent to all input files combined.
     pub fn merged_file(&self) -> ComposeResult<serde_json::Value> {
-        let services = self.services.iter().flat_map(Service::with_sidecars).map(|service| {
+        let declared =
+            self.services.iter().filter(|service| service.policies.pre_start_of.is_none());
+        let services = declared.flat_map(Service::with_sidecars).map(|service| {
             let definition =
                 self.merged.get("services").and_then(|definitions| definitions.get(&service.name));
             let mut definition = definition.cloned().unwrap_or_else(Value::object);
@@ -270,8 +278,13 @@ fn read_services(
         let dependencies = dependencies(definition, &definitions, &mut jobs, reader);
         let dependencies = reader.problems.ok_or_report(dependencies).unwrap_or_default();
         let dependencies = dependencies.into_iter().chain(joined_service(definition));
-        let depends_on = dependencies.map(str::to_owned).collect();
+        let depends_on = dependencies
+            .map(str::to_owned)
+            .chain(pre_start::step_names(name, definition))
+            .collect();
         if let Some(mut service) = Service::read(name, definition, document, reader) {
+            let added = policies::add_to(&mut service, &mut reader.problems);
+            reader.problems.ok_or_report(added);
             mounts.add_to(&mut service, reader);
             pending.push(Service { depends_on, ..service });
         }
@@ -302,7 +315,7 @@ fn read_services(
             );
         }
 
-        overlay(project, service, Base::Unknown, &mut reader.problems);
+        build_spec(project, service, &Base::unknown(), &mut reader.problems);
         for (transport, port) in service.ports.published() {
             if let Some(other) = publishers.insert((transport, port), service)
                 && !are_siblings(service, other)
@@ -365,7 +378,9 @@ fn active_definitions(
         let service_profiles =
             field(definition, "profiles").map(Value::as_strings).transpose()?.unwrap_or_default();
         if service_profiles.is_empty()
-            || named.iter().any(|selected| selected == name)
+            || named
+                .iter()
+                .any(|selected| selected == pre_start::parent(definition).unwrap_or(name))
             || active
                 .split(',')
                 .any(|profile| profile == "*" || service_profiles.contains(&profile.trim()))
@@ -445,6 +460,11 @@ fn dependencies<'d>(
                 dependency,
                 format_args!("there is no service {name} in the active profiles"),
             ));
+        }
+
+        if all.get(name).and_then(|other| field(other.get("x-conduct")?, "schedule")).is_some() {
+            let message = format!("{name} is a cron job, so no service can depend on it");
+            return Err(ComposeError::at(dependency, message));
         }
 
         match text(dependency, "condition")? {

@@ -1,14 +1,12 @@
 //! Records the Compose definition that each release was built from, for diffs and exports.
 
-use conduct_model::{SortedMap, SortedSet};
+use conduct_model::{ServiceSpec, SortedMap, SortedSet};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use crate::service::Service;
+use crate::document::Reader;
+use crate::service::{IMAGE_COMPONENT, Origin, Service};
 use crate::yaml::{ComposeResult, canonicalize, entries, map_strings};
-
-/// Name of the bundle annotation that stores a service's Compose definition (a [`Record`]) as JSON.
-pub const ANNOTATION: &str = "conduct-compose";
 
 /// The parts of a Compose file that a service's release was built from.
 #[derive(Debug, Default, Serialize, Deserialize)]
@@ -23,10 +21,8 @@ pub struct Record {
     /// Sidecar definitions, keyed by service name.
     #[serde(skip_serializing_if = "SortedMap::is_empty")]
     sidecars: SortedMap<String, Value>,
-    /// The combined dependencies of this service and its sidecars. `None` if they are the same as
-    /// the service's own `depends_on`.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    depends_on: Option<SortedSet<String>>,
+    /// Whether the service runs to completion, which can depend on other services.
+    is_job: bool,
 }
 
 fn recorded_definition(service: &Service) -> Value {
@@ -34,6 +30,7 @@ fn recorded_definition(service: &Service) -> Value {
     for path in [&["scale"][..], &["profiles"], &["deploy", "replicas"]] {
         definition.remove(path);
     }
+    crate::policies::remove(&mut definition);
     if entries(definition.get("deploy")).next().is_none() {
         definition.remove(&["deploy"]);
     }
@@ -47,9 +44,6 @@ fn recorded_definition(service: &Service) -> Value {
 
 impl Record {
     pub fn new(service: &Service, files: SortedMap<String, String>) -> Record {
-        let declared =
-            entries(service.definition.get("depends_on")).map(|(name, _)| name.to_owned());
-        let declared: SortedSet<String> = declared.collect();
         Record {
             definition: recorded_definition(service),
             declarations: canonicalize(&service.declarations).to_json(),
@@ -59,41 +53,54 @@ impl Record {
                 .iter()
                 .map(|sidecar| (sidecar.name.clone(), recorded_definition(sidecar)))
                 .collect(),
-            depends_on: Some(service.depends_on.clone()).filter(|names| *names != declared),
+            is_job: service.is_job,
         }
     }
 
-    pub fn depends_on(&self) -> Vec<String> {
-        let declared =
-            self.definition["depends_on"].as_object().into_iter().flat_map(|object| object.keys());
-        match &self.depends_on {
-            Some(names) => names.iter().cloned().collect(),
-            None => declared.cloned().collect(),
+    /// Returns the record in a spec. It is empty if the spec was not built from a Compose file.
+    pub fn of(spec: &ServiceSpec) -> Result<Record, String> {
+        let record = spec.compose.as_ref().map_or(Ok(Record::default()), Record::deserialize);
+        record.map_err(|error| format!("its Compose definition is malformed: {error}"))
+    }
+
+    pub fn platform(&self) -> Option<&str> {
+        self.definition["platform"].as_str()
+    }
+
+    pub fn store_in(&self, spec: &mut ServiceSpec) {
+        spec.compose = Some(json!(self));
+    }
+
+    /// Adds the policies of a release to the definition, for an export.
+    pub fn add_policies(&mut self, policies: &conduct_api::ServicePolicies) {
+        let mut definition = conduct_hocon::Value::from(self.definition.take());
+        for (key, value) in entries(Some(&crate::policies::to_keys(policies).into())) {
+            definition.set(&["x-conduct", key], value.clone());
         }
+        self.definition = definition.to_json();
     }
 
-    /// Returns the dependencies in [`Record::depends_on`] that only need to have started, rather
-    /// than be healthy or completed.
-    pub fn starts_after(&self) -> Vec<String> {
-        let definitions = || std::iter::once(&self.definition).chain(self.sidecars.values());
-        let only_start = |name: &String| {
-            let mut conditions = definitions()
-                .filter_map(|definition| definition["depends_on"].get(name))
-                .peekable();
-            conditions.peek().is_some()
-                && conditions.all(|dependency| {
-                    dependency["condition"]
-                        .as_str()
-                        .is_none_or(|condition| condition == "service_started")
-                })
-        };
-        self.depends_on().into_iter().filter(only_start).collect()
+    /// Makes the definition name another image or bundle.
+    pub(crate) fn set_origin(&mut self, is_image: bool, reference: &str) {
+        let mut definition = conduct_hocon::Value::from(self.definition.take());
+        for path in [&["build"][..], &["image"], &["x-conduct", "bundle"]] {
+            definition.remove(path);
+        }
+        definition.set(if is_image { &["image"] } else { &["x-conduct", "bundle"] }, reference);
+        self.definition = canonicalize(&definition).to_json();
     }
 
-    /// Returns the image reference from the Compose file, or `None` if the service builds its image
-    /// or runs a bundle.
-    pub fn image(&self) -> Option<&str> {
-        self.definition["image"].as_str().filter(|_| self.definition["build"].is_null())
+    /// Reads the definition again, without the keys that need local files or other services.
+    pub(crate) fn read_service(&self, name: &str, origin: Origin, reader: &mut Reader) -> Service {
+        let mut definition = conduct_hocon::Value::from(self.definition.clone());
+        for path in [&["configs"][..], &["secrets"], &["x-conduct", "apart-from"]] {
+            definition.remove(path);
+        }
+        let document = self.declarations.clone().into();
+        Service {
+            is_job: self.is_job,
+            ..Service::read_keys(name, origin, &definition, &document, reader)
+        }
     }
 
     /// Describes how the service's Compose definition changes from `self` to `new`, with one line
@@ -110,6 +117,29 @@ impl Record {
         }
         lines
     }
+}
+
+/// Sets variables of a deployed service, as if they were in its Compose file.
+pub fn set_environment(
+    spec: &mut ServiceSpec,
+    variables: &[(String, String)],
+) -> Result<(), String> {
+    let mut record = Record::of(spec)?;
+    let mut definition = conduct_hocon::Value::from(record.definition.take());
+    for (name, value) in variables {
+        definition.set(&["environment", name], value.as_str());
+    }
+    record.definition = canonicalize(&definition).to_json();
+    record.store_in(spec);
+
+    for (name, component) in &mut spec.components {
+        if component.check.is_none()
+            && (record.sidecars.is_empty() || name.as_str() == IMAGE_COMPONENT)
+        {
+            component.environment.extend(variables.iter().cloned());
+        }
+    }
+    Ok(())
 }
 
 /// Reconstructs a Compose file from deployed services. Each item holds a service's name, recorded

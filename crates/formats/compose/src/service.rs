@@ -1,15 +1,19 @@
-//! Translates the keys of a Compose service into `bundle.conf` settings.
+//! Reads the keys of a Compose service into typed settings.
 //!
-//! Only values that need conversion are validated here. The `bundle.conf` reader validates the
-//! rest.
+//! Only syntax is validated here. `conduct_bundle::rules` validates the finished spec.
 
+use std::num::{NonZeroU16, NonZeroU32};
 use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
 use conduct_bundle::conf::is_ipc_sysctl;
-use conduct_hocon::{Kind, Object, Value};
-use conduct_model::{Constraint, SECRET_BYTES_MAX, SortedMap, SortedSet};
+use conduct_hocon::{Kind, Value};
+use conduct_model::{
+    Capability, Component, Constraint, Hook, Hostname, Mount, Network, Networking, Probe,
+    ProbeTest, ReplicaSlot, Restart, SECRET_BYTES_MAX, SecretName, SortedMap, SortedSet, TimeSpan,
+    VolumeAccess, VolumeName,
+};
 
 use crate::build::Build;
 use crate::document::{Reader, pairs_to_mapping};
@@ -17,7 +21,8 @@ use crate::networking::{self, Ports};
 use crate::project_dir::Entry;
 use crate::syntax::{Environment, parse_bytes, parse_millis, split_command};
 use crate::yaml::{
-    ComposeError, ComposeResult, entries, field, flag, items, mapping, required, spanned, text,
+    ComposeError, ComposeResult, entries, field, flag, items, parse_as, parse_at, parse_list,
+    required, spanned, text,
 };
 
 const SUPPORTED_KEYS: &[&str] = &[
@@ -59,6 +64,7 @@ const SUPPORTED_KEYS: &[&str] = &[
     "platform",
     "ports",
     "post_start",
+    "pre_start",
     "pre_stop",
     "privileged",
     "profiles",
@@ -132,7 +138,7 @@ pub(crate) const REPLICAS_MAX: u32 = 1000;
 
 /// Minimum start timeout. It is generous because services written for Docker expect no timeout at
 /// all, and a database can take a long time to initialize on its first start.
-pub(crate) const START_TIMEOUT_MILLIS_MIN: u64 = 120_000;
+pub(crate) const START_TIMEOUT_MIN: TimeSpan = TimeSpan::secs(120);
 
 /// Directory in the configuration archive that holds mounted files, laid out by target path.
 const FILES_DIR: &str = "files";
@@ -141,10 +147,6 @@ const FILES_DIR: &str = "files";
 /// fixed, services with the same image produce identical archives, which the cluster stores only
 /// once.
 pub const IMAGE_COMPONENT: &str = "main";
-
-/// The largest size that `bundle.conf` accepts, used to mean "unlimited". As in Docker, services
-/// have no limits by default.
-pub(crate) const UNLIMITED_BYTES: u64 = 1 << 50;
 
 #[derive(Debug, PartialEq, Eq)]
 pub enum Origin {
@@ -162,7 +164,7 @@ pub struct UpdateConfig {
     pub parallelism: u32,
     /// Delay between update steps.
     pub delay: Duration,
-    /// How long new instances must run before a rolling update step is considered successful.
+    /// How long the cluster monitors a release that changes the service.
     pub monitor: Option<Duration>,
 }
 
@@ -217,6 +219,32 @@ impl VolumeSeed {
     pub const FILE_NAME: &str = "file";
 }
 
+#[derive(Clone, Copy, Default)]
+pub(crate) struct Amounts {
+    pub(crate) cpu_millis: Option<u64>,
+    pub(crate) memory_bytes: Option<u64>,
+}
+
+/// The settings that apply to a whole instance. Unset ones come from the image or bundle.
+#[derive(Default)]
+pub(crate) struct Settings {
+    pub(crate) reservations: Amounts,
+    pub(crate) limits: Amounts,
+    pub(crate) start_timeout: Option<TimeSpan>,
+    pub(crate) stop_grace: Option<TimeSpan>,
+    pub(crate) restart: Option<Restart>,
+    pub(crate) max_per_node: Option<NonZeroU32>,
+    pub(crate) spread_labels: Vec<String>,
+    pub(crate) is_global: bool,
+    pub(crate) is_exclusive: bool,
+    pub(crate) replica: Option<ReplicaSlot>,
+    pub(crate) hostnames: SortedSet<Hostname>,
+    pub(crate) network: Option<Network>,
+    pub(crate) networking: Networking,
+    pub(crate) secrets: SortedSet<SecretName>,
+    pub(crate) remote_volumes: SortedMap<VolumeName, VolumeAccess>,
+}
+
 pub struct Service {
     pub name: String,
     pub replicas: u32,
@@ -232,10 +260,10 @@ pub struct Service {
     pub definition: Value,
     /// The top-level volumes, secrets, configs and networks that the service uses.
     pub(crate) declarations: Value,
-    /// Top-level `bundle.conf` settings generated for the service.
-    pub(crate) conf: Value,
-    /// `bundle.conf` settings generated for the service's main component.
-    pub(crate) component: Value,
+    pub(crate) settings: Settings,
+    pub(crate) component: Component,
+    /// Where each mount target and volume name is defined, for error messages.
+    pub(crate) locations: SortedMap<String, Value>,
     pub(crate) ports: Ports,
     pub constraints: Vec<Constraint>,
     /// Services in the same project that should not share a node with this one.
@@ -253,26 +281,20 @@ pub struct Service {
     pub secrets: SortedMap<String, Option<Vec<u8>>>,
     pub files: SortedMap<String, Entry>,
     pub update: UpdateConfig,
+    pub policies: conduct_api::ServicePolicies,
     /// Services that share this service's network namespace. Their dependencies, volumes, secrets
     /// and files are merged into this service.
     pub sidecars: Vec<Service>,
 }
 
 /// Returns the hostnames at which other services can reach a service.
-fn hostnames(name: &str, definition: &Value) -> Vec<Value> {
+fn hostnames(name: &str, definition: &Value) -> ComposeResult<SortedSet<Hostname>> {
     let aliases =
         entries(definition.get("networks")).flat_map(|(_, network)| items(network.get("aliases")));
     let others =
         ["container_name", "hostname"].into_iter().filter_map(|key| field(definition, key));
-    let all = others
-        .chain(aliases)
-        .chain(numbered_parent(definition))
-        .cloned()
-        .chain([spanned(definition, name)]);
-    all.map(|hostname| (hostname.to_line(), hostname))
-        .collect::<SortedMap<_, _>>()
-        .into_values()
-        .collect()
+    let all = others.chain(aliases).chain(numbered_parent(definition));
+    all.map(parse_as).chain([parse_at(definition, name)]).collect()
 }
 
 /// Returns the bundle component name for a sidecar. The name is chosen so that the main service's
@@ -284,18 +306,12 @@ pub fn sidecar_component(service: &str) -> String {
 /// Returns the original service name if this definition is a numbered replica, such as `db` for
 /// `db-0`.
 pub(crate) fn numbered_parent(definition: &Value) -> Option<&Value> {
-    let conf = definition.at("x-conduct.conf")?;
-    conf.get("apart-group")
-        .filter(|_| flag(conf, "numbered").is_ok_and(|is_numbered| is_numbered == Some(true)))
+    definition.at("x-conduct.replica.service")
 }
 
 /// Returns `NAME` if the service sets `network_mode: service:NAME`.
 pub(crate) fn joined_service(definition: &Value) -> Option<&str> {
     definition.get("network_mode")?.as_str().ok()?.strip_prefix("service:")
-}
-
-pub(crate) fn duration(millis: u64) -> Value {
-    format!("{millis} ms").into()
 }
 
 impl Service {
@@ -309,19 +325,33 @@ impl Service {
     ) -> Option<Service> {
         reader.problems.check_keys(definition, SUPPORTED_KEYS, IGNORED_KEYS);
         let origin = read_origin(definition, document, reader);
+        let origin = reader.problems.ok_or_report(origin)?;
+        Some(Service::read_keys(name, origin, definition, document, reader))
+    }
+
+    pub(crate) fn read_keys(
+        name: &str,
+        origin: Origin,
+        definition: &Value,
+        document: &Value,
+        reader: &mut Reader,
+    ) -> Service {
+        let hostnames =
+            reader.problems.ok_or_report(hostnames(name, definition)).unwrap_or_default();
         let mut service = Service {
             name: name.to_owned(),
             replicas: 1,
             depends_on: SortedSet::new(),
             is_job: false,
-            origin: reader.problems.ok_or_report(origin)?,
+            origin,
             platform: None,
             pull_policy: PullPolicy::default(),
             node_paths: SortedMap::new(),
             definition: definition.clone(),
             declarations: Value::object(),
-            conf: mapping(definition, [("hostnames", hostnames(name, definition).into())]),
-            component: mapping(definition, []),
+            settings: Settings { hostnames, ..Settings::default() },
+            component: Component::default(),
+            locations: SortedMap::new(),
             ports: Ports::default(),
             constraints: Vec::new(),
             apart_from: Vec::new(),
@@ -330,6 +360,7 @@ impl Service {
             secrets: SortedMap::new(),
             files: SortedMap::new(),
             update: UpdateConfig { parallelism: 1, ..UpdateConfig::default() },
+            policies: conduct_api::ServicePolicies::default(),
             sidecars: Vec::new(),
         };
 
@@ -345,16 +376,15 @@ impl Service {
             }
         }
 
-        service.ports.write(definition, &mut service.conf);
         networking::read_networks(
             name,
             definition,
             document,
-            &mut service.conf,
+            &mut service.settings.networking,
             &mut service.declarations,
             &mut reader.problems,
         );
-        Some(service)
+        service
     }
 
     pub(crate) fn check_volumes(&self, reader: &mut Reader) {
@@ -373,6 +403,11 @@ impl Service {
                 reader.problems.add(*ComposeError::at(&volume.location, message).help(help).0);
             }
         }
+    }
+
+    /// Returns whether the service gets instances, either now or on its schedule.
+    pub fn will_run(&self) -> bool {
+        self.replicas > 0 || self.policies.schedule.is_some()
     }
 
     /// Iterates over this service followed by its sidecars.
@@ -397,14 +432,14 @@ impl Service {
     /// Iterates over the bind mounts whose files are copied from the project directory. Yields each
     /// container path and its key in `files`.
     pub fn copied_mounts(&self) -> impl Iterator<Item = (&str, String)> {
-        let mounts = entries(self.component.at("container.mounts"));
-        let paths = mounts.map(|(target, _)| (target, self.mounted_path(target)));
+        let targets = self.component.container.mounts.keys();
+        let paths = targets.map(|target| (target.as_str(), self.mounted_path(target.as_str())));
         paths.filter(|(_, path)| self.files.contains_key(path))
     }
 
     /// Returns whether the service runs one instance on every eligible node.
     pub fn is_global(&self) -> bool {
-        self.conf.get("global").is_some()
+        self.settings.is_global
     }
 
     /// Translates one key of a Compose service definition into this service's settings. For
@@ -416,61 +451,22 @@ impl Service {
         document: &Value,
         reader: &mut Reader,
     ) -> ComposeResult<()> {
-        if matches!(key, "group_add" | "user") {
-            let is_too_large = |id: &str| id.parse::<u64>().is_ok_and(|id| id > u16::MAX.into());
-            if items(Some(value))
-                .iter()
-                .any(|entry| entry.as_str().is_ok_and(|ids| ids.split(':').any(is_too_large)))
-            {
-                return Err(ComposeError::at(value, "user and group IDs cannot exceed 65535")
-                    .help("choose a lower ID"));
-            }
-        }
-
-        let mut set_container = |setting: Value| {
-            self.component.set(&["container", &key.replace('_', "-")], spanned(value, setting));
-        };
+        let settings = &mut self.settings;
         match key {
-            "hostname" | "init" | "privileged" | "read_only" | "ulimits" | "user"
-            | "working_dir" => {
-                set_container(value.clone());
-            }
-            "command" | "entrypoint" => set_container(split_command(value)?),
-            "group_add" => set_container(Value::list(items(Some(value)).iter().cloned())),
-            "shm_size" => set_container(parse_bytes(value)?.into()),
-            "cap_add" | "cap_drop" => {
-                let short =
-                    |name: &str| spanned(value, name.to_uppercase().trim_start_matches("CAP_"));
-                set_container(Value::list(value.as_strings()?.into_iter().map(short)));
-            }
-            "extra_hosts" => {
-                let mut gateways = Vec::new();
-                for (host, address) in entries(Some(value)) {
-                    match address.as_str()?.trim_matches(['[', ']']) {
-                        "host-gateway" => gateways.push(spanned(address, host)),
-                        text => {
-                            let keys = ["container", "extra-hosts", host];
-                            self.component.set(&keys, spanned(address, text));
-                        }
-                    }
-                }
-                if !gateways.is_empty() {
-                    self.conf.set(&["networking", "host-gateways"], spanned(value, gateways));
+            "environment" => {
+                for (name, value) in entries(Some(value)).filter(|(_, value)| !value.is_null()) {
+                    self.component.environment.insert(name.to_owned(), parse_as(value)?);
                 }
             }
-            "environment" => self.component.set(&[key], value.clone()),
             "stop_signal" => {
                 let name =
                     format!("SIG{}", value.as_str()?.to_uppercase().trim_start_matches("SIG"));
-                self.component.set(&["stop-signal"], spanned(value, name));
+                self.component.stop_signal = Some(parse_at(value, &name)?);
             }
-            "stop_grace_period" => {
-                self.conf.set(&["stop-grace"], spanned(value, duration(parse_millis(value)?)));
-            }
-            "labels" | "annotations" => self.conf.set(&["annotations", key], value.clone()),
-            "cpus" => self.read_cpus("cpu-limit", value)?,
-            "mem_limit" => self.read_memory("memory-limit", value)?,
-            "mem_reservation" => self.read_memory("memory", value)?,
+            "stop_grace_period" => settings.stop_grace = Some(parse_duration(value)?),
+            "cpus" => settings.limits.cpu_millis = parse_cpus(value)?,
+            "mem_limit" => settings.limits.memory_bytes = parse_memory(value)?,
+            "mem_reservation" => settings.reservations.memory_bytes = parse_memory(value)?,
             "memswap_limit" => {
                 let limit = self
                     .definition
@@ -483,8 +479,6 @@ impl Service {
                     );
                 }
             }
-            "pids_limit" => self.read_pids(value)?,
-            "post_start" | "pre_stop" => self.read_hook(key, value, reader)?,
             "pull_policy" => {
                 self.pull_policy =
                     value.as_str()?.parse().map_err(|expected| value.type_error(expected))?;
@@ -492,7 +486,7 @@ impl Service {
             "scale" => self.replicas = parse_replicas(value)?,
             "platform" => self.platform = Some(value.clone()),
             "network_mode" => match value.as_str()? {
-                "host" => self.conf.set(&["network"], spanned(value, "host")),
+                "host" => settings.network = Some(Network::Host),
                 "bridge" | "default" | "none" => {}
                 other if other.starts_with("service:") => {}
                 other if other.starts_with("container:") => {
@@ -511,16 +505,21 @@ impl Service {
                 self.read_kernel_key(key, value, &mut reader.problems)?;
             }
             "dns" | "dns_search" => {
-                networking::read_setting(key, value, &self.definition, &mut self.conf)?;
+                networking::read_setting(key, value, &self.definition, &mut settings.networking)?;
             }
             "sysctls" => {
                 let mut network_sysctls = value.clone();
                 for (name, setting) in entries(Some(value)).filter(|(name, _)| is_ipc_sysctl(name))
                 {
-                    self.component.set(&["container", key, name], setting.clone());
+                    self.component.container.sysctls.insert(name.to_owned(), parse_as(setting)?);
                     network_sysctls.remove(&[name]);
                 }
-                networking::read_setting(key, &network_sysctls, &self.definition, &mut self.conf)?;
+                networking::read_setting(
+                    key,
+                    &network_sysctls,
+                    &self.definition,
+                    &mut settings.networking,
+                )?;
             }
             "tmpfs" => {
                 let (target, options) =
@@ -533,7 +532,7 @@ impl Service {
                     reader.problems.warn(value, "tmpfs options other than size are ignored");
                 }
                 let size = size.map(|size| parse_bytes(&spanned(value, size))).transpose()?;
-                self.mount_tmpfs(target, size, value);
+                self.mount(target, Mount::Tmpfs { bytes: size }, value)?;
             }
             "restart" => self.read_restart(value, reader)?,
             "ports" | "expose" => {
@@ -546,13 +545,18 @@ impl Service {
             "x-conduct" => {
                 let known = [
                     "apart-from",
+                    "autoscale",
                     "bundle",
                     "component",
                     "conf",
                     "domains",
                     "names",
                     "numbered",
+                    "rate_limit",
+                    "replica",
+                    "rollout",
                     "routes",
+                    "schedule",
                 ];
                 reader.problems.check_keys(value, &known, &[]);
                 field(value, "names")
@@ -560,7 +564,15 @@ impl Service {
                     .transpose()
                     .map_err(|error| error.named("names"))?;
                 for (name, check) in entries(value.get("names")) {
-                    self.component.set(&["health", "names", name], read_name_check(check, reader)?);
+                    let names = &mut self.component.health.get_or_insert_default().names;
+                    names.insert(parse_at(check, name)?, read_name_check(check, reader)?);
+                }
+                if let Some(slot) = field(value, "replica") {
+                    reader.problems.check_keys(slot, &["number", "service"], &[]);
+                    self.settings.replica = Some(ReplicaSlot {
+                        service: parse_as(required(slot, "service")?)?,
+                        number: parse_replicas(required(slot, "number")?)?,
+                    });
                 }
 
                 let others = field(value, "apart-from").map(Value::as_strings).transpose()?;
@@ -576,74 +588,90 @@ impl Service {
                     self.apart_from.push(other.to_owned());
                 }
             }
+            _ => self
+                .read_container_key(key, value, reader)
+                .map_err(|error| ComposeError(Box::new(error.0.named(key))))?,
+        }
+        Ok(())
+    }
+
+    fn read_container_key(
+        &mut self,
+        key: &str,
+        value: &Value,
+        reader: &mut Reader,
+    ) -> ComposeResult<()> {
+        if matches!(key, "group_add" | "user") {
+            let is_too_large = |id: &str| id.parse::<u64>().is_ok_and(|id| id > u16::MAX.into());
+            if items(Some(value))
+                .iter()
+                .any(|entry| entry.as_str().is_ok_and(|ids| ids.split(':').any(is_too_large)))
+            {
+                return Err(ComposeError::at(value, "user and group IDs cannot exceed 65535")
+                    .help("choose a lower ID"));
+            }
+        }
+
+        let container = &mut self.component.container;
+        match key {
+            "cap_add" => container.cap_add = parse_capabilities(value)?,
+            "cap_drop" => container.cap_drop = parse_capabilities(value)?,
+            "command" => container.command = Some(parse_list(&split_command(value)?)?),
+            "entrypoint" => container.entrypoint = Some(parse_list(&split_command(value)?)?),
+            "group_add" => container.group_add = parse_list(value)?,
+            "hostname" => container.hostname = Some(parse_as(value)?),
+            "init" => container.init = value.as_bool()?,
+            "pids_limit" => container.pids_limit = parse_pids(value)?,
+            "post_start" => container.post_start.push(read_hook(value, reader)?),
+            "pre_stop" => container.pre_stop.push(read_hook(value, reader)?),
+            "privileged" => container.privileged = value.as_bool()?,
+            "read_only" => container.read_only = value.as_bool()?,
+            "shm_size" => container.shm_bytes = Some(parse_bytes(value)?),
+            "user" => container.user = Some(parse_as(value)?),
+            "working_dir" => container.working_dir = Some(parse_as(value)?),
+            "ulimits" => {
+                for entry in value.as_object()?.entries().filter(|entry| !entry.value.is_null()) {
+                    if let Some(limit) = reader.problems.blocks().ulimit(entry.value) {
+                        container.ulimits.insert(parse_at(entry.value, entry.key)?, limit);
+                    }
+                }
+            }
+            "extra_hosts" => {
+                for (host, address) in entries(Some(value)) {
+                    match address.as_str()?.trim_matches(['[', ']']) {
+                        "host-gateway" => {
+                            _ = self
+                                .settings
+                                .networking
+                                .host_gateways
+                                .insert(host.trim_end_matches('.').to_owned());
+                        }
+                        ip => {
+                            _ = container
+                                .extra_hosts
+                                .insert(parse_at(address, host)?, parse_at(address, ip)?);
+                        }
+                    }
+                }
+            }
             // Keys that involve other services are handled at the project level.
             _ => {}
         }
         Ok(())
     }
 
-    fn read_hook(&mut self, key: &str, hook: &Value, reader: &mut Reader) -> ComposeResult<()> {
-        reader.problems.check_keys(
-            hook,
-            &["command", "environment", "user", "working_dir"],
-            &["privileged"],
-        );
-
-        let mut environment = Environment::new();
-        reader.assign_variables(
-            field(hook, "environment")
-                .map(|variables| pairs_to_mapping(variables, &['=']))
-                .transpose()?
-                .as_ref(),
-            &mut environment,
-        )?;
-
-        let optional = |key| field(hook, key).cloned().unwrap_or_else(Value::null);
-        let fields = [
-            ("command", split_command(required(hook, "command")?)?),
-            ("environment", Object::from_iter(environment).into()),
-            ("user", optional("user")),
-            ("working-dir", optional("working_dir")),
-        ];
-        self.add_to_list(&key.replace('_', "-"), mapping(hook, fields));
-        Ok(())
-    }
-
-    /// Sets the PID limit. For 0 or -1 (unlimited), the node's limit applies instead.
-    fn read_pids(&mut self, value: &Value) -> ComposeResult<()> {
-        if !matches!(value.as_str()?, "0" | "-1") {
-            self.component.set(&["container", "pids-limit"], value.clone());
-        }
-        Ok(())
-    }
-
-    /// Sets a CPU limit or reservation, unless it is 0, which means unlimited in Compose.
-    fn read_cpus(&mut self, key: &str, value: &Value) -> ComposeResult<()> {
-        if value.as_decimal()?.as_i64() != Some(0) {
-            self.conf.set(&[key], value.clone());
-        }
-        Ok(())
-    }
-
-    fn read_memory(&mut self, key: &str, value: &Value) -> ComposeResult<()> {
-        if let bytes @ 1.. = parse_bytes(value)? {
-            self.conf.set(&[key], spanned(value, bytes));
-        }
-        Ok(())
-    }
-
     fn read_restart(&mut self, value: &Value, reader: &mut Reader) -> ComposeResult<()> {
         let policy = match value.as_str()? {
-            "no" | "none" | "false" => "never",
-            "always" | "unless-stopped" | "any" => "always",
-            "on-failure" => "on-failure",
+            "no" | "none" | "false" => Restart::Never,
+            "always" | "unless-stopped" | "any" => Restart::Always,
+            "on-failure" => Restart::OnFailure,
             limited if limited.starts_with("on-failure:") => {
                 reader.problems.warn(value, "the number of restarts is ignored");
-                "on-failure"
+                Restart::OnFailure
             }
             _ => return Err(value.type_error("no, always, on-failure or unless-stopped").into()),
         };
-        self.conf.set(&["restart"], policy);
+        self.settings.restart = Some(policy);
         Ok(())
     }
 
@@ -667,27 +695,16 @@ impl Service {
         Ok((name, found))
     }
 
-    pub(crate) fn mount(&mut self, target: &str, mount: Value) {
-        let target = target.strip_suffix('/').unwrap_or(target);
-        self.component.set(&["container", "mounts", target], mount);
-    }
-
-    pub(crate) fn mount_source(
+    pub(crate) fn mount(
         &mut self,
         target: &str,
-        kind: &str,
-        source: &str,
-        is_read_only: bool,
+        mount: Mount,
         location: &Value,
-    ) {
-        let fields =
-            [("type", kind.into()), ("source", source.into()), ("read-only", is_read_only.into())];
-        self.mount(target, mapping(location, fields));
-    }
-
-    pub(crate) fn mount_tmpfs(&mut self, target: &str, size: Option<u64>, location: &Value) {
-        let size = size.map_or_else(Value::null, Value::from);
-        self.mount(target, mapping(location, [("type", "tmpfs".into()), ("size", size)]));
+    ) -> ComposeResult<()> {
+        let target = target.strip_suffix('/').unwrap_or(target);
+        self.component.container.mounts.insert(parse_at(location, target)?, mount);
+        self.locations.insert(target.to_owned(), location.clone());
+        Ok(())
     }
 
     fn read_secret(
@@ -716,14 +733,15 @@ impl Service {
         reader.budget.spend(value.as_ref().map_or(0, Vec::len), usage.span())?;
         let name = text(declared, "name")?.unwrap_or(key);
         self.secrets.insert(name.to_owned(), value);
-        self.conf.set(&["secrets", name], mapping(usage, []));
+        let name: SecretName = parse_at(usage, name)?;
+        self.settings.secrets.insert(name.clone());
 
         // Bundles read secrets from `$CONDUCT_SECRETS` and may not have a container to mount into.
         if matches!(self.origin, Origin::Image(_) | Origin::Build(_))
             || usage.get("target").is_some()
         {
             let target = absolute("/run/secrets", text(usage, "target")?.unwrap_or(key));
-            self.mount_source(&target, "secret", name, true, usage);
+            self.mount(&target, Mount::Secret(name), usage)?;
         }
         Ok(())
     }
@@ -744,7 +762,7 @@ impl Service {
 
         let target = absolute("", text(usage, "target")?.unwrap_or(key));
         let name = self.mounted_path(&target);
-        self.mount_source(&target, "configuration", &name, true, usage);
+        self.mount(&target, Mount::Configuration { path: name.clone(), read_only: true }, usage)?;
         let content = match (text(declared, "content")?, field(declared, "environment")) {
             (Some(content), _) => content.to_owned(),
             (None, Some(name)) => reader.variable(name)?,
@@ -763,43 +781,40 @@ impl Service {
             ["disable", "interval", "retries", "start_interval", "start_period", "test", "timeout"];
         reader.problems.check_keys(check, &supported, &[]);
 
-        let mut liveness = parse_probe(check)?;
-        let has_test = liveness.get("type").is_some();
-        let read_millis = |key| {
+        let test = parse_test(check)?;
+        let read_duration = |key| {
             ComposeResult::Ok(
-                field(check, key).map(parse_millis).transpose()?.filter(|value| *value > 0),
+                field(check, key)
+                    .map(parse_duration)
+                    .transpose()?
+                    .filter(|span| *span > TimeSpan::ZERO),
             )
         };
-        let retries =
-            field(check, "retries").map(Value::as_u64).transpose()?.filter(|count| *count > 0);
+        let retries = field(check, "retries")
+            .map(|count| count.as_i64_in(0..=u32::MAX.into()))
+            .transpose()?;
         // Use Docker's defaults. Without a `test`, the image's health check keeps its own settings.
-        let interval = read_millis("interval")?.unwrap_or(30_000);
-        let tries = retries.unwrap_or(3);
-        let timeout = read_millis("timeout")?.unwrap_or(30_000);
-        for (key, value) in [
-            ("interval", duration(interval)),
-            ("timeout", duration(timeout)),
-            ("retries", tries.into()),
-        ] {
-            if has_test || field(check, key).is_some() {
-                liveness.set(&[key], spanned(check, value));
-            }
-        }
+        let interval = read_duration("interval")?.unwrap_or(TimeSpan::secs(30));
+        let timeout = read_duration("timeout")?.unwrap_or(TimeSpan::secs(30));
+        let retries = retries.filter(|count| *count > 0).unwrap_or(3) as u32;
+        let is_set = |key| test != ProbeTest::Auto || field(check, key).is_some();
+        let health = self.component.health.get_or_insert_default();
+        health.liveness = Probe {
+            interval: is_set("interval").then_some(interval),
+            timeout: is_set("timeout").then_some(timeout),
+            retries: NonZeroU32::new(retries).filter(|_| is_set("retries")),
+            test,
+        };
+        // Without a retry limit, the node keeps probing until the start timeout.
+        health.start = Probe {
+            interval: read_duration("start_interval")?.or(health.liveness.interval),
+            retries: None,
+            ..health.liveness.clone()
+        };
 
-        let mut start = liveness.clone();
-        // Without a retry limit, the node keeps probing until `start-timeout`.
-        start.remove(&["retries"]);
-        if let Some(interval) = read_millis("start_interval")? {
-            start.set(&["interval"], spanned(check, duration(interval)));
-        }
-        self.component.set(&["health", "start"], spanned(check, start));
-        self.component.set(&["health", "liveness"], spanned(check, liveness));
-
-        let limit = interval
-            .saturating_mul(tries)
-            .saturating_add(read_millis("start_period")?.unwrap_or(0));
-        self.conf
-            .set(&["start-timeout"], spanned(check, duration(limit.max(START_TIMEOUT_MILLIS_MIN))));
+        let period = read_duration("start_period")?.map_or(0, TimeSpan::as_millis);
+        let limit = interval.as_millis().saturating_mul(retries.into()).saturating_add(period);
+        self.settings.start_timeout = Some(TimeSpan::millis(limit).max(START_TIMEOUT_MIN));
         Ok(())
     }
 
@@ -812,17 +827,23 @@ impl Service {
         self.replicas = field(deploy, "replicas").map_or(Ok(self.replicas), parse_replicas)?;
 
         let resources = read_block(deploy, "resources", &["limits", "reservations"], &[], reader);
-        for (key, cpus, memory) in
-            [("limits", "cpu-limit", "memory-limit"), ("reservations", "nr-of-cpus", "memory")]
-        {
+        for key in ["limits", "reservations"] {
             let amounts =
                 read_block(&resources, key, &["cpus", "devices", "memory", "pids"], &[], reader);
-            field(&amounts, "pids").map_or(Ok(()), |value| self.read_pids(value))?;
+            let pids = &mut self.component.container.pids_limit;
+            *pids = field(&amounts, "pids").map_or(Ok(None), parse_pids)?.or(*pids);
             for request in items(amounts.get("devices")) {
                 self.read_gpus(request, &mut reader.problems)?;
             }
-            field(&amounts, "cpus").map_or(Ok(()), |value| self.read_cpus(cpus, value))?;
-            field(&amounts, "memory").map_or(Ok(()), |value| self.read_memory(memory, value))?;
+            let own = if key == "limits" {
+                &mut self.settings.limits
+            } else {
+                &mut self.settings.reservations
+            };
+            own.cpu_millis =
+                field(&amounts, "cpus").map_or(Ok(None), parse_cpus)?.or(own.cpu_millis);
+            own.memory_bytes =
+                field(&amounts, "memory").map_or(Ok(None), parse_memory)?.or(own.memory_bytes);
         }
 
         let policy = read_block(
@@ -849,14 +870,12 @@ impl Service {
         self.constraints = constraints
             .filter_map(|value| reader.problems.ok_or_report(parse_constraint(value)))
             .collect();
-        if let Some(preferences) = field(&placement, "preferences") {
-            let labels = items(Some(preferences)).iter().map(spread_label);
-            let labels = Value::list(labels.collect::<ComposeResult<Vec<_>>>()?);
-            self.conf.set(&["spread"], spanned(preferences, labels));
-        }
-        if let Some(limit) = field(&placement, "max_replicas_per_node") {
-            self.conf.set(&["max-per-node"], limit.clone());
-        }
+        self.settings.spread_labels = items(placement.get("preferences"))
+            .iter()
+            .map(spread_label)
+            .collect::<ComposeResult<_>>()?;
+        self.settings.max_per_node =
+            field(&placement, "max_replicas_per_node").map(parse_count).transpose()?;
 
         let supported = ["delay", "failure_action", "monitor", "order", "parallelism"];
         let update =
@@ -875,7 +894,7 @@ impl Service {
                 ("failure_action", action) if action != "rollback" => {
                     reader
                         .problems
-                        .warn(value, "failure_action is ignored: a failed update is rolled back");
+                        .warn(value, "failure_action is ignored: a failed update is rolled back, unless you pass --no-rollback");
                 }
                 _ => {}
             }
@@ -894,7 +913,7 @@ impl Service {
                     );
                     return Err(error.help("remove the replica count"));
                 }
-                self.conf.set(&["global"], spanned(required(deploy, "mode")?, true));
+                self.settings.is_global = true;
             }
             Some(other) => {
                 let error = ComposeError::unsupported(
@@ -908,9 +927,55 @@ impl Service {
     }
 }
 
-/// Converts a health check's `test` into a `bundle.conf` probe. The probe has no `type` if there is
-/// no test.
-fn parse_probe(check: &Value) -> ComposeResult<Value> {
+fn read_hook(hook: &Value, reader: &mut Reader) -> ComposeResult<Hook> {
+    reader.problems.check_keys(
+        hook,
+        &["command", "environment", "user", "working_dir"],
+        &["privileged"],
+    );
+    let variables = field(hook, "environment")
+        .map(|variables| pairs_to_mapping(variables, &['=']))
+        .transpose()?;
+    let mut environment = Environment::new();
+    reader.assign_variables(variables.as_ref(), &mut environment)?;
+    Ok(Hook {
+        command: parse_list(&split_command(required(hook, "command")?)?)?,
+        user: text(hook, "user")?.map(str::to_owned),
+        working_dir: text(hook, "working_dir")?.map(str::to_owned),
+        environment: environment.into_iter().collect(),
+    })
+}
+
+fn parse_capabilities(value: &Value) -> ComposeResult<SortedSet<Capability>> {
+    let parse = |name: &str| parse_at(value, name.to_uppercase().trim_start_matches("CAP_"));
+    value.as_strings()?.into_iter().map(parse).collect()
+}
+
+fn parse_duration(value: &Value) -> ComposeResult<TimeSpan> {
+    parse_millis(value).map(TimeSpan::millis)
+}
+
+fn parse_count(value: &Value) -> ComposeResult<NonZeroU32> {
+    parse_as(value).map_err(|_| value.type_error("a positive whole number").into())
+}
+
+/// For 0 or -1 (unlimited), the node's limit applies.
+fn parse_pids(value: &Value) -> ComposeResult<Option<NonZeroU32>> {
+    (!matches!(value.as_str()?, "0" | "-1")).then(|| parse_count(value)).transpose()
+}
+
+/// Parses a CPU count into millicores. As for memory, 0 means unset.
+fn parse_cpus(value: &Value) -> ComposeResult<Option<u64>> {
+    let millis =
+        value.as_decimal()?.mul_ceil(1000).ok_or_else(|| value.type_error("a number of CPUs"))?;
+    Ok((millis > 0).then_some(millis))
+}
+
+fn parse_memory(value: &Value) -> ComposeResult<Option<u64>> {
+    Ok(Some(parse_bytes(value)?).filter(|bytes| *bytes > 0))
+}
+
+fn parse_test(check: &Value) -> ComposeResult<ProbeTest> {
     let test = match field(check, "test") {
         _ if flag(check, "disable")? == Some(true) => vec!["NONE"],
         Some(test) if matches!(test.kind(), Kind::List(_)) => test.as_strings()?,
@@ -918,13 +983,11 @@ fn parse_probe(check: &Value) -> ComposeResult<Value> {
         None => Vec::new(),
     };
 
-    let command = |words: &[&str]| {
-        let words = Value::list(words.iter().map(|word| Value::from(*word)));
-        mapping(check, [("type", "command".into()), ("command", words)])
-    };
+    let command =
+        |words: &[&str]| ProbeTest::Command(words.iter().map(|word| (*word).to_owned()).collect());
     Ok(match test.as_slice() {
-        [] => mapping(check, []),
-        ["NONE", ..] => mapping(check, [("type", "none".into())]),
+        [] => ProbeTest::Auto,
+        ["NONE", ..] => ProbeTest::None,
         ["CMD", words @ ..] => command(words),
         ["CMD-SHELL", words @ ..] => command(&[&["/bin/sh", "-c"], words].concat()),
         _ => return Err(ComposeError::at(check, "test must start with CMD, CMD-SHELL or NONE")),
@@ -933,30 +996,28 @@ fn parse_probe(check: &Value) -> ComposeResult<Value> {
 
 /// Parses the health check of a DNS name in `x-conduct.names`. The name only routes to instances
 /// that pass the check, which is either an HTTP probe or a `test` command as in `healthcheck`.
-fn read_name_check(check: &Value, reader: &mut Reader) -> ComposeResult<Value> {
+fn read_name_check(check: &Value, reader: &mut Reader) -> ComposeResult<Probe> {
     let keys = ["interval", "path", "port", "retries", "test", "timeout"];
     reader.problems.check_keys(check, &keys, &[]);
-    let mut probe = match (field(check, "test"), field(check, "port"), field(check, "path")) {
-        (Some(_), None, None) => parse_probe(check)?,
-        (None, Some(port), Some(path)) => mapping(
-            check,
-            [("type", "http".into()), ("port", port.clone()), ("path", path.clone())],
-        ),
+    let test = match (field(check, "test"), field(check, "port"), field(check, "path")) {
+        (Some(_), None, None) => parse_test(check)?,
+        (None, Some(port), Some(path)) => ProbeTest::Http {
+            port: NonZeroU16::new(port.as_i64_in(1..=65_535)? as u16),
+            path: parse_as(path)?,
+            statuses: Vec::new(),
+        },
         _ => {
             let error = ComposeError::at(check, "a name needs either a port and a path, or a test");
             return Err(error.help("as in db-primary: {port: 8008, path: /primary}"));
         }
     };
 
-    for key in ["interval", "timeout"] {
-        if let Some(value) = field(check, key) {
-            probe.set(&[key], spanned(value, duration(parse_millis(value)?)));
-        }
-    }
-    if let Some(retries) = field(check, "retries") {
-        probe.set(&["retries"], retries.clone());
-    }
-    Ok(probe)
+    Ok(Probe {
+        test,
+        interval: field(check, "interval").map(parse_duration).transpose()?,
+        timeout: field(check, "timeout").map(parse_duration).transpose()?,
+        retries: field(check, "retries").map(parse_count).transpose()?,
+    })
 }
 
 fn read_origin(definition: &Value, document: &Value, reader: &mut Reader) -> ComposeResult<Origin> {
@@ -1033,11 +1094,11 @@ fn parse_constraint(value: &Value) -> ComposeResult<Constraint> {
 }
 
 /// Extracts the label from a placement preference, such as `rack` from `spread: node.labels.rack`.
-fn spread_label(preference: &Value) -> ComposeResult<Value> {
+fn spread_label(preference: &Value) -> ComposeResult<String> {
     let value = required(preference, "spread")?;
     let label = value.as_str()?.strip_prefix("node.labels.");
     let label = label.ok_or_else(|| value.type_error("a label such as node.labels.zone"))?;
-    Ok(spanned(value, label))
+    Ok(label.to_owned())
 }
 
 #[cfg(test)]

@@ -5,18 +5,11 @@
 //! in one network namespace.
 
 use conduct_hocon::Value;
-use conduct_model::SortedMap;
+use conduct_model::{ComponentName, SortedMap};
 
 use crate::document::Problems;
-use crate::service::{IMAGE_COMPONENT, Origin, Service, UNLIMITED_BYTES, duration, joined_service};
-use crate::yaml::{ComposeError, ComposeResult, entries, field, required};
-
-/// Name of the annotation that maps each sidecar service to its image.
-pub const SIDECARS_ANNOTATION: &str = "conduct-sidecars";
-/// Name of the bundle annotation that defines the start order by listing each component's
-/// dependencies.
-const START_AFTER_ANNOTATION: &str = "conduct-start-after";
-const IMAGE_TAGS: &str = "annotations.com.lightbend.conductr.oci-image-tags";
+use crate::service::{Origin, Service, joined_service};
+use crate::yaml::{ComposeError, ComposeResult, entries, field, parse_at, required};
 
 /// Compose keys that a sidecar cannot set, because they apply to the shared network namespace or
 /// the whole instance.
@@ -32,8 +25,11 @@ const HOST_ONLY_KEYS: &[&str] = &[
     "ports",
     "sysctls",
     "x-conduct.apart-from",
+    "x-conduct.autoscale",
     "x-conduct.conf",
     "x-conduct.domains",
+    "x-conduct.rate_limit",
+    "x-conduct.rollout",
     "x-conduct.routes",
 ];
 
@@ -82,21 +78,11 @@ pub(crate) fn move_into_hosts(
         };
         problems.ok_or_report(check_sidecar(host, &sidecar));
 
-        for (key, resource) in [("memory-limit", "memory"), ("cpu-limit", "CPUs")] {
-            let (limited, other) = match (host.conf.get(key), sidecar.conf.get(key)) {
-                (Some(limit), None) => (limit, &sidecar.name),
-                (None, Some(limit)) => (limit, &host.name),
-                _ => continue,
-            };
-            let message = format!(
-                "this limit has no effect: services in one network share their {resource}; give {other} a limit too"
-            );
-            problems.warn(limited, message);
-        }
+        warn_about_lone_limits(host, &sidecar, problems);
+        warn_about_lone_limits(&sidecar, host, problems);
 
-        let default = Value::from("on-failure");
-        let host_policy = host.conf.get("restart").unwrap_or(&default);
-        if sidecar.conf.get("restart").is_some_and(|policy| policy != host_policy)
+        let host_policy = host.settings.restart.unwrap_or_default();
+        if sidecar.settings.restart.is_some_and(|policy| policy != host_policy)
             && let Some(location) = ["deploy.restart_policy", "restart"]
                 .iter()
                 .find_map(|key| sidecar.definition.at(key))
@@ -165,90 +151,48 @@ fn check_sidecar(host: &Service, sidecar: &Service) -> ComposeResult<()> {
     Ok(())
 }
 
-/// Merges the `bundle.conf` of a sidecar's image into `conf`, the `bundle.conf` of the main
-/// service's image.
-pub fn add_sidecar_image(conf: &mut Value, sidecar: &Service, image: &Value) {
-    let name = sidecar.component_name();
-    for parent in ["components", IMAGE_TAGS] {
-        if let Some(value) = image.at(parent).and_then(|components| components.get(IMAGE_COMPONENT))
+fn warn_about_lone_limits(limited: &Service, other: &Service, problems: &mut Problems) {
+    let [own, others] = [limited, other].map(|service| service.settings.limits);
+    for (resource, limits, paths) in [
+        (
+            "memory",
+            (own.memory_bytes, others.memory_bytes),
+            ["deploy.resources.limits.memory", "mem_limit"],
+        ),
+        ("CPUs", (own.cpu_millis, others.cpu_millis), ["deploy.resources.limits.cpus", "cpus"]),
+    ] {
+        if let (Some(_), None) = limits
+            && let Some(location) = paths.iter().find_map(|path| limited.definition.at(path))
         {
-            conf.set(&Vec::from_iter(parent.split('.').chain([&*name])), value.clone());
+            let message = format!(
+                "this limit has no effect: services in one network share their {resource}; give {} a limit too",
+                other.name
+            );
+            problems.warn(location, message);
         }
     }
-    // Only the host service declares endpoints.
-    conf.set(&["components", &name, "endpoints"], Value::object());
 }
 
-/// Merges a sidecar's top-level settings, such as resources and timeouts, into the main service's
-/// `conf`.
-pub(crate) fn merge_sidecar_settings(
-    conf: &mut Value,
+/// Returns the components of `host` that must be healthy before `sidecar` starts.
+pub(crate) fn awaited_components(
     host: &Service,
     sidecar: &Service,
-    sidecar_conf: &Value,
-) {
-    let both = |conf: &Value, key: &str, read: fn(&Value) -> Option<u64>| {
-        [conf, sidecar_conf].map(|settings| settings.get(key).and_then(read))
-    };
-    let sum = |all: [Option<u64>; 2]| all.into_iter().flatten().reduce(u64::saturating_add);
-
-    for key in ["cpu-limit", "disk-space", "memory", "memory-limit", "nr-of-cpus"] {
-        let is_cpu = key.contains("cpu");
-        let amounts = if is_cpu {
-            both(conf, key, |value| value.as_decimal().ok()?.mul_ceil(1000))
-        } else {
-            both(conf, key, |value| value.as_bytes().ok())
-        };
-        match sum(amounts) {
-            Some(_) if key.ends_with("-limit") && amounts.contains(&None) => {
-                conf.remove(&[key]);
-            }
-            Some(millis) if is_cpu => {
-                let cpus = Value::number(&format!("{}.{:03}", millis / 1000, millis % 1000));
-                conf.set(&[key], cpus.expect("formatted as a valid number"));
-            }
-            Some(bytes) => conf.set(&[key], bytes.min(UNLIMITED_BYTES)),
-            None => {}
-        }
-    }
-
-    let [start, stop] = ["start-timeout", "stop-grace"]
-        .map(|key| both(conf, key, |value| value.as_duration_ms().ok()));
-    for (key, millis) in [("start-timeout", sum(start)), ("stop-grace", stop[0].max(stop[1]))] {
-        if let Some(millis) = millis {
-            conf.set(&[key], duration(millis));
-        }
-    }
-
-    for (name, usage) in entries(sidecar_conf.get("secrets")) {
-        conf.set(&["secrets", name], usage.clone());
-    }
-    for (name, writers) in entries(sidecar_conf.get("remote-volumes")) {
-        conf.set(&["remote-volumes", name], writers.clone());
-    }
-    if let Some(exclusive) = sidecar_conf.get("exclusive") {
-        conf.set(&["exclusive"], exclusive.clone());
-    }
-
-    let image = if let Origin::Image(name) = &sidecar.origin { name } else { "built" };
-    conf.set(&["annotations", SIDECARS_ANNOTATION, &sidecar.name], image);
+) -> ComposeResult<Vec<ComponentName>> {
     // Only wait for `service_healthy`. Waiting in other cases would deadlock if the host becomes
     // ready only once its sidecar is listening.
-    let awaited = entries(sidecar.definition.get("depends_on"))
+    entries(sidecar.definition.get("depends_on"))
         .filter(|(_, dependency)| field(dependency, "condition") == Some(&"service_healthy".into()))
-        .filter_map(|(name, _)| host.with_sidecars().find(|service| service.name == name));
-    let awaited: Vec<_> = awaited.map(Service::component_name).collect();
-    if !awaited.is_empty() {
-        let keys = ["annotations", START_AFTER_ANNOTATION, &sidecar.component_name()];
-        conf.set(&keys, awaited.join(" "));
-    }
+        .filter_map(|(name, _)| host.with_sidecars().find(|service| service.name == name))
+        .map(|service| parse_at(&service.definition, &service.component_name()))
+        .collect()
 }
 
 #[cfg(test)]
 mod tests {
     use serde_json::json;
 
-    use crate::{Base, Project, Reader, Record, add_sidecar_image, export, overlay};
+    use crate::spec::tests::image;
+    use crate::{Project, Reader, Record, build_spec, export};
 
     fn read(services: &str) -> (Project, Vec<String>) {
         let mut reader = Reader::default();
@@ -272,22 +216,25 @@ mod tests {
         assert_eq!(names, ["z", "vpn", "a"]);
 
         let vpn = &project.services[1];
-        let image = json!({"components": {"main": {"endpoints": {
-            "main-tcp-9": {"bind-protocol": "tcp", "bind-port": 9},
-        }}}});
-        let mut base = image.clone().into();
-        add_sidecar_image(&mut base, &vpn.sidecars[0], &image.into());
-        assert_eq!(base.to_json()["components"]["sidecar-app"]["endpoints"], json!({}));
-        let conf = overlay("p", vpn, Base::Image(&base), &mut Default::default()).to_json();
-        assert_eq!(conf["components"]["sidecar-app"]["container"], json!({"user": "www"}));
-        assert_eq!([&conf["memory"], &conf["memory-limit"]], [128 << 20, 300 << 20]);
-        assert_eq!((conf["nr-of-cpus"].as_f64(), conf.get("cpu-limit")), (Some(0.1), None));
-        assert_eq!(conf.get("restart"), None);
-        assert_eq!(conf["annotations"]["conduct-start-after"], json!({"sidecar-app": "main"}));
+        let mut base = image("1", 9);
+        base.add_sidecar(&vpn.sidecars[0], image("1", 9)).unwrap();
+        let spec = build_spec("p", vpn, &base, &mut Default::default());
+        let sidecar = &spec.components["sidecar-app"];
+        assert!(sidecar.endpoints.is_empty());
+        assert_eq!(sidecar.container.user.as_deref(), Some("www"));
+        assert_eq!(
+            (spec.resources.memory_bytes, spec.memory_limit_bytes),
+            (128 << 20, Some(300 << 20))
+        );
+        assert_eq!((spec.resources.cpu_millis, spec.cpu_limit_millis), (100, None));
+        assert_eq!(spec.restart.as_str(), "on-failure");
+        assert_eq!(json!(sidecar.starts_after), json!(["main"]));
+        assert_eq!(
+            json!([spec.depends_on, project.services[2].depends_on]),
+            json!([["z"], ["vpn"]])
+        );
 
-        let [record, dependent] =
-            [vpn, &project.services[2]].map(|service| Record::new(service, [].into()));
-        assert_eq!([record.depends_on(), dependent.depends_on()], [["z"], ["vpn"]]);
+        let record = Record::new(vpn, [].into());
         let exported = export("p", &[("vpn", &record, Some(2))]).unwrap();
         assert_eq!(exported["services"]["app"]["network_mode"], "service:vpn");
     }

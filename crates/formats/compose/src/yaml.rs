@@ -1,9 +1,7 @@
-//! Parses YAML into the HOCON values used for `bundle.conf`.
-//!
-//! Values keep their source spans, so errors found later by the `bundle.conf` reader still point at
-//! the Compose file.
+//! Parses YAML into values that keep their source spans, so that errors point at the Compose file.
 
 use std::fmt::Display;
+use std::str::FromStr;
 use std::sync::Arc;
 
 use conduct_hocon::{Diagnostic, HoconError, Kind, Object, Position, Source, Span, Value};
@@ -71,6 +69,19 @@ pub(crate) fn text<'v>(value: &'v Value, key: &str) -> ComposeResult<Option<&'v 
 
 pub(crate) fn flag(value: &Value, key: &str) -> ComposeResult<Option<bool>> {
     Ok(field(value, key).map(Value::as_bool).transpose().map_err(|error| error.named(key))?)
+}
+
+pub(crate) fn parse_as<T: FromStr<Err: Display>>(value: &Value) -> ComposeResult<T> {
+    parse_at(value, value.as_str()?)
+}
+
+/// Parses `text`, attributing any error to `location`.
+pub(crate) fn parse_at<T: FromStr<Err: Display>>(location: &Value, text: &str) -> ComposeResult<T> {
+    text.parse().map_err(|error| ComposeError::at(location, error))
+}
+
+pub(crate) fn parse_list<T: FromStr<Err: Display>>(value: &Value) -> ComposeResult<Vec<T>> {
+    items(Some(value)).iter().map(parse_as).collect()
 }
 
 /// Returns the items of a list. Any other non-null value is treated as a one-item list, a shorthand

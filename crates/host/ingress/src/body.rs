@@ -356,12 +356,21 @@ pub(crate) struct Pump {
     /// Response bytes that can accumulate in the upstream HTTP/2 connection while the client is not
     /// reading. They count toward the client's memory usage.
     pub(crate) backlog_bytes: usize,
+    /// Since when the pump has been waiting for the sender.
+    pub(crate) waiting_since: Option<tokio::time::Instant>,
     compressor: Option<(Box<GzEncoder<Vec<u8>>>, Charge)>,
 }
 
 impl Pump {
     pub(crate) fn new(idle_timeout: Duration) -> Pump {
-        Pump { idle_timeout, bytes_max: u64::MAX, bytes: 0, backlog_bytes: 0, compressor: None }
+        Pump {
+            idle_timeout,
+            bytes_max: u64::MAX,
+            bytes: 0,
+            backlog_bytes: 0,
+            waiting_since: None,
+            compressor: None,
+        }
     }
 
     pub(crate) fn enable_compression(&mut self) {
@@ -401,11 +410,13 @@ impl Pump {
             if is_end {
                 return Ok(());
             } else if is_pending {
+                self.waiting_since = Some(tokio::time::Instant::now());
                 tokio::select! {
                     biased;
                     filled = timeout(idle_timeout, source.fill()) => filled.map_err(|_| BodyError::IdleTimeout)??,
                     () = sink.wait_for_reset() => return Err(BodyError::WriteFailed),
                 }
+                self.waiting_since = None;
             }
         }
     }

@@ -77,6 +77,8 @@ impl std::fmt::Debug for Dialer {
 
 /// The ready instances behind a route.
 pub(crate) struct Instances {
+    /// Name of the route in traffic reports.
+    pub(crate) route: Arc<str>,
     pub(crate) endpoint: EndpointId,
     /// Tracks whether the service endpoint usually responds quickly. Shared by all routes to that
     /// endpoint.
@@ -101,6 +103,7 @@ impl Instances {
         let is_awaited = false;
         let resume_permits = Arc::new(Semaphore::new(RESUMED_REQUESTS_MAX));
         Instances {
+            route: Arc::default(),
             endpoint,
             responsiveness,
             instances,

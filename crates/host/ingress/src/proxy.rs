@@ -578,6 +578,7 @@ impl<'a> Exchange<'a> {
             let mut attempt = release.map(|bundle| {
                 self.proxy.traffic.start_attempt(
                     bundle,
+                    &instances.route,
                     &instance,
                     &instances.responsiveness,
                     started_at,
@@ -687,6 +688,9 @@ impl<'a> Exchange<'a> {
             EarlyExit::Aborted
         };
 
+        let mut pump = Pump::new(timeout_or(limits.content_idle_max));
+        let mut has_length = false;
+        let mut is_truncated = false;
         let download = async {
             let response_timeout = async {
                 // The upload is polled just before, so no waker is needed.
@@ -715,12 +719,12 @@ impl<'a> Exchange<'a> {
 
             instance.record_success();
             target.instances.responsiveness.record_response(started_at.elapsed());
-            if let Some(attempt) = attempt.take() {
+            if let Some(attempt) = attempt.as_mut() {
                 attempt.record_response(response.status >= 500);
             }
             record.start_response(proxy, response.status);
 
-            let mut pump = Pump::new(timeout_or(limits.content_idle_max));
+            has_length = matches!(response.length, BodyLength::Exact(_));
             set_cookies(target, instance, request, response);
             options::set_headers(options, response, target.is_secure);
             if is_http2 {
@@ -740,14 +744,22 @@ impl<'a> Exchange<'a> {
                 async { pump.run(&mut source, &mut responder.start_response(response)?).await }
                     .await;
             record.bytes = pump.bytes;
+            is_truncated = matches!(result, Err(BodyError::Truncated | BodyError::Malformed));
             result.map_err(|_| AttemptError::Fatal(EarlyExit::Aborted))
         };
 
-        tokio::select! {
+        let result = tokio::select! {
             biased;
-            exit = upload => return Err(AttemptError::Fatal(exit)),
-            result = download => result?,
+            exit = upload => Err(AttemptError::Fatal(exit)),
+            result = download => result,
+        };
+        // A body of unknown length may be an event stream, which is allowed to pause.
+        let is_stalled =
+            has_length && pump.waiting_since.is_some_and(|at| at.elapsed() >= limits.silence_max);
+        if let Some(attempt) = attempt.take_if(|_| is_truncated || is_stalled) {
+            attempt.record_broken_body();
         }
+        result?;
         drop(sink);
 
         if response.status == 101 {

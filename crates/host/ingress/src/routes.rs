@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use conduct_io::tasks::spawn_once;
 use conduct_model::{BundleName, RateLimit, RouteOptions, SortedMap, SortedSet, SystemName};
-use conduct_routing::{EndpointId, Limiter, Router, RoutingTable};
+use conduct_routing::{EndpointId, Limiter, RequestPattern, Router, RoutingTable};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -164,7 +164,7 @@ pub(crate) async fn apply_updates(
 
 impl Routes {
     /// Returns the bundle ID under which an instance's requests are counted, or `None` if they are
-    /// not counted. The ingress counts them only when a rollout or autoscaling needs the numbers.
+    /// not counted. Requests to a plain bundle are counted only for rollouts and autoscaling.
     pub(crate) fn release_at(&self, instance: SocketAddr) -> Option<&str> {
         Some(&self.routing.table.releases.get(&instance)?.0)
     }
@@ -189,7 +189,9 @@ impl Routes {
         let responsiveness: SortedMap<EndpointId, Arc<Responsiveness>> =
             routing.table.endpoints.iter().map(|id| (id.clone(), previous_score(id))).collect();
 
-        let build_upstream = |endpoint: &EndpointId, addresses: &SortedSet<SocketAddr>| {
+        let build_upstream = |route: String,
+                              endpoint: &EndpointId,
+                              addresses: &SortedSet<SocketAddr>| {
             let build_group = |addresses: Vec<SocketAddr>| {
                 let known = addresses.iter().filter_map(|address| instances.get(address));
                 Instances::new(endpoint.clone(), known.cloned().collect())
@@ -199,6 +201,7 @@ impl Routes {
             upstream.releases =
                 releases.map(|(buckets, part)| (buckets, build_group(part))).collect();
             upstream.responsiveness = responsiveness.get(endpoint).cloned().unwrap_or_default();
+            upstream.route = route.into();
             upstream.is_sticky = routing.table.is_sticky(addresses);
             upstream.is_awaited = addresses.is_empty() && routing.table.awaited.contains(endpoint);
             upstream
@@ -215,10 +218,16 @@ impl Routes {
             (*ip, token)
         });
 
-        let http = http.iter().map(|route| build_upstream(&route.endpoint, &route.instances));
-        let tcp = tcp
-            .iter()
-            .map(|(port, route)| (*port, build_upstream(&route.endpoint, &route.instances)));
+        let http = http.iter().map(|route| {
+            build_upstream(
+                RequestPattern(&route.rule).to_string(),
+                &route.endpoint,
+                &route.instances,
+            )
+        });
+        let tcp = tcp.iter().map(|(port, route)| {
+            (*port, build_upstream(format!("port {port}"), &route.endpoint, &route.instances))
+        });
         let rate_limiters = routing.table.rate_limits.iter().map(|(service, &limit)| {
             let new = || {
                 Arc::new(ServiceRateLimiter {

@@ -65,6 +65,7 @@ async fn connect(
         let target = Target {
             _request: InFlightRequest::new(&instance),
             instance,
+            route: Arc::clone(&instances.route),
             responsiveness: Arc::clone(&instances.responsiveness),
             traffic: Arc::clone(&proxy.traffic),
             routes: proxy.routes.clone(),

@@ -24,6 +24,7 @@ pub(crate) struct Target {
     /// ingress cannot tell whether a raw TCP connection is idle. Draining the instance therefore
     /// waits for the connection to close.
     pub(crate) _request: InFlightRequest,
+    pub(crate) route: Arc<str>,
     pub(crate) responsiveness: Arc<Responsiveness>,
     pub(crate) traffic: Arc<TrafficCounter>,
     pub(crate) routes: watch::Receiver<Arc<Routes>>,
@@ -36,7 +37,13 @@ impl Target {
     pub(crate) fn start_attempt(&self, started_at: Instant) -> Option<Attempt> {
         let routes = self.routes.borrow();
         let bundle = routes.release_at(self.instance.address)?;
-        Some(self.traffic.start_attempt(bundle, &self.instance, &self.responsiveness, started_at))
+        Some(self.traffic.start_attempt(
+            bundle,
+            &self.route,
+            &self.instance,
+            &self.responsiveness,
+            started_at,
+        ))
     }
 }
 
@@ -106,7 +113,7 @@ impl MonitoredStream {
             _ => return,
         }
 
-        if let Some(attempt) = self.take_attempt() {
+        if let Some(mut attempt) = self.take_attempt() {
             attempt.record_response(is_http && bytes.get("HTTP/1.1 ".len()) == Some(&b'5'));
         }
         if let Some(requested_at) = self.requested_at.take() {

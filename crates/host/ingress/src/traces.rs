@@ -103,7 +103,6 @@ pub(crate) struct RequestTrace<'t> {
 
 impl RequestTrace<'_> {
     pub(crate) fn set_bundle(&mut self, bundle: &str) {
-        self.span.name = format!("{} {bundle}", self.span.name);
         bundle.clone_into(&mut self.span.bundle);
     }
 

@@ -1,63 +1,85 @@
-//! Counts requests and failures. The counts drive autoscaling, and tell a rollout whether to roll
-//! back the new release.
+//! Counts requests and failures. The counts drive autoscaling, and decide whether a new release is
+//! rolled back.
 //!
 //! A request without a response has not necessarily failed: it may be slow, or its protocol may
 //! have no responses. It only counts as a failure if the instance responds to nothing at all,
 //! although earlier releases responded quickly on the same endpoint.
 
-use std::sync::{Arc, Mutex, PoisonError};
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use conduct_model::{SortedMap, TimeSpan, Traffic};
+use conduct_io::tasks::lock;
+use conduct_model::{RequestCounts, SortedMap, TimeSpan, Traffic};
 use tokio::sync::Notify;
 use tokio::time::Instant;
 
 use crate::instances::{FAST_RESPONSE_THRESHOLD, Instance, Responsiveness};
+use crate::threads::{self, THREADS_MAX};
 
-/// Request statistics keyed by bundle ID. Only bundles in the current routing are counted, which
+/// Request statistics keyed by bundle ID and route name.
+type Counts = SortedMap<(String, Arc<str>), Traffic>;
+
+/// Collects request statistics. Only bundles in the current routing are counted, which
 /// bounds memory usage.
 #[derive(Debug)]
 pub struct TrafficCounter {
-    counts: Mutex<SortedMap<String, Traffic>>,
+    /// One shard per thread, so that requests do not contend for a lock.
+    counts: [Mutex<Counts>; THREADS_MAX],
     updated: Notify,
     hang_timeout: Duration,
 }
 
 impl TrafficCounter {
     pub(crate) fn new(hang_timeout: Duration) -> TrafficCounter {
-        TrafficCounter { counts: Mutex::default(), updated: Notify::new(), hang_timeout }
+        TrafficCounter { counts: Default::default(), updated: Notify::new(), hang_timeout }
     }
 
     pub(crate) fn start_attempt(
         self: &Arc<Self>,
         bundle: &str,
+        route: &Arc<str>,
         instance: &Arc<Instance>,
         responsiveness: &Arc<Responsiveness>,
         started_at: Instant,
     ) -> Attempt {
         Attempt {
             counter: Arc::clone(self),
-            bundle: Some(bundle.to_owned()),
+            key: (bundle.to_owned(), Arc::clone(route)),
+            outcome: None,
             instance: Arc::clone(instance),
             responsiveness: Arc::clone(responsiveness),
             started_at,
         }
     }
 
-    /// Waits until a request is recorded, then returns and resets the statistics.
+    /// Waits until a request is recorded, then returns and resets the statistics of each bundle.
     pub async fn take(&self) -> SortedMap<String, Traffic> {
         self.updated.notified().await;
-        std::mem::take(&mut *self.counts.lock().unwrap_or_else(PoisonError::into_inner))
+        let mut bundles: SortedMap<String, Traffic> = SortedMap::new();
+        let shards = self.counts.iter().flat_map(|shard| std::mem::take(&mut *lock(shard)));
+        for ((bundle, route), traffic) in shards {
+            let total = bundles.entry(bundle).or_default();
+            total.add(&traffic);
+            let sum = total.routes.entry(route.to_string()).or_default();
+            *sum = sum.plus(RequestCounts { requests: traffic.requests, errors: traffic.errors });
+        }
+        bundles
     }
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Outcome {
+    Success,
+    Error,
 }
 
 /// Tracks one request to one instance, and adds its outcome to the traffic statistics at most once.
 /// If the client aborts the request, it is only recorded if the instance was unresponsive.
 pub(crate) struct Attempt {
     counter: Arc<TrafficCounter>,
-    /// Bundle ID of the instance, or `None` once this request has been counted in the traffic
-    /// statistics.
-    bundle: Option<String>,
+    key: (String, Arc<str>),
+    /// How the request was counted, if it has been.
+    outcome: Option<Outcome>,
     instance: Arc<Instance>,
     responsiveness: Arc<Responsiveness>,
     started_at: Instant,
@@ -81,7 +103,7 @@ impl Attempt {
         }
     }
 
-    pub(crate) fn record_response(mut self, is_error: bool) {
+    pub(crate) fn record_response(&mut self, is_error: bool) {
         *self.instance.silent_since() = None;
         self.record(is_error, self.started_at.elapsed());
     }
@@ -91,23 +113,47 @@ impl Attempt {
         self.record(is_error, self.started_at.elapsed());
     }
 
+    /// Turns a success into an error, because the instance did not finish the response body.
+    pub(crate) fn record_broken_body(self) {
+        if self.outcome == Some(Outcome::Success) {
+            self.update(|traffic| {
+                traffic.errors += 1;
+                // The request may have been part of an earlier report.
+                traffic.requests = traffic.requests.max(traffic.errors);
+            });
+        }
+    }
+
     fn record(&mut self, is_error: bool, latency: Duration) {
-        // A host failure must not count against the release.
-        let Some(bundle) = self.bundle.take().filter(|_| !self.instance.is_host_down()) else {
+        if self.outcome.is_some() {
             return;
-        };
+        }
+        self.outcome = Some(if is_error { Outcome::Error } else { Outcome::Success });
         let bucket = Traffic::bucket(TimeSpan::millis(latency.as_millis() as u64));
-        let sample =
-            Traffic { requests: 1, errors: is_error.into(), latencies: [(bucket, 1)].into() };
-        let mut counts = self.counter.counts.lock().unwrap_or_else(PoisonError::into_inner);
-        counts.entry(bundle).or_default().add(&sample);
+        self.update(|traffic| {
+            traffic.requests += 1;
+            traffic.errors += u64::from(is_error);
+            *traffic.latencies.entry(bucket).or_default() += 1;
+        });
+    }
+
+    fn update(&self, change: impl FnOnce(&mut Traffic)) {
+        // A host failure must not count against the release.
+        if self.instance.is_host_down() {
+            return;
+        }
+        let mut counts = lock(&self.counter.counts[threads::current() % THREADS_MAX]);
+        if let Some(traffic) = counts.get_mut(&self.key) {
+            return change(traffic);
+        }
+        change(counts.entry(self.key.clone()).or_default());
         self.counter.updated.notify_one();
     }
 }
 
 impl Drop for Attempt {
     fn drop(&mut self) {
-        if self.bundle.is_some() {
+        if self.outcome.is_none() {
             self.check_for_hang();
         }
     }

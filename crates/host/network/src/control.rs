@@ -16,7 +16,7 @@ use conduct_helper::subprocess::memory_file;
 use conduct_io::tasks::{lock, spawn_blocking};
 use conduct_model::runtime::{Ports, StartInstance};
 use conduct_model::{
-    AddressRange, BindProtocol, Descriptor, InstanceId, SortedMap, Subnet, Transport,
+    AddressRange, BindProtocol, InstanceId, ServiceSpec, SortedMap, Subnet, Transport,
 };
 use futures_util::future::BoxFuture;
 use socket2::Socket;
@@ -226,7 +226,7 @@ impl Network {
     pub async fn prepare(
         &self,
         start: &StartInstance,
-        descriptor: &Descriptor,
+        descriptor: &ServiceSpec,
         ports: &SortedMap<String, Ports>,
         uplink: Uplink,
         is_held: bool,

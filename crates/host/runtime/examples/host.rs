@@ -117,6 +117,7 @@ fn run_command(runtime: &Runtime, line: &str) -> Result<(), Box<dyn std::error::
                 descriptor: Arc::clone(&descriptor),
             });
             runtime.order(RuntimeOrder::Start(Box::new(StartInstance {
+                secrets_release: None,
                 volumes: conduct_model::SortedMap::new(),
                 instance,
                 bundle,

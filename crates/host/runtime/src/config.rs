@@ -8,7 +8,8 @@ use std::path::PathBuf;
 use std::pin::Pin;
 
 use conduct_bundle::conf::MEMORY_LIMIT_BYTES_MIN;
-use conduct_model::{AddressRange, BundleId, Descriptor, Digest, NodeKey, SortedSet, VolumeCopy};
+use conduct_model::runtime::StartInstance;
+use conduct_model::{AddressRange, BundleId, Digest, NodeKey, ServiceSpec, SortedSet, VolumeCopy};
 use conduct_network::{NetworkMode, Plan};
 use conduct_volumes::VolumeStream;
 
@@ -24,6 +25,8 @@ const PROCESSES_MAX: u64 = 1 << 22;
 /// Future returned by a callback from the runtime into the daemon. The error is a human-readable
 /// message.
 pub type Hook<T> = Pin<Box<dyn Future<Output = Result<T, String>> + Send>>;
+
+type FetchSecrets = Box<dyn Fn(&StartInstance) -> Hook<Vec<SecretValue>> + Send + Sync>;
 
 type StreamFuture = Hook<Box<dyn VolumeStream>>;
 
@@ -64,7 +67,7 @@ pub struct RuntimeConfig {
     /// Directory that stores the node's archives and layers, named by digest.
     pub archives: PathBuf,
     /// Fetches a bundle's secrets. Called before every start of a bundle that uses secrets.
-    pub secrets: Box<dyn Fn(BundleId) -> Hook<Vec<SecretValue>> + Send + Sync>,
+    pub secrets: FetchSecrets,
     /// Name of this node's cgroup, which separates it from other nodes on the same machine.
     pub name: String,
     pub node: NodeKey,
@@ -141,7 +144,7 @@ pub struct LimitPolicy {
 }
 
 impl LimitPolicy {
-    pub(crate) fn limits_for(&self, bundle: &Descriptor) -> Limits {
+    pub(crate) fn limits_for(&self, bundle: &ServiceSpec) -> Limits {
         let resources = &bundle.resources;
         let limits =
             || bundle.main_components().map(|(_, component)| component.container.pids_limit);

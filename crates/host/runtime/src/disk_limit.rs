@@ -5,7 +5,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use conduct_model::{Descriptor, VolumeName};
+use conduct_model::{ServiceSpec, VolumeName};
 use conduct_volumes::disk::{FileVersion, Usage, copy_tree, mebibytes, tree_bytes, version, walk};
 use serde::{Deserialize, Serialize};
 
@@ -81,7 +81,7 @@ impl DiskLimit {
     pub(crate) fn initialize(
         limits: &LimitPolicy,
         run: &RunDir,
-        bundle: &Descriptor,
+        bundle: &ServiceSpec,
     ) -> Result<(), RuntimeError> {
         let Some(bytes_max) = bytes_max(limits, bundle) else { return Ok(()) };
         record_baseline(&measured_dirs(run), &run.baseline_file(None))?;
@@ -122,7 +122,7 @@ impl DiskLimit {
         Ok((bytes > self.bytes_max).then(|| {
             format!(
                 "the instance's new files and volumes take {}, but its disk-space is {}; raise \
-                 disk-space in bundle.conf",
+                 that limit",
                 mebibytes(bytes),
                 mebibytes(self.bytes_max)
             )
@@ -130,7 +130,7 @@ impl DiskLimit {
     }
 }
 
-fn bytes_max(limits: &LimitPolicy, bundle: &Descriptor) -> Option<u64> {
+fn bytes_max(limits: &LimitPolicy, bundle: &ServiceSpec) -> Option<u64> {
     limits.is_disk_limited.then(|| bundle.disk_limit_bytes.unwrap_or(bundle.resources.disk_bytes))
 }
 
@@ -145,7 +145,7 @@ fn is_unmeasurable(error: &io::Error) -> bool {
 pub(crate) struct CopyBudget(u64);
 
 impl CopyBudget {
-    pub(crate) fn new(limits: &LimitPolicy, bundle: &Descriptor) -> CopyBudget {
+    pub(crate) fn new(limits: &LimitPolicy, bundle: &ServiceSpec) -> CopyBudget {
         CopyBudget(bytes_max(limits, bundle).unwrap_or(u64::MAX))
     }
 

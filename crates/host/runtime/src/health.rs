@@ -91,7 +91,7 @@ pub(crate) enum CheckKind {
     Liveness,
     /// A health check that decides whether a DNS name such as `db-primary` routes to the instance.
     /// Holds the name's index in
-    /// [`Descriptor::checked_names`](conduct_model::Descriptor::checked_names).
+    /// [`ServiceSpec::checked_names`](conduct_model::ServiceSpec::checked_names).
     Name(u8),
 }
 

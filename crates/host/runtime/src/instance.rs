@@ -270,7 +270,15 @@ impl InstanceTask {
         let instance = self.instance;
         let seeds = Vec::new();
         let volumes = SortedMap::new();
-        let start = StartInstance { instance, bundle, descriptor, seeds, lease: None, volumes };
+        let start = StartInstance {
+            instance,
+            bundle,
+            descriptor,
+            seeds,
+            lease: None,
+            volumes,
+            secrets_release: None,
+        };
         let starting = self.launch(prepared, &start, Some(hold)).await?;
         let (held, _) = self.wait_for_report(starting, None, commands).await?;
 

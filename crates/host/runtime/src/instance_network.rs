@@ -9,7 +9,7 @@ use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
 use conduct_bundle::conf::capabilities;
-use conduct_model::{Descriptor, FileSystemType, InstanceId, Networking};
+use conduct_model::{FileSystemType, InstanceId, Networking, ServiceSpec};
 use conduct_network::{
     CONNECT_TIMEOUT, InstanceLookup, Network, NetworkSpec, NetworkSupport, RESOLV_CONF,
     RunningInstance, Uplink, detect_network_support, forwarded_instance, read_node_file,
@@ -54,7 +54,7 @@ fn find_instance(runs: &Path, instance: InstanceId) -> io::Result<RunningInstanc
 /// back to the host network.
 pub(crate) async fn choose_uplink(
     config: &RuntimeConfig,
-    descriptor: &Descriptor,
+    descriptor: &ServiceSpec,
     is_scoped: bool,
 ) -> Result<Option<Uplink>, RuntimeError> {
     if !conduct_bundle::conf::needs_network_namespace(descriptor) {
@@ -92,7 +92,7 @@ pub(crate) async fn choose_uplink(
 /// containers' user namespace. See [`NetworkSpec::owner`].
 pub(crate) fn namespace_owner(
     config: &RuntimeConfig,
-    descriptor: &Descriptor,
+    descriptor: &ServiceSpec,
 ) -> io::Result<Option<(u32, u32)>> {
     // Each container keeps its own capabilities in that user namespace.
     let components = || descriptor.main_components().map(|(_, component)| component);
@@ -116,7 +116,7 @@ pub(crate) fn namespace_owner(
 /// Writes the instance's private `hosts` and `resolv.conf`.
 pub(crate) fn write_name_files(
     dir: &RunDir,
-    descriptor: &Descriptor,
+    descriptor: &ServiceSpec,
     network: Option<&NetworkSpec>,
 ) -> Result<(), RuntimeError> {
     let read = |path| read_node_file(path).map_err(RuntimeError::file("read", path));

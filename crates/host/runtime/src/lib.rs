@@ -45,7 +45,7 @@ pub use cgroup::test_limits;
 pub use cleanup::{ingress_socket, stop_all, stop_ingress, unmount_volumes};
 pub use config::{Hook, IsolationPolicy, LimitPolicy, MemoryLimit, RuntimeConfig, Service};
 pub use container::{
-    ComponentSupport, can_run, detect_component_support, has_named_device, test_container,
+    ComponentSupport, can_run, detect_component_support, has_device, test_container,
 };
 pub use error::RuntimeError;
 pub use instance::renew_leases;

@@ -11,7 +11,7 @@ use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, fchown, symlink};
 use std::path::{Path, PathBuf};
 
 use conduct_model::{
-    Component, ComponentName, Descriptor, Mount, OnChange, ReloadSignal, SecretUse, SortedSet,
+    Component, ComponentName, Mount, OnChange, ReloadSignal, SecretUse, ServiceSpec, SortedSet,
 };
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 
@@ -68,7 +68,7 @@ pub(crate) fn secrets_dir(dir: &RunDir) -> Option<PathBuf> {
 /// mount receive it.
 pub(crate) fn copy_secrets(
     dir: &RunDir,
-    descriptor: &Descriptor,
+    descriptor: &ServiceSpec,
     component: &ComponentName,
     reader: Reader,
 ) -> Result<Option<PathBuf>, RuntimeError> {

@@ -16,8 +16,10 @@ use conduct_helper::process::{report, set_memory_limit, set_oom_score};
 use conduct_helper::seccomp::{FileCalls, confine_to_files};
 use conduct_helper::subprocess::{capture_output, memory_file};
 use conduct_image::unpack::{IdRange, Limits, Stack, unpack_for_overlay, unpack_layers};
-use conduct_image::{Descriptor, Files, ImageError, Layer, Layout, Platform, RunConfig};
-use conduct_model::{Blob, SortedSet};
+use conduct_image::{
+    Descriptor, Files, ImageConfig, ImageError, Index, Layer, Layout, Manifest, Platform, RunConfig,
+};
+use conduct_model::{Blob, SortedMap, SortedSet};
 use conduct_volumes::disk::{TreeCopy, map_owners, reserve_bytes, tree_bytes};
 use nix::sys::prctl;
 use nix::sys::signal::Signal;
@@ -81,8 +83,11 @@ pub struct BundleArchives {
 pub struct BundleContents {
     conf: String,
     overlay_conf: Option<String>,
+    spec: Option<String>,
     /// Image layers that the bundle references but that are stored outside its archive.
     pub layers: Vec<Blob>,
+    /// The platforms that each image is built for, keyed by component name.
+    pub platforms: SortedMap<String, SortedSet<String>>,
     /// Root directory of the bundle archive, relative to the extraction directory.
     pub(crate) bundle_root: PathBuf,
     pub(crate) configuration_root: Option<PathBuf>,
@@ -90,7 +95,11 @@ pub struct BundleContents {
 
 impl BundleContents {
     pub fn texts(&self) -> ConfTexts {
-        ConfTexts { bundle: self.conf.clone(), overlay: self.overlay_conf.clone() }
+        ConfTexts {
+            bundle: self.conf.clone(),
+            overlay: self.overlay_conf.clone(),
+            spec: self.spec.clone(),
+        }
     }
 }
 
@@ -381,10 +390,43 @@ fn open_bundle(
     Ok(BundleContents {
         conf: texts.bundle,
         overlay_conf: texts.overlay,
+        spec: texts.spec,
         layers: bundle.layers()?,
+        platforms: image_platforms(&bundle),
         bundle_root: bundle.root().into(),
         configuration_root: configuration.map(|archive| archive.root().into()),
     })
+}
+
+/// Returns the platforms of each OCI image layout in a bundle, such as `linux/amd64`. A layout that
+/// is unusual or invalid is omitted: it may be placed on any node, which validates it fully.
+fn image_platforms(bundle: &Archive<fs::File>) -> SortedMap<String, SortedSet<String>> {
+    const LAYOUTS_MAX: usize = 32;
+    const MANIFESTS_MAX: usize = 32;
+    const JSON_BYTES_MAX: u64 = 256 << 10;
+    const PLATFORM_BYTES_MAX: usize = 32;
+
+    let platforms = |dir: &str| -> Option<SortedSet<String>> {
+        let read =
+            |path: &str| bundle.read(bundle.find(&format!("{dir}/{path}"))?, JSON_BYTES_MAX).ok();
+        let read_blob = |blob: &Descriptor| read(&blob.blob_path().ok()?);
+        let platform = |entry: &Descriptor| {
+            let manifest: Manifest = serde_json::from_slice(&read_blob(entry)?).ok()?;
+            let config: ImageConfig = serde_json::from_slice(&read_blob(&manifest.config)?).ok()?;
+            Some(format!("{}/{}", config.os, config.architecture))
+                .filter(|text| text.len() <= PLATFORM_BYTES_MAX)
+        };
+        let Index { manifests } = serde_json::from_slice(&read("index.json")?).ok()?;
+        if !(1..=MANIFESTS_MAX).contains(&manifests.len()) {
+            return None;
+        }
+        manifests.iter().map(platform).collect()
+    };
+
+    let paths = bundle.entries().iter().filter_map(|entry| entry.path.relative_to(bundle.root()));
+    let dirs =
+        paths.filter_map(|path| path.strip_suffix("/index.json")).filter(|dir| !dir.contains('/'));
+    dirs.take(LAYOUTS_MAX).filter_map(|dir| Some((dir.to_owned(), platforms(dir)?))).collect()
 }
 
 fn resolve_image(layout: PathBuf, tag: Option<&str>) -> Result<ImageMetadata, BoxError> {

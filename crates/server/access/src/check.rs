@@ -13,12 +13,13 @@ use std::time::Duration;
 
 use axum::Extension;
 use axum::body::Body;
-use axum::extract::{Request, State};
+use axum::extract::{MatchedPath, Request, State};
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
+use conduct_api::paths;
 use conduct_base::audit::log::Audit;
 use conduct_base::client::{
     Client, Connection, Principal, Role, Transport, find_token_owner, invalid_token, user_name,
@@ -67,6 +68,10 @@ pub async fn authorize(
         (Ok(principal), Some(required_role)) if principal.role < required_role => {
             access.missing_role_error(&principal, required_role).into_response()
         }
+        (Ok(principal), _) if principal.is_delegate && !is_preparation(&request, required_role) => {
+            let text = "this token can only prepare a deployment";
+            ApiError::new(StatusCode::FORBIDDEN, "role", text).into_response()
+        }
         (Ok(principal), _) => {
             let author = author.clone();
             let client = Client { connection: connection.ends, request: id, principal, author };
@@ -86,6 +91,31 @@ pub async fn authorize(
     match owner.filter(|_| is_event_stream(&response)) {
         Some(owner) => access.close_on_revocation(response, owner),
         None => response,
+    }
+}
+
+/// Returns whether preparing a deployment requires this request. Such requests only read, or stage
+/// blobs on this node, where they expire unless a release uses them.
+fn is_preparation(request: &Request, required_role: Option<Role>) -> bool {
+    const GETS: &[&str] = &[
+        paths::BUNDLE,
+        paths::BUNDLE_ARCHIVE,
+        paths::BUNDLE_CONFIGURATION,
+        paths::IMAGES,
+        paths::SECRETS,
+    ];
+    const POSTS: &[&str] = &[paths::IMAGE_PART, paths::LAYERS, paths::NODE_PATHS, paths::SECRET];
+
+    let route = request.extensions().get::<MatchedPath>().map(MatchedPath::as_str);
+    match (request.method().as_str(), route) {
+        ("GET", _) if required_role == Some(Role::View) => true,
+        ("GET", Some(route)) => GETS.contains(&route),
+        ("POST", Some(route)) => POSTS.contains(&route),
+        ("GET" | "PUT", None) => {
+            let parts = request.uri().path().rsplit_once('/');
+            parts.is_some_and(|(parent, _)| parent.ends_with("/blobs/uploads"))
+        }
+        _ => false,
     }
 }
 
@@ -249,7 +279,15 @@ impl AccessRules {
     }
 
     fn session_owner(&self, id: Digest) -> Option<Principal> {
-        let session = self.sessions.as_ref()?.get(id)?;
+        let sessions = self.sessions.as_ref()?;
+        if let Some(delegate) = sessions.find_delegate(id) {
+            let is_valid = delegate.token.is_none_or(|digest| {
+                find_token_owner(&self.views.borrow(), &delegate.name, digest).is_some()
+            });
+            return is_valid.then_some(delegate);
+        }
+
+        let session = sessions.get(id)?;
         let owner = find_token_owner(&self.views.borrow(), &session.name, session.token)?;
         Some(Principal { session: Some(id), ..owner })
     }
@@ -542,7 +580,6 @@ mod tests {
     use tower::Service as _;
 
     use super::*;
-    use crate::sessions::SESSION_LIFETIME;
 
     const TOKEN: &str = "anna.secret";
 
@@ -598,8 +635,12 @@ mod tests {
             required_role: Option<Role>,
             response: impl IntoResponse + Clone + Send + Sync + 'static,
         ) -> Response {
+            let handler: axum::routing::MethodRouter =
+                axum::routing::any(move || std::future::ready(response));
             let mut router: Router = Router::new()
-                .fallback(move || std::future::ready(response))
+                .route(paths::SECRET, handler.clone())
+                .route(paths::BUNDLE, handler.clone())
+                .fallback_service(handler)
                 .layer(from_fn_with_state((Arc::clone(&self.access), required_role), authorize))
                 .layer(from_fn_with_state(Arc::clone(&self.access), allow_consoles))
                 .layer(Extension(self.audit.clone()))
@@ -843,7 +884,7 @@ mod tests {
         };
         let read = async |body: Body| axum::body::to_bytes(body, 1024).await.unwrap();
         let sessions = api.access.sessions.as_ref().unwrap();
-        let session = sessions.delegate("anna", Digest::of(TOKEN.as_bytes()), SESSION_LIFETIME);
+        let session = sessions.delegate(&api.access.token_owner(TOKEN).unwrap());
         assert_eq!(read(open(&session.token, "text/event-stream").await).await, "data");
         assert_eq!(read(open(TOKEN, "text/event-stream").await).await, "data");
 
@@ -856,6 +897,29 @@ mod tests {
         api.views.send_replace(Arc::new(view_with("anna.new")));
         assert_eq!(read(stream).await, "");
         assert_eq!(read(download).await, "data");
+    }
+
+    #[tokio::test]
+    async fn delegate_of_an_administrator_can_read_and_stage_but_change_nothing() {
+        let api = Api::new(view_with(TOKEN));
+        let sessions = api.access.sessions.as_ref().unwrap();
+        let delegation = sessions.delegate(&Principal::administrator("root"));
+        let authorization = format!("Bearer {}", delegation.token);
+        for (line, role, status) in [
+            ("GET /v2/projects/shop", Role::View, 200),
+            ("GET /v2/bundles/web", Role::Deploy, 200),
+            ("POST /v2/secrets/shop/key", Role::Deploy, 200),
+            ("PUT /v2/shop/blobs/uploads/1", Role::Deploy, 200),
+            ("PUT /v2/bundles/web", Role::Deploy, 403),
+            ("PUT /v2/secrets/blobs/uploads/1", Role::Deploy, 403),
+            ("PUT /v2/shop/blobs/uploads/1/manifests/1", Role::Deploy, 403),
+            ("POST /v2/login", Role::View, 403),
+            ("GET /v2/tokens", Role::Admin, 403),
+        ] {
+            let headers = [("authorization", authorization.as_str())];
+            let response = api.call(line, &headers, Some(role), "").await;
+            assert_eq!(response.status().as_u16(), status, "{line}");
+        }
     }
 
     #[test]

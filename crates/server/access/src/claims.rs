@@ -129,11 +129,11 @@ pub fn domains_of(view: &View, id: BundleId) -> Vec<HostPattern> {
 }
 
 /// Returns the domains that need a certificate, each with the names of the bundles that use it.
-pub fn required_domains(view: &View) -> SortedMap<HostPattern, SortedSet<&str>> {
+pub fn required_domains(view: &View) -> SortedMap<HostPattern, SortedSet<String>> {
     let mut domains: SortedMap<_, SortedSet<_>> = SortedMap::new();
     for bundle in running_bundles(view) {
         for host in domain_rules(bundle).filter_map(|rule| rule.domain().cloned()) {
-            domains.entry(host).or_default().insert(bundle.name.as_str());
+            domains.entry(host).or_default().insert(bundle.display_name());
         }
     }
     domains
@@ -172,7 +172,7 @@ pub fn check(
         && services.any(|service| service.eq_ignore_ascii_case(LOG_STORE_SERVICE))
     {
         let text = format!(
-            "the service {LOG_STORE_SERVICE} receives the logs of all bundles, so it needs a \
+            "the service {LOG_STORE_SERVICE} receives the logs of all projects, so it needs a \
              token without a scope"
         );
         return Err(ApiError::new(StatusCode::FORBIDDEN, "scope", text));
@@ -398,6 +398,6 @@ pub async fn acquire(
     let mut client = client.clone();
     client.author.request_id = random_id();
     let action = if takes_over { "take over the names of" } else { "claim the names of" };
-    let subject = format!("{} {}", bundle.name, id.short());
+    let subject = format!("{} {}", bundle.display_name(), id.short());
     app.change(client, action, &subject, Command::Claim { bundle: id, takes_over }).await.map(drop)
 }

@@ -14,7 +14,7 @@ use conduct_base::error::ApiError;
 use conduct_base::openapi::List;
 use conduct_base::route::Route;
 use conduct_model::runtime::Descriptor;
-use conduct_model::{Descriptor as Conf, Resources, SystemName, VolumeAccess};
+use conduct_model::{Resources, ServiceSpec, SystemName, VolumeAccess};
 use conduct_node::{Amounts, Command, Measure, Quota, View, covers};
 
 /// Maximum number of quotas. Bounded because every scheduling decision scans all of them.
@@ -124,7 +124,7 @@ async fn remove(
 
 /// Returns how much memory and disk space an instance may use beyond what it reserves. The disk
 /// space includes the size limits of its per-node volumes.
-pub fn burst(conf: &Conf) -> Resources {
+pub fn burst(conf: &ServiceSpec) -> Resources {
     let per_node =
         conf.volumes().into_values().filter(|volume| volume.access == VolumeAccess::PerNode);
     let disk_limit = conf.disk_limit_bytes.unwrap_or(conf.resources.disk_bytes);

@@ -34,7 +34,9 @@ use conduct_model::{
     SystemName,
 };
 use conduct_net::{Net, Sender};
-use conduct_node::{Command, InstanceState, NodeType, Object as _, Secret, Status, View};
+use conduct_node::{
+    ApplyId, Command, InstanceState, NodeType, Object as _, Objects, Secret, Status, View,
+};
 use conduct_runtime::{Runtime, SecretValue};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -209,7 +211,7 @@ async fn remove(
 
     if let Some((bundle, name)) = bundles_using(&view, &id).next() {
         let is_ambiguous = view.bundles.values().filter(|other| name_of(other) == name).count() > 1;
-        let reference = if is_ambiguous { bundle.short() } else { name.to_owned() };
+        let reference = if is_ambiguous { bundle.short() } else { name.clone() };
         let text = format!("{name} uses the secret {id}\nstop it first: conduct stop {reference}");
         return Err(ApiError::conflict(text));
     }
@@ -259,7 +261,7 @@ fn check_retention_limit(view: &View, client: &Client, additional: usize) -> Res
     };
     Err(ApiError::conflict(format!(
         "the projects have reached the limit of {limit} secret versions retained for rollbacks\n\
-         remove a project that is not needed: conduct down --project NAME"
+         remove a project that is not needed: conduct down --purge --project NAME"
     )))
 }
 
@@ -281,7 +283,7 @@ pub struct Version {
 }
 
 /// Assigns a version to each secret of a deployment. A secret whose value is omitted or unchanged
-/// keeps its current version.
+/// keeps its current version, and a value that a deployment in progress has staged keeps that one.
 pub fn plan_versions(
     app: &App,
     view: &View,
@@ -291,6 +293,7 @@ pub fn plan_versions(
 ) -> Result<Vec<Version>, ApiError> {
     let mut versions = Vec::new();
     let mut added = 0;
+    let staged = view.objects.staged_secrets(project);
     for (name, value) in values {
         let key = app.secrets_key.as_ref().ok_or_else(no_secrets_key_error)?;
         let name = format!("{project}/{name}");
@@ -309,23 +312,30 @@ pub fn plan_versions(
             retain(*version, &Secret { encrypted, ..secret.clone() })
         }));
 
-        let is_unchanged = |value: &Vec<u8>| {
-            let current =
-                current.as_ref().and_then(|(_, secret)| key.decrypt(&id, &secret.encrypted));
-            current.is_some_and(|plaintext| Digest::of(&plaintext) == Digest::of(value))
+        let has_value = |version: RequestId, value: &[u8]| {
+            let stored = view.objects.secret_value(&id, version);
+            let plaintext = stored.and_then(|secret| key.decrypt(&id, &secret.encrypted));
+            plaintext.is_some_and(|plaintext| Digest::of(&plaintext) == Digest::of(value))
         };
-        let version = match (value.filter(|value| !is_unchanged(value)), &current) {
-            (Some(value), _) => {
+        let pending = staged.get(&id.name);
+        let mut known = current
+            .iter()
+            .map(|(version, _)| *version)
+            .chain(pending.into_iter().flatten().copied());
+        let reused =
+            known.find(|version| value.as_deref().is_none_or(|value| has_value(*version, value)));
+        let version = match (value, reused) {
+            (_, Some(version)) => version,
+            (Some(value), None) => {
                 host_access::check_secret(view, client, &id)?;
                 let version = random_id();
                 let changed_by = client.principal.name.clone();
                 let secret =
                     Secret { encrypted: key.encrypt(&id, &value), changed_at: wall(), changed_by };
                 writes.extend(retain(version, &secret));
-                added += u32::from(current.is_none());
+                added += u32::from(current.is_none() && pending.is_none());
                 version
             }
-            (None, Some((version, _))) => *version,
             (None, None) => {
                 return Err(ApiError::conflict(format!(
                     "the secret {id} has no value; deploy again"
@@ -384,7 +394,7 @@ fn missing_secret(
         .find(|id| !exists(view, id) && !will_be_set(id))?;
     Some(format!(
         "{} needs the secret {id}, which is not set\nset it: conduct secret set {id}",
-        descriptor.name
+        descriptor.display_name()
     ))
 }
 
@@ -426,19 +436,20 @@ fn exists(view: &View, id: &SecretId) -> bool {
 }
 
 /// Returns the ID and name of each running or scheduled bundle that uses a secret.
-fn bundles_using<'v>(
-    view: &'v View,
-    id: &'v SecretId,
-) -> impl Iterator<Item = (BundleId, &'v str)> {
+fn bundles_using<'v>(view: &'v View, id: &'v SecretId) -> impl Iterator<Item = (BundleId, String)> {
     let running = view
         .bundles
         .iter()
         .filter(|(id, bundle)| bundle.scale() > 0 || schedule_of(view, **id).is_some());
+    let running = running.filter(|(_, bundle)| {
+        bundle.remaining_scale() > 0
+            || bundle.descriptor.iter().all(|descriptor| !descriptor.is_one_off)
+    });
     let descriptors =
         running.filter_map(|(key, bundle)| Some((*key, bundle.descriptor.as_deref()?)));
     let users = descriptors
         .filter(move |(_, descriptor)| descriptor.secrets.iter().any(|secret| secret.id == *id));
-    users.map(|(bundle, descriptor)| (bundle, descriptor.name.as_str()))
+    users.map(|(bundle, descriptor)| (bundle, descriptor.display_name()))
 }
 
 fn describe(view: &View, id: &SecretId, secret: Secret) -> SecretInfo {
@@ -446,7 +457,7 @@ fn describe(view: &View, id: &SecretId, secret: Secret) -> SecretInfo {
         id: id.to_string(),
         changed_at: Timestamp(secret.changed_at),
         changed_by: secret.changed_by,
-        used_by: SortedSet::from_iter(bundles_using(view, id).map(|(_, name)| name.to_owned()))
+        used_by: SortedSet::from_iter(bundles_using(view, id).map(|(_, name)| name))
             .into_iter()
             .collect(),
     }
@@ -469,8 +480,22 @@ pub struct Secrets {
     pub cache: Arc<Mutex<SecretCache>>,
 }
 
-/// An agent's cache of the secret values fetched from core nodes, with the version of each.
-type SecretCache = SortedMap<SecretId, (RequestId, Vec<u8>)>;
+/// An agent's cache of the secret values fetched from core nodes, keyed by ID and version.
+type SecretCache = SortedMap<(SecretId, RequestId), Vec<u8>>;
+
+/// Memoizes [`Objects::staged_secrets`], which decodes a project's whole history.
+#[derive(Default)]
+struct StagedSecrets {
+    objects: Objects,
+    by_project: SortedMap<SystemName, SortedMap<SecretName, SortedSet<RequestId>>>,
+}
+
+impl StagedSecrets {
+    fn contains(&mut self, id: &SecretId) -> bool {
+        let staged = self.by_project.entry(id.system.clone());
+        staged.or_insert_with(|| self.objects.staged_secrets(&id.system)).contains_key(&id.name)
+    }
+}
 
 impl Secrets {
     fn cache(&self) -> MutexGuard<'_, SecretCache> {
@@ -478,11 +503,20 @@ impl Secrets {
     }
 
     /// Fetches the secret values for a starting instance, retrying until [`START_TIMEOUT`].
-    pub async fn fetch_for_start(self, bundle: BundleId) -> Result<Vec<SecretValue>, String> {
+    pub async fn fetch_for_start(
+        self,
+        bundle: BundleId,
+        release: Option<ApplyId>,
+    ) -> Result<Vec<SecretValue>, String> {
         let deadline = Instant::now() + START_TIMEOUT;
         loop {
             let view = self.views.borrow().clone();
-            match self.fetch(&view, &bundle).await {
+            let fetched = if view.bundles.contains_key(&bundle) {
+                self.fetch(&view, secrets_of(&view, &bundle), release).await
+            } else {
+                Err(format!("the release {} is not loaded", bundle.short()))
+            };
+            match fetched {
                 Err(_) if Instant::now() < deadline => sleep(START_RETRY_DELAY).await,
                 outcome => return outcome,
             }
@@ -493,19 +527,31 @@ impl Secrets {
     /// are skipped, because they may not be able to handle the reload signal yet.
     pub(crate) async fn deliver_updates(mut self, runtime: Runtime) {
         let mut delivered: SortedMap<InstanceId, Vec<Option<RequestId>>> = SortedMap::new();
+        let mut staged = StagedSecrets::default();
         loop {
             let view = self.views.borrow_and_update().clone();
-            self.cache().retain(|id, _| is_needed(&view, id));
+            if staged.objects != view.objects {
+                staged =
+                    StagedSecrets { objects: view.objects.clone(), ..StagedSecrets::default() };
+            }
+            self.cache().retain(|(id, version), _| {
+                is_needed(&view, id)
+                    && (version_of(&view, id) == Some(*version) || staged.contains(id))
+            });
 
             let previous = std::mem::take(&mut delivered);
             let mut has_failed = false;
             for (bundle, instance) in ready_with_secrets(&view) {
-                let secrets = secrets_of(&view, bundle).iter();
+                // An instance keeps its value of a secret that was removed, or that a deployment
+                // is changing.
+                let mut secrets = secrets_of(&view, bundle).to_vec();
+                secrets.retain(|secret| {
+                    version_of(&view, &secret.id).is_some() && !staged.contains(&secret.id)
+                });
                 let versions: Vec<_> =
-                    secrets.map(|secret| version_of(&view, &secret.id)).collect();
-                // An instance keeps the value of a secret that was removed.
-                if previous.get(&instance) != Some(&versions) && !versions.contains(&None) {
-                    match self.fetch(&view, bundle).await {
+                    secrets.iter().map(|secret| version_of(&view, &secret.id)).collect();
+                if previous.get(&instance) != Some(&versions) {
+                    match self.fetch(&view, &secrets, None).await {
                         Ok(values) => runtime.update_secrets(instance, values).await,
                         Err(reason) => {
                             tracing::warn!(instance = %instance.short(), reason, "failed to update secrets; retrying");
@@ -525,15 +571,16 @@ impl Secrets {
         }
     }
 
-    async fn fetch(&self, view: &View, bundle: &BundleId) -> Result<Vec<SecretValue>, String> {
-        if !view.bundles.contains_key(bundle) {
-            return Err(format!("the release {} is not loaded", bundle.short()));
-        }
-
+    async fn fetch(
+        &self,
+        view: &View,
+        secrets: &[SecretUse],
+        release: Option<ApplyId>,
+    ) -> Result<Vec<SecretValue>, String> {
         let mut values = Vec::new();
-        for secret in secrets_of(view, bundle) {
+        for secret in secrets {
             let id = &secret.id;
-            let version = version_of(view, id);
+            let version = view.objects.secret_version(id, release);
             let version = version.ok_or_else(|| format!("the secret {id} is not set"))?;
             let value = match &self.key {
                 Some(key) => decrypt(key, &Arc::clone(&self.views.borrow()), id, version),
@@ -552,7 +599,7 @@ impl Secrets {
         id: &SecretId,
         version: RequestId,
     ) -> Result<Vec<u8>, String> {
-        if let Some((_, value)) = self.cache().get(id).filter(|entry| entry.0 == version) {
+        if let Some(value) = self.cache().get(&(id.clone(), version)) {
             return Ok(value.clone());
         }
 
@@ -562,7 +609,7 @@ impl Secrets {
             if member.status == Status::Alive && member.node_type.is_some_and(NodeType::is_core) {
                 match timeout(PEER_TIMEOUT, peers::call_peer(&self.net, *node, &request)).await {
                     Ok(Ok(value)) => {
-                        self.cache().insert(id.clone(), (version, value.clone()));
+                        self.cache().insert((id.clone(), version), value.clone());
                         return Ok(value);
                     }
                     Ok(Err(error)) => last_error = error.to_string(),
@@ -618,8 +665,14 @@ fn decrypt(
     if id.is_internal() {
         return Err("it belongs to the cluster".to_owned());
     }
-    let secret = view.objects.get::<Secret>(&id.to_string());
-    let secret = secret.filter(|_| version_of(view, id) == Some(version));
+    // An agent must not get the earlier values that are retained for rollbacks.
+    let is_in_use = version_of(view, id) == Some(version)
+        || view
+            .objects
+            .staged_secrets(&id.system)
+            .get(&id.name)
+            .is_some_and(|staged| staged.contains(&version));
+    let secret = view.objects.secret_value(id, version).filter(|_| is_in_use);
     let secret = secret.ok_or("its value is changing")?;
     Ok(key.decrypt(id, &secret.encrypted).ok_or("it was encrypted with a different key")?)
 }

@@ -7,8 +7,7 @@
 //! Sessions are local to each node, so users can log in while the cluster has no quorum. The login
 //! routes are in `tokens.rs`.
 //!
-//! A temporary token for a process that acts on a client's behalf is also a session; see
-//! [`Delegation`].
+//! A helper process that prepares a deployment gets a [`Delegation`] instead of a session.
 
 use std::fs;
 use std::io::{self, ErrorKind, Write as _};
@@ -18,8 +17,10 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use axum::http::{HeaderMap, HeaderValue, header};
 use conduct_api::LoginCredentials;
+use conduct_base::client::Principal;
 use conduct_base::clock::wall;
 use conduct_base::node::random_id;
+use conduct_io::tasks::lock;
 use conduct_model::{Digest, SortedMap, TimeSpan, WallTime};
 use serde::{Deserialize, Serialize};
 
@@ -37,7 +38,6 @@ pub struct Session {
     pub name: String,
     pub token: Digest,
     expires_at: WallTime,
-    is_delegation: bool,
 }
 
 #[derive(Debug, Default)]
@@ -46,6 +46,8 @@ pub struct Sessions {
     active: Mutex<SortedMap<Digest, Session>>,
     /// File that persists the sessions across daemon restarts.
     file: Option<PathBuf>,
+    /// Active delegations, keyed by the digest of their token.
+    delegations: Mutex<SortedMap<Digest, Principal>>,
 }
 
 /// Returns the name of the session cookie. It includes the port, because browsers do not isolate
@@ -75,7 +77,7 @@ impl Sessions {
             }
             _ => Vec::new(),
         };
-        Sessions { active: Mutex::new(open.into_iter().collect()), file }
+        Sessions { active: Mutex::new(open.into_iter().collect()), file, ..Sessions::default() }
     }
 
     fn lock(&self) -> MutexGuard<'_, SortedMap<Digest, Session>> {
@@ -103,34 +105,33 @@ impl Sessions {
     /// modifies sessions.
     pub fn create(&self, name: &str, token: Digest, key: &[u8]) -> String {
         let cookie = random_id().to_string();
-        self.add(session_id(&cookie, key), name, token, None);
+        self.add(session_id(&cookie, key), name, token, SESSION_LIFETIME);
         cookie
     }
 
-    /// Creates a temporary access token for a process that acts on a client's behalf. The token is
-    /// valid only on this node. It stops working when it expires or the returned guard is dropped.
-    pub fn delegate(
-        self: &Arc<Sessions>,
-        name: &str,
-        token: Digest,
-        lifetime: TimeSpan,
-    ) -> Delegation {
-        let text = LoginCredentials::token(name, random_id().as_u128());
-        self.add(Digest::of(text.as_bytes()), name, token, Some(lifetime));
-        Delegation { sessions: Arc::clone(self), token: text }
+    /// Creates a token that lets a helper process prepare a deployment for `principal`.
+    pub fn delegate(self: &Arc<Sessions>, principal: &Principal) -> Delegation {
+        let token = LoginCredentials::token("helper", random_id().as_u128());
+        let id = Digest::of(token.as_bytes());
+        let delegate = Principal { session: Some(id), is_delegate: true, ..principal.clone() };
+        lock(&self.delegations).insert(id, delegate);
+        Delegation { sessions: Arc::clone(self), token }
+    }
+
+    pub(crate) fn find_delegate(&self, id: Digest) -> Option<Principal> {
+        lock(&self.delegations).get(&id).cloned()
     }
 
     /// Stores a login session. Also removes expired sessions, and the token's oldest sessions if it
-    /// has too many. `lifetime` is only set when the session lets a process temporarily act on a
-    /// client's behalf.
-    fn add(&self, id: Digest, name: &str, token: Digest, lifetime: Option<TimeSpan>) {
+    /// has too many.
+    fn add(&self, id: Digest, name: &str, token: Digest, lifetime: TimeSpan) {
         let mut active = self.lock();
         let now = wall();
         active.retain(|_, session| now < session.expires_at);
 
         let mut token_sessions: Vec<_> = active
             .iter()
-            .filter(|(_, session)| session.name == name && !session.is_delegation)
+            .filter(|(_, session)| session.name == name)
             .map(|(id, session)| (session.expires_at, *id))
             .collect();
         token_sessions.sort();
@@ -138,13 +139,8 @@ impl Sessions {
             active.remove(oldest);
         }
 
-        let expires_at = WallTime::from_millis(
-            now.as_millis() + lifetime.unwrap_or(SESSION_LIFETIME).as_millis(),
-        );
-        active.insert(
-            id,
-            Session { name: name.to_owned(), token, expires_at, is_delegation: lifetime.is_some() },
-        );
+        let expires_at = WallTime::from_millis(now.as_millis() + lifetime.as_millis());
+        active.insert(id, Session { name: name.to_owned(), token, expires_at });
         self.save(&active);
     }
 
@@ -170,12 +166,14 @@ impl Sessions {
 
 /// Derives a browser session's ID by hashing its cookie and session key, separated by a NUL byte.
 ///
-/// Token-based sessions use the token's hash as their ID. The two kinds cannot collide, because
+/// Delegations use the token's hash as their ID. The two kinds cannot collide, because
 /// tokens arrive in HTTP headers, which cannot contain NUL.
 fn session_id(cookie: &str, key: &[u8]) -> Digest {
     Digest::of(&[cookie.as_bytes(), b"\0", key].concat())
 }
 
+/// A token that can read the cluster and stage image layers, but change nothing. It is valid only on
+/// this node, and only until it is dropped.
 pub struct Delegation {
     sessions: Arc<Sessions>,
     pub token: String,
@@ -183,7 +181,7 @@ pub struct Delegation {
 
 impl Drop for Delegation {
     fn drop(&mut self) {
-        self.sessions.remove(Digest::of(self.token.as_bytes()));
+        lock(&self.sessions.delegations).remove(&Digest::of(self.token.as_bytes()));
     }
 }
 
@@ -217,8 +215,9 @@ mod tests {
     fn sessions_expire_and_are_evicted_per_token() {
         let sessions = Arc::new(Sessions::default());
         let token = Digest::of(b"token");
-        let expired = sessions.delegate("ada", token, TimeSpan::secs(0));
-        assert_eq!(sessions.get(Digest::of(expired.token.as_bytes())), None);
+        let expired = Digest::of(b"expired");
+        sessions.add(expired, "ada", token, TimeSpan::secs(0));
+        assert_eq!(sessions.get(expired), None);
         let cookie = sessions.create("ada", token, b"key");
         (0..100).for_each(|_| drop(sessions.create("eve", token, b"key")));
         assert_eq!(sessions.lock().len(), 1 + SESSIONS_PER_TOKEN_MAX);

@@ -12,7 +12,7 @@ use conduct_api::{BundleCandidate, ResolveBundleError, quoted, resolve};
 use conduct_model::runtime::Descriptor;
 use conduct_model::{BundleId, NodeKey, RequestId, WallTime};
 use conduct_net::Net;
-use conduct_node::{BundleView, Command, QuarantineStatus, Reply, Schedule, View};
+use conduct_node::{BundleView, Command, QuarantineStatus, Reply, View};
 use conduct_runtime::Runtime;
 use prometheus_client::registry::Registry;
 use tokio::sync::Semaphore;
@@ -218,10 +218,17 @@ pub fn find_bundle(
 
 /// Returns the name of the schedule that runs a job, if any.
 pub fn schedule_of(view: &View, job: BundleId) -> Option<&str> {
-    view.objects
-        .by_system::<Schedule>()
-        .find(|(.., schedule)| schedule.job == job)
-        .map(|(_, name, _)| name)
+    view.objects.schedules().find(|(.., schedule)| schedule.job == job).map(|(_, name, _)| name)
+}
+
+/// Rejects a policy change for a project's service, whose policies come from its Compose file.
+/// `edit` says what to change in that file instead.
+pub fn reject_project_service(bundle: &Descriptor, edit: &str) -> Result<(), ApiError> {
+    let Some(service) = bundle.service() else { return Ok(()) };
+    Err(ApiError::conflict(format_args!(
+        "{} is configured by its Compose file\nunder services.{service}, {edit}\nthen run: conduct up",
+        bundle.display_name()
+    )))
 }
 
 /// Returns when the bundle was first loaded.
@@ -263,13 +270,16 @@ pub fn find_service<'v>(
     name: &str,
 ) -> Result<&'v Descriptor, ApiError> {
     client.check_bundle(name)?;
-    let releases = view.bundles.values().filter(|bundle| name_of(bundle) == name);
+    let releases = view
+        .bundles
+        .values()
+        .filter(|bundle| name_of(bundle) == name || bundle.display_name() == name);
     let descriptor = releases
         .max_by_key(|bundle| bundle.scale())
         .and_then(|bundle| bundle.descriptor.as_deref());
     let descriptor = descriptor.ok_or_else(|| {
         ApiError::not_found(format_args!(
-            "there is no service named {}\nsee all: conduct info",
+            "there is no service named {}\nsee all: conduct ps",
             quoted(name)
         ))
     })?;

@@ -7,7 +7,7 @@ use axum::extract::FromRequestParts;
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 use conduct_io::listener::proxy_protocol::AddressPair;
-use conduct_model::{Digest, RequestId};
+use conduct_model::{Digest, RequestId, split_display_name, to_bundle_name};
 use conduct_node::{AccessToken, View, covers, matches};
 
 use crate::clock::wall;
@@ -90,6 +90,8 @@ pub struct Principal {
     /// ID of the login session, if the client authenticated with a session instead of sending the
     /// access token itself.
     pub session: Option<Digest>,
+    /// Whether the client is a helper process that may only prepare a deployment.
+    pub is_delegate: bool,
 }
 
 impl Principal {
@@ -100,6 +102,7 @@ impl Principal {
             scopes: Vec::new(),
             token: None,
             session: None,
+            is_delegate: false,
         }
     }
 
@@ -111,11 +114,21 @@ impl Principal {
             scopes: Vec::new(),
             token: None,
             session: None,
+            is_delegate: false,
         }
     }
 }
 
 impl Client {
+    /// Clones the client for an additional write. Writes with the same request ID count as retries.
+    #[must_use]
+    pub fn with_request_id(&self, id: RequestId) -> Client {
+        let mut client = self.clone();
+        client.request = id;
+        client.author.request_id = id;
+        client
+    }
+
     pub fn is_unscoped(&self) -> bool {
         self.principal.scopes.is_empty()
     }
@@ -126,10 +139,13 @@ impl Client {
         self.principal.scopes.iter().map(String::as_str).filter(|scope| is_pattern(scope))
     }
 
-    /// Returns whether a bundle name is within the client's scope. The client's role decides
-    /// whether it may also change the bundle.
-    pub fn can_see(&self, bundle: &str) -> bool {
-        self.is_unscoped() || self.patterns().any(|pattern| matches(pattern, bundle))
+    /// Returns whether a service such as `shop/web`, or a bundle name, is within the client's scope.
+    /// The client's role decides whether it may also change it.
+    pub fn can_see(&self, name: &str) -> bool {
+        self.is_unscoped()
+            || self.patterns().any(|pattern| matches(pattern, &to_bundle_name(name)))
+                && split_display_name(name)
+                    .is_none_or(|(project, _)| self.check_system(project).is_ok())
     }
 
     /// Returns whether both the name and the project of a loaded bundle are within the client's
@@ -203,6 +219,7 @@ pub fn find_token_owner(view: &View, name: &str, digest: Digest) -> Option<Princ
         scopes,
         token: Some(digest),
         session: None,
+        is_delegate: false,
     })
 }
 

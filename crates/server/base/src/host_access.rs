@@ -9,7 +9,7 @@ use std::path::{Component, Path};
 use axum::http::StatusCode;
 use conduct_model::runtime::Descriptor;
 use conduct_model::{SecretId, Volume, VolumeId, VolumeName};
-use conduct_node::{AccessToken, View};
+use conduct_node::View;
 
 use crate::client::{Author, Client, Role};
 use crate::error::ApiError;
@@ -37,16 +37,10 @@ fn is_normalized(path: &Path) -> bool {
     path.is_absolute() && path.components().all(|part| part != Component::ParentDir)
 }
 
-/// Returns whether the client's access token is restricted by scopes. The tokens of deployment
-/// triggers do not count as restricted, because they act for the administrator who created the
-/// trigger.
-pub fn is_scoped_user(view: &View, client: &Client) -> bool {
-    !client.is_unscoped() && !is_trigger(view, client)
-}
-
-fn is_trigger(view: &View, client: &Client) -> bool {
-    let token = view.objects.get::<AccessToken>(&client.principal.name);
-    token.is_some_and(|token| token.created_by == Author::TRIGGER)
+/// Returns whether the client's access token is restricted by scopes. An image trigger does not
+/// count as restricted, because it acts for the administrator who created it.
+pub fn is_scoped_user(client: &Client) -> bool {
+    !client.is_unscoped() && client.principal.name != Author::TRIGGER
 }
 
 /// Returns whether the client may bind mount `path`. The check is purely lexical; the node that
@@ -59,7 +53,7 @@ pub fn may_mount(client: &Client, path: &str) -> bool {
 }
 
 /// Rejects a service with more host access than the client's role and scopes allow.
-fn check_host_access(view: &View, client: &Client, service: &Descriptor) -> Result<(), ApiError> {
+fn check_host_access(client: &Client, service: &Descriptor) -> Result<(), ApiError> {
     let name = &client.principal.name;
     let role = client.principal.role;
     if let Some(privilege) = service.privilege.as_ref().filter(|_| role < Role::Admin) {
@@ -78,12 +72,12 @@ fn check_host_access(view: &View, client: &Client, service: &Descriptor) -> Resu
     let uses_host_network =
         !service.has_own_network || !service.networking.host_gateways.is_empty();
     let is_granted = client.principal.scopes.iter().any(|scope| scope == HOST_NETWORK_SCOPE);
-    if uses_host_network && !is_granted && is_scoped_user(view, client) {
+    if uses_host_network && !is_granted && is_scoped_user(client) {
         let text = format!(
             "{} uses the host network, which is outside the scope of {name}\n\
-             remove network_mode: host and host-gateway (in bundle.conf, set network = own), or use \
+             remove network_mode: host and host-gateway (or set network = own), or use \
              a token that also has: --scope {HOST_NETWORK_SCOPE}",
-            service.name
+            service.display_name()
         );
         return Err(ApiError::new(StatusCode::FORBIDDEN, "scope", text));
     }
@@ -95,28 +89,25 @@ fn check_host_access(view: &View, client: &Client, service: &Descriptor) -> Resu
 /// If an administrator deployed the service with bind mounts, this requires the admin role, because
 /// whoever controls such a service can create setuid files on the host. A token with a `dir:` scope
 /// for the mounted directory is not enough.
-fn check_control(view: &View, client: &Client, service: &Descriptor) -> Result<(), ApiError> {
+fn check_control(client: &Client, service: &Descriptor) -> Result<(), ApiError> {
     if service.is_trusted && !service.bind_mounts.is_empty() && client.principal.role < Role::Admin
     {
         let text = "an administrator deployed it with bind mounts, so this needs the admin role\n\
                     to manage it with a dir: scope, remove the service and deploy it with that token";
         return Err(ApiError::new(StatusCode::FORBIDDEN, "role", text));
     }
-    check_host_access(view, client, service)
+    check_host_access(client, service)
 }
 
 /// A permission check that is applied to each service that uses a secret or volume.
-type Check = fn(&View, &Client, &Descriptor) -> Result<(), ApiError>;
+type Check = fn(&Client, &Descriptor) -> Result<(), ApiError>;
 
 /// Checks that the client may run code as this service, either by deploying it or by opening a
 /// session such as `conduct exec`.
 pub fn check_service(view: &View, client: &Client, service: &Descriptor) -> Result<(), ApiError> {
-    check_host_access(view, client, service)?;
-    // A trigger replaces only the image of a service that already reads these secrets.
-    if !is_trigger(view, client) {
-        for secret in &service.secrets {
-            check_secret_users(view, client, &secret.id, check_host_access)?;
-        }
+    check_host_access(client, service)?;
+    for secret in &service.secrets {
+        check_secret_users(view, client, &secret.id, check_host_access)?;
     }
     for name in volume_names(service) {
         let id = VolumeId { system: service.system.name.clone(), name: name.clone() };
@@ -161,11 +152,11 @@ fn check_users(
 ) -> Result<(), ApiError> {
     for (id, bundle) in &view.bundles {
         if let Some(service) = bundle.descriptor.as_deref().filter(|service| is_user(service))
-            && let Err(cause) = check(view, client, service)
+            && let Err(cause) = check(client, service)
         {
             let text = format!(
                 "{resource} requires the same rights as deploying {} ({}), which uses it\n{}",
-                service.name,
+                service.display_name(),
                 id.short(),
                 cause.text
             );

@@ -68,6 +68,7 @@ const PATH_PARAMETERS: &[(&str, &str)] = &[
     ("{token}", "Name of the access token"),
     ("{proxy}", "Name chosen by the proxy"),
     ("{service}", "Name of the service"),
+    ("{*service}", "Project and name of the service, such as shop/web, or the name of a bundle"),
     ("{name}", "Name of the resource"),
     ("{host}", "IP address"),
     ("{*file}", "Path of the file"),

@@ -344,6 +344,9 @@ impl Base {
         supervise("component-kinds", state, |(settings, kinds, events)| {
             runtime::wait_for_missing_kinds(settings, kinds, events)
         });
+        supervise("devices", (handle.views(), runtime_events.clone()), |(views, events)| {
+            runtime::report_devices(views, events)
+        });
 
         let (runtime, orders): (Runtime, OrderHandler) = match mode {
             Mode::Standalone => {

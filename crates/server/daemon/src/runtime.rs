@@ -14,20 +14,20 @@ use conduct_base::settings::{Capacity, IsolationMode, Settings};
 use conduct_base::state_dir::free_bytes;
 use conduct_helper::isolation::test_isolation;
 use conduct_io::tasks::spawn_blocking;
-use conduct_model::runtime::{ComponentKind, RuntimeEvent};
+use conduct_model::runtime::{ComponentKind, Hardware, RuntimeEvent};
 use conduct_model::{FileSystemType, NodeKey, Resources, SortedSet};
 use conduct_network::{NetworkMode, Plan};
-use conduct_node::NodeType;
+use conduct_node::{NodeType, View};
 use conduct_runtime::{
     Hook, IsolationPolicy, RuntimeConfig, Service, can_run, default_memory_capacity,
-    detect_component_support,
+    detect_component_support, has_device,
 };
 use conduct_storage::snapshots::store::Snapshots;
 use conduct_storage::transfers::Transfers;
 use conduct_storage::volumes::bind_mounts;
 use conduct_storage::volumes::routes::ReceiveVolume;
 use conduct_volumes::check_replication_support;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 
 const KINDS: [(FileSystemType, ComponentKind); 4] = [
     (FileSystemType::Universal, ComponentKind::Universal),
@@ -40,6 +40,7 @@ const KINDS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// installed. After that, the host is checked every five minutes.
 const EARLY_CHECKS: u32 = 2;
 const TICKS_PER_LATE_CHECK: u32 = 60;
+const DEVICES_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 
 pub(crate) fn config(
     settings: &Settings,
@@ -80,7 +81,9 @@ pub(crate) fn config(
         locator: service(settings.locator_port),
         archives: settings.archive_dir(),
         archive: Box::new(move |digest| transfers.verified_path(digest)),
-        secrets: Box::new(move |bundle| Box::pin(secrets.clone().fetch_for_start(bundle))),
+        secrets: Box::new(move |start| {
+            Box::pin(secrets.clone().fetch_for_start(start.bundle, start.secrets_release))
+        }),
         name: format!("{}-{}", settings.ip, settings.cluster_port),
         node,
         volumes: dir("volumes"),
@@ -179,14 +182,17 @@ pub(crate) async fn wait_for_missing_kinds(
     let all = KINDS.map(|(component, kind)| (Some(component), kind)).into_iter();
     let all = all.chain([(None, ComponentKind::Replica)]);
     let settings = Arc::new(settings);
-    let mut seen = installation_mtimes();
+    let mut seen = installation_mtimes(&settings);
     let mut ticks = 0_u32;
 
     while known.len() < all.clone().count() {
         conduct_io::tasks::next_tick(KINDS_CHECK_INTERVAL).await;
         // A check spawns processes, which costs more than everything else an idle node does.
-        ticks =
-            if std::mem::replace(&mut seen, installation_mtimes()) == seen { ticks + 1 } else { 0 };
+        ticks = if std::mem::replace(&mut seen, installation_mtimes(&settings)) == seen {
+            ticks + 1
+        } else {
+            0
+        };
         if ticks > EARLY_CHECKS && !ticks.is_multiple_of(TICKS_PER_LATE_CHECK) {
             continue;
         }
@@ -207,11 +213,53 @@ pub(crate) async fn wait_for_missing_kinds(
     }
 }
 
-/// Returns the mtimes of the `PATH` directories and the Docker socket, which change when a binary
-/// is installed or Docker starts.
-fn installation_mtimes() -> Vec<Option<std::time::SystemTime>> {
+/// Tells the node which of the devices that loaded bundles need are present. Checks again
+/// periodically, because devices can be plugged in and removed.
+pub(crate) async fn report_devices(
+    mut views: watch::Receiver<Arc<View>>,
+    events: mpsc::Sender<RuntimeEvent>,
+) {
+    fn needed_devices(view: &View) -> SortedSet<String> {
+        let descriptors = view.bundles.values().filter_map(|bundle| bundle.descriptor.as_ref());
+        descriptors.flat_map(|descriptor| &descriptor.hardware.devices).cloned().collect()
+    }
+
+    let mut reported = SortedSet::new();
+    loop {
+        let needed = needed_devices(&views.borrow());
+        let candidates = needed.clone().into_iter();
+        let find = move || candidates.filter(|device| has_device(device)).collect::<SortedSet<_>>();
+        if let Ok(present) = spawn_blocking(find).await
+            && present != reported
+        {
+            if present.iter().map(String::len).sum::<usize>() > Hardware::DEVICES_BYTES_MAX {
+                tracing::warn!(
+                    devices = present.len(),
+                    "too many devices; some are not reported to the scheduler"
+                );
+            }
+            reported.clone_from(&present);
+            // Sending only fails during shutdown.
+            let _ = events.send(RuntimeEvent::Devices(present)).await;
+        }
+
+        let changed = async { views.wait_for(|view| needed_devices(view) != needed).await.is_ok() };
+        tokio::select! {
+            () = conduct_io::tasks::next_tick(DEVICES_CHECK_INTERVAL), if !needed.is_empty() => {}
+            is_running = changed => if !is_running { return },
+        }
+    }
+}
+
+/// Returns the mtimes of the `PATH` directories, the configured binaries and the Docker socket.
+/// They change when a binary is installed or Docker starts.
+fn installation_mtimes(settings: &Settings) -> Vec<Option<std::time::SystemTime>> {
     let path = std::env::var_os("PATH").unwrap_or_default();
-    let files = std::env::split_paths(&path).chain(["/run/docker.sock".into()]);
+    let files = std::env::split_paths(&path).chain([
+        settings.runc.clone(),
+        settings.docker.clone(),
+        "/run/docker.sock".into(),
+    ]);
     files.map(|file| file.metadata().and_then(|metadata| metadata.modified()).ok()).collect()
 }
 

@@ -79,7 +79,7 @@ export const unload = (bundle) => ({
 });
 
 /** Returns the actions available in a service's current state. @type {(project: Api.Project, service: Api.ProjectService) => Action[]} */
-export function serviceActions(project, { name: service, bundle, scale, replicas, ready, state, isJob }) {
+export function serviceActions(project, { name: service, scale, replicas, ready, state, isJob }) {
   if (state === "updating" || project.releases.some((release) => !release.endedAt)) return [];
   /** @type {(label: string, effect: string, run: Action["run"], args?: (instances: number) => string) => Action} */
   const action = (label, effect, run, args = () => service) => ({
@@ -90,13 +90,14 @@ export function serviceActions(project, { name: service, bundle, scale, replicas
     command: (instances) => `conduct ${label.toLowerCase()} ${quoted(args(instances))} --project ${project.name}`,
     run,
   });
+  const send = (/** @type {"start" | "stop" | "restart"} */ action) => () => api.changeProject(project.name, { action, services: [service] });
   const wanted = Math.max(replicas, 1);
-  const start = action("Start", `It starts with ${count(wanted, "instance")}.`, () => api.scale(bundle, wanted));
-  const stop = action("Stop", `${count(scale, "instance")} will stop, and requests to the service will fail. Its volumes are kept.`, () => api.scale(bundle, 0));
+  const start = action("Start", `It starts with ${count(wanted, "instance")}.`, send("start"));
+  const stop = action("Stop", `${count(scale, "instance")} will stop, and requests to the service will fail. Its volumes are kept.`, send("stop"));
   if (scale === 0 || state === "completed") return [start];
   if (isJob) return state === "failing" && ready === 0 ? [start, stop] : [stop];
-  const resize = action("Scale", "The next deployment restores the replica count in the Compose file.", (instances) => api.scale(bundle, instances), (instances) => `${service}=${instances}`);
-  const restart = action("Restart", "New instances replace the old ones, one at a time.", () => api.startRollout({ bundle, replace: bundle }));
+  const resize = action("Scale", "The next deployment restores the replica count in the Compose file.", (instances) => api.changeProject(project.name, { action: "scale", replicas: { [service]: instances } }), (instances) => `${service}=${instances}`);
+  const restart = action("Restart", "New instances replace the old ones, one at a time.", send("restart"));
   return [{ ...resize, instances: scale }, restart, stop];
 }
 

@@ -200,6 +200,9 @@ export const scale = (id, count) => change("PUT", `/bundles/${id}?scale=${count}
 /** @type {(id: string) => Promise<Api.Accepted>} */
 export const unload = (id) => change("DELETE", `/bundles/${id}`);
 
+/** @type {(project: string, json: Api.ProjectChange) => Promise<Api.ProjectRelease>} */
+export const changeProject = (project, json) => change("POST", `/projects/${project}/changes`, json);
+
 /** @type {(project: string, to: number) => Promise<Api.ProjectRelease>} */
 export const rollBack = (project, to) => change("POST", `/projects/${project}/rollback`, { to });
 

@@ -196,14 +196,20 @@ export const openRollouts = () => [...state.rollouts.values()].filter((rollout) 
 
 /** Returns the project and service that a bundle belongs to, if any. @param {Api.Bundle} [bundle] */
 export function serviceOf(bundle) {
-  const { system = "", systemVersion = "", bundleName } = bundle?.attributes ?? {};
-  const project = bundleName === `${system}-${systemVersion}` ? state.projects.get(system) : undefined;
-  return project && { project, name: systemVersion };
+  const service = /** @type {{name: string} | undefined} */ (bundle?.service);
+  const project = bundle && state.projects.get(bundle.attributes.system);
+  return project && service && { project, name: service.name };
+}
+
+/** Returns `shop/web`, or the name of a plain bundle. @param {Api.Bundle} bundle */
+export function displayName(bundle) {
+  const service = serviceOf(bundle);
+  return service ? `${service.project.name}/${service.name}` : bundle.attributes.bundleName;
 }
 
 /** All releases of a service. @type {(project: Api.Project, service: string) => Api.Bundle[]} */
 export const releasesOf = (project, service) =>
-  [...state.bundles.values()].filter(({ attributes }) => attributes.system === project.name && attributes.bundleName === `${project.name}-${service}`);
+  [...state.bundles.values()].filter((bundle) => bundle.attributes.system === project.name && serviceOf(bundle)?.name === service);
 
 /** @type {(project: Api.Project, service: string) => Placed[]} */
 export const instancesOf = (project, service) => releasesOf(project, service).flatMap(placedOf);
@@ -268,7 +274,8 @@ export function releaseStatus({ state }) {
 /** @type {(project: Api.Project) => Status} */
 export function projectStatus({ services, releases }) {
   const [last, all] = [releases.at(-1), services.map(serviceStatus)];
-  if (last && !last.endedAt) return last.isDown ? { tone: "busy", label: "removing" } : releaseStatus(last);
+  if (last && !last.endedAt) return ["down", "purge"].includes(last.kind) ? { tone: "busy", label: "removing" } : releaseStatus(last);
+  if (services.length === 0) return { tone: "idle", label: "down" };
   const problems = all.filter(isProblem);
   if (problems.length > 0) return { tone: problems.some(({ tone }) => tone === "bad") ? "bad" : "warning", label: count(problems.length, "problem") };
   if (all.some(({ tone }) => tone === "busy")) return { tone: "busy", label: "changing" };

@@ -2,7 +2,7 @@
 
 import { ago, errorText, name, plain, shortId } from "./format.js";
 import { bundleHref, nodeHref, queryValue, setQueryValue } from "./router.js";
-import { serviceOf, state } from "./state.js";
+import { displayName, serviceOf, state } from "./state.js";
 import { useEffect, useState } from "./vendor/hooks.js";
 import htm from "./vendor/htm.js";
 import { h } from "./vendor/preact.js";
@@ -110,7 +110,7 @@ export const Time = ({ time }) => time && html`<time class="nowrap" datetime=${t
 /** @param {{id: string}} props */
 export function BundleLink({ id }) {
   const bundle = state.bundles.get(id);
-  return bundle ? html`<a href=${bundleHref(id)}>${name(bundle.attributes.bundleName)}</a>` : html`<code>${shortId(id)}</code>`;
+  return bundle ? html`<a href=${bundleHref(id)}>${name(displayName(bundle))}</a>` : html`<code>${shortId(id)}</code>`;
 }
 
 /** Shows a service's image, or a bundle's tag and ID. @param {{id?: string | null}} props */

@@ -11,7 +11,7 @@ use std::time::Duration;
 use conduct_access::identity::Keyring;
 use conduct_admin::nodes::losses::{Risk, risks};
 use conduct_api::{Alert, ReplicaStatus, Timestamp, paths};
-use conduct_base::app::{App, PerView, host_of, name_of};
+use conduct_base::app::{App, PerView, host_of};
 use conduct_base::client::{Client, Role};
 use conduct_base::clock::wall;
 use conduct_base::error::{ApiError, with_causes};
@@ -258,11 +258,11 @@ impl Readings {
 
         for (id, bundle) in &view.bundles {
             if bundle.scale() > 0 || !bundle.instances.is_empty() {
-                let service = readings.services.entry(name_of(bundle).to_owned()).or_default();
+                let service = readings.services.entry(bundle.display_name()).or_default();
                 service.desired += bundle.scale();
                 service.missing += missing_instances(bundle);
                 service.is_crash_loop |= bundle.is_crash_loop;
-                let series = (Trend::Restarts, name_of(bundle).to_owned(), id.short());
+                let series = (Trend::Restarts, bundle.display_name(), id.short());
                 readings.trends.insert(series, bundle.restarts as f64);
             }
         }
@@ -279,7 +279,7 @@ impl Readings {
             {
                 readings
                     .trends
-                    .insert((trend, counter.bundle.clone(), counter.digest.clone()), count as f64);
+                    .insert((trend, counter.service.clone(), counter.digest.clone()), count as f64);
             }
         }
 

@@ -158,6 +158,7 @@ pub(crate) fn event_line(view: &View, event: &Event) -> EventLine {
         host: host_of(view, event.node),
         request_id: event.request.map(|request| request.to_string()),
         bundle_id: event.bundle.map(|bundle| bundle.to_string()),
+        service: event.bundle.and_then(|bundle| view.display_name_of(bundle)),
         instance: event.instance.map(|instance| instance.to_string()),
     }
 }

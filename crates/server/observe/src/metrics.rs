@@ -13,7 +13,7 @@ use conduct_admin::nodes::losses::risks;
 use conduct_api::{
     NodeUsage, ReplicaStatus, ScrapeQuery, ScrapeTarget, Usage, VolumeReplica, paths,
 };
-use conduct_base::app::{App, host_of, name_of};
+use conduct_base::app::{App, host_of};
 use conduct_base::client::{ANYONE, Client, Role};
 use conduct_base::error::ApiError;
 use conduct_base::members::status_name;
@@ -110,8 +110,8 @@ async fn scrape_targets(
     let (has_nodes, has_bundles) = match kind.as_deref() {
         None => (true, true),
         Some("nodes") => (true, false),
-        Some("bundles") => (false, true),
-        Some(_) => return Err(ApiError::malformed("kind must be nodes or bundles")),
+        Some("services") => (false, true),
+        Some(_) => return Err(ApiError::malformed("kind must be nodes or services")),
     };
 
     let view = app.view().await?;
@@ -148,9 +148,9 @@ async fn scrape_targets(
                 (host, ports.host).into(),
                 &[
                     ("__metrics_path__", path),
-                    ("bundle", &descriptor.name),
+                    ("service", &descriptor.display_name()),
                     ("digest", &id.short()),
-                    ("system", descriptor.system.name.as_str()),
+                    ("project", descriptor.system.name.as_str()),
                     ("instance_id", &instance.short()),
                 ],
             );
@@ -223,12 +223,12 @@ type ReadGauge = fn(&App, &View) -> usize;
 
 /// Name, help text and read function of each gauge that is computed at scrape time.
 const GAUGES: [(&str, &str, ReadGauge); 9] = [
-    ("bundles", "Loaded bundles", |_, view| view.bundles.len()),
+    ("releases", "Stored releases of all services", |_, view| view.bundles.len()),
     ("missing_instances", "Desired instances that are not running", |_, view| {
         view.bundles.values().map(|bundle| missing_instances(bundle)).sum()
     }),
-    ("copies", "Bundle copies stored across all nodes", |_, view| copies(view).sum()),
-    ("unprotected_bundles", "Bundles with fewer than two copies", |_, view| {
+    ("copies", "Release copies stored across all nodes", |_, view| copies(view).sum()),
+    ("unprotected_releases", "Releases with fewer than two copies", |_, view| {
         copies(view).filter(|count| *count < 2).count()
     }),
     ("voters", "Nodes that count toward quorum", |_, view| view.voters.len()),
@@ -487,7 +487,7 @@ impl Metrics {
 }
 
 fn bundle_labels(id: &BundleId, bundle: &BundleView) -> String {
-    labels(&[("bundle", name_of(bundle)), ("digest", &id.short())])
+    labels(&[("service", &bundle.display_name()), ("digest", &id.short())])
 }
 
 /// Writes the cluster-wide metrics, which are the same on every node.
@@ -521,14 +521,14 @@ fn add_cluster(page: &mut Page, view: &View) {
     let mut add = |name, help, read: fn(&BundleView) -> f64| {
         page.add(name, help, running.iter().map(|(labels, bundle)| (labels, read(bundle))));
     };
-    add("conduct_bundle_desired_instances", "The desired scale.", |bundle| bundle.scale().into());
-    add("conduct_bundle_missing_instances", "Desired instances that are not ready.", |bundle| {
+    add("conduct_service_desired_instances", "The desired scale.", |bundle| bundle.scale().into());
+    add("conduct_service_missing_instances", "Desired instances that are not ready.", |bundle| {
         missing_instances(bundle) as f64
     });
-    add("conduct_bundle_restarts_total", "Instances that replaced a failed one.", |bundle| {
+    add("conduct_service_restarts_total", "Instances that replaced a failed one.", |bundle| {
         bundle.restarts as f64
     });
-    add("conduct_bundle_crash_loop", "1 while a bundle repeatedly fails to start.", |bundle| {
+    add("conduct_service_crash_loop", "1 while a service repeatedly fails to start.", |bundle| {
         bundle.is_crash_loop.into()
     });
 
@@ -540,7 +540,10 @@ fn add_cluster(page: &mut Page, view: &View) {
             Some(_) => "failed",
         };
         *rollouts
-            .entry(labels(&[("bundle", &rollout.request.service), ("state", state)]))
+            .entry(labels(&[
+                ("service", &view.display_name(&rollout.request.service)),
+                ("state", state),
+            ]))
             .or_default() += 1.0;
     }
     page.add("conduct_rollouts", "Active and past rollouts by state.", rollouts);
@@ -574,7 +577,7 @@ fn add_instances(
         }
     }
 
-    page.add("conduct_bundle_instances", "Instances on this node by state.", states);
+    page.add("conduct_service_instances", "Instances on this node by state.", states);
     let mut add = |name, help, read: fn(&Usage) -> Option<f64>| {
         page.add(
             name,

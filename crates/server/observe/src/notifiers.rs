@@ -24,7 +24,7 @@ use conduct_base::route::Route;
 use conduct_base::secrets_key::SecretsKey;
 use conduct_client::WebClient;
 use conduct_model::{Digest, SortedSet, TimeSpan, WallTime};
-use conduct_node::{Apply, Command, Object, RunState, Schedule, Status, View};
+use conduct_node::{Apply, Command, Object, RunState, Status, View};
 use conduct_workloads::automation::schedules;
 use conduct_workloads::automation::webhooks::{new_secret, signature};
 use conduct_workloads::projects::describe::describe_release;
@@ -172,7 +172,12 @@ impl Notifier {
                     continue;
                 }
             };
-            let time = release.ended_at.unwrap_or(*started_at).max(*started_at);
+            let failed = apply.verdict.as_ref().filter(|_| release.failure.is_some());
+            let time = failed
+                .map(|(at, _)| Timestamp(*at))
+                .or(release.ended_at)
+                .unwrap_or(*started_at)
+                .max(*started_at);
             add(
                 id,
                 event,
@@ -183,14 +188,15 @@ impl Notifier {
         }
 
         for (key, runs) in &view.schedules {
-            let name = key.rsplit('/').next().unwrap_or(key);
+            let name = key.split_once('/').map_or(key.as_str(), |(_, name)| name);
             for run in &runs.runs {
                 let duration = match run.state {
                     RunState::Failed { duration: lasted, .. } => lasted,
                     RunState::TimedOut => view
                         .objects
-                        .get::<Schedule>(key)
-                        .and_then(|schedule| schedule.timeout)
+                        .schedules()
+                        .find(|(_, other, _)| *other == name)
+                        .and_then(|(.., schedule)| schedule.policy.timeout)
                         .unwrap_or_default(),
                     RunState::Missed => TimeSpan::ZERO,
                     RunState::Active

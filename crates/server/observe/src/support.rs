@@ -46,7 +46,7 @@ async fn collect(app: App, client: Client) -> Result<List<SupportFile>, ApiError
     let view = app.view().await?;
     let secrets =
         redaction_patterns(&view, app.secrets_key.as_ref().ok_or_else(no_secrets_key_error)?);
-    app.audit().record(client.author, "make a support bundle".to_owned()).await?;
+    app.audit().record(client.author, "make a support archive".to_owned()).await?;
 
     let file = |path: &str, text: String| SupportFile { path: path.to_owned(), text };
     let bundles = view
@@ -105,7 +105,8 @@ async fn collect(app: App, client: Client) -> Result<List<SupportFile>, ApiError
         .collect();
     for part in bundles.chunks(LOG_FETCH_CONCURRENCY) {
         if files.iter().map(|entry| entry.text.len()).sum::<usize>() > BYTES_MAX {
-            missing += "logs of the remaining bundles: the support bundle reached its size limit\n";
+            missing +=
+                "logs of the remaining services: the support archive reached its size limit\n";
             break;
         }
         let logs =

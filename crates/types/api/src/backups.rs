@@ -44,6 +44,7 @@ pub struct SavedBundle {
     /// Bundle ID, with the full bundle and configuration digests.
     #[schema(value_type = String)]
     pub id: BundleId,
+    /// A service such as `shop/web`, or the name of a plain bundle.
     pub name: String,
     /// Desired number of instances. Not set if the bundle was never run.
     pub scale: Option<u32>,

@@ -1,6 +1,6 @@
 //! API types for bundles: desired state, running instances and diagnostics.
 
-use conduct_model::SortedMap;
+use conduct_model::{ServiceInfo, SortedMap};
 use serde::{Deserialize, Serialize};
 use serde_json::{Map, Value};
 use utoipa::{IntoParams, ToSchema};
@@ -50,6 +50,11 @@ pub struct Bundle {
     /// of such nodes.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_global: bool,
+    /// The service of a project that this bundle is a version of: its `name`, `image`, `sidecars`
+    /// and numbered `replica`. Omitted for plain bundles.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Object>)]
+    pub service: Option<ServiceInfo>,
 }
 
 /// Details of an instance failure.
@@ -200,10 +205,16 @@ impl Bundle {
         &self.attributes.bundle_name
     }
 
-    /// Returns the Compose service name, if the bundle's name has the form `PROJECT-SERVICE`.
     pub fn service(&self) -> Option<&str> {
-        let service = self.name().strip_prefix(&self.attributes.system)?.strip_prefix('-')?;
-        Some(service).filter(|name| *name == self.attributes.system_version)
+        self.service.as_ref().map(|service| service.name.as_str())
+    }
+
+    /// Returns the name to show to users: `shop/web`, or the name of a plain bundle.
+    pub fn display_name(&self) -> String {
+        match self.service() {
+            Some(service) => conduct_model::display_name(&self.attributes.system, service),
+            None => self.name().to_owned(),
+        }
     }
 
     pub fn tag(&self) -> Option<&str> {
@@ -260,6 +271,8 @@ pub struct LoadQuery {
     /// Only allow the bundle to listen on its endpoint ports, as if it were loaded with a scoped
     /// token
     pub scoped: bool,
+    /// Load the bundle as a one-off job, which the cluster removes 10 minutes after it finishes
+    pub once: bool,
 }
 
 /// Explains why a bundle has fewer instances than requested.

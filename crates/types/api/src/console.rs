@@ -136,7 +136,7 @@ pub struct ComposeRequest {
     pub dry_run: bool,
 }
 
-/// The outcome of `conduct diff` or `conduct up --detach`.
+/// The outcome of previewing or deploying uploaded Compose files.
 #[derive(Clone, PartialEq, Debug, Serialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ComposeResult {
@@ -159,11 +159,17 @@ pub struct CliMessage {
 
 /// One entry in the output of `conduct diff -o json`.
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
 pub struct ComposeChange {
-    /// Planned action: `create`, `replace`, `scale`, `retry`, `remove` or `set`.
+    /// Planned action: `create`, `replace`, `restart`, `scale`, `retry`, `remove`, `set` or
+    /// `orphan`.
     pub action: String,
-    /// Kind of resource: `service` or `secret`.
+    /// Kind of resource: `service`, `secret` or `volume`.
     pub kind: String,
     pub name: String,
     pub details: Vec<String>,
+    /// Effects on running instances and stored data.
+    pub consequences: Vec<String>,
+    /// Whether the change causes downtime or separates a service from its data.
+    pub is_disruptive: bool,
 }

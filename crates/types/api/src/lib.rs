@@ -19,6 +19,7 @@ mod monitoring;
 mod networks;
 pub mod paths;
 mod policies;
+mod prepared;
 mod projects;
 mod quotas;
 mod recovery;
@@ -80,11 +81,13 @@ pub use monitoring::{
 pub use networks::{NetworkCheck, NetworkFailure, NetworkLink, SharedNetwork};
 pub use policies::{
     Autoscaling, AutoscalingPolicy, AutoscalingQuery, JobRun, JobRunState, Move, RateLimit,
-    Schedule, ScheduleAction, ScheduleChange, SchedulePolicy,
+    RolloutPolicy, Schedule, ScheduleAction, ScheduleChange, SchedulePolicy, ServicePolicies,
 };
+pub use prepared::{NewVolume, PreparedRelease};
 pub use projects::{
-    Project, ProjectApply, ProjectRelease, ProjectRollback, ProjectService, ReleaseService,
-    ReleaseState, ServiceAction, ServiceApply, ServiceProgress,
+    DownQuery, MonitoringState, Project, ProjectApply, ProjectChange, ProjectRelease,
+    ProjectRollback, ProjectService, RELEASE_CONFLICT, ReleaseKind, ReleaseService, ReleaseState,
+    ServiceAction, ServiceApply, ServiceProgress, ServiceState,
 };
 pub use quotas::{Quota, QuotaAmounts};
 pub use recovery::{LateChange, NodeStateSummary, Survey, SurveyedNode};

@@ -154,6 +154,9 @@ pub struct EventLine {
     pub request_id: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub bundle_id: Option<String>,
+    /// The service that the event is about, such as `shop/web`, or the name of a plain bundle.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub service: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub instance: Option<String>,
 }

@@ -144,7 +144,7 @@ pub struct Alert {
 #[serde(default, deny_unknown_fields)]
 #[into_params(parameter_in = Query)]
 pub struct ScrapeQuery {
-    /// Kind of targets to list: `nodes` or `bundles` (default: both). Prometheus should only send
+    /// Kind of targets to list: `nodes` or `services` (default: both). Prometheus should only send
     /// its access token to nodes
     pub kind: Option<String>,
 }

@@ -86,6 +86,8 @@ pub const VOLUME: &str = "/v2/volumes/{*volume}";
 
 pub const PROJECTS: &str = "/v2/projects";
 pub const PROJECT: &str = "/v2/projects/{project}";
+pub const PROJECT_CHANGES: &str = "/v2/projects/{project}/changes";
+pub const PROJECT_ROLLOUT: &str = "/v2/projects/{project}/rollout";
 pub const PROJECT_ROLLBACK: &str = "/v2/projects/{project}/rollback";
 
 pub const ROLLOUTS: &str = "/v2/rollouts";
@@ -101,8 +103,8 @@ pub const SCHEDULES: &str = "/v2/schedules";
 pub const SCHEDULE: &str = "/v2/schedules/{name}";
 
 pub const TRIGGERS: &str = "/v2/triggers";
-pub const TRIGGER: &str = "/v2/triggers/{service}";
-pub const HOOK: &str = "/v2/hooks/{service}";
+pub const TRIGGER: &str = "/v2/triggers/{*service}";
+pub const HOOK: &str = "/v2/hooks/{*service}";
 pub const LOG_TARGETS: &str = "/v2/log-targets";
 pub const LOG_TARGET: &str = "/v2/log-targets/{name}";
 pub const ALERTS: &str = "/v2/alerts";

@@ -5,7 +5,45 @@ use conduct_model::Rate;
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::rollouts::RolloutStrategy;
 use crate::values::Timestamp;
+
+/// The settings of a project's service that can change without restarting it.
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ServicePolicies {
+    /// Makes the service a cron job, which must have 0 replicas. `job` is unused.
+    pub schedule: Option<SchedulePolicy>,
+    pub autoscale: Option<AutoscalingPolicy>,
+    pub rate_limit: Option<RateLimit>,
+    pub rollout: Option<RolloutPolicy>,
+    /// The service whose `pre_start` step this job is.
+    pub pre_start_of: Option<String>,
+}
+
+/// How traffic moves to a new version of a service. Rollbacks and restarts are always rolling.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct RolloutPolicy {
+    pub strategy: RolloutStrategy,
+    /// Increasing traffic percentages of a canary. Defaults to 5, 25, 50.
+    pub steps: Vec<u8>,
+    /// Duration of each canary step. Defaults to 60 s.
+    pub interval_ms: Option<u64>,
+    /// Whether a cookie pins each client to one version during a canary.
+    pub sticky: bool,
+    /// Whether to wait for promotion after the last canary step, or before a blue-green switch.
+    pub manual: bool,
+}
+
+impl RolloutPolicy {
+    pub const DEFAULT_STEPS: [u8; 3] = [5, 25, 50];
+    pub const DEFAULT_INTERVAL_MS: u64 = 60_000;
+}
+
+impl AutoscalingPolicy {
+    pub const DEFAULT_COOLDOWN_MS: u64 = 300_000;
+}
 
 /// Autoscaling policy of a service. At least one target metric is required. If there are several,
 /// the one that needs the most instances wins.
@@ -136,7 +174,7 @@ pub enum ScheduleAction {
 #[serde(rename_all = "camelCase", default)]
 pub struct Move {
     pub bundle: String,
-    pub bundle_name: String,
+    pub service: String,
     pub instance: String,
     /// IP address of the source node.
     pub from: String,

@@ -1,10 +1,16 @@
 //! API types for projects: deployments, services and release history.
 
+use std::fmt;
+
 use conduct_model::SortedMap;
 use serde::{Deserialize, Serialize};
-use utoipa::ToSchema;
+use utoipa::{IntoParams, ToSchema};
 
+use crate::policies::ServicePolicies;
 use crate::values::Timestamp;
+
+/// Error code for a release that had no effect because of another one. It can be submitted again.
+pub const RELEASE_CONFLICT: &str = "release-conflict";
 
 /// A request to deploy a project, with the desired state of its services. Their bundles must
 /// already be loaded.
@@ -46,9 +52,10 @@ pub struct ServiceApply {
     pub parallelism: Option<u32>,
     /// How long a new instance must stay ready before it counts as available.
     pub min_ready_ms: u64,
-    /// How long to keep the old release after the last rollout step. The default is the same as for
-    /// a standalone rollout.
+    /// How long the cluster monitors a release that changes this service, once it is serving.
+    /// Defaults to 2 minutes. 0 disables monitoring.
     pub monitor_ms: Option<u64>,
+    pub policies: ServicePolicies,
 }
 
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, ToSchema)]
@@ -61,6 +68,40 @@ pub struct ProjectRollback {
     pub to: Option<u64>,
 }
 
+/// A change to services of a deployed project. An empty list selects all services.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(tag = "action", rename_all = "camelCase", deny_unknown_fields)]
+pub enum ProjectChange {
+    /// Replaces a service with an uploaded version of it.
+    Deploy {
+        service: String,
+        bundle: String,
+    },
+    Scale {
+        #[schema(value_type = BTreeMap<String, u32>)]
+        replicas: SortedMap<String, u32>,
+    },
+    Stop {
+        services: Vec<String>,
+    },
+    /// A completed job or a service without replicas starts only if it is listed.
+    Start {
+        services: Vec<String>,
+    },
+    /// Like `start`, but also replaces running instances.
+    Restart {
+        services: Vec<String>,
+    },
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, IntoParams)]
+#[serde(default)]
+#[into_params(parameter_in = Query)]
+pub struct DownQuery {
+    /// Also delete the release history, with its images and old secret values
+    pub purge: bool,
+}
+
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Project {
@@ -69,7 +110,7 @@ pub struct Project {
     pub owner: Option<String>,
     /// The project's services, in dependency order.
     pub services: Vec<ProjectService>,
-    /// The 10 most recent releases, oldest first.
+    /// The 10 most recent releases and any older rollback targets, oldest first.
     pub releases: Vec<ProjectRelease>,
 }
 
@@ -81,15 +122,13 @@ pub struct ProjectService {
     /// service have the same bundle name.
     pub bundle: String,
     pub image: Option<String>,
-    /// Number of replicas requested by the last deployment. If the service has been stopped since
-    /// then, this is the number that it had before the stop.
+    /// Number of replicas in the current release. A stopped service keeps it.
     pub replicas: u32,
     /// Current desired number of instances.
     pub scale: u32,
     /// Number of ready instances across all releases of the service.
     pub ready: u32,
-    /// Service state: `running`, `starting`, `updating`, `completed`, `stopped` or `failing`.
-    pub state: String,
+    pub state: ServiceState,
     pub problem: Option<String>,
     pub is_job: bool,
     pub depends_on: Vec<String>,
@@ -98,9 +137,55 @@ pub struct ProjectService {
     #[serde(skip_serializing_if = "SortedMap::is_empty")]
     #[schema(value_type = BTreeMap<String, String>)]
     pub sidecars: SortedMap<String, String>,
+    /// The service that this is a numbered replica of, such as `db` for `db-0`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replica_of: Option<String>,
+    pub policies: ServicePolicies,
 }
 
-/// One deployment or rollback of a project.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub enum ServiceState {
+    Running,
+    Starting,
+    Updating,
+    Completed,
+    /// A cron job that is waiting for its next run.
+    Scheduled,
+    #[default]
+    Stopped,
+    Failing,
+}
+
+impl fmt::Display for ServiceState {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.serialize(f)
+    }
+}
+
+/// The command that created a release.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub enum ReleaseKind {
+    #[default]
+    Up,
+    Rollback,
+    Down,
+    Purge,
+    Deploy,
+    Scale,
+    Stop,
+    Start,
+    Restart,
+}
+
+impl ReleaseKind {
+    pub const fn is_down(self) -> bool {
+        matches!(self, ReleaseKind::Down | ReleaseKind::Purge)
+    }
+}
+
+/// One numbered version of a project.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ProjectRelease {
@@ -115,8 +200,7 @@ pub struct ProjectRelease {
     pub failed_bundle: Option<String>,
     /// The target release number, if this release is a rollback.
     pub rollback_to: Option<u64>,
-    /// Whether this release removes the project.
-    pub is_down: bool,
+    pub kind: ReleaseKind,
     pub by: String,
     pub commit: Option<String>,
     pub started_at: Timestamp,
@@ -127,6 +211,21 @@ pub struct ProjectRelease {
     pub removed: Vec<String>,
     /// Names of the secrets that the release changes.
     pub secrets: Vec<String>,
+    /// State of the monitoring that follows a successful deployment, if there is any.
+    pub monitoring: Option<MonitoringState>,
+    /// For an automatic rollback, the number of the release that failed monitoring.
+    pub reverts: Option<u64>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub enum MonitoringState {
+    Running,
+    Passed,
+    /// Monitoring was inconclusive, because later releases replaced all changes, a service was
+    /// stopped, or an outage lasted too long.
+    Cancelled,
+    Failed,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
@@ -152,12 +251,16 @@ pub struct ReleaseService {
     pub replicas: u32,
     pub is_job: bool,
     pub action: ServiceAction,
+    /// Whether the release restarts the service or reruns the job.
+    pub is_restarted: bool,
     pub changes: Vec<String>,
     /// Deployment progress of the service. Not set if the service is unchanged, or if the release
     /// is rolling back or has failed.
     pub progress: Option<ServiceProgress>,
     /// Status message of the service's rollout.
     pub message: Option<String>,
+    /// Whether the service is a cron job that is not stopped.
+    pub is_scheduled: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
@@ -168,6 +271,8 @@ pub enum ServiceAction {
     Scale,
     /// The service is unchanged, but its instances failed and are retried.
     Retry,
+    /// Only the service's policies change, so its instances keep running.
+    Update,
     #[default]
     Keep,
 }
@@ -179,5 +284,7 @@ pub enum ServiceProgress {
     Starting,
     /// A rollout is replacing the instances, or restarting them to apply a changed secret.
     Replacing,
+    /// The rollout is waiting to be promoted or resumed.
+    Paused,
     Done,
 }

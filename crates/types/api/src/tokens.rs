@@ -33,11 +33,11 @@ pub struct TokenRequest {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct SecretInfo {
-    /// Secret name, as `SYSTEM/NAME`.
+    /// Secret name, as `PROJECT/NAME`.
     pub id: String,
     pub changed_at: Timestamp,
     pub changed_by: String,
-    /// Names of the running bundles that use the secret.
+    /// Names of the running services that use the secret.
     pub used_by: Vec<String>,
 }
 

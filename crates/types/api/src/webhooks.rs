@@ -4,6 +4,7 @@
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
+use crate::rollouts::RolloutStart;
 use crate::values::Timestamp;
 
 /// Webhook header with the send time, in seconds since the Unix epoch.
@@ -13,7 +14,7 @@ pub const SIGNATURE_HEADER: &str = "x-conduct-signature";
 /// Webhook header with the delivery ID, which stays the same across retries.
 pub const DELIVERY_HEADER: &str = "x-conduct-delivery";
 
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
 pub struct TriggerRequest {
     /// The images to watch, as `REGISTRY/NAME:PATTERN`. In the pattern, `*` matches a version and
@@ -21,8 +22,9 @@ pub struct TriggerRequest {
     pub image: String,
     /// Registry polling interval. If unset, only the webhook triggers a check.
     pub poll_ms: Option<u64>,
-    /// Extra command-line options that the trigger passes to `conduct deploy`.
-    pub options: Vec<String>,
+    /// How to roll out a new release of a bundle. The trigger sets `bundle`, `replace` and `queue`.
+    /// Not allowed for a project's service, whose release defines the strategy.
+    pub rollout: Option<RolloutStart>,
     pub credentials: Option<RegistryCredentials>,
 }
 
@@ -40,14 +42,14 @@ impl std::fmt::Debug for RegistryCredentials {
     }
 }
 
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Trigger {
     /// Name of the service that the trigger deploys.
     pub id: String,
     pub image: String,
     pub poll_ms: Option<u64>,
-    pub options: Vec<String>,
+    pub rollout: Option<RolloutStart>,
     /// The trigger's most recent action or error.
     pub message: String,
     pub has_failed: bool,

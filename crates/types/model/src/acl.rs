@@ -19,7 +19,7 @@ use serde::{Deserialize, Serialize};
 use crate::names::text_type;
 use crate::route_options::RouteOptions;
 
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Acl {
     pub http: Vec<HttpRule>,
     /// TCP ports that the proxy listens on.

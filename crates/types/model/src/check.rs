@@ -4,6 +4,8 @@
 use std::net::Ipv6Addr;
 use std::str::FromStr;
 
+use serde::{Deserialize, Serialize};
+
 use crate::TimeSpan;
 use crate::acl::{UriError, UriPath, UriQuery};
 use crate::choices::BindProtocol;
@@ -14,7 +16,7 @@ const SECONDS_MAX: u64 = 86_400;
 
 /// A parsed `check` command. It is parsed twice: at load time, when addresses still contain
 /// variables, and at instance start, after the shell has expanded them.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Check {
     /// The addresses to probe. Never empty.
     pub addresses: Vec<Address>,
@@ -30,14 +32,14 @@ pub struct Check {
 }
 
 /// Whether all addresses of a check must respond, or any one of them.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum CheckMode {
     All,
     Any,
 }
 
 /// Settings for the liveness check that runs after an instance has started.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Liveness {
     pub interval: TimeSpan,
     pub timeout: TimeSpan,
@@ -175,7 +177,7 @@ fn parse_seconds(text: &str) -> Option<TimeSpan> {
     Some(TimeSpan::millis(seconds * 1000 + millis))
 }
 
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Address {
     /// Whether to wait for the bundle's Docker containers to be built and started before probing.
     pub waits_for_docker: bool,
@@ -189,7 +191,7 @@ pub struct Address {
     pub docker_timeout: TimeSpan,
 }
 
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Target {
     /// A variable such as `WEB_HOST`, which the shell expands when the instance starts.
     Variable(EnvName),

@@ -5,7 +5,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum BindProtocol {
     Http,
     Tcp,
@@ -13,10 +13,11 @@ pub enum BindProtocol {
 }
 
 /// How a bundle component is packaged, such as plain files, an OCI runtime bundle or a Dockerfile.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
 pub enum FileSystemType {
     /// Plain files for a process that runs directly on the host.
     Universal,
+    #[default]
     OciImage,
     /// An OCI runtime bundle: `config.json` and a root file system.
     OciBundle,
@@ -140,8 +141,14 @@ macro_rules! words {
 macro_rules! word_list {
     ($(#[$attribute:meta])* $name:ident: $($word:literal),+) => {
         $(#[$attribute])*
-        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize)]
         pub struct $name(&'static str);
+
+        impl<'de> Deserialize<'de> for $name {
+            fn deserialize<D: serde::Deserializer<'de>>(input: D) -> Result<$name, D::Error> {
+                String::deserialize(input)?.parse().map_err(serde::de::Error::custom)
+            }
+        }
 
         impl $name {
             pub const WORDS: &'static [&'static str] = &[$($word),+];

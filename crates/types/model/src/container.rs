@@ -2,6 +2,9 @@
 
 use std::net::IpAddr;
 use std::num::{NonZeroU16, NonZeroU32};
+use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
 
 use crate::choices::{Capability, Confinement, Namespace, Propagation, Ulimit};
 use crate::names::{Hostname, MountPoint, SecretName, VolumeName};
@@ -9,7 +12,8 @@ use crate::{SortedMap, SortedSet, TimeSpan};
 
 /// Container settings that override the image. The defaults match Docker's. Variables in these
 /// values are not expanded.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Container {
     /// Overrides the image's entrypoint and clears its default command.
     pub entrypoint: Option<Vec<String>>,
@@ -47,6 +51,11 @@ pub struct Container {
 }
 
 impl Container {
+    /// Returns whether a restriction from [`Confinement::WORDS`] is disabled.
+    pub fn is_unconfined(&self, restriction: &str) -> bool {
+        self.privileged || self.unconfined.iter().any(|option| option.as_str() == restriction)
+    }
+
     /// Returns whether the container shares a namespace with the host. `namespace` is one of
     /// [`Namespace::WORDS`].
     pub fn shares_namespace(&self, namespace: &str) -> bool {
@@ -54,7 +63,7 @@ impl Container {
     }
 }
 
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Device {
     /// A host device, or a directory of devices.
     Path {
@@ -68,8 +77,32 @@ pub enum Device {
     Named(String),
 }
 
+impl FromStr for Device {
+    /// A description of the expected syntax.
+    type Err = &'static str;
+
+    /// Parses `SOURCE[:TARGET][:ACCESS]` or `VENDOR/CLASS=NAME`.
+    fn from_str(text: &str) -> Result<Device, &'static str> {
+        const EXPECTED: &str = "a device such as /dev/dri or nvidia.com/gpu=all";
+        if !text.starts_with('/') {
+            let is_name = text.split_once('=').is_some_and(|(kind, _)| kind.contains('/'));
+            return (is_name && !text.contains('\0'))
+                .then(|| Device::Named(text.to_owned()))
+                .ok_or(EXPECTED);
+        }
+
+        let mut parts: Vec<&str> = text.split(':').collect();
+        let is_access =
+            |part: &mut &str| !part.is_empty() && part.chars().all(|c| "rwm".contains(c));
+        let access = parts.pop_if(is_access).unwrap_or("rwm").to_owned();
+        let ([source] | [source, _]) = parts[..] else { return Err(EXPECTED) };
+        let path = |text: &str| text.parse().map_err(|_| EXPECTED);
+        Ok(Device::Path { source: path(source)?, target: path(parts[parts.len() - 1])?, access })
+    }
+}
+
 /// A lifecycle hook command that runs inside a container.
-#[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Hook {
     pub command: Vec<String>,
     pub user: Option<String>,
@@ -78,14 +111,14 @@ pub struct Hook {
 }
 
 /// Soft and hard values of a ulimit. `u64::MAX` means unlimited.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LimitPair {
     pub soft: u64,
     pub hard: u64,
 }
 
 /// The source of a mount in a container.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Mount {
     Tmpfs {
         bytes: Option<u64>,
@@ -114,7 +147,7 @@ pub enum Mount {
 }
 
 /// A mount of an NFS or CIFS share.
-#[derive(Clone, PartialEq, Eq, Debug, serde::Serialize, serde::Deserialize)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct RemoteMount {
     /// File system type: `nfs`, `nfs4` or `cifs`.
     pub file_system: String,
@@ -146,7 +179,7 @@ impl RemoteMount {
 }
 
 /// A bind mount of a host file or directory.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct HostMount {
     /// Absolute path on the host. Never contains `..`.
     pub path: String,
@@ -157,7 +190,7 @@ pub struct HostMount {
 }
 
 /// Health checks for a component that does not signal readiness itself.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct HealthChecks {
     /// Startup probe. The component is ready once it passes.
     pub start: Probe,
@@ -176,7 +209,7 @@ impl HealthChecks {
 
 /// Settings of a health probe. Unset values fall back to the image's `HEALTHCHECK`, then to the
 /// node's defaults.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Probe {
     pub test: ProbeTest,
     pub interval: Option<TimeSpan>,
@@ -186,7 +219,7 @@ pub struct Probe {
 }
 
 /// The test that a health probe runs. If no port is set, the component's endpoints are probed.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub enum ProbeTest {
     /// Uses the image's `HEALTHCHECK`. If there is none, startup waits for any TCP port to open.
     #[default]

@@ -1,9 +1,11 @@
-//! The bundle descriptor, parsed from `bundle.conf`.
+//! The typed definition of what an instance runs.
 
 use std::borrow::Borrow;
 use std::fmt;
 use std::num::NonZeroU32;
 use std::str::FromStr;
+
+use serde::{Deserialize, Serialize};
 
 use crate::acl::Acl;
 use crate::check::{Check, Liveness};
@@ -14,12 +16,15 @@ use crate::names::{
     ServiceName, Tag, VolumeName, text_type,
 };
 use crate::{
-    Constraint, Networking, Resources, Roles, SecretUse, SnapshotPolicy, SortedMap, Spread, System,
-    TimeSpan, Volume, VolumeAccess, VolumeUse,
+    Constraint, Networking, Resources, Roles, SecretUse, SnapshotPolicy, SortedMap, SortedSet,
+    Spread, System, TimeSpan, Volume, VolumeAccess, VolumeUse,
 };
 
-#[derive(Clone, PartialEq, Eq, Debug)]
-pub struct Descriptor {
+/// Everything that defines the instances of a service or bundle. Compose files and `bundle.conf`
+/// are both read into this type, and `conduct_bundle::rules` validates it.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(default)]
+pub struct ServiceSpec {
     /// Version of the descriptor format.
     pub version: FormatVersion,
     pub name: BundleName,
@@ -59,13 +64,110 @@ pub struct Descriptor {
     /// Host names under which instances of the same project can reach this bundle's endpoints.
     pub hostnames: Vec<Hostname>,
     pub networking: Networking,
+    /// `None` for plain bundles and one-off jobs.
+    pub service: Option<ServiceInfo>,
+    /// The services of the same project that start before this one and stop after it.
+    pub depends_on: SortedSet<String>,
+    /// The subset of `depends_on` that does not have to be ready before this service starts.
+    pub starts_after: SortedSet<String>,
+    /// The Compose definition that the spec was built from, for diffs and exports.
+    pub compose: Option<serde_json::Value>,
+}
+
+/// Stored specs omit these values, so they must never change.
+impl Default for ServiceSpec {
+    fn default() -> ServiceSpec {
+        fn name<T: FromStr<Err: fmt::Debug>>(text: &str) -> T {
+            text.parse().expect("the literal is a valid name")
+        }
+        ServiceSpec {
+            version: name("1"),
+            name: name("unnamed"),
+            compatibility_version: name("0"),
+            system: System { name: name("unnamed"), version: name("0") },
+            resources: Resources::default(),
+            roles: Roles::new(),
+            tags: Vec::new(),
+            annotations: Annotations::new(),
+            components: SortedMap::new(),
+            exclusive: false,
+            remote_volumes: Vec::new(),
+            on_quarantine: OnQuarantine::Stop,
+            max_per_node: ServiceSpec::MAX_PER_NODE_DEFAULT,
+            stop_grace: None,
+            start_timeout: None,
+            secrets: Vec::new(),
+            restart: Restart::OnFailure,
+            constraints: Vec::new(),
+            spread: Spread::default(),
+            cpu_limit_millis: None,
+            memory_limit_bytes: None,
+            disk_limit_bytes: None,
+            network: None,
+            hostnames: Vec::new(),
+            networking: Networking::default(),
+            service: None,
+            depends_on: SortedSet::new(),
+            starts_after: SortedSet::new(),
+            compose: None,
+        }
+    }
+}
+
+/// Identifies a service within its project, and names the images that it runs.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct ServiceInfo {
+    /// The service name, such as `web`, or `db-0` for a numbered replica.
+    pub name: String,
+    pub replica: Option<ReplicaSlot>,
+    /// The image reference, or `None` if the service builds its image or runs a bundle.
+    pub image: Option<String>,
+    /// The image of each sidecar, keyed by service name.
+    pub sidecars: SortedMap<String, String>,
+}
+
+impl ServiceInfo {
+    pub fn named(name: &str) -> ServiceInfo {
+        ServiceInfo { name: name.to_owned(), ..ServiceInfo::default() }
+    }
+}
+
+/// The position of a numbered replica in its service.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct ReplicaSlot {
+    pub service: String,
+    pub number: u32,
+}
+
+/// Returns the name of a service in the ConductR API and in token scopes. It is ambiguous, so it
+/// must never be split to find the project or the service.
+pub fn service_bundle_name(project: &str, service: &str) -> String {
+    format!("{project}-{service}")
+}
+
+/// Returns the name under which users see a service outside its project: `shop/web`.
+pub fn display_name(project: &str, service: &str) -> String {
+    format!("{project}/{service}")
+}
+
+/// Splits a [`display_name`] into project and service. Returns `None` for the name of a plain
+/// bundle, which never contains a slash.
+pub fn split_display_name(name: &str) -> Option<(&str, &str)> {
+    name.split_once('/')
+}
+
+/// Converts a [`display_name`] to a bundle name. Other names are returned unchanged.
+pub fn to_bundle_name(name: &str) -> String {
+    split_display_name(name)
+        .map_or_else(|| name.to_owned(), |(project, service)| service_bundle_name(project, service))
 }
 
 /// The endpoint that Prometheus scrapes, unless the `prometheus.endpoint` annotation names another.
 pub const METRICS_ENDPOINT: &str = "metrics";
 
 /// One process or container of a bundle.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Component {
     pub description: String,
     pub file_system_type: FileSystemType,
@@ -81,10 +183,12 @@ pub struct Component {
     pub stop_signal: Option<StopSignal>,
     pub health: Option<HealthChecks>,
     pub container: Container,
+    /// Components of the same instance that must be healthy before this one starts.
+    pub starts_after: Vec<ComponentName>,
 }
 
 /// A network endpoint that a component listens on.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct Endpoint {
     pub bind_protocol: BindProtocol,
     /// The port to bind to, or 0 to let the node assign one.
@@ -95,7 +199,7 @@ pub struct Endpoint {
     pub acls: Vec<Acl>,
 }
 
-impl Descriptor {
+impl ServiceSpec {
     /// Returns whether a new instance may start while the one that it replaces is still running.
     /// False if they would share files or ports.
     pub fn can_overlap(&self) -> bool {
@@ -118,6 +222,10 @@ impl Descriptor {
     }
 
     pub const MAX_PER_NODE_DEFAULT: NonZeroU32 = NonZeroU32::MIN;
+
+    /// Default stop grace period of instances with volumes. These are often databases, which need
+    /// time to flush their data.
+    pub const STOP_GRACE_WITH_VOLUMES: TimeSpan = TimeSpan::secs(60);
 
     /// Iterates over the endpoints of all components. Endpoint names are unique within a bundle.
     pub fn endpoints(&self) -> impl Iterator<Item = (&EndpointName, &Endpoint)> {
@@ -181,7 +289,7 @@ impl Descriptor {
 /// Arbitrary metadata in a descriptor. Dotted keys become nested maps.
 pub type Annotations = SortedMap<String, Annotation>;
 
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub enum Annotation {
     Null,
     Bool(bool),

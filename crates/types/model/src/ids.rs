@@ -228,16 +228,6 @@ pub struct System {
     pub version: SystemName,
 }
 
-impl System {
-    /// Returns the Compose service name of a bundle in this system, or `None` if the bundle is not
-    /// a Compose service. For example, the bundle `shop-web` in system `shop@web` is the service
-    /// `web` of project `shop`.
-    pub fn service_of(&self, bundle: &str) -> Option<&str> {
-        let name = bundle.strip_prefix(self.name.as_str())?.strip_prefix('-')?;
-        Some(self.version.as_str()).filter(|version| *version == name)
-    }
-}
-
 impl fmt::Display for System {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         write!(f, "{}@{}", self.name, self.version)

@@ -40,8 +40,9 @@ pub use container::{
     RemoteMount,
 };
 pub use descriptor::{
-    Annotation, Annotations, CommandWordError, Component, Descriptor, Endpoint, METRICS_ENDPOINT,
-    Part, Word,
+    Annotation, Annotations, CommandWordError, Component, Endpoint, METRICS_ENDPOINT, Part,
+    ReplicaSlot, ServiceInfo, ServiceSpec, Word, display_name, service_bundle_name,
+    split_display_name, to_bundle_name,
 };
 pub use ids::{
     BundleId, BundleIdError, Digest, DigestError, Generation, InstanceId, NodeKey, NodeKeyError,
@@ -59,7 +60,7 @@ pub use network::{
 };
 pub use rates::{Rate, RateError, RateLimit};
 pub use resources::{Constraint, ConstraintError, Resources, Roles, Spread, ZONE, label};
-pub use rollouts::{RolloutPlan, Strategy, Traffic};
+pub use rollouts::{RequestCounts, RolloutPlan, Strategy, Traffic};
 pub use route_options::{
     BasicAuthUser, Cidr, FieldName, FieldValue, RedirectTarget, RouteOptionError, RouteOptions,
     RouteProtocol,

@@ -11,6 +11,7 @@ use crate::{SortedMap, SortedSet};
 /// Network settings of a service. By default, the whole project shares one network with outbound
 /// access.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Networking {
     /// The networks to join, keyed by name. If empty, the service joins
     /// [`Networking::DEFAULT_NETWORK`].

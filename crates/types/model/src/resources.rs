@@ -58,6 +58,7 @@ pub fn label<'a>(roles: &'a Roles, name: &str) -> Option<&'a str> {
 
 /// Placement preferences of a bundle, in addition to the default spread across nodes and zones.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
 pub struct Spread {
     /// Whether to run one instance on every eligible node.
     pub is_global: bool,

@@ -13,6 +13,7 @@ pub struct RolloutPlan {
     /// Maximum number of unavailable instances. This and `max_surge` cannot both be 0.
     pub max_unavailable: u32,
     /// Number of replaced instances after which the rollout pauses until an operator resumes it.
+    /// With 0, a canary pauses at the end of its last step.
     pub pause_after: Option<u32>,
     /// How long a new instance must stay ready before it replaces an old one.
     pub min_ready: TimeSpan,
@@ -64,6 +65,28 @@ pub struct Traffic {
     /// Latency histogram, keyed by [`Traffic::bucket`]. Empty if the proxy does not report
     /// latencies.
     pub latencies: SortedMap<u8, u64>,
+    /// The same requests by route, if the proxy reports that. [`Traffic::add`] omits them.
+    pub routes: SortedMap<String, RequestCounts>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct RequestCounts {
+    pub requests: u64,
+    pub errors: u64,
+}
+
+impl RequestCounts {
+    pub const fn plus(self, other: RequestCounts) -> RequestCounts {
+        RequestCounts {
+            requests: self.requests.saturating_add(other.requests),
+            errors: self.errors.saturating_add(other.errors),
+        }
+    }
+
+    /// Returns the fraction of requests that failed, or 0 if there were none.
+    pub fn error_rate(self) -> f64 {
+        self.errors as f64 / self.requests.max(1) as f64
+    }
 }
 
 impl Traffic {

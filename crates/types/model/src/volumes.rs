@@ -36,7 +36,7 @@ pub struct VolumeCopy {
 
 /// A component's volume declaration. Components of a bundle that share a volume may differ only in
 /// `path`.
-#[derive(Clone, PartialEq, Eq, Debug, Default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Volume {
     /// Where the volume is mounted. If unset, a host process gets the volume's directory from an
     /// environment variable, and a container must declare the mount itself.

@@ -20,7 +20,7 @@ use conduct_api::{AuditEntry, Bundle, SavedBundle, SavedSecrets, SavedState, Tim
 use conduct_bundle::archive::{
     Archive, ArchiveBuilder, ArchiveName, Entry, FileContent, Limits, Mode, ZipTime,
 };
-use conduct_model::{BundleId, Digest, SortedMap, SortedSet, WallTime};
+use conduct_model::{BundleId, Digest, SortedMap, SortedSet, WallTime, to_bundle_name};
 use serde::de::DeserializeOwned;
 use sha2::{Digest as _, Sha256};
 
@@ -83,9 +83,11 @@ impl Contents {
                 Some(bundle) if bundle.layers.iter().any(|layer| layer.digest == *digest) => {
                     format!("{digest}.layer")
                 }
-                _ => {
-                    ArchiveName::new(bundle.map_or("", |bundle| &bundle.name), *digest).to_string()
-                }
+                _ => ArchiveName::new(
+                    to_bundle_name(bundle.map_or("", |bundle| &bundle.name)),
+                    *digest,
+                )
+                .to_string(),
             };
             files.push((name, path));
         }

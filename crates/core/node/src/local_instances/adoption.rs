@@ -80,6 +80,7 @@ impl LocalInstances {
                 requirements: Arc::clone(&known.requirements),
                 volumes: current_epochs(assignment, &known.requirements),
                 address: None,
+                secrets_release: assignment.secrets_release(slot.bundle),
                 instance: ReportedInstance {
                     id,
                     bundle: slot.bundle,

@@ -19,8 +19,8 @@ use std::sync::Arc;
 
 use conduct_membership::{Delivery, Input as MembershipInput};
 use conduct_model::runtime::{
-    Descriptor, Exit, ExitStatus, Health, Ports, RuntimeEvent, RuntimeOrder, Seed, SeedEndpoint,
-    StartInstance, VolumeOrder,
+    Descriptor, Exit, ExitStatus, Hardware, Health, Ports, RuntimeEvent, RuntimeOrder, Seed,
+    SeedEndpoint, StartInstance, VolumeOrder,
 };
 use conduct_model::{
     Blob, BundleId, Digest, InstanceId, NodeKey, Resources, SortedMap, SortedSet, SystemName, Time,
@@ -263,6 +263,17 @@ impl LocalInstances {
     // Queries.
 
     pub(crate) fn offer(&self, config: &Config) -> Offer {
+        // A restarted daemon has not looked for devices yet. Without those that are in use, the
+        // node would lose its instances of global services.
+        let live = self.instances.values().filter(|local| !local.has_exited());
+        let in_use = live.flat_map(|local| &local.record.requirements.hardware.devices);
+        let mut devices: SortedSet<String> = in_use.chain(&config.devices).cloned().collect();
+        let mut bytes = 0;
+        devices.retain(|device| {
+            bytes += device.len();
+            bytes <= Hardware::DEVICES_BYTES_MAX
+        });
+
         Offer {
             is_agent: !config.node_type.is_core(),
             revision: self.revision,
@@ -274,6 +285,8 @@ impl LocalInstances {
             free: self.free(),
             address: Some(config.address.ip()),
             copies: self.copies().clone(),
+            platform: config.platform.clone(),
+            devices,
         }
     }
 
@@ -512,6 +525,7 @@ impl LocalInstances {
                             instance,
                             volumes,
                             address: None,
+                            secrets_release: None,
                         },
                     );
                 }
@@ -523,9 +537,12 @@ impl LocalInstances {
 
         existing.record.version = existing.record.version.max(version);
         match action {
-            Action::Start { prepared_at, seeds }
+            Action::Start { prepared_at, seeds, secrets_release }
                 if self.may_start(shared, instance, prepared_at) =>
             {
+                self.instances
+                    .entry(instance)
+                    .and_modify(|local| local.record.secrets_release = secrets_release);
                 self.start(shared, instance, seeds);
             }
             Action::Stop => {
@@ -595,7 +612,7 @@ impl LocalInstances {
         let bundle_instances = live().filter(|local| local.bundle() == bundle).count();
         if bundle_instances >= requirements.max_per_node as usize {
             return Some(Rejection::MaxPerNode {
-                name: requirements.name.clone(),
+                name: requirements.display_name().into(),
                 max_per_node: requirements.max_per_node,
             });
         }
@@ -777,6 +794,7 @@ impl LocalInstances {
 
         local.started_at = Some(now);
         let bundle = local.bundle();
+        let secrets_release = local.record.secrets_release;
         let volumes = local.record.volumes.clone();
         let lease = if local.record.requirements.keeps_running {
             None
@@ -790,7 +808,8 @@ impl LocalInstances {
 
         let starting = EventKind::Starting { seeds: seeds.len() as u32 };
         shared.publish_about((bundle, instance), starting);
-        let start = StartInstance { instance, bundle, descriptor, seeds, lease, volumes };
+        let start =
+            StartInstance { instance, bundle, descriptor, seeds, lease, volumes, secrets_release };
         send_order(shared, RuntimeOrder::Start(Box::new(start)));
     }
 
@@ -808,6 +827,7 @@ impl LocalInstances {
             RuntimeEvent::Health { .. }
                 | RuntimeEvent::ChildOutOfMemory { .. }
                 | RuntimeEvent::KindAvailable(_)
+                | RuntimeEvent::Devices(_)
                 | RuntimeEvent::Volume(_)
         );
         if !self.unreadable.is_empty() && is_quarantined && !is_repeated {
@@ -883,6 +903,10 @@ impl LocalInstances {
             }
             RuntimeEvent::KindAvailable(kind) => {
                 self.has_changed |= shared.config.kinds.insert(kind);
+            }
+            RuntimeEvent::Devices(devices) => {
+                shared.config.devices = devices;
+                self.has_changed = true;
             }
             RuntimeEvent::Volume(event) => {
                 self.has_changed |= self.volumes.handle_event(shared, event);

@@ -4,7 +4,7 @@ use conduct_membership::{DiskKey, DiskRecord};
 use conduct_model::RateLimit;
 use conduct_scheduler::{
     Apply, Assignment, Autoscaling, Promise, Quota, RolloutCommand, RolloutRequest, Schedule,
-    Version, VolumeRequest,
+    ScheduleControl, Version, VolumeRequest,
 };
 use conduct_state::golden::{Golden, Rules};
 
@@ -43,7 +43,7 @@ fn messages_records_and_disk_entries_match_their_golden_bytes() {
     objects! {
         AccessToken Apply Autoscaling Claim Drain FinishedRollout LateChanges PendingClaim
         PendingSubnet Quota RateLimit Rebalancing Recovery RemovedVolume Revocation RolloutCommand
-        RolloutRequest Schedule Secret SharedNetwork SubnetGrant VolumeRequest
+        RolloutRequest Schedule ScheduleControl Secret SharedNetwork SubnetGrant VolumeRequest
     }
 
     add_disk_entries(&mut golden);

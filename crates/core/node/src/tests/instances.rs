@@ -85,6 +85,7 @@ impl Host {
             web: Requirements {
                 system: descriptor("shop").system.clone(),
                 name: "web".into(),
+                service: None,
                 resources: Resources {
                     cpu_millis: 100,
                     memory_bytes: 64 * MIB,
@@ -101,6 +102,8 @@ impl Host {
                 remote_volumes: Vec::new(),
                 keeps_running: false,
                 can_overlap: true,
+                hardware: Default::default(),
+                is_one_off: false,
                 spread: conduct_model::Spread::default(),
                 volumes: Vec::new(),
             },
@@ -230,7 +233,11 @@ impl Host {
 
     fn start(&mut self, version: Version, instance: InstanceId) {
         let prepared_at = self.now;
-        self.order(version, instance, Action::Start { prepared_at, seeds: Vec::new() });
+        self.order(
+            version,
+            instance,
+            Action::Start { prepared_at, seeds: Vec::new(), secrets_release: None },
+        );
     }
 
     fn report_launch(&mut self, instance: InstanceId) {
@@ -438,7 +445,11 @@ fn a_stale_start_order_is_ignored() {
     let prepared_at = host.now;
 
     host.now += Action::PREPARED_AGE_MAX + TimeSpan::millis(1);
-    host.order(version(2), id(1), Action::Start { prepared_at, seeds: Vec::new() });
+    host.order(
+        version(2),
+        id(1),
+        Action::Start { prepared_at, seeds: Vec::new(), secrets_release: None },
+    );
     assert_eq!(host.state(id(1)), Some(InstanceState::Prepared));
     let refreshed_at = host.now;
     assert!(matches!(

@@ -25,6 +25,7 @@ fn numbered() -> BundleId {
 impl Driver {
     fn load(&mut self, id: u128, bundle: BundleId) -> Option<Reply> {
         let mut descriptor = Descriptor::plain("shop-db", shop());
+        descriptor.service = Some(conduct_model::ServiceInfo::named("db"));
         descriptor.spread.is_numbered = bundle == numbered();
         self.step(Input::Archive(ArchiveEvent::Verified { digest: bundle.bundle, bytes: 100 }));
         let descriptor = Arc::new(descriptor);
@@ -42,10 +43,15 @@ impl Driver {
 
     fn admit_numbered(&self) -> Result<Apply, AdmissionError> {
         let service = ProjectService {
+            policies: crate::Policies::default(),
+            monitor: Apply::MONITOR,
             release: numbered(),
             replicas: 1,
             is_job: false,
             is_kept: false,
+            is_scaled: false,
+            is_stopped: false,
+            restart: 0,
             plan: RolloutPlan::default(),
             image: None,
             change: ServiceChange::Create,
@@ -53,7 +59,7 @@ impl Driver {
         };
         let request = ApplyRequest {
             kind: ApplyKind::Files,
-            services: [("db".to_owned(), (service, false))].into(),
+            services: [("db".to_owned(), service)].into(),
             retained_services: None,
             secrets: SortedMap::new(),
             rolls_back: true,

@@ -70,6 +70,7 @@ impl Controller for Autoscalers {
     /// Runs the autoscaler for every running service that has a policy. Skips services that are
     /// being rolled out, because the rollout controls their replica count.
     fn step(&mut self, slots: &mut Slots, cluster: &mut ClusterView) {
+        self.reset_undeclared(slots);
         if self.policies.is_empty() && self.autoscalers.is_empty() {
             return;
         }
@@ -111,6 +112,25 @@ impl Controller for Autoscalers {
 
     fn next_due(&self, _: &Slots, _: &ClusterView) -> Option<Time> {
         self.autoscalers.values().map(Autoscaler::due).min()
+    }
+}
+
+impl Autoscalers {
+    /// Returns a project's services to their replica count once they are no longer autoscaled.
+    fn reset_undeclared(&self, slots: &mut Slots) {
+        for (bundle, entry) in &mut slots.assignment.bundles {
+            let Some(desired) = entry.autoscaled.and_then(|_| slots.requested.get(bundle)) else {
+                continue;
+            };
+            let requirements = &desired.requirements;
+            if requirements.service().is_some()
+                && !requirements.spread.is_global
+                && !self.policies.contains_key(&*requirements.name)
+            {
+                entry.autoscaled = None;
+                slots.has_changed = true;
+            }
+        }
     }
 }
 

@@ -28,7 +28,8 @@ pub(crate) struct Jobs {
 impl Controller for Jobs {
     fn set_requests(&mut self, _: &mut Slots, requests: &Requests) {
         let schedules = requests.schedules.iter();
-        self.retries = schedules.map(|(name, schedule)| (name.clone(), schedule.retries)).collect();
+        self.retries =
+            schedules.map(|(name, schedule)| (name.clone(), schedule.policy.retries)).collect();
     }
 
     fn after_placement(&mut self, slots: &mut Slots, _: &mut ClusterView) {
@@ -63,11 +64,14 @@ impl Jobs {
         if take(&mut entry.failed_starts) > 0 {
             entry.last_failure = None;
         }
-        if termination.cause != Cause::Exited(0) {
+        let decision = if termination.cause == Cause::Exited(0) {
+            Decision::Completed(termination.clone())
+        } else {
             entry.last_failure = Some(termination.clone().truncated());
-        }
+            Decision::JobFailed(termination.clone())
+        };
 
-        slots.publish(id, &assigned, Decision::Completed(termination.clone()));
+        slots.publish(id, &assigned, decision);
         match self.finish_attempt(slots, &assigned, termination) {
             None => slots.complete(id, &assigned),
             Some(run) if run.is_active() => {

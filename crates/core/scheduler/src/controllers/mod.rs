@@ -4,6 +4,7 @@
 //! | Controller | Part of the assignment |
 //! |---|---|
 //! | `projects` | `project` |
+//! | `monitor` | `watches` of `project` |
 //! | `autoscaling` | `autoscaled` of each bundle |
 //! | `global` | `autoscaled` of global services |
 //! | `schedules` | `schedules` |
@@ -20,6 +21,7 @@ mod autoscaling;
 mod global;
 mod interface;
 mod jobs;
+mod monitor;
 mod projects;
 pub(crate) mod quotas;
 pub(crate) mod replicas;
@@ -48,6 +50,7 @@ impl Controllers {
     pub(crate) fn new(slots: &Slots) -> Controllers {
         Controllers(vec![
             Box::new(projects::Projects::default()),
+            Box::new(monitor::Monitor::default()),
             Box::new(autoscaling::Autoscalers::default()),
             Box::new(global::Global),
             Box::new(schedules::Schedules::default()),

@@ -1,10 +1,13 @@
 //! The project controller, which executes a deployment ([`Apply`]) and rolls back the whole project
 //! if a service fails.
 //!
-//! Secrets are updated first. Each service then switches to its new release and replica count as
+//! Each service switches to its new release, secret versions and replica count as
 //! soon as its dependencies are deployed. The switch uses a rollout if an old release is serving,
 //! and is immediate otherwise. Finally, services that were removed from the project are stopped. A
 //! rollback follows the same steps with the previous releases and secrets.
+//!
+//! The new secret versions become the current ones only when the deployment has finished, so the
+//! instances that it has not replaced yet keep the old values, even if they restart.
 //!
 //! All progress, including the replica counts, is stored in the [`Project`] part of the placement
 //! record (assignment). If another node takes over the project, it resumes from that record, and
@@ -18,13 +21,15 @@ use conduct_model::{
 use super::interface::{Controller, Effect, Notification};
 use crate::assignment::{
     ApplyFailure, ApplyId, ApplyResult, ApplyStage, AssignedInstance, BundleAssignment,
-    DesiredBundle, Phase, PlannedRelease, Progress, Project, ProjectStep, RolloutFailure,
-    RolloutRequest, RolloutResult, ServiceFailure, SlotContent, Stage, Version,
+    DesiredBundle, Phase, PlannedRelease, Progress, Project, ProjectStep, Requirements,
+    RolloutFailure, RolloutRequest, RolloutResult, ServiceFailure, SlotContent, Stage, Version,
 };
 use crate::backoff::EARLY_EXIT_THRESHOLD;
 use crate::cluster_view::ClusterView;
 use crate::explain::Decision;
-use crate::requests::{Apply, ProjectRequests, ProjectWrite, Requests};
+use crate::requests::{
+    Apply, ApplyKind, ProjectRequests, ProjectWrite, Requests, RolloutAction, ServiceChange,
+};
 use crate::slots::{RESEND_INTERVAL, Slots};
 
 /// How long a service must stay ready before it counts as deployed. Without a health check, even a
@@ -57,7 +62,22 @@ struct Goal {
     /// Whether the deployment explicitly requests this service. If so, the deployment only succeeds
     /// once the service is ready.
     is_requested: bool,
+    /// Whether the deployment sets the scale, and therefore waits for every instance.
+    is_scaled: bool,
+    is_stopped: bool,
+    restart: u64,
     plan: RolloutPlan,
+    /// The canary or blue-green plan, if it applies to this deployment.
+    staged_plan: Option<RolloutPlan>,
+    pre_start_of: Option<String>,
+}
+
+/// The secret versions that a service should run with.
+#[derive(Clone, Copy, Debug)]
+struct TargetSecrets {
+    fingerprint: u64,
+    /// See [`PlannedRelease::secrets_release`].
+    release: Option<ApplyId>,
 }
 
 /// State of the quorum read that runs before a deployment. Without the read, the project's owner
@@ -97,6 +117,8 @@ pub(crate) struct Projects {
     requests: ProjectRequests,
     /// Client-requested rollouts that have no result yet.
     rollouts: SortedSet<RequestId>,
+    /// Deployments that an operator has aborted.
+    aborted: SortedSet<RequestId>,
     quorum_read: Option<(ApplyId, QuorumRead)>,
     timers: SortedMap<BundleId, ReadinessTimers>,
     recovery_checks: SortedMap<BundleId, RecoveryCheck>,
@@ -119,6 +141,9 @@ impl Controller for Projects {
             self.written_at = None;
         }
         self.rollouts = requests.rollouts.keys().copied().collect();
+        let commands = requests.step_commands.iter();
+        let aborts = commands.filter(|(_, command)| command.action == RolloutAction::Abort);
+        self.aborted = aborts.map(|(id, _)| *id).collect();
     }
 
     fn notify(&mut self, _: &mut Slots, notice: &Notification<'_>) {
@@ -132,12 +157,13 @@ impl Controller for Projects {
 
     fn step(&mut self, slots: &mut Slots, cluster: &mut ClusterView) {
         let current = slots.assignment.project.as_ref().map(|project| project.apply);
-        let Some(latest) = self.requests.applies.keys().last().copied().max(current) else {
+        let next = self.next_request(slots.assignment.project.as_ref());
+        let Some(latest) = next.or(current) else {
             self.quorum_read = None;
             return;
         };
 
-        if self.quorum_read.is_none_or(|(read_for, _)| read_for < latest) {
+        if self.quorum_read.is_none_or(|(read_for, _)| next.is_some_and(|next| next != read_for)) {
             self.quorum_read = Some((latest, QuorumRead::After(slots.next_version, None)));
             slots.has_changed = true;
         }
@@ -145,7 +171,9 @@ impl Controller for Projects {
             return;
         }
 
-        if current != Some(latest) && self.can_start_deployment(slots) {
+        let project = slots.assignment.project.as_ref();
+        let is_acceptable = |next| project.is_none_or(|project| self.can_follow(project, next));
+        if next.is_some_and(is_acceptable) && self.can_start_deployment(slots) {
             self.start_deployment(slots, latest);
         }
 
@@ -225,13 +253,27 @@ impl Projects {
         self.current_request(slots).map_or(Apply::DEADLINE, |apply| apply.deadline)
     }
 
+    /// Returns the first release that has been neither accepted nor rejected.
+    fn next_request(&self, project: Option<&Project>) -> Option<ApplyId> {
+        let mut pending = self.requests.applies.keys().copied();
+        pending.find(|id| project.is_none_or(|project| !project.has_accepted(id.request)))
+    }
+
+    /// Returns whether a release may follow the current one. Two nodes can admit releases with the
+    /// same number, and a release can inherit from one that has since failed or been rejected.
+    fn can_follow(&self, project: &Project, id: ApplyId) -> bool {
+        let is_in_progress = |base| base == project.apply && project.stage == ApplyStage::Applying;
+        id.number > project.apply.number
+            && self.requests.applies[&id].inherits.is_none_or(is_in_progress)
+    }
+
     /// Returns whether a new deployment can start. The result of a finished deployment must be
     /// recorded first, and any client-requested rollout must finish.
     fn can_start_deployment(&self, slots: &Slots) -> bool {
         let last = slots.assignment.project.as_ref();
         let is_step =
             |id| last.is_some_and(|project| project.steps.iter().any(|step| step.id == id));
-        let rollout = slots.assignment.rollout.as_ref().filter(|rollout| !is_step(rollout.id));
+        let rollout = slots.assignment.rollouts.last().filter(|rollout| !is_step(rollout.id));
         (slots.assignment.is_applying() || self.current_request(slots).is_none())
             && rollout
                 .is_none_or(|rollout| rollout.is_finished() && !self.rollouts.contains(&rollout.id))
@@ -241,28 +283,33 @@ impl Projects {
     /// same state that the unfinished one would have rolled back to.
     fn start_deployment(&mut self, slots: &mut Slots, id: ApplyId) {
         let supersedes = slots.assignment.is_applying();
-        let mut project = slots.assignment.project.take().unwrap_or_else(|| Project::new(id));
+        // A project that was restored from a backup runs without having been deployed here.
+        let mut running = slots.requested.values().filter(|desired| desired.scale > 0);
+        let has_served = running.any(|desired| {
+            desired.requirements.service().is_some() && !desired.requirements.is_one_off
+        });
+        let mut project =
+            slots.assignment.project.take().unwrap_or(Project { has_served, ..Project::new(id) });
         let apply = &self.requests.applies[&id];
+        if project.apply != id {
+            project.earlier.drain(..project.earlier.len().saturating_sub(Project::EARLIER_MAX - 1));
+            project.earlier.push(project.apply.request);
+        }
         project.apply = id;
+        project.commits_secrets = false;
         if !supersedes {
-            project.previous_secrets.clear();
             project.releases.retain(|release, _| slots.requested.contains_key(release));
         }
 
         for (release, desired) in &slots.requested {
             let is_named = desired.requirements.service().is_some_and(|service| {
                 apply.services.contains_key(service) || apply.removed.contains(service)
-            });
+            }) || desired.requirements.is_one_off && apply.kind.is_down();
             let is_known = project.releases.contains_key(release);
             if is_known && !supersedes || !is_known && is_named && desired.scale > 0 {
                 let planned = PlannedRelease::new(desired, slots.recorded[release].request);
                 project.releases.insert(*release, planned);
             }
-        }
-
-        for name in apply.secrets.keys() {
-            let current = self.requests.secrets.get(name).copied();
-            project.previous_secrets.entry(name.clone()).or_insert(current);
         }
 
         slots.assignment.project = Some(project);
@@ -281,7 +328,19 @@ impl Projects {
         project.stage = stage.clone();
         let number = project.apply.number;
         let system = slots.system.clone();
-        slots.publish_system_event(Decision::Apply { system, number, stage: Box::new(stage) });
+        let failed = match &stage {
+            ApplyStage::RollingBack(failure)
+            | ApplyStage::Ended(ApplyResult::RolledBack(failure) | ApplyResult::Failed(failure)) => {
+                failure.release()
+            }
+            _ => None,
+        };
+        let rollback_to = self.current_request(slots).and_then(|apply| match apply.kind {
+            ApplyKind::Rollback(to) => Some(to),
+            _ => None,
+        });
+        let stage = Box::new(stage);
+        slots.publish_project_event(failed, Decision::Apply { system, number, rollback_to, stage });
 
         slots.has_changed = true;
         self.last_decision = slots.next_version.sequence;
@@ -294,7 +353,8 @@ impl Projects {
 
     /// Advances the deployment, and fails it or starts a rollback on error.
     fn advance(&mut self, slots: &mut Slots, cluster: &ClusterView) {
-        let outcome = finish_step(slots).and_then(|()| {
+        let steps: Vec<_> = project(slots).active_steps().cloned().collect();
+        let outcome = steps.iter().try_for_each(|step| finish_step(slots, step)).and_then(|()| {
             if slots.assignment.is_applying() {
                 self.reconcile_services(slots, cluster)
             } else {
@@ -303,8 +363,13 @@ impl Projects {
         });
 
         match (outcome, project(slots).stage.clone()) {
+            (Err(ApplyFailure::Aborted), ApplyStage::Applying) => {
+                self.set_stage(slots, ApplyStage::RollingBack(ApplyFailure::Aborted));
+            }
             (Err(failure), ApplyStage::Applying) => {
-                if self.current_request(slots).is_none_or(|apply| apply.rolls_back) {
+                if project(slots).has_served
+                    && self.current_request(slots).is_none_or(|apply| apply.rolls_back)
+                {
                     self.set_stage(slots, ApplyStage::RollingBack(failure));
                 } else {
                     self.finish_deployment(slots, ApplyResult::Failed(failure));
@@ -323,20 +388,10 @@ impl Projects {
         let goals = self.goals(slots)?;
         check_volume_conflicts(slots, &goals)?;
 
-        let are_secrets_set = self.secret_writes(project(slots)).is_empty();
-        let step = project(slots).steps.last_mut().filter(|step| step.result.is_none());
-        if let Some(step) = step {
-            let is_wanted = goals.iter().any(|goal| goal.release == step.request.new);
-            step.is_aborted |= !is_wanted || !are_secrets_set;
-        }
-        if !are_secrets_set {
-            return Ok(());
-        }
-
+        self.abort_obsolete_steps(slots, &goals);
         for goal in &goals {
             planned_mut(slots, goal.release);
         }
-        mark_mixed_secrets(slots);
         let mut unblocked = self.unblocked_goals(slots, &goals);
         // Start numbered replicas that are down first, because the rollouts of the other replicas
         // wait for them.
@@ -347,10 +402,12 @@ impl Projects {
             own.spread.is_numbered && releases.any(|(id, _)| count_ready(slots, cluster, *id) > 0)
         });
         for goal in unblocked {
-            deploy_service(slots, cluster, goal);
+            let secrets = self.secrets_for(slots, goal.release);
+            deploy_service(slots, cluster, goal, secrets);
         }
 
         for goal in &goals {
+            free_volumes_for_pre_start(slots, goal);
             let result = self.track_readiness(slots, cluster, goal);
             let can_retry = !goal.is_job && self.early_starts.get(&goal.release) == Some(&false);
             match (result, &project(slots).stage) {
@@ -373,7 +430,7 @@ impl Projects {
                 self.has_recovered(slots, cluster, goal).map_err(|cause| goal.failure(cause))?;
         }
         let has_leftovers = stop_removed_services(slots, &goals, are_done);
-        if !are_done || has_leftovers || project(slots).active_step().is_some() {
+        if !are_done || has_leftovers || project(slots).active_steps().next().is_some() {
             return Ok(());
         }
 
@@ -403,7 +460,21 @@ impl Projects {
         let mut waiting = goals.iter().filter(|goal| progress(goal) == Progress::Waiting);
         let mut unblocked = Vec::new();
 
+        let needed_until_stopped = dependencies_of_stopping(slots, goals);
+        let only_scales = self
+            .current_request(slots)
+            .is_some_and(|apply| apply.kind == ApplyKind::Scale && !apply.changes_definition);
+
         for goal in waiting.clone() {
+            let is_resized =
+                only_scales && goal.is_scaled && slots.requested[&goal.release].scale > 0;
+            if goal.is_stopped || is_resized {
+                if !needed_until_stopped.contains(&goal.service) {
+                    unblocked.push(goal);
+                }
+                continue;
+            }
+
             let desired = &slots.requested[&goal.release];
             let runs_once = goal.is_job || desired.requirements.restart == Restart::Never;
             let head_start = if runs_once { JOB_HEAD_START_DELAY } else { HEAD_START_DELAY };
@@ -433,6 +504,7 @@ impl Projects {
 
         // Releases from different deployments may form a dependency cycle.
         let is_stuck = unblocked.is_empty()
+            && !is_any_stopping(slots)
             && goals.iter().all(|goal| is_ready(goal) || progress(goal) == Progress::Waiting);
         if is_stuck { waiting.next().into_iter().collect() } else { unblocked }
     }
@@ -462,6 +534,11 @@ impl Projects {
                 scale: planned.previous_scale,
                 is_job: named.is_some_and(|spec| spec.is_job),
                 is_requested: false,
+                staged_plan: None,
+                pre_start_of: None,
+                is_scaled: false,
+                is_stopped: false,
+                restart: 0,
                 // A release that has served before needs only a short monitoring period.
                 plan: RolloutPlan {
                     monitor: RolloutPlan::default().monitor.min(plan.monitor),
@@ -475,6 +552,9 @@ impl Projects {
 
         if is_forward {
             let apply = apply.ok_or(ApplyFailure::RecordLost)?;
+            if self.aborted.contains(&project.apply.request) {
+                return Err(ApplyFailure::Aborted);
+            }
             let is_lost = |(name, version): &(&SecretName, &RequestId)| {
                 self.requests.secrets.get(*name) != Some(*version)
                     && !self.requests.kept_secrets.contains(&((*name).clone(), **version))
@@ -487,9 +567,18 @@ impl Projects {
                 let goal = Goal {
                     service: service.clone(),
                     release: spec.release,
-                    scale: spec.replicas,
+                    scale: spec.scale(),
                     is_job: spec.is_job,
                     is_requested: true,
+                    staged_plan: spec
+                        .policies
+                        .rollout
+                        .clone()
+                        .filter(|_| !matches!(apply.kind, ApplyKind::Rollback(_))),
+                    pre_start_of: spec.policies.pre_start_of.clone(),
+                    is_scaled: spec.change == ServiceChange::Scale,
+                    is_stopped: spec.is_stopped,
+                    restart: spec.restart,
                     plan: spec.plan.clone(),
                 };
                 if !slots.requested.contains_key(&spec.release) {
@@ -584,6 +673,7 @@ impl Projects {
             planned.is_restarted || goal.is_requested && planned.previous_scale == 0
         };
         let needs_check = !goal.is_job
+            && goal.scale > 0
             && project.and_then(|project| project.releases.get(&release)).is_some_and(is_changed);
         let Some(assigned) = slots.assignment.bundles.get(&release).filter(|_| needs_check) else {
             return Ok(true);
@@ -651,6 +741,12 @@ impl Projects {
             }
         }
 
+        if result == ApplyResult::Succeeded
+            && self.current_request(slots).is_some_and(|apply| apply.changes_definition)
+        {
+            project(slots).has_served = !goals.is_empty();
+        }
+        project(slots).commits_secrets = project(slots).stage == ApplyStage::Applying;
         self.set_stage(slots, ApplyStage::Ended(result));
     }
 
@@ -660,11 +756,14 @@ impl Projects {
     fn prune_project(&self, slots: &mut Slots) {
         let Slots { assignment, recorded, .. } = slots;
         let Some(project) =
-            assignment.project.as_mut().filter(|project| project.active_step().is_none())
+            assignment.project.as_mut().filter(|project| project.active_steps().next().is_none())
         else {
             return;
         };
 
+        if !self.requests.applies.contains_key(&project.apply) {
+            project.releases.values_mut().for_each(|planned| planned.secrets_release = None);
+        }
         project.releases.retain(|release, planned| {
             recorded.get(release).is_some_and(|desired| {
                 planned.overrides_record(desired.request)
@@ -676,35 +775,66 @@ impl Projects {
         }
     }
 
-    /// Returns the writes that set each secret to the version that the deployment requests, or to
-    /// its previous version during a rollback. If the previous version is no longer stored, the
-    /// secret keeps its current value.
-    fn secret_writes(&self, project: &Project) -> Vec<ProjectWrite> {
-        let apply = self.requests.applies.get(&project.apply);
-        let (Some(apply), false) = (apply, matches!(project.stage, ApplyStage::Ended(_))) else {
-            return Vec::new();
-        };
+    fn secrets_for(&self, slots: &Slots, release: BundleId) -> TargetSecrets {
+        let desired = &slots.requested[&release];
+        let forward = slots
+            .assignment
+            .project
+            .as_ref()
+            .filter(|project| project.stage == ApplyStage::Applying);
+        let apply = forward.and(self.current_request(slots));
+        let fingerprint = desired.secrets_fingerprint(apply.map(|apply| &apply.secrets));
+        let is_current = fingerprint == desired.secrets_fingerprint(None);
+        TargetSecrets {
+            fingerprint,
+            release: forward.filter(|_| !is_current).map(|project| project.apply),
+        }
+    }
 
-        let write = |(name, before): (&SecretName, &Option<RequestId>)| {
-            let requested =
-                apply.secrets.get(name).filter(|_| project.stage == ApplyStage::Applying);
-            let wanted = requested.copied().or(*before);
-            let is_kept = |version| self.requests.kept_secrets.contains(&(name.clone(), version));
-            (self.requests.secrets.get(name).copied() != wanted && wanted.is_none_or(is_kept))
-                .then(|| ProjectWrite::Secret(name.clone(), wanted))
-        };
-        project.previous_secrets.iter().filter_map(write).collect()
+    /// Aborts the rollouts that lead to a release or to secret versions that are no longer wanted,
+    /// because their deployment was superseded or is rolling back.
+    fn abort_obsolete_steps(&self, slots: &mut Slots, goals: &[Goal]) {
+        let mut targets: SortedSet<_> =
+            project(slots).active_steps().map(|step| step.request.new).collect();
+        targets
+            .retain(|release| goals.iter().any(|goal| goal.release == *release && goal.scale > 0));
+        targets.retain(|release| {
+            let wanted = self.secrets_for(slots, *release).fingerprint;
+            let planned = planned_mut(slots, *release);
+            planned.progress == Progress::Replacing || planned.secrets == wanted
+        });
+        for step in project(slots).steps.iter_mut().filter(|step| step.result.is_none()) {
+            step.is_aborted |= !targets.contains(&step.request.new);
+        }
+    }
+
+    /// Returns the writes that make a finished deployment's secret versions the current ones. They
+    /// precede its result, so a node that sees the result also has them.
+    fn secret_writes(&self, project: &Project) -> Vec<ProjectWrite> {
+        let apply = self.requests.applies.get(&project.apply).filter(|_| project.commits_secrets);
+        let secrets = apply.into_iter().flat_map(|apply| &apply.secrets);
+        let changed =
+            secrets.filter(|(name, version)| self.requests.secrets.get(*name) != Some(*version));
+        changed.map(|(name, version)| ProjectWrite::Secret(name.clone(), *version)).collect()
     }
 
     fn pending_writes(&self, project: &Project) -> Vec<ProjectWrite> {
         let mut writes = self.secret_writes(project);
         for id in self.requests.applies.keys() {
             let result = match &project.stage {
-                _ if *id < project.apply => ApplyResult::Superseded,
+                _ if project.earlier.contains(&id.request) => ApplyResult::Superseded,
                 ApplyStage::Ended(result) if *id == project.apply => result.clone(),
                 _ => continue,
             };
             writes.push(ProjectWrite::Result(id.request, result));
+        }
+
+        // The quorum read for a release proves that no other owner has accepted it.
+        if let Some((id, QuorumRead::Done)) = self.quorum_read
+            && self.next_request(Some(project)) == Some(id)
+            && !self.can_follow(project, id)
+        {
+            writes.push(ProjectWrite::Reject(id.request));
         }
 
         if self.requests.needs_pruning && self.requests.applies.is_empty() {
@@ -793,33 +923,48 @@ fn last_failure(assigned: &BundleAssignment) -> ServiceFailure {
     failure.map_or(ServiceFailure::Rollout(RolloutFailure::Deadline), ServiceFailure::Ended)
 }
 
-/// Marks releases whose instances may have a mix of old and new secrets. A deployment changes the
-/// secrets before it updates the services, so an instance that starts in between already gets the
-/// new values. The mark ensures that a rollback replaces that instance.
-fn mark_mixed_secrets(slots: &mut Slots) {
-    let Slots { assignment, requested, .. } = slots;
-    let Some(project) = &mut assignment.project else { return };
-    for (release, planned) in &mut project.releases {
-        let mut instances =
-            assignment.bundles.get(release).into_iter().flat_map(BundleAssignment::instances);
-        if requested.get(release).is_some_and(|desired| desired.secrets != planned.secrets)
-            && instances.any(|instance| matches!(instance.phase, Phase::Pending | Phase::HoldsGate))
-        {
-            planned.secrets = 0;
+/// Selects the secret versions for the instances of `release` that start from now on.
+fn switch_secrets(slots: &mut Slots, release: BundleId, secrets: TargetSecrets) {
+    let planned = planned_mut(slots, release);
+    let has_changed = planned.secrets != secrets.fingerprint;
+    planned.secrets = secrets.fingerprint;
+    planned.secrets_release = secrets.release;
+    // The other values may have caused the failures.
+    if has_changed
+        && slots.assignment.bundles.get(&release).is_some_and(|entry| entry.failed_starts > 0)
+    {
+        slots.reset_backoff(release);
+    }
+}
+
+/// Returns the direct and indirect dependencies of the services that still have to stop.
+fn dependencies_of_stopping<'s>(slots: &'s Slots, goals: &[Goal]) -> SortedSet<&'s String> {
+    let has_instances = |goal: &&Goal| {
+        let assigned = slots.assignment.bundles.get(&goal.release);
+        assigned.is_some_and(|entry| entry.instances().next().is_some())
+    };
+    let mut pending: Vec<&Goal> =
+        goals.iter().filter(|goal| goal.is_stopped).filter(has_instances).collect();
+    let mut needed = SortedSet::new();
+    while let Some(goal) = pending.pop() {
+        for name in slots.requested[&goal.release].depends_on.iter() {
+            if needed.insert(name) {
+                pending.extend(goals.iter().find(|other| other.service == *name));
+            }
         }
     }
+    needed
 }
 
 /// Returns whether any of the project's instances are stopping or about to be stopped.
 fn is_any_stopping(slots: &Slots) -> bool {
     let releases = slots.assignment.project.iter().flat_map(|project| project.releases.keys());
-    releases.into_iter().any(|release| {
+    releases.chain(slots.assignment.active_runs().map(|run| &run.job)).any(|release| {
         let Some(assigned) = slots.assignment.bundles.get(release) else { return false };
         let scale = slots.requested.get(release);
         let scale = scale
             .map_or(0, |desired| slots.assignment.scale(*release, desired.scale, desired.request));
-        let is_rolling = slots.assignment.rollout.as_ref().filter(|rollout| !rollout.is_finished());
-        let is_rolling = is_rolling.is_some_and(|rollout| rollout.new == *release);
+        let is_rolling = slots.assignment.active_rollouts().any(|rollout| rollout.new == *release);
         let counted =
             assigned.instances().filter(|instance| instance.counts_toward_scale()).count();
         assigned.instances().any(AssignedInstance::is_stopping)
@@ -853,9 +998,21 @@ fn check_volume_conflicts(slots: &Slots, goals: &[Goal]) -> Result<(), ApplyFail
     Ok(())
 }
 
-/// Starts deploying one service. Does nothing if the service needs a rollout while another rollout
-/// is running.
-fn deploy_service(slots: &mut Slots, cluster: &ClusterView, goal: &Goal) {
+/// Returns whether a rollout in progress must finish before a service can be deployed.
+fn must_wait_for_step(slots: &Slots, service: &Requirements, needs_rollout: bool) -> bool {
+    let steps = || slots.assignment.project.iter().flat_map(Project::active_steps);
+    // Services that are kept on different nodes back each other up, like the members of a database
+    // cluster, so only one of them is replaced at a time.
+    let is_peer = |step: &ProjectStep| {
+        let other = slots.requested.get(&step.request.new);
+        other.is_some_and(|other| other.requirements.has_anti_affinity_with(service))
+    };
+    steps().any(|step| step.request.service == *service.name)
+        || needs_rollout && (steps().count() >= Project::ACTIVE_STEPS_MAX || steps().any(is_peer))
+}
+
+/// Starts deploying one service, unless it must wait for another one.
+fn deploy_service(slots: &mut Slots, cluster: &ClusterView, goal: &Goal, secrets: TargetSecrets) {
     let release = goal.release;
     let desired = slots.requested[&goal.release].clone();
     let others = slots.requested.iter().filter(|(id, other)| {
@@ -869,12 +1026,18 @@ fn deploy_service(slots: &mut Slots, cluster: &ClusterView, goal: &Goal) {
     let needs_restart = may_roll
         && is_serving
         && desired.requirements.restart != Restart::Never
-        && planned_mut(slots, release).secrets != desired.secrets;
+        && planned_mut(slots, release).secrets != secrets.fingerprint;
+    let is_restart_due = goal.restart > planned_mut(slots, release).restart;
+    let assigned = slots.assignment.bundles.get(&release);
+    let is_running = is_serving
+        || assigned.is_some_and(|entry| {
+            entry.instances().any(AssignedInstance::counts_toward_scale)
+                && !has_failed(entry, &desired)
+        });
+    let needs_restart = needs_restart || is_restart_due && may_roll && is_running;
     let to_replace = old.or(needs_restart.then_some(release));
 
-    if let Some(step) = project(slots).active_step()
-        && (to_replace.is_some() || step.request.service == *desired.requirements.name)
-    {
+    if must_wait_for_step(slots, &desired.requirements, to_replace.is_some()) {
         return;
     }
 
@@ -904,17 +1067,21 @@ fn deploy_service(slots: &mut Slots, cluster: &ClusterView, goal: &Goal) {
         has_failed(entry, &desired)
             && (!is_serving || desired.requirements.restart == Restart::Never)
     });
-    let needs_scaling = old.is_none() && (!has_scale || is_failing && goal.is_requested);
+    let needs_scaling = old.is_none()
+        && (!has_scale || is_failing && goal.is_requested || is_restart_due && !needs_restart);
     if needs_scaling {
         set_scale(slots, release, goal.scale);
     }
 
+    switch_secrets(slots, release, secrets);
     let progress = match to_replace {
         Some(old) => {
             start_step(slots, goal, old);
             Progress::Replacing
         }
-        None if needs_scaling => Progress::Starting,
+        // A deployment does not wait for the runs of a cron job.
+        None if goal.scale == 0 => Progress::Done,
+        None if needs_scaling || goal.is_scaled => Progress::Starting,
         // An unchanged service does not need all its instances to be ready, since a node may be
         // down.
         None if !goal.is_requested || is_serving && !goal.is_job => Progress::Done,
@@ -923,8 +1090,27 @@ fn deploy_service(slots: &mut Slots, cluster: &ClusterView, goal: &Goal) {
 
     let planned = planned_mut(slots, release);
     planned.progress = progress;
-    planned.secrets = desired.secrets;
     planned.is_restarted |= needs_restart;
+    planned.restart = goal.restart;
+}
+
+/// Stops a service whose `pre_start` step needs a volume that allows only one writer. The service
+/// starts again after its steps, or in the rollback.
+fn free_volumes_for_pre_start(slots: &mut Slots, step: &Goal) {
+    let Some(service) = step.pre_start_of.as_deref() else { return };
+    if progress(slots, step.release) != Progress::Starting || has_completed(slots, step.release) {
+        return;
+    }
+
+    let needs = &slots.requested[&step.release].requirements;
+    let holders = slots.requested.iter().filter(|(_, other)| {
+        other.scale > 0
+            && other.requirements.service() == Some(service)
+            && needs.conflicting_volume(&other.requirements).is_some()
+    });
+    for release in Vec::from_iter(holders.map(|(release, _)| *release)) {
+        set_scale(slots, release, 0);
+    }
 }
 
 /// Asks the rollout controller to replace the release `old` with the target release. For a restart,
@@ -936,6 +1122,15 @@ fn start_step(slots: &mut Slots, goal: &Goal, old: BundleId) {
     if !(before.requirements.can_overlap && new.requirements.can_overlap) {
         plan.max_unavailable = plan.max_surge.max(plan.max_unavailable);
         plan.max_surge = 0;
+    } else if let Some(staged) = goal.staged_plan.clone().filter(|_| old != goal.release) {
+        let RolloutPlan { strategy, pause_after, monitor, .. } = staged;
+        plan = RolloutPlan {
+            strategy,
+            pause_after,
+            monitor,
+            max_surge: plan.max_surge.max(1),
+            ..plan
+        };
     }
 
     let is_autoscaled = slots.assignment.autoscaled(old, before.request).is_some();
@@ -956,7 +1151,9 @@ fn start_step(slots: &mut Slots, goal: &Goal, old: BundleId) {
     let id = next_id(slots);
     let apply = project(slots).apply;
     let steps = &mut project(slots).steps;
-    steps.drain(..steps.len().saturating_sub(Project::STEPS_MAX - 1));
+    let finished = steps.iter().filter(|step| step.result.is_some()).count();
+    let surplus = finished.saturating_sub(Project::FINISHED_STEPS_MAX);
+    steps.extract_if(.., |step| step.result.is_some()).take(surplus).for_each(drop);
     steps.push(ProjectStep {
         id,
         apply,
@@ -967,18 +1164,17 @@ fn start_step(slots: &mut Slots, goal: &Goal, old: BundleId) {
     });
 }
 
-/// Applies the result of the project's active rollout step, if it has finished.
-fn finish_step(slots: &mut Slots) -> Result<(), ApplyFailure> {
-    let Some(step) = project(slots).active_step().cloned() else { return Ok(()) };
-    let rollout = slots.assignment.rollout.as_ref().filter(|rollout| rollout.id == step.id);
+/// Applies the result of a rollout step, if it has finished.
+fn finish_step(slots: &mut Slots, step: &ProjectStep) -> Result<(), ApplyFailure> {
+    let rollout = slots.assignment.rollout(step.id);
     let Some(Stage::Ended(result)) = rollout.map(|rollout| rollout.stage.clone()) else {
         return Ok(());
     };
 
     let old = step.request.old.filter(|old| *old != step.request.new);
     let new = step.request.new;
-    project(slots).steps.last_mut().expect("the active step was found above").result =
-        Some(result.clone());
+    let stored = project(slots).steps.iter_mut().find(|stored| stored.id == step.id);
+    stored.expect("the step belongs to the project").result = Some(result.clone());
     let Some(desired) = slots.requested.get(&new).cloned() else { return Ok(()) };
     if let (RolloutResult::Succeeded, Some(old)) = (&result, old) {
         let request = slots.requested.get(&old).map(|desired| desired.request);
@@ -990,13 +1186,16 @@ fn finish_step(slots: &mut Slots) -> Result<(), ApplyFailure> {
 
     let is_forward = project(slots).stage == ApplyStage::Applying;
     let planned = planned_mut(slots, new);
+    if result != RolloutResult::Succeeded {
+        planned.restart = 0;
+    }
     match result {
         RolloutResult::RolledBack(failure) if planned.progress == Progress::Replacing => {
             // Any instance may have picked up the secrets of the failed attempt.
             planned.progress = Progress::Waiting;
             planned.secrets = 0;
             if is_forward && !step.is_aborted {
-                let name = desired.requirements.system.version.to_string();
+                let name = desired.requirements.service().unwrap_or_default().to_owned();
                 let cause = Box::new(ServiceFailure::Rollout(failure));
                 return Err(ApplyFailure::Service { name, release: new, cause });
             }
@@ -1036,7 +1235,7 @@ fn stop_removed_services(slots: &mut Slots, goals: &[Goal], are_done: bool) -> b
         .collect();
 
     let has_dependents = |desired: &DesiredBundle| {
-        let name = desired.requirements.system.version.as_str();
+        let name = desired.requirements.service().unwrap_or_default();
         leftovers
             .iter()
             .any(|(_, other)| other.depends_on.iter().any(|dependency| dependency == name))

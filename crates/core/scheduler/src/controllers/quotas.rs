@@ -299,7 +299,7 @@ impl QuotaController {
         state.granted.raise_to(&Shares::in_use(assignment));
 
         // Quota that one release in a rollout frees goes to the other release first.
-        let rollout = assignment.rollout.iter().filter(|rollout| !rollout.is_finished());
+        let rollout = assignment.active_rollouts();
         let prioritized: Vec<_> =
             rollout.flat_map(|rollout| rollout.old.into_iter().chain([rollout.new])).collect();
         if !matches!(self.claim_state, ClaimState::Written(..))

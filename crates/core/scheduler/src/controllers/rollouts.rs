@@ -137,11 +137,46 @@ impl Rollout {
             Stage::Ended(_) => (requested, 0),
         }
     }
+
+    /// Replaces the requested replica counts of both releases with those that the rollout needs now.
+    fn apply_scales(
+        &self,
+        cluster: &ClusterView,
+        assignment: &Assignment,
+        desired: &mut DesiredState,
+    ) {
+        let (old_counts, new_counts) = self.count_instances(cluster, assignment);
+        if self.is_restart() {
+            let is_rolling = self.stage == Stage::Rolling && !self.is_paused;
+            if let Some(bundle) = desired.get_mut(&self.new).filter(|_| is_rolling) {
+                let surge = self.plan.max_surge.min(old_counts.total);
+                let max_per_node = bundle.requirements.max_per_node.saturating_add(surge.min(1));
+                bundle.scale = bundle.scale.saturating_add(surge);
+                bundle.requirements =
+                    Arc::new(Requirements { max_per_node, ..(*bundle.requirements).clone() });
+            }
+            return;
+        }
+
+        let old = self.old.and_then(|id| desired.get_mut(&id));
+        let affinity = old.as_ref().and_then(|bundle| bundle.affinity);
+        let requested = old.as_ref().map_or(0, |bundle| bundle.scale);
+        let (old_scale, new_scale) = self.scales(requested, old_counts, new_counts);
+        if let Some(bundle) = old {
+            bundle.scale = bundle.scale.min(old_scale);
+        }
+        if let Some(bundle) = desired.get_mut(&self.new) {
+            // Instances that a user requested explicitly survive a rollback.
+            bundle.scale = bundle.scale.max(new_scale);
+            bundle.affinity = bundle.affinity.or(affinity);
+        }
+    }
 }
 
 #[derive(Debug, Default)]
 pub(crate) struct Rollouts {
-    state: RolloutTracker,
+    requests: RolloutRequests,
+    trackers: SortedMap<RequestId, RolloutTracker>,
     step_commands: SortedMap<RequestId, RolloutCommand>,
     /// Sequence number of the scheduler's last update to the rollout. The rollout's result is
     /// written only after a quorum has persisted that update.
@@ -152,20 +187,19 @@ pub(crate) struct Rollouts {
 
 impl Controller for Rollouts {
     fn set_requests(&mut self, _: &mut Slots, requests: &Requests) {
-        self.state.requests.clone_from(&requests.rollouts);
+        self.requests.clone_from(&requests.rollouts);
         self.step_commands.clone_from(&requests.step_commands);
         self.results_written_at = None;
     }
 
     fn notify(&mut self, slots: &mut Slots, notice: &Notification<'_>) {
-        match (*notice, &slots.assignment.rollout) {
-            (Notification::Traffic(bundle, traffic), Some(rollout)) => {
-                self.state.add_traffic(rollout, bundle, traffic);
+        match *notice {
+            Notification::Traffic(bundle, traffic) => {
+                for rollout in slots.assignment.active_rollouts() {
+                    self.tracker(rollout.id).add_traffic(rollout, bundle, traffic);
+                }
             }
-            (
-                Notification::Unhealthy(id, assigned @ AssignedInstance { instance, node, .. }),
-                _,
-            ) => {
+            Notification::Unhealthy(id, assigned @ AssignedInstance { instance, node, .. }) => {
                 let failure = RolloutFailure::Unhealthy { instance, node };
                 self.fail_rollout(slots, id, &assigned, failure);
             }
@@ -173,13 +207,13 @@ impl Controller for Rollouts {
         }
     }
 
-    /// Advances the rollout and computes the effective scales.
+    /// Advances the rollouts and computes the effective scales.
     fn step(&mut self, slots: &mut Slots, cluster: &mut ClusterView) {
-        self.sync_project_step(&slots.assignment);
+        self.sync_project_steps(&slots.assignment);
         let scale = |bundle: &BundleId, entry: &DesiredBundle| {
             slots.assignment.scale(*bundle, entry.scale, entry.request)
         };
-        let has_rollout = slots.assignment.rollout.is_some() || !self.state.requests.is_empty();
+        let has_rollout = !slots.assignment.rollouts.is_empty() || !self.requests.is_empty();
         let mut pairs = slots.requested.iter().zip(slots.desired.values());
         if !has_rollout
             && pairs.all(|((bundle, entry), desired)| scale(bundle, entry) == desired.scale)
@@ -189,20 +223,25 @@ impl Controller for Rollouts {
 
         let mut requested = slots.requested.clone();
         requested.iter_mut().for_each(|(bundle, entry)| entry.scale = scale(bundle, entry));
-        if let Some(rollout) = self.state.advance(
-            slots.now,
-            slots.highest_since,
-            cluster,
-            &requested,
-            &slots.assignment,
-        ) {
-            self.set_rollout(slots, rollout);
+        let active = slots.assignment.rollouts.iter().filter(|rollout| self.is_active(rollout));
+        for rollout in active.cloned().collect::<Vec<_>>() {
+            self.advance(slots, cluster, &requested, rollout);
         }
-        for id in restart_stops(cluster, &slots.assignment) {
-            slots.stop(id, StopReason::Restarted);
+        while let Some(rollout) =
+            self.start_next(slots.highest_since, cluster, &requested, &slots.assignment)
+        {
+            self.advance(slots, cluster, &requested, rollout);
         }
 
-        let desired = self.state.effective_state(cluster, &requested, &slots.assignment);
+        let rollouts = &mut slots.assignment.rollouts;
+        let last = rollouts.last().map(|rollout| rollout.id);
+        rollouts.retain(|rollout| self.is_active(rollout) || Some(rollout.id) == last);
+        self.trackers.retain(|id, _| rollouts.iter().any(|rollout| rollout.id == *id));
+
+        let mut desired = requested;
+        for rollout in slots.assignment.rollouts.iter().filter(|rollout| self.is_active(rollout)) {
+            rollout.apply_scales(cluster, &slots.assignment, &mut desired);
+        }
         slots.replan |= desired != slots.desired;
         slots.desired = desired;
     }
@@ -237,125 +276,61 @@ impl Controller for Rollouts {
         {
             return Vec::new();
         }
-        let results = self.state.pending_results(&slots.desired, &slots.assignment);
+        let results = self.pending_results(&slots.desired, &slots.assignment);
         self.results_written_at = (!results.is_empty()).then_some(slots.now);
         results.into_iter().map(Effect::EndRollout).collect()
     }
 
     fn next_due(&self, slots: &Slots, _: &ClusterView) -> Option<Time> {
         let repeat = self.results_written_at.map(|at| at + RESEND_INTERVAL);
-        slots.next_deadline(self.state.deadlines(&slots.assignment).chain(repeat))
+        let deadlines = slots
+            .assignment
+            .active_rollouts()
+            .filter_map(|rollout| Some(self.trackers.get(&rollout.id)?.deadlines(rollout)));
+        slots.next_deadline(deadlines.flatten().chain(repeat))
     }
 }
 
 impl Rollouts {
-    /// Adds the current deployment's active rollout, if any, to the pending rollout requests.
-    fn sync_project_step(&mut self, assignment: &Assignment) {
-        self.state.requests.retain(|_, (request, _)| !request.is_step);
-        if let Some(step) = assignment.project.as_ref().and_then(Project::active_step) {
+    /// Adds the current deployment's active rollouts to the pending rollout requests.
+    fn sync_project_steps(&mut self, assignment: &Assignment) {
+        self.requests.retain(|_, (request, _)| !request.is_step);
+        let promotion = assignment
+            .project
+            .as_ref()
+            .and_then(|project| self.step_commands.get(&project.apply.request))
+            .filter(|command| command.action == RolloutAction::Promote)
+            .map(|command| RolloutCommand { number: u32::MAX - 1, ..*command });
+        for step in assignment.project.iter().flat_map(Project::active_steps) {
             let abort = RolloutCommand { number: u32::MAX, action: RolloutAction::Abort };
-            let command =
-                if step.is_aborted { Some(&abort) } else { self.step_commands.get(&step.id) };
-            self.state.requests.insert(step.id, (step.request.clone(), command.copied()));
+            let own = self.step_commands.get(&step.id);
+            let is_aborted =
+                step.is_aborted || own.is_some_and(|own| own.action == RolloutAction::Abort);
+            let command = if is_aborted { Some(&abort) } else { promotion.as_ref().or(own) };
+            self.requests.insert(step.id, (step.request.clone(), command.copied()));
         }
     }
 
-    fn set_rollout(&mut self, slots: &mut Slots, rollout: Rollout) {
-        let before = slots.assignment.rollout.replace(rollout.clone());
-        if before.as_ref() == Some(&rollout) {
-            return;
-        }
-
-        slots.has_changed = true;
-        self.last_decision = slots.next_version.sequence;
-        let before = before.filter(|previous| previous.id == rollout.id);
-        // Reset the backoff in case this release has failed before.
-        if let Some(new) = slots.requested.get(&rollout.new).filter(|_| before.is_none()) {
-            slots.reset_bundle(rollout.new, new.request);
-        }
-
-        let progress = |state: &Rollout| (state.stage.clone(), state.replaced, state.is_paused);
-        if before.as_ref().map(progress) != Some(progress(&rollout)) {
-            slots.publish_bundle_event(rollout.new, Decision::Rollout(Box::new(rollout)));
-        }
+    fn tracker(&mut self, id: RequestId) -> &mut RolloutTracker {
+        self.trackers.entry(id).or_default()
     }
 
-    /// Starts a rollback if the failed instance is one of the rollout's new instances.
-    fn fail_rollout(
-        &mut self,
-        slots: &mut Slots,
-        id: SlotId,
-        assigned: &AssignedInstance,
-        failure: RolloutFailure,
-    ) {
-        if let Some(mut rollout) =
-            slots.assignment.rollout.clone().filter(|rollout| rollout.is_new(id, assigned))
-        {
-            rollout.fail(failure);
-            if slots.assignment.rollout.as_ref() != Some(&rollout) {
-                self.state.reset_timers();
-            }
-            self.set_rollout(slots, rollout);
-        }
-    }
-}
-
-/// In-memory rollout state. Not replicated: a new owner restarts all timers and measurements.
-#[derive(Clone, Debug, Default)]
-struct RolloutTracker {
-    requests: RolloutRequests,
-    /// Time at which the rollout last made progress.
-    progress_at: Option<Time>,
-    /// Time at which the current rollout stage reached its required instance count.
-    complete_at: Option<Time>,
-    ready_at: SortedMap<InstanceId, Time>,
-    /// Traffic metrics of the old and new releases in the current stage.
-    old_traffic: Traffic,
-    new_traffic: Traffic,
-}
-
-impl RolloutTracker {
-    /// Advances the current rollout or starts the next one, and returns its new state. `since` is
-    /// the logical timestamp of the newest instance ([`AssignedInstance::since`]).
     fn advance(
         &mut self,
-        now: Time,
-        since: u64,
+        slots: &mut Slots,
         cluster: &ClusterView,
         requested: &DesiredState,
-        assignment: &Assignment,
-    ) -> Option<Rollout> {
-        let before = assignment.rollout.as_ref();
-        let mut rollout = match before.filter(|rollout| self.is_active(rollout)) {
-            Some(rollout) => rollout.clone(),
-            None => match self.start_next(since, cluster, requested, assignment) {
-                Some(rollout) => rollout,
-                None => return before.cloned(),
-            },
-        };
-        if before.is_none_or(|before| before.id != rollout.id) {
-            *self = RolloutTracker {
-                requests: std::mem::take(&mut self.requests),
-                ..Default::default()
-            };
-        }
+        mut rollout: Rollout,
+    ) {
+        let command = self.requests.get(&rollout.id).and_then(|(_, command)| *command);
+        let tracker = self.tracker(rollout.id);
+        tracker.command = command;
+        tracker.advance(slots.now, cluster, requested, &slots.assignment, &mut rollout);
 
-        loop {
-            let before = rollout.clone();
-            self.step(now, cluster, requested, assignment, &mut rollout);
-            if rollout == before {
-                return Some(rollout);
-            }
-            self.progress_at = Some(now);
-            if rollout.stage != before.stage || rollout.is_paused != before.is_paused {
-                self.complete_at = None;
-            }
-            // Metrics accumulate until the traffic split changes, so a rolling update is evaluated
-            // as a whole.
-            if rollout.new_percent() != before.new_percent() {
-                self.old_traffic = Traffic::default();
-                self.new_traffic = Traffic::default();
-            }
+        let stops = restart_stops(cluster, &slots.assignment, &rollout);
+        self.set_rollout(slots, rollout);
+        for id in stops {
+            slots.stop(id, StopReason::Restarted);
         }
     }
 
@@ -365,6 +340,8 @@ impl RolloutTracker {
         !rollout.is_finished() || self.requests.contains_key(&rollout.id)
     }
 
+    /// Creates the next rollout that can start. The steps of a deployment run in parallel, and all
+    /// other rollouts one at a time. `since` is the logical timestamp of the newest instance.
     fn start_next(
         &self,
         since: u64,
@@ -372,11 +349,15 @@ impl RolloutTracker {
         requested: &DesiredState,
         assignment: &Assignment,
     ) -> Option<Rollout> {
-        let last = assignment.rollout.as_ref();
+        let is_busy = assignment.is_applying()
+            || assignment.rollouts.iter().any(|rollout| self.is_active(rollout));
+        let last = assignment.rollouts.last();
         let mut earlier =
             last.map_or_else(Vec::new, |previous| [&previous.earlier[..], &[previous.id]].concat());
         let waiting = self.requests.iter().filter(|(id, (request, _))| {
-            !earlier.contains(id) && (request.is_step || !assignment.is_applying())
+            assignment.rollout(**id).is_none()
+                && !earlier.contains(id)
+                && (request.is_step || !is_busy)
         });
         let (id, (request, _)) =
             waiting.min_by_key(|(id, (request, _))| (!request.is_step, request.number, **id))?;
@@ -423,11 +404,137 @@ impl RolloutTracker {
         rollout.requests = scale_requests(&rollout, requested);
         if rollout.stage == Stage::Rolling {
             rollout.plan.strategy = Strategy::Rolling;
+            rollout.plan.pause_after.take_if(|count| *count == 0);
         }
         if request.old.is_some() && old.is_none() {
             rollout.stage = Stage::Ended(RolloutResult::RolledBack(RolloutFailure::ScaleChanged));
         }
         Some(rollout)
+    }
+
+    /// Returns the rollout results to record once a quorum has persisted the assignment.
+    fn pending_results(&self, desired: &DesiredState, assignment: &Assignment) -> Vec<RolloutEnd> {
+        let end =
+            |(id, (request, command)): (&RequestId, &(RolloutRequest, Option<RolloutCommand>))| {
+                let is_aborted =
+                    command.is_some_and(|command| command.action == RolloutAction::Abort);
+                let aborted = RolloutResult::RolledBack(RolloutFailure::Aborted);
+                // With no previous rollout, the request can only be waiting for a deployment.
+                let Some(rollout) = assignment.rollouts.last() else {
+                    let has_ended = is_aborted && !request.is_step && assignment.is_applying();
+                    return has_ended.then(|| RolloutEnd {
+                        id: *id,
+                        scales: Vec::new(),
+                        result: aborted,
+                    });
+                };
+
+                let result = match &rollout.stage {
+                    _ if request.is_step => return None,
+                    Stage::Ended(result) if *id == rollout.id => result.clone(),
+                    _ if *id == rollout.id || rollout.earlier.contains(id) => return None,
+                    _ if is_aborted => aborted,
+                    Stage::Ended(_) => return None,
+                    _ if request.is_queued => return None,
+                    _ => RolloutResult::Rejected { running: rollout.id },
+                };
+
+                let changed = [Some(rollout.new), rollout.old].into_iter().flatten();
+                let changed =
+                    changed.filter(|_| result == RolloutResult::Succeeded && !rollout.is_restart());
+                let scales = changed.filter_map(|bundle| {
+                    desired.get(&bundle).map(|to| (bundle, to.scale, to.affinity))
+                });
+                Some(RolloutEnd { id: *id, scales: scales.collect(), result })
+            };
+        self.requests.iter().filter_map(end).collect()
+    }
+
+    fn set_rollout(&mut self, slots: &mut Slots, rollout: Rollout) {
+        let rollouts = &mut slots.assignment.rollouts;
+        let stored = rollouts.iter_mut().find(|stored| stored.id == rollout.id);
+        let before = stored.map(|stored| std::mem::replace(stored, rollout.clone()));
+        if before.is_none() {
+            rollouts.push(rollout.clone());
+        }
+        if before.as_ref() == Some(&rollout) {
+            return;
+        }
+
+        slots.has_changed = true;
+        self.last_decision = slots.next_version.sequence;
+        // Reset the backoff in case this release has failed before.
+        if let Some(new) = slots.requested.get(&rollout.new).filter(|_| before.is_none()) {
+            slots.reset_bundle(rollout.new, new.request);
+        }
+
+        let progress = |state: &Rollout| (state.stage.clone(), state.replaced, state.is_paused);
+        if before.as_ref().map(progress) != Some(progress(&rollout)) {
+            slots.publish_bundle_event(rollout.new, Decision::Rollout(Box::new(rollout)));
+        }
+    }
+
+    /// Starts a rollback if the failed instance is one of the rollout's new instances.
+    fn fail_rollout(
+        &mut self,
+        slots: &mut Slots,
+        id: SlotId,
+        assigned: &AssignedInstance,
+        failure: RolloutFailure,
+    ) {
+        let found = slots.assignment.active_rollouts().find(|rollout| rollout.is_new(id, assigned));
+        if let Some(mut rollout) = found.cloned() {
+            rollout.fail(failure);
+            if found != Some(&rollout) {
+                self.tracker(rollout.id).reset_timers();
+            }
+            self.set_rollout(slots, rollout);
+        }
+    }
+}
+
+/// In-memory rollout state. Not replicated: a new owner restarts all timers and measurements.
+#[derive(Clone, Debug, Default)]
+struct RolloutTracker {
+    /// The latest operator command for the rollout.
+    command: Option<RolloutCommand>,
+    /// Time at which the rollout last made progress.
+    progress_at: Option<Time>,
+    /// Time at which the current rollout stage reached its required instance count.
+    complete_at: Option<Time>,
+    ready_at: SortedMap<InstanceId, Time>,
+    /// Traffic metrics of the old and new releases in the current stage.
+    old_traffic: Traffic,
+    new_traffic: Traffic,
+}
+
+impl RolloutTracker {
+    /// Advances the rollout as far as possible.
+    fn advance(
+        &mut self,
+        now: Time,
+        cluster: &ClusterView,
+        requested: &DesiredState,
+        assignment: &Assignment,
+        rollout: &mut Rollout,
+    ) {
+        loop {
+            let before = rollout.clone();
+            self.step(now, cluster, requested, assignment, rollout);
+            if *rollout == before {
+                return;
+            }
+            self.progress_at = Some(now);
+            if rollout.stage != before.stage || rollout.is_paused != before.is_paused {
+                self.complete_at = None;
+            }
+            // Metrics accumulate until the traffic split changes, so a rolling update is evaluated
+            // as a whole.
+            if rollout.new_percent() != before.new_percent() {
+                self.old_traffic = Traffic::default();
+                self.new_traffic = Traffic::default();
+            }
+        }
     }
 
     fn step(
@@ -516,7 +623,10 @@ impl RolloutTracker {
             Stage::Canary { step } => {
                 rollout.stage = Stage::Canary { step: step.saturating_add(1) };
                 if rollout.new_percent().is_none() {
-                    rollout.stage = Stage::Rolling;
+                    rollout.is_paused =
+                        rollout.plan.pause_after.take_if(|count| *count == 0).is_some();
+                    rollout.stage =
+                        if rollout.is_paused { Stage::Canary { step } } else { Stage::Rolling };
                 }
             }
             Stage::Standby if rollout.plan.pause_after.take().is_some() => rollout.is_paused = true,
@@ -527,8 +637,7 @@ impl RolloutTracker {
     }
 
     fn apply_command(&self, rollout: &mut Rollout) {
-        let command = self.requests.get(&rollout.id).and_then(|(_, command)| *command);
-        let Some(command) = command.filter(|command| command.number > rollout.commands) else {
+        let Some(command) = self.command.filter(|command| command.number > rollout.commands) else {
             return;
         };
         rollout.commands = command.number;
@@ -591,104 +700,20 @@ impl RolloutTracker {
         }
     }
 
-    /// Returns the effective desired state: `requested` with the rollout's scales applied.
-    fn effective_state(
-        &self,
-        cluster: &ClusterView,
-        requested: &DesiredState,
-        assignment: &Assignment,
-    ) -> DesiredState {
-        let mut desired = requested.clone();
-        let Some(rollout) = assignment.rollout.as_ref().filter(|rollout| self.is_active(rollout))
-        else {
-            return desired;
-        };
-
-        let (old_counts, new_counts) = rollout.count_instances(cluster, assignment);
-        let old = rollout.old.and_then(|id| requested.get(&id));
-        if rollout.is_restart() {
-            let is_rolling = rollout.stage == Stage::Rolling && !rollout.is_paused;
-            if let Some(bundle) = desired.get_mut(&rollout.new).filter(|_| is_rolling) {
-                let surge = rollout.plan.max_surge.min(old_counts.total);
-                let max_per_node = bundle.requirements.max_per_node.saturating_add(surge.min(1));
-                bundle.scale = bundle.scale.saturating_add(surge);
-                bundle.requirements =
-                    Arc::new(Requirements { max_per_node, ..(*bundle.requirements).clone() });
-            }
-            return desired;
-        }
-
-        let (old_scale, new_scale) =
-            rollout.scales(old.map_or(0, |entry| entry.scale), old_counts, new_counts);
-        if let Some(bundle) = rollout.old.and_then(|id| desired.get_mut(&id)) {
-            bundle.scale = bundle.scale.min(old_scale);
-        }
-        if let Some(bundle) = desired.get_mut(&rollout.new) {
-            // Instances that a user requested explicitly survive a rollback.
-            bundle.scale = bundle.scale.max(new_scale);
-            bundle.affinity = bundle.affinity.or(old.and_then(|entry| entry.affinity));
-        }
-        desired
-    }
-
-    /// Returns the rollout results to record once a quorum has persisted the assignment.
-    fn pending_results(&self, desired: &DesiredState, assignment: &Assignment) -> Vec<RolloutEnd> {
-        let end =
-            |(id, (request, command)): (&RequestId, &(RolloutRequest, Option<RolloutCommand>))| {
-                let is_aborted =
-                    command.is_some_and(|command| command.action == RolloutAction::Abort);
-                let aborted = RolloutResult::RolledBack(RolloutFailure::Aborted);
-                // With no previous rollout, the request can only be waiting for a deployment.
-                let Some(rollout) = &assignment.rollout else {
-                    let has_ended = is_aborted && !request.is_step && assignment.is_applying();
-                    return has_ended.then(|| RolloutEnd {
-                        id: *id,
-                        scales: Vec::new(),
-                        result: aborted,
-                    });
-                };
-
-                let result = match &rollout.stage {
-                    _ if request.is_step => return None,
-                    Stage::Ended(result) if *id == rollout.id => result.clone(),
-                    _ if *id == rollout.id || rollout.earlier.contains(id) => return None,
-                    _ if is_aborted => aborted,
-                    Stage::Ended(_) => return None,
-                    _ if request.is_queued => return None,
-                    _ => RolloutResult::Rejected { running: rollout.id },
-                };
-
-                let changed = [Some(rollout.new), rollout.old].into_iter().flatten();
-                let changed =
-                    changed.filter(|_| result == RolloutResult::Succeeded && !rollout.is_restart());
-                let scales = changed.filter_map(|bundle| {
-                    desired.get(&bundle).map(|to| (bundle, to.scale, to.affinity))
-                });
-                Some(RolloutEnd { id: *id, scales: scales.collect(), result })
-            };
-        self.requests.iter().filter_map(end).collect()
-    }
-
-    fn deadlines(&self, assignment: &Assignment) -> impl Iterator<Item = Time> {
-        let rollout = assignment.rollout.iter().filter(|rollout| !rollout.is_finished());
-        rollout.flat_map(|rollout| {
-            let waits =
-                [rollout.plan.deadline, LOAD_TIMEOUT].map(|span| Some(self.progress_at? + span));
-            let stable = self.ready_at.values().map(|at| *at + rollout.plan.min_ready);
-            waits.into_iter().chain([self.stage_end(rollout)]).flatten().chain(stable)
-        })
+    fn deadlines(&self, rollout: &Rollout) -> impl Iterator<Item = Time> {
+        let waits =
+            [rollout.plan.deadline, LOAD_TIMEOUT].map(|span| Some(self.progress_at? + span));
+        let stable = self.ready_at.values().map(|at| *at + rollout.plan.min_ready);
+        waits.into_iter().chain([self.stage_end(rollout)]).flatten().chain(stable)
     }
 }
 
 /// Returns the old instances that a restart can stop now without dropping below the minimum
 /// availability.
-fn restart_stops(cluster: &ClusterView, assignment: &Assignment) -> Vec<SlotId> {
-    let rollout = assignment.rollout.as_ref();
-    let Some(rollout) = rollout.filter(|rollout| {
-        rollout.is_restart() && rollout.stage == Stage::Rolling && !rollout.is_paused
-    }) else {
+fn restart_stops(cluster: &ClusterView, assignment: &Assignment, rollout: &Rollout) -> Vec<SlotId> {
+    if !rollout.is_restart() || rollout.stage != Stage::Rolling || rollout.is_paused {
         return Vec::new();
-    };
+    }
 
     let (old, new) = rollout.count_instances(cluster, assignment);
     let mut spare =
@@ -713,7 +738,7 @@ fn restart_stops(cluster: &ClusterView, assignment: &Assignment) -> Vec<SlotId> 
 /// Returns the node for the next new instance in a rolling restart. Each new instance is placed on
 /// the node of an old one, which preserves the distribution across nodes.
 pub(crate) fn restart_node(assignment: &Assignment, bundle: BundleId) -> Option<NodeKey> {
-    let rollout = assignment.rollout.as_ref().filter(|rollout| {
+    let rollout = assignment.active_rollouts().find(|rollout| {
         rollout.is_restart() && rollout.new == bundle && rollout.stage == Stage::Rolling
     })?;
     let old = assignment
@@ -787,6 +812,7 @@ mod tests {
             requests,
             errors,
             latencies: [(Traffic::bucket(TimeSpan::millis(millis)), requests)].into(),
+            ..Traffic::default()
         }
     }
 

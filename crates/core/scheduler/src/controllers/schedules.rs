@@ -59,7 +59,7 @@ impl Controller for Schedules {
             let schedule = self.0.get(name);
             for run in runs.runs.iter_mut().filter(|run| run.is_active()) {
                 let is_cancelled = schedule
-                    .is_some_and(|schedule| run.due <= schedule.cancelled_at)
+                    .is_some_and(|schedule| run.due <= schedule.control.cancelled_at)
                     || !slots.requested.contains_key(&run.job);
                 match run.instance.and_then(|instance| slots.assignment.find(instance)) {
                     None if is_cancelled => {
@@ -69,7 +69,7 @@ impl Controller for Schedules {
                     Some((_, assigned)) if assigned.is_stopping() => {}
                     Some((id, _)) if is_cancelled => stops.push((id, StopReason::Cancelled)),
                     Some((id, AssignedInstance { phase: Phase::Running, .. })) => {
-                        let limit = schedule.and_then(|schedule| schedule.timeout);
+                        let limit = schedule.and_then(|schedule| schedule.policy.timeout);
                         let deadline = &mut slots.memory.entry(id).or_default().job_deadline;
                         *deadline = limit.map(|limit| deadline.unwrap_or(slots.now + limit));
                         stops.extend(
@@ -126,23 +126,23 @@ impl Runs {
         due: WallTime,
         is_late: bool,
     ) -> Option<Run> {
-        if schedule.is_paused || due <= self.last_due.max(schedule.since) {
+        if schedule.control.is_paused || due <= self.last_due.max(schedule.control.since) {
             return None;
         }
         self.last_due = due;
-        Some(self.add(schedule, due, is_late && !schedule.catches_up))
+        Some(self.add(schedule, due, is_late && !schedule.policy.catches_up))
     }
 
     /// Adds a run for a manual trigger, unless that trigger has already been handled.
     pub(crate) fn handle_trigger(&mut self, schedule: &Schedule) -> Option<Run> {
-        (schedule.triggered_at > self.last_trigger).then(|| {
-            self.last_trigger = schedule.triggered_at;
-            self.add(schedule, schedule.triggered_at, false)
+        (schedule.control.triggered_at > self.last_trigger).then(|| {
+            self.last_trigger = schedule.control.triggered_at;
+            self.add(schedule, schedule.control.triggered_at, false)
         })
     }
 
     fn add(&mut self, schedule: &Schedule, due: WallTime, is_missed: bool) -> Run {
-        let active_max = if schedule.may_overlap { Schedule::OVERLAP_MAX } else { 1 };
+        let active_max = if schedule.policy.may_overlap { Schedule::OVERLAP_MAX } else { 1 };
         let state = match () {
             () if is_missed => RunState::Missed,
             () if self.active().count() >= active_max => RunState::Skipped,

@@ -4,7 +4,7 @@
 //! Instances with node-local files are never moved, and the target node must have been stable for a
 //! while.
 
-use conduct_model::{BundleId, InstanceId, NodeKey, Time, TimeSpan};
+use conduct_model::{BundleId, InstanceId, NodeKey, SortedMap, Time, TimeSpan};
 
 use super::interface::Controller;
 use super::replicas::EARLY_EXITS_MAX;
@@ -37,7 +37,12 @@ pub(crate) struct Spreading {
     seen: Option<(Version, u64)>,
     next_check: Option<Time>,
     failures: u32,
-    /// Earliest time at which an instance may return to a node on which it crashed repeatedly.
+    return_backoffs: SortedMap<BundleId, ReturnBackoff>,
+}
+
+/// Delays the return of a bundle's instances to a node on which they crashed repeatedly.
+#[derive(Debug, Default)]
+struct ReturnBackoff {
     return_at: Option<Time>,
     returns: u32,
 }
@@ -54,15 +59,18 @@ impl Controller for Spreading {
             self.track_move(slots, moved, is_due);
             may_improve = true;
         } else if is_due {
-            let found = slots
-                .desired
-                .iter()
-                .filter_map(|(bundle, desired)| find_better_node(slots, cluster, *bundle, desired));
+            self.return_backoffs.retain(|bundle, _| {
+                slots.desired.get(bundle).is_some_and(|desired| desired.scale > 0)
+            });
+            let found = slots.desired.iter().filter_map(|(bundle, desired)| {
+                Some((*bundle, find_better_node(slots, cluster, *bundle, desired)?))
+            });
             let found: Vec<_> = found.collect();
-            let moves = found.iter().filter_map(|(instance, node)| Some((*instance, (*node)?)));
-            let first = moves.min_by_key(|(instance, _)| moved_after_crashes(slots, *instance));
-            slots.spread_move = first.filter(|(instance, _)| {
-                !moved_after_crashes(slots, *instance) || self.may_return(slots.now)
+            slots.spread_move = found.iter().find_map(|&(bundle, (instance, node))| {
+                let node = node?;
+                let may_move = !moved_after_crashes(slots, bundle)
+                    || self.return_backoffs.entry(bundle).or_default().may_return(slots.now);
+                may_move.then_some((instance, node))
             });
             slots.replan |= slots.spread_move.is_some();
             may_improve |= !found.is_empty();
@@ -78,7 +86,7 @@ impl Controller for Spreading {
     }
 }
 
-impl Spreading {
+impl ReturnBackoff {
     /// Returns whether an instance may move back to a node on which it crashed. The node itself may
     /// have caused the crashes, so each attempt to move back waits twice as long as the previous
     /// one.
@@ -88,7 +96,9 @@ impl Spreading {
         self.returns = (self.returns + u32::from(is_due)).min(RETURN_DOUBLINGS_MAX);
         is_due
     }
+}
 
+impl Spreading {
     fn track_move(&mut self, slots: &mut Slots, moved: (InstanceId, NodeKey), is_due: bool) {
         let (instance, target) = moved;
         let is_rejected = |bundle| {
@@ -118,12 +128,10 @@ impl Spreading {
     }
 }
 
-/// Returns whether any instance of the same bundle was moved off a node after repeated crashes.
-fn moved_after_crashes(slots: &Slots, instance: InstanceId) -> bool {
-    slots.assignment.find(instance).is_some_and(|(id, _)| {
-        let mut all = slots.assignment.bundles[&id.bundle].slots.values();
-        all.any(|slot| slot.early_exits >= EARLY_EXITS_MAX)
-    })
+/// Returns whether any instance of the bundle was moved off a node after repeated crashes.
+fn moved_after_crashes(slots: &Slots, bundle: BundleId) -> bool {
+    let mut all = slots.assignment.bundles[&bundle].slots.values();
+    all.any(|slot| slot.early_exits >= EARLY_EXITS_MAX)
 }
 
 fn may_spread(slots: &Slots, desired: &DesiredBundle) -> bool {

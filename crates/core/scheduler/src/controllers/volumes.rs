@@ -441,11 +441,13 @@ impl VolumeStep<'_> {
         let running =
             bundles_using(self.desired, name).into_iter().find(|(_, desired)| desired.scale > 0);
         if let Some((_, user)) = running {
-            return Err(VolumeFailure::InUse(Arc::clone(&user.requirements.name)));
+            return Err(VolumeFailure::InUse(Arc::from(user.requirements.display_name())));
         }
         if let Some((SlotId { bundle, .. }, _)) = self.instances_using(name).next() {
-            let known =
-                self.desired.get(&bundle).map(|desired| Arc::clone(&desired.requirements.name));
+            let known = self
+                .desired
+                .get(&bundle)
+                .map(|desired| Arc::from(desired.requirements.display_name()));
             return Err(VolumeFailure::Stopping(known.unwrap_or_else(|| bundle.short().into())));
         }
 

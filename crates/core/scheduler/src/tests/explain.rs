@@ -104,11 +104,14 @@ fn every_wait_reason_has_a_description() {
 
 #[test]
 fn final_exit_is_described_as_completed_only_for_status_zero() {
-    for (cause, was_ready, sentence) in [
-        (Cause::Exited(0), false, "completed: exited with status 0"),
-        (Cause::Exited(7), true, "failed: exited with status 7"),
-        (Cause::OutOfMemory, true, "failed: ran out of memory"),
-        (Cause::Killed(15), true, "terminated: killed by signal 15"),
+    let [completed, failed]: [fn(Termination) -> Decision; 2] =
+        [Decision::Completed, Decision::JobFailed];
+    for (decision, cause, was_ready, sentence) in [
+        (completed, Cause::Exited(0), false, "completed: exited with status 0"),
+        (failed, Cause::Exited(7), true, "failed: exited with status 7"),
+        (failed, Cause::OutOfMemory, true, "failed: ran out of memory"),
+        (failed, Cause::Killed(15), true, "failed: killed by signal 15"),
+        (completed, Cause::Killed(15), true, "terminated: killed by signal 15"),
     ] {
         let termination = Termination {
             cause,
@@ -116,10 +119,7 @@ fn final_exit_is_described_as_completed_only_for_status_zero() {
             daemon_was_down: false,
             duration: TimeSpan::millis(200),
         };
-        assert_eq!(
-            Decision::Completed(termination).describe(&short),
-            format!("{sentence} after 200 ms")
-        );
+        assert_eq!(decision(termination).describe(&short), format!("{sentence} after 200 ms"));
     }
 }
 

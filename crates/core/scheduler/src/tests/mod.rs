@@ -34,6 +34,7 @@ impl Bundle {
             id: BundleId::plain(Digest::of(name.as_bytes())),
             requirements: Requirements {
                 name: name.into(),
+                service: None,
                 system: System { name: system("shop"), version: system("1") },
                 resources: Resources {
                     cpu_millis: 100,
@@ -52,6 +53,8 @@ impl Bundle {
                 remote_volumes: Vec::new(),
                 keeps_running: false,
                 can_overlap: true,
+                hardware: Default::default(),
+                is_one_off: false,
                 spread: Default::default(),
             },
         }
@@ -65,7 +68,7 @@ impl Bundle {
             scale,
             affinity: None,
             request: 1,
-            secrets: 0,
+            secrets: Vec::new(),
             burst: Resources::default(),
         }
     }

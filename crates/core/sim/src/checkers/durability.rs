@@ -156,7 +156,7 @@ fn is_taken_down(history: &History, release: BundleId) -> bool {
     let applies = history.applies.iter().map(|(_, apply)| apply);
     let mut since = applies
         .skip_while(|apply| apply.services.values().all(|service| service.release != release));
-    since.any(|apply| apply.kind == ApplyKind::Down)
+    since.any(|apply| apply.kind == ApplyKind::Purge)
 }
 
 /// Returns the records that were on a machine's disk if it lost its data during the operation. The

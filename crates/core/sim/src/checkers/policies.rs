@@ -35,7 +35,7 @@ impl Checker for RunsOnce {
         let views = || world.all_nodes().into_iter().filter_map(|node| world.view(node));
         let schedule: Schedule = views().find_map(|view| view.objects.get("job/job"))?;
 
-        let mut others = world.running_of(job).filter(|_| !schedule.may_overlap);
+        let mut others = world.running_of(job).filter(|_| !schedule.policy.may_overlap);
         if let Some((other, _)) =
             others.find(|(other, instance)| other != id && can_be_fenced(world, instance))
         {

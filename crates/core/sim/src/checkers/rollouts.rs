@@ -73,7 +73,7 @@ impl Checker for KeepsCapacity {
                     let known = view
                         .rollouts
                         .get(&system.name)
-                        .filter(|rollout| rollout.service == *service);
+                        .and_then(|all| all.iter().rfind(|rollout| rollout.service == *service));
                     let decided = self.minimums.get(&(node, service.clone())).copied();
                     let minimum = decided.min(known.map(Rollout::min_available))?.min(wanted);
 
@@ -141,9 +141,9 @@ fn min_replicas(world: &World, view: &View, service: &str) -> u32 {
 
     let applies =
         world.history.applies.iter().skip_while(|apply| last.is_some_and(|id| apply.0 != id));
-    let replicas = applies
-        .filter(|apply| !has_failed(&apply.0))
-        .map(|(_, apply)| apply.services.get(service).map_or(0, |planned| planned.replicas));
+    let replicas = applies.filter(|apply| !has_failed(&apply.0)).map(|(_, apply)| {
+        apply.services.get(service).map_or(0, conduct_node::ProjectService::scale)
+    });
     replicas.chain(last.is_none().then_some(0)).min().unwrap_or(0)
 }
 
@@ -193,7 +193,12 @@ impl Checker for RolloutsComplete {
     fn on_tick(&mut self, world: &World) -> Option<String> {
         let recovery = world.recovery.as_ref().filter(|_| world.ticks.is_multiple_of(10))?;
         world.releases.all.first()?;
-        if world.view(*recovery.healed.first()?)?.rollouts.values().any(|rollout| rollout.is_paused)
+        if world
+            .view(*recovery.healed.first()?)?
+            .rollouts
+            .values()
+            .flatten()
+            .any(|rollout| rollout.is_paused)
         {
             self.last_paused_at = world.now;
         }

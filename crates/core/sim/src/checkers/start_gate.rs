@@ -1,6 +1,6 @@
 //! Checks that a project's instances start one at a time, each after the previous one is ready.
 
-use conduct_model::{InstanceId, SortedMap, SortedSet};
+use conduct_model::{BundleId, InstanceId, SortedMap, SortedSet};
 use conduct_node::{Decision, EventKind};
 
 use super::rules::Rules;
@@ -52,14 +52,16 @@ impl Checker for OneStartAtATime {
                 let system = &world.instance(node, *id)?.descriptor.system;
                 // A node without a quorum can serialize only its own restarts.
                 let is_restart = world.instance(node, *id)?.is_restarted;
-                let (other, at) = world.running().find(|(other, instance)| {
+                let mut starting = world.running().filter(|(other, instance)| {
                     (other != id || instance.node != node)
                         && instance.descriptor.system == *system
                         && instance.is_starting()
                         && (!is_restart && !instance.is_restarted
                             || is_restart && instance.is_restarted && instance.node == node)
                         && is_known(world, node, instance, world.now.since(instance.forked_at))
-                })?;
+                });
+                let release = world.instance(node, *id)?.bundle;
+                let (other, at) = starting.nth(parallelism(world, release) - 1)?;
                 let id = id.short();
                 let other = other.short();
                 let at = at.node;
@@ -103,6 +105,13 @@ impl OneStartAtATime {
             && quarantined_at.is_none_or(|at| world.now.since(*at) > PROPAGATION_TIMEOUT)
             && is_served
     }
+}
+
+/// Returns how many instances of `release` its deployments allow to start at the same time.
+fn parallelism(world: &World, release: BundleId) -> usize {
+    let services = world.history.applies.iter().flat_map(|(_, apply)| apply.services.values());
+    let deployed = services.filter(|service| service.release == release);
+    deployed.map(|service| service.plan.max_surge as usize).fold(1, usize::max)
 }
 
 /// Whether the scheduler has had time to learn about `instance` when it starts another instance on

@@ -9,6 +9,7 @@ mod floating_ips;
 mod instances;
 mod joining;
 mod membership;
+mod monitoring;
 mod packets;
 mod partitions;
 mod pauses;

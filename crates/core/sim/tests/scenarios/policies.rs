@@ -125,7 +125,7 @@ fn states(sim: &Sim) -> Vec<RunState> {
 fn run_is_skipped_while_another_is_active_unless_overlap_is_allowed() {
     for (may_overlap, starts) in [(false, 1), (true, 2)] {
         let (mut sim, job) =
-            scheduled_job(secs(5), 0, |schedule| schedule.may_overlap = may_overlap);
+            scheduled_job(secs(5), 0, |schedule| schedule.policy.may_overlap = may_overlap);
         report_job_due(&mut sim, 0, 2);
         report_job_due(&mut sim, 0, 10);
         let succeeded =
@@ -138,7 +138,8 @@ fn run_is_skipped_while_another_is_active_unless_overlap_is_allowed() {
 #[test]
 fn missed_run_executes_only_if_schedule_catches_up() {
     for catches_up in [false, true] {
-        let (mut sim, job) = scheduled_job(secs(1), 0, |schedule| schedule.catches_up = catches_up);
+        let (mut sim, job) =
+            scheduled_job(secs(1), 0, |schedule| schedule.policy.catches_up = catches_up);
         report_job_due(&mut sim, 3_600, 10);
         assert_eq!(sim.starts(job).len(), usize::from(catches_up));
         assert_eq!(states(&sim) == [RunState::Missed], !catches_up);
@@ -149,8 +150,8 @@ fn missed_run_executes_only_if_schedule_catches_up() {
 fn failed_or_timed_out_job_is_retried_up_to_limit() {
     for (duration, code) in [(secs(1), 3), (secs(600), 0)] {
         let (mut sim, job) = scheduled_job(duration, code, |schedule| {
-            schedule.retries = 2;
-            schedule.timeout = Some(TimeSpan::secs(4));
+            schedule.policy.retries = 2;
+            schedule.policy.timeout = Some(TimeSpan::secs(4));
         });
         report_job_due(&mut sim, 0, 40);
         assert_eq!((sim.starts(job).len(), sim.running_of(job).count()), (3, 0));

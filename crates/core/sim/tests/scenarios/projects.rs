@@ -2,10 +2,12 @@
 //! project's owner node fails.
 
 use conduct_model::runtime::ClaimedName;
-use conduct_model::{BundleId, RequestId, SortedMap, TimeSpan, WallTime};
+use conduct_model::{
+    BundleId, RateLimit, RequestId, RolloutPlan, SortedMap, Strategy, TimeSpan, WallTime,
+};
 use conduct_node::{
-    Apply, ApplyFailure, ApplyRequest, ApplyResult, Command, CommandRejection, FinishedRollout,
-    Reply, RolloutAction, RolloutCommand, Secret, View,
+    Apply, ApplyFailure, ApplyRequest, ApplyResult, ApplyStage, Command, CommandRejection,
+    FinishedRollout, ProjectChange, Reply, RolloutAction, RolloutCommand, Secret, View,
 };
 use conduct_sim::projects::{PROJECT, SERVICES};
 use conduct_sim::{Request, Sim, Start, World, bundle, millis, secs};
@@ -71,6 +73,8 @@ fn assert_runs(sim: &Sim, project: &PreparedProject) {
     let scaled: SortedMap<_, _> = scaled.map(|(id, release)| (*id, release.scale())).collect();
     assert_eq!(scaled, project.releases.values().copied().collect(), "{}", sim.timeline());
     assert_eq!(view.objects.version::<Secret>("store/password"), Some(project.secret));
+    let mut secrets = sim.running().filter_map(|(_, instance)| instance.secret);
+    assert!(secrets.all(|version| version == project.secret), "{}", sim.timeline());
 }
 
 #[test]
@@ -111,7 +115,7 @@ fn crash_after_service_update_rolls_back_unless_it_recovers() {
         }
 
         let mut request = sim.apply_request(&second.releases, second.secret);
-        request.services.get_mut("front").expect("a service").0.plan.monitor = TimeSpan::secs(10);
+        request.services.get_mut("front").expect("a service").plan.monitor = TimeSpan::secs(10);
         let id = sim.apply(0, request).expect("the deployment is admitted");
         let db = second.releases["db"].0;
         sim.until_ready(second.releases["front"].0, 2, secs(60));
@@ -150,7 +154,7 @@ fn late_failure_of_service_without_restarts_rolls_back_project() {
     second.releases.insert("worker", (worker, 1));
 
     let mut request = sim.apply_request(&second.releases, second.secret);
-    request.services.get_mut("front").expect("a service").0.plan.monitor = TimeSpan::secs(10);
+    request.services.get_mut("front").expect("a service").plan.monitor = TimeSpan::secs(10);
     let id = sim.apply(0, request).expect("the deployment is admitted");
     sim.until_ready(worker, 1, secs(60));
     sim.run(secs(3));
@@ -161,8 +165,13 @@ fn late_failure_of_service_without_restarts_rolls_back_project() {
     assert_runs(&sim, &first);
 }
 
+/// Returns the secret versions that the running instances of `release` were started with.
+fn secrets_of(world: &World, release: BundleId) -> Vec<RequestId> {
+    world.running_of(release).filter_map(|(_, instance)| instance.secret).collect()
+}
+
 #[test]
-fn rollback_replaces_old_instance_started_with_new_secret() {
+fn old_instance_that_restarts_during_a_deployment_gets_its_old_secret() {
     let (mut sim, first) = running_project(10);
     let mut second = prepare(&mut sim, "db");
     let api = first.releases["api"].0;
@@ -173,7 +182,39 @@ fn rollback_replaces_old_instance_started_with_new_secret() {
     kill_first(&mut sim, api);
     assert!(matches!(finish(&mut sim, id), ApplyResult::RolledBack(_)));
     assert_runs(&sim, &first);
-    assert_eq!(sim.starts(api).len(), 2 + 1 + 2, "{}", sim.timeline());
+    assert_eq!(sim.starts(api).len(), 2 + 1, "{}", sim.timeline());
+    assert_eq!(secrets_of(&sim, api), [first.secret; 2]);
+}
+
+#[test]
+fn instances_get_the_secret_of_their_release_without_an_owner_and_during_a_rollback() {
+    let (mut sim, first) = running_project(13);
+    let mut second = prepare(&mut sim, "front");
+    // The database is restarted only because of the secret.
+    second.releases.insert("db", first.releases["db"]);
+    let [db, job, new_api] = ["db", "migrate", "api"].map(|name| second.releases[name].0);
+    let old_api = first.releases["api"].0;
+    let request = sim.apply_request(&second.releases, second.secret);
+    let id = sim.apply(0, request).expect("the deployment is admitted");
+    sim.until(secs(20), "the job runs", |world| world.running_of(job).next().is_some());
+
+    let all = sim.all_nodes();
+    sim.partition(&all, &all);
+    sim.run(secs(10));
+    kill_first(&mut sim, db);
+    kill_first(&mut sim, old_api);
+    sim.run(secs(10));
+    assert_eq!(secrets_of(&sim, db), [second.secret]);
+    assert_eq!(secrets_of(&sim, old_api), [first.secret; 2]);
+
+    sim.heal();
+    sim.until(secs(90), "the database is rolled back", |world| {
+        assert!(!secrets_of(world, old_api).contains(&second.secret));
+        assert!(!secrets_of(world, new_api).contains(&first.secret));
+        secrets_of(world, db) == [first.secret]
+    });
+    assert!(matches!(finish(&mut sim, id), ApplyResult::RolledBack(_)));
+    assert_runs(&sim, &first);
 }
 
 #[test]
@@ -187,6 +228,32 @@ fn deployment_is_atomic_whenever_owner_loses_power() {
 
         let owner = *sim.events("owning").last().expect("an owner");
         sim.power_off(owner);
+        sim.run(secs(10));
+
+        // A job fails if its node is lost, so even a working release may roll back.
+        match finish(&mut sim, id) {
+            ApplyResult::Succeeded if broken.is_empty() => assert_runs(&sim, &second),
+            ApplyResult::RolledBack(_) => assert_runs(&sim, &first),
+            other => panic!("{other:?}\n{}", sim.timeline()),
+        }
+    }
+}
+
+#[test]
+fn deployment_is_atomic_whenever_any_node_loses_power() {
+    // The client is gone after its one write. Each round stops the owner or one of the other nodes
+    // when the deployment reaches one of the services.
+    for round in 0..SERVICES.len() * 6 {
+        let broken = ["", "front"][round % 2];
+        let (mut sim, first) = running_project(round as u64);
+        let second = prepare(&mut sim, broken);
+        let request = sim.apply_request(&second.releases, second.secret);
+        let id = sim.apply(0, request).expect("the deployment is admitted");
+        let (step, _) = second.releases[SERVICES[round / 6].0];
+        sim.until(secs(60), "the service starts", |world| world.running_of(step).count() > 0);
+
+        let owner = *sim.events("owning").last().expect("an owner");
+        sim.power_off((owner + round) % 3);
         sim.run(secs(10));
 
         // A job fails if its node is lost, so even a working release may roll back.
@@ -242,7 +309,7 @@ fn superseding_deployment_rolls_back_to_last_successful_release() {
 fn deployment_restarts_only_secret_users_and_resets_manual_scale() {
     let (mut sim, mut project) = running_project(5);
     let front = project.releases["front"].0;
-    sim.ok(1, front, Request::Offset(1));
+    change(&mut sim, &scale("front", 3));
     sim.until_ready(front, 3, secs(5));
     project.secret = sim.store_secret(0);
     sim.run(secs(1));
@@ -309,14 +376,234 @@ fn node_failure_during_claim_does_not_block_name() {
 }
 
 #[test]
-fn down_stops_manually_started_instances_after_first_deployment_rolls_back() {
+fn failed_first_deployment_keeps_healthy_services_until_down() {
     let mut sim = Sim::with_seed(8).start();
     let first = prepare(&mut sim, "front");
-    assert!(matches!(apply(&mut sim, &first), ApplyResult::RolledBack(_)));
-    let worker = first.releases["worker"].0;
-    sim.ok(0, worker, Request::Scale(1));
-    sim.until_ready(worker, 1, secs(10));
+    assert!(matches!(apply(&mut sim, &first), ApplyResult::Failed(_)));
+    assert_eq!(["db", "api", "worker"].map(|name| sim.ready(first.releases[name].0)), [1, 2, 2]);
+
     let down = sim.apply_request(&Releases::new(), first.secret);
     sim.apply(0, down).expect("the deployment is admitted");
     sim.until(secs(20), "nothing is left", |world| view(world).bundles.is_empty());
+}
+
+#[test]
+fn independent_services_deploy_in_parallel_and_instances_follow_parallelism() {
+    let (mut sim, _) = running_project(13);
+    let second = prepare(&mut sim, "");
+    let [api, worker] = ["api", "worker"].map(|name| second.releases[name].0);
+    for release in [api, worker] {
+        let bundle = sim.history.bundles.get_mut(&release).expect("a release");
+        bundle.behavior.start = Start::Ready(secs(5)..secs(6));
+    }
+    let mut request = sim.apply_request(&second.releases, second.secret);
+    request.services.get_mut("worker").expect("a service").plan.max_surge = 2;
+
+    let id = sim.apply(0, request).expect("the deployment is admitted");
+    sim.until(secs(30), "the API starts", |world| world.running_of(api).count() > 0);
+    sim.run(secs(1));
+    assert_eq!(sim.ready(api) + sim.ready(worker), 0);
+    assert_eq!([api, worker].map(|release| sim.starts(release).len()), [1, 2]);
+    assert_eq!(finish(&mut sim, id), ApplyResult::Succeeded);
+    assert_runs(&sim, &second);
+}
+
+#[test]
+fn one_off_job_survives_a_deployment_and_is_stopped_by_down() {
+    let (mut sim, first) = running_project(14);
+    let job = sim.load(bundle("shell").system(PROJECT).scale(1).configure(|spec| {
+        spec.restart = conduct_model::Restart::Never;
+        spec.is_one_off = true;
+    }));
+    sim.history.managed.insert("shell".to_owned());
+    assert_eq!(apply(&mut sim, &first), ApplyResult::Succeeded);
+    assert_eq!(sim.ready(job), 1);
+
+    let down = sim.apply_request(&Releases::new(), first.secret);
+    sim.apply(0, down).expect("the deployment is admitted");
+    sim.until(secs(20), "nothing runs", |world| world.running().next().is_none());
+    sim.run(secs(10));
+    assert_eq!(sim.starts(job).len(), 1);
+}
+
+#[track_caller]
+fn change(sim: &mut Sim, change: &ProjectChange) {
+    let id = sim.change_project(0, change).expect("the change is admitted");
+    assert_eq!(finish(sim, id), ApplyResult::Succeeded);
+}
+
+fn scale(service: &str, replicas: u32) -> ProjectChange {
+    ProjectChange::Scale([(service.to_owned(), replicas)].into())
+}
+
+#[test]
+fn stop_start_and_restart_follow_dependencies_and_skip_jobs_and_unused_services() {
+    let (mut sim, project) = running_project(20);
+    let releases = SERVICES.map(|(name, _)| project.releases[name].0);
+    let [db, _, api, front, _] = releases;
+    change(&mut sim, &scale("worker", 0));
+    let id =
+        sim.change_project(0, &ProjectChange::Stop(Vec::new())).expect("the change is admitted");
+    while sim.running().next().is_some() {
+        assert!(sim.running_of(front).count() == 0 || sim.ready(api) == 2);
+        assert!(sim.running_of(api).count() == 0 || sim.ready(db) == 1);
+        assert!(sim.now < secs(300), "{}", sim.timeline());
+        sim.run(millis(1));
+    }
+    assert_eq!(finish(&mut sim, id), ApplyResult::Succeeded);
+
+    change(&mut sim, &ProjectChange::Start(Vec::new()));
+    assert_eq!(releases.map(|release| sim.starts(release).len()), [2, 1, 4, 4, 2]);
+
+    // The second release finishes the restart without repeating it.
+    sim.change_project(0, &ProjectChange::Restart(Vec::new())).expect("the change is admitted");
+    sim.until(secs(20), "the API restarts", |world| world.running_of(api).count() == 3);
+    change(&mut sim, &ProjectChange::Start(vec!["migrate".to_owned(), "worker".to_owned()]));
+    assert_eq!(releases.map(|release| sim.starts(release).len()), [3, 2, 6, 6, 3]);
+}
+
+#[test]
+fn only_one_of_two_simultaneous_releases_takes_effect() {
+    let (mut sim, project) = running_project(21);
+    let ids = [(0, "api"), (1, "front")].map(|(node, name)| {
+        sim.change_project(node, &scale(name, 3)).expect("the change is admitted")
+    });
+    sim.run(secs(10));
+
+    let exists =
+        ids.map(|id| view(&sim).objects.get::<Apply>(&format!("{PROJECT}/{id}")).is_some());
+    assert_ne!(exists[0], exists[1]);
+    assert_eq!(["api", "front"].map(|name| sim.ready(project.releases[name].0) == 3), exists);
+}
+
+#[test]
+fn scaling_continues_a_deployment_but_never_revives_a_failed_one() {
+    let (mut sim, _) = running_project(22);
+    let mut second = prepare(&mut sim, "");
+    let request = sim.apply_request(&second.releases, second.secret);
+    sim.apply(0, request).expect("the deployment is admitted");
+    sim.until_ready(second.releases["api"].0, 1, secs(30));
+    change(&mut sim, &scale("api", 3));
+    second.releases.get_mut("api").expect("a service").1 = 3;
+    assert_runs(&sim, &second);
+
+    let third = prepare(&mut sim, "front");
+    let request = sim.apply_request(&third.releases, third.secret);
+    let id = sim.apply(0, request).expect("the deployment is admitted");
+    sim.run(secs(1));
+    let name = PROJECT.parse().expect("valid name");
+    let stale = view(&sim);
+    let late = stale.change_request(&name, &scale("api", 1), String::new(), WallTime::default());
+    let late =
+        late.and_then(|request| stale.admit_apply(&name, request)).expect("the change is admitted");
+
+    sim.until(secs(60), "the rollback starts", |world| {
+        matches!(view(world).projects[&name].stage, ApplyStage::RollingBack(_))
+    });
+    assert_eq!(sim.change_project(0, &scale("api", 1)), None);
+    let record = format!("{PROJECT}/{}", RequestId::from_u128(1));
+    sim.command(0, Command::set(&record, &late));
+    assert!(matches!(finish(&mut sim, id), ApplyResult::RolledBack(_)));
+    assert_eq!(view(&sim).objects.get::<Apply>(&record), None);
+    assert_runs(&sim, &second);
+}
+
+#[test]
+fn a_waiting_canary_survives_its_owner_and_its_policies_apply_only_after_promotion() {
+    for action in [RolloutAction::Abort, RolloutAction::Promote] {
+        let (mut sim, first) = running_project(7);
+        let second = prepare(&mut sim, "");
+        let mut request = sim.apply_request(&second.releases, second.secret);
+        let policies = &mut request.services.get_mut("front").unwrap().policies;
+        let strategy =
+            Strategy::Canary { steps: vec![50], interval: TimeSpan::secs(1), is_sticky: false };
+        policies.rollout =
+            Some(RolloutPlan { strategy, pause_after: Some(0), ..Default::default() });
+        policies.rate_limit = Some(RateLimit::default());
+        let id = sim.apply(0, request).expect("the deployment is admitted");
+
+        let canary = second.releases["front"].0;
+        let is_waiting =
+            |world: &World| view(world).rollout_of(canary).is_some_and(|rollout| rollout.is_paused);
+        sim.until(secs(60), "the pause", is_waiting);
+        assert_eq!(sim.change_project(0, &ProjectChange::Stop(Vec::new())), None);
+        let owner = *sim.events("owning").last().expect("an owner");
+        sim.power_off(owner);
+        // Longer than the deployment's deadline.
+        sim.run(secs(40));
+        assert!(is_waiting(&sim), "{}", sim.timeline());
+        assert_eq!(view(&sim).traffic_percent(canary), Some(50));
+        assert_eq!(view(&sim).objects.rate_limits().count(), 0);
+
+        let command = RolloutCommand { number: 1, action };
+        sim.command((owner + 1) % 3, Command::set(&format!("{PROJECT}/{id}"), &command));
+        let (result, project, limits) = match action {
+            RolloutAction::Promote => (ApplyResult::Succeeded, &second, 1),
+            _ => (ApplyResult::RolledBack(ApplyFailure::Aborted), &first, 0),
+        };
+        assert_eq!(finish(&mut sim, id), result);
+        assert_runs(&sim, project);
+        assert_eq!(view(&sim).objects.rate_limits().count(), limits);
+    }
+}
+
+#[test]
+fn a_pre_start_step_gets_the_volume_of_its_service_and_runs_only_for_a_new_version() {
+    let mut sim = Sim::with_seed(7).start();
+    let secret = sim.store_secret(0);
+    let mut load = |name: &str, exit_code: Option<i32>| {
+        let full_name = format!("{PROJECT}-{name}");
+        sim.history.managed.insert(full_name.clone());
+        let spec = bundle(&full_name).scale(0).volume("data").configure(|spec| {
+            spec.system.name = PROJECT.parse().unwrap();
+            spec.system.version = name.parse().unwrap();
+            spec.service = Some(conduct_model::ServiceInfo::named(name));
+            spec.can_overlap = false;
+            match exit_code {
+                Some(_) => spec.restart = conduct_model::Restart::Never,
+                None => spec.depends_on = vec!["migrate".to_owned()],
+            }
+        });
+        let exits = exit_code.map(|code| (millis(500)..secs(1), conduct_sim::ExitKind::Code(code)));
+        sim.load(spec.behavior(|behavior| behavior.exits = exits))
+    };
+    let [step, broken_step] = [0, 1].map(|code| load("migrate", Some(code)));
+    let [old, new] = [None; 2].map(|code| load("app", code));
+    let up = |sim: &mut Sim, step: BundleId, app: BundleId| {
+        let mut request =
+            sim.apply_request(&[("migrate", (step, 1)), ("app", (app, 1))].into(), secret);
+        request.services.get_mut("migrate").unwrap().policies.pre_start_of = Some("app".to_owned());
+        deploy(sim, request)
+    };
+
+    for (app, runs) in [(old, 1), (old, 1), (new, 2)] {
+        assert_eq!(up(&mut sim, step, app), ApplyResult::Succeeded);
+        assert_eq!((sim.starts(step).len(), sim.starts(app).len()), (runs, 1));
+    }
+    assert!(matches!(up(&mut sim, broken_step, old), ApplyResult::RolledBack(_)));
+    assert_eq!((sim.starts(broken_step).len(), sim.ready(new)), (1, 1));
+
+    let project = PROJECT.parse().unwrap();
+    let rollback =
+        view(&sim).rollback_request(&project, None, None, String::new(), WallTime::default());
+    assert_eq!(deploy(&mut sim, rollback.unwrap()), ApplyResult::Succeeded);
+    assert_eq!((sim.starts(step).len(), sim.ready(old)), (2, 1));
+}
+
+#[test]
+fn stop_after_a_failed_deployment_is_no_rollback_target() {
+    for broken in ["", "migrate"] {
+        let mut sim = Sim::with_seed(14).start();
+        let first = prepare(&mut sim, broken);
+        assert_eq!(apply(&mut sim, &first) == ApplyResult::Succeeded, broken.is_empty());
+
+        let name = PROJECT.parse().expect("valid name");
+        let stop = ProjectChange::Stop(Vec::new());
+        let request = view(&sim).change_request(&name, &stop, String::new(), WallTime::default());
+        assert_eq!(deploy(&mut sim, request.expect("a valid change")), ApplyResult::Succeeded);
+
+        let rollback =
+            view(&sim).rollback_request(&name, None, Some(2), String::new(), WallTime::default());
+        assert_eq!(rollback.is_ok(), broken.is_empty());
+    }
 }

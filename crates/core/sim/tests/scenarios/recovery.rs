@@ -114,7 +114,7 @@ fn missed_changes_are_merged_and_listed_when_lost_node_returns() {
 
         lost.iter().filter(|node| **node != 1).for_each(|node| sim.power_on(*node));
         wait_until_settled(&mut sim, &[(web, 2), (mail, 1)]);
-        expected.insert(0, ("bundle: unload".to_owned(), LateOutcome::Merged));
+        expected.insert(2, ("release: unload".to_owned(), LateOutcome::Merged));
         assert_eq!(late_changes(&sim, survivors[0]), expected, "seed {seed}");
     }
 }

@@ -13,6 +13,7 @@ fn service(name: &str, depends_on: &[&str]) -> BundleSpec {
         .behavior(|behavior| behavior.stop_time = Some(secs(14)..secs(15)));
     spec.configure(|descriptor| {
         descriptor.system.version = name.parse().expect("valid name");
+        descriptor.service = Some(conduct_model::ServiceInfo::named(name));
         descriptor.depends_on = depends_on.iter().map(ToString::to_string).collect();
         descriptor.stop_grace = Some(TimeSpan::secs(30));
     })

@@ -109,9 +109,10 @@ fn replicas_rebalance_to_stable_rejoined_node_without_losing_capacity() {
 #[test]
 fn replica_returns_to_node_where_it_crashed_with_increasing_backoff() {
     let mut sim = Sim::with_seed(3).start();
-    let web = sim.load(service("web", 3));
+    let [first, second] = ["web", "api"].map(|name| sim.load(service(name, 3)));
     sim.run(secs(30));
-    for backoff in [30, 60] {
+    // Each service has its own backoff.
+    for (web, backoff) in [(first, 30), (first, 60), (second, 30)] {
         while let [(node, instance)] = sim.instances_on(&[2], web)[..] {
             sim.kill_instance(node, instance);
             sim.until_ready(web, 3, secs(10));
@@ -201,6 +202,26 @@ fn a_global_service_without_restarts_loses_only_the_instance_of_a_lost_node() {
     sim.power_on(2);
     sim.run(secs(30));
     assert_eq!((counts(&sim, agent), sim.starts(agent).len()), (vec![1, 1, 0], 3));
+}
+
+#[test]
+fn a_service_runs_only_on_nodes_with_its_device_and_platform_including_later_ones() {
+    let hardware = |node, config: &mut Config| {
+        config.platform = if node == 0 { "linux/arm64" } else { "linux/amd64" }.to_owned();
+        config.devices.extend((node != 1).then(|| "/dev/dri".to_owned()));
+    };
+    let mut sim = Sim::with_seed(7).config(hardware).start();
+    let video = sim.load(service("video", 2).configure(|spec| {
+        spec.hardware.devices = ["/dev/dri".to_owned()].into();
+        spec.hardware.platforms = Some(["linux/amd64".to_owned()].into());
+    }));
+    assert_eq!(counts(&sim, video), [0, 0, 2]);
+
+    let node = sim.add_machine();
+    hardware(node, &mut sim.machines[node].config);
+    sim.machines[node].config.seeds = vec![conduct_sim::address_of(0)];
+    sim.start_daemon(node);
+    wait_for_counts(&mut sim, video, &[0, 0, 1, 1], 60);
 }
 
 #[test]

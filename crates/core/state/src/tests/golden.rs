@@ -400,11 +400,15 @@ impl<'de> Deserializer<'de> for &mut Walk {
     }
 
     serde::forward_to_deserialize_any! {
-        i8 i16 f32 f64 char str byte_buf identifier ignored_any
+        i8 i16 f32 char str byte_buf identifier ignored_any
     }
 
     fn is_human_readable(&self) -> bool {
         false
+    }
+
+    fn deserialize_f64<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {
+        visitor.visit_f64(self.number("f64").into())
     }
 
     fn deserialize_any<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, Error> {

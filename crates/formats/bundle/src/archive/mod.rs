@@ -20,6 +20,7 @@ pub use extract::{Extracted, extract};
 pub use format::{Entry, Mode, ZipTime};
 pub use path::{
     ArchiveName, ArchiveNameError, CONF_NAME, EntryError, EntryPath, LAYERS_NAME, SCRIPT_NAME,
+    SPEC_NAME,
 };
 pub use reader::{Archive, Content, ContentInfo, EntryReader, FileContent};
 pub use trailer::{Trailer, find_trailer, trailer_text};

@@ -233,6 +233,8 @@ impl fmt::Display for ArchiveName {
 
 /// File name of the bundle descriptor. The directory that contains it is the bundle root.
 pub const CONF_NAME: &str = "bundle.conf";
+/// The encoded spec in the configuration archive of a service.
+pub const SPEC_NAME: &str = "conduct-service.json";
 
 /// Name of the file, inside an image directory, that lists the layers omitted from the bundle
 /// archive. The cluster stores those layers separately. Each line holds a layer's digest and size.

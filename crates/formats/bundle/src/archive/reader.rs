@@ -14,7 +14,7 @@ use crate::archive::format::{
     DEFLATED, END64_BYTES, Entry, LOCAL_BYTES, TAIL_BYTES, check_end, check_local, find_end,
     local_lens, read_central_directory, read_end64,
 };
-use crate::archive::path::{CONF_NAME, EntryError, LAYERS_NAME, SCRIPT_NAME};
+use crate::archive::path::{CONF_NAME, EntryError, LAYERS_NAME, SCRIPT_NAME, SPEC_NAME};
 use crate::archive::trailer::find_trailer_in;
 
 /// An open zip archive whose central directory has been validated. Entry contents are verified as
@@ -107,10 +107,19 @@ impl<R: Read + Seek> Archive<R> {
     /// Reads `bundle.conf`. Returns `None` if it is absent, which is valid for a configuration
     /// archive.
     pub fn conf(&self) -> Result<Option<String>, ArchiveError> {
-        let Some(entry) = self.find(CONF_NAME) else {
+        self.read_text(CONF_NAME, self.limits.conf_bytes)
+    }
+
+    /// Reads the encoded spec, which only the configuration archive of a service has.
+    pub fn spec(&self) -> Result<Option<String>, ArchiveError> {
+        self.read_text(SPEC_NAME, crate::spec::BYTES_MAX as u64)
+    }
+
+    fn read_text(&self, name: &str, bytes_max: u64) -> Result<Option<String>, ArchiveError> {
+        let Some(entry) = self.find(name) else {
             return Ok(None);
         };
-        let bytes = self.read(entry, self.limits.conf_bytes)?;
+        let bytes = self.read(entry, bytes_max)?;
         let text = String::from_utf8(bytes);
         text.map(Some).map_err(|_| ArchiveError::Archive(Defect::ConfEncoding))
     }
@@ -200,7 +209,7 @@ fn find_root(entries: &[Entry]) -> Result<String, ArchiveError> {
     let named = |name: &'static str| {
         entries.iter().filter(move |entry| !entry.is_dir && entry.path.name() == name)
     };
-    let mut markers = named(CONF_NAME).chain(named(SCRIPT_NAME));
+    let mut markers = named(SPEC_NAME).chain(named(CONF_NAME)).chain(named(SCRIPT_NAME));
     if let Some(first) = markers.next() {
         let root = first.path.parent().unwrap_or_default();
         // With a second root, a reviewer or another tool could see a different bundle than we do.

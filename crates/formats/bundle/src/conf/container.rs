@@ -4,17 +4,16 @@ use std::error::Error;
 use std::num::NonZeroU16;
 use std::str::FromStr;
 
-use conduct_hocon::{Diagnostic, Value};
+use conduct_hocon::Value;
 use conduct_model::{
-    BindProtocol, Capability, Component, ComponentName, Container, Descriptor, Device,
-    FileSystemType, HealthChecks, Hook, HostMount, LimitPair, Mount, Network, OnChange, Probe,
-    ProbeTest, RemoteMount, SecretUse, SortedMap, SortedSet, TimeSpan,
+    Capability, Component, Container, Device, HealthChecks, Hook, HostMount, LimitPair, Mount,
+    Probe, ProbeTest, RemoteMount, ServiceSpec, SortedMap, SortedSet,
 };
 
 use crate::conf::values::{
-    ConfKind, Fields, Reader, ValueError, bytes, count, duration, items, list, parse_key, text,
-    value_error,
+    Fields, Reader, ValueError, bytes, count, duration, items, list, parse_key, text, value_error,
 };
+use crate::rules::{COUNT_MAX, PIDS_MAX, needs_network_namespace};
 
 const CONTAINER_KEYS: &[&str] = &[
     "cap-add",
@@ -56,31 +55,9 @@ const HOOK_KEYS: &[&str] = &["command", "environment", "user", "working-dir"];
 const PROBE_KEYS: &[&str] =
     &["command", "interval", "path", "port", "retries", "service", "status", "timeout", "type"];
 
-const PROBE_DURATION_MAX: TimeSpan = TimeSpan::secs(24 * 3600);
-const RETRIES_MAX: u32 = 10_000;
-
-/// The highest PID limit that Linux supports.
-const PIDS_MAX: u32 = 1 << 22;
 /// The highest PID limit allowed without extra privileges. Above it, one container could exhaust
 /// the PIDs of a small node.
 const UNPRIVILEGED_PIDS_MAX: u32 = 4096;
-
-/// Sysctls that are scoped to a container's IPC namespace.
-const IPC_SYSCTLS: &[&str] = &[
-    "kernel.msgmax",
-    "kernel.msgmnb",
-    "kernel.msgmni",
-    "kernel.sem",
-    "kernel.shm_rmid_forced",
-    "kernel.shmall",
-    "kernel.shmmax",
-    "kernel.shmmni",
-];
-
-pub fn is_ipc_sysctl(name: &str) -> bool {
-    let is_word = |suffix: &str| suffix.chars().all(|c| c.is_ascii_lowercase() || c == '_');
-    IPC_SYSCTLS.contains(&name) || name.strip_prefix("fs.mqueue.").is_some_and(is_word)
-}
 
 /// The capabilities that Docker grants to containers by default.
 const DEFAULT_CAPABILITIES: &[&str] = &[
@@ -117,22 +94,13 @@ pub fn capabilities(container: &Container) -> Vec<&'static str> {
 /// applications cannot run with less.
 pub const MEMORY_LIMIT_BYTES_MIN: u64 = 32 << 20;
 
-/// Returns whether the node should create a network namespace for each instance. False for Docker
-/// components, whose networking is managed by Docker.
-pub fn needs_network_namespace(bundle: &Descriptor) -> bool {
-    let has =
-        |kind| bundle.main_components().any(|(_, component)| component.file_system_type == kind);
-    bundle.network.map_or(!has(FileSystemType::Universal), |network| network == Network::Own)
-        && !has(FileSystemType::Docker)
-}
-
 /// Returns whether this is a read-only mount of the node's time zone, which any container may use.
 pub fn is_time_zone_mount(mount: &HostMount) -> bool {
     mount.read_only && matches!(mount.path.as_str(), "/etc/localtime" | "/etc/timezone")
 }
 
 /// Returns the bundle's bind mounts that count as host access.
-pub fn bind_mounts(bundle: &Descriptor) -> impl Iterator<Item = &HostMount> {
+pub fn bind_mounts(bundle: &ServiceSpec) -> impl Iterator<Item = &HostMount> {
     let containers = bundle.components.values().map(|component| &component.container);
     containers.flat_map(|container| container.mounts.values()).filter_map(|mount| match mount {
         Mount::Host(mount) if !is_time_zone_mount(mount) => Some(mount),
@@ -187,7 +155,7 @@ pub fn extra_privilege(container: &Container) -> Option<String> {
 /// Only administrators may use these settings ([`extra_privilege`]). Otherwise, another user could
 /// slip them into a bundle, and they would take effect when an administrator later loads it.
 pub fn needs_host_user_namespace(
-    bundle: &Descriptor,
+    bundle: &ServiceSpec,
     component: &Component,
     is_trusted: bool,
 ) -> bool {
@@ -207,99 +175,49 @@ pub fn needs_host_user_namespace(
             || capabilities.iter().any(|capability| HOST_CAPABILITIES.contains(capability)))
 }
 
-/// Reports mounts and health checks that reference an undeclared volume, secret or endpoint.
-pub(crate) fn check_references(
-    reader: &mut Reader<'_>,
-    top: Fields<'_>,
-    name: &ComponentName,
-    component: &Component,
-    secrets: &[SecretUse],
-) {
-    if reader.options.kind != ConfKind::Bundle {
-        return;
-    }
-
-    let value = top.object.get("components").and_then(|all| all.get(name.as_str()));
-    let span_of = |key| value.and_then(|block| block.get(key)).map_or(top.span, Value::span);
-    for (target, mount) in &component.container.mounts {
-        if let Mount::Volume { name, .. } = mount
-            && !component.volumes.contains_key(name)
-        {
-            let message = format!("the volume {name} at {target} is not in volumes");
-            reader.error(span_of("container"), message);
-        }
-
-        let Mount::Secret(wanted) = mount else { continue };
-        let problem = match secrets.iter().find(|secret| secret.id.name == *wanted) {
-            None => "is not in secrets",
-            // A bind mount pins the inode, so the container would not see a replaced file.
-            Some(secret) if secret.on_change != OnChange::Restart => "needs on-change = restart",
-            Some(_) => continue,
-        };
-        reader.error(span_of("container"), format!("the secret {wanted} at {target} {problem}"));
-    }
-
-    let lacks_port = |probe: &Probe| {
-        use ProbeTest::{Grpc, Http, Tcp};
-        matches!(probe.test, Tcp { port: None } | Http { port: None, .. } | Grpc { port: None, .. })
-    };
-    let probes = component.health.iter();
-    let mut probes = probes.flat_map(|checks| {
-        [&checks.start, &checks.liveness].into_iter().chain(checks.names.values())
-    });
-    if probes.any(lacks_port)
-        && component.endpoints.values().all(|endpoint| endpoint.bind_protocol == BindProtocol::Udp)
-    {
-        reader.error(
-            span_of("health"),
-            format!("the check needs a port: {name} has no TCP endpoint"),
-        );
-    }
-}
-
 pub(crate) fn read_container(reader: &mut Reader<'_>, component: Fields<'_>) -> Container {
     let Some(fields) = read_block(reader, component, "container", CONTAINER_KEYS) else {
         return Container::default();
     };
-    let sysctls: SortedMap<String, String> =
-        read_map(reader, fields, "sysctls", |reader, value| reader.ok_or_report(literal(value)));
-    for name in sysctls.keys().filter(|name| !is_ipc_sysctl(name)) {
-        let message =
-            format!("{name} is not an IPC sysctl (shared memory, semaphores or message queues)");
-        reader.error(fields.span, message);
-    }
 
-    Container {
+    // Options without a key here are only available in Compose files.
+    let container = Container {
         cap_add: read_set(reader, fields, "cap-add"),
         cap_drop: read_set(reader, fields, "cap-drop"),
         host_namespaces: read_set(reader, fields, "host-namespaces"),
         unconfined: read_set(reader, fields, "unconfined"),
         group_add: reader.optional(fields, "group-add", literals).unwrap_or_default(),
         devices: read_each(reader, fields, "devices", |reader, value| {
-            reader.ok_or_report(parse_device(value))
+            let device = value.as_str().and_then(|text| {
+                text.parse::<Device>().map_err(|expected| value.type_error(expected))
+            });
+            reader.ok_or_report(device.map_err(value_error))
         }),
         pids_limit: reader.optional(fields, "pids-limit", |value| count(PIDS_MAX, value)),
-        sysctls,
+        sysctls: read_map(reader, fields, "sysctls", |reader, value| {
+            reader.ok_or_report(text(value))
+        }),
         post_start: read_each(reader, fields, "post-start", read_hook),
         pre_stop: read_each(reader, fields, "pre-stop", read_hook),
         entrypoint: reader.optional(fields, "entrypoint", literals),
         command: reader.optional(fields, "command", literals),
-        user: reader.optional(fields, "user", literal),
-        working_dir: reader.optional(fields, "working-dir", absolute_path),
+        user: reader.optional(fields, "user", text),
+        working_dir: reader.optional(fields, "working-dir", text),
         hostname: reader.optional(fields, "hostname", text),
         read_only: read_flag(reader, fields, "read-only"),
         init: read_flag(reader, fields, "init"),
         privileged: read_flag(reader, fields, "privileged"),
         shm_bytes: reader.optional(fields, "shm-size", bytes),
         ulimits: read_map(reader, fields, "ulimits", read_ulimit),
-        mounts: read_map(reader, fields, "mounts", read_mount),
         extra_hosts: read_map(reader, fields, "extra-hosts", |reader, value| {
             reader.ok_or_report(text(value))
         }),
-    }
+        ..Container::default()
+    };
+    Container { mounts: read_map(reader, fields, "mounts", read_mount), ..container }
 }
 
-fn read_set<T: FromStr<Err: Error> + Ord>(
+pub(crate) fn read_set<T: FromStr<Err: Error> + Ord>(
     reader: &mut Reader<'_>,
     fields: Fields<'_>,
     key: &str,
@@ -307,7 +225,7 @@ fn read_set<T: FromStr<Err: Error> + Ord>(
     reader.optional(fields, key, |value| list(key, value)).into_iter().flatten().collect()
 }
 
-fn read_each<T>(
+pub(crate) fn read_each<T>(
     reader: &mut Reader<'_>,
     fields: Fields<'_>,
     key: &str,
@@ -318,53 +236,21 @@ fn read_each<T>(
     all.into_iter().filter_map(|value| read(reader, value)).collect()
 }
 
-/// Parses a device given as `SOURCE[:TARGET][:ACCESS]` or `VENDOR/CLASS=NAME`.
-fn parse_device(value: &Value) -> Result<Device, ValueError> {
-    let text = literal(value)?;
-    let invalid =
-        || value_error(value.type_error("a device such as /dev/dri or nvidia.com/gpu=all"));
-    if !text.starts_with('/') {
-        let is_name = text.split_once('=').is_some_and(|(kind, _)| kind.contains('/'));
-        return is_name.then_some(Device::Named(text)).ok_or_else(invalid);
-    }
-
-    let mut parts: Vec<&str> = text.split(':').collect();
-    let is_access = |part: &mut &str| !part.is_empty() && part.chars().all(|c| "rwm".contains(c));
-    let access = parts.pop_if(is_access).unwrap_or("rwm").to_owned();
-    let ([source] | [source, _]) = parts[..] else { return Err(invalid()) };
-    let path = |text: &str| text.parse().map_err(|_| invalid());
-    Ok(Device::Path { source: path(source)?, target: path(parts[parts.len() - 1])?, access })
-}
-
 fn read_hook(reader: &mut Reader<'_>, value: &Value) -> Option<Hook> {
     let fields = reader.fields("a hook", value, HOOK_KEYS)?;
     Some(Hook {
-        user: reader.optional(fields, "user", literal),
-        working_dir: reader.optional(fields, "working-dir", absolute_path),
+        user: reader.optional(fields, "user", text),
+        working_dir: reader.optional(fields, "working-dir", text),
         environment: read_environment(reader, fields),
-        command: reader.required(fields, "command", parse_command)?,
+        command: reader.required(fields, "command", literals)?,
     })
 }
 
-fn parse_command(value: &Value) -> Result<Vec<String>, ValueError> {
-    let words = Some(literals(value)?).filter(|words| !words.is_empty());
-    words.ok_or_else(|| value_error(value.type_error("a command and its arguments")))
-}
-
-/// Reads an `environment` block. Names such as `discovery.type` are accepted because images
-/// commonly use them, even though shells cannot set them.
 pub(crate) fn read_environment(
     reader: &mut Reader<'_>,
-    component: Fields<'_>,
+    parent: Fields<'_>,
 ) -> SortedMap<String, String> {
-    let variables: SortedMap<String, String> =
-        read_map(reader, component, "environment", |reader, value| {
-            reader.ok_or_report(literal(value))
-        });
-    for name in variables.keys().filter(|name| name.is_empty() || name.contains(['=', '\0'])) {
-        reader.error(component.span, format!("{name:?} is not a valid variable name"));
-    }
-    variables
+    read_map(reader, parent, "environment", |reader, value| reader.ok_or_report(text(value)))
 }
 
 pub(crate) fn read_health(reader: &mut Reader<'_>, component: Fields<'_>) -> Option<HealthChecks> {
@@ -378,20 +264,12 @@ pub(crate) fn read_health(reader: &mut Reader<'_>, component: Fields<'_>) -> Opt
         liveness: named("liveness").unwrap_or_default(),
         names: read_map(reader, fields, "names", |reader, value| {
             let fields = reader.fields("a named health check", value, PROBE_KEYS)?;
-            let probe = read_probe(reader, fields)?;
-            if matches!(probe.test, ProbeTest::Auto | ProbeTest::None) {
-                reader.error(
-                    value.span(),
-                    "a named health check needs a type: tcp, http, grpc or command",
-                );
-            }
-            Some(probe)
+            read_probe(reader, fields)
         }),
     })
 }
 
 fn read_probe(reader: &mut Reader<'_>, fields: Fields<'_>) -> Option<Probe> {
-    let probe_duration = |value: &Value| duration(TimeSpan::millis(10), PROBE_DURATION_MAX, value);
     let port: Option<NonZeroU16> = reader.optional(fields, "port", |value| {
         text(value).map_err(|_| value_error(value.type_error("a port from 1 to 65535")))
     });
@@ -402,55 +280,50 @@ fn read_probe(reader: &mut Reader<'_>, fields: Fields<'_>) -> Option<Probe> {
         reader.require_key(fields, "type");
     }
 
-    let test = match reader.optional(fields, "type", literal).as_deref() {
+    let test = match reader.optional(fields, "type", text::<String>).as_deref() {
         None | Some("auto") => ProbeTest::Auto,
         Some("none") => ProbeTest::None,
         Some("tcp") => ProbeTest::Tcp { port },
         Some("http") => ProbeTest::Http {
             port,
-            path: reader.optional(fields, "path", absolute_path).unwrap_or_else(|| "/".to_owned()),
+            path: reader.optional(fields, "path", text).unwrap_or_else(|| "/".to_owned()),
             statuses: reader
                 .optional(fields, "status", |value| list("status", value))
                 .unwrap_or_default(),
         },
         Some("grpc") => ProbeTest::Grpc {
             port,
-            service: reader.optional(fields, "service", literal).unwrap_or_default(),
+            service: reader.optional(fields, "service", text).unwrap_or_default(),
         },
-        Some("command") => ProbeTest::Command(reader.required(fields, "command", parse_command)?),
+        Some("command") => ProbeTest::Command(reader.required(fields, "command", literals)?),
         Some(_) => return unknown_type(reader, fields, "auto, none, tcp, http, grpc or command"),
     };
 
     Some(Probe {
         test,
-        interval: reader.optional(fields, "interval", probe_duration),
-        timeout: reader.optional(fields, "timeout", probe_duration),
-        retries: reader.optional(fields, "retries", |value| count(RETRIES_MAX, value)),
+        interval: reader.optional(fields, "interval", duration),
+        timeout: reader.optional(fields, "timeout", duration),
+        retries: reader.optional(fields, "retries", |value| count(COUNT_MAX, value)),
     })
 }
 
 fn read_mount(reader: &mut Reader<'_>, value: &Value) -> Option<Mount> {
     let fields = reader.fields("a mount", value, MOUNT_KEYS)?;
     let read_only = read_flag(reader, fields, "read-only");
-    Some(match reader.required(fields, "type", literal)?.as_str() {
+    Some(match reader.required(fields, "type", text::<String>)?.as_str() {
         "tmpfs" => Mount::Tmpfs { bytes: reader.optional(fields, "size", bytes) },
-        "configuration" => Mount::Configuration {
-            path: reader.required(fields, "source", relative_path)?,
-            read_only,
-        },
+        "configuration" => {
+            Mount::Configuration { path: reader.required(fields, "source", text)?, read_only }
+        }
         "secret" => Mount::Secret(reader.required(fields, "source", text)?),
         "host" => Mount::Host(HostMount {
             read_only,
             propagation: reader.optional(fields, "propagation", text),
             must_exist: read_flag(reader, fields, "must-exist"),
-            path: reader.required(fields, "source", |value| {
-                let path = Some(absolute_path(value)?);
-                let path = path.filter(|path| path.split('/').all(|part| part != ".."));
-                path.ok_or_else(|| value_error(value.type_error("a path without ..")))
-            })?,
+            path: reader.required(fields, "source", text)?,
         }),
         "volume" => Mount::Volume {
-            subpath: reader.optional(fields, "subpath", relative_path),
+            subpath: reader.optional(fields, "subpath", text),
             read_only,
             no_copy: read_flag(reader, fields, "no-copy"),
             name: reader.required(fields, "source", text)?,
@@ -459,17 +332,10 @@ fn read_mount(reader: &mut Reader<'_>, value: &Value) -> Option<Mount> {
         kind @ ("cifs" | "nfs" | "nfs4") => Mount::Remote(RemoteMount {
             file_system: kind.to_owned(),
             is_exclusive: read_flag(reader, fields, "exclusive"),
-            options: reader.optional(fields, "options", literal).unwrap_or_default(),
-            subpath: reader.optional(fields, "subpath", relative_path),
+            options: reader.optional(fields, "options", text).unwrap_or_default(),
+            subpath: reader.optional(fields, "subpath", text),
             read_only,
-            source: reader.required(fields, "source", |value| {
-                let (separator, example) = match kind {
-                    "cifs" => ("//", "a share such as //nas.example/files"),
-                    _ => (":/", "an export such as :/files or nas.example:/files"),
-                };
-                let source = Some(literal(value)?).filter(|source| source.contains(separator));
-                source.ok_or_else(|| value_error(value.type_error(example)))
-            })?,
+            source: reader.required(fields, "source", text)?,
         }),
         _ => {
             let known = "tmpfs, configuration, secret, host, volume, private, nfs or cifs";
@@ -484,7 +350,7 @@ fn unknown_type<T>(reader: &mut Reader<'_>, fields: Fields<'_>, known: &str) -> 
 
 /// Reads a ulimit: either `{ soft = …, hard = … }` or one number for both limits. A value of -1
 /// means unlimited.
-fn read_ulimit(reader: &mut Reader<'_>, value: &Value) -> Option<LimitPair> {
+pub(crate) fn read_ulimit(reader: &mut Reader<'_>, value: &Value) -> Option<LimitPair> {
     let limit = |value: &Value| {
         let number = value.as_i64_in(-1..=i64::MAX).map_err(value_error)?;
         Ok(u64::try_from(number).unwrap_or(u64::MAX))
@@ -496,9 +362,6 @@ fn read_ulimit(reader: &mut Reader<'_>, value: &Value) -> Option<LimitPair> {
     let fields = reader.fields("a limit", value, &["hard", "soft"])?;
     let soft = reader.required(fields, "soft", limit);
     let hard = reader.required(fields, "hard", limit);
-    if soft? > hard? {
-        reader.error(value.span(), "the soft limit is above the hard limit");
-    }
     Some(LimitPair { soft: soft?, hard: hard? })
 }
 
@@ -532,32 +395,6 @@ pub(crate) fn read_flag(reader: &mut Reader<'_>, fields: Fields<'_>, key: &str) 
     reader.optional(fields, key, |value| value.as_bool().map_err(value_error)).unwrap_or(false)
 }
 
-/// Parses a string that is valid as a process argument, meaning that it has no NUL bytes.
-fn literal(value: &Value) -> Result<String, ValueError> {
-    let text = value.as_str().map_err(value_error)?;
-    if text.contains('\0') {
-        return Err(Box::new(Diagnostic::error(
-            value.span(),
-            "a string cannot contain a NUL byte",
-        )));
-    }
-    Ok(text.to_owned())
-}
-
 pub(crate) fn literals(value: &Value) -> Result<Vec<String>, ValueError> {
-    value.as_list().map_err(value_error)?.into_iter().map(literal).collect()
-}
-
-fn absolute_path(value: &Value) -> Result<String, ValueError> {
-    let is_absolute = |path: &String| path.starts_with('/') && !path.contains(char::is_control);
-    let path = Some(literal(value)?).filter(is_absolute);
-    path.ok_or_else(|| value_error(value.type_error("a path that begins with /")))
-}
-
-fn relative_path(value: &Value) -> Result<String, ValueError> {
-    let is_inner = |path: &String| path.split('/').all(|part| !matches!(part, "" | "." | ".."));
-    let path = Some(literal(value)?).filter(is_inner);
-    path.ok_or_else(|| {
-        value_error(value.type_error("a path inside its source, such as conf/app.ini"))
-    })
+    value.as_list().map_err(value_error)?.into_iter().map(text).collect()
 }

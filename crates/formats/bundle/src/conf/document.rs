@@ -3,7 +3,7 @@
 use std::io::{Read, Seek};
 use std::sync::Arc;
 
-use conduct_hocon::{Document, HoconError, Limits, Object, Source, Span, Value};
+use conduct_hocon::{Diagnostic, Document, HoconError, Limits, Object, Source, Span, Value};
 use conduct_model::Digest;
 
 use crate::archive::{Archive, ArchiveError, Defect};
@@ -18,13 +18,15 @@ pub const CONF_SOURCE: &str = "bundle.conf";
 /// Default file name that error messages show for the `bundle.conf` in a configuration archive.
 pub const CONFIGURATION_SOURCE: &str = "configuration/bundle.conf";
 
-/// The `bundle.conf` texts that a bundle descriptor is parsed from. This type is used both to
+/// The files that a spec is read from. This type is used both to
 /// validate a new bundle and to start it, so that the two steps see the same input.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct ConfTexts {
     pub bundle: String,
     /// The `bundle.conf` from the configuration archive, if there is one.
     pub overlay: Option<String>,
+    /// The encoded spec from the configuration archive of a service. It replaces `bundle`.
+    pub spec: Option<String>,
 }
 
 impl ConfTexts {
@@ -35,17 +37,28 @@ impl ConfTexts {
         Ok(ConfTexts {
             bundle: bundle.conf()?.ok_or(ArchiveError::Archive(Defect::NoConf))?,
             overlay: configuration.map(Archive::conf).transpose()?.flatten(),
+            spec: configuration.map(Archive::spec).transpose()?.flatten(),
         })
     }
 
     pub fn digest(&self) -> Digest {
-        let texts = std::iter::once(&self.bundle).chain(&self.overlay);
+        let texts = std::iter::once(&self.bundle).chain(&self.overlay).chain(&self.spec);
         let digests = texts.flat_map(|text| *Digest::of(text.as_bytes()).as_bytes());
         Digest::of(&digests.collect::<Vec<u8>>())
     }
 
     pub fn read(&self) -> ReadOutcome {
-        read(&self.bundle, self.overlay.as_deref())
+        let decoded = match (&self.spec, &self.overlay) {
+            (None, overlay) => return read(&self.bundle, overlay.as_deref()),
+            (Some(text), None) => crate::spec::decode(text),
+            (Some(_), Some(_)) => {
+                Err("a bundle.conf cannot override a service; change its Compose file".to_owned())
+            }
+        };
+        match decoded {
+            Ok(spec) => ReadOutcome { descriptor: Some(spec), diagnostics: Vec::new() },
+            Err(message) => ReadOutcome::from_error(Diagnostic::error(&Span::default(), message)),
+        }
     }
 }
 

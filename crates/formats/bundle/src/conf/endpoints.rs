@@ -2,7 +2,7 @@
 
 use std::num::NonZeroU16;
 
-use conduct_hocon::{Diagnostic, Entry, Span, Value, nearest_name};
+use conduct_hocon::{Diagnostic, Entry, Value, nearest_name};
 use conduct_model::{
     Acl, BindProtocol, Endpoint, EndpointName, FieldName, FieldValue, HostPattern, HttpRule,
     Method, PathMatch, PathRegex, Rewrite, RouteOptions, RouteProtocol, ServiceName, SortedMap,
@@ -14,22 +14,10 @@ use crate::conf::values::{
     choice, duration, error_at, items, list, parse_at, parse_key, text, value_error,
 };
 
-/// The endpoint names seen so far. Both the names and the environment variables derived from them
-/// must be unique within a bundle.
-#[derive(Default)]
-pub(crate) struct EndpointNames {
-    by_prefix: SortedMap<String, String>,
-}
-
-/// Prefixes of the built-in environment variables, which endpoint variables must not shadow.
-const RESERVED_PREFIXES: &[&str] =
-    &["BUNDLE", "CONDUCTR", "CONDUCTR_CONTROL", "CONDUCTR_STATUS", "SERVICE_LOCATOR"];
-
 /// Reads a component's endpoints. Returns `None` if any of them is invalid.
 pub(crate) fn read(
     reader: &mut Reader<'_>,
     fields: Fields<'_>,
-    names: &mut EndpointNames,
 ) -> Option<SortedMap<EndpointName, Endpoint>> {
     let Some(value) = fields.object.get("endpoints").filter(|value| !value.is_null()) else {
         return Some(SortedMap::new());
@@ -45,10 +33,9 @@ pub(crate) fn read(
     let mut endpoints = Some(SortedMap::new());
     for entry in object.entries().filter(|entry| !entry.value.is_null()) {
         let name = parse_key::<EndpointName>(reader, entry);
-        let is_new = name.as_ref().is_none_or(|name| names.add(reader, name, entry.key_span));
-        let endpoint = read_endpoint(reader, entry);
+        let endpoint = read_endpoint(reader, entry.key, entry.value);
         match (name, endpoint, &mut endpoints) {
-            (Some(name), Some(endpoint), Some(all)) if is_new => {
+            (Some(name), Some(endpoint), Some(all)) => {
                 all.insert(name, endpoint);
             }
             _ => endpoints = None,
@@ -57,31 +44,12 @@ pub(crate) fn read(
     endpoints
 }
 
-impl EndpointNames {
-    /// Registers an endpoint name. On a conflict, reports an error and returns `false`.
-    fn add(&mut self, reader: &mut Reader<'_>, name: &EndpointName, span: &Span) -> bool {
-        let prefix = name.env_prefix();
-        if RESERVED_PREFIXES.contains(&prefix.as_str()) {
-            let message = format!("an endpoint named {name} would shadow the variables {prefix}_…");
-            reader.error(span, message);
-            return false;
-        }
-
-        let Some(other) = self.by_prefix.insert(prefix.clone(), name.to_string()) else {
-            return true;
-        };
-        let message = if other == name.as_str() {
-            format!("another component already has an endpoint named {name}")
-        } else {
-            format!("the endpoints {other} and {name} both have the variables {prefix}_…")
-        };
-        reader.error(span, message);
-        false
-    }
-}
-
-fn read_endpoint(reader: &mut Reader<'_>, entry: Entry<'_>) -> Option<Endpoint> {
-    let fields = reader.fields(entry.key, entry.value, ENDPOINT_KEYS)?;
+pub(crate) fn read_endpoint(
+    reader: &mut Reader<'_>,
+    name: &str,
+    value: &Value,
+) -> Option<Endpoint> {
+    let fields = reader.fields(name, value, ENDPOINT_KEYS)?;
     let bind_protocol = reader.required(fields, "bind-protocol", |value| {
         choice::<BindProtocol>("bind-protocol", BindProtocol::WORDS, value)
     });
@@ -182,7 +150,7 @@ fn read_port(reader: &mut Reader<'_>, value: &Value) -> Option<NonZeroU16> {
     u16::try_from(port).ok().and_then(NonZeroU16::new)
 }
 
-fn read_http_rule(reader: &mut Reader<'_>, value: &Value) -> Option<HttpRule> {
+pub(crate) fn read_http_rule(reader: &mut Reader<'_>, value: &Value) -> Option<HttpRule> {
     let fields = reader.fields("an HTTP rule", value, HTTP_RULE_KEYS)?;
     // A misspelled option could leave a path unprotected. ConductR rules, which have no host, may
     // still contain unknown keys.
@@ -204,16 +172,6 @@ fn read_http_rule(reader: &mut Reader<'_>, value: &Value) -> Option<HttpRule> {
     let host = host?;
     let rewrite = rewrite?;
 
-    if options.https {
-        check_domain(reader, value, host.as_ref());
-    }
-    if let Some((target, host)) = options.redirect.as_ref().zip(host.as_ref())
-        && target.as_str() == host.as_str()
-        && rewrite.is_none()
-    {
-        reader.error(value.span(), format!("{host} redirects to itself"));
-    }
-
     let rule = HttpRule::new(matcher?, method?, rewrite);
     let location = fields.object.get("rewrite").unwrap_or(value);
     let rule = reader.ok_or_report(rule.map_err(|error| error_at(location, &error)))?;
@@ -222,7 +180,10 @@ fn read_http_rule(reader: &mut Reader<'_>, value: &Value) -> Option<HttpRule> {
 
 /// Makes each HTTP routing rule inherit its unset options from the rule for the closest parent
 /// path. For example, setting a limit on `/upload` does not drop the password protection of `/`.
-fn inherit_options(reader: &mut Reader<'_>, mut rules: Vec<(HttpRule, Value)>) -> Vec<HttpRule> {
+pub(crate) fn inherit_options(
+    reader: &mut Reader<'_>,
+    mut rules: Vec<(HttpRule, Value)>,
+) -> Vec<HttpRule> {
     // The paths that a regex matches are unknown, so it is treated as a child of `/`.
     let sort_key = |rule: &HttpRule| match rule.matcher() {
         PathMatch::Prefix(path) => (path.to_string(), 0, rule.method().is_some()),
@@ -284,35 +245,15 @@ fn merge_options(own: &RouteOptions, outer: &RouteOptions, rule: &Value) -> Rout
     }
 }
 
-fn check_domain(reader: &mut Reader<'_>, rule: &Value, host: Option<&HostPattern>) {
-    /// Maximum length of a domain name. The limit exists because the domain also serves as the name
-    /// of a record in the cluster state.
-    const CHARS_MAX: usize = 200;
-    let span = rule.get("host").unwrap_or(rule).span();
-    match host.map(HostPattern::as_str) {
-        None => reader.error(span, "https needs a host"),
-        Some(host) if host.len() > CHARS_MAX => {
-            reader.error(span, format!("a domain can have at most {CHARS_MAX} characters"));
-        }
-        Some(_) => {}
-    }
-}
-
 /// Reads the options of an HTTP routing rule. An invalid option is reported as an error, so the
 /// whole `bundle.conf` is rejected.
 fn read_route_options(reader: &mut Reader<'_>, fields: Fields<'_>) -> RouteOptions {
     const DAY: Duration = Duration::secs(24 * 60 * 60);
-    const PAGE_BYTES_MAX: usize = 8 * 1024;
     let flag = |value: &Value| value.as_bool().map_err(value_error);
     let hsts = |value: &Value| match value.as_bool() {
         Ok(is_on) => Ok(is_on.then_some(DAY.times(365))),
-        Err(_) => duration(Duration::ZERO, DAY.times(730), value).map(Some),
+        Err(_) => duration(value).map(Some),
     };
-    let page = |value: &Value| match value.as_str().map_err(value_error)? {
-        page if page.len() <= PAGE_BYTES_MAX => Ok(page.to_owned()),
-        _ => Err(value_error(value.type_error("a page of at most 8 KiB"))),
-    };
-    let timeout = |value: &Value| duration(Duration::millis(100), DAY, value);
     let protocol = |value: &Value| choice("protocol", &RouteProtocol::WORDS, value);
 
     RouteOptions {
@@ -334,10 +275,10 @@ fn read_route_options(reader: &mut Reader<'_>, fields: Fields<'_>) -> RouteOptio
             .optional(fields, "allow", |value| parse_access_list("allow", value))
             .unwrap_or_default(),
         max_body_bytes: reader.optional(fields, "max-body", bytes),
-        timeout_ms: reader.optional(fields, "timeout", timeout).map(Duration::as_millis),
+        timeout_ms: reader.optional(fields, "timeout", duration).map(Duration::as_millis),
         sticky: reader.optional(fields, "sticky", flag).unwrap_or_default(),
         protocol: reader.optional(fields, "protocol", protocol).unwrap_or_default(),
-        error_page: reader.optional(fields, "error-page", page),
+        error_page: reader.optional(fields, "error-page", text),
     }
 }
 

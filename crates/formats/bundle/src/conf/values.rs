@@ -5,7 +5,9 @@ use std::num::NonZeroU32;
 use std::str::FromStr;
 
 use conduct_hocon::{Diagnostic, Entry, Kind, Object, Severity, Source, Span, Value, nearest_name};
-use conduct_model::{Annotation, Annotations, Descriptor, TimeSpan as Duration, Word};
+use conduct_model::{Annotation, Annotations, ServiceSpec, TimeSpan as Duration};
+
+use crate::rules::{BYTES_MAX, CPU_MILLIS_MAX};
 
 /// Whether a `bundle.conf` belongs to a bundle or to a configuration overlay.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
@@ -25,9 +27,6 @@ pub struct ReadOptions {
     /// Whether to suppress errors about required keys that are missing from `bundle.conf`. Even
     /// then, an incomplete file produces no bundle descriptor.
     pub allow_missing: bool,
-    /// Whether this `bundle.conf` lists all of the bundle's volumes. If so, they can be checked
-    /// against each other even if the rest of the file is incomplete.
-    pub has_all_volumes: bool,
     /// Whether to accept unknown keys without a warning.
     pub allow_unknown: bool,
 }
@@ -36,7 +35,7 @@ pub struct ReadOptions {
 #[derive(Clone, Debug, Default)]
 pub struct ReadOutcome {
     /// The parsed bundle descriptor, or `None` if the `bundle.conf` is invalid or incomplete.
-    pub descriptor: Option<Descriptor>,
+    pub descriptor: Option<ServiceSpec>,
     /// Errors and warnings, sorted by position in the file. Problems in the bundle's `bundle.conf`
     /// come before problems in the configuration overlay.
     pub diagnostics: Vec<Diagnostic>,
@@ -59,7 +58,7 @@ impl ReadOutcome {
 
     /// Returns the bundle descriptor and any warnings if parsing succeeded, or all errors and
     /// warnings if it failed.
-    pub fn into_result(self) -> Result<(Descriptor, Vec<Diagnostic>), Vec<Diagnostic>> {
+    pub fn into_result(self) -> Result<(ServiceSpec, Vec<Diagnostic>), Vec<Diagnostic>> {
         match self.descriptor {
             Some(descriptor) => Ok((descriptor, self.diagnostics)),
             None => Err(self.diagnostics),
@@ -193,7 +192,7 @@ impl<'a> Reader<'a> {
 
     /// Builds the result of reading a `bundle.conf`, with diagnostics sorted by position. The
     /// bundle descriptor is discarded if there were errors.
-    pub(crate) fn finish(mut self, descriptor: Option<Descriptor>) -> ReadOutcome {
+    pub(crate) fn finish(mut self, descriptor: Option<ServiceSpec>) -> ReadOutcome {
         let mut diagnostics = std::mem::take(&mut self.diagnostics);
         diagnostics.sort_by_key(|diagnostic| {
             (self.is_overlay(diagnostic.span()), diagnostic.span().start())
@@ -261,24 +260,6 @@ where
     })
 }
 
-/// Parses a human-readable description. Control characters other than newline and tab are rejected.
-pub(crate) fn parse_description(value: &Value) -> Result<String, ValueError> {
-    const CHARS_MAX: usize = 4096;
-    let text = value.as_str().map_err(value_error)?;
-    let invalid = |message: String| Box::new(Diagnostic::error(value.span(), message));
-    let count = text.chars().count();
-    if count > CHARS_MAX {
-        return Err(invalid(format!(
-            "description can have at most {CHARS_MAX} characters, found {count}"
-        )));
-    }
-
-    match text.chars().find(|c| c.is_control() && !"\n\t".contains(*c)) {
-        Some(control) => Err(invalid(format!("description cannot contain {control:?}"))),
-        None => Ok(text.to_owned()),
-    }
-}
-
 /// Returns the items of a list, or reports an error if `value` is not a list.
 pub(crate) fn items<'v>(
     reader: &mut Reader<'_>,
@@ -315,26 +296,14 @@ fn format_as_list(line: &str) -> String {
     format!("[{}]", words.join(", "))
 }
 
-pub(crate) fn words(key: &str, value: &Value) -> Result<Vec<Word>, ValueError> {
-    const WORDS_MAX: usize = 1024;
-    let words: Vec<Word> = list(key, value)?;
-    if words.len() > WORDS_MAX {
-        let message = format!("{key} can have at most {WORDS_MAX} words, found {}", words.len());
-        return Err(Box::new(Diagnostic::error(value.span(), message)));
-    }
-    Ok(words)
-}
-
 /// Parses a CPU count into millicores, rounding up.
 pub(crate) fn cpu_millis(value: &Value) -> Result<u64, ValueError> {
-    const CPU_MILLIS_MAX: u64 = 1_000_000;
     let millis = value.as_decimal().map_err(value_error)?.mul_ceil(1000);
     let bounded = millis.filter(|millis| *millis <= CPU_MILLIS_MAX);
     bounded.ok_or_else(|| value_error(value.type_error("a number from 0 to 1000")))
 }
 
 pub(crate) fn bytes(value: &Value) -> Result<u64, ValueError> {
-    const BYTES_MAX: u64 = 1 << 50;
     let bytes = value.as_bytes().map_err(value_error)?;
     if bytes > BYTES_MAX { Err(value_error(value.type_error("at most 1 PiB"))) } else { Ok(bytes) }
 }
@@ -345,13 +314,9 @@ pub(crate) fn count(max: u32, value: &Value) -> Result<NonZeroU32, ValueError> {
     count.ok_or_else(|| value_error(value.type_error("a positive integer")))
 }
 
-/// Parses a duration between `min` and `max`. A unit is required, because HOCON treats a bare
+/// Parses a duration. A unit is required, because HOCON treats a bare
 /// number as milliseconds, which few users expect.
-pub(crate) fn duration(
-    min: Duration,
-    max: Duration,
-    value: &Value,
-) -> Result<Duration, ValueError> {
+pub(crate) fn duration(value: &Value) -> Result<Duration, ValueError> {
     let millis = value.as_duration_ms().map_err(value_error)?;
     let duration = Duration::millis(millis);
     if let Kind::Number(number) = value.kind() {
@@ -359,9 +324,6 @@ pub(crate) fn duration(
         return Err(Box::new(
             Diagnostic::from(value.type_error("a duration with a unit, such as 10 s")).help(help),
         ));
-    }
-    if duration < min || duration > max {
-        return Err(value_error(value.type_error(format!("a duration from {min} to {max}"))));
     }
     Ok(duration)
 }

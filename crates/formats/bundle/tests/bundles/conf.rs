@@ -2,8 +2,8 @@
 
 use conduct_bundle::conf::{Conf, ConfKind, ReadOptions, ReadOutcome, read};
 use conduct_model::{
-    Annotation, BindProtocol, CheckMode, Descriptor, FileSystemType, HttpRule, OnQuarantine,
-    PathMatch, Role, Tag, Target, TimeSpan,
+    Annotation, BindProtocol, CheckMode, FileSystemType, HttpRule, OnQuarantine, PathMatch, Role,
+    ServiceSpec, Tag, Target, TimeSpan,
 };
 
 /// A `bundle.conf` with only the required keys.
@@ -76,7 +76,7 @@ components.friend-status {
 }
 "#;
 
-fn descriptor(conf: &str, overlay: Option<&str>) -> Descriptor {
+fn descriptor(conf: &str, overlay: Option<&str>) -> ServiceSpec {
     let outcome = read(conf, overlay);
     let problems: Vec<String> = outcome.diagnostics.iter().map(ToString::to_string).collect();
     assert!(problems.is_empty(), "{problems:#?}");

@@ -123,10 +123,7 @@ fn each_error_has_a_specific_message() {
             "stop-grace = 10",
             "stop-grace must be a duration with a unit, such as 10 s, found the number 10",
         ),
-        (
-            "stop-grace = 2 h",
-            "stop-grace must be a duration from 0 ms to 60 min, found the string \"2 h\"",
-        ),
+        ("stop-grace = 2 h", "the stop grace period must be from 0 ms to 60 min, found 120 min"),
         (
             "max-per-node = 0",
             "max-per-node must be a whole number from 1 to 1000, found the number 0",

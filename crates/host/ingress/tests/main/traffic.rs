@@ -76,6 +76,31 @@ async fn missing_tcp_response_is_a_failure_only_if_the_service_used_to_respond()
 }
 
 #[tokio::test]
+async fn truncated_or_stalled_body_is_a_failure_of_its_route() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let (ingress, _) = start_counting_ingress(listener.local_addr().unwrap()).await;
+    for stalls in [false, true] {
+        let mut client = connect_when_open(ingress.http).await;
+        client.write_all(b"GET / HTTP/1.1\r\nHost: shop\r\n\r\n").await.unwrap();
+        let (mut instance, _) = listener.accept().await.unwrap();
+        read_head(&mut instance).await;
+        instance.write_all(b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n").await.unwrap();
+        read_head(&mut client).await;
+        assert_eq!(count_errors(&ingress, 1).await, 0);
+
+        if stalls {
+            // The client gives up after the hang timeout.
+            tokio::time::sleep(Duration::from_millis(1200)).await;
+            drop(client);
+        } else {
+            drop(instance);
+        }
+        let report = with_timeout(ingress.ingress.traffic().take()).await;
+        assert_eq!(report.values().next().unwrap().routes["/…"].errors, 1);
+    }
+}
+
+#[tokio::test]
 async fn slow_request_is_a_failure_only_if_the_instance_responds_to_nothing_else() {
     let shop = Instance::start("shop").await;
     let (ingress, _) = start_counting_ingress(shop.address).await;

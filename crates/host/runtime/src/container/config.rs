@@ -7,7 +7,7 @@ use std::path::{Component, Path, PathBuf};
 use conduct_helper::seccomp;
 use conduct_image::or_null;
 use conduct_image::unpack::{Account, IdRange};
-use conduct_model::SortedMap;
+use conduct_model::{LimitPair, SortedMap};
 use nix::unistd::{getegid, geteuid};
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -69,12 +69,11 @@ pub(super) fn runtime_spec(plan: &Plan, process: &Process, paths: &Paths) -> Val
     let options = &plan.options;
     let devices = &plan.devices;
     let (nodes, rules): (Vec<_>, Vec<_>) = devices.nodes.values().cloned().unzip();
-    let default_rule =
-        json!({ "allow": options.is_privileged && plan.root.has_node_users, "access": "rwm" });
+    let default_rule = json!({ "allow": options.container.privileged && plan.root.has_node_users, "access": "rwm" });
     let mut config = json!({
         "ociVersion": "1.0.2",
         "process": process_spec(plan, process),
-        "root": { "path": paths.rootfs, "readonly": options.is_read_only },
+        "root": { "path": paths.rootfs, "readonly": options.container.read_only },
         "hostname": process.host_name,
         "mounts": paths.mounts,
         "linux": {
@@ -93,10 +92,10 @@ pub(super) fn runtime_spec(plan: &Plan, process: &Process, paths: &Paths) -> Val
         linux["uidMappings"] = id_mapping(plan.ids, geteuid().as_raw());
         linux["gidMappings"] = id_mapping(plan.ids, getegid().as_raw());
     }
-    if !options.lacks_seccomp {
+    if !options.container.is_unconfined("seccomp") {
         linux["seccomp"] = seccomp::profile(&options.capabilities);
     }
-    if !options.sees_system_paths {
+    if !options.container.is_unconfined("system-paths") {
         linux["maskedPaths"] = json!(MASKED_PATHS);
         linux["readonlyPaths"] = json!(READ_ONLY_PATHS);
     }
@@ -116,7 +115,7 @@ pub(super) fn runtime_spec(plan: &Plan, process: &Process, paths: &Paths) -> Val
         if let Some(bytes) = options.limits.memory_bytes {
             linux["resources"]["memory"] = json!({ "limit": bytes });
         }
-        if let Some(limit) = options.pids_limit {
+        if let Some(limit) = options.container.pids_limit {
             linux["resources"]["pids"] = json!({ "limit": limit });
         }
         // A memory reservation only protects processes if it is also set on their own cgroup.
@@ -146,8 +145,8 @@ fn process_spec(plan: &Plan, process: &Process) -> Value {
         process.environment.iter().map(|(name, value)| format!("{name}={value}")).collect();
     let capabilities: Vec<_> =
         plan.options.capabilities.iter().map(|name| format!("CAP_{name}")).collect();
-    let ulimits = plan.options.ulimits.iter().map(|(name, (soft, hard))| {
-        json!({ "type": format!("RLIMIT_{}", name.to_uppercase()), "soft": soft, "hard": hard })
+    let ulimits = plan.options.container.ulimits.iter().map(|(name, LimitPair { soft, hard })| {
+        json!({ "type": format!("RLIMIT_{}", name.as_str().to_uppercase()), "soft": soft, "hard": hard })
     });
 
     json!({
@@ -170,8 +169,8 @@ fn process_spec(plan: &Plan, process: &Process) -> Value {
 /// from the shim.
 fn namespaces(plan: &Plan, users: Option<&Path>) -> Value {
     let is_private = |kind: &&str| match *kind {
-        "pid" => !plan.options.has_node_processes,
-        "ipc" => !plan.options.has_node_ipc,
+        "pid" => !plan.options.container.shares_namespace("pid"),
+        "ipc" => !plan.options.container.shares_namespace("ipc"),
         "user" => !plan.root.has_node_users,
         _ => true,
     };
@@ -191,15 +190,16 @@ fn id_mapping(ids: IdRange, own_id: u32) -> Value {
 
 /// Returns all mounts of a container. `sys` is the source of its `/sys` mount.
 pub(super) fn mounts(plan: &Plan, sys: &Path) -> Vec<OciMount> {
-    let shm_size = format!("size={}", plan.options.shm_bytes.unwrap_or(SHM_BYTES_DEFAULT));
+    let shm_size =
+        format!("size={}", plan.options.container.shm_bytes.unwrap_or(SHM_BYTES_DEFAULT));
     let mount = OciMount::new;
     let bind = OciMount::bind;
     let options = &plan.options;
     let is_host_root = plan.root.has_node_users;
-    let kernel_access = if options.is_privileged && is_host_root { "rw" } else { "ro" };
+    let kernel_access = if options.container.privileged && is_host_root { "rw" } else { "ro" };
 
     let mut all = vec![
-        if options.has_node_processes && !is_host_root {
+        if options.container.shares_namespace("pid") && !is_host_root {
             bind(Path::new("/proc"), "/proc", &["rbind"])
         } else {
             mount("/proc", "proc", &["nosuid", "noexec", "nodev"])
@@ -210,7 +210,7 @@ pub(super) fn mounts(plan: &Plan, sys: &Path) -> Vec<OciMount> {
             "devpts",
             &["nosuid", "noexec", "newinstance", "ptmxmode=0666", "mode=0620"],
         ),
-        if options.has_node_ipc {
+        if options.container.shares_namespace("ipc") {
             bind(Path::new("/dev/shm"), "/dev/shm", &["rbind", "nosuid", "nodev"])
         } else {
             mount("/dev/shm", "tmpfs", &["nosuid", "noexec", "nodev", "mode=1777", &shm_size])
@@ -224,7 +224,7 @@ pub(super) fn mounts(plan: &Plan, sys: &Path) -> Vec<OciMount> {
             &["nosuid", "noexec", "nodev", "relatime", kernel_access],
         ),
     ];
-    if is_host_root || !options.has_node_ipc {
+    if is_host_root || !options.container.shares_namespace("ipc") {
         all.push(mount("/dev/mqueue", "mqueue", &["nosuid", "noexec", "nodev"]));
     }
     all.extend_from_slice(&plan.devices.mounts);
@@ -232,7 +232,8 @@ pub(super) fn mounts(plan: &Plan, sys: &Path) -> Vec<OciMount> {
     let size = format!("size={TEMPORARY_BYTES_MAX}");
     let is_mounted =
         |path: &str| plan.mounts.keys().any(|target| Path::new(path).starts_with(target));
-    for dir in TEMPORARY_PATHS.iter().filter(|path| plan.options.is_read_only && !is_mounted(path))
+    for dir in
+        TEMPORARY_PATHS.iter().filter(|path| plan.options.container.read_only && !is_mounted(path))
     {
         all.push(mount(dir, "tmpfs", &["nosuid", "nodev", "mode=1777", &size, "tmpcopyup"]));
     }

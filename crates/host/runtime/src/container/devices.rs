@@ -35,9 +35,14 @@ pub(crate) struct Devices {
     pub(super) groups: Vec<u32>,
 }
 
-/// Returns whether this machine has a CDI device with this name, such as `nvidia.com/gpu=all`.
-pub fn has_named_device(name: &str) -> bool {
-    Devices::resolve(&[Device::Named(name.to_owned())]).is_ok()
+/// Returns whether this machine has a device, given as a path or as a CDI name such as
+/// `nvidia.com/gpu=all`.
+pub fn has_device(name: &str) -> bool {
+    if name.starts_with('/') {
+        Devices::default().add(name, name, "r").is_ok()
+    } else {
+        Devices::resolve(&[Device::Named(name.to_owned())]).is_ok()
+    }
 }
 
 /// An entry of `mounts` in `config.json`.

@@ -18,7 +18,7 @@ mod rootfs;
 mod runc;
 mod smoke_test;
 
-pub use devices::has_named_device;
+pub use devices::has_device;
 pub use runc::{ComponentSupport, can_run, detect_component_support};
 pub use smoke_test::test_container;
 

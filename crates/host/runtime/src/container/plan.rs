@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use conduct_image::Healthcheck;
 use conduct_image::unpack::{Account, IdRange, Stack};
-use conduct_model::{Hook, MountPoint, SortedMap};
+use conduct_model::{Container, MountPoint, SortedMap};
 use serde::{Deserialize, Serialize};
 
 use crate::cgroup::Limits;
@@ -128,9 +128,10 @@ pub(crate) struct Plan {
     pub(crate) mark: (String, String),
 }
 
-/// Container options that can only be set in `bundle.conf`, not by the image.
+/// The container options from the spec, and what the node derives from them.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub(crate) struct Options {
+    pub(crate) container: Container,
     /// Environment variables, which override those set by the image and by scripts.
     pub(crate) environment: SortedMap<String, String>,
     /// Hostname of the container. `None` uses the node's hostname.
@@ -140,23 +141,9 @@ pub(crate) struct Options {
     pub(crate) owns_network: bool,
     /// Capability names, without the `CAP_` prefix.
     pub(crate) capabilities: Vec<String>,
-    pub(crate) is_privileged: bool,
-    pub(crate) has_node_processes: bool,
-    pub(crate) has_node_ipc: bool,
-    pub(crate) lacks_seccomp: bool,
-    pub(crate) sees_system_paths: bool,
-    pub(crate) sysctls: SortedMap<String, String>,
-    pub(crate) post_start: Vec<Hook>,
-    pub(crate) pre_stop: Vec<Hook>,
     /// Whether the container has host access that requires an administrator. A scoped access token
     /// is not enough for such access.
     pub(crate) needs_admin: bool,
-    pub(crate) is_read_only: bool,
-    pub(crate) has_init: bool,
-    pub(crate) pids_limit: Option<u32>,
-    pub(crate) shm_bytes: Option<u64>,
-    /// Soft and hard ulimits, keyed by names such as `nofile`.
-    pub(crate) ulimits: SortedMap<String, (u64, u64)>,
     /// The instance's resource limits, excluding those that this machine does not enforce.
     pub(crate) limits: Limits,
 }

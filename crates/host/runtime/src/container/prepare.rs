@@ -286,9 +286,6 @@ pub(crate) fn plan_container(
             .map_err(component_error)?;
     }
 
-    let is_unconfined = |feature| {
-        container.privileged || container.unconfined.iter().any(|option| option.as_str() == feature)
-    };
     // Images that expect a mounted secret often read it after switching to another user.
     let reader = if container.mounts.values().any(|mount| matches!(mount, Mount::Secret(_))) {
         Reader::Any
@@ -300,7 +297,6 @@ pub(crate) fn plan_container(
     let secrets = copy_secrets(dir, descriptor, name, reader)?;
     let mounts = plan_mounts(config, dir, prepared, name, secrets.as_deref(), &root);
 
-    let ulimits = container.ulimits.iter();
     let options = Options {
         environment: prepared.variables(name),
         hostname: container
@@ -311,24 +307,10 @@ pub(crate) fn plan_container(
             .map(str::to_owned),
         capabilities: capabilities.into_iter().map(str::to_owned).collect(),
         owns_network: owns_network && !root.has_node_users,
-        is_privileged: container.privileged,
-        has_node_processes: container.shares_namespace("pid"),
-        has_node_ipc: container.shares_namespace("ipc"),
-        lacks_seccomp: is_unconfined("seccomp"),
-        sees_system_paths: is_unconfined("system-paths"),
-        sysctls: container.sysctls.clone(),
-        post_start: container.post_start.clone(),
-        pre_stop: container.pre_stop.clone(),
+        container: container.clone(),
         needs_admin: root.has_node_users
             || extra_privilege(container).is_some()
             || prepared.is_trusted && bind_mounts(descriptor).next().is_some(),
-        is_read_only: container.read_only,
-        has_init: container.init,
-        pids_limit: container.pids_limit.map(u32::from),
-        shm_bytes: container.shm_bytes,
-        ulimits: ulimits
-            .map(|(name, limit)| (name.as_str().to_owned(), (limit.soft, limit.hard)))
-            .collect(),
         limits: groups.enforced_limits(config.limits.limits_for(descriptor)),
     };
 

@@ -15,7 +15,7 @@ use std::time::Duration;
 use conduct_api::ExecOptions;
 use conduct_helper::subprocess::{PATH_DEFAULT, find_binary, wait};
 use conduct_image::unpack::find_account;
-use conduct_model::{FileSystemType, Hook, SortedMap, SortedSet};
+use conduct_model::{FileSystemType, Hook, LimitPair, SortedMap, SortedSet, Ulimit};
 use conduct_network::network_owner;
 use nix::sched::{CloneFlags, setns};
 use nix::sys::memfd::{MFdFlags, memfd_create};
@@ -252,13 +252,13 @@ pub(super) fn create_container(
         "/".clone_into(&mut plan.root.working_dir);
     }
     check_working_dir(&plan.root.working_dir)?;
-    clamp_ulimits(&mut plan.options.ulimits).map_err(CreateError::Ulimits)?;
+    clamp_ulimits(&mut plan.options.container.ulimits).map_err(CreateError::Ulimits)?;
 
     let bundle = dir.container_bundle(component);
     std::fs::create_dir_all(&bundle).map_err(RuntimeError::file("create", &bundle))?;
     let rootfs = mount_rootfs(&mut plan, dir, component).map_err(CreateError::MountRootfs)?;
     let sys = bundle.join("sys");
-    mount_sys(&sys, plan.options.is_privileged && plan.root.has_node_users)
+    mount_sys(&sys, plan.options.container.privileged && plan.root.has_node_users)
         .map_err(CreateError::MountSys)?;
 
     let user_namespace = plan.options.owns_network.then(|| bundle.join("userns"));
@@ -289,7 +289,7 @@ pub(super) fn create_container(
         }
 
         runc.start(&plan.id, &bundle)?;
-        run_hooks(&runc, &plan, &config, &plan.options.post_start)
+        run_hooks(&runc, &plan, &config, &plan.options.container.post_start)
     };
 
     // Ignore cleanup errors, so that the original error is reported.
@@ -299,7 +299,7 @@ pub(super) fn create_container(
 /// Applies the container's sysctls. Tries as host root first, which Linux before 6.9 requires. Then
 /// tries as the container's root user, which newer kernels require.
 fn set_sysctls(plan: &Plan, pid: u32) -> Result<(), CreateError> {
-    plan.options.sysctls.iter().try_for_each(|(name, value)| {
+    plan.options.container.sysctls.iter().try_for_each(|(name, value)| {
         let write = || std::fs::write(format!("/proc/sys/{}", name.replace('.', "/")), value);
         let set = || {
             setns(File::open(format!("/proc/{pid}/ns/ipc"))?, CloneFlags::CLONE_NEWIPC)?;
@@ -344,7 +344,7 @@ pub(crate) fn pre_stop_main(dir: PathBuf, component: &str) -> ExitCode {
         let config = read_json(&dir.container_bundle(component).join("config.json"))?;
         let Some((plan, config)) = plan.zip(config) else { return Ok(()) };
         let runc = Runc { program: plan.runc.clone(), states: dir.container_states() };
-        run_hooks(&runc, &plan, &config, &plan.options.pre_stop)
+        run_hooks(&runc, &plan, &config, &plan.options.container.pre_stop)
     };
     let Err(error) = run() else { return ExitCode::SUCCESS };
     eprintln!("conduct: {}", crate::error::with_causes(&error));
@@ -386,13 +386,14 @@ const ULIMITS: &[(&str, Resource)] = &[
 /// priority or write its secrets to a core dump. `nofile` and `memlock` may be higher, since open
 /// files and locked memory already count toward the container's memory limit.
 #[expect(clippy::print_stderr, reason = "standard error is the instance's log")]
-fn clamp_ulimits(requested: &mut SortedMap<String, (u64, u64)>) -> nix::Result<()> {
+fn clamp_ulimits(requested: &mut SortedMap<Ulimit, LimitPair>) -> nix::Result<()> {
     // Images expect more than the usual soft limit of 1,024.
     let (_, files_max) = getrlimit(Resource::RLIMIT_NOFILE)?;
-    requested.entry("nofile".to_owned()).or_insert((files_max, files_max));
+    let key = |name: &str| name.parse::<Ulimit>().expect("the name is a known ulimit");
+    requested.entry(key("nofile")).or_insert(LimitPair { soft: files_max, hard: files_max });
 
     for &(name, resource) in ULIMITS {
-        let Some((soft, hard)) = requested.get_mut(name) else { continue };
+        let Some(LimitPair { soft, hard }) = requested.get_mut(&key(name)) else { continue };
         let (current, max) = getrlimit(resource)?;
         let can_raise = matches!(name, "nofile" | "memlock");
         if *hard > max && !(can_raise && setrlimit(resource, current, *hard).is_ok()) {
@@ -409,7 +410,7 @@ fn command_line(args: Vec<String>, plan: &Plan) -> Result<Vec<String>, CreateErr
     if args.is_empty() {
         return Err(CreateError::NoCommand);
     }
-    let init = [CONTAINER_INIT, "--"].into_iter().filter(|_| plan.options.has_init);
+    let init = [CONTAINER_INIT, "--"].into_iter().filter(|_| plan.options.container.init);
     Ok(init.map(str::to_owned).chain(args).collect())
 }
 

@@ -3,7 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use conduct_model::runtime::{Ports, Seed};
-use conduct_model::{Annotation, BundleId, Descriptor, FileSystemType, SortedMap};
+use conduct_model::{BundleId, FileSystemType, ServiceSpec, SortedMap};
 use conduct_network::NetworkSpec;
 
 use crate::config::{RuntimeConfig, Service};
@@ -17,7 +17,7 @@ const PATH_DEFAULT: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/s
 
 pub(crate) struct Instance<'a> {
     pub(crate) bundle: BundleId,
-    pub(crate) descriptor: &'a Descriptor,
+    pub(crate) descriptor: &'a ServiceSpec,
     pub(crate) ports: &'a SortedMap<String, Ports>,
     pub(crate) network: Option<&'a NetworkSpec>,
     pub(crate) seeds: &'a [Seed],
@@ -103,14 +103,13 @@ fn set_service(set: &mut impl FnMut(&str, String), name: &str, service: Service,
 
 /// Returns whether an instance gets environment variables with the addresses of the instances that
 /// started before it. Compose services do not, since they discover each other through DNS.
-pub(crate) fn has_seeds(descriptor: &Descriptor) -> bool {
-    descriptor.endpoints().next().is_some()
-        && Annotation::find(&descriptor.annotations, &[conduct_compose::ANNOTATION]).is_none()
+pub(crate) fn has_seeds(descriptor: &ServiceSpec) -> bool {
+    descriptor.endpoints().next().is_some() && descriptor.service.is_none()
 }
 
 pub(crate) fn set_seeds(
     env: &mut SortedMap<String, String>,
-    descriptor: &Descriptor,
+    descriptor: &ServiceSpec,
     seeds: &[Seed],
 ) {
     let mut set = |name: &str, value: String| _ = env.insert(name.to_owned(), value);

@@ -24,8 +24,9 @@ use conduct_helper::isolation::{Access, IsolationSpec, USER_NAME};
 use conduct_helper::process;
 use conduct_model::runtime::{Ports, StartInstance};
 use conduct_model::{
-    Annotation, BindProtocol, Component, ComponentName, Descriptor, FileSystemType, InstanceId,
-    METRICS_ENDPOINT, Mount, Part, Restart, SortedMap, SortedSet, Time, TimeSpan, Word,
+    Annotation, BindProtocol, Component, ComponentName, FileSystemType, InstanceId,
+    METRICS_ENDPOINT, Mount, Part, Restart, ServiceSpec, SortedMap, SortedSet, Time, TimeSpan,
+    Word,
 };
 use conduct_network::{Network, NetworkSpec};
 use tokio::process::{Child, Command};
@@ -65,10 +66,6 @@ const SHIM_EXIT_TIMEOUT: Duration = Duration::from_secs(15);
 /// Default time that an instance's other components get to stop gracefully after its main component
 /// exits.
 const GRACE_DEFAULT: TimeSpan = TimeSpan::secs(10);
-
-/// Name of the bundle annotation that holds each component's startup dependencies as a
-/// space-separated list.
-const START_AFTER: &str = "conduct-start-after";
 
 /// Handle to a starting instance whose shim has been spawned.
 pub(crate) struct Launch {
@@ -253,7 +250,7 @@ impl Launcher<'_> {
         network: Option<NetworkSpec>,
     ) -> Result<Launch, RuntimeError> {
         if !prepared.descriptor.secrets.is_empty() {
-            let values = (self.config.secrets)(start.bundle).await.map_err(RuntimeError::Secret)?;
+            let values = (self.config.secrets)(start).await.map_err(RuntimeError::Secret)?;
             let user = prepared.user(self.config)?;
             write_secrets(dir, &values, user.map_or(Reader::Daemon, Reader::User))?;
         }
@@ -420,11 +417,9 @@ impl Launcher<'_> {
         }
 
         let text = prepared.script(name, &shell_words(&start_command(component)?));
-        let after = Annotation::find(&descriptor.annotations, &[START_AFTER, name.as_str()]);
-        let after =
-            after.and_then(Annotation::as_text).filter(|_| is_ready_without_signal(descriptor));
+        let after = component.starts_after.iter().filter(|_| is_ready_without_signal(descriptor));
         Ok(ComponentSpec {
-            after: after.unwrap_or_default().split_whitespace().map(str::to_owned).collect(),
+            after: after.map(ToString::to_string).collect(),
             name: name.to_string(),
             script: write_script(dir.script(name.as_str()), &text)?,
             fixed_command: fixed_command(prepared, component),
@@ -571,7 +566,7 @@ impl Launcher<'_> {
 /// Returns whether an instance can become ready without sending a readiness signal. This is true
 /// for jobs and for bundles with health checks. It is always false if a component runs the `check`
 /// command, because that command sends the signal.
-fn is_ready_without_signal(descriptor: &Descriptor) -> bool {
+fn is_ready_without_signal(descriptor: &ServiceSpec) -> bool {
     let components = || descriptor.components.values();
     components().all(|component| component.check.is_none())
         && (descriptor.restart == Restart::Never

@@ -5,7 +5,7 @@ use std::path::{Path, PathBuf};
 
 use conduct_bundle::conf::{bind_mounts, host_volume_name, needs_host_user_namespace};
 use conduct_model::{
-    Blob, BundleId, ComponentName, Descriptor, FileSystemType, SortedMap, VolumeName,
+    Blob, BundleId, ComponentName, FileSystemType, ServiceSpec, SortedMap, VolumeName,
 };
 use conduct_volumes::VolumeLock;
 use conduct_volumes::ids::process_user;
@@ -20,7 +20,7 @@ use crate::secrets::export_secrets;
 /// A bundle that is unpacked in a run directory and ready to launch.
 pub(crate) struct Prepared {
     pub(crate) bundle: BundleId,
-    pub(crate) descriptor: Descriptor,
+    pub(crate) descriptor: ServiceSpec,
     /// Image layers stored on the node that the bundle is allowed to use.
     pub(crate) layers: Vec<Blob>,
     /// Whether an administrator loaded the bundle.

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use conduct_bundle::archive;
 use conduct_bundle::conf::{ConfTexts, bind_mounts, extra_privilege};
 use conduct_model::runtime::StartInstance;
-use conduct_model::{BundleId, Descriptor, Digest, InstanceId, SortedMap};
+use conduct_model::{BundleId, Digest, InstanceId, ServiceSpec, SortedMap};
 use conduct_volumes::disk::change_owner;
 
 use crate::config::RuntimeConfig;
@@ -136,7 +136,7 @@ fn unpack(
 fn read_admitted(
     texts: &ConfTexts,
     admitted: &conduct_model::runtime::Descriptor,
-) -> Result<Descriptor, String> {
+) -> Result<ServiceSpec, String> {
     let mismatch =
         |what: &str| Err(format!("{what} does not match what the cluster accepted; load it again"));
     if admitted.conf_digest != Some(texts.digest()) {
@@ -164,7 +164,7 @@ fn read_admitted(
     }
 }
 
-fn reject_host_access(descriptor: &Descriptor) -> Result<(), RuntimeError> {
+fn reject_host_access(descriptor: &ServiceSpec) -> Result<(), RuntimeError> {
     let mounts = bind_mounts(descriptor).map(|mount| format!("the bind mount {}", mount.path));
     let components = descriptor.components.values();
     let privileges = components.filter_map(|component| extra_privilege(&component.container));

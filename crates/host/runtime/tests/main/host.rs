@@ -354,6 +354,7 @@ impl Host {
                 volumes: SortedMap::new(),
             },
             RuntimeOrder::Start(Box::new(StartInstance {
+                secrets_release: None,
                 instance,
                 bundle,
                 descriptor,

@@ -27,6 +27,7 @@ use conduct_base::route::{Route, read_json};
 use conduct_model::{Digest, SECRET_BYTES_MAX, SecretId};
 use conduct_node::{
     AccessToken, Apply, Claim, Command, NodeType, Object, Objects, Secret, Status, View,
+    rollout_name,
 };
 use conduct_storage::transfers::Transfers;
 use conduct_traffic::domains::routes::is_user_provided;
@@ -125,7 +126,7 @@ async fn backup(
     if let Some(name) = &request.bundle {
         let (_, id) = app.bundle(&client, name).await?;
         let bundle = state.bundles.into_iter().find(|bundle| bundle.id == id);
-        let bundle = bundle.ok_or_else(|| ApiError::conflict("the bundle is being loaded"))?;
+        let bundle = bundle.ok_or_else(|| ApiError::conflict("the release is being uploaded"))?;
         subject = format!("{} {}", bundle.name, id.short());
         state.secrets.retain(|name| bundle.secrets.contains(name));
         state.volumes.retain(|volume| bundle.volumes.contains(&volume.name));
@@ -333,6 +334,15 @@ async fn restore_bundle(
         if saved.claim.is_none() {
             let (view, _) = app.bundle(&client, &key).await?;
             claims::acquire(app, &view, &client, id, false).await?;
+        }
+    }
+
+    // Reverting `conduct down` makes the release before it the current one again.
+    if let Some((project, _)) = view.project_service(id).filter(|_| scale > 0) {
+        let mut applies = view.objects.applies(project);
+        while let Some((&down, _)) = applies.current().filter(|(_, apply)| apply.kind.is_down()) {
+            app.send(Command::delete::<Apply>(&rollout_name(project, down.request))).await?;
+            applies.0.remove(&down);
         }
     }
 

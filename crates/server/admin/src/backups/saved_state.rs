@@ -3,11 +3,13 @@
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use conduct_api::{SavedBundle, SavedObject, SavedState, SavedVolume, Timestamp};
-use conduct_base::app::{loaded_at, name_of};
+use conduct_base::app::loaded_at;
 use conduct_base::clock::wall;
 use conduct_model::runtime::Descriptor;
 use conduct_model::{BundleId, Restart, VolumeId, VolumeUse};
-use conduct_node::{Apply, BundleView, Claim, Object, Objects, Schedule, Secret, View};
+use conduct_node::{
+    Apply, BundleView, Claim, Object, Objects, Schedule, ScheduleControl, Secret, View,
+};
 
 /// Types of cluster objects that backups exclude. Some are only meaningful for this cluster's
 /// nodes. Others are one-time requests that a restore must not repeat, such as a request to delete
@@ -44,6 +46,10 @@ const EXCLUDED_KINDS: &[&str] = &[
 /// cluster's key.
 pub(crate) fn saved_state(view: &View) -> SavedState {
     let mut bundles: Vec<_> = view.bundles.iter().collect();
+    // A restore must not run a one-off job again.
+    bundles.retain(|(_, bundle)| {
+        bundle.descriptor.as_ref().is_none_or(|descriptor| !descriptor.is_one_off)
+    });
     bundles.sort_by_key(|(_, bundle)| loaded_at(bundle));
 
     let objects = view.objects.encoded().filter(|(kind, _, value)| {
@@ -76,12 +82,18 @@ pub(crate) fn saved_state(view: &View) -> SavedState {
 /// Returns a cluster object's value as stored in a backup. For a job schedule, clears any manual
 /// run or cancel request, so that a restore does not repeat it.
 pub(crate) fn saved_value(kind: &str, value: &[u8]) -> Vec<u8> {
-    let schedule = Some(value).filter(|_| kind == Schedule::KIND).and_then(Objects::decode);
     let (triggered_at, cancelled_at) = Default::default();
-    schedule.map_or_else(
-        || value.to_vec(),
-        |schedule| Objects::encode(&Schedule { triggered_at, cancelled_at, ..schedule }),
-    )
+    let clear = |control| ScheduleControl { triggered_at, cancelled_at, ..control };
+    let cleared = match kind {
+        Schedule::KIND => Objects::decode::<Schedule>(value).map(|schedule| {
+            Objects::encode(&Schedule { control: clear(schedule.control), ..schedule })
+        }),
+        ScheduleControl::KIND => {
+            Objects::decode(value).map(|control| Objects::encode(&clear(control)))
+        }
+        _ => None,
+    };
+    cleared.unwrap_or_else(|| value.to_vec())
 }
 
 /// Returns whether backups store cluster objects of this kind. Name and port reservations are not
@@ -94,7 +106,7 @@ pub(crate) fn saved_bundle(view: &View, id: BundleId, bundle: &BundleView) -> Sa
     let descriptor = bundle.descriptor.as_deref();
     SavedBundle {
         id,
-        name: name_of(bundle).to_owned(),
+        name: bundle.display_name(),
         scale: bundle.desired.map(|desired| desired.scale),
         affinity: bundle.desired.and_then(|desired| desired.affinity),
         claim: view.objects.get::<Claim>(&id.to_string()).map(|claim| claim.epoch),

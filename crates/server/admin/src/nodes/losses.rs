@@ -151,7 +151,7 @@ impl Layout {
             let is_job = descriptor.restart == Restart::Never;
             let keeps_running = descriptor.keeps_running();
             for instance in bundle.instances.values().filter(|instance| instance.active) {
-                let key = (descriptor.name.clone(), descriptor.system.name.to_string());
+                let key = (descriptor.display_name(), descriptor.system.name.to_string());
                 let service = services.entry(key).or_default();
                 service.instances.push((instance.node, keeps_running));
                 let standbys = descriptor.volumes.iter().map(|used| {

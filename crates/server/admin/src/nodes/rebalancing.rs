@@ -3,7 +3,7 @@
 use axum::Json;
 use conduct_api as api;
 use conduct_api::{Done, paths};
-use conduct_base::app::{App, current_view, host_of, name_of};
+use conduct_base::app::{App, current_view, host_of};
 use conduct_base::client::{Client, Role};
 use conduct_base::error::ApiError;
 use conduct_base::node::random_id;
@@ -39,12 +39,7 @@ pub fn routes() -> Vec<Route> {
 fn describe_moves(view: &View, moves: &[Move]) -> List<api::Move> {
     let describe = |planned: &Move| api::Move {
         bundle: planned.bundle.to_string(),
-        bundle_name: view
-            .bundles
-            .get(&planned.bundle)
-            .map(|bundle| name_of(bundle))
-            .unwrap_or_default()
-            .to_owned(),
+        service: view.display_name_of(planned.bundle).unwrap_or_default(),
         instance: planned.instance.to_string(),
         from: host_of(view, planned.from),
         to: host_of(view, planned.to),

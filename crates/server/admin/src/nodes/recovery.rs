@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use axum::Json;
 use conduct_api::{LateChange, NodeStateSummary, Survey, SurveyedNode, Timestamp, paths};
-use conduct_base::app::{App, host_of, name_of};
+use conduct_base::app::{App, host_of};
 use conduct_base::client::Role;
 use conduct_base::error::ApiError;
 use conduct_base::openapi::List;
@@ -87,7 +87,7 @@ async fn survey(app: App) -> Result<Json<Survey>, ApiError> {
     Ok(Json(Survey {
         voters_epoch: view.voters_epoch,
         bundles_without_archive: lost
-            .map(|(id, bundle)| format!("{} {}", name_of(bundle), id.short()))
+            .map(|(id, bundle)| format!("{} {}", bundle.display_name(), id.short()))
             .collect(),
         unreachable_volumes: volumes.map(|(id, _)| id.to_string()).collect(),
         nodes: nodes

@@ -17,7 +17,7 @@ export const eventTable = (events) =>
     {
       title: "What happened",
       cell: ({ bundleId, description }) =>
-        html`${bundleId && html`<${BundleLink} id=${bundleId} />: `}${plain(description.replace(/ (bundle|instance|requestId)=\S+/g, ""))}`,
+        html`${bundleId && html`<${BundleLink} id=${bundleId} />: `}${plain(description.replace(/ (release|instance|requestId)=\S+/g, ""))}`,
     },
     { title: "Reported by", isMinor: true, cell: (event) => html`<${NodeLink} ...${event} />` },
   ]);
@@ -33,8 +33,8 @@ export function EventsOf({ bundles }) {
 export function EventsView() {
   const search = queryValue("search");
   const events = queryValue("show") === "all" ? state.events : withoutDetails(state.events);
-  const found = events.filter(({ description, host, bundleId }) =>
-    matches(search, description, host, state.bundles.get(bundleId ?? "")?.attributes.bundleName ?? ""));
+  const found = events.filter(({ description, host, service }) =>
+    matches(search, description, host, service ?? ""));
   return html`<${Heading} title="Events" about="The newest events of all nodes">
       <${Filter} label="Filter events" />
       <${Choice} label="Events to show" field="show" options=${{ "": "Main events", all: "All events" }} />

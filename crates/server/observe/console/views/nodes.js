@@ -3,7 +3,7 @@
 import * as api from "../api.js";
 import { ago, bytes, compare, count, list, matches, name, plain, urlHost } from "../format.js";
 import { bundleHref, queryValue } from "../router.js";
-import { connect, currentBundles, instanceStatus, nodeStatus, unreachableNodes, sleep, state } from "../state.js";
+import { connect, currentBundles, displayName, instanceStatus, nodeStatus, sleep, state, unreachableNodes } from "../state.js";
 import { useRef } from "../vendor/hooks.js";
 import { Badge, Empty, Failure, Filter, Heading, Icon, Meter, NodeLink, Section, html, lines, table, useLoaded, usePage } from "../widgets.js";
 
@@ -137,7 +137,7 @@ function Card({ node, about, load }) {
       ${instances.slice(0, INSTANCES_SHOWN).map(({ bundle, instance }) => {
         const { tone, label } = instanceStatus(instance);
         return html`<li><a href=${bundleHref(bundle.bundleId)} title=${label}>
-          <${Icon} tone=${tone} />${name(bundle.attributes.bundleName)}<span class="unseen">, ${label}</span>
+          <${Icon} tone=${tone} />${name(displayName(bundle))}<span class="unseen">, ${label}</span>
         </a></li>`;
       })}
       ${instances.length > INSTANCES_SHOWN && html`<li class="muted">and ${instances.length - INSTANCES_SHOWN} more</li>`}

@@ -47,7 +47,7 @@ export function ProjectView({ id, tab = "" }) {
 }
 
 /** @type {Record<Api.ServiceProgress, import("../state.js").Status["tone"]>} */
-const PROGRESS_TONES = { waiting: "idle", starting: "busy", replacing: "busy", done: "good" };
+const PROGRESS_TONES = { paused: "warning", waiting: "idle", starting: "busy", replacing: "busy", done: "good" };
 
 /** Shows the progress of an unfinished or failed release. @param {{release: Api.ProjectRelease}} props */
 function Progress({ release }) {
@@ -125,12 +125,12 @@ function Releases({ project }) {
       return html`<li key=${release.id} class="stack">
         <div class="heading">
           <div>
-            <div class="row"><h2>Release ${number}${rollbackTo && `, rollback to ${rollbackTo}`}</h2><${Badge} ...${releaseStatus(release)} /></div>
+            <div class="row"><h2>Release ${number}${rollbackTo && `, rollback to ${rollbackTo}`}</h2><${Badge} ...${releaseStatus(release)} />${release.monitoring === "running" && html`<${Badge} tone="idle" label="monitoring" />`}</div>
             <p class="muted"><${Time} time=${startedAt} /> by ${name(by)}${took}${commit && html` · commit <code>${name(commit)}</code>`}</p>
           </div>
           ${release === current
             ? html`<span class="muted">Current</span>`
-            : release.state === "succeeded" && html`<${ActionButton} action=${rollBackProject(project, release)} />`}
+            : release.state === "succeeded" && release.kind !== "down" && html`<${ActionButton} action=${rollBackProject(project, release)} />`}
         </div>
         ${release.failure && html`<p class="notice bad"><${Icon} tone="bad" /><span><${Outcome} release=${release} /></span></p>`}
         <${Changes} changes=${changesOf(release)} />
@@ -139,7 +139,9 @@ function Releases({ project }) {
   </ol>`;
 }
 
-/** @type {(release: Api.ProjectRelease) => Api.ComposeChange[]} */
+/** @typedef {Omit<Api.ComposeChange, "consequences" | "isDisruptive"> & Partial<Api.ComposeChange>} Change */
+
+/** @type {(release: Api.ProjectRelease) => Change[]} */
 const changesOf = ({ services, removed, secrets }) => [
   ...services.filter(({ action }) => action !== "keep").map(({ action, name, image, replicas, changes }) => {
     // A rollback lists no changes.
@@ -147,16 +149,20 @@ const changesOf = ({ services, removed, secrets }) => [
     const details = action === "create" || changes.length === 0 ? result : changes;
     return { action, kind: "service", name, details };
   }),
+  ...services.filter(({ isRestarted }) => isRestarted).map(({ name }) => ({ action: "restart", kind: "service", name, details: [] })),
   ...removed.map((name) => ({ action: "remove", kind: "service", name, details: [] })),
   ...secrets.map((name) => ({ action: "set", kind: "secret", name, details: [] })),
 ];
 
-/** Lists a release's changes, like `conduct diff`. @param {{changes: Api.ComposeChange[]}} props */
+/** Lists a release's changes, like `conduct diff`. @param {{changes: Change[]}} props */
 export const Changes = ({ changes }) =>
   html`<ul class="changes">
     ${changes.map((change) => html`<li>
       <span>${sentence(change.action)} ${change.kind} <strong>${name(change.name)}</strong></span>
-      <ul>${change.details.map((detail) => html`<li><code>${plain(detail)}</code></li>`)}</ul>
+      <ul>
+        ${change.details.map((detail) => html`<li><code>${plain(detail)}</code></li>`)}
+        ${change.consequences?.map((text) => html`<li>${change.isDisruptive ? html`<strong>${sentence(text)}</strong>` : sentence(text)}</li>`)}
+      </ul>
     </li>`)}
     ${changes.length === 0 && html`<li class="muted">Nothing has changed.</li>`}
   </ul>`;

@@ -2,7 +2,7 @@
 
 import { matches, name, shortId } from "../format.js";
 import { bundleHref, nodeHref, projectHref, rolloutHref, serviceHref } from "../router.js";
-import { allServices, bundleStatus, currentBundles, instanceStatus, nodeStatus, openRollouts, projectStatus, rolloutStatus, serviceStatus, state } from "../state.js";
+import { allServices, bundleStatus, currentBundles, displayName, instanceStatus, nodeStatus, openRollouts, projectStatus, rolloutStatus, serviceStatus, state } from "../state.js";
 import { useEffect, useRef, useState } from "../vendor/hooks.js";
 import { Badge, html } from "../widgets.js";
 
@@ -14,8 +14,9 @@ function* find(search) {
     if (matches(search, project.name)) yield { kind: "Project", title: project.name, href: projectHref(project.name), status: projectStatus(project) };
   }
   for (const { project, service, id } of allServices()) {
-    if (matches(search, id, service.image ?? "")) {
-      yield { kind: "Service", title: id, href: serviceHref(project.name, service.name), status: serviceStatus(service) };
+    const title = `${project.name}/${service.name}`;
+    if (matches(search, id, title, service.image ?? "")) {
+      yield { kind: "Service", title, href: serviceHref(project.name, service.name), status: serviceStatus(service) };
     }
   }
   for (const bundle of currentBundles()) {
@@ -34,7 +35,7 @@ function* find(search) {
   }
   for (const { bundle, instance } of search.length >= 4 ? [...state.instances.values()].flat() : []) {
     if (instance.instance.startsWith(search)) {
-      yield { kind: "Instance", title: `${bundle.attributes.bundleName} on ${instance.host}`, href: bundleHref(bundle.bundleId), status: instanceStatus(instance) };
+      yield { kind: "Instance", title: `${displayName(bundle)} on ${instance.host}`, href: bundleHref(bundle.bundleId), status: instanceStatus(instance) };
     }
   }
 }

@@ -278,7 +278,7 @@ pub(super) fn otlp_traces(spans: &[Arc<TraceSpan>], host: &str) -> String {
     };
 
     let spans = spans.iter().map(|span| {
-        let bundle = (!span.bundle.is_empty()).then(|| attribute("conduct.bundle", &span.bundle.as_str().into()));
+        let bundle = (!span.bundle.is_empty()).then(|| attribute("conduct.service", &span.bundle.as_str().into()));
         format!(
             r#"{{"traceId":"{:032x}","spanId":"{:016x}","parentSpanId":"{}","name":{},"kind":{},"startTimeUnixNano":"{}","endTimeUnixNano":"{}","status":{{"code":{}}},"attributes":{}}}"#,
             span.trace, span.id, span.parent.map(|parent| format!("{parent:016x}")).unwrap_or_default(), string(&span.name),

@@ -15,7 +15,7 @@ use conduct_base::app::{App, host_of};
 use conduct_base::clock;
 use conduct_base::first_voter::{RECONCILE_INTERVAL, retry_delay};
 use conduct_base::log::DaemonLog;
-use conduct_ingress::Tracer;
+use conduct_ingress::{SpanKind, TraceSpan, Tracer};
 use conduct_io::tasks::{lock, spawn_blocking, supervise};
 use conduct_model::{BundleId, SortedMap};
 use conduct_node::{EventKind, View};
@@ -183,7 +183,7 @@ impl Forwarder {
             let view = self.app.node.latest_view();
             let target = self.target.clone();
             let name_of = move |id| {
-                Some(bundle_name(&view, Some(id)))
+                Some(display_name(&view, Some(id)))
                     .filter(|name| target.wants(LogContent::Logs, name))
             };
             match with_spool(spool, |spool| Ok((spool.collect(name_of)?, spool.dropped()))).await {
@@ -300,7 +300,7 @@ impl Forwarder {
 
         let bundle = match &event.kind {
             EventKind::BundleAdded { name } => name.clone(),
-            _ => bundle_name(view, event.bundle),
+            _ => display_name(view, event.bundle),
         };
         let line =
             self.target.wants(LogContent::Events, &bundle).then(|| event_line(view, event))?;
@@ -374,12 +374,13 @@ impl Forwarder {
                 }
             }
 
+            let view = self.app.node.latest_view();
+            name_services(&view, &mut spans);
             spans.retain(|span| self.target.wants(LogContent::Traces, &span.bundle));
             if spans.is_empty() {
                 continue;
             }
 
-            let view = self.app.node.latest_view();
             let json = formats::otlp_traces(&spans, &host_of(&view, view.node));
             match self.send(&mut connection, Batch::Spans(json)).await {
                 Ok(_) => self.update_status(|status| {
@@ -444,10 +445,23 @@ impl Forwarder {
     }
 }
 
+/// Adds the service to the spans of ingress requests. The ingress knows only bundle names.
+fn name_services(view: &View, spans: &mut [Arc<TraceSpan>]) {
+    let mut names: SortedMap<String, String> = SortedMap::new();
+    for span in spans {
+        if !matches!(span.kind, SpanKind::Internal) && !span.bundle.is_empty() {
+            let span = Arc::make_mut(span);
+            let service =
+                names.entry(span.bundle.clone()).or_insert_with(|| view.display_name(&span.bundle));
+            span.name = format!("{} {service}", span.name);
+            span.bundle.clone_from(service);
+        }
+    }
+}
+
 /// Returns the bundle's name, or an empty string if it is no longer loaded.
-fn bundle_name(view: &View, id: Option<BundleId>) -> String {
-    id.and_then(|id| Some(view.bundles.get(&id)?.descriptor.as_ref()?.name.clone()))
-        .unwrap_or_default()
+fn display_name(view: &View, id: Option<BundleId>) -> String {
+    id.and_then(|id| view.display_name_of(id)).unwrap_or_default()
 }
 
 fn instance_records(batch: &mut SpoolBatch, host: &str) -> Vec<Record> {

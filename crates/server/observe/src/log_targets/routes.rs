@@ -20,7 +20,7 @@ use conduct_base::openapi::List;
 use conduct_base::peers::{query_nodes, reachable};
 use conduct_base::route::Route;
 use conduct_base::secrets_key::SecretsKey;
-use conduct_model::{RequestId, SortedMap, WallTime};
+use conduct_model::{RequestId, SortedMap, WallTime, to_bundle_name};
 use conduct_node::{Command, Object, Secret, View, matches};
 use conduct_traffic::services::locator::service_endpoints;
 use serde::{Deserialize, Serialize};
@@ -101,7 +101,10 @@ impl LogTarget {
     pub(crate) fn wants(&self, content: LogContent, bundle: &str) -> bool {
         let LogTargetSettings { content: wanted, bundles, .. } = &self.settings;
         wanted.contains(&content)
-            && (bundles.is_empty() || bundles.iter().any(|pattern| matches(pattern, bundle)))
+            && (bundles.is_empty()
+                || bundles.iter().any(|pattern| {
+                    matches(pattern, bundle) || matches(pattern, &to_bundle_name(bundle))
+                }))
     }
 }
 
@@ -182,7 +185,10 @@ fn validate(settings: &mut LogTargetSettings, access: &LogTargetAccess) -> Resul
 
     let checks = [
         (settings.trace_percent > 100, "the trace sampling rate must be between 0 and 100%"),
-        (settings.bundles.len() > PATTERNS_MAX, "a log target can have at most 64 bundle patterns"),
+        (
+            settings.bundles.len() > PATTERNS_MAX,
+            "a log target can have at most 64 service patterns",
+        ),
         (
             protocol == LogProtocol::Syslog && !access.headers.is_empty(),
             "syslog does not support headers",
@@ -210,7 +216,7 @@ async fn remove_target(
     if LogTarget::all(&*app.view().await?).get(&name).is_some_and(|target| target.origin.is_none())
     {
         return Err(ApiError::conflict(format_args!(
-            "{name} is the in-cluster log store\nto remove it, stop its bundle"
+            "{name} is the in-cluster log store\nto remove it, stop its service"
         )));
     }
     remove::<LogTarget>(&app, client, "remove the log target", &name).await

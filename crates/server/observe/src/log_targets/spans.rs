@@ -33,7 +33,7 @@ fn span(view: &View, event: &Event) -> Option<TraceSpan> {
     let start = |millis: u64, is_error| {
         let bundle = event.bundle?;
         let instance = event.instance?;
-        let name = &view.bundles.get(&bundle)?.descriptor.as_ref()?.name;
+        let name = view.display_name_of(bundle)?;
         let started_at = WallTime::from_millis(event.at.as_millis().saturating_sub(millis));
         // Include rollouts that have just finished: the view may be newer than the event.
         let mut rollouts = view
@@ -50,7 +50,7 @@ fn span(view: &View, event: &Event) -> Option<TraceSpan> {
             parent: rollout.map(root),
             kind: SpanKind::Internal,
             name: format!("start {name}"),
-            bundle: name.clone(),
+            bundle: name,
             start: time(started_at),
             end: time(event.at),
             is_error,
@@ -71,13 +71,14 @@ fn span(view: &View, event: &Event) -> Option<TraceSpan> {
                 .into_iter()
                 .find(|candidate| candidate.id == rollout.id)?
                 .request;
+            let service = view.display_name(&request.service);
             Some(TraceSpan {
                 trace: rollout.id.as_u128(),
                 id: root(rollout.id),
                 parent: None,
                 kind: SpanKind::Internal,
-                name: format!("rollout {}", request.service),
-                bundle: request.service,
+                name: format!("rollout {service}"),
+                bundle: service,
                 start: time(request.at.min(event.at)),
                 end: time(event.at),
                 is_error: rollout.stage != Stage::Ended(RolloutResult::Succeeded),

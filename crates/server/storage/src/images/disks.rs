@@ -46,10 +46,10 @@ async fn report(app: App, client: Client) -> Result<(HeaderMap, Json<DiskReport>
 }
 
 fn services(view: &View) -> Vec<ServiceImages> {
-    let mut all: SortedMap<&str, (u32, SortedSet<Blob>)> = SortedMap::new();
+    let mut all: SortedMap<String, (u32, SortedSet<Blob>)> = SortedMap::new();
     let mut users: SortedMap<Blob, SortedSet<&str>> = SortedMap::new();
     for release in view.bundles.values().filter_map(|bundle| bundle.descriptor.as_deref()) {
-        let (releases, layers) = all.entry(&release.name).or_default();
+        let (releases, layers) = all.entry(release.display_name()).or_default();
         *releases += 1;
         layers.extend(&release.layers);
         release
@@ -60,7 +60,7 @@ fn services(view: &View) -> Vec<ServiceImages> {
 
     let with_layers = all.into_iter().filter(|(_, (_, layers))| !layers.is_empty());
     let services = with_layers.map(|(name, (releases, layers))| ServiceImages {
-        name: name.to_owned(),
+        name,
         releases,
         bytes: Blob::total_bytes(&layers),
         own_bytes: Blob::total_bytes(layers.iter().filter(|layer| users[layer].len() == 1)),

@@ -136,7 +136,7 @@ async fn fetch_layers(app: App, client: Client, body: Body) -> Result<Response, 
     let LayersRequest { layers, source } = read_json(body, BODY_BYTES_MAX).await?;
     if layers.len() > Blob::LAYERS_MAX {
         return Err(ApiError::malformed(format!(
-            "a bundle can have at most {} layers",
+            "a service can have at most {} layers",
             Blob::LAYERS_MAX
         )));
     }

@@ -71,7 +71,7 @@ impl StagingArea {
         for layer in layers {
             if !self.has(access, *layer) || !self.transfers.adopt(*layer)? {
                 let text = format!(
-                    "the bundle needs layer {}, which is not on this node\nload the image by its name",
+                    "the release needs layer {}, which is not on this node\nload the image by its name",
                     layer.digest.short()
                 );
                 return Err(ApiError::new(StatusCode::CONFLICT, LAYERS_MISSING, text));

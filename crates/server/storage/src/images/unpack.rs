@@ -96,6 +96,25 @@ async fn unpack(
     Ok(Json(response))
 }
 
+/// Waits until the nodes that run a service have unpacked the images of its new release.
+pub async fn wait_until_unpacked(
+    app: &App,
+    client: &Client,
+    bundle: &str,
+    stops_first: bool,
+) -> Result<(), ApiError> {
+    loop {
+        let query = Query(UnpackQuery { stops_first });
+        let status = unpack(app.clone(), client.clone(), Path(bundle.to_owned()), query).await?;
+        if let Some(failure) = status.failures.first() {
+            return Err(ApiError::conflict(format!("could not unpack the image on {failure}")));
+        }
+        if status.busy.is_empty() {
+            return Ok(());
+        }
+    }
+}
+
 type Outcome = SetOnce<(Result<(), String>, Instant)>;
 
 #[derive(Default)]

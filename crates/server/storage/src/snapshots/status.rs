@@ -2,7 +2,7 @@
 //! volume, this is the snapshot policy, the [`SnapshotStatus`], and how much data would be lost if
 //! the volume's node failed permanently.
 
-use conduct_base::app::{host_of, name_of};
+use conduct_base::app::host_of;
 use conduct_model::{BundleId, NodeKey, SnapshotPolicy, TimeSpan, VolumeEpoch, VolumeId, WallTime};
 use conduct_node::{BundleView, InstanceState, Object, Status, View};
 use serde::{Deserialize, Serialize};
@@ -129,7 +129,9 @@ pub(crate) fn possible_loss(view: &View, volume: &VolumeId) -> Option<(String, b
     let lost = if has_snapshot { "all writes since its last snapshot" } else { "all its data" };
     let loss = format!("{nodes}, it loses {lost}");
 
-    let Some((.., policy)) = snapshot_policy(view, volume) else {
+    let is_used =
+        |id: &BundleId| view.bundles[id].scale() > 0 || !view.inactive_releases().contains(id);
+    let Some((.., policy)) = snapshot_policy(view, volume).filter(|(id, ..)| is_used(id)) else {
         return Some((format!("{loss}. No snapshots are taken while no service uses it"), false));
     };
     let Some(every) = policy.every else {
@@ -174,7 +176,7 @@ pub fn with_advice(view: &View, bundle: &BundleView, problem: String) -> String 
     let mut used =
         used.map(|(system, name)| VolumeId { system: system.name.clone(), name: name.clone() });
     let named = used.find(|volume| problem.starts_with(&format!("the volume {volume} is ")));
-    match named.and_then(|volume| advice(view, &volume, name_of(bundle))) {
+    match named.and_then(|volume| advice(view, &volume, &bundle.display_name())) {
         Some(advice) => format!("{problem}. {advice}"),
         None => problem,
     }
@@ -210,7 +212,7 @@ fn advice(view: &View, id: &VolumeId, service: &str) -> Option<String> {
         Some((at, _)) => format!("use an earlier copy: {restore} --copy {}", at.epoch),
         None => format!(
             "no reachable node has a snapshot. To start without data: conduct stop {service}, \
-             conduct volume remove {id}, conduct run {service}"
+             conduct volume remove {id}, conduct start {service}"
         ),
     };
 

@@ -359,7 +359,7 @@ impl Job<'_> {
                 .update(self.volume, |state| state.pause_timed_out_at = Some(clock::wall()));
             anyhow!(
                 "the files that changed could not be read within a pause of {limit}; raise \
-                 snapshots.pause in bundle.conf, or write a dump in the before command and set \
+                 the volume's snapshots.pause, or write a dump in the before command and set \
                  pause = off"
             )
         })?

@@ -22,7 +22,7 @@ use conduct_io::tasks::spawn_blocking;
 use conduct_model::{Blob, Digest};
 use conduct_net::Sender;
 use conduct_node::NodeType;
-use conduct_runtime::{LayerJob, Layers, has_named_device};
+use conduct_runtime::{LayerJob, Layers, has_device};
 use conduct_volumes::ids::portable_ids;
 use serde::{Deserialize, Serialize};
 
@@ -84,7 +84,7 @@ impl PeerRequest for FindPaths {
     async fn handle(self, _: &App, _: Sender) -> anyhow::Result<Vec<String>> {
         let rejects_symlinks = self.rejects_symlinks;
         let is_present = move |name: &String| match fs::read_dir(name) {
-            _ if !name.starts_with('/') => has_named_device(name),
+            _ if !name.starts_with('/') => has_device(name),
             _ if rejects_symlinks && Path::new(name).ancestors().any(Path::is_symlink) => false,
             Ok(mut entries) => entries.next().is_some(),
             Err(_) => Path::new(name).exists(),

@@ -191,6 +191,27 @@ async fn change(
     }
 }
 
+/// Creates a volume and waits until it is ready. Returns the host that stores it.
+pub async fn create(
+    app: &App,
+    client: Client,
+    name: String,
+    options: VolumeChange,
+) -> Result<String, ApiError> {
+    let id = allowed_id(&client, &name)?;
+    let creation = VolumeChange { action: api::VolumeAction::Create, ..options };
+    let mut views = app.node.views();
+    let mut volume = change(app.clone(), client, Path(name), Json(creation)).await?.0;
+    while volume.copy.is_none() && volume.next_copy.is_some() {
+        views.changed().await.map_err(ApiError::internal)?;
+        volume = describe(&*app.view().await?, &id);
+    }
+
+    let reason = volume.failure.unwrap_or(volume.state);
+    let host = volume.copy.map(|copy| copy.host);
+    host.ok_or_else(|| ApiError::conflict(format!("could not create the volume {id}: {reason}")))
+}
+
 /// Validates a request to change a volume. Returns the action to perform and its description for
 /// the audit log.
 fn parse_action(
@@ -303,7 +324,7 @@ fn describe(view: &View, id: &VolumeId) -> api::Volume {
             .filter(|(id, instance)| instance.active && volume.assigned.contains(id));
         Some(VolumeUser {
             bundle_id: bundle_id.to_string(),
-            name: descriptor.name.clone(),
+            name: descriptor.display_name(),
             scale: bundle.desired.map_or(0, |desired| desired.scale),
             ready: ready.count() as u32,
         })

@@ -111,7 +111,7 @@ fn describe_domain(
     view: &View,
     certificates: &CertificateSet,
     name: &HostPattern,
-    services: &SortedSet<&str>,
+    services: &SortedSet<String>,
 ) -> Domain {
     let active = certificates.active_for(name);
     let needs_acme = needs_acme(certificates, name);
@@ -122,7 +122,7 @@ fn describe_domain(
     Domain {
         id: name.to_string(),
         url: if port == 443 { format!("https://{name}") } else { format!("https://{name}:{port}") },
-        services: services.iter().map(ToString::to_string).collect(),
+        services: services.iter().cloned().collect(),
         source: active.map(|certificate| certificate.source),
         issuer: active.map(|certificate| certificate.issuer.clone()),
         expires_at: active.map(|certificate| Timestamp(certificate.expires_at)),

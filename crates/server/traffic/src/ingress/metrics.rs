@@ -5,6 +5,7 @@ use std::time::{Duration, Instant};
 
 use conduct_ingress::{LATENCY_BUCKETS_MICROS, MetricsDelta, RequestStats};
 use conduct_model::SortedMap;
+use conduct_node::View;
 use conduct_routing::RoutingTable;
 use prometheus_client::collector::Collector;
 use prometheus_client::encoding::{DescriptorEncoder, NoLabelSet};
@@ -27,7 +28,7 @@ struct Totals {
 
 #[derive(Debug)]
 struct Release {
-    bundle: String,
+    service: String,
     digest: String,
     counts: RequestStats,
     unrouted_since: Option<Instant>,
@@ -36,7 +37,7 @@ struct Release {
 /// HTTP request totals of one release since the daemon started.
 #[derive(Debug)]
 pub struct RequestCounts {
-    pub bundle: String,
+    pub service: String,
     /// Short ID of the release.
     pub digest: String,
     pub requests: u64,
@@ -55,7 +56,7 @@ impl RequestMetrics {
             .register_collector(Box::new(RequestMetrics(Arc::clone(&self.0))));
     }
 
-    pub fn sync_releases(&self, table: &RoutingTable) {
+    pub fn sync_releases(&self, view: &View, table: &RoutingTable) {
         let releases = &mut self.totals().releases;
         let now = Instant::now();
         releases.retain(|_, release| {
@@ -69,9 +70,10 @@ impl RequestMetrics {
             // Use the short digest, for consistency with other series.
             let digest =
                 id.split('-').map(|part| format!("{part:.7}")).collect::<Vec<_>>().join("-");
-            let bundle = name.to_string();
+            let loaded = view.bundles_by_display_id(id).find_map(|id| view.display_name_of(id));
+            let service = loaded.unwrap_or_else(|| name.to_string());
             let counts = RequestStats::default();
-            releases.insert(id.clone(), Release { bundle, digest, counts, unrouted_since: None });
+            releases.insert(id.clone(), Release { service, digest, counts, unrouted_since: None });
         }
     }
 
@@ -89,8 +91,8 @@ impl RequestMetrics {
     }
 
     pub fn request_counts(&self) -> Vec<RequestCounts> {
-        let counts = |Release { bundle, digest, counts, .. }: &Release| RequestCounts {
-            bundle: bundle.clone(),
+        let counts = |Release { service, digest, counts, .. }: &Release| RequestCounts {
+            service: service.clone(),
             digest: digest.clone(),
             requests: counts.requests(),
             errors: counts.errors,
@@ -104,7 +106,7 @@ impl Collector for RequestMetrics {
         let Totals { releases, rejected } = &*self.totals();
         let series = || {
             releases.values().map(|release| {
-                ([("bundle", &*release.bundle), ("digest", &*release.digest)], release.counts)
+                ([("service", &*release.service), ("digest", &*release.digest)], release.counts)
             })
         };
 

@@ -29,7 +29,7 @@ use crate::ingress::metrics::RequestMetrics;
 use crate::ingress::startup::STARTUP_TIMEOUT;
 use crate::services::network::{PublicPorts, is_host_unreachable, public_ips};
 use crate::services::network_routes::host_tcp_ports;
-use crate::services::proxies::{exposed_endpoints_of, node_ports};
+use crate::services::proxies::{describe_conflict, exposed_endpoints_of, node_ports};
 
 /// How long the ingress keeps queuing requests when a service has no ready instance and none
 /// appears to be on the way. A service can briefly look like this between the steps of replacing an
@@ -110,7 +110,7 @@ pub(super) async fn publish_desired_state(
         changes.iter_mut().for_each(|(bundle, changed)| tracker.update(&view, bundle, changed));
         let reserved = node_ports(&app.settings, !next.domains.is_empty());
         if sources.update(&mut table, changes, &reserved) {
-            app.extension::<RequestMetrics>().sync_releases(&table);
+            app.extension::<RequestMetrics>().sync_releases(&view, &table);
             is_sent = false;
         }
         routing = Routing { table, ..next };
@@ -369,7 +369,8 @@ fn missing_services(view: &View) -> Vec<&str> {
 
 /// Logs a route conflict and records an event on each affected bundle.
 async fn report_conflict(node: &NodeHandle, view: &View, conflict: &RouteConflict) {
-    tracing::warn!("{conflict}");
+    let message = describe_conflict(view, conflict);
+    tracing::warn!("{message}");
     let is_affected = |bundle: &BundleView| {
         let descriptor = bundle.descriptor.as_deref();
         descriptor.is_some_and(|descriptor| conflict.affects(&descriptor.name))
@@ -378,8 +379,7 @@ async fn report_conflict(node: &NodeHandle, view: &View, conflict: &RouteConflic
     let affected_ids: Vec<BundleId> = affected.map(|(id, _)| *id).collect();
 
     for bundle in affected_ids {
-        let what = conflict.to_string();
         // Fails only during daemon shutdown.
-        let _ = node.command(random_id(), Command::Note { bundle, message: what }).await;
+        let _ = node.command(random_id(), Command::Note { bundle, message: message.clone() }).await;
     }
 }

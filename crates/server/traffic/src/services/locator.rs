@@ -12,7 +12,7 @@ use axum::response::{IntoResponse, Response};
 use conduct_access::claims::Grant;
 use conduct_api::{Frame, ServiceHost, quoted};
 use conduct_base::app::{App, PerView};
-use conduct_base::client::{ANYONE, Author, Client, Role};
+use conduct_base::client::{ANYONE, Client, Role};
 use conduct_base::error::{ApiError, plain};
 use conduct_base::feed::{Change, ChangeDetector, compare_bundles, json_frame};
 use conduct_base::node::random_id;
@@ -243,9 +243,7 @@ async fn hosts_for(
     // Use a fresh view, because an instance can send a request as soon as it starts.
     let view = app.view().await?;
     let tokens = view.objects.iter::<AccessToken>().map(|(_, token)| token);
-    // A trigger token represents the administrator who created the trigger, not a team.
-    let teams =
-        tokens.filter(|token| token.role == Role::Deploy && token.created_by != Author::TRIGGER);
+    let teams = tokens.filter(|token| token.role == Role::Deploy);
     let excluded = teams.map(|token| token.scopes).filter(|scopes| {
         !scopes
             .iter()

@@ -17,7 +17,7 @@ use conduct_base::openapi::List;
 use conduct_base::peers::reachable;
 use conduct_base::route::Route;
 use conduct_base::settings::Settings;
-use conduct_bundle::conf::check_network_name;
+use conduct_bundle::rules::check_network_name;
 use conduct_model::runtime::{ClaimedName, Descriptor};
 use conduct_model::{
     NetworkKind, Networking, NodeKey, PortScope, SortedSet, SystemName, Transport,
@@ -66,7 +66,7 @@ fn attached_services(
         service.networking.networks.get(network) == Some(&NetworkKind::External)
             && is_visible(service)
     });
-    users.map(|service| service.name.clone()).collect::<SortedSet<_>>().into_iter().collect()
+    users.map(Descriptor::display_name).collect::<SortedSet<_>>().into_iter().collect()
 }
 
 /// Lists shared networks. A client with a scoped token sees only the networks that its projects may

@@ -29,7 +29,7 @@ use conduct_model::runtime::{ClaimedName, Descriptor, Endpoint};
 use conduct_model::{BundleId, SortedMap, SortedSet, Strategy, Transport};
 use conduct_net::Sender;
 use conduct_node::{Command, View};
-use conduct_routing::{EndpointId, ExposedEndpoint, RoutingTable, Share};
+use conduct_routing::{EndpointId, ExposedEndpoint, RouteConflict, RoutingTable, Share};
 use conduct_runtime::conflicting_listener;
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -220,8 +220,11 @@ fn exposed_endpoint(
         is_wanted: view.bundles[&id].scale() > 0,
         is_awaited: false,
         share: traffic_share(view, id)
-            .or_else(|| view.autoscaling(descriptor)?.request_millis.map(|_| Share::default())),
-        rate_limit: view.objects.get(&descriptor.name),
+            .or_else(|| descriptor.service().map(|_| Share::default()))
+            .or_else(|| {
+                view.objects.autoscaling(descriptor)?.request_millis.map(|_| Share::default())
+            }),
+        rate_limit: view.objects.rate_limit(descriptor),
     })
 }
 
@@ -252,12 +255,20 @@ pub(crate) fn node_ports(settings: &Settings, has_domains: bool) -> SortedSet<No
     own.chain(public).filter_map(NonZeroU16::new).collect()
 }
 
+/// Describes a route conflict. Only plain bundles have endpoint names that users know.
+pub(crate) fn describe_conflict(view: &View, conflict: &RouteConflict) -> String {
+    conflict.describe(&|endpoint| {
+        let name = view.display_name(endpoint.bundle.as_str());
+        if name == endpoint.bundle.as_str() { endpoint.to_string() } else { name }
+    })
+}
+
 /// Returns a message for each route, port or name that a bundle claims but another bundle owns.
 pub fn describe_conflicts(view: &View, bundle: &Descriptor, settings: &Settings) -> Vec<String> {
     let table = RoutingTable::new(&exposed_endpoints(view, false), &reserved_ports(view, settings));
     let conflicts = table.conflicts.iter().filter(|conflict| conflict.affects(&bundle.name));
     conflicts
-        .map(ToString::to_string)
+        .map(|conflict| describe_conflict(view, conflict))
         .chain(view.owners().conflicts(bundle).into_iter().map(|(_, message)| message))
         .collect()
 }

@@ -5,7 +5,7 @@ use axum::Json;
 use axum::extract::Path;
 use conduct_api as api;
 use conduct_api::{Done, paths, quoted};
-use conduct_base::app::{App, current_view, find_service, name_of};
+use conduct_base::app::{App, current_view, find_service, name_of, reject_project_service};
 use conduct_base::audit::changes::change;
 use conduct_base::client::{Client, Role};
 use conduct_base::error::ApiError;
@@ -32,11 +32,11 @@ pub fn routes() -> Vec<Route> {
 
 async fn list_limits(app: App, client: Client) -> Result<List<api::RateLimit>, ApiError> {
     let view = app.view().await?;
-    let visible = view.objects.iter().filter(|(name, _)| client.can_see(name));
+    let visible = view.objects.rate_limits().filter(|(name, _)| client.can_see(name));
     Ok(List(
         visible
             .map(|(name, RateLimit { per_client, per_service })| api::RateLimit {
-                id: name.to_owned(),
+                id: view.display_name(name),
                 per_client,
                 per_service,
             })
@@ -50,7 +50,12 @@ async fn set_limit(
     Path(name): Path<String>,
     Json(api::RateLimit { per_client, per_service, .. }): Json<api::RateLimit>,
 ) -> Result<Json<Done>, ApiError> {
-    find_service(&*current_view(&app).await?, &client, &name)?;
+    let view = current_view(&app).await?;
+    let rates = [("per_client", per_client), ("per_service", per_service)];
+    let rates =
+        Vec::from_iter(rates.iter().filter_map(|(key, rate)| Some(format!("{key}: {}", (*rate)?))));
+    let edit = format!("set x-conduct: {{rate_limit: {{{}}}}}", rates.join(", "));
+    reject_project_service(find_service(&view, &client, &name)?, &edit)?;
     if per_client.or(per_service).is_none() {
         return Err(ApiError::malformed("specify a limit: --per-client, --per-service, or both"));
     }
@@ -73,7 +78,10 @@ async fn remove_limit(
     client.check_bundle(&name)?;
     let view = current_view(&app).await?;
     if view.bundles.values().any(|bundle| name_of(bundle) == name) {
-        find_service(&view, &client, &name)?;
+        let service = find_service(&view, &client, &name)?;
+        if view.objects.get::<RateLimit>(&name).is_none() {
+            reject_project_service(service, "remove x-conduct.rate_limit")?;
+        }
     }
     if view.objects.get::<RateLimit>(&name).is_none() {
         return Err(ApiError::not_found(format_args!("{} has no rate limit", quoted(&name))));

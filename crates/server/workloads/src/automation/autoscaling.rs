@@ -1,32 +1,20 @@
-//! Autoscaling policies and load measurement. Load samples are reported to the project's owner,
-//! where `conduct-scheduler` makes the scaling decision. Request rates are reported separately by
-//! the ingress.
+//! The API for autoscaling policies, and their validation.
 
-use std::time::Duration;
-
-use anyhow::Context as _;
 use axum::Json;
 use axum::extract::Path;
 use axum::http::{StatusCode, Uri};
 use conduct_api as api;
-use conduct_api::{AutoscalingPolicy, AutoscalingQuery, Done, NodeUsage, paths, quoted};
-use conduct_base::app::{App, current_view, find_service};
+use conduct_api::{AutoscalingPolicy, AutoscalingQuery, Done, paths, quoted};
+use conduct_base::app::{App, current_view, find_service, reject_project_service};
 use conduct_base::audit::changes::change;
 use conduct_base::client::{Client, Role};
 use conduct_base::error::ApiError;
-use conduct_base::node::random_id;
 use conduct_base::openapi::List;
 use conduct_base::route::Route;
-use conduct_client::WebClient;
 use conduct_model::runtime::Descriptor;
-use conduct_model::{BundleId, Restart, SortedMap, SystemName, TimeSpan};
-use conduct_node::{Autoscaling, BundleView, Command, LoadQuery, LoadSample, View};
-use futures_util::future::join_all;
-use serde_json::Value;
+use conduct_model::{Restart, SystemName, TimeSpan};
+use conduct_node::{Autoscaling, Command, LoadQuery, View};
 
-use crate::instances::usage::read_local_usage;
-
-const DEFAULT_COOLDOWN: TimeSpan = TimeSpan::secs(300);
 const INSTANCES_MAX: u32 = 1_000;
 const QUERY_BYTES_MAX: usize = 2_000;
 
@@ -58,7 +46,7 @@ pub fn routes() -> Vec<Route> {
 
 async fn list_autoscaling(app: App, client: Client) -> Result<List<api::Autoscaling>, ApiError> {
     let view = app.view().await?;
-    let visible = view.objects.by_system().filter(|(_, name, _)| client.can_see(name));
+    let visible = view.objects.autoscalers().filter(|(_, name, _)| client.can_see(name));
     Ok(List(visible.map(|(system, name, policy)| describe(&view, &system, name, policy)).collect()))
 }
 
@@ -80,25 +68,38 @@ fn describe(view: &View, system: &SystemName, name: &str, policy: Autoscaling) -
             .map_or_else(|| "unchanged since it was set".to_owned(), |reason| reason.to_string()),
     };
 
+    api::Autoscaling {
+        id: view.display_name(name),
+        policy: describe_policy(policy),
+        scale: running.map_or(0, |(_, bundle)| bundle.scale()),
+        message,
+    }
+}
+
+pub(crate) fn describe_policy(policy: Autoscaling) -> AutoscalingPolicy {
     let Autoscaling { min, max, cpu_percent, request_millis, query, cooldown } = policy;
     let query = query.map(|LoadQuery { url, text, target_millis }| AutoscalingQuery {
         url,
         text,
         target: target_millis as f64 / 1e3,
     });
-    api::Autoscaling {
-        id: name.to_owned(),
-        policy: AutoscalingPolicy {
-            min,
-            max,
-            cpu_percent,
-            requests_per_second: request_millis.map(|millis| millis as f64 / 1e3),
-            query,
-            cooldown_ms: Some(cooldown.as_millis()),
-        },
-        scale: running.map_or(0, |(_, bundle)| bundle.scale()),
-        message,
+    AutoscalingPolicy {
+        min,
+        max,
+        cpu_percent,
+        requests_per_second: request_millis.map(|millis| millis as f64 / 1e3),
+        query,
+        cooldown_ms: Some(cooldown.as_millis()),
     }
+}
+
+pub(crate) fn check_query_role(client: &Client) -> Result<(), ApiError> {
+    if client.principal.role < Role::Admin {
+        let text = "an autoscaling query requires the admin role, because a node sends it to the \
+                    URL that you specify";
+        return Err(ApiError::new(StatusCode::FORBIDDEN, "role", text));
+    }
+    Ok(())
 }
 
 async fn set_autoscaling(
@@ -109,10 +110,11 @@ async fn set_autoscaling(
 ) -> Result<Json<Done>, ApiError> {
     let view = current_view(&app).await?;
     let descriptor = find_service(&view, &client, &name)?;
-    if request.query.is_some() && client.principal.role < Role::Admin {
-        let text =
-            "a query requires the admin role, because a node sends it to the URL that you specify";
-        return Err(ApiError::new(StatusCode::FORBIDDEN, "role", text));
+    let policies = api::ServicePolicies { autoscale: Some(request.clone()), ..Default::default() };
+    let edit = format!("set x-conduct: {}", conduct_compose::policies::to_yaml(&policies));
+    reject_project_service(descriptor, &edit)?;
+    if request.query.is_some() {
+        check_query_role(&client)?;
     }
 
     let policy = parse_policy(request, descriptor).map_err(ApiError::malformed)?;
@@ -121,7 +123,7 @@ async fn set_autoscaling(
     change(&app, client, "autoscale", &subject, command).await
 }
 
-fn parse_policy(
+pub(crate) fn parse_policy(
     request: AutoscalingPolicy,
     service: &Descriptor,
 ) -> Result<Autoscaling, &'static str> {
@@ -141,13 +143,15 @@ fn parse_policy(
             min == 0 || min > max || max > INSTANCES_MAX,
             "min must be at least 1, and max must be between min and 1000",
         ),
-        (targets.iter().all(Option::is_none), "specify a target: --cpu, --requests or --query"),
+        (targets.iter().all(Option::is_none), "specify a target: cpu, requests or query"),
         (
             targets.iter().flatten().any(|target| !(0.001..1e12).contains(target)),
             "a target must be greater than 0",
         ),
         (
-            query.as_ref().is_some_and(|query| !is_plain(&query.url)),
+            query
+                .as_ref()
+                .is_some_and(|query| !is_plain(&query.url) || query.url.len() > QUERY_BYTES_MAX),
             "the Prometheus address must be a URL without credentials, such as http://10.0.0.9:9090",
         ),
         (
@@ -167,7 +171,7 @@ fn parse_policy(
             requests_per_second.is_some()
                 && service.endpoints.values().all(|endpoint| endpoint.acls.is_empty()),
             "requests are counted by the ingress, but the service has no ingress route\n\
-             scale on --cpu or --query instead",
+             scale on cpu or a query instead",
         ),
     ];
     if let Some((_, message)) = checks.iter().find(|(is_invalid, _)| *is_invalid) {
@@ -185,7 +189,7 @@ fn parse_policy(
             text: query.text,
             target_millis: millis(query.target),
         }),
-        cooldown: cooldown_ms.map_or(DEFAULT_COOLDOWN, TimeSpan::millis),
+        cooldown: TimeSpan::millis(cooldown_ms.unwrap_or(AutoscalingPolicy::DEFAULT_COOLDOWN_MS)),
     })
 }
 
@@ -199,6 +203,9 @@ async fn remove_autoscaling(
         .objects
         .by_system::<Autoscaling>()
         .find(|(_, service, _)| *service == name && client.can_see(service));
+    if let (None, Ok(service)) = (&found, find_service(&view, &client, &name)) {
+        reject_project_service(service, "remove x-conduct.autoscale")?;
+    }
     let (system, ..) = found
         .ok_or_else(|| ApiError::not_found(format_args!("{} is not autoscaled", quoted(&name))))?;
     client.check_system(system.as_str())?;
@@ -211,120 +218,4 @@ async fn remove_autoscaling(
         Command::delete::<Autoscaling>(&format!("{system}/{name}")),
     )
     .await
-}
-
-/// How often load is sampled for autoscaling. This is well below the 15 s between scaling
-/// decisions, so recent data is available even if a sample is lost.
-const INTERVAL: Duration = Duration::from_secs(5);
-const QUERY_TIMEOUT: Duration = Duration::from_secs(4);
-
-pub(crate) async fn report_load(app: App) {
-    let node = &app.node;
-    let mut views = node.views();
-    let web = WebClient::default();
-    let mut before = NodeUsage::default();
-    let mut problems = SortedMap::new();
-    while views.wait_for(|view| view.objects.count::<Autoscaling>() > 0).await.is_ok() {
-        let view = views.borrow().clone();
-        let next = tokio::time::sleep(INTERVAL);
-        let usage = read_local_usage(&app).await.unwrap_or_else(|error| {
-            tracing::warn!("could not measure CPU usage for autoscaling: {error:#}");
-            NodeUsage::default()
-        });
-
-        let mut commands = Vec::new();
-        let mut queries = Vec::new();
-        for (bundle, known, policy) in autoscaled(&view) {
-            let sample = cpu_usage(known, &before, &usage).filter(|_| policy.cpu_percent.is_some());
-            commands.extend(sample.map(|sample| Command::ReportLoad { bundle, sample }));
-            queries.extend(
-                policy
-                    .query
-                    .filter(|_| view.is_first_voter())
-                    .map(|load_query| (bundle, load_query)),
-            );
-        }
-
-        let results = join_all(queries.iter().map(|(_, load_query)| query(&web, load_query))).await;
-        let known = std::mem::take(&mut problems);
-        for ((bundle, _), result) in queries.into_iter().zip(results) {
-            match result {
-                Ok(millis) => {
-                    commands
-                        .push(Command::ReportLoad { bundle, sample: LoadSample::Query(millis) });
-                }
-                Err(error) => {
-                    let what = format!(
-                        "not scaling down, because the autoscaling query failed: {error:#}"
-                    );
-                    commands.extend(
-                        (known.get(&bundle) != Some(&what))
-                            .then(|| Command::Note { bundle, message: what.clone() }),
-                    );
-                    problems.insert(bundle, what);
-                }
-            }
-        }
-
-        for command in commands {
-            if node.command(random_id(), command).await.is_err() {
-                return;
-            }
-        }
-
-        before = usage;
-        next.await;
-    }
-}
-
-fn autoscaled(view: &View) -> impl Iterator<Item = (BundleId, &BundleView, Autoscaling)> {
-    let running = view.bundles.iter().filter(|(_, bundle)| bundle.scale() > 0);
-    running.filter_map(|(id, bundle)| {
-        Some((*id, &**bundle, view.autoscaling(bundle.descriptor.as_ref()?)?))
-    })
-}
-
-/// Computes the CPU usage of ready instances between two usage samples. An instance must appear in
-/// both samples. Starting instances are excluded, because startup work is not load.
-fn cpu_usage(bundle: &BundleView, before: &NodeUsage, now: &NodeUsage) -> Option<LoadSample> {
-    let cpu_ms = |usage: &NodeUsage, id: &str| {
-        Some(usage.instances.iter().find(|entry| entry.instance == id)?.usage.cpu_ms)
-    };
-    let ready = bundle
-        .instances
-        .iter()
-        .filter(|(_, instance)| instance.active)
-        .map(|(id, _)| id.to_string());
-    let used: Vec<u64> =
-        ready.filter_map(|id| cpu_ms(now, &id)?.checked_sub(cpu_ms(before, &id)?)).collect();
-    let millis = (used.iter().sum::<u64>() * 1_000)
-        .checked_div(now.uptime_ms.saturating_sub(before.uptime_ms))?;
-    (!used.is_empty()).then_some(LoadSample::Cpu { millis, instances: used.len() as u32 })
-}
-
-/// Runs a Prometheus instant query and returns the sum of its results, in thousandths.
-async fn query(web: &WebClient, query: &LoadQuery) -> anyhow::Result<u64> {
-    let url = format!("{}/api/v1/query", query.url.trim_end_matches('/'));
-    let response = web.post_form(&url, &[("query", &query.text)], QUERY_TIMEOUT).await?;
-    let response: Value =
-        serde_json::from_slice(&response).context("the response is not valid JSON")?;
-
-    let result = &response["data"]["result"];
-    let values = match response["data"]["resultType"].as_str() {
-        Some("scalar") => vec![&result[1]],
-        Some("vector") => {
-            result.as_array().into_iter().flatten().map(|sample| &sample["value"][1]).collect()
-        }
-        _ => anyhow::bail!("the result is neither a scalar nor an instant vector"),
-    };
-    anyhow::ensure!(
-        !values.is_empty(),
-        "the result is empty; to treat that as 0, add: or vector(0)"
-    );
-
-    let sum: Option<f64> = values.iter().map(|value| value.as_str()?.parse::<f64>().ok()).sum();
-    Ok((sum
-        .filter(|total| total.is_finite() && *total >= 0.0)
-        .context("the result is not a non-negative number")?
-        * 1e3) as u64)
 }

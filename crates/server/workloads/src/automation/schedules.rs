@@ -11,7 +11,7 @@ use conduct_api::{
     Done, JobRun, JobRunState, ScheduleAction, ScheduleChange, SchedulePolicy, Timestamp, paths,
     quoted,
 };
-use conduct_base::app::{App, current_view};
+use conduct_base::app::{App, current_view, reject_project_service};
 use conduct_base::audit::changes::change;
 use conduct_base::client::{Client, Role};
 use conduct_base::clock::wall;
@@ -20,7 +20,7 @@ use conduct_base::node::{NodeHandle, random_id};
 use conduct_base::openapi::List;
 use conduct_base::route::Route;
 use conduct_model::{BundleId, Restart, SortedSet, SystemName, TimeSpan, WallTime};
-use conduct_node::{Command, Run, RunState, Schedule, View};
+use conduct_node::{Command, CronPolicy, Run, RunState, Schedule, ScheduleControl, View};
 use croner::Cron;
 use jiff::ZonedDateTime;
 use jiff::tz::TimeZone;
@@ -74,8 +74,8 @@ pub struct CronSchedule {
 }
 
 impl CronSchedule {
-    fn from_schedule(Schedule { cron, time_zone, .. }: &Schedule) -> Result<CronSchedule, String> {
-        CronSchedule::parse(cron, time_zone)
+    fn from_schedule(schedule: &Schedule) -> Result<CronSchedule, String> {
+        CronSchedule::parse(&schedule.policy.cron, &schedule.policy.time_zone)
     }
 
     pub fn parse(cron: &str, time_zone: &str) -> Result<CronSchedule, String> {
@@ -141,12 +141,14 @@ pub(crate) async fn report_due_times(node: NodeHandle) {
     let mut views = node.views();
     let mut unreadable = SortedSet::new();
     while views
-        .wait_for(|view| view.voters.contains(&view.node) && view.objects.count::<Schedule>() > 0)
+        .wait_for(|view| {
+            view.voters.contains(&view.node) && view.objects.schedules().next().is_some()
+        })
         .await
         .is_ok()
     {
         let view = views.borrow().clone();
-        for (system, name, schedule) in view.objects.by_system::<Schedule>() {
+        for (system, name, schedule) in view.objects.schedules() {
             let times = CronSchedule::from_schedule(&schedule).inspect_err(|reason| {
                 if unreadable.insert(name.to_owned()) {
                     tracing::error!(schedule = name, "could not evaluate a schedule: {reason}");
@@ -156,9 +158,9 @@ pub(crate) async fn report_due_times(node: NodeHandle) {
             let handled = view
                 .schedules
                 .get(&key(&system, name))
-                .map_or(schedule.since, |state| state.last_due.max(schedule.since));
-            let Some(times) = times.ok().filter(|_| !schedule.is_paused) else { continue };
-            for at in times.due(wall(), schedule.catches_up).filter(|at| *at > handled) {
+                .map_or(schedule.control.since, |state| state.last_due.max(schedule.control.since));
+            let Some(times) = times.ok().filter(|_| !schedule.control.is_paused) else { continue };
+            for at in times.due(wall(), schedule.policy.catches_up).filter(|at| *at > handled) {
                 let due = Command::ReportDue { system: system.clone(), name: name.to_owned(), at };
                 if node.command(random_id(), due).await.is_err() {
                     return;
@@ -177,7 +179,7 @@ fn key(system: &SystemName, name: &str) -> String {
 fn find(view: &View, client: &Client, name: &str) -> Result<(SystemName, Schedule), ApiError> {
     let found = view
         .objects
-        .by_system()
+        .schedules()
         .find(|(_, candidate, _)| *candidate == name && client.can_see(candidate));
     let (system, _, schedule) = found.ok_or_else(|| {
         ApiError::not_found(format_args!(
@@ -213,27 +215,53 @@ pub fn describe_run(run: &Run) -> JobRun {
 }
 
 fn describe(view: &View, system: &SystemName, name: &str, schedule: Schedule) -> api::Schedule {
-    let times = CronSchedule::from_schedule(&schedule).ok().filter(|_| !schedule.is_paused);
+    let times = CronSchedule::from_schedule(&schedule).ok().filter(|_| !schedule.control.is_paused);
     api::Schedule {
         id: name.to_owned(),
-        is_paused: schedule.is_paused,
+        is_paused: schedule.control.is_paused,
         next_at: times.and_then(|cron| cron.next(wall())).map(Timestamp),
         runs: runs(view, &key(system, name)).iter().map(describe_run).collect(),
         policy: SchedulePolicy {
             job: schedule.job.to_string(),
-            cron: schedule.cron,
-            time_zone: Some(schedule.time_zone),
-            allow_overlap: schedule.may_overlap,
-            catch_up: schedule.catches_up,
-            retries: schedule.retries,
-            timeout_ms: schedule.timeout.map(TimeSpan::as_millis),
+            ..describe_policy(schedule.policy)
         },
     }
 }
 
+pub(crate) fn describe_policy(policy: CronPolicy) -> SchedulePolicy {
+    SchedulePolicy {
+        job: String::new(),
+        cron: policy.cron,
+        time_zone: Some(policy.time_zone),
+        allow_overlap: policy.may_overlap,
+        catch_up: policy.catches_up,
+        retries: policy.retries,
+        timeout_ms: policy.timeout.map(TimeSpan::as_millis),
+    }
+}
+
+pub(crate) fn parse_policy(request: SchedulePolicy) -> Result<CronPolicy, String> {
+    let time_zone = request.time_zone.unwrap_or_else(|| "UTC".to_owned());
+    if CronSchedule::parse(&request.cron, &time_zone)?.next(wall()).is_none() {
+        return Err(format!("{} has no future occurrence", quoted(&request.cron)));
+    }
+    if request.retries > RETRIES_MAX {
+        return Err(format!("a run can have at most {RETRIES_MAX} retries"));
+    }
+
+    Ok(CronPolicy {
+        cron: request.cron,
+        time_zone,
+        may_overlap: request.allow_overlap,
+        catches_up: request.catch_up,
+        retries: request.retries,
+        timeout: request.timeout_ms.filter(|millis| *millis > 0).map(TimeSpan::millis),
+    })
+}
+
 async fn list(app: App, client: Client) -> Result<List<api::Schedule>, ApiError> {
     let view = app.view().await?;
-    let visible = view.objects.by_system().filter(|(_, name, _)| client.can_see(name));
+    let visible = view.objects.schedules().filter(|(_, name, _)| client.can_see(name));
     Ok(List(
         visible.map(|(system, name, schedule)| describe(&view, &system, name, schedule)).collect(),
     ))
@@ -247,9 +275,10 @@ async fn set(
 ) -> Result<Json<api::Schedule>, ApiError> {
     app.send(Command::ReadQuorum).await?;
     let (view, job) = app.bundle(&client, &request.job).await?;
-    let descriptor = view.bundles[&job]
-        .descriptor
-        .as_deref()
+    let descriptor = view.bundles[&job].descriptor.as_deref();
+    let edit = format!("set x-conduct: {{schedule: {:?}}}", request.cron);
+    descriptor.map_or(Ok(()), |descriptor| reject_project_service(descriptor, &edit))?;
+    let descriptor = descriptor
         .filter(|candidate| candidate.restart == Restart::Never && candidate.name == name);
     let descriptor = descriptor.ok_or_else(|| {
         ApiError::malformed(
@@ -260,33 +289,14 @@ async fn set(
     client.check_system(system.as_str())?;
 
     let before = view.objects.get::<Schedule>(&key(system, &name));
+    let control = before.as_ref().map(|previous| previous.control).unwrap_or_default();
     let schedule = Schedule {
         job,
-        cron: request.cron,
-        time_zone: request.time_zone.unwrap_or_else(|| "UTC".to_owned()),
-        since: wall(),
-        is_paused: before.as_ref().is_some_and(|previous| previous.is_paused),
-        may_overlap: request.allow_overlap,
-        catches_up: request.catch_up,
-        retries: request.retries,
-        timeout: request.timeout_ms.filter(|millis| *millis > 0).map(TimeSpan::millis),
-        triggered_at: before.as_ref().map(|previous| previous.triggered_at).unwrap_or_default(),
-        cancelled_at: before.as_ref().map(|previous| previous.cancelled_at).unwrap_or_default(),
+        policy: parse_policy(request).map_err(ApiError::malformed)?,
+        control: ScheduleControl { since: wall(), ..control },
     };
 
-    if CronSchedule::from_schedule(&schedule).map_err(ApiError::malformed)?.next(wall()).is_none() {
-        return Err(ApiError::malformed(format_args!(
-            "{} has no future occurrence",
-            quoted(&schedule.cron)
-        )));
-    }
-    if schedule.retries > RETRIES_MAX {
-        return Err(ApiError::malformed(format_args!(
-            "a run can have at most {RETRIES_MAX} retries"
-        )));
-    }
-
-    let all: Vec<_> = view.objects.by_system::<Schedule>().collect();
+    let all: Vec<_> = view.objects.schedules().collect();
     if let Some((other, ..)) =
         all.iter().find(|(project, other_name, _)| *other_name == name && project != system)
     {
@@ -305,7 +315,7 @@ async fn set(
 
     check_secrets_are_set(&app, job).await?;
     conduct_access::claims::acquire(&app, &view, &client, job, false).await?;
-    let subject = format!("{name} {} at {}", job.short(), schedule.cron);
+    let subject = format!("{name} {} at {}", job.short(), schedule.policy.cron);
     app.change(client, "schedule", &subject, Command::set(&key(system, &name), &schedule)).await?;
     unload_jobs(&app, system, &name, Some(job)).await?;
     Ok(Json(describe(&view, system, &name, schedule)))
@@ -340,44 +350,53 @@ async fn perform_action(
     let view = current_view(&app).await?;
     let (system, mut schedule) = find(&view, &client, &name)?;
     let key = key(&system, &name);
+    if schedule.control == ScheduleControl::STOPPED {
+        return Err(ApiError::conflict(format_args!(
+            "{name} is stopped\nstart it: conduct start {name}"
+        )));
+    }
 
     // Pick a timestamp after all existing ones, because other nodes' clocks may be ahead.
     let earlier = runs(&view, &key)
         .iter()
         .map(|run| run.due)
-        .chain([schedule.triggered_at, schedule.cancelled_at]);
+        .chain([schedule.control.triggered_at, schedule.control.cancelled_at]);
     let at = earlier
         .map(|time| WallTime::from_millis(time.as_millis().saturating_add(1)))
         .fold(wall(), WallTime::max);
 
     let verb = match action {
         ScheduleAction::Run => {
-            schedule.triggered_at = at;
+            schedule.control.triggered_at = at;
             "run the schedule"
         }
         ScheduleAction::Stop => {
-            schedule.cancelled_at = at;
+            schedule.control.cancelled_at = at;
             "stop the runs of"
         }
         ScheduleAction::Pause => {
-            schedule.is_paused = true;
+            schedule.control.is_paused = true;
             "pause the schedule"
         }
         ScheduleAction::Resume => {
-            if std::mem::take(&mut schedule.is_paused) {
-                schedule.since = wall();
+            if std::mem::take(&mut schedule.control.is_paused) {
+                schedule.control.since = wall();
             }
             "resume the schedule"
         }
     };
-    app.change(client, verb, &name, Command::set(&key, &schedule)).await?;
+    let command = match view.objects.version::<Schedule>(&key) {
+        Some(_) => Command::set(&key, &schedule),
+        None => Command::set(&name, &schedule.control),
+    };
+    app.change(client, verb, &name, command).await?;
 
     let has_taken_effect = |view: &View| {
         view.schedules.get(&key).map(|state| state.last_trigger).unwrap_or_default()
-            >= schedule.triggered_at
+            >= schedule.control.triggered_at
             && !runs(view, &key)
                 .iter()
-                .any(|run| run.is_active() && run.due <= schedule.cancelled_at)
+                .any(|run| run.is_active() && run.due <= schedule.control.cancelled_at)
     };
     // The request is already persisted. Waiting only lets the response reflect its effect.
     let mut views = app.node.views();
@@ -394,7 +413,10 @@ async fn remove(
     Path(name): Path<String>,
 ) -> Result<Json<Done>, ApiError> {
     let view = current_view(&app).await?;
-    let (system, _) = find(&view, &client, &name)?;
+    let (system, schedule) = find(&view, &client, &name)?;
+    if let Some(job) = view.bundles.get(&schedule.job).and_then(|job| job.descriptor.as_deref()) {
+        reject_project_service(job, "remove x-conduct.schedule")?;
+    }
     let key = key(&system, &name);
     if let Some(run) = runs(&view, &key).iter().find(|run| run.is_active()) {
         return Err(ApiError::conflict(format_args!(

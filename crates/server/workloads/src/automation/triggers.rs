@@ -1,36 +1,42 @@
 //! Deployment triggers, which automatically deploy new images. A trigger learns of an image through
 //! a webhook or by polling the registry.
 //!
-//! The daemon deploys the image by running `conduct deploy`, so a trigger behaves exactly like a
-//! manual deployment. The command gets a token that is scoped to the service and its project.
+//! The CLI packages the image without privileges (`cli_runner.rs`). The daemon then loads the result
+//! and writes a release of the service's project, or starts a rollout for a bundle.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, anyhow, bail};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
-use conduct_access::tokens::new_token;
 use conduct_access::with_secret::WithSecret as _;
-use conduct_api::RegistryCredentials;
-use conduct_base::audit::log::Audit;
-use conduct_base::client::Author;
+use conduct_api::{LoadQuery, RegistryCredentials, RolloutStart};
+use conduct_base::app::{App, current_view};
+use conduct_base::client::{Author, Client, Principal};
 use conduct_base::clock;
+use conduct_base::error::ApiError;
 use conduct_base::first_voter::{self, RECONCILE_INTERVAL, retry_delay};
-use conduct_base::node::{NodeHandle, random_id};
+use conduct_base::node::random_id;
 use conduct_base::secrets_key::SecretsKey;
+use conduct_bundle::conf;
 use conduct_client::Credentials;
 use conduct_client::registry::{self, ImageName};
+use conduct_io::listener::proxy_protocol::AddressPair;
+use conduct_io::tasks::spawn_blocking;
 use conduct_model::runtime::Descriptor;
-use conduct_model::{AccessRole, BundleId, Digest, TimeSpan};
-use conduct_node::{AccessToken, Command, View};
+use conduct_model::{BundleId, Digest, Mount, ServiceSpec, SortedSet};
+use conduct_node::{Command, ProjectChange, View};
+use conduct_storage::images::unpack::wait_until_unpacked;
 use tokio::sync::Semaphore;
 use tokio::time::{Instant, sleep, sleep_until};
 
 use crate::automation::webhooks::{TagPattern, Trigger, TriggerCall, TriggerStatus};
-use crate::projects::cli_runner::CliRunner;
+use crate::bundles::routes::read_spec;
+use crate::bundles::uploads;
+use crate::projects::cli_runner::{CliOutput, CliRunner};
+use crate::projects::routes::change_services;
+use crate::rollouts;
 
-/// Timeout for pulling, packaging and uploading an image.
-const DEPLOY_TIMEOUT: TimeSpan = TimeSpan::secs(30 * 60);
 const CONCURRENT_DEPLOYS_MAX: usize = 2;
 const HISTORY_MAX: usize = 20;
 const MESSAGE_BYTES_MAX: usize = 500;
@@ -40,28 +46,21 @@ const MESSAGE_BYTES_MAX: usize = 500;
 const ATTEMPTS_MAX: u32 = 8;
 
 struct Triggers {
-    node: NodeHandle,
+    app: App,
     key: SecretsKey,
-    cli: CliRunner,
-    audit: Audit,
     deploys: Semaphore,
 }
 
-pub(crate) async fn run(node: NodeHandle, key: SecretsKey, cli: CliRunner, audit: Audit) {
-    let triggers = Arc::new(Triggers {
-        node: node.clone(),
-        key,
-        cli,
-        audit,
-        deploys: Semaphore::new(CONCURRENT_DEPLOYS_MAX),
-    });
+pub(crate) async fn run(app: App, key: SecretsKey) {
+    let node = app.node.clone();
+    let triggers = Arc::new(Triggers { app, key, deploys: Semaphore::new(CONCURRENT_DEPLOYS_MAX) });
     first_voter::for_each(node, move |name, trigger| Arc::clone(&triggers).watch(name, trigger))
         .await;
 }
 
 impl Triggers {
     async fn watch(self: Arc<Triggers>, service: String, trigger: Trigger) {
-        let mut views = self.node.views();
+        let mut views = self.app.node.views();
         let mut failures = 0;
         let mut status: TriggerStatus = views.borrow().objects.get(&service).unwrap_or_default();
         let mut next_poll = trigger.poll.map(|_| Instant::now());
@@ -73,15 +72,7 @@ impl Triggers {
                 .version::<TriggerCall>(&service)
                 .filter(|version| Some(*version) != status.call);
             let is_due = call.is_some() || next_poll.is_some_and(|at| at <= Instant::now());
-            // Wait for an active rollout, whose outcome determines the release to replace and its
-            // configuration.
-            if !is_due
-                || view
-                    .objects
-                    .rollouts()
-                    .iter()
-                    .any(|rollout| rollout.request.service == service && rollout.finished.is_none())
-            {
+            if !is_due || is_deploying(&view, &service) {
                 sleep(RECONCILE_INTERVAL).await;
                 tokio::select! {
                     changed = views.changed() => if changed.is_err() { return },
@@ -123,7 +114,7 @@ impl Triggers {
                     status.message
                 );
                 if let Err(error) =
-                    first_voter::commit(&self.node, Command::set(&service, &status)).await
+                    first_voter::commit(&self.app.node, Command::set(&service, &status)).await
                 {
                     tracing::warn!(service, "could not store the trigger status: {error:#}");
                 }
@@ -186,79 +177,212 @@ impl Triggers {
             return Ok(None);
         }
 
-        self.deploy(service, trigger, &image, digest, auth)
+        let source = format!("docker://{}:{}@sha256:{digest}", trigger.repository, image.tag);
+        let is_new = self
+            .deploy(service, trigger, &source, &docker_config(&image.registry, auth))
             .await
-            .with_context(|| format!("could not deploy {}", image.tag))?;
+            .map_err(|error| anyhow!("could not deploy {}: {}", image.tag, error.text))?;
         status.deployed.push((image.tag.clone(), digest));
         status.deployed.drain(..status.deployed.len().saturating_sub(HISTORY_MAX));
-        Ok(Some(format!("deployed {}", image.tag)))
+        Ok(Some(if is_new {
+            format!("deployed {}", image.tag)
+        } else {
+            format!("ignored {}, which was deployed before", image.tag)
+        }))
     }
 
-    /// Executes a cluster command and records it in the audit log with the deployment trigger as
-    /// its author.
-    async fn change(&self, what: String, command: Command) -> anyhow::Result<()> {
-        let by = Author::TRIGGER.to_owned();
-        let author = Author { by, ..Author::anonymous("local", "trigger", random_id()) };
-        first_voter::outcome(self.audit.change(author, what, None, command).await?)
-    }
-
-    /// Runs `conduct deploy` with a temporary token. Returns once the cluster has accepted the
-    /// rollout.
+    /// Deploys the image `source`, and returns once the cluster has accepted it. Returns `false`
+    /// instead if the service runs this image or has it in its history.
     async fn deploy(
         &self,
         service: &str,
         trigger: &Trigger,
-        image: &ImageName,
-        digest: Digest,
-        auth: Option<RegistryCredentials>,
-    ) -> anyhow::Result<()> {
-        let _permit = self.deploys.acquire().await?;
-        let view = self.node.view().await?;
+        source: &str,
+        docker_config: &str,
+    ) -> Result<bool, ApiError> {
+        let app = &self.app;
+        let _permit = self.deploys.acquire().await.map_err(ApiError::internal)?;
+        let view = current_view(app).await?;
         let (old, descriptor) = running_release(&view, service)?;
+        let client = client_for(app, descriptor);
 
-        let name = format!("trigger-{service}");
-        let (token, stored) = new_token(
-            &name,
-            AccessRole::Deploy,
-            vec![service.to_owned(), descriptor.system.name.to_string()],
-            Author::TRIGGER,
-            DEPLOY_TIMEOUT,
-        );
-
-        let source = format!("docker://{}:{}@sha256:{digest}", trigger.repository, image.tag);
-        let base_arguments =
-            ["deploy", &source, "--replace", &old.to_string(), "--queue", "--no-wait", "--quiet"];
-        let arguments = [&base_arguments.map(str::to_owned)[..], &trigger.options].concat();
-        let files = vec![("config.json".into(), docker_config(&image.registry, auth))];
-
-        let created =
-            format!("create token {name} with the role deploy for {}", stored.scopes.join(","));
-        self.change(created, Command::set(&name, &stored)).await?;
-        let output = self.cli.run(arguments, files, token, DEPLOY_TIMEOUT).await;
-        self.change(format!("revoke token {name}"), Command::delete::<AccessToken>(&name)).await?;
-
-        match output?.messages.into_iter().find(|message| message.level == "error") {
-            Some(error) => bail!(error.message),
-            None => Ok(()),
+        let prepared = prepare(app, &client, old, source, docker_config).await;
+        let (new, output) = prepared.map_err(|error| ApiError::conflict(format!("{error:#}")))?;
+        if new.bundle == old.bundle || was_deployed(&*app.view().await?, service, new.bundle) {
+            return Ok(false);
         }
+        load(app, &client, old, descriptor, new, &output).await?;
+
+        let project = &descriptor.system.name;
+        let stops_first = view.objects.applies(project).current().is_some_and(|(_, apply)| {
+            apply.services.values().any(|entry| entry.release == old && entry.plan.max_surge == 0)
+        });
+        wait_until_unpacked(app, &client, &new.to_string(), stops_first).await?;
+
+        if let Some(name) = descriptor.service() {
+            // Pulling takes time, and the new spec has the settings from before it.
+            let change = |view: &View| {
+                if is_deploying(view, service) || running_release(view, service)?.0 != old {
+                    return Err(ApiError::conflict("another deployment started in the meantime"));
+                }
+                Ok(ProjectChange::Deploy([(name.to_owned(), new)].into()))
+            };
+            change_services(app, client, project, change).await?;
+        } else {
+            // Admission makes the same check for a rollout that is not queued.
+            let options = RolloutStart {
+                bundle: new.to_string(),
+                replace: Some(old.to_string()),
+                queue: false,
+                ..trigger.rollout.clone().unwrap_or_default()
+            };
+            rollouts::start(app, client, &options).await?;
+        }
+        Ok(true)
     }
 }
 
+/// Returns all loaded versions of the service or bundle with this display name.
+fn versions<'v>(view: &'v View, name: &'v str) -> impl Iterator<Item = (BundleId, &'v Descriptor)> {
+    let all = view.bundles.iter();
+    all.filter_map(|(id, bundle)| Some((*id, bundle.descriptor.as_deref()?)))
+        .filter(move |(_, descriptor)| descriptor.display_name() == name)
+}
+
+/// Returns whether the service's project has a release or rollout in progress.
+fn is_deploying(view: &View, name: &str) -> bool {
+    let rollouts = view.objects.rollouts();
+    let projects = versions(view, name).map(|(_, descriptor)| &descriptor.system.name);
+    SortedSet::from_iter(projects).into_iter().any(|project| {
+        view.objects.applies(project).0.values().any(|apply| apply.finished.is_none())
+            || rollouts.iter().any(|entry| entry.system == *project && entry.finished.is_none())
+    })
+}
+
+fn was_deployed(view: &View, name: &str, archive: Digest) -> bool {
+    let history = view.objects.releases_in_histories();
+    versions(view, name).any(|(id, _)| id.bundle == archive && history.contains(&id))
+}
+
 /// Returns the service's running release, or fails unless there is exactly one. This keeps a
-/// deployment trigger from starting a service that an operator has stopped.
+/// trigger from starting a service that an operator has stopped.
 fn running_release<'v>(
     view: &'v View,
-    service: &str,
-) -> anyhow::Result<(BundleId, &'v Descriptor)> {
-    let running = view.bundles.iter().filter(|(_, bundle)| bundle.scale() > 0);
-    let running = running.filter_map(|(id, bundle)| {
-        Some((*id, bundle.descriptor.as_deref().filter(|descriptor| descriptor.name == service)?))
-    });
-    match running.collect::<Vec<_>>()[..] {
+    name: &'v str,
+) -> Result<(BundleId, &'v Descriptor), ApiError> {
+    let is_running = |(id, descriptor): &(BundleId, &Descriptor)| {
+        let applies = view.objects.applies(&descriptor.system.name);
+        let current = applies.current().zip(descriptor.service());
+        match current.and_then(|((_, apply), service)| apply.services.get(service)) {
+            Some(job) if job.policies.schedule.is_some() => job.release == *id && !job.is_stopped,
+            _ => view.bundles[id].scale() > 0,
+        }
+    };
+    match Vec::from_iter(versions(view, name).filter(is_running))[..] {
         [only] => Ok(only),
-        [] => bail!("{service} is not running"),
-        _ => bail!("several releases of {service} are running"),
+        [] => Err(ApiError::conflict("the service is not running")),
+        _ => Err(ApiError::conflict("several releases of the service are running")),
     }
+}
+
+/// Returns the identity of a trigger. It has the role of the administrator who created the trigger,
+/// so that it can update a privileged service; [`changed_access`] keeps it from granting more.
+fn client_for(app: &App, service: &Descriptor) -> Client {
+    let scopes = vec![service.name.clone(), service.system.name.to_string()];
+    let address = app.settings.control_address();
+    let request = random_id();
+    let by = Author::TRIGGER.to_owned();
+    Client {
+        connection: AddressPair { source: address, destination: address },
+        request,
+        principal: Principal { scopes, ..Principal::administrator(&by) },
+        author: Author { by, ..Author::anonymous("local", "trigger", request) },
+    }
+}
+
+/// Packages the image `source` with the settings of `old`.
+async fn prepare(
+    app: &App,
+    client: &Client,
+    old: BundleId,
+    source: &str,
+    docker_config: &str,
+) -> anyhow::Result<(BundleId, CliOutput)> {
+    let arguments =
+        ["deploy", source, "--replace", &old.to_string(), "--prepare"].map(str::to_owned);
+    let files = vec![("config.json".into(), docker_config.to_owned())];
+    let output = app.extension::<CliRunner>().run(app, client, arguments.into(), files).await?;
+    if let Some(error) = output.messages.iter().find(|message| message.level == "error") {
+        bail!("{}", error.message);
+    }
+
+    let id = serde_json::from_slice(output.document.as_deref().unwrap_or_default())?;
+    Ok((id, output))
+}
+
+/// Loads the prepared successor of `old` with the same privileges.
+async fn load(
+    app: &App,
+    client: &Client,
+    old: BundleId,
+    descriptor: &Descriptor,
+    new: BundleId,
+    output: &CliOutput,
+) -> Result<(), ApiError> {
+    let before = read_spec(app, &*app.view().await?, old).await?;
+    let archives = output.archives(app, new).await?;
+    let unpacker = app.runtime.unpacker();
+    let read = spawn_blocking(move || archives.spec(&unpacker).map(|spec| (spec, archives)));
+    let (after, archives) = read.await.map_err(ApiError::internal)??;
+    if let Some(subject) = changed_access(&before, &after) {
+        let text = format!("it changes the service's {subject}; deploy it manually");
+        return Err(ApiError::conflict(text));
+    }
+
+    let query = LoadQuery {
+        untrusted: !descriptor.is_trusted,
+        scoped: descriptor.is_scoped,
+        ..LoadQuery::default()
+    };
+    uploads::store(app, client.with_request_id(random_id()), query, archives, None).await.map(drop)
+}
+
+/// Names the first difference in what two specs may access. A registry can serve a bundle with any
+/// settings, and the process that packaged it is not trusted either.
+fn changed_access(old: &ServiceSpec, new: &ServiceSpec) -> Option<&'static str> {
+    let privileges = |spec: &ServiceSpec| {
+        let containers = spec.components.values().map(|component| &component.container);
+        let privileged = containers.filter(|container| {
+            conf::extra_privilege(container).is_some()
+                || container.mounts.values().any(|mount| matches!(mount, Mount::Host(_)))
+        });
+        Vec::from_iter(privileged.cloned())
+    };
+    let types = |spec: &ServiceSpec| {
+        Vec::from_iter(spec.main_components().map(|(_, component)| component.file_system_type))
+    };
+    let host_ports = |spec: &ServiceSpec| {
+        let ports = spec.endpoints().map(|(_, endpoint)| endpoint.bind_port);
+        let fixed = SortedSet::from_iter(ports.filter(|port| *port != 0));
+        (!conf::needs_network_namespace(spec)).then_some(fixed)
+    };
+    let routes = |spec: &ServiceSpec| {
+        let endpoints = spec.endpoints().map(|(_, endpoint)| endpoint);
+        Vec::from_iter(endpoints.filter(|endpoint| !endpoint.acls.is_empty()).cloned())
+    };
+
+    let differences = [
+        ("name", old.name != new.name || old.system.name != new.system.name),
+        ("components", types(old) != types(new)),
+        ("privileges", privileges(old) != privileges(new)),
+        ("networks", old.networking != new.networking || host_ports(old) != host_ports(new)),
+        ("secrets", old.secrets != new.secrets),
+        ("volumes", old.volumes() != new.volumes() || old.exclusive != new.exclusive),
+        ("hostnames", old.hostnames != new.hostnames),
+        // A bundle defines its own routes, which are checked against the scope of the trigger.
+        ("routes", old.service.is_some() && routes(old) != routes(new)),
+    ];
+    differences.into_iter().find_map(|(subject, differs)| differs.then_some(subject))
 }
 
 /// Generates the `config.json` from which Docker and `conduct` read registry credentials.
@@ -269,4 +393,33 @@ fn docker_config(registry: &str, auth: Option<RegistryCredentials>) -> String {
             serde_json::json!({"auth": BASE64_STANDARD.encode(format!("{username}:{password}"))});
     }
     config.to_string()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const CONF: &str = r#"
+        version = "1", name = web, compatibility-version = "1", system = shop, system-version = "1"
+        nr-of-cpus = 0.1, memory = 32 MiB, disk-space = 10 MB, roles = [web], network = own
+        components.web {
+            description = "", file-system-type = oci-image, start-command = []
+            container.cap-add = [NET_ADMIN]
+        }
+    "#;
+
+    #[test]
+    fn a_new_image_cannot_change_what_the_service_may_access() {
+        let read = |overlay| conf::read(CONF, Some(overlay)).descriptor.expect(overlay);
+        for (overlay, expected) in [
+            ("tags = [v2], components.web.environment.A = b", None),
+            ("system = bank", Some("name")),
+            ("components.web.container.cap-add = [NET_ADMIN, SYS_ADMIN]", Some("privileges")),
+            ("components.web.container.cap-add = []", Some("privileges")),
+            ("network = host", Some("networks")),
+            (r#"components.web.volumes.data = "/data""#, Some("volumes")),
+        ] {
+            assert_eq!(changed_access(&read("tags = [v1]"), &read(overlay)), expected, "{overlay}");
+        }
+    }
 }

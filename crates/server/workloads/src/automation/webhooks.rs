@@ -95,14 +95,14 @@ pub fn new_secret() -> String {
     format!("{:032x}{:032x}", random_id().as_u128(), random_id().as_u128())
 }
 
-#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Debug, Serialize, Deserialize)]
 pub struct Trigger {
     /// Image repository to watch, without a tag.
     pub(crate) repository: String,
     pub(crate) pattern: TagPattern,
     pub(crate) poll: Option<TimeSpan>,
-    /// Extra arguments passed to `conduct deploy`.
-    pub(crate) options: Vec<String>,
+    /// Rollout options for a bundle. A project's service uses those of its release.
+    pub(crate) rollout: Option<api::RolloutStart>,
 }
 
 #[derive(Serialize, Deserialize)]
@@ -189,7 +189,7 @@ async fn list_triggers(app: App, client: Client) -> Result<List<api::Trigger>, A
             id: name.to_owned(),
             image: format!("{}:{}", trigger.repository, trigger.pattern.0),
             poll_ms: trigger.poll.map(TimeSpan::as_millis),
-            options: trigger.options,
+            rollout: trigger.rollout,
             has_failed: status.as_ref().is_some_and(|status| status.has_failed),
             changed_at: status.as_ref().map(|status| Timestamp(status.changed_at)),
             message: status.map_or_else(|| "not checked yet".to_owned(), |status| status.message),
@@ -202,10 +202,20 @@ async fn set_trigger(
     app: App,
     client: Client,
     Path(name): Path<String>,
-    Json(TriggerRequest { image, poll_ms, options, credentials: login }): Json<TriggerRequest>,
+    Json(TriggerRequest { image, poll_ms, rollout, credentials: login }): Json<TriggerRequest>,
 ) -> Result<Json<Webhook>, ApiError> {
     let view = current_view(&app).await?;
-    find_service(&view, &client, &name)?;
+    let descriptor = find_service(&view, &client, &name)?;
+    let name = descriptor.display_name();
+    if let Some(options) = &rollout {
+        if descriptor.service().is_some() {
+            return Err(ApiError::malformed(
+                "a trigger deploys a project's service with the strategy of its release\n\
+                 remove the rollout options, and set them in the Compose file",
+            ));
+        }
+        crate::rollouts::plan(options, descriptor.can_overlap).map_err(ApiError::malformed)?;
+    }
 
     let parts = image.rsplit_once(':').filter(|(repository, pattern)| {
         !repository.contains('@') && is_tag(&pattern.replace('*', "0"))
@@ -219,7 +229,7 @@ async fn set_trigger(
         repository: repository.to_owned(),
         pattern: TagPattern(pattern.to_owned()),
         poll: poll_ms.map(TimeSpan::millis),
-        options,
+        rollout,
     };
 
     match trigger.poll {
@@ -269,7 +279,7 @@ async fn set_trigger(
     let url = format!(
         "https://{}{}",
         app.settings.control_address(),
-        paths::HOOK.replace("{service}", &name)
+        paths::HOOK.replace("{*service}", &name)
     );
     Ok(Json(Webhook { id: name, url, secret: webhook }))
 }
@@ -284,6 +294,7 @@ async fn remove_trigger(
     client: Client,
     Path(name): Path<String>,
 ) -> Result<Json<Done>, ApiError> {
+    let name = app.view().await?.display_name(&name);
     let done = remove::<Trigger>(&app, client, "remove the trigger of", &name).await?;
     reset_trigger_state(&app, &name).await?;
     Ok(done)

@@ -14,7 +14,7 @@ use conduct_node::{BundleView, Cause, InstanceState, InstanceView, NodeType, Vie
 use conduct_storage::snapshots::status::with_advice;
 
 pub fn error_of(bundle: &BundleView) -> Option<String> {
-    let unreadable = || "this node cannot read the bundle's record".to_owned();
+    let unreadable = || "this node cannot read the release's record".to_owned();
     bundle.error.clone().or_else(|| bundle.descriptor.is_none().then(unreadable))
 }
 
@@ -67,6 +67,7 @@ pub fn describe_bundle(view: &View, id: BundleId, bundle: &BundleView, dir: &Fil
         loaded_at: loaded_at(bundle).map(Timestamp),
         completed: bundle.completed,
         is_spare: false,
+        service: descriptor.and_then(|descriptor| descriptor.service.clone()),
         is_global: descriptor.is_some_and(|descriptor| descriptor.spread.is_global),
         last_failure: bundle.last_failure.as_ref().map(|termination| InstanceFailure {
             reason: termination.to_string(),

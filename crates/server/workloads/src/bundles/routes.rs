@@ -9,19 +9,16 @@ use bytes::Bytes;
 use conduct_access::secrets::check_secrets_are_set;
 use conduct_access::{claims, quotas};
 use conduct_api::{Accepted, Bundle, BundleDiagnosis, NodeDiagnosis, ScaleQuery, Variable, paths};
-use conduct_base::app::{
-    App, PerView, UNREADABLE, current_view, find_bundle, host_of, name_of, schedule_of,
-};
+use conduct_base::app::{App, PerView, UNREADABLE, find_bundle, host_of, schedule_of};
 use conduct_base::client::{Client, Role};
 use conduct_base::error::{ApiError, with_causes};
 use conduct_base::node::random_id;
 use conduct_base::openapi::{List, SerializedList};
 use conduct_base::route::Route;
 use conduct_bundle::archive::ArchiveName;
-use conduct_bundle::conf::Conf;
-use conduct_model::runtime::Descriptor;
-use conduct_model::{BundleId, Digest, NodeKey};
-use conduct_node::{Amounts, Command, View};
+use conduct_bundle::conf::{Conf, ConfTexts};
+use conduct_model::{BundleId, Digest, NodeKey, ServiceSpec, SystemName};
+use conduct_node::{Amounts, Command, ProjectChange, View};
 use conduct_runtime::BundleArchives;
 use conduct_storage::snapshots::status::with_advice;
 use conduct_storage::transfers::{OpenArchive, Transfers};
@@ -35,6 +32,7 @@ use tokio_util::io::ReaderStream;
 
 use crate::bundles::describe::describe_bundle;
 use crate::instances::checks::add_checks;
+use crate::projects::routes::change_services;
 
 /// Chunk size for streaming an archive in a response.
 const CHUNK_BYTES: usize = 128 * 1024;
@@ -170,7 +168,8 @@ async fn audit_download(
     part: &str,
 ) -> Result<(std::sync::Arc<View>, BundleId), ApiError> {
     let (view, id) = app.bundle(&client, name).await?;
-    let what = format!("download the {part} of {} {}", name_of(&view.bundles[&id]), id.short());
+    let what =
+        format!("download the {part} of {} {}", view.bundles[&id].display_name(), id.short());
     app.audit().record_access(client.author, what).await;
     Ok((view, id))
 }
@@ -189,7 +188,14 @@ async fn get(
     };
 
     if accepts("application/hocon") {
-        let conf = merged_conf(&app, &view, bundle).await?;
+        let texts = read_texts(&app, &view, bundle).await?;
+        // The spec of a service is JSON, which is valid HOCON.
+        let conf = match texts.spec {
+            Some(spec) => spec,
+            None => Conf::parse(&texts.bundle, texts.overlay.as_deref())
+                .map_err(ApiError::internal)?
+                .render(),
+        };
         let hocon = [(header::CONTENT_TYPE, "application/hocon")];
         return Ok((hocon, conf).into_response());
     }
@@ -232,34 +238,43 @@ fn zip(archive: OpenArchive) -> Response {
     (headers, Body::from_stream(ReaderStream::with_capacity(file, CHUNK_BYTES))).into_response()
 }
 
-/// Returns an error message if an in-progress deployment would undo manual scaling of this bundle.
-fn deployment_conflict(view: &View, bundle: BundleId) -> Option<String> {
-    let descriptor = view.bundles.get(&bundle)?.descriptor.as_ref()?;
-    let project = &descriptor.system.name;
-    let service = descriptor.service()?;
-    let applies = view.objects.applies(project).0;
-    let in_progress = applies
-        .values()
-        .rfind(|apply| apply.finished.is_none() && apply.services.contains_key(service))?;
-    Some(format!(
-        "release {} of {project} is still in progress and would undo this\n\
-         wait for it, or interrupt it with conduct rollback or conduct down",
-        in_progress.number
-    ))
-}
-
-/// Rejects a scale above 1 for a service with a single-writer volume, because the scheduler would
-/// never start the second instance.
-fn check_writers(descriptor: &Descriptor, scale: u32) -> Result<(), ApiError> {
-    let volume = descriptor.single_writer_volume();
-    match descriptor.service().zip(volume) {
-        Some((service, volume)) if scale > 1 => Err(ApiError::conflict(format_args!(
-            "{scale} instances of {service} would write to the volume {volume}\n\
-             if the application allows that, add x-conduct: {{shared: true}} to the top-level volume, \
-             or to a bind mount in the long syntax"
-        ))),
-        _ => Ok(()),
+/// Translates a request to scale the bundle of a service into a change to its project.
+fn service_change(
+    view: &View,
+    project: &SystemName,
+    bundle: BundleId,
+    query: &ScaleQuery,
+) -> Result<ProjectChange, ApiError> {
+    if query.affinity.is_some() || query.take_over {
+        return Err(ApiError::malformed(
+            "affinity and takeOver do not apply to Compose services\nset placement and routes in the Compose file",
+        ));
     }
+    let Some((name, _)) = view.services(project).into_iter().find(|(_, id)| *id == bundle) else {
+        return Err(ApiError::conflict(format_args!(
+            "{} is not in the current release of {project}\nuse conduct up or conduct rollback",
+            bundle.short()
+        )));
+    };
+
+    let loaded = &view.bundles[&bundle];
+    let applies = view.objects.applies(project);
+    let service = applies.current().and_then(|(_, apply)| apply.services.get(&name));
+    let scale = match (query.scale, query.scale_offset) {
+        (Some(scale), None) => scale,
+        (None, Some(by)) => {
+            service.map_or(0, conduct_node::ProjectService::scale).saturating_add_signed(by)
+        }
+        _ => return Err(ApiError::malformed("specify either scale or scaleOffset")),
+    };
+    let is_global = loaded.descriptor.as_ref().is_some_and(|spec| spec.spread.is_global);
+    Ok(match scale {
+        0 => ProjectChange::Stop(vec![name]),
+        1 if is_global || service.is_some_and(|service| service.is_job) => {
+            ProjectChange::Start(vec![name])
+        }
+        _ => ProjectChange::Scale([(name, scale)].into()),
+    })
 }
 
 async fn scale(
@@ -274,12 +289,21 @@ async fn scale(
         None => None,
     };
 
-    // Recheck with a quorum read: another node may have just told the client that the deployment
-    // finished.
-    if deployment_conflict(&view, bundle).is_some()
-        && let Some(text) = deployment_conflict(&*current_view(&app).await?, bundle)
-    {
-        return Err(ApiError::conflict(text));
+    if let Some((project, _)) = view.project_service(bundle) {
+        let request_id = client.request.to_string();
+        let change = |view: &View| service_change(view, project, bundle, &query);
+        if let Err(error) = change_services(&app, client, project, change).await
+            && error.code != "unchanged"
+        {
+            return Err(error);
+        }
+        // At least a quorum has stored an accepted release.
+        let voters = view.voters.len() as u32;
+        return Ok(Json(Accepted {
+            request_id,
+            bundle_id: bundle.to_string(),
+            durability: voters.div_ceil(2),
+        }));
     }
 
     let is_autoscaled = view.bundles.get(&bundle).is_some_and(|loaded| loaded.autoscaled.is_some());
@@ -304,7 +328,6 @@ async fn scale(
         {
             let offset = || loaded.scale().saturating_add_signed(query.scale_offset.unwrap_or(0));
             let scale = query.scale.unwrap_or_else(offset);
-            check_writers(descriptor, scale)?;
             if let more @ 1.. = scale.saturating_sub(loaded.remaining_scale()) {
                 quotas::check(
                     &view,
@@ -353,10 +376,11 @@ pub async fn change_bundle(
 /// Describes a command and the bundle that it changes, for the audit log.
 fn describe(view: &View, id: BundleId, command: &Command) -> String {
     let bundle = view.bundles.get(&id);
-    let named = format!("{} {}", bundle.map_or(UNREADABLE, |loaded| name_of(loaded)), id.short());
+    let named =
+        format!("{} {}", view.display_name_of(id).as_deref().unwrap_or(UNREADABLE), id.short());
     let before = bundle.and_then(|loaded| loaded.desired).map_or(0, |desired| desired.scale);
     match command {
-        Command::Load(load) => format!("{} {}", load.descriptor.name, id.short()),
+        Command::Load(load) => format!("{} {}", load.descriptor.display_name(), id.short()),
         Command::Scale { scale, affinity, .. } => {
             let beside = affinity.map(|other| format!(" beside {}", other.short()));
             format!("{named} from {before} to {scale}{}", beside.unwrap_or_default())
@@ -420,10 +444,7 @@ async fn environment(
     Path(name): Path<String>,
 ) -> Result<List<Variable>, ApiError> {
     let (view, bundle) = app.bundle(&client, &name).await?;
-    // Parse the merged file as an overlay, because some keys are only allowed there.
-    let read = conduct_bundle::conf::read("", Some(&merged_conf(&app, &view, bundle).await?));
-    let descriptor =
-        read.descriptor.ok_or_else(|| ApiError::internal("could not read bundle.conf"))?;
+    let descriptor = read_spec(&app, &view, bundle).await?;
 
     let mut variables = Vec::new();
     for (component, spec) in &descriptor.components {
@@ -464,11 +485,19 @@ fn looks_like_credential(name: &str, value: &str) -> bool {
 /// Limits the number of concurrent helper processes started by read-only requests.
 static CONF_READERS: Semaphore = Semaphore::const_new(4);
 
-/// Returns a bundle's `bundle.conf`, merged with the overrides from its configuration archive.
-async fn merged_conf(app: &App, view: &View, bundle: BundleId) -> Result<String, ApiError> {
+pub(crate) async fn read_spec(
+    app: &App,
+    view: &View,
+    bundle: BundleId,
+) -> Result<ServiceSpec, ApiError> {
+    let spec = read_texts(app, view, bundle).await?.read().descriptor;
+    spec.ok_or_else(|| ApiError::internal("could not read the settings"))
+}
+
+async fn read_texts(app: &App, view: &View, bundle: BundleId) -> Result<ConfTexts, ApiError> {
     // The archives were validated on upload, so a failure here is an internal error.
     fn unreadable(error: &dyn std::error::Error) -> ApiError {
-        ApiError::internal(format!("could not read bundle.conf: {}", with_causes(error)))
+        ApiError::internal(format!("could not read the settings: {}", with_causes(error)))
     }
 
     let archives = BundleArchives {
@@ -481,14 +510,11 @@ async fn merged_conf(app: &App, view: &View, bundle: BundleId) -> Result<String,
 
     let unpacker = app.runtime.unpacker();
     let permit = CONF_READERS.acquire().await.map_err(ApiError::internal)?;
-    let merge = move || {
+    let read = move || {
         let _permit = permit;
-        let texts = unpacker.read_bundle(archives).map_err(|error| unreadable(&error))?.texts();
-        let merged = Conf::parse(&texts.bundle, texts.overlay.as_deref());
-        Ok(merged.map_err(|error| unreadable(&error))?.render())
+        Ok(unpacker.read_bundle(archives).map_err(|error| unreadable(&error))?.texts())
     };
-    let merged = conduct_io::tasks::spawn_blocking(merge).await;
-    merged.map_err(|error| unreadable(&error))?
+    conduct_io::tasks::spawn_blocking(read).await.map_err(|error| unreadable(&error))?
 }
 
 /// Fetches one of the archives of a bundle if this node lacks it, and returns its path.

@@ -1,6 +1,7 @@
 //! Bundle uploads: receives and validates the archives, then stores the bundle's record in the
 //! replicated state.
 
+use std::io::Read;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -20,13 +21,13 @@ use conduct_base::settings::Settings;
 use conduct_bundle::archive::{ArchiveName, find_trailer};
 use conduct_bundle::conf::{self, ConfTexts};
 use conduct_io::tasks::spawn_blocking;
-use conduct_model::runtime::{ClaimedName, ComponentKind, Descriptor, Endpoint};
+use conduct_model::runtime::{ClaimedName, ComponentKind, Descriptor, Endpoint, Hardware};
 use conduct_model::{
-    Annotation, Annotations, Blob, BundleId, Descriptor as Conf, Digest, FileSystemType, Mount,
-    SortedMap, VolumeAccess,
+    Annotation, Annotations, BundleId, Device, Digest, FileSystemType, Mount, ServiceSpec,
+    SortedMap, SortedSet, VolumeAccess,
 };
 use conduct_node::{Command, Load, View};
-use conduct_runtime::{BundleArchives, UnpackError, Unpacker};
+use conduct_runtime::{BundleArchives, BundleContents, UnpackError, Unpacker};
 use conduct_storage::images::access::LayerAccess;
 use conduct_storage::images::staged::StagingArea;
 use conduct_storage::transfers::{Transfers, Upload, UploadError};
@@ -73,7 +74,9 @@ pub fn routes() -> Vec<Route> {
 #[expect(dead_code, reason = "only documents the request body")]
 struct LoadForm {
     /// Contents of the bundle's `bundle.conf`.
-    bundle_conf: String,
+    bundle_conf: Option<String>,
+    /// For a Compose service, instead of `bundleConf`: the spec in its configuration archive.
+    service_spec: Option<String>,
     /// Contents of the `bundle.conf` in the configuration archive. May be empty or omitted.
     bundle_conf_overlay: Option<String>,
     /// The bundle archive. Its file name must end with its SHA-256 digest:
@@ -148,8 +151,11 @@ pub(crate) struct Archives {
 
 impl Archives {
     pub(crate) fn descriptor(&self, unpacker: &Unpacker) -> Result<Descriptor, ApiError> {
-        let (texts, _) = read_archives(unpacker, &self.bundle, self.configuration.as_ref())?;
-        Ok(descriptor(&parse(&texts)?, &[]))
+        Ok(descriptor(&self.spec(unpacker)?, &[]))
+    }
+
+    pub(crate) fn spec(&self, unpacker: &Unpacker) -> Result<ServiceSpec, ApiError> {
+        parse(&read_archives(unpacker, &self.bundle, self.configuration.as_ref())?.texts())
     }
 }
 
@@ -174,6 +180,24 @@ pub(crate) async fn receive_archives(app: &App, form: &mut Form) -> Result<Archi
     spawn_blocking(complete).await.map_err(ApiError::internal)?
 }
 
+/// Copies a local archive into a new [`Upload`], as if a client had sent it to this node.
+pub(crate) async fn copy_file(
+    app: &App,
+    mut file: impl Read + Send + 'static,
+    expected: Digest,
+) -> Result<Upload, ApiError> {
+    let store = Arc::clone(app.extension::<Transfers>());
+    let copy = move || {
+        let mut upload = store.begin(expected)?;
+        let mut buffer = vec![0; CHUNK_BYTES];
+        while let bytes @ 1.. = file.read(&mut buffer).map_err(ApiError::internal)? {
+            upload.write(&buffer[..bytes])?;
+        }
+        Ok(ReceivedArchive { upload, tail: Bytes::new(), digest: expected }.complete()?)
+    };
+    spawn_blocking(copy).await.map_err(ApiError::internal)?
+}
+
 /// Loads uploaded archives as a bundle. If the client also sent a separate `bundle.conf`
 /// (`declared`), it must match the one in the archives.
 pub(crate) async fn store(
@@ -181,7 +205,7 @@ pub(crate) async fn store(
     client: Client,
     query: LoadQuery,
     Archives { bundle, configuration }: Archives,
-    expected: Option<Conf>,
+    expected: Option<ServiceSpec>,
 ) -> Result<(Json<Accepted>, BundleId), ApiError> {
     let id = BundleId {
         bundle: bundle.digest(),
@@ -194,28 +218,37 @@ pub(crate) async fn store(
     let known = latest.bundles.get(&id).and_then(|loaded| loaded.descriptor.as_deref());
     let is_trusted =
         is_trusted_upload(&client, query) || known.is_some_and(|existing| existing.is_trusted);
-    let is_scoped = (is_scoped_user(&latest, &client) || query.scoped)
+    let is_scoped = (is_scoped_user(&client) || query.scoped)
         && known.is_none_or(|existing| existing.is_scoped);
+    let is_one_off = known.map_or(query.once, |existing| existing.is_one_off);
 
     let settings = app.settings.clone();
     let staged = Arc::clone(app.extension::<StagingArea>());
     let unpacker = app.runtime.unpacker();
     let finish = move || {
-        let (texts, layers) = read_archives(&unpacker, &bundle, configuration.as_ref())?;
+        let contents = read_archives(&unpacker, &bundle, configuration.as_ref())?;
+        let texts = contents.texts();
         let conf = parse(&texts)?;
-        if expected.is_some_and(|described| described != conf) {
+        // The ConductR client sends the `bundle.conf` of the image when it restores a service.
+        if texts.spec.is_none() && expected.is_some_and(|described| described != conf) {
             let text = "bundleConf and bundleConfOverlay differ from those in the archives";
             return Err(ApiError::malformed(text));
         }
 
         authorize(&latest, &settings, &owner, &conf, query)?;
-        staged.adopt(&LayerAccess::of(&latest, &owner), &layers)?;
+        staged.adopt(&LayerAccess::of(&latest, &owner), &contents.layers)?;
         let bundle_bytes = bundle.finish()?;
         let configuration_bytes = configuration.map(Upload::finish).transpose()?;
-        Ok((conf, texts.digest(), layers, bundle_bytes, configuration_bytes.unwrap_or(0)))
+        Ok((conf, texts.digest(), contents, bundle_bytes, configuration_bytes.unwrap_or(0)))
     };
     let finished = spawn_blocking(finish).await.map_err(ApiError::internal)?;
-    let (conf, conf_digest, layers, bundle_bytes, configuration_bytes) = finished?;
+    let (
+        conf,
+        conf_digest,
+        BundleContents { layers, platforms, .. },
+        bundle_bytes,
+        configuration_bytes,
+    ) = finished?;
 
     let load = Load {
         bundle: id,
@@ -224,6 +257,8 @@ pub(crate) async fn store(
             is_trusted,
             is_scoped,
             layers: layers.clone(),
+            hardware: hardware(&conf, &platforms),
+            is_one_off: is_one_off && conf.service.is_none(),
             ..descriptor(&conf, &app.settings.annotations)
         }),
         bundle_bytes,
@@ -247,7 +282,7 @@ fn is_trusted_upload(client: &Client, query: LoadQuery) -> bool {
 
 /// Checks that the client's token allows each fixed port that the bundle binds. On the host
 /// network, such a port could belong to another project.
-fn check_fixed_ports(client: &Client, conf: &Conf) -> Result<(), ApiError> {
+fn check_fixed_ports(client: &Client, conf: &ServiceSpec) -> Result<(), ApiError> {
     let grants = || client.principal.scopes.iter().filter_map(|scope| Grant::parse(scope));
     let is_granted = |port: &u16| {
         grants().any(|grant| matches!(grant, Grant::Ports(range) if range.contains(port)))
@@ -263,17 +298,34 @@ fn check_fixed_ports(client: &Client, conf: &Conf) -> Result<(), ApiError> {
     })
 }
 
+/// Rejects a bundle name that already stands for something else. For example, the services `a/b-c`
+/// and `a-b/c` both have the bundle name `a-b-c`.
+fn check_name(view: &View, new: &Descriptor) -> Result<(), ApiError> {
+    let name = new.display_name();
+    let mut loaded = view.bundles.values().filter_map(|bundle| bundle.descriptor.as_deref());
+    match loaded.find(|other| other.name == new.name && other.display_name() != name) {
+        None => Ok(()),
+        Some(other) => Err(ApiError::conflict(format_args!(
+            "{name} conflicts with {}: names must differ in more than / and -\n\
+             rename the service or the project",
+            other.display_name()
+        ))),
+    }
+}
+
 fn authorize(
     view: &View,
     settings: &Settings,
     client: &Client,
-    conf: &Conf,
+    conf: &ServiceSpec,
     query: LoadQuery,
 ) -> Result<(), ApiError> {
-    client.check_bundle(conf.name.as_str())?;
-    client.check_system(conf.system.name.as_str())?;
-
     let bundle = descriptor(conf, &[]);
+    client.check_bundle(&bundle.display_name())?;
+    client.check_bundle(&bundle.name)?;
+    client.check_system(conf.system.name.as_str())?;
+    check_name(view, &bundle)?;
+
     if let Some(privilege) = bundle.privilege.as_ref().filter(|_| query.untrusted) {
         let text = format!("an untrusted service cannot have {privilege}");
         return Err(ApiError::new(StatusCode::FORBIDDEN, "role", text));
@@ -290,10 +342,10 @@ fn authorize(
     }
 
     host_access::check_service(view, client, &bundle)?;
-    if is_scoped_user(view, client) && !conf::needs_network_namespace(conf) {
+    if is_scoped_user(client) && !conf::needs_network_namespace(conf) {
         check_fixed_ports(client, conf)?;
     }
-    if is_scoped_user(view, client) {
+    if is_scoped_user(client) {
         network_routes::check_port_grants(client, &conf.networking)?;
     }
     network_routes::check_bundle(view, settings, &bundle)?;
@@ -315,7 +367,7 @@ const V1_FIELDS: [&str; 8] = [
 
 /// Parses the `bundleConf` and `bundleConfOverlay` parts that precede the archives. Returns `None`
 /// for a version 1 request.
-async fn read_confs(form: &mut Form, bytes_max: usize) -> Result<Option<Conf>, ApiError> {
+async fn read_confs(form: &mut Form, bytes_max: usize) -> Result<Option<ServiceSpec>, ApiError> {
     let mut has_fields = false;
     while form.peek_name().await?.is_some_and(|name| V1_FIELDS.contains(&name)) {
         form.next_part().await?;
@@ -326,6 +378,12 @@ async fn read_confs(form: &mut Form, bytes_max: usize) -> Result<Option<Conf>, A
         return Ok(None);
     }
 
+    if form.peek_name().await? == Some("serviceSpec") {
+        form.next_part().await?;
+        let spec = Some(form.text(conduct_bundle::spec::BYTES_MAX).await?);
+        return parse(&ConfTexts { spec, ..ConfTexts::default() }).map(Some);
+    }
+
     expect_part(form, "bundleConf").await?;
     let bundle = form.text(bytes_max).await?;
     let mut overlay = None;
@@ -333,7 +391,7 @@ async fn read_confs(form: &mut Form, bytes_max: usize) -> Result<Option<Conf>, A
         form.next_part().await?;
         overlay = Some(form.text(bytes_max).await?).filter(|text| !text.trim().is_empty());
     }
-    parse(&ConfTexts { bundle, overlay }).map(Some)
+    parse(&ConfTexts { bundle, overlay, spec: None }).map(Some)
 }
 
 /// Advances to the next part, which must be called `name`, and returns its file name.
@@ -352,7 +410,7 @@ fn unexpected_part(expected: &str, found: Option<&str>) -> ApiError {
     ))
 }
 
-fn parse(texts: &ConfTexts) -> Result<Conf, ApiError> {
+fn parse(texts: &ConfTexts) -> Result<ServiceSpec, ApiError> {
     const PROBLEMS_MAX: usize = 10;
     let reading = texts.read();
     let mut problems: Vec<String> = reading.errors().map(ToString::to_string).collect();
@@ -371,7 +429,7 @@ fn parse(texts: &ConfTexts) -> Result<Conf, ApiError> {
 
 /// Rejects a bundle that needs more disk space than any node has. Other resources are not checked,
 /// because they may become available later.
-fn check_disk_capacity(view: &View, conf: &Conf) -> Result<(), ApiError> {
+fn check_disk_capacity(view: &View, conf: &ServiceSpec) -> Result<(), ApiError> {
     let needed = conf.resources.disk_bytes;
     // An empty build version means that the member has not reported its capacity yet.
     let capacity = view
@@ -481,26 +539,25 @@ fn read_archives(
     unpacker: &Unpacker,
     bundle: &Upload,
     overlay: Option<&Upload>,
-) -> Result<(ConfTexts, Vec<Blob>), ApiError> {
+) -> Result<BundleContents, ApiError> {
     let archives =
         BundleArchives { bundle: bundle.path(), configuration: overlay.map(Upload::path) };
     match unpacker.read_bundle(archives) {
-        Ok(contents) => Ok((contents.texts(), contents.layers)),
+        Ok(contents) => Ok(contents),
         Err(UnpackError::Failed(reason)) => Err(ApiError::malformed(reason)),
         Err(error) => Err(ApiError::internal(error)),
     }
 }
 
-/// Converts a `bundle.conf` to the descriptor stored in the replicated state. Only the annotations
+/// Converts a spec to the descriptor stored in the replicated state. Only the annotations
 /// selected by `annotation_paths` are kept, because every node stores the descriptor.
-fn descriptor(conf: &Conf, annotation_paths: &[String]) -> Descriptor {
+fn descriptor(conf: &ServiceSpec, annotation_paths: &[String]) -> Descriptor {
     let kinds = conf.main_components().map(|(_, component)| match component.file_system_type {
         FileSystemType::Universal => ComponentKind::Universal,
         FileSystemType::OciImage => ComponentKind::OciImage,
         FileSystemType::OciBundle => ComponentKind::OciBundle,
         FileSystemType::Docker => ComponentKind::Docker,
     });
-    let record = compose_record(&conf.annotations).unwrap_or_default();
     let per_node_volumes =
         conf.volumes().into_iter().filter(|(_, volume)| volume.access == VolumeAccess::PerNode);
 
@@ -541,9 +598,12 @@ fn descriptor(conf: &Conf, annotation_paths: &[String]) -> Descriptor {
         conf_digest: None,
         is_trusted: false,
         is_scoped: false,
-        depends_on: record.depends_on(),
-        starts_after: record.starts_after(),
+        depends_on: conf.depends_on.iter().cloned().collect(),
+        service: conf.service.clone(),
+        starts_after: conf.starts_after.iter().cloned().collect(),
         layers: Vec::new(),
+        hardware: Hardware::default(),
+        is_one_off: false,
         names: Vec::new(),
     };
 
@@ -552,7 +612,27 @@ fn descriptor(conf: &Conf, annotation_paths: &[String]) -> Descriptor {
     Descriptor { names, ..descriptor }
 }
 
-fn exclusive_shares(conf: &Conf) -> impl Iterator<Item = ClaimedName> {
+/// Returns the hardware that a bundle needs, given the platforms of each component's image.
+fn hardware(conf: &ServiceSpec, platforms: &SortedMap<String, SortedSet<String>>) -> Hardware {
+    let devices = conf.components.values().flat_map(|component| &component.container.devices);
+    let devices = devices.map(|device| match device {
+        Device::Path { source, .. } => source.as_str().to_owned(),
+        Device::Named(name) => name.clone(),
+    });
+    let images = conf
+        .components
+        .iter()
+        .filter(|(_, component)| component.file_system_type == FileSystemType::OciImage);
+    let supported = images.filter_map(|(name, _)| platforms.get(name.as_str()).cloned());
+    Hardware {
+        devices: devices.collect(),
+        platforms: supported.reduce(|all, next| {
+            all.into_iter().filter(|platform| next.contains(platform)).collect()
+        }),
+    }
+}
+
+fn exclusive_shares(conf: &ServiceSpec) -> impl Iterator<Item = ClaimedName> {
     let mounts = conf.components.values().flat_map(|component| component.container.mounts.values());
     mounts.filter_map(|mount| match mount {
         Mount::Remote(share) if share.is_exclusive => Some(ClaimedName::Share(share.location())),
@@ -560,12 +640,7 @@ fn exclusive_shares(conf: &Conf) -> impl Iterator<Item = ClaimedName> {
     })
 }
 
-fn compose_record(annotations: &Annotations) -> Option<conduct_compose::Record> {
-    let record = Annotation::find(annotations, &[conduct_compose::ANNOTATION])?;
-    serde_json::from_str(record.as_text()?).ok()
-}
-
-fn endpoints(conf: &Conf) -> SortedMap<String, Endpoint> {
+fn endpoints(conf: &ServiceSpec) -> SortedMap<String, Endpoint> {
     let endpoints = conf.endpoints().map(|(name, spec)| {
         let acls: Vec<Acl> = spec.acls.iter().map(Acl::from).collect();
         let acls = match acls.as_slice() {
@@ -583,11 +658,11 @@ fn endpoints(conf: &Conf) -> SortedMap<String, Endpoint> {
     endpoints.collect()
 }
 
-/// Returns the annotations at `paths` and the sidecar annotation as a JSON object, or an empty
+/// Returns the annotations at `paths` as a JSON object, or an empty
 /// string if there are none.
 fn select_annotations(annotations: &Annotations, paths: &[String]) -> String {
     let mut kept = Map::new();
-    for path in paths.iter().map(String::as_str).chain([conduct_compose::SIDECARS_ANNOTATION]) {
+    for path in paths {
         let names: Vec<&str> = path.split('.').collect();
         if let Some(found) = Annotation::find(annotations, &names) {
             insert(&mut kept, &names, json(found));
@@ -652,7 +727,7 @@ mod tests {
     fn the_descriptor_contains_the_settings_needed_for_scheduling() {
         let paths = ["com.lightbend.conductr.application-ids".to_owned(), "absent".to_owned()];
         let descriptor = descriptor(
-            &parse(&ConfTexts { bundle: CONF.to_owned(), overlay: None }).unwrap(),
+            &parse(&ConfTexts { bundle: CONF.to_owned(), ..ConfTexts::default() }).unwrap(),
             &paths,
         );
 

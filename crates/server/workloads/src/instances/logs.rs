@@ -24,7 +24,7 @@ use conduct_base::route::{COUNT_MAX, Route, count};
 use conduct_io::tasks::spawn_blocking;
 use conduct_model::{BundleId, NodeKey, SortedMap, SortedSet, SystemName};
 use conduct_net::Sender;
-use conduct_node::{BundleView, NodeType, View};
+use conduct_node::{ApplyKind, BundleView, NodeType, View};
 use conduct_runtime::read_logs;
 use futures_util::future::join_all;
 use futures_util::stream;
@@ -70,6 +70,15 @@ pub async fn newest_lines(
     Ok(LogReader::new(app, newest_request(bundle, count)).read().await?.lines)
 }
 
+/// Returns when the project of a service was last taken down. Older lines are hidden by default.
+fn last_down(view: &View, bundle: BundleId) -> Option<Timestamp> {
+    let descriptor = view.bundles.get(&bundle)?.descriptor.as_ref()?;
+    descriptor.service()?;
+    let history = view.objects.applies(&descriptor.system.name);
+    let (_, down) = history.succeeded().find(|(_, apply)| apply.kind == ApplyKind::Down)?;
+    down.finished.as_ref().map(|(at, _)| Timestamp(*at))
+}
+
 fn newest_request(bundle: BundleId, count: usize) -> LogRequest {
     LogRequest {
         bundle,
@@ -99,7 +108,7 @@ async fn list(
         bundle,
         instance: query.instance,
         except: running.map(|(instance, _)| *instance).collect(),
-        since: query.since,
+        since: query.since.or_else(|| last_down(&view, bundle).filter(|_| !query.previous)),
         stream: query.stream,
         grep: query.grep,
         level: query.level,
@@ -433,6 +442,7 @@ impl ProjectFollower {
                     let request = LogRequest {
                         grep: self.query.grep.clone(),
                         level: self.query.level,
+                        since: last_down(view, bundle),
                         ..newest_request(bundle, COUNT_MAX as usize)
                     };
                     (service.clone(), LogReader::new(&self.app, request))

@@ -2,6 +2,7 @@
 //! sessions.
 
 pub mod checks;
+mod jobs;
 pub mod logs;
 pub mod sessions;
 pub mod start_signal;
@@ -26,5 +27,6 @@ pub fn start(setup: &mut Setup) -> anyhow::Result<()> {
     setup.peers.register::<HistoryRequest>();
     setup.peers.register_stream::<OpenSession>();
     setup.server_task("usage-history", usage::record_usage);
+    setup.server_task("one-off-jobs", jobs::remove_finished);
     Ok(())
 }

@@ -13,7 +13,7 @@ use conduct_access::sessions::Sessions;
 use conduct_api::{
     SESSION_PROTOCOL, SessionAction, SessionFrame, SessionQuery, SessionRequest, paths,
 };
-use conduct_base::app::{App, host_of, name_of};
+use conduct_base::app::{App, host_of};
 use conduct_base::client::{Client, Role};
 use conduct_base::error::{ApiError, SourceError, with_causes};
 use conduct_base::host_access;
@@ -101,11 +101,11 @@ async fn session(
         .ok()
         .and_then(|instance_id| bundle.instances.get_key_value(&instance_id));
     let (&instance, running) = found.ok_or_else(|| {
-        ApiError::not_found(format_args!("{} has no such instance", name_of(bundle)))
+        ApiError::not_found(format_args!("{} has no such instance", bundle.display_name()))
     })?;
 
     let slot = app.feed.reserve_stream()?;
-    let entry = format!("{} in {} {}", describe(&action), name_of(bundle), instance.short());
+    let entry = format!("{} in {} {}", describe(&action), bundle.display_name(), instance.short());
     app.audit().record(client.author.clone(), entry).await?;
 
     let is_admin = client.principal.role == Role::Admin;

@@ -2,26 +2,30 @@
 
 use std::path::Path;
 use std::sync::Arc;
+use std::time::Duration;
 
-use anyhow::Context as _;
 use axum::Json;
 use axum::body::{Body, to_bytes};
-use conduct_access::sessions::Sessions;
-use conduct_api::{ComposeRequest, ComposeResult, LoginCredentials, quoted};
+use conduct_api::{
+    CliMessage, ComposeRequest, ComposeResult, LoadQuery, NewVolume, PreparedRelease, quoted,
+};
 use conduct_base::app::App;
 use conduct_base::client::{Client, Role};
 use conduct_base::error::ApiError;
+use conduct_base::node::random_id;
 use conduct_base::route::{BODY_TIMEOUT, Route};
 use conduct_io::tasks::spawn_once;
-use conduct_model::TimeSpan;
+use conduct_model::SortedMap;
+use conduct_storage::images::unpack::wait_until_unpacked;
+use conduct_storage::volumes;
 use tokio::sync::Semaphore;
 
+use crate::bundles::uploads;
 use crate::projects::cli_runner::{CliOutput, CliRunner};
 
 const COMPOSE_BYTES_MAX: usize = 2 * 1024 * 1024;
 const COMPOSE_FILES_MAX: usize = 100;
-/// Timeout for pulling, packaging and uploading a Compose project's images.
-const COMPOSE_TIMEOUT: TimeSpan = TimeSpan::secs(30 * 60);
+const VOLUME_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// Maximum number of concurrent Compose deployments from the console.
 const COMPOSE_RUNS_MAX: usize = 2;
@@ -32,9 +36,8 @@ pub fn routes() -> Vec<Route> {
             Role::Admin,
             "/v2/compose",
             compose,
-            "Runs `conduct diff` or `conduct up --detach` on this node on behalf of the \
-             client. The command continues if the client disconnects. Images are pulled but \
-             not built.",
+            "Deploys uploaded Compose files, or previews the changes. The deployment continues if \
+             the client disconnects. Images are pulled but not built.",
         )
         .upload()
         .raw_body::<ComposeRequest>("application/json")
@@ -69,50 +72,82 @@ async fn compose(app: App, client: Client, body: Body) -> Result<Json<ComposeRes
     validate(&request).map_err(ApiError::malformed)?;
 
     let work = spawn_once("compose", async move {
-        let user = client.principal;
-        let delegation = user.token.map(|credential| {
-            app.extension::<Sessions>().delegate(&user.name, credential, COMPOSE_TIMEOUT)
-        });
-        let token = delegation.as_ref().map(|delegated| delegated.token.clone());
-        let result = run(app.extension::<CliRunner>(), request, token)
-            .await
-            .map_err(|error| format!("{error:#}"));
+        let result = run(&app, client, request).await;
         drop(slot);
         result
     });
-    work.await.map_err(ApiError::internal)?.map(Json).map_err(ApiError::internal)
+    work.await.map_err(ApiError::internal)?.map(Json)
 }
 
 /// Runs the CLI on the uploaded files. Returns an error if the CLI cannot be started or times out.
 /// If the CLI runs but the deployment fails, the `Ok` value describes the failure.
 async fn run(
-    cli: &CliRunner,
+    app: &App,
+    client: Client,
     request: ComposeRequest,
-    token: Option<String>,
-) -> anyhow::Result<ComposeResult> {
+) -> Result<ComposeResult, ApiError> {
     const DIR: &str = "project";
-    let command: &[&str] = if request.dry_run { &["diff"] } else { &["up", "--detach"] };
+    let command: &[&str] = if request.dry_run { &["diff"] } else { &["up", "--prepare"] };
     let mut arguments: Vec<_> = command.iter().map(|argument| (*argument).to_owned()).collect();
     // Otherwise `${CONDUCT_TOKEN}` in a Compose file would leak the token to a container.
     arguments.extend(["--ignore-environment".to_owned(), format!("--project={}", request.project)]);
     arguments.extend(request.compose_files.iter().map(|name| format!("--file={DIR}/{name}")));
     let files = request.files.into_iter().map(|(name, text)| (Path::new(DIR).join(name), text));
 
-    // A node that allows anonymous access accepts any token.
-    let token = token.unwrap_or_else(|| LoginCredentials::token("anyone", 0));
-    let output = cli.run(arguments, files.collect(), token, COMPOSE_TIMEOUT).await;
-    let CliOutput { document, mut messages } = output.context("could not run conduct")?;
+    let output = app.extension::<CliRunner>().run(app, &client, arguments, files.collect()).await;
+    let output =
+        output.map_err(|error| ApiError::internal(format!("could not run conduct: {error:#}")))?;
 
     // Strip the temporary directory, so that users see their own file names.
+    let mut messages = output.messages.clone();
     for entry in &mut messages {
         entry.message = entry.message.replace(&format!(" {DIR}/"), " ");
     }
 
-    let changes = match &document {
-        Some(document) if request.dry_run => serde_json::from_slice(document)?,
-        _ => Vec::new(),
-    };
-    Ok(ComposeResult { has_succeeded: document.is_some(), messages, changes })
+    let mut result = ComposeResult { has_succeeded: false, messages, changes: Vec::new() };
+    let Some(document) = &output.document else { return Ok(result) };
+    if request.dry_run {
+        result.changes = serde_json::from_slice(document).map_err(ApiError::internal)?;
+    } else if let Some(release) = serde_json::from_slice(document).map_err(ApiError::internal)?
+        && let Err(error) = deploy(app, client, &request.project, release, &output).await
+    {
+        let level = "error".to_owned();
+        result.messages.push(CliMessage { level, message: error.text, ..CliMessage::default() });
+        return Ok(result);
+    }
+    Ok(ComposeResult { has_succeeded: true, ..result })
+}
+
+/// Loads the prepared archives, creates the volumes and writes the release, with the same checks as
+/// if the client had sent each request.
+async fn deploy(
+    app: &App,
+    client: Client,
+    project: &str,
+    release: PreparedRelease,
+    output: &CliOutput,
+) -> Result<(), ApiError> {
+    for id in release.uploads {
+        let archives = output.archives(app, id).await?;
+        let uploader = client.with_request_id(random_id());
+        drop(uploads::store(app, uploader, LoadQuery::default(), archives, None).await?);
+    }
+    for service in release.request.services.values() {
+        wait_until_unpacked(app, &client, &service.bundle, service.stops_first).await?;
+    }
+
+    let mut hosts: SortedMap<String, String> = SortedMap::new();
+    for NewVolume { name, mut change, beside } in release.volumes {
+        change.node = beside.and_then(|other| hosts.get(&other).cloned()).or(change.node);
+        let creator = client.with_request_id(random_id());
+        let creation = volumes::routes::create(app, creator, format!("{project}/{name}"), change);
+        let host = tokio::time::timeout(VOLUME_TIMEOUT, creation).await.map_err(|_| {
+            ApiError::conflict(format!("the volume {name} is still being created; try again later"))
+        })??;
+        hosts.insert(name, host);
+    }
+
+    super::routes::deploy(app.clone(), client, project.to_owned(), release.request).await.map(drop)
 }
 
 fn validate(request: &ComposeRequest) -> Result<(), String> {

@@ -2,14 +2,15 @@
 
 use conduct_api as api;
 use conduct_api::{
-    ProjectRelease, ReleaseService, ReleaseState, ServiceAction, ServiceProgress, Timestamp,
+    MonitoringState, ProjectRelease, ReleaseKind, ReleaseService, ReleaseState, ServiceAction,
+    ServiceProgress, ServiceState, Timestamp,
 };
 use conduct_base::app::host_of;
 use conduct_base::client::Client;
-use conduct_model::{BundleId, RequestId, SortedMap, SystemName};
+use conduct_model::{BundleId, RequestId, ServiceInfo, SortedMap, SystemName, display_name};
 use conduct_node::{
-    Apply, ApplyFailure, ApplyHistory, ApplyKind, ApplyResult, ApplyStage, DesiredView, Progress,
-    ServiceChange, View,
+    Apply, ApplyFailure, ApplyHistory, ApplyKind, ApplyResult, ApplyStage, Progress,
+    RolloutCommand, ServiceChange, Verdict, View, rollout_name,
 };
 
 /// Returns whether the client may see a project. A scoped token must cover the project and all of
@@ -18,7 +19,7 @@ pub(crate) fn is_visible(applies: &ApplyHistory, project: &SystemName, client: &
     let mut services = applies.0.values().flat_map(|apply| apply.services.keys());
     !applies.0.is_empty()
         && client.check_system(project.as_str()).is_ok()
-        && services.all(|service| client.can_see(&format!("{project}-{service}")))
+        && services.all(|service| client.can_see(&display_name(project.as_str(), service)))
 }
 
 pub fn visible(view: &View, client: &Client) -> Vec<api::Project> {
@@ -53,16 +54,20 @@ fn sort_by_dependencies(
     ordered
 }
 
-fn sidecars(descriptor: &conduct_model::runtime::Descriptor) -> Option<SortedMap<String, String>> {
-    let all: serde_json::Value = serde_json::from_str(&descriptor.annotations).ok()?;
-    serde_json::from_value(all.get(conduct_compose::SIDECARS_ANNOTATION)?.clone()).ok()
+fn service_info(bundle: &conduct_node::BundleView) -> Option<&ServiceInfo> {
+    bundle.descriptor.as_ref()?.service.as_ref()
+}
+
+fn has_schedule(view: &View, jobs: &[BundleId]) -> bool {
+    view.objects.schedules().any(|(.., schedule)| {
+        jobs.contains(&schedule.job) && schedule.control != conduct_node::ScheduleControl::STOPPED
+    })
 }
 
 pub(crate) fn describe(view: &View, project: &SystemName) -> api::Project {
     let applies = view.objects.applies(project);
     let releases = view.releases_by_service(project);
     let current = applies.current().or(applies.0.last_key_value()).map(|(_, apply)| apply);
-    let rollout = view.rollouts.get(project).filter(|rollout| !rollout.is_finished());
 
     let service = |(name, release): (String, BundleId)| {
         let bundle = &view.bundles[&release];
@@ -70,12 +75,15 @@ pub(crate) fn describe(view: &View, project: &SystemName) -> api::Project {
         let instances = all.iter().flat_map(|id| view.bundles[id].instances.values());
         let ready = instances.filter(|instance| instance.active).count() as u32;
         let state = match bundle.scale() {
-            _ if rollout.is_some_and(|active| all.contains(&active.new)) => "updating",
-            0 => "stopped",
-            _ if bundle.error.is_some() => "failing",
-            _ if bundle.remaining_scale() == 0 => "completed",
-            _ if ready < bundle.remaining_scale() => "starting",
-            _ => "running",
+            _ if view.active_rollouts(project).any(|active| all.contains(&active.new)) => {
+                ServiceState::Updating
+            }
+            0 if has_schedule(view, all) => ServiceState::Scheduled,
+            0 => ServiceState::Stopped,
+            _ if bundle.error.is_some() => ServiceState::Failing,
+            _ if bundle.remaining_scale() == 0 => ServiceState::Completed,
+            _ if ready < bundle.remaining_scale() => ServiceState::Starting,
+            _ => ServiceState::Running,
         };
 
         let applied = applies.0.values().filter_map(|apply| apply.services.get(&name));
@@ -86,17 +94,18 @@ pub(crate) fn describe(view: &View, project: &SystemName) -> api::Project {
             bundle: release.to_string(),
             // For a release created by `conduct deploy`, only the image tag is known.
             image: image.or_else(|| bundle.descriptor.as_ref()?.tags.first().cloned()),
-            replicas: match bundle.desired {
-                Some(DesiredView { scale: 0, scale_before_stop: before @ 1.., .. }) => before,
-                _ => applied.map_or(bundle.scale(), |spec| spec.replicas),
-            },
+            replicas: applied.map_or(bundle.scale(), |spec| spec.replicas),
             scale: bundle.scale(),
             ready,
-            state: state.to_owned(),
+            state,
             problem: bundle.error.clone().filter(|_| bundle.scale() > 0),
             is_job: applied.is_some_and(|spec| spec.is_job),
+            policies: applied
+                .map(|spec| super::policies::describe(spec.policies.clone()))
+                .unwrap_or_default(),
             depends_on: depends_on(view, release).to_vec(),
-            sidecars: bundle.descriptor.as_deref().and_then(sidecars).unwrap_or_default(),
+            sidecars: service_info(bundle).map(|info| info.sidecars.clone()).unwrap_or_default(),
+            replica_of: service_info(bundle).and_then(|info| Some(info.replica.clone()?.service)),
             name,
         }
     };
@@ -112,6 +121,38 @@ pub(crate) fn describe(view: &View, project: &SystemName) -> api::Project {
             .collect(),
         releases: history.collect(),
     }
+}
+
+/// Returns a release's monitoring state, its stage in view of that, and a suffix for its message.
+fn describe_monitoring(
+    view: &View,
+    project: &SystemName,
+    apply: &Apply,
+    stage: ApplyStage,
+) -> (Option<MonitoringState>, ApplyStage, String) {
+    let (failure, obstacle) = match apply.verdict.clone().map(|(_, verdict)| verdict) {
+        Some(Verdict::Failed { failure, obstacle }) => (failure, obstacle),
+        Some(Verdict::Passed) => return (Some(MonitoringState::Passed), stage, String::new()),
+        Some(Verdict::Cancelled) => {
+            return (Some(MonitoringState::Cancelled), stage, String::new());
+        }
+        None if apply.finished.is_some() && view.objects.applies(project).awaits_verdict(apply) => {
+            return (Some(MonitoringState::Running), stage, " (monitoring)".to_owned());
+        }
+        None => return (None, stage, String::new()),
+    };
+
+    let applies = view.objects.applies(project);
+    let stage = match applies.rollback_of(apply).map(|rollback| &rollback.finished) {
+        Some(Some((_, ApplyResult::Succeeded))) => {
+            ApplyStage::Ended(ApplyResult::RolledBack(failure))
+        }
+        Some(None) => ApplyStage::RollingBack(failure),
+        None if applies.awaits_rollback(apply) => ApplyStage::RollingBack(failure),
+        _ => ApplyStage::Ended(ApplyResult::Failed(failure)),
+    };
+    let remark = obstacle.map(|reason| format!("; cannot roll back: {reason}"));
+    (Some(MonitoringState::Failed), stage, remark.unwrap_or_default())
 }
 
 pub fn describe_release(
@@ -135,6 +176,7 @@ pub fn describe_release(
         (None, _) => ApplyStage::Applying,
     };
 
+    let (monitoring, stage, remark) = describe_monitoring(view, project, apply, stage);
     let (state, failure) = match &stage {
         ApplyStage::Applying => (ReleaseState::Applying, None),
         ApplyStage::RollingBack(failure) => (ReleaseState::RollingBack, Some(failure)),
@@ -150,12 +192,9 @@ pub fn describe_release(
         let spec = &apply.services[&name];
         let planned = current.and_then(|status| status.releases.get(&release));
         // The rollout may have been started by a deployment that this one superseded.
-        let is_rolling = view
-            .rollouts
-            .get(project)
-            .is_some_and(|active| active.new == release && !active.is_finished());
+        let rollout = view.active_rollouts(project).find(|active| active.new == release);
         let progress = match (state, planned.map(|plan| plan.progress)) {
-            (ReleaseState::Applying, Some(Progress::Waiting)) if is_rolling => {
+            (ReleaseState::Applying, Some(Progress::Waiting)) if rollout.is_some() => {
                 Some(ServiceProgress::Replacing)
             }
             (ReleaseState::Applying, Some(Progress::Replacing)) => Some(ServiceProgress::Replacing),
@@ -168,23 +207,26 @@ pub fn describe_release(
             (ReleaseState::Applying, _) => Some(ServiceProgress::Waiting),
             _ => None,
         };
-        let rollout = view.rollouts.get(project).filter(|active| {
-            active.new == release
-                && !active.is_finished()
-                && progress == Some(ServiceProgress::Replacing)
-        });
+        let rollout = rollout.filter(|_| progress == Some(ServiceProgress::Replacing));
+        // A promotion or an abort ends the pause, even if the owner has not acted on it yet.
+        let is_paused = rollout.is_some_and(|active| active.is_paused)
+            && view.objects.version::<RolloutCommand>(&rollout_name(project, id)).is_none();
+        let progress = if is_paused { Some(ServiceProgress::Paused) } else { progress };
 
         ReleaseService {
             name,
             bundle: release.to_string(),
             image: spec.image.clone(),
-            replicas: spec.replicas,
+            replicas: spec.scale(),
+            is_restarted: spec.restart > 0,
             is_job: spec.is_job,
+            is_scheduled: spec.policies.schedule.is_some() && !spec.is_stopped,
             action: match spec.change {
                 ServiceChange::Create => ServiceAction::Create,
                 ServiceChange::Replace => ServiceAction::Replace,
                 ServiceChange::Scale => ServiceAction::Scale,
                 ServiceChange::Retry => ServiceAction::Retry,
+                ServiceChange::Update => ServiceAction::Update,
                 ServiceChange::Keep => ServiceAction::Keep,
             },
             changes: spec.changes.clone(),
@@ -198,7 +240,9 @@ pub fn describe_release(
         id: id.to_string(),
         number: apply.number,
         state,
-        message: stage.describe(&host),
+        monitoring,
+        reverts: apply.reverts,
+        message: stage.describe(&host) + remark.as_str(),
         failure: failure.map(|failure| failure.describe(&host)),
         failed_bundle: match failure {
             Some(ApplyFailure::Service { release, .. }) => Some(release.to_string()),
@@ -206,9 +250,9 @@ pub fn describe_release(
         },
         rollback_to: match apply.kind {
             ApplyKind::Rollback(to) => Some(to),
-            ApplyKind::Files | ApplyKind::Down => None,
+            _ => None,
         },
-        is_down: apply.kind == ApplyKind::Down,
+        kind: describe_kind(apply.kind),
         by: apply.by.clone(),
         commit: apply.commit.clone(),
         started_at: Timestamp(apply.at),
@@ -216,5 +260,19 @@ pub fn describe_release(
         services: sort_by_dependencies(view, services).into_iter().map(service).collect(),
         removed: apply.removed.iter().cloned().collect(),
         secrets: apply.changed_secrets.iter().map(ToString::to_string).collect(),
+    }
+}
+
+const fn describe_kind(kind: ApplyKind) -> ReleaseKind {
+    match kind {
+        ApplyKind::Files => ReleaseKind::Up,
+        ApplyKind::Rollback(_) => ReleaseKind::Rollback,
+        ApplyKind::Down => ReleaseKind::Down,
+        ApplyKind::Purge => ReleaseKind::Purge,
+        ApplyKind::Deploy => ReleaseKind::Deploy,
+        ApplyKind::Scale => ReleaseKind::Scale,
+        ApplyKind::Stop => ReleaseKind::Stop,
+        ApplyKind::Start => ReleaseKind::Start,
+        ApplyKind::Restart => ReleaseKind::Restart,
     }
 }

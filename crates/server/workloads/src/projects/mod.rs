@@ -3,6 +3,7 @@
 pub(crate) mod cli_runner;
 pub mod compose;
 pub mod describe;
+mod policies;
 pub mod routes;
 
 use std::sync::Arc;
@@ -33,5 +34,6 @@ pub fn start(setup: &mut Setup) -> anyhow::Result<()> {
     setup.add_extension(Arc::new(cli));
     setup.add_extension(Arc::new(ComposeSlots::default()));
     setup.add_extension(Arc::new(routes::ProjectLocks::default()));
+    setup.server_task("upload-cleanup", routes::remove_abandoned_uploads);
     Ok(())
 }

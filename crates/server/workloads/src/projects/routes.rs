@@ -3,17 +3,21 @@
 //! `controllers/projects.rs` in `conduct-scheduler`.
 
 use std::sync::{Arc, PoisonError, Weak};
+use std::time::Duration;
 
 use axum::Json;
 use axum::body::Body;
-use axum::extract::Path;
+use axum::extract::{Path, Query};
 use axum::http::StatusCode;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use conduct_access::claims;
 use conduct_access::secrets::{self, Version};
 use conduct_api as api;
-use conduct_api::{ProjectApply, ProjectRelease, ProjectRollback, ServiceApply, paths, quoted};
-use conduct_base::app::{App, current_view, loaded_at};
+use conduct_api::{
+    DownQuery, ProjectApply, ProjectRelease, ProjectRollback, RELEASE_CONFLICT, ServiceApply,
+    paths, quoted,
+};
+use conduct_base::app::{App, current_view};
 use conduct_base::client::{Client, Role};
 use conduct_base::clock::wall;
 use conduct_base::error::ApiError;
@@ -23,15 +27,16 @@ use conduct_base::route::{Route, read_json};
 use conduct_compose::is_project_name;
 use conduct_model::{
     BundleId, RequestId, RolloutPlan, SECRET_BYTES_MAX, SecretId, SecretName, SortedMap, SortedSet,
-    SystemName, TimeSpan, WallTime,
+    SystemName, TimeSpan, WallTime, display_name,
 };
 use conduct_node::{
-    Apply, ApplyKind, ApplyRequest, Command, ProjectService, Secret, ServiceChange, View,
-    rollout_name,
+    Apply, ApplyKind, ApplyRequest, Command, ProjectChange, ProjectService, RolloutAction,
+    RolloutCommand, Secret, ServiceChange, View, rollout_name,
 };
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use crate::projects::describe::{describe, describe_release, is_visible, visible};
+use crate::projects::policies;
 use crate::rollouts::admission_error;
 
 /// Maximum size of a deployment request, which includes any new secret values.
@@ -40,6 +45,9 @@ const BODY_BYTES_MAX: usize = 4 << 20;
 /// Maximum length of a deployment's descriptive strings. Longer ones are truncated, because the
 /// whole deployment must fit in one replicated record.
 const TEXT_BYTES_MAX: usize = 200;
+/// How long a new instance must stay ready before it replaces an old one. A misconfigured process
+/// without a health check is ready as soon as it starts, but usually exits within this time.
+const MIN_READY: TimeSpan = TimeSpan::secs(1);
 const CHANGES_MAX: usize = 800;
 const CHANGES_PER_SERVICE_MAX: usize = 20;
 
@@ -49,6 +57,9 @@ const UNUSED_TTL: TimeSpan = TimeSpan::secs(3_600);
 
 /// Upper limit on a service's deployment deadline, minimum ready time and monitoring period.
 const WAIT_MAX: TimeSpan = TimeSpan::secs(24 * 3_600);
+
+/// How long a request waits for the project's owner to accept its release. Covers a failover.
+const ACCEPTANCE_TIMEOUT: Duration = Duration::from_secs(10);
 
 pub fn routes() -> Vec<Route> {
     vec![
@@ -79,10 +90,19 @@ pub fn routes() -> Vec<Route> {
             Role::Deploy,
             paths::PROJECT,
             down,
-            "Stops all services, then removes the project and its history. Volumes and \
-             secrets are kept.",
+            "Removes all services of a project, and frees its names, routes and ports. Volumes and \
+             secrets are kept. Without `purge`, so is the history, and a rollback restores the project.",
         )
         .error(404, "The project does not exist"),
+        Route::post(
+            Role::Deploy,
+            paths::PROJECT_CHANGES,
+            post_change,
+            "Deploys, scales, stops, starts or restarts services by creating a new release. It takes \
+             over the remaining work of a release in progress.",
+        )
+        .error(404, "The project does not exist")
+        .error(409, "The change is impossible, has no effect (`unchanged`), or must be sent again (`release-conflict`)"),
         Route::post(
             Role::Deploy,
             paths::PROJECT_ROLLBACK,
@@ -91,11 +111,20 @@ pub fn routes() -> Vec<Route> {
         )
         .error(404, "The project does not exist")
         .error(409, "There is no earlier release"),
+        Route::post(
+            Role::Deploy,
+            paths::PROJECT_ROLLOUT,
+            promote_or_abort,
+            "Promotes all canary and blue-green rollouts of the release in progress, or aborts \
+             the release and rolls it back.",
+        )
+        .error(404, "The project does not exist")
+        .error(409, "No release is in progress"),
     ]
 }
 
-/// Per-project locks that serialize deployment requests on this node, so that each release gets a
-/// distinct number.
+/// Per-project locks that serialize deployment requests on this node, so that the owner need not
+/// reject one of them.
 #[derive(Default)]
 pub(crate) struct ProjectLocks(std::sync::Mutex<SortedMap<String, Weak<Mutex<()>>>>);
 
@@ -141,7 +170,15 @@ async fn apply(
     Path(name): Path<String>,
     body: Body,
 ) -> Result<Json<ProjectRelease>, ApiError> {
-    let payload: ProjectApply = read_json(body, BODY_BYTES_MAX).await?;
+    deploy(app, client, name, read_json(body, BODY_BYTES_MAX).await?).await
+}
+
+pub(super) async fn deploy(
+    app: App,
+    client: Client,
+    name: String,
+    payload: ProjectApply,
+) -> Result<Json<ProjectRelease>, ApiError> {
     let project: SystemName =
         name.parse().ok().filter(|_| is_project_name(&name)).ok_or_else(|| {
             ApiError::malformed(format!("{} is not a valid project name", quoted(&name)))
@@ -166,9 +203,10 @@ async fn apply(
 
     let mut services = SortedMap::new();
     for (name, spec) in &payload.services {
-        let (_, release) = app.bundle(&client, &spec.bundle).await?;
-        let service = parse_service(spec, release, deadline, changes_max)?;
-        services.insert(name.clone(), (service, spec.monitor_ms.is_some()));
+        let (loaded, release) = app.bundle(&client, &spec.bundle).await?;
+        let policies = policies::parse(&loaded, &client, release, &spec.policies)?;
+        let service = parse_service(spec, release, policies, deadline, changes_max)?;
+        services.insert(name.clone(), service);
     }
 
     let mut values = SortedMap::new();
@@ -204,27 +242,70 @@ fn truncate(text: &str) -> String {
 fn parse_service(
     request: &ServiceApply,
     release: BundleId,
+    policies: conduct_node::Policies,
     deadline: TimeSpan,
     changes_max: usize,
 ) -> Result<ProjectService, ApiError> {
     let defaults = RolloutPlan::default();
-    let min_ready = TimeSpan::millis(request.min_ready_ms);
+    let min_ready = TimeSpan::millis(request.min_ready_ms).max(MIN_READY);
     let batch = Some(request.parallelism.unwrap_or(1)).filter(|count| *count > 0);
     let batch = batch.ok_or_else(|| ApiError::malformed("parallelism must be at least 1"))?;
     let (max_surge, max_unavailable) = if request.stops_first { (0, batch) } else { (batch, 0) };
-    let monitor = request.monitor_ms.map_or(defaults.monitor, TimeSpan::millis);
-    let deadline = TimeSpan::millis(deadline.as_millis().saturating_add(request.min_ready_ms));
+    let monitor = TimeSpan::ZERO;
+    let deadline = TimeSpan::millis(deadline.as_millis().saturating_add(min_ready.as_millis()));
 
     Ok(ProjectService {
         release,
         replicas: request.replicas,
         is_job: request.is_job,
+        policies,
         is_kept: false,
+        is_scaled: false,
+        is_stopped: false,
+        restart: 0,
         plan: RolloutPlan { max_surge, max_unavailable, min_ready, monitor, deadline, ..defaults },
+        monitor: request.monitor_ms.map_or(Apply::MONITOR, TimeSpan::millis),
         image: request.image.as_deref().map(truncate),
         change: ServiceChange::default(),
         changes: request.changes.iter().take(changes_max).map(|change| truncate(change)).collect(),
     })
+}
+
+async fn promote_or_abort(
+    app: App,
+    client: Client,
+    Path(name): Path<String>,
+    Json(change): Json<api::RolloutChange>,
+) -> Result<Json<ProjectRelease>, ApiError> {
+    let (verb, action) = match change.action {
+        api::RolloutAction::Promote => ("promote", RolloutAction::Promote),
+        api::RolloutAction::Abort => ("abort", RolloutAction::Abort),
+        api::RolloutAction::Pause | api::RolloutAction::Resume => {
+            return Err(ApiError::malformed(
+                "only the rollout of a service can be paused or resumed",
+            ));
+        }
+    };
+
+    let view = current_view(&app).await?;
+    let project = find(&view, &client, &name)?;
+    let latest = view.objects.applies(&project).0.into_iter().max_by_key(|(id, _)| *id);
+    let pending = latest.filter(|(_, apply)| apply.finished.is_none() && !apply.kind.is_down());
+    let (id, apply) = pending.ok_or_else(|| {
+        ApiError::conflict(format!(
+            "no release of {project} is in progress\nsee its releases: conduct history"
+        ))
+    })?;
+
+    let key = rollout_name(&project, id.request);
+    let subject = format!("release {} of {project}", apply.number);
+    let previous = view.objects.get::<RolloutCommand>(&key).map(|command| command.action);
+    if action == RolloutAction::Promote && previous == Some(RolloutAction::Abort) {
+        return Err(ApiError::conflict(format!("{subject} was aborted")));
+    }
+    app.change(client, verb, &subject, Command::set(&key, &RolloutCommand { number: 1, action }))
+        .await?;
+    Ok(Json(describe_release(&view, &project, id.request, &apply)))
 }
 
 async fn roll_back(
@@ -249,17 +330,58 @@ async fn roll_back(
     submit(&app, client, &view, &project, request, values).await
 }
 
+async fn post_change(
+    app: App,
+    client: Client,
+    Path(name): Path<String>,
+    Json(change): Json<api::ProjectChange>,
+) -> Result<Json<ProjectRelease>, ApiError> {
+    let project = find(&*current_view(&app).await?, &client, &name)?;
+    let change = match change {
+        api::ProjectChange::Deploy { service, bundle } => {
+            ProjectChange::Deploy([(service, app.bundle(&client, &bundle).await?.1)].into())
+        }
+        api::ProjectChange::Scale { replicas } => ProjectChange::Scale(replicas),
+        api::ProjectChange::Stop { services } => ProjectChange::Stop(services),
+        api::ProjectChange::Start { services } => ProjectChange::Start(services),
+        api::ProjectChange::Restart { services } => ProjectChange::Restart(services),
+    };
+    change_services(&app, client, &project, |_| Ok(change)).await.map(Json)
+}
+
+/// Writes a release that changes some services of a project. `change` sees the state that the
+/// release is derived from. The client needs access only to the affected services.
+pub(crate) async fn change_services(
+    app: &App,
+    client: Client,
+    project: &SystemName,
+    change: impl FnOnce(&View) -> Result<ProjectChange, ApiError>,
+) -> Result<ProjectRelease, ApiError> {
+    let _guard = lock_project(app, project.as_str()).await;
+    let view = current_view(app).await?;
+    if let Some(existing) = view.objects.get::<Apply>(&rollout_name(project, client.request)) {
+        return wait_for_acceptance(app, project, client.request, &existing).await;
+    }
+
+    let by = client.principal.name.clone();
+    let request =
+        view.change_request(project, &change(&view)?, by, wall()).map_err(admission_error)?;
+    let values = request.secrets.keys().map(|name| (name.clone(), None)).collect();
+    Ok(submit(app, client, &view, project, request, values).await?.0)
+}
+
 async fn down(
     app: App,
     client: Client,
     Path(name): Path<String>,
+    Query(query): Query<DownQuery>,
 ) -> Result<Json<ProjectRelease>, ApiError> {
     let _guard = lock_project(&app, &name).await;
     let view = current_view(&app).await?;
     let project = find(&view, &client, &name)?;
 
     let request = ApplyRequest {
-        kind: ApplyKind::Down,
+        kind: if query.purge { ApplyKind::Purge } else { ApplyKind::Down },
         services: SortedMap::new(),
         retained_services: Some(SortedSet::new()),
         secrets: SortedMap::new(),
@@ -285,7 +407,7 @@ async fn submit(
     let id = client.request;
     let name = rollout_name(project, client.request);
     if let Some(existing) = view.objects.get::<Apply>(&name) {
-        return Ok(Json(describe_release(view, project, id, &existing)));
+        return wait_for_acceptance(app, project, id, &existing).await.map(Json);
     }
 
     if let Err(error) = remove_unused_secret_versions(app, view).await {
@@ -295,24 +417,32 @@ async fn submit(
     let versions = secrets::plan_versions(app, view, &client, project, values)?;
     request.secrets =
         versions.iter().map(|planned| (planned.id.name.clone(), planned.version)).collect();
+    let named: Option<SortedSet<String>> =
+        request.kind.is_operation().then(|| request.services.keys().cloned().collect());
+    let is_affected = |name: &String| named.as_ref().is_none_or(|named| named.contains(name));
     let apply = view.admit_apply(project, request).map_err(admission_error)?;
-    for service in apply.services.keys().chain(&apply.removed) {
-        client.check_bundle(&format!("{project}-{service}"))?;
+    for service in apply.services.keys().chain(&apply.removed).filter(|name| is_affected(name)) {
+        client.check_bundle(&display_name(project.as_str(), service))?;
     }
 
-    let started =
-        apply.services.values().filter(|service| !service.is_kept && service.replicas > 0);
-    for release in started.clone().map(|service| service.release) {
+    let started: Vec<BundleId> = apply
+        .services
+        .iter()
+        .filter(|(name, service)| is_affected(name) && !service.is_kept && !service.is_stopped)
+        .filter(|(_, service)| service.replicas > 0 || service.policies.schedule.is_some())
+        .map(|(_, service)| service.release)
+        .collect();
+    for &release in &started {
         secrets::check_secrets_will_be_set(view, release, &apply.secrets)?;
     }
-    for release in started.map(|service| service.release) {
+    for release in started {
         claims::acquire(app, view, &client, release, false).await?;
     }
 
     for Version { id, writes, .. } in versions {
         for write in writes {
             app.change(
-                with_fresh_request_id(&client),
+                client.with_request_id(random_id()),
                 "store a version of the secret",
                 &id.to_string(),
                 write,
@@ -322,64 +452,106 @@ async fn submit(
     }
 
     let action = match apply.kind {
-        ApplyKind::Files => "deploy",
+        ApplyKind::Files | ApplyKind::Deploy => "deploy",
         ApplyKind::Rollback(_) => "roll back",
         ApplyKind::Down => "remove",
+        ApplyKind::Purge => "purge",
+        ApplyKind::Scale => "scale",
+        ApplyKind::Stop => "stop",
+        ApplyKind::Start => "start",
+        ApplyKind::Restart => "restart",
     };
     let changed = apply
         .changed_secrets
         .iter()
         .map(|secret| format!(", with a new value of the secret {secret}"));
-    let subject =
-        format!("project {project} as release {}{}", apply.number, changed.collect::<String>());
+    let services = named.map(|names| Vec::from_iter(names).join(", ") + " in ").unwrap_or_default();
+    let subject = format!(
+        "{services}project {project} as release {}{}",
+        apply.number,
+        changed.collect::<String>()
+    );
     app.change(client.clone(), action, &subject, Command::set(&name, &apply)).await?;
 
-    if let Err(error) = remove_unused_releases(app, &client, project).await {
-        tracing::warn!(%project, "could not remove unused releases: {}", error.text);
-    }
-    Ok(Json(describe_release(view, project, id, &apply)))
+    wait_for_acceptance(app, project, id, &apply).await.map(Json)
 }
 
-/// Clones the client with a new request ID, for making an additional write. The original ID is
-/// already used for the write that records the deployment.
-fn with_fresh_request_id(client: &Client) -> Client {
-    let mut client = client.clone();
-    client.author.request_id = random_id();
-    client
+/// Waits until the project's owner has accepted a stored release, or rejected it by deleting it.
+async fn wait_for_acceptance(
+    app: &App,
+    project: &SystemName,
+    id: RequestId,
+    apply: &Apply,
+) -> Result<ProjectRelease, ApiError> {
+    let deadline = tokio::time::Instant::now() + ACCEPTANCE_TIMEOUT;
+    let mut views = app.node.views();
+    loop {
+        let view = app.view().await?;
+        let stored = view.objects.get::<Apply>(&rollout_name(project, id));
+        if view.projects.get(project).is_some_and(|state| state.has_accepted(id))
+            || stored.as_ref().is_some_and(|stored| stored.finished.is_some())
+            || apply.kind == ApplyKind::Purge && view.objects.applies(project).0.is_empty()
+        {
+            return Ok(describe_release(&view, project, id, apply));
+        }
+        if stored.is_none() {
+            let text = format!("another release changed {project} at the same time\ntry again");
+            return Err(ApiError::new(StatusCode::CONFLICT, RELEASE_CONFLICT, text));
+        }
+
+        if !matches!(tokio::time::timeout_at(deadline, views.changed()).await, Ok(Ok(()))) {
+            let text = format!(
+                "release {} of {project} is stored, but no node has started it yet\n\
+                 check its status: conduct history --project {project}",
+                apply.number
+            );
+            return Err(ApiError::new(StatusCode::GATEWAY_TIMEOUT, "unknown", text));
+        }
+    }
 }
 
 fn is_expired(at: WallTime) -> bool {
     wall().as_millis().saturating_sub(at.as_millis()) > UNUSED_TTL.as_millis()
 }
 
-/// Garbage-collects uploaded releases that were never deployed, because the deployment was rejected
-/// or the client abandoned it.
-async fn remove_unused_releases(
-    app: &App,
-    client: &Client,
-    project: &SystemName,
-) -> Result<(), ApiError> {
-    let view = app.view().await?;
-    let spare = view.inactive_releases();
-    let used = view.objects.releases_in_histories();
-    for release in view.releases_by_service(project).into_values().flatten() {
-        let bundle = &view.bundles[&release];
-        if spare.contains(&release)
-            && !used.contains(&release)
-            && bundle.instances.is_empty()
-            && loaded_at(bundle).is_some_and(is_expired)
-        {
-            let unload = Command::Unload { bundle: release };
-            app.change(
-                with_fresh_request_id(client),
-                "unload the unused release",
-                &release.short(),
-                unload,
-            )
-            .await?;
+/// Removes uploads that no release uses, because the deployment was rejected or the client
+/// abandoned it.
+pub(super) async fn remove_abandoned_uploads(app: App) {
+    const INTERVAL: Duration = Duration::from_secs(30);
+    loop {
+        tokio::time::sleep(INTERVAL).await;
+        let view = app.node.latest_view();
+        if !view.is_first_voter() || abandoned_uploads(&view).is_empty() {
+            continue;
+        }
+
+        let removal = async {
+            for bundle in abandoned_uploads(&*current_view(&app).await?) {
+                app.send(Command::Unload { bundle }).await?;
+            }
+            Ok::<(), ApiError>(())
+        };
+        if let Err(error) = removal.await {
+            tracing::warn!("could not remove abandoned uploads: {}", error.text);
         }
     }
-    Ok(())
+}
+
+fn abandoned_uploads(view: &View) -> Vec<BundleId> {
+    // A release that only a newer version can read may use any of them.
+    if view.objects.iter::<Apply>().count() < view.objects.count::<Apply>() {
+        return Vec::new();
+    }
+
+    let used = view.objects.releases_in_histories();
+    let abandoned = view.bundles.iter().filter(|(id, bundle)| {
+        view.project_service(**id).is_some()
+            && !used.contains(*id)
+            && bundle.scale() == 0
+            && bundle.instances.is_empty()
+            && bundle.loads.iter().all(|(_, at)| is_expired(*at))
+    });
+    abandoned.map(|(id, _)| *id).collect()
 }
 
 /// Deletes secret versions left behind by rejected or abandoned deployments. It checks all
@@ -394,13 +566,7 @@ async fn remove_unused_secret_versions(app: &App, view: &View) -> Result<(), Api
         let current =
             versions.iter().filter(|(.., is_kept)| !is_kept).map(|(_, version, _)| *version);
         let applied = applies.0.values().flat_map(|apply| apply.secrets.values().copied());
-        let before = view
-            .projects
-            .get(&project)
-            .into_iter()
-            .flat_map(|status| status.previous_secrets.values());
-        let used: SortedSet<RequestId> =
-            current.chain(applied).chain(before.flatten().copied()).collect();
+        let used: SortedSet<RequestId> = current.chain(applied).collect();
 
         for (name, version, _) in
             versions.into_iter().filter(|(_, version, _)| !used.contains(version))

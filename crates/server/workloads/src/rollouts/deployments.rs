@@ -3,7 +3,6 @@
 //! the batch ID.
 
 use std::io::Read;
-use std::sync::Arc;
 
 use axum::Json;
 use axum::body::Body;
@@ -20,7 +19,7 @@ use conduct_base::route::{Route, query_values};
 use conduct_io::tasks::spawn_blocking;
 use conduct_model::{BundleId, Digest, RequestId};
 use conduct_node::{Decision, EventKind};
-use conduct_storage::transfers::{Transfers, Upload};
+use conduct_storage::transfers::Upload;
 use serde_json::{Value, json};
 
 use crate::bundles::multipart::Form;
@@ -147,7 +146,7 @@ async fn deploy(
 
         let (_, id) = uploads::store(
             app,
-            with_request_id(client, random_id()),
+            client.with_request_id(random_id()),
             LoadQuery::default(),
             archives,
             None,
@@ -163,8 +162,7 @@ async fn deploy(
             ..RolloutStart::default()
         };
         let expected_id = rollout_id(client.request, number);
-        if rollouts::start(app, with_request_id(client, expected_id), &start).await? != expected_id
-        {
+        if rollouts::start(app, client.with_request_id(expected_id), &start).await? != expected_id {
             return Err(ApiError::conflict(format!(
                 "this release of {} is already being deployed",
                 new.name
@@ -175,13 +173,6 @@ async fn deploy(
     Ok(())
 }
 
-fn with_request_id(client: &Client, id: RequestId) -> Client {
-    let mut client = client.clone();
-    client.request = id;
-    client.author.request_id = id;
-    client
-}
-
 const fn rollout_id(batch: RequestId, number: u128) -> RequestId {
     RequestId::from_u128(batch.as_u128().wrapping_add(number))
 }
@@ -189,19 +180,7 @@ const fn rollout_id(batch: RequestId, number: u128) -> RequestId {
 /// Copies a loaded bundle's archive into a new [`Upload`], as if a client had sent it to this node.
 async fn copy_as_upload(app: &App, bundle: BundleId, digest: Digest) -> Result<Upload, ApiError> {
     let archive = open_archive(app, &*app.view().await?, bundle, digest).await?;
-    let store = Arc::clone(app.extension::<Transfers>());
-    let copy = move || {
-        let mut upload = store.begin(digest)?;
-        let mut file = archive.file.take(archive.bytes);
-        let mut buffer = vec![0; 256 * 1024];
-        loop {
-            match file.read(&mut buffer).map_err(ApiError::internal)? {
-                0 => return Ok(upload),
-                bytes => upload.write(&buffer[..bytes])?,
-            }
-        }
-    };
-    spawn_blocking(copy).await.map_err(ApiError::internal)?
+    uploads::copy_file(app, archive.file.take(archive.bytes), digest).await
 }
 
 async fn rollouts_of(app: &App, client: &Client, batch: &str) -> Result<Vec<Rollout>, ApiError> {

@@ -16,7 +16,7 @@ use conduct_api::{
     RequestCount, ResolveBundleError, RolloutChange, RolloutStart, RolloutState, RolloutStrategy,
     Timestamp, TrafficReport, paths, quoted,
 };
-use conduct_base::app::{App, host_of, name_of};
+use conduct_base::app::{App, host_of};
 use conduct_base::client::{Client, Role};
 use conduct_base::clock::wall;
 use conduct_base::error::ApiError;
@@ -183,6 +183,9 @@ pub(crate) fn admission_error(rejection: AdmissionError) -> ApiError {
         AdmissionError::InProgress(text) => {
             ApiError::new(StatusCode::CONFLICT, "rollout-running", text)
         }
+        AdmissionError::RollingBack(text) => {
+            ApiError::new(StatusCode::CONFLICT, api::RELEASE_CONFLICT, text)
+        }
         AdmissionError::Unchanged(text) => ApiError::new(StatusCode::CONFLICT, "unchanged", text),
         AdmissionError::Ambiguous(reference, candidates) => {
             ResolveBundleError::Ambiguous { reference, candidates }.into()
@@ -193,10 +196,14 @@ pub(crate) fn admission_error(rejection: AdmissionError) -> ApiError {
     }
 }
 
-fn plan(options: &RolloutStart, can_overlap: bool) -> Result<RolloutPlan, &'static str> {
+pub(crate) fn plan(options: &RolloutStart, can_overlap: bool) -> Result<RolloutPlan, &'static str> {
     let defaults = RolloutPlan::default();
     let span = |millis: Option<u64>, fallback| millis.map_or(fallback, TimeSpan::millis);
-    let steps = if options.steps.is_empty() { vec![5, 25, 50] } else { options.steps.clone() };
+    let steps = if options.steps.is_empty() {
+        api::RolloutPolicy::DEFAULT_STEPS.to_vec()
+    } else {
+        options.steps.clone()
+    };
     let max_surge = options.max_surge.unwrap_or(can_overlap.into());
     let max_unavailable = options.max_unavailable.unwrap_or((max_surge == 0).into());
     let has_canary_options =
@@ -245,7 +252,9 @@ fn plan(options: &RolloutStart, can_overlap: bool) -> Result<RolloutPlan, &'stat
         RolloutStrategy::Rolling => (Strategy::Rolling, defaults.monitor),
         RolloutStrategy::BlueGreen => (Strategy::BlueGreen, TimeSpan::secs(30)),
         RolloutStrategy::Canary => {
-            let interval = span(options.interval_ms, TimeSpan::secs(60));
+            let interval = TimeSpan::millis(
+                options.interval_ms.unwrap_or(api::RolloutPolicy::DEFAULT_INTERVAL_MS),
+            );
             (Strategy::Canary { steps, interval, is_sticky: options.sticky }, defaults.monitor)
         }
     };
@@ -314,7 +323,7 @@ async fn change(
     app.send(Command::ReadQuorum).await?;
     let view = app.view().await?;
     let rollout = find(&view, &client, &id)?;
-    let service = &rollout.request.service;
+    let service = &view.display_name(&rollout.request.service);
     let system = &rollout.system;
     client.check_system(system.as_str())?;
 
@@ -332,6 +341,17 @@ async fn change(
         api::RolloutAction::Abort => ("abort the rollout of", RolloutAction::Abort),
         api::RolloutAction::Promote => ("promote the rollout of", RolloutAction::Promote),
     };
+    let release = view.projects.get(system).map(|project| project.apply.request);
+    if action == RolloutAction::Pause
+        && release.is_some_and(|id| {
+            view.objects.get::<RolloutCommand>(&rollout_name(system, id)).is_some()
+        })
+    {
+        let text =
+            format!("the release of {system} was promoted or aborted, so it cannot be paused");
+        return Err(ApiError::conflict(text));
+    }
+
     let name = rollout_name(system, rollout.id);
     let number = view
         .objects
@@ -347,9 +367,8 @@ async fn change(
     .await?;
 
     let is_pending = |view: &View| {
-        view.rollouts.get(system).is_some_and(|active| {
-            active.id == rollout.id && active.commands < number && !active.is_finished()
-        })
+        view.active_rollouts(system)
+            .any(|active| active.id == rollout.id && active.commands < number)
     };
     // The command is already persisted. Waiting only lets the response reflect its effect.
     let mut views = app.node.views();
@@ -371,7 +390,8 @@ async fn report_traffic(
     let counts: Vec<_> = counts.collect();
 
     for (id, _) in &counts {
-        let what = format!("report the traffic of {} {}", name_of(&view.bundles[id]), id.short());
+        let what =
+            format!("report the traffic of {} {}", view.bundles[id].display_name(), id.short());
         app.audit().record_access(client.author.clone(), what).await;
     }
 
@@ -385,7 +405,9 @@ pub fn describe(view: &View, record: &RolloutHistoryEntry) -> api::Rollout {
     let current = view
         .rollouts
         .get(&record.system)
-        .filter(|rollout| rollout.id == record.id && record.finished.is_none());
+        .into_iter()
+        .flatten()
+        .find(|rollout| rollout.id == record.id && record.finished.is_none());
     let (old, new) = current
         .map_or((record.old_release(), record.new_release()), |rollout| (rollout.old, rollout.new));
     let (state, message, failure) = match (&record.finished, current) {
@@ -423,7 +445,9 @@ pub fn describe(view: &View, record: &RolloutHistoryEntry) -> api::Rollout {
 
     api::Rollout {
         id: record.id.to_string(),
-        service: record.request.service.clone(),
+        service: view
+            .display_name_of(record.request.new)
+            .unwrap_or_else(|| view.display_name(&record.request.service)),
         old: old.map(|id| id.to_string()),
         new: new.to_string(),
         tag: loaded.and_then(|bundle| bundle.descriptor.as_ref()?.tags.first().cloned()),

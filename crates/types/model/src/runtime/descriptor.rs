@@ -10,7 +10,8 @@ use serde::{Deserialize, Serialize};
 
 use crate::{
     Blob, Constraint, Digest, Networking, OnQuarantine, Resources, Restart, Roles, SecretUse,
-    SnapshotPolicy, SortedMap, SortedSet, Spread, System, TimeSpan, VolumeName, VolumeUse,
+    ServiceInfo, SnapshotPolicy, SortedMap, SortedSet, Spread, System, TimeSpan, VolumeName,
+    VolumeUse,
 };
 
 /// The parts of a bundle descriptor that nodes use or display, including the overrides from the
@@ -66,8 +67,7 @@ pub struct Descriptor {
     /// that are exempt from isolation also applies only to trusted bundles.
     pub is_trusted: bool,
     /// The services in the same project that this service depends on. On shutdown, they stop after
-    /// this service. Each entry is a Compose service name, which a bundle stores in its system
-    /// version field.
+    /// this service.
     pub depends_on: Vec<String>,
     /// Resources that an instance may use above its reservation in `needs`.
     pub burst: Resources,
@@ -93,6 +93,11 @@ pub struct Descriptor {
     /// Host paths that the bundle's containers bind-mount.
     pub bind_mounts: Vec<String>,
     pub per_node_volumes: Vec<VolumeName>,
+    /// The service of a project that this is a version of. `None` for plain bundles and one-off jobs.
+    pub service: Option<ServiceInfo>,
+    pub hardware: Hardware,
+    /// Whether this is a one-off job, which the cluster removes after it finishes.
+    pub is_one_off: bool,
 }
 
 impl Descriptor {
@@ -137,12 +142,22 @@ impl Descriptor {
             privilege: None,
             bind_mounts: Vec::new(),
             per_node_volumes: Vec::new(),
+            hardware: Hardware::default(),
+            is_one_off: false,
+            service: None,
         }
     }
 
-    /// Returns the Compose service name, if the bundle's name has the form `PROJECT-SERVICE`.
     pub fn service(&self) -> Option<&str> {
-        self.system.service_of(&self.name)
+        self.service.as_ref().map(|service| service.name.as_str())
+    }
+
+    /// Returns the name to show to users: `shop/web`, or the name of a plain bundle.
+    pub fn display_name(&self) -> String {
+        match self.service() {
+            Some(service) => crate::display_name(self.system.name.as_str(), service),
+            None => self.name.clone(),
+        }
     }
 
     /// Returns whether an instance on an unreachable node must have stopped before it is replaced.
@@ -209,6 +224,21 @@ impl fmt::Display for ClaimedName {
             ClaimedName::Share(share) => write!(f, "exclusive write access to {share}"),
         }
     }
+}
+
+/// The hardware that a node needs in order to run a bundle.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct Hardware {
+    /// Host paths and CDI names of the devices that the containers use.
+    pub devices: SortedSet<String>,
+    /// The platforms that all of the bundle's images support, such as `linux/amd64`. `None` allows
+    /// any platform.
+    pub platforms: Option<SortedSet<String>>,
+}
+
+impl Hardware {
+    /// Maximum total length of the device names that a node reports.
+    pub const DEVICES_BYTES_MAX: usize = 4_096;
 }
 
 /// A node capability that a bundle needs in order to run its components or store its volumes.

@@ -10,11 +10,11 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    BundleId, InstanceId, NodeKey, SortedMap, Time, TimeSpan, VolumeCopy, VolumeEpoch, VolumeName,
-    WallTime,
+    BundleId, InstanceId, NodeKey, RequestId, SortedMap, SortedSet, Time, TimeSpan, VolumeCopy,
+    VolumeEpoch, VolumeName, WallTime,
 };
 
-pub use descriptor::{ClaimedName, ComponentKind, Descriptor, Endpoint};
+pub use descriptor::{ClaimedName, ComponentKind, Descriptor, Endpoint, Hardware};
 pub use replication::{
     Device, Disk, Peer, ReplicationOrder, ReplicationState, ReplicationStep, SyncState,
 };
@@ -79,6 +79,16 @@ pub struct StartInstance {
     pub lease: Option<Time>,
     /// The on-disk copy to mount for each volume, as in [`RuntimeOrder::Prepare`].
     pub volumes: SortedMap<VolumeName, VolumeEpoch>,
+    /// The release whose new secret values the instance gets. `None` selects the current
+    /// values.
+    pub secrets_release: Option<ApplyId>,
+}
+
+/// Identifies a deployment and defines its order among the project's deployments.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub struct ApplyId {
+    pub number: u64,
+    pub request: RequestId,
 }
 
 /// The address at which other instances of the same system can reach an instance.
@@ -244,6 +254,8 @@ pub enum RuntimeEvent {
     /// The node can now run another component type, because the required runtime was installed or
     /// started after daemon startup.
     KindAvailable(ComponentKind),
+    /// Lists the devices that loaded bundles need and that this node has.
+    Devices(SortedSet<String>),
     Volume(VolumeEvent),
 }
 

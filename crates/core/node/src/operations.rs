@@ -1,0 +1,261 @@
+//! Derives a project's next release from the current one when a client deploys, scales, stops,
+//! starts or restarts some of its services.
+
+use conduct_model::{BundleId, SecretId, SecretName, SortedMap, SystemName, WallTime};
+use conduct_scheduler::{Apply, ApplyKind, ProjectService, ServiceChange};
+
+use crate::admission::{AdmissionError, ApplyRequest};
+use crate::cluster::{ApplyHistory, Secret};
+use crate::view::View;
+
+/// A change to services of a deployed project. An empty list of names selects all services.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub enum ProjectChange {
+    /// Replaces the spec of each service.
+    Deploy(SortedMap<String, BundleId>),
+    Scale(SortedMap<String, u32>),
+    Stop(Vec<String>),
+    /// A completed job or a service without replicas starts only if it is named.
+    Start(Vec<String>),
+    /// Like `Start`, but also replaces running instances.
+    Restart(Vec<String>),
+}
+
+/// Returns whether the service is being replaced, and uses the canary or blue-green strategy.
+fn is_staged(service: &ProjectService) -> bool {
+    service.change == ServiceChange::Replace && service.policies.rollout.is_some()
+}
+
+impl View {
+    /// Builds the request for the release that makes `change`. It lists only the affected services.
+    pub fn change_request(
+        &self,
+        project: &SystemName,
+        change: &ProjectChange,
+        by: String,
+        at: WallTime,
+    ) -> Result<ApplyRequest, AdmissionError> {
+        if let Some(failed) = self.rolling_back(project) {
+            return Err(AdmissionError::RollingBack(format!(
+                "release {} of {project} is rolling back\ntry again when it has finished",
+                failed.number
+            )));
+        }
+        let applies = self.objects.applies(project);
+        let Some((_, current)) = applies.current().filter(|(_, apply)| !apply.kind.is_down())
+        else {
+            return Err(AdmissionError::Conflict(format!(
+                "{project} is down\ndeploy it: conduct up"
+            )));
+        };
+
+        let (kind, names): (_, Vec<&String>) = match change {
+            ProjectChange::Deploy(specs) => (ApplyKind::Deploy, specs.keys().collect()),
+            ProjectChange::Scale(counts) => (ApplyKind::Scale, counts.keys().collect()),
+            ProjectChange::Stop(names) => (ApplyKind::Stop, names.iter().collect()),
+            ProjectChange::Start(names) => (ApplyKind::Start, names.iter().collect()),
+            ProjectChange::Restart(names) => (ApplyKind::Restart, names.iter().collect()),
+        };
+        let existing = self.carry_over(current, &self.services(project));
+        if let Some(name) = names.iter().find(|name| !existing.contains_key(**name)) {
+            return Err(AdmissionError::Conflict(format!(
+                "{project} has no service {name}\nadd it to the Compose file, and run: conduct up"
+            )));
+        }
+
+        // A rollback skips canary and blue-green steps, but a release that inherits its work would not.
+        if matches!(current.kind, ApplyKind::Rollback(_)) && existing.values().any(is_staged) {
+            return Err(AdmissionError::RollingBack(format!(
+                "{project} is rolling back\ntry again when it has finished"
+            )));
+        }
+
+        let number = self.next_release_number(project, &applies);
+        let mut services = SortedMap::new();
+        for (name, mut service) in existing {
+            if names.is_empty() || names.contains(&&name) {
+                // Inherited work is requested again, so that the client waits for it.
+                if self.change_service(&name, &mut service, change, number)? || !service.is_kept {
+                    services.insert(name, ProjectService { is_kept: false, ..service });
+                }
+            }
+        }
+        if services.is_empty() {
+            return Err(AdmissionError::Unchanged(format!("{project} is already in that state")));
+        }
+
+        if kind != ApplyKind::Deploy {
+            self.check_pre_start(&applies, current, &services)?;
+        }
+
+        let is_deploy = kind == ApplyKind::Deploy;
+        let inherited = Some(current).filter(|apply| apply.finished.is_none());
+        // A later rollback to this release restores the secrets that it ran with.
+        let declared = applies.definitions().next().filter(|_| is_deploy).into_iter();
+        let declared = declared.flat_map(|(_, apply)| apply.secrets.keys());
+        let with_version = |name: &SecretName| {
+            let id = SecretId { system: project.clone(), name: name.clone() };
+            let is_inherited = inherited.is_some_and(|apply| apply.secrets.contains_key(name));
+            let version =
+                self.objects.version::<Secret>(&id.to_string()).filter(|_| !is_inherited)?;
+            Some((id.name, version))
+        };
+
+        Ok(ApplyRequest {
+            kind,
+            services,
+            retained_services: None,
+            secrets: declared.filter_map(with_version).collect(),
+            rolls_back: is_deploy || inherited.is_some_and(|apply| apply.rolls_back),
+            deadline: inherited.map_or(Apply::DEADLINE, |apply| apply.deadline),
+            by,
+            at,
+            commit: inherited.and_then(|apply| apply.commit.clone()),
+        })
+    }
+
+    /// Rejects an operation that would let a service start before its `pre_start` steps completed.
+    fn check_pre_start(
+        &self,
+        applies: &ApplyHistory,
+        current: &Apply,
+        services: &SortedMap<String, ProjectService>,
+    ) -> Result<(), AdmissionError> {
+        if current.finished.is_none() {
+            let mut stopped = services.values().filter(|step| step.is_stopped && step.replicas > 0);
+            return match stopped.find_map(|step| step.policies.pre_start_of.as_ref()) {
+                Some(name) => Err(AdmissionError::Conflict(format!(
+                    "the pre_start steps of {name} have not finished\n\
+                     cancel the deployment: conduct rollout abort"
+                ))),
+                None => Ok(()),
+            };
+        }
+
+        let proven = applies.definitions().next().map(|(_, apply)| &apply.services);
+        let skips_steps = |name: &&String| {
+            let proven = proven.and_then(|all| all.get(*name)).map(|service| service.release);
+            services.get(*name).is_some_and(|service| {
+                service.scale() > 0
+                    && proven != Some(service.release)
+                    && self.bundles[&service.release].scale() == 0
+            })
+        };
+        let mut parents =
+            current.services.values().filter_map(|step| step.policies.pre_start_of.as_ref());
+        if let Some(name) = parents.find(skips_steps) {
+            return Err(AdmissionError::Conflict(format!(
+                "{name} has pre_start steps, and its deployment has failed\nretry it: conduct up"
+            )));
+        }
+        Ok(())
+    }
+
+    /// Makes `change` to one service of release `number`. Returns whether there is anything to do.
+    fn change_service(
+        &self,
+        name: &str,
+        service: &mut ProjectService,
+        change: &ProjectChange,
+        number: u64,
+    ) -> Result<bool, AdmissionError> {
+        self.require_descriptor(service.release)?;
+        let bundle = &self.bundles[&service.release];
+        let is_scheduled = service.policies.schedule.is_some();
+        // A restore leaves a completed job with a scale of 0.
+        let has_run = bundle.scale() > 0 || service.is_job && service.is_kept;
+        let has_completed = !is_scheduled && has_run && bundle.remaining_scale() == 0;
+
+        // Without its old instances, the new version would take all traffic without being promoted.
+        let stops_instances = match change {
+            ProjectChange::Stop(_) | ProjectChange::Restart(_) => true,
+            ProjectChange::Scale(counts) => counts.get(name) == Some(&0),
+            ProjectChange::Deploy(_) | ProjectChange::Start(_) => false,
+        };
+        if stops_instances && is_staged(service) {
+            return Err(AdmissionError::InProgress(format!(
+                "a canary or blue-green deployment of {name} is in progress\n\
+                 finish it first: conduct rollout promote, or conduct rollout abort"
+            )));
+        }
+
+        match change {
+            ProjectChange::Deploy(specs) => {
+                let Some(&release) = specs.get(name).filter(|id| **id != service.release) else {
+                    return Ok(false);
+                };
+                let info = self.require_descriptor(release)?.service.as_ref();
+                service.image = info.and_then(|info| info.image.clone());
+                service.release = release;
+                service.changes.clear();
+                return Ok(true);
+            }
+            ProjectChange::Scale(counts) => {
+                let Some(&replicas) = counts.get(name) else { return Ok(false) };
+                self.check_scalable(name, service, replicas)?;
+                service.replicas = replicas;
+                service.is_scaled = true;
+                service.is_stopped = false;
+            }
+            // Stopping a completed job would make the next start rerun it.
+            ProjectChange::Stop(_) if service.is_stopped || has_completed => return Ok(false),
+            ProjectChange::Stop(_) => service.is_stopped = true,
+            ProjectChange::Start(names) | ProjectChange::Restart(names) => {
+                let is_named = !names.is_empty();
+                if is_named && !is_scheduled {
+                    service.replicas = service.replicas.max(1);
+                }
+
+                let is_idle = service.is_stopped || service.replicas > 0 && !has_run;
+                if !is_idle {
+                    let is_ready = bundle.instances.values().any(|instance| instance.active);
+                    let has_exited = has_completed || bundle.error.is_some() && !is_ready;
+                    let is_replaced = matches!(change, ProjectChange::Restart(_))
+                        && !service.is_job
+                        && !has_completed;
+                    let restarts = service.replicas > 0 && (is_replaced || is_named && has_exited);
+                    if restarts {
+                        service.restart = number;
+                    }
+                    return Ok(restarts);
+                }
+                service.is_stopped = false;
+            }
+        }
+
+        if service.change == ServiceChange::Keep {
+            service.change = ServiceChange::Scale;
+        }
+        Ok(true)
+    }
+
+    fn check_scalable(
+        &self,
+        name: &str,
+        service: &ProjectService,
+        replicas: u32,
+    ) -> Result<(), AdmissionError> {
+        let spec = self.require_descriptor(service.release)?;
+        let problem = if spec.spread.is_global {
+            format!(
+                "{name} is a global service, with one instance on each node\nuse conduct stop or conduct start"
+            )
+        } else if service.is_job || service.policies.schedule.is_some() {
+            let command = if service.is_job { "run --once" } else { "schedule run" };
+            format!("{name} is a job, so it cannot be scaled\nrun it: conduct {command} {name}")
+        } else if service.policies.autoscaling.is_some() && replicas > 0 {
+            format!("{name} is autoscaled\nchange x-conduct.autoscale, and run: conduct up")
+        } else if spec.spread.is_numbered && replicas > 1 {
+            format!("{name} is a numbered replica\nchange deploy.replicas, and run: conduct up")
+        } else if let Some(volume) = spec.single_writer_volume().filter(|_| replicas > 1) {
+            format!(
+                "{replicas} instances of {name} would write to the volume {volume}\n\
+                 if the application allows that, add x-conduct: {{shared: true}} to the top-level \
+                 volume, or to a bind mount in the long syntax"
+            )
+        } else {
+            return Ok(());
+        };
+        Err(AdmissionError::Conflict(problem))
+    }
+}

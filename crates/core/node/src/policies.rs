@@ -1,0 +1,150 @@
+//! Derives a project's effective schedules, autoscaling policies and rate limits from its release
+//! history.
+//!
+//! Nothing is copied into records of its own, so the policies cannot disagree with the history
+//! after a rollback, a failover or a restore. They take effect when a release finishes, which keeps
+//! a cron job from running new code before its migration.
+
+use conduct_model::{
+    RateLimit, SortedMap, SystemName, WallTime, display_name, service_bundle_name,
+};
+use conduct_scheduler::{
+    Apply, ApplyKind, ApplyResult, Autoscaling, ProjectService, Schedule, ScheduleControl,
+    ServiceChange,
+};
+
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
+pub(crate) struct ProjectPolicies {
+    /// Keyed by `PROJECT/SERVICE`. Operator commands are not included.
+    pub schedules: SortedMap<String, Schedule>,
+    /// Keyed by bundle name, like `rate_limits`.
+    pub autoscaling: SortedMap<String, Autoscaling>,
+    pub rate_limits: SortedMap<String, RateLimit>,
+}
+
+impl ProjectPolicies {
+    /// `history` lists the newest release first.
+    pub(crate) fn derive(project: &SystemName, history: &[&Apply]) -> ProjectPolicies {
+        let pending = history.first().filter(|apply| apply.finished.is_none());
+        let deployed = history.iter().filter_map(|apply| match apply.finished {
+            Some((at, ApplyResult::Succeeded | ApplyResult::Failed(_))) => Some((at, *apply)),
+            _ => None,
+        });
+        // A failed deployment may not have run the migrations that its cron jobs need.
+        let proven = history.iter().find(|apply| {
+            apply.changes_definition && matches!(apply.finished, Some((_, ApplyResult::Succeeded)))
+        });
+        let mut policies = ProjectPolicies::default();
+
+        for (name, service) in deployed.clone().take(1).flat_map(|(_, apply)| &apply.services) {
+            let bundle = service_bundle_name(project.as_str(), name);
+            if let Some(policy) = &service.policies.autoscaling {
+                policies.autoscaling.insert(bundle.clone(), policy.clone());
+            }
+            if let Some(limit) = service.policies.rate_limit {
+                policies.rate_limits.insert(bundle, limit);
+            }
+            let Some(policy) = service.policies.schedule.clone() else { continue };
+            let job = proven.and_then(|apply| apply.services.get(name));
+            let Some(job) = job.filter(|job| job.policies.schedule.is_some()) else { continue };
+
+            // A release that keeps the cron expression must not hide an occurrence that was due.
+            let unchanged = deployed.clone().take_while(|(_, apply)| {
+                let earlier = apply.services.get(name).filter(|earlier| !earlier.is_stopped);
+                let earlier = earlier.and_then(|earlier| earlier.policies.schedule.as_ref());
+                earlier.is_some_and(|earlier| {
+                    earlier.cron == policy.cron && earlier.time_zone == policy.time_zone
+                })
+            });
+            let since: Option<WallTime> = unchanged.last().map(|(at, _)| at);
+            // Stopping applies immediately, so that the release can wait for the runs to exit.
+            let is_stopping = pending
+                .is_some_and(|apply| apply.services.get(name).is_none_or(|next| next.is_stopped));
+            let control = match since {
+                Some(since) if !is_stopping => ScheduleControl { since, ..Default::default() },
+                _ => ScheduleControl::STOPPED,
+            };
+
+            let schedule = Schedule { job: job.release, policy, control };
+            policies.schedules.insert(display_name(project.as_str(), name), schedule);
+        }
+        policies
+    }
+}
+
+/// Checks the policies of the release that follows `current`, and adjusts its services to them.
+pub(crate) fn admit(apply: &mut Apply, current: Option<&Apply>) -> Result<(), String> {
+    let scheduled = apply.services.values().filter(|service| service.policies.schedule.is_some());
+    if scheduled.count() > Schedule::COUNT_MAX {
+        return Err(format!("a project can have at most {} cron jobs", Schedule::COUNT_MAX));
+    }
+    if !apply.kind.changes_definition() {
+        return Ok(());
+    }
+
+    let previous = |name: &String| current.and_then(|current| current.services.get(name));
+    let replaced = apply.services.iter().filter(|(name, service)| {
+        !service.is_kept && previous(name).is_some_and(|before| before.release != service.release)
+    });
+    let replaced = Vec::from_iter(replaced.map(|(name, _)| name.clone()));
+
+    for (name, service) in &mut apply.services {
+        match (&service.policies.pre_start_of, apply.kind) {
+            (Some(_), ApplyKind::Rollback(_)) if !service.is_kept => service.replicas = 0,
+            (Some(parent), ApplyKind::Deploy) if replaced.contains(parent) => {
+                return Err(format!(
+                    "{parent} has pre_start steps, which would not run with the new version\n\
+                     change the Compose file, and run: conduct up"
+                ));
+            }
+            (Some(parent), ApplyKind::Files)
+                if replaced.contains(parent) && service.change == ServiceChange::Keep =>
+            {
+                service.restart = apply.number;
+                service.change = ServiceChange::Retry;
+            }
+            // A step that a rollback skipped waits for the next version of its service.
+            (Some(parent), ApplyKind::Files)
+                if !replaced.contains(parent)
+                    && previous(name).is_some_and(|before| {
+                        (before.release, before.replicas) == (service.release, 0)
+                    }) =>
+            {
+                service.replicas = 0;
+                service.change = ServiceChange::Keep;
+            }
+            _ => {}
+        }
+        if !service.is_kept {
+            adjust_service(service, previous(name));
+        }
+    }
+    Ok(())
+}
+
+fn adjust_service(service: &mut ProjectService, previous: Option<&ProjectService>) {
+    let is_scheduled = service.policies.schedule.is_some();
+    if is_scheduled {
+        service.replicas = 0;
+        service.is_job = false;
+    }
+    let Some(previous) = previous else { return };
+
+    if is_scheduled {
+        service.change = match () {
+            () if previous.release != service.release => ServiceChange::Replace,
+            () if previous.is_stopped != service.is_stopped => ServiceChange::Update,
+            () => ServiceChange::Keep,
+        };
+    }
+    // A different replica count would override the autoscaler's decision.
+    if service.policies.autoscaling.is_some() && service.scale() > 0 && previous.scale() > 0 {
+        service.replicas = previous.replicas;
+        if service.change == ServiceChange::Scale {
+            service.change = ServiceChange::Keep;
+        }
+    }
+    if service.change == ServiceChange::Keep && service.policies != previous.policies {
+        service.change = ServiceChange::Update;
+    }
+}

@@ -1,0 +1,821 @@
+//! Builds the [`ServiceSpec`] of a Compose service from its settings and its image or bundle.
+
+use std::num::{NonZeroU16, NonZeroU32};
+use std::path::Path;
+
+use conduct_bundle::conf::{Conf, ReadOptions, drop_shadowed_volumes};
+use conduct_bundle::rules::{self, Violation};
+use conduct_hocon::Value;
+use conduct_model::{
+    Acl, Annotation, Annotations, BindProtocol, BundleName, Check, Component, ComponentName,
+    Container, Endpoint, EndpointName, HealthChecks, ImageName, Mount, Network, OnChange,
+    OnQuarantine, Probe, ProbeTest, ReloadSignal, Resources, Restart, SecretId, SecretUse,
+    ServiceInfo, ServiceSpec, SortedMap, System, TimeSpan, Volume, VolumeAccess, VolumeUse,
+    service_bundle_name,
+};
+use serde_json::json;
+
+use crate::document::{Problems, Reader};
+use crate::record::Record;
+use crate::service::{
+    IMAGE_COMPONENT, Origin, REPLICAS_MAX, START_TIMEOUT_MIN, Service, joined_service,
+};
+use crate::sidecars::awaited_components;
+use crate::yaml::{
+    ComposeError, ComposeResult, entries, field, items, mapping, parse_as, parse_at, parse_list,
+    spanned,
+};
+
+/// What each container reserves by default.
+const RESERVED: Resources =
+    Resources { cpu_millis: 50, memory_bytes: 64 << 20, disk_bytes: 256 << 20 };
+const CONDUCTR_ANNOTATIONS: [&str; 3] = ["com", "lightbend", "conductr"];
+
+/// What an image or bundle declares. The settings of a service are applied on top of it.
+#[derive(Clone)]
+pub struct Base {
+    spec: ServiceSpec,
+    /// The component that the service's settings apply to.
+    main: String,
+    /// Its endpoints in the order of declaration. Routes go to the first one with their port.
+    endpoints: Vec<String>,
+    kind: BaseKind,
+}
+
+#[derive(Clone, Copy, PartialEq)]
+enum BaseKind {
+    Image,
+    /// A ConductR bundle keeps its resource requests, endpoints and readiness signal.
+    Bundle,
+    Unknown,
+}
+
+impl Base {
+    /// Reads the `bundle.conf` of a packed image, or of a bundle if there is no `image_tag`.
+    pub fn read(conf: &Value, image_tag: Option<&str>) -> Result<Base, String> {
+        let outcome = Conf::from_value(conf.clone()).read(&ReadOptions::default());
+        let errors: Vec<_> = outcome.errors().map(ToString::to_string).collect();
+        let mut spec = outcome.descriptor.ok_or_else(|| errors.join("\n"))?;
+        // The default depends on the volumes of the finished spec.
+        spec.stop_grace = spec.stop_grace.filter(|_| field(conf, "stop-grace").is_some());
+        if let Some(tag) = image_tag.and_then(|tag| tag.parse().ok()) {
+            spec.tags = vec![tag];
+        }
+
+        let mut names = entries(conf.get("components")).map(|(name, _)| name);
+        let main =
+            names.find(|name| *name != Check::COMPONENT && spec.components.contains_key(*name));
+        let main = main.ok_or("the bundle has no component to run")?.to_owned();
+        let kind = if image_tag.is_some() { BaseKind::Image } else { BaseKind::Bundle };
+        let declared = conf.get("components").and_then(|all| all.get(&main)?.get("endpoints"));
+        let endpoints = entries(declared).map(|(name, _)| name.to_owned()).collect();
+        Ok(Base { spec, main, endpoints, kind })
+    }
+
+    /// Stands in for an image or bundle that has not been fetched, to catch errors early.
+    pub(crate) fn unknown() -> Base {
+        Base {
+            spec: ServiceSpec::default(),
+            main: IMAGE_COMPONENT.to_owned(),
+            endpoints: Vec::new(),
+            kind: BaseKind::Unknown,
+        }
+    }
+
+    pub fn add_sidecar(&mut self, sidecar: &Service, mut image: Base) -> ComposeResult<()> {
+        let name = sidecar.component_name();
+        let path = [&CONDUCTR_ANNOTATIONS[..], &["oci-image-tags", &image.main]].concat();
+        if let Some(tag) = Annotation::find(&image.spec.annotations, &path) {
+            annotate(&mut self.spec.annotations, &[&path[..4], &[&name]].concat(), tag.clone());
+        }
+
+        let mut component = image.spec.components.remove(&*image.main).unwrap_or_default();
+        // Only the host service declares endpoints.
+        component.endpoints.clear();
+        self.spec.components.insert(parse_at(&sidecar.definition, &name)?, component);
+        Ok(())
+    }
+}
+
+/// Builds and validates the spec of a service, without its recorded definition. The spec must not
+/// be deployed if errors were added to `problems`.
+pub fn build_spec(
+    project: &str,
+    service: &Service,
+    base: &Base,
+    problems: &mut Problems,
+) -> ServiceSpec {
+    let mut spec = base.spec.clone();
+    let applied = apply_service(project, service, base, &mut spec, problems);
+    if problems.ok_or_report(applied).is_some() {
+        for violation in rules::check(&spec) {
+            problems.add(*ComposeError::at(locate(service, &violation), &violation.message).0);
+        }
+    }
+    spec
+}
+
+/// Returns the spec that a deployed service would have if its Compose file named another image or
+/// bundle. `reference` is that name.
+pub fn with_image(old: &ServiceSpec, base: &Base, reference: &str) -> Result<ServiceSpec, String> {
+    let info = old.service.as_ref().ok_or("it is not a service of a project")?;
+    if !info.sidecars.is_empty() {
+        return Err("it has sidecars, so it has several images".to_owned());
+    }
+    let main = old
+        .components
+        .get(&*base.main)
+        .ok_or_else(|| format!("it has no component {}", base.main))?;
+
+    let mut record = Record::of(old)?;
+    let is_image = base.kind == BaseKind::Image;
+    record.set_origin(is_image, reference);
+    let name = reference.to_owned();
+    let origin = if is_image { Origin::Image(name) } else { Origin::RemoteBundle(name) };
+
+    // What came from local files and from other services is not in the recorded definition.
+    let mut reader = Reader::default();
+    let mut service = record.read_service(&info.name, origin, &mut reader);
+    service.component.container = main.container.clone();
+    service.component.volumes = main.volumes.clone();
+    service.settings.secrets = old.secrets.iter().map(|secret| secret.id.name.clone()).collect();
+    service.settings.is_exclusive = old.exclusive;
+    service.constraints.clone_from(&old.constraints);
+    service.depends_on = old.depends_on.clone();
+
+    let mut spec = build_spec(old.system.name.as_str(), &service, base, &mut reader.problems);
+    spec.spread = old.spread.clone();
+    spec.remote_volumes.clone_from(&old.remote_volumes);
+    record.store_in(&mut spec);
+    reader.problems.into_lists().1.first().map_or(Ok(spec), |error| Err(error.message().to_owned()))
+}
+
+/// Finds the value in the Compose file that breaks a rule.
+fn locate<'s>(service: &'s Service, violation: &Violation) -> &'s Value {
+    let mut sidecars = service.sidecars.iter();
+    let part = sidecars
+        .find(|sidecar| violation.component == Some(sidecar.component_name()))
+        .unwrap_or(service);
+    let key = violation.key.rsplit('.').next().unwrap_or_default();
+    let paths: &[&str] = match key {
+        "mounts" | "volumes" => {
+            let entry = part.locations.get(&violation.item).unwrap_or(&part.definition);
+            return entry.get(violation.option).unwrap_or(entry);
+        }
+        "addresses" => &["networks"],
+        "cpu-limit" => &["deploy.resources.limits.cpus", "cpus"],
+        "memory-limit" => &["deploy.resources.limits.memory", "mem_limit"],
+        "constraints" | "max-per-node" | "spread" => &["deploy.placement"],
+        "endpoints" => &["x-conduct.domains", "x-conduct.routes"],
+        "health" | "start-timeout" => &["healthcheck"],
+        "host-gateways" => &["extra_hosts"],
+        "stop-grace" => &["stop_grace_period"],
+        _ => &[&key.replace('-', "_")],
+    };
+
+    let definition = &part.definition;
+    let extensions = ["x-conduct.conf", "x-conduct.component", "x-conduct"];
+    let extension = extensions.iter().find_map(|block| definition.at(block)?.get(key));
+    let value = extension.or_else(|| paths.iter().find_map(|path| definition.at(path)));
+    value.map_or(definition, |value| value.get(&violation.item).unwrap_or(value))
+}
+
+fn apply_service(
+    project: &str,
+    service: &Service,
+    base: &Base,
+    spec: &mut ServiceSpec,
+    problems: &mut Problems,
+) -> ComposeResult<()> {
+    set_identity(project, service, spec)?;
+    set_resources(service, base, spec);
+    set_placement(project, service, spec);
+    set_networking(service, spec);
+
+    for part in service.with_sidecars() {
+        let name =
+            if part.name == service.name { base.main.clone() } else { part.component_name() };
+        let name: ComponentName = parse_at(&part.definition, &name)?;
+        let component = spec.components.entry(name).or_default();
+        apply_component(part, base, component, problems)?;
+        component.starts_after = awaited_components(service, part)?;
+    }
+
+    for name in service.with_sidecars().flat_map(|part| &part.settings.secrets) {
+        let id = SecretId { system: spec.system.name.clone(), name: name.clone() };
+        if spec.secrets.iter().all(|secret| secret.id != id) {
+            spec.secrets.push(SecretUse {
+                id,
+                file: name.clone(),
+                env: None,
+                on_change: OnChange::default(),
+                signal: ReloadSignal::default(),
+            });
+        }
+    }
+    for key in ["annotations", "labels"] {
+        if let Some(labels) =
+            field(&service.definition, key).and_then(|labels| problems.blocks().annotations(labels))
+        {
+            annotate(&mut spec.annotations, &[key], Annotation::Map(labels));
+        }
+    }
+
+    if let Some(conf) = service.definition.at("x-conduct.conf") {
+        apply_overrides(conf, spec, problems)?;
+    }
+    if (spec.exclusive || service.is_job)
+        && service.definition.at("x-conduct.conf.on-quarantine").is_none()
+    {
+        spec.on_quarantine = OnQuarantine::Stop;
+    }
+    if !spec.volumes().is_empty() {
+        spec.stop_grace.get_or_insert(ServiceSpec::STOP_GRACE_WITH_VOLUMES);
+    }
+    spec.secrets.sort_by(|one, other| one.id.cmp(&other.id));
+    Ok(())
+}
+
+fn set_identity(project: &str, service: &Service, spec: &mut ServiceSpec) -> ComposeResult<()> {
+    let location = &service.definition;
+    // Each service has its own start gate.
+    spec.system =
+        System { name: parse_at(location, project)?, version: parse_at(location, &service.name)? };
+    spec.name = parse_at(location, &service_bundle_name(project, &service.name))?;
+    for secret in &mut spec.secrets {
+        secret.id.system = spec.system.name.clone();
+    }
+    let path = [&CONDUCTR_ANNOTATIONS[..], &["application-ids"]].concat();
+    annotate(
+        &mut spec.annotations,
+        &path,
+        Annotation::List(vec![Annotation::Text(project.to_owned())]),
+    );
+
+    let image = |part: &Service| match &part.origin {
+        Origin::Image(name) => Some(name.clone()),
+        _ => None,
+    };
+    let sidecars = service.sidecars.iter().map(|sidecar| {
+        (sidecar.name.clone(), image(sidecar).unwrap_or_else(|| "built".to_owned()))
+    });
+    spec.service = Some(ServiceInfo {
+        name: service.name.clone(),
+        replica: service.settings.replica.clone(),
+        image: image(service),
+        sidecars: sidecars.collect(),
+    });
+
+    let needs_only_start = |name: &&String| {
+        let mut dependencies = service
+            .with_sidecars()
+            .filter_map(|part| part.definition.get("depends_on")?.get(name))
+            .peekable();
+        dependencies.peek().is_some()
+            && dependencies.all(|dependency| {
+                field(dependency, "condition")
+                    .is_none_or(|condition| *condition == "service_started".into())
+            })
+    };
+    spec.depends_on = service.depends_on.clone();
+    spec.starts_after = service.depends_on.iter().filter(needs_only_start).cloned().collect();
+    Ok(())
+}
+
+/// Sets the resources and timeouts, which add up over a service and its sidecars.
+fn set_resources(service: &Service, base: &Base, spec: &mut ServiceSpec) {
+    if base.kind == BaseKind::Image {
+        // As in Docker, there are no limits by default.
+        spec.resources = RESERVED;
+        spec.memory_limit_bytes = Some(rules::BYTES_MAX);
+        spec.disk_limit_bytes = Some(rules::BYTES_MAX);
+        spec.start_timeout = Some(START_TIMEOUT_MIN);
+    }
+
+    let parts = || service.with_sidecars().map(|part| &part.settings);
+    let default = std::mem::take(&mut spec.resources);
+    for part in parts() {
+        let within_limit = default.memory_bytes.min(part.limits.memory_bytes.unwrap_or(u64::MAX));
+        spec.resources = spec.resources.saturating_add(&Resources {
+            cpu_millis: part.reservations.cpu_millis.unwrap_or(default.cpu_millis),
+            memory_bytes: part.reservations.memory_bytes.unwrap_or(within_limit),
+            ..default
+        });
+    }
+
+    // One container without a limit lifts it for the whole instance.
+    let add = |sum: u64, limit: Option<u64>| Some(sum.saturating_add(limit?));
+    spec.cpu_limit_millis =
+        parts().map(|part| part.limits.cpu_millis).try_fold(0, add).or(spec.cpu_limit_millis);
+    spec.memory_limit_bytes =
+        parts().map(|part| part.limits.memory_bytes).try_fold(0, add).or(spec.memory_limit_bytes);
+
+    let timeouts = parts().filter_map(|part| part.start_timeout.or(spec.start_timeout));
+    spec.start_timeout =
+        timeouts.map(TimeSpan::as_millis).reduce(u64::saturating_add).map(TimeSpan::millis);
+    spec.stop_grace = parts().filter_map(|part| part.stop_grace).max().or(spec.stop_grace);
+}
+
+fn set_placement(project: &str, service: &Service, spec: &mut ServiceSpec) {
+    let settings = &service.settings;
+    spec.restart =
+        if service.is_job { Restart::Never } else { settings.restart.unwrap_or(spec.restart) };
+    spec.max_per_node =
+        settings.max_per_node.or(NonZeroU32::new(REPLICAS_MAX)).unwrap_or(spec.max_per_node);
+    replace_list(&mut spec.constraints, &service.constraints);
+
+    let spread = &mut spec.spread;
+    let others: Vec<_> =
+        service.apart_from.iter().map(|other| service_bundle_name(project, other)).collect();
+    replace_list(&mut spread.apart_from, &others);
+    replace_list(&mut spread.labels, &settings.spread_labels);
+    spread.is_global |= settings.is_global;
+    spread.is_numbered = settings.replica.is_some();
+    // Services with volumes and the same image are usually members of one database cluster.
+    let image = image_group(service).filter(|_| !service.volumes.is_empty());
+    spread.group =
+        settings.replica.clone().map(|slot| slot.service).or(image).or(spread.group.take());
+
+    spec.exclusive |= service.with_sidecars().any(|part| part.settings.is_exclusive);
+    let remote: SortedMap<_, _> =
+        service.with_sidecars().flat_map(|part| part.settings.remote_volumes.clone()).collect();
+    spec.remote_volumes.extend(remote.into_iter().map(|(name, access)| VolumeUse {
+        name,
+        access,
+        size_bytes: None,
+        is_replicated: false,
+    }));
+}
+
+fn set_networking(service: &Service, spec: &mut ServiceSpec) {
+    spec.hostnames = service.settings.hostnames.iter().cloned().collect();
+    spec.network = service.settings.network.or(spec.network);
+
+    let own = service.settings.networking.clone();
+    let networking = &mut spec.networking;
+    replace_list(&mut networking.ports, &Vec::from_iter(service.ports.direct.clone()));
+    replace_list(&mut networking.dns, &own.dns);
+    replace_list(&mut networking.dns_search, &own.dns_search);
+    networking.networks.extend(own.networks);
+    networking.sysctls.extend(own.sysctls);
+    networking.host_gateways.extend(own.host_gateways);
+    networking.addresses.extend(own.addresses);
+}
+
+/// Replaces an inherited list, unless the service's own is empty.
+fn replace_list<T: Clone>(inherited: &mut Vec<T>, own: &[T]) {
+    if !own.is_empty() {
+        *inherited = own.to_vec();
+    }
+}
+
+/// Sets the annotation at `path`. Maps are merged with the existing ones.
+fn annotate(all: &mut Annotations, path: &[&str], value: Annotation) {
+    let [key, rest @ ..] = path else { return };
+    let nest = |value, key: &&str| Annotation::Map([((*key).to_owned(), value)].into());
+    match (all.get_mut(*key), rest.iter().rfold(value, nest)) {
+        (Some(Annotation::Map(old)), Annotation::Map(new)) => {
+            new.into_iter().for_each(|(key, value)| annotate(old, &[&key], value));
+        }
+        (_, value) => _ = all.insert((*key).to_owned(), value),
+    }
+}
+
+/// Applies `x-conduct.conf`.
+fn apply_overrides(
+    conf: &Value,
+    spec: &mut ServiceSpec,
+    problems: &mut Problems,
+) -> ComposeResult<()> {
+    let supported = [
+        "annotations",
+        "disk-limit",
+        "disk-space",
+        "exclusive",
+        "network",
+        "on-quarantine",
+        "roles",
+        "secrets",
+        "start-timeout",
+        "tags",
+    ];
+    problems.check_keys(conf, &supported, &[]);
+    for (key, value) in entries(Some(conf)).filter(|(_, value)| !value.is_null()) {
+        match key {
+            "disk-limit" => spec.disk_limit_bytes = Some(value.as_bytes()?),
+            "disk-space" => spec.resources.disk_bytes = value.as_bytes()?,
+            "exclusive" => spec.exclusive = value.as_bool()?,
+            "network" => spec.network = Some(parse_as(value)?),
+            "on-quarantine" => spec.on_quarantine = parse_as(value)?,
+            "roles" => spec.roles = parse_list(value)?.into_iter().collect(),
+            "start-timeout" => spec.start_timeout = problems.blocks().duration(value),
+            "tags" => spec.tags = parse_list(value)?,
+            "annotations" => {
+                for (key, value) in problems.blocks().annotations(value).unwrap_or_default() {
+                    annotate(&mut spec.annotations, &[&key], value);
+                }
+            }
+            _ => {}
+        }
+    }
+
+    for secret in problems.blocks().secrets(conf, &spec.system) {
+        spec.secrets.retain(|other| other.id != secret.id);
+        spec.secrets.push(secret);
+    }
+    Ok(())
+}
+
+fn apply_component(
+    service: &Service,
+    base: &Base,
+    component: &mut Component,
+    problems: &mut Problems,
+) -> ComposeResult<()> {
+    let own = service.component.clone();
+    component.container = merge_container(&component.container, service)?;
+    if base.kind == BaseKind::Image {
+        set_image_defaults(service, component, problems)?;
+    }
+    component.environment.extend(own.environment);
+    component.stop_signal = own.stop_signal.or(component.stop_signal);
+    merge_health(component, own.health);
+
+    for (name, volume) in own.volumes {
+        let old = component.volumes.remove(&name).unwrap_or_default();
+        let merged = Volume {
+            size_bytes: volume.size_bytes.or(old.size_bytes),
+            owner: volume.owner.or(old.owner),
+            mode: volume.mode.or(old.mode),
+            snapshots: volume.snapshots.or(old.snapshots),
+            is_replicated: volume.is_replicated || old.is_replicated,
+            access: Some(volume.access)
+                .filter(|access| *access != VolumeAccess::Exclusive)
+                .unwrap_or(old.access),
+            path: volume.path,
+        };
+        component.volumes.insert(name, merged);
+    }
+    drop_shadowed_volumes(&mut component.volumes, &component.container);
+    set_endpoints(service, base, component, problems)?;
+
+    let Some(overrides) = service.definition.at("x-conduct.component") else { return Ok(()) };
+    problems.check_keys(overrides, &["endpoints", "health"], &[]);
+    merge_health(component, problems.blocks().health(overrides));
+    if let Some(health) = &mut component.health {
+        for (path, probe) in [
+            ("health.start.type", &mut health.start),
+            ("health.liveness.type", &mut health.liveness),
+        ] {
+            if overrides.at(path) == Some(&"auto".into()) {
+                probe.test = ProbeTest::Auto;
+            }
+        }
+    }
+    field(overrides, "endpoints")
+        .map_or(Ok(()), |endpoints| override_endpoints(endpoints, base, component, problems))
+}
+
+/// Applies a service's container options to those of its bundle. Works on the encoded form, so that
+/// a new option needs no code here.
+fn merge_container(inherited: &Container, service: &Service) -> ComposeResult<Container> {
+    let [mut merged, own, default] =
+        [inherited, &service.component.container, &Container::default()]
+            .map(|container| json!(container));
+    for (key, value) in own.as_object().into_iter().flatten() {
+        if let (Some(old), Some(new)) = (merged[key].as_object_mut(), value.as_object()) {
+            old.extend(new.clone());
+        } else if *value != default[key] || field(&service.definition, key).is_some() {
+            merged[key] = value.clone();
+        }
+    }
+    serde_json::from_value(merged).map_err(|error| ComposeError::at(&service.definition, error))
+}
+
+fn merge_health(component: &mut Component, checks: Option<HealthChecks>) {
+    let Some(new) = checks else { return };
+    let health = component.health.get_or_insert_default();
+    health.names.extend(new.names);
+    for (old, new) in [(&mut health.start, new.start), (&mut health.liveness, new.liveness)] {
+        *old = Probe {
+            test: if new.test == ProbeTest::Auto { old.test.clone() } else { new.test },
+            interval: new.interval.or(old.interval),
+            timeout: new.timeout.or(old.timeout),
+            retries: new.retries.or(old.retries),
+        };
+    }
+}
+
+/// Returns the image name without its tag, for use as an anti-affinity group. Old and new versions
+/// of the image are thus in the same group, so their instances stay on separate nodes during an
+/// update.
+fn image_group(service: &Service) -> Option<String> {
+    let Origin::Image(image) = &service.origin else { return None };
+    let name = image.parse::<ImageName>().ok()?.repository.replace('/', ".");
+    name.parse::<BundleName>().is_ok().then_some(name)
+}
+
+/// Returns a service's HTTP routes. Each `x-conduct.domains` entry is shorthand for an HTTPS route
+/// that matches all paths of the host.
+fn routes(service: &Service) -> Vec<Value> {
+    let as_route = |domain: &Value| {
+        let mut route = match domain.as_object() {
+            Ok(_) => domain.clone(),
+            Err(_) => mapping(domain, [("host", domain.clone())]),
+        };
+        if let Some(host) = route.get("host").cloned()
+            && let Ok(name) = host.as_str()
+        {
+            route.set(&["host"], spanned(&host, name.to_ascii_lowercase()));
+        }
+        if ["path", "path-beg", "path-regex"].iter().all(|key| field(&route, key).is_none()) {
+            route.set(&["path-beg"], spanned(domain, "/"));
+        }
+        if field(&route, "https").is_none() {
+            route.set(&["https"], spanned(domain, true));
+        }
+        route
+    };
+
+    let domains = items(service.definition.at("x-conduct.domains")).iter().map(as_route);
+    items(service.definition.at("x-conduct.routes")).iter().cloned().chain(domains).collect()
+}
+
+fn set_image_defaults(
+    service: &Service,
+    image: &mut Component,
+    problems: &mut Problems,
+) -> ComposeResult<()> {
+    // Workers often reuse a server image with a different command and never listen on its ports.
+    let has = |key| field(&service.definition, key).is_some();
+    let has_routes = !routes(service).is_empty();
+    let is_worker =
+        (has("command") || has("entrypoint")) && service.ports.tcp.is_empty() && !has_routes;
+    let health = image.health.get_or_insert_default();
+    if (service.is_job || is_worker) && !has("healthcheck") {
+        health.start.test = ProbeTest::None;
+        health.liveness.test = ProbeTest::None;
+    }
+
+    // Only the host's root user can bind a port below 1024 on the host network.
+    let mut ports = image
+        .endpoints
+        .values()
+        .map(|endpoint| &endpoint.bind_port)
+        .chain(service.ports.tcp.keys());
+    if service.settings.network == Some(Network::Host) && ports.any(|port| (1..1024).contains(port))
+    {
+        image.container.host_namespaces.insert(parse_at(&service.definition, "user")?);
+    }
+    // Otherwise the start check would wait for an exposed TCP port that may never open.
+    if service.ports.has_only_udp() && !has_routes {
+        image.endpoints.retain(|_, endpoint| endpoint.bind_protocol == BindProtocol::Udp);
+    }
+    // Service names are cluster-wide, and two projects may run the same image.
+    image.endpoints.values_mut().for_each(|endpoint| endpoint.service_name = None);
+
+    // Drop volumes declared by the image. Their names are not unique, so all services and replicas
+    // on a node would share them.
+    let own = &service.component;
+    for path in std::mem::take(&mut image.volumes).into_values().filter_map(|volume| volume.path) {
+        let path = path.as_str().trim_end_matches('/');
+        let mut targets =
+            own.volumes.values().flat_map(|volume| &volume.path).chain(own.container.mounts.keys());
+        if targets.any(|target| Path::new(path).starts_with(target.as_str())) {
+            continue;
+        }
+        if own.container.read_only {
+            image
+                .container
+                .mounts
+                .insert(parse_at(&service.definition, path)?, Mount::Tmpfs { bytes: None });
+        }
+        if !service.is_job {
+            let message = format!(
+                "data that {} writes to {path} is lost when an instance stops; mount a volume \
+                 there to keep it",
+                service.name
+            );
+            problems.warn(&service.definition, message);
+        }
+    }
+    Ok(())
+}
+
+fn set_endpoints(
+    service: &Service,
+    base: &Base,
+    component: &mut Component,
+    problems: &mut Problems,
+) -> ComposeResult<()> {
+    let mut names: SortedMap<u16, EndpointName> = SortedMap::new();
+    let declared =
+        base.endpoints.iter().filter_map(|name| component.endpoints.get_key_value(name.as_str()));
+    for (name, endpoint) in
+        declared.filter(|(_, endpoint)| endpoint.bind_protocol != BindProtocol::Udp)
+    {
+        names.entry(endpoint.bind_port).or_insert(name.clone());
+    }
+
+    let mut acls: SortedMap<u16, Vec<Acl>> = SortedMap::new();
+    for (port, public) in &service.ports.tcp {
+        let tcp = public.iter().copied().filter_map(NonZeroU16::new).collect();
+        acls.entry(*port)
+            .or_default()
+            .extend((!public.is_empty()).then(|| Acl { tcp, ..Acl::default() }));
+    }
+    // The image may expose a port that routes and health checks can use.
+    if acls.is_empty()
+        && base.kind == BaseKind::Unknown
+        && joined_service(&service.definition).is_none()
+    {
+        acls.insert(0, Vec::new());
+    }
+
+    let candidates: Vec<u16> = if acls.is_empty() {
+        names.keys().copied().collect()
+    } else {
+        acls.keys().copied().collect()
+    };
+    let mut by_port: SortedMap<u16, Vec<Value>> = SortedMap::new();
+    for mut rule in routes(service) {
+        // Web server images often expose a second port for HTTPS. Prefer the plain HTTP one.
+        let is_plain = field(&rule, "protocol").is_none();
+        let port = match (rule.remove(&["port"]), candidates.as_slice()) {
+            (Some(port), _) => port.as_i64_in(1..=65_535)? as u16,
+            (None, [only]) => *only,
+            (None, several) if is_plain && several.contains(&80) => 80,
+            (None, [8080, 8443]) if is_plain => 8080,
+            _ => {
+                let message = "this route needs a port: the service does not have exactly one";
+                let help = "specify the port that the application listens on, as in {host: \
+                     shop.example.com, port: 3000}";
+                return Err(ComposeError::at(&rule, message).help(help));
+            }
+        };
+        by_port.entry(port).or_default().push(rule);
+    }
+    for (port, routes) in by_port {
+        let http = problems.blocks().routes(routes);
+        acls.entry(port).or_default().push(Acl { http, ..Acl::default() });
+    }
+
+    for (port, acls) in acls {
+        let name = match names.remove(&port) {
+            Some(name) => name,
+            None => parse_at(&service.definition, &format!("{IMAGE_COMPONENT}-tcp-{port}"))?,
+        };
+        let endpoint = component.endpoints.entry(name).or_insert(tcp_endpoint(port));
+        if acls.iter().any(|acl| !acl.http.is_empty()) {
+            endpoint.bind_protocol = BindProtocol::Http;
+        }
+        replace_list(&mut endpoint.acls, &acls);
+    }
+    Ok(())
+}
+
+fn tcp_endpoint(bind_port: u16) -> Endpoint {
+    Endpoint { bind_protocol: BindProtocol::Tcp, bind_port, service_name: None, acls: Vec::new() }
+}
+
+/// Applies `x-conduct.component.endpoints`, which adds, changes or removes endpoints.
+fn override_endpoints(
+    endpoints: &Value,
+    base: &Base,
+    component: &mut Component,
+    problems: &mut Problems,
+) -> ComposeResult<()> {
+    for entry in endpoints.as_object()?.entries() {
+        let old = component
+            .endpoints
+            .remove(entry.key)
+            .or((base.kind == BaseKind::Unknown).then(|| tcp_endpoint(0)));
+        if entry.value.is_null() {
+            continue;
+        }
+
+        let mut keys = mapping(entry.value, []);
+        if let Some(old) = &old {
+            keys.set(&["bind-protocol"], old.bind_protocol.as_str());
+            keys.set(&["bind-port"], u32::from(old.bind_port));
+            old.service_name.iter().for_each(|name| keys.set(&["service-name"], name.as_str()));
+        }
+        keys.overlay(entry.value.clone());
+        let Some(mut endpoint) = problems.blocks().endpoint(entry.key, &keys) else { continue };
+        if let Some(old) = old.filter(|_| keys.get("acls").is_none()) {
+            endpoint.acls = old.acls;
+        }
+        component.endpoints.insert(parse_at(entry.value, entry.key)?, endpoint);
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+pub(crate) mod tests {
+    use conduct_bundle::spec::{decode, encode};
+
+    use super::*;
+    use crate::{Project, set_environment};
+
+    pub(crate) fn image(tag: &str, port: u16) -> Base {
+        let conf = format!(
+            "version = 1, name = main, compatibility-version = 0, system = main, system-version = 0
+             nr-of-cpus = 1, memory = 1, disk-space = 1, roles = []
+             components.main {{
+               description = app, file-system-type = oci-image, start-command = []
+               endpoints.web {{ bind-protocol = tcp, bind-port = {port} }}
+             }}"
+        );
+        Base::read(&conduct_hocon::parse(&conf).unwrap(), Some(tag)).unwrap()
+    }
+
+    const FILE: &str = "
+services:
+  db: {image: db}
+  web:
+    image: app:1
+    environment: {A: old}
+    depends_on: [db]
+    secrets: [key]
+    configs: [ini]
+    volumes: [data:/data, /srv/in:/in:ro, nas:/nas]
+    devices: [/dev/dri]
+    dns: 1.1.1.1
+    sysctls: {net.core.somaxconn: 9, kernel.shmmax: 9}
+    working_dir: /app
+    healthcheck: {test: ok, interval: 7s}
+    x-conduct: {domains: [a.test], apart-from: [db]}
+volumes: {data: , nas: {driver_opts: {type: nfs, device: 'nas:/db'}}}
+secrets: {key: {external: true}}
+configs: {ini: {content: text}}
+";
+
+    fn read(text: &str, base: &Base) -> Result<ServiceSpec, String> {
+        let mut reader = Reader::default();
+        let files = [reader.parse("test", text).unwrap()];
+        let project = Project::read("p".to_owned(), &files, &[], &[], &mut reader).unwrap();
+        let service = project.services.last().unwrap();
+        let mut spec = build_spec("p", service, base, &mut reader.problems);
+        Record::new(service, [].into()).store_in(&mut spec);
+        reader.problems.into_lists().1.first().map_or(Ok(spec), |error| Err(error.to_string()))
+    }
+
+    #[test]
+    fn deploying_an_image_or_a_variable_gives_the_same_spec_as_editing_the_file() {
+        let old = read(FILE, &image("1", 80)).unwrap();
+        let mut new = with_image(&old, &image("2", 81), "app:2").unwrap();
+        set_environment(&mut new, &[("A".to_owned(), "new".to_owned())]).unwrap();
+
+        let edited = FILE.replace("app:1", "app:2").replace("A: old", "A: new");
+        assert_eq!(encode(&new), encode(&read(&edited, &image("2", 81)).unwrap()));
+    }
+
+    #[test]
+    fn a_route_keeps_the_access_rules_of_its_parent_path() {
+        let routes =
+            "{host: a.test, allow: [10.0.0.0/8]}, {host: a.test, path-beg: /up, max-body: 1g}";
+        let spec = read(&FILE.replace("a.test", routes), &image("1", 80)).unwrap();
+        let rules =
+            spec.endpoints().flat_map(|(_, endpoint)| &endpoint.acls).flat_map(|acl| &acl.http);
+        assert_eq!(Vec::from_iter(rules.map(|rule| rule.options().is_protected())), [true, true]);
+    }
+
+    #[test]
+    fn broken_rules_point_at_their_line() {
+        for (old, new, line) in
+            [("1.1.1.1", "127.0.0.1", 12), ("/app", "app", 14), ("7s", "1ms", 15)]
+        {
+            let error = read(&FILE.replace(old, new), &image("1", 80)).unwrap_err();
+            assert!(error.starts_with(&format!("test:{line}:")), "{error}");
+        }
+    }
+
+    #[test]
+    fn specs_that_no_reader_would_produce_are_rejected() {
+        let spec = read(FILE, &image("1", 80)).unwrap();
+        let text = encode(&spec);
+        assert_eq!(decode(&text), Ok(spec));
+        assert!(!text.contains("privileged"), "defaults are omitted: {text}");
+
+        for (old, new, message) in [
+            ("files/ini", "../../key", "inside its source"),
+            ("/srv/in", "/srv/in/../../etc", "without .."),
+            ("/data", "/data/../x", "mount point"),
+            (r#""system":"p""#, r#""system":"bank""#, "another project"),
+            (r#""name":"web""#, r#""name":"db""#, "does not match"),
+            ("net.core.somaxconn", "net./../kernel/core_pattern", "not a network sysctl"),
+            ("kernel.shmmax", "kernel.core_pattern", "not an IPC sysctl"),
+            ("1.1.1.1", "::ffff:169.254.169.254", "link-local"),
+            (r#""nfs""#, r#""proc""#, "nfs4 or cifs"),
+            ("rwm", "a", "device"),
+            ("7000", "0", "interval"),
+            (r#""A":"#, r#""A=B":"#, "variable name"),
+            (r#""owner":null"#, r#""owner":[70000,0]"#, "owner"),
+            (r#""rewrite":null"#, r#""rewrite":"/\\1""#, "no groups"),
+            ("working_dir", "new_option", "does not support"),
+        ] {
+            let error = decode(&text.replace(old, new)).expect_err(new);
+            assert!(error.contains(message), "{new}: {error}");
+        }
+    }
+}

@@ -1,0 +1,160 @@
+//! Tests of what a Compose user sees: service names, terms and diagnoses.
+
+use std::fs;
+
+use conduct_tests::transcript::find_conductr_term;
+use conduct_tests::{Bundle, CommandOutput, eventually, holds, run};
+use serde_json::{Value, json};
+
+use crate::harness::Cluster;
+use crate::harness::instances::CRASH_TAG;
+
+const SHOP: &str = "
+name: shop
+x-idle: &idle {image: 'IMAGE', command: [sleep, '9999']}
+services:
+  db: {<<: *idle, volumes: ['data:/data'], secrets: [key]}
+  web: {<<: *idle, depends_on: [db]}
+  debug: {<<: *idle, profiles: [debug]}
+volumes: {data: }
+secrets: {key: {file: key.txt}}
+";
+
+/// Starts a node and writes the Compose file to the directory `shop`.
+fn start_shop() -> Cluster {
+    let cluster = Cluster::start(1);
+    let dir = cluster.dir().join("shop");
+    fs::create_dir(&dir).unwrap();
+    fs::write(dir.join("compose.yaml"), SHOP.replace("IMAGE", &cluster.push_image("idle")))
+        .unwrap();
+    fs::write(dir.join("key.txt"), "secret").unwrap();
+    cluster
+}
+
+fn conduct(cluster: &Cluster, dir: &str, line: &str) -> CommandOutput {
+    let words: Vec<&str> = line.split(' ').collect();
+    run(cluster[0].conduct(&words).current_dir(cluster.dir().join(dir)))
+}
+
+#[track_caller]
+fn check_output(cluster: &Cluster, dir: &str, line: &str, code: i32, expected: &str) {
+    let output = conduct(cluster, dir, line);
+    let text = format!("{}{}", output.stdout, output.stderr);
+    assert!(output.code == code && text.contains(expected), "{line}: {output:?}");
+    assert_eq!(find_conductr_term(&text), None, "{line}: {text}");
+}
+
+#[test]
+fn services_are_shown_and_accepted_as_project_slash_service() {
+    let cluster = start_shop();
+    check_output(&cluster, "shop", "up", 0, "web");
+    check_output(&cluster, "shop", "why debug", 3, "profile is inactive: conduct up debug");
+
+    for (line, code, expected) in [
+        ("status", 0, "shop/db stops"),
+        ("ps", 0, "web"),
+        ("ps shop/web shop/db", 0, "db"),
+        ("ps shop/web blog/db", 2, "blog/db is not in the project shop"),
+        ("top", 0, "shop/web"),
+        ("top shop/web", 0, "web"),
+        ("why shop/web", 0, "web  1 of 1 ready"),
+        ("why shop-web", 0, "shop/web"),
+        ("why shop/webb", 3, "Did you mean web?"),
+        ("logs shop/web", 0, ""),
+        ("volume list", 0, "shop/db"),
+        ("volume show shop/data", 0, "shop/db (1 of 1 ready)"),
+        ("volume remove shop/data --yes", 5, "shop/db uses the volume"),
+        ("secret list", 0, "shop/db"),
+        ("secret remove shop/key", 5, "conduct stop shop/db"),
+        ("node df", 0, "shop/web"),
+        ("events --all -n 100", 0, "shop/web"),
+        ("scale shop/web=2", 0, "web"),
+        ("restart shop/web", 0, "web"),
+        ("deploy shop/web --env A=1", 0, "web"),
+        ("rollout show shop/web", 0, "web"),
+        ("rollback shop/web", 0, ""),
+        ("history shop/web", 0, ""),
+        ("stop shop/web", 0, "web"),
+        ("start shop/web", 0, "web"),
+        ("rollout trigger set shop/web 127.0.0.1:1/web:1.*", 0, "/v2/hooks/shop/web"),
+        ("rollout trigger list", 0, "shop/web"),
+        ("rollout trigger remove shop/web", 0, "shop/web"),
+        ("events shop/web -n 100", 0, "launched"),
+        ("events --all -n 100 --output table", 0, "shop/web"),
+        ("cluster audit", 0, "shop/db"),
+        ("cluster recover --dry-run", 5, "releases"),
+        ("backup shop.zip", 0, "Saved 2 services"),
+    ] {
+        check_output(&cluster, ".", line, code, expected);
+    }
+
+    let metrics = cluster[0].request("GET", "/metrics", &[], b"").unwrap().text();
+    assert!(
+        metrics.contains("conduct_service_desired_instances{service=\"shop/web\""),
+        "{metrics}"
+    );
+    assert!(!metrics.contains("shop-web") && !metrics.contains("_bundle"), "{metrics}");
+
+    let empty = Cluster::start(1);
+    let restore = format!("restore {}/shop.zip --dry-run", cluster.dir().display());
+    check_output(&empty, ".", &restore, 0, "shop/web");
+    let plan = conduct(&empty, ".", &restore).stdout;
+    assert!(plan.matches("history").count() == 1 && !plan.contains("apply"), "{plan}");
+}
+
+#[test]
+fn help_of_compose_commands_has_no_conductr_terms() {
+    let cluster = Cluster::start(1);
+    let commands = "down,ps,why,top,events,logs,exec,status,scale,start,restart,history,secret,volume,\
+                    quota,backup,restore,token create,cluster rebalance,monitor log-target set";
+    for command in commands.split(',') {
+        check_output(&cluster, ".", &format!("{command} --help"), 0, "Usage");
+    }
+}
+
+#[test]
+fn queued_service_and_outage_are_reported() {
+    let cluster = start_shop();
+    conduct(&cluster, "shop", "up").ok();
+    conduct(&cluster, ".", &format!("node drain {} --force", cluster[0].ip())).ok();
+    let status: Value =
+        serde_json::from_str(conduct(&cluster, ".", "status -o json").ok()).unwrap();
+    let outages = status["outages"].as_array().unwrap();
+    assert!(outages.contains(&json!("Service shop/web: 0 of 1 ready")), "{status}");
+
+    conduct(&cluster, "shop", "up --detach --project second").ok();
+    eventually("web waits for db", || {
+        let why = conduct(&cluster, ".", "why second/web");
+        holds(why.stdout.contains("queued in release 1"), why)
+    });
+}
+
+#[test]
+fn ps_and_why_report_the_first_crashes() {
+    let cluster = Cluster::start(1);
+    let app = Bundle::ready(cluster.dir(), "app", &format!("tags = [{CRASH_TAG}]"));
+    let file =
+        json!({"name": "shop", "services": {"web": {"x-conduct": {"bundle": app.archive()}}}});
+    fs::write(cluster.dir().join("compose.yaml"), file.to_string()).unwrap();
+    conduct(&cluster, ".", "up --detach").ok();
+
+    eventually("ps shows the crash", || {
+        let ps = conduct(&cluster, ".", "ps");
+        holds(ps.stdout.contains("restarting") && ps.stderr.contains("exited with status 1"), ps)
+    });
+    check_output(&cluster, ".", "why web", 0, "Last failure: exited with status 1");
+}
+
+#[test]
+fn daemon_rejects_a_name_that_another_project_uses() {
+    let cluster = start_shop();
+    let image = cluster.push_image("other");
+    conduct(&cluster, "shop", "up --project a-b").ok();
+    let file = json!({"name": "a", "services": {"b-web": {"image": image, "command": "true"}}});
+    fs::write(cluster.dir().join("compose.yaml"), file.to_string()).unwrap();
+    check_output(&cluster, ".", "up", 5, "a/b-web conflicts with a-b/web");
+
+    let plain = Bundle::ready(cluster.dir(), "a-b-db", "");
+    conduct(&cluster, ".", &format!("load {}", plain.archive().display()))
+        .failed(5, "a-b-db conflicts with a-b/db");
+}

@@ -1,0 +1,164 @@
+//! Tests of the schedules, autoscaling, rate limits and rollout strategies in a Compose file.
+
+use std::fs;
+
+use conduct_tests::{CommandOutput, eventually, run};
+use serde_json::Value;
+
+use crate::harness::Cluster;
+
+struct Shop {
+    cluster: Cluster,
+    image: String,
+}
+
+impl Shop {
+    fn start() -> Shop {
+        let cluster = Cluster::start(1);
+        let image = cluster.push_image("idle");
+        Shop { cluster, image }
+    }
+
+    /// Writes a Compose file with a name and an `x-conduct` block for each service.
+    fn write(&self, version: u32, services: &[(&str, &str)]) {
+        let image = &self.image;
+        let lines = services.iter().map(|(name, block)| {
+            format!("  {name}: {{image: '{image}', command: [v{version}], x-conduct: {{{block}}}}}")
+        });
+        let text = format!("name: shop\nservices:\n{}", Vec::from_iter(lines).join("\n"));
+        fs::write(self.cluster.dir().join("compose.yaml"), text).unwrap();
+    }
+
+    fn run(&self, line: &str) -> CommandOutput {
+        let words: Vec<&str> = line.split(' ').collect();
+        run(self.cluster[0].conduct(&words).current_dir(self.cluster.dir()))
+    }
+
+    fn json(&self, line: &str) -> Value {
+        serde_json::from_str(self.run(&format!("{line} --output json")).ok()).unwrap()
+    }
+
+    #[track_caller]
+    fn assert_prints(&self, line: &str, expected: &str) {
+        let output = self.run(line);
+        assert!(output.ok().contains(expected), "{line}: {output:?}");
+    }
+
+    /// Waits until the project has `count` instances, and returns their IDs.
+    fn instances(&self, count: usize) -> String {
+        eventually("the project has its instances", || {
+            let ids = self.run("ps -q").ok().to_owned();
+            if ids.lines().count() == count { Ok(ids) } else { Err(ids) }
+        })
+    }
+}
+
+#[test]
+fn a_cron_job_follows_the_release_and_its_run_survives_a_deployment() {
+    let shop = Shop::start();
+    let services = [("report", "schedule: '0 3 29 2 *'")];
+    shop.write(1, &services);
+    shop.assert_prints("up", "scheduled");
+    shop.assert_prints("ps", "scheduled");
+    shop.run("schedule remove report").failed(5, "remove x-conduct.schedule");
+    shop.run("schedule run report --no-wait").ok();
+    shop.run("schedule pause report").ok();
+    let instance = shop.instances(1);
+
+    shop.write(2, &services);
+    shop.run("up").ok();
+    shop.run("diff --exit-code").ok();
+    assert_eq!(shop.instances(1), instance);
+    let schedule = &shop.json("schedule list")[0];
+    assert_eq!(schedule["isPaused"], true);
+    assert_ne!(schedule["policy"]["job"], schedule["runs"][0]["job"]);
+
+    shop.run("stop report").ok();
+    assert_eq!(shop.json("schedule history report")[0]["state"], "stopped");
+    shop.run("schedule run report").failed(5, "is stopped");
+    shop.run("up").ok();
+    shop.run("schedule run report --no-wait").ok();
+    shop.instances(1);
+
+    shop.run("down").ok();
+    assert_eq!(shop.json("schedule list")[0], Value::Null);
+    shop.run("rollback").ok();
+    let schedule = &shop.json("schedule list")[0];
+    assert_eq!(schedule["isPaused"], false);
+    assert_eq!(schedule["runs"][1]["state"], "stopped");
+    shop.assert_prints("ps", "scheduled");
+}
+
+#[test]
+fn a_policy_change_is_a_release_that_restarts_nothing() {
+    let shop = Shop::start();
+    shop.write(1, &[("web", "")]);
+    shop.run("up").ok();
+    let instance = shop.instances(1);
+    shop.run("service rate-limit set web --per-client 5/s")
+        .failed(5, "{rate_limit: {per_client: 5/s}}");
+    shop.run("service autoscale set web --max 4 --cpu 70").failed(5, "max: 4");
+
+    shop.write(1, &[("web", "rate_limit: {per_client: 5/s}")]);
+    shop.assert_prints("diff", "x-conduct.rate_limit: none → ");
+    shop.run("up").ok();
+    shop.assert_prints("service rate-limit list", "5/s");
+    shop.assert_prints("history", "web (policies)");
+    let exported = shop.run("project export");
+    fs::write(shop.cluster.dir().join("compose.yaml"), exported.ok()).unwrap();
+    shop.run("diff --exit-code").ok();
+
+    shop.run("rollback").ok();
+    assert_eq!(shop.json("service rate-limit list")[0], Value::Null);
+    assert_eq!(shop.instances(1), instance);
+
+    shop.write(1, &[("web", "autoscale: {min: 3, max: 4, cpu: 70}")]);
+    shop.run("up").ok();
+    shop.instances(3);
+    shop.write(2, &[("web", "autoscale: {min: 2, max: 4, cpu: 70}")]);
+    shop.assert_prints("up", "3 of 3");
+    shop.run("diff --exit-code").ok();
+    shop.write(2, &[("web", "")]);
+    shop.run("up").ok();
+    shop.instances(1);
+}
+
+#[test]
+fn manual_rollouts_wait_until_the_project_is_promoted_or_aborted() {
+    let shop = Shop::start();
+    let services = [
+        ("api", "rollout: {strategy: blue-green, manual: true}"),
+        ("web", "rollout: {strategy: canary, steps: [50], interval: 1s, manual: true}"),
+    ];
+    shop.write(1, &services);
+    shop.run("up").ok();
+    let old = shop.instances(2);
+    shop.run("rollout promote").failed(5, "no release of shop is in progress");
+
+    shop.write(2, &services);
+    shop.run("up").failed(4, "conduct rollout promote");
+    shop.instances(4);
+    shop.assert_prints("rollout abort", "was rolled back");
+    assert_eq!(shop.instances(2), old);
+
+    shop.run("up").failed(4, "waiting for promotion");
+    shop.run("rollout promote").ok();
+    shop.run("diff --exit-code").ok();
+    shop.run("restart").ok();
+    shop.run("rollback").ok();
+}
+
+#[test]
+fn a_failed_migration_keeps_its_service_and_cron_jobs_from_starting() {
+    let shop = Shop::start();
+    shop.write(1, &[("web", ""), ("report", "schedule: '@daily'")]);
+    let path = shop.cluster.dir().join("compose.yaml");
+    let text = fs::read_to_string(&path).unwrap();
+    fs::write(path, text.replace("x-conduct: {}", "pre_start: [{command: hang}]")).unwrap();
+
+    shop.run("up --wait-timeout 2").failed(1, "web-pre-start-1");
+    shop.run("start web").failed(5, "web has pre_start steps");
+    shop.run("up --detach").ok();
+    shop.run("stop web-pre-start-1").failed(5, "conduct rollout abort");
+    assert_eq!(shop.json("schedule list")[0], Value::Null);
+}
