@@ -5,7 +5,7 @@
 //!
 //! | variable | meaning |
 //! |---|---|
-//! | `CONDUCT_RUNS` | number of runs of `peers` |
+//! | `CONDUCT_RUNS` | number of runs of `peers` and `deploy` |
 //! | `CONDUCT_PEERS` | products that `peers` compares: `processes,nomad,containers,swarm,members,serf` |
 //! | `CONDUCT_NODES` | cluster size of `nodes`, and of the membership comparison in `peers` |
 //! | `CONDUCT_SETTLE_SECONDS` | seconds during which `nodes` counts false alarms |
@@ -21,6 +21,7 @@ use conduct_tests::{Bundle, Cluster, measurements, run};
 mod api;
 mod bundles;
 mod core;
+mod deployments;
 mod images;
 mod ingress;
 mod monitoring;
@@ -48,6 +49,7 @@ const BENCHMARKS: &[Benchmark] = &[
     Benchmark { name: "nodes", measure: scale::nodes },
     Benchmark { name: "services", measure: scale::services },
     Benchmark { name: "traffic", measure: scale::traffic },
+    Benchmark { name: "deploy", measure: deployments::changed_services },
     Benchmark { name: "line", measure: images::changed_line },
     Benchmark { name: "image", measure: images::first_start },
     Benchmark { name: "ingress", measure: ingress::ingress },
