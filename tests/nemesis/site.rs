@@ -35,6 +35,7 @@ const SETTINGS: [&str; 4] = [
 ];
 
 /// Compose file template of the test project. The test scales `worker` during faults.
+/// Monitoring is disabled, because injected crashes would roll back the latest release.
 const PROJECT: &str = "
 name: shop
 services:
@@ -43,16 +44,17 @@ services:
     command: redis-server --appendonly yes --appendfsync always
     ports: ['6379:6379']
     volumes: ['data:/data']
+    deploy: {update_config: {monitor: 0s}}
   web:
     image: nginx:1
     configs: [{source: page, target: /usr/share/nginx/html/index.html}]
     ports: ['8080:80']
-    deploy: {replicas: REPLICAS}
+    deploy: {replicas: REPLICAS, update_config: {monitor: 0s}}
   worker:
     image: busybox:1
     command: [sleep, '9999999']
     stop_signal: KILL
-    deploy: {replicas: WORKERS}
+    deploy: {replicas: WORKERS, update_config: {monitor: 0s}}
 configs:
   page: {content: 'RELEASE'}
 volumes:
@@ -292,6 +294,19 @@ impl Site {
         }
     }
 
+    /// Waits until the latest release has finished. A scale request is acknowledged when its
+    /// release is stored, which is before the replica count changes.
+    fn wait_for_release(&self) {
+        for node in 0..NODES {
+            let condition = format!("n{} shows the latest release as finished", node + 1);
+            wait(CONVERGENCE_TIMEOUT, &condition, || {
+                let project = self.with_node(node, |daemon| daemon.json("/v2/projects/shop"))?;
+                let latest = items(&project["releases"]).last();
+                holds(latest.is_some_and(|release| release["endedAt"].is_string()), latest)
+            });
+        }
+    }
+
     /// Waits until all nodes agree that every instance is ready and the web replicas are on
     /// distinct nodes. Returns the project state that they agree on.
     pub(crate) fn wait_for_view(&self) -> View {
@@ -316,6 +331,7 @@ impl Site {
     /// the replica count and the current release to the test history.
     pub(crate) fn converge(&mut self) {
         self.wait_for_members();
+        self.wait_for_release();
         let view = self.wait_for_view();
 
         for node in 0..NODES {

@@ -94,7 +94,7 @@ fn readme_commands_work(server: &Server) {
     server.run("systemctl stop conductd");
     let output =
         server.run(&transcript::script(&root().join("docs/getting-started/quick-start.md")));
-    let lines = ["3 of 3 ready", "CREATE TABLE", "Version 2", "Version 1", "shop is down."];
+    let lines = ["web: 3 of 3 ready", "CREATE TABLE", "Version 2", "Version 1", "shop is down."];
     let found = Vec::from_iter(output.lines().filter(|line| lines.contains(line)));
     assert_eq!(found, lines, "{output}");
     server.run("systemctl start conductd");

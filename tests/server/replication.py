@@ -16,6 +16,7 @@ DISK_BYTES = 3 << 30
 HOME = pathlib.Path("/root/replicas")
 
 # Small WAL segments keep the volume small. All durability settings are enabled.
+# Monitoring is disabled, because injected faults could roll back the number of copies.
 COMPOSE = """
 services:
   postgres:
@@ -30,12 +31,14 @@ services:
           -c max_wal_size=8MB -c recovery_init_sync_method=syncfs -c jit=off
     ports: ["5432:5432"]
     volumes: ["postgres:/var/lib/postgresql/data"]
+    deploy: {update_config: {monitor: 0s}}
     x-conduct: {conf: {start-timeout: 10m}}
   redis:
     image: redis:7
     command: redis-server --protected-mode no --save "" --appendonly yes --appendfsync always
     ports: ["6379:6379"]
     volumes: ["redis:/data"]
+    deploy: {update_config: {monitor: 0s}}
 volumes:
   postgres: {x-conduct: {copies: COPIES, size: 96 MiB, snapshots: false}}
   redis: {x-conduct: {copies: 2, size: 32 MiB, snapshots: false}}
