@@ -312,6 +312,7 @@ fn check_deployments_complete(world: &World, recovery: &Recovery) -> Option<Stri
         // A failed first deployment leaves its broken service in a crash loop, which is retried only
         // every few minutes.
         let is_broken = !bundle.behavior.is_reliable()
+            && project.is_some_and(|project| !project.has_served)
             && view.bundles.get(id).is_some_and(|known| known.is_crash_loop);
         let is_backing_off =
             is_broken || world.failed_at(*id).is_some_and(|at| world.now.since(at) < BACKOFF_MAX);
