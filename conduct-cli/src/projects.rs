@@ -317,7 +317,6 @@ impl Session<'_> {
                 .hint(format_args!("To act on all instances, specify {service}."))
                 .into());
         }
-        // A token that cannot see the whole project can still scale the service's bundle.
         let project = bundle.attributes.system.clone();
         if let Some(service) = bundle.service().filter(|_| !bundle.is_spare)
             && self.client()?.project(&project).await?.is_some()

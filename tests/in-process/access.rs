@@ -168,7 +168,7 @@ fn scope_hides_and_protects_out_of_scope_bundles() {
     assert!(info.ok().contains("shop-web") && !info.stdout.contains("billing"), "{info:?}");
     conduct("run shop-web").ok();
     conduct("run billing").failed(3, "no service matches billing");
-    load(&cluster[0], &bundles[1]).failed(5, "anna may use only services called shop-*");
+    load(&cluster[0], &bundles[1]).failed(5, "anna may use only shop-*");
     let in_system = |name, line| load(&cluster[0], &Bundle::ready(cluster.dir(), name, line));
     in_system("shop-spy", "system = billing").failed(5, "not the project billing");
     in_system("shop-cart", "system = shop").ok();

@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use conduct_tests::client::{TestUser, WITH_AUTH};
 use conduct_tests::transcript::find_conductr_term;
 use conduct_tests::{Bundle, CommandOutput, eventually, holds, run};
 use serde_json::{Value, json};
@@ -146,15 +147,28 @@ fn ps_and_why_report_the_first_crashes() {
 }
 
 #[test]
-fn daemon_rejects_a_name_that_another_project_uses() {
-    let cluster = start_shop();
-    let image = cluster.push_image("other");
-    conduct(&cluster, "shop", "up --project a-b").ok();
-    let file = json!({"name": "a", "services": {"b-web": {"image": image, "command": "true"}}});
-    fs::write(cluster.dir().join("compose.yaml"), file.to_string()).unwrap();
-    check_output(&cluster, ".", "up", 5, "a/b-web conflicts with a-b/web");
+fn projects_with_similar_names_are_independent() {
+    let cluster = Cluster::with(1, WITH_AUTH);
+    let app = Bundle::ready(cluster.dir(), "app", "");
+    let job = json!({"x-conduct": {"bundle": app.archive(), "schedule": "@daily"}});
+    let [one, other] =
+        [("a", "b-job", "a"), ("a-b", "job", "a-b-*")].map(|(project, service, scope)| {
+            let path = cluster.dir().join("compose.yaml");
+            fs::write(&path, json!({"name": project, "services": {service: job}}).to_string())
+                .unwrap();
+            let user = TestUser::scoped(&cluster[0], project, &[scope, "network:host"]);
+            user.conduct(&format!("-f {} up", path.display())).ok();
+            user.conduct(&format!("schedule pause {project}/{service}")).ok();
+            user
+        });
 
-    let plain = Bundle::ready(cluster.dir(), "a-b-db", "");
-    conduct(&cluster, ".", &format!("load {}", plain.archive().display()))
-        .failed(5, "a-b-db conflicts with a-b/db");
+    for (user, foreign) in [(one, "a--b-job"), (other, "a-b-job")] {
+        let listed: Value =
+            serde_json::from_str(user.conduct("schedule list -o json").ok()).unwrap();
+        assert_eq!(listed.as_array().unwrap().len(), 1, "{listed}");
+        user.conduct(&format!("schedule resume {foreign}")).failed(3, "no schedule");
+    }
+
+    let plain = Bundle::ready(cluster.dir(), "a-b-job", "");
+    TestUser::admin(&cluster[0]).load(&plain).failed(5, "a-b-job conflicts with a/b-job");
 }

@@ -12,7 +12,7 @@ const DAY_SECONDS: u64 = 24 * 60 * 60;
 
 /// Manage access tokens
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example: conduct token create anna --role deploy --scope 'shop-*'")]
+#[command(after_help = "Example: conduct token create anna --role deploy --scope shop")]
 pub(crate) struct Args {
     #[command(subcommand)]
     action: Action,
@@ -38,7 +38,7 @@ struct Create {
     /// Role: view, logs, deploy or admin; each includes the preceding ones
     #[arg(long)]
     role: AccessRole,
-    /// Restrict the token to projects that match this pattern, such as shop-*; repeatable.
+    /// Restrict the token to this project, or to a pattern such as shop-*; repeatable.
     /// service:NAME, host:NAME, path:/PREFIX and port:NUMBER let those projects use a name, path or
     /// port. dir:/PATH and network:host grant host access [default: all projects]
     #[arg(long = "scope", value_name = "PATTERN")]

@@ -269,7 +269,7 @@ pub fn find_service<'v>(
     client: &Client,
     name: &str,
 ) -> Result<&'v Descriptor, ApiError> {
-    client.check_bundle(name)?;
+    client.check_bundle(&view.display_name(name))?;
     let releases = view
         .bundles
         .values()

@@ -7,7 +7,7 @@ use axum::extract::FromRequestParts;
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 use conduct_io::listener::proxy_protocol::AddressPair;
-use conduct_model::{Digest, RequestId, split_display_name, to_bundle_name};
+use conduct_model::{Digest, RequestId, split_display_name};
 use conduct_node::{AccessToken, View, covers, matches};
 
 use crate::clock::wall;
@@ -142,17 +142,22 @@ impl Client {
     /// Returns whether a service such as `shop/web`, or a bundle name, is within the client's scope.
     /// The client's role decides whether it may also change it.
     pub fn can_see(&self, name: &str) -> bool {
-        self.is_unscoped()
-            || self.patterns().any(|pattern| matches(pattern, &to_bundle_name(name)))
-                && split_display_name(name)
-                    .is_none_or(|(project, _)| self.check_system(project).is_ok())
+        match split_display_name(name) {
+            Some((project, _)) => self.check_system(project).is_ok(),
+            None => self.is_unscoped() || self.patterns().any(|pattern| matches(pattern, name)),
+        }
+    }
+
+    /// Like [`Client::can_see`], for a bundle name that may stand for a Compose service.
+    pub fn can_see_named(&self, view: &View, bundle_name: &str) -> bool {
+        self.is_unscoped() || self.can_see(&view.display_name(bundle_name))
     }
 
     /// Returns whether both the name and the project of a loaded bundle are within the client's
     /// scope.
     pub fn can_see_bundle(&self, bundle: &conduct_node::BundleView) -> bool {
         let is_in_scope = |descriptor: &conduct_model::runtime::Descriptor| {
-            self.can_see(&descriptor.name)
+            self.can_see(&descriptor.display_name())
                 && self.check_system(descriptor.system.name.as_str()).is_ok()
         };
         self.is_unscoped() || bundle.descriptor.as_deref().is_some_and(is_in_scope)
@@ -200,7 +205,7 @@ impl Client {
         let name = &self.principal.name;
         let scopes = self.patterns().collect::<Vec<_>>();
         let text = format!(
-            "{name} may use only services called {}, not {what}\nan administrator can create another \
+            "{name} may use only {}, not {what}\nan administrator can create another \
              token: conduct token create",
             scopes.join(" or ")
         );

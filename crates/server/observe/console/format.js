@@ -79,3 +79,6 @@ export function matches(search, ...texts) {
   const all = texts.join(" ").toLowerCase();
   return search.toLowerCase().split(" ").every((word) => all.includes(word));
 }
+
+/** Returns the name of a service's bundles. @param {string} project @param {string} service */
+export const serviceId = (project, service) => `${project.replaceAll("-", "--")}-${service}`;

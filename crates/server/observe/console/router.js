@@ -1,6 +1,6 @@
 // Hash-based routing. URL paths belong to the API.
 
-import { shortId } from "./format.js";
+import { serviceId, shortId } from "./format.js";
 import { serviceOf, state } from "./state.js";
 
 /** `#/bundles/shop/logs?search=x` has the parts `bundles`, `shop` and `logs`. */
@@ -30,7 +30,7 @@ export function setQueryValue(name, value) {
 export const projectHref = (name, tab = "") => `#/projects/${name}${tab && `/${tab}`}`;
 
 /** @param {string} project @param {string} service */
-export const serviceHref = (project, service, tab = "") => `#/services/${project}-${service}${tab && `/${tab}`}`;
+export const serviceHref = (project, service, tab = "") => `#/services/${serviceId(project, service)}${tab && `/${tab}`}`;
 
 /** Links to a bundle, or to its service if it belongs to a project. @param {string} id */
 export function bundleHref(id, tab = "") {

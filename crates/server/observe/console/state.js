@@ -1,7 +1,7 @@
 // Client-side cluster state, the stream that updates it, and derived values.
 
 import * as api from "./api.js";
-import { compare, count, errorText, shortId } from "./format.js";
+import { compare, count, errorText, serviceId, shortId } from "./format.js";
 
 const EVENTS_MAX = 500;
 const RETRY_MS = 1000;
@@ -219,7 +219,7 @@ export const placedOf = (bundle) => bundle.bundleExecutions.map((instance) => ({
 
 /** The services of all projects. `id` is the name of their bundles. */
 export const allServices = () =>
-  [...state.projects.values()].flatMap((project) => project.services.map((service) => ({ project, service, id: `${project.name}-${service.name}` })));
+  [...state.projects.values()].flatMap((project) => project.services.map((service) => ({ project, service, id: serviceId(project.name, service.name) })));
 
 /** Returns bundles outside any project, excluding old releases kept only for rollback. */
 export const currentBundles = () =>

@@ -37,8 +37,7 @@ pub struct ProjectApply {
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase", default, deny_unknown_fields)]
 pub struct ServiceApply {
-    /// ID of the service's bundle, which must have the name `PROJECT-SERVICE`, the system `PROJECT`
-    /// and the system version `SERVICE`.
+    /// ID of the bundle that holds the service's spec.
     pub bundle: String,
     pub replicas: u32,
     /// Whether the service is a job. Dependent services wait for it to complete.

@@ -139,10 +139,10 @@ pub struct ReplicaSlot {
     pub number: u32,
 }
 
-/// Returns the name of a service in the ConductR API and in token scopes. It is ambiguous, so it
-/// must never be split to find the project or the service.
+/// Returns the name of a service in the ConductR API. Hyphens in the project name are doubled, so
+/// that `a-b/c` and `a/b-c` get different names.
 pub fn service_bundle_name(project: &str, service: &str) -> String {
-    format!("{project}-{service}")
+    format!("{}-{service}", project.replace('-', "--"))
 }
 
 /// Returns the name under which users see a service outside its project: `shop/web`.

@@ -20,8 +20,8 @@ use conduct_base::openapi::List;
 use conduct_base::peers::{query_nodes, reachable};
 use conduct_base::route::Route;
 use conduct_base::secrets_key::SecretsKey;
-use conduct_model::{RequestId, SortedMap, WallTime, to_bundle_name};
-use conduct_node::{Command, Object, Secret, View, matches};
+use conduct_model::{RequestId, SortedMap, WallTime, split_display_name};
+use conduct_node::{Command, Object, Secret, View, covers, matches};
 use conduct_traffic::services::locator::service_endpoints;
 use serde::{Deserialize, Serialize};
 
@@ -103,7 +103,9 @@ impl LogTarget {
         wanted.contains(&content)
             && (bundles.is_empty()
                 || bundles.iter().any(|pattern| {
-                    matches(pattern, bundle) || matches(pattern, &to_bundle_name(bundle))
+                    matches(pattern, bundle)
+                        || split_display_name(bundle)
+                            .is_some_and(|(project, _)| covers(pattern, project))
                 }))
     }
 }

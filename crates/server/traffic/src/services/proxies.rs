@@ -75,7 +75,7 @@ async fn list(app: App, client: Client) -> Result<Json<Routes>, ApiError> {
     let mut endpoints = exposed_endpoints(&view, false);
     let mut table = RoutingTable::new(&endpoints, &reserved_ports(&view, &app.settings));
     if !client.is_unscoped() {
-        endpoints.retain(|endpoint| client.can_see(endpoint.id.bundle.as_str()));
+        endpoints.retain(|endpoint| client.can_see_named(&view, endpoint.id.bundle.as_str()));
         table.conflicts.retain(|conflict| {
             endpoints.iter().any(|endpoint| conflict.affects(endpoint.id.bundle.as_str()))
         });
@@ -85,9 +85,9 @@ async fn list(app: App, client: Client) -> Result<Json<Routes>, ApiError> {
     let running = view.bundles.values().filter(|bundle| !bundle.instances.is_empty());
     let running = running.filter_map(|bundle| bundle.descriptor.as_deref());
     let conflicts =
-        running.filter(|descriptor| client.can_see(&descriptor.name)).flat_map(|descriptor| {
-            owners.conflicts(descriptor).into_iter().map(|(_, message)| message)
-        });
+        running.filter(|descriptor| client.can_see(&descriptor.display_name())).flat_map(
+            |descriptor| owners.conflicts(descriptor).into_iter().map(|(_, message)| message),
+        );
     let name_conflicts: SortedSet<String> = conflicts.collect();
 
     Ok(Json(Routes {

@@ -32,7 +32,7 @@ pub fn routes() -> Vec<Route> {
 
 async fn list_limits(app: App, client: Client) -> Result<List<api::RateLimit>, ApiError> {
     let view = app.view().await?;
-    let visible = view.objects.rate_limits().filter(|(name, _)| client.can_see(name));
+    let visible = view.objects.rate_limits().filter(|(name, _)| client.can_see_named(&view, name));
     Ok(List(
         visible
             .map(|(name, RateLimit { per_client, per_service })| api::RateLimit {
@@ -75,8 +75,8 @@ async fn remove_limit(
     client: Client,
     Path(name): Path<String>,
 ) -> Result<Json<Done>, ApiError> {
-    client.check_bundle(&name)?;
     let view = current_view(&app).await?;
+    client.check_bundle(&view.display_name(&name))?;
     if view.bundles.values().any(|bundle| name_of(bundle) == name) {
         let service = find_service(&view, &client, &name)?;
         if view.objects.get::<RateLimit>(&name).is_none() {

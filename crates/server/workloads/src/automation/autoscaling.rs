@@ -46,7 +46,8 @@ pub fn routes() -> Vec<Route> {
 
 async fn list_autoscaling(app: App, client: Client) -> Result<List<api::Autoscaling>, ApiError> {
     let view = app.view().await?;
-    let visible = view.objects.autoscalers().filter(|(_, name, _)| client.can_see(name));
+    let visible =
+        view.objects.autoscalers().filter(|(_, name, _)| client.can_see_named(&view, name));
     Ok(List(visible.map(|(system, name, policy)| describe(&view, &system, name, policy)).collect()))
 }
 
@@ -202,7 +203,7 @@ async fn remove_autoscaling(
     let found = view
         .objects
         .by_system::<Autoscaling>()
-        .find(|(_, service, _)| *service == name && client.can_see(service));
+        .find(|(_, service, _)| *service == name && client.can_see_named(&view, service));
     if let (None, Ok(service)) = (&found, find_service(&view, &client, &name)) {
         reject_project_service(service, "remove x-conduct.autoscale")?;
     }

@@ -180,7 +180,7 @@ fn find(view: &View, client: &Client, name: &str) -> Result<(SystemName, Schedul
     let found = view
         .objects
         .schedules()
-        .find(|(_, candidate, _)| *candidate == name && client.can_see(candidate));
+        .find(|(_, candidate, _)| *candidate == name && client.can_see_named(view, candidate));
     let (system, _, schedule) = found.ok_or_else(|| {
         ApiError::not_found(format_args!(
             "there is no schedule {}\nlist all schedules: conduct schedule list",
@@ -261,7 +261,7 @@ pub(crate) fn parse_policy(request: SchedulePolicy) -> Result<CronPolicy, String
 
 async fn list(app: App, client: Client) -> Result<List<api::Schedule>, ApiError> {
     let view = app.view().await?;
-    let visible = view.objects.schedules().filter(|(_, name, _)| client.can_see(name));
+    let visible = view.objects.schedules().filter(|(_, name, _)| client.can_see_named(&view, name));
     Ok(List(
         visible.map(|(system, name, schedule)| describe(&view, &system, name, schedule)).collect(),
     ))

@@ -298,8 +298,8 @@ fn check_fixed_ports(client: &Client, conf: &ServiceSpec) -> Result<(), ApiError
     })
 }
 
-/// Rejects a bundle name that already stands for something else. For example, the services `a/b-c`
-/// and `a-b/c` both have the bundle name `a-b-c`.
+/// Rejects a bundle name that already stands for something else. For example, the service `a/b`
+/// has the same name as the plain bundle `a-b`.
 fn check_name(view: &View, new: &Descriptor) -> Result<(), ApiError> {
     let name = new.display_name();
     let mut loaded = view.bundles.values().filter_map(|bundle| bundle.descriptor.as_deref());
@@ -322,7 +322,6 @@ fn authorize(
 ) -> Result<(), ApiError> {
     let bundle = descriptor(conf, &[]);
     client.check_bundle(&bundle.display_name())?;
-    client.check_bundle(&bundle.name)?;
     client.check_system(conf.system.name.as_str())?;
     check_name(view, &bundle)?;
 

@@ -7,19 +7,15 @@ use conduct_api::{
 };
 use conduct_base::app::host_of;
 use conduct_base::client::Client;
-use conduct_model::{BundleId, RequestId, ServiceInfo, SortedMap, SystemName, display_name};
+use conduct_model::{BundleId, RequestId, ServiceInfo, SortedMap, SystemName};
 use conduct_node::{
     Apply, ApplyFailure, ApplyHistory, ApplyKind, ApplyResult, ApplyStage, Progress,
     RolloutCommand, ServiceChange, Verdict, View, rollout_name,
 };
 
-/// Returns whether the client may see a project. A scoped token must cover the project and all of
-/// its services.
+/// Returns whether a project exists and is within the client's scope.
 pub(crate) fn is_visible(applies: &ApplyHistory, project: &SystemName, client: &Client) -> bool {
-    let mut services = applies.0.values().flat_map(|apply| apply.services.keys());
-    !applies.0.is_empty()
-        && client.check_system(project.as_str()).is_ok()
-        && services.all(|service| client.can_see(&display_name(project.as_str(), service)))
+    !applies.0.is_empty() && client.check_system(project.as_str()).is_ok()
 }
 
 pub fn visible(view: &View, client: &Client) -> Vec<api::Project> {

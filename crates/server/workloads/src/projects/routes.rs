@@ -27,7 +27,7 @@ use conduct_base::route::{Route, read_json};
 use conduct_compose::is_project_name;
 use conduct_model::{
     BundleId, RequestId, RolloutPlan, SECRET_BYTES_MAX, SecretId, SecretName, SortedMap, SortedSet,
-    SystemName, TimeSpan, WallTime, display_name,
+    SystemName, TimeSpan, WallTime,
 };
 use conduct_node::{
     Apply, ApplyKind, ApplyRequest, Command, ProjectChange, ProjectService, RolloutAction,
@@ -404,6 +404,7 @@ async fn submit(
     mut request: ApplyRequest,
     values: SortedMap<SecretName, Option<Vec<u8>>>,
 ) -> Result<Json<ProjectRelease>, ApiError> {
+    client.check_system(project.as_str())?;
     let id = client.request;
     let name = rollout_name(project, client.request);
     if let Some(existing) = view.objects.get::<Apply>(&name) {
@@ -421,9 +422,6 @@ async fn submit(
         request.kind.is_operation().then(|| request.services.keys().cloned().collect());
     let is_affected = |name: &String| named.as_ref().is_none_or(|named| named.contains(name));
     let apply = view.admit_apply(project, request).map_err(admission_error)?;
-    for service in apply.services.keys().chain(&apply.removed).filter(|name| is_affected(name)) {
-        client.check_bundle(&display_name(project.as_str(), service))?;
-    }
 
     let started: Vec<BundleId> = apply
         .services

@@ -90,7 +90,7 @@ pub fn visible(view: &View, client: &Client) -> Vec<api::Rollout> {
     let accessible = view
         .rollout_history()
         .into_iter()
-        .filter(|rollout| client.can_see(&rollout.request.service));
+        .filter(|rollout| client.can_see_named(view, &rollout.request.service));
     accessible.map(|rollout| describe(view, &rollout)).collect()
 }
 
@@ -110,7 +110,7 @@ pub(crate) fn find(
 ) -> Result<RolloutHistoryEntry, ApiError> {
     let mut all = view.rollout_history().into_iter();
     all.find(|rollout| {
-        Some(rollout.id) == id.parse().ok() && client.can_see(&rollout.request.service)
+        Some(rollout.id) == id.parse().ok() && client.can_see_named(view, &rollout.request.service)
     })
     .ok_or_else(|| {
         let text = format!("there is no rollout {}", quoted(id));
