@@ -7,7 +7,8 @@ use std::str::FromStr;
 use std::sync::Mutex;
 
 use conduct_api::{JoinNodeType, JoinToken, LogPattern, LoginCredentials, Timestamp};
-use conduct_compose::{Disk, Environment, Project, Reader, Record, Variables};
+use conduct_bundle::spec::{decode, encode};
+use conduct_compose::{Base, Disk, Environment, Project, Reader, Record, Variables, build_spec};
 use conduct_image::{Platform, Reference};
 use conduct_model::{
     Address, AddressRange, BundleId, Check, Cidr, Constraint, Digest, ImageName, NodeKey, Rate,
@@ -20,6 +21,7 @@ pub(crate) const TARGETS: &[Target] = &[
     Target { name: "hocon", run: conduct_hocon::fuzz::fuzz_parse, seeds: conf_seeds },
     Target { name: "bundle-conf", run: conduct_bundle::fuzz::conf, seeds: conf_seeds },
     Target { name: "compose", run: compose, seeds: compose_seeds },
+    Target { name: "service-spec", run: service_spec, seeds: spec_seeds },
     Target { name: "env-file", run: env_file, seeds: env_seeds },
     Target { name: "names", run: names, seeds: name_seeds },
 ];
@@ -69,6 +71,18 @@ impl Disk for Everything {
 /// Fuzzes the Compose parser. The input holds a Compose file, its `.env`, and a file that it
 /// includes or extends.
 fn compose(bytes: &[u8]) {
+    build_specs(bytes).iter().for_each(|spec| service_spec(spec));
+}
+
+/// Returns the encoded spec of each service in a Compose input.
+fn build_specs(bytes: &[u8]) -> Seeds {
+    const IMAGE: &str = "
+        version = 1, name = main, compatibility-version = 0, system = main, system-version = 0
+        nr-of-cpus = 1, memory = 1, disk-space = 1, roles = []
+        components.main {
+          description = app, file-system-type = oci-image, start-command = [], endpoints {}
+        }";
+
     let [text, env, other] = parts(bytes);
     let mut reader = Reader::default();
     let mut values = Environment::new();
@@ -89,13 +103,28 @@ fn compose(bytes: &[u8]) {
         assert!(!problem.render().contains('\u{1b}'), "an escape sequence in a message");
     }
 
-    let Some(project) = project.filter(|_| errors.is_empty()) else { return };
+    let Some(project) = project.filter(|_| errors.is_empty()) else { return Vec::new() };
     let _ = project.merged_file();
     for service in &project.services {
         let record = Record::new(service, SortedMap::new());
         assert_eq!(record.differences(&record), Vec::<String>::new());
         let _ = conduct_compose::export("shop", &[(service.name.as_str(), &record, Some(2))]);
     }
+
+    let image = Base::read(&conduct_hocon::parse(IMAGE).unwrap(), Some("1")).unwrap();
+    let build = |service| build_spec("shop", service, &image, &mut Reader::default().problems);
+    project.services.iter().map(build).map(|spec| encode(&spec).into_bytes()).collect()
+}
+
+/// Fuzzes the decoder that the API applies to uploaded specs.
+fn service_spec(bytes: &[u8]) {
+    if let Ok(spec) = decode(&String::from_utf8_lossy(bytes)) {
+        assert_eq!(decode(&encode(&spec)), Ok(spec));
+    }
+}
+
+fn spec_seeds() -> Seeds {
+    compose_seeds().iter().flat_map(|input| build_specs(input)).collect()
 }
 
 fn compose_seeds() -> Seeds {
