@@ -162,3 +162,22 @@ fn a_failed_migration_keeps_its_service_and_cron_jobs_from_starting() {
     shop.run("stop web-pre-start-1").failed(5, "conduct rollout abort");
     assert_eq!(shop.json("schedule list")[0], Value::Null);
 }
+
+#[test]
+fn policies_are_restored_from_a_backup() {
+    let old = Shop::start();
+    let web = "rate_limit: {per_client: 5/s}, autoscale: {min: 2, max: 4, cpu: 70}";
+    old.write(1, &[("web", web), ("report", "schedule: '0 3 29 2 *'")]);
+    old.run("up").ok();
+    old.run("schedule pause report").ok();
+    old.run("backup shop.zip").ok();
+
+    let new = Shop::start();
+    new.run(&format!("restore {}/shop.zip", old.cluster.dir().display())).ok();
+    new.assert_prints("service rate-limit list", "5/s");
+    new.assert_prints("service autoscale list", "shop/web");
+    assert_eq!(new.json("schedule list")[0]["isPaused"], true);
+    new.instances(2);
+    new.run("schedule run shop/report --no-wait").ok();
+    new.instances(3);
+}
