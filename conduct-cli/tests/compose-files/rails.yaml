@@ -7,7 +7,7 @@ services:
   web:
     build: app
     command: bash -c "rm -f tmp/pids/server.pid && bin/rails s -b '0.0.0.0'"
-    stdin_open: true # warning: stdin_open is ignored
-    tty: true # warning: tty is ignored
+    stdin_open: true
+    tty: true
     ports: ["3000:3000"]
     depends_on: [db]

@@ -76,10 +76,12 @@ const SUPPORTED_KEYS: &[&str] = &[
     "secrets",
     "security_opt",
     "shm_size",
+    "stdin_open",
     "stop_grace_period",
     "stop_signal",
     "sysctls",
     "tmpfs",
+    "tty",
     "ulimits",
     "use_api_socket",
     "user",
@@ -115,9 +117,7 @@ const IGNORED_KEYS: &[&str] = &[
     "mem_swappiness",
     "oom_kill_disable",
     "oom_score_adj",
-    "stdin_open",
     "storage_opt",
-    "tty",
     "uts",
 ];
 /// List-valued service keys. Their items are parsed one by one so that every error is reported.
@@ -627,6 +627,8 @@ impl Service {
             "privileged" => container.privileged = value.as_bool()?,
             "read_only" => container.read_only = value.as_bool()?,
             "shm_size" => container.shm_bytes = Some(parse_bytes(value)?),
+            "stdin_open" => container.stdin_open = value.as_bool()?,
+            "tty" => container.tty = value.as_bool()?,
             "user" => container.user = Some(parse_as(value)?),
             "working_dir" => container.working_dir = Some(parse_as(value)?),
             "ulimits" => {

@@ -27,6 +27,10 @@ pub struct Container {
     pub read_only: bool,
     /// Whether to run an init process that forwards signals and reaps zombies.
     pub init: bool,
+    /// Whether the main process gets a pseudo-terminal.
+    pub tty: bool,
+    /// Whether standard input stays open instead of being `/dev/null`.
+    pub stdin_open: bool,
     pub privileged: bool,
     pub cap_add: SortedSet<Capability>,
     pub cap_drop: SortedSet<Capability>,
