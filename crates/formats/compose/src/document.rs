@@ -7,7 +7,7 @@ use conduct_bundle::conf::Blocks;
 use conduct_hocon::{Diagnostic, Kind, Object, Severity, Value, nearest_name};
 
 use crate::project_dir::ProjectDir;
-use crate::syntax::{Environment, Variables};
+use crate::syntax::{Environment, Variables, split_words};
 use crate::yaml::{
     self, Budget, ComposeError, ComposeResult, DISCARD, entries, field, flag, items, mapping,
     required, spanned, text,
@@ -282,6 +282,8 @@ impl Reader {
     /// entries.
     pub(crate) fn resolve_environment(&mut self, service: &mut Value) -> ComposeResult<()> {
         let mut environment = Environment::new();
+        // The files can refer to these variables.
+        self.assign_variables(service.get("environment"), &mut environment)?;
         for file in items(service.remove(&["env_file"]).as_ref()) {
             self.problems.check_keys(file, &["format", "path", "required"], &[]);
             let path = required(file, "path")?;
@@ -380,6 +382,14 @@ fn to_long_syntax(service: &Value, dir: &Path, problems: &mut Problems) -> Compo
                 pairs_to_mapping(value, &['='])?
             }
             "extra_hosts" => pairs_to_mapping(value, &['=', ':'])?,
+            "command" | "entrypoint" => {
+                if let Ok((_, Some(operator))) = split_words(value) {
+                    let message =
+                        format!("everything after {operator} is ignored, as in Docker; use sh -c");
+                    problems.warn(value, message);
+                }
+                value.clone()
+            }
             "extends" => rebase(wrap(value, "service"), "file", dir)?,
             "env_file" => each(&mut |file| with_path(file, "path"))?,
             "secrets" | "configs" => each(&mut |reference| Ok(wrap(reference, "source")))?,

@@ -41,7 +41,9 @@ impl Variables {
         while let Some((before, after)) = rest.split_once('$') {
             result += before;
             if let Some(inner) = after.strip_prefix('{') {
-                let end = closing_brace(inner).ok_or("${ has no closing }")?;
+                let end = closing_brace(inner)
+                    .or_else(|| inner.rfind('}'))
+                    .ok_or("${ has no closing }")?;
                 result += &self.evaluate(&inner[..end], local, depth)?;
                 rest = &inner[end + 1..];
             } else if let (name, tail) = split_name(after)
@@ -112,8 +114,9 @@ impl Variables {
                 continue;
             }
 
-            let line = line.strip_prefix("export ").unwrap_or(line);
-            let (name, value) = line.split_once(['=', ':']).unzip();
+            let line =
+                line.strip_prefix("export ").or(line.strip_prefix("export\t")).unwrap_or(line);
+            let (name, value) = line.split_once(|c| c == '=' || (c == ':' && !is_raw)).unzip();
             let name = name.unwrap_or(line).trim();
             if name.is_empty() || name.contains(char::is_whitespace) {
                 return Err(at_line("expected NAME=VALUE".to_owned()));
@@ -168,7 +171,8 @@ fn unquote<'t>(
     value: &'t str,
     next_lines: impl Iterator<Item = &'t str>,
 ) -> Result<String, String> {
-    let mut first_line = value.trim_start().chars();
+    let value = value.trim_start();
+    let mut first_line = value.chars();
     let Some(quote @ ('"' | '\'')) = first_line.next() else {
         return Ok(value.split_once(" #").map_or(value, |parts| parts.0).trim().to_owned());
     };
@@ -200,33 +204,57 @@ pub(crate) fn split_command(value: &Value) -> ComposeResult<Value> {
         return Ok(value.clone());
     }
 
+    let (words, _) = split_words(value)?;
+    Ok(spanned(value, Value::list(words.into_iter().map(Value::from))))
+}
+
+/// Splits a command string as Docker does. Unlike in a shell, a backslash in double quotes escapes
+/// any character, and an unquoted operator such as `&` ends the command. Also returns that operator.
+pub(crate) fn split_words(value: &Value) -> ComposeResult<(Vec<String>, Option<char>)> {
     let mut words = Vec::new();
     let mut word = None::<String>;
-    let mut quote = None;
+    // The character that closes the current quotation or command substitution.
+    let mut closing = None;
+    let mut operator = None;
     let mut chars = value.as_str()?.chars();
     while let Some(c) = chars.next() {
-        match (quote, c) {
-            (Some(open), c) if c == open => quote = None,
+        match (closing, c) {
+            (Some('"'), '"') | (Some('\''), '\'') => closing = None,
             (None, '"' | '\'') => {
-                quote = Some(c);
+                closing = Some(c);
                 word.get_or_insert_default();
             }
-            (None | Some('"'), '\\') => match chars.next().unwrap_or('\\') {
-                '\n' => {}
-                c if quote.is_none() || "\"\\$`".contains(c) => {
-                    word.get_or_insert_default().push(c);
-                }
-                c => word.get_or_insert_default().extend(['\\', c]),
-            },
-            (None, c) if c.is_whitespace() => words.extend(word.take()),
-            (_, c) => word.get_or_insert_default().push(c),
+            (_, '\\') if closing != Some('\'') => {
+                word.get_or_insert_default().push(match chars.next().unwrap_or('\\') {
+                    'n' => '\n',
+                    't' => '\t',
+                    escaped => escaped,
+                });
+            }
+            (None, ';' | '&' | '|' | '<' | '>') => {
+                // In `2>file`, the number is part of the operator.
+                word.take_if(|word| c == '>' && word.parse::<u32>().is_ok());
+                operator = Some(c);
+                break;
+            }
+            (None, c) if c.is_ascii_whitespace() => words.extend(word.take()),
+            _ => {
+                let word = word.get_or_insert_default();
+                closing = match (closing, c) {
+                    (None, '`') => Some('`'),
+                    (None, '(') if word.ends_with('$') => Some(')'),
+                    _ => closing.filter(|closing| *closing != c),
+                };
+                word.push(c);
+            }
         }
     }
 
-    if quote.is_some() {
+    if closing.is_some() {
         return Err(ComposeError::at(value, "the command is missing a closing quote"));
     }
-    Ok(spanned(value, Value::list(words.into_iter().chain(word).map(Value::from))))
+    words.extend(word);
+    Ok((words, operator))
 }
 
 fn split_number(text: &str) -> (&str, &str) {
@@ -235,23 +263,27 @@ fn split_number(text: &str) -> (&str, &str) {
 
 /// Parses a duration such as `1m30s` into milliseconds.
 pub(crate) fn parse_millis(value: &Value) -> ComposeResult<u64> {
+    const SECOND: u64 = 1_000_000_000;
     let parse = |mut text: &str| {
-        let mut micros = 0_u64;
+        let mut nanos = 0_u64;
         while !matches!(text, "" | "0") {
             let (number, rest) = split_number(text);
             let (unit, rest) = rest.split_at(rest.find(char::is_numeric).unwrap_or(rest.len()));
             let factor = match unit {
-                "us" => 1,
-                "ms" => 1_000,
-                "s" => 1_000_000,
-                "m" => 60_000_000,
-                "h" => 3_600_000_000,
+                "ns" => 1,
+                "us" | "µs" => 1_000,
+                "ms" => 1_000_000,
+                "s" => SECOND,
+                "m" => 60 * SECOND,
+                "h" => 3600 * SECOND,
+                "d" => 24 * 3600 * SECOND,
+                "w" => 7 * 24 * 3600 * SECOND,
                 _ => return None,
             };
-            micros = micros.checked_add(Decimal::parse(number)?.mul_ceil(factor)?)?;
+            nanos = nanos.checked_add(Decimal::parse(number)?.mul_ceil(factor)?)?;
             text = rest;
         }
-        Some(micros.div_ceil(1000))
+        Some(nanos.div_ceil(1_000_000))
     };
     parse(value.as_str()?).ok_or_else(|| value.type_error("a duration such as 1m30s").into())
 }
@@ -319,8 +351,9 @@ mod tests {
     #[test]
     fn commands_durations_and_sizes_are_parsed() {
         let command = split_command(&r#"sh  -c "a \"b\" \n" '' x\ y'$z'"#.into()).unwrap();
-        assert_eq!(command.as_strings().unwrap(), ["sh", "-c", r#"a "b" \n"#, "", "x y$z"]);
+        assert_eq!(command.as_strings().unwrap(), ["sh", "-c", "a \"b\" \n", "", "x y$z"]);
         assert_eq!(parse_millis(&"1m30.5s".into()).unwrap(), 90_500);
+        assert_eq!(parse_millis(&"1d1ns".into()).unwrap(), 86_400_001);
         assert!(parse_millis(&"10".into()).is_err() && parse_millis(&"s".into()).is_err());
         assert_eq!(parse_bytes(&"1.5GB".into()).unwrap(), 3 << 29);
     }
