@@ -292,6 +292,23 @@ impl Session<'_> {
         Ok(Selection::Services(project, chosen))
     }
 
+    /// Like [`Session::select`], for commands that work only on the services of a project.
+    pub(crate) async fn select_services(
+        &mut self,
+        names: &[String],
+    ) -> Result<(Project, Vec<ProjectService>), Error> {
+        match self.select(names).await? {
+            Selection::Services(project, services) => Ok((project, services)),
+            Selection::Bundle(_) => {
+                let message =
+                    sanitize(&format!("{} is not the name of a service", names.join(" ")));
+                Err(Failure::new(Exit::NotFound, message)
+                    .hint(format_args!("List the services: {}", self.command("ps")))
+                    .into())
+            }
+        }
+    }
+
     /// Like [`Session::select`], but also recognizes a service by its bundle name or ID.
     pub(crate) async fn target(&mut self, names: &[String]) -> Result<Target, Error> {
         let bundle = match self.select(names).await? {

@@ -29,6 +29,32 @@ const OUTAGE_MAX: Duration = Duration::from_secs(30);
 /// The exit status that a shell reports for a process terminated by SIGINT.
 const INTERRUPTED: Exit = Exit::Remote(130);
 
+#[derive(Debug, Clone, Copy, Default, clap::Args)]
+pub(crate) struct StopTimeout {
+    /// Seconds that an instance has to exit before it is killed [default: stop_grace_period]
+    #[arg(short = 't', long = "timeout", value_name = "SECONDS")]
+    pub seconds: Option<u16>,
+}
+
+impl StopTimeout {
+    pub(crate) fn reject_for_bundle(self) -> Result<(), Failure> {
+        if self.seconds.is_some() {
+            return Err(Failure::new(
+                Exit::Usage,
+                "--timeout applies only to the services of a project",
+            )
+            .hint("Set stop-grace in bundle.conf."));
+        }
+        Ok(())
+    }
+
+    /// Extends a wait by this timeout.
+    pub(crate) fn extend(self, wait: &WaitOptions) -> WaitOptions {
+        let wait_timeout = wait.wait_timeout.saturating_add(self.seconds.unwrap_or(0).into());
+        WaitOptions { wait_timeout, no_wait: wait.no_wait }
+    }
+}
+
 /// The progress already printed for a service, tracked to avoid repeating it.
 struct ReportedProgress {
     since: Instant,
@@ -86,9 +112,9 @@ pub(crate) async fn change(
     let is_selected = |name: &String| match change {
         ProjectChange::Deploy { service, .. } => service == name,
         ProjectChange::Scale { replicas } => replicas.contains_key(name),
-        ProjectChange::Stop { services }
+        ProjectChange::Stop { services, .. }
         | ProjectChange::Start { services }
-        | ProjectChange::Restart { services } => services.is_empty() || services.contains(name),
+        | ProjectChange::Restart { services, .. } => services.is_empty() || services.contains(name),
     };
     let project = project.unwrap_or_default();
     let lines =
@@ -288,14 +314,6 @@ pub(crate) async fn wait_for_verdicts(
     }
 }
 
-/// Returns whether a release can make no more progress until it is promoted.
-fn awaits_promotion(release: &ProjectRelease) -> bool {
-    let has = |progress| release.services.iter().any(|service| service.progress == Some(progress));
-    has(ServiceProgress::Paused)
-        && !has(ServiceProgress::Starting)
-        && !has(ServiceProgress::Replacing)
-}
-
 /// Prints a release's progress until it has finished or awaits promotion.
 pub(crate) async fn watch(
     name: &str,
@@ -360,7 +378,7 @@ pub(crate) async fn watch(
         }
 
         for service in &release.services {
-            print_progress(service, &mut shown, session).await?;
+            print_progress(service, release.ended_at.is_some(), &mut shown, session).await?;
         }
         if std::mem::replace(&mut state, release.state) != state
             && state == ReleaseState::RollingBack
@@ -371,7 +389,7 @@ pub(crate) async fn watch(
         let waits_for_removal =
             release.kind == ReleaseKind::Purge && state == ReleaseState::Succeeded;
         if release.ended_at.is_some() && project.is_some() && !waits_for_removal
-            || awaits_promotion(&release)
+            || release.awaits_promotion()
         {
             return Ok((project, release));
         }
@@ -392,6 +410,7 @@ pub(crate) async fn watch(
 /// Prints a service's progress since the last poll, including steps that finished between polls.
 async fn print_progress(
     service: &ReleaseService,
+    has_finished: bool,
     shown: &mut SortedMap<String, ReportedProgress>,
     session: &mut Session<'_>,
 ) -> Result<(), Error> {
@@ -432,6 +451,11 @@ async fn print_progress(
             checks,
         }
     });
+
+    // A release waits for instances to exit only at its end.
+    if action == ServiceAction::Scale && service.replicas == 0 && !has_finished {
+        return Ok(());
+    }
 
     let has_changed = std::mem::replace(&mut shown.progress, progress) != progress;
     if progress != ServiceProgress::Done {

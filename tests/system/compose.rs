@@ -237,7 +237,7 @@ volumes: {old: {external: true, name: '${OLD}'}}";
     assert!(has_volume(), "external volumes are not deleted");
     conduct("down -v compose.yaml").failed(2, "these volumes will be deleted: notes/bind.data");
     assert!(has_volume());
-    let down = conduct("down -v --yes compose.yaml");
+    let down = conduct("down -v -t 1 compose.yaml");
     assert!(down.code == 0 && down.stderr.contains("Removed notes/bind.data"), "{down:?}");
     assert!(!down.stderr.contains("kept on"), "{down:?}");
 }

@@ -1,5 +1,8 @@
 //! `conduct down`: stops and removes a project.
 
+use std::io::IsTerminal as _;
+
+use conduct_api::{DownQuery, ProjectApply, paths};
 use conduct_compose::Project;
 use conduct_model::VolumeId;
 use serde_json::json;
@@ -7,6 +10,7 @@ use serde_json::json;
 use super::volume;
 use crate::compose::FileOptions;
 use crate::errors::Error;
+use crate::releases::StopTimeout;
 use crate::retry::retry;
 use crate::session::{Cluster, Session};
 use crate::{Exit, Failure, releases, sanitize};
@@ -18,12 +22,22 @@ use crate::{Exit, Failure, releases, sanitize};
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct down --project shop")]
 pub(crate) struct Args {
-    /// Compose file, directory or URL [default: compose.yaml]
-    file: Option<String>,
+    /// Only remove these services and those that depend on them. The first argument can also be a
+    /// Compose file, directory or URL
+    #[arg(value_name = "SERVICE")]
+    words: Vec<String>,
+    #[command(flatten)]
+    timeout: StopTimeout,
+    /// Delete the project's images from the cluster, and with them the release history
+    #[arg(long, value_name = "TYPE", value_parser = ["local", "all"])]
+    rmi: Option<String>,
+    /// Remove services that are not in the Compose file without confirmation
+    #[arg(long)]
+    remove_orphans: bool,
     #[command(flatten)]
     files: FileOptions,
     /// Also delete the Compose file's named volumes after a final snapshot. External and per-node
-    /// volumes are kept. Implies --purge
+    /// volumes are kept. Implies --purge, and prompts only on a terminal [short: -v]
     #[arg(long)]
     volumes: bool,
     /// Also delete the release history, with its images and old secret values
@@ -35,11 +49,28 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
-    let (files, services) = args.files.split_file_arg(args.file.as_slice());
-    if let Some(name) = services.first() {
-        let failure = Failure::new(Exit::Usage, "conduct down removes a whole project");
-        let stop = session.command(&format!("stop {}", sanitize(name)));
-        return Err(failure.hint(format_args!("Stop one service: {stop}")).into());
+    let (files, services) = args.files.split_file_arg(&args.words);
+    let purge = args.purge || args.volumes || args.rmi.is_some();
+    if !services.is_empty() {
+        if purge || args.remove_orphans {
+            let message =
+                "--volumes, --rmi, --purge and --remove-orphans apply only to a whole project";
+            let remove = session.command("volume remove VOLUME");
+            return Err(Failure::new(Exit::Usage, message)
+                .hint(format_args!("Delete one volume: {remove}"))
+                .into());
+        }
+        session.options.project = Some(files.project_name(session).await?);
+        let (project, selected) = session.select_services(services).await?;
+        let mut names: Vec<String> = selected.into_iter().map(|service| service.name).collect();
+        for service in &project.services {
+            if service.depends_on.iter().any(|name| names.contains(name)) {
+                names.push(service.name.clone());
+            }
+        }
+        let removed = remove_services(&project, &names, args.timeout, session).await?;
+        session.show("", &removed)?;
+        return Ok(Exit::Done);
     }
 
     let (project, declared, to_delete) = if args.volumes {
@@ -54,12 +85,17 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     let deployed = retry(|| client.project(&project)).await?;
 
     // An unrelated directory can have the same name as the project.
-    let undeclared: Vec<String> = deployed
+    let mut undeclared: Vec<String> = deployed
         .iter()
         .flat_map(|project| &project.services)
         .filter(|service| declared.as_ref().is_some_and(|names| !names.contains(&service.name)))
         .map(|service| sanitize(&service.name))
         .collect();
+    if args.remove_orphans
+        && deployed.as_ref().is_some_and(|project| undeclared.len() < project.services.len())
+    {
+        undeclared.clear();
+    }
     let mut losses = Vec::new();
     if !undeclared.is_empty() {
         losses.push(format!(
@@ -74,7 +110,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     if !losses.is_empty() {
         let losses = losses.join(" ");
         session.confirm(
-            args.yes,
+            args.yes || undeclared.is_empty() && !std::io::stdin().is_terminal(),
             &format!("This removes {project} from cluster {cluster}. {losses}"),
         )?;
     }
@@ -82,7 +118,8 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     session.output.note(format_args!("Removing {project} from cluster {cluster}"));
     let mut documents = Vec::new();
     if let Some(current) = &deployed {
-        let release = retry(|| client.remove_project(&project, args.purge || args.volumes)).await?;
+        let query = DownQuery { purge, stop_timeout_seconds: args.timeout.seconds };
+        let release = retry(|| client.remove_project(&project, query)).await?;
         releases::follow(&project, release, session).await?;
         for service in current.services.iter().rev() {
             session.output.note(format_args!("{}: removed", sanitize(&service.name)));
@@ -111,6 +148,41 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     };
     session.show(&text, &json!(documents))?;
     Ok(Exit::Done)
+}
+
+/// Removes the named services with their `pre_start` steps, and returns them as JSON.
+pub(super) async fn remove_services(
+    project: &conduct_api::Project,
+    names: &[String],
+    timeout: StopTimeout,
+    session: &mut Session<'_>,
+) -> Result<serde_json::Value, Error> {
+    let (removed, kept): (Vec<_>, Vec<_>) = project.services.iter().partition(|service| {
+        names.contains(service.policies.pre_start_of.as_ref().unwrap_or(&service.name))
+    });
+    if removed.is_empty() {
+        return Ok(json!([]));
+    }
+
+    let client = session.client()?;
+    let stop_timeout_seconds = timeout.seconds;
+    let release = if kept.is_empty() {
+        let query = DownQuery { purge: false, stop_timeout_seconds };
+        retry(|| client.remove_project(&project.name, query)).await?
+    } else {
+        let keep = Some(kept.iter().map(|service| service.name.clone()).collect());
+        let request = ProjectApply { keep, stop_timeout_seconds, ..ProjectApply::default() };
+        retry(|| client.put(paths::PROJECT, &project.name, &request)).await?
+    };
+    releases::follow(&project.name, release, session).await?;
+
+    for service in &removed {
+        session.output.note(format_args!("{}: removed", sanitize(&service.name)));
+    }
+    Ok(removed
+        .iter()
+        .map(|service| json!({"id": service.bundle, "service": service.name}))
+        .collect())
 }
 
 /// Returns the existing volumes that `--volumes` deletes. Requires the parsed project, because only

@@ -24,17 +24,22 @@ pub(crate) struct Args {
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
     #[command(flatten)]
+    timeout: releases::StopTimeout,
+    #[command(flatten)]
     rollout: RolloutOptions,
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
     match session.target(&args.services).await? {
         Target::Bundle(bundle) => {
+            args.timeout.reject_for_bundle()?;
             args.rollout.roll_out(Some(&bundle.bundle_id), &bundle.bundle_id, session).await
         }
         Target::Services { project, services } => {
             let wait = args.rollout.for_release()?;
-            releases::change(&project, &ProjectChange::Restart { services }, &wait, session).await
+            let change =
+                ProjectChange::Restart { services, stop_timeout_seconds: args.timeout.seconds };
+            releases::change(&project, &change, &args.timeout.extend(&wait), session).await
         }
     }
 }

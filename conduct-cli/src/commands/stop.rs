@@ -16,6 +16,8 @@ pub(crate) struct Args {
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
     #[command(flatten)]
+    timeout: releases::StopTimeout,
+    #[command(flatten)]
     wait: WaitOptions,
     /// Ignored; accepted for ConductR compatibility.
     #[arg(long, hide = true)]
@@ -24,9 +26,14 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
     match session.target(&args.services).await? {
-        Target::Bundle(bundle) => scale(session, &bundle, 0, None, false, &args.wait).await,
+        Target::Bundle(bundle) => {
+            args.timeout.reject_for_bundle()?;
+            scale(session, &bundle, 0, None, false, &args.wait).await
+        }
         Target::Services { project, services } => {
-            releases::change(&project, &ProjectChange::Stop { services }, &args.wait, session).await
+            let change =
+                ProjectChange::Stop { services, stop_timeout_seconds: args.timeout.seconds };
+            releases::change(&project, &change, &args.timeout.extend(&args.wait), session).await
         }
     }
 }

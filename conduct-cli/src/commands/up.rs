@@ -252,6 +252,8 @@ fn project_request(args: &Args, files: &LoadedProject, plan: &Plan<'_>) -> Proje
         no_rollback: args.no_rollback,
         deadline_ms: Some(u64::from(args.wait_timeout) * 1_000),
         commit: files.commit(),
+        env_files: None,
+        stop_timeout_seconds: None,
     }
 }
 
@@ -279,6 +281,7 @@ fn service_request(step: &Step<'_>) -> ServiceApply {
     ServiceApply {
         bundle: step.id.clone(),
         replicas: service.replicas,
+        is_stopped: false,
         is_job: service.is_job,
         policies: service.policies.clone(),
         image: match &service.origin {

@@ -1,6 +1,6 @@
 //! Describes what a plan changes, and the consequences for running instances and stored data.
 
-use conduct_api::{ComposeChange, ProjectService, ServiceAction, VolumeUser};
+use conduct_api::{ComposeChange, ProjectService, ReleaseState, ServiceAction, VolumeUser};
 use conduct_compose::Project;
 use conduct_model::{OnChange, Restart, Volume, display_name};
 
@@ -118,7 +118,15 @@ async fn service_change(
     let mut change = ComposeChange { details, ..new_change(action, "service", &service.name) };
 
     let serving = old.filter(|old| old.ready > 0 && old.policies.schedule.is_none());
+    let latest = plan.current.as_ref().and_then(|project| project.releases.last());
+    let is_underway = latest.is_some_and(|release| {
+        release.state == ReleaseState::Applying
+            && release.services.iter().any(|pending| pending.bundle == step.id)
+    });
     match serving {
+        _ if is_underway && step.action == ServiceAction::Replace && plan.secrets.is_empty() => {
+            change.consequences.push("continues the deployment in progress".to_owned());
+        }
         _ if service.is_job && service.replicas > 0 && step.action != ServiceAction::Update => {
             change.consequences.push("runs to completion".to_owned());
         }
@@ -135,7 +143,8 @@ async fn service_change(
                 0 => old.ready,
                 batch => batch,
             };
-            add_restart(&mut change, old.ready, unavailable);
+            // `ready` includes the extra instances of a canary.
+            add_restart(&mut change, old.ready.min(old.scale.max(1)), unavailable);
         }
         _ => {}
     }

@@ -235,9 +235,8 @@ impl Client {
         }
     }
 
-    pub async fn remove_project(&self, name: &str, purge: bool) -> ApiResult<ProjectRelease> {
-        let request = Request::new(Method::DELETE, self.path(paths::PROJECT, name)?)
-            .query(&DownQuery { purge });
+    pub async fn remove_project(&self, name: &str, query: DownQuery) -> ApiResult<ProjectRelease> {
+        let request = Request::new(Method::DELETE, self.path(paths::PROJECT, name)?).query(&query);
         self.call(request, "a description of a release").await
     }
 

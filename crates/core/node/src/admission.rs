@@ -75,6 +75,10 @@ pub struct ApplyRequest {
     pub by: String,
     pub at: WallTime,
     pub commit: Option<String>,
+    /// `None` keeps the env files of the current release.
+    pub env_files: Option<Vec<String>>,
+    /// Overrides the grace period of the services that the request lists or removes.
+    pub stop_timeout: Option<TimeSpan>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug)]
@@ -254,15 +258,24 @@ impl View {
             secrets: request.secrets,
             changed_secrets: Vec::new(),
             rolls_back: request.rolls_back,
-            deadline: request.deadline,
+            deadline: request
+                .stop_timeout
+                .map_or(request.deadline, |timeout| request.deadline.max(timeout.times(2))),
             by: request.by,
             at: request.at,
             commit: request.commit,
+            env_files: request
+                .env_files
+                .or_else(|| Some(current?.env_files.clone()))
+                .unwrap_or_default(),
+            stop_timeouts: SortedMap::new(),
             finished: None,
             verdict: None,
             reverts: None,
         };
 
+        let with_timeout = |name: String| Some((name, request.stop_timeout?));
+        apply.stop_timeouts.extend(request.services.keys().cloned().filter_map(with_timeout));
         for (name, mut service) in request.services {
             self.check_service(project, &name, &service)?;
             service.change = match running.get(&name).map(|id| (*id, &self.bundles[id])) {
@@ -307,6 +320,7 @@ impl View {
 
         apply.removed.extend(running.into_keys().filter(|_| current.is_some() || is_down));
         apply.removed.retain(|name| !apply.services.contains_key(name));
+        apply.stop_timeouts.extend(apply.removed.iter().cloned().filter_map(with_timeout));
 
         if apply.services.len() > SERVICES_MAX || apply.secrets.len() > SECRETS_MAX {
             return Err(AdmissionError::Malformed(format!(
@@ -443,6 +457,8 @@ impl View {
             rolls_back: true,
             deadline: target.deadline,
             commit: target.commit.clone().filter(|_| service.is_none()),
+            env_files: service.is_none().then(|| target.env_files.clone()),
+            stop_timeout: None,
             by,
             at,
         })

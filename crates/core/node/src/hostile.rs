@@ -173,7 +173,8 @@ impl Node {
                 }
                 let revision = Revision::default();
                 let free = Resources::default();
-                let order = Order { system, version, instance, action: Action::Stop };
+                let order =
+                    Order { system, version, instance, action: Action::Stop { grace: None } };
                 messages.extend([
                     SchedulerMessage::Updates(Updates { revision, free, updates }),
                     SchedulerMessage::Orders(vec![order]),

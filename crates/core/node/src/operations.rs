@@ -111,6 +111,8 @@ impl View {
             by,
             at,
             commit: inherited.and_then(|apply| apply.commit.clone()),
+            env_files: None,
+            stop_timeout: None,
         })
     }
 

@@ -160,6 +160,8 @@ pub struct Project {
     /// Whether a deployment has succeeded since the project was created or last taken down. Until
     /// then, a failed deployment has nothing to roll back to.
     pub has_served: bool,
+    /// Grace periods that replace those of the named services while the deployment is applied.
+    pub stop_timeouts: SortedMap<String, TimeSpan>,
     /// Counter from which the IDs of scale changes and rollouts are derived.
     pub changes: u64,
     /// The releases that are being monitored, or will be once they are deployed.
@@ -244,6 +246,10 @@ pub enum ServiceFailure {
     Crashes {
         count: u32,
         last: RolloutFailure,
+    },
+    VolumeNodeDown {
+        volume: VolumeName,
+        node: NodeKey,
     },
 }
 
@@ -873,6 +879,7 @@ impl Project {
             commits_secrets: false,
             steps: Vec::new(),
             has_served: false,
+            stop_timeouts: SortedMap::new(),
             changes: 0,
             watches: SortedMap::new(),
         }
@@ -1254,6 +1261,13 @@ impl Assignment {
             unconfirmed: Vec::new(),
             project: None,
         }
+    }
+
+    /// Returns the grace period that the current deployment sets for a service, if any.
+    pub fn stop_timeout(&self, requirements: &Requirements) -> Option<TimeSpan> {
+        let project =
+            self.project.as_ref().filter(|project| project.stage == ApplyStage::Applying)?;
+        project.stop_timeouts.get(requirements.service()?).copied()
     }
 
     /// Returns the replica count and request ID ([`DesiredBundle::request`]) that a deployment set

@@ -306,7 +306,10 @@ pub enum Action {
         secrets_release: Option<ApplyId>,
     },
     /// Remove the instance from load balancing, then stop it.
-    Stop,
+    Stop {
+        /// Overrides the grace period of the instance.
+        grace: Option<TimeSpan>,
+    },
     /// Report the instance's state without changing it.
     Report,
 }

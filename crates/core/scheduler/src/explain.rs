@@ -295,6 +295,9 @@ impl ApplyFailure {
                 ServiceFailure::Crashes { count, last } => {
                     format!("{name} crashed {count} times: {}", last.describe(node))
                 }
+                ServiceFailure::VolumeNodeDown { volume, node: key } => {
+                    format!("{name} needs the volume {volume}, whose node {} is down", node(*key))
+                }
                 ServiceFailure::NoCapacity => {
                     format!("not enough capacity for all instances of {name}")
                 }

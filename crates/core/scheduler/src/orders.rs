@@ -66,7 +66,7 @@ impl Orders {
 
         for (node, instance) in take(&mut self.surplus) {
             if !slots.confirmed_instances.contains(&instance) {
-                order(node, instance, Action::Stop);
+                order(node, instance, Action::Stop { grace: None });
             }
         }
 
@@ -158,7 +158,12 @@ fn build_action(
             seeds: gate::seeds(slots, cluster, id.bundle)?,
             secrets_release: slots.assignment.secrets_release(id.bundle),
         },
-        OrderKind::Stop => Action::Stop,
+        OrderKind::Stop => Action::Stop {
+            grace: slots
+                .desired
+                .get(&id.bundle)
+                .and_then(|desired| slots.assignment.stop_timeout(&desired.requirements)),
+        },
         OrderKind::Report => Action::Report,
     })
 }

@@ -58,6 +58,10 @@ pub struct Apply {
     pub at: WallTime,
     /// Git commit of the project files, if they are in a repository.
     pub commit: Option<String>,
+    /// The `--env-file` options that the project files were read with.
+    pub env_files: Vec<String>,
+    /// Grace periods that replace those of the named services during this deployment.
+    pub stop_timeouts: SortedMap<String, TimeSpan>,
     /// The deployment's finish time and result, written by the project's owner.
     pub finished: Option<(WallTime, ApplyResult)>,
     /// When monitoring of the deployed release finished, and its result.

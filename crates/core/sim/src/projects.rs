@@ -144,6 +144,8 @@ impl World {
             by: "operator".to_owned(),
             at: WallTime::default(),
             commit: None,
+            env_files: None,
+            stop_timeout: None,
         }
     }
 

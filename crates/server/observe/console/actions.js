@@ -90,7 +90,10 @@ export function serviceActions(project, { name: service, scale, replicas, ready,
     command: (instances) => `conduct ${label.toLowerCase()} ${quoted(args(instances))} --project ${project.name}`,
     run,
   });
-  const send = (/** @type {"start" | "stop" | "restart"} */ action) => () => api.changeProject(project.name, { action, services: [service] });
+  const send = (/** @type {"start" | "stop" | "restart"} */ action) => () => {
+    const services = [service];
+    return api.changeProject(project.name, action === "start" ? { action, services } : { action, services, stopTimeoutSeconds: null });
+  };
   const wanted = Math.max(replicas, 1);
   const start = action("Start", `It starts with ${count(wanted, "instance")}.`, send("start"));
   const stop = action("Stop", `${count(scale, "instance")} will stop, and requests to the service will fail. Its volumes are kept.`, send("stop"));

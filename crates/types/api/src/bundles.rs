@@ -111,6 +111,8 @@ pub struct BundlePort {
     /// Transport protocol: `tcp` or `udp`.
     pub protocol: String,
     pub published: u16,
+    /// The container port.
+    pub target: u16,
     /// Where the port is published: `cluster` (all nodes), `node` (nodes that run an instance) or
     /// `loopback` (127.0.0.1 on all nodes).
     pub scope: String,

@@ -32,6 +32,11 @@ pub struct ProjectApply {
     /// Deployment timeout for each service. Defaults to 5 minutes.
     pub deadline_ms: Option<u64>,
     pub commit: Option<String>,
+    /// The `--env-file` options that the Compose files were read with. If unset, those of the
+    /// current release are kept.
+    pub env_files: Option<Vec<String>>,
+    /// Overrides `stop_grace_period` for the instances that this request stops.
+    pub stop_timeout_seconds: Option<u16>,
 }
 
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, ToSchema)]
@@ -40,6 +45,8 @@ pub struct ServiceApply {
     /// ID of the bundle that holds the service's spec.
     pub bundle: String,
     pub replicas: u32,
+    /// Whether to leave the service stopped.
+    pub is_stopped: bool,
     /// Whether the service is a job. Dependent services wait for it to complete.
     pub is_job: bool,
     pub image: Option<String>,
@@ -72,33 +79,36 @@ pub struct ProjectRollback {
 #[serde(tag = "action", rename_all = "camelCase", deny_unknown_fields)]
 pub enum ProjectChange {
     /// Replaces a service with an uploaded version of it.
-    Deploy {
-        service: String,
-        bundle: String,
-    },
+    Deploy { service: String, bundle: String },
     Scale {
         #[schema(value_type = BTreeMap<String, u32>)]
         replicas: SortedMap<String, u32>,
     },
+    #[serde(rename_all = "camelCase")]
     Stop {
         services: Vec<String>,
+        /// Overrides `stop_grace_period` for the instances that this request stops.
+        stop_timeout_seconds: Option<u16>,
     },
     /// A completed job or a service without replicas starts only if it is listed.
-    Start {
-        services: Vec<String>,
-    },
+    Start { services: Vec<String> },
     /// Like `start`, but also replaces running instances.
+    #[serde(rename_all = "camelCase")]
     Restart {
         services: Vec<String>,
+        /// Overrides `stop_grace_period` for the instances that this request stops.
+        stop_timeout_seconds: Option<u16>,
     },
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, IntoParams)]
-#[serde(default)]
-#[into_params(parameter_in = Query)]
+#[serde(rename_all = "camelCase", default)]
+#[into_params(parameter_in = Query, rename_all = "camelCase")]
 pub struct DownQuery {
     /// Also delete the release history, with its images and old secret values
     pub purge: bool,
+    /// Overrides `stop_grace_period` for the instances that this request stops.
+    pub stop_timeout_seconds: Option<u16>,
 }
 
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize, ToSchema)]
@@ -214,6 +224,21 @@ pub struct ProjectRelease {
     pub monitoring: Option<MonitoringState>,
     /// For an automatic rollback, the number of the release that failed monitoring.
     pub reverts: Option<u64>,
+    /// The `--env-file` options that the Compose files were read with.
+    pub env_files: Vec<String>,
+    /// Whether this is the current release, and the project has yet to be deployed successfully.
+    /// Such a release is not rolled back.
+    pub is_first: bool,
+}
+
+impl ProjectRelease {
+    /// Returns whether the release can make no more progress until it is promoted.
+    pub fn awaits_promotion(&self) -> bool {
+        let has = |progress| self.services.iter().any(|service| service.progress == Some(progress));
+        has(ServiceProgress::Paused)
+            && !has(ServiceProgress::Starting)
+            && !has(ServiceProgress::Replacing)
+    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]

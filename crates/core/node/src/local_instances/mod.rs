@@ -529,7 +529,7 @@ impl LocalInstances {
                         },
                     );
                 }
-                Action::Start { .. } | Action::Stop | Action::Report => {
+                Action::Start { .. } | Action::Stop { .. } | Action::Report => {
                     self.report_missing(shared, system, version, instance);
                 }
             };
@@ -545,8 +545,8 @@ impl LocalInstances {
                     .and_modify(|local| local.record.secrets_release = secrets_release);
                 self.start(shared, instance, seeds);
             }
-            Action::Stop => {
-                self.stop(shared, instance);
+            Action::Stop { grace } => {
+                self.stop(shared, instance, grace);
                 self.queue_report(instance);
             }
             Action::Prepare { .. } | Action::Start { .. } | Action::Report => {
@@ -994,7 +994,10 @@ impl LocalInstances {
 
     /// Stops an instance at the scheduler's request. During a machine shutdown, the stop is
     /// deferred to respect dependency order.
-    fn stop(&mut self, shared: &mut Shared, instance: InstanceId) {
+    fn stop(&mut self, shared: &mut Shared, instance: InstanceId, grace: Option<TimeSpan>) {
+        if let Some((local, grace)) = self.instances.get_mut(&instance).zip(grace) {
+            Arc::make_mut(&mut local.record.requirements).stop_grace = grace;
+        }
         match &mut self.shutdown {
             Some(released) => released.extend([instance]),
             None => self.stop_with_cause(shared, instance, Cause::Stopped),
@@ -1145,7 +1148,12 @@ impl LocalInstances {
             };
             match () {
                 () if tolerated.contains(&instance) => {}
-                () if assigned.contains(&instance) => self.stop(shared, instance),
+                () if assigned.contains(&instance) => {
+                    let requirements = &existing.record.requirements;
+                    let grace =
+                        assignment.as_ref().and_then(|known| known.stop_timeout(requirements));
+                    self.stop(shared, instance, grace);
+                }
                 // An order may arrive before its assignment.
                 () if assignment
                     .as_ref()
@@ -1157,7 +1165,7 @@ impl LocalInstances {
                         let decision = Decision::Surplus;
                         shared.publish_decision(DecisionEvent { bundle, instance, decision });
                     }
-                    self.stop(shared, instance);
+                    self.stop(shared, instance, None);
                     self.schedule_removal(shared, instance);
                 }
             }

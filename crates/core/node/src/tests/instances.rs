@@ -521,7 +521,7 @@ fn a_stopping_instance_receives_one_sigterm_after_draining() {
         host.effects.clear();
         let stop = stop(id(1), host.web.stop_grace);
 
-        host.order(version(2), id(1), Action::Stop);
+        host.order(version(2), id(1), Action::Stop { grace: None });
         assert_eq!(host.state(id(1)), Some(InstanceState::Stopping));
         assert_eq!(host.count(|effect| *effect == stop), 0);
 
@@ -689,7 +689,7 @@ fn an_implausible_epoch_is_rejected_and_does_not_fence_the_real_owner() {
 
     for number in [u64::MAX, Epoch::NUMBER_MAX, Epoch::JUMP_MAX + 2] {
         let epoch = Epoch { number, owner: key(6) };
-        host.order(Version { epoch, sequence: 1 }, id(1), Action::Stop);
+        host.order(Version { epoch, sequence: 1 }, id(1), Action::Stop { grace: None });
     }
     assert_eq!(host.state(id(1)), Some(InstanceState::Preparing));
 

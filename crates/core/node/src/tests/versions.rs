@@ -67,6 +67,8 @@ impl Driver {
             by: String::new(),
             at: WallTime::default(),
             commit: None,
+            env_files: None,
+            stop_timeout: None,
         };
         self.node.view().admit_apply(&shop().name, request)
     }

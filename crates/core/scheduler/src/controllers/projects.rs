@@ -297,6 +297,7 @@ impl Projects {
         }
         project.apply = id;
         project.commits_secrets = false;
+        project.stop_timeouts.clone_from(&apply.stop_timeouts);
         if !supersedes {
             project.releases.retain(|release, _| slots.requested.contains_key(release));
         }
@@ -645,7 +646,7 @@ impl Projects {
             planned_mut(slots, release).progress =
                 if is_settled { Progress::Done } else { Progress::Ready };
         } else if has_elapsed(timers.no_capacity_since, CAPACITY_TIMEOUT) {
-            return Err(ServiceFailure::NoCapacity);
+            return Err(placement_failure(slots, cluster, release));
         } else if has_elapsed(Some(timers.waiting_since), deadline) {
             return Err(ServiceFailure::Rollout(RolloutFailure::Deadline));
         }
@@ -744,7 +745,8 @@ impl Projects {
         if result == ApplyResult::Succeeded
             && self.current_request(slots).is_some_and(|apply| apply.changes_definition)
         {
-            project(slots).has_served = !goals.is_empty();
+            let had_served = project(slots).has_served;
+            project(slots).has_served = goals.iter().any(|goal| had_served || !goal.is_stopped);
         }
         project(slots).commits_secrets = project(slots).stage == ApplyStage::Applying;
         self.set_stage(slots, ApplyStage::Ended(result));
@@ -916,6 +918,17 @@ fn has_failed(assigned: &BundleAssignment, desired: &DesiredBundle) -> bool {
         || desired.requirements.restart == Restart::Never
             && has_ended
             && assigned.last_failure.is_some()
+}
+
+/// Returns why no node can run the missing instances of `release`.
+fn placement_failure(slots: &Slots, cluster: &ClusterView, release: BundleId) -> ServiceFailure {
+    let lost = slots.requested[&release].requirements.volumes.iter().find_map(|volume| {
+        let node = slots.assignment.volumes.get(&volume.name)?.current.as_ref()?.node;
+        cluster
+            .is_gone(&node)
+            .then(|| ServiceFailure::VolumeNodeDown { volume: volume.name.clone(), node })
+    });
+    lost.unwrap_or(ServiceFailure::NoCapacity)
 }
 
 fn last_failure(assigned: &BundleAssignment) -> ServiceFailure {

@@ -607,3 +607,32 @@ fn stop_after_a_failed_deployment_is_no_rollback_target() {
         assert_eq!(rollback.is_ok(), broken.is_empty());
     }
 }
+
+#[test]
+fn a_stop_timeout_replaces_the_grace_period_for_one_release() {
+    let mut sim = Sim::with_seed(40).start();
+    let spec = bundle("store-db")
+        .system(PROJECT)
+        .behavior(|behavior| behavior.stop_time = None)
+        .configure(|descriptor| {
+            descriptor.system.version = "db".parse().expect("valid name");
+            descriptor.service = Some(conduct_model::ServiceInfo::named("db"));
+            descriptor.stop_grace = Some(TimeSpan::secs(20));
+        });
+    sim.history.managed.insert("store-db".to_owned());
+    let db = sim.load(spec.scale(0));
+    let project =
+        PreparedProject { releases: [("db", (db, 1))].into(), secret: sim.store_secret(0) };
+    sim.run(secs(2));
+
+    for (timeout, expected) in [(Some(1), 1), (Some(40), 40), (None, 20)] {
+        assert_eq!(apply(&mut sim, &project), ApplyResult::Succeeded);
+        let name = PROJECT.parse().expect("valid name");
+        let stop = ProjectChange::Stop(Vec::new());
+        let request = view(&sim).change_request(&name, &stop, String::new(), WallTime::default());
+        let request = request.expect("the change is admitted");
+        let due = sim.now + secs(expected);
+        deploy(&mut sim, ApplyRequest { stop_timeout: timeout.map(TimeSpan::secs), ..request });
+        assert!((due..due + secs(8)).contains(&sim.now), "{}", sim.timeline());
+    }
+}

@@ -227,7 +227,7 @@ impl Triggers {
                 }
                 Ok(ProjectChange::Deploy([(name.to_owned(), new)].into()))
             };
-            change_services(app, client, project, change).await?;
+            change_services(app, client, project, None, change).await?;
         } else {
             // Admission makes the same check for a rollout that is not queued.
             let options = RolloutStart {

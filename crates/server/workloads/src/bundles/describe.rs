@@ -113,6 +113,7 @@ fn bundle_config(descriptor: &Descriptor) -> BundleConfig {
     let port = |spec: &PublishedPort| BundlePort {
         protocol: spec.transport.to_string(),
         published: spec.published,
+        target: spec.target,
         scope: match spec.scope {
             PortScope::Cluster => "cluster",
             PortScope::Node => "node",

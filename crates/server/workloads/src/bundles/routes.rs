@@ -292,7 +292,7 @@ async fn scale(
     if let Some((project, _)) = view.project_service(bundle) {
         let request_id = client.request.to_string();
         let change = |view: &View| service_change(view, project, bundle, &query);
-        if let Err(error) = change_services(&app, client, project, change).await
+        if let Err(error) = change_services(&app, client, project, None, change).await
             && error.code != "unchanged"
         {
             return Err(error);

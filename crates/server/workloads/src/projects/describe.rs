@@ -232,7 +232,9 @@ pub fn describe_release(
     };
 
     let services = apply.services.iter().map(|(name, spec)| (name.clone(), spec.release)).collect();
-    ProjectRelease {
+    let mut release = ProjectRelease {
+        env_files: apply.env_files.clone(),
+        is_first: current.is_some_and(|status| !status.has_served),
         id: id.to_string(),
         number: apply.number,
         state,
@@ -256,7 +258,11 @@ pub fn describe_release(
         services: sort_by_dependencies(view, services).into_iter().map(service).collect(),
         removed: apply.removed.iter().cloned().collect(),
         secrets: apply.changed_secrets.iter().map(ToString::to_string).collect(),
+    };
+    if release.awaits_promotion() {
+        release.message = "waiting for promotion".to_owned();
     }
+    release
 }
 
 const fn describe_kind(kind: ApplyKind) -> ReleaseKind {

@@ -50,6 +50,8 @@ const TEXT_BYTES_MAX: usize = 200;
 const MIN_READY: TimeSpan = TimeSpan::secs(1);
 const CHANGES_MAX: usize = 800;
 const CHANGES_PER_SERVICE_MAX: usize = 20;
+const ENV_FILES_MAX: usize = 16;
+const STOP_TIMEOUT_SECONDS_MAX: u16 = 3_600;
 
 /// How long releases and secret values are kept if the deployment that they were uploaded for never
 /// happens.
@@ -185,7 +187,9 @@ pub(super) async fn deploy(
         })?;
     client.check_system(project.as_str())?;
 
-    if payload.services.is_empty() || payload.deadline_ms == Some(0) {
+    if payload.services.is_empty() && payload.keep.as_ref().is_none_or(Vec::is_empty)
+        || payload.deadline_ms == Some(0)
+    {
         return Err(ApiError::malformed(
             "a deployment requires at least one service and a deadline greater than 0",
         ));
@@ -199,7 +203,7 @@ pub(super) async fn deploy(
     let _guard = lock_project(&app, &name).await;
     let view = current_view(&app).await?;
     let deadline = payload.deadline_ms.map_or(Apply::DEADLINE, TimeSpan::millis);
-    let changes_max = (CHANGES_MAX / payload.services.len()).min(CHANGES_PER_SERVICE_MAX);
+    let changes_max = (CHANGES_MAX / payload.services.len().max(1)).min(CHANGES_PER_SERVICE_MAX);
 
     let mut services = SortedMap::new();
     for (name, spec) in &payload.services {
@@ -231,8 +235,21 @@ pub(super) async fn deploy(
         by: client.principal.name.clone(),
         at: wall(),
         commit: payload.commit.as_deref().map(truncate),
+        env_files: payload
+            .env_files
+            .map(|paths| paths.iter().take(ENV_FILES_MAX).map(|path| truncate(path)).collect()),
+        stop_timeout: parse_stop_timeout(payload.stop_timeout_seconds)?,
     };
     submit(&app, client, &view, &project, request, values).await
+}
+
+fn parse_stop_timeout(seconds: Option<u16>) -> Result<Option<TimeSpan>, ApiError> {
+    if seconds > Some(STOP_TIMEOUT_SECONDS_MAX) {
+        return Err(ApiError::malformed(format!(
+            "the timeout can be at most {STOP_TIMEOUT_SECONDS_MAX} s"
+        )));
+    }
+    Ok(seconds.map(|seconds| TimeSpan::secs(seconds.into())))
 }
 
 fn truncate(text: &str) -> String {
@@ -261,7 +278,7 @@ fn parse_service(
         policies,
         is_kept: false,
         is_scaled: false,
-        is_stopped: false,
+        is_stopped: request.is_stopped,
         restart: 0,
         plan: RolloutPlan { max_surge, max_unavailable, min_ready, monitor, deadline, ..defaults },
         monitor: request.monitor_ms.map_or(Apply::MONITOR, TimeSpan::millis),
@@ -337,16 +354,23 @@ async fn post_change(
     Json(change): Json<api::ProjectChange>,
 ) -> Result<Json<ProjectRelease>, ApiError> {
     let project = find(&*current_view(&app).await?, &client, &name)?;
+    let timeout = match change {
+        api::ProjectChange::Stop { stop_timeout_seconds, .. }
+        | api::ProjectChange::Restart { stop_timeout_seconds, .. } => {
+            parse_stop_timeout(stop_timeout_seconds)?
+        }
+        _ => None,
+    };
     let change = match change {
         api::ProjectChange::Deploy { service, bundle } => {
             ProjectChange::Deploy([(service, app.bundle(&client, &bundle).await?.1)].into())
         }
         api::ProjectChange::Scale { replicas } => ProjectChange::Scale(replicas),
-        api::ProjectChange::Stop { services } => ProjectChange::Stop(services),
+        api::ProjectChange::Stop { services, .. } => ProjectChange::Stop(services),
         api::ProjectChange::Start { services } => ProjectChange::Start(services),
-        api::ProjectChange::Restart { services } => ProjectChange::Restart(services),
+        api::ProjectChange::Restart { services, .. } => ProjectChange::Restart(services),
     };
-    change_services(&app, client, &project, |_| Ok(change)).await.map(Json)
+    change_services(&app, client, &project, timeout, |_| Ok(change)).await.map(Json)
 }
 
 /// Writes a release that changes some services of a project. `change` sees the state that the
@@ -355,6 +379,7 @@ pub(crate) async fn change_services(
     app: &App,
     client: Client,
     project: &SystemName,
+    stop_timeout: Option<TimeSpan>,
     change: impl FnOnce(&View) -> Result<ProjectChange, ApiError>,
 ) -> Result<ProjectRelease, ApiError> {
     let _guard = lock_project(app, project.as_str()).await;
@@ -366,6 +391,7 @@ pub(crate) async fn change_services(
     let by = client.principal.name.clone();
     let request =
         view.change_request(project, &change(&view)?, by, wall()).map_err(admission_error)?;
+    let request = ApplyRequest { stop_timeout, ..request };
     let values = request.secrets.keys().map(|name| (name.clone(), None)).collect();
     Ok(submit(app, client, &view, project, request, values).await?.0)
 }
@@ -390,6 +416,8 @@ async fn down(
         by: client.principal.name.clone(),
         at: wall(),
         commit: None,
+        env_files: Some(Vec::new()),
+        stop_timeout: parse_stop_timeout(query.stop_timeout_seconds)?,
     };
     submit(&app, client, &view, &project, request, SortedMap::new()).await
 }
