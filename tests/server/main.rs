@@ -295,9 +295,9 @@ fn instances_are_isolated_and_see_the_same_sysfs_as_in_docker(server: &Server) {
         cat /var/lib/conduct/keys/* /etc/shadow 2> /dev/null | grep -c -e PRIVATE -e ^sshd
         cat /proc/*/comm 2> /dev/null | grep -c systemd
         (echo max > /sys/fs/cgroup/pids.max) 2> /dev/null || echo rejected";
-    for service in ["isolated-box", "hello-shell"] {
+    for (service, flag) in [("isolated-box", 0), ("hello-shell", 1)] {
         let output = server.run(&format!("conduct exec {service} -- sh -c '{attacks}'"));
-        assert_eq!(output, "NoNewPrivs:1\nSeccomp:2\n0\n0\nrejected", "{service}");
+        assert_eq!(output, format!("NoNewPrivs:{flag}\nSeccomp:2\n0\n0\nrejected"), "{service}");
     }
 
     // Without the port guard, this would fail with "address in use" instead.

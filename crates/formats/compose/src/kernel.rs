@@ -42,13 +42,11 @@ impl Service {
             // These values already describe how every container runs.
             ("ipc", "none" | "private" | "shareable")
             | ("runtime", "crun" | "io.containerd.runc.v2" | "runc")
-            | (
-                "security_opt",
-                "apparmor:unconfined"
-                | "label:disable"
-                | "no-new-privileges"
-                | "no-new-privileges:true",
-            ) => {}
+            | ("security_opt", "apparmor:unconfined" | "label:disable" | "seccomp:builtin") => {}
+            ("security_opt", "no-new-privileges:false") => container.allows_new_privileges = true,
+            ("security_opt", other) if other.starts_with("no-new-privileges") => {
+                container.allows_new_privileges = false;
+            }
             ("runtime", "nvidia") => {
                 let visible = self.definition.at("environment.NVIDIA_VISIBLE_DEVICES").cloned();
                 let names = visible.as_ref().map_or(Ok("all"), Value::as_str)?.split(',');

@@ -364,6 +364,9 @@ impl Service {
             sidecars: Vec::new(),
         };
 
+        service.component.container.allows_new_privileges =
+            matches!(service.origin, Origin::Image(_) | Origin::Build(_));
+
         // Process `deploy` last so that it overrides the equivalent legacy keys.
         let mut keys: Vec<_> =
             entries(Some(definition)).filter(|entry| !entry.1.is_null()).collect();

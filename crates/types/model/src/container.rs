@@ -31,6 +31,9 @@ pub struct Container {
     pub tty: bool,
     /// Whether standard input stays open instead of being `/dev/null`.
     pub stdin_open: bool,
+    /// Whether setuid binaries and file capabilities take effect, within the container's user
+    /// namespace and capability bounding set. Compose services allow this by default.
+    pub allows_new_privileges: bool,
     pub privileged: bool,
     pub cap_add: SortedSet<Capability>,
     pub cap_drop: SortedSet<Capability>,

@@ -11,6 +11,7 @@ use nix::fcntl::{AtFlags, OFlag, openat};
 use nix::sys::stat::{Mode, SFlag, UtimensatFlags, fchmod, futimens, mknodat, utimensat};
 use nix::sys::time::TimeSpec;
 use nix::unistd::{Gid, Uid, fchown, fchownat, linkat, symlinkat};
+use rustix::fs::{XattrFlags, fsetxattr};
 use tar::{Entry, EntryType};
 
 use crate::streams::{HeaderLimit, ReadBudget};
@@ -412,12 +413,22 @@ impl<'a> LayerWriter<'a> {
 
         let (mode, modified) = self.mode_and_time(entry)?;
         let time = TimeSpec::new(modified, 0);
-        self.owner(entry)?
+        let owner = self.owner(entry)?;
+        // In rootless mode, a setuid file would belong to the daemon's user.
+        let mode = if owner.is_some() { mode } else { mode & 0o777 };
+        owner
             .map_or(Ok(()), |(user, group)| fchown(&file, Some(user), Some(group)))
-            // Strip the setuid, setgid and sticky bits.
-            .and_then(|()| fchmod(&file, Mode::from_bits_truncate(mode & 0o777)))
+            .and_then(|()| fchmod(&file, Mode::from_bits_truncate(mode)))
             .and_then(|()| futimens(&file, &time, &time))
-            .map_err(write_error(&target.path))
+            .map_err(write_error(&target.path))?;
+
+        let Some(value) = owner.and_then(|_| file_capabilities(entry)) else { return Ok(()) };
+        let result = fsetxattr(&file, "security.capability", &value, XattrFlags::empty());
+        match result.map_err(|errno| Errno::from_raw(errno.raw_os_error())) {
+            // As in Docker, an image still runs on a node that cannot store capabilities.
+            Err(Errno::EOPNOTSUPP | Errno::EPERM) => Ok(()),
+            result => result.map_err(write_error(&target.path)),
+        }
     }
 
     fn copy_content<R: Read>(
@@ -497,6 +508,17 @@ impl<'a> LayerWriter<'a> {
             parsed.map_err(ImageError::read(self.layer.name()))
         }
     }
+}
+
+/// Returns an entry's file capabilities in revision 2 of the kernel's format. Revision 3 appends
+/// the root user of the namespace that built the image, which means nothing on this node.
+fn file_capabilities<R: Read>(entry: &mut Entry<'_, R>) -> Option<[u8; 20]> {
+    let mut records = entry.pax_extensions().ok()??.flatten();
+    let record = records.find(|record| record.key() == Ok("SCHILY.xattr.security.capability"))?;
+    let mut value: [u8; 20] = *record.value_bytes().first_chunk()?;
+    let effective_flag = value[0] & 1;
+    value[..4].copy_from_slice(&[effective_flag, 0, 0, 2]);
+    Some(value)
 }
 
 fn reject<R: Read>(entry: &Entry<'_, R>, reason: &str) -> Result<(), ImageError> {

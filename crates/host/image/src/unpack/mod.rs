@@ -7,8 +7,8 @@
 //! replaced and removed by a single path component relative to an open directory, which rules out
 //! symlink races.
 //!
-//! Modes and timestamps are preserved. Setuid bits, devices and extended attributes are dropped,
-//! because containers get none of the privileges that they grant.
+//! Modes, timestamps and file capabilities are preserved, so **no other user of the host may be
+//! able to reach the target directory**. Devices and other extended attributes are dropped.
 
 mod layers;
 mod root;

@@ -133,7 +133,9 @@ pub(super) fn runtime_spec(plan: &Plan, process: &Process, paths: &Paths) -> Val
 pub(super) fn user_spec(plan: &Plan, Account { user, group, groups }: &Account) -> Value {
     // In rootless mode only one user can be mapped, and it is UID 0 in the container.
     if plan.ids.count > 1 {
-        let groups = [&groups[..], &plan.devices.groups].concat();
+        // With the primary group in the list, a setgid binary cannot drop it.
+        let groups = groups.iter().chain(&plan.devices.groups).chain([group]);
+        let groups = conduct_model::SortedSet::from_iter(groups.copied());
         json!({ "uid": user, "gid": group, "additionalGids": groups, "umask": 0o022 })
     } else {
         json!({ "uid": 0, "gid": 0, "umask": 0o022 })
@@ -160,7 +162,7 @@ fn process_spec(plan: &Plan, process: &Process) -> Value {
             "bounding": capabilities, "effective": capabilities, "permitted": capabilities,
         },
         "rlimits": ulimits.collect::<Value>(),
-        "noNewPrivileges": true,
+        "noNewPrivileges": !plan.options.container.allows_new_privileges,
         "oomScoreAdj": INSTANCE_OOM_SCORE,
     })
 }

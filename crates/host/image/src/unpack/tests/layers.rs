@@ -95,9 +95,13 @@ fn writing_through_a_dangling_symlink_creates_the_target_directory() {
 }
 
 #[test]
-fn files_lose_their_setuid_bit_and_get_an_owner_in_the_id_range() {
+fn files_keep_setuid_and_capabilities_and_get_an_owner_in_the_id_range() {
     let fixture = Fixture::new();
+    let mut net_raw = [0; 20];
+    net_raw[..6].copy_from_slice(&[1, 0, 0, 2, 0, 0x20]);
     let layer = fixture.layer(|tar| {
+        let record = [b"57 SCHILY.xattr.security.capability=", &net_raw[..], b"\n"].concat();
+        tar.entry("pax", tar::EntryType::XHeader, 0o644, "", &record);
         tar.entry("su", tar::EntryType::Regular, 0o4755, "", b"x").hard_link("su2", "su");
     });
 
@@ -107,7 +111,12 @@ fn files_lose_their_setuid_bit_and_get_an_owner_in_the_id_range() {
         result.expect("root can change owners");
         let file = fs::metadata(fixture.path("rootfs/su2")).expect("the link");
         assert_eq!((file.uid(), file.gid()), (200_000, 200_000));
-        assert_eq!(file.permissions().mode() & 0o7777, 0o755);
+        assert_eq!(file.permissions().mode() & 0o7777, 0o4755);
+
+        let mut stored = [0; 20];
+        rustix::fs::getxattr(fixture.path("rootfs/su"), "security.capability", &mut stored)
+            .expect("the capabilities");
+        assert_eq!(stored, net_raw);
     } else {
         result.expect_err("only root can change owners");
     }
