@@ -600,6 +600,15 @@ impl Rules {
             1..=PIDS_MAX,
         );
 
+        if let Some(profile) = &container.seccomp {
+            let rules = profile.syscalls.iter().flatten();
+            for action in rules.map(|rule| &rule.action).chain([&profile.default_action]) {
+                self.at("container.security-opt").require(
+                    action.starts_with("SCMP_ACT_") && action != "SCMP_ACT_NOTIFY",
+                    format_args!("the seccomp action {action:?} is not supported"),
+                );
+            }
+        }
         for (name, limit) in &container.ulimits {
             self.at_item("container.ulimits", &name.as_str())
                 .require(limit.soft <= limit.hard, "the soft limit is above the hard limit");

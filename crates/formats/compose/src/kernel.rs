@@ -4,9 +4,9 @@
 
 use conduct_hocon::Value;
 
-use crate::document::Problems;
+use crate::document::{Problems, Reader};
 use crate::service::Service;
-use crate::yaml::{ComposeError, ComposeResult, field, items, parse_at, required, text};
+use crate::yaml::{ComposeError, ComposeResult, field, items, parse_at, required, spanned, text};
 
 /// Path of the TUN device, which containers with `NET_ADMIN` get automatically.
 const TUN: &str = "/dev/net/tun";
@@ -19,8 +19,9 @@ impl Service {
         &mut self,
         key: &str,
         value: &Value,
-        problems: &mut Problems,
+        reader: &mut Reader,
     ) -> ComposeResult<()> {
+        let problems = &mut reader.problems;
         match key {
             "devices" => return self.read_device(value, problems),
             "gpus" => return self.read_gpus(value, problems),
@@ -59,8 +60,12 @@ impl Service {
                     .help("all containers run under runc; remove the key and use a Linux image"));
             }
             ("security_opt", other) if other.starts_with("seccomp:") => {
-                return Err(ComposeError::unsupported(value, "a custom seccomp profile")
-                    .help("remove it to use the default profile, or set seccomp:unconfined"));
+                let path = spanned(value, &value.as_str()?["seccomp:".len()..]);
+                let profile = reader.dir.read_text(&path)?;
+                reader.budget.spend(profile.len(), value.span())?;
+                container.seccomp = Some(serde_json::from_str(&profile).map_err(|error| {
+                    ComposeError::at(value, format_args!("invalid seccomp profile: {error}"))
+                })?);
             }
             ("security_opt" | "userns_mode", other) => {
                 problems.warn(value, format!("{other} is ignored"));

@@ -93,7 +93,9 @@ impl Record {
     /// Reads the definition again, without the keys that need local files or other services.
     pub(crate) fn read_service(&self, name: &str, origin: Origin, reader: &mut Reader) -> Service {
         let mut definition = conduct_hocon::Value::from(self.definition.clone());
-        for path in [&["configs"][..], &["secrets"], &["x-conduct", "apart-from"]] {
+        for path in
+            [&["configs"][..], &["secrets"], &["security_opt"], &["x-conduct", "apart-from"]]
+        {
             definition.remove(path);
         }
         let document = self.declarations.clone().into();

@@ -505,7 +505,7 @@ impl Service {
                 _ => return Err(value.type_error("bridge, host, none or service:NAME").into()),
             },
             "devices" | "gpus" | "ipc" | "pid" | "runtime" | "security_opt" | "userns_mode" => {
-                self.read_kernel_key(key, value, &mut reader.problems)?;
+                self.read_kernel_key(key, value, reader)?;
             }
             "dns" | "dns_search" => {
                 networking::read_setting(key, value, &self.definition, &mut settings.networking)?;

@@ -7,7 +7,7 @@
 
 use std::collections::BTreeMap;
 
-use conduct_model::SortedMap;
+use conduct_model::{SeccompProfile, SortedMap};
 use nix::libc::{BPF_ABS, BPF_JGE, BPF_JGT, BPF_JMP, BPF_LD, BPF_RET, BPF_W, SECCOMP_RET_ALLOW};
 use seccompiler::{
     BpfProgram, SeccompAction, SeccompCmpArgLen, SeccompCmpOp, SeccompCondition, SeccompFilter,
@@ -658,6 +658,41 @@ pub fn profile(capabilities: &[String]) -> Value {
         "architectures": architectures(),
         "syscalls": rules,
     })
+}
+
+/// Converts a profile from Docker's format to runc's, keeping the rules that apply to this machine
+/// and to a container with `capabilities`.
+pub fn custom_profile(profile: &SeccompProfile, capabilities: &[String]) -> Value {
+    let architecture = json!(if cfg!(target_arch = "aarch64") { "arm64" } else { "amd64" });
+    let has = |name: &Value| capabilities.iter().any(|own| *name == format!("CAP_{own}"));
+    let list = |filter: &Value, key: &str| filter[key].as_array().cloned().unwrap_or_default();
+
+    let rules = profile.syscalls.iter().flatten().filter(|rule| {
+        let arches = list(&rule.includes, "arches");
+        (arches.is_empty() || arches.contains(&architecture))
+            && list(&rule.includes, "caps").iter().all(has)
+            && !list(&rule.excludes, "arches").contains(&architecture)
+            && !list(&rule.excludes, "caps").iter().any(has)
+    });
+    let rules = rules.map(|rule| {
+        let names = Vec::from_iter(rule.names.iter().chain(&rule.name));
+        let args = rule.args.clone().unwrap_or_default();
+        let mut converted = json!({ "names": names, "action": rule.action, "args": args });
+        if let Some(errno) = rule.errno_ret {
+            converted["errnoRet"] = json!(errno);
+        }
+        converted
+    });
+
+    let mut converted = json!({
+        "defaultAction": profile.default_action,
+        "architectures": architectures(),
+        "syscalls": rules.collect::<Value>(),
+    });
+    if let Some(errno) = profile.default_errno_ret {
+        converted["defaultErrnoRet"] = json!(errno);
+    }
+    converted
 }
 
 /// Returns the CPU architectures for the seccomp profile: the native one and its 32-bit

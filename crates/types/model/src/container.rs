@@ -31,6 +31,8 @@ pub struct Container {
     pub tty: bool,
     /// Whether standard input stays open instead of being `/dev/null`.
     pub stdin_open: bool,
+    /// Replaces the default seccomp profile.
+    pub seccomp: Option<SeccompProfile>,
     /// Whether setuid binaries and file capabilities take effect, within the container's user
     /// namespace and capability bounding set. Compose services allow this by default.
     pub allows_new_privileges: bool,
@@ -106,6 +108,29 @@ impl FromStr for Device {
         let path = |text: &str| text.parse().map_err(|_| EXPECTED);
         Ok(Device::Path { source: path(source)?, target: path(parts[parts.len() - 1])?, access })
     }
+}
+
+/// A seccomp profile in Docker's format. Keys that act on the host, such as `listenerPath`, are
+/// deliberately absent.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct SeccompProfile {
+    pub default_action: String,
+    pub default_errno_ret: Option<u32>,
+    pub syscalls: Option<Vec<SeccompRule>>,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub struct SeccompRule {
+    pub name: Option<String>,
+    pub names: Vec<String>,
+    pub action: String,
+    pub errno_ret: Option<u32>,
+    pub args: Option<Vec<serde_json::Value>>,
+    /// The `arches` and `caps` that the rule is limited to.
+    pub includes: serde_json::Value,
+    pub excludes: serde_json::Value,
 }
 
 /// A lifecycle hook command that runs inside a container.

@@ -143,6 +143,8 @@ pub fn extra_privilege(container: &Container) -> Option<String> {
         .or(added.map(|name| format!("the capability {name}")))
         .or(shared.map(|name| format!("the host {name} namespace")))
         .or(unconfined.map(|name| format!("unconfined {name}")))
+        // Almost every profile allows something that the default denies, such as any `clone`.
+        .or(container.seccomp.as_ref().map(|_| "a custom seccomp profile".to_owned()))
         .or(pids.map(|_| format!("more than {UNPRIVILEGED_PIDS_MAX} processes")))
 }
 

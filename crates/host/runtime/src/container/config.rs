@@ -92,7 +92,9 @@ pub(super) fn runtime_spec(plan: &Plan, process: &Process, paths: &Paths) -> Val
         linux["uidMappings"] = id_mapping(plan.ids, geteuid().as_raw());
         linux["gidMappings"] = id_mapping(plan.ids, getegid().as_raw());
     }
-    if !options.container.is_unconfined("seccomp") {
+    if let Some(profile) = &options.container.seccomp {
+        linux["seccomp"] = seccomp::custom_profile(profile, &options.capabilities);
+    } else if !options.container.is_unconfined("seccomp") {
         linux["seccomp"] = seccomp::profile(&options.capabilities);
     }
     if !options.container.is_unconfined("system-paths") {
