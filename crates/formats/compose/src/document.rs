@@ -295,8 +295,14 @@ impl Reader {
 
         let inline = service.remove(&["environment"]);
         self.assign_variables(inline.as_ref(), &mut environment)?;
-        if !environment.is_empty() {
-            let all = spanned(inline.as_ref().unwrap_or(service), Object::from_iter(environment));
+        let mut all = spanned(inline.as_ref().unwrap_or(service), Object::from_iter(environment));
+        // A variable that is still without a value removes the image's.
+        for (name, value) in entries(inline.as_ref()) {
+            if all.get(name).is_none() {
+                all.set(&[name], value.clone());
+            }
+        }
+        if entries(Some(&all)).next().is_some() {
             self.budget.spend_on(&all, 0, all.span())?;
             service.set(&["environment"], all);
         }

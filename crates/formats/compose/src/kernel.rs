@@ -49,7 +49,11 @@ impl Service {
                 container.allows_new_privileges = false;
             }
             ("runtime", "nvidia") => {
-                let visible = self.definition.at("environment.NVIDIA_VISIBLE_DEVICES").cloned();
+                let visible = self
+                    .definition
+                    .at("environment.NVIDIA_VISIBLE_DEVICES")
+                    .filter(|names| !names.is_null())
+                    .cloned();
                 let names = visible.as_ref().map_or(Ok("all"), Value::as_str)?.split(',');
                 for name in names.filter(|name| !matches!(*name, "" | "none" | "void")) {
                     self.add_device(&format!("nvidia.com/gpu={name}"), value)?;

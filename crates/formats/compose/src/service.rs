@@ -457,8 +457,12 @@ impl Service {
         let settings = &mut self.settings;
         match key {
             "environment" => {
-                for (name, value) in entries(Some(value)).filter(|(_, value)| !value.is_null()) {
-                    self.component.environment.insert(name.to_owned(), parse_as(value)?);
+                for (name, value) in entries(Some(value)) {
+                    if !value.is_null() {
+                        self.component.environment.insert(name.to_owned(), parse_as(value)?);
+                    } else if matches!(self.origin, Origin::Image(_) | Origin::Build(_)) {
+                        self.component.container.unset_variables.insert(name.to_owned());
+                    }
                 }
             }
             "stop_signal" => {

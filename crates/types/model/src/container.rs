@@ -31,6 +31,8 @@ pub struct Container {
     pub tty: bool,
     /// Whether standard input stays open instead of being `/dev/null`.
     pub stdin_open: bool,
+    /// Variables of the image that the container does not get.
+    pub unset_variables: SortedSet<String>,
     /// Replaces the default seccomp profile.
     pub seccomp: Option<SeccompProfile>,
     /// Whether setuid binaries and file capabilities take effect, within the container's user

@@ -108,7 +108,12 @@ pub(super) fn mount_rootfs(plan: &mut Plan, dir: &RunDir, component: &str) -> io
     // overlayfs creates directories in `work` that a rootless daemon could not read to measure disk
     // usage.
     unlock_tree(&layer.join("work"))?;
-    with_context("create /tmp", create_temporary_dir(&target))?;
+    // Single-binary images have no /tmp, and applications detect a container by /.dockerenv.
+    let created = create_missing(&target, "tmp", 0o1777, |path| fs::create_dir(path));
+    with_context("create /tmp", created)?;
+    let created =
+        create_missing(&target, ".dockerenv", 0o755, |path| File::create_new(path).map(drop));
+    with_context("create /.dockerenv", created)?;
     Ok(target)
 }
 
@@ -374,16 +379,21 @@ fn proc_fd_path(file: &impl AsRawFd) -> String {
     format!("/proc/self/fd/{}", file.as_raw_fd())
 }
 
-/// Creates `/tmp` in the rootfs if it is missing, as in single-binary images.
-fn create_temporary_dir(root: &Path) -> io::Result<()> {
-    let path = root.join("tmp");
+/// Creates an entry in the top directory of the rootfs, unless it exists.
+fn create_missing(
+    root: &Path,
+    name: &str,
+    mode: u32,
+    create: fn(&Path) -> io::Result<()>,
+) -> io::Result<()> {
+    let path = root.join(name);
     let owner = root.metadata()?;
-    match fs::create_dir(&path) {
+    match create(&path) {
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => return Ok(()),
         created => created?,
     }
     chown(&path, Some(owner.uid()), Some(owner.gid()))?;
-    fs::set_permissions(path, Permissions::from_mode(0o1777))
+    fs::set_permissions(path, Permissions::from_mode(mode))
 }
 
 /// Creates a mount point in a location that the container's root user can access, since runc

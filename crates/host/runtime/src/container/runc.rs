@@ -427,6 +427,7 @@ fn build_environment(
     host_name: &str,
 ) -> SortedMap<String, String> {
     let mut env: SortedMap<String, String> = plan.root.environment.iter().cloned().collect();
+    env.retain(|name, _| !plan.options.container.unset_variables.contains(name));
     env.entry("PATH".to_owned()).or_insert_with(|| PATH_DEFAULT.to_owned());
     env.entry("HOSTNAME".to_owned()).or_insert_with(|| host_name.to_owned());
     env.extend(parse_variables(&plan.devices.environment));
