@@ -8,7 +8,7 @@ x-common:
     AIRFLOW__CORE__LOAD_EXAMPLES: 'false'
   user: "${AIRFLOW_UID:-50000}:0"
 x-logging: &logging
-  logging: # warning: logging is ignored
+  logging:
     driver: json-file
 services:
   webserver:

@@ -10,9 +10,9 @@ use std::time::Duration;
 use conduct_bundle::conf::is_ipc_sysctl;
 use conduct_hocon::{Kind, Value};
 use conduct_model::{
-    Capability, Component, Constraint, Hook, Hostname, Mount, Network, Networking, Probe,
-    ProbeTest, ReplicaSlot, Restart, SECRET_BYTES_MAX, SecretName, SortedMap, SortedSet, TimeSpan,
-    VolumeAccess, VolumeName,
+    Capability, Component, Constraint, Container, Hook, Hostname, Mount, Network, Networking,
+    Probe, ProbeTest, ReplicaSlot, Restart, SECRET_BYTES_MAX, SecretName, SortedMap, SortedSet,
+    TimeSpan, VolumeAccess, VolumeName,
 };
 
 use crate::build::Build;
@@ -33,6 +33,8 @@ const SUPPORTED_KEYS: &[&str] = &[
     "command",
     "configs",
     "container_name",
+    "cpu_period",
+    "cpu_quota",
     "cpus",
     "depends_on",
     "deploy",
@@ -54,6 +56,7 @@ const SUPPORTED_KEYS: &[&str] = &[
     "ipc",
     "labels",
     "links",
+    "logging",
     "mem_limit",
     "mem_reservation",
     "memswap_limit",
@@ -99,8 +102,6 @@ const IGNORED_KEYS: &[&str] = &[
     "cgroup_parent",
     "cpu_count",
     "cpu_percent",
-    "cpu_period",
-    "cpu_quota",
     "cpu_rt_period",
     "cpu_rt_runtime",
     "cpu_shares",
@@ -112,7 +113,6 @@ const IGNORED_KEYS: &[&str] = &[
     "external_links",
     "isolation",
     "label_file",
-    "logging",
     "mac_address",
     "mem_swappiness",
     "oom_kill_disable",
@@ -472,6 +472,14 @@ impl Service {
             }
             "stop_grace_period" => settings.stop_grace = Some(parse_duration(value)?),
             "cpus" => settings.limits.cpu_millis = parse_cpus(value)?,
+            "cpu_quota" => {
+                let period =
+                    field(&self.definition, "cpu_period").map(parse_as::<u64>).transpose()?;
+                let period = period.filter(|micros| *micros > 0).unwrap_or(100_000);
+                if let quota @ 1.. = value.as_i64_in(-1..=u32::MAX.into())? {
+                    settings.limits.cpu_millis = Some(quota as u64 * 1000 / period);
+                }
+            }
             "mem_limit" => settings.limits.memory_bytes = parse_memory(value)?,
             "mem_reservation" => settings.reservations.memory_bytes = parse_memory(value)?,
             "memswap_limit" => {
@@ -628,6 +636,7 @@ impl Service {
             "group_add" => container.group_add = parse_list(value)?,
             "hostname" => container.hostname = Some(parse_as(value)?),
             "init" => container.init = value.as_bool()?,
+            "logging" => container.log_bytes = read_log_limit(value, reader)?,
             "pids_limit" => container.pids_limit = parse_pids(value)?,
             "post_start" => container.post_start.push(read_hook(value, reader)?),
             "pre_stop" => container.pre_stop.push(read_hook(value, reader)?),
@@ -934,6 +943,37 @@ impl Service {
         }
         Ok(())
     }
+}
+
+/// Returns the total size of the log files that a `logging` block allows.
+fn read_log_limit(logging: &Value, reader: &mut Reader) -> ComposeResult<Option<u64>> {
+    reader.problems.check_keys(logging, &["driver", "options"], &[]);
+    let (mut size, mut files) = match text(logging, "driver")? {
+        None | Some("" | "json-file") => (None, 1),
+        Some("local") => (None, 5),
+        Some(other) => {
+            let message =
+                format!("the logging driver {other} is ignored: output goes to conduct logs");
+            reader.problems.warn(logging, message);
+            return Ok(None);
+        }
+    };
+    for (key, value) in entries(logging.get("options")) {
+        match key {
+            "max-size" if value.as_str()? == "-1" => size = Some(u64::MAX),
+            "max-size" => size = Some(parse_bytes(value)?),
+            "max-file" => files = parse_count(value)?.get(),
+            _ => reader.problems.warn(value, format!("the logging option {key} is ignored")),
+        }
+    }
+
+    let total = size.map(|bytes| bytes.saturating_mul(files.into()));
+    if total > Some(Container::LOG_BYTES_MAX) {
+        let mebibytes = Container::LOG_BYTES_MAX >> 20;
+        reader.problems.warn(logging, format!("an instance keeps at most {mebibytes} MiB of logs"));
+        return Ok(None);
+    }
+    Ok(total)
 }
 
 fn read_hook(hook: &Value, reader: &mut Reader) -> ComposeResult<Hook> {

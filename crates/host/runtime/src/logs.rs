@@ -22,7 +22,7 @@ use crate::run_directory::{Record, RunDir, read_json};
 
 /// Maximum number of log files per instance, including the current one.
 pub(crate) const FILES_MAX: u32 = 5;
-pub(crate) const FILE_BYTES_MAX: u64 = 10 * 1024 * 1024;
+pub(crate) const FILE_BYTES_MAX: u64 = conduct_model::Container::LOG_BYTES_MAX / FILES_MAX as u64;
 
 /// Size of one read from a log file. Must exceed the maximum line length.
 const BLOCK_BYTES: u64 = 64 * 1024;

@@ -45,6 +45,9 @@ pub(crate) struct ShimSpec {
     /// The enforced memory limit. Only used in log messages.
     #[serde(default)]
     pub(crate) memory_limit_bytes: Option<u64>,
+    /// Total size of the log files, if it is less than the default.
+    #[serde(default)]
+    pub(crate) log_bytes: Option<u64>,
     /// Start of the instance's lease: when the node last reached a quorum, in milliseconds since
     /// boot. `None` if the instance may keep running without a quorum.
     pub(crate) lease_millis: Option<u64>,

@@ -31,6 +31,8 @@ pub struct Container {
     pub tty: bool,
     /// Whether standard input stays open instead of being `/dev/null`.
     pub stdin_open: bool,
+    /// How much output to keep, at most [`Container::LOG_BYTES_MAX`], which is the default.
+    pub log_bytes: Option<u64>,
     /// Variables of the image that the container does not get.
     pub unset_variables: SortedSet<String>,
     /// Replaces the default seccomp profile.
@@ -62,6 +64,8 @@ pub struct Container {
 }
 
 impl Container {
+    pub const LOG_BYTES_MAX: u64 = 50 << 20;
+
     /// Returns whether a restriction from [`Confinement::WORDS`] is disabled.
     pub fn is_unconfined(&self, restriction: &str) -> bool {
         self.privileged || self.unconfined.iter().any(|option| option.as_str() == restriction)

@@ -342,6 +342,10 @@ impl Launcher<'_> {
                 .enforced_limits(self.config.limits.limits_for(descriptor))
                 .memory_bytes,
             is_ready_without_signal: is_ready_without_signal(descriptor),
+            log_bytes: descriptor
+                .components
+                .values()
+                .try_fold(0, |sum: u64, component| sum.checked_add(component.container.log_bytes?)),
             lease_millis: start.lease.map(Time::as_millis),
             grace_millis: descriptor.stop_grace.unwrap_or(GRACE_DEFAULT).as_millis(),
             hold: self.hold,

@@ -136,7 +136,7 @@ impl Shim {
 
         let daemons = DaemonConnections::listen(&dir.socket())?;
         let mut shim = Shim {
-            output: Output::open(&dir.logs())?,
+            output: Output::open(&dir.logs(), spec.log_bytes)?,
             reported_oom_kills: groups.out_of_memory_kills(),
             oom_notifier: groups.oom_notifier(),
             dir,

@@ -28,6 +28,9 @@ const BURST_BYTES_MAX: u64 = 4 * 1024 * 1024;
 /// limited too.
 const LINE_COST_BYTES: u64 = 64;
 
+/// Minimum size at which a log file is rotated, which bounds the rate of rotations.
+const FILE_BYTES_MIN: u64 = 2048;
+
 /// Size at which buffered log lines are flushed to the file.
 const FLUSH_THRESHOLD_BYTES: usize = 64 * 1024;
 
@@ -45,6 +48,7 @@ pub(super) struct Output {
     dir: PathBuf,
     file: File,
     written: u64,
+    file_bytes_max: u64,
     /// Sequence number of the most recent log line. Dropped lines are numbered too.
     number: u64,
     /// Formatted log lines that have not been written to the log file yet.
@@ -57,7 +61,7 @@ pub(super) struct Output {
 }
 
 impl Output {
-    pub(super) fn open(dir: &Path) -> Result<Output, RuntimeError> {
+    pub(super) fn open(dir: &Path, total_bytes: Option<u64>) -> Result<Output, RuntimeError> {
         std::fs::create_dir_all(dir).map_err(RuntimeError::file("create", dir))?;
         let path = dir.join(file_name(0));
         let file = append(&path).map_err(RuntimeError::file("open", &path))?;
@@ -69,6 +73,8 @@ impl Output {
             dir: dir.to_owned(),
             file,
             written,
+            file_bytes_max: (total_bytes.unwrap_or(u64::MAX) / u64::from(FILES_MAX))
+                .clamp(FILE_BYTES_MIN, FILE_BYTES_MAX),
             pending: Vec::new(),
             pipes: Vec::new(),
             budget: BURST_BYTES_MAX,
@@ -201,7 +207,7 @@ impl Output {
     fn write(&mut self, stream: LogStream, text: &[u8]) {
         self.number += 1;
         self.pending.extend(format_line(super::wall_millis(), stream, self.number, text));
-        if self.pending.len() >= FLUSH_THRESHOLD_BYTES {
+        if self.pending.len() >= FLUSH_THRESHOLD_BYTES.min(self.file_bytes_max as usize / 8) {
             self.flush();
         }
     }
@@ -212,7 +218,7 @@ impl Output {
             return;
         }
 
-        if self.written + length > FILE_BYTES_MAX {
+        if self.written + length > self.file_bytes_max {
             self.rotate();
         }
         match self.file.write_all(&self.pending) {
@@ -259,7 +265,7 @@ mod tests {
     #[test]
     fn the_oldest_lines_are_removed_when_all_files_are_full() {
         let dir = tempfile::tempdir().unwrap();
-        let mut output = Output::open(dir.path()).unwrap();
+        let mut output = Output::open(dir.path(), None).unwrap();
         let line = vec![b'x'; LINE_BYTES_MAX];
         for _ in 0..(u64::from(FILES_MAX) + 2) * FILE_BYTES_MAX / LINE_BYTES_MAX as u64 {
             output.write(LogStream::Stdout, &line);
@@ -270,6 +276,6 @@ mod tests {
         let sizes: Vec<u64> = files.map(|entry| entry.unwrap().metadata().unwrap().len()).collect();
         assert_eq!(sizes.len(), FILES_MAX as usize, "{sizes:?}");
         assert!(sizes.iter().all(|size| (1..=FILE_BYTES_MAX).contains(size)), "{sizes:?}");
-        assert_eq!(Output::open(dir.path()).unwrap().number, output.number);
+        assert_eq!(Output::open(dir.path(), None).unwrap().number, output.number);
     }
 }
