@@ -11,7 +11,7 @@ services:
         max_attempts: 3 # warning: max_attempts is ignored
       placement:
         max_replicas_per_node: 2
-        constraints: [node.role == worker, node.labels.zone!=east]
+        constraints: [node.role == worker, node.labels.zone!=east] # warning: no node has the role worker unless you assign it
       resources:
         limits: {cpus: '0.50', memory: 50M}
         reservations: {cpus: 0.25, memory: 20M}

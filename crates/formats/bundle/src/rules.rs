@@ -114,6 +114,26 @@ const IPC_SYSCTLS: &[&str] = &[
     "kernel.shmmni",
 ];
 
+/// Network sysctls that cannot be set per network namespace.
+const HOST_SYSCTL_PREFIXES: &[&str] = &[
+    "net.core.bpf_",
+    "net.core.busy_",
+    "net.core.default_qdisc",
+    "net.core.dev_weight",
+    "net.core.netdev_",
+    "net.core.rmem_",
+    "net.core.rps_sock_",
+    "net.core.wmem_",
+    "net.ipv4.inet_peer_",
+    "net.ipv4.tcp_low_latency",
+    "net.ipv4.tcp_max_orphans",
+    "net.ipv4.tcp_mem",
+    "net.ipv4.udp_mem",
+    "net.netfilter.nf_conntrack_buckets",
+    "net.netfilter.nf_conntrack_max",
+    "net.nf_conntrack_max",
+];
+
 pub fn is_ipc_sysctl(name: &str) -> bool {
     let is_word = |suffix: &str| suffix.chars().all(|c| c.is_ascii_lowercase() || c == '_');
     IPC_SYSCTLS.contains(&name) || name.strip_prefix("fs.mqueue.").is_some_and(is_word)
@@ -409,6 +429,10 @@ impl Rules {
                 && name.split('.').all(|part| is_word(part, "_-"));
             self.at_item("networking.sysctls", name)
                 .require(is_valid, format_args!("{name:?} is not a network sysctl"));
+            self.require(
+                !HOST_SYSCTL_PREFIXES.iter().any(|prefix| name.starts_with(prefix)),
+                format_args!("{name} applies to the whole node; set it in /etc/sysctl.d there"),
+            );
             let is_line = (1..=SYSCTL_BYTES_MAX).contains(&value.len())
                 && value.bytes().all(|byte| matches!(byte, b' '..=b'~'));
             self.require(is_line, format_args!("a sysctl must be one line of 1 to {SYSCTL_BYTES_MAX} printable ASCII characters"));

@@ -886,7 +886,14 @@ impl Service {
         let constraints = constraints
             .filter(|value| value.to_line().replace([' ', '"'], "") != "node.platform.os==linux");
         self.constraints = constraints
-            .filter_map(|value| reader.problems.ok_or_report(parse_constraint(value)))
+            .filter_map(|value| {
+                let line = value.to_line().replace([' ', '"'], "");
+                if let Some(role @ ("manager" | "worker")) = line.strip_prefix("node.role==") {
+                    let message = format!("no node has the role {role} unless you assign it");
+                    reader.problems.warn(value, message);
+                }
+                reader.problems.ok_or_report(parse_constraint(value))
+            })
             .collect();
         self.settings.spread_labels = items(placement.get("preferences"))
             .iter()

@@ -804,6 +804,7 @@ configs: {ini: {content: text}}
             (r#""system":"p""#, r#""system":"bank""#, "another project"),
             (r#""name":"web""#, r#""name":"db""#, "does not match"),
             ("net.core.somaxconn", "net./../kernel/core_pattern", "not a network sysctl"),
+            ("net.core.somaxconn", "net.core.rmem_max", "whole node"),
             ("kernel.shmmax", "kernel.core_pattern", "not an IPC sysctl"),
             ("1.1.1.1", "::ffff:169.254.169.254", "link-local"),
             (r#""nfs""#, r#""proc""#, "nfs4 or cifs"),

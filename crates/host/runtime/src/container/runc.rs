@@ -54,6 +54,8 @@ pub(crate) enum RuncError {
     Run { program: PathBuf, source: io::Error },
     #[error("runc {subcommand} took longer than {} s", .limit.as_secs())]
     TimedOut { subcommand: &'static str, limit: Duration },
+    #[error("the container has no executable {0}; check the command and the entrypoint")]
+    NoExecutable(String),
     #[error("runc {subcommand} failed: {reason}")]
     Failed { subcommand: &'static str, reason: String },
 }
@@ -171,7 +173,16 @@ fn check_status(status: ExitStatus, subcommand: &'static str, log: &Path) -> Res
     let text = std::fs::read_to_string(log).unwrap_or_default();
     let message = last_error(&text).unwrap_or_else(|| status.to_string());
     let reason = message.trim_start_matches(&format!("runc {subcommand} failed: ")).to_owned();
-    Err(RuncError::Failed { subcommand, reason })
+    Err(match missing_executable(&reason) {
+        Some(name) => RuncError::NoExecutable(name.to_owned()),
+        None => RuncError::Failed { subcommand, reason },
+    })
+}
+
+/// Extracts the name from the message with which runc or crun rejects a container's command.
+fn missing_executable(message: &str) -> Option<&str> {
+    let (_, rest) = message.split_once("exec: \"").or(message.split_once("executable file `"))?;
+    rest.split(['"', '`']).next()
 }
 
 #[derive(Deserialize)]
@@ -730,6 +741,14 @@ mod tests {
             half a line"#;
         assert_eq!(last_error(log).as_deref(), Some("runc create failed: no such file"));
         assert_eq!(last_error(""), None);
+    }
+
+    #[test]
+    fn a_missing_executable_is_recognized_for_both_runtimes() {
+        let runc = r#"unable to start container process: exec: "web": executable file not found"#;
+        assert_eq!(missing_executable(runc), Some("web"));
+        assert_eq!(missing_executable("executable file `web` not found in $PATH"), Some("web"));
+        assert_eq!(missing_executable("mount /data: no such file or directory"), None);
     }
 
     #[test]

@@ -376,11 +376,7 @@ async fn an_invalid_image_and_a_missing_binary_are_reported() {
     pack_image(&mut packing, "web", &json!({}));
     let bundle = BundleId::plain(host.dir.store(&packing));
     let binary_error = host.start_error(bundle).await;
-    assert!(
-        binary_error.contains("/bin/nowhere")
-            && binary_error.to_lowercase().contains("no such file"),
-        "{binary_error}"
-    );
+    assert!(binary_error.contains("has no executable /bin/nowhere"), "{binary_error}");
     host.wait_for_cleanup().await;
 }
 
