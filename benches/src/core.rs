@@ -119,6 +119,7 @@ impl Owner {
             can_overlap: true,
             hardware: Default::default(),
             is_one_off: false,
+            has_anonymous_volumes: false,
             spread: Spread::default(),
         };
 

@@ -293,8 +293,15 @@ impl View {
                 Some((_, bundle)) if bundle.scale() > 0 => ServiceChange::Replace,
                 _ => ServiceChange::Create,
             };
+            if let Some(recreate) =
+                service.recreate.as_mut().filter(|recreate| recreate.release == 0)
+            {
+                recreate.release = number;
+                service.restart = number;
+            }
             apply.services.insert(name, service);
         }
+        self.restart_dependents(&mut apply)?;
 
         // A deployment inherits the remaining work of the unfinished one that it supersedes.
         let is_unfinished = current.is_some_and(|apply| apply.finished.is_none());
@@ -332,6 +339,26 @@ impl View {
         Ok(apply)
     }
 
+    /// Restarts the unchanged services that ask for it when the release replaces their dependency.
+    fn restart_dependents(&self, apply: &mut Apply) -> Result<(), AdmissionError> {
+        let replaced = apply.services.iter().filter(|(_, service)| {
+            service.change == ServiceChange::Replace || service.recreate.is_some()
+        });
+        let replaced = Vec::from_iter(replaced.map(|(name, _)| name.clone()));
+
+        for service in apply.services.values_mut().filter(|_| !apply.kind.is_operation()) {
+            let info = self.require_descriptor(service.release)?.service.iter();
+            if info.flat_map(|info| &info.restarts_with).any(|name| replaced.contains(name))
+                && !service.is_job
+                && service.scale() > 0
+                && self.bundles[&service.release].remaining_scale() > 0
+            {
+                service.restart = apply.number;
+            }
+        }
+        Ok(())
+    }
+
     pub(crate) fn next_release_number(&self, project: &SystemName, applies: &ApplyHistory) -> u64 {
         let last =
             applies.0.keys().last().max(self.projects.get(project).map(|state| &state.apply));
@@ -366,6 +393,7 @@ impl View {
                 replicas: if has_fixed_scale { bundle.scale() } else { previous.replicas },
                 is_stopped: previous.is_stopped && !is_running,
                 restart: 0,
+                recreate: None,
                 is_kept: true,
                 image: previous.image.clone().filter(|_| release == previous.release),
                 change: ServiceChange::Keep,
@@ -437,6 +465,7 @@ impl View {
                 is_scaled: scaled.is_scaled,
                 is_stopped: last.is_stopped,
                 restart: 0,
+                recreate: None,
                 plan,
                 replicas,
                 changes,

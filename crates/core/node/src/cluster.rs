@@ -16,8 +16,9 @@ use std::sync::Arc;
 
 use conduct_model::runtime::{ClaimedName, ComponentKind, Descriptor};
 use conduct_model::{
-    AccessRole, BundleId, Digest, InstanceId, NodeKey, RateLimit, RequestId, SecretId, SecretName,
-    SortedMap, SortedSet, System, SystemName, TimeSpan, TunnelEndpoint, VolumeId, WallTime,
+    AccessRole, BundleId, Digest, InstanceId, NodeKey, RateLimit, Replica, RequestId, SecretId,
+    SecretName, SortedMap, SortedSet, System, SystemName, TimeSpan, TunnelEndpoint, VolumeId,
+    WallTime,
 };
 use conduct_scheduler::{
     Apply, ApplyId, ApplyKind, ApplyResult, Assignment, Autoscaling, InstanceState, Moves, Offer,
@@ -162,6 +163,7 @@ pub(crate) struct ListedInstance {
     /// `db-primary`. A bit is set while the instance passes that check. See
     /// [`RuntimeEvent::Names`](conduct_model::runtime::RuntimeEvent::Names).
     pub passed_names: u8,
+    pub replica: Option<Replica>,
 }
 
 /// One page of the sorted list of archives that a node stores.
@@ -1053,6 +1055,10 @@ fn requirements(
         spread: bundle.spread.clone(),
         hardware: bundle.hardware.clone(),
         is_one_off: bundle.is_one_off,
+        has_anonymous_volumes: bundle
+            .service
+            .as_ref()
+            .is_some_and(|service| service.keeps_anonymous_volumes),
     }
 }
 
@@ -1218,7 +1224,12 @@ impl Cluster {
     pub(crate) fn set_assignment(&mut self, system: &SystemName, assignment: Arc<Assignment>) {
         self.mark_key_changed(&RecordKey::Assignment(system.clone()));
         let Assignment { rollouts, project, schedules, volumes, .. } = &*assignment;
-        if rollouts.is_empty() && project.is_none() && schedules.is_empty() && volumes.is_empty() {
+        if assignment.replicas().next().is_none()
+            && rollouts.is_empty()
+            && project.is_none()
+            && schedules.is_empty()
+            && volumes.is_empty()
+        {
             self.systems_with_controller_state.remove(system)
         } else {
             self.systems_with_controller_state.insert(system.clone())

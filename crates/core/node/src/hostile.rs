@@ -244,6 +244,7 @@ fn forged_instance(id: InstanceId, bundle: BundleId) -> ListedInstance {
     let address =
         conduct_model::runtime::Seed { host: [127, 0, 0, 1].into(), endpoints: SortedMap::new() };
     ListedInstance {
+        replica: None,
         scheduled: ReportedInstance {
             id,
             bundle,

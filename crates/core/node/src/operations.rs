@@ -17,7 +17,7 @@ pub enum ProjectChange {
     Stop(Vec<String>),
     /// A completed job or a service without replicas starts only if it is named.
     Start(Vec<String>),
-    /// Like `Start`, but also replaces running instances.
+    /// Like `Start`, but also restarts running containers.
     Restart(Vec<String>),
 }
 

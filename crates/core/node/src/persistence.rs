@@ -12,8 +12,8 @@ use bytes::Bytes;
 use conduct_membership::{AfterWrite as MembershipAfterWrite, DiskKey, DiskRecord};
 use conduct_model::runtime::Seed;
 use conduct_model::{
-    BundleId, Digest, InstanceId, NodeKey, RequestId, SortedMap, SortedSet, SystemName, Time,
-    TimeSpan, VolumeEpoch, VolumeName, WallTime,
+    BundleId, Digest, InstanceId, NodeKey, Replica, RequestId, SortedMap, SortedSet, SystemName,
+    Time, TimeSpan, VolumeEpoch, VolumeName, WallTime,
 };
 use conduct_scheduler::{
     ApplyId, PromisesStored, ReportedInstance, Requirements, StoredPromises, Version,
@@ -370,6 +370,7 @@ pub(crate) struct InstanceRecord {
     pub(crate) address: Option<Ipv4Addr>,
     /// The release whose new secret values the instance was started with, if any.
     pub(crate) secrets_release: Option<ApplyId>,
+    pub(crate) replica: Option<Replica>,
 }
 
 /// The persisted record of a change that a client requested through this node.

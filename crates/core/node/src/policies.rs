@@ -9,8 +9,8 @@ use conduct_model::{
     RateLimit, SortedMap, SystemName, WallTime, display_name, service_bundle_name,
 };
 use conduct_scheduler::{
-    Apply, ApplyKind, ApplyResult, Autoscaling, ProjectService, Schedule, ScheduleControl,
-    ServiceChange,
+    Apply, ApplyKind, ApplyResult, Autoscaling, ProjectService, Recreate, Schedule,
+    ScheduleControl, ServiceChange,
 };
 
 #[derive(Clone, PartialEq, Eq, Debug, Default)]
@@ -101,6 +101,7 @@ pub(crate) fn admit(apply: &mut Apply, current: Option<&Apply>) -> Result<(), St
                 if replaced.contains(parent) && service.change == ServiceChange::Keep =>
             {
                 service.restart = apply.number;
+                service.recreate = Some(Recreate { release: apply.number, renews_volumes: true });
                 service.change = ServiceChange::Retry;
             }
             // A step that a rollback skipped waits for the next version of its service.

@@ -8,7 +8,7 @@ use conduct_model::runtime::{
     ClaimedName, ComponentKind, Descriptor, Ports, ReplicationState, SyncState,
 };
 use conduct_model::{
-    BundleId, Generation, InstanceId, NodeKey, Now, Resources, Restart, Roles, SortedMap,
+    BundleId, Generation, InstanceId, NodeKey, Now, Replica, Resources, Restart, Roles, SortedMap,
     SortedSet, Subnet, SystemName, Time, TunnelEndpoint, Uid, VolumeId, WallTime,
 };
 use conduct_scheduler::{
@@ -47,6 +47,8 @@ pub struct View {
     /// Progress of each project's current or most recent deployment. Deployment requests and
     /// results are in `objects`.
     pub projects: SortedMap<SystemName, Project>,
+    /// The assignments of the systems that have replicas or other controller state.
+    pub assignments: SortedMap<SystemName, Arc<Assignment>>,
     /// The owner that wrote each project's latest assignment.
     pub project_owners: SortedMap<SystemName, NodeKey>,
     /// Run history of each schedule, keyed by `SYSTEM/NAME`.
@@ -526,6 +528,7 @@ pub struct InstanceView {
     /// instance passes that check. See
     /// [`RuntimeEvent::Names`](conduct_model::runtime::RuntimeEvent::Names).
     pub passed_names: u8,
+    pub replica: Option<Replica>,
     pub endpoints: SortedMap<String, Ports>,
 }
 
@@ -648,6 +651,10 @@ impl Node {
             project_owners: (assignments.iter())
                 .filter(|(_, assignment)| assignment.project.is_some())
                 .map(|&(system, assignment)| (system.clone(), assignment.version.epoch.owner))
+                .collect(),
+            assignments: assignments
+                .iter()
+                .map(|&(system, assignment)| (system.clone(), Arc::clone(assignment)))
                 .collect(),
             projects: (assignments.iter())
                 .filter_map(|&(system, assignment)| {
@@ -891,6 +898,7 @@ impl Node {
             state: instance.scheduled.state.clone(),
             active: instance.is_ready() && self.shared.is_routable(&node),
             passed_names: instance.passed_names,
+            replica: instance.replica,
             endpoints: endpoints.collect(),
         }
     }

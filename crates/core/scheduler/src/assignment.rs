@@ -10,9 +10,9 @@ use std::sync::Arc;
 pub use conduct_model::runtime::ApplyId;
 use conduct_model::runtime::{ComponentKind, Hardware, SyncState};
 use conduct_model::{
-    BundleId, Constraint, Digest, InstanceId, NodeKey, RequestCounts, RequestId, Resources,
-    Restart, Roles, RolloutPlan, SecretName, SortedMap, SortedSet, Spread, Strategy, System,
-    TimeSpan, VolumeEpoch, VolumeName, VolumeUse, WallTime,
+    BundleId, Constraint, Digest, InstanceId, NodeKey, Replica, RequestCounts, RequestId,
+    Resources, Restart, Roles, RolloutPlan, SecretName, SortedMap, SortedSet, Spread, Strategy,
+    System, TimeSpan, VolumeEpoch, VolumeName, VolumeUse, WallTime,
 };
 use serde::{Deserialize, Serialize};
 
@@ -62,6 +62,8 @@ pub struct Requirements {
     pub service: Option<Arc<str>>,
     pub hardware: Hardware,
     pub is_one_off: bool,
+    /// Whether a replica must stay on its node to keep its anonymous volumes.
+    pub has_anonymous_volumes: bool,
 }
 
 /// A set of node capabilities ([`ComponentKind`]s), such as container runtimes.
@@ -141,6 +143,29 @@ pub struct Assignment {
     pub unconfirmed: Vec<InstanceId>,
     /// Deployment state. Set from the first deployment until the project is removed.
     pub project: Option<Project>,
+    /// The replicas that have no instance, keyed by service name and sorted by number.
+    pub idle_replicas: SortedMap<String, Vec<IdleReplica>>,
+}
+
+/// What a replica's last instance has left behind.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct IdleReplica {
+    pub replica: Replica,
+    pub node: NodeKey,
+    /// Hash of the instance's bundle ID.
+    pub spec: u64,
+    pub slot: u32,
+    /// Whether the instance had anonymous volumes.
+    pub has_volumes: bool,
+}
+
+/// A request to replace a service's containers instead of restarting them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Recreate {
+    /// Number of the release that made the request. Set when that release is admitted.
+    pub release: u64,
+    /// Whether to replace the anonymous volumes too.
+    pub renews_volumes: bool,
 }
 
 /// Progress of a project's current or most recent deployment, and the replica counts set by
@@ -277,6 +302,7 @@ pub struct PlannedRelease {
     pub is_restarted: bool,
     /// The last restart request that was carried out (`ProjectService::restart`).
     pub restart: u64,
+    pub recreate: Option<Recreate>,
     pub progress: Progress,
     /// Number of failed attempts to roll back to this release.
     pub failed_rollbacks: u8,
@@ -621,6 +647,7 @@ pub struct AssignedInstance {
     /// Whether the instance is being replaced by one on another node. If so, it does not count
     /// toward the desired replicas, and stops once enough other instances are ready.
     pub moving: bool,
+    pub replica: Option<Replica>,
 }
 
 /// Lifecycle phase of an instance, as decided by the owner.
@@ -815,6 +842,7 @@ impl Requirements {
             can_overlap: true,
             hardware: Hardware::default(),
             is_one_off: false,
+            has_anonymous_volumes: false,
             spread: Spread::default(),
         }
     }
@@ -948,6 +976,7 @@ impl PlannedRelease {
             secrets_release: None,
             is_restarted: false,
             restart: 0,
+            recreate: None,
             progress: Progress::Waiting,
             failed_rollbacks: 0,
         }
@@ -1260,6 +1289,7 @@ impl Assignment {
             stranded: Vec::new(),
             unconfirmed: Vec::new(),
             project: None,
+            idle_replicas: SortedMap::new(),
         }
     }
 
@@ -1350,6 +1380,7 @@ impl Assignment {
             .map(|bundle| BundleAssignment::OVERHEAD_SLOTS + bundle.slots.len())
             .chain(runs)
             .chain([self.stranded.len()])
+            .chain(self.idle_replicas.values().map(|idle| idle.len().div_ceil(2)))
             .chain(self.quota.as_ref().map(QuotaState::size_in_slots))
             .chain(self.project.as_ref().map(Project::size_in_slots))
             .chain(
@@ -1375,6 +1406,27 @@ impl Assignment {
     /// Returns all assigned instances with their slot IDs.
     pub fn instances(&self) -> impl Iterator<Item = (SlotId, &AssignedInstance)> {
         self.slots().filter_map(|(id, slot)| Some((id, slot.assigned()?)))
+    }
+
+    /// Returns the instances of all releases of a service.
+    pub(crate) fn replicas_of(
+        &self,
+        desired: &DesiredState,
+        service: &str,
+    ) -> impl Iterator<Item = (SlotId, &AssignedInstance, Replica)> {
+        self.instances().filter_map(move |(id, assigned)| {
+            let replica = assigned.replica?;
+            (desired.get(&id.bundle)?.requirements.service()? == service)
+                .then_some((id, assigned, replica))
+        })
+    }
+
+    /// Returns every replica whose files the nodes must keep.
+    pub fn replicas(&self) -> impl Iterator<Item = Replica> {
+        let stranded = self.stranded.iter().map(|stranded| &stranded.assigned);
+        let live = self.instances().map(|(_, assigned)| assigned).chain(stranded);
+        let idle = self.idle_replicas.values().flatten().map(|last| last.replica);
+        live.filter_map(|assigned| assigned.replica).chain(idle)
     }
 
     pub fn find(&self, instance: InstanceId) -> Option<(SlotId, &AssignedInstance)> {
@@ -1476,6 +1528,10 @@ impl Prng {
 /// Returns a 64-bit hash of a node key. The key is already a digest, so a prefix is enough.
 pub(crate) fn node_hash(node: &NodeKey) -> u64 {
     digest_prefix(node.digest())
+}
+
+pub(crate) fn bundle_hash(bundle: BundleId) -> u64 {
+    digest_prefix(&bundle.bundle) ^ mix(bundle.configuration.as_ref().map_or(0, digest_prefix))
 }
 
 pub(crate) fn digest_prefix(digest: &Digest) -> u64 {

@@ -6,8 +6,8 @@ use std::sync::Arc;
 
 use conduct_model::runtime::{ComponentKind, Disk, ReplicationState, Seed};
 use conduct_model::{
-    BundleId, Constraint, InstanceId, NodeKey, Resources, Roles, SortedMap, SortedSet, SystemName,
-    Time, TimeSpan, VolumeCopy, VolumeEpoch, VolumeId, VolumeName,
+    BundleId, Constraint, InstanceId, NodeKey, Replica, Resources, Roles, SortedMap, SortedSet,
+    SystemName, Time, TimeSpan, VolumeCopy, VolumeEpoch, VolumeId, VolumeName,
 };
 use serde::{Deserialize, Serialize};
 
@@ -294,6 +294,7 @@ pub enum Action {
         requirements: Arc<Requirements>,
         /// The exact volume copies that the instance must use.
         volumes: SortedMap<VolumeName, VolumeEpoch>,
+        replica: Option<Replica>,
     },
     /// Start the process of an instance that holds the start gate.
     Start {

@@ -32,6 +32,7 @@ mod cluster_view;
 mod controllers;
 mod explain;
 mod gate;
+mod identity;
 mod orders;
 mod ownership;
 mod placement;
@@ -46,10 +47,10 @@ mod volume_access;
 pub use assignment::{
     ApplyFailure, ApplyId, ApplyResult, ApplyStage, AssignedInstance, Assignment,
     AutoscaleDecision, Cause, ComponentKinds, DesiredBundle, DesiredState, Epoch, Location,
-    Operation, OperationKind, Phase, PlannedRelease, Progress, Project, ProjectStep, Requirements,
-    Rollout, RolloutFailure, RolloutRequest, RolloutResult, Run, RunState, Runs, ServiceFailure,
-    Slot, SlotContent, SlotId, Stage, StopReason, Switchover, Termination, Verdict, Version,
-    Volume, VolumeDecision, VolumeFailure, VolumeReplica, Watch,
+    Operation, OperationKind, Phase, PlannedRelease, Progress, Project, ProjectStep, Recreate,
+    Requirements, Rollout, RolloutFailure, RolloutRequest, RolloutResult, Run, RunState, Runs,
+    ServiceFailure, Slot, SlotContent, SlotId, Stage, StopReason, Switchover, Termination, Verdict,
+    Version, Volume, VolumeDecision, VolumeFailure, VolumeReplica, Watch,
 };
 pub use backoff::{EARLY_EXIT_THRESHOLD, restart_delay};
 pub use cluster_view::{

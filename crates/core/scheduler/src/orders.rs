@@ -151,7 +151,8 @@ fn build_action(
         OrderKind::Prepare => {
             let requirements = slots.desired.get(&id.bundle)?.requirements.clone();
             let volumes = current_epochs(&slots.assignment, &requirements);
-            Action::Prepare { bundle: id.bundle, requirements, volumes }
+            let replica = slots.assignment.slot(id)?.assigned()?.replica;
+            Action::Prepare { bundle: id.bundle, requirements, volumes, replica }
         }
         OrderKind::Start { prepared_at } => Action::Start {
             prepared_at,

@@ -15,7 +15,7 @@ use conduct_model::{
 
 use crate::assignment::{
     AssignedInstance, Assignment, DesiredBundle, DesiredState, Phase, Requirements, Rollout,
-    SlotId, digest_prefix, mix,
+    SlotId, bundle_hash, mix,
 };
 use crate::cluster_view::{
     ClosedReason, ClusterView, InstanceState, LOAD_MAX, Node, NodeStatus, Rejection,
@@ -360,6 +360,7 @@ pub(crate) fn can_move(
     assigned.phase == Phase::Running
         && !assigned.moving
         && !desired.requirements.exclusive
+        && !desired.requirements.has_anonymous_volumes
         && desired.requirements.restart != Restart::Never
         && desired.affinity.is_none()
         && assignment.rollouts.iter().all(Rollout::is_finished)
@@ -656,7 +657,5 @@ pub(crate) fn must_stay(
 }
 
 fn slot_hash(slot: &SlotId) -> u64 {
-    let configuration = slot.bundle.configuration.as_ref().map_or(0, digest_prefix);
-    let bundle = digest_prefix(&slot.bundle.bundle) ^ mix(configuration);
-    mix(bundle ^ mix(u64::from(slot.number)))
+    mix(bundle_hash(slot.bundle) ^ mix(u64::from(slot.number)))
 }

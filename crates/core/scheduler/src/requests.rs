@@ -9,7 +9,7 @@ use conduct_model::{
 use serde::{Deserialize, Serialize};
 
 use crate::assignment::{
-    ApplyFailure, ApplyId, ApplyResult, RolloutRequest, RolloutResult, Verdict,
+    ApplyFailure, ApplyId, ApplyResult, Recreate, RolloutRequest, RolloutResult, Verdict,
 };
 use crate::placement::Moves;
 
@@ -114,6 +114,7 @@ pub struct ProjectService {
     /// Number of the release that asked to restart the service or rerun the job, or 0. A release
     /// that inherits the request does not repeat it.
     pub restart: u64,
+    pub recreate: Option<Recreate>,
     /// Whether the service is a job that must complete before its dependents start.
     pub is_job: bool,
     /// Whether the deployment leaves the service untouched. If so, `release` and `replicas` only

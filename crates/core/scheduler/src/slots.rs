@@ -8,13 +8,13 @@ use std::mem::take;
 use std::sync::Arc;
 
 use conduct_model::{
-    BundleId, Digest, InstanceId, NodeKey, Restart, SortedMap, SortedSet, SystemName, Time,
-    TimeSpan, VolumeName,
+    BundleId, Digest, InstanceId, NodeKey, Replica, Restart, SortedMap, SortedSet, SystemName,
+    Time, TimeSpan, VolumeName,
 };
 
 use crate::assignment::{
-    AssignedInstance, Assignment, BundleAssignment, DesiredState, Epoch, Phase, Slot, SlotContent,
-    SlotId, StopReason, Version, mix, node_hash,
+    AssignedInstance, Assignment, BundleAssignment, DesiredState, Epoch, IdleReplica, Phase, Slot,
+    SlotContent, SlotId, StopReason, Version, bundle_hash, mix, node_hash,
 };
 use crate::backoff::CrashLoops;
 use crate::cluster_view::Rejection;
@@ -250,6 +250,7 @@ impl Slots {
         self.assignment.bundles.retain(|bundle, assigned| {
             !assigned.is_empty() && (desired.contains_key(bundle) || !assigned.slots.is_empty())
         });
+        self.assignment.idle_replicas.retain(|_, idle| !idle.is_empty());
         self.assignment.unconfirmed = self
             .confirmed_instances
             .difference(&self.assignment.desired_instances())
@@ -348,11 +349,18 @@ impl Slots {
 
     // Slot mutations.
 
-    pub(crate) fn place(&mut self, id: SlotId, instance: InstanceId, node: NodeKey) {
+    pub(crate) fn place(
+        &mut self,
+        id: SlotId,
+        instance: InstanceId,
+        node: NodeKey,
+        replica: Option<Replica>,
+    ) {
+        self.occupy_replica(id.bundle, replica);
         self.highest_since = self.highest_since.saturating_add(1);
         let phase = Phase::Pending;
         let since = self.highest_since;
-        let assigned = AssignedInstance { node, instance, phase, since, moving: false };
+        let assigned = AssignedInstance { node, instance, phase, since, moving: false, replica };
         let early_exits = self.assignment.slot(id).map_or(0, |slot| slot.early_exits);
         let slot = Slot { content: SlotContent::Assigned(assigned), early_exits };
         self.bundle_mut(id.bundle).slots.insert(id.number, slot);
@@ -363,6 +371,7 @@ impl Slots {
     /// Adds an instance back to the project's placement record. Used when a node that was declared
     /// down returns with the instance still running.
     pub(crate) fn reinstate(&mut self, bundle: BundleId, assigned: AssignedInstance) {
+        self.occupy_replica(bundle, assigned.replica);
         let is_job = self.restart_policy(bundle) == Restart::Never;
         let BundleAssignment { slots, last_failure, .. } = self.bundle_mut(bundle);
         // Jobs are not replaced, so this one was marked as completed when its node went down.
@@ -430,6 +439,7 @@ impl Slots {
     }
 
     pub(crate) fn complete(&mut self, id: SlotId, assigned: &AssignedInstance) {
+        self.vacate_replica(id);
         if assigned.moving || !self.desired.contains_key(&id.bundle) {
             self.remove_slot(id);
         } else if let Some(slot) = self.slot_mut(id) {
@@ -440,6 +450,7 @@ impl Slots {
 
     /// Empties the slot. Its next instance is placed after `delay`.
     pub(crate) fn empty_slot(&mut self, id: SlotId, last_node: NodeKey, delay: TimeSpan) {
+        self.vacate_replica(id);
         let restart_at = self.now + delay;
         self.memory.insert(id, SlotMemory { restart_at, ..SlotMemory::default() });
         if let Some(slot) = self.slot_mut(id) {
@@ -448,9 +459,59 @@ impl Slots {
     }
 
     pub(crate) fn remove_slot(&mut self, id: SlotId) {
+        self.vacate_replica(id);
         self.memory.remove(&id);
         if self.assignment.slot(id).is_some() {
             self.bundle_mut(id.bundle).slots.remove(&id.number);
+        }
+    }
+
+    fn occupy_replica(&mut self, bundle: BundleId, replica: Option<Replica>) {
+        let service = self.desired.get(&bundle).and_then(|desired| desired.requirements.service());
+        if let Some((service, replica)) = service.zip(replica)
+            && let Some(idle) = self.assignment.idle_replicas.get_mut(service)
+        {
+            idle.retain(|last| last.replica.number != replica.number);
+        }
+    }
+
+    /// Remembers the replica of an instance that leaves its slot, unless it has been replaced.
+    fn vacate_replica(&mut self, id: SlotId) {
+        let Some(own) = self.desired.get(&id.bundle).map(|desired| &desired.requirements) else {
+            return;
+        };
+        let assigned = self.assignment.slot(id).and_then(Slot::assigned);
+        let left = assigned.and_then(|assigned| Some((assigned.replica?, assigned.node)));
+        let Some((service, (replica, node))) = own.service().zip(left) else { return };
+        if self
+            .assignment
+            .replicas_of(&self.desired, service)
+            .any(|(slot, _, other)| slot != id && other.number == replica.number)
+        {
+            return;
+        }
+
+        let idle = self.assignment.idle_replicas.entry(service.to_owned()).or_default();
+        if let Err(index) = idle.binary_search_by_key(&replica.number, |last| last.replica.number) {
+            let spec = bundle_hash(id.bundle);
+            let has_volumes = own.has_anonymous_volumes;
+            idle.insert(index, IdleReplica { replica, node, spec, slot: id.number, has_volumes });
+        }
+    }
+
+    /// Forgets the replicas of all other services, so that a later service with the same name
+    /// inherits nothing, not even from an instance that has yet to exit.
+    pub(crate) fn retain_replicas(&mut self, is_kept: impl Fn(&str) -> bool) {
+        self.assignment.idle_replicas.retain(|service, _| is_kept(service));
+        for (bundle, entry) in &mut self.assignment.bundles {
+            let service = self.desired.get(bundle).and_then(|own| own.requirements.service());
+            for slot in entry.slots.values_mut().filter(|_| !service.is_some_and(&is_kept)) {
+                if let SlotContent::Assigned(assigned) = &mut slot.content
+                    && assigned.is_stopping()
+                {
+                    assigned.replica = None;
+                }
+            }
         }
     }
 

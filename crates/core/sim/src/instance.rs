@@ -4,7 +4,7 @@ use std::ops::Range;
 use std::sync::Arc;
 
 use conduct_model::runtime::{Adopted, Descriptor, Exit, ExitStatus, Ports};
-use conduct_model::{BundleId, RequestId, SortedMap, Time, VolumeCopy};
+use conduct_model::{BundleId, Replica, RequestId, SortedMap, Time, VolumeCopy};
 
 use crate::time::{PerMillion, SimRng, SimTime, millis};
 
@@ -145,6 +145,7 @@ pub struct Instance {
     pub(crate) is_outdated: bool,
     /// The version of its first secret that the instance was started with.
     pub secret: Option<RequestId>,
+    pub replica: Option<Replica>,
     /// Time at which the node's disk lost the instance's record or reverted it to an older version.
     pub(crate) record_lost_at: Option<SimTime>,
     /// Time at which the instance was sent SIGTERM.
@@ -192,6 +193,7 @@ impl Instance {
             is_ready_known: false,
             is_outdated: false,
             secret: None,
+            replica: None,
             record_lost_at: None,
             stopping_since: None,
             exited_at: None,

@@ -122,6 +122,7 @@ impl World {
                 is_scaled: false,
                 is_stopped: false,
                 restart: 0,
+                recreate: None,
                 plan: RolloutPlan {
                     deadline: DEADLINE,
                     monitor: TimeSpan::millis(500),

@@ -28,7 +28,7 @@ const SIGTERM: i32 = 15;
 impl World {
     pub(crate) fn execute_runtime_order(&mut self, node: usize, order: RuntimeOrder) {
         match order {
-            RuntimeOrder::Prepare { instance: id, bundle, descriptor, volumes } => {
+            RuntimeOrder::Prepare { instance: id, bundle, descriptor, volumes, replica } => {
                 let generation = self.machines[node].generation;
                 let system = &descriptor.system.name;
                 let copy = |(name, epoch)| VolumeCopy {
@@ -36,8 +36,11 @@ impl World {
                     epoch,
                 };
                 let volumes = volumes.into_iter().map(copy).collect();
-                let instance =
-                    Instance { volumes, ..Instance::new(node, bundle, descriptor, generation) };
+                let instance = Instance {
+                    volumes,
+                    replica,
+                    ..Instance::new(node, bundle, descriptor, generation)
+                };
                 self.prepare(node, id, instance);
             }
             RuntimeOrder::Volume(order) => self.execute_volume_order(node, order),

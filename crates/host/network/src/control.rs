@@ -267,7 +267,7 @@ impl Network {
             address,
             host_name: host_name(
                 start.descriptor.service().unwrap_or(&start.descriptor.name),
-                start.instance,
+                start.replica.map_or(start.instance, |replica| replica.container),
             ),
             ports: ports.collect(),
             sysctls: descriptor.networking.sysctls.clone(),

@@ -111,6 +111,7 @@ fn run_command(runtime: &Runtime, line: &str) -> Result<(), Box<dyn std::error::
             let descriptor =
                 Arc::new(admission::admit_bundle(state, bundle).ok_or("no such bundle")?);
             runtime.order(RuntimeOrder::Prepare {
+                replica: None,
                 volumes: conduct_model::SortedMap::new(),
                 instance,
                 bundle,
@@ -118,6 +119,7 @@ fn run_command(runtime: &Runtime, line: &str) -> Result<(), Box<dyn std::error::
             });
             runtime.order(RuntimeOrder::Start(Box::new(StartInstance {
                 secrets_release: None,
+                replica: None,
                 volumes: conduct_model::SortedMap::new(),
                 instance,
                 bundle,

@@ -166,6 +166,9 @@ pub struct Execution {
     pub is_active: bool,
     /// Instance ID.
     pub instance: String,
+    /// Replica number within a project's service, starting at 1. A replacement inherits it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub replica: Option<u32>,
     /// Node key that identifies the node on which the instance runs.
     pub node: String,
     /// Instance state: `starting`, `running`, `unhealthy` or `stopping`.

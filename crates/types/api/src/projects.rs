@@ -54,6 +54,10 @@ pub struct ServiceApply {
     pub changes: Vec<String>,
     /// Whether to stop each old instance before starting its replacement.
     pub stops_first: bool,
+    /// Whether to replace the containers even if the service is unchanged.
+    pub recreates: bool,
+    /// Like `recreates`, but also replaces the anonymous volumes.
+    pub renews_anonymous_volumes: bool,
     /// Number of instances to replace at a time. Defaults to 1.
     pub parallelism: Option<u32>,
     /// How long a new instance must stay ready before it counts as available.
@@ -92,7 +96,7 @@ pub enum ProjectChange {
     },
     /// A completed job or a service without replicas starts only if it is listed.
     Start { services: Vec<String> },
-    /// Like `start`, but also replaces running instances.
+    /// Like `start`, but also restarts running containers.
     #[serde(rename_all = "camelCase")]
     Restart {
         services: Vec<String>,
@@ -141,6 +145,12 @@ pub struct ProjectService {
     pub problem: Option<String>,
     pub is_job: bool,
     pub depends_on: Vec<String>,
+    /// The dependencies whose restart or update also restarts this service.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub restarts_with: Vec<String>,
+    /// Whether the replicas have anonymous volumes that stay on their nodes.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_anonymous_volumes: bool,
     /// Images of the sidecars, keyed by service name. Sidecars run inside this service's instances
     /// and share their network namespace.
     #[serde(skip_serializing_if = "SortedMap::is_empty")]

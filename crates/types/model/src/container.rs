@@ -8,7 +8,21 @@ use serde::{Deserialize, Serialize};
 
 use crate::choices::{Capability, Confinement, Namespace, Propagation, Ulimit};
 use crate::names::{Hostname, MountPoint, SecretName, VolumeName};
-use crate::{SortedMap, SortedSet, TimeSpan};
+use crate::{InstanceId, SortedMap, SortedSet, TimeSpan};
+
+/// The identity that an instance of a project's service passes on to its replacement. The container
+/// and the volumes are each named after the first instance that used them.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Replica {
+    /// Starts at 1. An instance shares it with its replacement while both run.
+    pub number: u32,
+    /// Selects the hostname and the writable layer. Only a restart on the same node keeps it.
+    pub container: InstanceId,
+    /// Selects the anonymous volumes.
+    pub volumes: InstanceId,
+    /// Number of the release whose request to recreate the container this instance fulfills, or 0.
+    pub recreated_by: u64,
+}
 
 /// Container settings that override the image. The defaults match Docker's. Variables in these
 /// values are not expanded.
@@ -179,7 +193,7 @@ pub enum Mount {
         /// Whether to skip populating an empty volume from the image.
         no_copy: bool,
     },
-    /// An anonymous volume, initialized from the image and deleted with the instance.
+    /// An anonymous volume, initialized from the image.
     Private,
     Remote(RemoteMount),
 }

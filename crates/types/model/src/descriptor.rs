@@ -124,6 +124,11 @@ pub struct ServiceInfo {
     pub image: Option<String>,
     /// The image of each sidecar, keyed by service name.
     pub sidecars: SortedMap<String, String>,
+    /// Whether there are anonymous volumes that a replica passes on to its next container. Otherwise
+    /// each container has its own.
+    pub keeps_anonymous_volumes: bool,
+    /// The dependencies whose restart or update also restarts this service.
+    pub restarts_with: Vec<String>,
 }
 
 impl ServiceInfo {
@@ -217,8 +222,13 @@ impl ServiceSpec {
         };
 
         !self.exclusive
+            && !self.keeps_anonymous_volumes()
             && self.remote_volumes.is_empty()
             && !self.components.values().any(conflicts)
+    }
+
+    pub fn keeps_anonymous_volumes(&self) -> bool {
+        self.service.as_ref().is_some_and(|service| service.keeps_anonymous_volumes)
     }
 
     pub const MAX_PER_NODE_DEFAULT: NonZeroU32 = NonZeroU32::MIN;

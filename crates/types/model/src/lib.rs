@@ -37,7 +37,7 @@ pub use choices::{
 pub use collections::{SortedMap, SortedSet};
 pub use container::{
     Container, Device, HealthChecks, Hook, HostMount, LimitPair, Mount, Probe, ProbeTest,
-    RemoteMount, SeccompProfile, SeccompRule,
+    RemoteMount, Replica, SeccompProfile, SeccompRule,
 };
 pub use descriptor::{
     Annotation, Annotations, CommandWordError, Component, Endpoint, METRICS_ENDPOINT, Part,

@@ -81,6 +81,7 @@ impl LocalInstances {
                 volumes: current_epochs(assignment, &known.requirements),
                 address: None,
                 secrets_release: assignment.secrets_release(slot.bundle),
+                replica: assigned.replica,
                 instance: ReportedInstance {
                     id,
                     bundle: slot.bundle,

@@ -307,6 +307,7 @@ impl LocalInstances {
                 is_check_failing: local.is_check_failing,
                 address: local.record.address,
                 passed_names: local.passed_names,
+                replica: local.record.replica,
             }
         })
     }
@@ -503,7 +504,7 @@ impl LocalInstances {
         local.accept_version(version);
         let Some(existing) = self.instances.get_mut(&instance) else {
             return match action {
-                Action::Prepare { bundle, requirements, volumes } => {
+                Action::Prepare { bundle, requirements, volumes, replica } => {
                     let state = InstanceState::Preparing;
                     let revision = Revision::default();
                     let id = instance;
@@ -526,6 +527,7 @@ impl LocalInstances {
                             volumes,
                             address: None,
                             secrets_release: None,
+                            replica,
                         },
                     );
                 }
@@ -742,7 +744,13 @@ impl LocalInstances {
             let volumes = local.record.volumes.clone();
             return send_order(
                 shared,
-                RuntimeOrder::Prepare { instance, bundle, descriptor, volumes },
+                RuntimeOrder::Prepare {
+                    instance,
+                    bundle,
+                    descriptor,
+                    replica: local.record.replica,
+                    volumes,
+                },
             );
         }
 
@@ -795,6 +803,7 @@ impl LocalInstances {
         local.started_at = Some(now);
         let bundle = local.bundle();
         let secrets_release = local.record.secrets_release;
+        let replica = local.record.replica;
         let volumes = local.record.volumes.clone();
         let lease = if local.record.requirements.keeps_running {
             None
@@ -808,8 +817,16 @@ impl LocalInstances {
 
         let starting = EventKind::Starting { seeds: seeds.len() as u32 };
         shared.publish_about((bundle, instance), starting);
-        let start =
-            StartInstance { instance, bundle, descriptor, seeds, lease, volumes, secrets_release };
+        let start = StartInstance {
+            instance,
+            bundle,
+            descriptor,
+            replica,
+            seeds,
+            lease,
+            volumes,
+            secrets_release,
+        };
         send_order(shared, RuntimeOrder::Start(Box::new(start)));
     }
 

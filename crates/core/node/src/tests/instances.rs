@@ -104,6 +104,7 @@ impl Host {
                 can_overlap: true,
                 hardware: Default::default(),
                 is_one_off: false,
+                has_anonymous_volumes: false,
                 spread: conduct_model::Spread::default(),
                 volumes: Vec::new(),
             },
@@ -227,7 +228,12 @@ impl Host {
         self.order(
             version,
             instance,
-            Action::Prepare { bundle: web(), requirements, volumes: SortedMap::new() },
+            Action::Prepare {
+                bundle: web(),
+                replica: None,
+                requirements,
+                volumes: SortedMap::new(),
+            },
         );
     }
 
@@ -314,6 +320,7 @@ fn assignment(sequence: u64, assigned: &[(InstanceId, Phase)]) -> Assignment {
     let mut assignment = Assignment::empty(version(sequence));
     for (number, (instance, phase)) in (0..).zip(assigned) {
         let content = SlotContent::Assigned(AssignedInstance {
+            replica: None,
             node: key(1),
             instance: *instance,
             phase: *phase,

@@ -52,6 +52,7 @@ impl Driver {
             is_scaled: false,
             is_stopped: false,
             restart: 0,
+            recreate: None,
             plan: RolloutPlan::default(),
             image: None,
             change: ServiceChange::Create,

@@ -21,7 +21,7 @@ use conduct_model::{
 use super::interface::{Controller, Effect, Notification};
 use crate::assignment::{
     ApplyFailure, ApplyId, ApplyResult, ApplyStage, AssignedInstance, BundleAssignment,
-    DesiredBundle, Phase, PlannedRelease, Progress, Project, ProjectStep, Requirements,
+    DesiredBundle, Phase, PlannedRelease, Progress, Project, ProjectStep, Recreate, Requirements,
     RolloutFailure, RolloutRequest, RolloutResult, ServiceFailure, SlotContent, Stage, Version,
 };
 use crate::backoff::EARLY_EXIT_THRESHOLD;
@@ -66,6 +66,7 @@ struct Goal {
     is_scaled: bool,
     is_stopped: bool,
     restart: u64,
+    recreate: Option<Recreate>,
     plan: RolloutPlan,
     /// The canary or blue-green plan, if it applies to this deployment.
     staged_plan: Option<RolloutPlan>,
@@ -540,6 +541,7 @@ impl Projects {
                 is_scaled: false,
                 is_stopped: false,
                 restart: 0,
+                recreate: None,
                 // A release that has served before needs only a short monitoring period.
                 plan: RolloutPlan {
                     monitor: RolloutPlan::default().monitor.min(plan.monitor),
@@ -580,6 +582,7 @@ impl Projects {
                     is_scaled: spec.change == ServiceChange::Scale,
                     is_stopped: spec.is_stopped,
                     restart: spec.restart,
+                    recreate: spec.recreate,
                     plan: spec.plan.clone(),
                 };
                 if !slots.requested.contains_key(&spec.release) {
@@ -747,6 +750,13 @@ impl Projects {
         {
             let had_served = project(slots).has_served;
             project(slots).has_served = goals.iter().any(|goal| had_served || !goal.is_stopped);
+        }
+        if let Some(apply) =
+            self.current_request(slots).filter(|_| result == ApplyResult::Succeeded)
+        {
+            slots.retain_replicas(|name| {
+                apply.services.get(name).is_some_and(|spec| spec.replicas > 0)
+            });
         }
         project(slots).commits_secrets = project(slots).stage == ApplyStage::Applying;
         self.set_stage(slots, ApplyStage::Ended(result));
@@ -1089,7 +1099,8 @@ fn deploy_service(slots: &mut Slots, cluster: &ClusterView, goal: &Goal, secrets
     switch_secrets(slots, release, secrets);
     let progress = match to_replace {
         Some(old) => {
-            start_step(slots, goal, old);
+            let is_in_place = old == release && is_restart_due && goal.recreate.is_none();
+            start_step(slots, goal, old, is_in_place);
             Progress::Replacing
         }
         // A deployment does not wait for the runs of a cron job.
@@ -1105,6 +1116,7 @@ fn deploy_service(slots: &mut Slots, cluster: &ClusterView, goal: &Goal, secrets
     planned.progress = progress;
     planned.is_restarted |= needs_restart;
     planned.restart = goal.restart;
+    planned.recreate = goal.recreate;
 }
 
 /// Stops a service whose `pre_start` step needs a volume that allows only one writer. The service
@@ -1127,12 +1139,12 @@ fn free_volumes_for_pre_start(slots: &mut Slots, step: &Goal) {
 }
 
 /// Asks the rollout controller to replace the release `old` with the target release. For a restart,
-/// both are the same release.
-fn start_step(slots: &mut Slots, goal: &Goal, old: BundleId) {
+/// both are the same release. A restart in place stops each container, and then starts it again.
+fn start_step(slots: &mut Slots, goal: &Goal, old: BundleId, is_in_place: bool) {
     let before = &slots.requested[&old];
     let new = &slots.requested[&goal.release];
     let mut plan = goal.plan.clone();
-    if !(before.requirements.can_overlap && new.requirements.can_overlap) {
+    if is_in_place || !(before.requirements.can_overlap && new.requirements.can_overlap) {
         plan.max_unavailable = plan.max_surge.max(plan.max_unavailable);
         plan.max_surge = 0;
     } else if let Some(staged) = goal.staged_plan.clone().filter(|_| old != goal.release) {

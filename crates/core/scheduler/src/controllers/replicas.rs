@@ -3,7 +3,9 @@
 
 use std::mem::{discriminant, take};
 
-use conduct_model::{BundleId, InstanceId, NodeKey, Restart, SortedMap, SortedSet, Time, TimeSpan};
+use conduct_model::{
+    BundleId, InstanceId, NodeKey, Replica, Restart, SortedMap, SortedSet, Time, TimeSpan,
+};
 
 use super::interface::Controller;
 use super::rollouts::restart_node;
@@ -21,7 +23,7 @@ use crate::placement::{
 };
 use crate::requests::Requests;
 use crate::slots::Slots;
-use crate::volume_access;
+use crate::{identity, volume_access};
 
 /// Minimum interval between placement retries while instances remain unplaced.
 const REPLAN_INTERVAL: TimeSpan = TimeSpan::secs(1);
@@ -48,6 +50,8 @@ impl Controller for Replicas {
         self.missing.retain(|bundle, _| slots.desired.contains_key(bundle));
         retry_crash_loop(slots, cluster);
         self.adjust_scale(slots, cluster);
+        slots.has_changed |=
+            identity::remove_surplus(cluster, &slots.desired, &mut slots.assignment);
         restart_outdated(slots, cluster);
     }
 
@@ -101,7 +105,9 @@ impl Replicas {
         plan.clears.into_iter().for_each(|id| slots.remove_slot(id));
         plan.moves.into_iter().for_each(|(id, moving)| slots.set_moving(id, moving));
         plan.stops.into_iter().for_each(|(id, reason)| slots.stop(id, reason));
-        plan.starts.into_iter().for_each(|(id, instance, node)| slots.place(id, instance, node));
+        for (id, instance, node) in plan.starts {
+            slots.place(id, instance, node, plan.replicas.get(&id).copied());
+        }
 
         self.publish_volume_waits(slots, plan.volume_waits);
         self.publish_shortages(slots, plan.shortages);
@@ -299,6 +305,8 @@ pub(crate) struct Plan {
     pub(crate) moves: Vec<(SlotId, bool)>,
     pub(crate) stops: Vec<(SlotId, StopReason)>,
     pub(crate) starts: Vec<(SlotId, InstanceId, NodeKey)>,
+    /// The identities of the instances in `starts`.
+    pub(crate) replicas: SortedMap<SlotId, Replica>,
     /// Bundles whose volumes must be created first, with the node chosen for each.
     pub(crate) creations: Vec<(BundleId, NodeKey)>,
     pub(crate) shortages: SortedMap<BundleId, Shortage>,
@@ -374,7 +382,22 @@ fn fill_slot(
 
     let planned = plan.starts.iter().map(|(id, _, node)| (id.bundle, *node));
     let neighbors = input.neighbors(slot.bundle, planned.chain(plan.creations.iter().copied()));
-    let new = new_instance(input, slot, &neighbors);
+    let mut new = new_instance(input, slot, &neighbors);
+
+    let service = new.requirements.service();
+    let planned = plan
+        .replicas
+        .iter()
+        .filter(|(id, _)| input.desired[&id.bundle].requirements.service() == service);
+    let planned = planned.map(|(_, replica)| replica.number).collect();
+    let candidates =
+        identity::candidates(cluster, input.desired, input.assignment, slot, &planned, &plan.moves);
+    if let Some(candidates) = &candidates {
+        let Some(first) = candidates.first() else { return };
+        new.volume_node = new.volume_node.or(first.volume_node);
+        new.target = first.container_node.filter(|node| !new.avoid.contains(node)).or(new.target);
+    }
+
     if let Some(wait) = volume_wait(cluster, input, new.requirements, plan) {
         return wait_for_volume(cluster, input, &new, wait, plan);
     }
@@ -384,6 +407,10 @@ fn fill_slot(
             let instance = (input.instance_id)(slot);
             cluster.reserve(node, instance, slot.bundle, new.requirements.resources);
             plan.starts.push((slot, instance, node));
+            let replica = candidates.and_then(|all| {
+                identity::assign(input.assignment, &all, slot.bundle, instance, node)
+            });
+            plan.replicas.extend(replica.map(|replica| (slot, replica)));
             return;
         }
         Some(_) => cluster.nodes().map(|node| (node.key, Rejection::SystemFull)).collect(),
@@ -670,6 +697,10 @@ impl Tally {
     /// Stops surplus instances. Pending or unready instances stop first, then those on an
     /// ineligible node, then those on the most crowded node, then the newest.
     ///
+    /// In a project, instances whose replacement exists stop before the others, and among the others
+    /// the highest replica number counts instead of crowding. A replica that runs twice, because its
+    /// node has returned, always loses one instance.
+    ///
     /// Crowding counts the instances of all releases of the service. During a rollout, each new
     /// instance makes its node more crowded, so an old instance on that node stops next.
     fn stop_surplus(
@@ -679,7 +710,17 @@ impl Tally {
         desired: &DesiredBundle,
         plan: &mut Plan,
     ) {
-        if self.counted.len() <= self.wanted {
+        let is_restarting = input
+            .assignment
+            .active_rollouts()
+            .any(|rollout| rollout.is_restart() && rollout.new == self.bundle);
+        let mut numbers = SortedSet::new();
+        let replicas = self.counted.iter().filter_map(|(_, assigned)| assigned.replica);
+        let mut duplicates: SortedSet<u32> = replicas
+            .map(|replica| replica.number)
+            .filter(|number| !is_restarting && !numbers.insert(*number))
+            .collect();
+        if self.counted.len() <= self.wanted && duplicates.is_empty() {
             return;
         }
 
@@ -689,16 +730,30 @@ impl Tally {
             *neighbors.replicas.entry(node).or_default() += count;
         }
 
-        while self.counted.len() > self.wanted {
+        let service = desired.requirements.service().unwrap_or_default();
+        let replaced: SortedMap<u32, bool> = input
+            .assignment
+            .replicas_of(input.desired, service)
+            .filter(|(id, other, _)| id.bundle != self.bundle && !other.is_stopping())
+            .map(|(_, other, replica)| (replica.number, cluster.is_ready(other)))
+            .collect();
+
+        while self.counted.len() > self.wanted || !duplicates.is_empty() {
             let scorer = SpreadScorer::new(cluster, new.requirements, &neighbors);
             let ranks = self.counted.iter().enumerate().map(|(index, (id, assigned))| {
                 // The order is irrelevant when all instances must stop.
                 let node = cluster.node(&assigned.node).filter(|_| self.wanted > 0);
-                let fit = node.map(|node| (!is_suitable(cluster, node, &new), scorer.score(node)));
+                let number = assigned.replica.map_or(0, |replica| replica.number);
+                // The older of two instances of a replica has the data.
+                let scored = node.filter(|_| !desired.requirements.has_anonymous_volumes);
                 (
+                    duplicates.contains(&number),
                     assigned.phase == Phase::Pending,
                     !cluster.is_ready(assigned),
-                    fit,
+                    node.map(|node| !is_suitable(cluster, node, &new)),
+                    replaced.get(&number),
+                    number,
+                    scored.map(|node| scorer.score(node)),
                     assigned.since,
                     id.number,
                     index,
@@ -707,6 +762,7 @@ impl Tally {
             let Some((.., index)) = ranks.max() else { return };
             let (id, assigned) = self.counted.swap_remove(index);
             neighbors.remove_replica(assigned.node);
+            duplicates.remove(&assigned.replica.map_or(0, |replica| replica.number));
             plan.stops.push((id, StopReason::ScaledDown));
             self.stopping += 1;
         }

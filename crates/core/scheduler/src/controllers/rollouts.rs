@@ -730,8 +730,16 @@ fn restart_stops(cluster: &ClusterView, assignment: &Assignment, rollout: &Rollo
     };
 
     let mut old: Vec<_> = old.collect();
-    // Prefer instances whose node already runs a replacement.
-    old.sort_by_key(|(id, assigned)| Reverse(count_on(assignment, id.bundle, assigned.node)));
+    // Prefer instances that have a replacement, and then those whose node already runs one.
+    let number = |assigned: &AssignedInstance| assigned.replica.map(|replica| replica.number);
+    let new = assignment.instances().filter(|(id, assigned)| rollout.is_new(*id, assigned));
+    let replaced: Vec<_> = new.map(|(_, assigned)| number(assigned)).collect();
+    old.sort_by_key(|(id, assigned)| {
+        Reverse((
+            replaced.contains(&number(assigned)),
+            count_on(assignment, id.bundle, assigned.node),
+        ))
+    });
     old.into_iter().filter(may_stop).map(|(id, _)| id).collect()
 }
 

@@ -18,6 +18,7 @@ fn short(node: NodeKey) -> String {
 
 fn assigned(on: &str, phase: Phase) -> SlotContent {
     SlotContent::Assigned(AssignedInstance {
+        replica: None,
         node: node(on),
         instance: InstanceId::from_u128(1),
         phase,

@@ -35,7 +35,7 @@ impl Gate {
             let id = slot(name);
             let instance = slots.new_instance_id(id);
             slots.desired.insert(id.bundle, Bundle::new(name).desired(1));
-            slots.place(id, instance, node(name));
+            slots.place(id, instance, node(name), None);
             slots.set_phase(id, *phase);
             let reported = ReportedInstance {
                 id: instance,

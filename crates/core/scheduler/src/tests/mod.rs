@@ -55,6 +55,7 @@ impl Bundle {
                 can_overlap: true,
                 hardware: Default::default(),
                 is_one_off: false,
+                has_anonymous_volumes: false,
                 spread: Default::default(),
             },
         }

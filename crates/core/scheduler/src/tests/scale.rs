@@ -38,6 +38,7 @@ impl Case {
     fn assign(&mut self, bundle: &Bundle, number: u32, on: &str, phase: Phase) -> SlotId {
         let id = SlotId { bundle: bundle.id, number };
         let content = SlotContent::Assigned(AssignedInstance {
+            replica: None,
             node: node(on),
             instance: InstanceId::from_u128(u128::from(number) + 1),
             phase,

@@ -348,6 +348,7 @@ impl Host {
 
         [
             RuntimeOrder::Prepare {
+                replica: None,
                 instance,
                 bundle,
                 descriptor: Arc::clone(&descriptor),
@@ -355,6 +356,7 @@ impl Host {
             },
             RuntimeOrder::Start(Box::new(StartInstance {
                 secrets_release: None,
+                replica: None,
                 instance,
                 bundle,
                 descriptor,

@@ -436,7 +436,10 @@ impl Planner<'_> {
                 |(id, instance)| {
                     let subnet = *self.subnets.get(&instance.node)?;
                     Some(PlannedInstance {
-                        host_name: host_name(descriptor.service().unwrap_or(&descriptor.name), *id),
+                        host_name: host_name(
+                            descriptor.service().unwrap_or(&descriptor.name),
+                            instance.replica.map_or(*id, |replica| replica.container),
+                        ),
                         address: instance.address.unwrap_or(subnet.host()),
                         node_ip: self.view.members.get(&instance.node)?.source_ip?,
                         readiness: match instance.state {

@@ -161,6 +161,7 @@ fn execution(id: InstanceId, execution: &InstanceView) -> Execution {
         is_started: execution.active,
         is_active: execution.active,
         instance: id.to_string(),
+        replica: execution.replica.map(|replica| replica.number),
         node: execution.node.to_string(),
         state: state_name(&execution.state).to_owned(),
     }

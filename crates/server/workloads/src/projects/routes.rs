@@ -280,6 +280,9 @@ fn parse_service(
         is_scaled: false,
         is_stopped: request.is_stopped,
         restart: 0,
+        recreate: (request.recreates || request.renews_anonymous_volumes).then_some(
+            conduct_node::Recreate { release: 0, renews_volumes: request.renews_anonymous_volumes },
+        ),
         plan: RolloutPlan { max_surge, max_unavailable, min_ready, monitor, deadline, ..defaults },
         monitor: request.monitor_ms.map_or(Apply::MONITOR, TimeSpan::millis),
         image: request.image.as_deref().map(truncate),

@@ -10,8 +10,8 @@ use std::sync::Arc;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    BundleId, InstanceId, NodeKey, RequestId, SortedMap, SortedSet, Time, TimeSpan, VolumeCopy,
-    VolumeEpoch, VolumeName, WallTime,
+    BundleId, InstanceId, NodeKey, Replica, RequestId, SortedMap, SortedSet, Time, TimeSpan,
+    VolumeCopy, VolumeEpoch, VolumeName, WallTime,
 };
 
 pub use descriptor::{ClaimedName, ComponentKind, Descriptor, Endpoint, Hardware};
@@ -31,6 +31,7 @@ pub enum RuntimeOrder {
         instance: InstanceId,
         bundle: BundleId,
         descriptor: Arc<Descriptor>,
+        replica: Option<Replica>,
         /// The on-disk copy to mount for each volume. All of these copies are fully present on this
         /// node.
         volumes: SortedMap<VolumeName, VolumeEpoch>,
@@ -70,6 +71,8 @@ pub struct StartInstance {
     pub instance: InstanceId,
     pub bundle: BundleId,
     pub descriptor: Arc<Descriptor>,
+    /// `None` for plain bundles, one-off jobs and cron jobs.
+    pub replica: Option<Replica>,
     /// The ready instances of the same system, oldest first. A clustered application can use them
     /// as seed nodes. They are passed to the new instance in the `_OTHER_` environment variables.
     /// Empty for the first instance.
