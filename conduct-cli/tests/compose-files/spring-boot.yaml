@@ -5,7 +5,7 @@ services:
       dockerfile_inline: |
         FROM eclipse-temurin:21
         COPY app /app
-    restart: on-failure:5 # warning: the number of restarts is ignored
+    restart: on-failure:5
     labels: ["com.example.team=payments", com.example.critical]
     secrets:
       - source: database

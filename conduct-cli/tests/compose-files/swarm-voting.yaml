@@ -8,7 +8,7 @@ services:
       update_config: {parallelism: 2, delay: 10s, order: start-first, failure_action: rollback}
       restart_policy:
         condition: on-failure
-        max_attempts: 3 # warning: max_attempts is ignored
+        max_attempts: 3
       placement:
         max_replicas_per_node: 2
         constraints: [node.role == worker, node.labels.zone!=east] # warning: no node has the role worker unless you assign it

@@ -827,6 +827,9 @@ impl Node {
             _ if assigned.missing > 0 => {
                 Some(format!("no eligible node for {} more", assigned.missing))
             }
+            _ if assigned.has_given_up && completed > 0 => {
+                last_failure.as_ref().map(|end| format!("it {end}, and is not restarted"))
+            }
             _ if is_job && completed > 0 => {
                 last_failure.as_ref().map(|end| format!("the job {end}"))
             }

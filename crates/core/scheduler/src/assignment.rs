@@ -609,6 +609,8 @@ pub struct BundleAssignment {
     pub is_established: bool,
     /// The autoscaler's latest decision, which applies until a user sets the scale.
     pub autoscaled: Option<AutoscaleDecision>,
+    /// Whether an instance of a service has failed, and its restart policy rules out a replacement.
+    pub has_given_up: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

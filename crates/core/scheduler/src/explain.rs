@@ -767,8 +767,9 @@ pub fn diagnose(
             SlotContent::Completed => {
                 // For a service, the last failure predates the restart that completed successfully.
                 let is_job = requirements.restart == Restart::Never;
-                let failure =
-                    assigned.filter(|_| is_job).and_then(|entry| entry.last_failure.clone());
+                let failure = assigned
+                    .filter(|entry| is_job || entry.has_given_up)
+                    .and_then(|entry| entry.last_failure.clone());
                 diagnosis.waits.push(failure.map_or(WaitReason::Completed, WaitReason::JobFailed));
             }
             SlotContent::Empty { .. } if slot.early_exits > 1 => {

@@ -1,6 +1,6 @@
 //! Tracks instance readiness and termination from node reports, and schedules restarts.
 
-use conduct_model::{BundleId, Time, TimeSpan};
+use conduct_model::{BundleId, Restart, Time, TimeSpan};
 
 use crate::assignment::{
     AssignedInstance, BundleAssignment, Cause, DesiredBundle, Outcome, Phase, SlotContent, SlotId,
@@ -123,6 +123,8 @@ pub(crate) fn reconcile_instances(
         if lost_at(slots, cluster, id, &assigned).is_some_and(|at| at <= slots.now) {
             cluster.release(&assigned.node, assigned.instance);
             slots.publish(id, &assigned, Decision::NodeDown);
+            // Any service may crash because of the outage.
+            slots.first_runs.clear();
             let generation = cluster.generation(&assigned.node);
             let stranded = StrandedInstance { bundle: id.bundle, assigned, generation };
             controllers.notify(slots, &Notification::NodeDown(stranded));
@@ -297,6 +299,14 @@ fn handle_termination(
             slots.publish(id, &assigned, Decision::Completed(termination));
             slots.complete(id, &assigned);
         }
+        (_, Outcome::Failed | Outcome::FailedStart) if is_final(slots, id, &termination) => {
+            let entry = slots.bundle_mut(id.bundle);
+            entry.has_given_up = true;
+            entry.failed_starts = 0;
+            entry.last_failure = Some(termination.clone());
+            slots.publish(id, &assigned, Decision::JobFailed(termination));
+            slots.complete(id, &assigned);
+        }
         (_, Outcome::FailedStart) => {
             slots.remove_slot(id);
             handle_failed_start(slots, id, assigned, termination);
@@ -308,6 +318,24 @@ fn handle_termination(
             count_restart(slots, id.bundle, None);
             refill_slot(slots, id, assigned, TimeSpan::ZERO);
         }
+    }
+}
+
+/// Returns whether the restart policy gives up on an instance that has failed.
+fn is_final(slots: &Slots, id: SlotId, termination: &Termination) -> bool {
+    let Some(entry) = slots.assignment.bundles.get(&id.bundle) else { return false };
+    let early_exits = slots.assignment.slot(id).map_or(0, |slot| slot.early_exits);
+    match (slots.restart_policy(id.bundle), &termination.cause) {
+        _ if termination.duration >= EARLY_EXIT_THRESHOLD => false,
+        (Restart::AtMost(limit), Cause::Exited(_) | Cause::Killed(_) | Cause::OutOfMemory) => {
+            early_exits.saturating_add(entry.failed_starts) >= limit
+        }
+        // Shells and init processes report a fatal signal as 128 plus its number.
+        (Restart::IfLongRunning, Cause::Exited(..=128 | 160..)) => {
+            entry.restarts == 0
+                && slots.first_runs.get(&id.bundle).is_some_and(|until| slots.now < *until)
+        }
+        _ => false,
     }
 }
 

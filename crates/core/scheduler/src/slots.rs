@@ -64,6 +64,9 @@ pub(crate) struct Slots {
     /// moving to.
     pub(crate) spread_move: Option<(InstanceId, NodeKey)>,
     pub(crate) crash_loops: CrashLoops,
+    /// Until when a failure of each newly deployed service can be final under
+    /// [`Restart::IfLongRunning`]. Not replicated: a new owner restarts the service.
+    pub(crate) first_runs: SortedMap<BundleId, Time>,
     pub(crate) obstacles: Obstacles,
     pub(crate) events: Vec<DecisionEvent>,
 }
@@ -161,6 +164,7 @@ impl Slots {
             confirmed_instances: assignment.allowed_instances(),
             spread_move: None,
             crash_loops: CrashLoops::new(now),
+            first_runs: SortedMap::new(),
             obstacles: Obstacles::default(),
             events: Vec::new(),
             assignment,

@@ -549,7 +549,7 @@ impl Service {
                 let size = size.map(|size| parse_bytes(&spanned(value, size))).transpose()?;
                 self.mount(target, Mount::Tmpfs { bytes: size }, value)?;
             }
-            "restart" => self.read_restart(value, reader)?,
+            "restart" => self.read_restart(value)?,
             "ports" | "expose" => {
                 self.ports.read(value, key == "ports", &self.definition, &mut reader.problems)?;
             }
@@ -678,14 +678,13 @@ impl Service {
         Ok(())
     }
 
-    fn read_restart(&mut self, value: &Value, reader: &mut Reader) -> ComposeResult<()> {
+    fn read_restart(&mut self, value: &Value) -> ComposeResult<()> {
         let policy = match value.as_str()? {
             "no" | "none" | "false" => Restart::Never,
             "always" | "unless-stopped" | "any" => Restart::Always,
             "on-failure" => Restart::OnFailure,
             limited if limited.starts_with("on-failure:") => {
-                reader.problems.warn(value, "the number of restarts is ignored");
-                Restart::OnFailure
+                limit_restarts(parse_at(value, limited.trim_start_matches("on-failure:"))?)
             }
             _ => return Err(value.type_error("no, always, on-failure or unless-stopped").into()),
         };
@@ -867,12 +866,22 @@ impl Service {
         let policy = read_block(
             deploy,
             "restart_policy",
-            &["condition"],
-            &["delay", "max_attempts", "window"],
+            &["condition", "max_attempts"],
+            &["delay", "window"],
             reader,
         );
-        field(&policy, "condition")
-            .map_or(Ok(()), |condition| self.read_restart(condition, reader))?;
+        field(&policy, "condition").map_or(Ok(()), |condition| self.read_restart(condition))?;
+        match (field(&policy, "max_attempts"), self.settings.restart) {
+            (Some(count), Some(Restart::OnFailure)) => {
+                self.settings.restart = Some(limit_restarts(parse_as(count)?));
+            }
+            (Some(count), _) => {
+                reader
+                    .problems
+                    .warn(count, "max_attempts is ignored without condition: on-failure");
+            }
+            (None, _) => {}
+        }
 
         let placement = read_block(
             deploy,
@@ -1000,6 +1009,11 @@ fn read_hook(hook: &Value, reader: &mut Reader) -> ComposeResult<Hook> {
         working_dir: text(hook, "working_dir")?.map(str::to_owned),
         environment: environment.into_iter().collect(),
     })
+}
+
+/// A count of 0 means unlimited.
+fn limit_restarts(count: u32) -> Restart {
+    if count == 0 { Restart::OnFailure } else { Restart::AtMost(count) }
 }
 
 fn parse_capabilities(value: &Value) -> ComposeResult<SortedSet<Capability>> {

@@ -189,6 +189,14 @@ fn apply_service(
 ) -> ComposeResult<()> {
     set_identity(project, service, spec)?;
     set_resources(service, base, spec);
+    if base.kind == BaseKind::Image
+        && field(&service.definition, "healthcheck").is_none()
+        && field(&service.definition, "ports").is_none()
+        && !declares_ports(service)
+        && (overrides_command(service) || base.endpoints.is_empty())
+    {
+        spec.restart = Restart::IfLongRunning;
+    }
     set_placement(project, service, spec);
     set_networking(service, spec);
 
@@ -541,6 +549,14 @@ fn routes(service: &Service) -> Vec<Value> {
     items(service.definition.at("x-conduct.routes")).iter().cloned().chain(domains).collect()
 }
 
+fn declares_ports(service: &Service) -> bool {
+    !service.ports.tcp.is_empty() || !routes(service).is_empty()
+}
+
+fn overrides_command(service: &Service) -> bool {
+    ["command", "entrypoint"].iter().any(|key| field(&service.definition, key).is_some())
+}
+
 fn set_image_defaults(
     service: &Service,
     image: &mut Component,
@@ -549,8 +565,7 @@ fn set_image_defaults(
     // Workers often reuse a server image with a different command and never listen on its ports.
     let has = |key| field(&service.definition, key).is_some();
     let has_routes = !routes(service).is_empty();
-    let is_worker =
-        (has("command") || has("entrypoint")) && service.ports.tcp.is_empty() && !has_routes;
+    let is_worker = overrides_command(service) && !declares_ports(service);
     let health = image.health.get_or_insert_default();
     if (service.is_job || is_worker) && !has("healthcheck") {
         health.start.test = ProbeTest::None;

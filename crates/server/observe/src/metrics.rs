@@ -249,7 +249,14 @@ pub(crate) fn failing_disks(view: &View) -> impl Iterator<Item = String> {
 pub(crate) fn missing_instances(bundle: &BundleView) -> usize {
     let running = bundle.instances.values();
     let running = running.filter(|instance| instance.state == InstanceState::Ready).count();
-    (bundle.scale().saturating_sub(bundle.completed) as usize).saturating_sub(running)
+    // A service that its restart policy has given up on counts as completed, but is still missing.
+    let has_failed = bundle.error.is_some()
+        && bundle
+            .descriptor
+            .as_ref()
+            .is_some_and(|spec| spec.restart != conduct_model::Restart::Never);
+    let desired = if has_failed { bundle.scale() } else { bundle.remaining_scale() };
+    (desired as usize).saturating_sub(running)
 }
 
 /// Returns the number of stored copies of each bundle.

@@ -57,6 +57,11 @@ pub enum Restart {
     Always,
     /// The bundle is a job: each instance runs at most once.
     Never,
+    /// Like `OnFailure`, but gives up after this many consecutive restarts.
+    AtMost(u32),
+    /// For a service that may be a worker or a one-time task. Like `OnFailure`, unless the run that
+    /// a deployment starts exits with an error before it counts as long-running.
+    IfLongRunning,
 }
 
 /// The network mode of an instance.
@@ -107,13 +112,14 @@ impl ChoiceError {
 
 /// Implements `FromStr` and `Display` for an enum by mapping each variant to a keyword.
 macro_rules! words {
-    ($name:ident { $($variant:ident = $word:literal),+ $(,)? }) => {
+    ($name:ident { $($variant:ident = $word:literal),+ $(,)? } $(else $other:literal)?) => {
         impl $name {
             pub const WORDS: &'static [&'static str] = &[$($word),+];
 
             pub const fn as_str(self) -> &'static str {
                 match self {
                     $($name::$variant => $word,)+
+                    $(_ => $other,)?
                 }
             }
         }
@@ -205,7 +211,7 @@ word_list! {
     "SIGABRT", "SIGKILL", "SIGRTMIN+3"
 }
 
-words!(Restart { OnFailure = "on-failure", Always = "always", Never = "never" });
+words!(Restart { OnFailure = "on-failure", Always = "always", Never = "never" } else "on-failure");
 words!(Network { Own = "own", Host = "host" });
 words!(BindProtocol { Http = "http", Tcp = "tcp", Udp = "udp" });
 words!(FileSystemType {

@@ -1492,9 +1492,13 @@ impl LocalInstance {
     /// the instance, the reason for that stop is recorded instead of `cause`.
     fn record_exit(&mut self, now: Time, cause: Cause) -> InstanceState {
         self.exited_at = now;
+        let cause = self.stop_cause.clone().unwrap_or(cause);
+        // Whether a service has completed must not depend on a race with its start check.
+        let requirements = &self.record.requirements;
+        let has_succeeded = cause == Cause::Exited(0) && requirements.service().is_some();
         InstanceState::Ended(Termination {
-            cause: self.stop_cause.clone().unwrap_or(cause),
-            was_ready: self.was_ready,
+            cause,
+            was_ready: self.was_ready || has_succeeded,
             daemon_was_down: self.was_daemon_down,
             duration: self.started_at.map(|at| now.since(at)).unwrap_or_default(),
         })

@@ -62,6 +62,8 @@ struct Goal {
     /// Whether the deployment explicitly requests this service. If so, the deployment only succeeds
     /// once the service is ready.
     is_requested: bool,
+    /// Whether the service is deployed from Compose files, rather than started, scaled or restored.
+    is_from_files: bool,
     /// Whether the deployment sets the scale, and therefore waits for every instance.
     is_scaled: bool,
     is_stopped: bool,
@@ -126,6 +128,9 @@ pub(crate) struct Projects {
     /// Releases that started before their dependencies were ready. The value is `true` if the early
     /// start failed. Such a release is started again once its dependencies are ready.
     early_starts: SortedMap<BundleId, bool>,
+    /// Services that have failed in a first deployment, in order. It has nothing to roll back to, so
+    /// it starts as many of the other services as it can before it fails.
+    failures: Vec<ApplyFailure>,
     /// Time since which the deployment has only been waiting for old instances to exit.
     finished_at: Option<Time>,
     /// Sequence number of the scheduling decision that moved the deployment to its current stage.
@@ -351,6 +356,7 @@ impl Projects {
         self.timers.clear();
         self.recovery_checks.clear();
         self.early_starts.clear();
+        self.failures.clear();
     }
 
     /// Advances the deployment, and fails it or starts a rollback on error.
@@ -408,10 +414,21 @@ impl Projects {
             deploy_service(slots, cluster, goal, secrets);
         }
 
-        for goal in &goals {
+        let remaining = Vec::from_iter(goals.iter().filter(|goal| !self.has_goal_failed(goal)));
+        let is_any = |state| remaining.iter().any(|goal| progress(slots, goal.release) == state);
+        let can_start_more = is_any(Progress::Waiting)
+            && (is_any(Progress::Starting) || is_any(Progress::Replacing));
+        if let Some(failure) = self.failures.first().filter(|_| !can_start_more) {
+            return Err(failure.clone());
+        }
+
+        let is_first = !project(slots).has_served;
+        for goal in remaining {
             free_volumes_for_pre_start(slots, goal);
             let result = self.track_readiness(slots, cluster, goal);
-            let can_retry = !goal.is_job && self.early_starts.get(&goal.release) == Some(&false);
+            let can_retry = !goal.is_job
+                && self.failures.is_empty()
+                && self.early_starts.get(&goal.release) == Some(&false);
             match (result, &project(slots).stage) {
                 (Ok(()), _) => {}
                 (Err(ServiceFailure::Ended(_)), _) if can_retry => {
@@ -419,6 +436,11 @@ impl Projects {
                     self.timers.remove(&goal.release);
                     set_scale(slots, goal.release, 0);
                     planned_mut(slots, goal.release).progress = Progress::Waiting;
+                }
+                (Err(cause), ApplyStage::Applying) if is_first => {
+                    self.failures.push(goal.failure(cause));
+                    planned_mut(slots, goal.release).progress = Progress::Starting;
+                    return self.reconcile_services(slots, cluster);
                 }
                 (Err(cause), ApplyStage::Applying) => return Err(goal.failure(cause)),
                 // The rollback has restored the scale and can do nothing more for this service.
@@ -455,6 +477,10 @@ impl Projects {
         Ok(())
     }
 
+    fn has_goal_failed(&self, goal: &Goal) -> bool {
+        self.failures.iter().any(|failure| failure.release() == Some(goal.release))
+    }
+
     /// Returns the waiting services whose dependencies are satisfied.
     fn unblocked_goals<'g>(&mut self, slots: &Slots, goals: &'g [Goal]) -> Vec<&'g Goal> {
         let progress = |goal: &Goal| progress(slots, goal.release);
@@ -484,7 +510,9 @@ impl Projects {
                 let started_at =
                     self.timers.get(&other.release).and_then(|timers| timers.started_at);
                 desired.starts_after.contains(&other.service)
-                    && started_at.is_some_and(|at| slots.now.since(at) >= head_start)
+                    && started_at.is_some_and(|at| {
+                        slots.now.since(at) >= head_start || self.has_goal_failed(other)
+                    })
             };
             // There is no benefit in starting early while an old release is still serving.
             let serves = |other: &DesiredBundle| {
@@ -536,6 +564,7 @@ impl Projects {
                 scale: planned.previous_scale,
                 is_job: named.is_some_and(|spec| spec.is_job),
                 is_requested: false,
+                is_from_files: false,
                 staged_plan: None,
                 pre_start_of: None,
                 is_scaled: false,
@@ -573,6 +602,7 @@ impl Projects {
                     scale: spec.scale(),
                     is_job: spec.is_job,
                     is_requested: true,
+                    is_from_files: apply.kind == ApplyKind::Files,
                     staged_plan: spec
                         .policies
                         .rollout
@@ -684,7 +714,9 @@ impl Projects {
         };
 
         let desired = &slots.requested[&release];
-        if desired.requirements.restart == Restart::Never && has_failed(assigned, desired) {
+        if assigned.has_given_up
+            || desired.requirements.restart == Restart::Never && has_failed(assigned, desired)
+        {
             return Err(last_failure(assigned));
         }
         let mut crashed = assigned.slots.values().filter(|slot| slot.early_exits > 0).peekable();
@@ -924,6 +956,7 @@ fn has_completed(slots: &Slots, release: BundleId) -> bool {
 fn has_failed(assigned: &BundleAssignment, desired: &DesiredBundle) -> bool {
     let has_ended = assigned.slots.values().any(|slot| slot.content == SlotContent::Completed);
     assigned.is_crash_loop()
+        || assigned.has_given_up
         || assigned.slots.values().any(|slot| slot.early_exits >= EARLY_EXITS_MAX)
         || desired.requirements.restart == Restart::Never
             && has_ended
@@ -1088,12 +1121,19 @@ fn deploy_service(slots: &mut Slots, cluster: &ClusterView, goal: &Goal, secrets
     };
     let is_failing = slots.assignment.bundles.get(&release).is_some_and(|entry| {
         has_failed(entry, &desired)
-            && (!is_serving || desired.requirements.restart == Restart::Never)
+            && (!is_serving || entry.has_given_up || desired.requirements.restart == Restart::Never)
     });
+    let may_run_once = goal.is_from_files || count_completed(slots, release) > 0;
     let needs_scaling = old.is_none()
         && (!has_scale || is_failing && goal.is_requested || is_restart_due && !needs_restart);
     if needs_scaling {
         set_scale(slots, release, goal.scale);
+    }
+
+    let now = slots.now;
+    slots.first_runs.retain(|id, until| now < *until && (*id != release || to_replace.is_none()));
+    if needs_scaling && may_run_once && !is_serving {
+        slots.first_runs.insert(release, now + Apply::DEADLINE);
     }
 
     switch_secrets(slots, release, secrets);

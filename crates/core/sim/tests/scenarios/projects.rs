@@ -1,16 +1,16 @@
 //! Tests that a deployment either completes or rolls back entirely, even if the client or the
 //! project's owner node fails.
 
-use conduct_model::runtime::ClaimedName;
+use conduct_model::runtime::{ClaimedName, ExitStatus};
 use conduct_model::{
-    BundleId, RateLimit, RequestId, RolloutPlan, SortedMap, Strategy, TimeSpan, WallTime,
+    BundleId, RateLimit, RequestId, Restart, RolloutPlan, SortedMap, Strategy, TimeSpan, WallTime,
 };
 use conduct_node::{
     Apply, ApplyFailure, ApplyRequest, ApplyResult, ApplyStage, Command, CommandRejection,
     FinishedRollout, ProjectChange, Reply, RolloutAction, RolloutCommand, Secret, View,
 };
 use conduct_sim::projects::{PROJECT, SERVICES};
-use conduct_sim::{Request, Sim, Start, World, bundle, millis, secs};
+use conduct_sim::{ExitKind, Request, Sim, Start, World, bundle, millis, secs};
 
 pub(crate) type Releases = SortedMap<&'static str, (BundleId, u32)>;
 
@@ -409,10 +409,52 @@ fn independent_services_deploy_in_parallel_and_instances_follow_parallelism() {
 }
 
 #[test]
+fn a_failed_first_deployment_starts_the_other_services_and_honors_restart_policies() {
+    let mut sim = Sim::with_seed(31).start();
+    let fast = || Start::Ready(millis(10)..millis(20));
+    let services = [
+        ("early", Restart::IfLongRunning, fast(), Some(millis(100))),
+        ("late", Restart::IfLongRunning, fast(), Some(secs(5))),
+        ("steady", Restart::IfLongRunning, fast(), Some(secs(70))),
+        ("limited", Restart::AtMost(2), fast(), Some(secs(2))),
+        (
+            "done",
+            Restart::OnFailure,
+            Start::Exits(millis(10)..millis(20), ExitStatus::Code(0)),
+            None,
+        ),
+        ("slow", Restart::OnFailure, Start::Ready(secs(8)..secs(9)), None),
+        ("last", Restart::OnFailure, fast(), None),
+    ];
+    let releases = services.map(|(name, restart, start, uptime)| {
+        let mut spec = conduct_sim::descriptor(&format!("{PROJECT}-{name}"), PROJECT);
+        spec.system.version = name.parse().unwrap();
+        spec.service = Some(conduct_model::ServiceInfo::named(name));
+        spec.restart = restart;
+        spec.depends_on.extend((name == "last").then(|| "slow".to_owned()));
+        sim.history.managed.insert(spec.name.clone());
+
+        let exits = uptime.map(|time| (time..time + millis(1), ExitKind::Code(1)));
+        let release =
+            sim.publish(spec, conduct_sim::Behavior { start, exits, ..Default::default() });
+        sim.request(0, release, Request::Load);
+        (name, (release, 1))
+    });
+    let secret = sim.store_secret(0);
+    sim.run(secs(5));
+
+    let result = apply(&mut sim, &PreparedProject { releases: releases.into(), secret });
+    assert!(matches!(result, ApplyResult::Failed(_)), "{result:?}");
+    sim.run(secs(90));
+    let starts = releases.map(|(_, (release, _))| sim.starts(release).len());
+    assert_eq!(starts, [1, 1, 2, 3, 1, 1, 1], "{}", sim.timeline());
+}
+
+#[test]
 fn one_off_job_survives_a_deployment_and_is_stopped_by_down() {
     let (mut sim, first) = running_project(14);
     let job = sim.load(bundle("shell").system(PROJECT).scale(1).configure(|spec| {
-        spec.restart = conduct_model::Restart::Never;
+        spec.restart = Restart::Never;
         spec.is_one_off = true;
     }));
     sim.history.managed.insert("shell".to_owned());
@@ -560,11 +602,11 @@ fn a_pre_start_step_gets_the_volume_of_its_service_and_runs_only_for_a_new_versi
             spec.service = Some(conduct_model::ServiceInfo::named(name));
             spec.can_overlap = false;
             match exit_code {
-                Some(_) => spec.restart = conduct_model::Restart::Never,
+                Some(_) => spec.restart = Restart::Never,
                 None => spec.depends_on = vec!["migrate".to_owned()],
             }
         });
-        let exits = exit_code.map(|code| (millis(500)..secs(1), conduct_sim::ExitKind::Code(code)));
+        let exits = exit_code.map(|code| (millis(500)..secs(1), ExitKind::Code(code)));
         sim.load(spec.behavior(|behavior| behavior.exits = exits))
     };
     let [step, broken_step] = [0, 1].map(|code| load("migrate", Some(code)));
