@@ -99,6 +99,8 @@ pub struct Reader {
     /// Whether to replace writable bind mounts of host directories with volumes.
     pub binds_as_volumes: bool,
     pub(crate) budget: Budget,
+    /// Variables that the secrets and configs of included files use, by [`qualify_variable`].
+    pub(crate) included_variables: Environment,
 }
 
 impl Reader {
@@ -134,6 +136,20 @@ impl Reader {
             for section in ["configs", "secrets"] {
                 for (name, declared) in entries(file.get(section)) {
                     extended.set(&[section, name], rebase(declared.clone(), "file", base_dir)?);
+                }
+            }
+            for (name, volume) in entries(file.get("volumes")) {
+                if let Some(options) = field(volume, "driver_opts")
+                    && text(options, "o")?.is_some_and(|flags| flags.contains("bind"))
+                    && let Some(device) = text(options, "device")?
+                {
+                    // As in Docker, an empty path is the project directory.
+                    let mut options = options.clone();
+                    if device.is_empty() {
+                        options.set(&["device"], spanned(volume, "."));
+                    }
+                    let options = rebase(options, "device", base_dir)?;
+                    extended.set(&["volumes", name, "driver_opts"], options);
                 }
             }
 
@@ -184,11 +200,28 @@ impl Reader {
         let files = files.collect::<ComposeResult<Vec<_>>>()?;
         let mut document = self.merge_in(&project_dir, &files, depth + 1)?;
         for (name, service) in entries(document.clone().get("services")) {
+            if let Some(build) =
+                field(service, "build").filter(|build| field(build, "context").is_none())
+            {
+                let context = Path::new(".").join(&project_dir).display().to_string();
+                document.set(&["services", name, "build", "context"], spanned(build, context));
+            }
             for (variable, _) in entries(service.get("environment")).filter(|pair| pair.1.is_null())
             {
                 if let Some(value) = self.variables.values.get(variable) {
                     document.set(&["services", name, "environment", variable], value.as_str());
                 }
+            }
+        }
+
+        for (_, declared) in
+            entries(document.get("secrets")).chain(entries(document.get("configs")))
+        {
+            if let Some(name) = field(declared, "environment")
+                && let Some(value) = self.variables.values.get(name.as_str()?)
+            {
+                self.budget.spend(value.len(), name.span())?;
+                self.included_variables.insert(qualify_variable(name), value.clone());
             }
         }
 
@@ -226,7 +259,8 @@ impl Reader {
 
     pub(crate) fn variable(&self, name: &Value) -> ComposeResult<String> {
         let text = name.as_str()?;
-        let value = self.variables.values.get(text).cloned();
+        let included = self.included_variables.get(&qualify_variable(name));
+        let value = included.or(self.variables.values.get(text)).cloned();
         value.ok_or_else(|| ComposeError::at(name, format_args!("the variable {text} is not set")))
     }
 
@@ -327,16 +361,29 @@ impl Reader {
     }
 }
 
+/// Prefixes a variable name with the file that uses it, since each included file has its own values.
+fn qualify_variable(name: &Value) -> String {
+    let file = name.span().source().map_or("", |source| source.name());
+    format!("{file}:{}", name.to_line())
+}
+
 /// Merges `overlay` into `base`: mappings are merged, lists are concatenated, and other values are
 /// replaced. `key` is the name of the field being merged, since some fields have special rules.
 fn merge(base: &mut Value, overlay: &Value, key: &str) {
+    let drivers = base.get("driver").zip(overlay.get("driver"));
+    if key == "logging" && drivers.is_some_and(|(earlier, later)| earlier != later) {
+        base.remove(&["options"]);
+    }
+
     match (base.kind(), overlay.kind()) {
         (Kind::Object(_), Kind::Object(fields)) => {
             for key in fields.keys().filter_map(|key| key.strip_prefix(DISCARD)) {
                 base.remove(&[key]);
             }
+            // In these mappings, a name without a value is a complete entry.
+            let replaces_null = matches!(key, "args" | "depends_on" | "environment" | "labels");
             for (key, value) in entries(Some(overlay)) {
-                match base.get_mut(key) {
+                match base.get_mut(key).filter(|_| !(replaces_null && value.is_null())) {
                     Some(earlier) => merge(earlier, value, key),
                     None => base.set(&[key], value.clone()),
                 }
@@ -346,23 +393,31 @@ fn merge(base: &mut Value, overlay: &Value, key: &str) {
             *base = overlay.clone();
         }
         (Kind::List(earlier), Kind::List(later)) => {
-            let identity = |item: &Value| match key {
-                "volumes" | "secrets" | "configs" => {
-                    item.get("target").or(item.get("source")).unwrap_or(item).to_line()
-                }
-                _ => item.to_line(),
-            };
             let unique: Object = earlier
                 .iter()
                 .chain(later)
-                .map(|element| (identity(element), element.clone()))
+                .map(|element| (item_identity(element, key), element.clone()))
                 .collect();
             *base =
                 spanned(overlay, Value::list(unique.entries().map(|entry| entry.value.clone())));
         }
-        (Kind::Object(_) | Kind::List(_), Kind::Null) => {}
+        (_, Kind::Null) => {}
         _ => *base = overlay.clone(),
     }
+}
+
+/// Returns what identifies an item of the list `key`. An item replaces an earlier one with the same
+/// identity.
+fn item_identity(item: &Value, key: &str) -> String {
+    let target = item.get("target").or(item.get("source")).unwrap_or(item);
+    let identity = target.as_str().ok().and_then(|target| match key {
+        "volumes" | "configs" => Some(target.trim_matches('/')),
+        "secrets" => Some(target.trim_start_matches("/run/secrets/")),
+        "devices" => target.split(':').take(2).last(),
+        "tmpfs" => target.split(':').next(),
+        _ => None,
+    });
+    identity.map_or_else(|| item.to_line(), str::to_owned)
 }
 
 /// Converts a service to the long Compose syntax so that files using different syntaxes can be
@@ -406,9 +461,6 @@ fn to_long_syntax(service: &Value, dir: &Path, problems: &mut Problems) -> Compo
             }
             "build" => {
                 let mut build = wrap(value, "context");
-                if field(&build, "context").is_none() && dir != Path::new("") {
-                    build.set(&["context"], spanned(value, "."));
-                }
                 for key in ["additional_contexts", "args", "extra_hosts", "labels", "ssh"] {
                     let separators = if key == "extra_hosts" { &['=', ':'][..] } else { &['='] };
                     if let Some(value) = field(value, key) {
