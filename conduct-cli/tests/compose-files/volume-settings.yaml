@@ -10,7 +10,7 @@ services:
 volumes:
   data:
     driver_opts: {size: 10g}
-    x-conduct: {owner: "999:999", mode: 0700}
+    x-conduct: {owner: "999:999", mode: "0700"}
   uploads:
     x-conduct:
       shared: true

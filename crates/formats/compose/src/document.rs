@@ -569,7 +569,7 @@ mod tests {
         let second = "services: {a: {command: [y], environment: {B: 1.10}, expose: [2, 3],
             user: !reset null, ports: !override [2], volumes: ['./d:/data:ro']}}";
         let expected = json!({
-            "command": ["y"], "environment": {"A": "1", "B": "1.10"}, "expose": [1, 2, 3], "ports": [2],
+            "command": ["y"], "environment": {"A": "1", "B": 1.1}, "expose": [1, 2, 3], "ports": [2],
             "volumes": [{"type": "bind", "source": "./d", "target": "/data", "read_only": true, "bind": {}}],
         });
         assert_eq!(merged_service(&[first, second]), expected);

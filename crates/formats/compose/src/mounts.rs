@@ -6,7 +6,7 @@
 use std::path::{Component, Path, PathBuf};
 
 use conduct_bundle::conf::{VOLUME_KEYS, host_volume_name, volume_name};
-use conduct_hocon::Value;
+use conduct_hocon::{Kind, Value};
 use conduct_model::{
     HostMount, Mount as ContainerMount, RemoteMount, SnapshotPolicy, SortedMap, SortedSet, Volume,
     VolumeAccess, service_bundle_name,
@@ -1001,6 +1001,10 @@ fn volume_keys(declared: &Value, reader: &mut Reader) -> ComposeResult<Value> {
     let known: Vec<&str> =
         VOLUME_KEYS.iter().copied().filter(|key| !derived_keys.contains(key)).collect();
     for (key, value) in entries(Some(&read_block(declared, "x-conduct", &known, &[], reader))) {
+        // YAML reads 0700 as octal and 700 as decimal, so a number is ambiguous.
+        if key == "mode" && matches!(value.kind(), Kind::Number(_)) {
+            return Err(ComposeError::at(value, "mode must be quoted, as in \"0700\""));
+        }
         if known.contains(&key) {
             keys.set(&[key], value.clone());
         }

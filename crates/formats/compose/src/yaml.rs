@@ -332,15 +332,40 @@ impl<'a> Reader<'a> {
     }
 }
 
-/// Converts an unquoted YAML scalar. Only integers that round-trip exactly become numbers, so
-/// `1.10` and `007` remain strings.
+/// Converts an unquoted YAML scalar. As in Docker, `1.10` becomes `1.1` and `022` becomes `18`.
 fn plain_scalar(text: &str) -> Value {
-    match (text, text.parse::<i64>()) {
-        ("" | "~" | "null" | "Null" | "NULL", _) => Value::null(),
-        ("true" | "True" | "TRUE", _) => true.into(),
-        ("false" | "False" | "FALSE", _) => false.into(),
-        (_, Ok(number)) if number.to_string() == text => number.into(),
-        _ => text.into(),
+    match text {
+        "" | "~" | "null" | "Null" | "NULL" => Value::null(),
+        "true" | "True" | "TRUE" => true.into(),
+        "false" | "False" | "FALSE" => false.into(),
+        _ => parse_number(text).unwrap_or_else(|| text.into()),
+    }
+}
+
+fn parse_number(text: &str) -> Option<Value> {
+    if !text.starts_with(|c: char| c.is_ascii_digit() || "+-.".contains(c)) {
+        return None;
+    }
+
+    let text = text.replace('_', "").to_ascii_lowercase();
+    let (digits, radix) = [("0x", 16), ("0o", 8), ("0b", 2), ("0", 8)]
+        .into_iter()
+        .find_map(|(prefix, radix)| Some((text.strip_prefix(prefix)?, radix)))
+        .filter(|(digits, _)| !digits.starts_with(['+', '-']))
+        .unwrap_or((&text, 10));
+    if let Ok(integer) = i128::from_str_radix(digits, radix)
+        && integer <= i128::from(u64::MAX)
+    {
+        return Value::number(&integer.to_string());
+    }
+
+    // Go's notation for floating-point numbers.
+    let float: f64 = text.parse().ok()?;
+    let scientific = format!("{float:e}");
+    let (mantissa, exponent) = scientific.split_once('e')?;
+    match exponent.parse::<i32>().ok()? {
+        -4..6 => Value::number(&float.to_string()),
+        exponent => Value::number(&format!("{mantissa}e{exponent:+03}")),
     }
 }
 
