@@ -11,6 +11,7 @@
 //! * [`machines`] boots fresh Debian servers with systemd and sshd
 //! * [`Load`] generates HTTP traffic while a test changes the cluster
 //! * [`databases`] writes to PostgreSQL and Redis, and detects lost writes and split brain
+//! * [`differential`] compares conduct with Docker Compose
 //! * [`history`] checks client histories recorded under fault injection
 //! * [`receiver`] and [`prometheus`] act as external systems
 //! * [`previous`] provides the binaries of the previous release
@@ -30,6 +31,7 @@ pub mod bundle;
 pub mod client;
 mod cluster;
 pub mod databases;
+pub mod differential;
 pub mod history;
 pub mod http;
 pub mod images;

@@ -4,7 +4,28 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::Path;
 
-use conduct_tests::{Cluster, CommandOutput, eventually, holds, images, run};
+use conduct_tests::differential::{Case, RECORDING, Tool, run_all};
+use conduct_tests::{Cluster, CommandOutput, eventually, holds, images, root, run};
+
+#[test]
+fn differential_cases_match_their_docker_recordings() {
+    if !images::available() {
+        return;
+    }
+
+    let cluster = Cluster::start(2);
+    let registry = images::registry();
+    let conduct = Tool::for_node(&cluster[0], &registry);
+    let cases = Case::find(&root().join("tests/differential"));
+    assert!(!cases.is_empty());
+
+    let failures = run_all(&cases, 6, |case| {
+        let expected = fs::read_to_string(case.dir.join(RECORDING))
+            .map_err(|error| format!("{error}; run cargo xtask differential --record"))?;
+        case.check(&conduct, &expected)
+    });
+    assert!(failures.is_empty(), "{}", failures.join("\n"));
+}
 
 const BASE: &str = "
 x-idle: &idle {image: busybox, command: sleep 9999, stop_signal: KILL}

@@ -32,6 +32,7 @@ usage: cargo xtask COMMAND
   chaos MINUTES           inject faults into five real daemons under load (root on Debian)
   test-servers [CASE…]    test the packages on Debian servers in QEMU (root on Debian)
   test-versions MINUTES   run an older and a newer build in one cluster (root on Debian)
+  differential DIR…       compare Compose projects under Docker and conduct (--help lists options)
   fuzz SECONDS [TARGET…]  fuzz each parser for this long (needs a C++ compiler; avoid root)
   bench [NAME…]           benchmark real daemons and compare the results with their targets
   bundles [--release]     build the demo application and pack its bundles
@@ -53,6 +54,7 @@ fn main() -> ExitCode {
         "chaos" => suites::chaos(&rest),
         "test-servers" => suites::test_servers(&rest),
         "test-versions" => versions::run(&rest),
+        "differential" => suites::differential(&rest),
         "fuzz" => fuzz::run(&rest),
         "demo" => demo::run(&rest),
         "bench" => bench::run(&rest),

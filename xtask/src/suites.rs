@@ -1,5 +1,5 @@
-//! Long-running test suites that require root on Debian: `cargo xtask chaos` and
-//! `cargo xtask test-servers`.
+//! Long-running test suites that require root on Debian: `cargo xtask chaos`,
+//! `cargo xtask differential` and `cargo xtask test-servers`.
 
 use crate::command::cargo;
 use crate::tools::install_missing;
@@ -34,6 +34,16 @@ pub(crate) fn chaos(args: &[String]) -> Result<(), String> {
     match test.status() {
         Ok(status) if status.success() => Ok(()),
         Ok(_) => Err("the chaos test failed".to_owned()),
+        Err(error) => Err(format!("could not start cargo: {error}")),
+    }
+}
+
+/// Compares conduct with Docker Compose.
+pub(crate) fn differential(args: &[String]) -> Result<(), String> {
+    let mut test = cargo(&["run", "-p", "conduct-tests", "--example", "differential", "--"]);
+    match test.args(args).current_dir(".").status() {
+        Ok(status) if status.success() => Ok(()),
+        Ok(_) => Err("the differential test failed".to_owned()),
         Err(error) => Err(format!("could not start cargo: {error}")),
     }
 }

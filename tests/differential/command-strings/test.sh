@@ -1,0 +1,1 @@
+$COMPOSE run --rm -T app

@@ -1,0 +1,2 @@
+# An included file has its own directory and default variables.
+include: [part/services.yaml]
