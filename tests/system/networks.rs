@@ -93,6 +93,7 @@ fn local_instances_share_a_port_and_reach_only_declared_services_even_without_th
     assert_value(front, "attempt('db', 81)", "refused");
     assert_value(front, &format!("call('db', 80, '{CLIENT_ADDRESS}') == {OWN_ADDRESS}"), "True");
     assert_value(front, "socket.create_server(('self', 7000)).close()", "None");
+    assert_value(front, "attempt('127.0.0.11', 53)", "open");
 
     let udp = UdpSocket::bind((node.ip(), 0)).unwrap();
     udp.set_read_timeout(Some(Duration::from_secs(1))).unwrap();

@@ -457,6 +457,14 @@ impl Rules {
             );
         }
 
+        self.at("networking.dns-opt").limit_count(networking.dns_options.len(), LIST_ITEMS_MAX);
+        for option in &networking.dns_options {
+            self.require(
+                option.len() <= 63 && is_word(option, ":_- "),
+                format_args!("{option:?} must be a resolver option such as ndots:2"),
+            );
+        }
+
         let is_label = |label: &str| {
             label.len() <= 63 && is_word(label, "_-") && label.trim_matches('-') == label
         };

@@ -442,7 +442,7 @@ fn to_long_syntax(service: &Value, dir: &Path, problems: &mut Problems) -> Compo
             "environment" | "labels" | "annotations" | "depends_on" | "networks" | "sysctls" => {
                 pairs_to_mapping(value, &['='])?
             }
-            "extra_hosts" => pairs_to_mapping(value, &['=', ':'])?,
+            "extra_hosts" => group_hosts(value)?,
             "command" | "entrypoint" => {
                 if let Ok((_, Some(operator))) = split_words(value) {
                     let message =
@@ -474,6 +474,31 @@ fn to_long_syntax(service: &Value, dir: &Path, problems: &mut Problems) -> Compo
         long.set(&[key], spanned(value, changed));
     }
     Ok(long)
+}
+
+/// Converts `extra_hosts` into a mapping from each name to the list of its addresses.
+fn group_hosts(value: &Value) -> ComposeResult<Value> {
+    const ADDRESSES_PER_HOST_MAX: usize = 32;
+    let mut hosts = Value::object();
+    let is_mapping = value.as_object().is_ok();
+    for item in items(Some(value)) {
+        let pairs = if is_mapping { item.clone() } else { Value::list([item.clone()]) };
+        for (name, new) in entries(Some(&pairs_to_mapping(&pairs, &['=', ':'])?)) {
+            let addresses = [items(hosts.get(name)), items(Some(new))].concat();
+            if new.is_null() || addresses.len() > ADDRESSES_PER_HOST_MAX {
+                let message = format!("{name} needs 1 to {ADDRESSES_PER_HOST_MAX} addresses");
+                return Err(ComposeError::at(new, message));
+            }
+            hosts.set(&[name], spanned(new, addresses));
+        }
+    }
+    Ok(hosts)
+}
+
+/// Iterates over the name and address pairs of a service's `extra_hosts`.
+pub(crate) fn extra_hosts(hosts: &Value) -> impl Iterator<Item = (&str, &Value)> {
+    entries(Some(hosts))
+        .flat_map(|(name, all)| items(Some(all)).iter().map(move |address| (name, address)))
 }
 
 /// Wraps `value` in a mapping under `key`, unless it is already a mapping.

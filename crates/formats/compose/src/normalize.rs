@@ -158,7 +158,7 @@ fn normalize_service(
         _ => Ok(Value::list(["CMD-SHELL".into(), test.clone()])),
     })?;
     update_at(definition, "extra_hosts", |hosts| {
-        let lines = entries(Some(hosts))
+        let lines = crate::document::extra_hosts(hosts)
             .map(|(name, address)| Ok(format!("{name}={}", address.as_str()?).into()));
         Ok(lines.collect::<ComposeResult<Vec<Value>>>()?.into())
     })?;

@@ -16,7 +16,7 @@ use conduct_model::{
 };
 
 use crate::build::Build;
-use crate::document::{Reader, pairs_to_mapping};
+use crate::document::{Reader, extra_hosts, pairs_to_mapping};
 use crate::networking::{self, Ports};
 use crate::project_dir::Entry;
 use crate::syntax::{Environment, parse_bytes, parse_millis, split_command};
@@ -40,7 +40,9 @@ const SUPPORTED_KEYS: &[&str] = &[
     "deploy",
     "devices",
     "dns",
+    "dns_opt",
     "dns_search",
+    "domainname",
     "entrypoint",
     "env_file",
     "environment",
@@ -108,8 +110,6 @@ const IGNORED_KEYS: &[&str] = &[
     "cpuset",
     "develop",
     "device_cgroup_rules",
-    "dns_opt",
-    "domainname",
     "external_links",
     "isolation",
     "label_file",
@@ -519,6 +519,7 @@ impl Service {
             "devices" | "gpus" | "ipc" | "pid" | "runtime" | "security_opt" | "userns_mode" => {
                 self.read_kernel_key(key, value, reader)?;
             }
+            "dns_opt" => settings.networking.dns_options = parse_list(value)?,
             "dns" | "dns_search" => {
                 networking::read_setting(key, value, &self.definition, &mut settings.networking)?;
             }
@@ -632,6 +633,7 @@ impl Service {
             "cap_add" => container.cap_add = parse_capabilities(value)?,
             "cap_drop" => container.cap_drop = parse_capabilities(value)?,
             "command" => container.command = Some(parse_list(&split_command(value)?)?),
+            "domainname" => container.domainname = Some(parse_as(value)?),
             "entrypoint" => container.entrypoint = Some(parse_list(&split_command(value)?)?),
             "group_add" => container.group_add = parse_list(value)?,
             "hostname" => container.hostname = Some(parse_as(value)?),
@@ -655,7 +657,7 @@ impl Service {
                 }
             }
             "extra_hosts" => {
-                for (host, address) in entries(Some(value)) {
+                for (host, address) in extra_hosts(value) {
                     match address.as_str()?.trim_matches(['[', ']']) {
                         "host-gateway" => {
                             _ = self
@@ -665,9 +667,8 @@ impl Service {
                                 .insert(host.trim_end_matches('.').to_owned());
                         }
                         ip => {
-                            _ = container
-                                .extra_hosts
-                                .insert(parse_at(address, host)?, parse_at(address, ip)?);
+                            let addresses = container.extra_hosts.entry(parse_at(address, host)?);
+                            addresses.or_default().push(parse_at(address, ip)?);
                         }
                     }
                 }

@@ -17,6 +17,7 @@ const HOST_ONLY_KEYS: &[&str] = &[
     "deploy.placement",
     "deploy.update_config",
     "dns",
+    "dns_opt",
     "dns_search",
     "expose",
     "extra_hosts",

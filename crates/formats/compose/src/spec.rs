@@ -206,6 +206,10 @@ fn apply_service(
         let name: ComponentName = parse_at(&part.definition, &name)?;
         let component = spec.components.entry(name).or_default();
         apply_component(part, base, component, problems)?;
+        if part.name != service.name {
+            component.container.hostname.clone_from(&service.component.container.hostname);
+            component.container.domainname.clone_from(&service.component.container.domainname);
+        }
         component.starts_after = awaited_components(service, part)?;
     }
 
@@ -364,6 +368,7 @@ fn set_networking(service: &Service, spec: &mut ServiceSpec) {
     replace_list(&mut networking.ports, &Vec::from_iter(service.ports.direct.clone()));
     replace_list(&mut networking.dns, &own.dns);
     replace_list(&mut networking.dns_search, &own.dns_search);
+    networking.dns_options = own.dns_options;
     networking.networks.extend(own.networks);
     networking.sysctls.extend(own.sysctls);
     networking.host_gateways.extend(own.host_gateways);

@@ -24,6 +24,10 @@ use crate::protocol::{Request, RouterFiles};
 
 pub const RESOLV_CONF: &str = "/etc/resolv.conf";
 
+/// The address of Docker's DNS server, which configuration files often hardcode. It is routed to
+/// the gateway rather than bound inside the instance, so the instance can use port 53 itself.
+pub const NAME_SERVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
+
 /// The address that instances use to reach their node if it listens on 127.0.0.1. They cannot use
 /// 127.0.0.1 itself, because each instance's network namespace has its own loopback interface.
 pub(crate) const NODE_AT_LOCALHOST: Ipv4Addr = Ipv4Addr::new(127, 255, 255, 254);
@@ -95,6 +99,7 @@ impl NetworkSpec {
         let gateway = self.gateway();
         let bits = range.prefix_bits();
         allow_large_packets("eth0")?;
+        sysctl("net.ipv4.conf.eth0.route_localnet", "1")?;
 
         let fixed = self.fixed_addresses.iter().filter(|address| !range.contains(**address));
         let fixed: String =
@@ -107,6 +112,7 @@ impl NetworkSpec {
              link set eth0 gso_max_segs {SEGMENTS_PER_PACKET_MAX} arp off up
              route add {range} dev eth0 mtu lock {MTU_BYTES}
              route add default via {gateway} mtu {MTU_BYTES}
+             route add {NAME_SERVER} dev eth0 src {address} mtu {MTU_BYTES} table local
              route add {range} dev eth0 table {TCP_TABLE}
              rule add ipproto {} table {TCP_TABLE}\n",
             libc::IPPROTO_TCP

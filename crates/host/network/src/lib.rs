@@ -44,7 +44,7 @@ pub use dialer::{InstanceDialer, open_router_link};
 pub use floating::FloatingIp;
 pub use forward::CONNECT_TIMEOUT;
 pub use instance::{
-    NetworkSpec, RESOLV_CONF, enter_network_namespace, network_owner, read_node_file,
+    NAME_SERVER, NetworkSpec, RESOLV_CONF, enter_network_namespace, network_owner, read_node_file,
 };
 pub use links::Link;
 pub use namespace::{Namespaces, run_in_namespace};

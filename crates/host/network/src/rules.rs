@@ -11,7 +11,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use conduct_model::{Digest, SortedMap, SortedSet, Subnet, Transport};
 
 use crate::directory::{Directory, service_keys, serving_instances};
-use crate::instance::NODE_AT_LOCALHOST;
+use crate::instance::{NAME_SERVER, NODE_AT_LOCALHOST};
 use crate::plan::{DOMAIN, ENTRY_PORT, PROBE_PORT, REPLICATION_PORT, Readiness, Release, Uplink};
 use crate::ruleset::{Ruleset, Set};
 
@@ -147,6 +147,7 @@ impl<'a> Table<'a> {
             chain destinations {{
                 type nat hook prerouting priority -100
                 iifname "i*" ip daddr {range} goto services
+                iifname "i*" ip daddr {NAME_SERVER} meta l4proto {{ tcp, udp }} th dport 53 dnat to {gateway}
                 iifname "i*" jump fixed_addresses
                 iifname "i*" goto host_ports
             }}

@@ -21,6 +21,9 @@ pub(crate) const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 /// maximum number of files in an archive.
 const BASELINE_FILES_MAX: usize = 100_000;
 
+/// Space for the generated `/etc/hosts` and its siblings that does not count as written data.
+const NAME_FILES_BYTES: u64 = 64 << 10;
+
 /// An instance's `disk-space` limit, which applies to the files that it creates or modifies. Logs
 /// and images have separate limits.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -67,6 +70,7 @@ fn measure_instance(run: &RunDir) -> io::Result<Usage> {
         usage.excluded.extend(baseline.into_iter().flatten());
     }
     measured_dirs(run).iter().try_for_each(|dir| usage.add_tree(dir))?;
+    usage.bytes += tree_bytes(&run.name_files())?.saturating_sub(NAME_FILES_BYTES);
     Ok(usage)
 }
 
@@ -193,6 +197,7 @@ mod tests {
             ("rm big && head -c 8M /dev/urandom > new", 8),
             ("head -c 8M /dev/urandom > big", 8),
             ("cp -p big new && mv new big", 8),
+            ("mkdir ../etc && cp big ../etc/hosts", 7),
             ("touch -r big time && rm other && head -c 4M big >> big && touch -r time big", 12),
             ("touch -r big time && fallocate -n -l 12M big && touch -r time big", 4),
         ] {

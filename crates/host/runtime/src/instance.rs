@@ -576,7 +576,7 @@ impl InstanceTask {
                 && let Err(error) = dir
                     .writable()
                     .iter()
-                    .chain([&dir.layers()])
+                    .chain([&dir.name_files(), &dir.layers()])
                     .try_for_each(|path| remove_tree(path))
             {
                 tracing::warn!(instance = %instance.short(), %error, "could not remove the files of an instance");

@@ -5,14 +5,15 @@
 use std::fs::{self, Permissions};
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
-use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
+use std::os::unix::fs::{PermissionsExt, chown};
+use std::path::{Path, PathBuf};
 
 use conduct_bundle::conf::capabilities;
-use conduct_model::{FileSystemType, InstanceId, Networking, ServiceSpec};
+use conduct_model::{FileSystemType, InstanceId, Networking, ServiceSpec, SortedSet};
 use conduct_network::{
-    CONNECT_TIMEOUT, InstanceLookup, Network, NetworkSpec, NetworkSupport, RESOLV_CONF,
-    RunningInstance, Uplink, detect_network_support, forwarded_instance, read_node_file,
+    CONNECT_TIMEOUT, InstanceLookup, NAME_SERVER, Network, NetworkSpec, NetworkSupport,
+    RESOLV_CONF, RunningInstance, Uplink, detect_network_support, forwarded_instance,
+    read_node_file,
 };
 use conduct_volumes::ids::container_ids;
 use tokio::net::TcpStream;
@@ -121,14 +122,28 @@ pub(crate) fn write_name_files(
 ) -> Result<(), RuntimeError> {
     let read = |path| read_node_file(path).map_err(RuntimeError::file("read", path));
     let mut hosts = String::new();
-    let mut resolver = read(RESOLV_CONF)?;
     let (own_ip, node_ip) = network.map_or((Ipv4Addr::LOCALHOST, Ipv4Addr::LOCALHOST), |network| {
         (network.address, network.node_ip)
     });
 
+    let mut own_names = Vec::new();
     for container in descriptor.components.values().map(|component| &component.container) {
-        hosts.extend(container.extra_hosts.iter().map(|(name, ip)| format!("{ip} {name}\n")));
-        hosts.extend(container.hostname.iter().map(|name| format!("{own_ip} {name}\n")));
+        for (name, addresses) in &container.extra_hosts {
+            hosts.extend(addresses.iter().map(|ip| format!("{ip} {name}\n")));
+        }
+
+        // `hostname -f` prints the first name on the line.
+        let name = container.hostname.as_ref().map(ToString::to_string);
+        let Some(mut name) = name.or(network.map(|network| network.host_name.clone())) else {
+            continue;
+        };
+        if let Some(domain) = &container.domainname {
+            name = format!("{name}.{domain}");
+        }
+        own_names.push(match name.split_once('.') {
+            Some((short, _)) => format!("{name} {short}"),
+            None => name,
+        });
     }
     let networking = &descriptor.networking;
     hosts.extend(networking.host_gateways.iter().map(|name| format!("{node_ip} {name}\n")));
@@ -141,31 +156,81 @@ pub(crate) fn write_name_files(
             .main_components()
             .any(|(_, component)| component.file_system_type == FileSystemType::Universal);
         let node = Some(node).filter(|name| has_process && name != "localhost");
-        let names = [network.host_name.clone()].into_iter().chain(node);
-        let names = names.chain(descriptor.hostnames.iter().map(ToString::to_string));
-        hosts.extend(names.map(|name| format!("{own_ip} {name}\n")));
+        own_names.extend([network.host_name.clone()].into_iter().chain(node));
+        own_names.extend(descriptor.hostnames.iter().map(ToString::to_string));
         hosts.insert_str(0, "127.0.0.1 localhost\n::1 ip6-localhost ip6-loopback\n");
-
-        let search = match networking.dns_search.as_slice() {
-            [] => resolver
-                .lines()
-                .rfind(|line| line.starts_with("search"))
-                .unwrap_or_default()
-                .to_owned(),
-            domains => format!("search {}", domains.join(" ")),
-        };
-        // With ndots:0, `db` is tried before `db.example.com`.
-        resolver = format!("nameserver {}\noptions ndots:0\n{search}\n", network.gateway());
     } else {
         hosts = format!("{}\n{hosts}", read(HOSTS)?);
     }
 
-    [(HOSTS, hosts), (RESOLV_CONF, resolver)].into_iter().try_for_each(|(file, text)| {
-        let path = dir.name_file(file);
-        fs::write(&path, text)
-            .and_then(|()| fs::set_permissions(&path, Permissions::from_mode(0o644)))
-            .map_err(RuntimeError::file("write", &path))
-    })
+    // With a name on two lines, `hostname -i` would print the address twice.
+    let mut seen = SortedSet::new();
+    for names in &own_names {
+        if names.split(' ').filter(|name| seen.insert(*name)).count() > 0 {
+            hosts += &format!("{own_ip} {names}\n");
+        }
+    }
+
+    fs::create_dir_all(dir.name_files()).map_err(RuntimeError::file("create", dir.name_files()))?;
+    write_readable(&dir.name_file(HOSTS), &hosts)?;
+    write_readable(
+        &dir.name_file(RESOLV_CONF),
+        &resolv_conf(&read(RESOLV_CONF)?, descriptor, network),
+    )
+}
+
+fn resolv_conf(node_conf: &str, descriptor: &ServiceSpec, network: Option<&NetworkSpec>) -> String {
+    let Networking { dns_search, dns_options, .. } = &descriptor.networking;
+    let mut lines: Vec<String> = node_conf.lines().map(str::to_owned).collect();
+    let mut options = dns_options.clone();
+    if let Some(network) = network {
+        lines.retain(|line| line.starts_with("search"));
+        lines.insert(0, format!("nameserver {NAME_SERVER}"));
+        // Queries leave through eth0, where the firewall of a VPN allows only the local network.
+        let mut components = descriptor.components.values();
+        if components.any(|component| capabilities(&component.container).contains(&"NET_ADMIN")) {
+            lines.insert(1, format!("nameserver {}", network.gateway()));
+        }
+        // With ndots:0, `db` is tried before `db.example.com`.
+        if !options.iter().any(|option| option.contains("ndots:")) {
+            options.push("ndots:0".to_owned());
+        }
+    }
+
+    for (key, words) in [("search", dns_search), ("options", &options)] {
+        if !words.is_empty() {
+            lines.retain(|line| !line.starts_with(key));
+            lines.push(format!("{key} {}", words.join(" ")));
+        }
+    }
+    lines.join("\n") + "\n"
+}
+
+fn write_readable(path: &Path, text: &str) -> Result<(), RuntimeError> {
+    fs::write(path, text)
+        .and_then(|()| fs::set_permissions(path, Permissions::from_mode(0o644)))
+        .map_err(RuntimeError::file("write", path))
+}
+
+/// Writes a container's `/etc/hostname`, and gives it and the [`NAME_FILES`] to the host UID
+/// `owner`. Returns the container path and the host path of each. The container sees only the
+/// files, not their directory, so it cannot replace them.
+pub(crate) fn container_name_files(
+    dir: &RunDir,
+    component: &str,
+    hostname: Option<&str>,
+    owner: Option<u32>,
+) -> Result<Vec<(String, PathBuf)>, RuntimeError> {
+    let node = nix::unistd::gethostname().unwrap_or_default();
+    let path = dir.name_file(&format!("{component}.hostname"));
+    write_readable(&path, &format!("{}\n", hostname.unwrap_or(&node.to_string_lossy())))?;
+
+    let mut files = vec![("/etc/hostname".to_owned(), path)];
+    files.extend(NAME_FILES.iter().map(|file| (file.to_string(), dir.name_file(file))));
+    for (_, path) in &files {
+        chown(path, owner, owner).map_err(RuntimeError::file("change the owner of", path))?;
+    }
+    Ok(files)
 }
 
 /// Connects to a port of an instance on this node. If the instance has its own network namespace,

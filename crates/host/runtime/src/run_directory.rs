@@ -21,7 +21,7 @@
 //!   layers/<component>/        writable layer, and private copies of mounted files
 //!   runc/                      OCI runtime state; with secrets, a symlink into a tmpfs
 //!   shim.json shim.process shim.sock shim.log init.process
-//!   hosts resolv.conf          name resolution files
+//!   etc/                       name resolution files, which containers can write
 //!   secrets                    symlink to a directory in a tmpfs
 //!   checks.json                failing health checks
 //!   log/                       the instance's output
@@ -232,10 +232,14 @@ impl RunDir {
         self.0.join("shim.sock")
     }
 
+    pub(crate) fn name_files(&self) -> PathBuf {
+        self.0.join("etc")
+    }
+
     /// Returns the path of the instance's private version of a file in `/etc`, such as
     /// `/etc/hosts`.
     pub(crate) fn name_file(&self, file: &str) -> PathBuf {
-        self.0.join(file.trim_start_matches("/etc/"))
+        self.name_files().join(file.trim_start_matches("/etc/"))
     }
 
     pub(crate) fn shim_log(&self) -> PathBuf {

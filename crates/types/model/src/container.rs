@@ -37,6 +37,7 @@ pub struct Container {
     pub user: Option<String>,
     pub working_dir: Option<String>,
     pub hostname: Option<Hostname>,
+    pub domainname: Option<Hostname>,
     /// Whether the root file system is read-only.
     pub read_only: bool,
     /// Whether to run an init process that forwards signals and reaps zombies.
@@ -61,7 +62,7 @@ pub struct Container {
     pub ulimits: SortedMap<Ulimit, LimitPair>,
     pub mounts: SortedMap<MountPoint, Mount>,
     /// Additional entries for `/etc/hosts`.
-    pub extra_hosts: SortedMap<Hostname, IpAddr>,
+    pub extra_hosts: SortedMap<Hostname, Vec<IpAddr>>,
     /// Supplementary groups of the container's user, by name or ID.
     pub group_add: Vec<String>,
     pub devices: Vec<Device>,

@@ -21,6 +21,8 @@ pub struct Networking {
     /// DNS servers for external names, used instead of the node's resolvers.
     pub dns: Vec<IpAddr>,
     pub dns_search: Vec<String>,
+    /// Resolver options for `resolv.conf`, such as `ndots:2`.
+    pub dns_options: Vec<String>,
     /// Network sysctls. Every key starts with `net.`.
     pub sysctls: SortedMap<String, String>,
     /// Names that `/etc/hosts` maps to the host. If any is set, the container may connect to

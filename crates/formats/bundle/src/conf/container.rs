@@ -212,7 +212,7 @@ pub(crate) fn read_container(reader: &mut Reader<'_>, component: Fields<'_>) -> 
         shm_bytes: reader.optional(fields, "shm-size", bytes),
         ulimits: read_map(reader, fields, "ulimits", read_ulimit),
         extra_hosts: read_map(reader, fields, "extra-hosts", |reader, value| {
-            reader.ok_or_report(text(value))
+            reader.ok_or_report(text(value)).map(|address| vec![address])
         }),
         ..Container::default()
     };

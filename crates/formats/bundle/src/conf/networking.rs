@@ -35,6 +35,7 @@ pub(crate) fn read(reader: &mut Reader<'_>, top: Fields<'_>) -> Networking {
             .into_iter()
             .collect(),
         addresses: read_set(reader, fields, "addresses"),
+        ..Networking::default()
     }
 }
 

@@ -273,7 +273,6 @@ fn networking_block_is_parsed() {
     }"#;
     let port = |transport, target, scope| PublishedPort { transport, published: 53, target, scope };
     let expected = Networking {
-        addresses: [].into(),
         networks: [("back".into(), NetworkKind::Internal), ("a.b".into(), NetworkKind::External)]
             .into(),
         ports: vec![
@@ -284,6 +283,7 @@ fn networking_block_is_parsed() {
         dns_search: vec!["example.com".into()],
         sysctls: [("net.core.somaxconn".into(), "1024".into())].into(),
         host_gateways: ["host.docker.internal".into()].into(),
+        ..Networking::default()
     };
 
     assert_eq!(descriptor(MINIMAL, Some(block)).networking, expected);

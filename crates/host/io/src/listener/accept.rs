@@ -69,6 +69,8 @@ pub enum OverflowPolicy {
     /// it holds more connections than there are free slots, which limits one IP to about half of
     /// the capacity.
     Reject,
+    /// Like `Reject`, but closes the connection without a response.
+    Close,
 }
 
 /// Number of open connections per client IP.
@@ -128,7 +130,9 @@ impl Listener {
                         }
                         drop(permit);
                     });
-                } else if let Ok(permit) = Arc::clone(&rejections).try_acquire_owned() {
+                } else if self.overflow_policy == OverflowPolicy::Reject
+                    && let Ok(permit) = Arc::clone(&rejections).try_acquire_owned()
+                {
                     self.tasks.spawn(async move {
                         // Best effort: a failure cannot be reported to the client.
                         let _ = timeout(REJECTION_TIMEOUT, reject(socket)).await;
@@ -155,7 +159,7 @@ impl Listener {
                 let (socket, client) = accept(&self.socket).await;
                 (socket, client, Some((permit, None)))
             }
-            OverflowPolicy::Reject => {
+            OverflowPolicy::Reject | OverflowPolicy::Close => {
                 let (socket, client) = accept(&self.socket).await;
                 let guard = counts.admit(client.ip(), connections.available_permits());
                 let permit = guard

@@ -39,7 +39,7 @@ pub async fn serve<F>(
     let listener = Listener {
         socket: tcp,
         connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
-        overflow_policy: OverflowPolicy::Wait,
+        overflow_policy: OverflowPolicy::Close,
         tasks: TaskTracker::new(),
         shutdown: CancellationToken::new(),
     };
@@ -87,4 +87,37 @@ pub async fn read_message(socket: &mut TcpStream) -> io::Result<Vec<u8>> {
 pub async fn write_message(socket: &mut TcpStream, message: &[u8]) -> io::Result<()> {
     let length = u16::try_from(message.len()).map_err(io::Error::other)?;
     socket.write_all(&[&length.to_be_bytes(), message].concat()).await
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn one_client_cannot_take_all_connections() {
+        let tcp = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let udp = UdpSocket::bind("127.0.0.1:0").await.unwrap();
+        let server = tcp.local_addr().unwrap();
+        let query_from = async |client: &str| {
+            let socket = tokio::net::TcpSocket::new_v4()?;
+            socket.bind(client.parse().unwrap())?;
+            let mut socket = socket.connect(server).await?;
+            write_message(&mut socket, b"now").await?;
+            read_message(&mut socket).await?;
+            // A pending query keeps the connection from timing out.
+            write_message(&mut socket, b"never").await
+        };
+        spawn_once(
+            "dns",
+            serve(udp, tcp, |query: Vec<u8>, _, _| async move {
+                if query == b"now" { Some(query) } else { std::future::pending().await }
+            }),
+        );
+
+        for _ in 0..=CONNECTIONS_MAX / 2 {
+            query_from("127.0.0.1:0").await.unwrap();
+        }
+        query_from("127.0.0.1:0").await.unwrap_err();
+        query_from("127.0.0.2:0").await.unwrap();
+    }
 }

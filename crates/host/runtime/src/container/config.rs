@@ -242,7 +242,8 @@ pub(super) fn mounts(plan: &Plan, sys: &Path) -> Vec<OciMount> {
         all.push(mount(dir, "tmpfs", &["nosuid", "nodev", "mode=1777", &size, "tmpcopyup"]));
     }
     for (target, file) in &plan.name_files {
-        all.push(bind(file, target, &["bind", "ro", "nosuid", "noexec", "nodev"]));
+        let access = if options.container.read_only { "ro" } else { "rw" };
+        all.push(bind(file, target, &["bind", access, "nosuid", "noexec", "nodev"]));
     }
 
     // A bind mount at /dev or /sys replaces all default mounts there, as under Docker.

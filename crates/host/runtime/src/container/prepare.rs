@@ -24,7 +24,7 @@ use crate::container::runc::{Runc, find_runtime};
 use crate::disk_limit::CopyBudget;
 use crate::docker::{build, image_name};
 use crate::error::{BoxError, RuntimeError};
-use crate::instance_network::NAME_FILES;
+use crate::instance_network::container_name_files;
 use crate::launch::prepared::Prepared;
 use crate::processes::INSTANCE_VARIABLE;
 use crate::protocol::{ContainerSpec, Engine};
@@ -314,6 +314,8 @@ pub(crate) fn plan_container(
         limits: groups.enforced_limits(config.limits.limits_for(descriptor)),
     };
 
+    let owner = (ids.count > 1 && !root.has_node_users).then_some(ids.first);
+    let name_files = container_name_files(dir, name.as_str(), options.hostname.as_deref(), owner)?;
     let plan = Plan {
         runc: binary,
         id: id.clone(),
@@ -324,7 +326,7 @@ pub(crate) fn plan_container(
         options,
         secrets,
         root,
-        name_files: NAME_FILES.iter().map(|path| (path.to_string(), dir.name_file(path))).collect(),
+        name_files,
         group: groups.container_path(name.as_str()),
         mark: (INSTANCE_VARIABLE.to_owned(), instance),
     };

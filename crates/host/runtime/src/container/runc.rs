@@ -290,6 +290,10 @@ pub(super) fn create_container(
         let pid = read_json(&dir.container_pid(component))?.unwrap_or_default();
         verify_mounts(&plan, pid).map_err(CreateError::Mounts)?;
         set_sysctls(&plan, pid)?;
+        if let Some(name) = &plan.options.container.domainname {
+            set_domain_name(name.as_str(), pid)
+                .map_err(|error| CreateError::Sysctl("kernel.domainname".to_owned(), error))?;
+        }
 
         let mut must_wait = is_held;
         while must_wait {
@@ -324,6 +328,15 @@ fn set_sysctls(plan: &Plan, pid: u32) -> Result<(), CreateError> {
         };
         set().map_err(|error| CreateError::Sysctl(name.clone(), error))
     })
+}
+
+/// Sets the container's NIS domain name, which runc 1.1 cannot do in a user namespace.
+#[expect(unsafe_code, reason = "nix has no wrapper for setdomainname")]
+fn set_domain_name(name: &str, pid: u32) -> io::Result<()> {
+    setns(File::open(format!("/proc/{pid}/ns/uts"))?, CloneFlags::CLONE_NEWUTS)?;
+    // SAFETY: the kernel only reads the bytes of `name`.
+    nix::Error::result(unsafe { nix::libc::setdomainname(name.as_ptr().cast(), name.len()) })?;
+    Ok(())
 }
 
 /// Runs lifecycle hooks in the container, in order. Their output goes to the instance's log.

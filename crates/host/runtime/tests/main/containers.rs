@@ -649,7 +649,7 @@ async fn a_mount_at_etc_does_not_hide_the_files_for_name_resolution() {
     let mut host = Host::new().await;
     let bundle =
         script_image_bundle(&host, "ls /etc", "components.web.container.mounts./etc.type = tmpfs");
-    assert_eq!(host.run(bundle).await, ["hosts", "resolv.conf"]);
+    assert_eq!(host.run(bundle).await, ["hostname", "hosts", "resolv.conf"]);
 }
 
 /// Image labels must not become OCI annotations. crun interprets annotations as instructions, for
