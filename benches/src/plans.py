@@ -17,7 +17,8 @@ def release(number, addresses):
         for address in addresses
     ]
     return dict(
-        id=f"{number:064x}", system="shop", networks=["shop/default"], hostnames=[f"s{number}"],
+        id=f"{number:064x}", system="shop", hostnames=[f"s{number}"], replicas=len(addresses), links={},
+        networks={"shop/default": dict(domain="shop_default", aliases=[])},
         has_outside=True, reaches_node=False, name_servers=[], endpoints={}, published=[], subnets=[],
         instances=instances,
     )
@@ -32,7 +33,7 @@ def plan(change):
             addresses[0] = f"10.224.5.{change + 1}"
         releases.append(release(number, addresses))
     return dict(
-        subnet="10.224.0.0", is_core=True, peers=[], silent=[], node_ips=[], node_ipv6s=[],
+        subnet="10.224.0.0", is_core=True, is_early=False, peers=[], silent=[], node_ips=[], node_ipv6s=[],
         machine_ips=[], public_ips=[], public_ports=[], releases=releases,
     )
 

@@ -347,6 +347,8 @@ fn convert_to_job(spec: &mut ServiceSpec, options: &JobSettings) -> anyhow::Resu
     spec.depends_on.clear();
     spec.starts_after.clear();
     spec.hostnames.clear();
+    spec.networking.aliases.clear();
+    spec.networking.container_name = None;
     spec.networking.ports.clear();
     spec.networking.addresses.clear();
     if let Some(memory) = &options.memory {

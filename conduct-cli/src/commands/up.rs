@@ -340,9 +340,9 @@ async fn print_summary(
             && bundle.ready_count() > 0
             && field(&step.service.definition, "healthcheck").is_none();
         let has_ports = !addresses.is_empty() || field(&step.service.definition, "ports").is_some();
-        if has_ports || may_lack_check {
+        if has_ports || may_lack_check || step.service.has_named_network() {
             let reason = retry(|| client.why(&step.id)).await?;
-            for conflict in reason.conflicts {
+            for conflict in reason.conflicts.into_iter().chain(reason.networks) {
                 session.output.warning(format_args!("{name}: {}", sanitize(&conflict)));
             }
             if may_lack_check && reason.has_check == Some(false) {

@@ -28,6 +28,7 @@ const SECOND: TimeSpan = TimeSpan::secs(1);
 const HOUR: TimeSpan = TimeSpan::secs(3600);
 const DAY: TimeSpan = TimeSpan::secs(86_400);
 
+const ALIASES_MAX: usize = 64;
 /// Maximum length of lists such as `constraints` and `hostnames`, which every node keeps in memory.
 const LIST_ITEMS_MAX: usize = 32;
 const SERVICES_MAX: usize = 200;
@@ -395,7 +396,17 @@ impl Rules {
         }
 
         self.at("networking.networks").limit_count(networks.len(), LIST_ITEMS_MAX);
-        for message in networks.keys().filter_map(|name| check_network_name(name).err()) {
+        let Networking { aliases, network_names, .. } = &spec.networking;
+        self.limit_count(aliases.len().max(network_names.len()), LIST_ITEMS_MAX);
+        self.limit(
+            "the number of aliases",
+            Some(aliases.values().flatten().count()),
+            0..=ALIASES_MAX,
+        );
+        let names = networks.keys().chain(aliases.keys()).chain(network_names.keys());
+        for message in
+            names.chain(network_names.values()).filter_map(|name| check_network_name(name).err())
+        {
             self.reject(message);
         }
         for ip in addresses {
@@ -457,6 +468,8 @@ impl Rules {
             );
         }
 
+        self.at("networking.links").limit_count(networking.links.len(), ALIASES_MAX);
+        self.check_names(networking.links.values());
         self.at("networking.dns-opt").limit_count(networking.dns_options.len(), LIST_ITEMS_MAX);
         for option in &networking.dns_options {
             self.require(

@@ -5,7 +5,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use conduct_bundle::rules::check_network_name;
 use conduct_hocon::Value;
 use conduct_model::{
-    NetworkKind, Networking, PortScope, PublishedPort, SortedMap, SortedSet, Transport,
+    Hostname, NetworkKind, Networking, PortScope, PublishedPort, SortedMap, SortedSet, Transport,
 };
 
 use crate::document::Problems;
@@ -173,6 +173,11 @@ fn uses_host_network(definition: &Value) -> bool {
     mode.is_some_and(|mode| mode.as_str().is_ok_and(|mode| mode == "host"))
 }
 
+/// Returns the service's `network_mode` if Docker has no service discovery in that mode.
+pub(crate) fn mode_without_names(definition: &Value) -> Option<&str> {
+    definition.get("network_mode")?.as_str().ok().filter(|mode| matches!(*mode, "bridge" | "none"))
+}
+
 /// Translates a service's `dns`, `dns_search` or `sysctls` key into the `networking` block.
 pub(crate) fn read_setting(
     key: &str,
@@ -232,8 +237,11 @@ pub(crate) fn read_networks(
     problems: &mut Problems,
 ) {
     const DEFAULT: &str = Networking::DEFAULT_NETWORK;
-    if text(definition, "network_mode").is_ok_and(|mode| mode == Some("none")) {
-        networking.networks.insert(format!("none-{service}"), NetworkKind::Internal);
+    if let Some(mode) = mode_without_names(definition) {
+        networking.networks.extend([match mode {
+            "none" => (format!("none-{service}"), NetworkKind::Internal),
+            _ => ("default-bridge".to_owned(), NetworkKind::Normal),
+        }]);
         return;
     }
 
@@ -241,7 +249,8 @@ pub(crate) fn read_networks(
     let unnamed = spanned(definition, Value::null());
     let empty = mapping(definition, []);
     let mut used: Vec<(&str, &Value)> = entries(definition.get("networks")).collect();
-    if used.is_empty() && entries(declared(DEFAULT)).next().is_some() {
+    let is_implicit = used.is_empty() && entries(declared(DEFAULT)).next().is_none();
+    if used.is_empty() {
         used.push((DEFAULT, &unnamed));
     }
 
@@ -268,9 +277,25 @@ pub(crate) fn read_networks(
         }
 
         let network = declared(key).filter(|network| !network.is_null()).unwrap_or(&empty);
-        declarations.set(&["networks", key], network.clone());
+        if !is_implicit {
+            declarations.set(&["networks", key], network.clone());
+        }
         let read = read_declaration(key, network, problems);
         let Some((name, kind)) = problems.ok_or_report(read) else { continue };
+        if let Ok(Some(explicit)) = text(network, "name")
+            && kind != NetworkKind::External
+            && !explicit.is_empty()
+        {
+            networking.network_names.insert(name.to_owned(), explicit.to_owned());
+        }
+        // Services on different networks may have the same hostname, so it counts as an alias.
+        let hostname =
+            field(definition, "hostname").and_then(|name| parse_as::<Hostname>(name).ok());
+        let aliases = items(usage.get("aliases")).iter();
+        let aliases =
+            aliases.filter_map(|alias| problems.ok_or_report(parse_as::<Hostname>(alias)));
+        networking.aliases.entry(name.to_owned()).or_default().extend(aliases.chain(hostname));
+
         if kinds.insert(name, kind).is_some_and(|other| other != kind) {
             let message = format!("{name} is both an external network and a project network");
             problems.add(*ComposeError::at(usage, message).help("rename the project network").0);
@@ -297,7 +322,7 @@ fn read_declaration<'d>(
         &["driver_opts", "enable_ipv4", "enable_ipv6"],
     );
     if let Some(ipam) = field(network, "ipam").filter(|ipam| entries(Some(ipam)).next().is_some()) {
-        problems.warn(ipam, "ipam is ignored");
+        problems.warn(ipam, "ipam is ignored: containers connect from the cluster's address range");
     }
     if let Some(driver) =
         text(network, "driver")?.filter(|driver| !matches!(*driver, "bridge" | "overlay"))
@@ -396,12 +421,14 @@ mod tests {
     #[test]
     fn services_join_their_listed_networks_or_the_default_network() {
         let named = conf(
-            "services: {a: {image: a, networks: [x, y, z]}, b: {image: b, links: ['a:c']}}\n\
+            "services: {a: {image: a, networks: [x, y, z], links: ['b:c']}, b: {image: b}}\n\
              networks: {x: , y: {internal: true, name: n}, z: {external: true, name: proxy}}",
         );
         let expected = json!({"x": "Normal", "y": "Internal", "proxy": "External"});
         assert_eq!(named["networking"]["networks"], expected);
-        assert_eq!(named["hostnames"], json!(["a", "c"]));
+        assert_eq!(named["hostnames"], json!(["a"]));
+        assert_eq!(named["networking"]["links"], json!({"c": "b"}));
+        assert_eq!(named["networking"]["network_names"], json!({"y": "n"}));
 
         let with = |network| {
             read(&format!("services: {{a: {{image: a}}}}\nnetworks: {{default: {network}}}"))

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use conduct_hocon::Value;
-use conduct_model::{Networking, SortedMap, SortedSet, Transport, service_bundle_name};
+use conduct_model::{SortedMap, SortedSet, Transport, service_bundle_name};
 
 use crate::document::Reader;
 use crate::mounts::{Mounts, normalize_path, service_of_container, volumes_from};
@@ -260,7 +260,7 @@ fn read_services(
 
     let (profiles, named) = selection;
     let mut definitions = active_definitions(document, profiles, named, reader)?;
-    replace_links(&mut definitions)?;
+    add_link_dependencies(&mut definitions)?;
     let mounts = Mounts::collect(project, document, reader);
     add_awaited_healthchecks(&mut definitions);
     let hosts = find_hosts(&definitions)?;
@@ -394,33 +394,18 @@ fn active_definitions(
     Ok(definitions)
 }
 
-/// Rewrites each link, such as `db:database`, as a dependency plus a network alias.
-fn replace_links(definitions: &mut Definitions) -> ComposeResult<()> {
-    let mut aliases: SortedMap<String, Vec<Value>> = SortedMap::new();
+/// Makes each service depend on the targets of its links, such as `db` for `db:database`.
+fn add_link_dependencies(definitions: &mut Definitions) -> ComposeResult<()> {
     for definition in definitions.values_mut() {
-        for link in items(definition.remove(&["links"]).as_ref()) {
-            let (target, alias) = link.as_str()?.split_once(':').unzip();
-            let target = target.unwrap_or(link.as_str()?);
+        let links = definition.get("links").cloned();
+        for link in items(links.as_ref()) {
+            let target = link.as_str()?.split(':').next().unwrap_or_default();
             if definition
                 .get("depends_on")
                 .is_none_or(|depends_on| depends_on.get(target).is_none())
             {
                 definition.set(&["depends_on", target], spanned(link, Value::null()));
             }
-            if let Some(alias) = alias {
-                aliases.entry(target.to_owned()).or_default().push(spanned(link, alias));
-            }
-        }
-    }
-
-    for (name, definition) in definitions {
-        if let Some(mut aliases) = aliases.remove(name) {
-            // Aliases apply to all of a service's networks, so reuse one instead of joining
-            // another.
-            let (network, usage) = entries(definition.get("networks")).next().unzip();
-            aliases.extend_from_slice(items(usage.and_then(|network| network.get("aliases"))));
-            let network = network.unwrap_or(Networking::DEFAULT_NETWORK).to_owned();
-            definition.set(&["networks", &network, "aliases"], aliases);
         }
     }
     Ok(())

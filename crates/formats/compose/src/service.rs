@@ -48,6 +48,7 @@ const SUPPORTED_KEYS: &[&str] = &[
     "environment",
     "expose",
     "extends",
+    "external_links",
     "extra_hosts",
     "gpus",
     "group_add",
@@ -110,7 +111,6 @@ const IGNORED_KEYS: &[&str] = &[
     "cpuset",
     "develop",
     "device_cgroup_rules",
-    "external_links",
     "isolation",
     "label_file",
     "mac_address",
@@ -287,13 +287,12 @@ pub struct Service {
     pub sidecars: Vec<Service>,
 }
 
-/// Returns the hostnames at which other services can reach a service.
+/// Returns the hostnames that a service has on all of its networks.
 fn hostnames(name: &str, definition: &Value) -> ComposeResult<SortedSet<Hostname>> {
-    let aliases =
-        entries(definition.get("networks")).flat_map(|(_, network)| items(network.get("aliases")));
-    let others =
-        ["container_name", "hostname"].into_iter().filter_map(|key| field(definition, key));
-    let all = others.chain(aliases).chain(numbered_parent(definition));
+    if networking::mode_without_names(definition).is_some() {
+        return Ok(SortedSet::new());
+    }
+    let all = field(definition, "container_name").into_iter().chain(numbered_parent(definition));
     all.map(parse_as).chain([parse_at(definition, name)]).collect()
 }
 
@@ -440,6 +439,10 @@ impl Service {
         paths.filter(|(_, path)| self.files.contains_key(path))
     }
 
+    pub fn has_named_network(&self) -> bool {
+        !self.settings.networking.network_names.is_empty()
+    }
+
     /// Returns whether the service runs one instance on every eligible node.
     pub fn is_global(&self) -> bool {
         self.settings.is_global
@@ -518,6 +521,14 @@ impl Service {
             },
             "devices" | "gpus" | "ipc" | "pid" | "runtime" | "security_opt" | "userns_mode" => {
                 self.read_kernel_key(key, value, reader)?;
+            }
+            "container_name" => settings.networking.container_name = Some(parse_as(value)?),
+            "external_links" | "links" => {
+                for link in items(Some(value)) {
+                    let name = link.as_str()?;
+                    let (target, alias) = name.split_once(':').unwrap_or((name, name));
+                    settings.networking.links.insert(parse_at(link, alias)?, target.to_owned());
+                }
             }
             "dns_opt" => settings.networking.dns_options = parse_list(value)?,
             "dns" | "dns_search" => {

@@ -373,6 +373,15 @@ fn set_networking(service: &Service, spec: &mut ServiceSpec) {
     networking.sysctls.extend(own.sysctls);
     networking.host_gateways.extend(own.host_gateways);
     networking.addresses.extend(own.addresses);
+    networking.network_names = own.network_names;
+    networking.container_name = own.container_name;
+    networking.links =
+        service.with_sidecars().flat_map(|part| part.settings.networking.links.clone()).collect();
+    networking.aliases = own.aliases;
+    networking.aliases.retain(|_, aliases| {
+        aliases.retain(|alias| !spec.hostnames.contains(alias));
+        !aliases.is_empty()
+    });
 }
 
 /// Replaces an inherited list, unless the service's own is empty.

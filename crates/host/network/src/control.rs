@@ -269,6 +269,7 @@ impl Network {
                 start.descriptor.service().unwrap_or(&start.descriptor.name),
                 start.replica.map_or(start.instance, |replica| replica.container),
             ),
+            number: start.replica.as_ref().map(|replica| replica.number),
             ports: ports.collect(),
             sysctls: descriptor.networking.sysctls.clone(),
             fixed_addresses: descriptor.networking.addresses.clone(),

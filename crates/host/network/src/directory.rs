@@ -8,14 +8,18 @@ use conduct_model::{Digest, PortScope, SortedMap, SortedSet, Subnet, Transport};
 
 use crate::forward::Port;
 use crate::instance::NetworkSpec;
-use crate::plan::{DOMAIN, Plan, PlannedInstance, REPLICATION_PORT, Readiness, Release, Setup};
+use crate::plan::{
+    Attachment, DOMAIN, Plan, PlannedInstance, REPLICATION_PORT, Readiness, Release, Setup,
+    replica_name,
+};
 
-/// Virtual service IPs, keyed by `SYSTEM/HOSTNAME` or `SERVICE.conduct`.
+/// Virtual service IPs, keyed by `SYSTEM/HOSTNAME`, `SYSTEM/NETWORK/ALIAS` or `SERVICE.conduct`.
 pub(crate) type ServiceAddresses = SortedMap<String, Ipv4Addr>;
 
 /// Maximum number of candidates tried for a service's virtual IP. The IP is derived from a hash of
 /// the service name, so it may already be taken.
 const COLLISIONS_MAX: u32 = 1024;
+const LABEL_BYTES_MAX: usize = 63;
 
 pub(crate) struct Directory {
     pub(crate) setup: Setup,
@@ -60,6 +64,7 @@ impl Directory {
             if instances.iter().all(|instance| instance.address != *address) {
                 instances.push(PlannedInstance {
                     host_name: spec.host_name.clone(),
+                    number: spec.number,
                     address: *address,
                     node_ip: setup.host_ip,
                     readiness: if spec.is_held {
@@ -78,6 +83,14 @@ impl Directory {
         }
 
         let names: SortedSet<String> = plan.releases.iter().flat_map(service_keys).collect();
+        // A service shares its name with those that use it as an alias on the same network.
+        for Release { system, hostnames, networks, .. } in &mut plan.releases {
+            for (network, attachment) in networks {
+                let is_alias = |name: &&String| names.contains(&alias_key(system, network, name));
+                attachment.aliases.extend(hostnames.iter().filter(is_alias).cloned());
+            }
+        }
+
         let mut services = known.clone();
         services.retain(|name, ip| names.contains(name) && setup.range.contains(*ip));
         let mut taken: SortedSet<Ipv4Addr> = services.values().copied().collect();
@@ -114,35 +127,45 @@ impl Directory {
         self.plan.releases.iter().find(|release| release.id == bundle)
     }
 
-    fn neighbors<'a>(&'a self, client: &'a Release) -> impl Iterator<Item = &'a Release> {
-        self.plan.releases.iter().filter(|release| !release.networks.is_disjoint(&client.networks))
+    /// Returns what `client` can see of each project on each of its networks. Its own project comes
+    /// first, so that no other project can shadow its names.
+    fn zones<'a>(&'a self, client: &'a Release) -> impl Iterator<Item = Zone<'a>> {
+        let mut zones = SortedMap::new();
+        for release in &self.plan.releases {
+            for network in release.networks.keys() {
+                let Some(Attachment { domain, .. }) = client.networks.get(network) else {
+                    continue;
+                };
+                let system = &release.system;
+                let zone = Zone {
+                    services: &self.services,
+                    system,
+                    network,
+                    domain,
+                    releases: Vec::new(),
+                };
+                zones
+                    .entry((*system != client.system, system, network))
+                    .or_insert(zone)
+                    .releases
+                    .push(release);
+            }
+        }
+        zones.into_values()
     }
 
     /// Resolves the lowercase DNS `name` for a query from an instance of the release `client`.
     /// Returns `None` if the query should go to the upstream name servers.
     pub(crate) fn resolve(&self, client: &Release, name: &str) -> Option<Resolution> {
+        let find = |name: &str| self.zones(client).find_map(|zone| zone.resolve(name));
+        // A service with `network_mode: bridge` has only the names of its containers.
+        let follow =
+            |link: &String| find(link).or_else(|| find(&replica_name(&client.system, link, 1)));
+        if let Some(found) = client.links.get(name).and_then(follow).or_else(|| find(name)) {
+            return Some(found);
+        }
+
         let service = |key: &str| self.services.get(key).copied().map(Resolution::Service);
-        if let Some(first) = self.hosts(client, name).first() {
-            return service(&format!("{}/{name}", first.system));
-        }
-        if let Some(name) = name.strip_prefix("tasks.")
-            && let hosts @ [_, ..] = &self.hosts(client, name)[..]
-        {
-            let instances = serving_instances(hosts, name)
-                .into_iter()
-                .filter(|(_, instance)| instance.has_network_namespace());
-            return Some(Resolution::Instances(
-                instances.map(|(_, instance)| instance.address).collect(),
-            ));
-        }
-
-        let mut instances = self.neighbors(client).flat_map(|release| &release.instances);
-        if let Some(instance) = instances
-            .find(|instance| instance.host_name == name && instance.has_network_namespace())
-        {
-            return Some(Resolution::Instances(vec![instance.address]));
-        }
-
         if name == "host.docker.internal" {
             return Some(Resolution::Instances(
                 self.plan.machine_ips.iter().copied().take(1).collect(),
@@ -155,7 +178,8 @@ impl Directory {
         // Without these restrictions, any bundle could hijack `example.com` for the whole cluster,
         // or impersonate the `db` of a project whose own `db` is not currently loaded.
         let is_match = |release: &Release| {
-            (client.hostnames.is_empty() || release.system == client.system)
+            ((client.hostnames.is_empty() && client.service.is_none())
+                || release.system == client.system)
                 && release
                     .endpoints
                     .values()
@@ -165,27 +189,28 @@ impl Directory {
         service(&format!("{name}{DOMAIN}")).filter(|_| is_known)
     }
 
-    /// Returns the releases that use the hostname `name` and are visible to `client`. The result
-    /// never mixes projects. If several projects use the hostname, the client's own project is
-    /// preferred.
-    fn hosts<'a>(&'a self, client: &'a Release, name: &str) -> Vec<&'a Release> {
-        let mut hosts: Vec<_> = self
-            .neighbors(client)
-            .filter(|release| release.names().any(|hostname| hostname == name))
-            .collect();
-        let system = hosts
-            .iter()
-            .map(|release| &release.system)
-            .min_by_key(|system| **system != client.system);
-        hosts.retain(|release| Some(&release.system) == system);
-        hosts
+    /// Returns the name for a reverse lookup of an instance's address or a virtual IP.
+    pub(crate) fn host_name(&self, client: &Release, address: Ipv4Addr) -> Option<String> {
+        let key = self.services.iter().find(|(_, ip)| **ip == address).map(|(key, _)| key);
+        self.zones(client).find_map(|zone| {
+            let (release, instance) = zone.find_instance(|release, instance| {
+                instance.address == address
+                    || key.is_some_and(|key| service_keys(release).any(|other| other == *key))
+            })?;
+            let name = release.container_name.clone().filter(|_| release.replicas <= 1);
+            let name = name.or(release.replica_name(instance.number));
+            let name = name.filter(|name| name.len().max(zone.domain.len()) <= LABEL_BYTES_MAX);
+            Some(name.map_or(instance.host_name.clone(), |name| format!("{name}.{}", zone.domain)))
+        })
     }
 
-    pub(crate) fn host_name(&self, client: &Release, address: Ipv4Addr) -> Option<String> {
-        let mut instances = self.neighbors(client).flat_map(|release| &release.instances);
-        let found = instances
-            .find(|instance| instance.address == address && instance.has_network_namespace());
-        found.map(|instance| instance.host_name.clone())
+    /// Returns the address of an instance whose service has the static address `ip` for `client`.
+    pub(crate) fn static_target(&self, client: &Release, ip: IpAddr) -> Option<IpAddr> {
+        let IpAddr::V4(ip) = ip else { return None };
+        let mut zones = self.zones(client).filter(|zone| zone.system == client.system);
+        let found =
+            zones.find_map(|zone| zone.find_instance(|release, _| release.addresses.contains(&ip)));
+        found.map(|(_, instance)| instance.address.into())
     }
 
     /// Returns the ports of this node's instances that may receive external traffic forwarded by
@@ -307,11 +332,97 @@ impl Directory {
     }
 }
 
+/// The DNS names of one project on one network.
+struct Zone<'a> {
+    services: &'a ServiceAddresses,
+    system: &'a str,
+    network: &'a str,
+    domain: &'a str,
+    releases: Vec<&'a Release>,
+}
+
+impl<'a> Zone<'a> {
+    fn resolve(&self, name: &str) -> Option<Resolution> {
+        self.service(name).or_else(|| self.instance(name)).or_else(|| {
+            // Reverse lookups return this form, and servers check that it leads back to the client.
+            let name = name.strip_suffix(self.domain)?.strip_suffix('.')?;
+            self.instance(name).or_else(|| self.service(name))
+        })
+    }
+
+    fn service(&self, name: &str) -> Option<Resolution> {
+        let named = |name: &str| {
+            let mut releases = self.releases.clone();
+            releases.retain(|release| {
+                release
+                    .names()
+                    .chain(&release.networks[self.network].aliases)
+                    .any(|own| own == name)
+            });
+            Some(releases).filter(|releases| !releases.is_empty())
+        };
+
+        let key = if named(name).is_some() {
+            let alias = alias_key(self.system, self.network, name);
+            if self.services.contains_key(&alias) {
+                alias
+            } else {
+                format!("{}/{name}", self.system)
+            }
+        } else if let Some(name) = name.strip_prefix("tasks.") {
+            let instances = serving_instances(&named(name)?, name).into_iter();
+            let instances = instances.filter(|(_, instance)| instance.has_network_namespace());
+            return Some(Resolution::Instances(
+                instances.map(|(_, instance)| instance.address).collect(),
+            ));
+        } else {
+            // An only container gets the virtual IP, which clients can cache across its restarts.
+            let service = name.strip_prefix(self.system)?.strip_prefix('-')?.strip_suffix("-1")?;
+            named(service)
+                .filter(|releases| releases.iter().all(|release| release.replicas <= 1))?;
+            format!("{}/{service}", self.system)
+        };
+        self.services.get(&key).copied().map(Resolution::Service)
+    }
+
+    fn instance(&self, name: &str) -> Option<Resolution> {
+        let (_, instance) = self.find_instance(|release, instance| {
+            instance.host_name == name
+                || (release.container_name.as_deref() == Some(name)
+                    && !release.hostnames.is_empty())
+                || (name.starts_with(self.system)
+                    && release.replica_name(instance.number).as_deref() == Some(name))
+        })?;
+        Some(Resolution::Instances(vec![instance.address]))
+    }
+
+    /// Finds the healthiest match. An instance and its replacement have the same names.
+    fn find_instance(
+        &self,
+        is_match: impl Fn(&Release, &PlannedInstance) -> bool,
+    ) -> Option<(&'a Release, &'a PlannedInstance)> {
+        let releases = self.releases.iter().copied();
+        releases
+            .flat_map(|release| release.instances.iter().map(move |instance| (release, instance)))
+            .filter(|(release, instance)| {
+                instance.has_network_namespace() && is_match(release, instance)
+            })
+            .min_by_key(|(_, instance)| instance.readiness)
+    }
+}
+
+fn alias_key(system: &str, network: &str, alias: &str) -> String {
+    format!("{system}/{network}/{alias}")
+}
+
 /// Returns the names under which a release's virtual IPs are stored in [`ServiceAddresses`].
 pub(crate) fn service_keys(release: &Release) -> impl Iterator<Item = String> {
     let hosts = release.names().map(|name| format!("{}/{name}", release.system));
     let services = release.endpoints.values().filter_map(|endpoint| endpoint.service_name.as_ref());
-    hosts.chain(services.map(|name| format!("{name}{DOMAIN}")))
+    let aliases = release.networks.iter().flat_map(|(network, attachment)| {
+        attachment.aliases.iter().map(|alias| alias_key(&release.system, network, alias))
+    });
+    hosts.chain(aliases).chain(services.map(|name| format!("{name}{DOMAIN}")))
 }
 
 /// Returns the instances that receive traffic for a hostname: the ready ones, or the starting ones
@@ -333,4 +444,84 @@ pub(crate) fn serving_instances<'a>(
         .into_iter()
         .map(with_readiness);
     choices.find(|instances| !instances.is_empty()).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use conduct_model::AddressRange;
+    use serde_json::json;
+
+    use super::*;
+    use crate::plan::Uplink;
+    use crate::rules::build_rules;
+
+    /// Creates a service whose instances are at 10.224.4.`hosts`, with one alias per network.
+    fn service(project: &str, name: &str, networks: &[(&str, &str)], hosts: &[u8]) -> Release {
+        let networks = networks
+            .iter()
+            .map(|(name, alias)| (*name, json!({"domain": name, "aliases": [alias]})));
+        let instances = hosts.iter().zip(1..).map(|(host, number): (_, u32)| {
+            json!({
+                "host_name": format!("h{host}"), "number": number, "readiness": "Starting",
+                "address": format!("10.224.4.{host}"), "node_ip": "192.0.2.1", "ports": {},
+            })
+        });
+        let release = json!({
+            "id": format!("{:064x}", hosts[0]), "system": project, "service": name,
+            "hostnames": [name], "replicas": hosts.len(), "instances": Vec::from_iter(instances),
+            "networks": SortedMap::from_iter(networks), "links": {}, "has_outside": true,
+            "reaches_node": false, "name_servers": [], "endpoints": {}, "published": [], "subnets": [],
+        });
+        serde_json::from_str(&release.to_string()).unwrap()
+    }
+
+    #[test]
+    fn names_stay_within_their_network_and_other_projects_cannot_shadow_them() {
+        let range = AddressRange::DEFAULT;
+        let subnet = range.subnet(0).unwrap();
+        let setup = Setup {
+            range,
+            subnet,
+            uplink: Uplink::None,
+            host_ip: Ipv4Addr::LOCALHOST.into(),
+            tunnel_port: 1,
+            host_ports: 2..=3,
+            node_services: [(Ipv4Addr::LOCALHOST, 4).into(); 2],
+            runs: "/".into(),
+        };
+        let mut web = service("shop", "web", &[("a", "www"), ("b", "www")], &[10]);
+        web.instances[0].address = subnet.host();
+        let evil = service("evil", "db", &[("a", "shop-db-2")], &[20]);
+        let releases = vec![
+            evil.clone(),
+            web.clone(),
+            service("shop", "db", &[("b", "store")], &[30, 31]),
+            service("shop", "spare", &[("b", "db"), ("c", "store")], &[40]),
+        ];
+        let plan = Plan { releases, ..Plan::standalone(subnet) };
+        let directory = Directory::new(setup, plan, SortedMap::new(), &SortedMap::new());
+        let (_, routes) = build_rules(&directory);
+        let targets = |client: &Release, name: &str| {
+            let addresses = match directory.resolve(client, name)? {
+                Resolution::Instances(addresses) => addresses,
+                Resolution::Service(ip) => {
+                    routes.iter().filter(|(from, _)| *from == ip).map(|(_, to)| *to).collect()
+                }
+            };
+            Some(Vec::from_iter(addresses.iter().map(|ip| ip.octets()[3])))
+        };
+
+        assert_eq!(targets(&web, "db"), Some(vec![30, 31, 40]));
+        assert_eq!(targets(&web, "store.b"), Some(vec![30, 31]));
+        assert_eq!(targets(&web, "shop-db-1"), Some(vec![30]));
+        assert_eq!(targets(&web, "shop-db-2"), Some(vec![31]));
+        assert_eq!(targets(&web, "db.a"), Some(vec![20]));
+        assert_eq!(targets(&web, "spare.c"), None);
+        assert_eq!(targets(&evil, "shop-db-1"), None);
+        assert_eq!(directory.resolve(&web, "shop-spare-1"), directory.resolve(&web, "spare"));
+
+        let address = Ipv4Addr::new(10, 224, 4, 31);
+        assert_eq!(directory.host_name(&web, address).unwrap(), "shop-db-2.b");
+        assert_eq!(directory.host_name(&evil, address), None);
+    }
 }

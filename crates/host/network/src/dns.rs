@@ -18,7 +18,7 @@ use tokio::sync::{Semaphore, watch};
 use tokio::time::timeout;
 
 use crate::directory::{Directory, Resolution};
-use crate::forward::Forwarder;
+use crate::forward::{Forwarder, connect_as};
 use crate::instance::{RESOLV_CONF, read_node_file};
 use crate::plan::{DOMAIN, Release};
 
@@ -111,8 +111,8 @@ impl NameServer {
         }
     }
 
-    /// Forwards a DNS query to the upstream name servers. Sends it from the host network namespace,
-    /// so name servers on the node's loopback interface work too.
+    /// Forwards a DNS query to the upstream name servers. Except for containers, they are reached
+    /// from the host network namespace, so name servers on the node's loopback interface work too.
     async fn forward(
         &self,
         release: &Release,
@@ -133,7 +133,9 @@ impl NameServer {
             release.name_servers.clone()
         };
         for server in servers {
-            let lookup = self.query_upstream((server, 53).into(), query, transport);
+            let instance = self.directory.borrow().static_target(release, server);
+            let server = (instance.unwrap_or(server), 53).into();
+            let lookup = self.query_upstream(server, instance.is_none(), query, transport);
             if let Ok(Ok(response)) = timeout(UPSTREAM_TIMEOUT, lookup).await {
                 return Some(response);
             }
@@ -144,17 +146,20 @@ impl NameServer {
     async fn query_upstream(
         &self,
         server: SocketAddr,
+        is_external: bool,
         query: &[u8],
         transport: Transport,
     ) -> io::Result<Vec<u8>> {
         if transport == Transport::Tcp {
-            let mut socket = self.forwarder.connect_from_host(server).await?;
+            let socket = self.forwarder.socket(is_external, server, Type::STREAM).await?;
+            let mut socket = connect_as(socket, server, None).await?;
             dns::write_message(&mut socket, query).await?;
             return dns::read_message(&mut socket).await;
         }
 
-        let socket =
-            UdpSocket::from_std(self.forwarder.socket(true, server, Type::DGRAM).await?.into())?;
+        let socket = UdpSocket::from_std(
+            self.forwarder.socket(is_external, server, Type::DGRAM).await?.into(),
+        )?;
         socket.connect(server).await?;
         socket.send(query).await?;
         let mut response = Vec::with_capacity(dns::DATAGRAM_BYTES_MAX);

@@ -50,6 +50,8 @@ pub struct NetworkSpec {
     pub(crate) bundle: BundleId,
     pub address: Ipv4Addr,
     pub host_name: String,
+    /// Replica number, if the instance belongs to a service.
+    pub number: Option<u32>,
     /// Protocol (TCP or UDP) and port numbers of each of the instance's endpoints, keyed by
     /// endpoint name.
     pub(crate) ports: SortedMap<String, (Transport, Ports)>,

@@ -49,7 +49,8 @@ pub use instance::{
 pub use links::Link;
 pub use namespace::{Namespaces, run_in_namespace};
 pub use plan::{
-    DOMAIN, Peer, Plan, PlannedEndpoint, PlannedInstance, Readiness, Release, Uplink, host_name,
+    Attachment, DOMAIN, Peer, Plan, PlannedEndpoint, PlannedInstance, Readiness, Release, Uplink,
+    host_name, replica_name,
 };
 pub use replication::{ReplicaEndpoint, ReplicationPath};
 pub use router::{InstanceLookup, ROUTER_NAME, RunningInstance, router_main};

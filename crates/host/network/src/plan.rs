@@ -142,10 +142,16 @@ pub struct Peer {
 pub struct Release {
     pub id: BundleId,
     pub system: String,
-    /// Cluster-wide names of the release's networks. Instances can reach each other if they share a
-    /// network.
-    pub networks: SortedSet<String>,
-    /// Lowercase hostnames that resolve to this release.
+    pub service: Option<String>,
+    pub container_name: Option<String>,
+    /// Desired number of instances.
+    pub replicas: u32,
+    /// The release's networks, keyed by cluster-wide ID. Instances can reach each other if they
+    /// share a network.
+    pub networks: SortedMap<String, Attachment>,
+    /// Lowercase names that only this release can resolve, each with the name that it stands for.
+    pub links: SortedMap<String, String>,
+    /// Lowercase hostnames that resolve to this release on all of its networks.
     pub hostnames: Vec<String>,
     /// Additional hostnames with their own health check, such as `db-primary`. Each routes only to
     /// the instances that pass that check.
@@ -166,6 +172,14 @@ pub struct Release {
     pub instances: Vec<PlannedInstance>,
 }
 
+/// A release's membership in a network. All names are lowercase.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct Attachment {
+    /// The network's name under Docker, which can qualify a name, as in `db.shop_default`.
+    pub domain: String,
+    pub aliases: SortedSet<String>,
+}
+
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PlannedEndpoint {
     pub transport: Transport,
@@ -180,6 +194,8 @@ pub struct PlannedEndpoint {
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PlannedInstance {
     pub host_name: String,
+    /// Replica number, if the instance belongs to a service.
+    pub number: Option<u32>,
     /// Address of the instance, or [`Subnet::host`] if it uses the host network.
     pub address: Ipv4Addr,
     pub node_ip: IpAddr,
@@ -191,7 +207,8 @@ pub struct PlannedInstance {
     pub ports: SortedMap<String, Ports>,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+/// Ordered from the most to the least preferred target for traffic.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum Readiness {
     Ready,
     Starting,
@@ -204,6 +221,10 @@ pub enum Readiness {
 impl Release {
     pub(crate) fn names(&self) -> impl Iterator<Item = &String> {
         self.hostnames.iter().chain(&self.checked_names)
+    }
+
+    pub(crate) fn replica_name(&self, number: Option<u32>) -> Option<String> {
+        Some(replica_name(&self.system, self.service.as_ref()?, number?))
     }
 
     /// Returns the instances that are eligible for traffic to the hostname `name`.
@@ -239,4 +260,9 @@ pub fn host_name(service: &str, instance: InstanceId) -> String {
     let label = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' };
     let service: String = service.chars().take(SERVICE_CHARS_MAX).map(label).collect();
     format!("{service}-{}", instance.short())
+}
+
+/// Returns the name that Docker Compose gives a container, such as `shop-db-1`.
+pub fn replica_name(project: &str, service: &str, number: u32) -> String {
+    format!("{project}-{service}-{number}").to_ascii_lowercase()
 }

@@ -38,7 +38,8 @@ pub(crate) fn build_rules(directory: &Directory) -> (Ruleset, Routes) {
     let local: Vec<_> = releases
         .filter(|release| release.instances.iter().any(|instance| directory.is_local(instance)))
         .collect();
-    let names: SortedSet<&String> = local.iter().flat_map(|release| &release.networks).collect();
+    let names: SortedSet<&String> =
+        local.iter().flat_map(|release| release.networks.keys()).collect();
     let networks = names.into_iter().map(|name| (name, hash(name))).collect();
 
     let mut table =
@@ -81,7 +82,7 @@ impl<'a> Table<'a> {
     }
 
     fn is_neighbor(&self, release: &Release) -> bool {
-        release.networks.iter().any(|network| self.networks.contains_key(network))
+        release.networks.keys().any(|network| self.networks.contains_key(network))
     }
 
     fn add_hooks(&mut self) {
@@ -236,7 +237,7 @@ impl<'a> Table<'a> {
                     .filter(|(_, endpoint, _)| endpoint.service_name.is_some())
                     .map(|entry| entry.2),
             );
-            for id in release.networks.iter().filter_map(|network| self.networks.get(network)) {
+            for id in release.networks.keys().filter_map(|network| self.networks.get(network)) {
                 let (addresses, ports, subnets) = members.entry(id.clone()).or_default();
                 addresses.extend(
                     release
@@ -287,7 +288,7 @@ impl<'a> Table<'a> {
         for release in &self.local {
             let mut rules: String = release
                 .networks
-                .iter()
+                .keys()
                 .map(|network| format!("jump network_{}\n", self.networks[network]))
                 .collect();
             if release.has_outside {

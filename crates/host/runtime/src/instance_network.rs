@@ -13,7 +13,7 @@ use conduct_model::{FileSystemType, InstanceId, Networking, ServiceSpec, SortedS
 use conduct_network::{
     CONNECT_TIMEOUT, InstanceLookup, NAME_SERVER, Network, NetworkSpec, NetworkSupport,
     RESOLV_CONF, RunningInstance, Uplink, detect_network_support, forwarded_instance,
-    read_node_file,
+    read_node_file, replica_name,
 };
 use conduct_volumes::ids::container_ids;
 use tokio::net::TcpStream;
@@ -157,7 +157,12 @@ pub(crate) fn write_name_files(
             .any(|(_, component)| component.file_system_type == FileSystemType::Universal);
         let node = Some(node).filter(|name| has_process && name != "localhost");
         own_names.extend([network.host_name.clone()].into_iter().chain(node));
-        own_names.extend(descriptor.hostnames.iter().map(ToString::to_string));
+        let aliases = networking.aliases.values().flatten();
+        own_names.extend(descriptor.hostnames.iter().chain(aliases).map(ToString::to_string));
+        let replica = descriptor.service.as_ref().zip(network.number);
+        own_names.extend(replica.map(|(service, number)| {
+            replica_name(descriptor.system.name.as_str(), &service.name, number)
+        }));
         hosts.insert_str(0, "127.0.0.1 localhost\n::1 ip6-localhost ip6-loopback\n");
     } else {
         hosts = format!("{}\n{hosts}", read(HOSTS)?);

@@ -303,6 +303,12 @@ pub struct BundleDiagnosis {
     /// Paths and ports that the bundle claims but other bundles own.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub conflicts: Vec<String>,
+    /// Whether one of the `conflicts` keeps a published port from reaching the bundle.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub has_closed_port: bool,
+    /// Warnings about networks that have the same name as another project's, but are not shared.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub networks: Vec<String>,
     /// Reasons why certificates for the bundle's domains cannot be issued or renewed.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub domains: Vec<String>,

@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
-use crate::{SortedMap, SortedSet};
+use crate::{Hostname, SortedMap, SortedSet};
 
 /// Network settings of a service. By default, the whole project shares one network with outbound
 /// access.
@@ -31,6 +31,14 @@ pub struct Networking {
     /// Static IP addresses at which other containers can reach the service, in addition to its host
     /// name.
     pub addresses: SortedSet<Ipv4Addr>,
+    /// Host names that apply on only one network, keyed like `networks`.
+    pub aliases: SortedMap<String, SortedSet<Hostname>>,
+    /// Explicit names of project networks, keyed like `networks`. The default is `PROJECT_KEY`.
+    pub network_names: SortedMap<String, String>,
+    /// Names that only this service can resolve, each with the name that it stands for.
+    pub links: SortedMap<Hostname, String>,
+    /// The name that reverse lookups return instead of `PROJECT-SERVICE-NUMBER`.
+    pub container_name: Option<Hostname>,
 }
 
 impl Networking {

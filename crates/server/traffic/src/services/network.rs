@@ -17,13 +17,13 @@ use conduct_base::peers::PeerRequest;
 use conduct_base::settings::{Settings, machine_addresses};
 use conduct_model::runtime::{ClaimedName, Descriptor};
 use conduct_model::{
-    AddressRange, BundleId, NetworkKind, Networking, NodeKey, PortScope, PublishedPort, SortedMap,
-    SortedSet, Subnet, Transport, TunnelEndpoint, VolumeCopy, VolumeId,
+    AddressRange, BundleId, Hostname, NetworkKind, Networking, NodeKey, PortScope, PublishedPort,
+    SortedMap, SortedSet, Subnet, Transport, TunnelEndpoint, VolumeCopy, VolumeId,
 };
 use conduct_net::{ObservedAddresses, Sender};
 use conduct_network::{
-    Link, NetworkMode, Peer, Plan, PlannedEndpoint, PlannedInstance, Readiness, Release,
-    ReplicaEndpoint, ReplicationPath, host_name, tunnel_key,
+    Attachment, Link, NetworkMode, Peer, Plan, PlannedEndpoint, PlannedInstance, Readiness,
+    Release, ReplicaEndpoint, ReplicationPath, host_name, tunnel_key,
 };
 use conduct_node::{
     BundleView, Command, InstanceState, MemberView, NameOwners, SharedNetwork, Status, View,
@@ -386,6 +386,13 @@ pub(crate) fn public_ips(bind_ip: IpAddr, host_ips: &[IpAddr]) -> Vec<IpAddr> {
     }
 }
 
+/// Returns the shared network `name` if it allows `project`. As in Docker, one project can declare
+/// the network that the others join as `external`.
+pub(crate) fn shared_network(view: &View, name: &str, project: &str) -> Option<SharedNetwork> {
+    let network = view.objects.get::<SharedNetwork>(name)?;
+    network.projects.iter().any(|allowed| allowed == project).then_some(network)
+}
+
 struct Planner<'a> {
     view: &'a View,
     settings: &'a Settings,
@@ -398,24 +405,35 @@ impl Planner<'_> {
     fn release(&self, id: BundleId, descriptor: &Descriptor) -> Release {
         let bundle = &self.view.bundles[&id];
         let system = descriptor.system.name.as_str();
-        let Networking { networks, dns, host_gateways, .. } = &descriptor.networking;
+        let Networking {
+            networks,
+            dns,
+            host_gateways,
+            aliases,
+            network_names,
+            links,
+            container_name,
+            ..
+        } = &descriptor.networking;
+        let lowercase = |name: &Hostname| name.as_str().to_ascii_lowercase();
         let default =
             SortedMap::from([(Networking::DEFAULT_NETWORK.to_owned(), NetworkKind::Normal)]);
-        // Maps each network to whether it allows egress.
-        let joined = if networks.is_empty() { &default } else { networks }.iter().filter_map(
-            |(name, kind)| {
-                if *kind != NetworkKind::External {
-                    return Some((format!("{system}/{name}"), *kind == NetworkKind::Normal));
-                }
-                let shared = self.view.objects.get::<SharedNetwork>(name)?;
-                shared
-                    .projects
-                    .iter()
-                    .any(|project| project == system)
-                    .then(|| (format!("/{name}"), !shared.is_internal))
-            },
-        );
-        let joined: SortedMap<String, bool> = joined.collect();
+
+        let mut joined = SortedMap::new();
+        let mut has_outside = false;
+        for (key, kind) in if networks.is_empty() { &default } else { networks } {
+            let name =
+                if *kind == NetworkKind::External { Some(key) } else { network_names.get(key) };
+            let domain = name.cloned().unwrap_or_else(|| format!("{system}_{key}"));
+            let (id, is_internal) = match shared_network(self.view, &domain, system) {
+                Some(shared) => (format!("/{domain}"), shared.is_internal),
+                None if *kind == NetworkKind::External => continue,
+                None => (format!("{system}/{domain}"), false),
+            };
+            has_outside |= !is_internal && *kind != NetworkKind::Internal;
+            let aliases = aliases.get(key).into_iter().flatten().map(lowercase).collect();
+            joined.insert(id, Attachment { domain: domain.to_ascii_lowercase(), aliases });
+        }
 
         let endpoints = descriptor.endpoints.iter().map(|(name, endpoint)| {
             let service_name = endpoint.service_name.as_ref();
@@ -440,6 +458,7 @@ impl Planner<'_> {
                             descriptor.service().unwrap_or(&descriptor.name),
                             instance.replica.map_or(*id, |replica| replica.container),
                         ),
+                        number: instance.replica.as_ref().map(|replica| replica.number),
                         address: instance.address.unwrap_or(subnet.host()),
                         node_ip: self.view.members.get(&instance.node)?.source_ip?,
                         readiness: match instance.state {
@@ -458,8 +477,15 @@ impl Planner<'_> {
         Release {
             id,
             system: system.to_owned(),
-            has_outside: joined.values().any(|has_egress| *has_egress),
-            networks: joined.into_keys().collect(),
+            service: descriptor.service().map(str::to_owned),
+            container_name: container_name.as_ref().map(lowercase),
+            replicas: bundle.scale(),
+            has_outside,
+            networks: joined,
+            links: links
+                .iter()
+                .map(|(name, target)| (lowercase(name), target.to_ascii_lowercase()))
+                .collect(),
             hostnames: descriptor.hostnames.iter().map(|name| name.to_ascii_lowercase()).collect(),
             checked_names: descriptor
                 .checked_names

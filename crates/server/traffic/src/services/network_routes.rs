@@ -25,7 +25,7 @@ use conduct_model::{
 use conduct_node::{Command, SharedNetwork, Status, View};
 use futures_util::future::join_all;
 
-use crate::services::network::LinksRequest;
+use crate::services::network::{LinksRequest, shared_network};
 
 const NETWORKS_MAX: usize = 256;
 /// Maximum number of projects per shared network.
@@ -290,6 +290,28 @@ fn ingress_ports(bundle: &Descriptor) -> impl Iterator<Item = (Transport, u16)> 
     })
 }
 
+/// Returns a message for each network that Docker would share with another project because of its
+/// name, but that is private here.
+pub fn describe_private_networks(view: &View, bundle: &Descriptor) -> Vec<String> {
+    let project = &bundle.system.name;
+    let is_used_elsewhere = |name: &String| {
+        view.objects.get::<SharedNetwork>(name).is_some()
+            || running_bundles(view)
+                .filter(|other| other.system.name != *project)
+                .any(|other| other.networking.network_names.values().any(|used| used == name))
+    };
+    let names = bundle.networking.network_names.values();
+    names
+        .filter(|name| shared_network(view, name, project.as_str()).is_none() && is_used_elsewhere(name))
+        .map(|name| {
+            format!(
+                "the network {name} is not connected to the other projects that use this name; an \
+                 administrator can connect them: conduct network create {name} --allow {project} OTHERS..."
+            )
+        })
+        .collect()
+}
+
 fn check_external(view: &View, name: &str, project: &str) -> Result<(), ApiError> {
     let text = match view.objects.get::<SharedNetwork>(name) {
         Some(network) if network.projects.iter().any(|allowed| allowed == project) => return Ok(()),
@@ -303,7 +325,8 @@ fn check_external(view: &View, name: &str, project: &str) -> Result<(), ApiError
         ),
         None => format!(
             "the external network {name} does not exist\nan administrator can create it: conduct \
-             network create {name} --allow {project}"
+             network create {name} --allow {project}\n\
+             if another project declares this network, allow that project too"
         ),
     };
     Err(ApiError::new(StatusCode::FORBIDDEN, "network", text))

@@ -23,6 +23,7 @@ use conduct_runtime::BundleArchives;
 use conduct_storage::snapshots::status::with_advice;
 use conduct_storage::transfers::{OpenArchive, Transfers};
 use conduct_traffic::domains::routes::domain_problems;
+use conduct_traffic::services::network_routes::describe_private_networks;
 use conduct_traffic::services::proxies::{describe_conflicts, describe_ports_in_use};
 use futures_util::future::OptionFuture;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
@@ -402,6 +403,9 @@ async fn why(
     let mut response = BundleDiagnosis {
         bundle_id: bundle.to_string(),
         conflicts: conflicts.unwrap_or_default(),
+        networks: descriptor
+            .map(|descriptor| describe_private_networks(&view, descriptor))
+            .unwrap_or_default(),
         domains: descriptor
             .map(|descriptor| domain_problems(&app, &view, descriptor))
             .unwrap_or_default(),
