@@ -287,7 +287,9 @@ pub(super) fn from_image(
     if !options.image.no_default_volumes {
         for path in image.config.config.volumes.keys() {
             let keys = ["components", component, "volumes", &volume_name(path)];
-            conf.set(&keys, path.as_str());
+            // Docker resolves a relative path against the root directory.
+            let parts = path.split('/').filter(|part| !matches!(*part, "" | "."));
+            conf.set(&keys, format!("/{}", Vec::from_iter(parts).join("/")).as_str());
         }
     }
     conf

@@ -439,7 +439,8 @@ fn dependencies<'d>(
 ) -> ComposeResult<SortedSet<&'d str>> {
     let mut names = SortedSet::new();
     for (name, dependency) in entries(definition.get("depends_on")) {
-        reader.problems.check_keys(dependency, &["condition", "required"], &["restart"]);
+        reader.problems.check_keys(dependency, &["condition", "required", "restart"], &[]);
+        flag(dependency, "restart")?;
         if !all.contains_key(name) && flag(dependency, "required")? != Some(false) {
             return Err(ComposeError::at(
                 dependency,

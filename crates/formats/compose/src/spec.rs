@@ -22,8 +22,8 @@ use crate::service::{
 };
 use crate::sidecars::awaited_components;
 use crate::yaml::{
-    ComposeError, ComposeResult, entries, field, items, mapping, parse_as, parse_at, parse_list,
-    spanned,
+    ComposeError, ComposeResult, entries, field, flag, items, mapping, parse_as, parse_at,
+    parse_list, spanned,
 };
 
 /// What each container reserves by default.
@@ -145,6 +145,10 @@ pub fn with_image(old: &ServiceSpec, base: &Base, reference: &str) -> Result<Ser
 
     let mut spec = build_spec(old.system.name.as_str(), &service, base, &mut reader.problems);
     spec.spread = old.spread.clone();
+    // The rollout policy is not recorded.
+    if let Some(new) = spec.service.as_mut().filter(|_| !anonymous_volumes(old).is_empty()) {
+        new.keeps_anonymous_volumes = info.keeps_anonymous_volumes;
+    }
     spec.remote_volumes.clone_from(&old.remote_volumes);
     record.store_in(&mut spec);
     reader.problems.into_lists().1.first().map_or(Ok(spec), |error| Err(error.message().to_owned()))
@@ -241,11 +245,51 @@ fn apply_service(
     {
         spec.on_quarantine = OnQuarantine::Stop;
     }
+    set_anonymous_volumes(service, base, spec, problems);
     if !spec.volumes().is_empty() {
         spec.stop_grace.get_or_insert(ServiceSpec::STOP_GRACE_WITH_VOLUMES);
     }
     spec.secrets.sort_by(|one, other| one.id.cmp(&other.id));
     Ok(())
+}
+
+fn anonymous_volumes(spec: &ServiceSpec) -> Vec<&str> {
+    let mounts = spec.components.values().flat_map(|component| &component.container.mounts);
+    mounts.filter(|(_, mount)| **mount == Mount::Private).map(|(path, _)| path.as_str()).collect()
+}
+
+/// Decides whether a new container takes over the anonymous volumes of the old one. It cannot if the
+/// file asks for both to run side by side.
+fn set_anonymous_volumes(
+    service: &Service,
+    base: &Base,
+    spec: &mut ServiceSpec,
+    problems: &mut Problems,
+) {
+    let paths = anonymous_volumes(spec).join(", ");
+    if paths.is_empty() || base.kind == BaseKind::Unknown {
+        return;
+    }
+
+    let starts_first =
+        service.definition.at("deploy.update_config.order") == Some(&"start-first".into());
+    let overlaps = spec.can_overlap() && (starts_first || service.policies.rollout.is_some());
+    if let Some(info) = &mut spec.service {
+        info.keeps_anonymous_volumes = !overlaps;
+    }
+
+    if !service.is_job && service.policies.schedule.is_none() {
+        let name = &service.name;
+        let consequence = if overlaps {
+            "every update resets it, because the new version starts first"
+        } else {
+            "updates stop the service first, and the data does not follow it to another node"
+        };
+        let message = format!(
+            "{name} has an anonymous volume at {paths}: {consequence}; mount a named volume there, or a tmpfs for temporary files"
+        );
+        problems.warn(&service.definition, message);
+    }
 }
 
 fn set_identity(project: &str, service: &Service, spec: &mut ServiceSpec) -> ComposeResult<()> {
@@ -271,11 +315,19 @@ fn set_identity(project: &str, service: &Service, spec: &mut ServiceSpec) -> Com
     let sidecars = service.sidecars.iter().map(|sidecar| {
         (sidecar.name.clone(), image(sidecar).unwrap_or_else(|| "built".to_owned()))
     });
+    let restarts = |name: &&String| {
+        service
+            .with_sidecars()
+            .filter_map(|part| part.definition.get("depends_on")?.get(name))
+            .any(|dependency| matches!(flag(dependency, "restart"), Ok(Some(true))))
+    };
     spec.service = Some(ServiceInfo {
         name: service.name.clone(),
         replica: service.settings.replica.clone(),
         image: image(service),
         sidecars: sidecars.collect(),
+        keeps_anonymous_volumes: false,
+        restarts_with: service.depends_on.iter().filter(restarts).cloned().collect(),
     });
 
     let needs_only_start = |name: &&String| {
@@ -457,7 +509,7 @@ fn apply_component(
     let own = service.component.clone();
     component.container = merge_container(&component.container, service)?;
     if base.kind == BaseKind::Image {
-        set_image_defaults(service, component, problems)?;
+        set_image_defaults(service, component)?;
     }
     component.environment.extend(own.environment);
     component.stop_signal = own.stop_signal.or(component.stop_signal);
@@ -571,11 +623,7 @@ fn overrides_command(service: &Service) -> bool {
     ["command", "entrypoint"].iter().any(|key| field(&service.definition, key).is_some())
 }
 
-fn set_image_defaults(
-    service: &Service,
-    image: &mut Component,
-    problems: &mut Problems,
-) -> ComposeResult<()> {
+fn set_image_defaults(service: &Service, image: &mut Component) -> ComposeResult<()> {
     // Workers often reuse a server image with a different command and never listen on its ports.
     let has = |key| field(&service.definition, key).is_some();
     let has_routes = !routes(service).is_empty();
@@ -603,29 +651,16 @@ fn set_image_defaults(
     // Service names are cluster-wide, and two projects may run the same image.
     image.endpoints.values_mut().for_each(|endpoint| endpoint.service_name = None);
 
-    // Drop volumes declared by the image. Their names are not unique, so all services and replicas
-    // on a node would share them.
+    // Volumes that the image declares become anonymous, unless a mount already covers them.
     let own = &service.component;
     for path in std::mem::take(&mut image.volumes).into_values().filter_map(|volume| volume.path) {
         let path = path.as_str().trim_end_matches('/');
         let mut targets =
             own.volumes.values().flat_map(|volume| &volume.path).chain(own.container.mounts.keys());
-        if targets.any(|target| Path::new(path).starts_with(target.as_str())) {
-            continue;
-        }
-        if own.container.read_only {
-            image
-                .container
-                .mounts
-                .insert(parse_at(&service.definition, path)?, Mount::Tmpfs { bytes: None });
-        }
-        if !service.is_job {
-            let message = format!(
-                "data that {} writes to {path} is lost when an instance stops; mount a volume \
-                 there to keep it",
-                service.name
-            );
-            problems.warn(&service.definition, message);
+        if !targets.any(|target| Path::new(path).starts_with(target.as_str()))
+            && !["/dev", "/proc", "/sys"].iter().any(|kernel| Path::new(path).starts_with(kernel))
+        {
+            image.container.mounts.insert(parse_at(&service.definition, path)?, Mount::Private);
         }
     }
     Ok(())

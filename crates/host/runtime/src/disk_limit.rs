@@ -69,7 +69,10 @@ fn measure_instance(run: &RunDir) -> io::Result<Usage> {
         let baseline: Option<Vec<FileVersion>> = read_json(&list).map_err(io::Error::other)?;
         usage.excluded.extend(baseline.into_iter().flatten());
     }
-    measured_dirs(run).iter().try_for_each(|dir| usage.add_tree(dir))?;
+    measured_dirs(run)
+        .into_iter()
+        .chain(run.replica_dirs())
+        .try_for_each(|dir| usage.add_tree(&dir))?;
     usage.bytes += tree_bytes(&run.name_files())?.saturating_sub(NAME_FILES_BYTES);
     Ok(usage)
 }

@@ -15,7 +15,7 @@ use conduct_io::tasks::{lock, next_tick, spawn_blocking};
 use conduct_model::runtime::{
     Adopted, Descriptor, Exit, ExitStatus, Ports, RuntimeEvent, StartInstance, StopStage,
 };
-use conduct_model::{BundleId, InstanceId, SortedMap, SortedSet, Time, WallTime};
+use conduct_model::{BundleId, InstanceId, Replica, SortedMap, SortedSet, Time, WallTime};
 use conduct_network::Network;
 use conduct_volumes::disk::remove_tree;
 use conduct_volumes::{VolumeError, Volumes};
@@ -49,7 +49,7 @@ pub(crate) const COMMANDS_MAX: usize = 256;
 
 /// A command sent to an [`InstanceTask`].
 pub(crate) enum Command {
-    Prepare(BundleId, Arc<Descriptor>),
+    Prepare(BundleId, Arc<Descriptor>, Option<Replica>),
     Start(Box<StartInstance>),
     Stop { grace_millis: u64 },
     StartSignaled,
@@ -203,8 +203,8 @@ impl InstanceTask {
     async fn handle(&mut self, command: Command, commands: &mut mpsc::Receiver<Command>) {
         match command {
             // These futures are large and short-lived, so box them to keep the task small.
-            Command::Prepare(bundle, admitted) => {
-                Box::pin(self.prepare(bundle, admitted, commands)).await;
+            Command::Prepare(bundle, admitted, replica) => {
+                Box::pin(self.prepare(bundle, admitted, replica, commands)).await;
             }
             Command::Start(start) => Box::pin(self.start(*start, commands)).await,
             Command::Stop { grace_millis } => self.stop(grace_millis).await,
@@ -230,10 +230,11 @@ impl InstanceTask {
         &mut self,
         bundle: BundleId,
         admitted: Arc<Descriptor>,
+        replica: Option<Replica>,
         commands: &mut mpsc::Receiver<Command>,
     ) {
         if matches!(self.state, State::New | State::Exited(_)) {
-            match self.set_up(bundle, admitted, commands).await {
+            match self.set_up(bundle, admitted, replica, commands).await {
                 Ok(state) => self.state = state,
                 Err(error) => return self.fail(&error).await,
             }
@@ -249,9 +250,10 @@ impl InstanceTask {
         &mut self,
         bundle: BundleId,
         descriptor: Arc<Descriptor>,
+        replica: Option<Replica>,
         commands: &mut mpsc::Receiver<Command>,
     ) -> Result<State, RuntimeError> {
-        let prepared = self.unpack(bundle, Arc::clone(&descriptor)).await?;
+        let prepared = self.unpack(bundle, Arc::clone(&descriptor), replica).await?;
         let Some(hold) = hold_point(&prepared).filter(|_| self.deferred.is_empty()) else {
             return Ok(State::Prepared(Box::new(prepared)));
         };
@@ -274,6 +276,7 @@ impl InstanceTask {
             instance,
             bundle,
             descriptor,
+            replica,
             seeds,
             lease: None,
             volumes,
@@ -304,12 +307,13 @@ impl InstanceTask {
         &self,
         bundle: BundleId,
         admitted: Arc<Descriptor>,
+        replica: Option<Replica>,
     ) -> Result<Prepared, RuntimeError> {
         let shared = Arc::clone(&self.shared);
         let dir = self.dir.clone();
         let instance = self.instance;
         let result = spawn_blocking(move || {
-            prepare(&shared.config, &shared.layers, &dir, instance, bundle, &admitted)
+            prepare(&shared.config, &shared.layers, &dir, instance, bundle, &admitted, replica)
         })
         .await;
         result.map_err(|error| RuntimeError::Descriptor(error.to_string()))?
@@ -324,10 +328,13 @@ impl InstanceTask {
         }
 
         let starting = match std::mem::replace(&mut self.state, State::New) {
-            State::New => match self.unpack(start.bundle, Arc::clone(&start.descriptor)).await {
-                Ok(prepared) => self.launch(prepared, &start, None).await,
-                Err(error) => Err(error),
-            },
+            State::New => {
+                match self.unpack(start.bundle, Arc::clone(&start.descriptor), start.replica).await
+                {
+                    Ok(prepared) => self.launch(prepared, &start, None).await,
+                    Err(error) => Err(error),
+                }
+            }
             State::Prepared(prepared) => self.launch(*prepared, &start, None).await,
             State::Held(held) => self.release_hold(*held, &start).await,
             started => return self.state = started,
@@ -571,7 +578,8 @@ impl InstanceTask {
                 remove_leftovers(&dir, instance);
             }
 
-            // Free the space now, because run directories are retained for a while.
+            // Free the space now, because run directories are retained for a while, and a restart
+            // with the same writable layer would exceed the limit again.
             if exit.as_ref().is_some_and(|exit| exit.out_of_disk)
                 && let Err(error) = dir
                     .writable()

@@ -9,7 +9,6 @@
 //!   tmp/ home/                 the instance's /tmp and $HOME
 //!   disk.json                  the disk-space limit
 //!   given.json                 bundle files, which are excluded from disk usage
-//!   <component>.given.json     likewise, the files of a copied image
 //!   <component>.sh             start script
 //!   <component>.root.json      the container's layers and image settings
 //!   <component>.rootfs/        root file system of an oci-bundle component
@@ -18,7 +17,8 @@
 //!   <component>.oci/           config.json for runc, and runc's log
 //!   <component>.pid            PID of the container's init process
 //!   <component>.why            error message, if the container could not be created
-//!   layers/<component>/        writable layer, and private copies of mounted files
+//!   layers/<component>/        private copies of mounted files
+//!   container volumes          symlinks to the files of a replica; others have theirs in layers/
 //!   runc/                      OCI runtime state; with secrets, a symlink into a tmpfs
 //!   shim.json shim.process shim.sock shim.log init.process
 //!   etc/                       name resolution files, which containers can write
@@ -157,19 +157,26 @@ impl RunDir {
     }
 
     pub(crate) fn container_roots(&self) -> Vec<PathBuf> {
-        self.files_ending_with(".root.json")
+        RunDir::files_ending_with(&self.0, ".root.json")
     }
 
+    /// Returns the list of the bundle's files, or of those in a component's copied image.
     pub(crate) fn baseline_file(&self, component: Option<&str>) -> PathBuf {
-        self.0.join(component.map_or("given.json".to_owned(), |name| format!("{name}.given.json")))
+        match component {
+            Some(name) => self.writable_layers().join(format!("{name}.given.json")),
+            None => self.0.join("given.json"),
+        }
     }
 
     pub(crate) fn baseline_files(&self) -> Vec<PathBuf> {
-        self.files_ending_with("given.json")
+        let mut files = RunDir::files_ending_with(&self.writable_layers(), ".given.json");
+        files.retain(|path| path.is_file());
+        files.push(self.baseline_file(None));
+        files
     }
 
-    fn files_ending_with(&self, suffix: &str) -> Vec<PathBuf> {
-        let entries = fs::read_dir(&self.0).into_iter().flatten().flatten();
+    fn files_ending_with(dir: &Path, suffix: &str) -> Vec<PathBuf> {
+        let entries = fs::read_dir(dir).into_iter().flatten().flatten();
         let found = entries.filter(|entry| entry.file_name().to_string_lossy().ends_with(suffix));
         found.map(|entry| entry.path()).collect()
     }
@@ -178,7 +185,27 @@ impl RunDir {
         self.0.join(format!("{component}.rootfs"))
     }
 
-    /// Returns the directory of the containers' writable overlayfs layers. The bundle's scripts
+    /// Returns the symlinks to the replica's writable layers and to its anonymous volumes.
+    pub(crate) fn replica_links(&self) -> [PathBuf; 2] {
+        ["container", "volumes"].map(|name| self.0.join(name))
+    }
+
+    /// Returns the directories that the instance passes on to its replacement.
+    pub(crate) fn replica_dirs(&self) -> impl Iterator<Item = PathBuf> {
+        self.replica_links().into_iter().flat_map(fs::read_link)
+    }
+
+    pub(crate) fn writable_layers(&self) -> PathBuf {
+        let [link, _] = self.replica_links();
+        fs::read_link(link).unwrap_or_else(|_| self.layers())
+    }
+
+    pub(crate) fn anonymous_volumes(&self) -> PathBuf {
+        let [_, link] = self.replica_links();
+        fs::read_link(link).unwrap_or_else(|_| self.writable_layers())
+    }
+
+    /// Returns the directory of the container files that no later instance uses. The bundle's scripts
     /// cannot see this directory.
     pub(crate) fn layers(&self) -> PathBuf {
         self.0.join("layers")

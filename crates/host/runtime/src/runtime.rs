@@ -119,8 +119,8 @@ impl Runtime {
     /// the same instance are executed in sequence.
     pub fn order(&self, order: RuntimeOrder) {
         match order {
-            RuntimeOrder::Prepare { instance, bundle, descriptor, .. } => {
-                self.send(instance, Command::Prepare(bundle, descriptor));
+            RuntimeOrder::Prepare { instance, bundle, descriptor, replica, .. } => {
+                self.send(instance, Command::Prepare(bundle, descriptor, replica));
             }
             RuntimeOrder::Start(start) => self.send(start.instance, Command::Start(start)),
             RuntimeOrder::Stop { instance, grace } => {

@@ -10,8 +10,9 @@ use conduct_bundle::conf::is_time_zone_mount;
 use conduct_helper::isolation::with_context;
 use conduct_helper::subprocess::find_binary;
 use conduct_image::unpack::IdRange;
-use conduct_model::{ComponentName, HostMount, Mount, SortedMap};
-use conduct_volumes::disk::change_owner;
+use conduct_model::{ComponentName, Digest, HostMount, Mount, MountPoint, SortedMap};
+use conduct_volumes::disk::{change_owner, remove_tree};
+use conduct_volumes::ids::container_ids;
 use nix::unistd::geteuid;
 
 use crate::config::RuntimeConfig;
@@ -32,6 +33,38 @@ const INIT_BINARIES: &[&str] = &["tini-static", "catatonit", "docker-init"];
 /// missing, its mount is skipped. A missing source is normally created as a directory, which would
 /// damage the host at these paths.
 const OPTIONAL_FILES: &[&str] = &["/etc/localtime", "/etc/timezone"];
+
+/// Returns the directory of an anonymous volume. Its name is readable, to help with a recovery.
+fn anonymous_volume_path(dir: &RunDir, component: &ComponentName, target: &MountPoint) -> PathBuf {
+    const LABEL_CHARS_MAX: usize = 40;
+    let parts = Vec::from_iter(target.as_str().split('/').filter(|part| !part.is_empty()));
+    let hash = Digest::of(parts.join("/").as_bytes()).short();
+    let label: String =
+        parts.join("-").chars().filter(char::is_ascii_graphic).take(LABEL_CHARS_MAX).collect();
+    dir.anonymous_volumes().join(format!("{component}.{label}-{hash}"))
+}
+
+/// Creates `volume` with the image's files at `target`. A partial copy never counts as data.
+fn create_anonymous_volume(
+    config: &RuntimeConfig,
+    volume: &Path,
+    root: &ContainerRoot,
+    target: &MountPoint,
+    ids: IdRange,
+    budget: &mut CopyBudget,
+) -> Result<(), BoxError> {
+    let staging = volume.with_file_name(".staging");
+    remove_tree(&staging)?;
+    if root.layers.find(target.as_str())?.is_some_and(|found| found.metadata.is_dir()) {
+        Unpacker::new(config).copy_from_image(root.directory(target, ids), &staging, budget)?;
+    } else {
+        fs::create_dir(&staging)?;
+        fs::set_permissions(&staging, Permissions::from_mode(0o755))?;
+        let owner = (ids.count > 1).then(|| ids.first + root.account.user);
+        chown(&staging, owner, owner)?;
+    }
+    Ok(fs::rename(staging, volume)?)
+}
 
 fn private_copy_path(dir: &RunDir, component: &ComponentName, index: usize) -> PathBuf {
     dir.layers().join(component.as_str()).join(format!("mount-{index}"))
@@ -56,15 +89,15 @@ pub(super) fn prepare_mounts(
     for (index, (target, mount)) in mounts.iter().enumerate() {
         let copy = private_copy_path(dir, name, index);
         if *mount == Mount::Private {
-            if root.layers.find(target.as_str())?.is_some_and(|found| found.metadata.is_dir()) {
-                Unpacker::new(config).copy_from_image(
-                    root.directory(target, ids),
-                    &copy,
-                    budget,
-                )?;
-            } else {
-                fs::create_dir(&copy)?;
-                chown(&copy, owner, owner)?;
+            let volume = anonymous_volume_path(dir, name, target);
+            if !volume.try_exists()? {
+                // The next release may run with another user mapping.
+                let ids = if prepared.descriptor.keeps_anonymous_volumes() {
+                    container_ids(&config.state, &prepared.descriptor.system.name)?
+                } else {
+                    ids
+                };
+                create_anonymous_volume(config, &volume, root, target, ids, budget)?;
             }
         }
 
@@ -100,14 +133,21 @@ pub(super) fn plan_mounts(
     sources.extend(secrets.map(|files| (CONTAINER_SECRETS.into(), own(files.to_owned(), true))));
 
     let container = &descriptor.components[name].container;
-    for (index, (target, mount)) in container.mounts.iter().enumerate() {
-        let target = PathBuf::from(target.as_str());
+    for (index, (mount_point, mount)) in container.mounts.iter().enumerate() {
+        let target = PathBuf::from(mount_point.as_str());
         let source = match mount {
             Mount::Tmpfs { bytes } => MountSource::Memory { bytes: *bytes },
             Mount::Configuration { read_only, .. } => {
                 own(private_copy_path(dir, name, index), *read_only)
             }
-            Mount::Private => own(private_copy_path(dir, name, index), false),
+            Mount::Private => {
+                let path = anonymous_volume_path(dir, name, mount_point);
+                if descriptor.keeps_anonymous_volumes() {
+                    whole_volume(path)
+                } else {
+                    own(path, false)
+                }
+            }
             Mount::Volume { name, subpath, read_only, .. } => {
                 let path = prepared.volumes[name].data.clone();
                 let subpath = subpath.clone();

@@ -89,8 +89,16 @@ pub(super) fn mount_rootfs(plan: &mut Plan, dir: &RunDir, component: &str) -> io
 
     let target = create_runtime_directory("rootfs", &bundle, ids)?;
     let image = &plan.root;
-    let layer = dir.layers().join(component);
-    if let Err(error) = mount_overlay(&image.layers, image.first_id, &layer, &target, ids) {
+    // A layer is only usable with the user IDs that wrote it.
+    let layer = dir.writable_layers().join(format!("{component}.{}", ids.first));
+    let copy = layer.join("copy");
+    if !copy.exists()
+        && let Err(error) = mount_overlay(&image.layers, image.first_id, &layer, &target, ids)
+    {
+        // A copy would hide what an earlier instance has written.
+        if fs::read_dir(layer.join("upper")).is_ok_and(|mut entries| entries.next().is_some()) {
+            return Err(error);
+        }
         let ([image], true) = (image.layers.dirs(), ids.count == 1 || image.first_id == ids.first)
         else {
             return Err(error);
@@ -98,10 +106,14 @@ pub(super) fn mount_rootfs(plan: &mut Plan, dir: &RunDir, component: &str) -> io
         eprintln!(
             "conduct: copying the image, because overlayfs does not work in the state directory: {error}"
         );
-        let copy = layer.join("copy");
-        with_context("copy the image", copy_tree(image, &copy))?;
+        let staging = layer.join("staging");
+        remove_tree(&staging)?;
+        with_context("copy the image", copy_tree(image, &staging))?;
+        fs::rename(staging, &copy)?;
         record_baseline(std::slice::from_ref(&copy), &dir.baseline_file(Some(component)))
             .map_err(io::Error::other)?;
+    }
+    if copy.exists() {
         mount(Some(&copy), &target, NONE, MsFlags::MS_BIND, NONE)?;
     }
 
@@ -309,7 +321,10 @@ fn mount_overlay(
 ) -> io::Result<()> {
     let upper = layer.join("upper");
     let work = layer.join("work");
-    fs::create_dir(&upper)?;
+    fs::create_dir_all(&upper)?;
+    // The kernel rejects the work directory of an earlier volatile mount.
+    remove_tree(&work)?;
+    remove_tree(&layer.join("lower"))?;
     fs::create_dir(&work)?;
 
     let mut lower = image.dirs().to_vec();
@@ -321,7 +336,9 @@ fn mount_overlay(
         attach(&tree, mapped)?;
         lower = lower.iter().filter_map(|path| Some(mapped.join(path.file_name()?))).collect();
     }
-    copy_attributes(&lower[0].metadata()?, &upper)?;
+    if fs::read_dir(&upper)?.next().is_none() {
+        copy_attributes(&lower[0].metadata()?, &upper)?;
+    }
 
     // Pass the directories by file descriptor, because commas and colons in their paths would be
     // parsed as separators.
@@ -329,9 +346,9 @@ fn mount_overlay(
     let upper = File::open(upper)?;
     let work = File::open(work)?;
     let options = format!(
-        // Writable layers are never reused after a reboot. Without `volatile`, every unmount would
-        // sync the whole file system.
-        "lowerdir={},upperdir={},workdir={},volatile{}",
+        // Without `volatile`, every unmount would sync the whole file system. An index would tie the
+        // layer to the inodes of the image, which may be unpacked again before a restart.
+        "lowerdir={},upperdir={},workdir={},index=off,volatile{}",
         lower.iter().map(proc_fd_path).collect::<Vec<_>>().join(":"),
         proc_fd_path(&upper),
         proc_fd_path(&work),

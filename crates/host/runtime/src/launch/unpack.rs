@@ -8,7 +8,7 @@ use std::sync::Arc;
 use conduct_bundle::archive;
 use conduct_bundle::conf::{ConfTexts, bind_mounts, extra_privilege};
 use conduct_model::runtime::StartInstance;
-use conduct_model::{BundleId, Digest, InstanceId, ServiceSpec, SortedMap};
+use conduct_model::{BundleId, Digest, InstanceId, Replica, ServiceSpec, SortedMap};
 use conduct_volumes::disk::change_owner;
 
 use crate::config::RuntimeConfig;
@@ -30,11 +30,15 @@ pub(crate) fn prepare(
     instance: InstanceId,
     bundle: BundleId,
     admitted: &conduct_model::runtime::Descriptor,
+    replica: Option<Replica>,
 ) -> Result<Prepared, RuntimeError> {
     // Clear any files left by an earlier attempt or run.
     dir.create()?;
     dir.remove_all_but_logs()?;
     let prepared = unpack(config, dir, bundle, admitted)?;
+    if let Some(replica) = replica {
+        crate::replica_files::link(&config.state, dir, &prepared.descriptor, replica)?;
+    }
 
     for path in [dir.bin(), dir.temporary(), dir.home()] {
         fs::create_dir(&path).map_err(RuntimeError::file("create", &path))?;

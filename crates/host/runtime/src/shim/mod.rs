@@ -110,8 +110,9 @@ impl Shim {
         let spec = read_spec(&dir)?;
         let failed = |what| RuntimeError::file(what, dir.path());
         detach().map_err(failed("detach the shim of"))?;
-        let volume_locks =
+        let mut volume_locks: Vec<_> =
             spec.volume_locks.iter().map(VolumeLock::acquire).collect::<Result<_, _>>()?;
+        volume_locks.extend(crate::replica_files::lock(&dir)?);
         let signals = block_signals().map_err(failed("watch signals for"))?;
         nix::sys::prctl::set_child_subreaper(true)
             .map_err(|errno| failed("become the reaper of")(errno.into()))?;

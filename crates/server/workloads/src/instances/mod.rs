@@ -4,6 +4,7 @@
 pub mod checks;
 mod jobs;
 pub mod logs;
+pub mod replica_files;
 pub mod sessions;
 pub mod start_signal;
 pub mod usage;
@@ -24,9 +25,11 @@ pub fn start(setup: &mut Setup) -> anyhow::Result<()> {
     setup.peers.register::<ReadLogs>();
     setup.peers.register::<ReadChecks>();
     setup.peers.register::<ReadUsage>();
+    setup.peers.register::<replica_files::PurgeReplicaFiles>();
     setup.peers.register::<HistoryRequest>();
     setup.peers.register_stream::<OpenSession>();
     setup.server_task("usage-history", usage::record_usage);
     setup.server_task("one-off-jobs", jobs::remove_finished);
+    setup.task("replica-files", replica_files::remove_unused);
     Ok(())
 }

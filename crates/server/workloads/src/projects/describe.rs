@@ -100,6 +100,11 @@ pub(crate) fn describe(view: &View, project: &SystemName) -> api::Project {
                 .map(|spec| super::policies::describe(spec.policies.clone()))
                 .unwrap_or_default(),
             depends_on: depends_on(view, release).to_vec(),
+            restarts_with: service_info(bundle)
+                .map(|info| info.restarts_with.clone())
+                .unwrap_or_default(),
+            has_anonymous_volumes: service_info(bundle)
+                .is_some_and(|info| info.keeps_anonymous_volumes),
             sidecars: service_info(bundle).map(|info| info.sidecars.clone()).unwrap_or_default(),
             replica_of: service_info(bundle).and_then(|info| Some(info.replica.clone()?.service)),
             name,

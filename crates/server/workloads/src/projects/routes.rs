@@ -422,7 +422,11 @@ async fn down(
         env_files: Some(Vec::new()),
         stop_timeout: parse_stop_timeout(query.stop_timeout_seconds)?,
     };
-    submit(&app, client, &view, &project, request, SortedMap::new()).await
+    let release = submit(&app, client, &view, &project, request, SortedMap::new()).await?;
+    if query.purge {
+        crate::instances::replica_files::purge(&app, &view, &project).await;
+    }
+    Ok(release)
 }
 
 /// Validates and stores a deployment. Running services are unaffected until the deployment record

@@ -1,0 +1,178 @@
+//! The files that outlive an instance: the writable layers and anonymous volumes of its [`Replica`].
+//!
+//! ```text
+//! containers/<project>.<id>.layers/<component>.<root UID>/    overlayfs directories
+//! containers/<project>.<id>.volumes/<component>.<target>/     an anonymous volume
+//! ```
+//!
+//! The scheduler chooses the IDs and never reuses one that it has dropped, so cleanup only frees
+//! space and can afford to wait. The run directory links to both directories, and the shim locks them.
+
+use std::fs::{self, DirBuilder};
+use std::io::{self, ErrorKind};
+use std::os::unix::fs::{DirBuilderExt, symlink};
+use std::path::{Path, PathBuf};
+use std::time::{Duration, SystemTime};
+
+use conduct_model::{InstanceId, Replica, ServiceSpec, SortedMap, SystemName};
+use conduct_volumes::CopyLock;
+use conduct_volumes::disk::remove_tree;
+
+use crate::error::RuntimeError;
+use crate::run_directory::RunDir;
+
+const LAYERS: &str = "layers";
+const VOLUMES: &str = "volumes";
+
+/// Marker file whose modification time says since when no replica has used the directory.
+const UNUSED: &str = ".unused";
+/// Marker file in the directories of a project that a user has purged.
+const PURGED: &str = ".purged";
+
+/// How long unused files are kept at least, because an order can arrive before its assignment.
+const REMOVAL_DELAY: Duration = Duration::from_secs(50);
+/// How long an operator can recover unused anonymous volumes, and the files of an unknown project.
+const RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
+
+/// How long a start waits for an instance that the scheduler gave up while this node was down.
+const LOCK_TIMEOUT: Duration = Duration::from_secs(15);
+
+fn parent(state: &Path) -> PathBuf {
+    state.join("containers")
+}
+
+/// Links a run directory to the directories of its replica, creating them if needed.
+pub(crate) fn link(
+    state: &Path,
+    dir: &RunDir,
+    spec: &ServiceSpec,
+    replica: Replica,
+) -> Result<(), RuntimeError> {
+    let create = |link: PathBuf, id: InstanceId, kind: &str| {
+        let path = parent(state).join(format!("{}.{id}.{kind}", spec.system.name));
+        let created = DirBuilder::new().recursive(true).mode(0o700).create(&path);
+        created.and_then(|()| symlink(&path, link)).map_err(RuntimeError::file("create", &path))
+    };
+
+    let [layers, volumes] = dir.replica_links();
+    if spec.keeps_anonymous_volumes() {
+        create(volumes, replica.volumes, VOLUMES)?;
+    }
+    create(layers, replica.container, LAYERS)
+}
+
+/// Keeps other instances and the cleanup away from the directories of an instance's replica.
+pub(crate) fn lock(dir: &RunDir) -> Result<Vec<CopyLock>, RuntimeError> {
+    let acquire = |path: PathBuf| {
+        let lock = CopyLock::acquire(&path, false, LOCK_TIMEOUT);
+        lock.map_err(RuntimeError::file("lock", &path))?.ok_or_else(|| {
+            RuntimeError::Shim("the previous instance of its replica has not exited".to_owned())
+        })
+    };
+    dir.replica_dirs().map(acquire).collect()
+}
+
+struct Directory {
+    path: PathBuf,
+    project: SystemName,
+    id: InstanceId,
+    has_volumes: bool,
+}
+
+fn list(state: &Path) -> io::Result<Vec<Directory>> {
+    let entries = match fs::read_dir(parent(state)) {
+        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
+        entries => entries?.collect::<io::Result<Vec<_>>>()?,
+    };
+    let parse = |entry: &fs::DirEntry| {
+        let name = entry.file_name();
+        let mut parts = name.to_str()?.rsplitn(3, '.');
+        Some(Directory {
+            has_volumes: parts.next()? == VOLUMES,
+            id: parts.next()?.parse().ok()?,
+            project: parts.next()?.parse().ok()?,
+            path: entry.path(),
+        })
+    };
+    Ok(entries.iter().filter_map(parse).collect())
+}
+
+/// Lets [`remove_unused_replica_files`] remove a project's current files without retaining them.
+pub fn purge_replica_files(state: &Path, project: &SystemName) -> io::Result<()> {
+    let mut own = list(state)?.into_iter().filter(|dir| dir.project == *project);
+    own.try_for_each(|dir| fs::write(dir.path.join(PURGED), ""))
+}
+
+/// Removes the files that none of `replicas` has used in any call for long enough.
+pub fn remove_unused_replica_files(
+    state: &Path,
+    replicas: &SortedMap<SystemName, Vec<Replica>>,
+    now: SystemTime,
+) -> io::Result<()> {
+    let mut result = Ok(());
+    for dir in list(state)? {
+        result =
+            result.and(dir.remove_if_unused(replicas.get(&dir.project).map(Vec::as_slice), now));
+    }
+    result
+}
+
+impl Directory {
+    fn remove_if_unused(&self, replicas: Option<&[Replica]>, now: SystemTime) -> io::Result<()> {
+        let marker = self.path.join(UNUSED);
+        let id =
+            |replica: &Replica| if self.has_volumes { replica.volumes } else { replica.container };
+        let is_used = replicas.into_iter().flatten().any(|replica| id(replica) == self.id);
+        match (is_used, marker.try_exists()?) {
+            (true, false) => return Ok(()),
+            (true, true) => return fs::remove_file(marker),
+            (false, false) => return fs::write(marker, ""),
+            (false, true) => {}
+        }
+
+        let is_retained =
+            (self.has_volumes || replicas.is_none()) && !self.path.join(PURGED).exists();
+        let delay = if is_retained { RETENTION } else { REMOVAL_DELAY };
+        if marker.metadata()?.modified()? + delay <= now
+            && let Some(_lock) = CopyLock::acquire(&self.path, false, Duration::ZERO)?
+        {
+            remove_tree(&self.path)?;
+        }
+        Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use conduct_model::ServiceInfo;
+
+    use super::*;
+
+    #[test]
+    fn files_are_removed_only_when_unused_unlocked_and_no_longer_retained() {
+        let state = tempfile::tempdir().unwrap();
+        let state = state.path();
+        let service = ServiceInfo { keeps_anonymous_volumes: true, ..ServiceInfo::named("db") };
+        let spec = ServiceSpec { service: Some(service), ..ServiceSpec::default() };
+        let id = InstanceId::from_u128(1);
+        let replica = Replica { number: 1, container: id, volumes: id, recreated_by: 0 };
+        let dir = RunDir::at(state.to_owned());
+        link(state, &dir, &spec, replica).unwrap();
+        let remaining = |replicas: Option<Vec<Replica>>, elapsed: Duration| {
+            let all = replicas.into_iter().map(|all| (spec.system.name.clone(), all)).collect();
+            remove_unused_replica_files(state, &all, SystemTime::now() + elapsed).unwrap();
+            dir.replica_links().map(|link| link.exists())
+        };
+
+        assert_eq!(remaining(Some(vec![]), RETENTION), [true; 2], "one stale view");
+        assert_eq!(remaining(Some(vec![replica]), RETENTION), [true; 2]);
+        assert_eq!(remaining(None, RETENTION), [true; 2], "the wait starts over");
+        assert_eq!(remaining(None, REMOVAL_DELAY), [true; 2], "an empty view");
+        let locks = lock(&dir).unwrap();
+        assert_eq!(remaining(Some(vec![]), RETENTION), [true; 2]);
+        drop(locks);
+        assert_eq!(remaining(Some(vec![]), REMOVAL_DELAY), [false, true]);
+        purge_replica_files(state, &spec.system.name).unwrap();
+        assert_eq!(remaining(None, REMOVAL_DELAY), [false; 2]);
+    }
+}

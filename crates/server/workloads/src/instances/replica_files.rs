@@ -1,0 +1,62 @@
+//! Removes the writable layers and anonymous volumes that no replica uses any more.
+
+use std::time::{Duration, SystemTime};
+
+use conduct_base::app::App;
+use conduct_base::peer_access::PeerPermission;
+use conduct_base::peers::{PeerRequest, query_nodes, reachable};
+use conduct_io::tasks::{next_tick, spawn_blocking};
+use conduct_model::SystemName;
+use conduct_net::Sender;
+use conduct_node::View;
+use conduct_runtime::{purge_replica_files, remove_unused_replica_files};
+use serde::{Deserialize, Serialize};
+
+const CHECK_INTERVAL: Duration = Duration::from_secs(30);
+
+pub(super) async fn remove_unused(app: App) {
+    loop {
+        next_tick(CHECK_INTERVAL).await;
+        let view = app.node.latest_view();
+        if view.quarantine.is_some() {
+            continue;
+        }
+
+        let projects = view.assignments.iter();
+        let replicas =
+            projects.map(|(name, all)| (name.clone(), all.replicas().collect())).collect();
+        let state = app.settings.state_dir.clone();
+        let remove = move || remove_unused_replica_files(&state, &replicas, SystemTime::now());
+        if let Err(error) = spawn_blocking(remove).await.unwrap_or_else(|error| Err(error.into())) {
+            tracing::warn!(%error, "could not remove the files of old containers");
+        }
+    }
+}
+
+/// Tells the nodes not to retain the anonymous volumes of a project that is being purged. A node
+/// that misses this removes them after the usual retention period.
+pub(crate) async fn purge(app: &App, view: &View, project: &SystemName) {
+    let call = |node| app.call(node, PurgeReplicaFiles(project.clone()));
+    for (node, response) in query_nodes(reachable(view, |_, _| true), call).await {
+        if response.is_err() {
+            tracing::warn!(%project, node = %node.short(), "could not purge anonymous volumes");
+        }
+    }
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct PurgeReplicaFiles(SystemName);
+
+impl PeerRequest for PurgeReplicaFiles {
+    const NAME: &'static str = "purge-replica-files";
+    type Response = ();
+
+    fn permission(&self) -> PeerPermission<'_> {
+        PeerPermission::CoreOnly
+    }
+
+    async fn handle(self, app: &App, _: Sender) -> anyhow::Result<()> {
+        let state = app.settings.state_dir.clone();
+        Ok(spawn_blocking(move || purge_replica_files(&state, &self.0)).await??)
+    }
+}
