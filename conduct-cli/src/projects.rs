@@ -553,6 +553,7 @@ pub(crate) fn addresses(bundle: &Bundle, node: Option<&str>, ingress: &Ingress) 
         let hosts = match port.scope.as_str() {
             "node" => nodes.clone(),
             "loopback" => ["127.0.0.1"].into(),
+            "loopback6" => ["::1"].into(),
             _ => [host].into(),
         };
         let suffix = if port.protocol == "udp" { "/udp" } else { "" };

@@ -274,7 +274,7 @@ fn compromised_agent_can_only_access_what_is_assigned_to_it() {
         json!({"logs": {"bundle": bank_id, "except": [], "part": {"Newest": 10}}}),
         json!({"events": {"count": 10}}),
         json!({"history": {"subjects": ["machine"], "since": 0}}),
-        json!({"heldPorts": [["Tcp", 9005]]}),
+        json!({"heldPorts": [["Tcp", 9005, true]]}),
         json!("links"),
         json!({"readAudit": {"file": audit_file, "offset": 0}}),
         json!({"takeArchive": {"digest": own_id.bundle}}),

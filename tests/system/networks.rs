@@ -775,6 +775,20 @@ fn a_sidecar_shares_the_network_of_its_host_but_not_its_capabilities_and_secrets
     let ports = format!("{ip}:7006 127.0.0.1:7007 {ip}:7008 {ip}:7006/udp");
     assert!(applied.ok().contains(&ports), "{applied:?}");
 
+    println!("a port that is taken fails the deployment");
+    let _holder = TcpListener::bind((ip, 7009)).unwrap();
+    for (port, status, message) in [
+        ("9000:80", 5, "conduct.ingress.port"),
+        ("9005:80", 5, "belongs to conductd"),
+        ("7006:53/udp", 5, "the port 7006/udp belongs to pod"),
+        ("7008:80", 5, "the port 7008 belongs to pod"),
+        ("7009:80", 1, "is in use by another process"),
+    ] {
+        let services = format!("services: {{web: {{<<: *python, ports: ['{port}']}}}}");
+        apply(node, &registry, &format!("{PYTHON}\nname: late\n{services}"))
+            .failed(status, message);
+    }
+
     wait_for_value(app, "os.environ['WHO'], attempt('localhost', 6379)", "('app', 'open')");
     assert_value(
         app,

@@ -322,6 +322,7 @@ async fn print_summary(
     let ingress = session.ingress(&bundles).await?;
 
     let mut table = Table::new(&["SERVICE", "READY", "ADDRESSES"]);
+    let mut unreachable = None;
     let mut documents = Vec::new();
     for step in &plan.steps {
         let bundle =
@@ -342,6 +343,9 @@ async fn print_summary(
         let has_ports = !addresses.is_empty() || field(&step.service.definition, "ports").is_some();
         if has_ports || may_lack_check || step.service.has_named_network() {
             let reason = retry(|| client.why(&step.id)).await?;
+            if reason.has_closed_port && replicas > 0 {
+                unreachable = Some(name);
+            }
             for conflict in reason.conflicts.into_iter().chain(reason.networks) {
                 session.output.warning(format_args!("{name}: {}", sanitize(&conflict)));
             }
@@ -377,6 +381,12 @@ async fn print_summary(
 
     let text = if session.output.quiet { String::new() } else { table.text() };
     session.show(&text, &json!(documents))?;
+    if let Some(name) = unreachable {
+        let message =
+            format!("{name} is deployed, but one of its ports is in use by another process");
+        let hint = "the port opens automatically once it is free";
+        return Err(Failure::new(Exit::Failed, message).hint(hint).into());
+    }
     Ok(Exit::Done)
 }
 

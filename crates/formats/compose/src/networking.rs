@@ -9,7 +9,7 @@ use conduct_model::{
 };
 
 use crate::document::Problems;
-use crate::syntax::parse_port_range;
+use crate::syntax::{RANGE_PORTS_MAX, parse_port_range};
 use crate::yaml::{
     ComposeError, ComposeResult, entries, field, flag, items, mapping, parse_as, required, spanned,
     text,
@@ -59,6 +59,15 @@ impl Ports {
                 return Err(ComposeError::unsupported(port, other).help("use tcp or udp"));
             }
         };
+
+        // Other containers reach all ports anyway, and a large range says nothing about readiness.
+        if !is_public
+            && let Some((first, last)) = target.split_once('-')
+            && let (Ok(first), Ok(last)) = (first.parse::<u16>(), last.parse::<u16>())
+            && (first..=last).len() > RANGE_PORTS_MAX
+        {
+            return Ok(());
+        }
 
         let targets = parse_port_range(target, port)?;
         if self.tcp.len() + self.udp.len() + targets.len() > PORTS_MAX {
@@ -110,11 +119,18 @@ impl Ports {
         if targets.len() > 1 && published.len() != targets.len() {
             return Err(ComposeError::at(port, "the two ranges have different lengths"));
         }
-        for (target, published) in targets.zip(published) {
+        if published.len() > targets.len() {
+            problems.warn(port, "each port in the range leads to all replicas, not to just one");
+        }
+        for (target, published) in targets.cycle().zip(published) {
             if (transport, scope) == (Transport::Tcp, PortScope::Cluster) {
                 self.tcp.entry(target).or_default().insert(published);
             } else {
-                self.direct.insert(PublishedPort { transport, published, target, scope });
+                let with_scope = |scope| PublishedPort { transport, published, target, scope };
+                self.direct.insert(with_scope(scope));
+                if self.direct.contains(&with_scope(PortScope::Loopback)) {
+                    self.direct.remove(&with_scope(PortScope::LoopbackIpv6));
+                }
             }
         }
         Ok(())
@@ -159,7 +175,8 @@ fn port_scope(
         None => Ok(Some(scope)),
         Some(ip) if ip.is_loopback() => {
             let is_localhost = ip == Ipv4Addr::LOCALHOST || ip == Ipv6Addr::LOCALHOST;
-            Ok((is_localhost && !is_on_host).then_some(PortScope::Loopback))
+            let scope = if ip.is_ipv4() { PortScope::Loopback } else { PortScope::LoopbackIpv6 };
+            Ok((is_localhost && !is_on_host).then_some(scope))
         }
         Some(_) => {
             let error = ComposeError::unsupported(port, "publishing a port on a specific address");
@@ -393,13 +410,14 @@ mod tests {
     #[test]
     fn only_cluster_wide_tcp_ports_go_through_the_ingress() {
         let conf = conf(
-            "services: {a: {image: a, expose: [9/udp], ports: [':443:443', '53-54:53-54/udp',
-            '127.0.0.1:81:80', '[::1]:81:80', {target: 25, published: 25, mode: host}]}}",
+            "services: {a: {image: a, expose: [9/udp, 1000-2000], ports: [':443:443', '53-54:53-54/udp',
+            '127.0.0.1:81:80', '[::1]:81:80', '[::1]:82:80', {target: 25, published: 25, mode: host}]}}",
         );
 
         let expected = json!([
             {"transport": "Tcp", "published": 25, "target": 25, "scope": "Node"},
             {"transport": "Tcp", "published": 81, "target": 80, "scope": "Loopback"},
+            {"transport": "Tcp", "published": 82, "target": 80, "scope": "LoopbackIpv6"},
             {"transport": "Udp", "published": 53, "target": 53, "scope": "Cluster"},
             {"transport": "Udp", "published": 54, "target": 54, "scope": "Cluster"},
         ]);
@@ -410,6 +428,13 @@ mod tests {
             json!([{"http": [], "tcp": [443], "udp": []}])
         );
         assert_eq!(endpoints["main-tcp-25"]["acls"], json!([]));
+    }
+
+    #[test]
+    fn a_range_with_one_target_publishes_every_port() {
+        let (conf, _, problems) = read("services: {a: {image: a, ports: ['8400-8402:80']}}");
+        let acls = &conf["components"]["main"]["endpoints"]["web"]["acls"];
+        assert_eq!((&acls[0]["tcp"], problems.len()), (&json!([8400, 8401, 8402]), 1));
     }
 
     #[test]

@@ -13,7 +13,7 @@ use crate::yaml::{ComposeError, ComposeResult, spanned};
 const EXPANDED_BYTES_MAX: usize = 1 << 20;
 /// Maximum nesting depth of variable expressions such as `${A:-${B}}`.
 const NESTING_MAX: usize = 16;
-const RANGE_PORTS_MAX: usize = 128;
+pub(crate) const RANGE_PORTS_MAX: usize = 128;
 
 pub type Environment = SortedMap<String, String>;
 

@@ -301,7 +301,7 @@ impl Directory {
             .chain([Ipv4Addr::LOCALHOST.into(), std::net::Ipv6Addr::LOCALHOST.into()])
             .collect();
         for ((transport, port), (_, scope, targets)) in published {
-            let ips = if scope == PortScope::Loopback { &loopback } else { &self.plan.public_ips };
+            let ips = if scope.is_loopback() { &loopback } else { &self.plan.public_ips };
             // The ingress binds these ports on IPv4 addresses.
             let is_shared = (transport, scope) == (Transport::Tcp, PortScope::Cluster);
             for (index, ip) in ips.iter().enumerate().filter(|(_, ip)| ip.is_ipv6() || !is_shared) {

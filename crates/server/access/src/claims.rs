@@ -101,6 +101,7 @@ pub fn names_of(bundle: &Descriptor) -> Vec<Name> {
         names.extend(acl.http.iter().map(rule_name));
         names.extend(acl.tcp.into_iter().map(Name::Port));
     }
+    names.extend(bundle.networking.ports.iter().filter_map(Name::for_port));
     names
 }
 

@@ -113,8 +113,8 @@ pub struct BundlePort {
     pub published: u16,
     /// The container port.
     pub target: u16,
-    /// Where the port is published: `cluster` (all nodes), `node` (nodes that run an instance) or
-    /// `loopback` (127.0.0.1 on all nodes).
+    /// Where the port is published: `cluster` (all nodes), `node` (nodes that run an instance),
+    /// `loopback` (127.0.0.1 on all nodes) or `loopback6` (::1 on all nodes).
     pub scope: String,
 }
 

@@ -84,6 +84,14 @@ pub enum PortScope {
     Node,
     /// Published on the loopback interface of every node.
     Loopback,
+    /// Like `Loopback`, but requested as `[::1]`.
+    LoopbackIpv6,
+}
+
+impl PortScope {
+    pub fn is_loopback(self) -> bool {
+        matches!(self, PortScope::Loopback | PortScope::LoopbackIpv6)
+    }
 }
 
 /// The IPv4 range of the container network. The first three quarters are divided into node subnets,

@@ -301,12 +301,8 @@ fn build_plan(
         .filter(|bundle| bundle.instances.values().any(|instance| instance.active))
         .flat_map(|bundle| &bundle.descriptor)
     {
-        public_ports.extend(descriptor.names.iter().filter_map(|name| match name {
-            ClaimedName::Port(port) => Some((Transport::Tcp, port.get())),
-            _ => None,
-        }));
-        let published =
-            descriptor.networking.ports.iter().filter(|port| port.scope != PortScope::Loopback);
+        public_ports.extend(ingress_ports(descriptor));
+        let published = descriptor.networking.ports.iter().filter(|port| !port.scope.is_loopback());
         public_ports.extend(published.map(|port| (port.transport, port.published)));
     }
 
@@ -384,6 +380,19 @@ pub(crate) fn public_ips(bind_ip: IpAddr, host_ips: &[IpAddr]) -> Vec<IpAddr> {
         }
         _ => vec![bind_ip],
     }
+}
+
+/// Returns the published ports that the ingress serves, as opposed to the router.
+pub(crate) fn ingress_ports(bundle: &Descriptor) -> impl Iterator<Item = (Transport, u16)> {
+    let claimed = bundle.names.iter().filter_map(|name| match name {
+        ClaimedName::Port(port) => Some((Transport::Tcp, port.get())),
+        _ => None,
+    });
+    claimed.filter(|port| direct_ports(bundle).all(|direct| direct != *port))
+}
+
+pub(crate) fn direct_ports(bundle: &Descriptor) -> impl Iterator<Item = (Transport, u16)> {
+    bundle.networking.ports.iter().map(|port| (port.transport, port.published))
 }
 
 /// Returns the shared network `name` if it allows `project`. As in Docker, one project can declare
@@ -509,15 +518,16 @@ impl Planner<'_> {
         let ingress = self.settings.ingress.as_ref();
         let mut ports = descriptor.networking.ports.clone();
         ports.retain(|port| ingress.is_some() || port.scope != PortScope::Cluster);
+        ports.retain(|port| {
+            ClaimedName::for_port(port).is_some_and(|name| self.owners.allows(&name, descriptor))
+        });
         let Some(ingress) =
             ingress.filter(|ingress| ingress.ip.is_ipv4() && !ingress.proxy.accept_proxy)
         else {
             return ports;
         };
 
-        if descriptor.has_own_network
-            && descriptor.names.iter().any(|name| matches!(name, ClaimedName::Port(_)))
-        {
+        if descriptor.has_own_network && ingress_ports(descriptor).next().is_some() {
             for endpoint in descriptor.endpoints.values().filter(|endpoint| endpoint.bind_port != 0)
             {
                 let public = read_acls(endpoint).into_iter().flatten().flat_map(|acl| acl.tcp);

@@ -18,14 +18,14 @@ use conduct_base::peers::reachable;
 use conduct_base::route::Route;
 use conduct_base::settings::Settings;
 use conduct_bundle::rules::check_network_name;
-use conduct_model::runtime::{ClaimedName, Descriptor};
+use conduct_model::runtime::Descriptor;
 use conduct_model::{
     NetworkKind, Networking, NodeKey, PortScope, SortedSet, SystemName, Transport,
 };
 use conduct_node::{Command, SharedNetwork, Status, View};
 use futures_util::future::join_all;
 
-use crate::services::network::{LinksRequest, shared_network};
+use crate::services::network::{LinksRequest, direct_ports, ingress_ports, shared_network};
 
 const NETWORKS_MAX: usize = 256;
 /// Maximum number of projects per shared network.
@@ -63,8 +63,10 @@ fn attached_services(
     is_visible: impl Fn(&Descriptor) -> bool,
 ) -> Vec<String> {
     let users = running_bundles(view).filter(|service| {
-        service.networking.networks.get(network) == Some(&NetworkKind::External)
-            && is_visible(service)
+        let Networking { networks, network_names, .. } = &service.networking;
+        let declares = network_names.values().any(|name| name == network)
+            && shared_network(view, network, service.system.name.as_str()).is_some();
+        (declares || networks.get(network) == Some(&NetworkKind::External)) && is_visible(service)
     });
     users.map(Descriptor::display_name).collect::<SortedSet<_>>().into_iter().collect()
 }
@@ -183,6 +185,7 @@ pub fn check_port_grants(client: &Client, networking: &Networking) -> Result<(),
         let port = format!("port {}/{}", mapping.published, mapping.transport);
         match mapping.scope {
             PortScope::Loopback => Some(format!("{port} on 127.0.0.1")),
+PortScope::LoopbackIpv6 => Some(format!("{port} on [::1]")),
             _ => {
                 let mut grants = client.principal.scopes.iter().filter_map(|scope| Grant::parse(scope));
                 let is_granted = grants.any(
@@ -203,36 +206,51 @@ pub fn check_port_grants(client: &Client, networking: &Networking) -> Result<(),
     })
 }
 
-/// Rejects a bundle that joins an external network without permission or publishes a port that is
-/// in use.
+/// Rejects a bundle that joins an external network without permission or publishes one of
+/// conduct's own ports. Conflicts between projects are resolved by claims.
 pub fn check_bundle(view: &View, settings: &Settings, bundle: &Descriptor) -> Result<(), ApiError> {
     let networks = bundle.networking.networks.iter();
     for (name, _) in networks.filter(|(_, kind)| **kind == NetworkKind::External) {
         check_external(view, name, bundle.system.name.as_str())?;
     }
 
-    let port_conflict = |(transport, port): (Transport, u16), owner: &str| {
-        let text = format!("port {port}/{transport} belongs to {owner}\npublish another port");
-        Err(ApiError::new(StatusCode::CONFLICT, "name-taken", text))
-    };
     check_public_ports(view, &settings.public_ports(), bundle)?;
-    let direct: SortedSet<_> = direct_ports(bundle).collect();
-    let own_ports = settings.reserved_ports();
-    if let Some(port) = direct.iter().find(|(_, port)| own_ports.contains(port)) {
-        return port_conflict(*port, "conductd");
-    }
 
-    // Conflicts between two ingress ports are resolved by claims.
-    let all_ports: SortedSet<_> = direct_ports(bundle).chain(ingress_ports(bundle)).collect();
-    for other in running_bundles(view).filter(|other| other.system.name != bundle.system.name) {
-        let shared = direct_ports(other).find(|port| all_ports.contains(port));
-        if let Some(port) =
-            shared.or_else(|| ingress_ports(other).find(|port| direct.contains(port)))
-        {
-            return port_conflict(port, &format!("the project {}", other.system.name));
-        }
-    }
-    Ok(())
+    let ingress_setting = |port: u16| {
+        let ports = settings.ingress.as_ref()?.reserved_ports().map(|(port, _)| port);
+        ports
+            .into_iter()
+            .zip(["port", "https-port", "status-port"])
+            .find(|(own, _)| *own == port)
+            .map(|(_, key)| key)
+    };
+    let is_loopback_free = settings
+        .ingress
+        .as_ref()
+        .is_some_and(|ingress| !ingress.ip.is_loopback() && !ingress.ip.is_unspecified());
+    let direct = bundle.networking.ports.iter().filter(|port| {
+        let avoids_ingress =
+            port.transport == Transport::Udp || (port.scope.is_loopback() && is_loopback_free);
+        !avoids_ingress || ingress_setting(port.published).is_none()
+    });
+    // As in ConductR, a plain bundle loads, and the proxy reports the conflict.
+    let proxied = ingress_ports(bundle).filter(|_| bundle.service.is_some());
+    let mut ports = direct.map(|port| port.published).chain(proxied.map(|(_, port)| port));
+    let own_ports = settings.reserved_ports();
+    let Some(port) = ports.find(|port| own_ports.contains(port)) else { return Ok(()) };
+
+    let setting = ingress_setting(port);
+    let mut text = format!(
+        "{} cannot publish port {port}, which belongs to {}\n\
+         publish another port, such as {}; the port inside the container can stay the same",
+        bundle.display_name(),
+        if setting.is_some() { "conduct's ingress" } else { "conductd" },
+        port % 10_000 + 20_000,
+    );
+    text.extend(setting.map(|key| {
+        format!("\nor free the port: change the setting conduct.ingress.{key} on all nodes")
+    }));
+    Err(ApiError::new(StatusCode::CONFLICT, "name-taken", text))
 }
 
 /// Checks for conflicts on the public HTTP and HTTPS ports. Either the ingress uses them to serve
@@ -277,17 +295,6 @@ pub(crate) fn host_tcp_ports(bundle: &Descriptor) -> impl Iterator<Item = u16> {
         .values()
         .filter(|endpoint| !bundle.has_own_network && endpoint.protocol != "udp");
     published.map(|(_, port)| port).chain(bound.map(|endpoint| endpoint.bind_port))
-}
-
-fn direct_ports(bundle: &Descriptor) -> impl Iterator<Item = (Transport, u16)> {
-    bundle.networking.ports.iter().map(|port| (port.transport, port.published))
-}
-
-fn ingress_ports(bundle: &Descriptor) -> impl Iterator<Item = (Transport, u16)> {
-    bundle.names.iter().filter_map(|name| match name {
-        ClaimedName::Port(port) => Some((Transport::Tcp, port.get())),
-        _ => None,
-    })
 }
 
 /// Returns a message for each network that Docker would share with another project because of its

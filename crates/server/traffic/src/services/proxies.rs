@@ -35,6 +35,8 @@ use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
 
+const DAEMON: &str = "conductd";
+
 pub fn routes() -> Vec<Route> {
     vec![
         Route::get(
@@ -276,8 +278,9 @@ pub fn describe_conflicts(view: &View, bundle: &Descriptor, settings: &Settings)
 /// Returns a message for each public port of a bundle that another process is using.
 pub async fn describe_ports_in_use(app: &App, view: &View, bundle: &Descriptor) -> Vec<String> {
     let ingress_ports =
-        acls_of(bundle).flat_map(|acl| acl.tcp).map(|port| (Transport::Tcp, port.get()));
-    let router_ports = bundle.networking.ports.iter().map(|port| (port.transport, port.published));
+        acls_of(bundle).flat_map(|acl| acl.tcp).map(|port| (Transport::Tcp, port.get(), true));
+    let router_ports =
+        bundle.networking.ports.iter().map(|port| (port.transport, port.published, false));
     let ports: Vec<_> = ingress_ports.chain(router_ports).collect();
 
     let mut messages = Vec::new();
@@ -290,10 +293,8 @@ pub async fn describe_ports_in_use(app: &App, view: &View, bundle: &Descriptor) 
         {
             let host = host_of(view, node);
             messages.extend(in_use.into_iter().flatten().map(|(port, process)| {
-                format!(
-                    "port {port}{suffix} on {host} is in use by {process}; stop that process, \
-                     or publish another port"
-                )
+let stop = if process == DAEMON { "" } else { "stop that process, or " };
+format!("port {port}{suffix} on {host} is in use by {process}; {stop}publish another port")
             }));
         }
     }
@@ -301,9 +302,9 @@ pub async fn describe_ports_in_use(app: &App, view: &View, bundle: &Descriptor) 
 }
 
 /// Asks a node which of the given ports its ingress or router cannot bind, and which process is
-/// using each.
+/// using each. The flag marks the ports of the ingress.
 #[derive(Serialize, Deserialize)]
-pub struct PortsInUseRequest(Vec<(Transport, u16)>);
+pub struct PortsInUseRequest(Vec<(Transport, u16, bool)>);
 
 impl PeerRequest for PortsInUseRequest {
     const NAME: &'static str = "heldPorts";
@@ -317,15 +318,19 @@ impl PeerRequest for PortsInUseRequest {
         /// Maximum number of ports checked per request. Each check reads the kernel's socket table.
         const PORTS_MAX: usize = 64;
         let ip = app.settings.ingress.as_ref().map(|ingress| ingress.ip);
+        let own_ports = app.settings.reserved_ports();
         // A node without a router has no bind failures to report.
         let closed = app.runtime.network().closed_ports().await.unwrap_or_default();
 
-        let find_process = move |(transport, port)| {
+        let find_process = move |(transport, port, is_ingress): (Transport, u16, bool)| {
+            // The node that accepted the upload may have no ingress, or other ports.
+            if is_ingress && ip.is_some() && own_ports.contains(&port) {
+                return Some((port, DAEMON.to_owned()));
+            }
             let closed = closed
                 .iter()
                 .find(|(protocol, address, _)| (*protocol, address.port()) == (transport, port));
-            let ingress_address =
-                ip.filter(|_| transport == Transport::Tcp).map(|ip| (ip, port).into());
+            let ingress_address = ip.filter(|_| is_ingress).map(|ip| (ip, port).into());
             let address = closed.map(|failure| failure.1).or(ingress_address);
             let listener = address.and_then(|address| conflicting_listener(transport, address));
             let is_conduct_process = |process: &String| {

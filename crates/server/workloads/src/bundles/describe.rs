@@ -118,6 +118,7 @@ fn bundle_config(descriptor: &Descriptor) -> BundleConfig {
             PortScope::Cluster => "cluster",
             PortScope::Node => "node",
             PortScope::Loopback => "loopback",
+            PortScope::LoopbackIpv6 => "loopback6",
         }
         .to_owned(),
     };

@@ -418,7 +418,11 @@ async fn why(
         descriptor.map(|descriptor| describe_ports_in_use(&app, &view, descriptor)),
     );
     let (held, ()) = tokio::join!(held, add_checks(&app, &client, &view, bundle, &mut response));
-    response.conflicts.extend(held.into_iter().flatten());
+    let held = held.unwrap_or_default();
+    // On the host network, the process that holds the port can be the service itself.
+    response.has_closed_port =
+        !held.is_empty() && descriptor.is_some_and(|descriptor| descriptor.has_own_network);
+    response.conflicts.extend(held);
 
     if let Some(reason) = app.node.why(bundle).await? {
         let on_node = |(node, reason): (NodeKey, String)| NodeDiagnosis {

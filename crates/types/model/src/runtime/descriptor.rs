@@ -9,9 +9,9 @@ use std::num::NonZeroU16;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Blob, Constraint, Digest, Networking, OnQuarantine, Resources, Restart, Roles, SecretUse,
-    ServiceInfo, SnapshotPolicy, SortedMap, SortedSet, Spread, System, TimeSpan, VolumeName,
-    VolumeUse,
+    Blob, Constraint, Digest, Networking, OnQuarantine, PublishedPort, Resources, Restart, Roles,
+    SecretUse, ServiceInfo, SnapshotPolicy, SortedMap, SortedSet, Spread, System, TimeSpan,
+    Transport, VolumeName, VolumeUse,
 };
 
 /// The parts of a bundle descriptor that nodes use or display, including the overrides from the
@@ -205,9 +205,18 @@ pub enum ClaimedName {
     Port(NonZeroU16),
     /// Write access to an NFS or CIFS directory, as `SERVER:/PATH`.
     Share(String),
+    UdpPort(NonZeroU16),
 }
 
 impl ClaimedName {
+    pub fn for_port(port: &PublishedPort) -> Option<ClaimedName> {
+        let number = NonZeroU16::new(port.published)?;
+        Some(match port.transport {
+            Transport::Tcp => ClaimedName::Port(number),
+            Transport::Udp => ClaimedName::UdpPort(number),
+        })
+    }
+
     /// Creates the key under which a project reserves a service name. DNS is case-insensitive, so
     /// the name is lowercased to keep two projects from reserving `DB` and `db`.
     pub fn for_service(name: &str) -> ClaimedName {
@@ -221,6 +230,7 @@ impl fmt::Display for ClaimedName {
             ClaimedName::Service(name) => write!(f, "the service name {name}"),
             ClaimedName::Requests(pattern) => write!(f, "the path {pattern}"),
             ClaimedName::Port(port) => write!(f, "the port {port}"),
+            ClaimedName::UdpPort(port) => write!(f, "the port {port}/udp"),
             ClaimedName::Share(share) => write!(f, "exclusive write access to {share}"),
         }
     }
