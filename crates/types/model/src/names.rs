@@ -211,7 +211,7 @@ text_type!(
             return Err(MountPointError::Long(text.len()));
         }
         // Exclude the separators used in mount options.
-        let is_allowed = |c: char| c.is_alphanumeric() || "/-_.+~@ =()[]".contains(c);
+        let is_allowed = |c: char| c.is_alphanumeric() || c == ' ' || c.is_ascii_punctuation() && !":,\\".contains(c);
         if let Some(found) = text.chars().find(|c| !is_allowed(*c)) {
             return Err(MountPointError::Character(found));
         }
@@ -268,6 +268,7 @@ mod tests {
     #[test]
     fn mount_point_must_be_a_clean_absolute_path() {
         assert!("/var/lib/x".parse::<MountPoint>().is_ok());
+        assert!("/music/#1 \"hits\"".parse::<MountPoint>().is_ok());
         for text in ["", "/", "var", "/a/../b", "/a//b", "/a:ro", "/a,b", "/a\n"] {
             assert!(text.parse::<MountPoint>().is_err(), "{text:?}");
         }

@@ -81,9 +81,9 @@ proptest! {
         parse_checked::<ComponentName>(&text, SYNTAX);
         parse_checked::<EndpointName>(&text, SYNTAX);
         parse_checked::<EnvName>(&text, SYNTAX);
-        // Mount points are only passed as whole arguments, and real directory names contain these
-        // characters.
-        parse_checked::<MountPoint>(&text, &SYNTAX.replace([' ', '(', ')', '[', ']'], ""));
+        // Mount points are only passed as whole arguments, and real directory names contain
+        // punctuation.
+        parse_checked::<MountPoint>(&text, ":,\\");
         parse_checked::<Role>(&text, SYNTAX);
         parse_checked::<ServiceName>(&text, SYNTAX);
         parse_checked::<SystemName>(&text, SYNTAX);
