@@ -47,6 +47,8 @@ pub enum ImageError {
     Unsupported { what: String, reason: String },
     #[error("a layer entry was rejected because {reason}: {entry:?}")]
     Rejected { entry: String, reason: String },
+    #[error("the layer entry {0:?} is a hard link to a missing file")]
+    MissingLinkTarget(String),
 }
 
 impl ImageError {

@@ -65,6 +65,9 @@ pub enum UnpackError {
     Failed(String),
     #[error("{}", ImageError::NoSpace)]
     DiskFull,
+    /// The target may be in a lower layer, which is visible only if the image is flattened.
+    #[error("{}", ImageError::MissingLinkTarget(printable(.0)))]
+    MissingLinkTarget(String),
     /// The process that unpacks the archive could not start or was killed. The archive itself may
     /// be valid.
     #[error("the unpack helper failed: {}", printable(.0))]
@@ -283,6 +286,9 @@ pub(crate) fn unpack_main() -> ExitCode {
     let result = job.and_then(|job| {
         job.execute().map_err(|error| match error.downcast_ref() {
             Some(ImageError::NoSpace) => UnpackError::DiskFull,
+            Some(ImageError::MissingLinkTarget(entry)) => {
+                UnpackError::MissingLinkTarget(printable(entry))
+            }
             _ => UnpackError::Failed(printable(&with_causes(&*error))),
         })
     });

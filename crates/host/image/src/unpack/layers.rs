@@ -379,8 +379,10 @@ impl<'a> LayerWriter<'a> {
         let Some((name, parent)) = path.split_last() else {
             return reject(entry, "it is a hard link to the root");
         };
+        let missing =
+            || ImageError::MissingLinkTarget(String::from_utf8_lossy(&entry.path_bytes()).into());
         let Some(dir) = self.root.open_dir(parent)? else {
-            return reject(entry, "it is a hard link to a missing file");
+            return Err(missing());
         };
         if (dir.inode, name) == (target.dir.inode, &target.name) {
             return Ok(());
@@ -391,9 +393,8 @@ impl<'a> LayerWriter<'a> {
         let new = target.name.as_os_str();
         match linkat(&dir.fd, old, &target.dir.fd, new, AtFlags::empty()) {
             Ok(()) => Ok(()),
-            Err(Errno::ENOENT | Errno::EPERM) => {
-                reject(entry, "it is a hard link, but its target is missing or not a file")
-            }
+            Err(Errno::ENOENT) => Err(missing()),
+            Err(Errno::EPERM) => reject(entry, "it is a hard link to a directory"),
             Err(errno) => Err(write_error(&target.path)(errno)),
         }
     }

@@ -140,10 +140,28 @@ impl LayerPins {
             }
         }
 
+        if self.cache.state(&flattened_name(layers, ids)).is_none() {
+            match self.unpack_as(store, layers, ids, true) {
+                Err(error)
+                    if matches!(error.downcast_ref(), Some(UnpackError::MissingLinkTarget(_))) => {}
+                stacked => return stacked,
+            }
+        }
+        self.unpack_as(store, layers, ids, false)
+    }
+
+    fn unpack_as(
+        &mut self,
+        store: &LayerStore,
+        layers: &[Blob],
+        ids: IdRange,
+        may_stack: bool,
+    ) -> Result<(Stack, u32), BoxError> {
         let cache = Arc::clone(&self.cache);
         let scratch = self.create_scratch_dir()?;
-        let is_stacked =
-            (1..=OVERLAY_LAYERS_MAX).contains(&layers.len()) && cache.can_stack(&scratch);
+        let is_stacked = may_stack
+            && (1..=OVERLAY_LAYERS_MAX).contains(&layers.len())
+            && cache.can_stack(&scratch);
         let ids = if is_stacked { IdRange { first: 0, ..ids } } else { ids };
         let require = |name: String, layers: Layers| {
             let digests = || layers.blobs().iter().map(|blob| blob.digest).collect();
@@ -162,9 +180,7 @@ impl LayerPins {
                 .map(|blob| require(blob.digest.to_string(), Layers::Overlay(*blob)))
                 .collect()
         } else {
-            let digests = Vec::from_iter(layers.iter().map(|blob| blob.digest.to_string()));
-            let key = Digest::of(format!("{ids:?} {digests:?}").as_bytes());
-            vec![require(format!("flat-{key}"), Layers::Flattened(layers.to_vec()))]
+            vec![require(flattened_name(layers, ids), Layers::Flattened(layers.to_vec()))]
         };
         required.iter().for_each(|layer| self.add(&layer.name));
 
@@ -358,6 +374,11 @@ impl UnpackedLayers {
     pub(crate) fn bytes(&self) -> Result<u64, RuntimeError> {
         Ok(self.names()?.iter().filter_map(|name| self.state(name)).map(|state| state.bytes).sum())
     }
+}
+
+fn flattened_name(layers: &[Blob], ids: IdRange) -> String {
+    let digests = Vec::from_iter(layers.iter().map(|blob| blob.digest.to_string()));
+    format!("flat-{}", Digest::of(format!("{ids:?} {digests:?}").as_bytes()))
 }
 
 fn name_of(path: &Path) -> String {

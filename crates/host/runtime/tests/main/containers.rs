@@ -9,7 +9,7 @@ use conduct_runtime::detect_component_support;
 use serde_json::{Value, json};
 
 use crate::host::{CONF, Host, Setup, packing, sigkill};
-use crate::image::{pack_image, pack_image_with_layer, pack_runtime_bundle};
+use crate::image::{layer, pack_image, pack_image_with_layer, pack_runtime_bundle};
 use crate::tools::{
     eventually, have, have_cgroups, have_containers, have_root, instance_cgroups, is_alive,
     parent_of,
@@ -245,9 +245,27 @@ async fn a_bundle_cannot_use_an_unpacked_layer_by_naming_its_digest() {
     host.run(script_image_bundle(&host, "exit 0", "")).await;
 
     let mut packing = with_conf(&conf("oci-image", &["/bin/sh"], "system = other"));
-    pack_image_with_layer(&mut packing, "web", &json!({}), b"forged");
+    pack_image_with_layer(&mut packing, "web", &json!({}), b"forged", None);
     let error = host.start_error(BundleId::plain(host.dir.store(&packing))).await;
     assert!(error.contains("is corrupt"), "{error}");
+}
+
+#[tokio::test]
+async fn a_layer_can_have_a_hard_link_into_a_lower_layer() {
+    if !have_containers() {
+        return;
+    }
+    let mut header = tar::Header::new_gnu();
+    header.set_entry_type(tar::EntryType::Link);
+    header.set_size(0);
+    let mut top = tar::Builder::new(Vec::new());
+    top.append_link(&mut header, "again", "seed/file").unwrap();
+
+    let mut host = Host::new().await;
+    let mut packing = with_conf(&conf("oci-image", &["/bin/busybox", "cat", "/again"], ""));
+    pack_image_with_layer(&mut packing, "web", &json!({}), layer(), top.into_inner().ok());
+    let output = host.run(BundleId::plain(host.dir.store(&packing))).await;
+    assert!(format!("{output:?}").contains("of the image"), "{output:?}");
 }
 
 #[tokio::test]

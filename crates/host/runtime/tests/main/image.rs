@@ -13,7 +13,7 @@ const APPLETS: &[&str] = &[
     "stat", "hostname", "nc", "kill", "dd", "chown", "su", "rm", "df",
 ];
 
-fn layer() -> &'static [u8] {
+pub(crate) fn layer() -> &'static [u8] {
     static LAYER: OnceLock<Vec<u8>> = OnceLock::new();
     LAYER.get_or_init(|| {
         let mut tar = tar::Builder::new(Vec::new());
@@ -56,16 +56,17 @@ fn layer() -> &'static [u8] {
 
 /// Packs an OCI image layout into a component's directory. `run` is the image's container config.
 pub(crate) fn pack_image(packing: &mut ArchiveBuilder<'_>, component: &str, run: &Value) {
-    pack_image_with_layer(packing, component, run, layer());
+    pack_image_with_layer(packing, component, run, layer(), None);
 }
 
 /// Packs a test image like [`pack_image`], but replaces the data of the busybox layer with
-/// `content` without updating its digest.
+/// `content` without updating its digest. `top` is a second layer.
 pub(crate) fn pack_image_with_layer(
     packing: &mut ArchiveBuilder<'_>,
     component: &str,
     run: &Value,
     content: &[u8],
+    top: Option<Vec<u8>>,
 ) {
     let mut add = |digest: Digest, bytes: Vec<u8>| {
         let size = bytes.len();
@@ -77,10 +78,11 @@ pub(crate) fn pack_image_with_layer(
 
     let layer = add(Digest::of(layer()), content.to_vec());
     let mut blob = |bytes: Vec<u8>| add(Digest::of(&bytes), bytes);
+    let layers = Vec::from_iter([layer].into_iter().chain(top.map(&mut blob)));
     let platform = Platform::host();
     let config = json!({ "os": platform.os, "architecture": platform.architecture, "config": run });
     let config = blob(config.to_string().into_bytes());
-    let manifest = json!({ "schemaVersion": 2, "config": config, "layers": [layer] });
+    let manifest = json!({ "schemaVersion": 2, "config": config, "layers": layers });
     let manifest = blob(manifest.to_string().into_bytes());
 
     let mut file = |name: &str, value: Value| {

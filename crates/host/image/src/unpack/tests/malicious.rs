@@ -78,7 +78,7 @@ fn a_hard_link_cannot_escape_the_root() {
         tar.hard_link("h", &target);
     });
     let error = fixture.unpack(&[direct]).expect_err("the target is not in the image");
-    assert_eq!(rejection(&error).0, "h");
+    assert!(matches!(error, ImageError::MissingLinkTarget(entry) if entry == "h"));
 
     let via_symlink = fixture.layer(|tar| {
         tar.link("l", &outside).hard_link("h", "l/victim").file("h", "dead");
