@@ -394,6 +394,11 @@ fn postgresql_starts_from_a_snapshot_taken_under_writes_and_a_removed_volume_exp
         ["manual", "before-restore", "before-remove"]
     );
 
+    volume(node, &["create", "db/data"]).ok();
+    assert!(node.json("/v2/volumes/db/data").unwrap()["snapshotAt"].is_null());
+    volume(node, &["restore", "db/data", "--yes"]).failed(3, "are of a removed volume");
+    volume(node, &["remove", "db/data", "--yes"]).ok();
+
     cluster[0].kill();
     cluster.start_node_with(0, &["conduct.snapshots.keep-for-undo=1s"]);
     eventually("the snapshots are gone", || {

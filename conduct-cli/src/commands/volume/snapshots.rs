@@ -159,12 +159,13 @@ async fn show_list(session: &mut Session<'_>, volume: &VolumeId) -> Result<(), E
     let mut table = Table::new(&["ID", "TAKEN", "AGE", ">SIZE", "REASON", "EXPIRES", "STORED ON"]);
     for snapshot in &snapshots {
         let taken = snapshot.taken_at.to_string();
+        let suffix = if snapshot.is_of_predecessor { " (removed volume)" } else { "" };
         table.row([
             if session.options.output.long_ids { &snapshot.id } else { snapshot.short_id() },
             &times::clock(&taken, false),
             &times::age(&taken),
             &binary_size(snapshot.size_bytes),
-            snapshot.reason.as_str(),
+            &format!("{}{suffix}", snapshot.reason.as_str()),
             &snapshot.expires_at.map_or("-".to_owned(), |time| times::date(&time.to_string())),
             &snapshot.stored_on.join(","),
         ]);

@@ -485,6 +485,9 @@ pub struct Volume {
     /// waiting for a replica. This also applies after a restore, when there may be no node left to
     /// host one.
     pub has_had_replica: bool,
+    /// Epoch at which the volume was created. It distinguishes its snapshots from those of a removed
+    /// volume with the same name. `None` if it began with a restore, and so continues that history.
+    pub origin: Option<VolumeEpoch>,
 }
 
 /// The secondary copy of a replicated volume, and its replication state.

@@ -8,7 +8,7 @@
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
-use conduct_model::{BundleId, Digest, NodeKey, SecretId, SortedMap, VolumeCopy, VolumeId};
+use conduct_model::{BundleId, Digest, NodeKey, SecretId, SortedMap, Volume, VolumeCopy, VolumeId};
 use conduct_net::Sender;
 use conduct_node::{BundleView, Location, OperationKind, Status, View};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -141,12 +141,8 @@ impl PeerPermission<'_> {
     }
 }
 
-/// Prefix of a pseudo snapshot ID that is used to fill a new volume with initial files. The rest of
-/// the ID is the digest of a tar archive that holds the files.
-pub const INITIAL_FILES_PREFIX: &str = "files-";
-
 pub fn initial_files_digest(snapshot: &str) -> Option<Digest> {
-    snapshot.strip_prefix(INITIAL_FILES_PREFIX)?.parse().ok()
+    snapshot.strip_prefix(Volume::INITIAL_FILES_PREFIX)?.parse().ok()
 }
 
 pub fn is_same_service(one: &BundleView, other: &BundleView) -> bool {

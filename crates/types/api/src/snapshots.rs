@@ -19,6 +19,8 @@ pub struct Snapshot {
     /// Expiry time. Only set for snapshots of a removed volume and those taken before a restore.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub expires_at: Option<Timestamp>,
+    /// Whether the snapshot is of an earlier, removed volume with the same name.
+    pub is_of_predecessor: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
@@ -116,6 +118,8 @@ pub enum SnapshotNotFound {
     None,
     #[error("there is no snapshot {}", quoted(.0))]
     Unknown(String),
+    #[error("all snapshots are of a removed volume with the same name; choose one with --snapshot")]
+    OnlyPredecessor,
     #[error("{} matches several snapshots; use a longer ID prefix", quoted(.0))]
     Ambiguous(String),
 }
@@ -147,10 +151,16 @@ impl SnapshotList {
     /// Finds a snapshot by ID prefix or by the keyword `latest`. `latest` skips the snapshots taken
     /// automatically before a restore, so that a second restore does not undo the first.
     pub fn find(&self, reference: &str) -> Result<&Snapshot, SnapshotNotFound> {
-        let mut all = self.snapshots.iter();
+        let all = self.snapshots.iter();
         if reference == SnapshotList::LATEST {
-            let latest = all.rfind(|snapshot| snapshot.reason != SnapshotReason::BeforeRestore);
-            return latest.or(self.snapshots.last()).ok_or(SnapshotNotFound::None);
+            let mut own = all.filter(|snapshot| !snapshot.is_of_predecessor);
+            let latest =
+                own.clone().rfind(|snapshot| snapshot.reason != SnapshotReason::BeforeRestore);
+            return latest.or(own.next_back()).ok_or(if self.snapshots.is_empty() {
+                SnapshotNotFound::None
+            } else {
+                SnapshotNotFound::OnlyPredecessor
+            });
         }
 
         let mut matching =

@@ -56,6 +56,8 @@ impl Volume {
     /// Name prefix of placeholder volumes, which hold no data. Each stands in for a writable bind
     /// mount, so that the scheduler keeps the instances on the node that has the mounted files.
     pub const HOST_PREFIX: &str = "host.";
+    /// Prefix of the snapshot name that creates a volume from uploaded files. Their digest follows.
+    pub const INITIAL_FILES_PREFIX: &str = "files-";
 }
 
 /// Access mode of a volume, which decides which instances may use it concurrently.

@@ -464,6 +464,7 @@ impl VolumeStep<'_> {
         volume.size_bytes = None;
         volume.awaits_restore = false;
         volume.has_had_replica = false;
+        volume.origin = None;
         self.publish(name, VolumeDecision::Removed);
         Ok(())
     }
@@ -607,6 +608,11 @@ impl VolumeStep<'_> {
             volume.operation = None;
             volume.size_bytes = size_bytes;
             volume.awaits_restore = false;
+            let is_seeded = matches!(&kind, OperationKind::Restore { snapshot }
+                if snapshot.starts_with(conduct_model::Volume::INITIAL_FILES_PREFIX));
+            if is_seeded || kind == OperationKind::Create {
+                volume.origin = Some(target.epoch);
+            }
             if let (Some(before), OperationKind::Move) = (volume.current.replace(target), &kind) {
                 self.mark_obsolete(&name, before.epoch);
             }

@@ -27,6 +27,7 @@ use crate::snapshots::replicas::{FileName, Kind, Replicas};
 const HOST: &str = "conduct";
 const COMPLETE: &str = "complete";
 const SIZE_TAG: &str = "bytes=";
+const ORIGIN_TAG: &str = "origin=";
 
 /// Timeout for quick restic commands. restic itself would retry an unresponsive server for 15
 /// minutes.
@@ -99,6 +100,8 @@ pub(super) enum Location {
 
 #[derive(Clone)]
 pub(super) struct Repository {
+    /// Epoch at which the current volume was created. Its snapshots are tagged with it.
+    pub(super) origin: Option<conduct_model::VolumeEpoch>,
     pub(super) restic: Restic,
     pub(super) location: Location,
     pub(super) password: String,
@@ -274,6 +277,9 @@ impl Repository {
                     .unwrap_or(0),
                 stored_on: self.locations(),
                 expires_at: None,
+                is_of_predecessor: self
+                    .origin
+                    .is_some_and(|origin| !has_tag(&format!("{ORIGIN_TAG}{origin}"))),
             });
         }
         Ok(Some(contents))
@@ -327,7 +333,8 @@ impl Repository {
     ) -> anyhow::Result<()> {
         let BackupLine { snapshot_id, total_bytes_processed, .. } = &backup.summary;
         anyhow::ensure!(!snapshot_id.is_empty(), "restic did not report a snapshot ID");
-        let tags = format!("{COMPLETE},{},{SIZE_TAG}{total_bytes_processed}", reason.as_str());
+        let mut tags = format!("{COMPLETE},{},{SIZE_TAG}{total_bytes_processed}", reason.as_str());
+        tags.extend(self.origin.map(|origin| format!(",{ORIGIN_TAG}{origin}")));
         let run =
             Run { args: &["tag", "--no-lock", "--add", &tags, snapshot_id], ..Run::default() };
         self.run_with_lock(run, |_| false).await?.check()

@@ -21,7 +21,7 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::snapshots::replicas::Replicas;
 use crate::snapshots::restic::find_restic;
 use crate::snapshots::rules;
-use crate::snapshots::status::{NewestSnapshot, SnapshotStatus, snapshot_policy};
+use crate::snapshots::status::{NewestSnapshot, SnapshotStatus, newest, origin, snapshot_policy};
 use crate::snapshots::store::{SCHEDULE_CHECK_INTERVAL, Snapshots, labels, local_copy};
 
 /// Delay between attempts to replicate snapshots to another node.
@@ -233,18 +233,18 @@ impl Snapshots {
         change: impl FnOnce(&mut SnapshotStatus) -> T,
     ) -> T {
         let view = self.node.latest_view();
-        let inherited = || {
-            let stored = view.objects.get::<SnapshotStatus>(&copy.volume.to_string());
-            SnapshotStatus {
-                copy: copy.epoch,
-                newest: stored.and_then(|status| status.newest),
-                failure: None,
-                lacks_restic: false,
-                has_destination: false,
-            }
+        let origin = origin(&view, &copy.volume);
+        let inherited = || SnapshotStatus {
+            copy: copy.epoch,
+            newest: newest(&view, &copy.volume),
+            origin,
+            failure: None,
+            lacks_restic: false,
+            has_destination: false,
         };
 
         self.update(&copy.volume, |state| {
+            state.status.take_if(|status| status.origin != origin);
             let status = state.status.get_or_insert_with(inherited);
             status.copy = copy.epoch;
             change(status)

@@ -20,6 +20,8 @@ pub struct SnapshotStatus {
     pub lacks_restic: bool,
     /// Whether new snapshots are stored in an external directory or in S3.
     pub(crate) has_destination: bool,
+    /// Epoch at which the volume was created.
+    pub(crate) origin: Option<VolumeEpoch>,
 }
 
 impl Object for SnapshotStatus {
@@ -94,7 +96,12 @@ pub fn current_status(view: &View, volume: &VolumeId) -> Option<SnapshotStatus> 
 }
 
 pub fn newest(view: &View, volume: &VolumeId) -> Option<NewestSnapshot> {
-    view.objects.get::<SnapshotStatus>(&volume.to_string())?.newest
+    let status = view.objects.get::<SnapshotStatus>(&volume.to_string())?;
+    status.newest.filter(|_| origin(view, volume).is_none_or(|own| status.origin == Some(own)))
+}
+
+pub(super) fn origin(view: &View, volume: &VolumeId) -> Option<VolumeEpoch> {
+    view.volumes.get(volume)?.decided.as_ref()?.origin
 }
 
 pub fn is_reachable(view: &View, node: &NodeKey) -> bool {

@@ -26,7 +26,7 @@ use tokio::time::sleep;
 use crate::snapshots::replicas::{self, ReplicaClient, Replicas, volume_path};
 use crate::snapshots::restic::{Contents, Location, Repository, Restic};
 use crate::snapshots::rules;
-use crate::snapshots::status::SnapshotStatus;
+use crate::snapshots::status::{SnapshotStatus, origin};
 
 pub(super) const SCHEDULE_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay before retrying a failed deletion of a removed volume's snapshots.
@@ -316,6 +316,7 @@ impl Snapshots {
         credentials: &Credentials,
     ) -> Repository {
         Repository {
+            origin: origin(&self.node.latest_view(), volume),
             restic: self.settings.restic.clone(),
             location,
             password: credentials.password.clone(),

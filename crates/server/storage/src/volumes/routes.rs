@@ -17,7 +17,7 @@ use conduct_base::error::ApiError;
 use conduct_base::host_access;
 use conduct_base::members::{find, is_gone};
 use conduct_base::openapi::List;
-use conduct_base::peer_access::{INITIAL_FILES_PREFIX, PeerPermission};
+use conduct_base::peer_access::PeerPermission;
 use conduct_base::peers::{ByteStream, StreamRequest};
 use conduct_base::route::Route;
 use conduct_model::{Volume, VolumeCopy, VolumeId};
@@ -119,7 +119,7 @@ async fn change(
             )));
         }
         action = VolumeAction::Restore {
-            snapshot: format!("{INITIAL_FILES_PREFIX}{digest}").into(),
+            snapshot: format!("{}{digest}", Volume::INITIAL_FILES_PREFIX).into(),
             node,
             size_bytes,
         };
