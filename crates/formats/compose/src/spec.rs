@@ -628,6 +628,7 @@ fn set_image_defaults(service: &Service, image: &mut Component) -> ComposeResult
     let has = |key| field(&service.definition, key).is_some();
     let has_routes = !routes(service).is_empty();
     let is_worker = overrides_command(service) && !declares_ports(service);
+    image.has_optional_ports = !declares_ports(service);
     let health = image.health.get_or_insert_default();
     if (service.is_job || is_worker) && !has("healthcheck") {
         health.start.test = ProbeTest::None;

@@ -119,6 +119,9 @@ pub(crate) struct ProbeSpec {
     timeout: Duration,
     /// Number of consecutive failures after which the check fails, or `None` to retry forever.
     retries: Option<u32>,
+    /// Whether the check only waits for ports that the application may never open.
+    #[serde(default)]
+    pub(crate) is_optional: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -185,6 +188,9 @@ impl CheckTarget<'_> {
             kind,
             name: self.name(&probe.test),
             tests: self.tests(kind, &probe.test),
+            is_optional: self.component.has_optional_ports
+                && probe.test == ProbeTest::Auto
+                && self.image_check.command().is_none(),
             needs_all: matches!(probe.test, ProbeTest::Tcp { .. }),
             interval: probe.interval.map_or(interval, duration),
             timeout: probe.timeout.map_or(timeout, duration),

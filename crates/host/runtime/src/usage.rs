@@ -119,7 +119,7 @@ pub(crate) fn machine_memory(key: &str) -> Option<u64> {
 
 /// Measures an instance's resource usage. Returns `None` if it is not running, or if the Docker
 /// engine runs its processes.
-fn instance_usage(dir: &RunDir) -> Option<(Usage, Option<CpuSample>)> {
+pub(crate) fn instance_usage(dir: &RunDir) -> Option<(Usage, Option<CpuSample>)> {
     let pids = Some(supervised_pids(dir)).filter(|pids| !pids.is_empty())?;
     let spec: ShimSpec = read_json(&dir.shim_spec()).ok()?.filter(|spec| !has_docker(spec))?;
     let activity = CpuSample::take(&spec);

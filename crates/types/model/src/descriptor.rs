@@ -190,6 +190,8 @@ pub struct Component {
     pub container: Container,
     /// Components of the same instance that must be healthy before this one starts.
     pub starts_after: Vec<ComponentName>,
+    /// Whether the component may never open its ports, because only its image declares them.
+    pub has_optional_ports: bool,
 }
 
 /// A network endpoint that a component listens on.

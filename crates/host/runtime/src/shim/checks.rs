@@ -17,6 +17,13 @@ use crate::run_directory::{RunDir, read_json, write_json};
 use crate::shim::children::Spawner;
 use crate::shim::clock::boot_millis;
 use crate::shim::output::Output;
+use crate::usage::instance_usage;
+
+/// An instance that has been idle for this long without opening an optional port is a worker.
+const IDLE_MILLIS: u64 = 10_000;
+const IDLE_CPU_MILLIS_MAX: u64 = 300;
+/// How long a busy instance gets to open an optional port. Less than the start timeout.
+const OPTIONAL_PORT_MILLIS_MAX: u64 = 90_000;
 
 /// How long a start check must keep failing before the reason is logged, since early failures are
 /// normal.
@@ -87,6 +94,8 @@ pub(super) struct Checks {
     name_probers: Vec<Prober>,
     passed_names: u8,
     saved: Failures,
+    /// Time and value of the last CPU time measurement while waiting for an optional port.
+    cpu_sample: Option<(u64, u64)>,
 }
 
 impl Checks {
@@ -112,7 +121,7 @@ impl Checks {
 
         let (probers, name_probers) =
             all.into_iter().partition(|prober| affects_health(&prober.spec));
-        Ok(Checks { probers, name_probers, passed_names: 0, saved: Vec::new() })
+        Ok(Checks { probers, name_probers, ..Checks::default() })
     }
 
     /// Returns the sockets to the active health check processes.
@@ -168,6 +177,27 @@ impl Checks {
         }
 
         self.passed_names != before
+    }
+
+    /// Stops waiting for the ports that only the image declares, once the application has evidently
+    /// finished starting without them.
+    pub(super) fn skip_optional_ports(&mut self, dir: &RunDir, output: &mut Output, now: u64) {
+        let is_pending = |prober: &Prober| prober.spec.is_optional && prober.connection.is_some();
+        let prober = self.probers.iter().find(|prober| is_pending(prober));
+        let Some(started_at) = prober.and_then(|prober| prober.started_at) else { return };
+        let (sampled_at, before) = self.cpu_sample.unwrap_or((started_at, 0));
+        if now < sampled_at + IDLE_MILLIS {
+            return;
+        }
+
+        let used = instance_usage(dir).map_or(before, |(usage, _)| usage.cpu_ms);
+        self.cpu_sample = Some((now, used));
+        if used <= before + IDLE_CPU_MILLIS_MAX || now >= started_at + OPTIONAL_PORT_MILLIS_MAX {
+            output.log(
+                "the instance counts as ready, although no port that its image exposes is open",
+            );
+            self.probers.retain(|prober| !is_pending(prober));
+        }
     }
 
     pub(super) fn passed_names(&self) -> u8 {

@@ -451,6 +451,7 @@ impl Shim {
 
         if !self.started && self.is_ready_without_signal {
             self.checks.poll(CheckKind::Start, &self.waiting, &mut self.output, now);
+            self.checks.skip_optional_ports(&self.dir, &mut self.output, now);
             if self.waiting.is_empty() && self.checks.has_started() {
                 self.started = true;
                 self.daemons.send(&FromShim::Started);
