@@ -512,6 +512,12 @@ impl Rules {
                 || component.container == Container::default(),
             "container needs the file-system-type oci-image or oci-bundle",
         );
+        self.require(
+            component.sidecar_restart.is_none()
+                || *kind == FileSystemType::OciImage
+                    && spec.main_components().any(|(_, other)| other.sidecar_restart.is_none()),
+            "a sidecar needs an image and a main component",
+        );
         for other in &component.starts_after {
             self.at("depends-on").require(
                 spec.components.contains_key(other),

@@ -82,20 +82,6 @@ pub(crate) fn move_into_hosts(
         warn_about_lone_limits(host, &sidecar, problems);
         warn_about_lone_limits(&sidecar, host, problems);
 
-        let host_policy = host.settings.restart.unwrap_or_default();
-        if sidecar.settings.restart.is_some_and(|policy| policy != host_policy)
-            && let Some(location) = ["deploy.restart_policy", "restart"]
-                .iter()
-                .find_map(|key| sidecar.definition.at(key))
-        {
-            let sidecar_name = &sidecar.name;
-            let host_name = &host.name;
-            problems.warn(
-                location,
-                format!("this has no effect: {sidecar_name} restarts together with {host_name}"),
-            );
-        }
-
         host.depends_on.extend(sidecar.depends_on.clone());
         host.declarations.overlay(sidecar.declarations.clone());
         host.volumes.extend(sidecar.volumes.clone());
@@ -229,6 +215,7 @@ mod tests {
         );
         assert_eq!((spec.resources.cpu_millis, spec.cpu_limit_millis), (100, None));
         assert_eq!(spec.restart.as_str(), "on-failure");
+        assert_eq!(sidecar.sidecar_restart, Some(conduct_model::Restart::Never));
         assert_eq!(json!(sidecar.starts_after), json!(["main"]));
         assert_eq!(
             json!([spec.depends_on, project.services[2].depends_on]),

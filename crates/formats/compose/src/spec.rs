@@ -214,6 +214,8 @@ fn apply_service(
             component.container.hostname.clone_from(&service.component.container.hostname);
             component.container.domainname.clone_from(&service.component.container.domainname);
         }
+        component.sidecar_restart =
+            (part.name != service.name).then(|| part.settings.restart.unwrap_or_default());
         component.starts_after = awaited_components(service, part)?;
     }
 

@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use conduct_helper::isolation::IsolationSpec;
 use conduct_model::runtime::{ExitStatus, Health, StopStage};
-use conduct_model::{ReloadSignal, SortedMap};
+use conduct_model::{ReloadSignal, Restart, SortedMap};
 use conduct_network::NetworkSpec;
 use conduct_volumes::VolumeLock;
 use serde::{Deserialize, Serialize};
@@ -100,6 +100,9 @@ pub(crate) struct ComponentSpec {
     /// Whether the component has hooks that run before its stop signal is sent.
     #[serde(default)]
     pub(crate) has_pre_stop: bool,
+    /// The restart policy of a sidecar, which can exit without stopping the instance.
+    #[serde(default)]
+    pub(crate) sidecar_restart: Option<Restart>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

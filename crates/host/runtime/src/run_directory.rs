@@ -281,6 +281,11 @@ impl RunDir {
         self.0.join("checks.json")
     }
 
+    /// Returns the file with the states of the sidecars that are not running.
+    pub(crate) fn exited_sidecars(&self) -> PathBuf {
+        self.0.join("sidecars.json")
+    }
+
     pub(crate) fn exit(&self) -> PathBuf {
         self.0.join("exit.json")
     }

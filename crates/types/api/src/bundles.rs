@@ -323,6 +323,11 @@ pub struct BundleDiagnosis {
     /// instance is running.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub has_check: Option<bool>,
+    /// `completed`, `failed` or `restarting` for each sidecar that is not running, keyed by
+    /// `INSTANCE/COMPONENT`.
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    #[schema(value_type = std::collections::BTreeMap<String, String>)]
+    pub exited_sidecars: SortedMap<String, String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]

@@ -13,6 +13,8 @@ pub struct InstanceChecks {
     /// Whether the instance has a health check beyond waiting for an open port.
     pub has_check: bool,
     pub failing: Vec<FailingCheck>,
+    /// `completed`, `failed` or `restarting` for each sidecar component that is not running.
+    pub exited_sidecars: conduct_model::SortedMap<String, String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

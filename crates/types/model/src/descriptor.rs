@@ -192,6 +192,8 @@ pub struct Component {
     pub starts_after: Vec<ComponentName>,
     /// Whether the component may never open its ports, because only its image declares them.
     pub has_optional_ports: bool,
+    /// The restart policy of a sidecar. The exit of any other component stops the instance.
+    pub sidecar_restart: Option<Restart>,
 }
 
 /// A network endpoint that a component listens on.

@@ -254,6 +254,10 @@ pub(super) fn create_container(
     let mut plan: Plan = read_json(&dir.container_plan(component))?
         .ok_or_else(|| RuntimeError::Shim("the container plan is missing".to_owned()))?;
 
+    // A sidecar may have run before.
+    let runc = Runc { program: plan.runc.clone(), states: dir.container_states() };
+    runc.delete(&plan.id)?;
+
     let node_hostname =
         || nix::unistd::gethostname().unwrap_or_default().to_string_lossy().into_owned();
     let host_name = plan.options.hostname.clone().unwrap_or_else(node_hostname);
@@ -284,7 +288,6 @@ pub(super) fn create_container(
     let path = bundle.join("config.json");
     write_config(&plan, &path, &config.to_string()).map_err(RuntimeError::file("write", &path))?;
 
-    let runc = Runc { program: plan.runc.clone(), states: dir.container_states() };
     let start = || {
         runc.create(&plan.id, &bundle, &dir.container_pid(component))?;
         let pid = read_json(&dir.container_pid(component))?.unwrap_or_default();

@@ -430,6 +430,7 @@ impl Launcher<'_> {
             main: component.check.is_none(),
             container,
             stop_signal,
+            sidecar_restart: component.sidecar_restart,
             has_pre_stop: !component.container.pre_stop.is_empty(),
             probers,
         })

@@ -60,7 +60,8 @@ pub fn read_checks(
             !check.is_start || boot_millis() >= started_at + START_REPORT_DELAY_MILLIS
         });
         let failing = failures.into_iter().map(|(_, check)| check).collect();
-        all.push(InstanceChecks { instance, has_check, failing });
+        let exited_sidecars = read_json(&dir.exited_sidecars())?.unwrap_or_default();
+        all.push(InstanceChecks { instance, has_check, failing, exited_sidecars });
     }
     Ok(all)
 }
@@ -251,6 +252,10 @@ impl Checks {
     pub(super) fn ignore_next_failure(&mut self) {
         let all = self.probers.iter_mut().chain(&mut self.name_probers);
         all.for_each(|prober| prober.ignores_next_failure = true);
+    }
+
+    pub(super) fn remove_component(&mut self, name: &str) {
+        self.probers.retain(|prober| prober.component != name);
     }
 
     pub(super) fn stop(&mut self) {

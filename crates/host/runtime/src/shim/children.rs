@@ -25,6 +25,7 @@ use crate::processes::{
 };
 use crate::protocol::{ComponentSpec, ContainerSpec, Engine, Hold, ProberSpec, ShimSpec};
 use crate::run_directory::RunDir;
+use crate::shim::clock::boot_millis;
 use crate::shim::output::Output;
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -38,6 +39,7 @@ enum Role {
 
 struct Child {
     pid: u32,
+    started_at: u64,
     name: String,
     main: bool,
     role: Role,
@@ -75,6 +77,8 @@ impl Child {
 
 /// The outcome of a component that has exited.
 pub(super) struct ComponentExit {
+    pub(super) name: String,
+    pub(super) started_at: u64,
     pub(super) main: bool,
     pub(super) status: Status,
     /// The error that prevented the component from starting, if any.
@@ -103,13 +107,13 @@ impl Status {
         }
     }
 
-    fn describe(self) -> String {
+    pub(super) fn describe(self) -> String {
         match self {
             Status::Exited(code) => {
-                format!("the process that creates its container exited with status {code}")
+                format!("exited with status {code}")
             }
             Status::Signaled(number) => {
-                format!("the process that creates its container was killed by signal {number}")
+                format!("was killed by signal {number}")
             }
         }
     }
@@ -155,9 +159,14 @@ impl Children {
         if component.main && self.main_pid == 0 {
             self.main_pid = pid;
         }
+        if self.containers_are_created() {
+            self.unclaimed_exits.clear();
+        }
+        self.containers.retain(|container| Some(container) != component.container.as_ref());
         self.containers.extend(component.container.clone());
         self.alive.push(Child {
             pid,
+            started_at: boot_millis(),
             name: component.name.clone(),
             main: component.main,
             role: if creates_container(component) {
@@ -256,7 +265,13 @@ impl Children {
                     let child = self.alive.swap_remove(index);
                     match child.role {
                         Role::Application => {
-                            exits.push(ComponentExit { main: child.main, status, failure: None });
+                            exits.push(ComponentExit {
+                                name: child.name,
+                                started_at: child.started_at,
+                                main: child.main,
+                                status,
+                                failure: None,
+                            });
                         }
                         Role::ContainerSetup => {
                             exits.extend(self.handle_setup_exit(child, status, dir));
@@ -281,11 +296,15 @@ impl Children {
         let Some(pid) = pid.filter(|_| status.is_success()) else {
             let reason = std::fs::read_to_string(dir.container_failure(&setup.name));
             return Some(ComponentExit {
+                name: setup.name.clone(),
+                started_at: setup.started_at,
                 main: setup.main,
                 status,
                 failure: Some(RuntimeError::Component {
                     component: setup.name,
-                    reason: reason.unwrap_or_else(|_| status.describe()),
+                    reason: reason.unwrap_or_else(|_| {
+                        format!("the process that creates its container {}", status.describe())
+                    }),
                 }),
             });
         };
@@ -297,9 +316,15 @@ impl Children {
             self.unclaimed_exits.iter().position(|(exited_pid, _)| *exited_pid == pid)
         {
             let (_, status) = self.unclaimed_exits.swap_remove(index);
-            return Some(ComponentExit { main: setup.main, status, failure: None });
+            return Some(ComponentExit {
+                name: setup.name,
+                started_at: boot_millis(),
+                main: setup.main,
+                status,
+                failure: None,
+            });
         }
-        self.alive.push(Child { pid, role: Role::Application, ..setup });
+        self.alive.push(Child { pid, role: Role::Application, started_at: boot_millis(), ..setup });
         None
     }
 

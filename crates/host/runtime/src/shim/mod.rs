@@ -21,6 +21,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use output::Output;
+use sidecars::{SidecarState, Sidecars};
 
 use crate::cgroup::{Cgroups, OomNotifier};
 use crate::error::RuntimeError;
@@ -37,6 +38,7 @@ mod checks;
 mod children;
 pub(crate) mod clock;
 mod output;
+mod sidecars;
 
 pub use checks::read_checks;
 pub(crate) use children::limit_process;
@@ -76,6 +78,7 @@ struct Shim {
     volume_locks: Vec<CopyLock>,
     spec: ShimSpec,
     children: Children,
+    sidecars: Sidecars,
     /// Components that have not started yet because they depend on others.
     waiting: Vec<ComponentSpec>,
     checks: Checks,
@@ -145,6 +148,7 @@ impl Shim {
             isolation,
             volume_locks,
             children: Children::default(),
+            sidecars: Sidecars::default(),
             waiting: spec
                 .components
                 .iter()
@@ -232,6 +236,7 @@ impl Shim {
             }
 
             self.continue_pause(now);
+            self.restart_sidecars(now);
             self.check_health(now);
 
             // Accept connections last, so that a new daemon sees the effect of the previous
@@ -310,6 +315,10 @@ impl Shim {
         if let Some(lease) = self.lease.as_ref().filter(|_| !self.is_lease_expired) {
             deadline = deadline.min(lease.next_check_at(boot_millis()));
         }
+        if let Some((at, _)) = self.sidecars.next_restart().filter(|_| self.can_restart_sidecars())
+        {
+            deadline = deadline.min(at);
+        }
         if let Some(paused) = &self.paused {
             deadline = deadline.min(paused.next_check_at(boot_millis()));
         }
@@ -325,6 +334,9 @@ impl Shim {
     fn reap(&mut self, now: u64) {
         for exit in self.children.reap(&self.dir, self.spec.hold.is_some()) {
             self.report_failure(&exit);
+            if self.handle_sidecar_exit(&exit, now) {
+                continue;
+            }
             // A check that fails before the start signal fails the start. After that, its exit only
             // matters if it reports a liveness failure.
             let succeeded = exit.status.is_success() && exit.failure.is_none();
@@ -334,6 +346,51 @@ impl Shim {
                 self.first_exit = Some((exit.status.exit(), wall_millis()));
                 self.stop(self.grace_millis, now);
             }
+        }
+    }
+
+    /// Returns whether the component is a sidecar whose exit leaves the instance unaffected.
+    fn handle_sidecar_exit(&mut self, exit: &ComponentExit, now: u64) -> bool {
+        let ComponentExit { name, started_at, status, .. } = exit;
+        let policy = self.component(name).and_then(|component| component.sidecar_restart);
+        let Some(policy) = policy.filter(|_| exit.failure.is_none()) else { return false };
+        if self.stopping.is_some() {
+            return true;
+        }
+
+        let state = self.sidecars.record_exit(name, policy, status.is_success(), *started_at, now);
+        if matches!(state, SidecarState::Completed | SidecarState::Failed) {
+            self.checks.remove_component(name);
+        }
+        self.output.log(&format!("{name} {}", status.describe()));
+        self.save_sidecars();
+        state != SidecarState::CrashLoop
+    }
+
+    fn component(&self, name: &str) -> Option<&ComponentSpec> {
+        self.spec.components.iter().find(|component| component.name == name)
+    }
+
+    const fn can_restart_sidecars(&self) -> bool {
+        self.stopping.is_none() && self.paused.is_none()
+    }
+
+    fn restart_sidecars(&mut self, now: u64) {
+        while self.can_restart_sidecars()
+            && let Some(name) = self.sidecars.take_due(now)
+            && let Some(component) = self.component(&name).cloned()
+        {
+            if let Err(error) = std::fs::remove_dir_all(self.dir.container_bundle(&name)) {
+                self.output.log(&format!("could not clean up after {name}: {error}"));
+            }
+            self.start_component(&component, now);
+            self.save_sidecars();
+        }
+    }
+
+    fn save_sidecars(&mut self) {
+        if let Err(error) = write_json(&self.dir.exited_sidecars(), &self.sidecars.exited()) {
+            self.output.log(&error.with_causes());
         }
     }
 
@@ -486,13 +543,17 @@ impl Shim {
         };
 
         let component = self.waiting.remove(index);
+        self.start_component(&component, now);
+    }
+
+    fn start_component(&mut self, component: &ComponentSpec, now: u64) {
         let spawner = Spawner {
             dir: &self.dir,
             spec: &self.spec,
             groups: &self.groups,
             isolation: self.isolation.as_ref(),
         };
-        if let Err(error) = self.children.start_component(&spawner, &component, &mut self.output) {
+        if let Err(error) = self.children.start_component(&spawner, component, &mut self.output) {
             self.output.log(&error.with_causes());
             self.is_ready_without_signal = false;
             self.first_exit = Some((ExitStatus::Code(1), wall_millis()));

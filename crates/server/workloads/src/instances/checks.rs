@@ -46,6 +46,10 @@ pub(crate) async fn add_checks(
                 reason.has_check = Some(checks.has_check);
             }
 
+            for (component, state) in checks.exited_sidecars {
+                reason.exited_sidecars.insert(format!("{}/{component}", checks.instance), state);
+            }
+
             let adjective = if is_new { "new " } else { "" };
             let instance = checks.instance.short();
             let host = host_of(view, node);
