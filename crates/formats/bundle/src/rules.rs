@@ -518,6 +518,19 @@ impl Rules {
                     && spec.main_components().any(|(_, other)| other.sidecar_restart.is_none()),
             "a sidecar needs an image and a main component",
         );
+        for (kind, other) in &component.container.joined_namespaces {
+            let kind = kind.as_str();
+            let other = spec.components.get(other);
+            self.require(
+                kind != "user"
+                    && !component.container.shares_namespace(kind)
+                    && other.is_some_and(|other| {
+                        other.file_system_type == FileSystemType::OciImage
+                            && !other.container.shares_namespace(kind)
+                    }),
+                format_args!("{kind} must name a container that has its own {kind} namespace"),
+            );
+        }
         for other in &component.starts_after {
             self.at("depends-on").require(
                 spec.components.contains_key(other),

@@ -31,6 +31,7 @@ impl Service {
         let container = &mut self.component.container;
         match (key, value.as_str()?.replacen('=', ":", 1).as_str()) {
             ("pid" | "ipc", "host") => _ = container.host_namespaces.insert(parse_at(value, key)?),
+            ("pid" | "ipc", other) if other.starts_with("service:") => {}
             ("userns_mode", "host") => {
                 _ = container.host_namespaces.insert(parse_at(value, "user")?);
             }
@@ -75,9 +76,8 @@ impl Service {
                 problems.warn(value, format!("{other} is ignored"));
             }
             (_, other) => {
-                return Err(ComposeError::unsupported(value, &format!("{key}: {other}")).help(
-                    format!("set {key}: host on both services and place them on the same node"),
-                ));
+                return Err(ComposeError::unsupported(value, &format!("{key}: {other}"))
+                    .help("use host, or service:NAME with a service of this project"));
             }
         }
         Ok(())

@@ -7,6 +7,7 @@
 use conduct_hocon::Value;
 
 use crate::document::{Reader, pairs_to_mapping};
+use crate::service::joined_service;
 use crate::yaml::{ComposeError, ComposeResult, entries, field, flag, items, mapping, spanned};
 
 /// Key that names the service in the definition of one of its steps.
@@ -78,13 +79,12 @@ fn job_definition(service: &Value, step: &Value, reader: &mut Reader) -> Compose
     let supported =
         ["command", "environment", "image", "per_replica", "privileged", "user", "working_dir"];
     reader.problems.check_keys(step, &supported, &[]);
-    let network = field(service, "network_mode").map(Value::as_str).transpose()?;
     for (is_used, feature) in [
         (flag(step, "per_replica")? == Some(true), "per_replica: true"),
         (service.at("x-conduct.replica").is_some(), "pre_start for numbered replicas"),
         (service.at("x-conduct.bundle").is_some(), "pre_start with x-conduct.bundle"),
         (service.at("deploy.mode") == Some(&"global".into()), "pre_start for a global service"),
-        (network.is_some_and(|mode| mode.starts_with("service:")), "pre_start for a sidecar"),
+        (joined_service(service).is_some(), "pre_start for a sidecar"),
     ] {
         if is_used {
             return Err(ComposeError::unsupported(step, feature)

@@ -10,7 +10,7 @@ use crate::mounts::{Mounts, normalize_path, service_of_container, volumes_from};
 use crate::normalize::{SECTIONS, normalize_file};
 use crate::numbered::NumberedServices;
 use crate::project_dir::ProjectDir;
-use crate::service::{Service, joined_service, numbered_parent};
+use crate::service::{JOIN_KEYS, Service, joined_service, joins, numbered_parent};
 use crate::sidecars::{find_hosts, move_into_hosts};
 use crate::spec::{Base, build_spec};
 use crate::syntax::Environment;
@@ -209,13 +209,14 @@ fn simplify(project: &str, original: &Value) -> Value {
             }
         }
 
-        if let Some(mode) = definition.get("network_mode")
-            && let Some(container) =
-                mode.as_str().ok().and_then(|mode| mode.strip_prefix("container:"))
-            && let Some(host) = service_of_container(container, original)
-        {
-            document
-                .set(&["services", name, "network_mode"], spanned(mode, format!("service:{host}")));
+        for key in JOIN_KEYS {
+            if let Some(mode) = definition.get(key)
+                && let Some(container) =
+                    mode.as_str().ok().and_then(|mode| mode.strip_prefix("container:"))
+                && let Some(host) = service_of_container(container, original)
+            {
+                document.set(&["services", name, key], spanned(mode, format!("service:{host}")));
+            }
         }
         for (source, _, location) in volumes_from(definition, original) {
             if definition
@@ -277,7 +278,7 @@ fn read_services(
 
         let dependencies = dependencies(definition, &definitions, &mut jobs, reader);
         let dependencies = reader.problems.ok_or_report(dependencies).unwrap_or_default();
-        let dependencies = dependencies.into_iter().chain(joined_service(definition));
+        let dependencies = dependencies.into_iter().chain(joins(definition).map(|(_, name)| name));
         let depends_on = dependencies
             .map(str::to_owned)
             .chain(pre_start::step_names(name, definition))

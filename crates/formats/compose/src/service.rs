@@ -308,9 +308,19 @@ pub(crate) fn numbered_parent(definition: &Value) -> Option<&Value> {
     definition.at("x-conduct.replica.service")
 }
 
-/// Returns `NAME` if the service sets `network_mode: service:NAME`.
+/// The keys with which a service joins a namespace of another one, and so becomes its sidecar.
+pub(crate) const JOIN_KEYS: [&str; 3] = ["network_mode", "ipc", "pid"];
+
+/// Iterates over the [`JOIN_KEYS`] that are set to `service:NAME`, along with `NAME`.
+pub(crate) fn joins(definition: &Value) -> impl Iterator<Item = (&'static str, &str)> {
+    JOIN_KEYS.into_iter().filter_map(move |key| {
+        Some((key, definition.get(key)?.as_str().ok()?.strip_prefix("service:")?))
+    })
+}
+
+/// Returns the service that a sidecar is attached to.
 pub(crate) fn joined_service(definition: &Value) -> Option<&str> {
-    definition.get("network_mode")?.as_str().ok()?.strip_prefix("service:")
+    joins(definition).next().map(|(_, name)| name)
 }
 
 impl Service {

@@ -2,13 +2,13 @@
 //!
 //! A service with `network_mode: service:NAME` is a *sidecar*, and `NAME` is its *host*. The
 //! sidecar becomes an extra component of the host's bundle, so each instance runs both containers
-//! in one network namespace.
+//! in one network namespace. `ipc: service:NAME` and `pid: service:NAME` have the same effect.
 
 use conduct_hocon::Value;
-use conduct_model::{ComponentName, SortedMap};
+use conduct_model::{ComponentName, Namespace, SortedMap};
 
 use crate::document::Problems;
-use crate::service::{Origin, Service, joined_service};
+use crate::service::{Origin, Service, joins};
 use crate::yaml::{ComposeError, ComposeResult, entries, field, parse_at, required};
 
 /// Compose keys that a sidecar cannot set, because they apply to the shared network namespace or
@@ -42,10 +42,10 @@ pub(crate) fn find_hosts(
     let mut hosts = SortedMap::new();
     for (name, mut definition) in definitions {
         let mut chain = vec![name.as_str()];
-        while let Some(next) = joined_service(definition) {
-            let location = required(definition, "network_mode")?;
+        while let Some((key, next)) = joins(definition).next() {
+            let location = required(definition, key)?;
             if chain.contains(&next) {
-                let message = format!("network_mode forms a cycle among {}", chain.join(", "));
+                let message = format!("{key} forms a cycle among {}", chain.join(", "));
                 return Err(ComposeError::at(location, message).help("remove it from one of them"));
             }
             definition = definitions.get(next).ok_or_else(|| {
@@ -82,6 +82,17 @@ pub(crate) fn move_into_hosts(
         warn_about_lone_limits(host, &sidecar, problems);
         warn_about_lone_limits(&sidecar, host, problems);
 
+        if let Some((key @ ("ipc" | "pid"), _)) = joins(&sidecar.definition).next()
+            && let Some(location) = sidecar.definition.get(key)
+        {
+            let message = format!(
+                "{} becomes a sidecar of {}, and also shares its network",
+                sidecar.name, host.name
+            );
+            problems.warn(location, message);
+            host.settings.hostnames.extend(sidecar.settings.hostnames.clone());
+        }
+
         host.depends_on.extend(sidecar.depends_on.clone());
         host.declarations.overlay(sidecar.declarations.clone());
         host.volumes.extend(sidecar.volumes.clone());
@@ -102,9 +113,15 @@ fn check_sidecar(host: &Service, sidecar: &Service) -> ComposeResult<()> {
     let host_name = &host.name;
     let sidecar_name = &sidecar.name;
     let definition = &sidecar.definition;
-    let mode = required(definition, "network_mode")?;
+    let key = joins(definition).next().map_or("network_mode", |(key, _)| key);
+    let mode = required(definition, key)?;
     let at = |key: &&str| definition.at(key).filter(|value| !value.is_null());
-    if let Some((key, location)) = HOST_ONLY_KEYS.iter().find_map(|key| Some((key, at(key)?))) {
+    let mut keys = HOST_ONLY_KEYS.to_vec();
+    if key != "network_mode" {
+        keys.push("network_mode");
+        keys.retain(|key| definition.at(key) != host.definition.at(key));
+    }
+    if let Some((key, location)) = keys.iter().find_map(|key| Some((key, at(key)?))) {
         let message =
             format!("{sidecar_name} shares the network of {host_name}, so it cannot have {key}");
         return Err(ComposeError::at(location, message).help(format!("move it to {host_name}")));
@@ -124,7 +141,7 @@ fn check_sidecar(host: &Service, sidecar: &Service) -> ComposeResult<()> {
         let message =
             format!("{} cannot be a job: {sidecar_name} and {host_name} stop together", job.name);
         return Err(ComposeError::at(mode, message)
-            .help("remove network_mode and let the services reach each other by name"));
+            .help(format!("remove {key} and let the services reach each other by name")));
     }
 
     let count = |service: &Service| (service.replicas, service.is_global());
@@ -158,6 +175,23 @@ fn warn_about_lone_limits(limited: &Service, other: &Service, problems: &mut Pro
             problems.warn(location, message);
         }
     }
+}
+
+/// Returns the components of `host` whose `ipc` and `pid` namespaces `sidecar` joins.
+pub(crate) fn joined_namespaces(
+    host: &Service,
+    sidecar: &Service,
+) -> ComposeResult<SortedMap<Namespace, ComponentName>> {
+    let mut joined = SortedMap::new();
+    for (key, name) in joins(&sidecar.definition).filter(|(key, _)| *key != "network_mode") {
+        let location = required(&sidecar.definition, key)?;
+        let other = host.with_sidecars().find(|other| other.name == name).ok_or_else(|| {
+            ComposeError::at(location, format!("{name} does not run together with {}", host.name))
+                .help("name the same service in network_mode, ipc and pid")
+        })?;
+        joined.insert(parse_at(location, key)?, parse_at(location, &other.component_name())?);
+    }
+    Ok(joined)
 }
 
 /// Returns the components of `host` that must be healthy before `sidecar` starts.

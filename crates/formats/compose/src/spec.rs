@@ -20,7 +20,7 @@ use crate::record::Record;
 use crate::service::{
     IMAGE_COMPONENT, Origin, REPLICAS_MAX, START_TIMEOUT_MIN, Service, joined_service,
 };
-use crate::sidecars::awaited_components;
+use crate::sidecars::{awaited_components, joined_namespaces};
 use crate::yaml::{
     ComposeError, ComposeResult, entries, field, flag, items, mapping, parse_as, parse_at,
     parse_list, spanned,
@@ -216,6 +216,7 @@ fn apply_service(
         }
         component.sidecar_restart =
             (part.name != service.name).then(|| part.settings.restart.unwrap_or_default());
+        component.container.joined_namespaces = joined_namespaces(service, part)?;
         component.starts_after = awaited_components(service, part)?;
     }
 

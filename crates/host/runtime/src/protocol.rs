@@ -97,12 +97,21 @@ pub(crate) struct ComponentSpec {
     /// Components that must be running and pass their start checks before this one starts.
     #[serde(default)]
     pub(crate) after: Vec<String>,
+    /// Components whose namespaces this one joins. They must be running before it starts.
+    #[serde(default)]
+    pub(crate) joins: Vec<String>,
     /// Whether the component has hooks that run before its stop signal is sent.
     #[serde(default)]
     pub(crate) has_pre_stop: bool,
     /// The restart policy of a sidecar, which can exit without stopping the instance.
     #[serde(default)]
     pub(crate) sidecar_restart: Option<Restart>,
+}
+
+impl ComponentSpec {
+    pub(crate) fn has_dependencies(&self) -> bool {
+        !self.after.is_empty() || !self.joins.is_empty()
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

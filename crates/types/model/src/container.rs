@@ -7,7 +7,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::choices::{Capability, Confinement, Namespace, Propagation, Ulimit};
-use crate::names::{Hostname, MountPoint, SecretName, VolumeName};
+use crate::names::{ComponentName, Hostname, MountPoint, SecretName, VolumeName};
 use crate::{InstanceId, SortedMap, SortedSet, TimeSpan};
 
 /// The identity that an instance of a project's service passes on to its replacement. The container
@@ -67,6 +67,8 @@ pub struct Container {
     pub group_add: Vec<String>,
     pub devices: Vec<Device>,
     pub host_namespaces: SortedSet<Namespace>,
+    /// The `ipc` and `pid` namespaces that are shared with another container of the instance.
+    pub joined_namespaces: SortedMap<Namespace, ComponentName>,
     pub unconfined: SortedSet<Confinement>,
     /// Maximum number of processes and threads, or `None` for the node's default.
     pub pids_limit: Option<NonZeroU32>,

@@ -58,8 +58,8 @@ pub(super) struct Process {
 #[derive(Default)]
 pub(super) struct Paths {
     pub(super) rootfs: PathBuf,
-    /// An existing user namespace to join.
-    pub(super) user_namespace: Option<PathBuf>,
+    /// Existing namespaces to join, keyed by type.
+    pub(super) namespaces: SortedMap<&'static str, PathBuf>,
     pub(super) mounts: Vec<OciMount>,
 }
 
@@ -77,7 +77,7 @@ pub(super) fn runtime_spec(plan: &Plan, process: &Process, paths: &Paths) -> Val
         "hostname": process.host_name,
         "mounts": paths.mounts,
         "linux": {
-            "namespaces": namespaces(plan, paths.user_namespace.as_deref()),
+            "namespaces": namespaces(plan, &paths.namespaces),
             "devices": Vec::from_iter(nodes.into_iter().flatten()),
             "resources": { "devices": ([vec![default_rule], rules].concat()) },
         },
@@ -171,7 +171,7 @@ fn process_spec(plan: &Plan, process: &Process) -> Value {
 
 /// Returns the container's namespaces. The network namespace is omitted because it is inherited
 /// from the shim.
-fn namespaces(plan: &Plan, users: Option<&Path>) -> Value {
+fn namespaces(plan: &Plan, joined: &SortedMap<&'static str, PathBuf>) -> Value {
     let is_private = |kind: &&str| match *kind {
         "pid" => !plan.options.container.shares_namespace("pid"),
         "ipc" => !plan.options.container.shares_namespace("ipc"),
@@ -180,7 +180,7 @@ fn namespaces(plan: &Plan, users: Option<&Path>) -> Value {
     };
     let private = ["pid", "ipc", "uts", "mount", "cgroup", "user"].into_iter().filter(is_private);
     private
-        .map(|kind| match users.filter(|_| kind == "user") {
+        .map(|kind| match joined.get(kind) {
             Some(path) => json!({ "type": kind, "path": path }),
             None => json!({ "type": kind }),
         })

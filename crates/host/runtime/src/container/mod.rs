@@ -8,6 +8,7 @@
 mod config;
 mod devices;
 mod granted_mounts;
+mod joined;
 mod layers;
 mod mounts;
 mod oci_mounts;

@@ -49,7 +49,7 @@ pub(super) const KERNEL_DIRS: &[&str] = &["/dev", "/proc", "/sys"];
 pub(super) fn mount_rootfs(plan: &mut Plan, dir: &RunDir, component: &str) -> io::Result<PathBuf> {
     let bundle = dir.container_bundle(component);
     let ids = plan.ids;
-    enter_mount_namespace(ids)?;
+    enter_mount_namespace()?;
 
     // Clone the sources first, so that they exclude the mounts made below and still receive
     // propagation from the host.
@@ -139,10 +139,7 @@ pub(super) fn mount_namespace_file(namespace: &OwnedFd, target: &Path) -> io::Re
     Ok(mount(Some(proc_fd_path(namespace).as_str()), target, NONE, MsFlags::MS_BIND, NONE)?)
 }
 
-fn enter_mount_namespace(ids: IdRange) -> io::Result<()> {
-    if ids.count == 1 {
-        enter_user_namespace()?;
-    }
+fn enter_mount_namespace() -> io::Result<()> {
     with_context("create a mount namespace", unshare(CloneFlags::CLONE_NEWNS))
 }
 
@@ -372,7 +369,10 @@ pub(crate) fn test_layers_main(dir: &Path) -> ExitCode {
         make_opaque(File::open(high.join("opaque"))?)?;
 
         let ids = portable_ids();
-        enter_mount_namespace(ids)?;
+        if ids.count == 1 {
+            enter_user_namespace()?;
+        }
+        enter_mount_namespace()?;
         mount(NONE, "/", NONE, MsFlags::MS_REC | MsFlags::MS_PRIVATE, NONE)?;
         mount_overlay(&Stack::new([low, high].into_iter()), 0, dir, &target, ids)?;
 

@@ -16,7 +16,6 @@ use conduct_api::ExecOptions;
 use conduct_helper::subprocess::{PATH_DEFAULT, find_binary, wait};
 use conduct_image::unpack::find_account;
 use conduct_model::{FileSystemType, Hook, LimitPair, SortedMap, SortedSet, Ulimit};
-use conduct_network::network_owner;
 use nix::sched::{CloneFlags, setns};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
@@ -27,9 +26,10 @@ use serde_json::{Value, json};
 
 use crate::RuntimeError;
 use crate::container::config::{Paths, Process, mounts, parse_variables, runtime_spec, user_spec};
+use crate::container::joined::JoinedNamespaces;
 use crate::container::oci_mounts::{prepare_for_runtime, verify_mounts};
 use crate::container::plan::{CONTAINER_INIT, Plan};
-use crate::container::rootfs::{mount_namespace_file, mount_rootfs, mount_sys};
+use crate::container::rootfs::{mount_rootfs, mount_sys};
 use crate::expansion::{Expansion, ExpansionError};
 use crate::run_directory::{RunDir, read_json};
 use crate::secrets::{CONTAINER_SECRETS, SECRETS_VARIABLE};
@@ -211,6 +211,8 @@ pub(super) enum CreateError {
     WorkingDir(String),
     #[error("could not mount the root file system for runc")]
     MountRootfs(#[source] io::Error),
+    #[error("could not join the shared namespaces")]
+    Namespaces(#[source] io::Error),
     #[error("could not mount /sys for runc")]
     MountSys(#[source] io::Error),
     #[error(transparent)]
@@ -271,20 +273,19 @@ pub(super) fn create_container(
 
     let bundle = dir.container_bundle(component);
     std::fs::create_dir_all(&bundle).map_err(RuntimeError::file("create", &bundle))?;
+    let joined = JoinedNamespaces::open(&plan, dir).map_err(CreateError::Namespaces)?;
+    if plan.ids.count == 1 {
+        joined.enter_user_namespace().map_err(CreateError::MountRootfs)?;
+    }
     let rootfs = mount_rootfs(&mut plan, dir, component).map_err(CreateError::MountRootfs)?;
     let sys = bundle.join("sys");
     mount_sys(&sys, plan.options.container.privileged && plan.root.has_node_users)
         .map_err(CreateError::MountSys)?;
 
-    let user_namespace = plan.options.owns_network.then(|| bundle.join("userns"));
-    if let Some(path) = &user_namespace {
-        let mounted = network_owner().and_then(|namespace| mount_namespace_file(&namespace, path));
-        mounted.map_err(RuntimeError::Network)?;
-    }
-
+    let namespaces = joined.mount(&mut plan, &bundle).map_err(CreateError::Namespaces)?;
     let mut mounts = mounts(&plan, &sys);
     prepare_for_runtime(&mut mounts, &plan, &bundle).map_err(CreateError::Mounts)?;
-    let config = runtime_spec(&plan, &process, &Paths { rootfs, user_namespace, mounts });
+    let config = runtime_spec(&plan, &process, &Paths { rootfs, namespaces, mounts });
     let path = bundle.join("config.json");
     write_config(&plan, &path, &config.to_string()).map_err(RuntimeError::file("write", &path))?;
 

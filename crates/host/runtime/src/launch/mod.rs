@@ -423,6 +423,12 @@ impl Launcher<'_> {
         let text = prepared.script(name, &shell_words(&start_command(component)?));
         let after = component.starts_after.iter().filter(|_| is_ready_without_signal(descriptor));
         Ok(ComponentSpec {
+            joins: component
+                .container
+                .joined_namespaces
+                .values()
+                .map(ToString::to_string)
+                .collect(),
             after: after.map(ToString::to_string).collect(),
             name: name.to_string(),
             script: write_script(dir.script(name.as_str()), &text)?,

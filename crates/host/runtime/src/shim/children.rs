@@ -137,7 +137,7 @@ impl Children {
     ) -> Result<Children, RuntimeError> {
         let spec = spawner.spec;
         let mut children = Children::default();
-        for component in spec.components.iter().filter(|component| component.after.is_empty()) {
+        for component in spec.components.iter().filter(|component| !component.has_dependencies()) {
             if let Err(error) = children.start_component(spawner, component, output) {
                 children.alive.iter().for_each(|child| child.signal_group(Signal::SIGKILL as i32));
                 return Err(error);

@@ -152,7 +152,7 @@ impl Shim {
             waiting: spec
                 .components
                 .iter()
-                .filter(|component| !component.after.is_empty())
+                .filter(|component| component.has_dependencies())
                 .cloned()
                 .collect(),
             checks: Checks::default(),
@@ -532,13 +532,12 @@ impl Shim {
 
     /// Starts the next waiting component whose dependencies are ready.
     fn start_next_component(&mut self, now: u64) {
-        let is_up = |name: &String| {
-            self.waiting.iter().all(|component| component.name != *name)
-                && self.checks.has_passed(name)
-        };
-        let Some(index) =
-            self.waiting.iter().position(|component| component.after.iter().all(is_up))
-        else {
+        let has_started =
+            |name: &String| self.waiting.iter().all(|component| component.name != *name);
+        let is_up = |name: &String| has_started(name) && self.checks.has_passed(name);
+        let Some(index) = self.waiting.iter().position(|component| {
+            component.after.iter().all(is_up) && component.joins.iter().all(has_started)
+        }) else {
             return;
         };
 
