@@ -72,8 +72,10 @@ fn check_runtime(runtime: &Path) {
     fs::write(node.dir().join("home/compose.yaml"), project.to_string()).unwrap();
     conduct(node, &["up", "--wait-timeout", "120"]).ok();
 
-    // A restart discards whatever was written outside of a mount.
+    // Recreating the container discards whatever was written outside of a mount.
     for_each_target(node, &targets, r#"echo "$target" >> "$target/marker""#);
+    conduct(node, &["up", "--force-recreate"]).ok();
+    // The runtime must also accept a writable layer that already has the mount points.
     conduct(node, &["restart", "app"]).ok();
     let markers = for_each_target(node, &targets, r#"cat "$target/marker""#);
     assert_eq!(Vec::from_iter(markers.lines()), targets);

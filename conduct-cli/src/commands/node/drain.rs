@@ -42,6 +42,7 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
     let node = find_node(session, &args.node).await?;
     let client = session.client()?;
+    warn_about_anonymous_volumes(session, &node).await?;
     session.request(client.drain(node_id(&node), args.force)).await?;
 
     let host = sanitize(node.host());
@@ -93,6 +94,22 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     let undrain = session.command(&format!("node undrain {host}"));
     session.hint(format_args!("Undo it with: {undrain}"));
     Ok(Exit::Done)
+}
+
+async fn warn_about_anonymous_volumes(
+    session: &mut Session<'_>,
+    node: &Agent,
+) -> Result<(), Error> {
+    let projects = session.client()?.projects().await?;
+    let bundles = session.bundles().await?;
+    let services = projects.iter().flat_map(|project| &project.services);
+    for service in services.filter(|service| service.has_anonymous_volumes) {
+        let bundle = crate::projects::release_of(service, &bundles);
+        if bundle.bundle_executions.iter().any(|instance| instance.node == node.key) {
+            session.output.warning(sanitize(&format!("the anonymous volumes of {} stay on {}; on another node it starts without their data", bundle.display_name(), node.host())));
+        }
+    }
+    Ok(())
 }
 
 /// Moves the node's volumes to other nodes. Returns an error message for each volume that could not

@@ -6,7 +6,9 @@
 
 use conduct_model::{BundleId, InstanceId, NodeKey, Replica, SortedMap, SortedSet};
 
-use crate::assignment::{ApplyStage, Assignment, DesiredBundle, DesiredState, SlotId, bundle_hash};
+use crate::assignment::{
+    ApplyStage, Assignment, DesiredBundle, DesiredState, Recreate, SlotId, bundle_hash,
+};
 use crate::cluster_view::{ClosedReason, ClusterView};
 use crate::placement::{NewInstance, is_suitable};
 
@@ -70,7 +72,10 @@ pub(crate) fn candidates(
     for last in
         idle.iter().filter(|last| !own.requirements.spread.is_global || is_usable(&last.node))
     {
-        let is_pinned = (has_volumes || last.has_volumes) && is_usable(&last.node);
+        let is_renewed = recreate_request(assignment, slot.bundle).is_some_and(|recreate| {
+            recreate.renews_volumes && recreate.release != last.replica.recreated_by
+        });
+        let is_pinned = (has_volumes || last.has_volumes) && !is_renewed && is_usable(&last.node);
         all.entry(last.replica.number).or_insert(Candidate {
             previous: Some((last.replica, last.node)),
             container_node: (last.spec == bundle_hash(slot.bundle)).then_some(last.node),
@@ -137,6 +142,11 @@ fn can_return_to(
     }
 }
 
+fn recreate_request(assignment: &Assignment, bundle: BundleId) -> Option<Recreate> {
+    let project = assignment.project.as_ref()?;
+    project.releases.get(&bundle)?.recreate.filter(|_| project.stage == ApplyStage::Applying)
+}
+
 /// Returns the identity of an instance that was placed on `node` as the first of `candidates`.
 pub(crate) fn assign(
     assignment: &Assignment,
@@ -152,9 +162,7 @@ pub(crate) fn assign(
     };
     let chosen = candidates.iter().find(is_local).unwrap_or(first);
 
-    let project =
-        assignment.project.as_ref().filter(|project| project.stage == ApplyStage::Applying);
-    let recreate = project.and_then(|project| project.releases.get(&bundle)?.recreate);
+    let recreate = recreate_request(assignment, bundle);
     let mut replica = Replica {
         number: chosen.number,
         container: instance,

@@ -62,7 +62,10 @@ impl World {
         let (_, needs) = SERVICES.iter().find(|(name, _)| *name == service).expect("a service");
         let mut spec = descriptor(&format!("{PROJECT}-{service}"), PROJECT);
         spec.system.version = service.parse().expect("valid name");
-        spec.service = Some(conduct_model::ServiceInfo::named(service));
+        spec.service = Some(conduct_model::ServiceInfo {
+            keeps_anonymous_volumes: service == "db",
+            ..conduct_model::ServiceInfo::named(service)
+        });
         spec.max_per_node = 4;
         spec.on_quarantine = OnQuarantine::Keep;
         spec.can_overlap = service != "db";

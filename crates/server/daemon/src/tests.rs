@@ -55,6 +55,7 @@ use conduct_traffic::services::proxies::PortsInUseRequest;
 use conduct_workloads::automation::webhooks::{Trigger, TriggerCall, TriggerStatus};
 use conduct_workloads::instances::checks::ReadChecks;
 use conduct_workloads::instances::logs::ReadLogs;
+use conduct_workloads::instances::replica_files::PurgeReplicaFiles;
 use conduct_workloads::instances::sessions::OpenSession;
 use conduct_workloads::instances::usage::ReadUsage;
 
@@ -117,6 +118,7 @@ fn add_requests(golden: &mut Golden) {
         golden, add, PeerRequest:
         AlertLog CredentialsRequest ReadStateSummary Chunk DecryptSecret Diagnostics DrainSender
         EventRequest FetchKeys FindPaths FloatingIpStatusRequest PortsInUseRequest HistoryRequest LinksRequest ListAudit
+        PurgeReplicaFiles
         ReadLogs MeasureDisk ReadAudit ReadChecks ReadProgress ReadUsage ReadVersion
         RecordSnapshots ReportKeys CertificatesRequest StoreEvents TakeArchive Unpack
     }

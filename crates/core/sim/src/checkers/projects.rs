@@ -3,7 +3,7 @@
 //! reservation behind.
 
 use conduct_model::runtime::ExitStatus;
-use conduct_model::{BundleId, RequestId, SortedMap, SortedSet};
+use conduct_model::{BundleId, InstanceId, RequestId, SortedMap, SortedSet};
 use conduct_node::{
     Apply, ApplyKind, ApplyResult, ApplyStage, Decision, EventKind, PendingClaim, Reply, Secret,
     Verdict, View,
@@ -20,10 +20,25 @@ use crate::world::{Checker, Recovery, World};
 pub(super) fn rules(rules: &mut Rules) {
     rules.always("every deployment results in the new or the old release", AllOrNothing::default());
     rules.always("release numbers are unique", UniqueNumbers);
+    rules.always("a container has one node and one spec", OneContainer::default());
     rules.always("a service starts after its dependencies", DependencyOrder::default());
     rules.after_faults("every deployment finishes", |_| secs(75), check_deployments_complete);
     rules.always("a name is granted to one system", OneOwner::default());
     rules.after_faults("no claim stays pending", |_| secs(40), check_no_pending_claim);
+}
+
+#[derive(Default)]
+struct OneContainer(SortedMap<InstanceId, (usize, BundleId)>);
+
+impl Checker for OneContainer {
+    fn on_fact(&mut self, world: &World, node: usize, fact: &Fact<'_>) -> Option<String> {
+        let Fact::Forked(id) = fact else { return None };
+        let instance = world.instance(node, *id)?;
+        let container = instance.replica?.container;
+        let first = *self.0.entry(container).or_insert((node, instance.bundle));
+        (first != (node, instance.bundle))
+            .then(|| format!("{id} continues the container {container} of another node or spec"))
+    }
 }
 
 #[derive(Default)]

@@ -3,11 +3,13 @@
 
 use conduct_model::runtime::{ClaimedName, ExitStatus};
 use conduct_model::{
-    BundleId, RateLimit, RequestId, Restart, RolloutPlan, SortedMap, Strategy, TimeSpan, WallTime,
+    BundleId, RateLimit, Replica, RequestId, Restart, RolloutPlan, SortedMap, Strategy, TimeSpan,
+    WallTime,
 };
 use conduct_node::{
-    Apply, ApplyFailure, ApplyRequest, ApplyResult, ApplyStage, Command, CommandRejection,
-    FinishedRollout, ProjectChange, Reply, RolloutAction, RolloutCommand, Secret, View,
+    Apply, ApplyFailure, ApplyKind, ApplyRequest, ApplyResult, ApplyStage, Command,
+    CommandRejection, FinishedRollout, ProjectChange, Recreate, Reply, RolloutAction,
+    RolloutCommand, Secret, View,
 };
 use conduct_sim::projects::{PROJECT, SERVICES};
 use conduct_sim::{ExitKind, Request, Sim, Start, World, bundle, millis, secs};
@@ -499,7 +501,7 @@ fn stop_start_and_restart_follow_dependencies_and_skip_jobs_and_unused_services(
 
     // The second release finishes the restart without repeating it.
     sim.change_project(0, &ProjectChange::Restart(Vec::new())).expect("the change is admitted");
-    sim.until(secs(20), "the API restarts", |world| world.running_of(api).count() == 3);
+    sim.until(secs(20), "the API restarts", |world| world.running_of(api).count() == 1);
     change(&mut sim, &ProjectChange::Start(vec!["migrate".to_owned(), "worker".to_owned()]));
     assert_eq!(releases.map(|release| sim.starts(release).len()), [3, 2, 6, 6, 3]);
 }
@@ -677,4 +679,106 @@ fn a_stop_timeout_replaces_the_grace_period_for_one_release() {
         deploy(&mut sim, ApplyRequest { stop_timeout: timeout.map(TimeSpan::secs), ..request });
         assert!((due..due + secs(8)).contains(&sim.now), "{}", sim.timeline());
     }
+}
+
+/// Returns the node and identity of each running instance of a service, ordered by number.
+fn replicas(sim: &Sim, project: &PreparedProject, service: &str) -> Vec<(usize, Replica)> {
+    let running = sim.running_of(project.releases[service].0);
+    let mut all = Vec::from_iter(
+        running.map(|(_, instance)| (instance.node, instance.replica.expect("it is a service"))),
+    );
+    all.sort_by_key(|(_, replica)| replica.number);
+    all
+}
+
+#[test]
+fn crashes_restarts_and_stops_keep_every_container_and_scaling_down_removes_the_last() {
+    let (mut sim, project) = running_project(31);
+    change(&mut sim, &scale("api", 4));
+    let all = |sim: &Sim| ["api", "db"].map(|name| replicas(sim, &project, name));
+    let before = all(&sim);
+    assert!(before[0].iter().map(|(_, replica)| replica.number).eq(1..=4));
+
+    for name in ["api", "db", "db", "db", "db"] {
+        kill_first(&mut sim, project.releases[name].0);
+        sim.run(secs(20));
+        assert_eq!(all(&sim), before);
+    }
+    change(&mut sim, &ProjectChange::Restart(Vec::new()));
+    assert_eq!(all(&sim), before);
+    change(&mut sim, &ProjectChange::Stop(Vec::new()));
+    sim.all_nodes().into_iter().for_each(|node| sim.power_off(node));
+    sim.all_nodes().into_iter().for_each(|node| sim.power_on(node));
+    sim.run(secs(30));
+    change(&mut sim, &ProjectChange::Start(Vec::new()));
+    assert_eq!(all(&sim), before);
+
+    change(&mut sim, &scale("api", 1));
+    change(&mut sim, &scale("api", 2));
+    let after = replicas(&sim, &project, "api");
+    assert_eq!((after[0], after[1].1.number), (before[0][0], 2));
+    assert_ne!(after[1].1.volumes, before[0][1].1.volumes);
+}
+
+#[test]
+fn anonymous_volumes_survive_updates_and_rollbacks_until_they_are_renewed_or_removed() {
+    let (mut sim, mut project) = running_project(32);
+    let data = |sim: &Sim, project: &PreparedProject| {
+        assert!(replicas(sim, project, "api").iter().map(|(_, own)| own.number).eq(1..=2));
+        Vec::from_iter(replicas(sim, project, "db").iter().map(|(node, own)| (*node, own.volumes)))
+    };
+
+    for (broken, count) in [("", 3), ("db", 3), ("front", 1), ("", 2)] {
+        let before = data(&sim, &project);
+        let mut next = prepare(&mut sim, broken);
+        next.releases.get_mut("db").unwrap().1 = count;
+        assert_eq!(apply(&mut sim, &next) == ApplyResult::Succeeded, broken.is_empty());
+        if broken.is_empty() {
+            project = next;
+        }
+        let kept = before.len().min(project.releases["db"].1 as usize);
+        assert_eq!(data(&sim, &project)[..kept], before[..kept], "{}", sim.timeline());
+    }
+
+    for renews_volumes in [false, true] {
+        let before = data(&sim, &project);
+        let container = replicas(&sim, &project, "db")[0].1.container;
+        let mut request = sim.apply_request(&project.releases, project.secret);
+        for service in request.services.values_mut() {
+            service.recreate = Some(Recreate { release: 0, renews_volumes });
+        }
+        assert_eq!(deploy(&mut sim, request), ApplyResult::Succeeded);
+        assert_ne!(replicas(&sim, &project, "db")[0].1.container, container);
+        assert_eq!(data(&sim, &project) != before, renews_volumes);
+    }
+
+    let before = data(&sim, &project);
+    let down = ApplyRequest {
+        kind: conduct_node::ApplyKind::Down,
+        ..sim.apply_request(&SortedMap::new(), project.secret)
+    };
+    assert_eq!(deploy(&mut sim, down), ApplyResult::Succeeded);
+    assert_eq!(apply(&mut sim, &project), ApplyResult::Succeeded);
+    assert_ne!(data(&sim, &project)[0].1, before[0].1);
+}
+
+#[test]
+fn a_replica_with_anonymous_volumes_fails_over_and_its_original_instance_wins_on_return() {
+    let (mut sim, project) = running_project(33);
+    let [(node, original)] = replicas(&sim, &project, "db")[..] else { panic!("one replica") };
+    let db = project.releases["db"].0;
+    let others = sim.others(&[node]);
+
+    sim.partition(&[node], &others);
+    sim.run(secs(30));
+    assert_eq!(sim.ready_on(&others, db), 1);
+    sim.heal();
+    sim.run(secs(30));
+    assert_eq!(replicas(&sim, &project, "db"), [(node, original)]);
+
+    sim.ok(others[0], db, Request::Drain(node));
+    sim.run(secs(20));
+    let [(to, moved)] = replicas(&sim, &project, "db")[..] else { panic!("one replica") };
+    assert_ne!(to, node);
+    assert_eq!((moved.number, moved.volumes), (1, original.volumes), "the old data is retained");
 }

@@ -30,6 +30,6 @@ pub fn start(setup: &mut Setup) -> anyhow::Result<()> {
     setup.peers.register_stream::<OpenSession>();
     setup.server_task("usage-history", usage::record_usage);
     setup.server_task("one-off-jobs", jobs::remove_finished);
-    setup.task("replica-files", replica_files::remove_unused);
+    setup.server_task("replica-files", replica_files::remove_unused);
     Ok(())
 }
