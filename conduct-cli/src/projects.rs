@@ -99,7 +99,7 @@ impl LogSource {
 
 impl Session<'_> {
     pub(crate) fn has_compose_file(&self) -> bool {
-        !self.options.compose_files.is_empty() || FileOptions::has_default()
+        FileOptions::default().has_file(&self.options)
     }
 
     /// Returns the project name from `--project`, `COMPOSE_PROJECT_NAME` or the local Compose file.

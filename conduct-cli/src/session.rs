@@ -22,7 +22,7 @@ const LOCALHOST: &str = "127.0.0.1";
 
 #[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct GlobalOptions {
-    /// Project name [env: COMPOSE_PROJECT_NAME] [default: from compose.yaml]
+    /// Project name [short: -p] [env: COMPOSE_PROJECT_NAME] [default: from compose.yaml]
     #[arg(
         long = "project",
         id = "project_name",
@@ -32,7 +32,7 @@ pub(crate) struct GlobalOptions {
         global = true
     )]
     pub project: Option<String>,
-    /// Compose files passed with `-f` before a subcommand that has no `-f` option of its own.
+    /// Compose files passed with `-f` before the subcommand, or after one that has no `-f` option.
     #[arg(long = "compose-file", value_name = "FILE", global = true, hide = true)]
     pub compose_files: Vec<String>,
     /// Read Compose variables from a file [env: COMPOSE_ENV_FILES] [default: .env]
@@ -44,6 +44,12 @@ pub(crate) struct GlobalOptions {
         hide_short_help = true
     )]
     pub env_files: Vec<PathBuf>,
+    /// Enable a Compose profile [env: COMPOSE_PROFILES]
+    #[arg(long = "profile", value_name = "NAME", global = true, hide_short_help = true)]
+    pub profiles: Vec<String>,
+    /// Base directory for relative paths [default: the directory of the first Compose file]
+    #[arg(long, value_name = "DIR", global = true, hide_short_help = true)]
+    pub project_directory: Option<PathBuf>,
     #[command(flatten)]
     pub cluster: ClusterOptions,
     #[command(flatten)]
@@ -147,7 +153,7 @@ pub(crate) struct OutputOptions {
     #[arg(short, long, global = true, hide_short_help = true)]
     pub verbose: bool,
     /// Do not truncate IDs
-    #[arg(long, global = true, hide_short_help = true)]
+    #[arg(long, alias = "no-trunc", global = true, hide_short_help = true)]
     pub long_ids: bool,
     /// Do not print hints about next steps
     #[arg(long, global = true, hide_short_help = true)]
@@ -155,6 +161,12 @@ pub(crate) struct OutputOptions {
     /// Print errors, warnings and notes as JSON lines
     #[arg(long, global = true, hide_short_help = true)]
     pub json_messages: bool,
+    /// Whether to use colors and status lines on a terminal
+    #[arg(long, value_name = "WHEN", global = true, hide = true, value_parser = ["auto", "never"])]
+    pub ansi: Option<String>,
+    /// How to report progress
+    #[arg(long, value_name = "MODE", global = true, hide = true, value_parser = ["auto", "tty", "plain", "quiet"])]
+    pub progress: Option<String>,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
@@ -250,7 +262,10 @@ pub(crate) enum SelectedBy {
 
 impl<'o> Session<'o> {
     pub(crate) fn new(options: GlobalOptions, output: &'o mut Output) -> Session<'o> {
-        output.quiet = options.output.quiet;
+        let progress = options.output.progress.as_deref();
+        output.quiet = options.output.quiet || progress == Some("quiet");
+        output.is_plain =
+            progress == Some("plain") || options.output.ansi.as_deref() == Some("never");
         output.is_json = options.output.json_messages;
         Session { output, options, cluster: None, named_project: None }
     }
@@ -441,17 +456,25 @@ impl<'o> Session<'o> {
         let others = [
             ("project", self.options.project.clone()),
             ("context", options.context.clone()),
+            (
+                "project-directory",
+                self.options.project_directory.as_ref().map(|dir| dir.display().to_string()),
+            ),
             ("port", options.port.map(|port| port.to_string())),
             ("scheme", options.scheme.map(|scheme| scheme.to_string())),
             ("base-path", options.base_path.clone()),
             ("api-version", options.api_version.map(|version| version.to_string())),
         ];
         let others = others.into_iter().filter_map(|(name, value)| Some((name, value?)));
+        let files = self.options.compose_files.iter().map(|name| ("file", name.clone()));
         let env_files =
             self.options.env_files.iter().map(|path| ("env-file", path.display().to_string()));
 
-        let options =
-            hosts.chain(others).chain(env_files).map(|(name, value)| format!(" --{name} {value}"));
+        let options = hosts
+            .chain(others)
+            .chain(files)
+            .chain(env_files)
+            .map(|(name, value)| format!(" --{name} {value}"));
         format!("conduct {words}{}", options.collect::<String>())
     }
 

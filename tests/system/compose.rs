@@ -235,7 +235,7 @@ volumes: {old: {external: true, name: '${OLD}'}}";
     let has_volume = || conduct("volume list").ok().contains("notes/bind.data");
     conduct("down -v other.yaml --env OLD=bind.data").ok();
     assert!(has_volume(), "external volumes are not deleted");
-    conduct("down -v compose.yaml").failed(2, "these volumes will be deleted: notes/bind.data");
+    conduct("down -v compose.yaml web").failed(2, "apply only to a whole project");
     assert!(has_volume());
     let down = conduct("down -v -t 1 compose.yaml");
     assert!(down.code == 0 && down.stderr.contains("Removed notes/bind.data"), "{down:?}");
@@ -323,7 +323,7 @@ fn broken_release_without_health_check_rolls_back_and_failing_check_is_reported(
         assert!(show("ps").stderr.contains(&format!("requests to port {port} failed")));
         assert!(show("events -n 100").ok().contains("release 3 of proxied (rollback to 1)"));
         let keys = "deploy: {update_config: {monitor: 1s}}";
-        run(apply("watched", keys).args(["-d", "--wait"])).ok();
+        run(apply("watched", keys).arg("--wait")).ok();
 
         run(&mut apply("private", "expose: [80]")).ok();
         let undetected = run(apply("private", "expose: [80]").env("ANSWER", "exit"));

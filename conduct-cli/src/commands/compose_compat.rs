@@ -1,80 +1,125 @@
 //! Command-line compatibility with Docker Compose. Options that conflict with the ConductR CLI, or
 //! that Compose accepts in a different position, are rewritten before parsing.
 
+use std::collections::VecDeque;
 use std::ffi::OsString;
+use std::path::Path;
 
-use clap::Command;
+use clap::{Arg, Command, ValueEnum as _};
 
-/// Options that Docker Compose expects before the subcommand.
-const FILE_OPTIONS: [&str; 5] = ["-f", "--file", "--profile", "--env-file", "--project-directory"];
+use crate::compose::default_file;
+use crate::session::Format;
+
+/// Options that are moved behind the subcommand. If clap found a global option on both sides, it
+/// would drop the first.
+const MOVED_OPTIONS: [&str; 4] = ["--compose-file", "--profile", "--env-file", "--dry-run"];
 
 pub(super) fn rewrite(conduct: &Command, arguments: Vec<OsString>) -> Vec<OsString> {
     let mut options = arguments.iter().take_while(|word| *word != "--" && *word != "--once");
     let has_rm = options.any(|word| word == "--rm");
 
-    let mut words = arguments.into_iter().peekable();
-    let mut line = Vec::from_iter(words.next());
+    let mut words = VecDeque::from(arguments);
+    let mut line = Vec::from_iter(words.pop_front());
     let mut moved = Vec::new();
-    let command = loop {
-        let Some(word) = words.next() else { return [line, moved.concat()].concat() };
-        if let Some(command) = conduct.find_subcommand(&word) {
+    let mut command = conduct;
+    let mut verb = None;
+    while let Some(word) = words.pop_front() {
+        let Some((name, attached)) = word.to_str().and_then(split_option) else {
+            // The remaining words can be a command with its own options.
+            let is_last =
+                word == "--" || command.get_positionals().any(Arg::is_trailing_var_arg_set);
+            if let Some(subcommand) = command.find_subcommand(&word) {
+                verb = verb.or(Some(subcommand.get_name()));
+                command = subcommand;
+            }
             line.push(word);
-            break command;
-        } else if FILE_OPTIONS.iter().any(|option| word == *option) {
-            moved.push(Vec::from_iter([word].into_iter().chain(words.next())));
-        } else if is_project_option(&word, words.peek()) {
-            line.extend(["--project".into()].into_iter().chain(words.next()));
+            line.append(&mut moved);
+            if is_last {
+                break;
+            }
+            continue;
+        };
+
+        let next = words.front().and_then(|next| next.to_str()).unwrap_or_default();
+        let value = if attached.is_empty() { next } else { attached.trim_start_matches('=') };
+        let new_name = match name {
+            "-f" | "--file" if find_option(command, name).is_none() => "--compose-file",
+            _ => rename(verb.unwrap_or_default(), name, value, has_rm),
+        };
+        let option = find_option(command, new_name).or_else(|| find_option(conduct, new_name));
+        let takes_value = option.is_some_and(|option| {
+            option.get_action().takes_values() && !option.is_require_equals_set()
+        });
+
+        let target = if verb.is_none() && MOVED_OPTIONS.contains(&new_name) {
+            &mut moved
         } else {
-            line.push(word);
-        }
-    };
-
-    let reads_files =
-        command.get_arguments().any(|argument| argument.get_long() == Some("profile"));
-    for option in moved {
-        match (option[0].to_str(), &option[1..]) {
-            (Some("-f" | "--file"), [file]) if !reads_files => {
-                line.extend(["--compose-file".into(), file.clone()]);
+            &mut line
+        };
+        if attached.is_empty() {
+            target.push(new_name.into());
+            if takes_value {
+                target.extend(words.pop_front());
             }
-            // The cluster already knows the deployed services, regardless of their profile.
-            (Some("--profile"), _) if !reads_files => {}
-            _ => line.extend(option),
-        }
-    }
-
-    // Stop at the first positional argument, since a command with its own options may follow.
-    while let Some(word) =
-        words.next_if(|word| word != "--" && word.as_encoded_bytes().starts_with(b"-"))
-    {
-        match (command.get_name(), word.to_str().unwrap_or_default()) {
-            ("exec", "-i" | "-t" | "-it" | "-ti" | "--interactive" | "--tty")
-            | ("run", "-T" | "--no-deps")
-            | ("down", "--remove-orphans") => {}
-            ("run", "-it" | "-ti") => line.push("--interactive".into()),
-            // Without Docker's --rm, -i is ConductR's host option.
-            ("run", "-i") if has_rm => line.push("--interactive".into()),
-            ("exec", "-u" | "--user" | "-w" | "--workdir")
-            | ("exec" | "run", "-e" | "--env")
-            | (_, "--env-file") => {
-                line.extend([word].into_iter().chain(words.next()));
-            }
-            ("down", "-v") => line.push("--volumes".into()),
-            _ if is_project_option(&word, words.peek()) => {
-                line.extend(["--project".into()].into_iter().chain(words.next()));
-            }
-            _ => line.push(word),
+        } else if option.is_some() && !takes_value && !attached.starts_with('=') {
+            target.push(new_name.into());
+            words.push_front(format!("-{attached}").into());
+        } else if new_name == name {
+            target.push(word.clone());
+        } else {
+            target.push(format!("{new_name}={value}").into());
         }
     }
 
-    line.extend(words);
+    line.extend(moved.into_iter().chain(words));
     line
 }
 
-/// Returns whether `word` is `-p` followed by a project name. Followed by a number, `-p` is the
-/// cluster port.
-fn is_project_option(word: &OsString, next: Option<&OsString>) -> bool {
-    let is_name = |value: &str| value.starts_with(char::is_alphabetic);
-    word == "-p" && next.and_then(|value| value.to_str()).is_some_and(is_name)
+/// Splits `--name=value` before the equals sign, and `-abc` after its first letter.
+fn split_option(word: &str) -> Option<(&str, &str)> {
+    match word.strip_prefix('-')? {
+        "" | "-" => None,
+        long if long.starts_with('-') => {
+            word.split_at_checked(word.find('=').unwrap_or(word.len()))
+        }
+        _ => word.split_at_checked(2),
+    }
+}
+
+fn find_option<'c>(command: &'c Command, name: &str) -> Option<&'c Arg> {
+    command.get_arguments().find(|option| match name.strip_prefix("--") {
+        Some(long) => {
+            option.get_long() == Some(long)
+                || option.get_all_aliases().is_some_and(|aliases| aliases.contains(&long))
+        }
+        None => option.get_short().is_some_and(|short| name.ends_with(short)),
+    })
+}
+
+/// Returns our name for an option that means something else in the ConductR CLI. `value` is the
+/// text that follows the option, and `has_rm` marks a `run` as Docker's.
+fn rename<'n>(verb: &str, name: &'n str, value: &str, has_rm: bool) -> &'n str {
+    let is_number = value.bytes().all(|byte| byte.is_ascii_digit());
+    let is_host = || {
+        !value.starts_with('-')
+            && !value.chars().all(|flag| "tTd".contains(flag))
+            && (value.contains(['.', ':'])
+                || value == "localhost"
+                || default_file(Path::new(".")).is_none())
+    };
+    match (verb, name) {
+        ("exec", "-i") => "--interactive",
+        ("run", "-i") if has_rm || !is_host() => "--interactive",
+        ("run", "-v") if value.starts_with('/') || value.contains(":/") => "--volume",
+        ("run", "-p") if value.contains([':', '/']) || has_rm && is_number => "--publish",
+        ("down" | "rm", "-v") => "--volumes",
+        ("config", "-o" | "--output") if Format::from_str(value, false).is_err() => "--output-file",
+        ("events", "--json") => "--output=json",
+        ("up", "--no-color") => "--ansi=never",
+        // Followed by a number, -p is the port of the cluster.
+        (_, "-p") if !is_number && !value.starts_with('-') => "--project",
+        _ => name,
+    }
 }
 
 #[cfg(test)]
@@ -85,15 +130,21 @@ mod tests {
     #[test]
     fn compose_arguments_are_rewritten_and_conductr_arguments_are_not() {
         for (input, expected) in [
-            ("exec -it db psql -t -i", "exec db psql -t -i"),
-            ("exec -u root -it db sh", "exec -u root db sh"),
+            ("exec -it db psql -t -i", "exec --interactive -t db psql -t -i"),
+            ("exec -u root -ti db sh", "exec -u root -t --interactive db sh"),
             ("-p logs ps", "--project logs ps"),
-            ("ps -p shop", "ps --project shop"),
-            ("-f a.yaml --profile x up -d", "up -f a.yaml --profile x -d"),
-            ("-f a.yaml --profile x logs -f", "logs --compose-file a.yaml -f"),
-            ("run --rm -it db psql -h db -p x", "run --rm --interactive db psql -h db -p x"),
+            ("ps web -p 1st", "ps web --project 1st"),
+            ("--context up -pshop rm -fsv", "--context up --project=shop rm -f -s --volumes"),
+            (
+                "--file=a.yaml --profile x up --profile y",
+                "up --compose-file=a.yaml --profile x --profile y",
+            ),
+            ("-f a.yaml logs -f", "logs --compose-file a.yaml -f"),
+            ("down -t 1 -v", "down -t 1 --volumes"),
+            ("config -o out.yaml", "config --output-file out.yaml"),
+            ("run -it db psql -h db -p x", "run --interactive -t db psql -h db -p x"),
             ("run -e A=b -i -t --rm db sh", "run -e A=b --interactive -t --rm db sh"),
-            ("--env-file a.env exec -it db sh", "exec --env-file a.env db sh"),
+            ("--env-file a.env exec db sh", "exec --env-file a.env db sh"),
             ("run --once -i 10.0.0.1 app -- --rm", "run --once -i 10.0.0.1 app -- --rm"),
             ("run -i 10.0.0.1 -p 9005 shop", "run -i 10.0.0.1 -p 9005 shop"),
         ] {

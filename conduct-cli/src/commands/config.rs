@@ -25,7 +25,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
-    let (files, selected) = args.files.split_file_arg(&args.words);
+    let (files, selected) = args.files.split_file_arg(&args.words, &session.options);
     let mut project = files.read(selected, session).await?.project;
     if !selected.is_empty() {
         project.retain_services(selected, true);

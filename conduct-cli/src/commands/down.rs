@@ -49,7 +49,7 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
-    let (files, services) = args.files.split_file_arg(&args.words);
+    let (files, services) = args.files.split_file_arg(&args.words, &session.options);
     let purge = args.purge || args.volumes || args.rmi.is_some();
     if !services.is_empty() {
         if purge || args.remove_orphans {

@@ -14,7 +14,7 @@ use conduct_hocon::{Diagnostic, Object, Value, nearest_name};
 use conduct_image::Platform;
 
 use crate::errors::Error;
-use crate::session::Session;
+use crate::session::{GlobalOptions, Session, env_var};
 use crate::sources::{Kind, SourceOptions, Sources};
 use crate::{Exit, Failure, OrFail as _, Output, sanitize};
 
@@ -28,12 +28,6 @@ pub(crate) struct FileOptions {
     /// COMPOSE_FILE] [default: compose.yaml and compose.override.yaml]
     #[arg(short = 'f', long = "file", value_name = "FILE")]
     pub files: Vec<String>,
-    /// Enable a Compose profile [env: COMPOSE_PROFILES]
-    #[arg(long, value_name = "NAME")]
-    profile: Vec<String>,
-    /// Base directory for relative paths [default: the directory of the first Compose file]
-    #[arg(long, value_name = "DIR")]
-    project_directory: Option<PathBuf>,
     /// Allow the Compose files to access a directory outside the project
     #[arg(long, value_name = "DIR")]
     allow_path: Vec<PathBuf>,
@@ -46,6 +40,9 @@ pub(crate) struct FileOptions {
     /// Do not expose the shell environment to the Compose files
     #[arg(long)]
     ignore_environment: bool,
+    /// Replica counts that replace those in the files.
+    #[arg(skip)]
+    pub replicas: Vec<(String, u32)>,
     #[command(flatten)]
     pub sources: SourceOptions,
 }
@@ -153,10 +150,36 @@ pub(super) fn platform_of(service: &Service) -> Result<Option<Platform>, Compose
 /// A project loaded from its Compose files, along with its base directory.
 pub(crate) struct LoadedProject {
     pub project: Project,
-    dir: Option<PathBuf>,
+    /// The env files that were read instead of `.env`.
+    pub env_files: Vec<String>,
+    pub dir: Option<PathBuf>,
 }
 
 impl LoadedProject {
+    /// Fails if the project was deployed with `--env-file`, but has now been read without it. Its
+    /// variables could then point to another database.
+    pub(crate) fn check_env_files(
+        &self,
+        deployed: Option<&conduct_api::Project>,
+    ) -> Result<(), Failure> {
+        let mut releases = deployed.into_iter().flat_map(|project| &project.releases);
+        let current =
+            releases.rfind(|release| release.state != conduct_api::ReleaseState::RolledBack);
+        let paths = current.map_or(&[][..], |release| &release.env_files[..]);
+        if !self.env_files.is_empty()
+            || paths.iter().all(|path| path.trim_start_matches("./") == ".env")
+        {
+            return Ok(());
+        }
+
+        let message = format!(
+            "{} was deployed with --env-file {}, which this command lacks",
+            self.project.name,
+            paths.join(" --env-file ")
+        );
+        Err(Failure::new(Exit::Usage, sanitize(&message)).hint("Add that option, or set COMPOSE_ENV_FILES. To use the default file, add: --env-file .env"))
+    }
+
     /// Returns the project's Git commit, or `None` if it is not in a repository or Git is not
     /// installed.
     pub(crate) fn commit(&self) -> Option<String> {
@@ -176,17 +199,69 @@ fn canonical(path: &Path) -> Result<PathBuf, Failure> {
 }
 
 impl FileOptions {
-    /// Returns whether a Compose file can be found without `--file`.
-    pub(crate) fn has_default() -> bool {
-        default_dir().is_some() || crate::session::env_var("COMPOSE_FILE").is_some()
+    /// Returns whether a Compose file was specified or can be found.
+    pub(crate) fn has_file(&self, options: &GlobalOptions) -> bool {
+        !self.files.is_empty()
+            || !options.compose_files.is_empty()
+            || options.project_directory.is_some()
+            || default_dir().is_some()
+            || !self.listed_files(Path::new("."), options).is_ok_and(|names| names.is_empty())
+    }
+
+    /// Returns the files in `COMPOSE_FILE`, which the environment or an env file of `dir` can set.
+    fn listed_files(&self, dir: &Path, options: &GlobalOptions) -> Result<Vec<String>, Failure> {
+        let mut reader = Reader::default();
+        let base = canonical(dir)?;
+        reader.dir.disk = Some(&LocalDisk);
+        reader.dir.allowed =
+            self.allow_path.iter().map(|path| canonical(path)).collect::<Result<_, _>>()?;
+        reader.dir.allowed.extend(git_root(&base));
+        reader.dir.base = Some(base);
+        // Errors are reported when the project is loaded. The file may not belong to one.
+        let _ = self.read_variables(options, false, &mut reader);
+
+        let variable = |name: &str| {
+            reader.variables.values.get(name).map(String::as_str).filter(|value| !value.is_empty())
+        };
+        let separator =
+            variable("COMPOSE_PATH_SEPARATOR").unwrap_or(if cfg!(windows) { ";" } else { ":" });
+        let names = variable("COMPOSE_FILE").into_iter().flat_map(|list| list.split(separator));
+        names
+            .map(|name| {
+                if env_var("COMPOSE_FILE").is_some() {
+                    return Ok(name.to_owned());
+                }
+                // A project's own files must not give it access to another directory.
+                let path = reader.dir.find(&name.into()).map_err(usage_error)?;
+                let missing = || {
+                    Failure::new(
+                        Exit::NotFound,
+                        sanitize(&format!("could not find {name}, which COMPOSE_FILE lists")),
+                    )
+                };
+                Ok(path.ok_or_else(missing)?.display().to_string())
+            })
+            .collect()
+    }
+
+    /// Returns the env files that the user has selected instead of `.env`.
+    fn env_files(&self, options: &GlobalOptions) -> Vec<PathBuf> {
+        match env_var("COMPOSE_ENV_FILES") {
+            Some(list) if options.env_files.is_empty() && !self.ignore_environment => {
+                list.split(',').filter(|path| !path.is_empty()).map(PathBuf::from).collect()
+            }
+            _ => options.env_files.clone(),
+        }
     }
 
     /// Treats the first positional argument as a Compose file if it cannot be a service name.
     /// Returns the updated options and the remaining arguments.
-    pub(crate) fn split_file_arg<'w>(&self, args: &'w [String]) -> (FileOptions, &'w [String]) {
-        let has_file = !self.files.is_empty()
-            || self.project_directory.is_some()
-            || FileOptions::has_default();
+    pub(crate) fn split_file_arg<'w>(
+        &self,
+        args: &'w [String],
+        options: &GlobalOptions,
+    ) -> (FileOptions, &'w [String]) {
+        let has_file = self.has_file(options);
         let is_file = |arg: &String| {
             !has_file
                 || arg.contains(['/', '\\'])
@@ -215,9 +290,7 @@ impl FileOptions {
         &self,
         session: &mut Session<'_>,
     ) -> Result<(String, Option<Vec<String>>), Error> {
-        let has_file = !self.files.is_empty()
-            || self.project_directory.is_some()
-            || session.has_compose_file();
+        let has_file = self.has_file(&session.options);
         let (mut reader, files) = match (self.open(session).await, &session.options.project) {
             (Err(_), Some(name)) => return Ok((name.clone(), has_file.then(Vec::new))),
             (opened, _) => opened?,
@@ -226,7 +299,13 @@ impl FileOptions {
         reader.variables.values.insert("COMPOSE_PROJECT_NAME".to_owned(), name.clone());
 
         // Included services and numbered replicas are only discovered by a full parse.
-        let services = match Project::read(name.clone(), &files, &self.profile, &[], &mut reader) {
+        let services = match Project::read(
+            name.clone(),
+            &files,
+            &session.options.profiles,
+            &[],
+            &mut reader,
+        ) {
             Ok(project) => project.declared.into_iter().collect(),
             Err(_) => service_keys(&files),
         };
@@ -243,8 +322,8 @@ impl FileOptions {
         let (mut reader, files) = self.open(session).await?;
         let name = resolve_project_name(session.options.project.as_ref(), &files, &mut reader)?;
         reader.variables.values.insert("COMPOSE_PROJECT_NAME".to_owned(), name.clone());
-        let project =
-            Project::read(name, &files, &self.profile, named, &mut reader).map_err(usage_error)?;
+        let project = Project::read(name, &files, &session.options.profiles, named, &mut reader)
+            .map_err(usage_error)?;
 
         project
             .services
@@ -253,7 +332,10 @@ impl FileOptions {
             .for_each(|service| _ = reader.problems.ok_or_report(platform_of(service)));
         report_problems(reader.problems, session.output)?;
 
-        if let Some(name) = named.iter().find(|name| !project.declared.contains(*name)) {
+        let scaled = self.replicas.iter().map(|(name, _)| name);
+        if let Some(name) =
+            named.iter().chain(scaled).find(|name| !project.declared.contains(*name))
+        {
             let failure =
                 service_not_found(&project.name, name, project.declared.iter().map(String::as_str));
             return Err(if Path::new(name).exists() {
@@ -267,7 +349,12 @@ impl FileOptions {
             .into());
         }
 
-        Ok(LoadedProject { project, dir: reader.dir.base })
+        let env_files = self
+            .env_files(&session.options)
+            .iter()
+            .map(|path| path.display().to_string())
+            .collect();
+        Ok(LoadedProject { project, env_files, dir: reader.dir.base })
     }
 
     /// Returns the service names declared in the Compose files, across all profiles. Prints no
@@ -283,18 +370,23 @@ impl FileOptions {
     async fn open(&self, session: &mut Session<'_>) -> Result<(Reader, Vec<Value>), Error> {
         let mut names = [&session.options.compose_files[..], &self.files].concat();
         if names.is_empty() {
-            let dir = self.project_directory.clone().or_else(default_dir).unwrap_or(".".into());
-            names = match std::env::var("COMPOSE_FILE") {
-                Ok(list) if !list.is_empty() => list.split(':').map(str::to_owned).collect(),
-                _ => vec![dir.display().to_string()],
-            };
+            let dir = session
+                .options
+                .project_directory
+                .clone()
+                .or_else(default_dir)
+                .unwrap_or(".".into());
+            names = self.listed_files(&dir, &session.options)?;
+            if names.is_empty() {
+                names.push(dir.display().to_string());
+            }
         }
 
         let sources = Sources::new(&self.sources, session)?;
         let mut reader = Reader::default();
         let mut files = Vec::new();
         reader.dir.disk = Some(&LocalDisk);
-        let mut base = self.project_directory.clone();
+        let mut base = session.options.project_directory.clone();
         let mut has_download = false;
         reader.dir.allowed =
             self.allow_path.iter().map(|path| canonical(path)).collect::<Result<_, _>>()?;
@@ -331,7 +423,8 @@ impl FileOptions {
             .allowed
             .extend(reader.dir.base.as_deref().filter(|_| !has_download).and_then(git_root));
         reader.binds_as_volumes = self.binds_as_volumes;
-        self.read_variables(&session.options.env_files, has_download, &mut reader)?;
+        reader.replicas.clone_from(&self.replicas);
+        self.read_variables(&session.options, has_download, &mut reader)?;
 
         if has_download && explicit_name(session.options.project.as_ref(), &reader).is_none() {
             let message = "a downloaded Compose file cannot choose its project, because it would gain \
@@ -347,7 +440,7 @@ impl FileOptions {
     /// takes precedence over env files.
     fn read_variables(
         &self,
-        env_files: &[PathBuf],
+        options: &GlobalOptions,
         has_download: bool,
         reader: &mut Reader,
     ) -> Result<(), Failure> {
@@ -367,14 +460,11 @@ impl FileOptions {
             reader.variables.values.insert(name.to_owned(), value.to_owned());
         }
 
-        let mut paths = env_files.to_vec();
+        let mut paths = self.env_files(options);
         if paths.is_empty()
-            && !self.ignore_environment
-            && let Some(list) = crate::session::env_var("COMPOSE_ENV_FILES")
+            && reader.dir.base.is_some()
+            && !is_enabled(&reader.variables.values, "COMPOSE_DISABLE_ENV_FILE")
         {
-            paths.extend(list.split(',').filter(|path| !path.is_empty()).map(PathBuf::from));
-        }
-        if paths.is_empty() && reader.dir.base.is_some() {
             paths.extend(
                 reader.dir.find(&".env".into()).map_err(usage_error)?.filter(|path| path.is_file()),
             );
@@ -394,6 +484,13 @@ impl FileOptions {
         reader.variables.values = variables;
         Ok(())
     }
+}
+
+/// Returns whether a Boolean `COMPOSE_*` variable is set to true.
+pub(super) fn is_enabled(variables: &Environment, name: &str) -> bool {
+    variables
+        .get(name)
+        .is_some_and(|value| ["1", "t", "true", "y"].contains(&value.to_lowercase().as_str()))
 }
 
 fn service_keys(files: &[Value]) -> Vec<String> {

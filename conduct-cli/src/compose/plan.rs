@@ -73,7 +73,8 @@ impl PlanOptions {
     }
 
     pub(crate) async fn read(&self, session: &mut Session<'_>) -> Result<LoadedProject, Error> {
-        let (options, named) = self.files.split_file_arg(&self.words);
+        let (mut options, named) = self.files.split_file_arg(&self.words, &session.options);
+        options.replicas.clone_from(&self.scale);
         let mut files = options.read(named, session).await?;
         if !named.is_empty() {
             files.project.retain_services(named, !self.no_deps);

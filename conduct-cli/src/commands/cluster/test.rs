@@ -188,6 +188,7 @@ impl ClusterTest<'_> {
 
         session.options.project = Some(self.project.clone());
         session.options.compose_files.clear();
+        session.options.project_directory = None;
         session.options.output.output = Some(Format::Table);
         session.options.output.verbose = false;
         session.output.quiet = true;

@@ -98,6 +98,8 @@ pub struct Reader {
     pub problems: Problems,
     /// Whether to replace writable bind mounts of host directories with volumes.
     pub binds_as_volumes: bool,
+    /// Replica counts that replace those in the files.
+    pub replicas: Vec<(String, u32)>,
     pub(crate) budget: Budget,
     /// Variables that the secrets and configs of included files use, by [`qualify_variable`].
     pub(crate) included_variables: Environment,

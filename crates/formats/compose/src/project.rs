@@ -36,7 +36,8 @@ pub struct Project {
     /// The merged and cleaned-up Compose document that services are parsed from.
     document: Value,
     dir: ProjectDir,
-    variables: Environment,
+    /// The variables that the files were interpolated with.
+    pub variables: Environment,
     numbered: NumberedServices,
 }
 
@@ -55,6 +56,12 @@ impl Project {
         reader: &mut Reader,
     ) -> ComposeResult<Project> {
         let mut merged = reader.merge_files(files)?;
+        for (name, count) in &reader.replicas {
+            if let Some(service) = merged.get_mut("services").and_then(|all| all.get_mut(name)) {
+                service.remove(&["scale"]);
+                service.set(&["deploy", "replicas"], spanned(service, *count));
+            }
+        }
         let numbered = NumberedServices::expand(&name, &mut merged, &mut reader.budget)?;
         let mut document = simplify(&name, &merged);
         pre_start::expand(&mut document, reader)?;
@@ -94,6 +101,13 @@ impl Project {
     pub fn non_sidecar_names(&self) -> impl Iterator<Item = &str> {
         let all = entries(self.document.get("services"));
         all.filter(|(_, definition)| joined_service(definition).is_none()).map(|(name, _)| name)
+    }
+
+    /// Returns the names of all profiles, including inactive ones.
+    pub fn profiles(&self) -> SortedSet<&str> {
+        let all = entries(self.document.get("services"))
+            .flat_map(|(_, service)| items(service.get("profiles")));
+        all.filter_map(|profile| profile.as_str().ok()).collect()
     }
 
     /// Returns whether `name` is a service with `numbered: true` or one of its replica names, such

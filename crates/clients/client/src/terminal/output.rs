@@ -29,6 +29,8 @@ pub struct Output {
     pub quiet: bool,
     /// Whether errors, warnings and notes are printed as JSON lines.
     pub is_json: bool,
+    /// Whether to omit colors and status lines, even on a terminal.
+    pub is_plain: bool,
     use_color: bool,
     /// Whether the terminal's last line is a status line, which the next output overwrites.
     has_status: bool,
@@ -41,6 +43,7 @@ pub fn run<E: Into<ExitCode>>(command: fn(&mut Output) -> Result<E, Failure>) ->
     let mut output = Output {
         quiet: false,
         is_json: false,
+        is_plain: false,
         use_color: is_stderr_terminal() && !is_plain,
         has_status: false,
     };
@@ -75,7 +78,13 @@ thread_local! {
 /// output is formatted as if stdout and stderr were pipes.
 pub fn capture(command: impl FnOnce(&mut Output) -> Result<Exit, Failure>) -> (Exit, Captured) {
     CAPTURED.set(Some(Captured::default()));
-    let mut output = Output { quiet: false, is_json: false, use_color: false, has_status: false };
+    let mut output = Output {
+        quiet: false,
+        is_json: false,
+        is_plain: false,
+        use_color: false,
+        has_status: false,
+    };
     let exit = command(&mut output).unwrap_or_else(|failure| {
         output.failure(&failure);
         failure.exit
@@ -178,7 +187,7 @@ impl Output {
 
     /// Shows a transient status line on the terminal, which the next output replaces.
     pub fn status(&mut self, text: impl Display) {
-        if self.quiet || !is_stderr_terminal() {
+        if self.quiet || self.is_plain || !is_stderr_terminal() {
             return;
         }
         let width = Term::stderr().size_checked().map_or(80, |(_, width)| usize::from(width));
@@ -218,8 +227,10 @@ impl Output {
 
     fn colorize(&self, text: &str) -> String {
         let colors = [("error:", "\x1b[1;31m"), ("warning:", "\x1b[1;33m")];
-        let found =
-            colors.iter().filter(|_| self.use_color).find(|(word, _)| text.starts_with(word));
+        let found = colors
+            .iter()
+            .filter(|_| self.use_color && !self.is_plain)
+            .find(|(word, _)| text.starts_with(word));
         match found {
             Some((word, color)) => format!("{color}{word}\x1b[0m{}", &text[word.len()..]),
             None => text.to_owned(),
@@ -259,7 +270,7 @@ impl Progress<'_> {
         let suffix = total.map(|total| format!(" of {}", decimal_size(total)));
         let label = &self.label;
         let amount = decimal_size(done) + &suffix.unwrap_or_default();
-        if !is_stderr_terminal() {
+        if self.output.is_plain || !is_stderr_terminal() {
             self.next_draw = Instant::now() + PROGRESS_LINE_INTERVAL;
             return self.output.note(format_args!("{label}  {amount}"));
         }
