@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 
 use anyhow::Context as _;
-use conduct_compose::{Build, Dockerfile};
+use conduct_compose::{Build, BuildContext, Dockerfile, Service, field};
 use conduct_image::{
     DockerArchive, Files, ImageJson, Layout, Platform, TarIndex, is_compressed, portable_config,
 };
@@ -20,7 +20,7 @@ use flate2::write::GzEncoder;
 use serde_json::{Value, json};
 use sha2::{Digest as _, Sha256};
 
-use super::files::read_text;
+use super::files::{platform_of, read_text, usage_error};
 use crate::errors::Error;
 use crate::layers::{Origin, ThinImage, gather_layers};
 use crate::session::Session;
@@ -37,7 +37,7 @@ const BUFFER_BYTES: usize = 256 << 10;
 const LOG_TAIL_LINES: usize = 30;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum)]
-pub(super) enum Builder {
+pub(crate) enum Builder {
     Docker,
     Buildah,
 }
@@ -59,7 +59,7 @@ impl Builder {
         } else {
             &["inspect", "--type=image"]
         };
-        let output = self.command().args(args).arg(image).output()?;
+        let output = self.command().args(args).args(["--", image]).output()?;
         anyhow::ensure!(
             output.status.success(),
             "{}",
@@ -93,16 +93,58 @@ impl Builder {
     }
 }
 
+#[derive(Debug, Clone, Copy, Default, clap::Args)]
+pub(crate) struct BuilderOption {
+    /// Image builder to use [default: docker if it is running, otherwise buildah]
+    #[arg(
+        long = "builder",
+        id = "builder",
+        value_name = "COMMAND",
+        env = "CONDUCT_BUILDER",
+        hide_env_values = true
+    )]
+    pub choice: Option<Builder>,
+}
+
+/// Returns the `image` of a service.
+pub(crate) fn image_name(service: &Service) -> Option<&str> {
+    field(&service.definition, "image")?.as_str().ok()
+}
+
+/// Returns the name of a service's image in the builder's store.
+pub(crate) fn local_tag(project: &str, service: &Service, platform: &Platform) -> String {
+    let tag = if *platform == Platform::host() { "latest" } else { &platform.architecture };
+    format!("localhost/conduct/{project}/{}:{tag}", service.name.to_ascii_lowercase())
+}
+
+/// Resolves a path in a Git checkout, whose symlinks must not lead to the user's files.
+fn resolve_inside(dir: &Path, path: &Path) -> io::Result<PathBuf> {
+    let dir = dir.canonicalize()?;
+    let found = dir.join(path).canonicalize().ok().filter(|found| found.starts_with(&dir));
+    found.ok_or_else(|| {
+        io::Error::other(sanitize(&format!("the Git context does not contain {}", path.display())))
+    })
+}
+
 /// Returns the path of the Dockerfile to build. An inline or rewritten Dockerfile is first saved in
 /// `directory`.
-fn prepare_dockerfile(spec: &Build, builder: Builder, dir: &Path) -> io::Result<PathBuf> {
+fn prepare_dockerfile(
+    spec: &Build,
+    context: &Path,
+    builder: Builder,
+    dir: &Path,
+) -> io::Result<PathBuf> {
     let needs_labels = builder == Builder::Buildah
         && spec.options.iter().any(|option| option.starts_with("--build-arg"));
     let copy = dir.join("Dockerfile");
     let text = match &spec.dockerfile {
         Dockerfile::Inline(text) => text.clone(),
-        Dockerfile::File(path) if !needs_labels => return Ok(path.clone()),
         Dockerfile::File(path) => {
+            let path =
+                &if path.is_absolute() { path.clone() } else { resolve_inside(context, path)? };
+            if !needs_labels {
+                return Ok(path.clone());
+            }
             for extension in ["dockerignore", "containerignore"] {
                 if path.with_added_extension(extension).is_file() {
                     fs::copy(path.with_added_extension(extension), copy.with_extension(extension))?;
@@ -134,7 +176,7 @@ fn label_arguments(spec: &Build, dockerfile: &str) -> String {
 }
 
 /// Builds and exports images with the local Docker or Buildah installation.
-pub(super) struct ImageBuilder<'a> {
+pub(crate) struct ImageBuilder<'a> {
     /// Service name to show in progress output.
     label: &'a str,
     sources: &'a Sources,
@@ -143,7 +185,7 @@ pub(super) struct ImageBuilder<'a> {
 }
 
 impl<'a> ImageBuilder<'a> {
-    pub(super) fn new(
+    pub(crate) fn new(
         label: &'a str,
         sources: &'a Sources,
         builder: Option<Builder>,
@@ -153,45 +195,104 @@ impl<'a> ImageBuilder<'a> {
         Ok(ImageBuilder { label, sources, builder: builder.map_or_else(Builder::detect, Ok)?, dir })
     }
 
-    /// Builds the image for every node platform, or only for `chosen` if the service specifies a
-    /// platform. The build cache ensures that unchanged sources produce the same image.
-    pub(super) async fn build(
-        self,
-        name: &str,
-        spec: &Build,
-        chosen: Option<&Platform>,
+    /// Returns the platforms of the nodes, or only the one that the service specifies.
+    pub(super) async fn platforms(
+        &self,
+        service: &Service,
         session: &mut Session<'_>,
-    ) -> Result<FetchedSource, Error> {
-        let context = format!("could not build {name}");
-        let dockerfile = prepare_dockerfile(spec, self.builder, self.dir.path())
-            .or_fail(Exit::Failed, &context)?;
-        let node_platforms = self.sources.platforms(session).await?.filter(|_| chosen.is_none());
-
-        let mut tags = Vec::new();
-        for platform in
-            node_platforms.unwrap_or_else(|| vec![chosen.cloned().unwrap_or_else(Platform::host)])
-        {
-            let is_native = platform == Platform::host();
-            let tag = if is_native { "latest" } else { &platform.architecture };
-            let tag = format!("localhost/conduct/{}:{tag}", name.to_ascii_lowercase());
-
-            let mut build = self.builder.command();
-            build
-                .args(["build", "--tag", &tag])
-                .args(&spec.options)
-                .envs(&spec.variables)
-                .arg("--file")
-                .arg(&dockerfile);
-            build.args((!is_native).then(|| format!("--platform={platform}")));
-            if self.builder == Builder::Buildah {
-                // The OCI format does not support HEALTHCHECK.
-                build.args(["--layers", "--format=docker"]);
+    ) -> Result<Vec<Platform>, Error> {
+        Ok(match platform_of(service).map_err(usage_error)? {
+            Some(chosen) => vec![chosen],
+            None => {
+                self.sources.platforms(session).await?.unwrap_or_else(|| vec![Platform::host()])
             }
-            self.run(build.arg(&spec.context), &context)?;
-            tags.push(tag);
+        })
+    }
+
+    /// Builds an image as `tag`. The build cache ensures that unchanged sources produce the same
+    /// image.
+    pub(crate) fn build(
+        &self,
+        spec: &Build,
+        tag: &str,
+        platform: &Platform,
+    ) -> Result<(), Failure> {
+        let attempt = format!("could not build {}", self.label);
+        let mut build = self.builder.command();
+        build.args(["build", "--tag", tag]).args(&spec.options).envs(&spec.variables);
+        for (index, (name, base)) in spec.bases.iter().enumerate() {
+            let base_tag = format!("{tag}.{index}");
+            self.build(base, &base_tag, platform)?;
+            build.arg(format!("--build-context={name}=docker-image://{base_tag}"));
+        }
+        for (name, context) in &spec.additional_contexts {
+            build.arg(format!("--build-context={name}={}", self.check_out(context)?.display()));
         }
 
-        self.export_images(name, &tags, session).await
+        let context = self.check_out(&spec.context)?;
+        let dir = tempfile::tempdir_in(self.dir.path()).or_fail(Exit::Failed, &attempt)?;
+        let dockerfile = prepare_dockerfile(spec, &context, self.builder, dir.path())
+            .or_fail(Exit::Failed, &attempt)?;
+        build.arg("--file").arg(dockerfile);
+        build.args((*platform != Platform::host()).then(|| format!("--platform={platform}")));
+        if self.builder == Builder::Buildah {
+            // The OCI format does not support HEALTHCHECK.
+            build.args(["--layers", "--format=docker"]);
+        }
+        self.run(build.arg(context), &attempt)
+    }
+
+    /// Returns the directory of a build context, after fetching it if it is in a Git repository.
+    fn check_out(&self, context: &BuildContext) -> Result<PathBuf, Failure> {
+        let (url, reference, dir) = match context {
+            BuildContext::Dir(path) => return Ok(path.clone()),
+            BuildContext::Git { url, reference, dir } => (url.as_str(), reference.as_str(), dir),
+        };
+        let attempt = format!("could not fetch the build context of {}", self.label);
+        let root = tempfile::tempdir_in(self.dir.path()).or_fail(Exit::Failed, &attempt)?.keep();
+        let steps: [&[&str]; 5] = [
+            &["init"],
+            &["remote", "add", "origin", url],
+            &["fetch", "--depth=1", "--", "origin", reference],
+            &["checkout", "FETCH_HEAD"],
+            &["submodule", "update", "--init", "--recursive", "--depth=1"],
+        ];
+        for arguments in steps {
+            let mut git = Command::new("git");
+            git.args(arguments).current_dir(&root).stdin(Stdio::null());
+            git.env("GIT_ALLOW_PROTOCOL", "https:http:ssh:git");
+            // In a Git hook, these point to the user's own repository.
+            git.env_remove("GIT_DIR").env_remove("GIT_WORK_TREE").env_remove("GIT_INDEX_FILE");
+            self.run(&mut git, &attempt)?;
+        }
+        fs::remove_dir_all(root.join(".git"))
+            .and_then(|()| resolve_inside(&root, Path::new(dir)))
+            .or_fail(Exit::Failed, &attempt)
+    }
+
+    /// Also gives the image `tag` the name in the service's `image` key, for pushes and for other
+    /// Dockerfiles.
+    pub(crate) fn name_image(&self, tag: &str, service: &Service) -> Result<(), Failure> {
+        let Some(name) = image_name(service).filter(|name| !name.contains('@')) else {
+            return Ok(());
+        };
+        self.run(
+            self.builder.command().args(["tag", "--", tag, name]),
+            &format!("could not tag {}", sanitize(name)),
+        )
+    }
+
+    pub(crate) fn push(&self, image: &str) -> Result<(), Failure> {
+        let mut push = self.builder.command();
+        push.args(["push", "--", image]);
+        push.args((self.builder == Builder::Buildah).then(|| format!("docker://{image}")));
+        self.run(&mut push, &format!("could not push {}", sanitize(image)))
+    }
+
+    pub(super) fn is_same_image(&self, one: &str, other: &str) -> bool {
+        self.builder
+            .inspect(one)
+            .is_ok_and(|config| self.builder.inspect(other).ok() == Some(config))
     }
 
     pub(super) fn has_image(&self, image: &str) -> bool {
@@ -330,7 +431,7 @@ impl<'a> ImageBuilder<'a> {
         self.run(&mut save, context).map(|()| archive)
     }
 
-    /// Runs a Docker or Buildah command, showing its output only if it fails.
+    /// Runs a command, showing its output only if it fails.
     fn run(&self, command: &mut Command, context: &str) -> Result<(), Failure> {
         let program = command.get_program().display().to_string();
         let log = self.dir.path().join("log");

@@ -141,7 +141,7 @@ pub(super) fn report_problems(problems: Problems, output: &mut Output) -> Result
     }
 }
 
-pub(super) fn platform_of(service: &Service) -> Result<Option<Platform>, ComposeError> {
+pub(crate) fn platform_of(service: &Service) -> Result<Option<Platform>, ComposeError> {
     let parse =
         |value: &Value| value.as_str()?.parse().map_err(|error| ComposeError::at(value, error));
     service.platform.as_ref().map(parse).transpose()
@@ -355,6 +355,26 @@ impl FileOptions {
             .map(|path| path.display().to_string())
             .collect();
         Ok(LoadedProject { project, env_files, dir: reader.dir.base })
+    }
+
+    /// Reads the `named` services, or all if there are none. Sidecars are listed like other services.
+    pub(crate) async fn read_selection(
+        &self,
+        named: &[String],
+        with_dependencies: bool,
+        session: &mut Session<'_>,
+    ) -> Result<Project, Error> {
+        let mut project = self.read(named, session).await?.project;
+        if !named.is_empty() {
+            project.retain_services(named, with_dependencies);
+        }
+        let sidecars: Vec<Service> = project
+            .services
+            .iter_mut()
+            .flat_map(|service| std::mem::take(&mut service.sidecars))
+            .collect();
+        project.services.extend(sidecars);
+        Ok(project)
     }
 
     /// Returns the service names declared in the Compose files, across all profiles. Prints no

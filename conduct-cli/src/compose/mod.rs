@@ -7,11 +7,14 @@ mod files;
 mod plan;
 mod volumes;
 
+pub(crate) use build::{BuilderOption, ImageBuilder, image_name, local_tag};
 pub(crate) use changes::{list_changes, warn_about_orphaned_volumes};
 pub(crate) use files::{
-    FileOptions, LoadedProject, default_file, read_text, service_not_found, usage_error,
+    FileOptions, LoadedProject, default_file, platform_of, read_text, service_not_found,
+    usage_error,
 };
 pub(crate) use plan::{
     Plan, PlanOptions, Step, changed_secrets, derive_service, fetch_record, pack_service,
+    pull_image,
 };
 pub(crate) use volumes::{create_volumes, prepare_volumes, report_bind_mounts};

@@ -11,14 +11,16 @@ use conduct_api::{Bundle, ServiceAction, paths};
 use conduct_bundle::archive::{ArchiveBuilder, FileContent, Limits, Mode, ZipTime};
 use conduct_bundle::{archive as zip, conf};
 use conduct_compose::{
-    Base, Entry, IMAGE_COMPONENT, Origin, Problems, Project, PullPolicy, Record, Service,
+    Base, Build, Entry, IMAGE_COMPONENT, Origin, Problems, Project, PullPolicy, Record, Service,
     build_spec, set_environment, with_image,
 };
 use conduct_image::Platform;
-use conduct_model::{BundleId, ServiceSpec, SortedMap, SortedSet, service_bundle_name};
+use conduct_model::{BundleId, ServiceSpec, SortedMap, SortedSet};
 
-use super::build::{Builder, ImageBuilder};
-use super::files::{FileOptions, LoadedProject, platform_of, report_problems, usage_error};
+use super::build::{Builder, BuilderOption, ImageBuilder, image_name, local_tag};
+use super::files::{
+    FileOptions, LoadedProject, is_enabled, platform_of, report_problems, usage_error,
+};
 use super::volumes::{check_replication, check_volumes, constrain_to_host_paths};
 use crate::archive::{Archive, decode_spec, open};
 use crate::bndl::ConfOptions;
@@ -30,7 +32,7 @@ use crate::sources::{FetchedSource, Kind, SourceOptions, Sources};
 use crate::upload::download;
 use crate::{Exit, Failure, OrFail as _, Output, sanitize};
 
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Clone, Default, clap::Args)]
 pub(crate) struct PlanOptions {
     /// Limit to these services and their dependencies. The first argument can also be a Compose
     /// file, directory or URL
@@ -42,9 +44,20 @@ pub(crate) struct PlanOptions {
     /// Remove services that are no longer defined in the Compose files
     #[arg(long, alias = "remove-orphans")]
     pub prune: bool,
-    /// Image builder to use [default: docker if it is running, otherwise buildah]
-    #[arg(long, value_name = "COMMAND", env = "CONDUCT_BUILDER", hide_env_values = true)]
-    builder: Option<Builder>,
+    #[command(flatten)]
+    builder: BuilderOption,
+    /// Use the images from conduct build, a registry or the current release instead of building
+    #[arg(long, conflicts_with = "_build")]
+    no_build: bool,
+    /// Keep the deployed version of services that already exist
+    #[arg(long)]
+    no_recreate: bool,
+    /// Override the number of instances in the Compose file
+    #[arg(long, value_name = "SERVICE=NUMBER", value_parser = parse_scale)]
+    scale: Vec<(String, u32)>,
+    /// Narrows the selection to these services, unless it is empty.
+    #[arg(skip)]
+    pub only: Vec<String>,
     /// When to resolve image tags against their registries; overrides pull_policy [default: always]
     #[arg(long, value_name = "POLICY", value_parser = pull_policy())]
     pull: Option<PullPolicy>,
@@ -53,6 +66,13 @@ pub(crate) struct PlanOptions {
     _build: bool,
     #[command(flatten)]
     files: FileOptions,
+}
+
+fn parse_scale(text: &str) -> Result<(String, u32), &'static str> {
+    let pair = text
+        .split_once('=')
+        .and_then(|(name, number)| Some((name.to_owned(), number.parse().ok()?)));
+    pair.ok_or("expected SERVICE=NUMBER")
 }
 
 fn pull_policy() -> impl TypedValueParser<Value = PullPolicy> {
@@ -78,6 +98,9 @@ impl PlanOptions {
         let mut files = options.read(named, session).await?;
         if !named.is_empty() {
             files.project.retain_services(named, !self.no_deps);
+        }
+        if !self.only.is_empty() {
+            files.project.retain_services(&self.only, false);
         }
         Ok(files)
     }
@@ -161,7 +184,14 @@ impl<'p> Plan<'p> {
         let current = retry(|| client.project(&project.name)).await?;
         let running = current.iter().flat_map(|project| &project.services);
         check_volumes(&project.name, &project.services, session).await?;
-        let secrets = changed_secrets(&project.name, &project.services, session).await?;
+        let mut secrets = changed_secrets(&project.name, &project.services, session).await?;
+        if options.no_recreate && !secrets.is_empty() {
+            for service in running.clone() {
+                for secret in &fetch_spec(&service.bundle, session).await?.secrets {
+                    secrets.retain(|name, _| *name != secret.id.name.as_str());
+                }
+            }
+        }
 
         let deployed_bundle = |service: &Service| {
             let old = running.clone().find(|deployed| deployed.name == service.name)?;
@@ -171,7 +201,8 @@ impl<'p> Plan<'p> {
         let fetcher = ArtifactFetcher {
             project: &project.name,
             sources: &sources,
-            builder: options.builder,
+            builder: options.builder.choice,
+            no_build: options.no_build,
             pull: options.pull,
         };
         fetcher.resolve_images(project, session).await?;
@@ -210,7 +241,9 @@ impl<'p> Plan<'p> {
             let digest = bundle.file_name.digest;
             let id =
                 BundleId { bundle: digest, configuration: Some(configuration.file_name.digest) };
-            let id = id.to_string();
+            let id = old
+                .filter(|_| options.no_recreate)
+                .map_or_else(|| id.to_string(), |old| old.bundle_id.clone());
             let deployed = running.clone().find(|deployed| deployed.name == service.name);
             let replicas = old
                 .zip(deployed)
@@ -276,7 +309,9 @@ impl<'p> Plan<'p> {
                     deployed.and_then(|service| service.replica_of.as_deref()).unwrap_or(name),
                 )
         };
-        for name in pruned.extract_if(.., |name| !options.prune && !is_generated(name)) {
+        let prunes = options.prune || is_enabled(&project.variables, "COMPOSE_REMOVE_ORPHANS");
+        let orphans = pruned.extract_if(.., |name| !prunes && !is_generated(name));
+        for name in orphans.filter(|_| !is_enabled(&project.variables, "COMPOSE_IGNORE_ORPHANS")) {
             session.output.warning(if project.declared.contains(&name) {
                 format!("{name} is now a sidecar; --prune removes its old instances")
             } else {
@@ -305,11 +340,28 @@ pub(crate) async fn pack_service(
     let builder = crate::session::env_var("CONDUCT_BUILDER");
     let builder = builder.and_then(|name| clap::ValueEnum::from_str(&name, false).ok());
     let sources = &Sources::new(sources, session)?;
-    let artifact = ArtifactFetcher { project, sources, builder, pull: None }
+    let artifact = ArtifactFetcher { project, sources, builder, pull: None, no_build: false }
         .fetch(service, None, session)
         .await?;
     let (_, configuration) = pack_configuration(project, service, &artifact, session.output)?;
     Ok((artifact.archive, configuration))
+}
+
+/// Transfers the current layers of a service's image from its registry to the cluster.
+pub(crate) async fn pull_image(
+    service: &Service,
+    name: &str,
+    sources: &Sources,
+    session: &mut Session<'_>,
+) -> Result<(), Error> {
+    let platform = platform_of(service).map_err(usage_error)?;
+    let fetched = sources.fetch(name, Kind::Image, platform.as_ref(), session).await?;
+    let artifact =
+        Artifact::new(fetched, Some(&parse_name(name)?.tag), platform.as_ref(), session.output)?;
+    for layers in &artifact.archive.layers {
+        layers.ensure_on_node(&service.name, session).await?;
+    }
+    Ok(())
 }
 
 /// Packs a deployed service with another image or bundle, or with the variables in `options`.
@@ -449,6 +501,7 @@ struct ArtifactFetcher<'a> {
     sources: &'a Sources,
     builder: Option<Builder>,
     pull: Option<PullPolicy>,
+    no_build: bool,
 }
 
 impl ArtifactFetcher<'_> {
@@ -494,14 +547,81 @@ impl ArtifactFetcher<'_> {
             Origin::LocalBundle(path) => {
                 (FetchedSource::file(path, &path.display().to_string()), None)
             }
+            Origin::Build(_) if self.no_build => {
+                return self.find_built(service, platform, old, session).await;
+            }
             Origin::Build(build) => {
-                session.output.note(format_args!("{}: building", service.name));
-                let name = service_bundle_name(self.project, &service.name);
-                let builder = ImageBuilder::new(&service.name, self.sources, self.builder)?;
-                (builder.build(&name, build, platform, session).await?, Some("latest".to_owned()))
+                (self.build(service, build, session).await?, Some("latest".to_owned()))
             }
         };
         Ok(Artifact::new(fetched, image_tag.as_deref(), platform, session.output)?)
+    }
+
+    async fn build(
+        &self,
+        service: &Service,
+        build: &Build,
+        session: &mut Session<'_>,
+    ) -> Result<FetchedSource, Error> {
+        session.output.note(format_args!("{}: building", service.name));
+        let builder = ImageBuilder::new(&service.name, self.sources, self.builder)?;
+        let mut tags = Vec::new();
+        for platform in builder.platforms(service, session).await? {
+            let tag = local_tag(self.project, service, &platform);
+            builder.build(build, &tag, &platform)?;
+            if tags.is_empty() || platform == Platform::host() {
+                builder.name_image(&tag, service)?;
+            }
+            tags.push(tag);
+        }
+        builder.export_images(&service.name, &tags, session).await
+    }
+
+    /// Finds the image of a service with a `build` section without building it.
+    async fn find_built(
+        &self,
+        service: &Service,
+        platform: Option<&Platform>,
+        old: Option<&Bundle>,
+        session: &mut Session<'_>,
+    ) -> Result<Artifact, Error> {
+        let label = &service.name;
+        let image = image_name(service).map(str::to_owned);
+        if (image.is_none() || self.pull != Some(PullPolicy::Always))
+            && let Ok(builder) = ImageBuilder::new(label, self.sources, self.builder)
+        {
+            let platforms = builder.platforms(service, session).await?;
+            let tags: Vec<String> = platforms
+                .iter()
+                .map(|platform| local_tag(self.project, service, platform))
+                .collect();
+            // The last build may have been for another `image` than the current one.
+            if tags.iter().all(|tag| builder.has_image(tag))
+                && image
+                    .as_ref()
+                    .is_none_or(|image| tags.iter().any(|tag| builder.is_same_image(tag, image)))
+            {
+                session
+                    .output
+                    .note(format_args!("{label}: using the last image built on this machine"));
+                let fetched = builder.export_images(label, &tags, session).await?;
+                return Ok(Artifact::new(fetched, Some("latest"), platform, session.output)?);
+            }
+        }
+        if let Some(name) = &image {
+            return self.fetch_image(service, name, platform, old, session).await;
+        }
+
+        let old = old.ok_or_else(|| {
+            Failure::new(
+                Exit::NotFound,
+                format!("the image of {label} has not been built for the nodes"),
+            )
+            .hint("Remove --no-build.")
+        })?;
+        session.output.note(format_args!("{label}: keeping its current image"));
+        let archive = open(download(old, paths::BUNDLE_ARCHIVE, session).await?, None)?;
+        Ok(Artifact::from_archive(archive, Some("latest"))?)
     }
 
     /// Fetches an image from its registry, the deployed release or the local builder, according to

@@ -469,6 +469,11 @@ fn to_long_syntax(service: &Value, dir: &Path, problems: &mut Problems) -> Compo
                         build.set(&[key], pairs_to_mapping(value, separators)?);
                     }
                 }
+                if let Some(contexts) = build.get_mut("additional_contexts") {
+                    for (name, _) in entries(Some(&contexts.clone())) {
+                        *contexts = rebase(std::mem::replace(contexts, Value::null()), name, dir)?;
+                    }
+                }
                 rebase(build, "context", dir)?
             }
             _ => value.clone(),
@@ -511,9 +516,16 @@ fn wrap(value: &Value, key: &str) -> Value {
     }
 }
 
+/// Returns whether a build context is a URL or a service instead of a local path.
+pub(crate) fn is_remote(context: &str) -> bool {
+    context.contains("://")
+        || ["git@", "github.com/", "service:"].iter().any(|prefix| context.starts_with(prefix))
+}
+
 fn rebase(mut value: Value, key: &str, dir: &Path) -> ComposeResult<Value> {
     if let Some(path) = value.get_mut(key).filter(|_| dir != Path::new(""))
         && !path.as_str()?.starts_with('~')
+        && !is_remote(path.as_str()?)
     {
         *path = spanned(path, Path::new(".").join(dir).join(path.as_str()?).display().to_string());
     }

@@ -23,7 +23,7 @@ mod spec;
 mod syntax;
 mod yaml;
 
-pub use build::{Build, Dockerfile};
+pub use build::{Build, BuildContext, Dockerfile};
 pub use document::{Problems, Reader};
 pub use mounts::volume_replacement_hint;
 pub use project::{Project, default_project_name, is_project_name};

@@ -103,7 +103,10 @@ fn normalize_service(
 
     update_at(definition, "build", |build| {
         let mut build = build.clone();
-        build.set(&["context"], absolute(text(&build, "context")?.unwrap_or(".")));
+        let context = text(&build, "context")?.unwrap_or(".").to_owned();
+        if !crate::document::is_remote(&context) {
+            build.set(&["context"], absolute(&context));
+        }
         if field(&build, "dockerfile_inline").is_none() {
             set_default(&mut build, "dockerfile", "Dockerfile");
         }
