@@ -7,4 +7,10 @@ services:
   whoami:
     image: traefik/whoami
     labels:
-      - "traefik.http.routers.whoami.rule=Host(`whoami.example.com`)"
+      - "traefik.http.routers.whoami.rule=Host(`whoami.example.com`)" # warning: add: x-conduct: {domains: [whoami.example.com]}
+  blog:
+    image: ghost
+    labels:
+      traefik.http.routers.blog.rule: Host(`a.test`) || Host(`b.test`) # warning: [{host: a.test, port: 2368}, {host: b.test, port: 2368}]
+      traefik.http.routers.admin.rule: Host(`c.test`) && PathPrefix(`/admin`)
+      traefik.http.services.blog.loadbalancer.server.port: "2368"

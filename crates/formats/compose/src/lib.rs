@@ -21,6 +21,7 @@ mod service;
 mod sidecars;
 mod spec;
 mod syntax;
+mod traefik;
 mod yaml;
 
 pub use build::{Build, BuildContext, Dockerfile};

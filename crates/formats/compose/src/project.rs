@@ -297,6 +297,7 @@ fn read_services(
             .map(str::to_owned)
             .chain(pre_start::step_names(name, definition))
             .collect();
+        crate::traefik::suggest_domains(definition, &mut reader.problems);
         if let Some(mut service) = Service::read(name, definition, document, reader) {
             let added = policies::add_to(&mut service, &mut reader.problems);
             reader.problems.ok_or_report(added);
