@@ -8,6 +8,7 @@ mod errors;
 mod instance;
 mod job;
 mod layers;
+mod listing;
 mod progress;
 mod projects;
 mod releases;

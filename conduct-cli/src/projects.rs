@@ -519,6 +519,18 @@ pub(crate) fn release_of(service: &ProjectService, all: &[Bundle]) -> Bundle {
     found.unwrap_or_else(|| Bundle { bundle_id: service.bundle.clone(), ..Bundle::default() })
 }
 
+/// Returns the exit status of a release whose instances have all exited, even if they will restart.
+pub(crate) fn exit_status(release: &Bundle) -> Option<u8> {
+    let has_completed = release.completed >= release.scale();
+    match &release.last_failure {
+        _ if release.scale() == 0 || !release.bundle_executions.is_empty() => None,
+        Some(failure) if release.has_error || !has_completed => {
+            Some(failure.exit_status.and_then(|status| status.try_into().ok()).unwrap_or(1))
+        }
+        _ => has_completed.then_some(0),
+    }
+}
+
 /// Returns the addresses at which external clients can reach a release. Some ports are published
 /// only on the nodes that run an instance. If `node` is set, those ports are listed for that node
 /// only.

@@ -1,14 +1,19 @@
 //! `conduct ps`: lists service instances across all nodes.
 
 use conduct_api::{Bundle, Project, ProjectService};
-use conduct_model::display_name;
+use conduct_model::{SortedSet, display_name};
 use serde_json::{Value, json};
 
 use crate::bundles::host_sort_key;
 use crate::errors::Error;
-use crate::projects::{Ingress, Selection, addresses, release_of, releases_of};
+use crate::listing::{FormatOption, JsonLayout};
+use crate::projects::{Ingress, Selection, addresses, exit_status, release_of, releases_of};
 use crate::session::Session;
 use crate::{Exit, Failure, Table, sanitize, times};
+
+/// Docker's container states.
+const STATES: [&str; 7] =
+    ["running", "restarting", "exited", "created", "paused", "removing", "dead"];
 
 /// List service instances across all nodes
 ///
@@ -19,9 +24,25 @@ pub(crate) struct Args {
     /// Only show these services, or the services of the named project
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
-    /// Accepted for Docker Compose compatibility; stopped services are always listed.
-    #[arg(short = 'a', long = "all", hide = true)]
-    _all: bool,
+    /// Include stopped services with --services and --format; the table always has them
+    #[arg(short, long)]
+    all: bool,
+    /// Only print service names
+    #[arg(long = "services", conflicts_with = "format")]
+    only_names: bool,
+    /// Only show instances in this state
+    #[arg(long, value_name = "STATE", value_parser = STATES)]
+    status: Vec<String>,
+    /// Same as --status
+    #[arg(long, value_name = "status=STATE", value_parser = parse_filter)]
+    filter: Vec<String>,
+    #[command(flatten)]
+    format: FormatOption,
+}
+
+fn parse_filter(text: &str) -> Result<String, String> {
+    let state = text.strip_prefix("status=").filter(|state| STATES.contains(state));
+    state.map(str::to_owned).ok_or_else(|| format!("expected status={}", STATES.join("|")))
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
@@ -43,9 +64,23 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     let first_column = usize::from(!is_cluster_wide);
     let mut table = Table::new(&headings[first_column..]);
     let mut documents = Vec::new();
+    let mut containers = Vec::new();
+    let states = [&args.status[..], &args.filter].concat();
     for (project, services) in &selected {
         for service in services {
             for row in instance_rows(project, service, &bundles, &ingress) {
+                let fields = docker_fields(&row, &bundles, session);
+                if !states.is_empty() && states.iter().all(|state| fields["State"] != *state) {
+                    continue;
+                }
+                if args.all
+                    || !states.is_empty()
+                    || row["id"].is_string()
+                    || fields["State"] == "restarting"
+                {
+                    containers.push(fields);
+                }
+
                 let text = |key: &str| row[key].as_str().unwrap_or_default().to_owned();
                 let addresses =
                     row["addresses"].as_array().into_iter().flatten().filter_map(Value::as_str);
@@ -70,12 +105,23 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         .iter()
         .filter(|row| row["sidecarOf"].is_null())
         .filter_map(|row| row["id"].as_str());
-    let text = if session.output.quiet {
+    let text = if session.options.output.quiet {
         ids.map(|id| session.instance_id(id) + "\n").collect()
     } else {
         table.text()
     };
-    session.show(&text, &json!(documents))?;
+    if args.only_names {
+        let names: SortedSet<&str> =
+            containers.iter().filter_map(|fields| fields["Service"].as_str()).collect();
+        session.show(
+            &names.iter().map(|name| sanitize(name) + "\n").collect::<String>(),
+            &json!(names),
+        )?;
+    } else if args.format.is_set() {
+        args.format.print(&containers, JsonLayout::Lines, session)?;
+    } else {
+        session.show(&text, &json!(documents))?;
+    }
 
     super::cluster::warn_if_quarantined(session).await?;
     for (project, services) in &selected {
@@ -103,6 +149,49 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         }
     }
     Ok(Exit::Done)
+}
+
+/// Converts a row to the fields of `docker compose ps`.
+fn docker_fields(row: &Value, bundles: &[Bundle], session: &Session<'_>) -> Value {
+    let text = |key: &str| row[key].as_str().unwrap_or_default();
+    let release = bundles.iter().find(|bundle| bundle.bundle_id == text("release"));
+    let exit_code = release.and_then(exit_status);
+    let (state, health) = match (text("state"), row["id"].is_string()) {
+        ("running", true) => ("running", "healthy"),
+        ("unhealthy", true) => ("running", "unhealthy"),
+        ("paused", true) => ("paused", ""),
+        (_, true) => ("running", "starting"),
+        _ if release.is_some_and(|release| release.completed >= release.scale()) => ("exited", ""),
+        _ if exit_code.is_some() => ("restarting", ""),
+        _ => ("created", ""),
+    };
+    let status = match times::uptime(text("startedAt")) {
+        Some(uptime) => format!("Up {uptime} ({})", if health.is_empty() { state } else { health }),
+        None if state == "exited" => format!("Exited ({})", exit_code.unwrap_or(0)),
+        None => text("state").to_owned(),
+    };
+
+    let mut instances = release.into_iter().flat_map(|release| &release.bundle_executions);
+    let number = instances
+        .find(|instance| instance.instance == text("id"))
+        .and_then(|instance| instance.replica);
+    let name = format!("{}-{}-{}", text("project"), text("service"), number.unwrap_or(1));
+    let ports: Vec<&str> =
+        row["addresses"].as_array().into_iter().flatten().filter_map(Value::as_str).collect();
+    json!({
+        "ID": session.instance_id(text("id")),
+        "Name": name,
+        "Names": name,
+        "Project": text("project"),
+        "Service": text("service"),
+        "Image": text("image"),
+        "State": state,
+        "Status": status,
+        "Health": health,
+        "ExitCode": exit_code.unwrap_or(0),
+        "Ports": ports.join(", "),
+        "Node": text("host"),
+    })
 }
 
 /// Returns what is wrong with a service, including crashes that are not a crash loop yet.

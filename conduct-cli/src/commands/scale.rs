@@ -16,6 +16,10 @@ pub(crate) struct Args {
     /// Service and desired number of instances. For a single service, SERVICE NUMBER also works
     #[arg(value_name = "SERVICE=NUMBER", required = true)]
     words: Vec<String>,
+    /// Accepted for Docker Compose compatibility. Dependencies are never started.
+    #[arg(long = "no-deps", hide = true)]
+    _no_deps: bool,
+
     #[command(flatten)]
     wait: WaitOptions,
 }

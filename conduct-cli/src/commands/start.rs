@@ -16,6 +16,10 @@ pub(crate) struct Args {
     /// Services to start [default: all services in the project]
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
+    /// Accepted for Docker Compose compatibility. Waiting is the default.
+    #[arg(long = "wait", hide = true, conflicts_with = "no_wait")]
+    _wait: bool,
+
     #[command(flatten)]
     options: StartOptions,
 }

@@ -1,183 +1,62 @@
-//! `conduct top`: shows the resource usage of nodes and instances.
+//! `conduct top`: lists the processes of running instances.
 
-use std::cmp::Reverse;
-use std::time::Duration;
+use conduct_api::SessionAction;
+use serde_json::json;
 
-use conduct_api::{Bundle, NodeUsage, Usage};
-use serde::Serialize;
-use serde_json::{Value, json};
-
-use crate::bundles::host_sort_key;
 use crate::errors::Error;
-use crate::session::{Format, Session};
-use crate::{Exit, Table, binary_size, decimal_size};
+use crate::instance::relay_session;
+use crate::projects::releases_of;
+use crate::session::Session;
+use crate::{Exit, Failure, Table};
 
-/// Interval between the two usage samples from which CPU and network rates are computed.
-const SAMPLE_INTERVAL: Duration = Duration::from_secs(1);
-
-/// Show CPU, memory and network usage of nodes and instances
+/// List the processes of running instances
 ///
-/// 100% corresponds to one CPU. RESTARTS is the total for all instances of a service.
+/// User and process IDs are those on the node. For CPU and memory usage, use conduct stats.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example: conduct top --watch")]
+#[command(after_help = "Example: conduct top web")]
 pub(crate) struct Args {
-    /// Only show instances of services with this name or name prefix [default: the current project,
-    /// or all]
+    /// Services to list [default: all services in the project]
     #[arg(value_name = "SERVICE")]
-    name: Option<String>,
-    /// Refresh every second
-    #[arg(short, long)]
-    watch: bool,
+    services: Vec<String>,
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
-    tokio::select! {
-        result = show(args, session) => result,
-        _ = tokio::signal::ctrl_c() => Ok(Exit::Done),
-    }
-}
-
-async fn show(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
+    let (project, services) = session.select_services(&args.services).await?;
+    let bundles = session.bundles().await?;
     let client = session.client()?;
-    let name = &match &args.name {
-        Some(name) => session.qualify(name).await?,
-        None => String::new(),
-    };
-    if args.name.is_none() {
-        session.named_project = session.current_project().await?.map(|project| project.name);
-    }
-
-    let mut before = client.usage().await?;
-    loop {
-        tokio::time::sleep(SAMPLE_INTERVAL).await;
-        let (mut now, mut bundles) = tokio::try_join!(client.usage(), client.bundles())?;
-        now.sort_by_key(|node| host_sort_key(&node.host));
-        if let Some(project) = &session.named_project {
-            bundles.retain(|bundle| {
-                bundle.attributes.system == *project && (name.is_empty() || bundle.name() == name)
-            });
-        } else if bundles.iter().any(|bundle| bundle.name().starts_with(name)) {
-            bundles.retain(|bundle| bundle.name().starts_with(name));
-        } else {
-            bundles = crate::bundles::find(&bundles, name).into_iter().cloned().collect();
-        }
-
-        let (nodes_text, nodes) = render_nodes(&before, &now);
-        let (instances_text, instances) = render_instances(&before, &now, &bundles, session);
-        let text = format!("{nodes_text}\n{instances_text}");
-        let document = json!({"nodes": nodes, "instances": instances});
-        match session.format() {
-            _ if !args.watch => return Ok(session.show(&text, &document).map(|()| Exit::Done)?),
-            Format::Table => session.output.redraw(&text)?,
-            _ => session.show_next(&text, &document)?,
-        }
-        before = now;
-    }
-}
-
-fn render_nodes(before: &[NodeUsage], now: &[NodeUsage]) -> (String, Vec<Value>) {
-    let mut table =
-        Table::new(&["NODE", ">CPUS", ">CPU", ">MEMORY", ">TOTAL", ">NETWORK", ">INSTANCES"]);
+    let mut table = Table::new(&["SERVICE", "INSTANCE", ">UID", ">PID", ">PPID", "CMD"]);
     let mut documents = Vec::new();
-    for node in now {
-        let load = Load::between(before, now, |sample| {
-            sample.machine.filter(|_| sample.host == node.host)
-        });
-        let (cpus, instances) = match node.machine {
-            Some(_) => (node.cpus.to_string(), node.instances.len().to_string()),
-            None => ("-".to_owned(), "no response".to_owned()),
-        };
-        table.row([node.host.clone(), cpus].into_iter().chain(load.cells()).chain([instances]));
-        documents.push(json!({"host": node.host, "cpus": node.cpus, "usage": load}));
-    }
-    (table.text(), documents)
-}
-
-fn render_instances(
-    before: &[NodeUsage],
-    now: &[NodeUsage],
-    bundles: &[Bundle],
-    session: &Session<'_>,
-) -> (String, Vec<Value>) {
-    let mut rows = Vec::new();
-    for bundle in bundles {
-        for instance in &bundle.bundle_executions {
-            let load = Load::between(before, now, |node| {
-                node.instances
-                    .iter()
-                    .find(|sample| sample.instance == instance.instance)
-                    .map(|sample| sample.usage)
-            });
-            rows.push((bundle, instance, load));
+    for release in
+        services.iter().flat_map(|service| releases_of(&project.name, &service.name, &bundles))
+    {
+        let service = release.service().unwrap_or_default();
+        for id in release.bundle_executions.iter().map(|instance| &instance.instance) {
+            let (mut sender, receiver) = client
+                .open_session(&release.bundle_id, id, None, &SessionAction::Processes)
+                .await?;
+            let mut output = Vec::new();
+            let status =
+                relay_session(sender.send_all(tokio::io::empty()), receiver, &mut output).await?;
+            let processes: Vec<(u64, u64, u64, String)> =
+                serde_json::from_slice(&output).ok().filter(|_| status == 0).ok_or_else(|| {
+                    Failure::new(
+                        Exit::Failed,
+                        format!("could not list the processes of {}", session.instance_id(id)),
+                    )
+                })?;
+            for (uid, pid, ppid, command) in processes {
+                documents.push(json!({"service": service, "instance": id, "uid": uid, "pid": pid, "ppid": ppid, "command": command}));
+                table.row([
+                    service.to_owned(),
+                    session.instance_id(id),
+                    uid.to_string(),
+                    pid.to_string(),
+                    ppid.to_string(),
+                    command,
+                ]);
+            }
         }
     }
-    rows.sort_by_key(|(bundle, _, load)| (Reverse(load.cpu_percent), bundle.name()));
-
-    let mut table = Table::new(&[
-        "NAME",
-        "INSTANCE",
-        "NODE",
-        ">CPU",
-        ">MEMORY",
-        ">LIMIT",
-        ">NETWORK",
-        ">RESTARTS",
-    ]);
-    let mut documents = Vec::new();
-    for (bundle, instance, load) in rows {
-        let restarts = bundle.bundle_scale.as_ref().map_or(0, |desired| desired.nr_of_reschedules);
-        let id = &instance.instance;
-        let name = bundle.display_name();
-        let host = &instance.host;
-        let names = [session.label(&name), id.chars().take(7).collect(), host.clone()];
-        table.row(names.into_iter().chain(load.cells()).chain([restarts.to_string()]));
-        documents.push(
-            json!({"id": id, "name": name, "host": host, "restarts": restarts, "usage": load}),
-        );
-    }
-    (table.text(), documents)
-}
-
-/// Resource usage of a node or instance. A field is `None` if the node cannot measure it.
-#[derive(Serialize)]
-#[serde(rename_all = "camelCase")]
-struct Load {
-    cpu_percent: Option<u64>,
-    memory_bytes: Option<u64>,
-    memory_limit_bytes: Option<u64>,
-    network_bytes_per_second: Option<u64>,
-}
-
-impl Load {
-    fn between(
-        before: &[NodeUsage],
-        now: &[NodeUsage],
-        select: impl Fn(&NodeUsage) -> Option<Usage>,
-    ) -> Load {
-        let [before, now] = [before, now]
-            .map(|nodes| nodes.iter().find_map(|node| Some((node.uptime_ms, select(node)?))));
-        let per_second = |counter: fn(Usage) -> Option<u64>| {
-            let ((start_ms, before), (end_ms, now)) = before.zip(now)?;
-            let delta = counter(now)?.saturating_sub(counter(before)?);
-            delta.saturating_mul(1000).checked_div(end_ms.checked_sub(start_ms)?)
-        };
-
-        Load {
-            cpu_percent: per_second(|usage| Some(usage.cpu_ms)).map(|millis| millis / 10),
-            memory_bytes: now.map(|(_, usage)| usage.memory_bytes),
-            memory_limit_bytes: now.and_then(|(_, usage)| usage.memory_limit_bytes),
-            network_bytes_per_second: per_second(|usage| usage.network_bytes),
-        }
-    }
-
-    fn cells(&self) -> [String; 4] {
-        let rate = |bytes| format!("{}/s", decimal_size(bytes));
-        let cells = [
-            self.cpu_percent.map(|percent| format!("{percent}%")),
-            self.memory_bytes.map(binary_size),
-            self.memory_limit_bytes.map(binary_size),
-            self.network_bytes_per_second.map(rate),
-        ];
-        cells.map(|cell| cell.unwrap_or_else(|| "-".to_owned()))
-    }
+    session.show(&table.text(), &json!(documents))?;
+    Ok(Exit::Done)
 }

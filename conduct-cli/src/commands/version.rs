@@ -18,6 +18,12 @@ pub(crate) struct Args {
     /// List the versions of all nodes instead of the client's; requires the view role
     #[arg(long)]
     all: bool,
+    /// Only print the version number
+    #[arg(long, conflicts_with = "all")]
+    short: bool,
+    /// Output format
+    #[arg(short, long, value_parser = ["pretty", "json"], conflicts_with = "all")]
+    format: Option<String>,
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
@@ -26,7 +32,11 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     }
     let version = env!("CARGO_PKG_VERSION");
     let versions = API_VERSIONS.join(", ");
-    let text = format!("{version}\nSupported API version(s): {versions}\n");
+    let text = match args.format.as_deref() {
+        _ if args.short => format!("{version}\n"),
+        Some("json") => format!("{}\n", json!({"version": version})),
+        _ => format!("{version}\nSupported API version(s): {versions}\n"),
+    };
     session.show(&text, &json!({"version": version, "apiVersions": API_VERSIONS}))?;
     Ok(Exit::Done)
 }

@@ -6,6 +6,7 @@ mod changes;
 mod files;
 mod plan;
 mod volumes;
+mod watch;
 
 pub(crate) use build::{BuilderOption, ImageBuilder, image_name, local_tag};
 pub(crate) use changes::{list_changes, warn_about_orphaned_volumes};
@@ -18,3 +19,4 @@ pub(crate) use plan::{
     pull_image,
 };
 pub(crate) use volumes::{create_volumes, prepare_volumes, report_bind_mounts};
+pub(crate) use watch::Watcher;

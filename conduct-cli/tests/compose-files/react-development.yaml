@@ -11,5 +11,5 @@ services:
       - ./app:/usr/src/app:cached # warning: changes are lost when the instance stops
       - /usr/src/app/node_modules
     ports: ["5173:5173", "9229-9230:9229-9230"]
-    develop: # warning: develop is ignored
+    develop:
       watch: [{action: rebuild, path: package.json}]

@@ -1,19 +1,55 @@
 //! `conduct project list`: lists projects with their latest release.
 
-use conduct_api::ServiceState;
+use conduct_api::{Project, ServiceState};
 use serde_json::json;
 
 use crate::errors::Error;
+use crate::listing::{FormatOption, JsonLayout};
 use crate::session::Session;
-use crate::{Exit, Table, times};
+use crate::{Exit, Table, sanitize, times};
 
 /// List projects with their latest release
 #[derive(Debug, clap::Args)]
-pub(crate) struct Args {}
+pub(crate) struct Args {
+    /// Include stopped projects with --quiet and --format; the table always has them
+    #[arg(short, long)]
+    all: bool,
+    /// Only show projects whose name contains this text
+    #[arg(long, value_name = "name=TEXT", value_parser = parse_filter)]
+    filter: Option<String>,
+    #[command(flatten)]
+    format: FormatOption,
+}
 
-pub(crate) async fn run(_: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
+fn parse_filter(text: &str) -> Result<String, &'static str> {
+    let name = text
+        .strip_prefix("name=")
+        .filter(|name| name.chars().all(|c| c.is_alphanumeric() || "-_".contains(c)));
+    name.map(str::to_owned).ok_or("expected name=TEXT, with a part of a project name")
+}
+
+pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
     let client = session.client()?;
-    let projects = session.request(client.projects()).await?;
+    let mut projects = session.request(client.projects()).await?;
+    projects.retain(|project| args.filter.as_ref().is_none_or(|text| project.name.contains(text)));
+
+    let ready =
+        |project: &Project| project.services.iter().map(|service| service.ready).sum::<u32>();
+    let listed = projects
+        .iter()
+        .filter(|project| ready(project) > 0 || args.all && !project.services.is_empty());
+    if args.format.is_set() {
+        let rows = listed.map(|project| {
+            let status = match ready(project) {
+                0 => format!("exited({})", project.services.len()),
+                count => format!("running({count})"),
+            };
+            json!({"Name": project.name, "Status": status})
+        });
+        args.format.print(&Vec::from_iter(rows), JsonLayout::Array, session)?;
+        return Ok(Exit::Done);
+    }
+    let names: String = listed.map(|project| sanitize(&project.name) + "\n").collect();
 
     let mut table = Table::new(&["PROJECT", "SERVICES", "RELEASE", "TIME", "BY", "RESULT"]);
     for project in &projects {
@@ -41,6 +77,7 @@ pub(crate) async fn run(_: &Args, session: &mut Session<'_>) -> Result<Exit, Err
     let documents = projects
         .iter()
         .map(|project| json!({"id": project.name, "services": project.services, "releases": project.releases}));
-    session.show(&table.text(), &documents.collect())?;
+    let text = if session.options.output.quiet { names } else { table.text() };
+    session.show(&text, &documents.collect())?;
     Ok(Exit::Done)
 }

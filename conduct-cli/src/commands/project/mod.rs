@@ -1,7 +1,7 @@
 //! `conduct project`: commands that list, inspect and export projects.
 
 mod export;
-mod list;
+pub(super) mod list;
 mod show;
 
 use super::tree::{Needs as _, subcommands};

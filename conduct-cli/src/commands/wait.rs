@@ -1,0 +1,84 @@
+//! `conduct wait`: waits for services to exit.
+
+use std::time::Duration;
+
+use conduct_client::Client;
+use serde_json::json;
+
+use super::down::remove_services;
+use crate::errors::Error;
+use crate::projects::{exit_status, release_of};
+use crate::releases::StopTimeout;
+use crate::retry::retry;
+use crate::session::Session;
+use crate::{Exit, Failure, sanitize};
+
+/// Wait until services exit, and exit with their status
+#[derive(Debug, clap::Args)]
+#[command(after_help = "Example: conduct wait tests")]
+pub(crate) struct Args {
+    /// Services to wait for
+    #[arg(value_name = "SERVICE", required = true)]
+    services: Vec<String>,
+    /// Remove the project afterwards
+    #[arg(long)]
+    down_project: bool,
+}
+
+pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
+    let (project, services) = session.select_services(&args.services).await?;
+    let client = session.client()?;
+    let mut names: Vec<String> = services.into_iter().map(|service| service.name).collect();
+    let mut worst = 0;
+    while !names.is_empty() {
+        for (name, status) in next_exits(&client, &project.name, &names, |_, _| true).await? {
+            let line = format!("{} exited with status {status}", sanitize(&name));
+            session.show_next(&line, &json!({"service": name, "exitStatus": status}))?;
+            worst = worst.max(status);
+            names.retain(|other| *other != name);
+        }
+    }
+
+    if args.down_project {
+        let all = Vec::from_iter(project.services.iter().map(|service| service.name.clone()));
+        remove_services(&project, &all, StopTimeout::default(), session).await?;
+    }
+    Ok(Exit::Remote(worst))
+}
+
+/// Waits until one of the named services has exited in a way that `is_awaited` accepts, or all of
+/// them have exited. Returns the name and exit status of each one that has.
+pub(super) async fn next_exits(
+    client: &Client,
+    project: &str,
+    names: &[String],
+    is_awaited: impl Fn(&str, u8) -> bool,
+) -> Result<Vec<(String, u8)>, Error> {
+    const POLL_INTERVAL: Duration = Duration::from_millis(250);
+    loop {
+        let current = retry(|| client.project(project)).await?.unwrap_or_default();
+        let bundles = retry(|| client.bundles()).await?;
+        let find = |name: &String| current.services.iter().find(|service| service.name == *name);
+        let exits: Vec<(String, u8)> = names
+            .iter()
+            .filter_map(|name| {
+                Some((name.clone(), exit_status(&release_of(find(name)?, &bundles))?))
+            })
+            .collect();
+        if exits.len() == names.len()
+            || exits.iter().any(|(name, status)| is_awaited(name, *status))
+        {
+            return Ok(exits);
+        }
+
+        let is_settled = current.releases.last().is_none_or(|release| release.ended_at.is_some());
+        if is_settled
+            && let Some(name) =
+                names.iter().find(|name| find(name).is_none_or(|service| service.scale == 0))
+        {
+            let message = format!("{} is stopped, so it has no exit status", sanitize(name));
+            return Err(Failure::new(Exit::Failed, message).into());
+        }
+        tokio::time::sleep(POLL_INTERVAL).await;
+    }
+}
