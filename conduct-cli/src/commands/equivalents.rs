@@ -110,7 +110,6 @@ const EQUIVALENTS: &[(&[&str], &str)] = &[
 
 /// Maps unsupported Docker Compose options to the hints shown in the error message.
 const OPTIONS: &[(&[&str], &str)] = &[
-    (&["up --force-recreate"], "Replace the instances of unchanged services: conduct restart"),
     (&["up --scale"], "Change the number of instances afterwards: conduct scale SERVICE=NUMBER"),
     (&["ps --format", "ps --status", "ps --filter"], "For scripts: conduct ps --output json"),
     (&["ps --services"], "Show the services of a project: conduct project show"),

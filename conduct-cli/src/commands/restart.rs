@@ -1,4 +1,4 @@
-//! `conduct restart`: replaces a service's instances one at a time.
+//! `conduct restart`: restarts a service's instances one at a time.
 
 use crate::errors::Error;
 use crate::projects::Target;
@@ -7,10 +7,10 @@ use crate::session::Session;
 use crate::{Exit, releases};
 use conduct_api::ProjectChange;
 
-/// Restart services by replacing their instances one at a time
+/// Restart services, one container at a time
 ///
-/// Each new instance becomes ready before the old one stops, unless they would share volumes or
-/// ports. Stopped services are started.
+/// Each container stops, and starts again with its hostname and files. Stopped services are started.
+/// To start new containers before the old ones stop, use conduct up --force-recreate.
 #[derive(Debug, clap::Args)]
 #[command(
     after_help = "Example: conduct restart web",
@@ -23,6 +23,9 @@ pub(crate) struct Args {
     /// Services to restart [default: all services in the project]
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
+    /// Do not restart the services that depend on these with `restart: true`
+    #[arg(long)]
+    no_deps: bool,
     #[command(flatten)]
     timeout: releases::StopTimeout,
     #[command(flatten)]
@@ -35,7 +38,19 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             args.timeout.reject_for_bundle()?;
             args.rollout.roll_out(Some(&bundle.bundle_id), &bundle.bundle_id, session).await
         }
-        Target::Services { project, services } => {
+        Target::Services { project, mut services } => {
+            if !args.no_deps {
+                // The list is in dependency order, so indirect dependents are found too.
+                for other in session.project(Some(&project)).await?.services {
+                    if other.scale > 0
+                        && !other.is_job
+                        && other.restarts_with.iter().any(|name| services.contains(name))
+                    {
+                        services.push(other.name);
+                    }
+                }
+            }
+
             let wait = args.rollout.for_release()?;
             let change =
                 ProjectChange::Restart { services, stop_timeout_seconds: args.timeout.seconds };

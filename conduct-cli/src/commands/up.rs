@@ -212,7 +212,7 @@ fn is_up_to_date(plan: &Plan<'_>) -> bool {
                     || step.service.policies.autoscale.is_some()
                     || step.service.policies.pre_start_of.is_some())
         };
-        step.action == ServiceAction::Keep && last.services.iter().any(is_same)
+        step.action == ServiceAction::Keep && !step.recreates && last.services.iter().any(is_same)
     };
 
     plan.secrets.is_empty()
@@ -291,6 +291,8 @@ fn service_request(step: &Step<'_>) -> ServiceApply {
         },
         changes: step.differences.clone(),
         stops_first: update.stops_first,
+        recreates: step.recreates,
+        renews_anonymous_volumes: step.renews_volumes,
         parallelism: Some(match update.parallelism {
             0 if service.is_global() => u32::MAX,
             0 => service.replicas.max(1),

@@ -99,7 +99,14 @@ async fn service_change(
         Some(old) => secret_restarts(plan, old, session).await?,
         None => Vec::new(),
     };
-    let restarts = step.action == ServiceAction::Replace || !secrets.is_empty();
+    let is_replaced = |step: &Step<'_>| step.action == ServiceAction::Replace || step.recreates;
+    let follows_dependency = !is_replaced(step)
+        && !service.is_job
+        && plan.steps.iter().any(|other| {
+            is_replaced(other)
+                && old.is_some_and(|old| old.restarts_with.contains(&other.service.name))
+        });
+    let restarts = is_replaced(step) || follows_dependency || !secrets.is_empty();
     let is_rerun = plan.steps.iter().any(|parent| {
         parent.action == ServiceAction::Replace
             && service.policies.pre_start_of.as_ref() == Some(&parent.service.name)
@@ -116,6 +123,11 @@ async fn service_change(
     };
     let details = [step.differences.clone(), secrets].concat();
     let mut change = ComposeChange { details, ..new_change(action, "service", &service.name) };
+
+    if step.renews_volumes && old.is_some_and(|old| old.has_anonymous_volumes) {
+        change.consequences.push("resets its anonymous volumes".to_owned());
+        change.is_disruptive = true;
+    }
 
     let serving = old.filter(|old| old.ready > 0 && old.policies.schedule.is_none());
     let latest = plan.current.as_ref().and_then(|project| project.releases.last());
@@ -136,6 +148,7 @@ async fn service_change(
         }
         Some(old) if restarts => {
             let can_overlap = !service.update.stops_first
+                && !follows_dependency
                 && step.configuration.read_spec()?.can_overlap()
                 && fetch_spec(&old.bundle, session).await?.can_overlap();
             let unavailable = match service.update.parallelism {

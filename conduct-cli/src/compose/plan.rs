@@ -52,6 +52,15 @@ pub(crate) struct PlanOptions {
     /// Keep the deployed version of services that already exist
     #[arg(long)]
     no_recreate: bool,
+    /// Replace containers even if they are unchanged, which resets their writable layer
+    #[arg(long, conflicts_with = "no_recreate")]
+    force_recreate: bool,
+    /// Like --force-recreate, but also reset anonymous volumes
+    #[arg(short = 'V', long, conflicts_with = "no_recreate")]
+    renew_anon_volumes: bool,
+    /// Also replace the containers of the specified services' dependencies
+    #[arg(long, conflicts_with = "no_recreate")]
+    always_recreate_deps: bool,
     /// Override the number of instances in the Compose file
     #[arg(long, value_name = "SERVICE=NUMBER", value_parser = parse_scale)]
     scale: Vec<(String, u32)>,
@@ -128,6 +137,9 @@ pub(crate) struct Step<'p> {
     /// Human-readable differences from the deployed service, one per line.
     pub differences: Vec<String>,
     pub is_loaded: bool,
+    /// Whether the user asked to replace the existing containers.
+    pub recreates: bool,
+    pub renews_volumes: bool,
     pub bundle: Rc<Archive>,
     pub configuration: Archive,
 }
@@ -208,6 +220,8 @@ impl<'p> Plan<'p> {
         fetcher.resolve_images(project, session).await?;
 
         let mut fetched = Vec::<(&Service, Artifact)>::new();
+        let (_, named) = options.files.split_file_arg(&options.words, &session.options);
+        let selected = (!named.is_empty()).then(|| project.select_services(named));
         let mut steps = Vec::new();
         for service in &project.services {
             let first = fetched.len();
@@ -291,7 +305,26 @@ impl<'p> Plan<'p> {
             let is_loaded = bundles
                 .iter()
                 .any(|loaded| loaded.bundle_id == id && !loaded.bundle_installations.is_empty());
-            steps.push(Step { service, id, action, differences, is_loaded, bundle, configuration });
+            let is_selected = selected.as_ref().is_none_or(|all| all.contains(&service.name));
+            let recreates = old.is_some()
+                && if is_selected {
+                    options.force_recreate || options.renew_anon_volumes
+                } else {
+                    options.always_recreate_deps
+                };
+            let renews_volumes =
+                options.renew_anon_volumes && (recreates || action == ServiceAction::Replace);
+            steps.push(Step {
+                service,
+                id,
+                action,
+                differences,
+                is_loaded,
+                recreates,
+                renews_volumes,
+                bundle,
+                configuration,
+            });
         }
 
         let orphans = running

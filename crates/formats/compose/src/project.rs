@@ -78,6 +78,17 @@ impl Project {
 
     /// Retains only the `named` services and, optionally, their transitive dependencies.
     pub fn retain_services(&mut self, named: &[String], with_dependencies: bool) {
+        let mut needed = self.select_services(named);
+        for service in self.services.iter().rev().filter(|_| with_dependencies) {
+            if needed.contains(&service.name) {
+                needed.extend(service.depends_on.iter().cloned());
+            }
+        }
+        self.services.retain(|service| needed.contains(&service.name));
+    }
+
+    /// Returns the services that the names on a command line stand for, with their `pre_start` steps.
+    pub fn select_services(&self, named: &[String]) -> SortedSet<String> {
         let named = self.numbered.resolve(named);
         let is_named = |service: &&Service| {
             service
@@ -86,14 +97,7 @@ impl Project {
                 .chain(&service.policies.pre_start_of)
                 .any(|name| named.contains(name))
         };
-        let mut needed: SortedSet<String> =
-            self.services.iter().filter(is_named).map(|service| service.name.clone()).collect();
-        for service in self.services.iter().rev().filter(|_| with_dependencies) {
-            if needed.contains(&service.name) {
-                needed.extend(service.depends_on.iter().cloned());
-            }
-        }
-        self.services.retain(|service| needed.contains(&service.name));
+        self.services.iter().filter(is_named).map(|service| service.name.clone()).collect()
     }
 
     /// Returns the names of all services that are not sidecars, including those in inactive

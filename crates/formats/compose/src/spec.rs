@@ -281,7 +281,14 @@ fn set_anonymous_volumes(
         info.keeps_anonymous_volumes = !overlaps;
     }
 
-    if !service.is_job && service.policies.schedule.is_none() {
+    if let Some(parent) = &service.policies.pre_start_of {
+        problems.warn(
+            &service.definition,
+            format!(
+                "{parent} does not see what this step writes to {paths}; mount a named volume there"
+            ),
+        );
+    } else if !service.is_job && service.policies.schedule.is_none() {
         let name = &service.name;
         let consequence = if overlaps {
             "every update resets it, because the new version starts first"

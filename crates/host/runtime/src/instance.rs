@@ -584,7 +584,7 @@ impl InstanceTask {
                 && let Err(error) = dir
                     .writable()
                     .iter()
-                    .chain([&dir.name_files(), &dir.layers()])
+                    .chain([&dir.name_files(), &dir.layers(), &dir.writable_layers()])
                     .try_for_each(|path| remove_tree(path))
             {
                 tracing::warn!(instance = %instance.short(), %error, "could not remove the files of an instance");
