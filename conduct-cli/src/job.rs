@@ -292,7 +292,9 @@ fn reject_typo(name: &str, services: &[String]) -> Result<(), Failure> {
 fn mounted_secrets(spec: &ServiceSpec) -> SortedSet<SecretName> {
     let mounts = spec.components.values().flat_map(|component| component.container.mounts.values());
     mounts
-        .filter_map(|mount| if let Mount::Secret(name) = mount { Some(name.clone()) } else { None })
+        .filter_map(
+            |mount| if let Mount::Secret { name, .. } = mount { Some(name.clone()) } else { None },
+        )
         .collect()
 }
 

@@ -178,7 +178,11 @@ fn check_mounts(
 
     write("data/inner/rows", "stale\n");
     write("conf/setting", "two\n");
-    conduct(&["up", "writer"]).ok();
+    write("data/added", "added\n");
+    let updated = conduct(&["up", "writer"]);
+    updated.ok();
+    assert!(updated.stderr.contains("also changed them: ./data/inner/rows\n"), "{updated:?}");
+    assert_eq!(sh("borrower", "cat /data/added").ok(), "added\n");
     assert_eq!(
         sh("writer", "cat /conf/setting /data/inner/rows /notes.db").ok(),
         "two\nold\nnew\nnote\nmore\n"

@@ -103,6 +103,11 @@ impl Disk for LocalDisk {
         path.is_file()
     }
 
+    fn attributes(&self, path: &Path) -> Option<conduct_model::FileAttributes> {
+        Some(super::mounts::attributes(&path.metadata().ok()?))
+            .filter(|found| found.owner.is_some())
+    }
+
     fn list(&self, dir: &Path) -> Result<Vec<OsString>, String> {
         let names = fs::read_dir(dir)
             .and_then(|entries| entries.map(|entry| Ok(entry?.file_name())).collect());

@@ -4,6 +4,7 @@
 mod build;
 mod changes;
 mod files;
+mod mounts;
 mod plan;
 mod volumes;
 mod watch;

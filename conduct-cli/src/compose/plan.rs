@@ -2,18 +2,14 @@
 //! the cluster. Archives are reproducible, so a service is unchanged if its digests match.
 
 use std::fs::File;
-use std::io;
 use std::path::Path;
 use std::rc::Rc;
 
 use clap::builder::{PossibleValuesParser, TypedValueParser};
 use conduct_api::{Bundle, ServiceAction, paths};
-use conduct_bundle::archive::{ArchiveBuilder, FileContent, Limits, Mode, ZipTime};
+use conduct_bundle::archive::{ArchiveBuilder, Limits, ZipTime};
 use conduct_bundle::{archive as zip, conf};
-use conduct_compose::{
-    Base, Build, Entry, IMAGE_COMPONENT, Origin, Problems, Project, PullPolicy, Record, Service,
-    build_spec, set_environment, with_image,
-};
+use conduct_compose::{Base, Build, IMAGE_COMPONENT, Origin, Problems, Project, PullPolicy, Record, Service, build_spec, set_environment, with_image};
 use conduct_image::Platform;
 use conduct_model::{BundleId, ServiceSpec, SortedMap, SortedSet};
 
@@ -21,6 +17,7 @@ use super::build::{Builder, BuilderOption, ImageBuilder, image_name, local_tag};
 use super::files::{
     FileOptions, LoadedProject, is_enabled, platform_of, report_problems, usage_error,
 };
+use super::mounts::pack_mounts;
 use super::volumes::{check_replication, check_volumes, constrain_to_host_paths};
 use crate::archive::{Archive, decode_spec, open};
 use crate::bndl::ConfOptions;
@@ -816,39 +813,8 @@ fn pack_configuration(
     let mut spec = build_spec(project, service, &artifact.base, &mut problems);
     report_problems(problems, output)?;
 
-    let record = Record::new(service, mount_digests(service).or_fail(Exit::Failed, &context)?);
+    let (files, digests) = pack_mounts(service, output).or_fail(Exit::Failed, &context)?;
+    let record = Record::new(service, digests);
     record.store_in(&mut spec);
-    let files = pack_files(service, "").or_fail(Exit::Failed, &context)?;
     Ok((record, Archive::from_spec(&spec, files, output)?))
-}
-
-/// Returns a digest of each mount's files, keyed by mount target.
-fn mount_digests(service: &Service) -> anyhow::Result<SortedMap<String, String>> {
-    let mut digests = SortedMap::new();
-    for part in service.with_sidecars() {
-        let suffix =
-            if part.name == service.name { String::new() } else { format!(" in {}", part.name) };
-        for (target, path) in part.copied_mounts() {
-            let written = pack_files(part, &path)?.write_to(&mut io::sink())?;
-            digests.insert(format!("{target}{suffix}"), written.digest.to_string());
-        }
-    }
-    Ok(digests)
-}
-
-fn pack_files(service: &Service, prefix: &str) -> anyhow::Result<ArchiveBuilder<'static>> {
-    let mut packing = ArchiveBuilder::new("configuration", ZipTime::EARLIEST)?;
-    for (name, entry) in
-        service.files.iter().filter(|(name, _)| Path::new(name).starts_with(prefix))
-    {
-        match entry {
-            Entry::Directory => packing.add_directory(name)?,
-            Entry::Text(text) => packing.add_bytes(name, Mode::FILE, text.as_str())?,
-            Entry::File(path) => {
-                let mode = Mode::of_file(&path.metadata()?);
-                packing.add_file(name, mode, Box::new(FileContent(path.clone())))?;
-            }
-        }
-    }
-    Ok(packing)
 }

@@ -5,14 +5,15 @@
 //! bind mount sources and devices.
 
 use std::io;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use conduct_api::{Agent, NewVolume, NodePaths, Volume, VolumeAction, VolumeChange};
 use conduct_compose::{Project, Service, TrackedVolume, VolumeSeed, volume_replacement_hint};
-use conduct_model::{Digest, SortedMap, SortedSet};
+use conduct_model::{Digest, FileIndex, SortedMap, SortedSet, SyncRecord};
 
 use super::build::write_blob;
+use super::mounts::{Scan, synced_digest};
 use crate::errors::Error;
 use crate::layers::{gather_layers, push};
 use crate::retry::retry;
@@ -67,7 +68,6 @@ pub(super) async fn check_volumes(
     let client = session.client()?;
     let existing = ExistingVolumes::fetch(project, session).await?;
     let agents = retry(|| client.agents()).await?;
-    let mut noted = SortedSet::new();
     let is_used = |name: &str| services.iter().any(|service| service.volumes.contains_key(name));
     let mut problems = Vec::new();
     let mut hints = SortedSet::new();
@@ -105,13 +105,6 @@ pub(super) async fn check_volumes(
                 continue;
             };
 
-            if let Some(seed) = volume.seed.as_ref().filter(|_| noted.insert(name)) {
-                let remove = session.command(&format!("volume remove {id}"));
-                session.output.note(sanitize(&format!(
-                    "volume {id}: already exists, so {} is not uploaded; to seed it again: {remove}",
-                    seed.source
-                )));
-            }
             if agents.iter().any(|agent| agent.host() == host && !can_run_on(service, agent)) {
                 problems.push(format!(
                     "the volume {id} is on {host}, which the constraints of {label} exclude"
@@ -481,11 +474,19 @@ fn pack(
     // The node would treat a large sparse entry as a decompression bomb.
     tar.sparse(false);
 
-    let top = if seed.path.is_dir() { Path::new(".") } else { Path::new(VolumeSeed::FILE_NAME) };
-    let mut stack: Vec<(PathBuf, PathBuf)> = vec![(seed.path.clone(), top.to_owned())];
+    // The record lets the first sync tell these files from those that a service has changed.
+    let mut base = Scan::of(&seed.path, &seed.excluded, true).map_err(io::Error::other)?.index;
+    base.0.retain(|_, entry| entry.kind != conduct_model::FileKind::Untracked);
+    let record = serde_json::to_vec(&SyncRecord { base, ..SyncRecord::default() })?;
+    let mut header = tar::Header::new_gnu();
+    header.set_size(record.len() as u64);
+    header.set_mode(0o600);
+    tar.append_data(&mut header, SyncRecord::FILE_NAME, &*record)?;
+
+    let mut stack: Vec<(PathBuf, PathBuf)> = vec![(seed.path.clone(), FileIndex::ROOT.into())];
     while let Some((path, name)) = stack.pop() {
         let with_path =
-            |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", name.display()));
+            |error: io::Error| io::Error::new(error.kind(), format!("{}: {error}", path.display()));
         if name.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b".wh.")) {
             return Err(with_path(io::Error::new(
                 io::ErrorKind::InvalidFilename,
@@ -543,19 +544,70 @@ fn hard_link(_: &std::fs::Metadata) -> Option<(u64, u64)> {
     None
 }
 
-/// Reports which services are pinned to a node by their bind mounts.
+/// Warns about local changes that did not reach their volume.
+async fn report_conflicts(
+    project: &str,
+    services: &[&Service],
+    session: &mut Session<'_>,
+) -> Result<(), Error> {
+    let client = session.client()?;
+    let running = services.iter().filter(|service| service.will_run());
+    let sources: SortedMap<_, _> = running
+        .flat_map(|service| &service.volumes)
+        .filter_map(|(name, volume)| Some((name, &volume.seed.as_ref()?.source)))
+        .collect();
+    for (name, source) in sources {
+        let files =
+            services.iter().find_map(|service| service.files.get(&format!("volumes/{name}")));
+        let result = client.volume_sync(&format!("{project}/{name}")).await;
+        if let Ok(count @ 1..) = result.as_ref().map(|sync| sync.deleted) {
+            session.output.note(sanitize(&format!(
+                "{source}: its last update deleted the files that are missing locally ({count}); \
+                 a rollback restores them"
+            )));
+        }
+        match result {
+            Ok(sync) if sync.digest.is_some() && sync.digest != files.and_then(synced_digest) => {
+                session.output.warning(sanitize(&format!(
+                    "the services see another version of {source}; if conduct run or a failed \
+                     job left it there, restart one of them"
+                )));
+            }
+            Ok(sync) if sync.conflicts.is_empty() => {}
+            Ok(sync) => {
+                let paths =
+                    sync.conflicts.iter().map(|path| path.replacen(FileIndex::ROOT, source, 1));
+                session.output.warning(sanitize(&format!(
+                    "not updated, because a service has also changed them: {}",
+                    Vec::from_iter(paths).join(", ")
+                )));
+                session.hint("To keep one version, copy it in either direction with conduct cp.");
+            }
+            Err(error) => session.output.warning(sanitize(&format!(
+                "could not check whether {source} is up to date: {error}"
+            ))),
+        }
+    }
+    Ok(())
+}
+
+/// Reports conflicting files, and which services are pinned to a node by their bind mounts.
 pub(crate) async fn report_bind_mounts<'p>(
     project: &str,
     services: impl Iterator<Item = &'p Service>,
     session: &mut Session<'_>,
 ) -> Result<(), Error> {
+    let services = Vec::from_iter(services);
+    report_conflicts(project, &services, session).await?;
+
     let dirs = |service: &'p Service| {
         service
             .volumes
             .iter()
             .filter_map(|(name, volume)| Some((name, volume.host_dir.as_deref()?)))
     };
-    let pinned: Vec<_> = services.filter(|service| dirs(service).next().is_some()).collect();
+    let pinned: Vec<_> =
+        services.into_iter().filter(|service| dirs(service).next().is_some()).collect();
     if pinned.is_empty() {
         return Ok(());
     }

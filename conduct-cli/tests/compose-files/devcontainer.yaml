@@ -7,4 +7,4 @@ services:
     extra_hosts:
       - host.docker.internal:host-gateway
     volumes:
-      - ..:/workspace:cached # warning: .. is copied into the volume bind.up once
+      - ..:/workspace:cached

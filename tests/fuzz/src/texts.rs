@@ -57,6 +57,10 @@ impl Disk for Everything {
         path.file_name().is_some_and(|name| name.to_string_lossy().contains('.'))
     }
 
+    fn attributes(&self, _: &Path) -> Option<conduct_model::FileAttributes> {
+        None
+    }
+
     fn list(&self, _: &Path) -> Result<Vec<OsString>, String> {
         Ok(vec!["index.html".into()])
     }

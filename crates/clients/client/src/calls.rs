@@ -4,7 +4,8 @@ use conduct_api::{
     Accepted, Access, Agent, Bundle, BundleDiagnosis, Done, DownQuery, DrainQuery, EventLine,
     EventQuery, LogLine, LogQuery, Members, Move, NetworkCheck, NewToken, NodeUsage, Project,
     ProjectRelease, RemovalQuery, Rollout, RolloutAction, RolloutChange, RolloutStart, Routes,
-    ScaleQuery, SecretInfo, Token, TokenRequest, TrafficReport, Volume, VolumeChange, paths,
+    ScaleQuery, SecretInfo, Token, TokenRequest, TrafficReport, Volume, VolumeChange, VolumeSync,
+    paths,
 };
 use reqwest::Method;
 use serde::Serialize;
@@ -206,6 +207,10 @@ impl Client {
 
     pub async fn volume(&self, id: &str) -> ApiResult<Volume> {
         self.call(Request::get(self.path(paths::VOLUME, id)?), "a description of a volume").await
+    }
+
+    pub async fn volume_sync(&self, id: &str) -> ApiResult<VolumeSync> {
+        self.call(Request::get(self.path(paths::VOLUME_SYNC, id)?), "the result of a sync").await
     }
 
     /// Starts an operation on a volume, without waiting for it to finish.

@@ -711,8 +711,15 @@ impl Rules {
         let target = self.location.item.clone();
         match mount {
             Mount::Private => {}
-            Mount::Tmpfs { bytes } => self.limit_size(*bytes),
-            Mount::Configuration { path, .. } => self.check_inner_path(Some(path)),
+            Mount::Tmpfs { bytes, options } => {
+                self.limit_size(*bytes);
+                for option in options.iter().filter(|option| !is_tmpfs_option(option)) {
+                    self.reject(format_args!("the tmpfs option {option:?} is not supported"));
+                }
+            }
+            Mount::Configuration { path, .. } | Mount::Files { index: path, .. } => {
+                self.check_inner_path(Some(path));
+            }
             Mount::Host(bind) => {
                 self.check_absolute_path(Some(&bind.path));
                 self.require(
@@ -727,17 +734,20 @@ impl Rules {
                     format_args!("the volume {name} at {target} is not in volumes"),
                 );
             }
-            Mount::Secret(name) => match spec.secrets.iter().find(|secret| secret.id.name == *name)
-            {
-                None => {
-                    self.reject(format_args!("the secret {name} at {target} is not in secrets"));
+            Mount::Secret { name, .. } => {
+                match spec.secrets.iter().find(|secret| secret.id.name == *name) {
+                    None => {
+                        self.reject(format_args!(
+                            "the secret {name} at {target} is not in secrets"
+                        ));
+                    }
+                    // A bind mount pins the inode, so the container would not see a replaced file.
+                    Some(secret) => self.require(
+                        secret.on_change == OnChange::Restart,
+                        format_args!("the secret {name} at {target} needs on-change = restart"),
+                    ),
                 }
-                // A bind mount pins the inode, so the container would not see a replaced file.
-                Some(secret) => self.require(
-                    secret.on_change == OnChange::Restart,
-                    format_args!("the secret {name} at {target} needs on-change = restart"),
-                ),
-            },
+            }
             Mount::Remote(remote) => {
                 self.check_inner_path(remote.subpath.as_ref());
                 self.check_arguments([&remote.source, &remote.options]);
@@ -761,6 +771,7 @@ impl Rules {
     }
 
     fn check_volume(&mut self, volume: &Volume, component: &Component) {
+        self.check_inner_path(volume.files.as_ref());
         self.check_writers(&volume.access);
         self.at_option("size").limit_size(volume.size_bytes);
         self.require(
@@ -872,5 +883,13 @@ impl Rules {
                 }
             }
         }
+    }
+}
+
+pub fn is_tmpfs_option(option: &str) -> bool {
+    match option.split_once('=') {
+        Some(("mode", mode)) => u16::from_str_radix(mode, 8).is_ok_and(|mode| mode <= 0o7777),
+        Some(("uid" | "gid", id)) => id.parse::<u16>().is_ok(),
+        _ => matches!(option, "exec" | "noatime" | "nodev" | "noexec" | "nosuid" | "ro" | "rw"),
     }
 }

@@ -28,7 +28,7 @@ pub use build::{Build, BuildContext, Dockerfile};
 pub use document::{Problems, Reader};
 pub use mounts::volume_replacement_hint;
 pub use project::{Project, default_project_name, is_project_name};
-pub use project_dir::{Disk, Entry, ProjectDir, read_text};
+pub use project_dir::{Disk, FileSource, MountedFiles, ProjectDir, read_text};
 pub use record::{Record, export, set_environment};
 pub use service::{
     IMAGE_COMPONENT, Origin, PullPolicy, Service, TrackedVolume, UpdateConfig, VolumeSeed,

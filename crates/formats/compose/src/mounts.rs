@@ -8,15 +8,16 @@ use std::path::{Component, Path, PathBuf};
 use conduct_bundle::conf::{VOLUME_KEYS, host_volume_name, volume_name};
 use conduct_hocon::{Kind, Value};
 use conduct_model::{
-    HostMount, Mount as ContainerMount, RemoteMount, SnapshotPolicy, SortedMap, SortedSet, Volume,
-    VolumeAccess, service_bundle_name,
+    FileIndex, HostMount, Mount as ContainerMount, RemoteMount, SnapshotPolicy, SortedMap,
+    SortedSet, Volume, VolumeAccess, service_bundle_name,
 };
 
 use crate::document::Reader;
 use crate::pre_start;
-use crate::project_dir::{Entry, ProjectDir};
+use crate::project_dir::{FileSource, MountedFiles, ProjectDir};
 use crate::service::{
-    Service, TrackedVolume, VolumeSeed, joined_service, numbered_parent, read_block,
+    Service, TrackedVolume, VolumeSeed, joined_service, numbered_parent, parse_mode, read_block,
+    read_tmpfs,
 };
 use crate::syntax::parse_bytes;
 use crate::yaml::{
@@ -122,7 +123,11 @@ pub fn volume_replacement_hint(new: &str, old: &str) -> Option<&'static str> {
 
 #[derive(Clone, PartialEq)]
 enum Source {
-    Tmpfs(Option<u64>),
+    /// A tmpfs, with its key in the top-level `volumes` section if it is declared there.
+    Tmpfs {
+        options: String,
+        key: Option<String>,
+    },
     Private,
     /// A named volume, with its key in the top-level `volumes` section if it is declared there.
     Named {
@@ -294,9 +299,9 @@ impl<'d> Mounts<'d> {
             reader,
         );
         read_block(location, "volume", &["nocopy", "subpath"], &["labels"], reader);
-        read_block(location, "tmpfs", &["size"], &["mode"], reader);
+        read_block(location, "tmpfs", &["mode", "size"], &[], reader);
 
-        if matches!(mount.source, Source::Tmpfs(_) | Source::Project(_) | Source::Node(_))
+        if matches!(mount.source, Source::Tmpfs { .. } | Source::Project(_) | Source::Node(_))
             && location.get("type") == Some(&"volume".into())
             && let Some(copies) =
                 service.declaration("volumes", location, self.document)?.1.at("x-conduct.copies")
@@ -306,8 +311,8 @@ impl<'d> Mounts<'d> {
         }
 
         match &mount.source {
-            Source::Tmpfs(size) => {
-                service.mount(&mount.target, ContainerMount::Tmpfs { bytes: *size }, location)?;
+            Source::Tmpfs { options, key } => {
+                self.add_tmpfs(options, key.as_deref(), mount, service, reader)?;
             }
             Source::Private => {
                 service.mount(&mount.target, ContainerMount::Private, location)?;
@@ -320,6 +325,51 @@ impl<'d> Mounts<'d> {
             Source::Node(path) => self.add_host_bind(path, mount, service, reader)?,
         }
         Ok(())
+    }
+
+    fn add_tmpfs(
+        &self,
+        options: &str,
+        key: Option<&str>,
+        mount: &Mount,
+        service: &mut Service,
+        reader: &mut Reader,
+    ) -> ComposeResult<()> {
+        let location = &mount.definition;
+        let access = if mount.is_read_only { ",ro" } else { "" };
+        let private = read_tmpfs(&format!("{options}{access}"), location, reader)?;
+        let users = || self.all.iter().filter(|(_, other)| other.source == mount.source);
+        let is_shared = users().count() > 1 || service.replicas > 1;
+        let Some(key) = key.filter(|_| is_shared) else {
+            return service.mount(&mount.target, private, location);
+        };
+
+        let number = |prefix: &str, radix| {
+            options
+                .split(',')
+                .find_map(|option| u32::from_str_radix(option.strip_prefix(prefix)?, radix).ok())
+        };
+        let is_per_node = users().any(|(user, _)| is_global(user));
+        let settings = Volume {
+            access: if is_per_node { VolumeAccess::PerNode } else { VolumeAccess::Shared },
+            owner: Some((number("uid=", 10).unwrap_or(0), number("gid=", 10).unwrap_or(0))),
+            mode: number("mode=", 8).or(Some(0o1777)),
+            snapshots: Some(SnapshotPolicy { every: None, ..SnapshotPolicy::default() }),
+            is_temporary: true,
+            ..Volume::default()
+        };
+        // The prefix protects the data of a volume that becomes a tmpfs.
+        let name = format!("tmpfs.{key}");
+        if !is_per_node {
+            service.volumes.insert(name.clone(), tracked_volume(mount));
+        }
+        let (_, declared) = service.declaration("volumes", location, self.document)?;
+        reader.problems.warn(
+            declared,
+            format!("the tmpfs {key} is shared, so it is stored on disk, without a size limit"),
+        );
+        let subpath = location.at("volume.subpath").map(Value::as_str).transpose()?;
+        mount_volume(&name, settings, &normalize_path(subpath.unwrap_or_default()), mount, service)
     }
 
     fn add_named(
@@ -356,7 +406,9 @@ impl<'d> Mounts<'d> {
         }
 
         let subpath = mount.definition.at("volume.subpath").map(Value::as_str).transpose()?;
-        mount_volume(name, settings, &normalize_path(subpath.unwrap_or_default()), mount, service)
+        let root = if name.starts_with(PROJECT_DIR_PREFIX) { FileIndex::ROOT } else { "." };
+        let subpath = normalize_path(&format!("{root}/{}", subpath.unwrap_or_default()));
+        mount_volume(name, settings, &subpath, mount, service)
     }
 
     fn add_remote(
@@ -434,31 +486,32 @@ impl<'d> Mounts<'d> {
             let name = volume_name(PROJECT_DIR_PREFIX, root);
             let source = display_path(root);
             let source_value = spanned(location, source.as_str());
-            let mut subpath = relative_path(root, path);
+            let subpath: PathBuf =
+                Path::new(FileIndex::ROOT).join(relative_path(root, path)).components().collect();
             let mut volume = tracked_volume(mount);
-            if !reader.dir.is_empty(&source_value)? {
+            let files = if reader.dir.is_empty(&source_value)? {
+                empty_directory(&source_value, FileSource::Synced, &reader.dir)
+            } else {
                 let path = reader.dir.resolve(&source_value)?;
-                if reader.dir.is_file(&path) {
-                    subpath = VolumeSeed::FILE_NAME.into();
-                }
-                let message = format!(
-                    "{source} is copied into the volume {name} once, and later local changes \
-                     are not synced; for configuration or code, add :ro to all its mounts"
-                );
-                if !mount.is_read_only {
-                    reader.problems.warn(location, message);
-                }
+                let files = reader.dir.mounted(FileSource::Synced(path.clone()));
                 volume.seed =
                     Some(VolumeSeed { excluded: reader.dir.excluded_paths(&path), source, path });
-            }
-            return self.add_data_volume(&name, volume, root, &subpath, mount, service);
+                files
+            };
+
+            self.add_data_volume(&name, volume, root, &subpath, mount, service)?;
+            let index = format!("volumes/{name}");
+            service.files.insert(index.clone(), files);
+            service.component.volumes.entry(parse_at(location, &name)?).or_default().files =
+                Some(index);
+            return Ok(());
         }
 
         let name = volume_name(PROJECT_DIR_PREFIX, path);
         let is_empty = reader.dir.is_empty(&source_value)?;
         if is_empty && service.is_global() && !mount.is_read_only {
             let settings = Volume { access: VolumeAccess::PerNode, ..Volume::default() };
-            return mount_volume(&name, settings, Path::new(""), mount, service);
+            return mount_volume(&name, settings, Path::new(FileIndex::ROOT), mount, service);
         }
         if !mount.is_read_only {
             let message = format!(
@@ -471,23 +524,20 @@ impl<'d> Mounts<'d> {
         service.copied_sources.insert(name, source.clone());
         let name = service.mounted_path(&mount.target);
         let mut is_missing = is_empty && may_create_source(location)? && reader.dir.base.is_some();
-        if is_missing {
-            service.files.insert(name.clone(), Entry::Directory);
+        let files = if is_missing {
+            empty_directory(&source_value, FileSource::ReadOnlyCopy, &reader.dir)
         } else {
-            reader.dir.collect(&source_value, &name, &mut service.files)?;
-        }
+            let copy = if mount.is_read_only {
+                FileSource::ReadOnlyCopy
+            } else {
+                FileSource::WritableCopy
+            };
+            reader.dir.mounted(copy(reader.dir.resolve(&source_value)?))
+        };
+        service.files.insert(name.clone(), files);
 
-        // A read-only copy must already contain the mount points for any nested data volumes.
         for root in self.data_roots.iter().filter(|root| is_descendant(root, path)) {
             let inner = relative_path(path, root).display().to_string();
-            let is_file = reader
-                .dir
-                .find(&display_path(root).into())?
-                .is_some_and(|found| reader.dir.is_file(&found));
-            service.files.insert(
-                format!("{name}/{inner}"),
-                if is_file { Entry::Text(String::new()) } else { Entry::Directory },
-            );
             let target = Path::new(&mount.target).join(&inner);
             if !self.all.iter().any(|(_, other)| {
                 target.starts_with(&other.target) && other.target.len() > mount.target.len()
@@ -495,7 +545,7 @@ impl<'d> Mounts<'d> {
                 reader.problems.warn(
                     location,
                     format!(
-                        "{} is empty here; to see that data, mount {} there",
+                        "{} is missing here; to see that data, mount {} there",
                         target.display(),
                         display_path(root)
                     ),
@@ -510,7 +560,7 @@ impl<'d> Mounts<'d> {
                 format!("{source} is missing or empty, so {} is an empty directory", mount.target),
             );
         }
-        let copy = ContainerMount::Configuration { path: name, read_only: mount.is_read_only };
+        let copy = ContainerMount::Files { index: name, read_only: mount.is_read_only };
         service.mount(&mount.target, copy, location)
     }
 
@@ -700,6 +750,21 @@ impl<'d> Mounts<'d> {
     }
 }
 
+/// Describes a missing or empty directory. Unless a user owns it, it belongs to the container's user.
+fn empty_directory(
+    path: &Value,
+    source: fn(PathBuf) -> FileSource,
+    dir: &ProjectDir,
+) -> MountedFiles {
+    // Outside the project, not even placeholder files are read.
+    let found = dir.find(path).ok().flatten();
+    let mut attributes = found.as_ref().and_then(|found| dir.attributes(found));
+    if let Some(attributes) = &mut attributes {
+        attributes.owner.take_if(|owner| owner.0 == 0);
+    }
+    MountedFiles { attributes, ..dir.mounted(found.map_or(FileSource::EmptyDirectory, source)) }
+}
+
 fn is_bind(mount: &Value) -> bool {
     mount.get("type") == Some(&"bind".into())
 }
@@ -782,7 +847,7 @@ fn service_mounts(service: &str, document: &Value, dir: &ProjectDir) -> Vec<Comp
             .any(|(_, other)| volumes_from(other, document).any(|entry| entry.0 == name));
         for volume in items(definition.get("volumes")).iter().rev() {
             match parse_mount(volume, document, dir) {
-                Ok(Mount { source: Source::Tmpfs(_), .. }) if name != service => {}
+                Ok(Mount { source: Source::Tmpfs { key: None, .. }, .. }) if name != service => {}
                 Ok(mut mount) => {
                     if is_inherited && mount.source == Source::Private {
                         let name = volume_name(&format!("{name}."), Path::new(&mount.target));
@@ -838,20 +903,28 @@ fn parse_mount(volume: &Value, document: &Value, dir: &ProjectDir) -> ComposeRes
     };
 
     let source = match (required(volume, "type")?.as_str()?, text(volume, "source")?) {
-        ("tmpfs", _) => Source::Tmpfs(volume.at("tmpfs.size").map(parse_bytes).transpose()?),
+        ("tmpfs", _) => {
+            let size = volume.at("tmpfs.size").map(parse_bytes).transpose()?;
+            let mode = volume.at("tmpfs.mode").map(parse_mode).transpose()?;
+            let options = [
+                size.map(|size| format!("size={size}")),
+                mode.map(|mode| format!("mode={mode:o}")),
+            ];
+            Source::Tmpfs { options: options.map(Option::unwrap_or_default).join(","), key: None }
+        }
         ("bind", _) => bind(required(volume, "source")?.as_str()?),
         ("volume", None | Some("")) => Source::Private,
         ("volume", Some(key)) => {
             let declared =
                 document.get("volumes").and_then(|volumes| volumes.get(key)).unwrap_or(volume);
-            let option = |name| declared.get("driver_opts")?.get(name)?.as_str().ok();
+            let option = |name| driver_option(declared, name)?.as_str().ok();
             let mut flags = option("o").unwrap_or_default().split(',');
             match option("device") {
-                Some("tmpfs") => {
-                    let size = flags.find_map(|setting| setting.strip_prefix("size="));
-                    Source::Tmpfs(
-                        size.map(|size| parse_bytes(&spanned(declared, size))).transpose()?,
-                    )
+                device if device == Some("tmpfs") || option("type") == Some("tmpfs") => {
+                    Source::Tmpfs {
+                        options: option("o").unwrap_or_default().to_owned(),
+                        key: Some(key.to_owned()),
+                    }
                 }
                 Some(path) if flags.any(|setting| matches!(setting, "bind" | "rbind")) => {
                     let subpath = volume.at("volume.subpath").map(Value::as_str).transpose()?;
@@ -887,10 +960,16 @@ fn parse_mount(volume: &Value, document: &Value, dir: &ProjectDir) -> ComposeRes
     })
 }
 
+/// Returns a value of `driver_opts`. An empty one, usually from an unset variable, counts as missing.
+fn driver_option<'v>(declared: &'v Value, name: &str) -> Option<&'v Value> {
+    field(declared.get("driver_opts")?, name)
+        .filter(|value| !value.as_str().is_ok_and(str::is_empty))
+}
+
 /// Returns whether a top-level volume is managed by the cluster, meaning that it is neither
 /// device-backed nor per-node.
 pub(crate) fn is_cluster_managed(declared: &Value) -> bool {
-    declared.at("driver_opts.device").is_none()
+    driver_option(declared, "device").is_none()
         && !declared
             .at("x-conduct.per-node")
             .is_some_and(|value| value.as_bool().is_ok_and(|is_enabled| is_enabled))
@@ -987,13 +1066,15 @@ fn volume_keys(declared: &Value, reader: &mut Reader) -> ComposeResult<Value> {
     {
         return Err(ComposeError::unsupported(declared, &format!("the driver {driver}")).help(HINT));
     }
-    if let Some(device) = declared.at("driver_opts.device") {
+    if let Some(device) = driver_option(declared, "device") {
         return Err(ComposeError::unsupported(device, "a volume on this type of device").help(HINT));
     }
 
     let mut keys = mapping(declared, []);
-    if let Some(size) = field(&read_block(declared, "driver_opts", &["size"], &[], reader), "size")
-    {
+    let mut options = vec!["device", "o", "size", "type"];
+    options.retain(|name| *name == "size" || driver_option(declared, name).is_none());
+    read_block(declared, "driver_opts", &options, &[], reader);
+    if let Some(size) = driver_option(declared, "size") {
         keys.set(&["size"], spanned(size, parse_bytes(size)?));
     }
 
@@ -1034,7 +1115,7 @@ mod tests {
 
     fn try_specs(services: &str) -> Result<Vec<Value>, String> {
         let mut reader = Reader::default();
-        let volumes = "{data: , nas: {driver_opts: {type: nfs, device: 'nas:/db'}}}";
+        let volumes = "{data: {driver_opts: {type: '', o: '', device: ''}}, nas: {driver_opts: {type: nfs, device: 'nas:/db'}}}";
         let files = [reader
             .parse("test", &format!("volumes: {volumes}\nservices: {{{services}}}"))
             .unwrap()];

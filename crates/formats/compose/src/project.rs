@@ -217,6 +217,10 @@ fn simplify(project: &str, original: &Value) -> Value {
             {
                 document.remove(&[section, key, "name"]);
             }
+            if let Some(name) = entry.at("external.name") {
+                document.set(&[section, key, "name"], name.clone());
+                document.set(&[section, key, "external"], true);
+            }
         }
     }
 

@@ -7,14 +7,12 @@ use std::path::{Path, PathBuf};
 
 use conduct_bundle::archive::EntryPath;
 use conduct_hocon::Value;
-use conduct_model::{SortedMap, SortedSet};
+use conduct_model::{FileAttributes, FileIndex, SortedSet};
 
 use crate::yaml::{ComposeError, ComposeResult};
 
 const TEXT_BYTES_MAX: usize = 1 << 20;
-const MOUNTED_FILES_MAX: usize = 50_000;
-/// Placeholder files that are ignored when deciding whether a directory is empty.
-const PLACEHOLDERS: [&str; 4] = [".DS_Store", ".gitignore", ".gitkeep", ".keep"];
+const BUNDLE_FILES_MAX: usize = 50_000;
 
 /// Access to the local file system for loading a project. Errors are human-readable messages.
 pub trait Disk: Debug {
@@ -26,6 +24,9 @@ pub trait Disk: Debug {
     fn exists(&self, path: &Path) -> Result<bool, String>;
 
     fn is_file(&self, path: &Path) -> bool;
+
+    /// Returns the mode and owner of a file, if Docker enforces them on this platform.
+    fn attributes(&self, path: &Path) -> Option<FileAttributes>;
 
     /// Returns the names of the entries in a directory.
     fn list(&self, dir: &Path) -> Result<Vec<OsString>, String>;
@@ -51,12 +52,24 @@ pub struct ProjectDir {
     pub(crate) data: SortedSet<PathBuf>,
 }
 
-/// A file or directory to add to a configuration archive.
+/// The files of one mount, which the client adds to the configuration archive.
 #[derive(Clone, Debug)]
-pub enum Entry {
-    File(PathBuf),
+pub struct MountedFiles {
+    pub source: FileSource,
+    /// Overrides the mode and owner of the top-level file or directory.
+    pub attributes: Option<FileAttributes>,
+    /// Paths below the source that are skipped.
+    pub excluded: SortedSet<PathBuf>,
+}
+
+#[derive(Clone, Debug)]
+pub enum FileSource {
     Text(String),
-    Directory,
+    EmptyDirectory,
+    ReadOnlyCopy(PathBuf),
+    WritableCopy(PathBuf),
+    /// Local files that are merged into a volume.
+    Synced(PathBuf),
 }
 
 impl ProjectDir {
@@ -109,7 +122,7 @@ impl ProjectDir {
     pub(crate) fn is_empty(&self, path: &Value) -> ComposeResult<bool> {
         let Some((base, disk)) = self.base.as_ref().zip(self.disk) else { return Ok(true) };
         let is_placeholder =
-            |file_name: &OsString| PLACEHOLDERS.iter().any(|name| file_name == name);
+            |file_name: &OsString| FileIndex::PLACEHOLDERS.iter().any(|name| file_name == name);
         let joined = join(base, path.as_str()?, disk);
         let exists = disk.exists(&joined).map_err(read_error(&joined, path))?;
         Ok(!exists || disk.list(&joined).is_ok_and(|names| names.iter().all(is_placeholder)))
@@ -133,6 +146,15 @@ impl ProjectDir {
 
     pub(crate) fn is_file(&self, found: &Path) -> bool {
         self.disk().is_file(found)
+    }
+
+    pub(crate) fn attributes(&self, found: &Path) -> Option<FileAttributes> {
+        self.disk().attributes(found)
+    }
+
+    pub(crate) fn mounted(&self, source: FileSource) -> MountedFiles {
+        let excluded = self.secrets.iter().chain(&self.data).cloned().collect();
+        MountedFiles { source, attributes: None, excluded }
     }
 
     pub(crate) fn is_empty_file(&self, found: &Path) -> bool {
@@ -181,28 +203,24 @@ impl ProjectDir {
         read_text(self.disk(), &found).map_err(read_error(path.as_str()?.as_ref(), path))
     }
 
-    /// Recursively adds the file or directory at `path` to `entries` under `name`.
-    pub(crate) fn collect(
-        &self,
-        path: &Value,
-        name: &str,
-        entries: &mut SortedMap<String, Entry>,
-    ) -> ComposeResult<()> {
-        let mut pending = vec![(self.resolve(path)?, name.to_owned())];
+    /// Checks that no symlink below `path` leads outside the allowed directories.
+    pub(crate) fn check_tree(&self, path: &Value) -> ComposeResult<()> {
+        let mut count = 0;
+        let mut pending = vec![(self.resolve(path)?, "files".to_owned())];
         while let Some((real, name)) = pending.pop() {
             let copy_error = |reason: String| {
                 ComposeError::at(path, format!("could not copy {}: {reason}", real.display()))
             };
             // The path depth limit also terminates symlink loops.
             name.parse::<EntryPath>().map_err(|rule| copy_error(rule.to_string()))?;
-            if entries.len() + pending.len() >= MOUNTED_FILES_MAX {
+            count += 1;
+            if count + pending.len() >= BUNDLE_FILES_MAX {
                 return Err(copy_error(format!(
-                    "a service can mount at most {MOUNTED_FILES_MAX} files"
+                    "a bundle can have at most {BUNDLE_FILES_MAX} files"
                 )));
             }
 
             if self.disk().is_file(&real) {
-                entries.insert(name, Entry::File(real));
                 continue;
             }
 
@@ -217,7 +235,6 @@ impl ProjectDir {
                     pending.push((target, format!("{name}/{}", child.display())));
                 }
             }
-            entries.insert(name, Entry::Directory);
         }
         Ok(())
     }

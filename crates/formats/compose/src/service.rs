@@ -8,17 +8,18 @@ use std::str::FromStr;
 use std::time::Duration;
 
 use conduct_bundle::conf::is_ipc_sysctl;
+use conduct_bundle::rules::is_tmpfs_option;
 use conduct_hocon::{Kind, Value};
 use conduct_model::{
-    Capability, Component, Constraint, Container, Hook, Hostname, Mount, Network, Networking,
-    Probe, ProbeTest, ReplicaSlot, Restart, SECRET_BYTES_MAX, SecretName, SortedMap, SortedSet,
-    TimeSpan, VolumeAccess, VolumeName,
+    Capability, Component, Constraint, Container, Digest, FileAttributes, Hook, Hostname, Mount,
+    Network, Networking, Probe, ProbeTest, ReplicaSlot, Restart, SECRET_BYTES_MAX, SecretName,
+    SortedMap, SortedSet, TimeSpan, VolumeAccess, VolumeName,
 };
 
 use crate::build::Build;
 use crate::document::{Reader, extra_hosts, pairs_to_mapping};
 use crate::networking::{self, Ports};
-use crate::project_dir::Entry;
+use crate::project_dir::{FileSource, MountedFiles};
 use crate::syntax::{Environment, parse_bytes, parse_millis, split_command};
 use crate::yaml::{
     ComposeError, ComposeResult, entries, field, flag, items, parse_as, parse_at, parse_list,
@@ -140,9 +141,6 @@ pub(crate) const REPLICAS_MAX: u32 = 1000;
 /// all, and a database can take a long time to initialize on its first start.
 pub(crate) const START_TIMEOUT_MIN: TimeSpan = TimeSpan::secs(120);
 
-/// Directory in the configuration archive that holds mounted files, laid out by target path.
-const FILES_DIR: &str = "files";
-
 /// The bundle name and component name used when packaging any container image. Because the name is
 /// fixed, services with the same image produce identical archives, which the cluster stores only
 /// once.
@@ -214,11 +212,6 @@ pub struct VolumeSeed {
     pub excluded: SortedSet<PathBuf>,
 }
 
-impl VolumeSeed {
-    /// Name that a file gets inside a volume that is initialized from a single local file.
-    pub const FILE_NAME: &str = "file";
-}
-
 #[derive(Clone, Copy, Default)]
 pub(crate) struct Amounts {
     pub(crate) cpu_millis: Option<u64>,
@@ -279,7 +272,8 @@ pub struct Service {
     pub copied_sources: SortedMap<String, String>,
     /// Secret values, keyed by name. External secrets have the value `None`.
     pub secrets: SortedMap<String, Option<Vec<u8>>>,
-    pub files: SortedMap<String, Entry>,
+    /// Mounted files, keyed by the path of their index in the configuration archive.
+    pub files: SortedMap<String, MountedFiles>,
     pub update: UpdateConfig,
     pub policies: conduct_api::ServicePolicies,
     /// Services that share this service's network namespace. Their dependencies, volumes, secrets
@@ -294,6 +288,57 @@ fn hostnames(name: &str, definition: &Value) -> ComposeResult<SortedSet<Hostname
     }
     let all = field(definition, "container_name").into_iter().chain(numbered_parent(definition));
     all.map(parse_as).chain([parse_at(definition, name)]).collect()
+}
+
+/// Mode and owner of a config or secret that specifies neither.
+const DEFAULT_ATTRIBUTES: FileAttributes = FileAttributes { mode: 0o444, owner: Some((0, 0)) };
+
+/// Reads the `mode`, `uid` and `gid` of a config or secret. Returns `None` if it has none of them.
+fn read_attributes(
+    usage: &Value,
+    declared: &Value,
+    reader: &mut Reader,
+) -> ComposeResult<Option<FileAttributes>> {
+    let [mode, user, group] = ["mode", "uid", "gid"].map(|key| field(usage, key));
+    let Some(location) = mode.or(user).or(group) else { return Ok(None) };
+    if field(declared, "file").is_some() {
+        reader.problems.warn(
+            location,
+            "mode, uid and gid apply here, but Docker Compose ignores them for a file",
+        );
+    }
+
+    let id = |value: Option<&Value>| value.map_or(Ok(0), |id| id.as_i64_in(0..=65_535));
+    let mode = mode.map_or(Ok(DEFAULT_ATTRIBUTES.mode), parse_mode)?;
+    Ok(Some(FileAttributes { mode, owner: Some((id(user)? as u16, id(group)? as u16)) }))
+}
+
+/// Parses a file mode. As in YAML, a number without a leading zero is decimal.
+pub(crate) fn parse_mode(value: &Value) -> ComposeResult<u32> {
+    let radix = if matches!(value.kind(), Kind::Number(_)) { 10 } else { 8 };
+    let mode = u32::from_str_radix(value.as_str()?.trim_start_matches("0o"), radix).ok();
+    mode.filter(|mode| *mode <= 0o7777)
+        .ok_or_else(|| ComposeError::at(value, "expected a mode such as 0440"))
+}
+
+/// Reads the comma-separated options of a tmpfs.
+pub(crate) fn read_tmpfs(
+    list: &str,
+    location: &Value,
+    reader: &mut Reader,
+) -> ComposeResult<Mount> {
+    let mut bytes = None;
+    let mut options = Vec::new();
+    for option in list.split(',').filter(|option| !option.is_empty()) {
+        if let Some(size) = option.strip_prefix("size=") {
+            bytes = Some(parse_bytes(&spanned(location, size))?);
+        } else if is_tmpfs_option(option) {
+            options.push(option.to_owned());
+        } else {
+            reader.problems.warn(location, format!("the tmpfs option {option} has no effect"));
+        }
+    }
+    Ok(Mount::Tmpfs { bytes, options })
 }
 
 /// Returns the bundle component name for a sidecar. The name is chosen so that the main service's
@@ -435,18 +480,20 @@ impl Service {
 
     /// Returns the path in the configuration archive that holds the files mounted at `target`.
     pub(crate) fn mounted_path(&self, target: &str) -> String {
-        match joined_service(&self.definition) {
-            Some(_) => format!("{}{target}", self.component_name()),
-            None => format!("{FILES_DIR}{target}"),
-        }
+        format!("mounts/{}", Digest::of(format!("{}:{target}", self.name).as_bytes()))
     }
 
     /// Iterates over the bind mounts whose files are copied from the project directory. Yields each
     /// container path and its key in `files`.
     pub fn copied_mounts(&self) -> impl Iterator<Item = (&str, String)> {
-        let targets = self.component.container.mounts.keys();
-        let paths = targets.map(|target| (target.as_str(), self.mounted_path(target.as_str())));
-        paths.filter(|(_, path)| self.files.contains_key(path))
+        self.component.container.mounts.iter().filter_map(|(target, mount)| {
+            let index = match mount {
+                Mount::Files { index, .. } => index,
+                Mount::Volume { name, .. } => self.component.volumes.get(name)?.files.as_ref()?,
+                _ => return None,
+            };
+            Some((target.as_str(), index.clone()))
+        })
     }
 
     pub fn has_named_network(&self) -> bool {
@@ -561,15 +608,7 @@ impl Service {
             "tmpfs" => {
                 let (target, options) =
                     value.as_str()?.split_once(':').unwrap_or((value.as_str()?, ""));
-                let size = options.split(',').find_map(|option| option.strip_prefix("size="));
-                if options
-                    .split(',')
-                    .any(|option| !matches!(option, "" | "rw") && !option.starts_with("size="))
-                {
-                    reader.problems.warn(value, "tmpfs options other than size are ignored");
-                }
-                let size = size.map(|size| parse_bytes(&spanned(value, size))).transpose()?;
-                self.mount(target, Mount::Tmpfs { bytes: size }, value)?;
+                self.mount(target, read_tmpfs(options, value, reader)?, value)?;
             }
             "restart" => self.read_restart(value)?,
             "ports" | "expose" => {
@@ -752,7 +791,7 @@ impl Service {
         document: &Value,
         reader: &mut Reader,
     ) -> ComposeResult<()> {
-        reader.problems.check_keys(usage, &["source", "target"], &["gid", "mode", "uid"]);
+        reader.problems.check_keys(usage, &["gid", "mode", "source", "target", "uid"], &[]);
         let (key, declared) = self.declaration("secrets", usage, document)?;
         reader.problems.check_keys(
             declared,
@@ -780,7 +819,14 @@ impl Service {
             || usage.get("target").is_some()
         {
             let target = absolute("/run/secrets", text(usage, "target")?.unwrap_or(key));
-            self.mount(&target, Mount::Secret(name), usage)?;
+            let file = field(declared, "file").map(|file| reader.dir.find(file)).transpose()?;
+            let local = file.flatten().and_then(|file| reader.dir.attributes(&file));
+            let attributes = read_attributes(usage, declared, reader)?
+                .or(local.map(FileAttributes::for_reading));
+            let attributes = attributes.or(Some(DEFAULT_ATTRIBUTES));
+            let read_only = field(declared, "environment").is_none()
+                || flag(&self.definition, "read_only")? == Some(true);
+            self.mount(&target, Mount::Secret { name, attributes, read_only }, usage)?;
         }
         Ok(())
     }
@@ -791,7 +837,7 @@ impl Service {
         document: &Value,
         reader: &mut Reader,
     ) -> ComposeResult<()> {
-        reader.problems.check_keys(usage, &["source", "target"], &["gid", "mode", "uid"]);
+        reader.problems.check_keys(usage, &["gid", "mode", "source", "target", "uid"], &[]);
         let (key, declared) = self.declaration("configs", usage, document)?;
         reader.problems.check_keys(
             declared,
@@ -800,18 +846,25 @@ impl Service {
         );
 
         let target = absolute("", text(usage, "target")?.unwrap_or(key));
-        let name = self.mounted_path(&target);
-        self.mount(&target, Mount::Configuration { path: name.clone(), read_only: true }, usage)?;
-        let content = match (text(declared, "content")?, field(declared, "environment")) {
-            (Some(content), _) => content.to_owned(),
-            (None, Some(name)) => reader.variable(name)?,
+        let source = match (text(declared, "content")?, field(declared, "environment")) {
+            (Some(content), _) => FileSource::Text(content.to_owned()),
+            (None, Some(name)) => FileSource::Text(reader.variable(name)?),
             (None, None) => {
-                return reader.dir.collect(required(declared, "file")?, &name, &mut self.files);
+                FileSource::ReadOnlyCopy(reader.dir.resolve(required(declared, "file")?)?)
             }
         };
+        let mut attributes = read_attributes(usage, declared, reader)?;
+        let mut read_only = true;
+        if let FileSource::Text(content) = &source {
+            reader.budget.spend(content.len(), usage.span())?;
+            attributes.get_or_insert(DEFAULT_ATTRIBUTES);
+            // Docker copies such a config into the container's own file system.
+            read_only = flag(&self.definition, "read_only")? == Some(true);
+        }
 
-        reader.budget.spend(content.len(), usage.span())?;
-        self.files.insert(name, Entry::Text(content));
+        let index = self.mounted_path(&target);
+        self.mount(&target, Mount::Files { index: index.clone(), read_only }, usage)?;
+        self.files.insert(index, MountedFiles { attributes, ..reader.dir.mounted(source) });
         Ok(())
     }
 
@@ -1134,7 +1187,7 @@ fn read_origin(definition: &Value, document: &Value, reader: &mut Reader) -> Com
             _ => {
                 // Packing follows symlinks, so first check that none escapes the allowed
                 // directories.
-                reader.dir.collect(bundle, FILES_DIR, &mut SortedMap::new())?;
+                reader.dir.check_tree(bundle)?;
                 let path = reader.dir.resolve(bundle)?;
                 if reader.dir.secrets.iter().any(|secret| secret.starts_with(&path)) {
                     let error = ComposeError::at(bundle, "this bundle would contain a secret file");

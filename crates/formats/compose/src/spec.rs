@@ -533,10 +533,10 @@ fn apply_component(
             mode: volume.mode.or(old.mode),
             snapshots: volume.snapshots.or(old.snapshots),
             is_replicated: volume.is_replicated || old.is_replicated,
-            access: Some(volume.access)
+            access: Some(volume.access.clone())
                 .filter(|access| *access != VolumeAccess::Exclusive)
                 .unwrap_or(old.access),
-            path: volume.path,
+            ..volume
         };
         component.volumes.insert(name, merged);
     }
@@ -873,7 +873,7 @@ configs: {ini: {content: text}}
         assert!(!text.contains("privileged"), "defaults are omitted: {text}");
 
         for (old, new, message) in [
-            ("files/ini", "../../key", "inside its source"),
+            ("mounts/", "../../", "inside its source"),
             ("/srv/in", "/srv/in/../../etc", "without .."),
             ("/data", "/data/../x", "mount point"),
             (r#""system":"p""#, r#""system":"bank""#, "another project"),

@@ -30,4 +30,4 @@ pub use platform::{Platform, PlatformError};
 pub use spec::{
     Descriptor, Healthcheck, ImageConfig, Index, Manifest, Reference, RunConfig, or_null,
 };
-pub use streams::{StoredGzip, VerifyingReader, decode, is_compressed};
+pub use streams::{StoredGzip, VerifyingReader, decode, hash_file, is_compressed};

@@ -4,7 +4,7 @@ use std::cell::Cell;
 use std::io::{self, BufRead, BufReader, Cursor, Read, Seek, SeekFrom};
 use std::rc::Rc;
 
-use conduct_model::Digest;
+use conduct_model::{Digest, FileKind};
 use flate2::Crc;
 use flate2::bufread::MultiGzDecoder;
 use ruzstd::decoding::errors::{FrameDecoderError, ReadFrameHeaderError};
@@ -353,6 +353,18 @@ impl<R: Read> Read for VerifyingReader<R> {
         }
         Ok(count)
     }
+}
+
+/// Describes a regular file with the given content.
+pub fn hash_file(mut content: impl Read) -> io::Result<FileKind> {
+    let mut hasher = Sha256::new();
+    let mut buffer = [0; 16 << 10];
+    let mut bytes = 0;
+    while let count @ 1.. = content.read(&mut buffer)? {
+        hasher.update(&buffer[..count]);
+        bytes += count as u64;
+    }
+    Ok(FileKind::File { digest: Digest::from_bytes(hasher.finalize().into()), bytes })
 }
 
 #[cfg(test)]

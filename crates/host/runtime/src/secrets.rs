@@ -10,8 +10,10 @@ use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{MetadataExt, PermissionsExt, chown, fchown, symlink};
 use std::path::{Path, PathBuf};
 
+use conduct_image::unpack::IdRange;
 use conduct_model::{
-    Component, ComponentName, Mount, OnChange, ReloadSignal, SecretUse, ServiceSpec, SortedSet,
+    Component, ComponentName, FileAttributes, Mount, OnChange, ReloadSignal, SecretUse,
+    ServiceSpec, SortedSet,
 };
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 
@@ -78,11 +80,14 @@ pub(crate) fn copy_secrets(
 
     let copy = files.with_file_name(format!("{component}.container"));
     let is_visible = |secret: &&SecretUse| {
-        let mount = Mount::Secret(secret.id.name.clone());
-        let mounts = |candidate: &Component| {
-            candidate.container.mounts.values().any(|other| *other == mount)
+        let is_secret =
+            |mount: &Mount| matches!(mount, Mount::Secret { name, .. } if *name == secret.id.name);
+        let is_mounted = |other: &Component| other.container.mounts.values().any(is_secret);
+        let is_plain = |mount: &Mount| {
+            is_secret(mount) && matches!(mount, Mount::Secret { attributes: None, .. })
         };
-        mounts(&descriptor.components[component]) || !descriptor.components.values().any(mounts)
+        descriptor.components[component].container.mounts.values().any(is_plain)
+            || !descriptor.components.values().any(is_mounted)
     };
 
     let write = || {
@@ -94,6 +99,24 @@ pub(crate) fn copy_secrets(
     };
     write().map_err(RuntimeError::file("write secrets to", &copy))?;
     Ok(Some(copy))
+}
+
+/// Copies a secret for a container's mount number `index`. `files` is the result of [`copy_secrets`].
+pub(crate) fn copy_for_mount(
+    files: &Path,
+    secret: &SecretUse,
+    index: usize,
+    attributes: FileAttributes,
+    ids: IdRange,
+) -> io::Result<PathBuf> {
+    let copy = files.with_extension(format!("mount-{index}"));
+    fs::copy(files.with_file_name(PROCESSES_SUBDIR).join(secret.file.as_str()), &copy)?;
+    if ids.count > 1 {
+        let (user, group) = attributes.owner.unwrap_or_default();
+        chown(&copy, Some(ids.first + u32::from(user)), Some(ids.first + u32::from(group)))?;
+    }
+    fs::set_permissions(&copy, Permissions::from_mode(attributes.mode & 0o777))?;
+    Ok(copy)
 }
 
 fn create_dir(path: &Path, reader: Reader) -> io::Result<()> {

@@ -12,6 +12,7 @@ mod error;
 #[doc(hidden)]
 pub mod fuzz;
 pub mod ids;
+mod project_files;
 mod replication;
 mod store;
 mod transfer;
@@ -22,6 +23,7 @@ pub use directory::{
 };
 pub use drbd::check_replication_support;
 pub use error::VolumeError;
+pub use project_files::{ProjectFiles, last_sync};
 pub use replication::{Evictor, unmount_all};
 pub use store::{HeldCopy, Volumes, VolumesConfig};
 pub use wire::VolumeStream;

@@ -43,7 +43,7 @@ use conduct_storage::snapshots::schedule::RecordSnapshots;
 use conduct_storage::snapshots::status::SnapshotStatus;
 use conduct_storage::snapshots::take::TakeSnapshot;
 use conduct_storage::transfers::TakeArchive;
-use conduct_storage::volumes::bind_mounts::FindPaths;
+use conduct_storage::volumes::bind_mounts::{FindPaths, ReadLastSync};
 use conduct_storage::volumes::routes::ReceiveVolume;
 use conduct_traffic::domains::acme::{PendingOrder, StoredAccount};
 use conduct_traffic::domains::ca::InternalCa;
@@ -118,7 +118,7 @@ fn add_requests(golden: &mut Golden) {
         golden, add, PeerRequest:
         AlertLog CredentialsRequest ReadStateSummary Chunk DecryptSecret Diagnostics DrainSender
         EventRequest FetchKeys FindPaths FloatingIpStatusRequest PortsInUseRequest HistoryRequest LinksRequest ListAudit
-        PurgeReplicaFiles
+        ReadLastSync PurgeReplicaFiles
         ReadLogs MeasureDisk ReadAudit ReadChecks ReadProgress ReadUsage ReadVersion
         RecordSnapshots ReportKeys CertificatesRequest StoreEvents TakeArchive Unpack
     }

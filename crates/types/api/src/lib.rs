@@ -115,7 +115,7 @@ pub use upgrades::{
 pub use values::{Cpus, Timestamp, TimestampError, quoted};
 pub use volumes::{
     NodePaths, ReplicaStatus, Volume, VolumeAction, VolumeChange, VolumeLocation, VolumeReplica,
-    VolumeUser,
+    VolumeSync, VolumeUser,
 };
 pub use webhooks::{
     DELIVERY_HEADER, Notification, Notifier, NotifierRequest, RegistryCredentials,

@@ -81,6 +81,7 @@ pub const NETWORKS: &str = "/v2/networks";
 pub const NETWORK: &str = "/v2/networks/{name}";
 pub const NETWORK_CHECK: &str = "/v2/network-check";
 
+pub const VOLUME_SYNC: &str = "/v2/volume-sync/{*volume}";
 pub const VOLUMES: &str = "/v2/volumes";
 pub const VOLUME: &str = "/v2/volumes/{*volume}";
 

@@ -117,6 +117,18 @@ pub struct VolumeChange {
     pub files: Option<String>,
 }
 
+/// The result of the last sync of project files to a volume.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct VolumeSync {
+    /// Digest of the list of files that was synced.
+    pub digest: Option<String>,
+    /// Up to 100 files that were not updated, because a service had changed them.
+    pub conflicts: Vec<String>,
+    /// Number of paths that were deleted because the project no longer has them.
+    pub deleted: u32,
+}
+
 /// Reports which of the host directories and devices that a service needs exist on a node.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(default)]

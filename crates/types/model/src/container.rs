@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::choices::{Capability, Confinement, Namespace, Propagation, Ulimit};
 use crate::names::{ComponentName, Hostname, MountPoint, SecretName, VolumeName};
+use crate::files::FileAttributes;
 use crate::{InstanceId, SortedMap, SortedSet, TimeSpan};
 
 /// The identity that an instance of a project's service passes on to its replacement. The container
@@ -177,6 +178,8 @@ pub struct LimitPair {
 pub enum Mount {
     Tmpfs {
         bytes: Option<u64>,
+        /// Mount options such as `mode=700` and `noexec`.
+        options: Vec<String>,
     },
     /// A file or directory from the configuration archive. Changes are discarded with the instance.
     Configuration {
@@ -184,8 +187,19 @@ pub enum Mount {
         path: String,
         read_only: bool,
     },
+    /// A private copy of project files.
+    Files {
+        /// Path of their [`crate::FileIndex`] in the configuration archive.
+        index: String,
+        read_only: bool,
+    },
     /// A file that contains one of the bundle's secrets.
-    Secret(SecretName),
+    Secret {
+        name: SecretName,
+        /// If set, the container sees the secret only at its mounts, each of which is a separate copy.
+        attributes: Option<FileAttributes>,
+        read_only: bool,
+    },
     Host(HostMount),
     /// One of the component's volumes, mounted with a custom target or options.
     Volume {

@@ -9,6 +9,7 @@ mod choices;
 mod collections;
 mod container;
 mod descriptor;
+mod files;
 mod ids;
 mod images;
 mod names;
@@ -44,6 +45,7 @@ pub use descriptor::{
     ReplicaSlot, ServiceInfo, ServiceSpec, Word, display_name, service_bundle_name,
     split_display_name, to_bundle_name,
 };
+pub use files::{FileAttributes, FileEntry, FileIndex, FileKind, SyncRecord};
 pub use ids::{
     BundleId, BundleIdError, Digest, DigestError, Generation, InstanceId, NodeKey, NodeKeyError,
     RequestId, RequestIdError, System, Uid,

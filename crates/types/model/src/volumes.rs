@@ -50,6 +50,15 @@ pub struct Volume {
     pub snapshots: Option<SnapshotPolicy>,
     /// Whether each write is replicated to a second node before it is acknowledged.
     pub is_replicated: bool,
+    /// Path of a [`crate::FileIndex`] in the configuration archive. Its files are synced to the volume
+    /// before the instance starts.
+    pub files: Option<String>,
+    /// Whether the volume is emptied when an instance starts while no other uses it.
+    pub is_temporary: bool,
+    /// Whether other projects that use the same `name` in their Compose files mean this volume.
+    pub is_named: bool,
+    /// The volume of another project to mount instead. That project decides where it is stored.
+    pub external: Option<VolumeId>,
 }
 
 impl Volume {

@@ -313,11 +313,18 @@ fn read_mount(reader: &mut Reader<'_>, value: &Value) -> Option<Mount> {
     let fields = reader.fields("a mount", value, MOUNT_KEYS)?;
     let read_only = read_flag(reader, fields, "read-only");
     Some(match reader.required(fields, "type", text::<String>)?.as_str() {
-        "tmpfs" => Mount::Tmpfs { bytes: reader.optional(fields, "size", bytes) },
+        "tmpfs" => Mount::Tmpfs {
+            bytes: reader.optional(fields, "size", bytes),
+            options: vec!["mode=1777".to_owned()],
+        },
         "configuration" => {
             Mount::Configuration { path: reader.required(fields, "source", text)?, read_only }
         }
-        "secret" => Mount::Secret(reader.required(fields, "source", text)?),
+        "secret" => Mount::Secret {
+            name: reader.required(fields, "source", text)?,
+            attributes: None,
+            read_only: true,
+        },
         "host" => Mount::Host(HostMount {
             read_only,
             propagation: reader.optional(fields, "propagation", text),

@@ -130,6 +130,7 @@ pub(crate) fn read_volume(reader: &mut Reader<'_>, value: &Value) -> Option<Volu
         mode: reader.optional(fields, "mode", parse_mode),
         snapshots: fields.object.get("snapshots").and_then(|value| read_snapshots(reader, value)),
         access,
+        ..Volume::default()
     })
 }
 

@@ -47,9 +47,9 @@ fn a_container_has_literal_commands_limits_and_four_kinds_of_mounts() {
     assert_eq!(
         container.mounts.into_values().collect::<Vec<_>>(),
         [
-            Mount::Tmpfs { bytes: Some(1024) },
+            Mount::Tmpfs { bytes: Some(1024), options: vec!["mode=1777".to_owned()] },
             Mount::Configuration { path: "files/b.ini".to_owned(), read_only: true },
-            Mount::Secret("key".parse().unwrap()),
+            Mount::Secret { name: "key".parse().unwrap(), attributes: None, read_only: true },
             Mount::Host(HostMount {
                 path: "/srv".into(),
                 read_only: false,

@@ -256,10 +256,14 @@ pub(super) fn mounts(plan: &Plan, sys: &Path) -> Vec<OciMount> {
     for (target, source) in &plan.mounts {
         let target = target.to_string_lossy();
         all.push(match source {
-            MountSource::Memory { bytes } => {
+            MountSource::Memory { bytes, options } => {
                 // 50% is the kernel default. The instance's memory limit applies regardless.
                 let size = bytes.map_or("size=50%".to_owned(), |bytes| format!("size={bytes}"));
-                mount(&target, "tmpfs", &["nosuid", "nodev", "mode=1777", &size])
+                let mut flags = vec!["nosuid", "nodev", &size];
+                // A rootless container has only one user.
+                let is_usable = |option: &&String| plan.ids.count > 1 || !option.contains("id=");
+                flags.extend(options.iter().filter(is_usable).map(String::as_str));
+                mount(&target, "tmpfs", &flags)
             }
             MountSource::Own { path, read_only } | MountSource::Volume { path, read_only, .. } => {
                 let access = if *read_only { "ro" } else { "rw" };

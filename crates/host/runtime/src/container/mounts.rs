@@ -3,14 +3,15 @@
 
 use std::fs::{self, Permissions};
 use std::io;
-use std::os::unix::fs::{PermissionsExt, chown};
+use std::os::unix::fs::{MetadataExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
 use conduct_bundle::conf::is_time_zone_mount;
 use conduct_helper::isolation::with_context;
 use conduct_helper::subprocess::find_binary;
 use conduct_image::unpack::IdRange;
-use conduct_model::{ComponentName, Digest, HostMount, Mount, MountPoint, SortedMap};
+use conduct_model::{ComponentName, Digest, FileIndex, HostMount, Mount, MountPoint, SortedMap};
+use conduct_volumes::ProjectFiles;
 use conduct_volumes::disk::{change_owner, remove_tree};
 use conduct_volumes::ids::container_ids;
 use nix::unistd::geteuid;
@@ -23,7 +24,7 @@ use crate::disk_limit::CopyBudget;
 use crate::error::BoxError;
 use crate::launch::prepared::Prepared;
 use crate::run_directory::RunDir;
-use crate::secrets::CONTAINER_SECRETS;
+use crate::secrets::{CONTAINER_SECRETS, copy_for_mount};
 use crate::unpacker::Unpacker;
 
 /// Statically linked init binaries that can run as PID 1 of a container.
@@ -101,6 +102,14 @@ pub(super) fn prepare_mounts(
             }
         }
 
+        if let Mount::Files { index, .. } = mount {
+            let files = ProjectFiles::open(prepared.configuration.as_deref(), index, ids)?;
+            budget.spend(files.bytes())?;
+            fs::create_dir(&copy)?;
+            chown(&copy, owner, owner)?;
+            with_context(&format!("copy the files for {target}"), files.copy_to(&copy))?;
+        }
+
         let Mount::Configuration { path, .. } = mount else { continue };
         let base = prepared.configuration.as_deref().map(Path::canonicalize).transpose()?;
         let is_canonical =
@@ -123,6 +132,7 @@ pub(super) fn plan_mounts(
     name: &ComponentName,
     secrets: Option<&Path>,
     root: &ContainerRoot,
+    ids: IdRange,
 ) -> io::Result<SortedMap<PathBuf, MountSource>> {
     let own = |path, read_only| MountSource::Own { path, read_only };
     let descriptor = &prepared.descriptor;
@@ -136,7 +146,12 @@ pub(super) fn plan_mounts(
     for (index, (mount_point, mount)) in container.mounts.iter().enumerate() {
         let target = PathBuf::from(mount_point.as_str());
         let source = match mount {
-            Mount::Tmpfs { bytes } => MountSource::Memory { bytes: *bytes },
+            Mount::Tmpfs { bytes, options } => {
+                MountSource::Memory { bytes: *bytes, options: options.clone() }
+            }
+            Mount::Files { read_only, .. } => {
+                own(private_copy_path(dir, name, index).join(FileIndex::ROOT), *read_only)
+            }
             Mount::Configuration { read_only, .. } => {
                 own(private_copy_path(dir, name, index), *read_only)
             }
@@ -166,20 +181,33 @@ pub(super) fn plan_mounts(
             }
             Mount::Host(mount) => resolve_host_mount(config, mount, root)?,
             Mount::Remote(mount) => MountSource::Remote(RemoteSource::new(mount.clone())?),
-            Mount::Secret(secret_name) => {
+            Mount::Secret { name: secret_name, attributes, read_only } => {
                 let secret =
                     descriptor.secrets.iter().find(|secret| secret.id.name == *secret_name);
                 let (files, secret) = secrets.zip(secret).expect("bundle.conf was checked");
-                own(files.join(secret.file.as_str()), true)
+                match *attributes {
+                    Some(attributes) => {
+                        own(copy_for_mount(files, secret, index, attributes, ids)?, *read_only)
+                    }
+                    None => own(files.join(secret.file.as_str()), true),
+                }
             }
         };
 
-        // Create the mount point now, because the secrets directory will already be read-only when
-        // runc tries to.
-        if let (Some(files), Ok(inner)) = (secrets, target.strip_prefix(CONTAINER_SECRETS)) {
-            create_mount_point(files, inner, &source)?;
-        }
         sources.insert(target, source);
+    }
+
+    // The OCI runtime cannot create a mount point inside a read-only mount.
+    for (target, source) in &sources {
+        let outer = target.ancestors().skip(1).find_map(|parent| sources.get_key_value(parent));
+        if let Some((parent, MountSource::Own { path, read_only: true })) = outer
+            && let Ok(inner) = target.strip_prefix(parent)
+        {
+            with_context(
+                &format!("create the mount point {}", target.display()),
+                create_mount_point(path, inner, source),
+            )?;
+        }
     }
 
     if container.init {
@@ -195,19 +223,26 @@ pub(super) fn plan_mounts(
 }
 
 fn create_mount_point(base: &Path, inner: &Path, source: &MountSource) -> io::Result<()> {
+    let is_file = match source {
+        MountSource::Volume { path, subpath: Some(subpath), .. } => path.join(subpath).is_file(),
+        _ => source.path().is_some_and(|path| !path.is_dir()),
+    };
     let mut path = base.to_owned();
     for part in inner {
         path.push(part);
-        if path.exists() {
+        // Only the OCI runtime can resolve a symlink safely.
+        if path.is_symlink() {
+            break;
+        } else if path.exists() {
             continue;
         }
-        if source.path().is_some_and(|source_path| !source_path.is_dir())
-            && path == base.join(inner)
-        {
+        if is_file && path == base.join(inner) {
             fs::write(&path, "")?;
         } else {
             fs::create_dir(&path)?;
         }
+        let owner = base.metadata()?;
+        chown(&path, Some(owner.uid()), Some(owner.gid()))?;
         fs::set_permissions(&path, Permissions::from_mode(0o755))?;
     }
     Ok(())

@@ -52,6 +52,7 @@ impl ContainerRoot {
 pub(crate) enum MountSource {
     Memory {
         bytes: Option<u64>,
+        options: Vec<String>,
     },
     /// A mounted file or directory that the daemon manages. No workload can replace it.
     Own {

@@ -287,7 +287,7 @@ pub(crate) fn plan_container(
     }
 
     // Images that expect a mounted secret often read it after switching to another user.
-    let reader = if container.mounts.values().any(|mount| matches!(mount, Mount::Secret(_))) {
+    let reader = if container.mounts.values().any(|mount| matches!(mount, Mount::Secret { .. })) {
         Reader::Any
     } else if ids.count > 1 {
         Reader::User(ids.first + root.account.user)
@@ -295,7 +295,7 @@ pub(crate) fn plan_container(
         Reader::Daemon
     };
     let secrets = copy_secrets(dir, descriptor, name, reader)?;
-    let mounts = plan_mounts(config, dir, prepared, name, secrets.as_deref(), &root);
+    let mounts = plan_mounts(config, dir, prepared, name, secrets.as_deref(), &root, ids);
 
     let options = Options {
         environment: prepared.variables(name),

@@ -12,7 +12,7 @@ use std::process::ExitCode;
 
 use conduct_helper::isolation::{create_user_namespace, enter_user_namespace, with_context};
 use conduct_image::unpack::{IdRange, Stack, make_opaque};
-use conduct_model::SortedSet;
+use conduct_model::{SECRET_BYTES_MAX, SortedSet};
 use conduct_volumes::disk::{copy_attributes, copy_tree, remove_tree, unlock_tree};
 use conduct_volumes::ids::portable_ids;
 use nix::errno::Errno;
@@ -75,6 +75,17 @@ pub(super) fn mount_rootfs(plan: &mut Plan, dir: &RunDir, component: &str) -> io
                 hidden: None,
                 is_granted: false,
             };
+        }
+
+        // A writable secret gets its own tmpfs, so that it cannot fill the one that all projects use.
+        if let MountSource::Own { path, read_only: false } = source
+            && path.parent() == plan.secrets.as_deref().and_then(Path::parent)
+        {
+            fs::create_dir(&pinned)?;
+            let options = format!("size={}", 2 * SECRET_BYTES_MAX);
+            mount(Some("tmpfs"), &pinned, Some("tmpfs"), MsFlags::empty(), Some(&*options))?;
+            copy_tree(path, &pinned.join("secret"))?;
+            *path = pinned.join("secret");
         }
 
         let Some(tree) = tree else { continue };

@@ -10,11 +10,12 @@ use std::time::Duration;
 use conduct_image::unpack::StackEntry;
 use conduct_model::runtime::StartInstance;
 use conduct_model::{
-    ComponentName, FileSystemType, Mount, SortedMap, Volume, VolumeAccess, VolumeId, VolumeName,
+    ComponentName, FileSystemType, Mount, Restart, SortedMap, Volume, VolumeAccess, VolumeId,
+    VolumeName,
 };
 use conduct_volumes::disk::{change_owner, copy_attributes, remove_tree, sync_tree};
 use conduct_volumes::ids::{CONTAINER_IDS, container_ids};
-use conduct_volumes::{CopyDir, CopyLock, VolumeError, VolumeLock, find_copy, sync};
+use conduct_volumes::{CopyDir, CopyLock, ProjectFiles, VolumeError, VolumeLock, find_copy, sync};
 use nix::unistd::geteuid;
 
 use crate::config::RuntimeConfig;
@@ -46,7 +47,19 @@ pub(crate) fn attach(
 
             let mut attach_volume = || {
                 let data = copy.data()?;
+                if volume.is_temporary {
+                    clear_if_unused(&copy, &data)?;
+                }
                 init.apply(config, &copy, &data, &mut budget)?;
+                if let Some(index) = &volume.files {
+                    let ids = container_ids(&config.state, &id.system).map_err(io::Error::other)?;
+                    let files = ProjectFiles::open(prepared.configuration.as_deref(), index, ids)?;
+                    let directory = fs::File::open(copy.path())?;
+                    directory.lock()?;
+                    let is_job = descriptor.restart == Restart::Never;
+                    files.sync_to(&data, descriptor.system.version.as_str(), is_job)?;
+                }
+
                 let size_bytes = match volume.access {
                     VolumeAccess::PerNode => volume.size_bytes,
                     _ => copy.record()?.size_bytes,
@@ -196,6 +209,23 @@ impl VolumeInit {
         self.owner.map_or(Ok(()), |(user, group)| lchown(dir, Some(user), Some(group)))?;
         self.mode.map_or(Ok(()), |mode| fs::set_permissions(dir, Permissions::from_mode(mode)))
     }
+}
+
+fn clear_if_unused(copy: &CopyDir, data: &Path) -> io::Result<()> {
+    let directory = fs::File::open(copy.path())?;
+    directory.lock()?;
+    let Some(_lock) = CopyLock::acquire(&copy.lock_file(), false, Duration::ZERO)? else {
+        return Ok(());
+    };
+    for entry in fs::read_dir(data)? {
+        let entry = entry?;
+        if entry.file_type()?.is_dir() {
+            remove_tree(&entry.path())
+        } else {
+            fs::remove_file(entry.path())
+        }?;
+    }
+    Ok(())
 }
 
 fn is_empty(dir: &Path) -> io::Result<bool> {

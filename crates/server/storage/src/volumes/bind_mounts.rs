@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context as _;
 use axum::Json;
 use axum::http::{HeaderMap, StatusCode};
-use conduct_api::{NodePaths, paths, quoted};
+use conduct_api::{NodePaths, VolumeSync, paths, quoted};
 use conduct_base::app::{App, host_of};
 use conduct_base::client::{Client, Role};
 use conduct_base::error::ApiError;
@@ -19,23 +19,64 @@ use conduct_base::peer_access::PeerPermission;
 use conduct_base::peers::{PeerRequest, query_nodes, reachable, unreachable_nodes_header};
 use conduct_base::route::Route;
 use conduct_io::tasks::spawn_blocking;
-use conduct_model::{Blob, Digest};
+use conduct_model::{Blob, Digest, VolumeCopy};
 use conduct_net::Sender;
-use conduct_node::NodeType;
+use conduct_node::{NodeType, VolumeView};
 use conduct_runtime::{LayerJob, Layers, has_device};
 use conduct_volumes::ids::portable_ids;
 use serde::{Deserialize, Serialize};
 
 use crate::transfers::Transfers;
+use crate::volumes::routes::{allowed_id, unknown_volume};
 
 pub fn routes() -> Vec<Route> {
-    vec![Route::post(
-        Role::Deploy,
-        paths::NODE_PATHS,
-        find,
-        "Reports which of the given host paths and devices exist on each node. Clients without the \
+    vec![
+        Route::post(
+            Role::Deploy,
+            paths::NODE_PATHS,
+            find,
+            "Reports which of the given host paths and devices exist on each node. Clients without the \
          `admin` role can only query paths that their token allows them to bind mount.",
-    )]
+        ),
+        Route::get(
+            Role::Deploy,
+            paths::VOLUME_SYNC,
+            last_sync,
+            "Describes the last sync of project files to a volume.",
+        )
+        .error(404, "There is no such volume"),
+    ]
+}
+
+async fn last_sync(
+    app: App,
+    client: Client,
+    name: axum::extract::Path<String>,
+) -> Result<Json<VolumeSync>, ApiError> {
+    let volume = allowed_id(&client, &name)?;
+    let view = app.view().await?;
+    let current = view.volumes.get(&volume).and_then(VolumeView::current);
+    let current = current.ok_or_else(|| unknown_volume(&volume))?;
+    let request = ReadLastSync(VolumeCopy { volume, epoch: current.epoch });
+    let response = app.call(current.node, request).await;
+    response.map(Json).map_err(|error| ApiError::unreadable("the volume", &error))
+}
+
+#[derive(Serialize, Deserialize)]
+pub struct ReadLastSync(VolumeCopy);
+
+impl PeerRequest for ReadLastSync {
+    const NAME: &'static str = "readLastSync";
+    type Response = VolumeSync;
+
+    fn permission(&self) -> PeerPermission<'_> {
+        PeerPermission::CoreOnly
+    }
+
+    async fn handle(self, app: &App, _: Sender) -> anyhow::Result<VolumeSync> {
+        let held = app.runtime.volumes().hold(&self.0).await?;
+        Ok(spawn_blocking(move || conduct_volumes::last_sync(held.dir())).await??)
+    }
 }
 
 async fn find(

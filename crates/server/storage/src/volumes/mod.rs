@@ -11,6 +11,7 @@ use crate::volumes::routes::ReceiveVolume;
 
 pub fn start(setup: &mut Setup) -> anyhow::Result<()> {
     setup.peers.register::<bind_mounts::FindPaths>();
+    setup.peers.register::<bind_mounts::ReadLastSync>();
     setup.peers.register_stream::<ReceiveVolume>();
     snapshots::start(setup);
     Ok(())
