@@ -1,10 +1,10 @@
-//! Selects an instance and relays data to and from it. Shared by `conduct exec`, `cp` and
+//! Selects an instance and relays data to and from it. Shared by `conduct run`, `exec`, `cp` and
 //! `port-forward`.
 
-use std::io;
+use std::io::{self, IsTerminal as _};
 
-use conduct_api::{Bundle, Execution, SessionAction, SessionFrame};
-use conduct_client::{SessionReceiver, SessionSender};
+use conduct_api::{Bundle, Execution, SessionAction, SessionFrame, TerminalSize};
+use conduct_client::{Client, SessionReceiver, SessionSender};
 use conduct_compose::sidecar_component;
 use tokio::io::{AsyncWrite, AsyncWriteExt};
 
@@ -12,52 +12,168 @@ use crate::errors::Error;
 use crate::session::Session;
 use crate::{Exit, Failure, OrFail as _, sanitize};
 
+// The options that `exec` and `run` have in common.
+#[derive(Debug, Default, PartialEq, clap::Args)]
+pub(crate) struct ProcessOptions {
+    /// Run the command in the background
+    #[arg(short, long)]
+    pub detach: bool,
+    /// Do not allocate a pseudo-TTY
+    #[arg(short = 'T', long, alias = "no-TTY")]
+    no_tty: bool,
+    /// Allocate a pseudo-TTY if stdin is a terminal [default: if stdout is one too]
+    #[arg(short, long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_short_help = true)]
+    tty: Option<bool>,
+    /// Forward stdin; also -i [default: true]
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true", hide_short_help = true)]
+    interactive: Option<bool>,
+    /// Run the command as this user from the image
+    #[arg(short, long, value_name = "USER[:GROUP]")]
+    pub user: Option<String>,
+    /// Working directory for the command
+    #[arg(short, long, value_name = "DIR")]
+    pub workdir: Option<String>,
+}
+
+impl ProcessOptions {
+    /// Returns the size of the pseudo-TTY, if the command gets one.
+    pub(crate) fn terminal(&self) -> Option<TerminalSize> {
+        let is_wanted =
+            !self.no_tty && !self.detach && self.tty.unwrap_or_else(|| io::stdout().is_terminal());
+        (cfg!(unix) && is_wanted && io::stdin().is_terminal()).then(terminal_size)
+    }
+
+    /// Connects the standard streams to a session, and returns the remote exit status.
+    pub(crate) async fn relay(
+        &self,
+        streams: (SessionSender, SessionReceiver),
+        has_terminal: bool,
+    ) -> Result<Exit, Error> {
+        let (mut sender, receiver) = streams;
+        let sending = async {
+            if self.detach || self.interactive == Some(false) {
+                return sender.send_all(tokio::io::empty()).await;
+            }
+            if has_terminal {
+                #[cfg(unix)]
+                return terminal::forward_input(&mut sender).await;
+            }
+            sender.send_all(tokio::io::stdin()).await
+        };
+        relay_session(sending, receiver, tokio::io::stdout()).await.map(Exit::Remote)
+    }
+}
+
+fn terminal_size() -> TerminalSize {
+    let (rows, columns) = console::Term::stdout().size();
+    TerminalSize { rows, columns }
+}
+
+/// Parses `--env` options. A name without a value takes the local value, if there is one.
+pub(crate) fn resolve_variables(options: &[String]) -> Vec<(String, String)> {
+    let resolve = |option: &String| match option.split_once('=') {
+        Some((name, value)) => Some((name.to_owned(), value.to_owned())),
+        None => Some((option.clone(), std::env::var(option).ok()?)),
+    };
+    options.iter().filter_map(resolve).collect()
+}
+
+/// Sends a signal to the main process of an instance's component.
+pub(crate) async fn send_signal(
+    client: &Client,
+    bundle: &str,
+    instance: &str,
+    component: Option<&str>,
+    signal: &str,
+) -> Result<(), Error> {
+    let action = SessionAction::Kill { signal: signal.to_owned() };
+    let (_sender, receiver) = client.open_session(bundle, instance, component, &action).await?;
+    relay_session(std::future::pending(), receiver, tokio::io::sink()).await.map(drop)
+}
+
+/// Returns the component in which the service `name` runs, if it is a sidecar in `bundle`.
+pub(crate) fn find_sidecar(bundle: &Bundle, name: &str) -> Option<String> {
+    bundle.service.as_ref()?.sidecars.get(name).map(|_| sidecar_component(name))
+}
+
 impl Session<'_> {
-    /// Resolves `reference` to an instance. For a service or bundle, picks the oldest ready
-    /// instance, or any instance if none is ready.
-    pub(crate) async fn instance(&mut self, reference: &str) -> Result<(Bundle, Execution), Error> {
+    /// Resolves `reference` to an instance. For a service or bundle, picks the first ready instance,
+    /// or any instance if none is ready.
+    pub(crate) async fn instance(
+        &mut self,
+        reference: &str,
+        index: Option<u32>,
+    ) -> Result<(Bundle, Execution), Error> {
+        Ok(self.instances(reference, index).await?.swap_remove(0))
+    }
+
+    /// Returns the running instances that `reference` and the replica number `index` select, ready
+    /// ones first. Fails if there are none.
+    pub(crate) async fn instances(
+        &mut self,
+        reference: &str,
+        index: Option<u32>,
+    ) -> Result<Vec<(Bundle, Execution)>, Error> {
         let host = self.sidecar_host(reference).await?;
-        // If several releases share the name, prefer one that is running.
         let name = self.qualify(host.as_deref().unwrap_or(reference)).await?;
         let all = self.client()?.bundles().await?;
-        let bundle =
-            match all.iter().find(|bundle| bundle.name() == name && bundle.ready_count() > 0) {
-                Some(bundle) => bundle.clone(),
-                None => self.find_unique(&all, &name)?,
-            };
+        let is_running =
+            |bundle: &&Bundle| bundle.name() == name && !bundle.bundle_executions.is_empty();
+        let mut releases: Vec<Bundle> = all.iter().filter(is_running).cloned().collect();
+        if releases.is_empty() {
+            releases.push(self.find_unique(&all, &name)?);
+        }
 
-        let rank = |execution: &&Execution| {
-            (!execution.instance.starts_with(reference), !execution.is_started)
-        };
-        match bundle.bundle_executions.iter().min_by_key(rank).cloned() {
-            Some(instance) => Ok((bundle, instance)),
-            None => {
-                let name = self.reference(&bundle).await?;
-                let failure =
-                    Failure::new(Exit::NotFound, format_args!("no instance of {name} is running"));
-                Err(failure
-                    .hint(format_args!("See why: {}", self.command(&format!("why {name}"))))
-                    .into())
+        let mut instances = Vec::new();
+        for mut bundle in releases.clone() {
+            let is_id = crate::projects::is_instance_of(&bundle, &name);
+            for execution in std::mem::take(&mut bundle.bundle_executions) {
+                if (!is_id || execution.instance.starts_with(&name))
+                    && (index.is_none() || execution.replica == index)
+                {
+                    instances.push((bundle.clone(), execution));
+                }
             }
         }
+        if instances.is_empty() {
+            let name = self.reference(&releases[0]).await?;
+            let number = index.map(|index| format!(" with index {index}")).unwrap_or_default();
+            let failure = Failure::new(
+                Exit::NotFound,
+                format_args!("no instance of {name}{number} is running"),
+            );
+            return Err(failure
+                .hint(format_args!("See why: {}", self.command(&format!("why {name}"))))
+                .into());
+        }
+        instances.sort_by_key(|(_, execution)| (!execution.is_started, execution.replica));
+        Ok(instances)
     }
 
     pub(crate) async fn open_instance_session(
         &mut self,
         reference: &str,
+        index: Option<u32>,
         component: Option<&str>,
         action: &SessionAction,
     ) -> Result<(SessionSender, SessionReceiver), Error> {
         let reference = self.enter_project(reference)?;
-        let (bundle, instance) = self.instance(reference).await?;
-        let sidecar = bundle
-            .service
-            .as_ref()
-            .and_then(|service| service.sidecars.get(reference))
-            .map(|_| sidecar_component(reference));
+        let mut instances = self.instances(reference, index).await?;
         let client = self.client()?;
-        let component = component.or(sidecar.as_deref());
-        Ok(client.open_session(&bundle.bundle_id, &instance.instance, component, action).await?)
+        loop {
+            let (bundle, instance) = instances.remove(0);
+            instances.retain(|(_, other)| other.node != instance.node);
+            let sidecar = find_sidecar(&bundle, reference);
+            let component = component.or(sidecar.as_deref());
+            match client
+                .open_session(&bundle.bundle_id, &instance.instance, component, action)
+                .await
+            {
+                // Without a quorum, the instances of a dead node remain listed.
+                Err(error) if error.code() == Some("unreachable") && !instances.is_empty() => {}
+                opened => return Ok(opened?),
+            }
+        }
     }
 }
 
@@ -96,4 +212,58 @@ pub(crate) async fn relay_session(
 async fn write(mut output: impl AsyncWrite + Unpin, bytes: &[u8]) -> io::Result<()> {
     output.write_all(bytes).await?;
     output.flush().await
+}
+
+/// Interactive sessions with a pseudo-TTY. Not supported on Windows.
+#[cfg(unix)]
+mod terminal {
+    use std::io;
+
+    use conduct_api::SessionFrame;
+    use conduct_client::SessionSender;
+    use nix::sys::termios::{SetArg, Termios, cfmakeraw, tcgetattr, tcsetattr};
+    use tokio::io::AsyncReadExt as _;
+    use tokio::signal::unix::{SignalKind, signal};
+
+    use super::terminal_size;
+
+    pub(super) async fn forward_input(sender: &mut SessionSender) -> io::Result<()> {
+        let _raw = RawMode::enter()?;
+        let mut resized = signal(SignalKind::window_change())?;
+        let mut stdin = tokio::io::stdin();
+        let mut keys = [0; 1024];
+        loop {
+            let frame = tokio::select! {
+                count = stdin.read(&mut keys) => SessionFrame::Data(keys[..count?].to_vec()),
+                _ = resized.recv() => SessionFrame::Resize(terminal_size()),
+            };
+            if frame == SessionFrame::Data(Vec::new()) {
+                return Err(io::Error::other("the terminal was closed"));
+            }
+            if !sender.send(&frame).await {
+                return Ok(());
+            }
+        }
+    }
+
+    /// Guard that keeps the terminal in raw mode until dropped, so that every key, including
+    /// Ctrl-C, reaches the remote command.
+    struct RawMode(Termios);
+
+    impl RawMode {
+        fn enter() -> nix::Result<RawMode> {
+            let original = tcgetattr(io::stdin())?;
+            let mut raw = original.clone();
+            cfmakeraw(&mut raw);
+            tcsetattr(io::stdin(), SetArg::TCSANOW, &raw)?;
+            Ok(RawMode(original))
+        }
+    }
+
+    impl Drop for RawMode {
+        fn drop(&mut self) {
+            // Fails only if the terminal is gone.
+            let _ = tcsetattr(io::stdin(), SetArg::TCSANOW, &self.0);
+        }
+    }
 }

@@ -1,55 +1,64 @@
-//! `conduct run --once`: runs a service or image as a one-off job, streams its output and removes
-//! it afterward. Scheduled jobs are loaded by the same code.
+//! One-off jobs. [`Job`] derives a job from a service, an image or a bundle, and runs it with the
+//! client attached. Scheduled jobs are loaded by the same code.
 
 use std::hash::{BuildHasher as _, RandomState};
-use std::io::{IsTerminal as _, Write as _};
+use std::num::NonZeroU32;
 use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
-use conduct_api::{Bundle, LoadQuery, LogLine, LogQuery, LogStream, paths};
-use conduct_bundle::conf::{Blocks, host_volume_name};
+use conduct_api::{Bundle, LoadQuery, SessionAction, TerminalSize, paths};
+use conduct_bundle::archive::{ArchiveBuilder, ZipTime};
+use conduct_bundle::conf::{self, Blocks};
 use conduct_client::{Client, ClientError};
-use conduct_hocon::{Value, nearest_name};
+use conduct_compose::{Project, split_command};
+use conduct_hocon::Value;
 use conduct_model::{
-    Check, FileSystemType, Mount, OnQuarantine, Restart, SecretName, ServiceSpec, SortedMap,
-    SortedSet, Spread, VolumeAccess,
+    Component, FileSystemType, Mount, OnQuarantine, OneOff, Restart, SecretName, ServiceSpec,
+    SortedSet, Spread, Volume, VolumeAccess, service_bundle_name,
 };
-use tokio::io::AsyncReadExt as _;
+use serde_json::json;
 #[cfg(unix)]
 use tokio::signal::unix::{SignalKind, signal};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, sleep};
 
-use crate::archive::{Archive, open, pack};
-use crate::bndl::{self, ConfOptions, Format};
-use crate::compose::{FileOptions, changed_secrets, pack_service};
+use crate::archive::{Archive, open};
+use crate::bndl::{self, ConfOptions};
+use crate::compose::{FileOptions, prepare_one_off, usage_error};
 use crate::errors::Error;
-use crate::session::{Session, WaitOptions};
-use crate::sources::{FetchedSource, Kind, SourceOptions, Sources};
+use crate::instance::{ProcessOptions, resolve_variables, send_signal};
+use crate::retry::retry;
+use crate::session::Session;
+use crate::sources::{Kind, SourceOptions, Sources};
 use crate::upload::{self, download};
 use crate::{Exit, Failure, OrFail as _, format_seconds, sanitize};
 
-const RETRY_DELAY: Duration = Duration::from_millis(200);
-/// How long a job can go without output before its state is polled.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(2);
-/// How long to keep retrying while a node restarts or a job stops.
-const RETRY_TIMEOUT: Duration = Duration::from_secs(30);
-
-/// How long to wait for data on an open stdin pipe before assuming that it is not intended for the
-/// job.
-const PIPE_TIMEOUT: Duration = Duration::from_secs(1);
-
-const SCALE_ARGS: [&str; 4] = ["scale", "affinity", "take_over", "no_wait"];
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long to wait for a job to stop before leaving its removal to the cluster.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
+/// Number of overlapping runs of a scheduled job that may share a node.
+const RUNS_PER_NODE_MAX: NonZeroU32 = NonZeroU32::new(4).expect("4 is not zero");
+const INVALID_JOB: &str = "could not configure the job";
 
 #[derive(Debug, clap::Args)]
-#[command(next_help_heading = "Jobs", mut_group("JobSettings", |group| group.conflicts_with_all(SCALE_ARGS)))]
 pub(crate) struct JobOptions {
-    /// Run as a one-off job, stream its output and exit with its status
-    #[arg(long, alias = "rm", overrides_with = "once", conflicts_with_all = SCALE_ARGS)]
-    pub once: bool,
-    /// Unsupported. Parsed only so that the error can suggest `conduct exec`.
-    #[arg(short = 't', long, alias = "tty", overrides_with = "interactive", hide = true)]
-    interactive: bool,
+    /// Remove the container when it exits; always done, but required to run an image or file
+    #[arg(long, alias = "once", overrides_with = "rm")]
+    pub rm: bool,
+    /// Do not start the service's dependencies
+    #[arg(long)]
+    pub no_deps: bool,
+    /// Override the image's entrypoint
+    #[arg(long, value_name = "COMMAND")]
+    entrypoint: Option<String>,
+    /// Add a mount, as under volumes in the Compose file; also -v
+    #[arg(long, value_name = "SOURCE:TARGET[:ro]")]
+    volume: Vec<String>,
+    /// Accepted for Docker Compose compatibility. Images are always built.
+    #[arg(long, hide = true)]
+    build: bool,
+    #[command(flatten)]
+    process: ProcessOptions,
     #[command(flatten)]
     settings: JobSettings,
     #[command(flatten)]
@@ -58,12 +67,12 @@ pub(crate) struct JobOptions {
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct JobSettings {
-    /// Command and arguments to run [default: the image's command]
+    /// Command and arguments to run [default: that of the service or image]
     #[arg(trailing_var_arg = true)]
     command: Vec<String>,
-    /// Set an environment variable for the job
-    #[arg(short, long, value_name = "NAME=VALUE", value_parser = bndl::parse_variable)]
-    env: Vec<(String, String)>,
+    /// Set an environment variable; without a value, pass the local one
+    #[arg(short, long, value_name = "NAME[=VALUE]")]
+    env: Vec<String>,
     /// The ConductR name for `--project`: the job can use its host names and secrets.
     #[arg(long, hide = true, value_name = "NAME")]
     system: Option<String>,
@@ -76,92 +85,137 @@ pub(crate) struct JobSettings {
 }
 
 impl JobOptions {
-    /// Returns whether `conduct run` should run a one-off job. As in Docker Compose, passing a
-    /// command implies a one-off job.
+    /// Returns whether any option is set that only a one-off job has.
     pub(crate) fn is_job(&self) -> bool {
         let JobSettings { command, env, system, secret, memory } = &self.settings;
-        let has_settings =
-            !env.is_empty() || system.is_some() || !secret.is_empty() || memory.is_some();
-        self.once || self.interactive || !command.is_empty() || has_settings
-    }
-}
-
-/// Fails if there is data on stdin, which jobs cannot read. Otherwise a migration whose script is
-/// piped in would succeed without doing anything.
-async fn reject_stdin(source: &str, session: &Session<'_>) -> Result<(), Failure> {
-    let mut stdin = tokio::io::stdin();
-    let mut byte = [0];
-    let is_file = std::fs::metadata("/dev/stdin").is_ok_and(|metadata| metadata.is_file());
-    let wait = if is_file { RETRY_TIMEOUT } else { PIPE_TIMEOUT };
-    if source == "-"
-        || std::io::stdin().is_terminal()
-        || !matches!(timeout(wait, stdin.read(&mut byte)).await, Ok(Ok(1..)))
-    {
-        return Ok(());
-    }
-    Err(Failure::new(Exit::Usage, "a job cannot read standard input")
-        .hint(format_args!(
-            "Run the command in an existing instance instead: {}",
-            session.command("exec SERVICE COMMAND")
-        ))
-        .hint("If the input is not meant for the job, add: < /dev/null"))
-}
-
-pub(crate) async fn run(
-    source: &str,
-    options: &JobOptions,
-    wait: &WaitOptions,
-    session: &mut Session<'_>,
-) -> Result<Exit, Error> {
-    let exec = session.command("exec");
-    if options.interactive {
-        return Err(Failure::new(
-            Exit::Usage,
-            "-i and -t are unsupported: a job has no input and no terminal",
-        )
-        .hint(format_args!("Use a running instance: {exec} {} COMMAND", sanitize(source)))
-        .hint("If the command needs neither, remove the option.")
-        .into());
+        self.rm
+            || self.no_deps
+            || self.build
+            || self.process != ProcessOptions::default()
+            || [command, env, &self.volume].iter().any(|list| !list.is_empty())
+            || self.entrypoint.is_some()
+            || system.is_some()
+            || !secret.is_empty()
+            || memory.is_some()
     }
 
-    let service = find_service(source, &options.sources, session).await?;
-    reject_stdin(source, session).await?;
-    let id = match service {
-        Some(service) => load_service(source, service, &options.settings, session).await?,
-        None if !options.once => {
+    /// Returns the Compose text that adds `--volume` to the service `name`.
+    async fn volume_overlay(
+        &self,
+        name: &str,
+        session: &mut Session<'_>,
+    ) -> Result<Option<String>, Error> {
+        if self.volume.is_empty() {
+            return Ok(None);
+        }
+
+        let project = FileOptions::default().project_name(session).await?;
+        let volumes = session.client()?.volumes().await?;
+        let exists =
+            |source: &str| volumes.iter().any(|volume| volume.id == format!("{project}/{source}"));
+        let here = std::env::current_dir()
+            .or_fail(Exit::Failed, "could not find the current directory")?;
+        let mut overlay = json!({});
+        let mut mounts = self.volume.clone();
+        for mount in &mut mounts {
+            let Some((source, rest)) = mount.split_once(':') else { continue };
+            if source.starts_with(['.', '~']) || Path::new(source).starts_with(&here) {
+                if rest.split([':', ',']).all(|option| option != "ro") {
+                    let text = sanitize(&format!("a job cannot write to {source} on this machine"));
+                    return Err(Failure::new(Exit::Usage, text)
+                        .hint(
+                            "Add :ro to send a copy. To get data back, redirect the job's output.",
+                        )
+                        .into());
+                }
+            } else if source.starts_with('/') {
+                session.output.warning(sanitize(&format!(
+                    "{source} is mounted from the job's node, not from this machine"
+                )));
+            } else {
+                // Docker calls the volume `data` of the project `shop` `shop_data`.
+                let source = source
+                    .strip_prefix(&format!("{project}_"))
+                    .filter(|_| !exists(source))
+                    .unwrap_or(source);
+                if !exists(source) {
+                    session
+                        .output
+                        .warning(sanitize(&format!("{project} has no volume {source} yet")));
+                }
+                overlay["volumes"][source] = json!({});
+                *mount = format!("{source}:{rest}");
+            }
+        }
+        overlay["services"][name]["volumes"] = json!(mounts);
+        Ok(Some(overlay.to_string().replace('$', "$$")))
+    }
+
+    /// Reads the service `name` and its dependencies from the Compose files, and adds `--volume`.
+    pub(crate) async fn read_project(
+        &self,
+        name: &str,
+        session: &mut Session<'_>,
+    ) -> Result<Project, Error> {
+        let mut files = FileOptions::default();
+        files.overlay = self.volume_overlay(name, session).await?;
+        let named = [name.to_owned()];
+        let mut project = files.read(&named, session).await?.project;
+        project.retain_services(&named, !self.no_deps);
+        project.services.retain(|service| service.policies.pre_start_of.as_deref() != Some(name));
+        if project.is_numbered(name) {
             let text = format!(
-                "{} is not a service; running an image or file as a job requires --once",
-                sanitize(source)
+                "{} has numbered replicas, and a job would act as an extra replica",
+                sanitize(name)
             );
-            return Err(Failure::new(Exit::Usage, text).into());
+            let exec = session.command(&format!("exec {}-0 COMMAND", sanitize(name)));
+            return Err(Failure::new(Exit::Usage, text)
+                .hint(format_args!("Run the command in a replica: {exec}"))
+                .into());
+        } else if project.services.iter().all(|service| service.name != name) {
+            let text =
+                format!("{} is a sidecar, and a job would not have its network", sanitize(name));
+            let exec = session.command(&format!("exec {} COMMAND", sanitize(name)));
+            return Err(Failure::new(Exit::Usage, text)
+                .hint(format_args!("Run the command in an instance: {exec}"))
+                .into());
         }
-        None => load(source, None, &options.settings, &options.sources, session).await?,
-    };
 
-    let client = session.client()?;
-    let interrupted = shutdown_signal()?;
-    let outcome = tokio::select! {
-        outcome = follow(&id, wait.limit(), session) => outcome,
-        exit = interrupted => Ok(exit),
-    };
-
-    let short_id = session.id(&id);
-    // The cluster removes a failed job later, so that it can still be inspected.
-    let outcome = match outcome {
-        Err(Error::Failure(failure)) if matches!(failure.exit, Exit::Remote(_)) => {
-            let why = session.command(&format!("why {short_id}"));
-            return Err(failure.hint(format_args!("Details: {why}")).into());
-        }
-        other => other,
-    };
-    if matches!(&outcome, Err(Error::Client(error)) if error.is_connection()) {
-        let logs = session.command(&format!("logs {short_id}"));
-        session.output.warning(format_args!("the job may still be running; see: {logs}"));
-    } else if let Err(error) = remove(&client, &id).await {
-        let unload = session.command(&format!("unload {short_id}"));
-        session.output.warning(format_args!("could not remove the job: {error}; run: {unload}"));
+        Ok(project)
     }
-    outcome
+
+    /// Applies the container options. Returns the size of the job's terminal, if it gets one.
+    fn apply(&self, component: &mut Component) -> Result<Option<TerminalSize>, Failure> {
+        let ProcessOptions { user, workdir, detach, .. } = &self.process;
+        if !is_container(component) {
+            if [user, workdir, &self.entrypoint].iter().any(|option| option.is_some()) {
+                return Err(Failure::new(
+                    Exit::Usage,
+                    "--entrypoint, --user and --workdir need an image",
+                ));
+            }
+            return Ok(None);
+        }
+
+        let container = &mut component.container;
+        if let Some(text) = &self.entrypoint {
+            let words = split_command(&Value::string(text)).map_err(usage_error)?;
+            let words = words.as_strings().map_err(usage_error)?;
+            container.entrypoint = Some(words.into_iter().map(str::to_owned).collect());
+            container.command = Some(self.settings.command.clone());
+            component.start_command.clear();
+        }
+        container.user = user.clone().or(container.user.take());
+        container.working_dir = workdir.clone().or(container.working_dir.take());
+        let terminal = self.process.terminal();
+        container.tty = terminal.is_some() || *detach && container.tty;
+        container.stdin_open = true;
+        Ok(terminal)
+    }
+}
+
+fn is_container(component: &Component) -> bool {
+    matches!(component.file_system_type, FileSystemType::OciImage | FileSystemType::OciBundle)
 }
 
 /// Installs Ctrl-C and SIGTERM handlers so that a command can clean up. The returned future
@@ -186,85 +240,247 @@ pub(crate) fn shutdown_signal() -> Result<impl Future<Output = Exit>, Failure> {
     })
 }
 
-struct PackedService {
+/// What a job is made from.
+pub(crate) struct Job {
     bundle: Rc<Archive>,
-    configuration: Archive,
+    /// The archive with a service's mounted files.
+    configuration: Option<Archive>,
+    spec: ServiceSpec,
 }
 
-/// Returns the bundle and configuration archives of a service. Looks for the service in the local
-/// Compose file first, and then in the cluster.
-async fn find_service(
-    name: &str,
-    sources: &SourceOptions,
-    session: &mut Session<'_>,
-) -> Result<Option<PackedService>, Error> {
-    let files = FileOptions::default();
-    let named = [name.to_owned()];
-    let declared = if session.has_compose_file() {
-        files.declared_services(session).await?
-    } else {
-        Vec::new()
-    };
-    if declared.iter().any(|service| service == name) {
-        let mut project = files.read(&named, session).await?.project;
-        project.retain_services(&named, false);
-        project.services.retain(|service| service.policies.pre_start_of.as_deref() != Some(name));
-        if project.is_numbered(name) {
-            let text = format!(
-                "{} has numbered replicas, and a job would act as an extra replica",
-                sanitize(name)
-            );
-            let exec = session.command(&format!("exec {}-0 COMMAND", sanitize(name)));
-            return Err(Failure::new(Exit::Usage, text)
-                .hint(format_args!("Run the command in a replica: {exec}"))
-                .into());
-        } else if project.services[0].name != name {
-            let text =
-                format!("{} is a sidecar, and a job would not have its network", sanitize(name));
-            let exec = session.command(&format!("exec {} COMMAND", sanitize(name)));
-            return Err(Failure::new(Exit::Usage, text)
-                .hint(format_args!("Run the command in an instance: {exec}"))
-                .into());
+impl Job {
+    pub(crate) async fn from_project(
+        mut project: Project,
+        name: &str,
+        options: &JobOptions,
+        session: &mut Session<'_>,
+    ) -> Result<Job, Error> {
+        project.services.retain(|service| service.name == name);
+        for service in &mut project.services {
+            service.is_job = true;
+            service.replicas = 1;
+            service.sidecars.clear();
+            if service.volumes.values().any(|volume| volume.is_project_dir) {
+                session.output.warning("files that the job writes to project directories stay in the cluster; fetch them with conduct cp");
+            }
         }
-
-        // Updating a secret here would restart the instances that use it, with no rollback.
-        if let Some(secret) =
-            changed_secrets(&project.name, &project.services, session).await?.keys().next()
-        {
-            let text = format!("the cluster does not have this value of the secret {secret} yet");
-            let failure = Failure::new(Exit::Rejected, text);
-            return Err(failure.hint(format_args!("Deploy it: {}", session.command("up"))).into());
-        }
-
-        project.services[0].is_job = true;
-        project.services[0].sidecars.clear();
         let (bundle, configuration) =
-            pack_service(&project.name, &project.services[0], sources, session).await?;
-        return Ok(Some(PackedService { bundle, configuration }));
+            prepare_one_off(&mut project, &options.sources, session).await?;
+        Ok(Job { bundle, spec: configuration.read_spec()?, configuration: Some(configuration) })
     }
 
-    reject_env_file(name, session)?;
-    // A name with a tag or a slash refers to an image or a file, unless it is `PROJECT/SERVICE`.
-    let qualified = match session.options.project {
-        Some(_) if !name.contains([':', '/']) => session.qualify(name).await?,
-        _ => name.to_owned(),
-    };
-    let all = if name.contains(':') { Vec::new() } else { session.bundles().await? };
-    let is_service = |bundle: &Bundle| {
-        bundle.service().is_some() && (bundle.name() == qualified || bundle.display_name() == name)
-    };
-    let Some(release) = all
-        .iter()
-        .filter(|bundle| is_service(bundle) && bundle.configuration_digest.is_some())
-        .min_by_key(|bundle| bundle.is_spare)
-    else {
-        reject_typo(name, &declared)?;
-        return Ok(None);
-    };
+    /// Finds a deployed service, an image or a file.
+    pub(crate) async fn find(
+        name: &str,
+        options: &JobOptions,
+        session: &mut Session<'_>,
+    ) -> Result<Job, Error> {
+        if !options.volume.is_empty() {
+            return Err(
+                Failure::new(Exit::Usage, "--volume needs a service from a Compose file").into()
+            );
+        }
+        reject_env_file(name, session)?;
+        // A name with a tag or a slash refers to an image or a file, unless it is `PROJECT/SERVICE`.
+        let qualified = match session.options.project {
+            Some(_) if !name.contains([':', '/']) => session.qualify(name).await?,
+            _ => name.to_owned(),
+        };
+        let all = if name.contains(':') { Vec::new() } else { session.bundles().await? };
+        let is_service = |bundle: &Bundle| {
+            bundle.service().is_some()
+                && (bundle.name() == qualified || bundle.display_name() == name)
+        };
+        if let Some(release) =
+            all.iter().filter(|bundle| is_service(bundle)).min_by_key(|bundle| bundle.is_spare)
+        {
+            let bundle =
+                Rc::new(open(download(release, paths::BUNDLE_ARCHIVE, session).await?, None)?);
+            let configuration =
+                open(download(release, paths::BUNDLE_CONFIGURATION, session).await?, None)?;
+            return Ok(Job {
+                bundle,
+                spec: configuration.read_spec()?,
+                configuration: Some(configuration),
+            });
+        }
 
-    let bundle = open(download(release, paths::BUNDLE_ARCHIVE, session).await?, None)?;
-    let configuration = open(download(release, paths::BUNDLE_CONFIGURATION, session).await?, None)?;
-    Ok(Some(PackedService { bundle: Rc::new(bundle), configuration }))
+        // A misspelled service name must not run a typosquatted image.
+        if !options.rm || !name.contains(['/', ':']) && name != "-" && !Path::new(name).exists() {
+            let mut failure = Failure::new(
+                Exit::NotFound,
+                format_args!("there is no service {}", sanitize(name)),
+            );
+            if session.has_compose_file()
+                && let (project, Some(services)) = FileOptions::default().outline(session).await?
+            {
+                failure = crate::compose::service_not_found(
+                    &project,
+                    name,
+                    services.iter().map(String::as_str),
+                );
+            }
+            return Err(failure.hint("To run an image, add --rm and include its tag.").into());
+        }
+        Job::from_source(name, None, &options.settings, &options.sources, session).await
+    }
+
+    /// Fetches an image or bundle. The job gets none of its volumes, so it cannot interfere with
+    /// running instances.
+    async fn from_source(
+        source: &str,
+        schedule: Option<&str>,
+        options: &JobSettings,
+        sources: &SourceOptions,
+        session: &mut Session<'_>,
+    ) -> Result<Job, Error> {
+        reject_env_file(source, session)?;
+        let sources = Sources::new(sources, session)?;
+        let fetched = sources.fetch(source, Kind::Bundle, None, session).await?;
+        let mut conf = ConfOptions::default();
+        conf.keys.name = fetched.image.as_ref().map(|image| image.short().to_owned());
+        let bundle = Archive::from_bundle(fetched, conf, session.output)?;
+        let read = conf::read(bundle.text.as_deref().unwrap_or_default(), None);
+        let errors: Vec<_> = read.errors().map(|error| sanitize(&error.to_string())).collect();
+        let mut spec = read
+            .descriptor
+            .filter(|_| errors.is_empty())
+            .ok_or_else(|| Failure::new(Exit::Usage, errors.join("\n")))?;
+
+        let project = options.system.as_deref().or(session.options.project.as_deref());
+        if project.is_none() && !options.secret.is_empty() {
+            return Err(Failure::new(Exit::Usage, "--secret requires --project").into());
+        }
+        let default = format!("{}-job", bundle.file_name.label);
+        spec.system.name =
+            project.or(schedule).unwrap_or(&default).parse().or_fail(Exit::Usage, INVALID_JOB)?;
+        for secret in &mut spec.secrets {
+            secret.id.system = spec.system.name.clone();
+        }
+        for component in spec.components.values_mut() {
+            component.volumes.retain(|name, _| name.as_str().starts_with(Volume::HOST_PREFIX));
+            component.container.mounts.retain(|_, mount| !matches!(mount, Mount::Volume { .. }));
+        }
+        Ok(Job { bundle: Rc::new(bundle), configuration: None, spec })
+    }
+
+    async fn upload(&self, session: &mut Session<'_>) -> Result<String, Error> {
+        let configuration = match &self.configuration {
+            Some(archive) => archive.with_spec(&self.spec, session.output)?,
+            None => {
+                let files = ArchiveBuilder::new("configuration", ZipTime::EARLIEST)
+                    .or_fail(Exit::Failed, INVALID_JOB)?;
+                Archive::from_spec(&self.spec, files, session.output)?
+            }
+        };
+        let label = &self.bundle.file_name.label;
+        let loaded =
+            upload::load(&self.bundle, Some(&configuration), LoadQuery::default(), label, session);
+        Ok(loaded.await?.0.bundle_id)
+    }
+
+    /// Checks that the job can run while its service does. Returns the service's release if the job
+    /// needs an affinity to find its per-node volumes.
+    async fn check_service(
+        &self,
+        options: &JobOptions,
+        session: &mut Session<'_>,
+    ) -> Result<Option<String>, Error> {
+        let Some(service) = &self.spec.service else { return Ok(None) };
+        let is_running = |release: &Bundle| {
+            self.spec.name.as_str() == release.name() && release.scale() > release.completed
+        };
+        let Some(release) = session.bundles().await?.into_iter().find(is_running) else {
+            return Ok(None);
+        };
+
+        // The service's own command would start a second database on the same files.
+        let volumes = self.spec.volumes();
+        let has_one_writer = !self.spec.remote_volumes.is_empty()
+            || volumes.values().any(|volume| !volume.access.allows_replicas());
+        if has_one_writer && options.settings.command.is_empty() && options.entrypoint.is_none() {
+            let name = sanitize(&service.name);
+            let stop = session.command(&format!("stop {name}"));
+            let text =
+                format!("{name} is running, and a second copy would write to the same volume");
+            return Err(Failure::new(Exit::Rejected, text)
+                .hint(format_args!("Specify a command, or first run: {stop}"))
+                .into());
+        }
+        Ok(volumes
+            .values()
+            .any(|volume| volume.access == VolumeAccess::PerNode)
+            .then_some(release.bundle_id))
+    }
+
+    /// Runs the job once. `limit` is how long it may wait for a node.
+    pub(crate) async fn run(
+        mut self,
+        options: &JobOptions,
+        limit: Duration,
+        session: &mut Session<'_>,
+    ) -> Result<Exit, Error> {
+        let affinity = self.check_service(options, session).await?;
+        let is_detached = options.process.detach;
+        convert_to_job(&mut self.spec, None, &options.settings)
+            .or_fail(Exit::Usage, INVALID_JOB)?;
+        self.spec.one_off = Some(if is_detached { OneOff::Detached } else { OneOff::Attached });
+        let main = self.spec.components.values_mut().next();
+        let terminal = main.map_or(Ok(None), |component| options.apply(component))?;
+        let id = self.upload(session).await?;
+
+        let client = session.client()?;
+        let mut interrupted = Box::pin(shutdown_signal()?);
+        let run = async {
+            let started = tokio::select! {
+            started = start(&client, &id, affinity.as_deref(), limit) => started?,
+            exit = &mut interrupted => return Ok(exit),
+            };
+            if is_detached {
+                return Ok(Exit::Done);
+            }
+
+            let instance = started.ok_or_else(|| {
+                Failure::new(Exit::Failed, "the job was stopped before it started")
+            })?;
+            let streams = client
+                .open_session(&id, &instance, None, &SessionAction::Attach { terminal })
+                .await?;
+            tokio::select! {
+            exit = options.process.relay(streams, terminal.is_some()) => exit,
+            exit = forward_signals(interrupted, &client, &id, &instance) => exit,
+            }
+        };
+        let outcome: Result<Exit, Error> = Box::pin(run).await;
+
+        if is_detached && matches!(outcome, Ok(Exit::Done)) {
+            let short_id = session.id(&id);
+            session.show(&format!("{short_id}\n"), &json!({"id": id}))?;
+            let logs = session.command(&format!("logs -f {short_id}"));
+            session.hint(format_args!("Follow its output: {logs}"));
+        } else if let Err(error) = remove(&client, &id).await {
+            session.output.warning(format_args!(
+                "could not remove the job, so the cluster removes it later: {error}"
+            ));
+        }
+        outcome
+    }
+}
+
+/// Loads an image or bundle as the job of a schedule, and returns its bundle ID.
+pub(crate) async fn load_scheduled(
+    source: &str,
+    schedule: &str,
+    options: &JobSettings,
+    sources: &SourceOptions,
+    session: &mut Session<'_>,
+) -> Result<String, Error> {
+    let mut job = Job::from_source(source, Some(schedule), options, sources, session).await?;
+    convert_to_job(&mut job.spec, Some(schedule), options).or_fail(Exit::Usage, INVALID_JOB)?;
+    // Delay the next run until a run on a lost node is guaranteed to have stopped.
+    job.spec.exclusive = true;
+    job.spec.max_per_node = RUNS_PER_NODE_MAX;
+    job.upload(session).await
 }
 
 /// Rejects `--env-file` for jobs that don't come from a Compose file. The flag only sets Compose
@@ -278,17 +494,6 @@ fn reject_env_file(name: &str, session: &Session<'_>) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Rejects a likely misspelling of a service name, which could otherwise run a typosquatted image.
-fn reject_typo(name: &str, services: &[String]) -> Result<(), Failure> {
-    let is_source = name.contains(['/', ':', '.']) || Path::new(name).exists();
-    let suggestion = nearest_name(name, services.iter().map(String::as_str));
-    let Some(suggestion) = suggestion.filter(|_| !is_source) else { return Ok(()) };
-    let name = sanitize(name);
-    Err(Failure::new(Exit::NotFound, format_args!("the project has no service {name}"))
-        .hint(format_args!("Did you mean {}?", sanitize(suggestion)))
-        .hint(format_args!("For an image, add its tag: {name}:latest")))
-}
-
 fn mounted_secrets(spec: &ServiceSpec) -> SortedSet<SecretName> {
     let mounts = spec.components.values().flat_map(|component| component.container.mounts.values());
     mounts
@@ -298,38 +503,13 @@ fn mounted_secrets(spec: &ServiceSpec) -> SortedSet<SecretName> {
         .collect()
 }
 
-/// Restricts the mounts that a one-off job inherits from its service. Volume mounts are removed,
-/// and bind mounts that allow only one writer become read-only. NFS and CIFS mounts also become
-/// read-only if the service is running. Returns the mount targets that were made read-only.
-fn restrict_mounts(spec: &mut ServiceSpec, is_running: bool) -> Vec<String> {
-    let is_remote_writer = is_running && !std::mem::take(&mut spec.remote_volumes).is_empty();
-    let mut restricted = Vec::new();
-    for component in spec.components.values_mut() {
-        let volumes = std::mem::take(&mut component.volumes);
-        let has_writer = |directory: &Path| {
-            let volume = volumes.get(&*host_volume_name(directory));
-            volume.is_some_and(|volume| matches!(volume.access, VolumeAccess::SharedWith(_)))
-        };
-        component.container.mounts.retain(|_, mount| !matches!(mount, Mount::Volume { .. }));
-        for (target, mount) in &mut component.container.mounts {
-            let is_read_only = match mount {
-                Mount::Host(bind) if Path::new(&bind.path).ancestors().any(has_writer) => {
-                    &mut bind.read_only
-                }
-                Mount::Remote(share) if is_remote_writer => &mut share.read_only,
-                _ => continue,
-            };
-            if !std::mem::replace(is_read_only, true) {
-                restricted.push(target.to_string());
-            }
-        }
-    }
-    restricted
-}
-
-/// Turns the spec of a service into that of a one-off job, which has its own name, receives no
+/// Turns a spec into that of a job, which has its own name, receives no
 /// traffic and runs without sidecars.
-fn convert_to_job(spec: &mut ServiceSpec, options: &JobSettings) -> anyhow::Result<()> {
+fn convert_to_job(
+    spec: &mut ServiceSpec,
+    schedule: Option<&str>,
+    options: &JobSettings,
+) -> anyhow::Result<()> {
     let before = mounted_secrets(spec);
     for name in spec.service.take().unwrap_or_default().sidecars.keys() {
         spec.components.remove(&*conduct_compose::sidecar_component(name));
@@ -339,9 +519,11 @@ fn convert_to_job(spec: &mut ServiceSpec, options: &JobSettings) -> anyhow::Resu
     spec.secrets
         .retain(|secret| !before.contains(&secret.id.name) || after.contains(&secret.id.name));
 
-    let id = random_job_id();
-    spec.name = format!("{}-job-{id}", spec.system.name).parse()?;
-    spec.system.version = id.parse()?;
+    let random = format!("{:08x}", RandomState::new().hash_one(()) as u32);
+    let version = format!("job-{}", schedule.unwrap_or(&random));
+    spec.name =
+        schedule.unwrap_or(&service_bundle_name(spec.system.name.as_str(), &version)).parse()?;
+    spec.system.version = version.parse()?;
     spec.restart = Restart::Never;
     spec.on_quarantine = OnQuarantine::Stop;
     spec.spread = Spread::default();
@@ -355,6 +537,8 @@ fn convert_to_job(spec: &mut ServiceSpec, options: &JobSettings) -> anyhow::Resu
     spec.networking.addresses.clear();
     if let Some(memory) = &options.memory {
         spec.resources.memory_bytes = memory.as_bytes()?;
+        spec.memory_limit_bytes =
+            spec.memory_limit_bytes.map(|limit| limit.max(spec.resources.memory_bytes));
     }
 
     let mut settings = Value::object();
@@ -373,12 +557,10 @@ fn convert_to_job(spec: &mut ServiceSpec, options: &JobSettings) -> anyhow::Resu
     for component in spec.components.values_mut() {
         component.endpoints.clear();
         component.health = None;
-        component.environment.extend(options.env.iter().cloned());
+        component.starts_after.clear();
+        component.environment.extend(resolve_variables(&options.env));
         let Some(words) = command.take() else { continue };
-        if matches!(
-            component.file_system_type,
-            FileSystemType::OciImage | FileSystemType::OciBundle
-        ) {
+        if is_container(component) {
             component.start_command.clear();
             component.container.command = Some(words.clone());
         } else {
@@ -389,305 +571,79 @@ fn convert_to_job(spec: &mut ServiceSpec, options: &JobSettings) -> anyhow::Resu
     Ok(())
 }
 
-fn random_job_id() -> String {
-    format!("{:08x}", RandomState::new().hash_one(()) as u32)
-}
-
-async fn load_service(
-    name: &str,
-    service: PackedService,
-    options: &JobSettings,
-    session: &mut Session<'_>,
-) -> Result<String, Error> {
-    let PackedService { bundle, configuration } = service;
-    let mut spec = configuration.read_spec()?;
-    if !spec.volumes().is_empty() {
-        spec.stop_grace.take_if(|grace| *grace == ServiceSpec::STOP_GRACE_WITH_VOLUMES);
-        let exec = session.command(&format!("exec {}", sanitize(name)));
-        session.output.warning(format_args!(
-            "the job does not mount the service's volumes; to access them: {exec}"
-        ));
-    }
-
-    let is_running =
-        session.bundles().await?.iter().any(|release| {
-            spec.name.as_str() == release.name() && release.scale() > release.completed
-        });
-    for target in restrict_mounts(&mut spec, is_running) {
-        session.output.warning(sanitize(&format!(
-            "{target} is read-only in the job, because only {name} may write to it"
-        )));
-    }
-
-    convert_to_job(&mut spec, options).or_fail(Exit::Usage, "could not configure the job")?;
-    let configuration = configuration.with_spec(&spec, session.output)?;
-    upload_job(&bundle, &configuration, true, session).await
-}
-
-async fn upload_job(
-    bundle: &Archive,
-    configuration: &Archive,
-    once: bool,
-    session: &mut Session<'_>,
-) -> Result<String, Error> {
-    let label = &bundle.file_name.label;
-    Ok(upload::load(
-        bundle,
-        Some(configuration),
-        LoadQuery { once, ..LoadQuery::default() },
-        label,
-        session,
-    )
-    .await?
-    .0
-    .bundle_id)
-}
-
-/// Loads an image or bundle as a job and returns its bundle ID.
-pub(crate) async fn load(
-    source: &str,
-    schedule: Option<&str>,
-    options: &JobSettings,
-    sources: &SourceOptions,
-    session: &mut Session<'_>,
-) -> Result<String, Error> {
-    reject_env_file(source, session)?;
-    let sources = Sources::new(sources, session)?;
-    let fetched = sources.fetch(source, Kind::Bundle, None, session).await?;
-    let mut conf = ConfOptions::default();
-    conf.keys.name = fetched.image.as_ref().map(|image| image.short().to_owned());
-    let bundle = Archive::from_bundle(fetched, conf, session.output)?;
-
-    let project = options.system.as_ref().or(session.options.project.as_ref());
-    if project.is_none() && !options.secret.is_empty() {
-        return Err(Failure::new(Exit::Usage, "--secret requires --project").into());
-    }
-    let overlay = overlay(&bundle, schedule, project, options).to_hocon();
-    let dir = tempfile::tempdir()
-        .and_then(|dir| std::fs::write(dir.path().join("bundle.conf"), overlay).map(|()| dir));
-    let dir = dir.or_fail(Exit::Failed, "could not write the job configuration")?;
-    let settings = FetchedSource::file(dir.path(), "the job configuration");
-    let configuration =
-        pack(settings, Some(Format::Configuration), &ConfOptions::default(), session.output)?;
-    upload_job(&bundle, &configuration, schedule.is_none(), session).await
-}
-
-/// Builds the configuration that turns a bundle into a one-off job. The job has its own name,
-/// starts independently of other instances, and has no endpoints or volumes. It therefore cannot
-/// interfere with running instances of the same image.
-fn overlay(
-    bundle: &Archive,
-    schedule: Option<&str>,
-    project: Option<&String>,
-    options: &JobSettings,
-) -> Value {
-    let default_system =
-        schedule.map_or_else(|| format!("{}-job", bundle.file_name.label), str::to_owned);
-    let system = project.unwrap_or(&default_system).as_str();
-    let job = schedule.map_or_else(random_job_id, |schedule| format!("job-{schedule}"));
-    let name = schedule.map_or_else(
-        || format!("{}-job-{job}", project.unwrap_or(&bundle.file_name.label)),
-        str::to_owned,
-    );
-
-    let mut conf = Value::object();
-    if schedule.is_some() {
-        // Delay the next run until a run on a lost node is guaranteed to have stopped. Overlapping
-        // runs may share a node.
-        for (key, text) in [("exclusive", "true"), ("max-per-node", "4")] {
-            conf.set(&[key], text);
-        }
-    }
-    for (key, text) in
-        [("name", &*name), ("system", system), ("system-version", &job), ("restart", "never")]
-    {
-        conf.set(&[key], text);
-    }
-    conf.set(&["on-quarantine"], "stop");
-    conf.set(&["global"], Value::null());
-    conf.set(&["hostnames"], Value::null());
-    options.memory.iter().for_each(|memory| conf.set(&["memory"], memory.clone()));
-    for (name, settings) in &options.secret {
-        conf.set(&["secrets", name.as_str()], settings.clone());
-    }
-
-    let mut command = Some(&options.command).filter(|words| !words.is_empty());
-    let components = bundle.conf.as_ref().and_then(|conf| conf.get("components")?.as_object().ok());
-    for component in components.iter().flat_map(|object| object.entries()) {
-        let mut set = |keys: &[&str], value: Value| {
-            conf.set(&[&["components", component.key], keys].concat(), value);
-        };
-        let words = component.value.get("start-command").and_then(|value| value.as_strings().ok());
-        if words.is_some_and(|words| words.first() == Some(&Check::COMMAND)) {
-            set(&[], Value::null());
-            continue;
-        }
-
-        for key in ["endpoints", "health", "volumes"] {
-            set(&[key], Value::null());
-        }
-        for (name, value) in &options.env {
-            set(&["environment", name], Value::string(value));
-        }
-        if let Some(words) =
-            command.take().map(|words| Value::list(words.iter().map(Value::string)))
-        {
-            match component.value.get("file-system-type").and_then(|value| value.as_str().ok()) {
-                Some("oci-image" | "oci-bundle") => {
-                    set(&["start-command"], Value::list([]));
-                    set(&["container", "command"], words);
-                }
-                _ => set(&["start-command"], words),
-            }
-        }
-    }
-    conf
-}
-
-/// Starts the job and streams its output until it exits. `limit` is the timeout for scheduling it
-/// on a node.
-async fn follow(id: &str, limit: Duration, session: &mut Session<'_>) -> Result<Exit, Error> {
-    let client = session.client()?;
-    client.scale(id, 1, None, false).await?;
-
-    let started_at = Instant::now();
-    let mut responded_at = started_at;
-    let mut output = JobOutput::default();
-    let dropped_bytes: u64 = 'connect: loop {
-        let mut stream =
-            match client.follow_logs(id, &LogQuery { job: true, ..LogQuery::default() }).await {
-                Err(error) if error.is_connection() && responded_at.elapsed() < RETRY_TIMEOUT => {
-                    sleep(RETRY_DELAY).await;
-                    continue;
-                }
-                stream => stream?,
-            };
-        loop {
-            let next = timeout(IDLE_TIMEOUT, stream.next()).await;
-            responded_at = Instant::now();
-            match next {
-                Ok(Ok(Some(frame))) => match frame.event.as_deref() {
-                    Some("end") => {
-                        break 'connect serde_json::from_str(&frame.data)
-                            .or_fail(Exit::Failed, "could not read the job's output")?;
-                    }
-                    // Dropped lines are detected from gaps in the sequence numbers.
-                    Some("lagged") => {}
-                    _ => output.show(&frame.data, session)?,
-                },
-                Ok(_) => break sleep(RETRY_DELAY).await,
-                Err(_) => match check_progress(&client, id, started_at.elapsed(), limit).await {
-                    Err(Error::Client(error)) if error.is_connection() => break,
-                    checked => checked?,
-                },
-            }
-        }
-    };
-
-    let exit = job_result(client.bundles().await?.iter().find(|bundle| bundle.bundle_id == id))?;
-    if output.dropped_lines > 0 {
-        let text = format!(
-            "the job succeeded, but {} lines of its output were dropped",
-            output.dropped_lines
-        );
-        return Err(Failure::new(Exit::Failed, text)
-            .detail("Job output passes through the log, which is rate limited.")
-            .hint(format_args!(
-                "For large output such as a dump, use: {} -T SERVICE COMMAND",
-                session.command("exec")
-            ))
-            .into());
-    }
-
-    // Output lost at the very end leaves no gap in the sequence numbers.
-    if dropped_bytes > 0 {
-        let text = format!(
-            "the job succeeded, but up to {dropped_bytes} bytes of its output were dropped"
-        );
-        return Err(Failure::new(Exit::Failed, text)
-            .detail("Its node could not write the log; the disk may be full.")
-            .into());
-    }
-    Ok(exit)
-}
-
-/// Reconstructs a job's stdout and stderr from its log.
-#[derive(Default)]
-struct JobOutput {
-    /// Sequence number of the last line printed for each instance. Used to skip duplicates, since
-    /// the log is replayed after a reconnect.
-    last_sequence: SortedMap<String, u64>,
-    dropped_lines: u64,
-}
-
-impl JobOutput {
-    fn show(&mut self, json: &str, session: &mut Session<'_>) -> Result<(), Failure> {
-        let line: LogLine =
-            serde_json::from_str(json).or_fail(Exit::Failed, "could not read the job's output")?;
-        let shown = self.last_sequence.entry(line.instance.clone()).or_default();
-        let Some(dropped) = line.sequence.checked_sub(*shown + 1) else { return Ok(()) };
-        *shown = line.sequence;
-        if dropped > 0 && self.dropped_lines == 0 {
-            session.output.warning("the remaining output is incomplete");
-        }
-        self.dropped_lines += dropped;
-
-        if !session.is_human_readable() {
-            return session.show_next(&line.message, &serde_json::json!(line));
-        }
-        let bytes = if line.raw.is_empty() { (line.message + "\n").into_bytes() } else { line.raw };
-        match line.stream {
-            LogStream::Stdout => session.output.print_bytes(&bytes),
-            LogStream::Stderr => std::io::stderr()
-                .write_all(&bytes)
-                .or_fail(Exit::Failed, "could not write the job's output"),
-        }
-    }
-}
-
-/// Fails if the job could not be prepared, or was not scheduled within `limit`.
-async fn check_progress(
+/// Schedules the job and waits for its instance. Returns `None` if it has already exited.
+async fn start(
     client: &Client,
     id: &str,
-    waited: Duration,
+    affinity: Option<&str>,
     limit: Duration,
-) -> Result<(), Error> {
-    let all = client.bundles().await?;
-    let Some(job) = all
-        .iter()
-        .find(|bundle| bundle.bundle_id == id && bundle.has_error && bundle.completed == 0)
-    else {
-        return Ok(());
-    };
-    if job.last_failure.is_some() {
-        return job_result(Some(job)).map(drop);
-    }
-    if waited < limit {
-        return Ok(());
-    }
+) -> Result<Option<String>, Error> {
+    client.scale(id, 1, affinity, false).await?;
+    let started_at = Instant::now();
+    loop {
+        sleep(POLL_INTERVAL).await;
+        let found = retry(|| client.bundles_matching(id)).await?;
+        let job = found.into_iter().find(|job| job.bundle_id == id && job.scale() > 0);
+        let mut job = job
+            .ok_or_else(|| Failure::new(Exit::Failed, "the job was stopped by another request"))?;
+        if let Some(execution) = job.bundle_executions.pop() {
+            return Ok(Some(execution.instance));
+        }
+        if let Some(failure) = job.last_failure.filter(|failure| failure.exit_status.is_none())
+            && (job.has_error || job.completed > 0)
+        {
+            return Err(Failure::new(
+                Exit::Failed,
+                format_args!("the job {}", sanitize(&failure.reason)),
+            )
+            .into());
+        }
+        if job.completed > 0 {
+            return Ok(None);
+        }
 
-    let failure = Failure::new(
-        Exit::Timeout,
-        format_args!("no node had capacity for the job within {}", format_seconds(limit)),
-    );
-    let nodes = client.why(id).await?.nodes.into_iter();
-    Err(nodes
-        .fold(failure, |failure, node| {
-            failure.detail(sanitize(&format!("{}  {}", node.host, node.reason)))
-        })
-        .into())
+        if job.preparing == 0 && job.has_error && started_at.elapsed() >= limit {
+            let mut failure = Failure::new(
+                Exit::Timeout,
+                format_args!("no node could run the job within {}", format_seconds(limit)),
+            );
+            for node in client.why(id).await?.nodes {
+                failure = failure.detail(sanitize(&format!("{}  {}", node.host, node.reason)));
+            }
+            return Err(failure.into());
+        }
+    }
 }
 
-fn job_result(job: Option<&Bundle>) -> Result<Exit, Error> {
-    let (exit, reason) = match job {
-        Some(Bundle { last_failure: Some(failure), .. }) => {
-            let status = failure.exit_status.and_then(|status| u8::try_from(status).ok());
-            (status.map_or(Exit::Failed, Exit::Remote), sanitize(&failure.reason))
+/// Forwards the first SIGINT or SIGTERM to the job, and kills the job on the second. Signals use
+/// their own session, because unread input can block the job's.
+async fn forward_signals(
+    first: impl Future<Output = Exit>,
+    client: &Client,
+    id: &str,
+    instance: &str,
+) -> Result<Exit, Error> {
+    let exit = first.await;
+    let second = shutdown_signal()?;
+    let name = if exit == Exit::Remote(130) { "INT" } else { "TERM" };
+    send_signal(client, id, instance, None, name).await?;
+    second.await;
+    send_signal(client, id, instance, None, "KILL").await.map(|()| exit)
+}
+
+/// Removes the one-off jobs of a project that was never deployed, and so has no release to stop them.
+pub(crate) async fn remove_all(client: &Client, project: &str) -> Result<(), ClientError> {
+    for job in client.bundles().await? {
+        let version = &job.attributes.system_version;
+        if job.attributes.system == project
+            && job.service.is_none()
+            && version.starts_with("job-")
+            && job.name() == service_bundle_name(project, version)
+        {
+            remove(client, &job.bundle_id).await?;
         }
-        Some(Bundle { completed: 1.., .. }) => return Ok(Exit::Done),
-        _ => (Exit::Failed, "was stopped by another request".to_owned()),
-    };
-    Err(Failure::new(exit, format_args!("the job {reason}")).into())
+    }
+    Ok(())
 }
 
 async fn remove(client: &Client, id: &str) -> Result<(), ClientError> {
@@ -697,9 +653,9 @@ async fn remove(client: &Client, id: &str) -> Result<(), ClientError> {
         match client.unload(id).await {
             Err(error)
                 if error.code() == Some("still-running")
-                    && started_at.elapsed() < RETRY_TIMEOUT =>
+                    && started_at.elapsed() < REMOVAL_TIMEOUT =>
             {
-                sleep(RETRY_DELAY).await;
+                sleep(POLL_INTERVAL).await;
             }
             removed => return removed.map(drop),
         }

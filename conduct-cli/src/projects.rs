@@ -91,7 +91,8 @@ impl LogSource {
         self.project
             .iter()
             .flat_map(|(_, all)| all)
-            .map(|service| service.name.len())
+            .flat_map(|service| service.sidecars.keys().chain([&service.name]))
+            .map(String::len)
             .max()
             .unwrap_or(0)
     }
@@ -468,7 +469,7 @@ fn matching_services<'p>(project: &'p Project, name: &str) -> Vec<&'p str> {
     }
 }
 
-fn is_instance_of(bundle: &Bundle, name: &str) -> bool {
+pub(crate) fn is_instance_of(bundle: &Bundle, name: &str) -> bool {
     !bundle.bundle_id.starts_with(name)
         && !bundle.name().starts_with(name)
         && bundle.bundle_executions.iter().any(|instance| instance.instance.starts_with(name))

@@ -176,6 +176,33 @@ fn a_session_needs_its_role_and_scope_and_ends_with_its_token() {
     run(&mut exec(&["b", "--role", "deploy", "--scope", "shop"], "web")).failed(3, "no service");
     run(&mut exec(&["c", "--role", "deploy"], "free")).failed(1, "requires the admin role");
 
+    let job = Bundle::ready(cluster.dir(), "job", "");
+    let token = conduct(
+        node,
+        &[
+            "token",
+            "create",
+            "-q",
+            "e",
+            "--role",
+            "deploy",
+            "--scope",
+            "my-shop",
+            "--scope",
+            "network:host",
+        ],
+    );
+    let run_in = |project: &str| {
+        let mut command = node.conduct(&["run", "--rm", "--project", project]);
+        run(command
+            .arg(job.archive())
+            .args(["echo", "ran"])
+            .env("CONDUCT_TOKEN", token.ok().trim())
+            .stdin(Stdio::null()))
+    };
+    assert_eq!(run_in("my-shop").ok(), "ran\n");
+    run_in("other").failed(5, "not the project other");
+
     let (mut open, line) = Background::start(exec(&["d", "--role", "deploy"], "web"));
     assert_eq!(line, "in");
     assert_eq!(node.request("DELETE", "/v2/tokens/d", &[], b"").unwrap().status, 200);

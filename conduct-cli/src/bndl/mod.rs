@@ -17,7 +17,7 @@ use std::path::PathBuf;
 use clap::{ArgAction, Parser, Subcommand};
 
 pub(crate) use conf::{component_names, is_image_with_own_system, replace_inherited_endpoints};
-pub(crate) use options::{ConfOptions, parse_secret, parse_size, parse_variable};
+pub(crate) use options::{ConfOptions, parse_secret, parse_size};
 pub(crate) use pack::{ArchiveFormat, Target, pack};
 pub(crate) use pack::{write, write_new};
 pub(crate) use source::add_tar;

@@ -258,7 +258,7 @@ fn parse_address(text: &str) -> Result<String, String> {
     })
 }
 
-pub(crate) fn parse_variable(text: &str) -> Result<(String, String), String> {
+fn parse_variable(text: &str) -> Result<(String, String), String> {
     let (name, value) = text.split_once('=').ok_or("expected NAME=VALUE")?;
     Ok((name.to_owned(), value.to_owned()))
 }

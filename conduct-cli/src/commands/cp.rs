@@ -18,7 +18,7 @@ use crate::{Exit, Failure, OrFail as _};
 /// SERVICE. No tools are required in the image. Files outside volumes are lost when the instance
 /// stops.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example: conduct cp shop-web:/etc/nginx/nginx.conf .")]
+#[command(after_help = "Example: conduct cp web:/etc/nginx/nginx.conf .")]
 pub(crate) struct Args {
     /// File or directory to copy; DIR/. copies only the directory's contents
     source: String,
@@ -27,10 +27,13 @@ pub(crate) struct Args {
     /// Component of the instance to copy to or from [default: the first]
     #[arg(long, value_name = "NAME")]
     component: Option<String>,
+    /// Replica number [default: the lowest that is ready]
+    #[arg(long, value_name = "NUMBER")]
+    index: Option<u32>,
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
-    let Args { source, target, component } = args;
+    let Args { source, target, component, index } = args;
     let mut archive =
         tempfile::tempfile().or_fail(Exit::Failed, "could not create a temporary file")?;
 
@@ -42,15 +45,17 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
                 .or_fail(Exit::Failed, format_args!("could not read {source}"))?;
             let action =
                 SessionAction::Upload { path: path.to_owned(), name: base_name(source).to_owned() };
-            let (mut sender, receiver) =
-                session.open_instance_session(bundle, component.as_deref(), &action).await?;
+            let (mut sender, receiver) = session
+                .open_instance_session(bundle, *index, component.as_deref(), &action)
+                .await?;
             relay_session(sender.send_all(clone_as_async(&archive)?), receiver, tokio::io::sink())
                 .await?
         }
         (Some((bundle, path)), None) => {
             let action = SessionAction::Download { path: path.to_owned() };
-            let (mut sender, receiver) =
-                session.open_instance_session(bundle, component.as_deref(), &action).await?;
+            let (mut sender, receiver) = session
+                .open_instance_session(bundle, *index, component.as_deref(), &action)
+                .await?;
             let status = relay_session(
                 sender.send_all(tokio::io::empty()),
                 receiver,

@@ -125,6 +125,8 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             session.output.note(format_args!("{}: removed", sanitize(&service.name)));
             documents.push(json!({"id": service.bundle, "service": service.name}));
         }
+    } else {
+        crate::job::remove_all(&client, &project).await?;
     }
 
     for volume in to_delete {

@@ -4,7 +4,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conduct_api::{LogLevel, LogLine, LogPattern, LogQuery, Timestamp};
+use conduct_client::terminal::is_stdout_terminal;
 use conduct_client::{Client, ClientError};
+use conduct_compose::{IMAGE_COMPONENT, sidecar_component};
 use conduct_model::SortedMap;
 use serde_json::json;
 use tokio::sync::mpsc;
@@ -14,7 +16,7 @@ use super::events::Reconnect;
 use crate::errors::Error;
 use crate::projects::LogSource;
 use crate::session::{Format, Session};
-use crate::{Exit, Failure, Table, sanitize, times};
+use crate::{Exit, Table, sanitize, times};
 
 const DEFAULT_LINES: u32 = 10;
 const DEFAULT_FOLLOW_LINES: u32 = 50;
@@ -30,6 +32,9 @@ const INSTANCES_MAX: usize = 10_000;
 const QUEUE_MAX: usize = 256;
 /// How often `--follow` polls for new releases of the followed services.
 const RELEASE_POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// Length up to which the parts of a long line are joined.
+const LINE_BYTES_MAX: usize = 16 << 20;
 
 /// Show service logs, merged from all instances
 #[derive(Debug, clap::Args)]
@@ -54,6 +59,18 @@ pub(crate) struct Args {
     /// Only show lines since this duration or timestamp, such as 10m or 2030-01-07T10:00
     #[arg(long, value_name = "TIME", value_parser = times::parse)]
     since: Option<Timestamp>,
+    /// Only show lines before this duration or timestamp
+    #[arg(long, value_name = "TIME", value_parser = times::parse)]
+    until: Option<Timestamp>,
+    /// Only show the running replica with this number; requires one service
+    #[arg(long, value_name = "NUMBER")]
+    index: Option<u32>,
+    /// Do not show colors on the terminal
+    #[arg(long)]
+    no_color: bool,
+    /// Do not prefix lines with the service and instance
+    #[arg(long)]
+    no_log_prefix: bool,
     /// Minimum log level: debug, info, warn or error
     #[arg(long)]
     level: Option<LogLevel>,
@@ -88,7 +105,15 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         (false, false) => DEFAULT_LINES,
     };
     let limit = args.lines.unwrap_or(default_lines).clamp(1, LogQuery::TAIL_MAX);
+    let instance = match (args.index, &args.services[..]) {
+        (None, _) => None,
+        (index, [name]) => session.instance(name, index).await?.1.instance.parse().ok(),
+        _ => return Err(Failure::new(Exit::Usage, "--index requires exactly one service").into()),
+    };
+    let follows = args.follow && !has_passed(args.until);
     let query = LogQuery {
+        instance,
+        until: args.until,
         count: Some(limit.min(COUNT_MAX)),
         tail: Some(limit).filter(|lines| *lines > COUNT_MAX),
         previous: args.previous,
@@ -107,9 +132,10 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     for (id, service) in source
         .releases
         .iter()
-        .filter(|_| !args.follow || source.project.is_some() || args.lines == Some(0))
+        .filter(|_| !follows || source.project.is_some() || args.lines == Some(0))
     {
         let client = session.client()?;
+        let query = select_containers(&query, &source, args, service);
         let response = session.request(client.logs_with_gaps(id, &query)).await?;
         if let Some(hosts) = response.unresponsive.filter(|hosts| warned.as_ref() != Some(hosts)) {
             let hosts = sanitize(warned.insert(hosts));
@@ -119,7 +145,9 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         }
         is_truncated |= response.is_truncated;
         is_full |= response.lines.len() >= limit as usize;
-        lines.extend(response.lines.into_iter().map(|line| (service.clone(), line)));
+        let mut joined = Vec::new();
+        response.lines.into_iter().for_each(|line| append(&mut joined, &source, service, line));
+        lines.append(&mut joined);
     }
 
     if is_truncated || is_full && args.lines > Some(limit) {
@@ -137,7 +165,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     if source.project.is_some() {
         lines.sort_by_key(|(_, line)| line.timestamp);
     }
-    if args.follow {
+    if follows {
         return tokio::select! {
             result = follow(args, source, lines, query, session) => result,
             _ = tokio::signal::ctrl_c() => Ok(Exit::Done),
@@ -145,7 +173,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     }
 
     lines.retain(|_| args.lines != Some(0));
-    let text = if source.project.is_some() {
+    let text = if source.project.is_some() || args.no_log_prefix {
         lines
             .iter()
             .map(|(service, line)| format_line(&source, args, service, line, session) + "\n")
@@ -169,12 +197,92 @@ fn format_line(
     session: &Session<'_>,
 ) -> String {
     let time = format_time(session, line, args.utc);
-    if source.project.is_none() {
-        return sanitize(&format!("{time} {} {}", line.host, line.message));
+    let shown_time = if args.timestamps { format!("{time} ") } else { String::new() };
+    let prefix = if args.no_log_prefix {
+        shown_time
+    } else if source.project.is_none() {
+        format!("{time} {} ", line.host)
+    } else {
+        let width = source.width();
+        format!("{service:width$} {:.7} | {shown_time}", line.instance)
+    };
+
+    let message = if is_stdout_terminal() {
+        let text = sanitize_message(&line.message, !args.no_color);
+        // A color must not leak into the next line, or hide it.
+        if text.contains('\x1b') { text + "\x1b[0m" } else { text }
+    } else if args.no_log_prefix {
+        line.message.clone()
+    } else {
+        // A pipe often leads to a terminal.
+        sanitize_message(&line.message, true)
+    };
+    sanitize(&prefix) + &message
+}
+
+/// Replaces control characters, except for tabs and the escape sequences that set colors.
+fn sanitize_message(mut rest: &str, keeps_colors: bool) -> String {
+    let mut safe = String::new();
+    while let Some(at) = rest.find(['\t', '\x1b']) {
+        safe += &sanitize(&rest[..at]);
+        rest = &rest[at..];
+        let is_parameter = |c: char| c.is_ascii_digit() || c == ';' || c == ':';
+        let after_color = rest
+            .strip_prefix("\x1b[")
+            .and_then(|text| text.trim_start_matches(is_parameter).strip_prefix('m'));
+        match after_color {
+            Some(after) if keeps_colors => safe += &rest[..rest.len() - after.len()],
+            Some(_) => {}
+            None => safe.push(if rest.starts_with('\t') { '\t' } else { '\u{fffd}' }),
+        }
+        rest = after_color.unwrap_or(&rest[1..]);
     }
-    let time = if args.timestamps { time + " " } else { String::new() };
-    let width = source.width();
-    sanitize(&format!("{service:width$} {:.7} | {time}{}", line.instance, line.message))
+    safe + &sanitize(rest)
+}
+
+fn has_passed(time: Option<Timestamp>) -> bool {
+    let now = std::time::UNIX_EPOCH.elapsed().unwrap_or_default();
+    // Leave time for the last lines to arrive.
+    time.is_some_and(|time| Duration::from_millis(time.0.as_millis()) + RELEASE_POLL_INTERVAL < now)
+}
+
+fn sidecars<'s>(source: &'s LogSource, service: &'s str) -> impl Iterator<Item = &'s String> {
+    let services = source.project.iter().flat_map(|(_, services)| services);
+    services.filter(move |host| host.name == service).flat_map(|host| host.sidecars.keys())
+}
+
+/// Limits a query to those containers of `service` and its sidecars that the command line names.
+fn select_containers(query: &LogQuery, source: &LogSource, args: &Args, service: &str) -> LogQuery {
+    let is_named =
+        |name: &str| args.services.iter().any(|word| word.rsplit('/').next() == Some(name));
+    let (named, others): (Vec<_>, Vec<_>) =
+        sidecars(source, service).partition(|name| is_named(name));
+    let mut without: Vec<_> = others.iter().map(|name| sidecar_component(name)).collect();
+    if !is_named(service) {
+        without.push(IMAGE_COMPONENT.to_owned());
+    }
+    let is_limited = !without.is_empty() && (is_named(service) || !named.is_empty());
+    LogQuery { without: is_limited.then(|| without.join(",")), ..query.clone() }
+}
+
+/// Adds a line under the name of the service or sidecar that wrote it, or joins it to its start.
+fn append(
+    lines: &mut Vec<(String, LogLine)>,
+    source: &LogSource,
+    service: &str,
+    mut line: LogLine,
+) {
+    let previous = lines.iter().rposition(|(_, other)| {
+        other.instance == line.instance
+            && other.component == line.component
+            && other.stream == line.stream
+    });
+    if let Some(at) = previous.filter(|at| lines[*at].1.partial) {
+        line.message = lines.remove(at).1.message + &line.message;
+        line.partial &= line.message.len() < LINE_BYTES_MAX;
+    }
+    let sidecar = sidecars(source, service).find(|name| sidecar_component(name) == line.component);
+    lines.push((sidecar.map_or(service, String::as_str).to_owned(), line));
 }
 
 fn to_json(service: &str, line: &LogLine) -> serde_json::Value {
@@ -196,7 +304,7 @@ fn format_time(session: &Session<'_>, line: &LogLine, utc: bool) -> String {
 async fn follow(
     args: &Args,
     mut source: LogSource,
-    mut backlog: Vec<(String, LogLine)>,
+    mut pending: Vec<(String, LogLine)>,
     query: LogQuery,
     session: &mut Session<'_>,
 ) -> Result<Exit, Error> {
@@ -204,51 +312,61 @@ async fn follow(
     let (sender, mut receiver) = mpsc::channel(QUEUE_MAX);
     let mut streams = JoinSet::new();
     let mut retry = Reconnect::default();
-    let mut last_sequences = SortedMap::new();
-    if args.lines == Some(0) {
-        last_sequences.extend(backlog.drain(..).map(|(_, line)| (line.instance, line.sequence)));
-    }
+    let mut last_sequences: SortedMap<_, _> =
+        pending.iter().map(|(_, line)| (line.instance.clone(), line.sequence)).collect();
+    pending.retain(|_| args.lines != Some(0));
+    // The unfinished lines as of the last poll. They are printed if they have not grown since.
+    let mut unfinished: Vec<(String, LogLine)> = Vec::new();
 
-    let mut show = |source: &LogSource, service: &str, line: LogLine, session: &mut Session<'_>| {
-        // Deduplicate: a new stream starts with lines that were already printed.
-        if last_sequences
-            .get(&line.instance)
-            .is_none_or(|last| line.sequence > *last || line.sequence == 0)
-        {
+    let mut new_releases: Vec<_> = source.releases.clone().into_iter().collect();
+    let mut flush = tokio::time::interval(RELEASE_POLL_INTERVAL);
+    let mut release_poll = tokio::time::interval(RELEASE_POLL_INTERVAL);
+    loop {
+        for (service, line) in pending.extract_if(.., |(_, line)| !line.partial) {
             session.show_next(
-                &format_line(source, args, service, &line, session),
-                &to_json(service, &line),
+                &format_line(&source, args, &service, &line, session),
+                &to_json(&service, &line),
             )?;
-            last_sequences.insert(line.instance, line.sequence);
+        }
+        if has_passed(args.until) && pending.is_empty() && receiver.is_empty() {
+            return Ok(Exit::Done);
         }
         if last_sequences.len() > INSTANCES_MAX {
             last_sequences.clear();
         }
-        Ok::<_, Failure>(())
-    };
-    backlog.into_iter().try_for_each(|(service, line)| show(&source, &service, line, session))?;
 
-    let mut new_releases: Vec<_> = source.releases.clone().into_iter().collect();
-    let mut release_poll = tokio::time::interval(RELEASE_POLL_INTERVAL);
-    loop {
         for (release, service) in new_releases.drain(..) {
+            let query = select_containers(&query, &source, args, &service);
             streams.spawn(read_stream(
                 Arc::clone(&client),
                 release,
                 service,
-                query.clone(),
+                query,
                 sender.clone(),
             ));
         }
         tokio::select! {
             Some(next) = receiver.recv() => match next {
-                StreamEvent::Line(service, line) => show(&source, &service, line, session)?,
+                StreamEvent::Line(service, line) => {
+                    // A new stream starts with lines that were already printed.
+                    let last = last_sequences.entry(line.instance.clone()).or_default();
+                    if line.sequence > *last || line.sequence == 0 {
+                        *last = line.sequence;
+                        append(&mut pending, &source, &service, line);
+                    }
+                }
                 StreamEvent::Lagged => session.output.warning("some lines were dropped because they arrived too fast"),
                 StreamEvent::Connected => retry = Reconnect::default(),
                 // The release has been pruned from the history.
                 StreamEvent::Failed(error) if source.project.is_some() && error.status() == Some(404) => {}
                 StreamEvent::Failed(error) => retry.record_failure(error, session)?,
             },
+            _ = flush.tick() => {
+                for entry in &mut pending {
+                    entry.1.partial = !unfinished.contains(entry);
+                }
+                unfinished.clone_from(&pending);
+            }
             _ = release_poll.tick(), if source.project.is_some() => match client.bundles().await {
                 Ok(bundles) => new_releases = source.add_releases(&bundles, args.previous),
                 Err(error) => retry.record_failure(error, session)?,
@@ -286,5 +404,19 @@ async fn read_stream(
             }
         }
         tokio::time::sleep(Reconnect::DELAY).await;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn colors_and_tabs_are_kept_but_other_escapes_are_not() {
+        let colored = "\x1b[1;31mé\x1b[m\tx";
+        assert_eq!(sanitize_message(colored, true), colored);
+        assert_eq!(sanitize_message(colored, false), "é\tx");
+        let hostile = "\x1b]52;c;eA==\x07\x1b[2J\x1b[>4;2m\r\u{9b}1m\x1b[1";
+        assert!(!sanitize_message(hostile, true).contains(char::is_control));
     }
 }

@@ -24,6 +24,7 @@ mod floating_ip;
 mod history;
 mod info;
 mod init;
+mod kill;
 mod load;
 mod load_license;
 mod login;
@@ -106,6 +107,7 @@ commands! {
             Scale => scale needs Deploy,
             Restart => restart needs Deploy,
             Stop => stop needs Deploy,
+            Kill => kill needs Deploy,
             Start => start needs Deploy,
         }
         Shared("Run a command or job, copy files, or forward ports") => {

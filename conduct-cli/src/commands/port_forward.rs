@@ -53,7 +53,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
 }
 
 async fn listen(args: &Args, session: &mut Session<'_>) -> Result<Vec<(TcpListener, u16)>, Error> {
-    let (bundle, instance) = session.instance(&args.bundle).await?;
+    let (bundle, instance) = session.instance(&args.bundle, None).await?;
     let name = sanitize(&bundle.display_name());
     let ports = match args.ports.as_slice() {
         [] => instance
@@ -103,7 +103,7 @@ async fn forward(
         let failure = tokio::select! {
             accepted = accept(listeners), if connections.len() < CONNECTIONS_MAX => {
                 let (stream, port) = accepted.or_fail(Exit::Failed, "could not accept a connection")?;
-                match session.open_instance_session(&args.bundle, None, &SessionAction::Connect { port }).await {
+                match session.open_instance_session(&args.bundle, None, None, &SessionAction::Connect { port }).await {
                     Ok((mut sender, receiver)) => {
                         let (input, output) = stream.into_split();
                         connections.spawn(async move {

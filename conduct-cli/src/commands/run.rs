@@ -1,37 +1,43 @@
 //! `conduct run`: runs a one-off job, starts a bundle, or changes its number of instances.
 
+use clap::{Args as _, FromArgMatches as _};
 use conduct_api::{Accepted, Bundle, BundleDiagnosis, EventLine, LogQuery, LogStream};
 use conduct_client::ApiVersion;
+use conduct_compose::Project;
 use conduct_model::SortedSet;
 use serde_json::json;
 
 use crate::bundles::{host_sort_key, instances_json};
+use crate::compose::FileOptions;
 use crate::errors::Error;
-use crate::job::{self, JobOptions};
-use crate::session::{Session, WaitOptions};
+use crate::job::{Job, JobOptions};
+use crate::projects::releases_of;
+use crate::session::{Format, Session, WaitOptions};
 use crate::wait::{Goal, Outcome, WaitStatus, wait};
-use crate::{Exit, Failure, format_seconds, sanitize};
+use crate::{Exit, Failure, OrFail as _, format_seconds, sanitize};
 
 /// Number of log lines to show for a failed instance.
 const LOG_TAIL_LINES: usize = 5;
 const EVENTS_MAX: u32 = 100;
 
-/// Run a one-off job with --once, or start a loaded bundle
+/// Run a one-off command in a new container
 ///
-/// A job uses the image, environment variables, secrets and mounted files of its service. They are
-/// taken from the Compose file in the current directory or, if there is none, from the deployed
-/// service.
+/// The container has the image, environment, volumes, secrets and networks of its service, taken
+/// from the Compose file or, if there is none, from the cluster. It publishes no ports. Dependencies
+/// that are not running are started first.
+///
+/// conduct forwards stdin and signals, and exits with the command's exit status. A second Ctrl-C
+/// kills the container. Without --detach, the container stops if the connection is lost.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example: conduct run --once web -- ./manage.py migrate")]
+#[command(after_help = "Example: conduct run --rm web ./manage.py migrate")]
 pub(crate) struct Args {
-    /// Name or ID of the loaded bundle to start. With --once, what to run as a job: a service, or
-    /// an image or file accepted by conduct load
+    /// A service, an IMAGE:TAG with --rm, or a loaded ConductR bundle to start
     #[arg(value_name = "SERVICE")]
     bundle: String,
     #[command(flatten)]
-    options: StartOptions,
-    #[command(flatten)]
     job: JobOptions,
+    #[command(flatten, next_help_heading = "Starting a ConductR bundle")]
+    options: StartOptions,
 }
 
 #[derive(Debug, clap::Args)]
@@ -64,29 +70,104 @@ impl StartOptions {
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
-    if args.job.is_job() {
-        return job::run(&args.bundle, &args.job, &args.options.wait, session).await;
+    let Args { bundle: name, job: job_options, options } = args;
+    let is_start = options.scale.is_some()
+        || options.affinity.is_some()
+        || options.take_over
+        || options.wait.no_wait;
+    if is_start && job_options.is_job() {
+        let text = "--scale, --affinity, --take-over and --no-wait do not apply to a one-off job";
+        return Err(Failure::new(Exit::Usage, text).into());
     }
 
-    args.options.validate(session)?;
-    let bundle = session.bundle(&args.bundle).await?;
-    // In Docker Compose, `run SERVICE` starts a one-off job. Here it would scale the service to one
-    // instance.
-    if session.named_project.is_some() && args.options.scale.is_none() {
-        let name = sanitize(&args.bundle);
-        return Err(Failure::new(
-            Exit::Usage,
-            format_args!("{name} is a service; specify whether to run a job or start it"),
-        )
-        .hint(format_args!(
-            "Run a job: {} -- COMMAND",
-            session.command(&format!("run --once {name}"))
-        ))
-        .hint(format_args!("Start it: {}", session.command(&format!("start {name}"))))
-        .into());
+    let is_declared = !is_start
+        && session.has_compose_file()
+        && match FileOptions::default().outline(session).await {
+            Ok((_, services)) => services.is_some_and(|services| services.contains(name)),
+            Err(error) if job_options.is_job() => return Err(error),
+            // A bundle does not need the file. Looking it up prints a warning.
+            Err(_) => false,
+        };
+    if !is_declared && !job_options.is_job() {
+        options.validate(session)?;
+        let bundle = session.bundle(name).await?;
+        if session.named_project.is_none() || options.scale.is_some() {
+            return start(&bundle, options, session).await;
+        } else if is_start {
+            let start = session.command(&format!("start {}", sanitize(name)));
+            return Err(Failure::new(Exit::Usage, "these options do not apply to a one-off job")
+                .hint(format_args!("Start the service: {start}"))
+                .into());
+        }
     }
 
-    start(&bundle, &args.options, session).await
+    let job = if is_declared {
+        let project = job_options.read_project(name, session).await?;
+        Box::pin(start_dependencies(&project, name, &options.wait, session)).await?;
+        Box::pin(Job::from_project(project, name, job_options, session)).await?
+    } else {
+        Box::pin(Job::find(name, job_options, session)).await?
+    };
+    Box::pin(job.run(job_options, options.wait.limit(), session)).await
+}
+
+/// Deploys the services of `project`, other than `name`, that are stopped or missing. The others
+/// keep their release, even if the Compose file has changed.
+async fn start_dependencies(
+    project: &Project,
+    name: &str,
+    options: &WaitOptions,
+    session: &mut Session<'_>,
+) -> Result<(), Error> {
+    let bundles = session.bundles().await?;
+    let mut missing = Vec::new();
+    for service in
+        project.services.iter().filter(|service| service.name != name && service.replicas > 0)
+    {
+        let releases = releases_of(&project.name, &service.name, &bundles);
+        let has_failed = |release: &Bundle| {
+            release.completed >= release.scale() && release.last_failure.is_some()
+        };
+        let started = releases.filter(|release| release.scale() > 0 && !has_failed(release));
+        match started.max_by_key(|release| release.ready_count()) {
+            None if service.policies.pre_start_of.is_none() => missing.push(&*service.name),
+            Some(release) if release.ready_count() == 0 && release.completed == 0 => {
+                let goal = Goal::Ready(release.scale());
+                let outcome =
+                    wait(session, &release.bundle_id, Some(release), goal, options.limit()).await?;
+                if !matches!(outcome.status, WaitStatus::Reached) {
+                    let text = sanitize(&format!("the dependency {} is not ready", service.name));
+                    return Err(Failure::new(Exit::Failed, text)
+                        .hint("To run without it, add: --no-deps")
+                        .into());
+                }
+            }
+            _ => {}
+        }
+    }
+    if missing.is_empty() {
+        return Ok(());
+    }
+
+    session.output.note(sanitize(&format!("Starting {}", missing.join(", "))));
+    let command = super::up::Args::augment_args(clap::Command::new("up"));
+    let matches =
+        command.try_get_matches_from(["up", "--no-deps", "--"].into_iter().chain(missing));
+    let args = matches
+        .and_then(|matches| super::up::Args::from_arg_matches(&matches))
+        .or_fail(Exit::Usage, "could not start the dependencies")?;
+
+    // Standard output belongs to the job.
+    let mut quiet = session.options.clone();
+    quiet.output = crate::session::OutputOptions {
+        output: Some(Format::Columns),
+        quiet: true,
+        verbose: false,
+        ..quiet.output
+    };
+    let deployed = super::up::run(&args, &mut Session::new(quiet, session.output)).await;
+    session.output.quiet = session.options.output.quiet;
+    deployed.map(drop)
 }
 
 pub(super) async fn start(

@@ -162,7 +162,7 @@ async fn set(args: &Set, session: &mut Session<'_>) -> Result<(), Error> {
     }
 
     let loaded = session.bundles().await?;
-    let job = job::load(&args.source, Some(name), &args.job, &args.sources, session).await?;
+    let job = job::load_scheduled(&args.source, name, &args.job, &args.sources, session).await?;
     let policy = SchedulePolicy {
         job: job.clone(),
         cron: args.cron.clone(),

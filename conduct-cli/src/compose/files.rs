@@ -45,6 +45,9 @@ pub(crate) struct FileOptions {
     pub replicas: Vec<(String, u32)>,
     #[command(flatten)]
     pub sources: SourceOptions,
+    /// Compose text that overrides all files.
+    #[arg(skip)]
+    pub overlay: Option<String>,
 }
 
 /// Returns the Compose file in `directory` that has one of the default names.
@@ -440,6 +443,10 @@ impl FileOptions {
                     read_text(&path).or_fail(Exit::Usage, format_args!("could not read {name}"))?;
                 files.push(reader.parse(&name, &text).map_err(usage_error)?);
             }
+        }
+
+        if let Some(text) = &self.overlay {
+            files.push(reader.parse("the command line", text).map_err(usage_error)?);
         }
 
         reader.dir.base = base.as_deref().map(canonical).transpose()?;

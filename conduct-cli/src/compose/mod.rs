@@ -16,8 +16,7 @@ pub(crate) use files::{
     usage_error,
 };
 pub(crate) use plan::{
-    Plan, PlanOptions, Step, changed_secrets, derive_service, fetch_record, pack_service,
-    pull_image,
+    Plan, PlanOptions, Step, derive_service, fetch_record, prepare_one_off, pull_image,
 };
 pub(crate) use volumes::{create_volumes, prepare_volumes, report_bind_mounts};
 pub(crate) use watch::Watcher;

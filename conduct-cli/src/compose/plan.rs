@@ -18,7 +18,7 @@ use super::files::{
     FileOptions, LoadedProject, is_enabled, platform_of, report_problems, usage_error,
 };
 use super::mounts::pack_mounts;
-use super::volumes::{check_replication, check_volumes, constrain_to_host_paths};
+use super::volumes::{check_replication, check_volumes, constrain_to_host_paths, create_volumes};
 use crate::archive::{Archive, decode_spec, open};
 use crate::bndl::ConfOptions;
 use crate::errors::Error;
@@ -360,6 +360,35 @@ impl<'p> Plan<'p> {
     }
 }
 
+/// Packs the only service of `project` for a one-off job, and creates the volumes and secrets that
+/// the cluster lacks.
+pub(crate) async fn prepare_one_off(
+    project: &mut Project,
+    sources: &SourceOptions,
+    session: &mut Session<'_>,
+) -> Result<(Rc<Archive>, Archive), Error> {
+    constrain_to_host_paths(project, session).await?;
+    check_replication(project, session).await?;
+    check_volumes(&project.name, &project.services, session).await?;
+    let archives = pack_service(&project.name, &project.services[0], sources, session).await?;
+
+    let client = session.client()?;
+    for (name, value) in changed_secrets(&project.name, &project.services, session).await? {
+        let id = format!("{}/{name}", project.name);
+        // Updating a secret here would restart the instances that use it, with no rollback.
+        if client.secrets().await?.iter().any(|secret| secret.id == id) {
+            let text = format!("the cluster does not have this value of the secret {name} yet");
+            return Err(Failure::new(Exit::Rejected, text)
+                .hint(format_args!("Deploy it: {}", session.command("up")))
+                .hint(format_args!("Or set it: {}", session.command(&format!("secret set {id}"))))
+                .into());
+        }
+        client.set_secret(&id, value.to_vec()).await?;
+    }
+    create_volumes(project, session).await?;
+    Ok(archives)
+}
+
 /// Packs a single service, returning its bundle and configuration archives.
 pub(crate) async fn pack_service(
     project: &str,
@@ -483,7 +512,7 @@ fn is_failing(bundle: &Bundle) -> bool {
 
 /// Returns the secrets that are new or changed. The values are sent to a node for comparison, so
 /// that the cluster never has to store an unencrypted digest of a secret.
-pub(crate) async fn changed_secrets<'p>(
+async fn changed_secrets<'p>(
     project: &str,
     services: &'p [Service],
     session: &mut Session<'_>,

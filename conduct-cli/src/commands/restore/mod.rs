@@ -464,7 +464,6 @@ async fn load(
         take_over: backup.is_none(),
         untrusted: saved.is_untrusted,
         scoped: saved.is_scoped,
-        once: false,
     };
     crate::upload::load(&bundle, configuration.as_ref(), query, &name, session).await.map(drop)
 }

@@ -151,9 +151,8 @@ impl Client {
         counter: &ByteCounter,
     ) -> Result<Accepted, ClientError> {
         let timeout = self.limits.upload;
-        let conduct_api::LoadQuery { take_over, untrusted, scoped, once } = upload.query;
-        let options =
-            [("takeOver", take_over), ("untrusted", untrusted), ("scoped", scoped), ("once", once)];
+        let conduct_api::LoadQuery { take_over, untrusted, scoped } = upload.query;
+        let options = [("takeOver", take_over), ("untrusted", untrusted), ("scoped", scoped)];
         let options = options.iter().filter(|(_, is_on)| *is_on).enumerate();
         let query: String = options
             .map(|(index, (name, _))| format!("{}{name}=true", if index == 0 { '?' } else { '&' }))

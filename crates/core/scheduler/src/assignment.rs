@@ -881,6 +881,11 @@ impl Requirements {
 
     /// Returns a volume that prevents instances of the two bundles from running concurrently.
     pub fn conflicting_volume(&self, other: &Requirements) -> Option<&VolumeName> {
+        // Backups and migrations need the volumes of a service while it runs.
+        if (self.is_one_off || other.is_one_off) && self.name != other.name {
+            return None;
+        }
+
         let conflicts = |own: &VolumeUse, others: &[VolumeUse]| {
             others.iter().any(|used| {
                 used.name == own.name

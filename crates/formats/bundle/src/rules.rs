@@ -11,8 +11,8 @@ use std::path::Path;
 use conduct_model::{
     BindProtocol, BundleName, Check, Component, Container, Device, FileSystemType, HealthChecks,
     HttpRule, Mount, Network, Networking, OnChange, OnQuarantine, PortScope, Probe, ProbeTest,
-    PublishedPort, Role, ServiceSpec, SnapshotPolicy, SortedMap, SortedSet, Spread, TimeSpan,
-    Transport, Volume, VolumeAccess, VolumeName, Word, service_bundle_name,
+    PublishedPort, Restart, Role, ServiceSpec, SnapshotPolicy, SortedMap, SortedSet, Spread,
+    TimeSpan, Transport, Volume, VolumeAccess, VolumeName, Word, service_bundle_name,
 };
 
 /// The largest size. As a limit, it means "unlimited".
@@ -273,8 +273,18 @@ impl Rules {
             spec.starts_after.is_subset(&spec.depends_on),
             "a service can only start after its dependencies",
         );
+        self.at("restart").require(
+            spec.one_off.is_none() || spec.service.is_none() && spec.restart == Restart::Never,
+            "a one-off job cannot restart or be a service",
+        );
 
         // Token scopes match the name, so it must not stand for another service.
+        self.at("name").require(
+            spec.one_off.is_none()
+                || spec.name.as_str()
+                    == service_bundle_name(spec.system.name.as_str(), spec.system.version.as_str()),
+            "the name of a one-off job does not match its project",
+        );
         let Some(service) = &spec.service else { return };
         self.at("name").require(
             spec.name.as_str() == service_bundle_name(spec.system.name.as_str(), &service.name)

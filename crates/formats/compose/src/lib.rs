@@ -35,5 +35,5 @@ pub use service::{
     sidecar_component,
 };
 pub use spec::{Base, build_spec, with_image};
-pub use syntax::{Environment, Variables};
+pub use syntax::{Environment, Variables, split_command};
 pub use yaml::{ComposeError, field};

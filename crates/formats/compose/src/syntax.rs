@@ -199,7 +199,7 @@ fn unquote<'t>(
 
 /// Splits a command string into arguments using shell quoting rules, without expansion. A list is
 /// returned unchanged.
-pub(crate) fn split_command(value: &Value) -> ComposeResult<Value> {
+pub fn split_command(value: &Value) -> ComposeResult<Value> {
     if matches!(value.kind(), Kind::List(_)) {
         return Ok(value.clone());
     }

@@ -7,12 +7,12 @@
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter};
-use std::os::fd::{AsFd, OwnedFd};
+use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
-use std::process::{Command, ExitCode};
+use std::process::{Command, ExitCode, Stdio};
 
-use conduct_api::{ExecOptions, SessionAction, SessionRequest};
+use conduct_api::{ExecOptions, SessionAction, SessionRequest, TerminalSize};
 use conduct_helper::isolation::NamespaceSpawner;
 use conduct_helper::subprocess::allow_reopening;
 use conduct_image::copy::{pack, unpack};
@@ -25,10 +25,10 @@ use nix::unistd::{self, Gid, Uid, alarm, geteuid};
 use rustix::process::{self, WaitOptions};
 
 use crate::cgroup::Cgroups;
-use crate::container::{Plan, exec_process};
+use crate::container::{Plan, exec_process, open_in_root};
 use crate::hangup::{GRACE_SECONDS, hang_up};
-use crate::processes::{signal_by_number, supervised_pids};
-use crate::protocol::{ComponentSpec, ContainerSpec, Engine, ShimSpec};
+use crate::processes::{parse_signal, signal_by_number, supervised_pids};
+use crate::protocol::{ComponentSpec, ContainerSpec, Engine, ShimSpec, ToShim};
 use crate::run_directory::{RunDir, read_json};
 use crate::shim::limit_process;
 
@@ -54,6 +54,25 @@ pub(crate) fn check_role(dir: &RunDir, request: &SessionRequest) -> io::Result<(
         ));
     }
     Ok(())
+}
+
+/// Records the client of a one-off job for the helper that creates its container.
+pub(crate) fn prepare_attach(dir: &RunDir, terminal: Option<TerminalSize>) -> io::Result<()> {
+    if !read::<ShimSpec>(&dir.shim_spec())?.waits_for_client || dir.attached_client().exists() {
+        return Err(io::Error::other("the instance is not waiting for a client"));
+    }
+    fs::write(dir.attached_client(), serde_json::to_vec(&terminal)?)
+}
+
+pub(crate) fn kill_message(
+    dir: RunDir,
+    request: &SessionRequest,
+    name: &str,
+) -> io::Result<ToShim> {
+    let signal = parse_signal(name).ok_or_else(|| {
+        io::Error::other(format!("{name:.32} is not a signal; use one such as HUP or 15"))
+    })?;
+    Ok(ToShim::Kill { component: Target::find(dir, request)?.component.name, signal })
 }
 
 pub(crate) fn enter_main(dir: PathBuf) -> ExitCode {
@@ -118,9 +137,9 @@ impl Target {
             (
                 SessionAction::Exec { options, .. },
                 None | Some(ContainerSpec { engine: Engine::Docker(_), .. }),
-            ) if *options != ExecOptions::default() => {
-                Err(io::Error::other("--user, --workdir and --env need a component with an image"))
-            }
+            ) if *options != ExecOptions::default() => Err(io::Error::other(
+                "--detach, --user, --workdir and --env need a component with an image",
+            )),
             (SessionAction::Exec { command, terminal, options }, Some(container)) => {
                 self.run_in_container(container, command, options, terminal.is_some())
             }
@@ -208,8 +227,15 @@ impl Target {
                 let name = &self.component.name;
                 let plan: Plan = read(&self.dir.container_plan(name))?;
                 let config = read(&self.dir.container_bundle(name).join("config.json"))?;
-                (engine, _process) =
-                    runc.exec(&exec_process(&plan, config, command, options, has_terminal)?)?;
+                let mut process = exec_process(&plan, config, command, options, has_terminal)?;
+                if options.workdir.is_some() {
+                    process["cwd"] = "/proc/self/fd/3".into();
+                }
+                (engine, _process) = runc.exec(&process)?;
+                if let Some(path) = &options.workdir {
+                    self.pass_working_dir(&mut engine, path)?;
+                }
+                engine.args(options.detach.then_some("--detach"));
                 engine.arg("--pid-file").arg(pid_file.path()).args(["--", &container.id]);
             }
             Engine::Docker(docker) => {
@@ -229,6 +255,9 @@ impl Target {
         }
 
         engine.env_remove("NOTIFY_SOCKET");
+        if options.detach {
+            return run_in_background(engine);
+        }
         let signals = detach(&mut engine, has_terminal)?;
         let pid = engine.spawn()?.id();
         // After the command exits, runc keeps waiting for processes that hold its output open.
@@ -241,7 +270,30 @@ impl Target {
 
         // crun leaves a zombie in the container's PID namespace, which would delay the container's exit.
         while let Ok(Some(_)) = process::wait(WaitOptions::NOHANG) {}
-        status
+
+        // Docker exits with 126 if the command could not be started.
+        let has_failed =
+            matches!(container.engine, Engine::Runc(_)) && read::<u32>(pid_file.path()).is_err();
+        status.map(|status| if has_failed && status != 0 { 126 } else { status })
+    }
+
+    /// Opens a directory in the container and passes it to the OCI runtime as descriptor 3. Given a
+    /// path, runc before 1.1.12 would follow a symlink out of the container (CVE-2024-21626).
+    #[expect(unsafe_code, reason = "the descriptor is renumbered between fork and exec")]
+    fn pass_working_dir(&self, engine: &mut Command, path: &str) -> io::Result<()> {
+        let pid = self.read_pid(&self.dir.container_pid(&self.component.name))?;
+        let root = File::open(format!("/proc/{pid}/root"))?;
+        let directory = open_in_root(&root, &Path::new(path).join(".")).map_err(|errno| {
+            io::Error::other(format!("could not enter {path}: {}", errno.desc()))
+        })?;
+        let renumber = move || {
+            // SAFETY: descriptor 3 is from `keep_client_fds_open`, and the child does not use it.
+            let result = unsafe { libc::dup2(directory.as_raw_fd(), 3) };
+            Ok(nix::errno::Errno::result(result).map(drop)?)
+        };
+        // SAFETY: this process has one thread, so no lock is held in the child.
+        unsafe { engine.arg("--preserve-fds=1").pre_exec(renumber) };
+        Ok(())
     }
 
     /// Enters the container's user and mount namespaces as root. From then on, symlinks in the
@@ -293,8 +345,23 @@ fn read<T: serde::de::DeserializeOwned>(file: &Path) -> io::Result<T> {
         .ok_or_else(not_running_error)
 }
 
-fn not_running_error() -> io::Error {
+pub(crate) fn not_running_error() -> io::Error {
     io::Error::other("the instance has exited, or has not started yet")
+}
+
+/// Starts a detached command, closes stderr to report success, and stays to reap the command.
+fn run_in_background(mut engine: Command) -> io::Result<u8> {
+    nix::sys::prctl::set_child_subreaper(true)?;
+    unistd::setsid()?;
+    if !engine.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null()).status()?.success()
+    {
+        return Err(io::Error::other(
+            "could not start the command; run it without --detach to see why",
+        ));
+    }
+    unistd::dup2_stderr(File::open("/dev/null")?)?;
+    while process::wait(WaitOptions::empty()).is_ok() {}
+    Ok(0)
 }
 
 fn copy(action: &SessionAction) -> io::Result<u8> {

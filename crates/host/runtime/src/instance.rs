@@ -3,7 +3,7 @@
 //! daemon.
 
 use std::collections::VecDeque;
-use std::os::fd::AsFd as _;
+use std::os::fd::{AsFd, OwnedFd};
 use std::path::Path;
 use std::pin::pin;
 use std::sync::{Arc, Mutex, Weak};
@@ -21,7 +21,7 @@ use conduct_volumes::disk::remove_tree;
 use conduct_volumes::{VolumeError, Volumes};
 use futures_util::future::OptionFuture;
 use tokio::process::Child;
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
@@ -51,9 +51,13 @@ pub(crate) const COMMANDS_MAX: usize = 256;
 pub(crate) enum Command {
     Prepare(BundleId, Arc<Descriptor>, Option<Replica>),
     Start(Box<StartInstance>),
-    Stop { grace_millis: u64 },
+    Stop {
+        grace_millis: u64,
+    },
     StartSignaled,
     Secrets(Vec<SecretValue>),
+    /// Sends a message to the shim of a running instance, and confirms that it was sent.
+    Forward(ToShim, Option<OwnedFd>, oneshot::Sender<()>),
     Forget,
 }
 
@@ -210,6 +214,14 @@ impl InstanceTask {
             Command::Stop { grace_millis } => self.stop(grace_millis).await,
             Command::StartSignaled => self.send(ToShim::Started).await,
             Command::Secrets(values) => self.update_secrets(&values).await,
+            Command::Forward(message, file, sent) => {
+                if let State::Running(running) = &self.state
+                    && running.channel.try_send(&message, file.as_ref().map(AsFd::as_fd)).is_ok()
+                {
+                    // Fails only if the client has disconnected.
+                    let _ = sent.send(());
+                }
+            }
             Command::Forget => {}
         }
     }

@@ -1,9 +1,10 @@
 //! Format and reader of instance log files.
 //!
 //! Each instance has an `output.log` and a few rotated files. A line looks like
-//! `1700000000123 o17 text`: the Unix time in milliseconds, `o` for stdout or `e` for stderr, a
-//! sequence number, and the text. Dropped lines also consume sequence numbers, so readers can count
-//! them. A `+` after the number marks text that did not end with a newline.
+//! `1700000000123 o17@app text`: the Unix time in milliseconds, `o` for stdout or `e` for stderr, a
+//! sequence number, the component if any, and the text. Dropped lines also consume sequence
+//! numbers, so readers can count them. A `+` before the text's leading space marks text that did
+//! not end with a newline.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -17,7 +18,6 @@ use conduct_api::{
 use conduct_model::{BundleId, InstanceId, WallTime};
 
 use crate::error::RuntimeError;
-use crate::protocol::ExitRecord;
 use crate::run_directory::{Record, RunDir, read_json};
 
 /// Maximum number of log files per instance, including the current one.
@@ -62,6 +62,12 @@ pub fn read_logs(runs: &Path, request: &LogRequest) -> Result<LogPage, RuntimeEr
             let log = Log::open(&path, instance, request, pattern.as_ref())?;
             let end = match request.part {
                 LogPart::Newest(count) => log.read_tail(count, &mut page)?,
+                // Lines before `since` are not missing, however many there are.
+                LogPart::After(_) if request.since.is_some() && !known.contains_key(&instance) => {
+                    let end = log.read_tail(usize::MAX, &mut page)?;
+                    keep_newest(&mut page, usize::MAX);
+                    end
+                }
                 LogPart::After(_) => {
                     log.read_after(known.get(&instance), &mut budget, &mut page)?
                 }
@@ -74,9 +80,6 @@ pub fn read_logs(runs: &Path, request: &LogRequest) -> Result<LogPage, RuntimeEr
         page.lines.sort_by_key(|line| line.timestamp);
         if let LogPart::Newest(count) = request.part {
             keep_newest(&mut page, count);
-        } else if let Ok(Some(exit)) = read_json::<ExitRecord>(&dir.exit()) {
-            // An unreadable record already counts as a failure of the instance.
-            page.dropped_bytes += exit.output_dropped_bytes;
         }
     }
 
@@ -97,13 +100,13 @@ fn keep_newest(page: &mut LogPage, count: usize) {
 
 /// Returns an upper bound on the JSON size of a log line.
 fn json_bytes(line: &LogLine) -> usize {
-    const FIELDS_BYTES: usize = 180;
+    const FIELDS_BYTES: usize = 200;
     let escaped = line.message.bytes().map(|byte| match byte {
         ..b' ' => 6,
         b'"' | b'\\' => 2,
         _ => 1,
     });
-    FIELDS_BYTES + escaped.sum::<usize>()
+    FIELDS_BYTES + line.component.len() + escaped.sum::<usize>()
 }
 
 pub(crate) fn bundle_of(dir: &RunDir) -> Result<Option<BundleId>, RuntimeError> {
@@ -268,11 +271,16 @@ impl Log<'_> {
         let lines = text.split(|byte| *byte == b'\n').filter_map(parse_line);
         let lines = lines.filter(|line| {
             !self.is_too_old(line.at)
+                && self.request.until.is_none_or(|until| Timestamp(line.at) < until)
+                && self
+                    .request
+                    .without
+                    .as_ref()
+                    .is_none_or(|names| names.split(',').all(|name| name != line.component))
                 && self.request.stream.is_none_or(|stream| stream == line.stream)
                 && self.pattern.is_none_or(|pattern| pattern.matches(line.text))
         });
 
-        let is_followed = matches!(self.request.part, LogPart::After(_));
         let lines = lines.map(|line| LogLine {
             timestamp: Timestamp(line.at),
             host: String::new(),
@@ -280,11 +288,8 @@ impl Log<'_> {
             stream: line.stream,
             instance: self.instance.to_string(),
             sequence: line.number,
-            raw: if is_followed && (line.ending != b"\n" || str::from_utf8(line.text).is_err()) {
-                [line.text, line.ending].concat()
-            } else {
-                Vec::new()
-            },
+            component: line.component.to_owned(),
+            partial: line.is_partial,
         });
 
         let level = self.request.level;
@@ -321,18 +326,27 @@ pub(crate) struct Line<'a> {
     pub(crate) stream: LogStream,
     pub(crate) number: u64,
     pub(crate) text: &'a [u8],
-    /// The line terminator that followed the text, if any.
-    ending: &'static [u8],
+    component: &'a str,
+    /// Whether the text did not end with a newline.
+    is_partial: bool,
 }
 
 /// Encodes one line of a log file. `text` includes its trailing newline, if it has one.
-pub(crate) fn format_line(at_millis: u64, stream: LogStream, number: u64, text: &[u8]) -> Vec<u8> {
+pub(crate) fn format_line(
+    at_millis: u64,
+    stream: LogStream,
+    number: u64,
+    component: &str,
+    text: &[u8],
+) -> Vec<u8> {
     let mark = match stream {
         LogStream::Stdout => 'o',
         LogStream::Stderr => 'e',
     };
     let partial = if text.ends_with(b"\n") { "" } else { "+" };
-    let mut line = format!("{at_millis} {mark}{number}{partial} ").into_bytes();
+    let separator = if component.is_empty() { "" } else { "@" };
+    let mut line =
+        format!("{at_millis} {mark}{number}{separator}{component}{partial} ").into_bytes();
     line.extend_from_slice(text.strip_suffix(b"\n").unwrap_or(text));
     line.push(b'\n');
     line
@@ -345,25 +359,29 @@ pub(crate) fn parse_line(line: &[u8]) -> Option<Line<'_>> {
     let mut parts = line.splitn(3, |byte| *byte == b' ');
     let at = WallTime::from_millis(read(parts.next()?)?);
     let label = parts.next()?;
-    let (stream, number) = match label.strip_suffix(b"+").unwrap_or(label) {
+    let is_partial = label.ends_with(b"+");
+    let label = str::from_utf8(label).ok()?.trim_end_matches('+');
+    let (label, component) = label.split_once('@').unwrap_or((label, ""));
+    let (stream, number) = match label.as_bytes() {
         [b'o', digits @ ..] => (LogStream::Stdout, read(digits)?),
         [b'e', digits @ ..] => (LogStream::Stderr, read(digits)?),
         _ => return None,
     };
 
     let text = parts.next()?;
-    let ending: &[u8] = match (text.ends_with(b"\r"), label.ends_with(b"+")) {
-        (false, false) => b"\n",
-        (true, false) => b"\r\n",
-        (false, true) => b"",
-        (true, true) => b"\r",
-    };
-    Some(Line { at, stream, number, text: text.strip_suffix(b"\r").unwrap_or(text), ending })
+    Some(Line {
+        at,
+        stream,
+        number,
+        text: text.strip_suffix(b"\r").unwrap_or(text),
+        component,
+        is_partial,
+    })
 }
 
 /// Returns the sequence number of the first line in a log file.
 pub(crate) fn first_number(file: &File) -> io::Result<Option<u64>> {
-    let mut head = [0; 48];
+    let mut head = [0; 320];
     let read = file.read_at(&mut head, 0)?;
     Ok(parse_line(&head[..read]).map(|line| line.number))
 }
@@ -418,7 +436,7 @@ pub(crate) mod tests {
 
         pub(crate) fn write_texts(&self, lines: impl Iterator<Item = (u64, String)>) {
             let line = |(at, text): (u64, String)| {
-                format_line(at, LogStream::Stdout, at, (text + "\n").as_bytes())
+                format_line(at, LogStream::Stdout, at, "", (text + "\n").as_bytes())
             };
             let text: Vec<u8> = lines.flat_map(line).collect();
             let mut file = File::options().create(true).append(true).open(self.path(0)).unwrap();
@@ -433,14 +451,8 @@ pub(crate) mod tests {
 
         fn read(&self, part: LogPart, since: Option<u64>) -> (Vec<u64>, LogPage) {
             let request = LogRequest {
-                bundle: self.bundle,
-                instance: None,
-                except: Vec::new(),
                 since: since.map(|since| Timestamp(WallTime::from_millis(since))),
-                stream: None,
-                grep: None,
-                level: None,
-                part,
+                ..LogRequest::new(self.bundle, part)
             };
             let page = read_logs(self.runs.path(), &request).unwrap();
             let lines = page.lines.iter().map(|line| line.message.parse().unwrap());
@@ -456,14 +468,8 @@ pub(crate) mod tests {
             [(writer.bundle, 2), (BundleId::plain(conduct_model::Digest::of(b"other")), 0)]
         {
             let request = LogRequest {
-                bundle,
                 instance: Some(INSTANCE),
-                except: Vec::new(),
-                since: None,
-                stream: None,
-                grep: None,
-                level: None,
-                part: LogPart::Newest(9),
+                ..LogRequest::new(bundle, LogPart::Newest(9))
             };
             assert_eq!(read_logs(writer.runs.path(), &request).unwrap().lines.len(), lines);
         }
@@ -473,14 +479,16 @@ pub(crate) mod tests {
     fn log_lines_round_trip() {
         for (text, ending) in [("", "\n"), ("plain", ""), ("1 o 2 e", "\r\n"), ("  spaces  ", "\r")]
         {
-            let line = format_line(17, LogStream::Stderr, 4, [text, ending].concat().as_bytes());
+            let line =
+                format_line(17, LogStream::Stderr, 4, "app", [text, ending].concat().as_bytes());
             let read = parse_line(line.strip_suffix(b"\n").unwrap());
             let expected = Line {
                 at: WallTime::from_millis(17),
                 stream: LogStream::Stderr,
                 number: 4,
                 text: text.as_bytes(),
-                ending: ending.as_bytes(),
+                component: "app",
+                is_partial: !ending.ends_with('\n'),
             };
             assert_eq!(read, Some(expected));
         }
@@ -573,14 +581,11 @@ pub(crate) mod tests {
     }
 
     #[test]
-    fn a_follower_learns_of_output_that_was_dropped_after_the_last_line() {
+    fn a_follower_that_joins_late_misses_nothing_of_a_large_log() {
         let writer = Writer::new();
-        writer.write(1..3);
-        let exit = r#"{"status":{"Code":0},"out_of_memory":false,"at_millis":3,"by_lease":false,"output_dropped_bytes":70}"#;
-        std::fs::write(RunDir::for_instance(writer.runs.path(), INSTANCE).exit(), exit).unwrap();
-
-        let (lines, page) = writer.read(LogPart::After(LogPositions::new()), None);
-        assert_eq!(lines, [1, 2]);
-        assert_eq!(page.dropped_bytes, 70);
+        writer.write(1..400_000);
+        let (lines, page) = writer.read(LogPart::After(LogPositions::new()), Some(399_998));
+        assert_eq!(lines, [399_998, 399_999]);
+        assert!(!page.has_gap);
     }
 }

@@ -62,6 +62,9 @@ pub(crate) struct ShimSpec {
     /// instance may start immediately.
     #[serde(default)]
     pub(crate) hold: Option<Hold>,
+    /// Whether the components start only after [`ToShim::Attach`].
+    #[serde(default)]
+    pub(crate) waits_for_client: bool,
 }
 
 /// How much of an instance's setup is done in advance while it waits for its turn to start. No
@@ -103,6 +106,10 @@ pub(crate) struct ComponentSpec {
     /// Whether the component has hooks that run before its stop signal is sent.
     #[serde(default)]
     pub(crate) has_pre_stop: bool,
+    #[serde(default)]
+    pub(crate) tty: bool,
+    #[serde(default)]
+    pub(crate) stdin_open: bool,
     /// The restart policy of a sidecar, which can exit without stopping the instance.
     #[serde(default)]
     pub(crate) sidecar_restart: Option<Restart>,
@@ -193,6 +200,23 @@ pub(crate) enum ToShim {
     /// Stops the instance with its configured grace period. Sent at machine shutdown if no daemon
     /// has stopped it.
     Shutdown,
+    /// Starts a one-off job. Carries a socket on which the shim sends [`ToClient`] messages. Closing
+    /// that socket stops the job.
+    Attach,
+    /// Signals the first process of a component.
+    Kill { component: String, signal: i32 },
+}
+
+/// A message from a shim to the session that is attached to its one-off job.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "kebab-case")]
+pub(crate) enum ToClient {
+    /// Carries the write end of the job's stdin, or the master of its terminal.
+    Input,
+    /// Carries the read end of the job's stdout. The next message carries its stderr.
+    Output,
+    /// The job's exit status, and the cause if it did not exit on its own.
+    Exited { status: u8, reason: Option<String> },
 }
 
 /// A message from a shim to the daemon.
@@ -246,7 +270,4 @@ pub(crate) struct ExitRecord {
     /// would otherwise never learn that it was ready.
     #[serde(default)]
     pub(crate) was_ready: bool,
-    /// Bytes of the instance's log output that were dropped because of the log rate limit or a
-    /// failed write.
-    pub(crate) output_dropped_bytes: u64,
 }

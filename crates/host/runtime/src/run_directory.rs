@@ -223,6 +223,11 @@ impl RunDir {
         self.0.join(format!("{component}.oci"))
     }
 
+    /// Holds the terminal size of the client that is attached to a one-off job, or `null`.
+    pub(crate) fn attached_client(&self) -> PathBuf {
+        self.0.join("client.json")
+    }
+
     pub(crate) fn container_pid(&self, component: &str) -> PathBuf {
         self.0.join(format!("{component}.pid"))
     }

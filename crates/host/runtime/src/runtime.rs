@@ -2,13 +2,16 @@
 //! per instance. [`run_helper`] is the entry point of the helper processes.
 
 use std::ffi::OsString;
+use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use conduct_api::{NodeUsage, SessionAction, SessionRequest};
+use conduct_helper::channel::Channel;
 use conduct_helper::isolation::test_isolation_main;
+use conduct_helper::socket::SocketKind;
 use conduct_helper::tool::tool_main;
 use conduct_io::tasks::{spawn_once, supervised};
 use conduct_model::runtime::{Descriptor, RuntimeEvent, RuntimeOrder};
@@ -17,7 +20,7 @@ use conduct_network::{Network, NetworkConfig, router_main};
 use conduct_volumes::ids::FIRST_USER;
 use conduct_volumes::{Volumes, VolumesConfig};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::sync::{Semaphore, mpsc, watch};
+use tokio::sync::{Semaphore, mpsc, oneshot, watch};
 
 use crate::cgroup::NodeCgroups;
 use crate::check::check_main;
@@ -29,7 +32,9 @@ use crate::container::{
 use crate::delegation::StopCommand;
 use crate::docker::docker_main;
 use crate::error::RuntimeError;
-use crate::exec::{check_role, copy_main, enter_main};
+use crate::exec::{
+    check_role, copy_main, enter_main, kill_message, not_running_error, prepare_attach,
+};
 use crate::health::probe_main;
 use crate::instance::{
     COMMANDS_MAX, Command, InstanceTask, MEASUREMENTS_MAX, Shared, State, adopt_instances,
@@ -39,6 +44,7 @@ use crate::launch::ports::PortPool;
 use crate::launch::unpack::unpack_ahead;
 use crate::lease::SharedTimestamp;
 use crate::pause::Pause;
+use crate::protocol::ToShim;
 use crate::run_directory::RunDir;
 use crate::secrets::SecretValue;
 use crate::session;
@@ -181,12 +187,38 @@ impl Runtime {
                             .map_err(failed)?;
                     return session::forward(client, connection).await;
                 }
+                SessionAction::Attach { terminal } => {
+                    prepare_attach(&dir, terminal)?;
+                    let (shim, socket) = Channel::pair(SocketKind::Stream)?;
+                    self.send_to_shim(request.instance, ToShim::Attach, Some(socket)).await?;
+                    return session::attach(client, &shim).await;
+                }
+                SessionAction::Kill { ref signal } => {
+                    let message = kill_message(dir, request, signal)?;
+                    return self.send_to_shim(request.instance, message, None).await.map(|()| 0);
+                }
                 SessionAction::Exec { terminal, .. } => terminal,
                 SessionAction::Download { .. } | SessionAction::Upload { .. } => None,
             };
             session::run(client, &self.shared.config.binary, &dir, request, terminal).await
         };
         session::serve(stream, work).await;
+    }
+
+    async fn send_to_shim(
+        &self,
+        instance: InstanceId,
+        message: ToShim,
+        file: Option<OwnedFd>,
+    ) -> std::io::Result<()> {
+        let task = self.tasks().get(&instance).cloned().ok_or_else(not_running_error)?;
+        // Clients must not fill the queue, or an order to stop the instance would be lost.
+        if task.capacity() < COMMANDS_MAX / 2 {
+            return Err(std::io::Error::other("the instance is busy; try again"));
+        }
+        let (sent, confirmation) = oneshot::channel();
+        task.try_send(Command::Forward(message, file, sent)).map_err(|_| not_running_error())?;
+        confirmation.await.map_err(|_| not_running_error())
     }
 
     pub fn unpacker(&self) -> Unpacker {

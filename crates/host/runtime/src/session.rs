@@ -1,8 +1,8 @@
-//! The daemon's side of an exec, copy or port forwarding session. Relays data between the client
-//! and a command or port in an instance.
+//! The daemon's side of a run, exec, copy or port forwarding session. Relays data between the
+//! client and a command or port in an instance.
 
 use std::fs::File;
-use std::io::{self, Read, Write};
+use std::io::{self, IsTerminal, Read, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::os::unix::process::ExitStatusExt;
@@ -10,7 +10,8 @@ use std::path::Path;
 use std::process::Stdio;
 use std::time::Duration;
 
-use conduct_api::{SessionFrame, SessionRequest, TerminalSize};
+use conduct_api::{SessionAction, SessionFrame, SessionRequest, TerminalSize};
+use conduct_helper::channel::Channel;
 use nix::fcntl::OFlag;
 use nix::libc;
 use nix::pty::{PtyMaster, grantpt, posix_openpt, ptsname_r, unlockpt};
@@ -18,12 +19,14 @@ use nix::sys::signal::Signal;
 use tokio::io::unix::AsyncFd;
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, Interest};
 use tokio::net::TcpStream;
+use tokio::net::unix::pipe;
 use tokio::process::{Child, Command};
 use tokio::sync::{mpsc, watch};
 use tokio::time::{sleep, timeout};
 
 use crate::exec::REQUEST_VARIABLE;
 use crate::processes::signal;
+use crate::protocol::ToClient;
 use crate::run_directory::RunDir;
 
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(3);
@@ -113,22 +116,87 @@ pub(crate) async fn run(
 ) -> io::Result<u8> {
     let mut command = Command::new(binary);
     command.arg("enter").arg(dir.path()).env(REQUEST_VARIABLE, serde_json::to_string(request)?);
+    command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped());
+    if matches!(&request.action, SessionAction::Exec { options, .. } if options.detach) {
+        return run_detached(command).await;
+    }
     match terminal {
         Some(size) => run_in_terminal(client, command, size).await,
         None => run_with_pipes(client, command).await,
     }
 }
 
+async fn run_detached(mut command: Command) -> io::Result<u8> {
+    let mut helper = command.spawn()?;
+    let mut error = String::new();
+    helper.stderr.take().expect("stderr is piped").read_to_string(&mut error).await?;
+    if error.is_empty() {
+        Ok(0)
+    } else {
+        Err(io::Error::other(error.trim().trim_start_matches("error: ")))
+    }
+}
+
+/// Serves `conduct run`. The shim hands over the job's standard streams, so its output bypasses the
+/// log and a slow client slows the job down.
+pub(crate) async fn attach(client: Client, shim: &Channel) -> io::Result<u8> {
+    let lost = || io::Error::other("the job was stopped, and its exit status is unknown");
+    let receive = || async { shim.receive_known::<ToClient>().await.map_err(|_| lost()) };
+    let input = match receive().await? {
+        (ToClient::Exited { reason, .. }, _) => {
+            return Err(reason.map_or_else(lost, io::Error::other));
+        }
+        (_, input) => input,
+    };
+    let stdout = pipe::Receiver::from_file(receive().await?.1.ok_or_else(lost)?)?;
+    let stderr = pipe::Receiver::from_file(receive().await?.1.ok_or_else(lost)?)?;
+
+    let output = client.output.clone();
+    let mut interruption = None;
+    let exit = async {
+        let (ToClient::Exited { status, reason }, _) = receive().await? else { return Err(lost()) };
+        interruption = reason;
+        Ok(status)
+    };
+    let status = match input {
+        Some(master) if master.is_terminal() => {
+            relay_terminal(client, register(master)?, exit).await?
+        }
+        Some(stdin) => {
+            relay_pipes(client, pipe::Sender::from_file(stdin)?, stdout, stderr, exit).await?
+        }
+        // A Docker component has no stdin. Writing to this full buffer makes any input an error.
+        None => {
+            relay_pipes(client, io::Cursor::new(Box::<[u8]>::default()), stdout, stderr, exit)
+                .await?
+        }
+    };
+
+    // A job that was cut short has not succeeded, even if it exited cleanly.
+    let Some(reason) = interruption else { return Ok(status) };
+    let message = SessionFrame::Stderr(format!("error: {reason}\r\n").into_bytes());
+    output.send(message).await.map_err(io::Error::other)?;
+    Ok(status.max(1))
+}
+
 async fn run_with_pipes(client: Client, mut command: Command) -> io::Result<u8> {
-    let mut child =
-        command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).spawn()?;
+    let mut child = command.spawn()?;
     let pipes = child.stdin.take().zip(child.stdout.take()).zip(child.stderr.take());
     let ((stdin, stdout), stderr) = pipes.expect("stdin, stdout and stderr are piped");
+    relay_pipes(client, stdin, stdout, stderr, Helper(child).wait()).await
+}
 
+async fn relay_pipes(
+    client: Client,
+    stdin: impl AsyncWrite + Unpin,
+    stdout: impl AsyncRead + Unpin,
+    stderr: impl AsyncRead + Unpin,
+    exit: impl Future<Output = io::Result<u8>>,
+) -> io::Result<u8> {
     let (exit_sender, has_exited) = watch::channel(false);
     let output = async {
         tokio::try_join!(
-            Helper(child).wait(exit_sender),
+            announce_exit(exit, exit_sender),
             send_output(stdout, SessionFrame::Data, &client.output, Some(&has_exited)),
             send_output(stderr, SessionFrame::Stderr, &client.output, Some(&has_exited)),
         )
@@ -141,7 +209,7 @@ async fn run_with_pipes(client: Client, mut command: Command) -> io::Result<u8> 
 }
 
 async fn run_in_terminal(
-    mut client: Client,
+    client: Client,
     mut command: Command,
     size: TerminalSize,
 ) -> io::Result<u8> {
@@ -152,7 +220,21 @@ async fn run_in_terminal(
     let helper = Helper(command.spawn()?);
     // `command` holds duplicates of the PTY descriptors, which would keep the terminal open.
     drop(command);
+    relay_terminal(client, terminal, helper.wait()).await
+}
 
+async fn announce_exit(
+    exit: impl Future<Output = io::Result<u8>>,
+    has_exited: watch::Sender<bool>,
+) -> io::Result<u8> {
+    exit.await.inspect(|_| _ = has_exited.send_replace(true))
+}
+
+async fn relay_terminal(
+    mut client: Client,
+    terminal: AsyncFd<File>,
+    exit: impl Future<Output = io::Result<u8>>,
+) -> io::Result<u8> {
     let (exit_sender, has_exited) = watch::channel(false);
     let output = async {
         let mut buffer = vec![0; SessionFrame::CONTENT_BYTES_MAX];
@@ -188,7 +270,7 @@ async fn run_in_terminal(
     };
 
     tokio::select! {
-        done = async { tokio::try_join!(helper.wait(exit_sender), output) } => Ok(done?.0),
+        done = async { tokio::try_join!(announce_exit(exit, exit_sender), output) } => Ok(done?.0),
         Err(error) = input => Err(error),
     }
 }
@@ -204,10 +286,13 @@ fn open_terminal() -> io::Result<(AsyncFd<File>, File)> {
         .write(true)
         .custom_flags(libc::O_NOCTTY)
         .open(ptsname_r(&master)?)?;
-    #[expect(unsafe_code, reason = "the descriptor must stay valid while it is registered")]
+    Ok((register(OwnedFd::from(master).into())?, slave))
+}
+
+#[expect(unsafe_code, reason = "the descriptor must stay valid while it is registered")]
+fn register(master: File) -> io::Result<AsyncFd<File>> {
     // SAFETY: a `File` keeps the same open descriptor until it is dropped.
-    let master = unsafe { AsyncFd::register(File::from(OwnedFd::from(master))) }?;
-    Ok((master, slave))
+    Ok(unsafe { AsyncFd::register(master) }?)
 }
 
 #[expect(unsafe_code, reason = "the size of a terminal is set by ioctl")]
@@ -224,9 +309,8 @@ fn resize(terminal: &AsyncFd<File>, size: TerminalSize) -> io::Result<()> {
 struct Helper(Child);
 
 impl Helper {
-    async fn wait(mut self, exit_sender: watch::Sender<bool>) -> io::Result<u8> {
+    async fn wait(mut self) -> io::Result<u8> {
         let status = self.0.wait().await?;
-        exit_sender.send_replace(true);
         Ok(status.code().unwrap_or_else(|| 128 + status.signal().unwrap_or(0)) as u8)
     }
 }

@@ -157,7 +157,7 @@ impl Client {
     /// scope.
     pub fn can_see_bundle(&self, bundle: &conduct_node::BundleView) -> bool {
         let is_in_scope = |descriptor: &conduct_model::runtime::Descriptor| {
-            self.can_see(&descriptor.display_name())
+            (descriptor.is_one_off || self.can_see(&descriptor.display_name()))
                 && self.check_system(descriptor.system.name.as_str()).is_ok()
         };
         self.is_unscoped() || bundle.descriptor.as_deref().is_some_and(is_in_scope)

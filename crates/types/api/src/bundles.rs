@@ -276,8 +276,6 @@ pub struct LoadQuery {
     /// Only allow the bundle to listen on its endpoint ports, as if it were loaded with a scoped
     /// token
     pub scoped: bool,
-    /// Load the bundle as a one-off job, which the cluster removes 10 minutes after it finishes
-    pub once: bool,
 }
 
 /// Explains why a bundle has fewer instances than requested.

@@ -107,6 +107,10 @@ pub enum SessionAction {
         #[serde(default)]
         options: ExecOptions,
     },
+    /// Starts a one-off job that waits for its client, and connects to its standard streams.
+    Attach { terminal: Option<TerminalSize> },
+    /// Sends a signal, given by name or number, to the main process.
+    Kill { signal: String },
     /// Forwards the session's input and output to a TCP port of the instance.
     Connect { port: u16 },
     /// Streams an archive of the file or directory at `path` to the client.
@@ -124,6 +128,8 @@ pub struct ExecOptions {
     pub user: Option<String>,
     pub workdir: Option<String>,
     pub env: Vec<(String, String)>,
+    /// Whether to leave the command running in the background, and discard its output.
+    pub detach: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

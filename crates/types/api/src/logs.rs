@@ -21,10 +21,12 @@ pub struct LogLine {
     pub instance: String,
     /// Line number within the instance's log, starting at 1. A gap indicates dropped lines.
     pub sequence: u64,
-    /// The exact bytes that the instance wrote. Only sent when following a log, and omitted if they
-    /// equal `message` plus a newline.
-    #[serde(skip_serializing_if = "Vec::is_empty")]
-    pub raw: Vec<u8>,
+    /// The container or process that wrote the line. Omitted for messages from conduct.
+    #[serde(skip_serializing_if = "String::is_empty")]
+    pub component: String,
+    /// Whether the line continues in the next entry of the same instance, component and stream.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub partial: bool,
 }
 
 /// Severity of a log line.
@@ -197,10 +199,12 @@ pub struct LogQuery {
     /// Send new lines as they are written, as an event stream
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub follow: bool,
-    /// With `follow`, stream a job's log from its first line, and send an `end` event when the job
-    /// finishes. That event reports how many log bytes were dropped
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub job: bool,
+    /// Only return lines written before this time
+    #[serde(deserialize_with = "from_text")]
+    #[param(value_type = Option<String>)]
+    pub until: Option<Timestamp>,
+    /// Omit the lines of these components, separated by commas
+    pub without: Option<String>,
 }
 
 impl LogQuery {
@@ -234,6 +238,27 @@ pub struct LogRequest {
     pub grep: Option<String>,
     pub level: Option<LogLevel>,
     pub part: LogPart,
+    pub until: Option<Timestamp>,
+    /// Components whose lines are excluded, separated by commas.
+    pub without: Option<String>,
+}
+
+impl LogRequest {
+    /// Creates a request without filters.
+    pub const fn new(bundle: BundleId, part: LogPart) -> LogRequest {
+        LogRequest {
+            bundle,
+            instance: None,
+            except: Vec::new(),
+            since: None,
+            stream: None,
+            grep: None,
+            level: None,
+            part,
+            until: None,
+            without: None,
+        }
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -268,9 +293,6 @@ pub struct LogPage {
     /// Whether earlier lines were skipped because the reader fell behind, the files were deleted,
     /// or the lines were too long.
     pub has_gap: bool,
-    /// Number of bytes that exited instances wrote but the node did not store. Only set when
-    /// following a log.
-    pub dropped_bytes: u64,
 }
 
 /// Response header that lists the hosts whose logs or events are missing from the response.

@@ -66,6 +66,7 @@ pub struct ServiceSpec {
     pub networking: Networking,
     /// `None` for plain bundles and one-off jobs.
     pub service: Option<ServiceInfo>,
+    pub one_off: Option<OneOff>,
     /// The services of the same project that start before this one and stop after it.
     pub depends_on: SortedSet<String>,
     /// The subset of `depends_on` that does not have to be ready before this service starts.
@@ -107,11 +108,22 @@ impl Default for ServiceSpec {
             hostnames: Vec::new(),
             networking: Networking::default(),
             service: None,
+            one_off: None,
             depends_on: SortedSet::new(),
             starts_after: SortedSet::new(),
             compose: None,
         }
     }
+}
+
+/// A job from `conduct run`. It may mount volumes that a service is writing to, and the cluster
+/// removes it after it finishes.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum OneOff {
+    /// Starts when a client attaches, and stops when that client disconnects.
+    Attached,
+    /// Starts immediately, and writes its output to the log.
+    Detached,
 }
 
 /// Identifies a service within its project, and names the images that it runs.

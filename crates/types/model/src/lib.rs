@@ -41,7 +41,7 @@ pub use container::{
     RemoteMount, Replica, SeccompProfile, SeccompRule,
 };
 pub use descriptor::{
-    Annotation, Annotations, CommandWordError, Component, Endpoint, METRICS_ENDPOINT, Part,
+    Annotation, Annotations, CommandWordError, Component, Endpoint, METRICS_ENDPOINT, OneOff, Part,
     ReplicaSlot, ServiceInfo, ServiceSpec, Word, display_name, service_bundle_name,
     split_display_name, to_bundle_name,
 };

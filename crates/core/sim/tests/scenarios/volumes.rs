@@ -44,6 +44,22 @@ fn no_node_shows_an_error_while_a_volume_is_created() {
 }
 
 #[test]
+fn one_off_job_runs_beside_the_writer_of_its_volume_but_another_job_waits() {
+    let (mut sim, db, home) = database();
+    let job = |name| {
+        bundle(name)
+            .system("db")
+            .volume("data")
+            .configure(|spec| spec.restart = conduct_model::Restart::Never)
+    };
+    let dump = sim.load(job("dump").configure(|spec| spec.is_one_off = true));
+    let other = sim.load(job("other").scale(0));
+    sim.ok(0, other, Request::Scale(1));
+    sim.run(secs(10));
+    assert_eq!([db, dump, other].map(|id| sim.ready_on(&[home], id)), [1, 1, 0]);
+}
+
+#[test]
 fn instance_waits_for_node_of_its_volume_and_reports_the_reason() {
     let (mut sim, db, home) = database();
     sim.power_off(home);

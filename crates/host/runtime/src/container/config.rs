@@ -154,7 +154,7 @@ fn process_spec(plan: &Plan, process: &Process) -> Value {
     });
 
     json!({
-        "terminal": false,
+        "terminal": plan.options.container.tty,
         "user": user_spec(plan, &plan.root.account),
         "args": process.args,
         "env": environment,

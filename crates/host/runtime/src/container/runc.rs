@@ -5,14 +5,14 @@
 use std::fmt;
 use std::fs::File;
 use std::io::{self, Read};
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsRawFd, FromRawFd, OwnedFd};
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, ExitStatus, Stdio};
 use std::str::FromStr;
 use std::time::Duration;
 
-use conduct_api::ExecOptions;
+use conduct_api::{ExecOptions, TerminalSize};
 use conduct_helper::subprocess::{PATH_DEFAULT, find_binary, wait};
 use conduct_image::unpack::find_account;
 use conduct_model::{FileSystemType, Hook, LimitPair, SortedMap, SortedSet, Ulimit};
@@ -41,6 +41,12 @@ pub(crate) const CREATE_TIMEOUT: Duration = Duration::from_secs(300);
 /// Timeout for `runc delete`.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Socket in the OCI bundle directory on which the shim receives a container's terminal.
+pub(crate) const CONSOLE_SOCKET: &str = "console.sock";
+/// Environment variable with the number of the file descriptor that the `container` helper inherits
+/// as its container's stdin. Its own stdin carries the start command.
+pub(crate) const STDIN_VARIABLE: &str = "CONDUCT_STDIN";
+
 /// Client for the `runc` CLI, bound to one instance's state directory (`--root`).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Runc {
@@ -62,7 +68,7 @@ pub(crate) enum RuncError {
 
 impl Runc {
     /// Creates a container from an OCI bundle directory, without starting its process. The
-    /// container inherits the caller's stdout and stderr.
+    /// container inherits the caller's stdout and stderr, unless the shim waits for its terminal.
     pub(crate) fn create(&self, id: &str, bundle: &Path, pid_file: &Path) -> Result<(), RuncError> {
         let log = bundle.join("runc.log");
         let mut command = self.command();
@@ -72,8 +78,14 @@ impl Runc {
             .args(["--log-format", "json", "create", "--bundle"])
             .arg(bundle)
             .arg("--pid-file")
-            .arg(pid_file)
-            .arg(id);
+            .arg(pid_file);
+        if bundle.join(CONSOLE_SOCKET).exists() {
+            // The absolute path can be too long for a socket address.
+            command.current_dir(bundle).args(["--console-socket", CONSOLE_SOCKET]);
+        }
+        let stdin = take_stdin()
+            .map_err(|source| RuncError::Run { program: self.program.clone(), source })?;
+        command.arg(id).stdin(stdin);
         let status = run(&self.program, command, "create", CREATE_TIMEOUT)?;
         check_status(status, "create", &log)
     }
@@ -125,6 +137,16 @@ impl Runc {
         command.arg("--root").arg(&self.states).stdin(Stdio::null());
         command
     }
+}
+
+#[expect(unsafe_code, reason = "the descriptor is inherited")]
+fn take_stdin() -> io::Result<Stdio> {
+    let Ok(number) = std::env::var(STDIN_VARIABLE) else { return Ok(Stdio::null()) };
+    let number = number.parse().map_err(io::Error::other)?;
+    // SAFETY: the shim has left this descriptor open, and a helper creates only one container.
+    let inherited = unsafe { OwnedFd::from_raw_fd(number) };
+    // Unlike the original, the duplicate is closed on exec.
+    Ok(inherited.try_clone()?.into())
 }
 
 /// Runs a binary with a timeout and returns its stdout.
@@ -285,7 +307,11 @@ pub(super) fn create_container(
     let namespaces = joined.mount(&mut plan, &bundle).map_err(CreateError::Namespaces)?;
     let mut mounts = mounts(&plan, &sys);
     prepare_for_runtime(&mut mounts, &plan, &bundle).map_err(CreateError::Mounts)?;
-    let config = runtime_spec(&plan, &process, &Paths { rootfs, namespaces, mounts });
+    let mut config = runtime_spec(&plan, &process, &Paths { rootfs, namespaces, mounts });
+    let client: Option<Option<TerminalSize>> = read_json(&dir.attached_client())?;
+    if let Some(size) = client.flatten() {
+        config["process"]["consoleSize"] = json!({"height": size.rows, "width": size.columns});
+    }
     let path = bundle.join("config.json");
     write_config(&plan, &path, &config.to_string()).map_err(RuntimeError::file("write", &path))?;
 
@@ -307,6 +333,11 @@ pub(super) fn create_container(
             must_wait = spec.is_none_or(|spec| !spec["hold"].is_null());
         }
 
+        if client.is_some() {
+            // The output of hooks must not end up in a dump that the job writes.
+            nix::unistd::dup2_stdout(io::stderr())
+                .map_err(|errno| RuntimeError::Shim(errno.to_string()))?;
+        }
         runc.start(&plan.id, &bundle)?;
         run_hooks(&runc, &plan, &config, &plan.options.container.post_start)
     };
@@ -348,7 +379,8 @@ fn run_hooks(runc: &Runc, plan: &Plan, config: &Value, hooks: &[Hook]) -> Result
     hooks.iter().try_for_each(|hook| {
         let Hook { command, user, working_dir: workdir, environment: env } = hook.clone();
         let run = || {
-            let options = ExecOptions { user, workdir, env: env.into_iter().collect() };
+            let options =
+                ExecOptions { user, workdir, env: env.into_iter().collect(), detach: false };
             let process = exec_process(plan, config.clone(), &command, &options, false)?;
             let (mut exec, _process) = runc.exec(&process)?;
             let mut child = exec.args(["--", &plan.id]).stdin(Stdio::null()).spawn()?;
@@ -458,6 +490,9 @@ fn build_environment(
     env.retain(|name, _| !plan.options.container.unset_variables.contains(name));
     env.entry("PATH".to_owned()).or_insert_with(|| PATH_DEFAULT.to_owned());
     env.entry("HOSTNAME".to_owned()).or_insert_with(|| host_name.to_owned());
+    if plan.options.container.tty {
+        env.entry("TERM".to_owned()).or_insert_with(|| "xterm".to_owned());
+    }
     env.extend(parse_variables(&plan.devices.environment));
     env.extend(script_variables);
     env.extend(plan.options.environment.clone());
@@ -492,6 +527,9 @@ pub(crate) fn exec_process(
     let mut process = config["process"].take();
     process["args"] = json!(command);
     process["terminal"] = json!(has_terminal);
+    if let Some(fields) = process.as_object_mut() {
+        fields.remove("consoleSize");
+    }
 
     if let Some(dir) = &options.workdir {
         check_working_dir(dir).map_err(io::Error::other)?;

@@ -25,8 +25,8 @@ use conduct_helper::process;
 use conduct_model::runtime::{Ports, StartInstance};
 use conduct_model::{
     Annotation, BindProtocol, Component, ComponentName, FileSystemType, InstanceId,
-    METRICS_ENDPOINT, Mount, Part, Restart, ServiceSpec, SortedMap, SortedSet, Time, TimeSpan,
-    Word,
+    METRICS_ENDPOINT, Mount, OneOff, Part, Restart, ServiceSpec, SortedMap, SortedSet, Time,
+    TimeSpan, Word,
 };
 use conduct_network::{Network, NetworkSpec};
 use tokio::process::{Child, Command};
@@ -90,6 +90,7 @@ pub(crate) fn hold_point(prepared: &Prepared) -> Option<Hold> {
     };
     let components = || descriptor.components.values();
     if !descriptor.can_overlap()
+        || descriptor.one_off.is_some()
         || !descriptor.secrets.is_empty()
         || components().any(uses_host_resources)
     {
@@ -349,6 +350,7 @@ impl Launcher<'_> {
             lease_millis: start.lease.map(Time::as_millis),
             grace_millis: descriptor.stop_grace.unwrap_or(GRACE_DEFAULT).as_millis(),
             hold: self.hold,
+            waits_for_client: descriptor.one_off == Some(OneOff::Attached),
         })
     }
 
@@ -437,6 +439,8 @@ impl Launcher<'_> {
             container,
             stop_signal,
             sidecar_restart: component.sidecar_restart,
+            tty: component.container.tty,
+            stdin_open: component.container.stdin_open,
             has_pre_stop: !component.container.pre_stop.is_empty(),
             probers,
         })

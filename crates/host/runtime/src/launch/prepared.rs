@@ -37,10 +37,21 @@ pub(crate) struct Prepared {
 }
 
 impl Prepared {
-    /// Returns the file locks that the instance must hold while it runs: one per volume, and one
+    /// Returns the file locks that the instance must hold while it runs: two per volume, and one
     /// per writable bind mount that replicas may not share.
     pub(crate) fn volume_locks(&self, state: &Path) -> Result<Vec<VolumeLock>, RuntimeError> {
-        let mut locks: Vec<_> = self.volumes.values().map(|volume| volume.lock.clone()).collect();
+        let mut locks = Vec::new();
+        for AttachedVolume { lock, .. } in self.volumes.values() {
+            // The first lock keeps the volume in place. The second keeps other writers out, except
+            // for one-off jobs.
+            locks.push(VolumeLock { is_shared: true, ..lock.clone() });
+            if self.descriptor.one_off.is_none() {
+                let file = lock.file.with_extension("writers");
+                std::fs::write(&file, "").map_err(RuntimeError::file("create", &file))?;
+                locks.push(VolumeLock { file, ..lock.clone() });
+            }
+        }
+
         let volumes = self.descriptor.components.values().flat_map(|component| &component.volumes);
         for (name, _) in volumes.filter(|(_, volume)| !volume.access.allows_replicas()) {
             for mount in bind_mounts(&self.descriptor).filter(|mount| !mount.read_only) {

@@ -1,7 +1,7 @@
 //! Spawns, signals and reaps the processes of an instance's components. See [`Children`].
 
 use std::io;
-use std::os::fd::OwnedFd;
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
@@ -11,6 +11,7 @@ use conduct_helper::isolation::Isolation;
 use conduct_helper::process::set_oom_score;
 use conduct_helper::subprocess::{allow_reopening, memory_file};
 use conduct_model::runtime::ExitStatus;
+use nix::fcntl::{FcntlArg, FdFlag, fcntl};
 use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::{SigHandler, SigSet, Signal};
 use nix::unistd::setsid;
@@ -18,6 +19,7 @@ use rustix::process::{WaitOptions, wait};
 
 use crate::cgroup::Cgroups;
 use crate::check::EXIT_NOT_ALIVE;
+use crate::container::{CONSOLE_SOCKET, STDIN_VARIABLE};
 use crate::error::RuntimeError;
 use crate::expansion::literal_expansion;
 use crate::processes::{
@@ -216,7 +218,7 @@ impl Children {
             if child.has_pre_stop && child.role == Role::Application {
                 let mut helper = spawner.helper("pre-stop");
                 helper.arg(spawner.dir.path()).arg(&child.name).stdin(Stdio::null());
-                match spawner.spawn(helper, None, output) {
+                match spawner.spawn(helper, None, output, "") {
                     Ok(pid) => child.pre_stop_pid = Some(pid),
                     Err(error) => {
                         output.log(&format!("could not run the pre-stop hooks: {error}"));
@@ -234,6 +236,12 @@ impl Children {
         for child in self.alive.iter().filter(|child| child.main && child.role == Role::Application)
         {
             signal(child.pid, number);
+        }
+    }
+
+    pub(super) fn signal_component(&self, name: &str, number: i32) {
+        for child in self.alive.iter().filter(|child| child.name == name) {
+            signal_by_number(child.pid as i32, number);
         }
     }
 
@@ -349,6 +357,18 @@ fn creates_container(component: &ComponentSpec) -> bool {
     matches!(engine, Some(Engine::Runc(_)))
 }
 
+/// Creates the stdin pipe of a component that needs one, and returns its read end.
+fn open_stdin(component: &ComponentSpec, output: &mut Output) -> io::Result<Option<OwnedFd>> {
+    let is_open = component.stdin_open || output.attached.as_ref() == Some(&component.name);
+    if component.tty || !is_open {
+        return Ok(None);
+    }
+    let (reader, writer) = io::pipe()?;
+    allow_reopening(&reader)?;
+    output.inputs.insert(component.name.clone(), OwnedFd::from(writer).into());
+    Ok(Some(reader.into()))
+}
+
 /// `RLIMIT_CORE` of instances, which disables core dumps because they would contain secrets. Unlike
 /// 0, a limit of 1 also disables dumps that are piped to a handler.
 const CORE_BYTES_MAX: u64 = 1;
@@ -374,8 +394,8 @@ impl Spawner<'_> {
     fn start(&self, component: &ComponentSpec, output: &mut Output) -> io::Result<u32> {
         let mut script = self.script(&component.script);
         let Some(container) = &component.container else {
-            script.stdin(Stdio::null());
-            return self.spawn(script, self.isolation, output);
+            script.stdin(open_stdin(component, output)?.map_or(Stdio::null(), Stdio::from));
+            return self.spawn(script, self.isolation, output, &component.name);
         };
 
         let expansion: Stdio = match &component.fixed_command {
@@ -383,7 +403,7 @@ impl Spawner<'_> {
             None => {
                 let (from_script, to_helper) = io::pipe()?;
                 script.stdin(to_helper);
-                self.spawn(script, self.isolation, output)?;
+                self.spawn(script, self.isolation, output, "")?;
                 from_script.into()
             }
         };
@@ -394,7 +414,18 @@ impl Spawner<'_> {
             Engine::Docker(_) => "docker",
         });
         helper.arg(self.dir.path()).arg(&component.name).stdin(expansion);
-        self.spawn(helper, None, output)
+        let stdin =
+            if creates_container(component) { open_stdin(component, output)? } else { None };
+        if let Some(stdin) = &stdin {
+            fcntl(stdin, FcntlArg::F_SETFD(FdFlag::empty()))?;
+            helper.env(STDIN_VARIABLE, stdin.as_raw_fd().to_string());
+        }
+        if component.tty {
+            let bundle = self.dir.container_bundle(&component.name);
+            std::fs::create_dir_all(&bundle)?;
+            output.expect_terminal(&component.name, &bundle.join(CONSOLE_SOCKET))?;
+        }
+        self.spawn(helper, None, output, &component.name)
     }
 
     /// Spawns a health check process and returns the socket connected to its stdin.
@@ -409,7 +440,7 @@ impl Spawner<'_> {
         };
         let (shim_end, prober_end) = UnixStream::pair()?;
         command.stdin(OwnedFd::from(prober_end));
-        self.spawn(command, isolation, output).map(|_| shim_end)
+        self.spawn(command, isolation, output, "").map(|_| shim_end)
     }
 
     fn script(&self, path: &Path) -> Command {
@@ -435,8 +466,9 @@ impl Spawner<'_> {
         mut command: Command,
         isolation: Option<&Isolation>,
         output: &mut Output,
+        component: &str,
     ) -> io::Result<u32> {
-        let (stdout, stderr) = output.pipes()?;
+        let (stdout, stderr) = output.pipes(component)?;
         allow_reopening(&stdout)?;
         allow_reopening(&stderr)?;
         command.stdout(stdout).stderr(stderr);

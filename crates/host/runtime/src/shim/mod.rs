@@ -29,7 +29,9 @@ use crate::health::CheckKind;
 use crate::lease::{Lease, SharedTimestamp, TERM_MILLIS};
 use crate::pause::PausedProcesses;
 use crate::processes::{listed_children, supervised_pids};
-use crate::protocol::{ComponentSpec, ExitRecord, FromShim, Hold, LaunchReport, ShimSpec, ToShim};
+use crate::protocol::{
+    ComponentSpec, ExitRecord, FromShim, Hold, LaunchReport, ShimSpec, ToClient, ToShim,
+};
 use crate::run_directory::{RunDir, read_json, write_json};
 use crate::secrets::remove_secrets;
 use crate::shim::clock::{boot_millis, wall_millis};
@@ -51,6 +53,9 @@ const SHIM_OOM_SCORE: i32 = -800;
 
 /// Interval at which SIGKILL is repeated until all processes have exited.
 const KILL_RETRY_MILLIS: u64 = 50;
+
+/// How long a one-off job waits for its client to attach.
+const ATTACH_TIMEOUT_MILLIS: u64 = 60_000;
 
 /// State of an instance that is being stopped.
 #[derive(Clone, Copy)]
@@ -85,6 +90,12 @@ struct Shim {
     is_ready_without_signal: bool,
     output: Output,
     daemons: DaemonConnections,
+    /// Set while a one-off job waits for its client.
+    attach_deadline: Option<u64>,
+    /// The session that is attached to a one-off job.
+    client: Option<Connection>,
+    /// Why the instance could not start or was stopped, if it did not exit on its own.
+    interruption: Option<String>,
     signals: SignalFd,
     lease: Option<Lease>,
     stopping: Option<Stopping>,
@@ -158,6 +169,9 @@ impl Shim {
             checks: Checks::default(),
             is_ready_without_signal: spec.is_ready_without_signal,
             daemons,
+            attach_deadline: spec.waits_for_client.then(|| boot_millis() + ATTACH_TIMEOUT_MILLIS),
+            client: None,
+            interruption: None,
             signals,
             lease: create_lease(&spec)?,
             stopping: None,
@@ -177,7 +191,7 @@ impl Shim {
             spec,
         };
 
-        if shim.spec.hold != Some(Hold::BeforeComponents) {
+        if shim.spec.hold != Some(Hold::BeforeComponents) && !shim.spec.waits_for_client {
             shim.start_components()?;
         }
         Ok(shim)
@@ -200,6 +214,46 @@ impl Shim {
         self.lease = create_lease(&self.spec)?;
         self.children.release();
         if hold == Some(Hold::BeforeComponents) { self.start_components() } else { Ok(()) }
+    }
+
+    /// Starts a one-off job for its first client. Later clients are disconnected.
+    fn attach(&mut self, now: u64) {
+        let Some(client) = self.daemons.client.take() else { return };
+        if self.attach_deadline.take().is_none() || self.stopping.is_some() {
+            return;
+        }
+
+        self.client = Some(client);
+        let main = self.spec.components.iter().find(|component| component.main);
+        self.output.attached = main.map(|component| component.name.clone());
+        if let Err(error) = self.start_components() {
+            self.fail_start(error.with_causes());
+            self.stop(0, now);
+        }
+    }
+
+    /// Passes the standard streams of a one-off job to its client once the job has started. Stops the
+    /// job if the client is gone.
+    fn serve_client(&mut self, now: u64) {
+        if self.attach_deadline.take_if(|deadline| now >= *deadline).is_some() {
+            self.fail_start("no client attached to the job".to_owned());
+            self.stop(0, now);
+        }
+
+        let Some(client) = &self.client else { return };
+        let mut is_connected = client.drain(|(): (), _| {});
+        if self.children.containers_are_created()
+            && let Some((input, outputs)) = self.output.take_attached()
+        {
+            is_connected &= client.send(&ToClient::Input, input.as_ref().map(AsFd::as_fd)).is_ok()
+                && outputs
+                    .iter()
+                    .all(|pipe| client.send(&ToClient::Output, Some(pipe.as_fd())).is_ok());
+        }
+        if !is_connected {
+            self.client = None;
+            self.stop(self.grace_millis, now);
+        }
     }
 
     const fn is_held(&self) -> bool {
@@ -235,6 +289,7 @@ impl Shim {
                 self.stop(0, now);
             }
 
+            self.serve_client(now);
             self.continue_pause(now);
             self.restart_sidecars(now);
             self.check_health(now);
@@ -283,6 +338,7 @@ impl Shim {
         let mut fds = vec![PollFd::new(self.signals.as_fd(), PollFlags::POLLIN)];
         fds.extend(self.output.fds().map(|fd| PollFd::new(fd, PollFlags::POLLIN)));
         fds.extend(self.daemons.fds().map(|fd| PollFd::new(fd, PollFlags::POLLIN)));
+        fds.extend(self.client.iter().map(|client| PollFd::new(client.as_fd(), PollFlags::POLLIN)));
         fds.extend(self.checks.fds().map(|fd| PollFd::new(fd, PollFlags::POLLIN)));
         let lease = self.lease.as_ref().filter(|_| !self.is_lease_expired);
         let lease = lease.and_then(|lease| lease.arm_timer(boot_millis()));
@@ -309,6 +365,7 @@ impl Shim {
 
     fn next_deadline(&self) -> u64 {
         let mut deadline = self.output.next_flush_at().unwrap_or(u64::MAX);
+        deadline = deadline.min(self.attach_deadline.unwrap_or(u64::MAX));
         if self.needs_memory_check() {
             deadline = deadline.min(self.memory_checked_at + MEMORY_CHECK_INTERVAL_MILLIS);
         }
@@ -413,6 +470,8 @@ impl Shim {
     }
 
     fn fail_start(&mut self, reason: String) {
+        self.interruption = Some(reason.clone());
+        self.output.attached = None;
         self.output.log(&reason);
         self.is_ready_without_signal = false;
         if !self.is_start_reported {
@@ -430,6 +489,10 @@ impl Shim {
             }
             // Already handled by `DaemonConnections`, which stores the attached file.
             ToShim::Stamps => {}
+            ToShim::Attach => self.attach(now),
+            ToShim::Kill { component, signal } => {
+                self.children.signal_component(&component, signal);
+            }
             ToShim::Start if !self.is_held() || self.stopping.is_some() => {}
             ToShim::Start => match self.release_hold() {
                 Ok(()) => self.report_ready(),
@@ -453,6 +516,7 @@ impl Shim {
             ToShim::OutOfDisk(reason) => {
                 self.output.log(&reason);
                 self.is_out_of_disk = true;
+                self.interruption = Some(reason);
                 self.stop(0, now);
             }
             ToShim::Reload(signal) => self.children.signal_main_components(match signal {
@@ -490,6 +554,10 @@ impl Shim {
             Some(stopping) => stopping.kill_at = stopping.kill_at.min(kill_at),
             None => {
                 self.stopping = Some(Stopping { kill_at, stage: StopStage::Terminating });
+                if self.first_exit.is_none() {
+                    self.interruption
+                        .get_or_insert_with(|| "the cluster stopped the job".to_owned());
+                }
                 self.checks.stop();
                 let Shim { dir, spec, groups, isolation, .. } = self;
                 let spawner = Spawner { dir, spec, groups, isolation: isolation.as_ref() };
@@ -661,7 +729,6 @@ impl Shim {
             by_lease: self.is_lease_expired,
             by_shutdown: self.is_shutting_down,
             was_ready: self.started && self.is_ready_without_signal,
-            output_dropped_bytes: self.output.dropped_bytes(),
         };
 
         self.children.delete_containers(&self.groups);
@@ -670,6 +737,15 @@ impl Shim {
         remove_secrets(&self.dir);
 
         let written = write_json(&self.dir.exit(), &exit);
+        if let Some(client) = &self.client {
+            let status = match status {
+                ExitStatus::Code(code) => code as u8,
+                ExitStatus::Signal(number) => 128 | number as u8,
+                ExitStatus::Unknown => 1,
+            };
+            // Fails only if the client is gone.
+            let _ = client.send(&ToClient::Exited { status, reason: self.interruption }, None);
+        }
         // The daemon reads the exit record when its connection closes.
         drop(self.daemons);
         let _ = std::fs::remove_file(self.dir.socket());
@@ -693,6 +769,7 @@ impl Shim {
         let text =
             format!("the instance ran out of memory and was killed by the kernel: {limit}{peak}");
         self.output.log(&text);
+        self.interruption = Some(text);
     }
 }
 
@@ -739,6 +816,8 @@ pub(super) struct DaemonConnections {
     /// The shared file in which the daemon renews leases by updating a timestamp. The shim receives
     /// it from the daemon and keeps it here until the instance's [`Lease`] takes it.
     stamps: Option<SharedTimestamp>,
+    /// The socket that came with [`ToShim::Attach`].
+    client: Option<Connection>,
 }
 
 impl DaemonConnections {
@@ -747,7 +826,13 @@ impl DaemonConnections {
         let listener = socket::listen(path, SocketKind::Stream).map_err(failed())?;
         let input = std::io::stdin().as_fd().try_clone_to_owned().and_then(Connection::nonblocking);
         let input = Some(input.map_err(failed())?);
-        Ok(DaemonConnections { listener, connections: Vec::new(), input, stamps: None })
+        Ok(DaemonConnections {
+            listener,
+            connections: Vec::new(),
+            input,
+            stamps: None,
+            client: None,
+        })
     }
 
     pub(super) fn fds(&self) -> impl Iterator<Item = BorrowedFd<'_>> {
@@ -761,6 +846,10 @@ impl DaemonConnections {
         let before = self.connections.len();
         let mut collect = |message, file: Option<File>| match message {
             ToShim::Stamps => self.stamps = file.map(SharedTimestamp),
+            ToShim::Attach => {
+                self.client = file.and_then(|socket| Connection::nonblocking(socket).ok());
+                messages.push(message);
+            }
             message => messages.push(message),
         };
         self.input.take_if(|input| !input.drain(&mut collect));

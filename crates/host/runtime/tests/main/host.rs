@@ -505,6 +505,8 @@ impl Host {
                 .expect("invalid record");
 
         let request = LogRequest {
+            until: None,
+            without: None,
             bundle: serde_json::from_value(record["bundle"].clone()).expect("invalid bundle ID"),
             instance: Some(instance),
             except: Vec::new(),

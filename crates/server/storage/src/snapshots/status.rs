@@ -75,7 +75,14 @@ pub(crate) fn snapshot_policy<'a>(
     let (id, bundle, declared) = users.max_by_key(|(_, bundle, declared)| {
         let is_ready =
             bundle.instances.values().any(|instance| instance.state == InstanceState::Ready);
-        (is_ready || bundle.scale() > 0, declared.is_some(), is_ready, loaded_at(bundle))
+        let is_one_off = bundle.descriptor.as_ref().is_some_and(|descriptor| descriptor.is_one_off);
+        (
+            !is_one_off,
+            is_ready || bundle.scale() > 0,
+            declared.is_some(),
+            is_ready,
+            loaded_at(bundle),
+        )
     })?;
     Some((id, bundle, declared.unwrap_or_default()))
 }

@@ -220,7 +220,6 @@ pub(crate) async fn store(
         is_trusted_upload(&client, query) || known.is_some_and(|existing| existing.is_trusted);
     let is_scoped = (is_scoped_user(&client) || query.scoped)
         && known.is_none_or(|existing| existing.is_scoped);
-    let is_one_off = known.map_or(query.once, |existing| existing.is_one_off);
 
     let settings = app.settings.clone();
     let staged = Arc::clone(app.extension::<StagingArea>());
@@ -258,7 +257,6 @@ pub(crate) async fn store(
             is_scoped,
             layers: layers.clone(),
             hardware: hardware(&conf, &platforms),
-            is_one_off: is_one_off && conf.service.is_none(),
             ..descriptor(&conf, &app.settings.annotations)
         }),
         bundle_bytes,
@@ -321,7 +319,9 @@ fn authorize(
     query: LoadQuery,
 ) -> Result<(), ApiError> {
     let bundle = descriptor(conf, &[]);
-    client.check_bundle(&bundle.display_name())?;
+    if !bundle.is_one_off {
+        client.check_bundle(&bundle.display_name())?;
+    }
     client.check_system(conf.system.name.as_str())?;
     check_name(view, &bundle)?;
 
@@ -602,7 +602,7 @@ fn descriptor(conf: &ServiceSpec, annotation_paths: &[String]) -> Descriptor {
         starts_after: conf.starts_after.iter().cloned().collect(),
         layers: Vec::new(),
         hardware: Hardware::default(),
-        is_one_off: false,
+        is_one_off: conf.one_off.is_some(),
         names: Vec::new(),
     };
 

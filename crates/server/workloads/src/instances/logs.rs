@@ -67,7 +67,7 @@ pub async fn newest_lines(
     bundle: BundleId,
     count: usize,
 ) -> Result<Vec<LogLine>, ApiError> {
-    Ok(LogReader::new(app, newest_request(bundle, count)).read().await?.lines)
+    Ok(LogReader::new(app, LogRequest::new(bundle, LogPart::Newest(count))).read().await?.lines)
 }
 
 /// Returns when the project of a service was last taken down. Older lines are hidden by default.
@@ -77,19 +77,6 @@ fn last_down(view: &View, bundle: BundleId) -> Option<Timestamp> {
     let history = view.objects.applies(&descriptor.system.name);
     let (_, down) = history.succeeded().find(|(_, apply)| apply.kind == ApplyKind::Down)?;
     down.finished.as_ref().map(|(at, _)| Timestamp(*at))
-}
-
-fn newest_request(bundle: BundleId, count: usize) -> LogRequest {
-    LogRequest {
-        bundle,
-        instance: None,
-        except: Vec::new(),
-        since: None,
-        stream: None,
-        grep: None,
-        level: None,
-        part: LogPart::Newest(count),
-    }
 }
 
 async fn list(
@@ -110,10 +97,11 @@ async fn list(
         except: running.map(|(instance, _)| *instance).collect(),
         since: query.since.or_else(|| last_down(&view, bundle).filter(|_| !query.previous)),
         stream: query.stream,
+        until: query.until,
+        without: query.without,
         grep: query.grep,
         level: query.level,
         part: match query.tail {
-            _ if query.job && query.follow => LogPart::After(LogPositions::new()),
             Some(tail @ 1..=LogQuery::TAIL_MAX) => LogPart::Newest(tail as usize),
             Some(_) => {
                 let text = format!("tail must be between 1 and {}", LogQuery::TAIL_MAX);
@@ -136,8 +124,7 @@ async fn list(
     let follower = Follower {
         reader,
         interval: read_interval(),
-        is_job: query.job,
-        is_done: false,
+        reports_gaps: query.since.is_some(),
         has_more: false,
         idle_polls: 0,
         _slot: app.feed.reserve_stream()?,
@@ -251,8 +238,8 @@ fn read_interval() -> Interval {
 struct Follower {
     reader: LogReader,
     interval: Interval,
-    is_job: bool,
-    is_done: bool,
+    /// False for the initial backlog, unless the client resumes an earlier stream.
+    reports_gaps: bool,
     /// Whether any node has more lines than fit in its last response.
     has_more: bool,
     idle_polls: u32,
@@ -261,9 +248,9 @@ struct Follower {
 
 impl Follower {
     /// Waits for the next server-sent events of the log stream. Returns `None` once the daemon
-    /// stops or the followed job has finished.
+    /// stops.
     async fn next(&mut self) -> Option<String> {
-        while !self.is_done {
+        loop {
             let app = self.reader.app.clone();
             tokio::select! {
                 _ = self.interval.tick(), if !self.has_more => {}
@@ -276,22 +263,11 @@ impl Follower {
             match self.reader.read().await {
                 Ok(read) => {
                     self.has_more = read.pages().any(|page| page.has_more);
-                    if read.has_gap() {
+                    if std::mem::replace(&mut self.reports_gaps, true) && read.has_gap() {
                         text += &Frame::event("lagged", "").text();
                     }
                     let lines = read.lines.iter();
                     lines.for_each(|line| text += &json_frame("line", line).text());
-
-                    // The view predates the pages, so if it shows a finished job, they contain its
-                    // final lines.
-                    let bundle = read.view.bundles.get(&self.reader.request.bundle);
-                    let is_caught_up = !self.has_more
-                        && read.responses.iter().all(|(_, response)| response.is_ok());
-                    if self.is_job && is_caught_up && bundle.is_none_or(|job| is_finished(job)) {
-                        self.is_done = true;
-                        let dropped: u64 = read.pages().map(|page| page.dropped_bytes).sum();
-                        text += &json_frame("end", &dropped).text();
-                    }
                 }
                 Err(error) if error.code == STOPPING => return None,
                 // Retry on the next poll.
@@ -306,13 +282,7 @@ impl Follower {
                 return Some(text);
             }
         }
-        None
     }
-}
-
-/// Returns whether all of a job's instances have completed and no more will start.
-fn is_finished(bundle: &BundleView) -> bool {
-    bundle.desired.is_some_and(|desired| bundle.completed >= desired.scale)
 }
 
 /// Maximum number of a project's releases whose logs are read concurrently.
@@ -443,7 +413,7 @@ impl ProjectFollower {
                         grep: self.query.grep.clone(),
                         level: self.query.level,
                         since: last_down(view, bundle),
-                        ..newest_request(bundle, COUNT_MAX as usize)
+                        ..LogRequest::new(bundle, LogPart::Newest(COUNT_MAX as usize))
                     };
                     (service.clone(), LogReader::new(&self.app, request))
                 });

@@ -2,7 +2,6 @@
 //! sessions.
 
 pub mod checks;
-mod jobs;
 pub mod logs;
 pub mod replica_files;
 pub mod sessions;
@@ -29,7 +28,6 @@ pub fn start(setup: &mut Setup) -> anyhow::Result<()> {
     setup.peers.register::<HistoryRequest>();
     setup.peers.register_stream::<OpenSession>();
     setup.server_task("usage-history", usage::record_usage);
-    setup.server_task("one-off-jobs", jobs::remove_finished);
     setup.server_task("replica-files", replica_files::remove_unused);
     Ok(())
 }

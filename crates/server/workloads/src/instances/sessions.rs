@@ -234,6 +234,8 @@ fn describe(action: &SessionAction) -> String {
                 options.user.as_ref().map(|name| format!("as {name:.64} ")).unwrap_or_default();
             format!("exec {user}{}", command.first().map_or("", String::as_str))
         }
+        SessionAction::Attach { .. } => "attach".to_owned(),
+        SessionAction::Kill { signal } => format!("send the signal {signal}"),
         SessionAction::Connect { port } => format!("connect to port {port}"),
         SessionAction::Download { path } => format!("copy from {path}"),
         SessionAction::Upload { path, .. } => format!("copy to {path}"),

@@ -547,27 +547,43 @@ fn is_expired(at: WallTime) -> bool {
     wall().as_millis().saturating_sub(at.as_millis()) > UNUSED_TTL.as_millis()
 }
 
-/// Removes uploads that no release uses, because the deployment was rejected or the client
-/// abandoned it.
+/// Removes one-off jobs that have finished or cannot start, and uploads that no release uses
+/// because the deployment was rejected or the client abandoned it.
 pub(super) async fn remove_abandoned_uploads(app: App) {
     const INTERVAL: Duration = Duration::from_secs(30);
+    let mut idle_jobs = SortedMap::new();
     loop {
         tokio::time::sleep(INTERVAL).await;
         let view = app.node.latest_view();
-        if !view.is_first_voter() || abandoned_uploads(&view).is_empty() {
+        let jobs = expired_jobs(&view, &mut idle_jobs);
+        if !view.is_first_voter() || jobs.is_empty() && abandoned_uploads(&view).is_empty() {
             continue;
         }
 
-        let removal = async {
-            for bundle in abandoned_uploads(&*current_view(&app).await?) {
-                app.send(Command::Unload { bundle }).await?;
+        // Without a quorum, nothing can be removed until a later round.
+        let Ok(view) = current_view(&app).await else { continue };
+        for bundle in jobs.into_iter().chain(abandoned_uploads(&view)) {
+            if let Err(error) = app.send(Command::Unload { bundle }).await {
+                tracing::warn!(bundle = %bundle.short(), "could not remove an unused upload: {}", error.text);
             }
-            Ok::<(), ApiError>(())
-        };
-        if let Err(error) = removal.await {
-            tracing::warn!("could not remove abandoned uploads: {}", error.text);
         }
     }
+}
+
+/// Tracks since when each one-off job has not been running, and returns those to remove.
+fn expired_jobs(
+    view: &View,
+    idle_since: &mut SortedMap<BundleId, tokio::time::Instant>,
+) -> Vec<BundleId> {
+    /// How long a job is kept for `conduct why` and `conduct logs`.
+    const RETENTION: Duration = Duration::from_secs(600);
+    let idle = view.bundles.iter().filter(|(_, job)| {
+        job.descriptor.as_ref().is_some_and(|descriptor| descriptor.is_one_off)
+            && (job.is_crash_loop || job.instances.is_empty())
+    });
+    let now = tokio::time::Instant::now();
+    *idle_since = idle.map(|(id, _)| (*id, idle_since.get(id).copied().unwrap_or(now))).collect();
+    idle_since.iter().filter(|(_, since)| now - **since >= RETENTION).map(|(id, _)| *id).collect()
 }
 
 fn abandoned_uploads(view: &View) -> Vec<BundleId> {
