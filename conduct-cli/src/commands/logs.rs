@@ -62,7 +62,7 @@ pub(crate) struct Args {
     /// Only show lines before this duration or timestamp
     #[arg(long, value_name = "TIME", value_parser = times::parse)]
     until: Option<Timestamp>,
-    /// Only show the running replica with this number; requires one service
+    /// Only show the replica with this number
     #[arg(long, value_name = "NUMBER")]
     index: Option<u32>,
     /// Do not show colors on the terminal
@@ -105,14 +105,9 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         (false, false) => DEFAULT_LINES,
     };
     let limit = args.lines.unwrap_or(default_lines).clamp(1, LogQuery::TAIL_MAX);
-    let instance = match (args.index, &args.services[..]) {
-        (None, _) => None,
-        (index, [name]) => session.instance(name, index).await?.1.instance.parse().ok(),
-        _ => return Err(Failure::new(Exit::Usage, "--index requires exactly one service").into()),
-    };
     let follows = args.follow && !has_passed(args.until);
     let query = LogQuery {
-        instance,
+        replica: args.index,
         until: args.until,
         count: Some(limit.min(COUNT_MAX)),
         tail: Some(limit).filter(|lines| *lines > COUNT_MAX),

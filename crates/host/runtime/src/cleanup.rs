@@ -344,7 +344,8 @@ mod tests {
         let instance = InstanceId::from_u128(number);
         let dir = RunDir::for_instance(runs, instance);
         dir.create().unwrap();
-        let record = Record { instance, bundle, boot: boot_id(), stage: Stage::Prepared };
+        let record =
+            Record { instance, bundle, boot: boot_id(), stage: Stage::Prepared, replica: None };
         let done = dir.path().join("done.json");
         write_json(&done, &record).unwrap();
         std::fs::write(dir.path().join("content"), [0; 1000]).unwrap();

@@ -52,7 +52,11 @@ pub fn read_logs(runs: &Path, request: &LogRequest) -> Result<LogPage, RuntimeEr
 
     for (instance, dir) in RunDir::all(runs)? {
         let is_selected = request.instance.is_none_or(|selected| selected == instance)
-            && (known.contains_key(&instance) || bundle_of(&dir)? == Some(request.bundle));
+            && (known.contains_key(&instance)
+                || read_record(&dir)?.is_some_and(|record| {
+                    record.bundle == request.bundle
+                        && (request.replica.is_none() || request.replica == record.replica)
+                }));
         if !is_selected || request.except.contains(&instance) {
             continue;
         }
@@ -110,11 +114,14 @@ fn json_bytes(line: &LogLine) -> usize {
 }
 
 pub(crate) fn bundle_of(dir: &RunDir) -> Result<Option<BundleId>, RuntimeError> {
-    let record = match Record::read(dir)? {
-        None => read_json(&dir.path().join("done.json"))?,
-        record => record,
-    };
-    Ok(record.map(|record| record.bundle))
+    Ok(read_record(dir)?.map(|record| record.bundle))
+}
+
+fn read_record(dir: &RunDir) -> Result<Option<Record>, RuntimeError> {
+    match Record::read(dir)? {
+        None => read_json(&dir.path().join("done.json")),
+        record => Ok(record),
+    }
 }
 
 /// An instance's log files, read as one contiguous stream.
@@ -417,6 +424,7 @@ pub(crate) mod tests {
             let dir = RunDir::for_instance(runs.path(), INSTANCE);
             std::fs::create_dir_all(dir.logs()).unwrap();
             let record = Record {
+                replica: None,
                 instance: INSTANCE,
                 bundle,
                 boot: String::new(),

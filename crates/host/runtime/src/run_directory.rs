@@ -325,6 +325,8 @@ pub(crate) struct Record {
     /// machine has rebooted, so the instance is no longer running and its files may be incomplete.
     pub(crate) boot: String,
     pub(crate) stage: Stage,
+    /// The replica number, once an instance of a service has started.
+    pub(crate) replica: Option<u32>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -203,6 +203,9 @@ pub struct LogQuery {
     #[serde(deserialize_with = "from_text")]
     #[param(value_type = Option<String>)]
     pub until: Option<Timestamp>,
+    /// Only return lines from the replica with this number
+    #[serde(deserialize_with = "from_text")]
+    pub replica: Option<u32>,
     /// Omit the lines of these components, separated by commas
     pub without: Option<String>,
 }
@@ -238,6 +241,7 @@ pub struct LogRequest {
     pub grep: Option<String>,
     pub level: Option<LogLevel>,
     pub part: LogPart,
+    pub replica: Option<u32>,
     pub until: Option<Timestamp>,
     /// Components whose lines are excluded, separated by commas.
     pub without: Option<String>,
@@ -255,6 +259,7 @@ impl LogRequest {
             grep: None,
             level: None,
             part,
+            replica: None,
             until: None,
             without: None,
         }

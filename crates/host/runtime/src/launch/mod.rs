@@ -198,7 +198,9 @@ fn write_spec(
     }
     let address = spec.network.as_ref().map(|network| network.address);
     let stage = Stage::Started { ports: ports.clone(), address, has_lease: start.lease.is_some() };
-    Record { instance: start.instance, bundle: start.bundle, boot: boot_id(), stage }.write(dir)
+    let replica = start.replica.map(|replica| replica.number);
+    Record { instance: start.instance, replica, bundle: start.bundle, boot: boot_id(), stage }
+        .write(dir)
 }
 
 pub(crate) struct Launcher<'a> {

@@ -57,7 +57,8 @@ pub(crate) fn prepare(
     }
 
     DiskLimit::initialize(&config.limits, dir, &prepared.descriptor)?;
-    Record { instance, bundle, boot: boot_id(), stage: Stage::Prepared }.write(dir)?;
+    Record { instance, bundle, boot: boot_id(), stage: Stage::Prepared, replica: None }
+        .write(dir)?;
     Ok(prepared)
 }
 

@@ -505,6 +505,7 @@ impl Host {
                 .expect("invalid record");
 
         let request = LogRequest {
+            replica: None,
             until: None,
             without: None,
             bundle: serde_json::from_value(record["bundle"].clone()).expect("invalid bundle ID"),

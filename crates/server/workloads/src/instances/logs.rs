@@ -98,6 +98,7 @@ async fn list(
         since: query.since.or_else(|| last_down(&view, bundle).filter(|_| !query.previous)),
         stream: query.stream,
         until: query.until,
+        replica: query.replica,
         without: query.without,
         grep: query.grep,
         level: query.level,
