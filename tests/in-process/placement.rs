@@ -132,7 +132,7 @@ fn the_cluster_removes_a_failed_one_off_job_after_keeping_it_for_why() {
     let cluster = Cluster::start(1);
     let node = &cluster[0];
     let app = Bundle::ready(cluster.dir(), "app", &format!("tags = [{CRASH_TAG}]"));
-    run(node.conduct(&["run", "--once"]).arg(app.archive())).failed(1, "exited with status 1");
+    run(node.conduct(&["run", "--rm", "-d"]).arg(app.archive())).ok();
     let job = node.bundles().unwrap().remove(0);
     let stopped = node.load(&app);
 

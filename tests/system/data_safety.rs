@@ -84,7 +84,8 @@ fn no_rename_scale_rollback_or_job_gives_a_database_a_second_writer() {
 
     project.run("scale postgres=2").failed(5, "2 instances of postgres would write");
     project.run("scale backup=2").ok();
-    project.run("run --rm postgres touch /host/file").failed(1, "Read-only file system");
+    project.run("run --rm postgres").failed(5, "a second copy would write");
+    project.run("run --rm postgres touch /host/file").ok();
     project.run("run --rm backup true").ok();
 
     project.run("rollback").ok();
@@ -114,7 +115,7 @@ fn no_second_project_or_symlink_gives_a_bind_mount_a_second_writer() {
     project.run("-p parent up").failed(1, "project shop already writes to");
     project.write("compose.yaml", &file("'HOST/link:/data'"));
     project.run("-p renamed up").failed(1, "project shop already writes to");
-    project.run("run --rm db touch /data/file").failed(1, "Read-only file system");
+    project.run("run --rm db touch /data/file").failed(1, "project shop already writes to");
     project.run("down").ok();
     project.run("-p renamed up").ok();
 }
@@ -204,7 +205,7 @@ fn postgresql_as_pid_1_survives_closed_sessions_and_a_health_check_timeout() {
 }
 
 #[test]
-fn a_job_reproduces_its_output_exactly_or_fails() {
+fn a_job_reproduces_its_output_exactly() {
     if !images::available() {
         return;
     }
@@ -215,14 +216,13 @@ fn a_job_reproduces_its_output_exactly_or_fails() {
     assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
     assert!(output.stdout == [&b"a\r\n\xff\n"[..], &vec![0; 40_000]].concat());
 
-    let mut flood = project.command("run --rm app sh -c");
-    let flood = flood.arg("yes | head -n 2000000").stdout(Stdio::null()).output().unwrap();
-    assert_eq!(flood.status.code(), Some(1));
-    assert!(String::from_utf8_lossy(&flood.stderr).contains("output were dropped"), "{flood:?}");
-
-    for flag in ["-i", "-t", "-it"] {
-        project.run(&format!("run --rm {flag} app sh")).failed(2, "conduct exec");
-    }
+    // This is far more than the log's rate limit allows.
+    let lines = "y\n".repeat(5_000_000);
+    project.write("input", &lines);
+    let input = fs::File::open(project.cluster.dir().join("shop/input")).unwrap();
+    let flood = project.command("run --rm -i app tee /dev/stderr").stdin(input).output().unwrap();
+    assert!(flood.status.success());
+    assert!(flood.stdout == lines.as_bytes() && flood.stderr.ends_with(lines.as_bytes()));
 }
 
 #[test]

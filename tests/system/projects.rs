@@ -246,6 +246,8 @@ fn commands_accept_compose_service_names_and_a_new_deployment_supersedes_the_old
     assert_eq!(chain.run(line).ok(), "nobody\n/www\nx\n");
     chain.run("exec -u nemo db true").failed(1, "the image has no user nemo");
     chain.run("exec -w /proc/self/fd/7 db true").failed(1, "is not allowed");
+    chain.run("exec db ln -s /proc/self/fd/7 /tmp/escape").ok();
+    chain.run("exec -w /tmp/escape db true").failed(1, "could not enter /tmp/escape");
 
     let subdirectory = chain.dir.join("src");
     fs::create_dir(&subdirectory).unwrap();
@@ -259,7 +261,7 @@ fn commands_accept_compose_service_names_and_a_new_deployment_supersedes_the_old
     chain.run("run --once aip true").failed(3, "Did you mean api?");
     let mut fed = chain.conduct(0, "run --once api cat");
     let fed = fed.stdin(fs::File::open(chain.dir.join(".env")).unwrap()).output().unwrap();
-    assert!(String::from_utf8_lossy(&fed.stderr).contains("cannot read standard input"), "{fed:?}");
+    assert_eq!(fed.stdout, fs::read(chain.dir.join(".env")).unwrap(), "{fed:?}");
 
     assert_eq!(chain.run("logs --tail 0").ok(), "");
     chain.run("exec api sh -c (seq${IFS}1500)>/proc/1/fd/1").ok();

@@ -1,4 +1,4 @@
-//! Tests `conduct exec`, `cp`, `port-forward`, `top` and `run --once` through a node that does not
+//! Tests `conduct exec`, `cp`, `port-forward`, `top` and `run` through a node that does not
 //! host the instance.
 
 use std::fs::{self, File};
@@ -54,6 +54,14 @@ fn conduct(node: &Node, arguments: &[&str]) -> conduct_tests::CommandOutput {
     run(node.conduct(arguments).stdin(Stdio::null()))
 }
 
+/// Drives a command that runs [`INTERACTIVE_SCRIPT`].
+fn check_terminal(exec: &Command) {
+    let mut python = Command::new("python3");
+    python.args(["-c", TERMINAL_DRIVER]).arg(exec.get_program()).args(exec.get_args());
+    run(python.envs(exec.get_envs().filter_map(|(name, value)| Some((name, value?)))))
+        .failed(9, "");
+}
+
 /// Starts the bundle `id` and tests `exec`, `cp`, `port-forward` and `top` against it. The bundle
 /// must be a web server named `web` with the variable `PW`.
 fn check_sessions(cluster: &Cluster, id: &str) {
@@ -81,10 +89,7 @@ fn check_sessions(cluster: &Cluster, id: &str) {
     assert!(echoed.stdout == large.as_bytes(), "{} bytes came back", echoed.stdout.len());
 
     let exec = node.conduct(&["exec", "web", "--", "sh", "-c", INTERACTIVE_SCRIPT]);
-    let mut python = Command::new("python3");
-    python.args(["-c", TERMINAL_DRIVER]).arg(exec.get_program()).args(exec.get_args());
-    run(python.envs(exec.get_envs().filter_map(|(name, value)| Some((name, value?)))))
-        .failed(9, "");
+    check_terminal(&exec);
 
     let (client, pid) = Background::start(node.conduct(&[
         "exec",
@@ -226,17 +231,23 @@ fn a_job_runs_once_shows_all_its_output_and_leaves_no_bundle() {
     let numbers: String = (1..=5000).map(|number| format!("{number}\n")).collect();
     assert_eq!(run(&mut job("echo $A; seq 5000")).ok(), format!("$b\n{numbers}"));
     let failed = run(&mut job("echo once; echo why >&2; exit 3"));
-    failed.failed(3, "why\nerror: the job exited with status 3");
+    failed.failed(3, "why\n");
     assert_eq!(failed.stdout, "once\n");
-    let [kept] = &cluster[0].bundles().unwrap()[..] else { panic!("the failed job is not kept") };
-    assert!(conduct(&cluster[0], &["why", kept]).ok().contains("status 3"));
-    cluster[0].unload(kept);
+    check_terminal(&job(INTERACTIVE_SCRIPT));
     conduct(&cluster[0], &["run", "--once", &image, "missing"]).failed(1, "missing");
     conduct(&cluster[0], &["run", "--once", &image, "--memory", "99TiB", "--wait-timeout", "1"])
         .failed(4, "of memory");
 
-    let (mut endless, _) = Background::start(job("trap exit TERM; echo; sleep 999 & wait"));
+    let (mut endless, _) = Background::start(job("trap 'exit 42' TERM; echo; sleep 999 & wait"));
     conduct_tests::kill(endless.0.id(), "TERM");
-    assert_eq!(endless.0.wait().unwrap().code(), Some(143));
+    assert_eq!(endless.0.wait().unwrap().code(), Some(42));
     assert_eq!(cluster[0].bundles().unwrap(), [""; 0]);
+
+    let (client, _) = Background::start(job("trap exit TERM; echo; sleep 999 & wait"));
+    let id = cluster[0].bundles().unwrap().remove(0);
+    assert_eq!(cluster[0].instances(&id).unwrap().len(), 1);
+    drop(client);
+    eventually("the job stops when its client is killed", || {
+        holds(cluster[0].instances(&id).unwrap().is_empty(), &id)
+    });
 }

@@ -26,8 +26,8 @@ const EVENTS_MAX: u32 = 100;
 /// from the Compose file or, if there is none, from the cluster. It publishes no ports. Dependencies
 /// that are not running are started first.
 ///
-/// conduct forwards stdin and signals, and exits with the command's exit status. A second Ctrl-C
-/// kills the container. Without --detach, the container stops if the connection is lost.
+/// conduct forwards stdin and signals, and exits with the command's exit status. Without --detach,
+/// the container stops if the connection is lost.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct run --rm web ./manage.py migrate")]
 pub(crate) struct Args {

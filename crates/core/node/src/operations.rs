@@ -243,7 +243,7 @@ impl View {
                 "{name} is a global service, with one instance on each node\nuse conduct stop or conduct start"
             )
         } else if service.is_job || service.policies.schedule.is_some() {
-            let command = if service.is_job { "run --once" } else { "schedule run" };
+            let command = if service.is_job { "run" } else { "schedule run" };
             format!("{name} is a job, so it cannot be scaled\nrun it: conduct {command} {name}")
         } else if service.policies.autoscaling.is_some() && replicas > 0 {
             format!("{name} is autoscaled\nchange x-conduct.autoscale, and run: conduct up")
