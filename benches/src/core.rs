@@ -114,6 +114,7 @@ impl Owner {
             restart: Restart::default(),
             constraints: Vec::new(),
             volumes: Vec::new(),
+            external_volumes: [].into(),
             remote_volumes: Vec::new(),
             keeps_running: true,
             can_overlap: true,

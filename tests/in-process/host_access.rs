@@ -105,3 +105,44 @@ fn a_scoped_token_cannot_take_or_shadow_the_images_of_others() {
     let successor = TestUser::scoped(node, "shop", &["other-*"]);
     assert_eq!(successor.request(node, "GET", &blob, "").status, 404);
 }
+
+#[test]
+fn projects_share_a_volume_only_with_permission() {
+    let cluster = Cluster::with(1, WITH_AUTH);
+    let node = &cluster[0];
+    let admin = TestUser::admin(node);
+    let image = cluster.push_image("idle");
+    let file = |project: &str, mount: &str, volume: &str| {
+        let path = cluster.dir().join(format!("{project}.yaml"));
+        let service = json!({"image": image, "command": "sleep 9999", "volumes": [mount]});
+        let text = format!(
+            "name: {project}\nservices: {{app: {service}}}\nvolumes: {{data: {{{volume}}}}}"
+        );
+        std::fs::write(&path, text).unwrap();
+        path.display().to_string()
+    };
+    let up = |user: &TestUser<'_>, file: &str| user.conduct(&format!("up {file}"));
+
+    let shop = file("shop", "data:/data", "");
+    up(&admin, &shop).ok();
+    let external = "external: true, name: shop_data";
+    up(&admin, &file("blog", "data:/data", external)).failed(5, "only one of them may write");
+    let blog = file("blog", "data:/data:ro", external);
+    let team = TestUser::scoped(node, "team", &["blog"]);
+    up(&team, &blog).failed(3, "does not exist");
+    up(&admin, &blog).ok();
+    team.conduct("exec blog/app -- true").failed(5, "the project shop");
+
+    let down = admin.conduct(&format!("down -v --yes {shop}"));
+    assert!(down.code == 0 && down.stderr.contains("the project blog uses it"), "{down:?}");
+    admin.request(node, "POST", "/v2/volumes/shop/data", r#"{"action": "remove"}"#).check_error(
+        409,
+        "conflict",
+        "blog also uses",
+    );
+
+    up(&admin, &file("blog", "data:/data", "name: media")).ok();
+    let bank = up(&admin, &file("bank", "data:/data", "name: media"));
+    assert!(bank.stderr.contains("not shared with blog/media"), "{bank:?}");
+    assert!(admin.conduct("volume list").ok().contains("bank/media"));
+}

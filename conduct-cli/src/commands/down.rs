@@ -208,6 +208,12 @@ async fn find_owned_volumes(
     for (id, volume) in
         all.filter_map(|volume| Some((volume.id.parse().ok().filter(is_owned)?, volume)))
     {
+        if let Some(other) = volume.shared_with.first() {
+            session.output.warning(sanitize(&format!(
+                "volume {id}: not deleted, because the project {other} uses it"
+            )));
+            continue;
+        }
         volume::check_deletable(&volume, session)?;
         owned.push(id);
     }

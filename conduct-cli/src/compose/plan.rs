@@ -9,7 +9,10 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use conduct_api::{Bundle, ServiceAction, paths};
 use conduct_bundle::archive::{ArchiveBuilder, Limits, ZipTime};
 use conduct_bundle::{archive as zip, conf};
-use conduct_compose::{Base, Build, IMAGE_COMPONENT, Origin, Problems, Project, PullPolicy, Record, Service, build_spec, set_environment, with_image};
+use conduct_compose::{
+    Base, Build, IMAGE_COMPONENT, Origin, Problems, Project, PullPolicy, Record, Service,
+    build_spec, set_environment, with_image,
+};
 use conduct_image::Platform;
 use conduct_model::{BundleId, ServiceSpec, SortedMap, SortedSet};
 
@@ -18,7 +21,10 @@ use super::files::{
     FileOptions, LoadedProject, is_enabled, platform_of, report_problems, usage_error,
 };
 use super::mounts::pack_mounts;
-use super::volumes::{check_replication, check_volumes, constrain_to_host_paths, create_volumes};
+use super::volumes::{
+    check_replication, check_volumes, constrain_to_host_paths, create_volumes,
+    find_external_volumes,
+};
 use crate::archive::{Archive, decode_spec, open};
 use crate::bndl::ConfOptions;
 use crate::errors::Error;
@@ -93,6 +99,7 @@ impl PlanOptions {
         session: &mut Session<'_>,
     ) -> Result<LoadedProject, Error> {
         let mut files = self.read(session).await?;
+        find_external_volumes(&mut files.project, session).await?;
         constrain_to_host_paths(&mut files.project, session).await?;
         check_replication(&mut files.project, session).await?;
         Ok(files)
@@ -367,6 +374,7 @@ pub(crate) async fn prepare_one_off(
     sources: &SourceOptions,
     session: &mut Session<'_>,
 ) -> Result<(Rc<Archive>, Archive), Error> {
+    find_external_volumes(project, session).await?;
     constrain_to_host_paths(project, session).await?;
     check_replication(project, session).await?;
     check_volumes(&project.name, &project.services, session).await?;

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use conduct_api::{Agent, NewVolume, NodePaths, Volume, VolumeAction, VolumeChange};
 use conduct_compose::{Project, Service, TrackedVolume, VolumeSeed, volume_replacement_hint};
-use conduct_model::{Digest, FileIndex, SortedMap, SortedSet, SyncRecord};
+use conduct_model::{Digest, FileIndex, SortedMap, SortedSet, SyncRecord, VolumeId};
 
 use super::build::write_blob;
 use super::mounts::{Scan, synced_digest};
@@ -51,6 +51,79 @@ fn can_run_on(service: &Service, agent: &Agent) -> bool {
     let roles = agent.roles.iter().filter_map(|role| role.parse().ok()).collect();
     let address = agent.host().trim_matches(['[', ']']).parse().ok();
     service.constraints.iter().all(|constraint| constraint.allows(address, &roles))
+}
+
+/// Resolves the volumes that have a `name` or are `external`, and that exist only in another project.
+pub(super) async fn find_external_volumes(
+    project: &mut Project,
+    session: &mut Session<'_>,
+) -> Result<(), Error> {
+    let used = project.services.iter().flat_map(|service| &service.volumes);
+    let wanted: SortedMap<_, _> = used
+        .filter(|(_, volume)| volume.is_named)
+        .map(|(name, volume)| (name.clone(), volume.is_external))
+        .collect();
+    if wanted.is_empty() {
+        return Ok(());
+    }
+
+    let client = session.client()?;
+    let all = retry(|| client.volumes()).await?;
+    for (name, is_external) in wanted {
+        let own = format!("{}/{name}", project.name);
+        if all.iter().any(|volume| volume.id == own && volume.state != "removed") {
+            continue;
+        }
+
+        let is_current = |volume: &Volume| volume.shared_with.contains(&project.name);
+        let mut found = Vec::from_iter(all.iter().filter_map(|volume| {
+            let id: VolumeId = volume.id.parse().ok()?;
+            let has_plain_name =
+                is_current(volume) || volume.is_named || is_external && volume.users.is_empty();
+            let is_match = name == format!("{}_{}", id.system, id.name)
+                || has_plain_name && name == id.name.as_str();
+            (is_match && id.system.as_str() != project.name).then_some((
+                id,
+                volume,
+                volume.copy.as_ref()?,
+            ))
+        }));
+        if found.iter().any(|(_, volume, _)| is_current(volume)) {
+            found.retain(|(_, volume, _)| is_current(volume));
+        } else if !is_external {
+            // Otherwise, a team could obtain this project's data by creating the name first.
+            for (id, ..) in found.extract_if(.., |(_, volume, _)| volume.has_scoped_access) {
+                session.output.warning(format_args!(
+                    "volume {name}: not shared with {id}, which scoped tokens can access; to \
+                     share it, set external: true and name: {}_{}",
+                    id.system, id.name
+                ));
+            }
+        }
+
+        match &found[..] {
+            [] => {}
+            [(id, _, copy)] => {
+                if is_external {
+                    session.output.note(format_args!("volume {name}: using {id}"));
+                } else {
+                    session.output.warning(format_args!(
+                        "volume {name}: using {id}, which another project created; set \
+                         external: true if that is intended"
+                    ));
+                }
+                for service in &mut project.services {
+                    service.use_external_volume(&name, id, &copy.host);
+                }
+            }
+            [(one, ..), (other, ..), ..] => {
+                let message = format!("the volume {name} could be {one} or {other}");
+                let hint = format!("Choose one, as in name: {}_{}", one.system, one.name);
+                return Err(Failure::new(Exit::NotFound, message).hint(hint).into());
+            }
+        }
+    }
+    Ok(())
 }
 
 pub(super) async fn check_volumes(
@@ -319,7 +392,10 @@ pub(crate) async fn prepare_volumes(
         let group = colocated_services(service, project);
         let existing = ExistingVolumes::fetch(&project.name, session).await?;
         let mut names = group.iter().flat_map(|member| member.volumes.keys());
-        let mut node = names.find_map(|name| existing.host(name)).map(str::to_owned);
+        let mut node = names
+            .find_map(|name| existing.host(name))
+            .map(str::to_owned)
+            .or_else(|| group.iter().find_map(|member| member.external_host.clone()));
         if node.is_none() {
             let mut agents = retry(|| client.agents()).await?;
             let (mut nodes, unresponsive) = find_paths(&group, session).await?;

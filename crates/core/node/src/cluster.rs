@@ -1050,6 +1050,7 @@ fn requirements(
         constraints: bundle.constraints.clone(),
         volumes: bundle.volumes.clone(),
         remote_volumes: bundle.remote_volumes.clone(),
+        external_volumes: bundle.external_volumes.clone(),
         keeps_running: bundle.keeps_running(),
         can_overlap: bundle.can_overlap,
         spread: bundle.spread.clone(),
@@ -1361,7 +1362,7 @@ impl Cluster {
             let needed = digests(&bundle, Some(&entry.loaded.descriptor));
             self.archive_refs.extend(needed.map(|digest| (digest, bundle)));
             let descriptor = &entry.loaded.descriptor;
-            self.bundles_with_volumes.extend((!descriptor.volumes.is_empty()).then_some(bundle));
+            self.bundles_with_volumes.extend(descriptor.has_local_volumes().then_some(bundle));
             self.declared.update(&descriptor.names, |declarers| {
                 _ = declarers.insert(bundle, Arc::clone(descriptor));
             });

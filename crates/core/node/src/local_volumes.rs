@@ -7,7 +7,7 @@
 use conduct_model::runtime::{
     Disk, ReplicationState, RuntimeOrder, SyncState, VolumeEvent, VolumeOrder,
 };
-use conduct_model::{SortedMap, VolumeCopy, VolumeEpoch, VolumeId, VolumeName};
+use conduct_model::{SortedMap, VolumeCopy, VolumeEpoch, VolumeName};
 use conduct_scheduler::{Copies, CopyState, Rejection, Requirements};
 
 use crate::driver::Effect;
@@ -29,15 +29,13 @@ impl LocalVolumes {
         epochs: &SortedMap<VolumeName, VolumeEpoch>,
         mut writers: impl Iterator<Item = Option<&'a Requirements>>,
     ) -> Option<Rejection> {
-        let first = &requirements.volumes.first()?.name;
+        let first = requirements.local_volumes().next()?;
         let is_available = |name: &VolumeName| {
-            let volume = VolumeId { system: requirements.system.name.clone(), name: name.clone() };
+            let volume = requirements.volume_id(name);
             epochs.get(name).is_some_and(|&epoch| self.is_usable(&VolumeCopy { volume, epoch }))
         };
-        if let Some(missing) =
-            requirements.volumes.iter().find(|volume| !is_available(&volume.name))
-        {
-            return Some(Rejection::VolumeMissing(missing.name.clone()));
+        if let Some(missing) = requirements.local_volumes().find(|name| !is_available(name)) {
+            return Some(Rejection::VolumeMissing(missing.clone()));
         }
 
         let used = writers.find_map(|writer| {

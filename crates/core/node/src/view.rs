@@ -713,7 +713,7 @@ impl Node {
             let scale = bundle.desired.map_or(0, |desired| desired.scale) as usize;
             let descriptor = bundle.descriptor.as_ref();
             let Some(descriptor) =
-                descriptor.filter(|descriptor| scale > 0 && !descriptor.volumes.is_empty())
+                descriptor.filter(|descriptor| scale > 0 && descriptor.has_local_volumes())
             else {
                 continue;
             };
@@ -1012,6 +1012,7 @@ impl Node {
         }
 
         let mut nodes = ClusterView::new(self.shared.config.role_matching);
+        nodes.assignments.clone_from(&self.shared.scheduler.cluster().assignments);
         for member in self.shared.membership.members() {
             nodes.set_status(now, member.key, self.node_status(member.status()));
             if let Some(report) = self.shared.report_of(member.key) {

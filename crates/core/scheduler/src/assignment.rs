@@ -12,7 +12,7 @@ use conduct_model::runtime::{ComponentKind, Hardware, SyncState};
 use conduct_model::{
     BundleId, Constraint, Digest, InstanceId, NodeKey, Replica, RequestCounts, RequestId,
     Resources, Restart, Roles, RolloutPlan, SecretName, SortedMap, SortedSet, Spread, Strategy,
-    System, TimeSpan, VolumeEpoch, VolumeName, VolumeUse, WallTime,
+    System, TimeSpan, VolumeEpoch, VolumeId, VolumeName, VolumeUse, WallTime,
 };
 use serde::{Deserialize, Serialize};
 
@@ -64,6 +64,8 @@ pub struct Requirements {
     pub is_one_off: bool,
     /// Whether a replica must stay on its node to keep its anonymous volumes.
     pub has_anonymous_volumes: bool,
+    /// Volumes of other projects, keyed by their name in this one. They are also in `remote_volumes`.
+    pub external_volumes: SortedMap<VolumeName, VolumeId>,
 }
 
 /// A set of node capabilities ([`ComponentKind`]s), such as container runtimes.
@@ -843,6 +845,7 @@ impl Requirements {
             constraints: Vec::new(),
             volumes: Vec::new(),
             remote_volumes: Vec::new(),
+            external_volumes: SortedMap::new(),
             keeps_running: false,
             can_overlap: true,
             hardware: Hardware::default(),
@@ -873,6 +876,17 @@ impl Requirements {
         };
         let is_same_group = self.spread.group.is_some() && self.spread.group == other.spread.group;
         self.name != other.name && (is_same_group || avoids(self, other) || avoids(other, self))
+    }
+
+    /// Resolves the name that the bundle uses for a volume.
+    pub fn volume_id(&self, name: &VolumeName) -> VolumeId {
+        let own = || VolumeId { system: self.system.name.clone(), name: name.clone() };
+        self.external_volumes.get(name).cloned().unwrap_or_else(own)
+    }
+
+    /// Iterates over the volumes that must be on an instance's node.
+    pub fn local_volumes(&self) -> impl Iterator<Item = &VolumeName> {
+        self.volumes.iter().map(|used| &used.name).chain(self.external_volumes.keys())
     }
 
     pub fn volume(&self, name: &VolumeName) -> Option<&VolumeUse> {

@@ -12,8 +12,8 @@ use conduct_model::{
 use serde::{Deserialize, Serialize};
 
 use crate::assignment::{
-    ApplyId, AssignedInstance, ComponentKinds, Location, Phase, REASON_BYTES_MAX, Requirements,
-    Termination, Version, node_hash, truncate_text,
+    ApplyId, AssignedInstance, Assignment, ComponentKinds, Location, Phase, REASON_BYTES_MAX,
+    Requirements, Termination, Version, Volume, node_hash, truncate_text,
 };
 use crate::quotas::Ledger;
 
@@ -163,6 +163,8 @@ pub enum VolumeProblem {
     /// DRBD reports that the replica has newer data than the primary, which contradicts the
     /// scheduler's records.
     NewerReplica(Location),
+    /// The volume belongs to another project, which has removed or replicated it.
+    NotShared,
 }
 
 /// The reason that a node accepts no new instances.
@@ -525,6 +527,8 @@ pub struct ClusterView {
     /// as draining only after a delay.
     pub(crate) drain_requests: SortedSet<NodeKey>,
     pub(crate) ledger: Ledger,
+    /// The last known assignments that have volumes, which other projects may mount.
+    pub assignments: SortedMap<SystemName, Arc<Assignment>>,
     changes: u64,
     new_offers: u64,
     now: Time,
@@ -589,6 +593,7 @@ impl ClusterView {
             nodes: SortedMap::new(),
             flapping: SortedSet::new(),
             drain_requests: SortedSet::new(),
+            assignments: SortedMap::new(),
             ledger: Ledger { quotas: SortedMap::new(), reserved: SortedMap::new() },
             changes: 0,
             new_offers: 0,
@@ -746,6 +751,10 @@ impl ClusterView {
         self.update(key, |node| node.set_status(now, status));
         let until = self.nodes.get(&key).and_then(|node| node.flapping_until);
         self.flapping.extend(until.filter(|at| *at < Time::NEVER).map(|at| (at, key)));
+    }
+
+    pub(crate) fn external_volume(&self, id: &VolumeId) -> Option<&Volume> {
+        self.assignments.get(&id.system)?.volumes.get(&id.name)
     }
 
     pub(crate) const fn set_time(&mut self, now: Time) {

@@ -450,6 +450,9 @@ impl VolumeWait {
             ),
             VolumeProblem::NodeDown(node) => format!("is on {}, which is down", name(*node)),
             VolumeProblem::Missing(node) => format!("is missing on the disk of {}", name(*node)),
+            VolumeProblem::NotShared => {
+                "was removed or has two copies, so other projects cannot mount it".to_owned()
+            }
             VolumeProblem::NotRestored => format!(
                 "is not restored yet. Restore it: {restore}. Or start with an empty volume: conduct volume \
                  create {volume}"
@@ -789,7 +792,7 @@ pub fn diagnose(
     let others = assignment.instances().map(|(id, instance)| (id.bundle, instance.is_stopping()));
     let volume_wait = volume_wait
         .or_else(|| volume_access::check_writer_conflict(desired_state, requirements, others));
-    let volume_node = volume_access::node_of(assignment, requirements);
+    let volume_node = volume_access::node_of(cluster, assignment, requirements);
     let nodes =
         || rejections(cluster, &NewInstance { volume_node, ..NewInstance::first(bundle, desired) });
 
@@ -844,7 +847,7 @@ fn volume_rejections(
     });
     let failures: Vec<_> = failures.collect();
 
-    let node = volume_access::node_of(assignment, &desired.requirements);
+    let node = volume_access::node_of(cluster, assignment, &desired.requirements);
     place_volumes(cluster, (desired_state, assignment), &sizes, (node, &failures), &[])
         .err()
         .unwrap_or(failures)
@@ -873,15 +876,16 @@ fn drain_blocker(
         })
     };
 
-    match requirements.volumes.first() {
+    match requirements.local_volumes().next() {
         _ if requirements.restart == Restart::Never => Some(DrainBlocker::Job),
         _ if cluster.closed_reason(&assigned.node) == Some(ClosedReason::Emptying) => None,
-        Some(_) if requirements.volumes.iter().all(can_fail_over) => None,
-        Some(volume) => {
-            let system = requirements.system.name.clone();
-            let name = volume.name.clone();
-            Some(DrainBlocker::Volume(VolumeId { system, name }))
+        Some(_)
+            if requirements.external_volumes.is_empty()
+                && requirements.volumes.iter().all(can_fail_over) =>
+        {
+            None
         }
+        Some(name) => Some(DrainBlocker::Volume(requirements.volume_id(name))),
         None if requirements.exclusive => is_kept.then_some(DrainBlocker::NoNode),
         None if entry.is_crash_loop() => Some(DrainBlocker::CrashLoop),
         None => (is_kept && entry.missing > 0).then_some(DrainBlocker::NoNode),

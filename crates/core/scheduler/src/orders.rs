@@ -150,7 +150,7 @@ fn build_action(
     Some(match kind {
         OrderKind::Prepare => {
             let requirements = slots.desired.get(&id.bundle)?.requirements.clone();
-            let volumes = current_epochs(&slots.assignment, &requirements);
+            let volumes = current_epochs(cluster, &slots.assignment, &requirements);
             let replica = slots.assignment.slot(id)?.assigned()?.replica;
             Action::Prepare { bundle: id.bundle, requirements, volumes, replica }
         }

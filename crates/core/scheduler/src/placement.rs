@@ -21,7 +21,7 @@ use crate::cluster_view::{
     ClosedReason, ClusterView, InstanceState, LOAD_MAX, Node, NodeStatus, Rejection,
     ReportedInstance, Resource, RoleMatching,
 };
-use crate::volume_access::{bundles_using, node_of};
+use crate::volume_access::{bundles_using, own_node};
 
 /// A placement request for one instance.
 #[derive(Clone, Copy, Debug)]
@@ -167,7 +167,7 @@ impl Neighbors {
             desired.iter().filter(|(other, _)| **other != bundle).filter_map(|(other, entry)| {
                 Some((
                     *other,
-                    node_of(assignment, &entry.requirements)
+                    own_node(assignment, &entry.requirements)
                         .filter(|_| entry.requirements.name != own.name)?,
                 ))
             });
@@ -652,7 +652,7 @@ pub(crate) fn must_stay(
 ) -> bool {
     let has_no_node = || place(cluster, &NewInstance::first(id.bundle, desired)).is_none();
     cluster.closed_reason(&assigned.node) == Some(ClosedReason::Draining)
-        && (!desired.requirements.volumes.is_empty()
+        && (desired.requirements.local_volumes().next().is_some()
             || assigned.phase == Phase::Running && has_no_node())
 }
 

@@ -281,7 +281,12 @@ impl Scheduler {
                 return self.handle_desired_state(&system, desired);
             }
             SchedulerInput::Assignment { system, assignment } => {
-                return self.handle_assignment(&system, assignment);
+                let have_volumes_changed = self.track_volumes(&system, assignment.as_ref());
+                self.handle_assignment(&system, assignment);
+                if have_volumes_changed {
+                    self.replan_external_users();
+                }
+                return;
             }
             SchedulerInput::Drains(nodes) => {
                 self.cluster.set_drain_requests(nodes);
@@ -361,6 +366,7 @@ impl Scheduler {
                 // A non-voter no longer needs the cluster view.
                 let before = std::mem::replace(&mut self.cluster, ClusterView::new(self.role_rule));
                 self.cluster.drain_requests = before.drain_requests;
+                self.cluster.assignments = before.assignments;
                 self.systems.clear();
                 let requested = std::mem::take(&mut self.requests).into_keys();
                 for system in std::mem::take(&mut self.desired).into_keys().chain(requested) {
@@ -417,6 +423,9 @@ impl Scheduler {
             self.reconcile(&system, |owner, _| owner.request_replan());
         }
 
+        if copies != offer.copies {
+            self.replan_external_users();
+        }
         if closed != self.cluster.closed_reason(&node) {
             self.reconcile_systems_on(&node);
         }
@@ -500,6 +509,27 @@ impl Scheduler {
         }
         self.apply_election_effects(changes);
         self.update_election(system);
+    }
+
+    /// Records where a project's volumes are, for other projects. Returns whether they changed.
+    fn track_volumes(&mut self, system: &SystemName, assignment: Option<&Arc<Assignment>>) -> bool {
+        let assignment = assignment.filter(|assignment| !assignment.volumes.is_empty());
+        let before = match assignment {
+            Some(assignment) => {
+                self.cluster.assignments.insert(system.clone(), Arc::clone(assignment))
+            }
+            None => self.cluster.assignments.remove(system),
+        };
+        before.as_ref().map(|old| &old.volumes) != assignment.map(|new| &new.volumes)
+    }
+
+    fn replan_external_users(&mut self) {
+        let users = self.desired.iter().filter(|(_, desired)| {
+            desired.values().any(|bundle| !bundle.requirements.external_volumes.is_empty())
+        });
+        for system in users.map(|(system, _)| system.clone()).collect::<Vec<_>>() {
+            self.reconcile(&system, |owner, _| owner.request_replan());
+        }
     }
 
     fn index(&mut self, system: &SystemName, bundles: impl Iterator<Item = BundleId>) {
@@ -625,6 +655,8 @@ impl Scheduler {
         let Decisions { events, proposal, effects, orders, later_epoch, epoch_reused } = decisions;
         self.effects
             .extend(events.into_iter().map(|event| SchedulerEffect::Event(Box::new(event))));
+        let have_volumes_changed =
+            proposal.is_some() && self.track_volumes(system, proposal.as_ref());
         if let Some(assignment) = proposal {
             self.effects.push(SchedulerEffect::Propose {
                 system: system.clone(),
@@ -663,9 +695,13 @@ impl Scheduler {
             changes.extend(self.elections.claim_again(self.now, system));
         }
         self.apply_election_effects(changes);
+        if have_volumes_changed {
+            self.replan_external_users();
+        }
     }
 
     fn reconcile_systems_on(&mut self, node: &NodeKey) {
+        self.replan_external_users();
         let uses = |owner: &Reconciler| {
             let mut instances = owner.assignment().instances();
             // Any node may have an obsolete copy of a volume.

@@ -293,7 +293,9 @@ impl Slots {
     }
 
     pub(crate) fn has_volumes(&self, bundle: BundleId) -> bool {
-        self.desired.get(&bundle).is_some_and(|desired| !desired.requirements.volumes.is_empty())
+        self.desired
+            .get(&bundle)
+            .is_some_and(|desired| desired.requirements.local_volumes().next().is_some())
     }
 
     /// Returns whether the assigned node may already have started the instance. If so, simply

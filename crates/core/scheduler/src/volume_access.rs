@@ -9,7 +9,6 @@ use conduct_model::runtime::{
 };
 use conduct_model::{
     BundleId, NodeKey, SortedMap, SortedSet, SystemName, VolumeEpoch, VolumeId, VolumeName,
-    VolumeUse,
 };
 
 use crate::assignment::{
@@ -22,20 +21,60 @@ const REJECTIONS_MAX: usize = 3;
 
 /// Returns the node that hosts a bundle's volumes, or `None` if it has no volumes or none have been
 /// created yet.
-pub(crate) fn node_of(assignment: &Assignment, requirements: &Requirements) -> Option<NodeKey> {
+pub(crate) fn own_node(assignment: &Assignment, requirements: &Requirements) -> Option<NodeKey> {
     let volumes = requirements.volumes.iter().filter_map(|used| assignment.volumes.get(&used.name));
     volumes.filter_map(Volume::target_location).map(|location| location.node).next()
 }
 
+/// Like [`own_node`], but also considers the volumes of other projects.
+pub(crate) fn node_of(
+    cluster: &ClusterView,
+    assignment: &Assignment,
+    requirements: &Requirements,
+) -> Option<NodeKey> {
+    let mut external = requirements.external_volumes.values();
+    own_node(assignment, requirements)
+        .or_else(|| external.find_map(|id| Some(cluster.external_volume(id)?.current?.node)))
+}
+
+fn find<'a>(
+    cluster: &'a ClusterView,
+    assignment: &'a Assignment,
+    requirements: &Requirements,
+    name: &VolumeName,
+) -> Option<&'a Volume> {
+    match requirements.external_volumes.get(name) {
+        Some(id) => cluster.external_volume(id),
+        None => assignment.volumes.get(name),
+    }
+}
+
+/// Returns whether an instance on `node` must stop, because another project is moving or replicating
+/// one of its volumes, or has done so.
+pub(crate) fn must_release(
+    cluster: &ClusterView,
+    requirements: &Requirements,
+    node: NodeKey,
+) -> bool {
+    let mut volumes =
+        requirements.external_volumes.values().filter_map(|id| cluster.external_volume(id));
+    volumes.any(|volume| {
+        volume.replica.is_some()
+            || volume.current.is_none_or(|copy| copy.node != node)
+            || volume.operation.as_ref().is_some_and(|operation| operation.is_final)
+    })
+}
+
 /// Returns the epoch of the current copy of each of a bundle's volumes.
 pub fn current_epochs(
+    cluster: &ClusterView,
     assignment: &Assignment,
     requirements: &Requirements,
 ) -> SortedMap<VolumeName, VolumeEpoch> {
-    let current = |used: &VolumeUse| {
-        Some((used.name.clone(), assignment.volumes.get(&used.name)?.current?.epoch))
+    let current = |name: &VolumeName| {
+        Some((name.clone(), find(cluster, assignment, requirements, name)?.current?.epoch))
     };
-    requirements.volumes.iter().filter_map(current).collect()
+    requirements.local_volumes().filter_map(current).collect()
 }
 
 /// Returns the reason, if any, that a bundle's volumes are currently unusable. Persistent problems
@@ -45,20 +84,23 @@ pub(crate) fn check(
     assignment: &Assignment,
     requirements: &Requirements,
 ) -> Option<VolumeWait> {
-    let system = &requirements.system.name;
     let mut first: Option<(&VolumeName, NodeKey)> = None;
-    let waits = requirements.volumes.iter().filter_map(|used| {
-        let name = &used.name;
-        let volume = assignment.volumes.get(&used.name);
-        let problem = problem(cluster, system, used, volume).or_else(|| {
+    let waits = requirements.local_volumes().filter_map(|name| {
+        let id = requirements.volume_id(name);
+        let volume = find(cluster, assignment, requirements, name);
+        let own = requirements.volume(name);
+        let is_shareable = |volume: &Volume| volume.current.is_some() && volume.replica.is_none();
+        if own.is_none() && !volume.is_some_and(is_shareable) {
+            return Some(VolumeWait { volume: id, problem: VolumeProblem::NotShared });
+        }
+
+        let is_replicated = own.is_some_and(|used| used.is_replicated);
+        let problem = problem(cluster, &id, is_replicated, volume).or_else(|| {
             let node = volume?.current?.node;
             let (other, other_node) = *first.get_or_insert((name, node));
             (node != other_node).then(|| VolumeProblem::NotColocated { other: other.clone() })
         })?;
-        Some(VolumeWait {
-            volume: VolumeId { system: system.clone(), name: name.clone() },
-            problem,
-        })
+        Some(VolumeWait { volume: id, problem })
     });
 
     waits.min_by_key(|wait| !wait.problem.is_persistent())
@@ -106,7 +148,7 @@ pub(crate) fn check_replication_change(
     let (desired, assignment) = system;
     let name = names.find(|name| is_replication_changing(cluster, desired, assignment, name))?;
     let problem = VolumeProblem::Changing(assignment.volumes[name].current?.node);
-    let volume = VolumeId { system: requirements.system.name.clone(), name: name.clone() };
+    let volume = requirements.volume_id(name);
     Some(VolumeWait { volume, problem })
 }
 
@@ -127,11 +169,11 @@ pub(crate) fn unknown_copy(
 
 fn problem(
     cluster: &ClusterView,
-    system: &SystemName,
-    used: &VolumeUse,
+    id: &VolumeId,
+    is_replicated: bool,
     volume: Option<&Volume>,
 ) -> Option<VolumeProblem> {
-    let name = &used.name;
+    let VolumeId { system, name } = id;
     if let Some(copy) = unknown_copy(cluster, system, name, volume) {
         return Some(VolumeProblem::UnknownCopy(copy));
     }
@@ -153,7 +195,7 @@ fn problem(
         }
         // A node without DRBD is rejected during placement instead.
         Some(Location { node, .. })
-            if used.is_replicated && cluster.offers(&node, ComponentKind::Replica) =>
+            if is_replicated && cluster.offers(&node, ComponentKind::Replica) =>
         {
             Some(VolumeProblem::Changing(node))
         }
@@ -425,7 +467,7 @@ pub(crate) fn check_writer_conflict(
     });
 
     let (name, problem) = conflicts.min_by_key(|(_, problem)| !problem.is_persistent())?;
-    let volume = VolumeId { system: requirements.system.name.clone(), name: name.clone() };
+    let volume = requirements.volume_id(name);
     Some(VolumeWait { volume, problem })
 }
 

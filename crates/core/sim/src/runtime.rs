@@ -31,8 +31,12 @@ impl World {
             RuntimeOrder::Prepare { instance: id, bundle, descriptor, volumes, replica } => {
                 let generation = self.machines[node].generation;
                 let system = &descriptor.system.name;
-                let copy = |(name, epoch)| VolumeCopy {
-                    volume: VolumeId { system: system.clone(), name },
+                let copy = |(name, epoch): (conduct_model::VolumeName, _)| VolumeCopy {
+                    volume: descriptor
+                        .external_volumes
+                        .get(&name)
+                        .cloned()
+                        .unwrap_or(VolumeId { system: system.clone(), name }),
                     epoch,
                 };
                 let volumes = volumes.into_iter().map(copy).collect();

@@ -870,6 +870,28 @@ impl Rules {
                     );
                 }
 
+                if let Some(id) = &volume.external {
+                    let plain = Volume {
+                        path: volume.path.clone(),
+                        access: volume.access.clone(),
+                        external: Some(id.clone()),
+                        ..Volume::default()
+                    };
+                    let uses = all.values().filter(|other| other.external == volume.external);
+                    let is_valid = *volume == plain
+                        && uses.count() == 1
+                        && id.system != spec.system.name
+                        && volume.access != VolumeAccess::PerNode
+                        && component.file_system_type == FileSystemType::OciImage;
+                    self.require(
+                        is_valid,
+                        format_args!(
+                            "the external volume {id} must belong to another project, be declared \
+                             once and without settings, and be mounted into an image"
+                        ),
+                    );
+                }
+
                 let settings = Volume { path: None, ..volume.clone() };
                 let (known, other, expected) =
                     first.entry(name.variable()).or_insert((name, owner, settings.clone()));

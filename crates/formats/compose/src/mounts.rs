@@ -262,6 +262,7 @@ impl<'d> Mounts<'d> {
     pub(crate) fn add_to(&self, service: &mut Service, reader: &mut Reader) {
         let definition =
             self.document.get("services").and_then(|services| services.get(&service.name));
+        service.settings.shares_volumes = shares_volumes(&service.name, self.document);
         let implied = self.all.iter().filter(|(user, mount)| {
             mount.is_implied && definition.is_some_and(|own| std::ptr::eq(*user, own))
         });
@@ -393,11 +394,17 @@ impl<'d> Mounts<'d> {
             }
             volume.is_external = flag(declared, "external")? == Some(true);
             volume.size_bytes = settings.size_bytes;
+            let has_name = field(declared, "name").is_some()
+                && shared != Some(false)
+                && !settings.is_replicated;
+            volume.is_named = has_name || volume.is_external;
+            settings.is_named = volume.is_named;
         }
 
         if settings.access != VolumeAccess::PerNode {
             let is_same_volume = |source: &Source| matches!(source, Source::Named { name: other, .. } if other == name);
-            let sharing = self.sharing(service, is_same_volume);
+            let mut sharing = self.sharing(service, is_same_volume);
+            sharing.has_other_users |= volume.is_named;
             volume.allows_replicas = shared.unwrap_or(!sharing.is_writer);
             if shared.is_none() {
                 settings.access = sharing.access();
@@ -776,6 +783,7 @@ fn is_inside(source: &Source, root: &Path) -> bool {
 fn tracked_volume(mount: &Mount) -> TrackedVolume {
     TrackedVolume {
         is_external: false,
+        is_named: false,
         seed: None,
         host_dir: None,
         size_bytes: None,
@@ -843,8 +851,7 @@ fn service_mounts(service: &str, document: &Value, dir: &ProjectDir) -> Vec<Comp
             continue;
         };
 
-        let is_inherited = entries(services)
-            .any(|(_, other)| volumes_from(other, document).any(|entry| entry.0 == name));
+        let is_inherited = shares_volumes(name, document);
         for volume in items(definition.get("volumes")).iter().rev() {
             match parse_mount(volume, document, dir) {
                 Ok(Mount { source: Source::Tmpfs { key: None, .. }, .. }) if name != service => {}
@@ -866,6 +873,11 @@ fn service_mounts(service: &str, document: &Value, dir: &ProjectDir) -> Vec<Comp
     }
 
     mounts.into_values().map(Ok).chain(errors.into_iter().map(Err)).collect()
+}
+
+fn shares_volumes(service: &str, document: &Value) -> bool {
+    entries(document.get("services"))
+        .any(|(_, other)| volumes_from(other, document).any(|entry| entry.0 == service))
 }
 
 /// Iterates over the `volumes_from` entries, yielding the service name, the read-only flag and the

@@ -13,7 +13,7 @@ use conduct_hocon::{Kind, Value};
 use conduct_model::{
     Capability, Component, Constraint, Container, Digest, FileAttributes, Hook, Hostname, Mount,
     Network, Networking, Probe, ProbeTest, ReplicaSlot, Restart, SECRET_BYTES_MAX, SecretName,
-    SortedMap, SortedSet, TimeSpan, VolumeAccess, VolumeName,
+    SortedMap, SortedSet, TimeSpan, Volume, VolumeAccess, VolumeId, VolumeName,
 };
 
 use crate::build::Build;
@@ -193,6 +193,8 @@ impl FromStr for PullPolicy {
 pub struct TrackedVolume {
     /// Whether the volume is declared `external`, and so must exist before `conduct up`.
     pub is_external: bool,
+    /// Whether the name can also mean a volume of another project.
+    pub is_named: bool,
     pub seed: Option<VolumeSeed>,
     /// The host directory, if this volume represents a bind mount. Such a volume stores no files
     /// itself. It only pins the services that use it to the node that has the directory.
@@ -230,6 +232,8 @@ pub(crate) struct Settings {
     pub(crate) spread_labels: Vec<String>,
     pub(crate) is_global: bool,
     pub(crate) is_exclusive: bool,
+    /// Whether another service names this one in `volumes_from`.
+    pub(crate) shares_volumes: bool,
     pub(crate) replica: Option<ReplicaSlot>,
     pub(crate) hostnames: SortedSet<Hostname>,
     pub(crate) network: Option<Network>,
@@ -263,6 +267,8 @@ pub struct Service {
     pub(crate) apart_from: Vec<String>,
     /// The cluster-managed volumes that the service uses, keyed by name.
     pub volumes: SortedMap<String, TrackedVolume>,
+    /// The node that stores the other projects' volumes that the service mounts.
+    pub external_host: Option<String>,
     /// Host directories and devices that the service expects on its node. The value is `true` if
     /// the service cannot start without the path.
     pub node_paths: SortedMap<String, bool>,
@@ -411,6 +417,7 @@ impl Service {
             apart_from: Vec::new(),
             volumes: SortedMap::new(),
             copied_sources: SortedMap::new(),
+            external_host: None,
             secrets: SortedMap::new(),
             files: SortedMap::new(),
             update: UpdateConfig { parallelism: 1, ..UpdateConfig::default() },
@@ -771,6 +778,18 @@ impl Service {
         };
         self.declarations.set(&[section, name], found.clone());
         Ok((name, found))
+    }
+
+    /// Mounts the volume `id` of another project, stored on `host`, in place of the volume `name`.
+    pub fn use_external_volume(&mut self, name: &str, id: &VolumeId, host: &str) {
+        if self.volumes.remove(name).is_some() {
+            self.external_host = Some(host.to_owned());
+        }
+        if let Some(volume) = self.component.volumes.get_mut(name) {
+            let Volume { path, access, .. } = std::mem::take(volume);
+            *volume = Volume { path, access, external: Some(id.clone()), ..Volume::default() };
+        }
+        self.sidecars.iter_mut().for_each(|sidecar| sidecar.use_external_volume(name, id, host));
     }
 
     pub(crate) fn mount(

@@ -519,7 +519,7 @@ fn apply_component(
     let own = service.component.clone();
     component.container = merge_container(&component.container, service)?;
     if base.kind == BaseKind::Image {
-        set_image_defaults(service, component)?;
+        set_image_defaults(service, component, problems)?;
     }
     component.environment.extend(own.environment);
     component.stop_signal = own.stop_signal.or(component.stop_signal);
@@ -633,7 +633,11 @@ fn overrides_command(service: &Service) -> bool {
     ["command", "entrypoint"].iter().any(|key| field(&service.definition, key).is_some())
 }
 
-fn set_image_defaults(service: &Service, image: &mut Component) -> ComposeResult<()> {
+fn set_image_defaults(
+    service: &Service,
+    image: &mut Component,
+    problems: &mut Problems,
+) -> ComposeResult<()> {
     // Workers often reuse a server image with a different command and never listen on its ports.
     let has = |key| field(&service.definition, key).is_some();
     let has_routes = !routes(service).is_empty();
@@ -672,6 +676,10 @@ fn set_image_defaults(service: &Service, image: &mut Component) -> ComposeResult
             && !["/dev", "/proc", "/sys"].iter().any(|kernel| Path::new(path).starts_with(kernel))
         {
             image.container.mounts.insert(parse_at(&service.definition, path)?, Mount::Private);
+            if service.settings.shares_volumes {
+                let message = format!("volumes_from omits the image's {path}; list it in volumes");
+                problems.warn(&service.definition, message);
+            }
         }
     }
     Ok(())

@@ -4,6 +4,7 @@
 //! volumes/<system>/<name>/<epoch>/
 //!   copy.json    identity and size of the copy
 //!   lock         locked while an instance uses the copy
+//!   guests       the same for instances of other projects
 //!   data/        the volume's contents, unless it has a dedicated file system
 //!   disk.ext4    image of the dedicated file system
 //!   mount/       mount point of the image, containing data/ and lost+found
@@ -28,8 +29,7 @@ use std::time::{Duration, Instant};
 use conduct_helper::isolation::with_context;
 use conduct_helper::subprocess::{find_binary, memory_file, wait};
 use conduct_io::tasks::lock;
-use conduct_model::runtime::StartInstance;
-use conduct_model::{Digest, Volume, VolumeAccess, VolumeCopy, VolumeId};
+use conduct_model::{Digest, Volume, VolumeAccess, VolumeCopy, VolumeEpoch, VolumeId};
 use nix::mount::{MntFlags, umount2};
 use nix::sys::statvfs::{Statvfs, fstatvfs, statvfs};
 use nix::unistd::{geteuid, syncfs};
@@ -116,6 +116,13 @@ impl CopyDir {
 
     pub fn lock_file(&self) -> PathBuf {
         self.0.join("lock")
+    }
+
+    /// Returns the file that instances of other projects lock. It is separate, so that they cannot
+    /// lock out the volume's own project.
+    pub fn external_lock_file(&self) -> io::Result<PathBuf> {
+        let path = self.0.join("guests");
+        File::options().append(true).create(true).open(&path).map(|_| path)
     }
 
     /// Takes an exclusive lock on this node's copy of the volume, which keeps instances from using
@@ -550,7 +557,7 @@ pub fn find_copy(
     root: &Path,
     id: &VolumeId,
     volume: &Volume,
-    start: &StartInstance,
+    epoch: Option<VolumeEpoch>,
 ) -> Result<CopyDir, VolumeError> {
     if volume.access == VolumeAccess::PerNode {
         let dir = CopyDir::per_node(root, id);
@@ -563,8 +570,7 @@ pub fn find_copy(
         return Ok(dir);
     }
 
-    let epoch = start.volumes.get(&id.name);
-    let epoch = *epoch
+    let epoch = epoch
         .ok_or_else(|| VolumeError::unusable(id, "the cluster has not placed it on this node"))?;
     let copy = VolumeCopy { volume: id.clone(), epoch };
     let dir = CopyDir::of(root, &copy);

@@ -8,7 +8,7 @@ use std::path::{Component, Path};
 
 use axum::http::StatusCode;
 use conduct_model::runtime::Descriptor;
-use conduct_model::{SecretId, Volume, VolumeId, VolumeName};
+use conduct_model::{SecretId, Volume, VolumeAccess, VolumeId, VolumeName};
 use conduct_node::View;
 
 use crate::client::{Author, Client, Role};
@@ -69,6 +69,10 @@ fn check_host_access(client: &Client, service: &Descriptor) -> Result<(), ApiErr
         return Err(ApiError::new(StatusCode::FORBIDDEN, "scope", text));
     }
 
+    for id in service.external_volumes.values() {
+        client.check_system(id.system.as_str())?;
+    }
+
     let uses_host_network =
         !service.has_own_network || !service.networking.host_gateways.is_empty();
     let is_granted = client.principal.scopes.iter().any(|scope| scope == HOST_NETWORK_SCOPE);
@@ -112,6 +116,36 @@ pub fn check_service(view: &View, client: &Client, service: &Descriptor) -> Resu
     for name in volume_names(service) {
         let id = VolumeId { system: service.system.name.clone(), name: name.clone() };
         check_volume(view, client, &id)?;
+        check_sharing(view, service, &id)?;
+    }
+    for id in service.external_volumes.values() {
+        check_volume(view, client, id)?;
+        check_sharing(view, service, id)?;
+    }
+    Ok(())
+}
+
+/// Rejects a use of a volume that conflicts with how another project uses it.
+fn check_sharing(view: &View, service: &Descriptor, id: &VolumeId) -> Result<(), ApiError> {
+    let Some(own) = service.volume_use(id) else { return Ok(()) };
+    let running = view.bundles.values().filter(|bundle| bundle.scale() > 0);
+    for other in running.filter_map(|bundle| bundle.descriptor.as_deref()) {
+        let Some(used) = other.volume_use(id).filter(|_| other.system.name != service.system.name)
+        else {
+            continue;
+        };
+        let has_access = |access| own.access == access || used.access == access;
+        let reason = if own.is_replicated || used.is_replicated {
+            "it cannot have two copies"
+        } else if has_access(VolumeAccess::Exclusive) && !has_access(VolumeAccess::ReadOnly) {
+            "only one of them may write to it\n\
+             mount it with :ro, or set x-conduct: {shared: true} on it in the project that owns it"
+        } else {
+            continue;
+        };
+        return Err(ApiError::conflict(format!(
+            "the volume {id} would be shared between projects, and {reason}"
+        )));
     }
     Ok(())
 }
@@ -138,6 +172,7 @@ pub fn check_volume(view: &View, client: &Client, id: &VolumeId) -> Result<(), A
     let check: Check = if is_host_directory { check_host_access } else { check_control };
     check_users(view, client, &format!("the volume {id}"), check, |service| {
         service.system.name == id.system && volume_names(service).any(|name| *name == id.name)
+            || service.volume_use(id).is_some_and(|used| used.access != VolumeAccess::ReadOnly)
     })
 }
 

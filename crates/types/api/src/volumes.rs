@@ -36,6 +36,12 @@ pub struct Volume {
     pub possible_loss: Option<String>,
     /// Whether snapshots should be stored on another node but currently are not.
     pub is_unprotected: bool,
+    /// Whether a Compose file sets the volume's `name`, by which other projects can find it.
+    pub is_named: bool,
+    /// Whether a token with a project scope has access to the volume.
+    pub has_scoped_access: bool,
+    /// The other projects whose current release mounts the volume.
+    pub shared_with: Vec<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]

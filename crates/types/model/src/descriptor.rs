@@ -276,10 +276,12 @@ impl ServiceSpec {
         policies.collect()
     }
 
-    /// Returns the volumes that the cluster tracks, which excludes per-node volumes.
+    /// Returns the volumes that the project manages, which excludes per-node and external volumes.
     pub fn volume_uses(&self) -> Vec<VolumeUse> {
         let all = self.volumes().into_iter();
-        let tracked = all.filter(|(_, volume)| volume.access != VolumeAccess::PerNode);
+        let tracked = all.filter(|(_, volume)| {
+            volume.access != VolumeAccess::PerNode && volume.external.is_none()
+        });
         let uses = tracked.map(|(name, volume)| VolumeUse {
             name: name.clone(),
             size_bytes: volume.size_bytes,

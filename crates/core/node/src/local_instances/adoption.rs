@@ -78,7 +78,11 @@ impl LocalInstances {
                 system: system.clone(),
                 version: assignment.version,
                 requirements: Arc::clone(&known.requirements),
-                volumes: current_epochs(assignment, &known.requirements),
+                volumes: current_epochs(
+                    shared.scheduler.cluster(),
+                    assignment,
+                    &known.requirements,
+                ),
                 address: None,
                 secrets_release: assignment.secrets_release(slot.bundle),
                 replica: assigned.replica,

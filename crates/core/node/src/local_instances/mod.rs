@@ -469,8 +469,9 @@ impl LocalInstances {
             let mut live = self.instances.values().filter(|local| !local.has_exited());
             !self.strays.is_empty()
                 || live.any(|LocalInstance { record, .. }| {
-                    record.system == volume.system
-                        && record.volumes.get(&volume.name) == Some(&epoch)
+                    record.volumes.iter().any(|(name, used)| {
+                        *used == epoch && record.requirements.volume_id(name) == volume
+                    })
                 })
         };
         self.has_changed |= self.volumes.execute_order(shared, order, is_used);
@@ -585,7 +586,7 @@ impl LocalInstances {
         let requirements = &*record.requirements;
         // A draining node still accepts instances with volumes, because they cannot run elsewhere.
         let applies = |reason: &ClosedReason| {
-            *reason != ClosedReason::Draining || requirements.volumes.is_empty()
+            *reason != ClosedReason::Draining || requirements.local_volumes().next().is_none()
         };
         let closed = self.closed.iter().copied().find(applies);
         if let Some(closed) = closed.or(self.is_adopting.then_some(ClosedReason::Adopting)) {

@@ -100,6 +100,7 @@ impl Host {
                 restart: Restart::default(),
                 constraints: Vec::new(),
                 remote_volumes: Vec::new(),
+                external_volumes: [].into(),
                 keeps_running: false,
                 can_overlap: true,
                 hardware: Default::default(),

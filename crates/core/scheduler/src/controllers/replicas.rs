@@ -382,7 +382,7 @@ fn fill_slot(
 
     let planned = plan.starts.iter().map(|(id, _, node)| (id.bundle, *node));
     let neighbors = input.neighbors(slot.bundle, planned.chain(plan.creations.iter().copied()));
-    let mut new = new_instance(input, slot, &neighbors);
+    let mut new = new_instance(cluster, input, slot, &neighbors);
 
     let service = new.requirements.service();
     let planned = plan
@@ -479,6 +479,7 @@ fn wait_for_volume(
 pub(super) const EARLY_EXITS_MAX: u32 = 3;
 
 fn new_instance<'a>(
+    cluster: &ClusterView,
     input: &PlanInput<'a>,
     slot: SlotId,
     neighbors: &'a Neighbors,
@@ -504,7 +505,7 @@ fn new_instance<'a>(
         slot,
         requirements: &desired.requirements,
         affinity: desired.affinity,
-        volume_node: volume_access::node_of(input.assignment, &desired.requirements),
+        volume_node: volume_access::node_of(cluster, input.assignment, &desired.requirements),
         // An instance with node-local files restarts on the same node as its predecessor.
         target: restart_node(input.assignment, slot.bundle)
             .or(prefer.filter(|_| !desired.requirements.can_overlap))
@@ -571,6 +572,7 @@ impl Tally {
         plan: &mut Plan,
     ) -> Tally {
         let mut tally = Tally::count(input.assignment, bundle, desired);
+        tally.release_external_volumes(cluster, desired, plan);
         tally.leave_drained_nodes(cluster, desired, plan);
         tally.cancel_obsolete_moves(cluster, input, plan);
         tally.start_requested_move(cluster, input, desired, plan);
@@ -611,6 +613,24 @@ impl Tally {
             tally.wanted = tally.wanted.min(quota.granted.instances_of(&bundle) as usize);
         }
         tally
+    }
+
+    fn release_external_volumes(
+        &mut self,
+        cluster: &ClusterView,
+        desired: &DesiredBundle,
+        plan: &mut Plan,
+    ) {
+        let requirements = &desired.requirements;
+        let must_stop = |(_, assigned): &mut (SlotId, AssignedInstance)| {
+            // Stopping a job would run it twice.
+            (requirements.restart != Restart::Never || assigned.phase == Phase::Pending)
+                && volume_access::must_release(cluster, requirements, assigned.node)
+        };
+        for (id, _) in self.counted.extract_if(.., must_stop) {
+            plan.stops.push((id, StopReason::VolumeChanges));
+            self.stopping += 1;
+        }
     }
 
     fn leave_drained_nodes(

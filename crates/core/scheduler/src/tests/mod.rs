@@ -51,6 +51,7 @@ impl Bundle {
                 constraints: Vec::new(),
                 volumes: Vec::new(),
                 remote_volumes: Vec::new(),
+                external_volumes: [].into(),
                 keeps_running: false,
                 can_overlap: true,
                 hardware: Default::default(),

@@ -58,7 +58,7 @@ fn conflicts(world: &World, new: &Instance, copy: &VolumeCopy, other: &Instance)
 /// reimplements the scheduler's logic, so that the checker can catch bugs in it.
 fn may_share(first: &Instance, second: &Instance, volume: &VolumeId) -> bool {
     let access = |instance: &Instance| {
-        let used = instance.descriptor.volumes.iter().find(|used| used.name == volume.name);
+        let used = instance.descriptor.volume_use(volume);
         used.map(|used| used.access.clone()).unwrap_or_default()
     };
     let allows = |own: &Instance, other: &Instance| match (access(own), access(other)) {

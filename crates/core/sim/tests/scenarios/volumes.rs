@@ -123,6 +123,34 @@ fn second_writer_waits_for_first_even_across_system_versions() {
 }
 
 #[test]
+fn a_service_follows_the_volume_of_another_project() {
+    let mut sim = Sim::with_seed(5).start();
+    let db = sim.load(
+        bundle("db").volume("data").configure(|spec| spec.volumes[0].access = VolumeAccess::Shared),
+    );
+    sim.until_ready(db, 1, secs(5));
+    let guest = sim.load(bundle("guest").volume("media").configure(|spec| {
+        spec.volumes[0].access = VolumeAccess::Shared;
+        spec.external_volumes.insert(spec.volumes[0].name.clone(), data());
+        spec.remote_volumes = std::mem::take(&mut spec.volumes);
+    }));
+    sim.until_ready(guest, 1, secs(5));
+
+    send_volume_action(&mut sim, 0, VolumeAction::Move { node: None, size_bytes: None });
+    sim.run(secs(15));
+    let nodes = sim.starts(db);
+    assert_ne!(nodes[0], nodes[1]);
+    assert_eq!(sim.starts(guest), nodes);
+
+    sim.power_off(nodes[1]);
+    sim.run(secs(40));
+    assert!(bundle_error(&sim, nodes[0], guest).contains("the volume db/data is on"));
+    sim.power_on(nodes[1]);
+    sim.until_ready(guest, 1, secs(15));
+    assert_eq!(sim.starts(guest)[2..], [nodes[1]]);
+}
+
+#[test]
 fn instances_that_share_a_volume_run_on_its_node() {
     let mut sim = Sim::with_seed(5).start();
     let shared =

@@ -137,7 +137,8 @@ pub(super) fn plan_mounts(
     let own = |path, read_only| MountSource::Own { path, read_only };
     let descriptor = &prepared.descriptor;
     let volumes = prepared.mounted_volumes(name);
-    let whole_volume = |path| MountSource::Volume { path, subpath: None, read_only: false };
+    let whole_volume =
+        |path| MountSource::Volume { path, subpath: None, read_only: false, first_id: None };
     let mut sources: SortedMap<_, _> =
         volumes.map(|(target, path)| (target, whole_volume(path))).collect();
     sources.extend(secrets.map(|files| (CONTAINER_SECRETS.into(), own(files.to_owned(), true))));
@@ -166,7 +167,7 @@ pub(super) fn plan_mounts(
             Mount::Volume { name, subpath, read_only, .. } => {
                 let path = prepared.volumes[name].data.clone();
                 let subpath = subpath.clone();
-                MountSource::Volume { path, subpath, read_only: *read_only }
+                MountSource::Volume { path, subpath, read_only: *read_only, first_id: None }
             }
             Mount::Host(HostMount { path, .. })
                 if OPTIONAL_FILES.contains(&path.as_str()) && !Path::new(path).exists() =>
@@ -195,6 +196,18 @@ pub(super) fn plan_mounts(
         };
 
         sources.insert(target, source);
+    }
+
+    for (volume, declared) in &descriptor.components[name].volumes {
+        let Some(id) = &declared.external else { continue };
+        let owners = container_ids(&config.state, &id.system).map_err(io::Error::other)?;
+        for source in sources.values_mut() {
+            if let MountSource::Volume { path, first_id, .. } = source
+                && *path == prepared.volumes[volume].data
+            {
+                *first_id = Some(owners.first);
+            }
+        }
     }
 
     // The OCI runtime cannot create a mount point inside a read-only mount.

@@ -65,6 +65,8 @@ pub(crate) enum MountSource {
         path: PathBuf,
         subpath: Option<String>,
         read_only: bool,
+        /// First host UID of the volume's project, if that is not the container's.
+        first_id: Option<u32>,
     },
     /// A bind mount of a canonical host path, which other processes may modify.
     Host {

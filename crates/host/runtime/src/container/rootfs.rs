@@ -159,12 +159,18 @@ fn enter_mount_namespace() -> io::Result<()> {
 #[expect(clippy::print_stderr, reason = "standard error is the instance's log")]
 fn clone_source(source: &MountSource, plan: &Plan) -> io::Result<Option<OwnedFd>> {
     let (path, subpath, read_only, propagation, first_id) = match source {
-        MountSource::Volume { subpath: None, .. } if plan.ids == plan.system_ids => {
+        MountSource::Volume { subpath: None, first_id: None, .. }
+            if plan.ids == plan.system_ids =>
+        {
             return Ok(None);
         }
-        MountSource::Volume { path, subpath, read_only } => {
-            (path.canonicalize()?, subpath.as_deref(), read_only, None, plan.system_ids.first)
-        }
+        MountSource::Volume { path, subpath, read_only, first_id } => (
+            path.canonicalize()?,
+            subpath.as_deref(),
+            read_only,
+            None,
+            first_id.unwrap_or(plan.system_ids.first),
+        ),
         MountSource::Host { path, read_only, propagation, .. } => {
             (path.clone(), None, read_only, propagation.as_deref(), 0)
         }

@@ -91,7 +91,8 @@ fn prepare(runtime: &Path, run: &RunDir, cgroups: &Cgroups) -> io::Result<Plan> 
     }
     fs::create_dir_all(run.layers().join(NAME))?;
 
-    let volume = MountSource::Volume { path: volume, subpath: None, read_only: false };
+    let volume =
+        MountSource::Volume { path: volume, subpath: None, read_only: false, first_id: None };
     let mut mounts = SortedMap::from([(PathBuf::from("/data"), volume)]);
     for directory in SHELL_DIRECTORIES.iter().map(Path::new).filter(|path| path.exists()) {
         let path = directory.canonicalize()?;

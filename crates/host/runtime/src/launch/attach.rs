@@ -41,7 +41,9 @@ pub(crate) fn attach(
     for (component, declared) in &descriptor.components {
         for (name, volume) in &declared.volumes {
             let id = VolumeId { system: descriptor.system.name.clone(), name: name.clone() };
-            let copy = find_copy(&config.volumes, &id, volume, start)?;
+            let is_external = volume.external.is_some();
+            let id = volume.external.clone().unwrap_or(id);
+            let copy = find_copy(&config.volumes, &id, volume, start.volumes.get(name).copied())?;
             let init = VolumeInit::new(config, dir, prepared, component, name, volume);
             let init = init.map_err(|error| VolumeError::unusable(&id, error))?;
 
@@ -66,12 +68,16 @@ pub(crate) fn attach(
                 };
                 let measured =
                     MeasuredVolume { name: name.clone(), data: data.clone(), size_bytes };
-                let is_shared = volume.access != VolumeAccess::Exclusive;
+                let is_shared = is_external || volume.access != VolumeAccess::Exclusive;
                 io::Result::Ok(AttachedVolume {
                     data,
                     lock: VolumeLock {
                         volume: id.clone(),
-                        file: copy.lock_file(),
+                        file: if is_external {
+                            copy.external_lock_file()?
+                        } else {
+                            copy.lock_file()
+                        },
                         is_shared,
                         host_path: None,
                     },
@@ -108,7 +114,10 @@ impl VolumeInit {
         volume: &Volume,
     ) -> Result<VolumeInit, BoxError> {
         let descriptor = &prepared.descriptor;
-        let system = &descriptor.system.name;
+        if volume.external.is_some() && volume.access == VolumeAccess::ReadOnly {
+            return Ok(VolumeInit::default());
+        }
+        let system = volume.external.as_ref().map_or(&descriptor.system.name, |id| &id.system);
         let mut init = VolumeInit { mode: volume.mode, ..VolumeInit::default() };
 
         match descriptor.components[component].file_system_type {
@@ -186,6 +195,7 @@ impl VolumeInit {
         sync_tree(&staging)?;
 
         let lock = CopyLock::acquire(&copy.lock_file(), false, Duration::ZERO)?;
+        let lock = lock.zip(CopyLock::acquire(&copy.external_lock_file()?, false, Duration::ZERO)?);
         // A running instance may have written to the volume during the copy.
         if !is_empty(data)? {
             return remove_tree(&staging);

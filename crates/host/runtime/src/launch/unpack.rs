@@ -156,6 +156,13 @@ fn read_admitted(
     if descriptor.name.as_str() != admitted.name || descriptor.system != admitted.system {
         return mismatch("its name or system");
     }
+    if descriptor
+        .volumes()
+        .into_iter()
+        .any(|(name, volume)| volume.external.as_ref() != admitted.external_volumes.get(name))
+    {
+        return mismatch("an external volume");
+    }
     if !admitted.is_trusted
         && let Some(mount) =
             bind_mounts(&descriptor).find(|mount| !admitted.bind_mounts.contains(&mount.path))

@@ -38,7 +38,7 @@ use crate::snapshots::changes::{mark_uncertain, newest_change};
 use crate::snapshots::replicas::Replicas;
 use crate::snapshots::restic::{Backup, BackupLine, Gate, Location, Repository, find_restic};
 use crate::snapshots::rules;
-use crate::snapshots::status::{NewestSnapshot, snapshot_policy, volume_users};
+use crate::snapshots::status::{NewestSnapshot, snapshot_policy};
 use crate::snapshots::store::{Credentials, Snapshots, external_location, labels, local_copy};
 
 /// Maximum time that a write can still be in progress after it has updated the file's ctime.
@@ -368,7 +368,13 @@ impl Job<'_> {
     /// Returns all instances on this node that use the volume.
     async fn instances(&self) -> anyhow::Result<Vec<InstanceId>> {
         let view = self.snapshots.node.view().await?;
-        let instances = volume_users(&view, self.volume).flat_map(|(_, bundle)| &bundle.instances);
+        let users = view.bundles.values().filter(|bundle| {
+            bundle
+                .descriptor
+                .as_ref()
+                .is_some_and(|descriptor| descriptor.volume_use(self.volume).is_some())
+        });
+        let instances = users.flat_map(|bundle| &bundle.instances);
         Ok(instances
             .filter(|(_, instance)| instance.node == view.node)
             .map(|(id, _)| *id)

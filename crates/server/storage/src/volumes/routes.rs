@@ -20,11 +20,11 @@ use conduct_base::openapi::List;
 use conduct_base::peer_access::PeerPermission;
 use conduct_base::peers::{ByteStream, StreamRequest};
 use conduct_base::route::Route;
-use conduct_model::{Volume, VolumeCopy, VolumeId};
+use conduct_model::{SortedSet, Volume, VolumeCopy, VolumeId};
 use conduct_net::Sender;
 use conduct_node::{
-    Command, Location, OperationKind, RemovedVolume, View, VolumeAction, VolumeFailure,
-    VolumeRequest, VolumeView,
+    AccessToken, Command, Location, OperationKind, RemovedVolume, View, VolumeAction,
+    VolumeFailure, VolumeRequest, VolumeView, covers,
 };
 use serde::{Deserialize, Serialize};
 
@@ -130,6 +130,14 @@ async fn change(
         VolumeAction::Create { .. } | VolumeAction::Restore { .. } | VolumeAction::AwaitRestore
     );
     let is_removal = matches!(action, VolumeAction::Remove | VolumeAction::Abandon);
+    if (is_removal || matches!(action, VolumeAction::Restore { .. } | VolumeAction::UseCopy(_)))
+        && let Some(project) = external_users(&view, &id, is_removal).into_iter().next()
+    {
+        let verb = if is_removal { "remove" } else { "stop" };
+        return Err(ApiError::conflict(format!(
+            "the project {project} also uses the volume {id}\n{verb} its services first"
+        )));
+    }
     if !may_be_new && !view.volumes.contains_key(&id) {
         return Err(unknown_volume(&id));
     }
@@ -268,6 +276,19 @@ pub(crate) fn unknown_volume(id: &VolumeId) -> ApiError {
     ApiError::new(StatusCode::NOT_FOUND, "unknown-volume", text)
 }
 
+/// Returns the other projects that mount a volume.
+fn external_users(view: &View, id: &VolumeId, includes_stopped: bool) -> SortedSet<String> {
+    let users = view.bundles.iter().filter_map(|(release, bundle)| {
+        let descriptor = bundle.descriptor.as_ref()?;
+        descriptor.external_volumes.values().find(|used| *used == id)?;
+        let is_active = bundle.scale() > 0
+            || bundle.instances.values().any(|instance| instance.active)
+            || includes_stopped && !view.inactive_releases().contains(release);
+        is_active.then(|| descriptor.system.name.to_string())
+    });
+    users.collect()
+}
+
 fn describe(view: &View, id: &VolumeId) -> api::Volume {
     let removed = VolumeView::default();
     let volume = view.volumes.get(id).unwrap_or(&removed);
@@ -356,6 +377,15 @@ fn describe(view: &View, id: &VolumeId) -> api::Volume {
         snapshot_at: remote_snapshot_time(view, id).map(Timestamp),
         possible_loss,
         is_unprotected: is_unprotected == Some(true),
+        is_named: view.bundles.values().flat_map(|bundle| &bundle.descriptor).any(|user| {
+            user.system.name == id.system && user.named_volumes.contains(&id.name)
+                || user.external_volumes.get(&id.name) == Some(id)
+        }),
+        has_scoped_access: view.objects.iter::<AccessToken>().any(|(_, token)| {
+            token.role > Role::View
+                && token.scopes.iter().any(|scope| covers(scope, id.system.as_str()))
+        }),
+        shared_with: external_users(view, id, true).into_iter().collect(),
     }
 }
 

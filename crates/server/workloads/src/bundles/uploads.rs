@@ -24,7 +24,7 @@ use conduct_io::tasks::spawn_blocking;
 use conduct_model::runtime::{ClaimedName, ComponentKind, Descriptor, Endpoint, Hardware};
 use conduct_model::{
     Annotation, Annotations, BundleId, Device, Digest, FileSystemType, Mount, ServiceSpec,
-    SortedMap, SortedSet, VolumeAccess,
+    SortedMap, SortedSet, VolumeAccess, VolumeUse,
 };
 use conduct_node::{Command, Load, View};
 use conduct_runtime::{BundleArchives, BundleContents, UnpackError, Unpacker};
@@ -560,6 +560,24 @@ fn descriptor(conf: &ServiceSpec, annotation_paths: &[String]) -> Descriptor {
     let per_node_volumes =
         conf.volumes().into_iter().filter(|(_, volume)| volume.access == VolumeAccess::PerNode);
 
+    let mut remote_volumes = conf.remote_volumes.clone();
+    let mut external_volumes = SortedMap::new();
+    let mut named_volumes = Vec::new();
+    for (name, volume) in conf.volumes() {
+        if let Some(id) = &volume.external {
+            external_volumes.insert(name.clone(), id.clone());
+            remote_volumes.retain(|used| used.name != *name);
+            remote_volumes.push(VolumeUse {
+                name: name.clone(),
+                access: volume.access.clone(),
+                size_bytes: None,
+                is_replicated: false,
+            });
+        } else if volume.is_named {
+            named_volumes.push(name.clone());
+        }
+    }
+
     let descriptor = Descriptor {
         name: conf.name.to_string(),
         compatibility_version: conf.compatibility_version.to_string(),
@@ -580,7 +598,9 @@ fn descriptor(conf: &ServiceSpec, annotation_paths: &[String]) -> Descriptor {
         constraints: conf.constraints.clone(),
         spread: conf.spread.clone(),
         volumes: conf.volume_uses(),
-        remote_volumes: conf.remote_volumes.clone(),
+        remote_volumes,
+        external_volumes,
+        named_volumes,
         snapshots: conf.snapshot_policies(),
         can_overlap: conf.can_overlap(),
         burst: conduct_access::quotas::burst(conf),

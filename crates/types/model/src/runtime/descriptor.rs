@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::{
     Blob, Constraint, Digest, Networking, OnQuarantine, PublishedPort, Resources, Restart, Roles,
     SecretUse, ServiceInfo, SnapshotPolicy, SortedMap, SortedSet, Spread, System, TimeSpan,
-    Transport, VolumeName, VolumeUse,
+    Transport, VolumeId, VolumeName, VolumeUse,
 };
 
 /// The parts of a bundle descriptor that nodes use or display, including the overrides from the
@@ -98,6 +98,10 @@ pub struct Descriptor {
     pub hardware: Hardware,
     /// Whether this is a one-off job, which the cluster removes after it finishes.
     pub is_one_off: bool,
+    /// Volumes of other projects, keyed by their name in this one. They are also in `remote_volumes`.
+    pub external_volumes: SortedMap<VolumeName, VolumeId>,
+    /// The volumes that other projects can find by their Compose `name`.
+    pub named_volumes: Vec<VolumeName>,
 }
 
 impl Descriptor {
@@ -126,6 +130,8 @@ impl Descriptor {
             snapshots: SortedMap::new(),
             volumes: Vec::new(),
             remote_volumes: Vec::new(),
+            external_volumes: SortedMap::new(),
+            named_volumes: Vec::new(),
             can_overlap: true,
             conf_digest: None,
             is_trusted: false,
@@ -164,7 +170,7 @@ impl Descriptor {
     /// Always true for a bundle with volumes. Otherwise, after a volume is restored on another
     /// node, the old and new instances could write to different copies of it.
     pub fn is_exclusive(&self) -> bool {
-        self.exclusive || !self.volumes.is_empty()
+        self.exclusive || self.has_local_volumes()
     }
 
     /// Returns whether instances keep running when their node loses quorum. Always false if they
@@ -178,6 +184,18 @@ impl Descriptor {
     pub fn single_writer_volume(&self) -> Option<&VolumeName> {
         let mut volumes = self.volumes.iter().chain(&self.remote_volumes);
         volumes.find(|volume| !volume.access.allows_replicas()).map(|volume| &volume.name)
+    }
+
+    pub fn has_local_volumes(&self) -> bool {
+        !self.volumes.is_empty() || !self.external_volumes.is_empty()
+    }
+
+    /// Returns how the bundle uses a volume of its own project or of another.
+    pub fn volume_use(&self, id: &VolumeId) -> Option<&VolumeUse> {
+        if id.system == self.system.name {
+            return self.volumes.iter().find(|used| used.name == id.name);
+        }
+        self.remote_volumes.iter().find(|used| self.external_volumes.get(&used.name) == Some(id))
     }
 
     pub fn has_replicated_volume(&self) -> bool {
