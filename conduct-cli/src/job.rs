@@ -160,7 +160,10 @@ impl JobOptions {
         let mut files = FileOptions::default();
         files.overlay = self.volume_overlay(name, session).await?;
         let named = [name.to_owned()];
-        let mut project = files.read(&named, session).await?.project;
+        let loaded = files.read(&named, session).await?;
+        let deployed = session.client()?.project(&loaded.project.name).await?;
+        loaded.check_env_files(deployed.as_ref())?;
+        let mut project = loaded.project;
         project.retain_services(&named, !self.no_deps);
         project.services.retain(|service| service.policies.pre_start_of.as_deref() != Some(name));
         if project.is_numbered(name) {

@@ -525,11 +525,13 @@ pub(crate) fn exit_status(release: &Bundle) -> Option<u8> {
     let has_completed = release.completed >= release.scale();
     match &release.last_failure {
         _ if release.scale() == 0 || !release.bundle_executions.is_empty() => None,
-        Some(failure) if release.has_error || !has_completed => {
-            Some(failure.exit_status.and_then(|status| status.try_into().ok()).unwrap_or(1))
-        }
+        Some(failure) if release.has_error || !has_completed => Some(failure_status(failure)),
         _ => has_completed.then_some(0),
     }
+}
+
+pub(crate) fn failure_status(failure: &conduct_api::InstanceFailure) -> u8 {
+    failure.exit_status.and_then(|status| status.try_into().ok()).unwrap_or(1)
 }
 
 /// Returns the addresses at which external clients can reach a release. Some ports are published

@@ -434,6 +434,7 @@ async fn print_progress(
             _ if is_restart => {
                 session.output.note(format_args!("{name}: restarting"));
             }
+            ServiceAction::Create if service.replicas == 0 => {}
             ServiceAction::Keep | ServiceAction::Update => {}
             ServiceAction::Scale if service.replicas == 0 => {
                 session.output.note(format_args!("{name}: stopping"));
@@ -476,6 +477,7 @@ async fn print_progress(
         session.output.note(match action {
             ServiceAction::Keep if !shown.is_restart => format!("{name}: unchanged"),
             _ if service.is_scheduled => format!("{name}: scheduled"),
+            ServiceAction::Create if service.replicas == 0 => format!("{name}: created"),
             ServiceAction::Update if !shown.is_restart => format!("{name}: updated"),
             _ => format!("{name}: {state} after {}", format_seconds(shown.since.elapsed())),
         });

@@ -56,8 +56,8 @@ fn services_are_shown_and_accepted_as_project_slash_service() {
         ("ps", 0, "web"),
         ("ps shop/web shop/db", 0, "db"),
         ("ps shop/web blog/db", 2, "blog/db is not in the project shop"),
-        ("top", 0, "shop/web"),
-        ("top shop/web", 0, "web"),
+        ("stats --no-stream", 0, "shop/web"),
+        ("stats --no-stream shop/web", 0, "web"),
         ("why shop/web", 0, "web  1 of 1 ready"),
         ("why shop-web", 0, "shop/web"),
         ("why shop/webb", 3, "Did you mean web?"),
@@ -123,7 +123,7 @@ fn queued_service_and_outage_are_reported() {
     let outages = status["outages"].as_array().unwrap();
     assert!(outages.contains(&json!("Service shop/web: 0 of 1 ready")), "{status}");
 
-    conduct(&cluster, "shop", "up --detach --project second").ok();
+    conduct(&cluster, "shop", "up --no-wait --project second").ok();
     eventually("web waits for db", || {
         let why = conduct(&cluster, ".", "why second/web");
         holds(why.stdout.contains("queued in release 1"), why)
@@ -137,7 +137,7 @@ fn ps_and_why_report_the_first_crashes() {
     let file =
         json!({"name": "shop", "services": {"web": {"x-conduct": {"bundle": app.archive()}}}});
     fs::write(cluster.dir().join("compose.yaml"), file.to_string()).unwrap();
-    conduct(&cluster, ".", "up --detach").ok();
+    conduct(&cluster, ".", "up --no-wait").ok();
 
     eventually("ps shows the crash", || {
         let ps = conduct(&cluster, ".", "ps");

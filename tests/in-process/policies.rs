@@ -158,7 +158,7 @@ fn a_failed_migration_keeps_its_service_and_cron_jobs_from_starting() {
 
     shop.run("up --wait-timeout 2").failed(1, "web-pre-start-1");
     shop.run("start web").failed(5, "web has pre_start steps");
-    shop.run("up --detach").ok();
+    shop.run("up --no-wait").ok();
     shop.run("stop web-pre-start-1").failed(5, "conduct rollout abort");
     assert_eq!(shop.json("schedule list")[0], Value::Null);
 }
@@ -180,4 +180,24 @@ fn policies_are_restored_from_a_backup() {
     new.instances(2);
     new.run("schedule run shop/report --no-wait").ok();
     new.instances(3);
+}
+
+#[test]
+fn detached_updates_report_rollbacks_and_a_forgotten_env_file_is_noticed() {
+    let shop = Shop::start();
+    let text = format!("name: shop\nservices:
+          web: {{image: '{0}', command: web}}
+          stuck: {{image: '{0}', command: hang, profiles: [dev], deploy: {{mode: replicated-job}}}}", shop.image);
+    for (name, text) in
+        [("compose.yaml", &*text), (".env", "COMPOSE_PROFILES=dev"), ("prod.env", "")]
+    {
+        fs::write(shop.cluster.dir().join(name), text).unwrap();
+    }
+    shop.run("--env-file prod.env up -d --wait").ok();
+    shop.run("scale web=2").ok();
+
+    let update = shop.run("up -d --wait-timeout 1");
+    assert!(update.stderr.contains("warning: shop was deployed with --env-file"), "{update:?}");
+    update.failed(1, "Rolled back");
+    shop.run("run --rm web migrate").failed(2, "was deployed with --env-file prod.env");
 }

@@ -367,7 +367,7 @@ fn network_shares_are_mounted_and_a_hung_share_blocks_nothing_else(server: &Serv
         for it in nfs cifs; do conduct exec shares-$it -- sh -c '(exec 3>> /data/held; echo x >&3; busybox sync /data/held) > /dev/null 2>&1 &'; done",
     );
     server.deploy("root", "beside", PLAIN_BOX);
-    server.run("conduct top; conduct down beside; systemctl restart conductd");
+    server.run("conduct stats --no-stream; conduct down beside; systemctl restart conductd");
     server.wait_until("the node responds", "conduct run hello-shell; conduct stop hello-shell");
     server.run("nft delete table ip hang");
     server.wait_until("the write has arrived", "grep x /srv/files/held");

@@ -529,7 +529,7 @@ def resync_queue():
     """When three large volumes gain replicas at once, one resync is queued."""
     def deploy_with(copies):
         (HOME / "large.yaml").write_text(LARGE.replace("COPIES", str(copies)))
-        conduct("-p large up -f large.yaml --detach")
+        conduct("-p large up -f large.yaml --no-wait")
     deploy_with(1)
     until("it runs", lambda: conduct("-p large exec box -- echo up"), interval=2)
     conduct("-p large exec box -- sh -c 'for name in a b c; do busybox dd if=/dev/zero of=/$name/file bs=1M count=400 conv=fsync; done'")

@@ -273,7 +273,7 @@ fn shells_complete_commands_options_services_and_nodes() {
             (format!("{host} node drain "), &[ip.as_str()]),
             (format!("volume move shop/data {host} --to "), &[ip.as_str()]),
             (format!("logs {host} -n 5 sh"), &["shop"]),
-            (format!("top -v {host} "), &["shop"]),
+            (format!("stats --no-stream -v {host} "), &["shop"]),
             (format!("load {host} sh"), &[]),
             (format!("logs --host {} ", silent.local_addr().unwrap()), &[]),
         ] {
@@ -383,7 +383,7 @@ fn printed_ids_and_hints_work_for_bundles_with_a_configuration() {
         {
             conduct(&format!("{command} {id}")).ok();
         }
-        assert!(conduct(&format!("top {id}")).ok().contains("app"));
+        assert!(conduct(&format!("stats --no-stream {id}")).ok().contains("app"));
         conduct(&format!("service rate-limit set {id} --per-client 9/s")).ok();
         conduct(&format!("service rate-limit remove {id}")).ok();
         cluster[0].json(&format!("/v2/bundles/{id}/events")).unwrap();

@@ -190,7 +190,7 @@ fn built_service_keeps_its_volume_across_updates_and_bind_mounts_need_admin() {
 
     conduct("up").ok();
     assert_eq!(conduct("diff").ok(), "");
-    let top: Value = serde_json::from_str(conduct("top -o json").ok()).unwrap();
+    let top: Value = serde_json::from_str(conduct("stats --no-stream -o json").ok()).unwrap();
     let usage = &top["instances"][0]["usage"];
     assert!(usage["memoryBytes"].is_u64() && usage["memoryLimitBytes"].is_null(), "{top}");
 

@@ -133,10 +133,10 @@ fn no_second_project_writes_to_an_nfs_share() {
         )
     };
     let project = Project::new(&file("device: '127.0.0.1:/db'"));
-    project.run("up -d").ok();
+    project.run("up --no-wait").ok();
 
     project.write("compose.yaml", &file("device: ':/db/', o: 'rw,addr=127.0.0.1'"));
-    project.run("-p renamed up -d").failed(5, "127.0.0.1:/db");
+    project.run("-p renamed up --no-wait").failed(5, "127.0.0.1:/db");
 }
 
 #[test]

@@ -24,7 +24,7 @@ fn up(user: &TestUser<'_>, registry: &Registry, project: &str, keys: &str) -> Co
     let image = registry.image("busybox");
     let service = format!("image: '{image}', command: sleep 9999, stop_signal: KILL, {keys}");
     fs::write(&file, format!("services: {{app: {{{service}}}}}")).unwrap();
-    user.conduct(&format!("up --detach --project {project} -f {}", file.display()))
+    user.conduct(&format!("up --no-wait --project {project} -f {}", file.display()))
 }
 
 fn bind(source: &Path) -> String {

@@ -297,7 +297,7 @@ fn commands_accept_compose_service_names_and_a_new_deployment_supersedes_the_old
     });
 
     chain.run("cluster rotate-keys --yes").ok();
-    let second = chain.run("up --detach --env RELEASE=2");
+    let second = chain.run("up --no-wait --env RELEASE=2");
     assert_eq!(second.ok(), "Release 9 of chain was accepted.\n");
     let first = first.wait_with_output().unwrap();
     let stderr = String::from_utf8_lossy(&first.stderr);
@@ -322,6 +322,7 @@ fn commands_accept_compose_service_names_and_a_new_deployment_supersedes_the_old
         "status",
         "why web",
         "top",
+        "stats --no-stream",
         "events -n 100",
     ] {
         let shown = chain.run(line);
@@ -349,7 +350,7 @@ fn commands_accept_compose_service_names_and_a_new_deployment_supersedes_the_old
     assert!(chain.run("logs new --previous").ok().contains("| why"));
 
     let mut deployments =
-        [3, 4, 5].map(|release| chain.spawn(0, &format!("up --detach --env RELEASE={release}")));
+        [3, 4, 5].map(|release| chain.spawn(0, &format!("up --no-wait --env RELEASE={release}")));
     assert!(deployments.iter_mut().all(|child| child.wait().unwrap().success()));
     assert_eq!(chain.latest_release(0).unwrap()["number"], 16, "each release has its own number");
 

@@ -120,8 +120,10 @@ fn check_sessions(cluster: &Cluster, id: &str) {
         assert_eq!(http::request(address, "GET", "/", &[], b"").unwrap().status, 200);
     }
 
-    eventually("top shows the instance and both nodes", || {
-        let top: Value = serde_json::from_str(conduct(node, &["top", "-o", "json"]).ok()).unwrap();
+    eventually("stats shows the instance and both nodes", || {
+        let top: Value =
+            serde_json::from_str(conduct(node, &["stats", "--no-stream", "-o", "json"]).ok())
+                .unwrap();
         let rows =
             [&top["instances"][0], &top["nodes"][0], &top["nodes"][1]].map(|row| &row["usage"]);
         holds(

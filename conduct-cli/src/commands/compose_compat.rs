@@ -16,7 +16,7 @@ const MOVED_OPTIONS: [&str; 4] = ["--compose-file", "--profile", "--env-file", "
 
 pub(super) fn rewrite(conduct: &Command, arguments: Vec<OsString>) -> Vec<OsString> {
     let mut options = arguments.iter().take_while(|word| *word != "--" && *word != "--once");
-    let has_rm = options.any(|word| word == "--rm");
+    let has_rm = options.any(|word| word == "--rm" || word == "--entrypoint");
 
     let mut words = VecDeque::from(arguments);
     let mut line = Vec::from_iter(words.pop_front());
@@ -35,6 +35,13 @@ pub(super) fn rewrite(conduct: &Command, arguments: Vec<OsString>) -> Vec<OsStri
             line.push(word);
             line.append(&mut moved);
             if is_last {
+                // Otherwise clap would take an argument for the entrypoint as an option of ours.
+                if has_rm
+                    && verb == Some("run")
+                    && line.iter().chain(&words).all(|word| word != "--")
+                {
+                    line.push("--".into());
+                }
                 break;
             }
             continue;
@@ -143,7 +150,7 @@ mod tests {
             ("down -t 1 -v", "down -t 1 --volumes"),
             ("config -o out.yaml", "config --output-file out.yaml"),
             ("run -it db psql -h db -p x", "run --interactive -t db psql -h db -p x"),
-            ("run -e A=b -i -t --rm db sh", "run -e A=b --interactive -t --rm db sh"),
+            ("run -e A=b -i -t --rm db sh", "run -e A=b --interactive -t --rm db -- sh"),
             ("--env-file a.env exec db sh", "exec --env-file a.env db sh"),
             ("run --once -i 10.0.0.1 app -- --rm", "run --once -i 10.0.0.1 app -- --rm"),
             ("run -i 10.0.0.1 -p 9005 shop", "run -i 10.0.0.1 -p 9005 shop"),

@@ -17,14 +17,16 @@ use crate::{Exit, Failure, bundles, releases, sanitize, upload};
 
 /// Replace the running release of a service, rolling back on failure
 ///
-/// Replaces the release with the same name and compatibility version. The new release inherits its
-/// scale and configuration. Options such as --env modify that configuration; the CONFIGURATION
-/// argument replaces it. For a Compose service, use: conduct deploy IMAGE --replace SERVICE
+/// For a Compose service, specify an image and --replace SERVICE. The new release inherits the scale
+/// and configuration, which --env modifies.
+///
+/// Without --replace, it replaces the release with the same name and compatibility version, and
+/// accepts all options of conduct load.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example: conduct deploy shop.zip --strategy canary")]
+#[command(after_help = "Example: conduct deploy nginx:1.27 --replace web")]
 pub(crate) struct Args {
-    /// New release: a file or image accepted by conduct load, or an already loaded bundle
-    #[arg(value_hint = clap::ValueHint::AnyPath)]
+    /// New release: an image, a file accepted by conduct load, or the ID that it printed
+    #[arg(value_name = "IMAGE", value_hint = clap::ValueHint::AnyPath)]
     bundle: String,
     /// Used by nodes: write the archives to the current directory instead of deploying them.
     #[arg(long, hide = true, requires = "replace")]
@@ -34,6 +36,7 @@ pub(crate) struct Args {
 }
 
 #[derive(Debug, clap::Args)]
+#[command(mut_args = hide_load_options())]
 pub(crate) struct Deployment {
     /// Configuration that replaces the current one: a file, directory, URL or registry reference
     configuration: Option<String>,
@@ -55,6 +58,16 @@ pub(crate) struct Deployment {
     sources: SourceOptions,
     #[command(flatten)]
     conf: ConfOptions,
+}
+
+/// Hides the options that `conduct load` documents, and that do not apply to Compose services.
+fn hide_load_options() -> impl FnMut(clap::Arg) -> clap::Arg {
+    let load = <ConfOptions as clap::Args>::augment_args(clap::Command::new("load"));
+    move |option| {
+        let id = option.get_id();
+        let is_hidden = id != "env" && load.get_arguments().any(|other| other.get_id() == id);
+        if is_hidden { option.hide(true) } else { option }
+    }
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {

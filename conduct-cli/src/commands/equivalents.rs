@@ -13,7 +13,6 @@ use crate::{Exit, Failure, sanitize};
 const EQUIVALENTS: &[(&[&str], &str)] = &[
     (
         &[
-            "ls",
             "list",
             "get",
             "container",
@@ -28,13 +27,12 @@ const EQUIVALENTS: &[(&[&str], &str)] = &[
         ],
         "List services and their instances: conduct ps",
     ),
-    (&["ls", "list", "get", "stack", "namespace"], "List projects: conduct project list"),
+    (&["list", "get", "stack", "namespace"], "List projects: conduct ls"),
     (&["get", "nodes", "server", "node status", "node inspect"], "List nodes: conduct node list"),
     (
         &[
             "compose",
             "stack",
-            "create",
             "update",
             "edit",
             "patch",
@@ -45,30 +43,28 @@ const EQUIVALENTS: &[(&[&str], &str)] = &[
         ],
         "Create or update a project from a Compose file: conduct up",
     ),
-    (&["pull", "build"], "Images are pulled and built when needed by: conduct up"),
-    (&["push"], "Build images and send them to the cluster, without a registry: conduct up"),
     (&["export"], "Print a running project as a Compose file: conduct project export"),
+    (&["export", "commit"], "Copy files out of an instance: conduct cp SERVICE:PATH ."),
+    (&["commit", "publish"], "Build images and push them to a registry: conduct build --push"),
+    (&["bridge"], "Compose files need no conversion: conduct up"),
     (&["plan"], "Show what would change: conduct diff"),
     (&["validate", "convert"], "Check a Compose file: conduct config"),
-    (&["kill", "pause"], "Stop a service: conduct stop SERVICE"),
+    (&["pause"], "Stop a service: conduct stop SERVICE"),
     (&["unpause"], "Start a service: conduct start SERVICE"),
     (
-        &["rm", "remove", "delete", "destroy", "service rm", "service remove"],
+        &["remove", "delete", "destroy", "service rm", "service remove"],
         "Remove a project: conduct down",
     ),
     (
-        &["rm", "remove", "delete", "service rm", "service remove"],
-        "To remove one service, delete it from the Compose file, then: conduct up --prune",
+        &["remove", "delete", "service rm", "service remove"],
+        "Remove one service: conduct down SERVICE",
     ),
     (
-        &["inspect", "describe", "show", "port", "service inspect"],
+        &["inspect", "describe", "show", "service inspect"],
         "Show the services of a project: conduct project show",
     ),
     (&["describe", "eval"], "Explain why instances are missing: conduct why SERVICE"),
-    (
-        &["images", "image", "rollout history"],
-        "List the releases of a service: conduct history SERVICE",
-    ),
+    (&["image", "rollout history"], "List the releases of a service: conduct history SERVICE"),
     (
         &["revert", "rollout undo", "service rollback"],
         "Roll back a service: conduct rollback SERVICE",
@@ -78,16 +74,12 @@ const EQUIVALENTS: &[(&[&str], &str)] = &[
         "Replace the instances of a service: conduct restart SERVICE",
     ),
     (&["service scale"], "Change the number of instances: conduct scale SERVICE=NUMBER"),
-    (
-        &["rollout status", "deployment", "wait"],
-        "Follow a rollout: conduct rollout show SERVICE --wait",
-    ),
+    (&["rollout status", "deployment"], "Follow a rollout: conduct rollout show SERVICE --wait"),
     (&["promote"], "Promote a canary: conduct rollout promote SERVICE"),
     (
         &["promote"],
         "Deploy a release to another cluster: conduct rollout copy SERVICE --to CONTEXT",
     ),
-    (&["stats"], "Show CPU and memory usage: conduct top"),
     (&["attach", "log", "service logs"], "Follow the logs of a service: conduct logs -f SERVICE"),
     (&["attach", "debug"], "Run a command in an instance: conduct exec SERVICE COMMAND"),
     (&["cordon", "taint", "node cordon"], "Move instances off a node: conduct node drain NODE"),
@@ -108,22 +100,83 @@ const EQUIVALENTS: &[(&[&str], &str)] = &[
     (&["help"], "List all commands: conduct --help"),
 ];
 
-/// Maps unsupported Docker Compose options to the hints shown in the error message.
+/// Maps unsupported Docker Compose options to the hints shown in the error message. An option
+/// without a command applies to all commands.
 const OPTIONS: &[(&[&str], &str)] = &[
-    (&["up --scale"], "Change the number of instances afterwards: conduct scale SERVICE=NUMBER"),
-    (&["ps --format", "ps --status", "ps --filter"], "For scripts: conduct ps --output json"),
-    (&["ps --services"], "Show the services of a project: conduct project show"),
-    (&["exec --index"], "Use an instance ID instead of the service name. List them: conduct ps"),
+    (&["--compatibility"], "Omit it, because deploy keys always apply: conduct up"),
+    (&["--parallel"], "Omit it. To deploy fewer services at a time, name them: conduct up SERVICE"),
+    (&["--dry-run", "config --hash"], "Preview what a deployment would change: conduct diff"),
     (
         &[
-            "stop -t",
-            "stop --timeout",
-            "down -t",
-            "down --timeout",
-            "restart -t",
-            "restart --timeout",
+            "--all-resources",
+            "config --models",
+            "config --no-consistency",
+            "config --no-env-resolution",
+            "config --no-interpolate",
+            "config --no-normalize",
+            "config --no-path-resolution",
         ],
-        "Set stop_grace_period in the Compose file, then: conduct up",
+        "Only the resolved file, with the resources in use, is available: conduct config",
+    ),
+    (&["config --variables"], "Show the values of all variables: conduct config --environment"),
+    (
+        &["config --lock-image-digests", "config --resolve-image-digests"],
+        "Every release pins its images. List them: conduct images",
+    ),
+    (
+        &[
+            "up --attach",
+            "up --attach-dependencies",
+            "up --no-attach",
+            "up --no-log-prefix",
+            "up --timestamps",
+            "up --menu",
+        ],
+        "Follow the logs after the deployment: conduct logs -f SERVICE",
+    ),
+    (&["create -y", "create --yes"], "Omit it, because there is no prompt: conduct create"),
+    (&["build --check", "build --print"], "Validate and print the build settings: conduct config"),
+    (
+        &["build -m", "build --memory", "build --provenance", "build --sbom"],
+        "Build and push the image with Docker, then: conduct up --no-build",
+    ),
+    (&["pull --policy"], "Apply a pull policy when you deploy: conduct up --pull POLICY"),
+    (
+        &["events --since", "events --until"],
+        "Select recent events by number: conduct events -n 100",
+    ),
+    (
+        &["ps --orphans", "stats -a", "stats --all"],
+        "List all deployed services, including stopped ones: conduct ps",
+    ),
+    (
+        &["kill --remove-orphans", "run --remove-orphans"],
+        "Remove services that are no longer in the file: conduct up --remove-orphans",
+    ),
+    (
+        &["run --publish", "run -P", "run --service-ports", "run --use-aliases"],
+        "A one-off container receives no traffic. Deploy the service: conduct up SERVICE",
+    ),
+    (
+        &[
+            "run -l",
+            "run --label",
+            "run --pull",
+            "run --cap-add",
+            "run --cap-drop",
+            "run --env-from-file",
+        ],
+        "Set the corresponding key in a second file: conduct run -f compose.yaml -f FILE SERVICE",
+    ),
+    (&["run --name"], "A one-off container has only an ID. Print it: conduct run -d SERVICE"),
+    (
+        &["run --quiet-pull", "run --quiet-build"],
+        "Hide all progress: conduct run --progress quiet SERVICE",
+    ),
+    (&["exec --privileged"], "Set privileged or cap_add in the Compose file, then: conduct up"),
+    (
+        &["cp --all", "cp -a", "cp --archive", "cp -L", "cp --follow-link"],
+        "Use tar in each instance: conduct exec -T --index NUMBER SERVICE tar",
     ),
 ];
 
@@ -133,14 +186,14 @@ fn explain_option(
     error: &clap::Error,
 ) -> Option<Failure> {
     let ContextValue::String(option) = error.get(ContextKind::InvalidArg)? else { return None };
-    let command =
-        arguments.iter().skip(1).find_map(|argument| conduct.find_subcommand(argument))?.get_name();
-    let typed = format!("{command} {option}");
-    let (_, hint) = OPTIONS.iter().find(|(options, _)| options.contains(&typed.as_str()))?;
-    Some(
-        Failure::new(Exit::Usage, format_args!("conduct {command} has no option {option}"))
-            .hint(hint),
-    )
+    let command = arguments.iter().skip(1).find_map(|argument| conduct.find_subcommand(argument));
+    let prefix = command.map(|command| format!("{} ", command.get_name())).unwrap_or_default();
+    let typed = format!("{prefix}{option}");
+    let (_, hint) = OPTIONS.iter().find(|(options, _)| {
+        options.contains(&typed.as_str()) || options.contains(&option.as_str())
+    })?;
+    let failure = Failure::new(Exit::Usage, format_args!("conduct {prefix}has no option {option}"));
+    (error.kind() == clap::error::ErrorKind::UnknownArgument).then(|| failure.hint(hint))
 }
 
 /// Returns a failure with hints for an unknown command or option. Returns `None` to fall back to
@@ -182,7 +235,7 @@ pub(super) fn explain(
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::commands::command_line;
+    use crate::commands::{Invocation, ParseError, command_line};
 
     fn hints(line: &str) -> Option<String> {
         let arguments: Vec<OsString> = line.split(' ').map(OsString::from).collect();
@@ -205,6 +258,69 @@ mod tests {
                 suggestion.split(' ').take_while(|word| word.starts_with(char::is_lowercase));
             let found = words.try_fold(&conduct, |parent, word| parent.find_subcommand(word));
             assert!(found.is_some(), "{hint}");
+        }
+    }
+
+    /// The commands of Docker Compose, with `_` for an option, and their options.
+    const DOCKER_COMPOSE: &str = "\
+        _ ps: --all-resources --ansi=never --compatibility --dry-run --env-file=a -f=a --file=a
+        _ logs: --parallel=1 --profile=a --progress=plain --project-directory=a -p=a --project-name=a
+        _: attach bridge commit export pause publish top unpause volumes
+        build _: --build-arg=A=b --builder=docker --check -m=1g --memory=1g --no-cache --print --pull
+        build _: --provenance=true --push -q --sbom=true --ssh=default --with-dependencies
+        config _: --environment --format=json --hash=a --images --lock-image-digests --models -o=a -q
+        config _: --networks --no-consistency --no-env-resolution --no-interpolate --no-normalize
+        config _: --no-path-resolution --profiles --resolve-image-digests --services --variables --volumes
+        cp _ a:b c: --all -a --archive -L --follow-link --index=1
+        create _: --build --force-recreate --no-build --no-recreate --pull=never --quiet-pull -y
+        create _: --remove-orphans --scale=a=2
+        down _: --remove-orphans --rmi=local -t=1 --timeout=1 -v --volumes
+        events _: --json --since=1m --until=1m
+        exec _ a b: -d -e=A=b --index=1 -i -t -T --no-tty --privileged -u=a -w=/a
+        images _: --format=json -q
+        kill _: --remove-orphans -s=HUP
+        logs _: -f --index=1 --no-color --no-log-prefix --since=1m -n=1 --tail=all -t --until=1m
+        ls _: -a --filter=name=a --format=json -q
+        port _ a 80: --index=1 --protocol=udp
+        ps _: -a --filter=status=running --format=json --no-trunc --orphans -q --services --status=exited
+        pull _: --ignore-buildable --ignore-pull-failures --include-deps --policy=missing -q
+        push _: --ignore-push-failures --include-deps -q
+        restart _: --no-deps -t=1
+        rm _: -f --force -s --stop -v --volumes
+        run --rm _ a b: --build --cap-add=A --cap-drop=A -d --entrypoint=a -e=A=b --env-from-file=a -i
+        run --rm _ a b: -l=a --name=a --no-deps -T -p=80:80 --pull=never -q --quiet-build --quiet-pull
+        run --rm _ a b: --remove-orphans -P --service-ports --use-aliases -u=a -v=a:/b -w=/a
+        scale _ a=1: --no-deps
+        start _: --wait --wait-timeout=1
+        stats _: -a --format=json --no-stream --no-trunc
+        stop _: -t=1
+        up _: --abort-on-container-exit --abort-on-container-failure --always-recreate-deps --attach=a
+        up _: --attach-dependencies --build -d --exit-code-from=a --force-recreate --menu --no-attach=a
+        up _: --no-build --no-color --no-deps --no-log-prefix --no-recreate --no-start --pull=always -V
+        up _: --quiet-build --quiet-pull --remove-orphans --scale=a=2 -t=1 --timestamps -w -y
+        up -d _: --wait --wait-timeout=1
+        version _: -f=json --short
+        wait _ a: --down-project
+        watch _: --no-up --prune --quiet";
+
+    #[test]
+    fn every_docker_compose_option_is_accepted_or_explained() {
+        for (command, options) in DOCKER_COMPOSE.lines().filter_map(|line| line.split_once(": ")) {
+            for option in options.split(' ') {
+                let line =
+                    format!("conduct {}", command.replace('_', &option.replacen('=', " ", 1)));
+                match Invocation::parse(line.split_whitespace().map(OsString::from).collect()) {
+                    Ok(Invocation(args)) => {
+                        let cluster = &args.options.cluster;
+                        let is_misread = args.options.output.verbose
+                            || cluster.ip.is_some()
+                            || cluster.port.is_some();
+                        assert!(!is_misread, "{line} was read as a ConductR option");
+                    }
+                    Err(ParseError::Explained(_)) => {}
+                    Err(ParseError::Clap(error)) => panic!("{line}: {error}"),
+                }
+            }
         }
     }
 

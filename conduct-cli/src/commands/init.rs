@@ -34,7 +34,7 @@ const TEMPLATES: [(&str, Template); 9] = [
 
 /// Generate a compose.yaml for an application
 ///
-/// Detects Dockerfiles, bundles, Node.js, Python, Go and static sites. An existing Compose file is
+/// Detects Dockerfiles, Node.js, Python, Go and static sites. An existing Compose file is
 /// validated and left unchanged.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct init && conduct up")]

@@ -7,12 +7,14 @@
 mod acls;
 mod agents;
 mod backup;
+mod build;
 mod cluster;
 mod completions;
 mod compose_compat;
 mod config;
 mod context;
 mod cp;
+mod create;
 mod deploy;
 mod diff;
 mod domain;
@@ -22,6 +24,7 @@ mod events;
 mod exec;
 mod floating_ip;
 mod history;
+mod images;
 mod info;
 mod init;
 mod kill;
@@ -35,13 +38,17 @@ mod monitor;
 mod network;
 mod node;
 mod overview;
+mod port;
 mod port_forward;
 mod project;
 mod ps;
+mod pull;
+mod push;
 mod quota;
 mod registry;
 mod restart;
 mod restore;
+mod rm;
 mod rollback;
 mod rollout;
 mod run;
@@ -51,6 +58,7 @@ mod secret;
 mod service;
 mod service_names;
 mod start;
+mod stats;
 mod status;
 mod stop;
 mod token;
@@ -60,11 +68,14 @@ mod unload;
 mod up;
 mod version;
 mod volume;
+mod wait;
+mod watch;
 mod why;
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 
 use self::overview::Row::{NamesOnly, OneEach, Shared};
+use self::project::list as ls;
 use self::tree::{Needs as _, subcommands};
 pub use crate::session::Environment;
 use crate::session::{GlobalOptions, Session};
@@ -94,14 +105,33 @@ commands! {
             #[command(alias = "apply")]
             Up => up needs Deploy,
             Diff => diff needs Deploy,
+            Watch => watch needs Deploy,
             Down => down needs Deploy,
         }
-        Shared("Inspect and troubleshoot services") => {
+        Shared("Build, transfer or list images") => {
+            Build => build,
+            Pull => pull needs Deploy,
+            Push => push,
+            Images => images needs View,
+        }
+        Shared("List projects, instances, ports, usage or processes") => {
+            #[command(after_help = "Example: conduct ls")]
+            Ls => ls needs View,
             Ps => ps needs View,
+            Port => port needs View,
+            Stats => stats needs View,
+            Top => top needs Deploy,
+        }
+        Shared("Troubleshoot services, or show outages and risks") => {
             Logs => logs needs Logs,
             Events => events needs View,
-            Top => top needs View,
             Why => why needs View,
+            Status => status needs View,
+        }
+        Shared("Create, wait for or remove services") => {
+            Create => create needs Deploy,
+            Wait => wait needs View,
+            Rm => rm needs Deploy,
         }
         Shared("Scale, restart, stop or start services") => {
             Scale => scale needs Deploy,
@@ -119,9 +149,6 @@ commands! {
         Shared("List releases, or roll back to an earlier one") => {
             History => history needs View,
             Rollback => rollback needs Deploy,
-        }
-        OneEach => {
-            Status => status needs View,
         }
         Shared("Log in or out of a cluster, or set up shell completion") => {
             Login => login,
@@ -148,11 +175,17 @@ commands! {
         OneEach => {
             Secret => secret needs Deploy,
             Schedule => schedule needs Deploy,
+            Monitor => monitor needs Admin,
+        }
+        Shared("Add, drain and remove nodes, or test, upgrade and recover the cluster") => {
             Node => node,
             Cluster => cluster needs Admin,
-            Monitor => monitor needs Admin,
+        }
+        Shared("Manage access tokens and resource quotas") => {
             Token => token needs Admin,
             Quota => quota needs Admin,
+        }
+        Shared("Switch between clusters, or manage registry credentials") => {
             Context => context,
             Registry => registry,
         }

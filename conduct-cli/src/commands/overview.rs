@@ -17,7 +17,8 @@ pub(super) enum Row {
     NamesOnly,
 }
 
-const OPTIONS: [(&str, &str); 2] = [
+const OPTIONS: [(&str, &str); 3] = [
+    ("-f FILE, -p NAME", "Select the project; also --profile and --env-file"),
     ("--context NAME, --host HOST", "Select the cluster"),
     ("-h, --help", "Show help; after a command, list its options, such as --output json"),
 ];

@@ -273,7 +273,13 @@ fn instance_rows(
     });
     let mut rows: Vec<Value> = rows.collect();
     if rows.is_empty() {
-        rows.push(row(&release_of(service, bundles), None, &service.state.to_string()));
+        let release = release_of(service, bundles);
+        let has_failed = release.has_error && release.completed >= release.scale().max(1);
+        let state = if has_failed { "failed".to_owned() } else { service.state.to_string() };
+        rows = vec![
+            row(&release, None, &state);
+            release.completed.clamp(1, service.replicas.max(1)) as usize
+        ];
     }
 
     let main_rows = rows.clone();

@@ -22,7 +22,8 @@ pub(crate) struct Args {
     /// Also stop and remove running services
     #[arg(short, long)]
     stop: bool,
-    /// Accepted for Docker Compose compatibility. Anonymous volumes are always removed.
+    /// Accepted for Docker Compose compatibility. A removed service always loses its anonymous
+    /// volumes.
     #[arg(long = "volumes", hide = true)]
     _volumes: bool,
 }

@@ -79,7 +79,7 @@ struct Set {
     /// Cron expression (minute, hour, day, month and weekday, optionally preceded by seconds), or a
     /// shorthand such as @daily
     cron: String,
-    /// Image or bundle file, as for conduct load
+    /// Image or file, as for conduct load
     source: String,
     /// Time zone of the cron expression, such as Europe/Berlin
     #[arg(long, value_name = "NAME", default_value = "UTC")]

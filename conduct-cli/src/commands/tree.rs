@@ -3,6 +3,8 @@
 use clap::Command;
 use conduct_model::AccessRole;
 
+use crate::{Exit, Failure, OrFail as _};
+
 const ROLE_PREFIX: &str = "Requires the ";
 
 /// Generates a `Command` enum with one variant per subcommand module, and a `run` function that
@@ -63,4 +65,13 @@ pub(super) fn with_short_aliases(command: Command) -> Command {
         "remove" => command.visible_alias("rm"),
         _ => command.mut_subcommands(with_short_aliases),
     }
+}
+
+/// Parses `words` as the arguments of another `conduct` subcommand, applying that subcommand's
+/// defaults.
+pub(super) fn parse_args<A: clap::Args>(words: &[&str]) -> Result<A, Failure> {
+    let command = A::augment_args(Command::new("conduct").no_binary_name(true));
+    let parsed =
+        command.try_get_matches_from(words).and_then(|matches| A::from_arg_matches(&matches));
+    parsed.or_fail(Exit::Usage, "invalid environment variable")
 }

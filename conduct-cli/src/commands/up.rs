@@ -4,21 +4,24 @@ use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use conduct_api::{
-    LoadQuery, PreparedRelease, ProjectApply, ProjectRelease, ReleaseState, ServiceAction,
-    ServiceApply, paths,
+    Bundle, LoadQuery, PreparedRelease, ProjectApply, ProjectChange, ProjectRelease, ReleaseState,
+    ServiceAction, ServiceApply, paths,
 };
+use conduct_client::Client;
 use conduct_compose::{Origin, Service, field};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
+use super::tree::parse_args;
+use super::wait::next_exits;
 use crate::compose::{
-    LoadedProject, Plan, PlanOptions, Step, create_volumes, prepare_volumes, report_bind_mounts,
-    warn_about_orphaned_volumes,
+    LoadedProject, Plan, PlanOptions, Step, Watcher, create_volumes, prepare_volumes,
+    report_bind_mounts, service_not_found, warn_about_orphaned_volumes,
 };
 use crate::errors::Error;
-use crate::projects::{addresses, domain_names, release_of};
+use crate::projects::{addresses, domain_names, exit_status, release_of};
 use crate::retry::{Retries, retry};
-use crate::session::Session;
+use crate::session::{Session, WaitOptions};
 use crate::wait::{Goal, WaitStatus, wait};
 use crate::{Exit, Failure, Table, layers, releases, sanitize, upload};
 
@@ -26,6 +29,13 @@ use crate::{Exit, Failure, Table, layers, releases, sanitize, upload};
 /// This normally takes a second or two.
 const SNAPSHOT_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+const WAIT_SECONDS: u32 = 300;
+/// How long `--detach` waits for started containers, so that it can report an immediate exit.
+const READINESS_GRACE: Duration = Duration::from_secs(3);
+/// How long the last log lines of an exited container have to arrive.
+const LOG_DELAY: Duration = Duration::from_secs(1);
+/// Options that conflict with waiting for a service to exit.
+const UNATTENDED: [&str; 5] = ["detach", "wait", "no_wait", "no_start", "watch"];
 
 /// Create or update a project from a Compose file
 ///
@@ -35,12 +45,36 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 ///
 /// The command returns when the release is serving. The cluster keeps monitoring it, and rolls it
 /// back if a changed service keeps crashing or the error rate of a route rises.
-#[derive(Debug, clap::Args)]
+#[derive(Debug, Clone, Default, clap::Args)]
 #[command(after_help = "Example: conduct up")]
 pub(crate) struct Args {
-    /// Return as soon as the cluster has accepted the release
+    /// On a first deployment, return once all containers have started, and only warn if they exit or
+    /// are not ready. An update is still followed to its end
     #[arg(short, long)]
     detach: bool,
+    /// Return as soon as the cluster has accepted the release
+    #[arg(long, conflicts_with = "wait")]
+    no_wait: bool,
+    /// Create services without starting them
+    #[arg(long, conflicts_with = "wait")]
+    pub(super) no_start: bool,
+    /// Show the logs until a service exits, then stop the services and exit with its status
+    #[arg(long, conflicts_with_all = UNATTENDED)]
+    abort_on_container_exit: bool,
+    /// Like --abort-on-container-exit, but only if a service fails
+    #[arg(long, conflicts_with_all = UNATTENDED)]
+    abort_on_container_failure: bool,
+    /// Like --abort-on-container-exit, but exit with the status of this service
+    #[arg(long, value_name = "SERVICE", conflicts_with_all = UNATTENDED)]
+    exit_code_from: Option<String>,
+    /// Keep redeploying services when their files change, like conduct watch
+    #[arg(short, long, conflicts_with_all = ["detach", "no_start", "check", "dry_run"])]
+    watch: bool,
+    /// Accepted for Docker Compose compatibility. This command never prompts.
+    #[arg(short = 'y', long = "yes", hide = true)]
+    _yes: bool,
+    #[command(flatten)]
+    timeout: releases::StopTimeout,
     /// Do not roll back the project if the release fails
     #[arg(long)]
     no_rollback: bool,
@@ -54,16 +88,36 @@ pub(crate) struct Args {
     #[arg(long, hide = true, conflicts_with_all = ["check", "dry_run"])]
     prepare: bool,
     /// Seconds to wait for a service to become ready before it is considered failed
-    #[arg(long, value_name = "SECONDS", default_value_t = 300, value_parser = clap::value_parser!(u32).range(1..))]
+    #[arg(long, value_name = "SECONDS", default_value_t = WAIT_SECONDS, value_parser = clap::value_parser!(u32).range(1..))]
     wait_timeout: u32,
-    /// Also wait until the release has passed monitoring (2 minutes by default); overrides --detach
+    /// Also wait until the release has passed monitoring (2 minutes by default). With --detach,
+    /// only wait until all services are ready
     #[arg(long)]
     wait: bool,
     #[command(flatten)]
     plan: PlanOptions,
 }
 
+impl Args {
+    pub(super) fn new(plan: &PlanOptions) -> Args {
+        Args { plan: plan.clone(), wait_timeout: WAIT_SECONDS, ..Args::default() }
+    }
+
+    fn aborts(&self) -> bool {
+        self.abort_on_container_exit
+            || self.abort_on_container_failure
+            || self.exit_code_from.is_some()
+    }
+
+    fn awaits_readiness(&self) -> bool {
+        self.wait || !(self.detach || self.no_wait || self.aborts())
+    }
+}
+
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
+    if args.watch {
+        return Box::pin(watch(args, true, session)).await;
+    }
     if args.dry_run {
         return Box::pin(super::diff::show(&args.plan, session)).await.map(|_| Exit::Done);
     }
@@ -71,7 +125,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         return Box::pin(prepare(args, session)).await;
     }
 
-    let files = if args.check {
+    let mut files = if args.check {
         args.plan.read(session).await?
     } else {
         args.plan.read_for_cluster(session).await?
@@ -90,23 +144,41 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         return Ok(Exit::Done);
     }
 
+    if args.aborts() {
+        return Box::pin(deploy_until_exit(args, &files, session)).await;
+    }
+    if args.no_start {
+        skip_running_services(&mut files.project, session).await?;
+        if files.project.services.is_empty() {
+            return Ok(Exit::Done);
+        }
+    }
+    Box::pin(deploy(args, &files, session)).await
+}
+
+async fn deploy(
+    args: &Args,
+    files: &LoadedProject,
+    session: &mut Session<'_>,
+) -> Result<Exit, Error> {
+    let project = &files.project;
     let cluster = session.cluster()?;
     session.output.note(format_args!("Deploying {} to cluster {}", project.name, cluster.name));
+    session.output.hides_transfers = args.plan.quiet_pull;
     let plan = Plan::new(project, &args.plan, session).await?;
-    let timeout = Duration::from_secs(args.wait_timeout.into());
+    let awaits_verdict = args.wait && !args.detach;
+    if let Err(mismatch) = files.check_env_files(plan.current.as_ref()) {
+        session.output.warning(mismatch.message);
+    }
 
-    if is_up_to_date(&plan) {
+    if is_up_to_date(&plan, files) {
         for step in &plan.steps {
             session.output.note(format_args!("{}: unchanged", step.service.name));
         }
         super::cluster::warn_if_quarantined(session).await?;
 
-        let readiness = if args.detach && !args.wait {
-            Ok(())
-        } else {
-            wait_for_services(&project.name, timeout, session).await
-        };
-        if args.wait && readiness.is_ok() {
+        let readiness = wait_for_services(&project.name, args, session).await;
+        if awaits_verdict && readiness.is_ok() {
             releases::wait_for_verdicts(&project.name, plan.current.as_ref(), None, session)
                 .await?;
         }
@@ -139,11 +211,11 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     }
     create_volumes(project, session).await?;
 
-    let request = project_request(args, &files, &plan);
+    let request = project_request(args, files, &plan);
     let release: ProjectRelease =
         retry(|| cluster.client.put(paths::PROJECT, &project.name, &request)).await?;
 
-    if args.detach && !args.wait {
+    if args.no_wait {
         let text = format!("Release {} of {} was accepted.\n", release.number, project.name);
         session.show(if session.output.quiet { "" } else { &text }, &json!(release))?;
         let history = session.command_in(&project.name, "history").await;
@@ -155,15 +227,29 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         session.output.note(format_args!("secret {}/{name}: new value", project.name));
     }
     let number = release.number;
-    releases::follow(&project.name, release, session).await?;
+    if args.aborts() || release.is_first && !args.awaits_readiness() {
+        follow_until_started(&project.name, release, &plan, session).await?;
+    } else {
+        releases::follow(&project.name, release, session).await?;
+    }
+    if args.aborts() {
+        return Ok(Exit::Done);
+    }
     plan.pruned.iter().for_each(|name| session.output.note(format_args!("{name}: removed")));
-    if args.wait {
+    if awaits_verdict {
         releases::wait_for_verdicts(&project.name, plan.current.as_ref(), Some(number), session)
             .await?;
     }
-    let readiness = wait_for_services(&project.name, timeout, session).await;
-    // The release succeeded, so a failure to print the summary must not change the exit status.
+    if args.no_start {
+        session.show("", &json!([]))?;
+        return Ok(Exit::Done);
+    }
+    let readiness = wait_for_services(&project.name, args, session).await;
+    // The release succeeded, so a failed request for the summary must not change the exit status.
     if let Err(error) = print_summary(&project.name, &plan, session).await {
+        if matches!(&error, Error::Failure(failure) if failure.exit != Exit::Done) {
+            return Err(error);
+        }
         let error = session.explain(error).message;
         session.output.warning(format_args!(
             "the release succeeded, but its summary is unavailable: {error}"
@@ -172,11 +258,195 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     readiness.map(|()| Exit::Done)
 }
 
+/// Follows a release that cannot be rolled back, until every container has been started. As in
+/// Docker, what a container does after that is not an error.
+async fn follow_until_started(
+    project: &str,
+    release: ProjectRelease,
+    plan: &Plan<'_>,
+    session: &mut Session<'_>,
+) -> Result<(), Error> {
+    let client = session.client()?;
+    let started = async {
+        loop {
+            let had_started = start_state(plan, &client).await == StartState::Started;
+            sleep(if had_started { READINESS_GRACE } else { POLL_INTERVAL }).await;
+            if had_started && start_state(plan, &client).await == StartState::Started {
+                break;
+            }
+        }
+    };
+    let result = tokio::select! {
+        result = Box::pin(releases::follow(project, release, session)) => result.map(drop),
+        () = started => Ok(()),
+    };
+
+    let failure = match result {
+        Err(Error::Failure(failure)) if failure.exit == Exit::Failed => failure,
+        result => return result,
+    };
+
+    // The release can fail while other services are still starting.
+    let deadline = Instant::now() + Duration::from_secs(WAIT_SECONDS.into());
+    loop {
+        match start_state(plan, &client).await {
+            StartState::Started => break,
+            StartState::Starting if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
+            _ => return Err(failure.into()),
+        }
+    }
+    session.output.warning(failure.to_string().trim_start_matches("error: ").trim_end());
+    Ok(())
+}
+
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum StartState {
+    Blocked,
+    Starting,
+    Started,
+}
+
+/// Returns the state of the service that is furthest from having started all its containers.
+async fn start_state(plan: &Plan<'_>, client: &Client) -> StartState {
+    // Following the release reports connection errors.
+    let Ok(bundles) = client.bundles().await else { return StartState::Blocked };
+    let state_of = |bundle: &Bundle| {
+        let running = bundle.bundle_executions.len() as u32;
+        match &bundle.last_failure {
+            _ if bundle.scale() == 0 => StartState::Blocked,
+            Some(failure) if failure.exit_status.is_some() || running >= bundle.scale() => {
+                StartState::Started
+            }
+            None if running + bundle.completed >= bundle.scale() => StartState::Started,
+            None if !bundle.has_error => StartState::Starting,
+            _ => StartState::Blocked,
+        }
+    };
+    let requested = plan.steps.iter().filter(|step| step.service.replicas > 0);
+    let states = requested.map(|step| {
+        bundles
+            .iter()
+            .find(|bundle| bundle.bundle_id == step.id)
+            .map_or(StartState::Blocked, state_of)
+    });
+    states.min().unwrap_or(StartState::Started)
+}
+
+/// Deploys the services, shows their logs until one exits, and stops them.
+async fn deploy_until_exit(
+    args: &Args,
+    files: &LoadedProject,
+    session: &mut Session<'_>,
+) -> Result<Exit, Error> {
+    const INTERRUPTED: u8 = 130;
+    const TERMINATED: u8 = 143;
+
+    let project = &files.project;
+    let started = project.services.iter().filter(|service| service.replicas > 0);
+    let names: Vec<String> = started.map(|service| service.name.clone()).collect();
+    let chosen = args.exit_code_from.as_deref();
+    if let Some(name) = chosen.filter(|name| names.iter().all(|other| other != name)) {
+        return Err(service_not_found(&project.name, name, names.iter().map(String::as_str)).into());
+    }
+    if names.is_empty() {
+        return Err(Failure::new(Exit::Usage, "no service has replicas, so none can exit").into());
+    }
+    session.options.project = Some(project.name.clone());
+    Box::pin(deploy(args, files, session)).await?;
+
+    // A job that other services wait for is expected to exit.
+    let is_dependency =
+        |name: &str| project.services.iter().any(|service| service.depends_on.contains(name));
+    let is_awaited = |name: &str, status: u8| {
+        status != 0
+            || chosen == Some(name)
+            || !args.abort_on_container_failure && !is_dependency(name)
+    };
+    let client = session.client()?;
+    let exits = async {
+        let exits = next_exits(&client, &project.name, &names, is_awaited).await?;
+        sleep(LOG_DELAY).await;
+        let worst = exits.iter().map(|(_, status)| *status).max().unwrap_or(0);
+        let status_of =
+            |name: &str| exits.iter().find(|exit| exit.0 == name).map_or(TERMINATED, |exit| exit.1);
+        Ok::<_, Error>(chosen.map_or(worst, status_of))
+    };
+    let words = ["--follow", "--tail=all"].into_iter().chain(names.iter().map(String::as_str));
+    let logs = parse_args(&Vec::from_iter(words))?;
+    let status = tokio::select! {
+        status = exits => status,
+        result = Box::pin(super::logs::run(&logs, session)) => result.map(|_| INTERRUPTED),
+    };
+
+    let stop =
+        ProjectChange::Stop { services: names.clone(), stop_timeout_seconds: args.timeout.seconds };
+    let wait = WaitOptions { wait_timeout: WAIT_SECONDS, no_wait: false };
+    releases::change(&project.name, &stop, &args.timeout.extend(&wait), session).await?;
+    status.map(Exit::Remote)
+}
+
+/// Leaves out the services that `--no-start` would stop.
+async fn skip_running_services(
+    project: &mut conduct_compose::Project,
+    session: &mut Session<'_>,
+) -> Result<(), Error> {
+    let deployed = session.client()?.project(&project.name).await?.unwrap_or_default().services;
+    let is_started = |name: &str| {
+        deployed
+            .iter()
+            .any(|old| old.name == name && old.state != conduct_api::ServiceState::Stopped)
+    };
+    for service in project.services.extract_if(.., |service| is_started(&service.name)) {
+        session
+            .output
+            .note(format_args!("{}: already started; conduct up updates it", service.name));
+    }
+
+    if let Some(name) =
+        project.services.iter().find_map(|service| service.policies.pre_start_of.as_ref())
+    {
+        let message = format!("{name} has pre_start steps, which conduct start would skip");
+        return Err(Failure::new(Exit::Usage, message).hint("Deploy it: conduct up").into());
+    }
+    Ok(())
+}
+
+/// Redeploys services whenever their files change, until it is interrupted.
+pub(super) async fn watch(
+    args: &Args,
+    deploys_first: bool,
+    session: &mut Session<'_>,
+) -> Result<Exit, Error> {
+    let files = args.plan.read_for_cluster(session).await?;
+    let mut watcher = Watcher::new(&files, session.output)?;
+    if deploys_first {
+        Box::pin(deploy(args, &files, session)).await?;
+    }
+
+    let mut args = args.clone();
+    let mut interrupted = std::pin::pin!(tokio::signal::ctrl_c());
+    loop {
+        session.output.note("Watching for changes. Press Ctrl-C to stop.");
+        args.plan.only = tokio::select! {
+            changed = watcher.next_change() => changed?,
+            _ = &mut interrupted => return Ok(Exit::Done),
+        };
+        let result = match args.plan.read_for_cluster(session).await {
+            Ok(files) => Box::pin(deploy(&args, &files, session)).await,
+            Err(error) => Err(error),
+        };
+        if let Err(error) = result {
+            let failure = session.explain(error);
+            session.output.failure(&failure);
+        }
+    }
+}
+
 /// Waits until all of a project's services have their instances. A release can succeed without
 /// that, because it is not rolled back for a shortage that it did not cause.
 async fn wait_for_services(
     project: &str,
-    timeout: Duration,
+    args: &Args,
     session: &mut Session<'_>,
 ) -> Result<(), Error> {
     let services = session.project(Some(project)).await?.services;
@@ -189,6 +459,16 @@ async fn wait_for_services(
             continue;
         }
 
+        if !args.awaits_readiness() {
+            let state = exit_status(&bundle).map_or_else(
+                || "is not ready yet".to_owned(),
+                |status| format!("exited with status {status}"),
+            );
+            session.output.warning(format_args!("{} {state}", sanitize(&service.name)));
+            continue;
+        }
+
+        let timeout = Duration::from_secs(args.wait_timeout.into());
         let goal = Goal::Ready(bundle.scale());
         let outcome = wait(session, &service.bundle, Some(&bundle), goal, timeout).await?;
         if !matches!(outcome.status, WaitStatus::Reached) {
@@ -202,7 +482,7 @@ async fn wait_for_services(
 }
 
 /// Returns whether the project already matches `plan`, so that a new release would be a no-op.
-fn is_up_to_date(plan: &Plan<'_>) -> bool {
+fn is_up_to_date(plan: &Plan<'_>, files: &LoadedProject) -> bool {
     let releases = plan.current.iter().flat_map(|project| &project.releases);
     let last = releases.rev().find(|release| release.state != ReleaseState::RolledBack);
     let is_unchanged = |last: &ProjectRelease, step: &Step<'_>| {
@@ -219,6 +499,7 @@ fn is_up_to_date(plan: &Plan<'_>) -> bool {
         && plan.pruned.is_empty()
         && last.is_some_and(|last| {
             last.state == ReleaseState::Succeeded
+                && last.env_files == files.env_files
                 && plan.steps.iter().all(|step| is_unchanged(last, step))
         })
 }
@@ -235,7 +516,7 @@ fn project_request(args: &Args, files: &LoadedProject, plan: &Plan<'_>) -> Proje
         services: plan
             .steps
             .iter()
-            .map(|step| (step.service.name.clone(), service_request(step)))
+            .map(|step| (step.service.name.clone(), service_request(step, args)))
             .collect(),
         keep: (args.plan.prune || !plan.pruned.is_empty()).then(|| {
             let deployed = plan
@@ -249,11 +530,11 @@ fn project_request(args: &Args, files: &LoadedProject, plan: &Plan<'_>) -> Proje
             kept.into_iter().map(str::to_owned).collect()
         }),
         secrets: secrets.map(|(name, _)| (name.clone(), value(name))).collect(),
-        no_rollback: args.no_rollback,
+        no_rollback: args.no_rollback || args.aborts(),
         deadline_ms: Some(u64::from(args.wait_timeout) * 1_000),
         commit: files.commit(),
-        env_files: None,
-        stop_timeout_seconds: None,
+        env_files: Some(files.env_files.clone()),
+        stop_timeout_seconds: args.timeout.seconds,
     }
 }
 
@@ -270,18 +551,19 @@ async fn prepare(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> 
 
     let request = project_request(args, &files, &plan);
     let volumes = prepare_volumes(&files.project, session).await?;
-    let release = (!is_up_to_date(&plan)).then_some(PreparedRelease { request, uploads, volumes });
+    let release =
+        (!is_up_to_date(&plan, &files)).then_some(PreparedRelease { request, uploads, volumes });
     session.show("", &json!(release))?;
     Ok(Exit::Done)
 }
 
-fn service_request(step: &Step<'_>) -> ServiceApply {
+fn service_request(step: &Step<'_>, args: &Args) -> ServiceApply {
     let service = step.service;
     let update = &step.service.update;
     ServiceApply {
         bundle: step.id.clone(),
         replicas: service.replicas,
-        is_stopped: false,
+        is_stopped: args.no_start,
         is_job: service.is_job,
         policies: service.policies.clone(),
         image: match &service.origin {

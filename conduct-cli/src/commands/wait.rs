@@ -7,7 +7,7 @@ use serde_json::json;
 
 use super::down::remove_services;
 use crate::errors::Error;
-use crate::projects::{exit_status, release_of};
+use crate::projects::{exit_status, failure_status, release_of};
 use crate::releases::StopTimeout;
 use crate::retry::retry;
 use crate::session::Session;
@@ -55,16 +55,31 @@ pub(super) async fn next_exits(
     is_awaited: impl Fn(&str, u8) -> bool,
 ) -> Result<Vec<(String, u8)>, Error> {
     const POLL_INTERVAL: Duration = Duration::from_millis(250);
+    let mut first_restarts = conduct_model::SortedMap::new();
     loop {
         let current = retry(|| client.project(project)).await?.unwrap_or_default();
         let bundles = retry(|| client.bundles()).await?;
         let find = |name: &String| current.services.iter().find(|service| service.name == *name);
-        let exits: Vec<(String, u8)> = names
-            .iter()
-            .filter_map(|name| {
-                Some((name.clone(), exit_status(&release_of(find(name)?, &bundles))?))
+        let mut exits = Vec::new();
+        // Until it is a service's turn in a deployment, its status is that of an earlier run.
+        let planned = || current.releases.last().into_iter().flat_map(|release| &release.services);
+        let is_queued = |name: &String| {
+            planned().any(|service| {
+                service.name == *name
+                    && service.progress == Some(conduct_api::ServiceProgress::Waiting)
             })
-            .collect();
+        };
+        for service in names.iter().filter(|name| !is_queued(name)).filter_map(find) {
+            // An instance can crash and restart between two polls.
+            let release = release_of(service, &bundles);
+            let restarts = release.bundle_scale.as_ref().map_or(0, |scale| scale.nr_of_reschedules);
+            let has_restarted =
+                restarts > *first_restarts.entry(service.name.clone()).or_insert(restarts);
+            let crash = release.last_failure.as_ref().filter(|_| has_restarted).map(failure_status);
+            exits.extend(
+                crash.or(exit_status(&release)).map(|status| (service.name.clone(), status)),
+            );
+        }
         if exits.len() == names.len()
             || exits.iter().any(|(name, status)| is_awaited(name, *status))
         {

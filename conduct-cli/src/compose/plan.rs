@@ -55,6 +55,13 @@ pub(crate) struct PlanOptions {
     /// Keep the deployed version of services that already exist
     #[arg(long)]
     no_recreate: bool,
+    /// Do not show the progress of image transfers
+    #[arg(long)]
+    pub quiet_pull: bool,
+    /// Accepted for Docker Compose compatibility. Build output is shown only on failure.
+    #[arg(long = "quiet-build", hide = true)]
+    _quiet_build: bool,
+
     /// Replace containers even if they are unchanged, which resets their writable layer
     #[arg(long, conflicts_with = "no_recreate")]
     force_recreate: bool,

@@ -192,3 +192,36 @@ fn init_generates_a_valid_file_for_each_project_type_without_overwriting() {
         assert_eq!(conduct(dir, &["init"]).ok(), "compose.yaml already exists and is valid.\n");
     }
 }
+
+#[test]
+fn a_git_context_is_checked_out_and_cannot_reach_local_files() {
+    let dir = tempfile::tempdir().unwrap();
+    let shell = |script: &str| {
+        let mut command = Command::new("sh");
+        command.args(["-ec", script]).current_dir(&dir).env("HOME", dir.path());
+        run(command.env("CONDUCT", env!("CARGO_BIN_EXE_conduct")))
+    };
+    shell(
+        r#"mkdir -p bin repo/app repo/link
+        printf '#!/bin/sh\nfor last; do :; done; exec sh -c "$last"' > bin/ssh
+        printf '#!/bin/sh\nfor last; do :; done; cat "$last/Dockerfile" >> built' > bin/docker
+        chmod +x bin/*
+        echo 'FROM private' > Dockerfile
+        echo "services: {a: {build: 'ssh://host$PWD/repo#v1:\$DIR'}}" > compose.yaml
+        cd repo
+        echo 'FROM scratch' > app/Dockerfile
+        ln -s "$HOME" outside
+        ln -s "$HOME/Dockerfile" link/Dockerfile
+        git init -b v1 && git add . && git -c user.name=a -c user.email=a@b commit -m a"#,
+    )
+    .ok();
+
+    let build = |path: &str| {
+        shell(&format!("DIR={path} PATH=$PWD/bin:$PATH $CONDUCT -p a build --builder docker"))
+    };
+    build("app").ok();
+    for path in ["outside", "link", ".."] {
+        build(path).failed(1, "the Git context does not contain");
+    }
+    assert_eq!(fs::read_to_string(dir.path().join("built")).unwrap(), "FROM scratch\n");
+}

@@ -11,6 +11,7 @@ use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::commands::node::check;
+use crate::commands::tree::parse_args;
 use crate::commands::{down, rollback, up};
 use crate::errors::Error;
 use crate::instance::relay_session;
@@ -482,15 +483,6 @@ async fn wait_for_hangup() -> Failure {
 
 fn step_error(message: impl std::fmt::Display) -> Error {
     Failure::new(Exit::Failed, sanitize(&message.to_string())).into()
-}
-
-/// Parses `words` as the arguments of another `conduct` subcommand, applying that subcommand's
-/// defaults.
-fn parse_args<A: clap::Args>(words: &[&str]) -> Result<A, Failure> {
-    let command = A::augment_args(clap::Command::new("conduct").no_binary_name(true));
-    let parsed =
-        command.try_get_matches_from(words).and_then(|matches| A::from_arg_matches(&matches));
-    parsed.or_fail(Exit::Usage, "invalid environment variable")
 }
 
 fn compose_file(image: Option<&str>, release: &str) -> Value {

@@ -16,7 +16,7 @@ use crate::{Exit, Failure, sanitize};
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct rollout copy shop --to production")]
 pub(crate) struct Args {
-    /// Bundle to copy from this cluster
+    /// Service to copy from this cluster
     service: String,
     /// Target cluster, as listed by `conduct context list`
     #[arg(long, value_name = "CONTEXT")]

@@ -6,7 +6,7 @@
 //! reap the command.
 
 use std::fs::{self, File};
-use std::io::{self, BufWriter};
+use std::io::{self, BufWriter, Read as _, Write as _};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
@@ -27,10 +27,11 @@ use rustix::process::{self, WaitOptions};
 use crate::cgroup::Cgroups;
 use crate::container::{Plan, exec_process, open_in_root};
 use crate::hangup::{GRACE_SECONDS, hang_up};
-use crate::processes::{parse_signal, signal_by_number, supervised_pids};
+use crate::processes::{is_shim, parse_signal, signal_by_number, supervised_pids};
 use crate::protocol::{ComponentSpec, ContainerSpec, Engine, ShimSpec, ToShim};
 use crate::run_directory::{RunDir, read_json};
 use crate::shim::limit_process;
+use crate::usage::read_field;
 
 /// Environment variable that carries the [`SessionRequest`] as JSON. A command-line argument would
 /// be visible to every user on the node.
@@ -87,6 +88,28 @@ pub(crate) fn copy_main() -> ExitCode {
     finish(read_request().and_then(|request| copy(&request.action)))
 }
 
+/// Serves `conduct top`. Reading a command line can block, so the daemon must not do it.
+fn print_processes(dir: &RunDir) -> io::Result<u8> {
+    const COMMAND_BYTES_MAX: u64 = 4096;
+    let describe = |pid: u32| {
+        let field = |key| read_field(format!("/proc/{pid}/status"), key);
+        let mut bytes = Vec::new();
+        File::open(format!("/proc/{pid}/cmdline"))
+            .ok()?
+            .take(COMMAND_BYTES_MAX)
+            .read_to_end(&mut bytes)
+            .ok()?;
+        let command = String::from_utf8_lossy(&bytes).trim_end_matches('\0').replace('\0', " ");
+        Some((field("Uid:")?, pid, field("PPid:")?, command))
+    };
+    let processes: Vec<_> = supervised_pids(dir)
+        .into_iter()
+        .filter(|pid| !is_shim(*pid, dir.path()))
+        .filter_map(describe)
+        .collect();
+    writeln!(io::stdout(), "{}", serde_json::to_string(&processes)?).map(|()| 0)
+}
+
 fn read_request() -> io::Result<SessionRequest> {
     Ok(serde_json::from_str(&std::env::var(REQUEST_VARIABLE).map_err(io::Error::other)?)?)
 }
@@ -128,6 +151,9 @@ impl Target {
     }
 
     fn enter(&self, request: &SessionRequest) -> io::Result<u8> {
+        if request.action == SessionAction::Processes {
+            return print_processes(&self.dir);
+        }
         let _client_fds = self.keep_client_fds_open(&request.action)?;
         if self.spec.network.is_some() {
             Namespaces::of_process(read(&self.dir.shim_pid())?)?.enter()?;

@@ -89,7 +89,7 @@ pub(crate) fn shims_of(dir: &Path) -> Vec<u32> {
     find_processes(|stat| is_shim(stat.pid, dir))
 }
 
-fn is_shim(pid: u32, dir: &Path) -> bool {
+pub(crate) fn is_shim(pid: u32, dir: &Path) -> bool {
     let text = fs::read(format!("/proc/{pid}/cmdline")).unwrap_or_default();
     let mut args = text.split(|byte| *byte == 0).skip(1);
     args.next() == Some(b"shim") && args.next() == Some(dir.as_os_str().as_bytes())

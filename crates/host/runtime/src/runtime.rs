@@ -198,7 +198,9 @@ impl Runtime {
                     return self.send_to_shim(request.instance, message, None).await.map(|()| 0);
                 }
                 SessionAction::Exec { terminal, .. } => terminal,
-                SessionAction::Download { .. } | SessionAction::Upload { .. } => None,
+                SessionAction::Download { .. }
+                | SessionAction::Upload { .. }
+                | SessionAction::Processes => None,
             };
             session::run(client, &self.shared.config.binary, &dir, request, terminal).await
         };

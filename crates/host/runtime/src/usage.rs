@@ -189,7 +189,7 @@ fn network_bytes(pid: u32) -> Option<u64> {
 }
 
 /// Reads the number on the first line of `file` that starts with `key`.
-fn read_field(file: impl AsRef<Path>, key: &str) -> Option<u64> {
+pub(crate) fn read_field(file: impl AsRef<Path>, key: &str) -> Option<u64> {
     let text = fs::read_to_string(file).ok()?;
     parse_numbers(text.lines().find_map(|line| line.strip_prefix(key))?).first().copied()
 }

@@ -118,6 +118,8 @@ pub enum SessionAction {
     /// Extracts an archive sent by the client. If `path` is a directory, the copy is created inside
     /// it as `name`.
     Upload { path: String, name: String },
+    /// Lists the instance's processes as a JSON array of `[UID, PID, PPID, command]`.
+    Processes,
 }
 
 /// Overrides for the user, working directory and environment of a command executed in a container.

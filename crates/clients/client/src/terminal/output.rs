@@ -31,6 +31,8 @@ pub struct Output {
     pub is_json: bool,
     /// Whether to omit colors and status lines, even on a terminal.
     pub is_plain: bool,
+    /// Whether to omit the progress of transfers.
+    pub hides_transfers: bool,
     use_color: bool,
     /// Whether the terminal's last line is a status line, which the next output overwrites.
     has_status: bool,
@@ -44,6 +46,7 @@ pub fn run<E: Into<ExitCode>>(command: fn(&mut Output) -> Result<E, Failure>) ->
         quiet: false,
         is_json: false,
         is_plain: false,
+        hides_transfers: false,
         use_color: is_stderr_terminal() && !is_plain,
         has_status: false,
     };
@@ -82,6 +85,7 @@ pub fn capture(command: impl FnOnce(&mut Output) -> Result<Exit, Failure>) -> (E
         quiet: false,
         is_json: false,
         is_plain: false,
+        hides_transfers: false,
         use_color: false,
         has_status: false,
     };
@@ -263,7 +267,7 @@ impl Progress<'_> {
     pub fn set(&mut self, done: u64, total: Option<u64>) {
         self.done = done;
         self.total = total;
-        if Instant::now() < self.next_draw {
+        if self.output.hides_transfers || Instant::now() < self.next_draw {
             return;
         }
 

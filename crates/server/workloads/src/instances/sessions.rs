@@ -236,6 +236,7 @@ fn describe(action: &SessionAction) -> String {
         }
         SessionAction::Attach { .. } => "attach".to_owned(),
         SessionAction::Kill { signal } => format!("send the signal {signal}"),
+        SessionAction::Processes => "list processes".to_owned(),
         SessionAction::Connect { port } => format!("connect to port {port}"),
         SessionAction::Download { path } => format!("copy from {path}"),
         SessionAction::Upload { path, .. } => format!("copy to {path}"),
