@@ -90,10 +90,11 @@ fn up_applies_only_changes_and_rolls_back_failed_updates() {
 
     let before = web();
     let again = conduct("up");
-    assert_eq!(
-        again.stderr.split_once('\n').unwrap().1,
-        "migrate: unchanged\nextra: unchanged\nweb: unchanged\n"
-    );
+    for line in ["migrate: completed after", "extra: unchanged", "web: unchanged"] {
+        assert!(again.stderr.contains(line), "{again:?}");
+    }
+    let again = conduct("up --no-deps web");
+    assert_eq!(again.stderr.split_once('\n').unwrap().1, "web: unchanged\n");
     let exported = conduct("project export shop");
     assert!(!exported.ok().contains("first-secret"));
     write("exported.yaml", exported.ok());

@@ -43,6 +43,9 @@ pub(super) async fn show(options: &PlanOptions, session: &mut Session<'_>) -> Re
     }
 
     session.show(&text, &json!(changes))?;
+    for step in plan.steps.iter().filter(|step| step.reruns) {
+        session.output.note(format_args!("{}: unchanged, but up runs it again", step.service.name));
+    }
     if changes.is_empty() {
         session.output.note(format_args!("{} is up to date.", project.name));
     }

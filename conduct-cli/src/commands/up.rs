@@ -492,7 +492,10 @@ fn is_up_to_date(plan: &Plan<'_>, files: &LoadedProject) -> bool {
                     || step.service.policies.autoscale.is_some()
                     || step.service.policies.pre_start_of.is_some())
         };
-        step.action == ServiceAction::Keep && !step.recreates && last.services.iter().any(is_same)
+        step.action == ServiceAction::Keep
+            && !step.recreates
+            && !step.reruns
+            && last.services.iter().any(is_same)
     };
 
     plan.secrets.is_empty()
@@ -574,6 +577,7 @@ fn service_request(step: &Step<'_>, args: &Args) -> ServiceApply {
         changes: step.differences.clone(),
         stops_first: update.stops_first,
         recreates: step.recreates,
+        reruns: step.reruns,
         renews_anonymous_volumes: step.renews_volumes,
         parallelism: Some(match update.parallelism {
             0 if service.is_global() => u32::MAX,

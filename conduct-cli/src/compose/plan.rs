@@ -150,6 +150,8 @@ pub(crate) struct Step<'p> {
     pub is_loaded: bool,
     /// Whether the user asked to replace the existing containers.
     pub recreates: bool,
+    /// Whether the service is unchanged and has completed. As in Docker, `up` runs it again.
+    pub reruns: bool,
     pub renews_volumes: bool,
     pub bundle: Rc<Archive>,
     pub configuration: Archive,
@@ -332,6 +334,10 @@ impl<'p> Plan<'p> {
                 differences,
                 is_loaded,
                 recreates,
+                reruns: action == ServiceAction::Keep
+                    && service.replicas > 0
+                    && service.policies.pre_start_of.is_none()
+                    && old.is_some_and(|old| old.completed >= old.scale().max(1)),
                 renews_volumes,
                 bundle,
                 configuration,

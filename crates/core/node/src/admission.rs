@@ -293,6 +293,9 @@ impl View {
                 Some((_, bundle)) if bundle.scale() > 0 => ServiceChange::Replace,
                 _ => ServiceChange::Create,
             };
+            if request.kind == ApplyKind::Files && service.restart > 0 {
+                service.restart = number;
+            }
             if let Some(recreate) =
                 service.recreate.as_mut().filter(|recreate| recreate.release == 0)
             {

@@ -56,6 +56,8 @@ pub struct ServiceApply {
     pub stops_first: bool,
     /// Whether to replace the containers even if the service is unchanged.
     pub recreates: bool,
+    /// Whether to run a completed service again even if it is unchanged.
+    pub reruns: bool,
     /// Like `recreates`, but also replaces the anonymous volumes.
     pub renews_anonymous_volumes: bool,
     /// Number of instances to replace at a time. Defaults to 1.

@@ -279,7 +279,8 @@ fn parse_service(
         is_kept: false,
         is_scaled: false,
         is_stopped: request.is_stopped,
-        restart: 0,
+        // Admission replaces this with the number of the release.
+        restart: request.reruns.into(),
         recreate: (request.recreates || request.renews_anonymous_volumes).then_some(
             conduct_node::Recreate { release: 0, renews_volumes: request.renews_anonymous_volumes },
         ),
