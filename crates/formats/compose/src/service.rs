@@ -135,6 +135,17 @@ const LIST_KEYS: &[&str] = &[
     "tmpfs",
 ];
 
+const SIGNAL_NUMBERS: &[(&str, &str)] = &[
+    ("1", "HUP"),
+    ("2", "INT"),
+    ("3", "QUIT"),
+    ("6", "ABRT"),
+    ("9", "KILL"),
+    ("10", "USR1"),
+    ("12", "USR2"),
+    ("15", "TERM"),
+];
+
 pub(crate) const REPLICAS_MAX: u32 = 1000;
 
 /// Minimum start timeout. It is generous because services written for Docker expect no timeout at
@@ -533,8 +544,10 @@ impl Service {
                 }
             }
             "stop_signal" => {
-                let name =
-                    format!("SIG{}", value.as_str()?.to_uppercase().trim_start_matches("SIG"));
+                let name = value.as_str()?.to_uppercase();
+                let known = SIGNAL_NUMBERS.iter().find(|(number, _)| *number == name);
+                let name = known.map_or(name.trim_start_matches("SIG"), |(_, name)| name);
+                let name = format!("SIG{name}");
                 self.component.stop_signal = Some(parse_at(value, &name)?);
             }
             "stop_grace_period" => settings.stop_grace = Some(parse_duration(value)?),
