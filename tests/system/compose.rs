@@ -196,7 +196,8 @@ fn built_service_keeps_its_volume_across_updates_and_bind_mounts_need_admin() {
     assert!(usage["memoryBytes"].is_u64() && usage["memoryLimitBytes"].is_null(), "{top}");
 
     conduct("up --env VERSION=bad").failed(1, "Rolled back");
-    conduct("up --env VERSION=2").ok();
+    conduct("build --build-arg VERSION=2").ok();
+    conduct("up --no-build").ok();
     let down = conduct("down --purge");
     assert!(down.stderr.contains("app: removed\nvolume notes/bind.data: kept on"), "{down:?}");
     assert!(cluster[0].bundles().unwrap().is_empty());

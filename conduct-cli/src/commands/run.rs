@@ -1,6 +1,5 @@
 //! `conduct run`: runs a one-off job, starts a bundle, or changes its number of instances.
 
-use clap::{Args as _, FromArgMatches as _};
 use conduct_api::{Accepted, Bundle, BundleDiagnosis, EventLine, LogQuery, LogStream};
 use conduct_client::ApiVersion;
 use conduct_compose::Project;
@@ -14,7 +13,7 @@ use crate::job::{Job, JobOptions};
 use crate::projects::releases_of;
 use crate::session::{Format, Session, WaitOptions};
 use crate::wait::{Goal, Outcome, WaitStatus, wait};
-use crate::{Exit, Failure, OrFail as _, format_seconds, sanitize};
+use crate::{Exit, Failure, format_seconds, sanitize};
 
 /// Number of log lines to show for a failed instance.
 const LOG_TAIL_LINES: usize = 5;
@@ -150,12 +149,7 @@ async fn start_dependencies(
     }
 
     session.output.note(sanitize(&format!("Starting {}", missing.join(", "))));
-    let command = super::up::Args::augment_args(clap::Command::new("up"));
-    let matches =
-        command.try_get_matches_from(["up", "--no-deps", "--"].into_iter().chain(missing));
-    let args = matches
-        .and_then(|matches| super::up::Args::from_arg_matches(&matches))
-        .or_fail(Exit::Usage, "could not start the dependencies")?;
+    let args = super::tree::parse_args(&[&["--no-deps", "--"][..], &missing].concat())?;
 
     // Standard output belongs to the job.
     let mut quiet = session.options.clone();

@@ -652,11 +652,11 @@ fn stop_after_a_failed_deployment_is_no_rollback_target() {
     }
 }
 
-#[test]
-fn a_stop_timeout_replaces_the_grace_period_for_one_release() {
-    let mut sim = Sim::with_seed(40).start();
+/// Loads a project with one service, which has a volume and ignores SIGTERM.
+fn prepare_database(sim: &mut Sim) -> PreparedProject {
     let spec = bundle("store-db")
         .system(PROJECT)
+        .volume("data")
         .behavior(|behavior| behavior.stop_time = None)
         .configure(|descriptor| {
             descriptor.system.version = "db".parse().expect("valid name");
@@ -668,7 +668,28 @@ fn a_stop_timeout_replaces_the_grace_period_for_one_release() {
     let project =
         PreparedProject { releases: [("db", (db, 1))].into(), secret: sim.store_secret(0) };
     sim.run(secs(2));
+    project
+}
 
+#[test]
+fn a_deployment_names_the_volume_whose_node_is_down() {
+    let mut sim = Sim::with_seed(41).start();
+    let project = prepare_database(&mut sim);
+    assert_eq!(apply(&mut sim, &project), ApplyResult::Succeeded);
+    let node = sim.starts(project.releases["db"].0)[0];
+    sim.power_off(node);
+    sim.run(secs(40));
+
+    let request = sim.apply_request(&project.releases, project.secret);
+    let id = sim.apply((node + 1) % 3, request).expect("the deployment is admitted");
+    let message = ApplyStage::Ended(finish(&mut sim, id)).describe(&|_| "A".to_owned());
+    assert!(message.ends_with("db needs the volume data, whose node A is down"), "{message}");
+}
+
+#[test]
+fn a_stop_timeout_replaces_the_grace_period_for_one_release() {
+    let mut sim = Sim::with_seed(40).start();
+    let project = prepare_database(&mut sim);
     for (timeout, expected) in [(Some(1), 1), (Some(40), 40), (None, 20)] {
         assert_eq!(apply(&mut sim, &project), ApplyResult::Succeeded);
         let name = PROJECT.parse().expect("valid name");
