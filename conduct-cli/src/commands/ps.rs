@@ -68,14 +68,26 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     let states = [&args.status[..], &args.filter].concat();
     for (project, services) in &selected {
         for service in services {
-            for row in instance_rows(project, service, &bundles, &ingress) {
+            let exited = if service.sidecars.is_empty() {
+                conduct_model::SortedMap::new()
+            } else {
+                session.client()?.why(&service.bundle).await?.exited_sidecars
+            };
+            for mut row in instance_rows(project, service, &bundles, &ingress) {
+                let [id, name] = ["id", "service"].map(|key| row[key].as_str().unwrap_or_default());
+                let component = conduct_compose::sidecar_component(name);
+                if let Some(state) = exited.get(&format!("{id}/{component}")) {
+                    row["state"] = json!(state);
+                    row["startedAt"] = Value::Null;
+                }
+
                 let fields = docker_fields(&row, &bundles, session);
                 if !states.is_empty() && states.iter().all(|state| fields["State"] != *state) {
                     continue;
                 }
                 if args.all
                     || !states.is_empty()
-                    || row["id"].is_string()
+                    || row["id"].is_string() && fields["State"] != "exited"
                     || fields["State"] == "restarting"
                 {
                     containers.push(fields);
@@ -155,11 +167,12 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
 fn docker_fields(row: &Value, bundles: &[Bundle], session: &Session<'_>) -> Value {
     let text = |key: &str| row[key].as_str().unwrap_or_default();
     let release = bundles.iter().find(|bundle| bundle.bundle_id == text("release"));
-    let exit_code = release.and_then(exit_status);
+    let exit_code = release.and_then(exit_status).or((text("state") == "failed").then_some(1));
     let (state, health) = match (text("state"), row["id"].is_string()) {
         ("running", true) => ("running", "healthy"),
         ("unhealthy", true) => ("running", "unhealthy"),
         ("paused", true) => ("paused", ""),
+        ("completed" | "failed", true) => ("exited", ""),
         (_, true) => ("running", "starting"),
         _ if release.is_some_and(|release| release.completed >= release.scale()) => ("exited", ""),
         _ if exit_code.is_some() => ("restarting", ""),

@@ -645,17 +645,34 @@ async fn print_summary(
             }
         }
 
+        let has_policy = ["restart", "deploy.restart_policy"]
+            .iter()
+            .any(|key| step.service.definition.at(key).is_some());
+        if bundle.last_failure.is_some()
+            && bundle.completed == 0
+            && step.service.replicas > 0
+            && !step.service.is_job
+            && !has_policy
+        {
+            session.output.note(format_args!(
+                "{name}: restarted after a failure; set restart: \"no\" for Docker's default"
+            ));
+        }
+
         let ready = match bundle.completed {
             0 if step.service.policies.pre_start_of.is_some() => "skipped".to_owned(),
             _ if step.service.policies.schedule.is_some() => "scheduled".to_owned(),
+            1.. if bundle.ready_count() == 0 && bundle.has_error => "failed".to_owned(),
             1.. if bundle.ready_count() == 0 => "completed".to_owned(),
             _ => format!("{} of {replicas}", bundle.ready_count()),
         };
         table.row([name, &ready, &addresses.join(" ")]);
-        step.service
-            .sidecars
-            .iter()
-            .for_each(|sidecar| table.row([&sidecar.name, &ready, &addresses.join(" ")]));
+        for sidecar in &step.service.sidecars {
+            let exited = retry(|| client.why(&step.id)).await?.exited_sidecars;
+            let suffix = format!("/{}", sidecar.component_name());
+            let state = exited.iter().find(|(key, _)| key.ends_with(&suffix));
+            table.row([&sidecar.name, state.map_or(&ready, |entry| entry.1), &addresses.join(" ")]);
+        }
         documents.push(json!({
             "id": step.id,
             "service": name,

@@ -579,7 +579,7 @@ fn pack(
                 .or_insert(path.clone());
         }
         if before.is_file() && header.mode()? & 0o6000 != 0 {
-            losses.entry("executables lose setuid and setgid").or_insert(path.clone());
+            losses.entry("setuid and setgid bits have no effect").or_insert(path.clone());
         }
 
         let first_name =

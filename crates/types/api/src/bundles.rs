@@ -324,7 +324,7 @@ pub struct BundleDiagnosis {
     /// `completed`, `failed` or `restarting` for each sidecar that is not running, keyed by
     /// `INSTANCE/COMPONENT`.
     #[serde(skip_serializing_if = "SortedMap::is_empty")]
-    #[schema(value_type = std::collections::BTreeMap<String, String>)]
+    #[schema(value_type = BTreeMap<String, String>)]
     pub exited_sidecars: SortedMap<String, String>,
 }
 
