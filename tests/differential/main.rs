@@ -6,7 +6,7 @@ use std::path::Path;
 use std::process::{Child, Command, ExitCode};
 use std::sync::atomic::{AtomicUsize, Ordering};
 
-use conduct_tests::differential::{Case, RECORDING, Tool, run_all};
+use conduct_tests::differential::{Case, RECORDING, run_all};
 use conduct_tests::{Cluster, binary, eventually, holds, images, run, tools};
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
@@ -40,11 +40,14 @@ fn main() -> ExitCode {
     let engine = (!uses_existing && !is_recorded).then(Engine::start);
     let mut docker = Command::new("docker-compose");
     docker.envs(engine.iter().map(|engine| ("DOCKER_HOST", &engine.host)));
-    let docker = Tool::Docker(docker);
     let cluster = (!uses_existing && !records).then(|| (Cluster::start(2), images::registry()));
     let conduct = (!records).then(|| match &cluster {
-        Some((cluster, registry)) => Tool::for_node(&cluster[0], registry),
-        None => Tool::Conduct(Command::new(binary("conduct"))),
+        Some((cluster, registry)) => {
+            let mut conduct = cluster[0].conduct(&[]);
+            conduct.envs([registry.mirror_env()]);
+            conduct
+        }
+        None => Command::new(binary("conduct")),
     });
 
     let skipped = AtomicUsize::new(0);

@@ -11,8 +11,7 @@ use std::time::{Duration, Instant};
 
 use serde_json::Value;
 
-use crate::images::Registry;
-use crate::{Node, run_process, test_timeout};
+use crate::{run_process, test_timeout};
 
 /// The file in a case's directory that holds its result under Docker.
 pub const RECORDING: &str = "docker.txt";
@@ -86,7 +85,7 @@ impl Case {
 
     /// Runs the case twice and returns its result. Omits observations that differ between the
     /// runs, such as log lines with a timestamp.
-    pub fn record(&self, docker: &Tool) -> Result<String, String> {
+    pub fn record(&self, docker: &Command) -> Result<String, String> {
         let first = self.run(docker, None)?;
         let second = self.run(docker, None)?;
         if first.is_empty() || (self.has_script() && first != second) {
@@ -97,7 +96,7 @@ impl Case {
     }
 
     /// Runs the case, and fails with the differences from Docker's result.
-    pub fn check(&self, conduct: &Tool, expected: &str) -> Result<(), String> {
+    pub fn check(&self, conduct: &Command, expected: &str) -> Result<(), String> {
         self.compare(expected, &self.run(conduct, Some(expected))?)
     }
 
@@ -114,7 +113,7 @@ impl Case {
         Err(format!("only Docker:\n{missing}only conduct:\n{}", lines_not_in(found, expected)))
     }
 
-    fn run(&self, tool: &Tool, expected: Option<&str>) -> Result<String, String> {
+    fn run(&self, tool: &Command, expected: Option<&str>) -> Result<String, String> {
         let parent = tempfile::tempdir().expect("a directory");
         let project = Project { tool, name: &self.project, dir: parent.path().join(&self.project) };
         fs::create_dir(&project.dir).expect("a directory");
@@ -127,7 +126,7 @@ impl Case {
         } else {
             self.start_and_observe(&project, expected)
         };
-        let removed = project.shell("$COMPOSE down --volumes --remove-orphans $YES", &[]);
+        let removed = project.shell("$COMPOSE down --volumes --remove-orphans", &[]);
         result.and_then(|result| removed.map(|_| result))
     }
 
@@ -191,24 +190,10 @@ pub fn run_all(
     })
 }
 
-/// An implementation of Compose, with the variables that select its engine or cluster.
-#[derive(Debug)]
-pub enum Tool {
-    Docker(Command),
-    Conduct(Command),
-}
-
-impl Tool {
-    pub fn for_node(node: &Node, registry: &Registry) -> Tool {
-        let mut command = node.conduct(&[]);
-        command.envs([registry.mirror_env()]);
-        Tool::Conduct(command)
-    }
-}
-
 /// A temporary copy of a case.
 struct Project<'a> {
-    tool: &'a Tool,
+    /// `docker-compose` or `conduct`, with the variables that select its engine or cluster.
+    tool: &'a Command,
     name: &'a str,
     dir: PathBuf,
 }
@@ -216,10 +201,6 @@ struct Project<'a> {
 impl Project<'_> {
     /// Runs a script in the project's directory, and returns its stdout.
     fn shell(&self, script: &str, args: &[&str]) -> Result<String, String> {
-        let (tool, yes) = match self.tool {
-            Tool::Docker(command) => (command, ""),
-            Tool::Conduct(command) => (command, "--yes"),
-        };
         // A background process of the script could keep a pipe open indefinitely.
         let paths = ["stdout", "stderr"].map(|stream| self.dir.with_extension(stream));
         let [stdout, stderr] = paths.each_ref().map(|path| File::create(path).expect("a file"));
@@ -229,9 +210,9 @@ impl Project<'_> {
                 .args(["--verbose", "--kill-after=5", &seconds, "sh", "-ec", script, "sh"])
                 .args(args)
                 .current_dir(&self.dir)
-                .envs(tool.get_envs().filter_map(|(name, value)| Some((name, value?))))
-                .envs([("COMPOSE_PROJECT_NAME", self.name), ("YES", yes)])
-                .env("COMPOSE", tool.get_program())
+                .envs(self.tool.get_envs().filter_map(|(name, value)| Some((name, value?))))
+                .env("COMPOSE_PROJECT_NAME", self.name)
+                .env("COMPOSE", self.tool.get_program())
                 .stdout(stdout)
                 .stderr(stderr),
         )
@@ -250,42 +231,28 @@ impl Project<'_> {
         self.shell(r#"exec "$COMPOSE" "$@""#, args)
     }
 
-    /// Runs a command that prints a JSON array or a sequence of JSON objects.
+    /// Runs a command that prints a sequence of JSON objects.
     fn query(&self, args: &[&str]) -> Result<Vec<Value>, String> {
-        let option = match self.tool {
-            Tool::Docker(_) => "--format=json",
-            Tool::Conduct(_) => "--output=json",
-        };
-        let text = self.compose(&[args, &[option]].concat())?;
-        serde_json::from_str(&text)
-            .or_else(|_| serde_json::Deserializer::from_str(&text).into_iter().collect())
+        let text = self.compose(&[args, &["--format=json"]].concat())?;
+        serde_json::Deserializer::from_str(&text)
+            .into_iter()
+            .collect::<Result<_, _>>()
             .map_err(|error| format!("{args:?} printed invalid JSON: {error}"))
     }
 
     /// Returns the states of each service's containers.
     fn states(&self) -> Result<BTreeMap<String, Vec<String>>, String> {
         let mut states = BTreeMap::<_, Vec<_>>::new();
-        let is_docker = matches!(self.tool, Tool::Docker(_));
-        for row in self.query(if is_docker { &["ps", "--all"] } else { &["ps"] })? {
-            let [service, state] =
-                if is_docker { ["Service", "State"] } else { ["service", "state"] };
-            let state = match text(&row[state]) {
+        for row in self.query(&["ps", "--all"])? {
+            let state = match text(&row["State"]) {
                 "exited" if row["ExitCode"] == 0 => "completed",
                 "exited" => "failed",
                 other => other,
             };
-            states.entry(text(&row[service]).to_owned()).or_default().push(state.to_owned());
+            states.entry(text(&row["Service"]).to_owned()).or_default().push(state.to_owned());
         }
         states.values_mut().for_each(|states| states.sort());
         Ok(states)
-    }
-
-    fn logs(&self, service: &str) -> Result<String, String> {
-        if let Tool::Docker(_) = self.tool {
-            return self.shell(r#"$COMPOSE logs --no-log-prefix "$1" 2>&1"#, &[service]);
-        }
-        let entries = self.query(&["logs", service])?;
-        Ok(Vec::from_iter(entries.iter().map(|entry| text(&entry["message"]))).join("\n"))
     }
 
     /// Returns the observations of all services as sorted lines.
@@ -298,7 +265,8 @@ impl Project<'_> {
         let mut hostnames = BTreeSet::new();
         for (name, states) in states.iter().filter(|(name, _)| services.get(name).is_some()) {
             lines.insert(format!("{name}: state {}\n", states.join(" ")));
-            lines.extend(self.logs(name)?.lines().map(|line| format!("{name}: log {line}\n")));
+            let log = self.shell(r#"$COMPOSE logs --no-log-prefix "$1" 2>&1"#, &[name])?;
+            lines.extend(log.lines().map(|line| format!("{name}: log {line}\n")));
             if states.iter().any(|state| state == "running") {
                 let service = &services[name];
                 let networks = fields(&service["networks"]);

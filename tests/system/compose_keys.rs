@@ -4,7 +4,7 @@ use std::fs;
 use std::os::unix::fs::{MetadataExt as _, chown};
 use std::path::Path;
 
-use conduct_tests::differential::{Case, RECORDING, Tool, run_all};
+use conduct_tests::differential::{Case, RECORDING, run_all};
 use conduct_tests::{Cluster, CommandOutput, eventually, holds, images, root, run};
 
 #[test]
@@ -15,7 +15,8 @@ fn differential_cases_match_their_docker_recordings() {
 
     let cluster = Cluster::start(2);
     let registry = images::registry();
-    let conduct = Tool::for_node(&cluster[0], &registry);
+    let mut conduct = cluster[0].conduct(&[]);
+    conduct.envs([registry.mirror_env()]);
     let cases = Case::find(&root().join("tests/differential"));
     assert!(!cases.is_empty());
 

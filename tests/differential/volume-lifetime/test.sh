@@ -5,5 +5,5 @@ write() {
 write first
 $COMPOSE down >&2
 write second
-$COMPOSE down --volumes $YES >&2
+$COMPOSE down --volumes >&2
 write third
