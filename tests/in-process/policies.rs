@@ -138,6 +138,8 @@ fn manual_rollouts_wait_until_the_project_is_promoted_or_aborted() {
     shop.write(2, &services);
     shop.run("up").failed(4, "conduct rollout promote");
     shop.instances(4);
+    shop.assert_prints("history", "waiting for promotion");
+    assert!(!shop.run("diff").ok().contains("restarts"));
     shop.assert_prints("rollout abort", "was rolled back");
     assert_eq!(shop.instances(2), old);
 
