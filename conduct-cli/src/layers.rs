@@ -226,40 +226,43 @@ fn is_retryable(error: &ClientError) -> bool {
     error.is_connection() || matches!(error.code(), Some("range" | "digest" | "slow"))
 }
 
-/// Waits until the nodes running a service's old release have unpacked the new release's images.
+/// Waits until the nodes that run services have unpacked their new images. Each entry has a label, a
+/// bundle ID, and whether the old instances stop first.
 pub(crate) async fn unpack(
-    label: &str,
-    bundle: &str,
-    stops_first: bool,
+    mut pending: Vec<(&str, &str, bool)>,
     session: &mut Session<'_>,
 ) -> Result<(), Error> {
-    let client = session.client()?;
-    loop {
-        let state = match retry(|| client.unpack(bundle, UnpackQuery { stops_first })).await {
-            // ConductR lacks this endpoint, and the release may not have reached this node yet.
-            Err(error) if error.status() == Some(404) => return Ok(()),
-            state => state?,
-        };
-        if !state.failures.is_empty() {
-            let failure = Failure::new(
-                Exit::Failed,
-                format!(
-                    "{label}: could not prepare the new image, so the old release keeps running"
-                ),
-            );
-            return Err(state
-                .failures
-                .iter()
-                .map(|message| sanitize(message))
-                .fold(failure, Failure::detail)
-                .into());
-        }
+    const REQUESTS_MAX: usize = 8;
 
-        if state.busy.is_empty() {
-            return Ok(());
+    let client = session.client()?;
+    let request = async |entry @ (_, bundle, stops_first)| {
+        (entry, retry(|| client.unpack(bundle, UnpackQuery { stops_first })).await)
+    };
+    while !pending.is_empty() {
+        let requests = stream::iter(std::mem::take(&mut pending)).map(&request);
+        for (entry @ (label, ..), state) in
+            requests.buffered(REQUESTS_MAX).collect::<Vec<_>>().await
+        {
+            let state = match state {
+                // ConductR lacks this endpoint, and the release may not have reached this node yet.
+                Err(error) if error.status() == Some(404) => continue,
+                state => state?,
+            };
+            if !state.failures.is_empty() {
+                let message = format!(
+                    "{label}: could not prepare the new image, so the old release keeps running"
+                );
+                let details = state.failures.iter().map(|message| sanitize(message));
+                return Err(details
+                    .fold(Failure::new(Exit::Failed, message), Failure::detail)
+                    .into());
+            }
+            if !state.busy.is_empty() {
+                let hosts = state.busy.join(", ");
+                session.output.status(sanitize(&format!("{label}: unpacking on {hosts}")));
+                pending.push(entry);
+            }
         }
-        session
-            .output
-            .status(sanitize(&format!("{label}: unpacking on {}", state.busy.join(", "))));
     }
+    Ok(())
 }

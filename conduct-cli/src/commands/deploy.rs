@@ -182,7 +182,7 @@ async fn deploy_service(
         let label = sanitize(&service);
         upload::load(&archive, Some(&configuration), LoadQuery::default(), &label, session).await?;
         sources.prune_cache(&archive.file_name);
-        crate::layers::unpack(&label, &bundle, false, session).await?;
+        crate::layers::unpack(vec![(&label, &bundle, false)], session).await?;
     }
     releases::change(
         &old.attributes.system,
@@ -375,7 +375,7 @@ impl Deployment {
     ) -> Result<Exit, Error> {
         let Some(same) = old.filter(|old| old.bundle_id == new) else {
             if let Some(old) = old {
-                crate::layers::unpack(&sanitize(old.name()), new, false, session).await?;
+                crate::layers::unpack(vec![(&sanitize(old.name()), new, false)], session).await?;
             }
             return self
                 .rollout

@@ -205,10 +205,10 @@ async fn deploy(
         }
     }
 
-    for step in plan.steps.iter().filter(|step| step.action == ServiceAction::Replace) {
-        layers::unpack(&step.service.name, &step.id, step.service.update.stops_first, session)
-            .await?;
-    }
+    let replaced = plan.steps.iter().filter(|step| step.action == ServiceAction::Replace);
+    let images =
+        replaced.map(|step| (&*step.service.name, &*step.id, step.service.update.stops_first));
+    layers::unpack(images.collect(), session).await?;
     create_volumes(project, session).await?;
 
     let request = project_request(args, files, &plan);
