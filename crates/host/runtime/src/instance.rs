@@ -246,7 +246,7 @@ impl InstanceTask {
         commands: &mut mpsc::Receiver<Command>,
     ) {
         if matches!(self.state, State::New | State::Exited(_)) {
-            match self.set_up(bundle, admitted, replica, commands).await {
+            match Box::pin(self.set_up(bundle, admitted, replica, commands)).await {
                 Ok(state) => self.state = state,
                 Err(error) => return self.fail(&error).await,
             }

@@ -775,7 +775,7 @@ fn anonymous_volumes_survive_updates_and_rollbacks_until_they_are_renewed_or_rem
 
     let before = data(&sim, &project);
     let down = ApplyRequest {
-        kind: conduct_node::ApplyKind::Down,
+        kind: ApplyKind::Down,
         ..sim.apply_request(&SortedMap::new(), project.secret)
     };
     assert_eq!(deploy(&mut sim, down), ApplyResult::Succeeded);
