@@ -7,7 +7,7 @@ services:
     image: nginx:stable
     volumes:
       - public:/var/www/html:ro
-      - ./conf/server.conf:/etc/nginx/conf.d/default.conf # warning: changes are lost when the instance stops
+      - ./conf/server.conf:/etc/nginx/conf.d/default.conf # warning: changes are lost when the service is updated
 volumes:
   public:
     name: site-public

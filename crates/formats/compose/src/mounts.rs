@@ -523,7 +523,7 @@ impl<'d> Mounts<'d> {
         if !mount.is_read_only {
             let message = format!(
                 "each instance gets a copy of {source}, and changes are lost when the \
-                 instance stops; add :ro, or use a volume for data"
+                 service is updated or its node reboots; add :ro, or use a volume for data"
             );
             reader.problems.warn(location, message);
         }

@@ -23,7 +23,7 @@ use crate::container::remote::RemoteSource;
 use crate::disk_limit::CopyBudget;
 use crate::error::BoxError;
 use crate::launch::prepared::Prepared;
-use crate::run_directory::RunDir;
+use crate::run_directory::{RunDir, boot_id};
 use crate::secrets::{CONTAINER_SECRETS, copy_for_mount};
 use crate::unpacker::Unpacker;
 
@@ -71,6 +71,19 @@ fn private_copy_path(dir: &RunDir, component: &ComponentName, index: usize) -> P
     dir.layers().join(component.as_str()).join(format!("mount-{index}"))
 }
 
+/// Returns the directory for a copy of project files. A writable copy survives restarts, but not a
+/// reboot, because it is never fsynced.
+fn project_copy_path(
+    dir: &RunDir,
+    component: &ComponentName,
+    index: usize,
+    read_only: bool,
+    ids: IdRange,
+) -> PathBuf {
+    let parent = if read_only { dir.layers() } else { dir.writable_layers() };
+    parent.join(format!("{component}.{}.files-{index}/boot-{}", ids.first, boot_id()))
+}
+
 /// Copies the files that a container mounts from its image or configuration archive to a private
 /// directory. Mounting the unpacked configuration directly would be unsafe: the bundle's scripts
 /// can write to it, so they could replace a file with a symlink and get any host file mounted.
@@ -102,12 +115,18 @@ pub(super) fn prepare_mounts(
             }
         }
 
-        if let Mount::Files { index, .. } = mount {
-            let files = ProjectFiles::open(prepared.configuration.as_deref(), index, ids)?;
+        if let Mount::Files { index: list, read_only } = mount
+            && let copy = project_copy_path(dir, name, index, *read_only, ids)
+            && !copy.try_exists()?
+        {
+            let files = ProjectFiles::open(prepared.configuration.as_deref(), list, ids)?;
             budget.spend(files.bytes())?;
-            fs::create_dir(&copy)?;
-            chown(&copy, owner, owner)?;
-            with_context(&format!("copy the files for {target}"), files.copy_to(&copy))?;
+            let staging = copy.with_file_name("staging");
+            copy.parent().map_or(Ok(()), remove_tree)?;
+            fs::create_dir_all(&staging)?;
+            chown(&staging, owner, owner)?;
+            with_context(&format!("copy the files for {target}"), files.copy_to(&staging))?;
+            fs::rename(staging, copy)?;
         }
 
         let Mount::Configuration { path, .. } = mount else { continue };
@@ -150,9 +169,10 @@ pub(super) fn plan_mounts(
             Mount::Tmpfs { bytes, options } => {
                 MountSource::Memory { bytes: *bytes, options: options.clone() }
             }
-            Mount::Files { read_only, .. } => {
-                own(private_copy_path(dir, name, index).join(FileIndex::ROOT), *read_only)
-            }
+            Mount::Files { read_only, .. } => own(
+                project_copy_path(dir, name, index, *read_only, ids).join(FileIndex::ROOT),
+                *read_only,
+            ),
             Mount::Configuration { read_only, .. } => {
                 own(private_copy_path(dir, name, index), *read_only)
             }
