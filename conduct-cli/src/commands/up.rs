@@ -671,6 +671,12 @@ async fn print_summary(
             let exited = retry(|| client.why(&step.id)).await?.exited_sidecars;
             let suffix = format!("/{}", sidecar.component_name());
             let state = exited.iter().find(|(key, _)| key.ends_with(&suffix));
+            if let Some((_, state)) = state.filter(|(_, state)| *state != "completed") {
+                let sidecar = &sidecar.name;
+                session
+                    .output
+                    .warning(sanitize(&format!("{sidecar}: {state}; see conduct logs {sidecar}")));
+            }
             table.row([&sidecar.name, state.map_or(&ready, |entry| entry.1), &addresses.join(" ")]);
         }
         documents.push(json!({

@@ -415,7 +415,13 @@ impl Shim {
             return true;
         }
 
-        let state = self.sidecars.record_exit(name, policy, status.is_success(), *started_at, now);
+        let state = self.sidecars.record_exit(
+            name,
+            policy,
+            status.is_success(),
+            *started_at..now,
+            self.started,
+        );
         if matches!(state, SidecarState::Completed | SidecarState::Failed) {
             self.checks.remove_component(name);
         }

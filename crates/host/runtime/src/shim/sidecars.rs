@@ -1,6 +1,8 @@
 //! Decides what happens when a sidecar exits. It follows its own restart policy, while the rest of
 //! the instance keeps running.
 
+use std::ops::Range;
+
 use conduct_model::{Restart, SortedMap};
 
 /// The first restart delay. As in Docker, it doubles until a run lasts [`STABLE_MILLIS`].
@@ -9,8 +11,10 @@ const DELAY_MILLIS_MAX: u64 = 60_000;
 const STABLE_MILLIS: u64 = 10_000;
 
 /// A sidecar that fails this often without ever having been stable fails the instance. Otherwise a
-/// release with a broken sidecar would not roll back.
-const FAILED_STARTS_MAX: u32 = 3;
+/// release with a broken sidecar would not roll back. The delays add up to 13 s.
+const FAILED_STARTS_MAX: u32 = 8;
+/// The limit while the instance is not ready, since the sidecar may need the main container.
+const FAILED_STARTS_UNREADY_MAX: u32 = 11;
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default)]
 pub(super) enum SidecarState {
@@ -40,11 +44,14 @@ impl Sidecars {
         name: &str,
         policy: Restart,
         is_success: bool,
-        started_at: u64,
-        now: u64,
+        run: Range<u64>,
+        is_instance_ready: bool,
     ) -> SidecarState {
+        let now = run.end;
+        let failures_max =
+            if is_instance_ready { FAILED_STARTS_MAX } else { FAILED_STARTS_UNREADY_MAX };
         let sidecar = self.0.entry(name.to_owned()).or_default();
-        let was_stable = now >= started_at + STABLE_MILLIS;
+        let was_stable = now >= run.start + STABLE_MILLIS;
         let restarts = if was_stable { 0 } else { sidecar.restarts };
         sidecar.restarts = restarts.saturating_add(1);
         sidecar.has_worked |= was_stable || is_success;
@@ -56,9 +63,7 @@ impl Sidecars {
             _ if is_success && policy != Restart::Always => SidecarState::Completed,
             Restart::AtMost(limit) if restarts < limit => restart,
             Restart::Never | Restart::AtMost(_) => SidecarState::Failed,
-            _ if !sidecar.has_worked && sidecar.restarts >= FAILED_STARTS_MAX => {
-                SidecarState::CrashLoop
-            }
+            _ if !sidecar.has_worked && sidecar.restarts >= failures_max => SidecarState::CrashLoop,
             _ => restart,
         };
         sidecar.state
@@ -97,14 +102,15 @@ mod tests {
 
     #[test]
     fn only_a_sidecar_that_has_never_worked_fails_its_instance() {
-        let last_state = |first_exit_at| {
+        let last_state = |first_run_millis, is_ready| {
             let mut sidecars = Sidecars::default();
-            let exits = [(0, first_exit_at), (20_000, 20_000), (21_000, 21_000)];
-            exits.map(|(start, end)| {
-                sidecars.record_exit("a", Restart::OnFailure, false, start, end)
-            })[2]
+            let mut fail =
+                |millis| sidecars.record_exit("a", Restart::OnFailure, false, 0..millis, is_ready);
+            let first = fail(first_run_millis);
+            (1..FAILED_STARTS_MAX).fold(first, |_, _| fail(0))
         };
-        assert_eq!(last_state(1), SidecarState::CrashLoop);
-        assert_eq!(last_state(STABLE_MILLIS), SidecarState::RestartsAt(21_400));
+        assert_eq!(last_state(1, true), SidecarState::CrashLoop);
+        assert_eq!(last_state(1, false), SidecarState::RestartsAt(12_800));
+        assert_eq!(last_state(STABLE_MILLIS, true), SidecarState::RestartsAt(12_800));
     }
 }
