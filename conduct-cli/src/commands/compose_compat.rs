@@ -18,6 +18,8 @@ pub(super) fn rewrite(conduct: &Command, arguments: Vec<OsString>) -> Vec<OsStri
     let mut options = arguments.iter().take_while(|word| *word != "--" && *word != "--once");
     let has_rm = options.any(|word| word == "--rm" || word == "--entrypoint");
 
+    let has_scale = arguments.iter().any(|word| word == "--scale");
+
     let mut words = VecDeque::from(arguments);
     let mut line = Vec::from_iter(words.pop_front());
     let mut moved = Vec::new();
@@ -38,7 +40,7 @@ pub(super) fn rewrite(conduct: &Command, arguments: Vec<OsString>) -> Vec<OsStri
                 // Otherwise clap would take an argument for the entrypoint as an option of ours.
                 if has_rm
                     && verb == Some("run")
-                    && line.iter().chain(&words).all(|word| word != "--")
+                    && line.iter().chain(words.front()).all(|word| word != "--")
                 {
                     line.push("--".into());
                 }
@@ -51,6 +53,7 @@ pub(super) fn rewrite(conduct: &Command, arguments: Vec<OsString>) -> Vec<OsStri
         let value = if attached.is_empty() { next } else { attached.trim_start_matches('=') };
         let new_name = match name {
             "-f" | "--file" if find_option(command, name).is_none() => "--compose-file",
+            "-i" if verb == Some("run") && has_scale && !has_rm => name,
             _ => rename(verb.unwrap_or_default(), name, value, has_rm),
         };
         let option = find_option(command, new_name).or_else(|| find_option(conduct, new_name));

@@ -116,6 +116,9 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     }
 
     session.output.note(format_args!("Removing {project} from cluster {cluster}"));
+    if args.rmi.is_some() && deployed.is_some() {
+        session.output.note("Its images are deleted, so it cannot be rolled back.");
+    }
     let mut documents = Vec::new();
     if let Some(current) = &deployed {
         let query = DownQuery { purge, stop_timeout_seconds: args.timeout.seconds };

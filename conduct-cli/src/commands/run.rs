@@ -149,7 +149,9 @@ async fn start_dependencies(
     }
 
     session.output.note(sanitize(&format!("Starting {}", missing.join(", "))));
-    let args = super::tree::parse_args(&[&["--no-deps", "--"][..], &missing].concat())?;
+    let mut args: super::up::Args =
+        super::tree::parse_args(&[&["--no-deps", "--"][..], &missing].concat())?;
+    args.plan.only = missing.into_iter().map(str::to_owned).collect();
 
     // Standard output belongs to the job.
     let mut quiet = session.options.clone();

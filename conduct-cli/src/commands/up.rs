@@ -95,7 +95,7 @@ pub(crate) struct Args {
     #[arg(long)]
     wait: bool,
     #[command(flatten)]
-    plan: PlanOptions,
+    pub(super) plan: PlanOptions,
 }
 
 impl Args {
@@ -449,7 +449,8 @@ async fn wait_for_services(
     args: &Args,
     session: &mut Session<'_>,
 ) -> Result<(), Error> {
-    let services = session.project(Some(project)).await?.services;
+    let mut services = session.project(Some(project)).await?.services;
+    services.retain(|service| args.plan.only.is_empty() || args.plan.only.contains(&service.name));
     let bundles = session.bundles().await?;
     for service in
         services.iter().filter(|service| !service.is_job && service.policies.schedule.is_none())

@@ -74,7 +74,7 @@ pub(crate) struct PlanOptions {
     /// Override the number of instances in the Compose file
     #[arg(long, value_name = "SERVICE=NUMBER", value_parser = parse_scale)]
     scale: Vec<(String, u32)>,
-    /// Narrows the selection to these services, unless it is empty.
+    /// If not empty, only these services are deployed and waited for.
     #[arg(skip)]
     pub only: Vec<String>,
     /// When to resolve image tags against their registries; overrides pull_policy [default: always]
