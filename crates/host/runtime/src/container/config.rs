@@ -23,7 +23,7 @@ use crate::processes::INSTANCE_OOM_SCORE;
 /// instance's memory usage.
 const TEMPORARY_BYTES_MAX: u64 = 64 << 20;
 
-/// Directories that stay writable in a read-only container.
+/// Directories that stay writable in a read-only bundle.
 const TEMPORARY_PATHS: &[&str] = &["/tmp", "/run", "/var/tmp"];
 
 const SHM_BYTES_DEFAULT: u64 = 64 << 20;
@@ -237,7 +237,7 @@ pub(super) fn mounts(plan: &Plan, sys: &Path) -> Vec<OciMount> {
     let is_mounted =
         |path: &str| plan.mounts.keys().any(|target| Path::new(path).starts_with(target));
     for dir in
-        TEMPORARY_PATHS.iter().filter(|path| plan.options.container.read_only && !is_mounted(path))
+        TEMPORARY_PATHS.iter().filter(|path| options.has_temporary_mounts && !is_mounted(path))
     {
         all.push(mount(dir, "tmpfs", &["nosuid", "nodev", "mode=1777", &size, "tmpcopyup"]));
     }

@@ -142,6 +142,9 @@ pub(crate) struct Options {
     /// Whether the container joins the user namespace that owns the instance's network namespace.
     /// Capabilities such as `NET_ADMIN` require this to take effect.
     pub(crate) owns_network: bool,
+    /// Whether to mount a tmpfs on `/tmp` and similar directories. Read-only bundles get them, but
+    /// Compose services do not, as in Docker.
+    pub(crate) has_temporary_mounts: bool,
     /// Capability names, without the `CAP_` prefix.
     pub(crate) capabilities: Vec<String>,
     /// Whether the container has host access that requires an administrator. A scoped access token

@@ -307,6 +307,7 @@ pub(crate) fn plan_container(
             .map(str::to_owned),
         capabilities: capabilities.into_iter().map(str::to_owned).collect(),
         owns_network: owns_network && !root.has_node_users,
+        has_temporary_mounts: container.read_only && descriptor.service.is_none(),
         container: container.clone(),
         needs_admin: root.has_node_users
             || extra_privilege(container).is_some()
