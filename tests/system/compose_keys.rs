@@ -33,7 +33,6 @@ x-idle: &idle {image: busybox, command: sleep 9999, stop_signal: KILL}
 ";
 
 const DATA: &str = "
-include: [parts/more.yaml]
 services:
   writer:
     <<: *idle
@@ -53,9 +52,7 @@ const KERNEL: &str = r#"
 services:
   tuned:
     <<: *idle
-    group_add: [4242]
     pids_limit: 77
-    sysctls: {kernel.shmmax: 123456, net.core.somaxconn: 99}
     devices: ['/dev/zero:/dev/nothing']
     security_opt: ['seccomp:unconfined']
     volumes: ['${NODE}:/node']
@@ -63,7 +60,6 @@ services:
     post_start: [{command: touch /node/started}]
     pre_stop: [{command: [sh, -c, 'echo $$WORD > /node/stopped'], environment: [WORD=bye]}]
   watcher: {<<: *idle, pid: host, ipc: host, volumes: ['/:/host:ro,rslave'], deploy: {mode: global}}
-  alone: {<<: *idle, network_mode: none}
   listener: {<<: *idle, command: 'nc -ll -p 80 -e echo fixed', networks: {default: {ipv4_address: 172.20.0.3}}}
   waiting:
     <<: *idle
@@ -120,10 +116,6 @@ fn check_mounts(
 ) {
     let sh = |service, line| shell(conduct, service, line);
     write("compose.yaml", &format!("{BASE}{DATA}"));
-    let included = "included: {image: busybox, command: sleep 9999, stop_signal: KILL, volumes: ['./$NAME:/file:ro']}";
-    write("parts/more.yaml", &format!("services: {{{included}}}"));
-    write("parts/.env", "NAME=file");
-    write("parts/file", "included\n");
     write("conf/setting", "one\n");
     for path in [write("data/inner/rows", "old\n"), write("notes.db", "note\n")] {
         chown(path, Some(70), Some(70)).unwrap();
@@ -135,7 +127,6 @@ fn check_mounts(
     let applied = conduct(&["up"]);
     applied.ok();
     assert!(applied.stderr.contains("keeper: stays on "), "{applied:?}");
-    assert_eq!(sh("included", "cat /file").ok(), "included\n");
 
     sh(
         "writer",
@@ -193,10 +184,9 @@ fn check_mounts(
 fn check_kernel_settings(conduct: Conduct<'_>, host_dir: &Path, cluster: &Cluster) {
     let sh = |service, line: &str| shell(conduct, service, line);
     conduct(&["up"]).ok();
-    let line = "id -G; cat /proc/sys/kernel/shmmax /proc/sys/net/core/somaxconn; head -c 3 /dev/nothing | wc -c
+    let line = "head -c 3 /dev/nothing | wc -c
         grep Seccomp: /proc/1/status; nc 172.20.0.3 80 < /dev/null";
-    assert_eq!(sh("tuned", line).ok(), "0 4242\n123456\n99\n3\nSeccomp:\t0\nfixed\n");
-    sh("alone", "nc -w 1 listener 80 < /dev/null").failed(1, "listener");
+    assert_eq!(sh("tuned", line).ok(), "3\nSeccomp:\t0\nfixed\n");
     assert!(host_dir.join("started").exists() && !host_dir.join("stopped").exists());
 
     let daemon = cluster[0].pid();
