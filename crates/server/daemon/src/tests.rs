@@ -65,6 +65,7 @@ const AUDIT_FILE: &str =
 
 const TEXTS: &[(&str, &str)] = &[
     (".since.", TIME),
+    (".until.", TIME),
     (".timestamp.", TIME),
     (".takenAt.", TIME),
     (".expiresAt.", TIME),
