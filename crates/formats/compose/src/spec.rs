@@ -666,12 +666,19 @@ fn set_image_defaults(
     // Service names are cluster-wide, and two projects may run the same image.
     image.endpoints.values_mut().for_each(|endpoint| endpoint.service_name = None);
 
-    // Volumes that the image declares become anonymous, unless a mount already covers them.
+    // Volumes that the image declares become anonymous, unless a mount already covers them. A copy of
+    // a parent directory does not, because it keeps no data.
     let own = &service.component;
     for path in std::mem::take(&mut image.volumes).into_values().filter_map(|volume| volume.path) {
         let path = path.as_str().trim_end_matches('/');
-        let mut targets =
-            own.volumes.values().flat_map(|volume| &volume.path).chain(own.container.mounts.keys());
+        let covering = own.container.mounts.iter().filter(|(target, mount)| {
+            Path::new(path) == Path::new(target.as_str()) || !matches!(mount, Mount::Files { .. })
+        });
+        let mut targets = own
+            .volumes
+            .values()
+            .flat_map(|volume| &volume.path)
+            .chain(covering.map(|(target, _)| target));
         if !targets.any(|target| Path::new(path).starts_with(target.as_str()))
             && !["/dev", "/proc", "/sys"].iter().any(|kernel| Path::new(path).starts_with(kernel))
         {

@@ -28,6 +28,8 @@ const VOLUMES: &str = "volumes";
 const UNUSED: &str = ".unused";
 /// Marker file in the directories of a project that a user has purged.
 const PURGED: &str = ".purged";
+/// A purge that has not taken effect after this long was superseded.
+const PURGE_TIMEOUT: Duration = Duration::from_secs(600);
 
 /// How long unused files are kept at least, because an order can arrive before its assignment.
 const REMOVAL_DELAY: Duration = Duration::from_secs(50);
@@ -123,6 +125,11 @@ impl Directory {
         let id =
             |replica: &Replica| if self.has_volumes { replica.volumes } else { replica.container };
         let is_used = replicas.into_iter().flatten().any(|replica| id(replica) == self.id);
+        let purged = self.path.join(PURGED);
+        if is_used && purged.try_exists()? && purged.metadata()?.modified()? + PURGE_TIMEOUT <= now
+        {
+            fs::remove_file(&purged)?;
+        }
         match (is_used, marker.try_exists()?) {
             (true, false) => return Ok(()),
             (true, true) => return fs::remove_file(marker),
@@ -130,8 +137,7 @@ impl Directory {
             (false, true) => {}
         }
 
-        let is_retained =
-            (self.has_volumes || replicas.is_none()) && !self.path.join(PURGED).exists();
+        let is_retained = (self.has_volumes || replicas.is_none()) && !purged.exists();
         let delay = if is_retained { RETENTION } else { REMOVAL_DELAY };
         if marker.metadata()?.modified()? + delay <= now
             && let Some(_lock) = CopyLock::acquire(&self.path, false, Duration::ZERO)?

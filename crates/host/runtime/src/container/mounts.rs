@@ -49,6 +49,7 @@ fn anonymous_volume_path(dir: &RunDir, component: &ComponentName, target: &Mount
 fn create_anonymous_volume(
     config: &RuntimeConfig,
     volume: &Path,
+    is_kept: bool,
     root: &ContainerRoot,
     target: &MountPoint,
     ids: IdRange,
@@ -58,6 +59,10 @@ fn create_anonymous_volume(
     remove_tree(&staging)?;
     if root.layers.find(target.as_str())?.is_some_and(|found| found.metadata.is_dir()) {
         Unpacker::new(config).copy_from_image(root.directory(target, ids), &staging, budget)?;
+        // Otherwise a power loss could leave truncated files in all later releases.
+        if is_kept && fs::read_dir(&staging)?.next().is_some() {
+            nix::unistd::syncfs(fs::File::open(&staging)?)?;
+        }
     } else {
         fs::create_dir(&staging)?;
         fs::set_permissions(&staging, Permissions::from_mode(0o755))?;
@@ -105,13 +110,14 @@ pub(super) fn prepare_mounts(
         if *mount == Mount::Private {
             let volume = anonymous_volume_path(dir, name, target);
             if !volume.try_exists()? {
+                let is_kept = prepared.descriptor.keeps_anonymous_volumes();
                 // The next release may run with another user mapping.
-                let ids = if prepared.descriptor.keeps_anonymous_volumes() {
+                let ids = if is_kept {
                     container_ids(&config.state, &prepared.descriptor.system.name)?
                 } else {
                     ids
                 };
-                create_anonymous_volume(config, &volume, root, target, ids, budget)?;
+                create_anonymous_volume(config, &volume, is_kept, root, target, ids, budget)?;
             }
         }
 
