@@ -589,7 +589,7 @@ async fn start(
         let job = found.into_iter().find(|job| job.bundle_id == id && job.scale() > 0);
         let mut job = job
             .ok_or_else(|| Failure::new(Exit::Failed, "the job was stopped by another request"))?;
-        if let Some(execution) = job.bundle_executions.pop() {
+        if let Some(execution) = job.bundle_executions.pop_if(|execution| execution.is_started) {
             return Ok(Some(execution.instance));
         }
         if let Some(failure) = job.last_failure.filter(|failure| failure.exit_status.is_none())

@@ -149,8 +149,8 @@ async fn start_dependencies(
     }
 
     session.output.note(sanitize(&format!("Starting {}", missing.join(", "))));
-    let mut args: super::up::Args =
-        super::tree::parse_args(&[&["--no-deps", "--"][..], &missing].concat())?;
+    // Naming the service enables its profiles, and shows which dependencies must complete.
+    let mut args: super::up::Args = super::tree::parse_args(&["--", name])?;
     args.plan.only = missing.into_iter().map(str::to_owned).collect();
 
     // Standard output belongs to the job.
