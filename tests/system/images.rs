@@ -175,4 +175,7 @@ fn without_root_a_container_has_a_writable_layer_a_volume_and_a_health_command()
 
     let mut copies = fs::read_dir(node.dir().join("volumes/busybox/data")).unwrap();
     assert!(copies.next().unwrap().unwrap().path().join("data/a").exists());
+
+    let registry = images::registry();
+    crate::oci_runtimes::check_joined_namespaces(&node, &registry.image("busybox"));
 }

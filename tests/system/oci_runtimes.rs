@@ -83,8 +83,38 @@ fn check_runtime(runtime: &Path) {
     conduct(node, &["exec", "app", "--", "touch", "/read-only/file"]).failed(1, "Read-only");
     conduct(node, &["exec", "-u", "1000", "app", "--", "sh", "-c", ": > /dev/stdout"]).ok();
 
+    check_joined_namespaces(node, &registry.image("busybox"));
+
     let doctor = run(&mut node.conductd(&["doctor"]));
     assert!(doctor.ok().contains("ran a test container"), "{doctor:?}");
+}
+
+/// Runs a sidecar with a seccomp profile that joins the namespaces of its service and restarts once.
+pub(crate) fn check_joined_namespaces(node: &Node, image: &str) {
+    let script =
+        "test -e /tried || { touch /tried; exit 1; }; mkdir /denied || cp /proc/1/comm /dev/shm";
+    let project = json!({ "name": "pair", "services": {
+        "app": {
+            "image": image,
+            "command": "sleep 9999",
+            "stop_signal": "KILL",
+            "healthcheck": { "test": "grep sleep /dev/shm/comm" },
+        },
+        "peer": {
+            "image": image,
+            "command": ["sh", "-c", script],
+            "ipc": "service:app",
+            "pid": "service:app",
+            "security_opt": ["seccomp:profile.json"],
+        },
+    }});
+    let rule = json!({ "names": ["mkdir", "mkdirat"], "action": "SCMP_ACT_ERRNO" });
+    let profile = json!({ "defaultAction": "SCMP_ACT_ALLOW", "syscalls": [rule] });
+
+    let dir = tempfile::tempdir().unwrap();
+    fs::write(dir.path().join("compose.yaml"), project.to_string()).unwrap();
+    fs::write(dir.path().join("profile.json"), profile.to_string()).unwrap();
+    run(node.conduct(&["up", "--wait-timeout", "60"]).current_dir(&dir)).ok();
 }
 
 /// Generates container mount points, many of them nested, from directory names that also exist on
