@@ -44,8 +44,8 @@ pub struct Project {
 impl Project {
     pub const NAME_BYTES_MAX: usize = 63;
 
-    /// Loads a project from parsed Compose files. Services in `named` are enabled regardless of
-    /// their profiles.
+    /// Loads a project from parsed Compose files. The profiles of the services in `named` are
+    /// enabled too.
     ///
     /// The project is incomplete if `reader` has recorded any errors.
     pub fn read(
@@ -392,19 +392,21 @@ fn active_definitions(
     named: &[String],
     reader: &mut Reader,
 ) -> ComposeResult<Definitions> {
-    let active = match reader.variables.values.get("COMPOSE_PROFILES") {
+    let mut active = match reader.variables.values.get("COMPOSE_PROFILES") {
         Some(list) if profiles.is_empty() => list.clone(),
         _ => profiles.join(","),
     };
+    for profiles in
+        named.iter().filter_map(|name| field(document.get("services")?.get(name)?, "profiles"))
+    {
+        active = format!("{active},{}", profiles.as_strings()?.join(","));
+    }
 
     let mut definitions = Definitions::new();
     for (name, definition) in entries(document.get("services")) {
         let service_profiles =
             field(definition, "profiles").map(Value::as_strings).transpose()?.unwrap_or_default();
         if service_profiles.is_empty()
-            || named
-                .iter()
-                .any(|selected| selected == pre_start::parent(definition).unwrap_or(name))
             || active
                 .split(',')
                 .any(|profile| profile == "*" || service_profiles.contains(&profile.trim()))
