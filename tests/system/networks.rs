@@ -901,7 +901,8 @@ fn real_software_finds_replicas_speaks_udp_waits_for_ports_and_sees_its_clients(
     assert_value(outside, &format!("attempt('{}', 8081)", ExternalHost::LOCAL_IP), "refused");
 
     let dnsmasq = "exec /usr/sbin/dnsmasq --no-daemon --no-resolv --log-queries --address=/shop.test/192.0.2.7";
-    let ports = "networking.ports = [{ protocol = udp, published = 5353, target = 53 }]";
+    let ports = "networking.ports = [{ protocol = udp, published = 5353, target = 53 }]
+        networking.addresses = [\"172.30.0.53\"]";
     let holder = UdpSocket::bind((node.ip(), 5353)).unwrap();
     let dns = start_tool(&node, dir, "dns", dnsmasq, ports);
     eventually("the port conflict is reported", || {
@@ -918,10 +919,10 @@ fn real_software_finds_replicas_speaks_udp_waits_for_ports_and_sees_its_clients(
         &node,
         dir,
         "asker",
-        "while true; do dig +short +notcp @dns shop.test; sleep 1; done",
-        "",
+        "while true; do echo $(for how in @dns +notcp +tcp; do dig +short $how shop.test; done); sleep 1; done",
+        "networking.dns = [\"172.30.0.53\"]",
     );
-    wait_for_output(&dns_client, "192.0.2.7");
+    wait_for_output(&dns_client, "192.0.2.7 192.0.2.7 192.0.2.7");
     let dig = format!(
         "os.popen('dig +short +notcp +tries=1 -p 5353 @{} shop.test').read().strip()",
         node.ip()
