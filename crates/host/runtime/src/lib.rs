@@ -53,7 +53,9 @@ pub use instance::renew_leases;
 pub use instance_network::connection_owner;
 pub use logs::read_logs;
 pub use pause::Pause;
-pub use processes::{INGRESS_NAMES, conflicting_listener, listed_children, reap_orphans};
+pub use processes::{
+    INGRESS_NAMES, conflicting_listener, listed_children, port_helpers, reap_orphans,
+};
 pub use replica_files::{purge_replica_files, remove_unused_replica_files};
 pub use runtime::{Runtime, run_helper};
 pub use secrets::SecretValue;

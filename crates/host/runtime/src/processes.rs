@@ -140,12 +140,7 @@ pub fn reap_orphans() {
     let own_pid = std::process::id();
     let is_network_helper = |pid: u32| {
         let name = process_name(pid).unwrap_or_default();
-        INGRESS_NAMES
-            .iter()
-            .chain([&ROUTER_NAME])
-            .any(|helper| helper.to_bytes() == name.as_bytes())
-            || name.starts_with("pasta")
-            || name.starts_with("passt")
+        is_port_helper(&name) || name.starts_with("pasta") || name.starts_with("passt")
     };
 
     let is_orphan =
@@ -208,8 +203,22 @@ pub(crate) fn socket_owner(
     (0..TABLE_READS_MAX).find_map(below_shim).or_else(|| find(&in_docker))
 }
 
+/// Returns the PIDs of the helpers that listen on published ports.
+pub fn port_helpers() -> Vec<u32> {
+    find_processes(|stat| process_name(stat.pid).is_some_and(|name| is_port_helper(&name)))
+}
+
+fn is_port_helper(name: &str) -> bool {
+    INGRESS_NAMES.iter().chain([&ROUTER_NAME]).any(|helper| helper.to_bytes() == name.as_bytes())
+}
+
 /// Describes the other process that is listening on `address`, for use in a bind error.
-pub fn conflicting_listener(transport: Transport, address: SocketAddr) -> Option<String> {
+/// The processes in `expected` are no conflict. Checking them first avoids a scan of all processes.
+pub fn conflicting_listener(
+    transport: Transport,
+    address: SocketAddr,
+    expected: &[u32],
+) -> Option<String> {
     const LISTENING: &str = "0A";
     let port = format!(":{:04X}", address.port());
     let ips = [address.ip(), Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
@@ -232,9 +241,11 @@ pub fn conflicting_listener(transport: Transport, address: SocketAddr) -> Option
         .map(|row| format!("socket:[{}]", row[9]))
         .collect();
 
-    let socket = sockets
-        .first()
-        .filter(|_| !sockets.iter().any(|socket| has_open(std::process::id(), socket)))?;
+    let socket = sockets.first()?;
+    let mut expected = expected.iter().copied().chain([std::process::id()]);
+    if expected.any(|pid| has_open(pid, socket)) {
+        return None;
+    }
     let pid = find_processes(|stat| has_open(stat.pid, socket)).into_iter().min();
     let description = pid.and_then(|pid| Some(format!("{} (process {pid})", process_name(pid)?)));
     Some(description.unwrap_or_else(|| "another user's process".to_owned()))

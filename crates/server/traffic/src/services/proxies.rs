@@ -30,7 +30,7 @@ use conduct_model::{BundleId, SortedMap, SortedSet, Strategy, Transport};
 use conduct_net::Sender;
 use conduct_node::{Command, View};
 use conduct_routing::{EndpointId, ExposedEndpoint, RouteConflict, RoutingTable, Share};
-use conduct_runtime::conflicting_listener;
+use conduct_runtime::{conflicting_listener, port_helpers};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until};
@@ -322,7 +322,8 @@ impl PeerRequest for PortsInUseRequest {
         // A node without a router has no bind failures to report.
         let closed = app.runtime.network().closed_ports().await.unwrap_or_default();
 
-        let find_process = move |(transport, port, is_ingress): (Transport, u16, bool)| {
+        let find_process = move |(transport, port, is_ingress): (Transport, u16, bool),
+                                 helpers: &[u32]| {
             // The node that accepted the upload may have no ingress, or other ports.
             if is_ingress && ip.is_some() && own_ports.contains(&port) {
                 return Some((port, DAEMON.to_owned()));
@@ -332,14 +333,9 @@ impl PeerRequest for PortsInUseRequest {
                 .find(|(protocol, address, _)| (*protocol, address.port()) == (transport, port));
             let ingress_address = ip.filter(|_| is_ingress).map(|ip| (ip, port).into());
             let address = closed.map(|failure| failure.1).or(ingress_address);
-            let listener = address.and_then(|address| conflicting_listener(transport, address));
-            let is_conduct_process = |process: &String| {
-                ["router", "sockets", "ingress"]
-                    .iter()
-                    .any(|helper| process.starts_with(&format!("conduct-{helper}")))
-            };
+            let expected = if closed.is_some() { &[] } else { helpers };
             let listener =
-                listener.filter(|process| closed.is_some() || !is_conduct_process(process));
+                address.and_then(|address| conflicting_listener(transport, address, expected));
             Some((
                 port,
                 listener.or(closed.map(|failure| format!("another process ({})", failure.2)))?,
@@ -347,7 +343,11 @@ impl PeerRequest for PortsInUseRequest {
         };
 
         let ports = self.0.into_iter().take(PORTS_MAX);
-        Ok(spawn_blocking(move || ports.filter_map(find_process).collect()).await?)
+        let find_all = move || {
+            let helpers = port_helpers();
+            ports.filter_map(|port| find_process(port, &helpers)).collect()
+        };
+        Ok(spawn_blocking(find_all).await?)
     }
 }
 
