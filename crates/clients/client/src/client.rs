@@ -312,6 +312,10 @@ pub(crate) fn http_builder(is_loopback: bool, connect: Duration) -> ClientBuilde
         let _ = rustls::crypto::ring::default_provider().install_default();
     });
     let builder = reqwest::Client::builder().user_agent(USER_AGENT).connect_timeout(connect);
+    // The default closes a session whose command reads no input for 30 s, such as a restore that
+    // builds an index. Requests have their own timeouts.
+    #[cfg(target_os = "linux")]
+    let builder = builder.tcp_user_timeout(None);
     if is_loopback { builder.no_proxy() } else { builder }
 }
 
