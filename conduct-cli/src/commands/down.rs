@@ -109,8 +109,9 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     }
     if !losses.is_empty() {
         let losses = losses.join(" ");
+        let can_prompt = std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
         session.confirm(
-            args.yes || undeclared.is_empty() && !std::io::stdin().is_terminal(),
+            args.yes || undeclared.is_empty() && !can_prompt,
             &format!("This removes {project} from cluster {cluster}. {losses}"),
         )?;
     }
