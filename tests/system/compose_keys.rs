@@ -36,7 +36,8 @@ const DATA: &str = "
 services:
   writer:
     <<: *idle
-    volumes: [./data:/data, './notes.db:/notes.db', '~/cache:/cache', named:/named, /lent, './conf:/conf:ro']
+    volumes: [./data:/data, './notes.db:/notes.db', '~/cache:/cache', named:/named, /lent, './conf:/conf:ro',
+      {type: bind, source: ./app.ini, target: /app.ini, x-conduct: {persistent: true}}]
   reader:
     <<: *idle
     volumes: ['./data/inner:/inner:ro', 'named:/named:ro', {type: volume, source: named, target: /part, volume: {subpath: a/b}}]
@@ -116,6 +117,7 @@ fn check_mounts(
 ) {
     let sh = |service, line| shell(conduct, service, line);
     write("compose.yaml", &format!("{BASE}{DATA}"));
+    write("app.ini", "local\n");
     write("conf/setting", "one\n");
     for path in [write("data/inner/rows", "old\n"), write("notes.db", "note\n")] {
         chown(path, Some(70), Some(70)).unwrap();
@@ -170,11 +172,12 @@ fn check_mounts(
 
     write("data/inner/rows", "stale\n");
     write("conf/setting", "two\n");
+    sh("writer", "echo own > /app.ini").ok();
     write("data/added", "added\n");
     let updated = conduct(&["up", "writer"]);
     updated.ok();
     assert!(updated.stderr.contains("also changed them: ./data/inner/rows\n"), "{updated:?}");
-    assert_eq!(sh("borrower", "cat /data/added").ok(), "added\n");
+    assert_eq!(sh("borrower", "cat /data/added /app.ini").ok(), "added\nown\n");
     assert_eq!(
         sh("writer", "cat /conf/setting /data/inner/rows /notes.db").ok(),
         "two\nold\nnew\nnote\nmore\n"

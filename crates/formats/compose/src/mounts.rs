@@ -216,7 +216,9 @@ impl<'d> Mounts<'d> {
         });
         let writable = writable.filter_map(|(service, mount)| match &mount.source {
             Source::Node(path) if !is_system(path) => Some(path.clone()),
-            Source::Project(path) if holds_data(path, service, dir) => Some(path.clone()),
+            Source::Project(path) if is_persistent(mount) || holds_data(path, service, dir) => {
+                Some(path.clone())
+            }
             _ => None,
         });
         let mut data = SortedSet::<PathBuf>::new();
@@ -289,7 +291,8 @@ impl<'d> Mounts<'d> {
             vec!["bind", "read_only", "source", "target", "tmpfs", "type", "volume"];
         if is_bind(location) {
             supported.push("x-conduct");
-            flag(&read_block(location, "x-conduct", &["shared"], &[], reader), "shared")?;
+            let options = read_block(location, "x-conduct", &["persistent", "shared"], &[], reader);
+            flag(&options, "persistent").and(flag(&options, "shared"))?;
         }
         reader.problems.check_keys(location, &supported, &["consistency"]);
         read_block(
@@ -523,7 +526,8 @@ impl<'d> Mounts<'d> {
         if !mount.is_read_only {
             let message = format!(
                 "each instance gets a copy of {source}, and changes are lost when the \
-                 service is updated or its node reboots; add :ro, or use a volume for data"
+                 service is updated or its node reboots; add :ro, or keep them with \
+                 x-conduct: {{persistent: true}} on the mount"
             );
             reader.problems.warn(location, message);
         }
@@ -770,6 +774,10 @@ fn empty_directory(
         attributes.owner.take_if(|owner| owner.0 == 0);
     }
     MountedFiles { attributes, ..dir.mounted(found.map_or(FileSource::EmptyDirectory, source)) }
+}
+
+fn is_persistent(mount: &Mount) -> bool {
+    mount.definition.at("x-conduct.persistent").and_then(|value| value.as_bool().ok()) == Some(true)
 }
 
 fn is_bind(mount: &Value) -> bool {
