@@ -1,5 +1,6 @@
 //! `conduct restart`: restarts a service's instances one at a time.
 
+use crate::compose::FileOptions;
 use crate::errors::Error;
 use crate::projects::Target;
 use crate::rollouts::RolloutOptions;
@@ -49,6 +50,10 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
                         services.push(other.name);
                     }
                 }
+            }
+
+            if FileOptions::default().mounts_local_files(&services, session).await {
+                session.output.note("A restart does not upload edited files; conduct up does.");
             }
 
             let wait = args.rollout.for_release()?;

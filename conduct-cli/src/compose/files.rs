@@ -395,6 +395,32 @@ impl FileOptions {
         Ok(service_keys(&files))
     }
 
+    /// Returns whether the Compose files, if there are any, mount local files into one of `services`.
+    /// An empty list stands for all services.
+    pub(crate) async fn mounts_local_files(
+        &self,
+        services: &[String],
+        session: &mut Session<'_>,
+    ) -> bool {
+        let Ok((_, files)) = self.open(session).await else { return false };
+        let all = service_keys(&files);
+        let services = if services.is_empty() { &all[..] } else { services };
+        let is_local = |mount: &Value| {
+            mount
+                .get("source")
+                .unwrap_or(mount)
+                .as_str()
+                .is_ok_and(|path| path.starts_with(['.', '~', '$']))
+        };
+        let mut definitions = files.iter().flat_map(|file| {
+            services.iter().filter_map(move |name| file.get("services")?.get(name))
+        });
+        definitions.any(|service| {
+            let mounts = service.get("volumes").and_then(|mounts| mounts.as_list().ok());
+            service.get("configs").is_some() || mounts.into_iter().flatten().any(is_local)
+        })
+    }
+
     async fn open(&self, session: &mut Session<'_>) -> Result<(Reader, Vec<Value>), Error> {
         let mut names = [&session.options.compose_files[..], &self.files].concat();
         if names.is_empty() {
