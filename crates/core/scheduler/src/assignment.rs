@@ -193,6 +193,9 @@ pub struct Project {
     pub changes: u64,
     /// The releases that are being monitored, or will be once they are deployed.
     pub watches: SortedMap<ApplyId, Watch>,
+    /// The replicas that had anonymous volumes when the deployment started, with their service and
+    /// node. A rollback returns to those volumes.
+    pub previous_replicas: Vec<(String, Replica, NodeKey)>,
 }
 
 /// The monitoring state of one release.
@@ -934,6 +937,7 @@ impl Project {
             stop_timeouts: SortedMap::new(),
             changes: 0,
             watches: SortedMap::new(),
+            previous_replicas: Vec::new(),
         }
     }
 
@@ -951,7 +955,8 @@ impl Project {
     /// instance takes in the placement record. A release counts as half a slot, and a
     /// rollout step as four slots, or eight while it is in progress.
     fn size_in_slots(&self) -> usize {
-        self.releases.len().div_ceil(2) + 4 * (self.steps.len() + self.active_steps().count() + 1)
+        (self.releases.len() + self.previous_replicas.len()).div_ceil(2)
+            + 4 * (self.steps.len() + self.active_steps().count() + 1)
     }
 }
 

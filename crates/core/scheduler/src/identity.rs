@@ -84,6 +84,24 @@ pub(crate) fn candidates(
         });
     }
 
+    // The failed release may have moved the replica, or renewed its volumes.
+    let is_old = rollout.is_some_and(|rollout| rollout.new != slot.bundle);
+    let project = assignment
+        .project
+        .iter()
+        .filter(|project| is_old || matches!(project.stage, ApplyStage::RollingBack(_)));
+    for (name, original, node) in project.flat_map(|project| &project.previous_replicas) {
+        if name == service
+            && let Some(candidate) = all.get_mut(&original.number)
+            && let Some((replica, _)) = &mut candidate.previous
+        {
+            replica.volumes = original.volumes;
+            if has_volumes && is_usable(node) {
+                candidate.volume_node = Some(*node);
+            }
+        }
+    }
+
     // A rollout raises the scale step by step.
     let scale = match rollout {
         Some(rollout) if rollout.new == slot.bundle => rollout.scale as usize,
@@ -114,6 +132,20 @@ pub(crate) fn candidates(
         (is_reserved, last.is_none(), failure)
     });
     Some(candidates)
+}
+
+/// Returns the running replicas that have anonymous volumes, with their service and node.
+pub(crate) fn with_volumes(
+    desired: &DesiredState,
+    assignment: &Assignment,
+) -> Vec<(String, Replica, NodeKey)> {
+    let counted = assignment.instances().filter(|(_, assigned)| assigned.counts_toward_scale());
+    let replicas = counted.filter_map(|(id, assigned)| {
+        let own = &desired.get(&id.bundle)?.requirements;
+        let service = own.service().filter(|_| own.has_anonymous_volumes)?;
+        Some((service.to_owned(), assigned.replica?, assigned.node))
+    });
+    replicas.collect()
 }
 
 /// Returns whether a replica can run on `node` again, now or once a temporary problem has passed.

@@ -306,6 +306,8 @@ impl Projects {
         project.stop_timeouts.clone_from(&apply.stop_timeouts);
         if !supersedes {
             project.releases.retain(|release, _| slots.requested.contains_key(release));
+            project.previous_replicas =
+                crate::identity::with_volumes(&slots.requested, &slots.assignment);
         }
 
         for (release, desired) in &slots.requested {
@@ -790,6 +792,7 @@ impl Projects {
                 apply.services.get(name).is_some_and(|spec| spec.replicas > 0)
             });
         }
+        project(slots).previous_replicas.clear();
         project(slots).commits_secrets = project(slots).stage == ApplyStage::Applying;
         self.set_stage(slots, ApplyStage::Ended(result));
     }

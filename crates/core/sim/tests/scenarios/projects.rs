@@ -749,11 +749,14 @@ fn anonymous_volumes_survive_updates_and_rollbacks_until_they_are_renewed_or_rem
         Vec::from_iter(replicas(sim, project, "db").iter().map(|(node, own)| (*node, own.volumes)))
     };
 
-    for (broken, count) in [("", 3), ("db", 3), ("front", 1), ("", 2)] {
+    for (broken, count) in [("", 2), ("db", 2), ("front", 1)] {
         let before = data(&sim, &project);
         let mut next = prepare(&mut sim, broken);
         next.releases.get_mut("db").unwrap().1 = count;
-        assert_eq!(apply(&mut sim, &next) == ApplyResult::Succeeded, broken.is_empty());
+        let mut request = sim.apply_request(&next.releases, next.secret);
+        request.services.get_mut("db").unwrap().recreate =
+            (!broken.is_empty()).then_some(Recreate { release: 0, renews_volumes: true });
+        assert_eq!(deploy(&mut sim, request) == ApplyResult::Succeeded, broken.is_empty());
         if broken.is_empty() {
             project = next;
         }
