@@ -17,7 +17,7 @@ use crate::{Exit, Failure, releases, sanitize};
 
 /// Stop and remove the services of a project
 ///
-/// Volumes, secrets and the release history are kept, so conduct rollback restores the project.
+/// Named volumes, secrets and the release history are kept, so conduct rollback restores the project.
 /// Prompts for confirmation if the project has services that are not in the Compose file.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct down --project shop")]
@@ -40,7 +40,7 @@ pub(crate) struct Args {
     /// volumes are kept. Implies --purge, and prompts only on a terminal [short: -v]
     #[arg(long)]
     volumes: bool,
-    /// Also delete the release history, with its images and old secret values
+    /// Also delete the release history, with its images, old secret values and anonymous volumes
     #[arg(long)]
     purge: bool,
     /// Do not prompt for confirmation
@@ -126,7 +126,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         let release = retry(|| client.remove_project(&project, query)).await?;
         releases::follow(&project, release, session).await?;
         for service in current.services.iter().rev() {
-            session.output.note(format_args!("{}: removed", sanitize(&service.name)));
+            report_removal(service, purge, session);
             documents.push(json!({"id": service.bundle, "service": service.name}));
         }
     } else {
@@ -156,6 +156,17 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     Ok(Exit::Done)
 }
 
+fn report_removal(service: &conduct_api::ProjectService, purge: bool, session: &mut Session<'_>) {
+    let name = sanitize(&service.name);
+    session.output.note(format_args!("{name}: removed"));
+    if service.has_anonymous_volumes && !service.is_job && !purge {
+        session.output.note(format_args!(
+            "{name}: its anonymous volumes will not be reused; their files stay in containers/ in \
+             the node's state directory for 7 days"
+        ));
+    }
+}
+
 /// Removes the named services with their `pre_start` steps, and returns them as JSON.
 pub(super) async fn remove_services(
     project: &conduct_api::Project,
@@ -183,7 +194,7 @@ pub(super) async fn remove_services(
     releases::follow(&project.name, release, session).await?;
 
     for service in &removed {
-        session.output.note(format_args!("{}: removed", sanitize(&service.name)));
+        report_removal(service, false, session);
     }
     Ok(removed
         .iter()

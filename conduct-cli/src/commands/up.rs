@@ -624,6 +624,18 @@ async fn print_summary(
         };
         let addresses = addresses(&bundle, None, &ingress);
 
+        for old in &step.volume_users {
+            let mut instances = bundle.bundle_executions.iter();
+            if let Some(new) =
+                instances.find(|new| new.replica == old.replica && new.node != old.node)
+            {
+                session.output.warning(sanitize(&format!(
+                    "{name} moved to {}, but the data in its anonymous volumes is still on {}",
+                    new.host, old.host
+                )));
+            }
+        }
+
         // Only a node knows whether the image defines a health check. Stay silent if the Compose
         // file explicitly disables it.
         let may_lack_check = step.action == ServiceAction::Replace
