@@ -519,7 +519,7 @@ fn each_uplink_provides_egress_blocks_the_node_and_cleans_up() {
         wait_for_value(front, fetch, "200");
         let pid = node.instances(&page).unwrap()[0].pid;
         let hosts = fs::read_to_string(format!("/proc/{pid}/root/etc/hosts")).unwrap();
-        assert!(hosts.contains("192.0.2.9 mail\n10.224.") && hosts.contains(" box\n"), "{hosts}");
+        assert!(hosts.contains("192.0.2.9\tmail\n10.224.") && hosts.contains("\tbox\n"), "{hosts}");
         // A hostname from another project is resolved by the upstream DNS server.
         wait_for_value(front, "socket.gethostbyname('page')", ExternalHost::IP);
 

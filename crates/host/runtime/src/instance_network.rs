@@ -26,6 +26,8 @@ use crate::protocol::ShimSpec;
 use crate::run_directory::{Record, RunDir, Stage, read_json};
 
 const HOSTS: &str = "/etc/hosts";
+const DEFAULT_HOSTS: &str = "127.0.0.1\tlocalhost\n::1\tip6-localhost ip6-loopback\n\
+    fe00::0\tip6-localnet\nff00::0\tip6-mcastprefix\nff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n";
 /// Name resolution files (`resolv.conf` and `hosts`) that are generated separately for each
 /// instance. See [`RunDir::name_file`].
 pub(crate) const NAME_FILES: &[&str] = &[RESOLV_CONF, HOSTS];
@@ -129,7 +131,7 @@ pub(crate) fn write_name_files(
     let mut own_names = Vec::new();
     for container in descriptor.components.values().map(|component| &component.container) {
         for (name, addresses) in &container.extra_hosts {
-            hosts.extend(addresses.iter().map(|ip| format!("{ip} {name}\n")));
+            hosts.extend(addresses.iter().map(|ip| format!("{ip}\t{name}\n")));
         }
 
         // `hostname -f` prints the first name on the line.
@@ -146,7 +148,7 @@ pub(crate) fn write_name_files(
         });
     }
     let networking = &descriptor.networking;
-    hosts.extend(networking.host_gateways.iter().map(|name| format!("{node_ip} {name}\n")));
+    hosts.extend(networking.host_gateways.iter().map(|name| format!("{node_ip}\t{name}\n")));
 
     if let Some(network) = network {
         // Process components keep the node's hostname. Map every name to the instance's IP, so that
@@ -163,7 +165,7 @@ pub(crate) fn write_name_files(
         own_names.extend(replica.map(|(service, number)| {
             replica_name(descriptor.system.name.as_str(), &service.name, number)
         }));
-        hosts.insert_str(0, "127.0.0.1 localhost\n::1 ip6-localhost ip6-loopback\n");
+        hosts.insert_str(0, DEFAULT_HOSTS);
     } else {
         hosts = format!("{}\n{hosts}", read(HOSTS)?);
     }
@@ -172,7 +174,7 @@ pub(crate) fn write_name_files(
     let mut seen = SortedSet::new();
     for names in &own_names {
         if names.split(' ').filter(|name| seen.insert(*name)).count() > 0 {
-            hosts += &format!("{own_ip} {names}\n");
+            hosts += &format!("{own_ip}\t{names}\n");
         }
     }
 
