@@ -239,7 +239,10 @@ volumes: {old: {external: true, name: '${OLD}'}}";
     assert!(has_volume(), "external volumes are not deleted");
     conduct("down -v compose.yaml web").failed(2, "apply only to a whole project");
     assert!(has_volume());
-    let down = conduct("down -v -t 1 compose.yaml");
+    conduct("down -v compose.yaml").ok();
+    assert!(has_volume(), "the data of bind mounts is not deleted");
+    write("other.yaml", &other.replace("external: true, name: '${OLD}'", "name: bind.data"));
+    let down = conduct("down -v -t 1 other.yaml");
     assert!(down.code == 0 && down.stderr.contains("Removed notes/bind.data"), "{down:?}");
     assert!(!down.stderr.contains("kept on"), "{down:?}");
 }

@@ -216,7 +216,9 @@ async fn find_owned_volumes(
         let mut uses = used().filter(|(volume_name, _)| **volume_name == name).peekable();
         id.system.as_str() == project.name
             && uses.peek().is_some()
-            && uses.all(|entry| !entry.1.is_external && entry.1.host_dir.is_none())
+            && uses.all(|entry| {
+                !entry.1.is_external && !entry.1.is_project_dir && entry.1.host_dir.is_none()
+            })
     };
 
     let mut owned = Vec::new();

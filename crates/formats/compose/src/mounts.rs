@@ -792,6 +792,7 @@ fn tracked_volume(mount: &Mount) -> TrackedVolume {
     TrackedVolume {
         is_external: false,
         is_named: false,
+        is_project_dir: matches!(mount.source, Source::Project(_)),
         seed: None,
         host_dir: None,
         size_bytes: None,

@@ -206,6 +206,8 @@ pub struct TrackedVolume {
     pub is_external: bool,
     /// Whether the name can also mean a volume of another project.
     pub is_named: bool,
+    /// Whether the volume stands in for a bind-mounted project directory or file.
+    pub is_project_dir: bool,
     pub seed: Option<VolumeSeed>,
     /// The host directory, if this volume represents a bind mount. Such a volume stores no files
     /// itself. It only pins the services that use it to the node that has the directory.
