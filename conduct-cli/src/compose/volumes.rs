@@ -166,6 +166,21 @@ pub(super) async fn check_volumes(
                         session.command(&format!("volume create {id}"))
                     ));
                     exit = Exit::NotFound;
+                } else if name.starts_with(&format!("{label}."))
+                    && let Some(deployed) = retry(|| client.project(project)).await?
+                    && deployed
+                        .services
+                        .iter()
+                        .any(|old| old.name == *label && old.has_anonymous_volumes)
+                {
+                    problems.push(format!(
+                        "volumes_from would replace an anonymous volume of {label} with the new, \
+                         empty volume {id}"
+                    ));
+                    let create = session.command(&format!("volume create {id}"));
+                    hints.insert(format!(
+                        "Save its data with conduct cp, then continue with: {create}"
+                    ));
                 } else if let Some((old, reason)) = unused.find_map(|candidate| {
                     Some((candidate, volume_replacement_hint(name, candidate)?))
                 }) {
