@@ -203,3 +203,22 @@ fn detached_updates_report_rollbacks_and_a_forgotten_env_file_is_noticed() {
     update.failed(1, "Rolled back");
     shop.run("run --rm web migrate").failed(2, "was deployed with --env-file prod.env");
 }
+
+#[test]
+fn stop_skips_inactive_profiles_and_start_includes_dependencies() {
+    let shop = Shop::start();
+    let text = "name: shop\nservices:
+      db: {image: IMAGE, command: db}
+      web: {image: IMAGE, command: web, depends_on: [db]}
+      tool: {image: IMAGE, command: tool, profiles: [dev]}";
+    fs::write(
+        shop.cluster.dir().join("compose.yaml"),
+        text.replace("IMAGE", &format!("'{}'", shop.image)),
+    )
+    .unwrap();
+    shop.run("--profile dev up").ok();
+    shop.run("stop").ok();
+    shop.instances(1);
+    shop.run("start web").ok();
+    shop.instances(3);
+}

@@ -1,6 +1,7 @@
 //! `conduct rm`: removes stopped services from a project.
 
 use super::down::remove_services;
+use crate::compose::FileOptions;
 use crate::errors::Error;
 use crate::projects::release_of;
 use crate::releases::StopTimeout;
@@ -13,7 +14,7 @@ use crate::{Exit, sanitize};
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct rm --stop worker")]
 pub(crate) struct Args {
-    /// Services to remove [default: all services in the project]
+    /// Services to remove [default: all services in the active profiles]
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
     /// Do not prompt for confirmation
@@ -30,6 +31,10 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
     let (project, mut services) = session.select_services(&args.services).await?;
+    if args.services.is_empty() {
+        let inactive = FileOptions::default().inactive_services(session).await;
+        services.retain(|service| !inactive.contains(&service.name));
+    }
     let bundles = session.bundles().await?;
     let is_deploying = project.releases.last().is_some_and(|release| release.ended_at.is_none());
     services.retain(|service| {

@@ -9,7 +9,8 @@ use conduct_api::ProjectChange;
 
 /// Start stopped services with their previous number of instances
 ///
-/// A completed job or a service that was scaled to 0 starts only if you name it.
+/// Their stopped dependencies start too. A completed job or a service that was scaled to 0 starts
+/// only if you name it.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct start worker")]
 pub(crate) struct Args {
@@ -27,7 +28,7 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
     let options = &args.options;
     options.validate(session)?;
-    let (project, services) = match session.target(&args.services).await? {
+    let (project, mut services) = match session.target(&args.services).await? {
         Target::Bundle(bundle) => return run::start(&bundle, options, session).await,
         Target::Services { project, services } => (project, services),
     };
@@ -37,6 +38,22 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         return Err(Failure::new(Exit::Usage, message)
             .hint("Use conduct scale, and set placement and routes in the Compose file.")
             .into());
+    }
+
+    let deployed = session.project(Some(&project)).await?;
+    let mut needed = services.clone();
+    for service in deployed.services.iter().rev() {
+        if needed.contains(&service.name) {
+            needed.extend_from_slice(&service.depends_on);
+            // Unlike a restored job, a stopped service has no replicas in the release.
+            let mut planned =
+                deployed.releases.last().into_iter().flat_map(|release| &release.services);
+            if service.replicas > 0
+                && planned.any(|entry| entry.name == service.name && entry.replicas == 0)
+            {
+                services.push(service.name.clone());
+            }
+        }
     }
     releases::change(&project, &ProjectChange::Start { services }, &options.wait, session).await
 }

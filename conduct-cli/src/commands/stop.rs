@@ -3,6 +3,7 @@
 use conduct_api::ProjectChange;
 
 use super::run::scale;
+use crate::compose::FileOptions;
 use crate::errors::Error;
 use crate::projects::Target;
 use crate::session::{Session, WaitOptions};
@@ -12,7 +13,7 @@ use crate::{Exit, releases};
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct stop worker")]
 pub(crate) struct Args {
-    /// Services to stop [default: all services in the project]
+    /// Services to stop [default: all services in the active profiles]
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
     #[command(flatten)]
@@ -30,7 +31,26 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             args.timeout.reject_for_bundle()?;
             scale(session, &bundle, 0, None, false, &args.wait).await
         }
-        Target::Services { project, services } => {
+        Target::Services { project, mut services } => {
+            if args.services.is_empty() {
+                let inactive = FileOptions::default().inactive_services(session).await;
+                let deployed = session.project(Some(&project)).await?.services;
+                let (skipped, active): (Vec<String>, Vec<String>) = deployed
+                    .into_iter()
+                    .map(|service| service.name)
+                    .partition(|name| inactive.contains(name));
+                if !skipped.is_empty() {
+                    session.output.note(format_args!(
+                        "Skipping services in inactive profiles: {}",
+                        skipped.join(", ")
+                    ));
+                    if active.is_empty() {
+                        return Ok(Exit::Done);
+                    }
+                    services = active;
+                }
+            }
+
             let change =
                 ProjectChange::Stop { services, stop_timeout_seconds: args.timeout.seconds };
             releases::change(&project, &change, &args.timeout.extend(&args.wait), session).await

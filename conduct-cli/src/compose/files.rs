@@ -320,6 +320,25 @@ impl FileOptions {
         Ok((name, Some(services)))
     }
 
+    /// Returns the services of inactive profiles. There are none if the files are invalid, or if the
+    /// project was selected only by its name.
+    pub(crate) async fn inactive_services(&self, session: &mut Session<'_>) -> Vec<String> {
+        if session.options.project.is_some() && session.options.compose_files.is_empty() {
+            return Vec::new();
+        }
+        let Ok((mut reader, files)) = self.open(session).await else { return Vec::new() };
+        let name = resolve_project_name(session.options.project.as_ref(), &files, &mut reader)
+            .unwrap_or_default();
+        reader.variables.values.insert("COMPOSE_PROJECT_NAME".to_owned(), name.clone());
+        let read = Project::read(name, &files, &session.options.profiles, &[], &mut reader);
+        let (_, errors, _) = reader.problems.into_lists();
+        let Some(project) = read.ok().filter(|_| errors.is_empty()) else { return Vec::new() };
+        let inactive = project
+            .non_sidecar_names()
+            .filter(|name| project.services.iter().all(|service| service.name != *name));
+        inactive.map(str::to_owned).collect()
+    }
+
     /// Reads and validates the Compose files and prints warnings, without contacting the cluster.
     /// The `named` services must exist, and are enabled regardless of their profiles.
     pub(crate) async fn read(
