@@ -7,7 +7,7 @@ use std::path::Path;
 use std::rc::Rc;
 use std::time::Duration;
 
-use conduct_api::{Bundle, LoadQuery, SessionAction, TerminalSize, paths};
+use conduct_api::{Bundle, SessionAction, TerminalSize, paths};
 use conduct_bundle::archive::{ArchiveBuilder, ZipTime};
 use conduct_bundle::conf::{self, Blocks};
 use conduct_client::{Client, ClientError};
@@ -377,9 +377,7 @@ impl Job {
             }
         };
         let label = &self.bundle.file_name.label;
-        let loaded =
-            upload::load(&self.bundle, Some(&configuration), LoadQuery::default(), label, session);
-        Ok(loaded.await?.0.bundle_id)
+        Ok(upload::load_with_retries(&self.bundle, &configuration, label, session).await?.bundle_id)
     }
 
     /// Checks that the job can run while its service does. Returns the service's release if the job

@@ -12,6 +12,7 @@ use crate::archive::{Archive, is_zip, open, pack, pack_source, upload_parts};
 use crate::bndl::{self, ConfOptions, Format, Source};
 use crate::errors::Error;
 use crate::progress::with_progress;
+use crate::retry::Retries;
 use crate::session::Session;
 use crate::sources::{FetchedSource, Kind, Sources, Temporary};
 use crate::{Exit, Failure, OrFail as _, Output, sanitize};
@@ -114,6 +115,23 @@ pub(crate) async fn send(
         }
     })?;
     Ok((accepted, bytes))
+}
+
+/// Loads a bundle as [`load`] does, and retries while the node is busy or unavailable.
+pub(crate) async fn load_with_retries(
+    bundle: &Archive,
+    configuration: &Archive,
+    label: &str,
+    session: &mut Session<'_>,
+) -> Result<Accepted, Error> {
+    let mut retries = Retries::default();
+    loop {
+        let result = load(bundle, Some(configuration), LoadQuery::default(), label, session).await;
+        match &result {
+            Err(Error::Client(cause)) if retries.wait_for_retry(cause).await => {}
+            _ => return result.map(|(accepted, _)| accepted),
+        }
+    }
 }
 
 /// Transfers a bundle's image layers and then loads the bundle. Returns the server's response and

@@ -4,7 +4,7 @@ use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use conduct_api::{
-    Bundle, LoadQuery, PreparedRelease, ProjectApply, ProjectChange, ProjectRelease, ReleaseState,
+    Bundle, PreparedRelease, ProjectApply, ProjectChange, ProjectRelease, ReleaseState,
     ServiceAction, ServiceApply, paths,
 };
 use conduct_client::Client;
@@ -20,7 +20,7 @@ use crate::compose::{
 };
 use crate::errors::Error;
 use crate::projects::{addresses, domain_names, exit_status, release_of};
-use crate::retry::{Retries, retry};
+use crate::retry::retry;
 use crate::session::{Session, WaitOptions};
 use crate::wait::{Goal, WaitStatus, wait};
 use crate::{Exit, Failure, Table, layers, releases, sanitize, upload};
@@ -188,21 +188,8 @@ async fn deploy(
 
     warn_about_orphaned_volumes(&project.name, &plan, session).await?;
     for step in plan.steps.iter().filter(|step| !step.is_loaded) {
-        let mut retries = Retries::default();
-        while let Err(error) = upload::load(
-            &step.bundle,
-            Some(&step.configuration),
-            LoadQuery::default(),
-            &step.service.name,
-            session,
-        )
-        .await
-        {
-            match &error {
-                Error::Client(cause) if retries.wait_for_retry(cause).await => {}
-                _ => return Err(error),
-            }
-        }
+        upload::load_with_retries(&step.bundle, &step.configuration, &step.service.name, session)
+            .await?;
     }
 
     let replaced = plan.steps.iter().filter(|step| step.action == ServiceAction::Replace);
