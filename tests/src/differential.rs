@@ -64,6 +64,8 @@ done"#;
 #[derive(Debug)]
 pub struct Case {
     pub dir: PathBuf,
+    /// Whether to leave the volumes behind, which saves the time for their final snapshots.
+    pub keeps_volumes: bool,
     project: String,
 }
 
@@ -74,7 +76,7 @@ impl Case {
         if COMPOSE_FILES.iter().any(|name| dir.join(name).exists()) {
             let name = dir.file_name().unwrap_or_default().to_string_lossy().to_lowercase();
             let project = name.replace(|c: char| !c.is_ascii_alphanumeric(), "-");
-            return vec![Case { dir, project }];
+            return vec![Case { dir, keeps_volumes: false, project }];
         }
 
         let entries = fs::read_dir(dir).expect("a directory");
@@ -126,7 +128,8 @@ impl Case {
         } else {
             self.start_and_observe(&project, expected)
         };
-        let removed = project.shell("$COMPOSE down --volumes --remove-orphans", &[]);
+        let options = if self.keeps_volumes { &[][..] } else { &["--volumes"] };
+        let removed = project.shell(r#"$COMPOSE down --remove-orphans "$@""#, options);
         result.and_then(|result| removed.map(|_| result))
     }
 

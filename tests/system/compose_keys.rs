@@ -17,10 +17,11 @@ fn differential_cases_match_their_docker_recordings() {
     let registry = images::registry();
     let mut conduct = cluster[0].conduct(&[]);
     conduct.envs([registry.mirror_env()]);
-    let cases = Case::find(&root().join("tests/differential"));
+    let mut cases = Case::find(&root().join("tests/differential"));
+    cases.iter_mut().for_each(|case| case.keeps_volumes = true);
     assert!(!cases.is_empty());
 
-    let failures = run_all(&cases, 6, |case| {
+    let failures = run_all(&cases, 8, |case| {
         let expected = fs::read_to_string(case.dir.join(RECORDING))
             .map_err(|error| format!("{error}; run cargo xtask differential --record"))?;
         case.check(&conduct, &expected)
