@@ -28,6 +28,8 @@ use crate::{Exit, Failure, Table, layers, releases, sanitize, upload};
 /// How long to wait for the node that stores a new volume to report the volume's snapshot status.
 /// This normally takes a second or two.
 const SNAPSHOT_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long `--detach` waits for the remaining replicas once each service has started one.
+const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const WAIT_SECONDS: u32 = 300;
 /// How long `--detach` waits for started containers, so that it can report an immediate exit.
@@ -255,17 +257,31 @@ async fn follow_until_started(
 ) -> Result<(), Error> {
     let client = session.client()?;
     let started = async {
+        let mut queued_since = Instant::now();
         loop {
-            let had_started = start_state(plan, &client).await == StartState::Started;
+            let state = start_state(plan, &client).await;
+            let had_started = state == StartState::Started;
+            if state != StartState::Queued {
+                queued_since = Instant::now();
+            }
             sleep(if had_started { READINESS_GRACE } else { POLL_INTERVAL }).await;
-            if had_started && start_state(plan, &client).await == StartState::Started {
-                break;
+            if queued_since.elapsed() >= QUEUE_TIMEOUT
+                || had_started && start_state(plan, &client).await == StartState::Started
+            {
+                break state;
             }
         }
     };
     let result = tokio::select! {
         result = Box::pin(releases::follow(project, release, session)) => result.map(drop),
-        () = started => Ok(()),
+        state = started => {
+            if state == StartState::Queued {
+                session.output.warning(
+                    "some replicas have not started yet: each waits until the previous one is ready",
+                );
+            }
+            Ok(())
+        }
     };
 
     let failure = match result {
@@ -278,7 +294,9 @@ async fn follow_until_started(
     loop {
         match start_state(plan, &client).await {
             StartState::Started => break,
-            StartState::Starting if Instant::now() < deadline => sleep(POLL_INTERVAL).await,
+            StartState::Starting | StartState::Queued if Instant::now() < deadline => {
+                sleep(POLL_INTERVAL).await
+            }
             _ => return Err(failure.into()),
         }
     }
@@ -290,6 +308,8 @@ async fn follow_until_started(
 enum StartState {
     Blocked,
     Starting,
+    /// The remaining replicas wait for a running one to become ready.
+    Queued,
     Started,
 }
 
@@ -305,6 +325,7 @@ async fn start_state(plan: &Plan<'_>, client: &Client) -> StartState {
                 StartState::Started
             }
             None if running + bundle.completed >= bundle.scale() => StartState::Started,
+            None if !bundle.has_error && running > 0 => StartState::Queued,
             None if !bundle.has_error => StartState::Starting,
             _ => StartState::Blocked,
         }

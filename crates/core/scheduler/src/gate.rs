@@ -1,17 +1,13 @@
 //! The start gate, which lets only one instance of each system version start at a time.
 //! A Compose service can allow more during an update, with `update_config.parallelism`.
-//! Its containers also start together while none of them is ready, as in Docker.
 
-use conduct_model::runtime::{ComponentKind, Seed};
+use conduct_model::runtime::Seed;
 use conduct_model::{BundleId, Restart, SortedSet, SystemName, Time, TimeSpan};
 
 use crate::assignment::{AssignedInstance, Phase, Project, SlotId, StopReason};
 use crate::cluster_view::{Action, ClusterView, InstanceState, NodeStatus};
 use crate::explain::Decision;
 use crate::slots::Slots;
-
-/// How many containers of a service start at the same time while none is ready.
-const COLD_STARTS_MAX: usize = 32;
 
 /// Start timeout used for bundles that are no longer loaded.
 const START_TIMEOUT: TimeSpan = TimeSpan::secs(60);
@@ -67,20 +63,7 @@ fn parallelism(slots: &Slots, gate: &SystemName) -> usize {
     let mut steps = slots.assignment.project.iter().flat_map(Project::active_steps);
     let step = steps.find(|step| gate_of(slots, step.request.new) == Some(gate));
     let plan = step.map(|step| &step.request.plan);
-    if let Some(plan) = plan {
-        return plan.max_surge.max(plan.max_unavailable) as usize;
-    }
-
-    // Replicas may need each other to become ready.
-    let mut instances = slots.assignment.instances().filter(|(id, _)| uses_gate(slots, *id, gate));
-    let is_cold = instances.all(|(id, assigned)| {
-        assigned.phase != Phase::Running
-            && slots.desired.get(&id.bundle).is_some_and(|desired| {
-                let needs = &desired.requirements;
-                needs.service.is_some() && needs.kinds.has(ComponentKind::OciImage)
-            })
-    });
-    if is_cold { COLD_STARTS_MAX } else { 1 }
+    plan.map_or(1, |plan| plan.max_surge.max(plan.max_unavailable) as usize)
 }
 
 /// Returns the instances that use `gate` and have not been ordered to start yet.

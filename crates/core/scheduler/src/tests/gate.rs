@@ -88,18 +88,6 @@ impl Gate {
 }
 
 #[test]
-fn only_the_containers_of_a_service_start_together() {
-    for (service, phase) in [(Some("web"), Phase::HoldsGate), (None, Phase::Pending)] {
-        let mut gate = Gate::with_starting(InstanceState::Prepared);
-        for name in NAMES {
-            gate.requirements(name).service = service.map(Into::into);
-            gate.requirements(name).kinds = [ComponentKind::OciImage].into_iter().collect();
-        }
-        assert_eq!(gate.grant(Time::ZERO), [Phase::HoldsGate, phase]);
-    }
-}
-
-#[test]
 fn new_release_is_preempted_after_five_seconds_unless_it_may_modify_data() {
     let is_preempted = |millis, second, change: fn(&mut Gate)| {
         let mut gate = Gate::with_starting(second);
