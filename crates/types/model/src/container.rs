@@ -7,8 +7,8 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::choices::{Capability, Confinement, Namespace, Propagation, Ulimit};
-use crate::names::{ComponentName, Hostname, MountPoint, SecretName, VolumeName};
 use crate::files::FileAttributes;
+use crate::names::{ComponentName, Hostname, MountPoint, SecretName, VolumeName};
 use crate::{InstanceId, SortedMap, SortedSet, TimeSpan};
 
 /// The identity that an instance of a project's service passes on to its replacement. The container
