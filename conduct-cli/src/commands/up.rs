@@ -295,7 +295,7 @@ async fn follow_until_started(
         match start_state(plan, &client).await {
             StartState::Started => break,
             StartState::Starting | StartState::Queued if Instant::now() < deadline => {
-                sleep(POLL_INTERVAL).await
+                sleep(POLL_INTERVAL).await;
             }
             _ => return Err(failure.into()),
         }
