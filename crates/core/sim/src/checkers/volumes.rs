@@ -62,7 +62,7 @@ fn may_share(first: &Instance, second: &Instance, volume: &VolumeId) -> bool {
         used.map(|used| used.access.clone()).unwrap_or_default()
     };
     let allows = |own: &Instance, other: &Instance| match (access(own), access(other)) {
-        _ if own.descriptor.is_one_off && own.bundle != other.bundle => true,
+        _ if own.descriptor.is_one_off && own.descriptor.name != other.descriptor.name => true,
         (_, VolumeAccess::Exclusive) => false,
         (VolumeAccess::ReadOnly, _) | (VolumeAccess::Shared, VolumeAccess::Shared) => true,
         (VolumeAccess::SharedWith(names), _) => {
