@@ -172,3 +172,13 @@ fn projects_with_similar_names_are_independent() {
     let plain = Bundle::ready(cluster.dir(), "a-b-job", "");
     TestUser::admin(&cluster[0]).load(&plain).failed(5, "a-b-job conflicts with a/b-job");
 }
+
+#[test]
+fn removing_images_does_not_delete_anonymous_volumes_without_confirmation() {
+    let cluster = start_shop();
+    let path = cluster.dir().join("shop/compose.yaml");
+    fs::write(&path, fs::read_to_string(&path).unwrap().replace("data:/data", "/data")).unwrap();
+    conduct(&cluster, "shop", "up").ok();
+    check_output(&cluster, "shop", "down --rmi local", 2, "anonymous volumes will be deleted");
+    check_output(&cluster, "shop", "down --rmi local --yes", 0, "db: removed");
+}

@@ -103,6 +103,15 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             undeclared.join(", ")
         ));
     }
+    let mut running = deployed.iter().flat_map(|project| &project.services);
+    if args.rmi.is_some()
+        && !args.purge
+        && !args.volumes
+        && running.any(|service| service.has_anonymous_volumes)
+    {
+        losses.push("With --rmi, its anonymous volumes will be deleted too.".to_owned());
+    }
+    let is_unexpected = !losses.is_empty();
     if !to_delete.is_empty() {
         let names = to_delete.iter().map(ToString::to_string).collect::<Vec<_>>().join(", ");
         losses.push(format!("All data in these volumes will be deleted: {names}."));
@@ -111,7 +120,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         let losses = losses.join(" ");
         let can_prompt = std::io::stdin().is_terminal() && std::io::stderr().is_terminal();
         session.confirm(
-            args.yes || undeclared.is_empty() && !can_prompt,
+            args.yes || !is_unexpected && !can_prompt,
             &format!("This removes {project} from cluster {cluster}. {losses}"),
         )?;
     }
