@@ -61,6 +61,42 @@ fn doctor_fails_if_the_runtime_cannot_start_a_container() {
     assert!(doctor.stdout.contains("could not start a test container"), "{doctor:?}");
 }
 
+#[test]
+fn up_and_exec_wait_for_containers_that_are_slow_to_create() {
+    if !images::available() || !have("runc", "runc") {
+        return;
+    }
+    // The first container takes longer than the head start of a dependency and its dependent.
+    let script = r#"#!/bin/sh
+        case "$*" in
+            --version) exec echo runc version 1.4.1;;
+            *" create "*) mkdir "$0.first" && sleep 4; sleep 4;;
+        esac
+        exec runc "$@""#;
+    let dir = tempfile::tempdir().unwrap();
+    let runtime = dir.path().join("slow-runc");
+    fs::write(&runtime, script).unwrap();
+    fs::set_permissions(&runtime, fs::Permissions::from_mode(0o755)).unwrap();
+    let cluster = Cluster::with(1, &[&format!("conduct.runc={}", runtime.display())]);
+    let node = &cluster[0];
+    let registry = images::registry();
+    let project = "
+        x-idle: &idle {image: IMAGE, command: sleep 9999, stop_signal: KILL, volumes: ['data:/data']}
+        services:
+          db: {<<: *idle, post_start: [{command: sh -c 'echo db >> /data/order'}]}
+          app: {<<: *idle, post_start: [{command: sh -c 'echo app >> /data/order'}], depends_on: [db]}
+          peer: {<<: *idle, pid: 'service:app'}
+        volumes: {data: {}}";
+    fs::create_dir_all(node.dir().join("home")).unwrap();
+    let project = project.replace("IMAGE", &registry.image("busybox"));
+    fs::write(node.dir().join("home/compose.yaml"), project).unwrap();
+
+    conduct(node, &["up", "-d"]).ok();
+
+    assert_eq!(conduct(node, &["exec", "db", "cat", "/data/order"]).ok(), "db\napp\n");
+    conduct(node, &["exec", "peer", "true"]).ok();
+}
+
 fn check_runtime(runtime: &Path) {
     let cluster = Cluster::with(1, &[&format!("conduct.runc={}", runtime.display())]);
     let node = &cluster[0];
@@ -114,7 +150,7 @@ pub(crate) fn check_joined_namespaces(node: &Node, image: &str) {
     let dir = tempfile::tempdir().unwrap();
     fs::write(dir.path().join("compose.yaml"), project.to_string()).unwrap();
     fs::write(dir.path().join("profile.json"), profile.to_string()).unwrap();
-    run(node.conduct(&["up", "--wait-timeout", "60"]).current_dir(&dir)).ok();
+    run(node.conduct(&["up"]).current_dir(&dir)).ok();
 }
 
 /// Generates container mount points, many of them nested, from directory names that also exist on

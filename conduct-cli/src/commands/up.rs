@@ -5,7 +5,7 @@ use std::time::Duration;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use conduct_api::{
     Bundle, PreparedRelease, ProjectApply, ProjectChange, ProjectRelease, ReleaseState,
-    ServiceAction, ServiceApply, paths,
+    ServiceAction, ServiceApply, ServiceProgress, paths,
 };
 use conduct_client::Client;
 use conduct_compose::{Origin, Service, field};
@@ -259,14 +259,14 @@ async fn follow_until_started(
     let started = async {
         let mut queued_since = Instant::now();
         loop {
-            let state = start_state(plan, &client).await;
+            let state = start_state(project, plan, &client).await;
             let had_started = state == StartState::Started;
             if state != StartState::Queued {
                 queued_since = Instant::now();
             }
             sleep(if had_started { READINESS_GRACE } else { POLL_INTERVAL }).await;
             if queued_since.elapsed() >= QUEUE_TIMEOUT
-                || had_started && start_state(plan, &client).await == StartState::Started
+                || had_started && start_state(project, plan, &client).await == StartState::Started
             {
                 break state;
             }
@@ -292,7 +292,7 @@ async fn follow_until_started(
     // The release can fail while other services are still starting.
     let deadline = Instant::now() + Duration::from_secs(WAIT_SECONDS.into());
     loop {
-        match start_state(plan, &client).await {
+        match start_state(project, plan, &client).await {
             StartState::Started => break,
             StartState::Starting | StartState::Queued if Instant::now() < deadline => {
                 sleep(POLL_INTERVAL).await;
@@ -314,13 +314,17 @@ enum StartState {
 }
 
 /// Returns the state of the service that is furthest from having started all its containers.
-async fn start_state(plan: &Plan<'_>, client: &Client) -> StartState {
+async fn start_state(project: &str, plan: &Plan<'_>, client: &Client) -> StartState {
     // Following the release reports connection errors.
+    let Ok(Some(current)) = client.project(project).await else { return StartState::Blocked };
     let Ok(bundles) = client.bundles().await else { return StartState::Blocked };
     let state_of = |bundle: &Bundle| {
-        let running = bundle.bundle_executions.len() as u32;
+        // An instance is listed while its container is still being created.
+        let instances = &bundle.bundle_executions;
+        let running = instances.iter().filter(|instance| instance.pid.is_some()).count() as u32;
         match &bundle.last_failure {
             _ if bundle.scale() == 0 => StartState::Blocked,
+            None if instances.len() as u32 > running => StartState::Starting,
             Some(failure) if failure.exit_status.is_some() || running >= bundle.scale() => {
                 StartState::Started
             }
@@ -332,6 +336,14 @@ async fn start_state(plan: &Plan<'_>, client: &Client) -> StartState {
     };
     let requested = plan.steps.iter().filter(|step| step.service.replicas > 0);
     let states = requested.map(|step| {
+        // Until the release gets to an unchanged service, its status is that of an earlier run.
+        let mut planned = current.releases.last().into_iter().flat_map(|last| &last.services);
+        let progress = planned.find(|own| own.bundle == step.id).and_then(|own| own.progress);
+        if (step.recreates || step.reruns || step.action == ServiceAction::Retry)
+            && matches!(progress, Some(ServiceProgress::Waiting | ServiceProgress::Replacing))
+        {
+            return StartState::Starting;
+        }
         bundles
             .iter()
             .find(|bundle| bundle.bundle_id == step.id)

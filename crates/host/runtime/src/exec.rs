@@ -11,6 +11,7 @@ use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
+use std::time::{Duration, Instant};
 
 use conduct_api::{ExecOptions, SessionAction, SessionRequest, TerminalSize};
 use conduct_helper::isolation::NamespaceSpawner;
@@ -154,6 +155,7 @@ impl Target {
         if request.action == SessionAction::Processes {
             return print_processes(&self.dir);
         }
+        self.wait_for_container()?;
         let _client_fds = self.keep_client_fds_open(&request.action)?;
         if self.spec.network.is_some() {
             Namespaces::of_process(read(&self.dir.shim_pid())?)?.enter()?;
@@ -190,6 +192,26 @@ impl Target {
         }
     }
 
+    /// Waits for a container that is still being created, such as a sidecar that starts after its
+    /// service.
+    fn wait_for_container(&self) -> io::Result<()> {
+        const TIMEOUT: Duration = Duration::from_secs(60);
+        const POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+        let deadline = Instant::now() + TIMEOUT;
+        while self.is_oci() && !self.dir.container_pid(&self.component.name).exists() {
+            if self.dir.exit().exists() || Instant::now() >= deadline {
+                return Err(not_running_error());
+            }
+            std::thread::sleep(POLL_INTERVAL);
+        }
+        Ok(())
+    }
+
+    fn is_oci(&self) -> bool {
+        matches!(self.component.container, Some(ContainerSpec { engine: Engine::Runc(_), .. }))
+    }
+
     /// Duplicates the daemon's end of an exec session's terminal or output pipes, so that it stays
     /// open if the daemon disconnects. Otherwise the OCI runtime would send SIGHUP or SIGPIPE to
     /// the command before [`hang_up`] can terminate it cleanly.
@@ -197,8 +219,7 @@ impl Target {
     /// In a terminal session, the daemon's end (the PTY master) arrives as stdin. This function
     /// replaces stdin with the PTY slave.
     fn keep_client_fds_open(&self, action: &SessionAction) -> io::Result<Vec<OwnedFd>> {
-        let is_oci =
-            matches!(self.component.container, Some(ContainerSpec { engine: Engine::Runc(_), .. }));
+        let is_oci = self.is_oci();
         match action {
             SessionAction::Exec { terminal: Some(_), .. } => {
                 let master = io::stdin().as_fd().try_clone_to_owned()?;
@@ -298,8 +319,7 @@ impl Target {
         while let Ok(Some(_)) = process::wait(WaitOptions::NOHANG) {}
 
         // Docker exits with 126 if the command could not be started.
-        let has_failed =
-            matches!(container.engine, Engine::Runc(_)) && read::<u32>(pid_file.path()).is_err();
+        let has_failed = self.is_oci() && read::<u32>(pid_file.path()).is_err();
         status.map(|status| if has_failed && status != 0 { 126 } else { status })
     }
 

@@ -402,7 +402,7 @@ impl Projects {
         for goal in &goals {
             planned_mut(slots, goal.release);
         }
-        let mut unblocked = self.unblocked_goals(slots, &goals);
+        let mut unblocked = self.unblocked_goals(slots, cluster, &goals);
         // Start numbered replicas that are down first, because the rollouts of the other replicas
         // wait for them.
         unblocked.sort_by_key(|goal| {
@@ -484,7 +484,12 @@ impl Projects {
     }
 
     /// Returns the waiting services whose dependencies are satisfied.
-    fn unblocked_goals<'g>(&mut self, slots: &Slots, goals: &'g [Goal]) -> Vec<&'g Goal> {
+    fn unblocked_goals<'g>(
+        &mut self,
+        slots: &Slots,
+        cluster: &ClusterView,
+        goals: &'g [Goal],
+    ) -> Vec<&'g Goal> {
         let progress = |goal: &Goal| progress(slots, goal.release);
         let is_ready = |goal: &Goal| matches!(progress(goal), Progress::Ready | Progress::Done);
         let mut waiting = goals.iter().filter(|goal| progress(goal) == Progress::Waiting);
@@ -513,7 +518,9 @@ impl Projects {
                     self.timers.get(&other.release).and_then(|timers| timers.started_at);
                 desired.starts_after.contains(&other.service)
                     && started_at.is_some_and(|at| {
-                        slots.now.since(at) >= head_start || self.has_goal_failed(other)
+                        slots.now.since(at) >= head_start
+                            && !is_launching(slots, cluster, other.release)
+                            || self.has_goal_failed(other)
                     })
             };
             // There is no benefit in starting early while an old release is still serving.
@@ -941,6 +948,18 @@ fn count_ready(slots: &Slots, cluster: &ClusterView, release: BundleId) -> u32 {
     let instances =
         slots.assignment.bundles.get(&release).into_iter().flat_map(BundleAssignment::instances);
     instances.filter(|instance| cluster.is_ready(instance)).count() as u32
+}
+
+/// Returns whether a release has instances, but none of them has a process yet.
+fn is_launching(slots: &Slots, cluster: &ClusterView, release: BundleId) -> bool {
+    let has_process = |assigned: &AssignedInstance| {
+        let reported = cluster.instance(&assigned.node, assigned.instance);
+        reported.is_some_and(|instance| instance.address.is_some())
+    };
+    let entry = slots.assignment.bundles.get(&release);
+    entry.is_some_and(|entry| {
+        entry.instances().next().is_some() && !entry.instances().any(has_process)
+    })
 }
 
 fn count_completed(slots: &Slots, release: BundleId) -> u32 {
