@@ -97,6 +97,15 @@ enum StreamEvent {
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
+    show(args, std::future::pending(), session).await
+}
+
+/// Prints logs. With `--follow`, stops after the last line that was written before `stop` completed.
+pub(super) async fn show(
+    args: &Args,
+    stop: impl Future<Output = ()>,
+    session: &mut Session<'_>,
+) -> Result<Exit, Error> {
     let source = LogSource::resolve(&args.services, args.previous, session).await?;
     let has_filter = args.grep.is_some() || args.since.is_some() || args.level.is_some();
     let default_lines = match (has_filter || source.project.is_some(), args.follow) {
@@ -133,10 +142,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         let query = select_containers(&query, &source, args, service);
         let response = session.request(client.logs_with_gaps(id, &query)).await?;
         if let Some(hosts) = response.unresponsive.filter(|hosts| warned.as_ref() != Some(hosts)) {
-            let hosts = sanitize(warned.insert(hosts));
-            session.output.warning(format_args!(
-                "lines may be missing, because these nodes did not respond: {hosts}"
-            ));
+            warn_about_gaps(warned.insert(hosts).as_str(), session);
         }
         is_truncated |= response.is_truncated;
         is_full |= response.lines.len() >= limit as usize;
@@ -162,7 +168,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     }
     if follows {
         return tokio::select! {
-            result = follow(args, source, lines, query, session) => result,
+            result = follow(args, source, lines, query, stop, session) => result,
             _ = tokio::signal::ctrl_c() => Ok(Exit::Done),
         };
     }
@@ -182,6 +188,11 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     };
     session.show(&text, &lines.iter().map(|(service, line)| to_json(service, line)).collect())?;
     Ok(Exit::Done)
+}
+
+fn warn_about_gaps(hosts: &str, session: &mut Session<'_>) {
+    let text = format!("lines may be missing, because these nodes did not respond: {hosts}");
+    session.output.warning(sanitize(&text));
 }
 
 fn format_line(
@@ -301,6 +312,7 @@ async fn follow(
     mut source: LogSource,
     mut pending: Vec<(String, LogLine)>,
     query: LogQuery,
+    stop: impl Future<Output = ()>,
     session: &mut Session<'_>,
 ) -> Result<Exit, Error> {
     let client = session.client()?;
@@ -316,14 +328,16 @@ async fn follow(
     let mut new_releases: Vec<_> = source.releases.clone().into_iter().collect();
     let mut flush = tokio::time::interval(RELEASE_POLL_INTERVAL);
     let mut release_poll = tokio::time::interval(RELEASE_POLL_INTERVAL);
+    let mut stop = std::pin::pin!(stop);
+    let mut has_stopped = false;
     loop {
-        for (service, line) in pending.extract_if(.., |(_, line)| !line.partial) {
+        for (service, line) in pending.extract_if(.., |(_, line)| has_stopped || !line.partial) {
             session.show_next(
                 &format_line(&source, args, &service, &line, session),
                 &to_json(&service, &line),
             )?;
         }
-        if has_passed(args.until) && pending.is_empty() && receiver.is_empty() {
+        if has_stopped || has_passed(args.until) && pending.is_empty() && receiver.is_empty() {
             return Ok(Exit::Done);
         }
         if last_sequences.len() > INSTANCES_MAX {
@@ -340,16 +354,33 @@ async fn follow(
                 sender.clone(),
             ));
         }
+        // Every request starts with lines that were already printed.
+        let mut accept = |service: &str, line: LogLine| {
+            let last = last_sequences.entry(line.instance.clone()).or_default();
+            if line.sequence > *last || line.sequence == 0 {
+                *last = line.sequence;
+                append(&mut pending, &source, service, line);
+            }
+        };
         tokio::select! {
-            Some(next) = receiver.recv() => match next {
-                StreamEvent::Line(service, line) => {
-                    // A new stream starts with lines that were already printed.
-                    let last = last_sequences.entry(line.instance.clone()).or_default();
-                    if line.sequence > *last || line.sequence == 0 {
-                        *last = line.sequence;
-                        append(&mut pending, &source, &service, line);
+            () = &mut stop => {
+                has_stopped = true;
+                // The streams may lag behind.
+                for (id, service) in &source.releases {
+                    let query = select_containers(&query, &source, args, service);
+                    let response = match crate::retry::retry(|| client.logs_with_gaps(id, &query)).await {
+                        Err(error) if error.status() == Some(404) => continue,
+                        response => response?,
+                    };
+                    if response.is_truncated || response.lines.len() >= LogQuery::TAIL_MAX as usize {
+                        session.output.warning("lines may be missing, because there were too many");
                     }
+                    response.unresponsive.iter().for_each(|hosts| warn_about_gaps(hosts, session));
+                    response.lines.into_iter().for_each(|line| accept(service, line));
                 }
+            }
+            Some(next) = receiver.recv() => match next {
+                StreamEvent::Line(service, line) => accept(&service, line),
                 StreamEvent::Lagged => session.output.warning("some lines were dropped because they arrived too fast"),
                 StreamEvent::Connected => retry = Reconnect::default(),
                 // The release has been pruned from the history.

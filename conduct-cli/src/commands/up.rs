@@ -34,8 +34,6 @@ const POLL_INTERVAL: Duration = Duration::from_millis(100);
 const WAIT_SECONDS: u32 = 300;
 /// How long `--detach` waits for started containers, so that it can report an immediate exit.
 const READINESS_GRACE: Duration = Duration::from_secs(3);
-/// How long the last log lines of an exited container have to arrive.
-const LOG_DELAY: Duration = Duration::from_secs(1);
 /// Options that conflict with waiting for a service to exit.
 const UNATTENDED: [&str; 5] = ["detach", "wait", "no_wait", "no_start", "watch"];
 
@@ -385,7 +383,6 @@ async fn deploy_until_exit(
     let client = session.client()?;
     let exits = async {
         let exits = next_exits(&client, &project.name, &names, is_awaited).await?;
-        sleep(LOG_DELAY).await;
         let worst = exits.iter().map(|(_, status)| *status).max().unwrap_or(0);
         let status_of =
             |name: &str| exits.iter().find(|exit| exit.0 == name).map_or(TERMINATED, |exit| exit.1);
@@ -393,16 +390,14 @@ async fn deploy_until_exit(
     };
     let words = ["--follow", "--tail=all"].into_iter().chain(names.iter().map(String::as_str));
     let logs = parse_args(&Vec::from_iter(words))?;
-    let status = tokio::select! {
-        status = exits => status,
-        result = Box::pin(super::logs::run(&logs, session)) => result.map(|_| INTERRUPTED),
-    };
+    let mut status = Ok(INTERRUPTED);
+    let shown = Box::pin(super::logs::show(&logs, async { status = exits.await }, session)).await;
 
     let stop =
         ProjectChange::Stop { services: names.clone(), stop_timeout_seconds: args.timeout.seconds };
     let wait = WaitOptions { wait_timeout: WAIT_SECONDS, no_wait: false };
     releases::change(&project.name, &stop, &args.timeout.extend(&wait), session).await?;
-    status.map(Exit::Remote)
+    shown.and(status).map(Exit::Remote)
 }
 
 /// Leaves out the services that `--no-start` would stop.

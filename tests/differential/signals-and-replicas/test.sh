@@ -1,7 +1,7 @@
 $COMPOSE up -d --wait >&2
 for index in 1 2; do
   name=$(retry $COMPOSE exec -T --index $index app grep . /ready)
-  test "$($COMPOSE logs --no-log-prefix --index $index app)" = "$name"
+  retry eval 'test "$($COMPOSE logs --no-log-prefix --index $index app)" = "$name"'
 done
 $COMPOSE kill -s HUP app >&2
 retry $COMPOSE exec -T --index 1 app grep . /signal
