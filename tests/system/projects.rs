@@ -247,7 +247,7 @@ fn commands_accept_compose_service_names_and_a_new_deployment_supersedes_the_old
     chain.run("exec -u nemo db true").failed(1, "the image has no user nemo");
     chain.run("exec -w /proc/self/fd/7 db true").failed(1, "is not allowed");
     chain.run("exec db ln -s /proc/self/fd/7 /tmp/escape").ok();
-    chain.run("exec -w /tmp/escape db true").failed(1, "could not enter /tmp/escape");
+    chain.run("exec -w /tmp/escape db true").failed(126, "exec failed");
 
     let subdirectory = chain.dir.join("src");
     fs::create_dir(&subdirectory).unwrap();

@@ -7,7 +7,7 @@
 
 use std::fs::{self, File};
 use std::io::{self, BufWriter, Read as _, Write as _};
-use std::os::fd::{AsFd, AsRawFd, OwnedFd};
+use std::os::fd::{AsFd, OwnedFd};
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
@@ -26,7 +26,7 @@ use nix::unistd::{self, Gid, Uid, alarm, geteuid};
 use rustix::process::{self, WaitOptions};
 
 use crate::cgroup::Cgroups;
-use crate::container::{Plan, exec_process, open_in_root};
+use crate::container::{Plan, exec_process};
 use crate::hangup::{GRACE_SECONDS, hang_up};
 use crate::processes::{is_shim, parse_signal, signal_by_number, supervised_pids};
 use crate::protocol::{ComponentSpec, ContainerSpec, Engine, ShimSpec, ToShim};
@@ -274,14 +274,8 @@ impl Target {
                 let name = &self.component.name;
                 let plan: Plan = read(&self.dir.container_plan(name))?;
                 let config = read(&self.dir.container_bundle(name).join("config.json"))?;
-                let mut process = exec_process(&plan, config, command, options, has_terminal)?;
-                if options.workdir.is_some() {
-                    process["cwd"] = "/proc/self/fd/3".into();
-                }
+                let process = exec_process(&plan, config, command, options, has_terminal)?;
                 (engine, _process) = runc.exec(&process)?;
-                if let Some(path) = &options.workdir {
-                    self.pass_working_dir(&mut engine, path)?;
-                }
                 engine.args(options.detach.then_some("--detach"));
                 engine.arg("--pid-file").arg(pid_file.path()).args(["--", &container.id]);
             }
@@ -321,25 +315,6 @@ impl Target {
         // Docker exits with 126 if the command could not be started.
         let has_failed = self.is_oci() && read::<u32>(pid_file.path()).is_err();
         status.map(|status| if has_failed && status != 0 { 126 } else { status })
-    }
-
-    /// Opens a directory in the container and passes it to the OCI runtime as descriptor 3. Given a
-    /// path, runc before 1.1.12 would follow a symlink out of the container (CVE-2024-21626).
-    #[expect(unsafe_code, reason = "the descriptor is renumbered between fork and exec")]
-    fn pass_working_dir(&self, engine: &mut Command, path: &str) -> io::Result<()> {
-        let pid = self.read_pid(&self.dir.container_pid(&self.component.name))?;
-        let root = File::open(format!("/proc/{pid}/root"))?;
-        let directory = open_in_root(&root, &Path::new(path).join(".")).map_err(|errno| {
-            io::Error::other(format!("could not enter {path}: {}", errno.desc()))
-        })?;
-        let renumber = move || {
-            // SAFETY: descriptor 3 is from `keep_client_fds_open`, and the child does not use it.
-            let result = unsafe { libc::dup2(directory.as_raw_fd(), 3) };
-            Ok(nix::errno::Errno::result(result).map(drop)?)
-        };
-        // SAFETY: this process has one thread, so no lock is held in the child.
-        unsafe { engine.arg("--preserve-fds=1").pre_exec(renumber) };
-        Ok(())
     }
 
     /// Enters the container's user and mount namespaces as root. From then on, symlinks in the

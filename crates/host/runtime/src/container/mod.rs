@@ -24,7 +24,6 @@ pub use runc::{ComponentSupport, can_run, detect_component_support};
 pub use smoke_test::test_container;
 
 pub(crate) use layers::{LayerPins, UnpackedLayers};
-pub(crate) use oci_mounts::open_in_root;
 pub(crate) use plan::{ContainerRoot, Plan};
 pub(crate) use prepare::{plan_container, prepare_containers, unpack_images};
 pub(crate) use rootfs::test_layers_main;

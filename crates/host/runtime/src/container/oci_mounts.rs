@@ -128,7 +128,7 @@ fn matches_source(target: &OwnedFd, source: &MountSource) -> io::Result<bool> {
     Ok((found.st_dev, found.st_ino) == (expected.dev(), expected.ino()))
 }
 
-pub(crate) fn open_in_root(root: &File, path: &Path) -> nix::Result<OwnedFd> {
+fn open_in_root(root: &File, path: &Path) -> nix::Result<OwnedFd> {
     // `openat2` fails with EAGAIN if a mount or rename happens concurrently anywhere on the
     // machine.
     const ATTEMPTS_MAX: usize = 1000;

@@ -630,7 +630,12 @@ fn detect_runc(runc: &Path) -> Result<Option<String>, String> {
     };
 
     let (version, version_min, warning) = match parse_version(&text) {
-        Some(("runc", version)) => (version, RUNC_VERSION_MIN, version.warning()),
+        Some(("runc", version)) => {
+            if (RUNC_VERSION_MIN..ESCAPE_FIX).contains(&version) {
+                check_escape_backport(&program)?;
+            }
+            (version, RUNC_VERSION_MIN, version.warning())
+        }
         Some(("crun", version)) => (version, CRUN_VERSION_MIN, None),
         _ => return Err(format!("{} is neither runc nor crun", program.display())),
     };
@@ -641,6 +646,22 @@ fn detect_runc(runc: &Path) -> Result<Option<String>, String> {
         ));
     }
     Ok(warning)
+}
+
+/// Fails unless a distribution has patched an old runc against CVE-2024-21626, which lets any image
+/// reach the node's files through its working directory. The patch leaves the version unchanged, but
+/// adds an error message.
+fn check_escape_backport(runc: &Path) -> Result<(), String> {
+    const MESSAGE: &[u8] = b"possible container breakout detected";
+
+    let name = runc.display();
+    let binary = std::fs::read(runc).map_err(|error| format!("could not read {name}: {error}"))?;
+    memchr::memmem::find(&binary, MESSAGE).map(drop).ok_or_else(|| {
+        format!(
+            "{name} lets containers escape (CVE-2024-21626); install your distribution's security \
+             updates, or runc {ESCAPE_FIX} or later"
+        )
+    })
 }
 
 fn detect_docker(docker: &Path) -> Result<(), String> {
@@ -684,6 +705,8 @@ struct Version {
 }
 
 const RUNC_VERSION_MIN: Version = Version::new(1, 1, 0);
+/// The first runc release without CVE-2024-21626.
+const ESCAPE_FIX: Version = Version::new(1, 1, 12);
 const CRUN_VERSION_MIN: Version = Version::new(1, 8, 0);
 
 impl Version {
@@ -742,7 +765,6 @@ struct Vulnerability {
 }
 
 const VULNERABILITIES: &[Vulnerability] = &[
-    Vulnerability { name: "CVE-2024-21626", fixed: &[Version::new(1, 1, 12)] },
     Vulnerability {
         name: "CVE-2024-45310",
         fixed: &[Version::new(1, 1, 14), Version::new(1, 2, 0).candidate(3)],
@@ -831,17 +853,11 @@ mod tests {
 
     #[test]
     fn a_version_is_vulnerable_until_its_minor_version_is_fixed() {
-        let all = [
-            "CVE-2024-21626",
-            "CVE-2024-45310",
-            "CVE-2025-31133",
-            "CVE-2025-52565",
-            "CVE-2025-52881",
-        ];
+        let all = ["CVE-2024-45310", "CVE-2025-31133", "CVE-2025-52565", "CVE-2025-52881"];
         assert_eq!(version("1.1.5").vulnerabilities(), all);
-        assert_eq!(version("1.1.12").vulnerabilities(), all[1..]);
-        assert_eq!(version("1.1.15").vulnerabilities(), all[2..]);
-        assert_eq!(version("1.2.7").vulnerabilities(), all[2..]);
+        assert_eq!(version("1.1.12").vulnerabilities(), all);
+        assert_eq!(version("1.1.15").vulnerabilities(), all[1..]);
+        assert_eq!(version("1.2.7").vulnerabilities(), all[1..]);
         for fixed in ["1.2.8", "1.3.3", "1.4.0-rc.3", "1.4.0", "1.5.1", "2.0.0"] {
             assert_eq!(version(fixed).vulnerabilities(), [""; 0], "{fixed}");
         }

@@ -164,6 +164,7 @@ fn outdated_runc_versions_are_rejected_and_vulnerable_ones_are_reported() {
     let containers = FileSystemType::OciImage;
     for (text, expected) in [
         ("echo runc version 1.0.3", "at least 1.1.0 is required"),
+        ("echo runc version 1.1.5", "lets containers escape"),
         ("echo crun version 0.17", "at least 1.8.0 is required"),
         ("echo other version 1.8", "is neither runc nor crun"),
         ("exit 3", "runc --version failed"),
