@@ -209,7 +209,14 @@ fn a_job_reproduces_its_output_exactly() {
     if !images::available() {
         return;
     }
-    let project = Project::new("services: {app: {image: busybox}}");
+    let project = Project::new(
+        "services: {app: {image: busybox}, hooked: {image: busybox,
+        post_start: [{command: sh -c 'seq 100000; (sleep 1; touch /done) >&- 2>&- &'}]}}",
+    );
+
+    // The hook prints more than a pipe holds.
+    let script = "until [ -e /done ]; do sleep 0.1; done; echo done";
+    assert_eq!(run(project.command("run --rm hooked sh -c").arg(script)).ok(), "done\n");
 
     let script = r"printf 'a\r\n\377\n'; head -c 40000 /dev/zero";
     let output = project.command("run --rm app sh -c").arg(script).output().unwrap();

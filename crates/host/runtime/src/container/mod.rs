@@ -28,7 +28,7 @@ pub(crate) use plan::{ContainerRoot, Plan};
 pub(crate) use prepare::{plan_container, prepare_containers, unpack_images};
 pub(crate) use rootfs::test_layers_main;
 pub(crate) use runc::{
-    CONSOLE_SOCKET, CREATE_TIMEOUT, Runc, STDIN_VARIABLE, container_main, exec_process,
-    pre_stop_main,
+    CONSOLE_SOCKET, CREATE_TIMEOUT, LOG_VARIABLE, Runc, STDIN_VARIABLE, container_main,
+    exec_process, pre_stop_main,
 };
 pub(crate) use smoke_test::test_container_main;

@@ -47,6 +47,10 @@ pub(crate) const CONSOLE_SOCKET: &str = "console.sock";
 /// as its container's stdin. Its own stdin carries the start command.
 pub(crate) const STDIN_VARIABLE: &str = "CONDUCT_STDIN";
 
+/// Like [`STDIN_VARIABLE`], for a pipe to the instance's log. Set if a client gets the container's
+/// output, which must not include that of hooks.
+pub(crate) const LOG_VARIABLE: &str = "CONDUCT_HOOK_LOG";
+
 /// Client for the `runc` CLI, bound to one instance's state directory (`--root`).
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub(crate) struct Runc {
@@ -83,9 +87,9 @@ impl Runc {
             // The absolute path can be too long for a socket address.
             command.current_dir(bundle).args(["--console-socket", CONSOLE_SOCKET]);
         }
-        let stdin = take_stdin()
+        let stdin = take_descriptor(STDIN_VARIABLE)
             .map_err(|source| RuncError::Run { program: self.program.clone(), source })?;
-        command.arg(id).stdin(stdin);
+        command.arg(id).stdin(stdin.map_or(Stdio::null(), Stdio::from));
         let status = run(&self.program, command, "create", CREATE_TIMEOUT)?;
         check_status(status, "create", &log)
     }
@@ -140,13 +144,13 @@ impl Runc {
 }
 
 #[expect(unsafe_code, reason = "the descriptor is inherited")]
-fn take_stdin() -> io::Result<Stdio> {
-    let Ok(number) = std::env::var(STDIN_VARIABLE) else { return Ok(Stdio::null()) };
+fn take_descriptor(variable: &str) -> io::Result<Option<OwnedFd>> {
+    let Ok(number) = std::env::var(variable) else { return Ok(None) };
     let number = number.parse().map_err(io::Error::other)?;
     // SAFETY: the shim has left this descriptor open, and a helper creates only one container.
     let inherited = unsafe { OwnedFd::from_raw_fd(number) };
     // Unlike the original, the duplicate is closed on exec.
-    Ok(inherited.try_clone()?.into())
+    inherited.try_clone().map(Some)
 }
 
 /// Runs a binary with a timeout and returns its stdout.
@@ -315,6 +319,8 @@ pub(super) fn create_container(
     let path = bundle.join("config.json");
     write_config(&plan, &path, &config.to_string()).map_err(RuntimeError::file("write", &path))?;
 
+    let log =
+        take_descriptor(LOG_VARIABLE).map_err(|error| RuntimeError::Shim(error.to_string()))?;
     let start = || {
         runc.create(&plan.id, &bundle, &dir.container_pid(component))?;
         let pid = read_json(&dir.container_pid(component))?.unwrap_or_default();
@@ -333,9 +339,9 @@ pub(super) fn create_container(
             must_wait = spec.is_none_or(|spec| !spec["hold"].is_null());
         }
 
-        if client.is_some() {
-            // The output of hooks must not end up in a dump that the job writes.
-            nix::unistd::dup2_stdout(io::stderr())
+        if let Some(log) = &log {
+            nix::unistd::dup2_stdout(log)
+                .and_then(|()| nix::unistd::dup2_stderr(log))
                 .map_err(|errno| RuntimeError::Shim(errno.to_string()))?;
         }
         runc.start(&plan.id, &bundle)?;

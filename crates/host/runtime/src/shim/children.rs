@@ -19,7 +19,7 @@ use rustix::process::{WaitOptions, wait};
 
 use crate::cgroup::Cgroups;
 use crate::check::EXIT_NOT_ALIVE;
-use crate::container::{CONSOLE_SOCKET, STDIN_VARIABLE};
+use crate::container::{CONSOLE_SOCKET, LOG_VARIABLE, STDIN_VARIABLE};
 use crate::error::RuntimeError;
 use crate::expansion::literal_expansion;
 use crate::processes::{
@@ -414,11 +414,18 @@ impl Spawner<'_> {
             Engine::Docker(_) => "docker",
         });
         helper.arg(self.dir.path()).arg(&component.name).stdin(expansion);
-        let stdin =
-            if creates_container(component) { open_stdin(component, output)? } else { None };
-        if let Some(stdin) = &stdin {
-            fcntl(stdin, FcntlArg::F_SETFD(FdFlag::empty()))?;
-            helper.env(STDIN_VARIABLE, stdin.as_raw_fd().to_string());
+        let mut inherited = Vec::new();
+        if creates_container(component) {
+            inherited.extend(open_stdin(component, output)?.map(|stdin| (STDIN_VARIABLE, stdin)));
+            if output.attached.as_ref() == Some(&component.name) {
+                let (_, log) = output.pipes("")?;
+                allow_reopening(&log)?;
+                inherited.push((LOG_VARIABLE, log));
+            }
+        }
+        for (variable, pipe) in &inherited {
+            fcntl(pipe, FcntlArg::F_SETFD(FdFlag::empty()))?;
+            helper.env(variable, pipe.as_raw_fd().to_string());
         }
         if component.tty {
             let bundle = self.dir.container_bundle(&component.name);
