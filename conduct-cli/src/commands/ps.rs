@@ -81,7 +81,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
                     row["startedAt"] = Value::Null;
                 }
 
-                let fields = docker_fields(&row, &bundles, session);
+                let fields = docker_fields(&row, service, &bundles, session);
                 if !states.is_empty() && states.iter().all(|state| fields["State"] != *state) {
                     continue;
                 }
@@ -164,10 +164,18 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
 }
 
 /// Converts a row to the fields of `docker compose ps`.
-fn docker_fields(row: &Value, bundles: &[Bundle], session: &Session<'_>) -> Value {
+fn docker_fields(
+    row: &Value,
+    service: &ProjectService,
+    bundles: &[Bundle],
+    session: &Session<'_>,
+) -> Value {
     let text = |key: &str| row[key].as_str().unwrap_or_default();
     let release = bundles.iter().find(|bundle| bundle.bundle_id == text("release"));
-    let exit_code = release.and_then(exit_status).or((text("state") == "failed").then_some(1));
+    let exit_code = release
+        .and_then(exit_status)
+        .or(service.exit_status)
+        .or((text("state") == "failed").then_some(1));
     let (state, health) = match (text("state"), row["id"].is_string()) {
         ("running", true) => ("running", "healthy"),
         ("unhealthy", true) => ("running", "unhealthy"),

@@ -77,7 +77,10 @@ pub(super) async fn next_exits(
                 restarts > *first_restarts.entry(service.name.clone()).or_insert(restarts);
             let crash = release.last_failure.as_ref().filter(|_| has_restarted).map(failure_status);
             exits.extend(
-                crash.or(exit_status(&release)).map(|status| (service.name.clone(), status)),
+                crash
+                    .or(exit_status(&release))
+                    .or(service.exit_status)
+                    .map(|status| (service.name.clone(), status)),
             );
         }
         if exits.len() == names.len()

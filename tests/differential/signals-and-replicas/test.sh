@@ -13,3 +13,4 @@ cat copy
 $COMPOSE exec -T --index 1 app test ! -e /background
 $COMPOSE kill >&2
 $COMPOSE exec -T app true || echo killed
+$COMPOSE ps -a --format '{{.State}} {{.ExitCode}}' | uniq

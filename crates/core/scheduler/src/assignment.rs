@@ -159,6 +159,8 @@ pub struct IdleReplica {
     pub slot: u32,
     /// Whether the instance had anonymous volumes.
     pub has_volumes: bool,
+    /// Exit status of the instance, if it was stopped on request.
+    pub stop_status: Option<u8>,
 }
 
 /// A request to replace a service's containers instead of restarting them.
@@ -796,7 +798,8 @@ pub enum Cause {
     StartTimedOut,
     /// The bundle could not be fetched, unpacked or launched.
     NotLaunched(Arc<str>),
-    Stopped,
+    /// The instance was stopped on request. Has its exit status, if it had a process.
+    Stopped(Option<u8>),
     /// The lease expired because the daemon was down or had no quorum.
     LeaseExpired,
     /// The instance disappeared without an exit status, for example after a reboot.
@@ -1492,6 +1495,16 @@ impl Assignment {
 }
 
 impl Cause {
+    /// Returns the exit status as a shell reports it: 128 plus the number for a signal.
+    pub const fn exit_status(&self) -> Option<u8> {
+        match *self {
+            Cause::Exited(status) => Some(status as u8),
+            Cause::Killed(signal) => Some(128 | signal as u8),
+            Cause::Stopped(status) => status,
+            _ => None,
+        }
+    }
+
     /// Truncates the failure reason to [`REASON_BYTES_MAX`].
     pub fn truncated(self) -> Cause {
         match self {
@@ -1506,7 +1519,7 @@ impl Cause {
 impl Termination {
     pub(crate) const fn outcome(&self, restart: Restart) -> Outcome {
         match self.cause {
-            Cause::Stopped
+            Cause::Stopped(_)
             | Cause::LeaseExpired
             | Cause::OrderExpired
             | Cause::DiskFailing

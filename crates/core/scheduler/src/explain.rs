@@ -545,7 +545,7 @@ impl fmt::Display for Termination {
             Cause::OutOfMemory => write!(f, "ran out of memory after {duration}"),
             Cause::StartTimedOut => write!(f, "did not become ready within {duration}"),
             Cause::NotLaunched(reason) => write!(f, "could not start: {reason}"),
-            Cause::Stopped => write!(f, "was stopped after {duration}"),
+            Cause::Stopped(_) => write!(f, "was stopped after {duration}"),
             Cause::LeaseExpired => write!(
                 f,
                 "was stopped because its lease expired: its daemon was down or had no quorum for 12 s"

@@ -294,6 +294,10 @@ fn handle_termination(
         (Phase::Stopping(_), _) => {
             slots.publish(id, &assigned, Decision::Stopped);
             slots.remove_slot(id);
+            let mut idle = slots.assignment.idle_replicas.values_mut().flatten();
+            if let Some(last) = idle.find(|last| Some(last.replica) == assigned.replica) {
+                last.stop_status = termination.cause.exit_status();
+            }
         }
         (_, Outcome::Completed) => {
             slots.publish(id, &assigned, Decision::Completed(termination));

@@ -501,7 +501,17 @@ impl Slots {
         if let Err(index) = idle.binary_search_by_key(&replica.number, |last| last.replica.number) {
             let spec = bundle_hash(id.bundle);
             let has_volumes = own.has_anonymous_volumes;
-            idle.insert(index, IdleReplica { replica, node, spec, slot: id.number, has_volumes });
+            idle.insert(
+                index,
+                IdleReplica {
+                    replica,
+                    node,
+                    spec,
+                    slot: id.number,
+                    has_volumes,
+                    stop_status: None,
+                },
+            );
         }
     }
 

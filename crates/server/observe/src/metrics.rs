@@ -359,7 +359,7 @@ impl Metrics {
                 Cause::OutOfDisk => "out_of_disk",
                 Cause::StartTimedOut => "start_timeout",
                 Cause::NotLaunched(_) | Cause::ArchiveDamaged => "not_launched",
-                Cause::Stopped | Cause::Shutdown => "stopped",
+                Cause::Stopped(_) | Cause::Shutdown => "stopped",
                 Cause::LeaseExpired => "lease_expired",
                 Cause::OrderExpired => "order_expired",
                 Cause::DiskFailing => "disk_failing",

@@ -153,6 +153,9 @@ pub struct ProjectService {
     /// Whether the replicas have anonymous volumes that stay on their nodes.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub has_anonymous_volumes: bool,
+    /// Highest exit status among the replicas of a stopped service.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub exit_status: Option<u8>,
     /// Images of the sidecars, keyed by service name. Sidecars run inside this service's instances
     /// and share their network namespace.
     #[serde(skip_serializing_if = "SortedMap::is_empty")]

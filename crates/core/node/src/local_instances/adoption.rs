@@ -189,7 +189,7 @@ impl LocalInstance {
         local.was_daemon_down = !local.was_ready;
         local.is_handed_over = true;
         let is_stopping = *local.state() == InstanceState::Stopping;
-        local.stop_cause = is_stopping.then_some(Cause::Stopped);
+        local.stop_cause = is_stopping.then_some(Cause::Stopped(None));
         local
     }
 }

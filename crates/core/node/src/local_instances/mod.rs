@@ -1018,7 +1018,7 @@ impl LocalInstances {
         }
         match &mut self.shutdown {
             Some(released) => released.extend([instance]),
-            None => self.stop_with_cause(shared, instance, Cause::Stopped),
+            None => self.stop_with_cause(shared, instance, Cause::Stopped(None)),
         }
     }
 
@@ -1493,7 +1493,10 @@ impl LocalInstance {
     /// the instance, the reason for that stop is recorded instead of `cause`.
     fn record_exit(&mut self, now: Time, cause: Cause) -> InstanceState {
         self.exited_at = now;
-        let cause = self.stop_cause.clone().unwrap_or(cause);
+        let cause = match self.stop_cause.clone() {
+            Some(Cause::Stopped(_)) => Cause::Stopped(cause.exit_status()),
+            other => other.unwrap_or(cause),
+        };
         // Whether a service has completed must not depend on a race with its start check.
         let requirements = &self.record.requirements;
         let has_succeeded = cause == Cause::Exited(0) && requirements.service().is_some();

@@ -85,15 +85,15 @@ impl LocalInstances {
 
         // A newer assignment may have stopped the instance, or moved its volumes to another node.
         let accepted = self.systems.get(&record.system).and_then(|system| system.accepted_version);
-        let may_be_decided = termination.cause == Cause::Stopped || !record.volumes.is_empty();
+        let was_stopped = matches!(termination.cause, Cause::Stopped(_));
+        let may_be_decided = was_stopped || !record.volumes.is_empty();
         let is_undecided = match assignment.find(record.instance.id) {
             Some(_) => !may_be_decided || accepted <= Some(assignment.version),
-            None => accepted < Some(assignment.version) && termination.cause != Cause::Stopped,
+            None => accepted < Some(assignment.version) && !was_stopped,
         };
 
         record.requirements.restart != Restart::Never
-            && (termination.cause == Cause::Stopped
-                || !termination.is_completion(record.requirements.restart))
+            && (was_stopped || !termination.is_completion(record.requirements.restart))
             && local.exited_at + delay <= shared.now.time
             && is_undecided
             && self.unmet_requirement(&shared.config, record).is_none()

@@ -121,7 +121,7 @@ impl Checker for NoLostDecision {
                     id.short()
                 ));
             }
-            Decision::Interrupted(end) if end.cause == Cause::Stopped => {
+            Decision::Interrupted(end) if matches!(end.cause, Cause::Stopped(_)) => {
                 let (bundle, on, generation) = *self.daemons.get(&id)?;
                 // A deposed owner may not know yet that it was replaced. Its decisions never reach
                 // a quorum.

@@ -86,7 +86,10 @@ pub(crate) fn describe(view: &View, project: &SystemName) -> api::Project {
         let image =
             applied.filter(|spec| spec.release == release).find_map(|spec| spec.image.clone());
         let applied = current.and_then(|apply| apply.services.get(&name));
+        let idle = view.assignments.get(project).and_then(|own| own.idle_replicas.get(&name));
+        let stopped = idle.filter(|_| bundle.scale() == 0).into_iter().flatten();
         api::ProjectService {
+            exit_status: stopped.filter_map(|last| last.stop_status).max(),
             bundle: release.to_string(),
             // For a release created by `conduct deploy`, only the image tag is known.
             image: image.or_else(|| bundle.descriptor.as_ref()?.tags.first().cloned()),
