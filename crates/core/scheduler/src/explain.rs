@@ -85,6 +85,8 @@ pub enum Decision {
     // A deployment started, began to roll back, or finished.
     Apply { system: SystemName, number: u64, rollback_to: Option<u64>, stage: Box<ApplyStage> },
     JobFailed(Termination),
+    // The replica was placed away from the node that has the latest data of its anonymous volumes.
+    LeftVolumes { on: NodeKey },
 }
 
 impl Decision {
@@ -105,6 +107,7 @@ impl Decision {
             Decision::CrashLoop { .. } => "crashLoop",
             Decision::Stopping(_) => "stopping",
             Decision::Surplus => "surplus",
+            Decision::LeftVolumes { .. } => "leftVolumes",
             Decision::Volume(_, VolumeDecision::Failed(_)) => "volumeFailed",
             Decision::Volume(..) => "volumeChanged",
             Decision::WaitsForVolume(_) => "waitsForVolume",
@@ -172,6 +175,10 @@ impl Decision {
                 _ => format!("terminated: {termination}"),
             },
             Decision::JobFailed(termination) => format!("failed: {termination}"),
+            Decision::LeftVolumes { on } => format!(
+                "starts with empty or outdated anonymous volumes; their latest data is on {}",
+                name(*on)
+            ),
             Decision::Returned => "kept running while its node was down".to_owned(),
             Decision::RestartedLocally => {
                 "restarted locally because its node has no quorum".to_owned()

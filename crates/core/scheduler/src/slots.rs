@@ -362,6 +362,7 @@ impl Slots {
         node: NodeKey,
         replica: Option<Replica>,
     ) {
+        let data_node = replica.and_then(|replica| self.anonymous_volume_node(id.bundle, replica));
         self.occupy_replica(id.bundle, replica);
         self.highest_since = self.highest_since.saturating_add(1);
         let phase = Phase::Pending;
@@ -372,6 +373,20 @@ impl Slots {
         self.bundle_mut(id.bundle).slots.insert(id.number, slot);
         self.reset(id);
         self.publish(id, &assigned, Decision::Placed { on: node });
+        if let Some(on) = data_node.filter(|on| *on != node) {
+            self.publish(id, &assigned, Decision::LeftVolumes { on });
+        }
+    }
+
+    /// Returns the node on which a replica last had its anonymous volumes.
+    fn anonymous_volume_node(&self, bundle: BundleId, replica: Replica) -> Option<NodeKey> {
+        let own = &self.desired.get(&bundle)?.requirements;
+        let service = own.service().filter(|_| own.has_anonymous_volumes)?;
+        let live = self.assignment.replicas_of(&self.desired, service);
+        let idle = self.assignment.idle_replicas.get(service).into_iter().flatten();
+        live.map(|(_, assigned, other)| (other, assigned.node))
+            .chain(idle.map(|last| (last.replica, last.node)))
+            .find_map(|(other, node)| (other.volumes == replica.volumes).then_some(node))
     }
 
     /// Adds an instance back to the project's placement record. Used when a node that was declared

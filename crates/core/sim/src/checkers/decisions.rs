@@ -135,7 +135,10 @@ impl Checker for NoLostDecision {
                 self.unwritten.insert(id, node);
             }
             Decision::Started { .. } => _ = self.started.insert(id, world.now),
-            Decision::Placed { .. } | Decision::Overdue | Decision::Moving => {}
+            Decision::Placed { .. }
+            | Decision::LeftVolumes { .. }
+            | Decision::Overdue
+            | Decision::Moving => {}
             _ => _ = self.wanted.remove(&id),
         }
         None

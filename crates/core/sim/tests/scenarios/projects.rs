@@ -800,8 +800,11 @@ fn a_replica_with_anonymous_volumes_fails_over_and_its_original_instance_wins_on
     sim.run(secs(30));
     assert_eq!(replicas(&sim, &project, "db"), [(node, original)]);
 
+    let warnings = sim.events("leftVolumes").len();
+    assert!(warnings > 0, "the failover is reported");
     sim.ok(others[0], db, Request::Drain(node));
     sim.run(secs(20));
+    assert_eq!(sim.events("leftVolumes").len(), warnings + 1);
     let [(to, moved)] = replicas(&sim, &project, "db")[..] else { panic!("one replica") };
     assert_ne!(to, node);
     assert_eq!((moved.number, moved.volumes), (1, original.volumes), "the old data is retained");
