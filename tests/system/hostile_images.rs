@@ -74,6 +74,20 @@ fn a_huge_image_configuration_does_not_bloat_the_daemon() {
     victim.assert_unharmed();
 }
 
+#[test]
+fn a_component_named_after_a_volume_does_not_write_through_its_symlinks() {
+    let Some(victim) = Victim::start() else { return };
+    let outside = victim.cluster.dir().join("outside");
+    let mut tar = Tar::new();
+    tar.add_symlink("wide/mount-0", outside.to_str().unwrap());
+    let twin = format!("app.wide-{}", Digest::of(b"wide").short());
+
+    let id = load_image(&victim.cluster[0], &tar.finish(), &json!({}), Some(&twin));
+    victim.expect_failure(&id, MISSING_COMMAND);
+
+    assert!(!outside.exists());
+}
+
 /// The single-node cluster that receives the malicious images, and its daemon's peak memory use
 /// before the attack.
 struct Victim {
@@ -90,19 +104,22 @@ impl Victim {
     }
 
     fn expect_failed_start(&self, layer: &[u8], config: &Value, expected: &str) {
+        self.expect_failure(&load_image(&self.cluster[0], layer, config, None), expected);
+    }
+
+    fn expect_failure(&self, id: &str, expected: &str) {
         let node = &self.cluster[0];
-        let id = load_image(node, layer, config);
-        node.scale(&id, 1);
+        node.scale(id, 1);
         let failure = eventually("the start fails", || {
             assert!(is_alive(node.pid().into()), "the daemon died: {}", node.log());
-            let events = node.events(&id)?;
+            let events = node.events(id)?;
             let failure = events.iter().find(|event| event.contains("could not"));
             failure.cloned().ok_or_else(|| format!("{events:?}"))
         });
         assert!(failure.contains(expected), "expected {expected:?} in: {failure}");
 
         // A second start may still be unpacking, and the bundle is in use until that has stopped.
-        node.scale(&id, 0);
+        node.scale(id, 0);
         eventually("the bundle is unloaded", || {
             let response = node.delete(&format!("/v2/bundles/{id}"));
             holds(response.status == 200, response)
@@ -125,9 +142,10 @@ fn peak_memory_kib(node: &Node) -> u64 {
 }
 
 /// Loads a bundle with a one-layer image and returns its ID. The bundle mounts an anonymous volume
-/// at `/wide`, so the node has to copy that directory out of the image.
-fn load_image(node: &Node, layer: &[u8], config: &Value) -> String {
-    let conf = format!(
+/// at `/wide`, so the node has to copy that directory out of the image. `twin` names a second
+/// component, which mounts a configuration file.
+fn load_image(node: &Node, layer: &[u8], config: &Value, twin: Option<&str>) -> String {
+    let mut conf = format!(
         r#"version = 1, name = hostile, compatibility-version = 1, system = hostile
         system-version = 1, nr-of-cpus = 0.1, memory = 64 MiB, disk-space = 1 GiB, roles = []
         components.app {{
@@ -135,14 +153,27 @@ fn load_image(node: &Node, layer: &[u8], config: &Value) -> String {
           endpoints {{}}, container.mounts./wide.type = private
         }}"#
     );
+    conf.extend(twin.map(|name| {
+        format!(
+            r#"
+        components."{name}" {{
+          description = "", file-system-type = oci-image, start-command = ["{MISSING_COMMAND}"]
+          endpoints {{}}, container.mounts./file {{ type = configuration, source = file }}
+        }}"#
+        )
+    }));
 
     let mut packing = ArchiveBuilder::new("hostile", ZipTime::from_unix_secs(0)).unwrap();
     let mut add = |path: &str, content: &[u8]| {
-        packing.add_bytes(path, Mode::FILE, content.to_vec()).unwrap();
+        for component in twin.into_iter().chain(["app"]) {
+            packing
+                .add_bytes(&format!("{component}/{path}"), Mode::FILE, content.to_vec())
+                .unwrap();
+        }
     };
     let mut add_blob = |content: &[u8]| {
         let digest = Digest::of(content);
-        add(&format!("app/blobs/sha256/{digest}"), content);
+        add(&format!("blobs/sha256/{digest}"), content);
         json!({ "digest": format!("sha256:{digest}"), "size": content.len() })
     };
 
@@ -150,13 +181,21 @@ fn load_image(node: &Node, layer: &[u8], config: &Value) -> String {
     let config = json!({ "os": os, "architecture": architecture, "config": config }).to_string();
     let manifest = json!({ "config": add_blob(config.as_bytes()), "layers": [add_blob(layer)] });
     let manifest = add_blob(manifest.to_string().as_bytes());
-    add("app/refs/latest", manifest.to_string().as_bytes());
-    add("app/oci-layout", br#"{"imageLayoutVersion": "1.0.0"}"#);
-    add("bundle.conf", conf.as_bytes());
+    add("refs/latest", manifest.to_string().as_bytes());
+    add("oci-layout", br#"{"imageLayoutVersion": "1.0.0"}"#);
+    packing.add_bytes("bundle.conf", Mode::FILE, conf.clone().into_bytes()).unwrap();
 
     let mut archive = Vec::new();
     let name = format!("hostile-{}.zip", packing.write_to(&mut archive).unwrap().digest);
-    let parts = [("bundleConf", None, conf.as_bytes()), ("bundle", Some(&*name), &*archive)];
+    let mut files = ArchiveBuilder::new("files", ZipTime::from_unix_secs(0)).unwrap();
+    files.add_bytes("file", Mode::FILE, Vec::new()).unwrap();
+    let mut configuration = Vec::new();
+    let files = format!("files-{}.zip", files.write_to(&mut configuration).unwrap().digest);
+    let parts = [
+        ("bundleConf", None, conf.as_bytes()),
+        ("bundle", Some(&*name), &*archive),
+        ("configuration", Some(&*files), &*configuration),
+    ];
     let response = upload(node.control(), &parts, &[]).unwrap();
     assert_eq!(response.status, 200, "{response:?}");
     response.json()["bundleId"].as_str().unwrap().to_owned()

@@ -1,8 +1,8 @@
 //! The files that outlive an instance: the writable layers and anonymous volumes of its [`Replica`].
 //!
 //! ```text
-//! containers/<project>.<id>.layers/<component>.<root UID>/    overlayfs directories
-//! containers/<project>.<id>.volumes/<component>.<target>/     an anonymous volume
+//! containers/<project>.<id>.layers/<component>@layer-<root UID>/    overlayfs directories
+//! containers/<project>.<id>.volumes/<component>@volume-<target>/    an anonymous volume
 //! ```
 //!
 //! The scheduler chooses the IDs and never reuses one that it has dropped, so cleanup only frees

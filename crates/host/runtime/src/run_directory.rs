@@ -17,7 +17,7 @@
 //!   <component>.oci/           config.json for runc, and runc's log
 //!   <component>.pid            PID of the container's init process
 //!   <component>.why            error message, if the container could not be created
-//!   layers/<component>/        private copies of mounted files
+//!   layers/<component>@mount-N private copies of mounted files
 //!   container volumes          symlinks to the files of a replica; others have theirs in layers/
 //!   runc/                      OCI runtime state; with secrets, a symlink into a tmpfs
 //!   shim.json shim.process shim.sock shim.log init.process
@@ -27,6 +27,9 @@
 //!   log/                       the instance's output
 //!   exit.json                  exit status
 //! ```
+//!
+//! Entries in `layers/` can contain an image's symlinks, so no two may ever get the same name. `@`
+//! separates the component from the kind of entry, because component names cannot contain it.
 
 use std::fs;
 use std::io::{self, ErrorKind};

@@ -188,6 +188,9 @@ pub fn map_owners(dir: &Path, map_id: impl Fn(u32) -> Option<u32>) -> io::Result
 /// Copies a file or directory, preserving ownership, permissions, mtimes and links. `to` must not
 /// exist, and no workload may be able to modify either tree.
 pub fn copy_tree(from: &Path, to: &Path) -> io::Result<()> {
+    if to.symlink_metadata().is_ok() {
+        return Err(ErrorKind::AlreadyExists.into());
+    }
     let mut copy = TreeCopy::default();
     walk(from, |path, file| {
         let to = to.iter().chain(path.iter().skip(from.iter().count())).collect();

@@ -42,7 +42,7 @@ fn anonymous_volume_path(dir: &RunDir, component: &ComponentName, target: &Mount
     let hash = Digest::of(parts.join("/").as_bytes()).short();
     let label: String =
         parts.join("-").chars().filter(char::is_ascii_graphic).take(LABEL_CHARS_MAX).collect();
-    dir.anonymous_volumes().join(format!("{component}.{label}-{hash}"))
+    dir.anonymous_volumes().join(format!("{component}@volume-{label}-{hash}"))
 }
 
 /// Creates `volume` with the image's files at `target`. A partial copy never counts as data.
@@ -73,7 +73,7 @@ fn create_anonymous_volume(
 }
 
 fn private_copy_path(dir: &RunDir, component: &ComponentName, index: usize) -> PathBuf {
-    dir.layers().join(component.as_str()).join(format!("mount-{index}"))
+    dir.layers().join(format!("{component}@mount-{index}"))
 }
 
 /// Returns the directory for a copy of project files. A writable copy survives restarts, but not a
@@ -86,7 +86,7 @@ fn project_copy_path(
     ids: IdRange,
 ) -> PathBuf {
     let parent = if read_only { dir.layers() } else { dir.writable_layers() };
-    parent.join(format!("{component}.{}.files-{index}/boot-{}", ids.first, boot_id()))
+    parent.join(format!("{component}@files-{}-{index}/boot-{}", ids.first, boot_id()))
 }
 
 /// Copies the files that a container mounts from its image or configuration archive to a private
@@ -102,7 +102,7 @@ pub(super) fn prepare_mounts(
     budget: &mut CopyBudget,
 ) -> Result<(), BoxError> {
     let owner = (ids.count > 1).then(|| ids.first + root.account.user);
-    fs::create_dir_all(dir.layers().join(name.as_str()))?;
+    fs::create_dir_all(dir.layers())?;
 
     let mounts = &prepared.descriptor.components[name].container.mounts;
     for (index, (target, mount)) in mounts.iter().enumerate() {

@@ -101,7 +101,7 @@ pub(super) fn mount_rootfs(plan: &mut Plan, dir: &RunDir, component: &str) -> io
     let target = create_runtime_directory("rootfs", &bundle, ids)?;
     let image = &plan.root;
     // A layer is only usable with the user IDs that wrote it.
-    let layer = dir.writable_layers().join(format!("{component}.{}", ids.first));
+    let layer = dir.writable_layers().join(format!("{component}@layer-{}", ids.first));
     let copy = layer.join("copy");
     if !copy.exists()
         && let Err(error) = mount_overlay(&image.layers, image.first_id, &layer, &target, ids)

@@ -89,7 +89,7 @@ fn prepare(runtime: &Path, run: &RunDir, cgroups: &Cgroups) -> io::Result<Plan> 
             change_owner(directory, ids.first, ids.first)?;
         }
     }
-    fs::create_dir_all(run.layers().join(NAME))?;
+    fs::create_dir_all(run.layers())?;
 
     let volume =
         MountSource::Volume { path: volume, subpath: None, read_only: false, first_id: None };
