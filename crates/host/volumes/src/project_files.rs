@@ -42,8 +42,10 @@ impl ProjectFiles {
         Ok(ProjectFiles { archive, index, digest: Digest::of(text.as_bytes()), ids })
     }
 
+    /// Estimates the disk space of a copy, in which even an empty directory takes a block.
     pub fn bytes(&self) -> u64 {
-        self.index.bytes()
+        const BLOCK_BYTES: u64 = 4096;
+        self.index.bytes() + BLOCK_BYTES * self.index.0.len() as u64
     }
 
     /// Creates the files in an empty directory that no workload can access.
