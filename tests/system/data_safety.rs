@@ -205,6 +205,23 @@ fn postgresql_as_pid_1_survives_closed_sessions_and_a_health_check_timeout() {
 }
 
 #[test]
+fn a_checkout_with_only_placeholders_deletes_no_files() {
+    if !images::available() {
+        return;
+    }
+    let project = Project::new("services: {app: {image: busybox, volumes: ['./data:/data']}}");
+    let uploads = project.cluster.dir().join("shop/data/uploads");
+    fs::create_dir_all(&uploads).unwrap();
+    project.write("data/uploads/.gitkeep", "");
+    project.write("data/uploads/photo", "cat");
+    project.run("run --rm app true").ok();
+
+    fs::remove_file(uploads.join("photo")).unwrap();
+
+    assert_eq!(project.run("run --rm app cat /data/uploads/photo").ok(), "cat");
+}
+
+#[test]
 fn a_job_reproduces_its_output_exactly() {
     if !images::available() {
         return;
