@@ -90,6 +90,10 @@ fn no_rename_scale_rollback_or_job_gives_a_database_a_second_writer() {
 
     project.run("rollback").ok();
     project.run("exec db touch /data/lock /host/file").ok();
+
+    // Outside the project directory, the argument still names a service.
+    run(&mut project.cluster[0].conduct(&["-p", "shop", "down", "backup", "--yes"])).ok();
+    project.run("exec db true").ok();
 }
 
 #[test]

@@ -50,6 +50,15 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
     let (files, services) = args.files.split_file_arg(&args.words, &session.options);
+    if let Some(word) = args.words.first().filter(|word| !word.contains(['/', '.']))
+        && services.len() < args.words.len()
+        && session.options.project.is_some()
+    {
+        let message = sanitize(&format!("{word} can be a service or a path"));
+        return Err(Failure::new(Exit::Usage, message)
+            .hint("Start a path with ./, or run this in another directory.")
+            .into());
+    }
     let purge = args.purge || args.volumes || args.rmi.is_some();
     if !services.is_empty() {
         if purge || args.remove_orphans {

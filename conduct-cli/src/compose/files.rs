@@ -271,7 +271,7 @@ impl FileOptions {
     ) -> (FileOptions, &'w [String]) {
         let has_file = self.has_file(options);
         let is_file = |arg: &String| {
-            !has_file
+            !has_file && (options.project.is_none() || Path::new(arg).exists())
                 || arg.contains(['/', '\\'])
                 || [".", "..", "-"].contains(&arg.as_str())
                 || arg.ends_with(".yaml")
@@ -300,7 +300,9 @@ impl FileOptions {
     ) -> Result<(String, Option<Vec<String>>), Error> {
         let has_file = self.has_file(&session.options);
         let (mut reader, files) = match (self.open(session).await, &session.options.project) {
-            (Err(_), Some(name)) => return Ok((name.clone(), has_file.then(Vec::new))),
+            (Err(_), Some(name)) if self.files.is_empty() => {
+                return Ok((name.clone(), has_file.then(Vec::new)));
+            }
             (opened, _) => opened?,
         };
         let name = resolve_project_name(session.options.project.as_ref(), &files, &mut reader)?;
