@@ -120,6 +120,7 @@ impl Owner {
             can_overlap: true,
             hardware: Default::default(),
             is_one_off: false,
+            copy_of: None,
             has_anonymous_volumes: false,
             spread: Spread::default(),
         };

@@ -382,11 +382,7 @@ impl Job {
 
     /// Checks that the job can run while its service does. Returns the service's release if the job
     /// needs an affinity to find its per-node volumes.
-    async fn check_service(
-        &self,
-        options: &JobOptions,
-        session: &mut Session<'_>,
-    ) -> Result<Option<String>, Error> {
+    async fn check_service(&self, session: &mut Session<'_>) -> Result<Option<String>, Error> {
         let Some(service) = &self.spec.service else { return Ok(None) };
         let is_running = |release: &Bundle| {
             self.spec.name.as_str() == release.name() && release.scale() > release.completed
@@ -399,7 +395,7 @@ impl Job {
         let volumes = self.spec.volumes();
         let has_one_writer = !self.spec.remote_volumes.is_empty()
             || volumes.values().any(|volume| !volume.access.allows_replicas());
-        if has_one_writer && options.settings.command.is_empty() && options.entrypoint.is_none() {
+        if has_one_writer && self.spec.copy_of.is_some() {
             let name = sanitize(&service.name);
             let stop = session.command(&format!("stop {name}"));
             let text =
@@ -421,7 +417,13 @@ impl Job {
         limit: Duration,
         session: &mut Session<'_>,
     ) -> Result<Exit, Error> {
-        let affinity = self.check_service(options, session).await?;
+        if self.spec.service.is_some()
+            && options.settings.command.is_empty()
+            && options.entrypoint.is_none()
+        {
+            self.spec.copy_of = Some(self.spec.name.clone());
+        }
+        let affinity = self.check_service(session).await?;
         let is_detached = options.process.detach;
         convert_to_job(&mut self.spec, None, &options.settings)
             .or_fail(Exit::Usage, INVALID_JOB)?;

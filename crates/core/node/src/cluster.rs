@@ -1056,6 +1056,7 @@ fn requirements(
         spread: bundle.spread.clone(),
         hardware: bundle.hardware.clone(),
         is_one_off: bundle.is_one_off,
+        copy_of: bundle.copy_of.as_deref().map(Arc::from),
         has_anonymous_volumes: bundle
             .service
             .as_ref()

@@ -62,6 +62,8 @@ pub struct Requirements {
     pub service: Option<Arc<str>>,
     pub hardware: Hardware,
     pub is_one_off: bool,
+    /// See [`conduct_model::ServiceSpec::copy_of`].
+    pub copy_of: Option<Arc<str>>,
     /// Whether a replica must stay on its node to keep its anonymous volumes.
     pub has_anonymous_volumes: bool,
     /// Volumes of other projects, keyed by their name in this one. They are also in `remote_volumes`.
@@ -283,6 +285,8 @@ pub enum ServiceFailure {
         volume: VolumeName,
         node: NodeKey,
     },
+    /// A one-off copy of the service has the volume.
+    VolumeUsedByJob(VolumeName),
 }
 
 /// Target scale and deployment progress of one service release.
@@ -856,6 +860,7 @@ impl Requirements {
             can_overlap: true,
             hardware: Hardware::default(),
             is_one_off: false,
+            copy_of: None,
             has_anonymous_volumes: false,
             spread: Spread::default(),
         }
@@ -902,7 +907,8 @@ impl Requirements {
     /// Returns a volume that prevents instances of the two bundles from running concurrently.
     pub fn conflicting_volume(&self, other: &Requirements) -> Option<&VolumeName> {
         // Backups and migrations need the volumes of a service while it runs.
-        if (self.is_one_off || other.is_one_off) && self.name != other.name {
+        let [one, another] = [self, other].map(|own| own.copy_of.as_ref().unwrap_or(&own.name));
+        if (self.is_one_off || other.is_one_off) && one != another {
             return None;
         }
 

@@ -305,6 +305,9 @@ impl ApplyFailure {
                 ServiceFailure::VolumeNodeDown { volume, node: key } => {
                     format!("{name} needs the volume {volume}, whose node {} is down", node(*key))
                 }
+                ServiceFailure::VolumeUsedByJob(volume) => {
+                    format!("a one-off copy of {name} uses the volume {volume}; see conduct ps")
+                }
                 ServiceFailure::NoCapacity => {
                     format!("not enough capacity for all instances of {name}")
                 }
@@ -453,7 +456,7 @@ impl VolumeWait {
             VolumeProblem::Changing(node) => format!("is being prepared on {}", name(*node)),
             VolumeProblem::Stopping => "is in use by an instance that is stopping".to_owned(),
             VolumeProblem::InUse { by } => format!(
-                "allows one writer, and {by} uses it. For several instances, declare it as shared or per-node"
+                "allows one writer, and {by} uses it. If the application supports several, declare it as shared or per-node"
             ),
             VolumeProblem::NodeDown(node) => format!("is on {}, which is down", name(*node)),
             VolumeProblem::Missing(node) => format!("is missing on the disk of {}", name(*node)),

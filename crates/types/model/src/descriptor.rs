@@ -67,6 +67,9 @@ pub struct ServiceSpec {
     /// `None` for plain bundles and one-off jobs.
     pub service: Option<ServiceInfo>,
     pub one_off: Option<OneOff>,
+    /// For a one-off job that runs the default command of a service, that service's bundle name. Such
+    /// a job is another copy of the service, so the two cannot write to a volume together.
+    pub copy_of: Option<BundleName>,
     /// The services of the same project that start before this one and stop after it.
     pub depends_on: SortedSet<String>,
     /// The subset of `depends_on` that does not have to be ready before this service starts.
@@ -109,6 +112,7 @@ impl Default for ServiceSpec {
             networking: Networking::default(),
             service: None,
             one_off: None,
+            copy_of: None,
             depends_on: SortedSet::new(),
             starts_after: SortedSet::new(),
             compose: None,

@@ -105,6 +105,7 @@ impl Host {
                 can_overlap: true,
                 hardware: Default::default(),
                 is_one_off: false,
+                copy_of: None,
                 has_anonymous_volumes: false,
                 spread: conduct_model::Spread::default(),
                 volumes: Vec::new(),

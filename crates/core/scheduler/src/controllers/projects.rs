@@ -993,7 +993,12 @@ fn placement_failure(slots: &Slots, cluster: &ClusterView, release: BundleId) ->
             .is_gone(&node)
             .then(|| ServiceFailure::VolumeNodeDown { volume: volume.name.clone(), node })
     });
-    lost.unwrap_or(ServiceFailure::NoCapacity)
+    let used = slots.assignment.instances().find_map(|(id, _)| {
+        let job = &slots.requested.get(&id.bundle)?.requirements;
+        job.conflicting_volume(&slots.requested[&release].requirements).filter(|_| job.is_one_off)
+    });
+    lost.or(used.cloned().map(ServiceFailure::VolumeUsedByJob))
+        .unwrap_or(ServiceFailure::NoCapacity)
 }
 
 fn last_failure(assigned: &BundleAssignment) -> ServiceFailure {

@@ -56,6 +56,7 @@ impl Bundle {
                 can_overlap: true,
                 hardware: Default::default(),
                 is_one_off: false,
+                copy_of: None,
                 has_anonymous_volumes: false,
                 spread: Default::default(),
             },

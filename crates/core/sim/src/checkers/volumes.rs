@@ -61,8 +61,10 @@ fn may_share(first: &Instance, second: &Instance, volume: &VolumeId) -> bool {
         let used = instance.descriptor.volume_use(volume);
         used.map(|used| used.access.clone()).unwrap_or_default()
     };
+    let original =
+        |own: &Instance| own.descriptor.copy_of.clone().unwrap_or(own.descriptor.name.clone());
     let allows = |own: &Instance, other: &Instance| match (access(own), access(other)) {
-        _ if own.descriptor.is_one_off && own.descriptor.name != other.descriptor.name => true,
+        _ if own.descriptor.is_one_off && original(own) != original(other) => true,
         (_, VolumeAccess::Exclusive) => false,
         (VolumeAccess::ReadOnly, _) | (VolumeAccess::Shared, VolumeAccess::Shared) => true,
         (VolumeAccess::SharedWith(names), _) => {

@@ -55,8 +55,13 @@ fn one_off_job_runs_beside_the_writer_of_its_volume_but_another_job_waits() {
     let dump = sim.load(job("dump").configure(|spec| spec.is_one_off = true));
     let other = sim.load(job("other").scale(0));
     sim.ok(0, other, Request::Scale(1));
+    let copy = sim.load(job("copy").scale(0).configure(|spec| {
+        spec.is_one_off = true;
+        spec.copy_of = Some("db".to_owned());
+    }));
+    sim.ok(0, copy, Request::Scale(1));
     sim.run(secs(10));
-    assert_eq!([db, dump, other].map(|id| sim.ready_on(&[home], id)), [1, 1, 0]);
+    assert_eq!([db, dump, other, copy].map(|id| sim.ready_on(&[home], id)), [1, 1, 0, 0]);
 }
 
 #[test]

@@ -623,6 +623,7 @@ fn descriptor(conf: &ServiceSpec, annotation_paths: &[String]) -> Descriptor {
         layers: Vec::new(),
         hardware: Hardware::default(),
         is_one_off: conf.one_off.is_some(),
+        copy_of: conf.copy_of.as_ref().map(ToString::to_string),
         names: Vec::new(),
     };
 

@@ -98,6 +98,8 @@ pub struct Descriptor {
     pub hardware: Hardware,
     /// Whether this is a one-off job, which the cluster removes after it finishes.
     pub is_one_off: bool,
+    /// See [`ServiceSpec::copy_of`](crate::ServiceSpec::copy_of).
+    pub copy_of: Option<String>,
     /// Volumes of other projects, keyed by their name in this one. They are also in `remote_volumes`.
     pub external_volumes: SortedMap<VolumeName, VolumeId>,
     /// The volumes that other projects can find by their Compose `name`.
@@ -150,6 +152,7 @@ impl Descriptor {
             per_node_volumes: Vec::new(),
             hardware: Hardware::default(),
             is_one_off: false,
+            copy_of: None,
             service: None,
         }
     }
