@@ -344,6 +344,42 @@ impl Session<'_> {
         Ok(Target::Bundle(bundle))
     }
 
+    /// Like [`Session::target`], but without `names`, it leaves out inactive profiles. The other
+    /// services then have to be listed, and `is_implied` says which ones the command applies to.
+    pub(crate) async fn active_target(
+        &mut self,
+        names: &[String],
+        is_implied: fn(&Project, &ProjectService) -> bool,
+    ) -> Result<Option<Target>, Error> {
+        if !names.is_empty() {
+            return self.target(names).await.map(Some);
+        }
+
+        let project = self.project(None).await?;
+        let inactive = self.deployed_inactive_services(&project).await;
+        let mut services = Vec::new();
+        if !inactive.is_empty() {
+            self.output.note(sanitize(&format!(
+                "Skipping services in inactive profiles: {}",
+                inactive.join(", ")
+            )));
+            let implied = project.services.iter().filter(|service| is_implied(&project, service));
+            services.extend(
+                implied.map(|service| service.name.clone()).filter(|name| !inactive.contains(name)),
+            );
+            if services.is_empty() {
+                return Ok(None);
+            }
+        }
+        Ok(Some(Target::Services { project: project.name, services }))
+    }
+
+    pub(crate) async fn deployed_inactive_services(&mut self, project: &Project) -> Vec<String> {
+        let mut names = FileOptions::default().inactive_services(self).await;
+        names.retain(|name| project.services.iter().any(|service| service.name == *name));
+        names
+    }
+
     async fn former_service(&mut self, names: &[String]) -> Option<Selection> {
         let [name] = names else { return None };
         let name = self.enter_project(name).ok()?;
@@ -499,6 +535,22 @@ pub(crate) fn unknown_service(project: &Project, name: &str) -> Failure {
         name,
         project.services.iter().map(|service| service.name.as_str()),
     )
+}
+
+/// Returns whether a user has stopped a service. Unlike a restored job, it then has no replicas in
+/// the release.
+pub(crate) fn is_stopped(project: &Project, service: &ProjectService) -> bool {
+    let mut planned = project.releases.last().into_iter().flat_map(|release| &release.services);
+    service.replicas > 0 && planned.any(|entry| entry.name == service.name && entry.replicas == 0)
+}
+
+/// Returns whether `start` and `restart` apply to a service that the user has not named.
+pub(crate) fn starts_with_project(project: &Project, service: &ProjectService) -> bool {
+    is_stopped(project, service)
+        || service.policies.schedule.is_some()
+        || service.scale > 0
+            && !service.is_job
+            && service.state != conduct_api::ServiceState::Completed
 }
 
 /// Returns all loaded releases of a service.

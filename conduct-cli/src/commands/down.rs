@@ -140,6 +140,10 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     }
     let mut documents = Vec::new();
     if let Some(current) = &deployed {
+        let inactive = session.deployed_inactive_services(current).await.join(", ");
+        if !inactive.is_empty() {
+            session.output.note(sanitize(&format!("Including inactive profiles: {inactive}")));
+        }
         let query = DownQuery { purge, stop_timeout_seconds: args.timeout.seconds };
         let release = retry(|| client.remove_project(&project, query)).await?;
         releases::follow(&project, release, session).await?;

@@ -15,7 +15,7 @@ use crate::{Exit, Failure, releases, sanitize};
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct kill -s HUP proxy")]
 pub(crate) struct Args {
-    /// Service names or instance IDs [default: all services in the project]
+    /// Service names or instance IDs [default: all services in the active profiles]
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
     /// Signal for the main process of each container, by name or number
@@ -28,14 +28,17 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
     let is_kill = ["KILL", "SIGKILL", "9"].contains(&&*args.signal.to_ascii_uppercase());
     let mut names = args.services.clone();
-    match session.target(&names).await {
+    let Some(target) = session.active_target(&names, |_, _| true).await.transpose() else {
+        return Ok(Exit::Done);
+    };
+    match target {
         Ok(Target::Services { project, services }) if is_kill => {
             let change = ProjectChange::Stop { services, stop_timeout_seconds: Some(0) };
             return releases::change(&project, &change, &args.wait, session).await;
         }
         Ok(Target::Services { project, services }) => {
-            names = if services.is_empty() {
-                running_services(&project, session).await?
+            names = if services.is_empty() || names.is_empty() {
+                running_services(&project, &services, session).await?
             } else {
                 services
             };
@@ -73,13 +76,19 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     Ok(Exit::Done)
 }
 
-/// Returns the services that have instances, each preceded by its sidecars.
-async fn running_services(project: &str, session: &mut Session<'_>) -> Result<Vec<String>, Error> {
+/// Returns the services that have instances, each preceded by its sidecars. `only` limits them
+/// unless it is empty.
+async fn running_services(
+    project: &str,
+    only: &[String],
+    session: &mut Session<'_>,
+) -> Result<Vec<String>, Error> {
     let bundles = session.bundles().await?;
     let mut services = session.project(Some(project)).await?.services;
     services.retain(|service| {
-        releases_of(project, &service.name, &bundles)
-            .any(|release| !release.bundle_executions.is_empty())
+        (only.is_empty() || only.contains(&service.name))
+            && releases_of(project, &service.name, &bundles)
+                .any(|release| !release.bundle_executions.is_empty())
     });
     Ok(services
         .into_iter()

@@ -1,12 +1,13 @@
 //! `conduct restart`: restarts a service's instances one at a time.
 
+use conduct_api::ProjectChange;
+
 use crate::compose::FileOptions;
 use crate::errors::Error;
-use crate::projects::Target;
+use crate::projects::{Target, starts_with_project};
 use crate::rollouts::RolloutOptions;
 use crate::session::Session;
 use crate::{Exit, releases};
-use conduct_api::ProjectChange;
 
 /// Restart services, one container at a time
 ///
@@ -21,7 +22,7 @@ use conduct_api::ProjectChange;
     }
 )]
 pub(crate) struct Args {
-    /// Services to restart [default: all services in the project]
+    /// Services to restart [default: all services in the active profiles]
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
     /// Do not restart the services that depend on these with `restart: true`
@@ -34,13 +35,16 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
-    match session.target(&args.services).await? {
+    let Some(target) = session.active_target(&args.services, starts_with_project).await? else {
+        return Ok(Exit::Done);
+    };
+    match target {
         Target::Bundle(bundle) => {
             args.timeout.reject_for_bundle()?;
             args.rollout.roll_out(Some(&bundle.bundle_id), &bundle.bundle_id, session).await
         }
         Target::Services { project, mut services } => {
-            if !args.no_deps {
+            if !args.no_deps && !args.services.is_empty() {
                 // The list is in dependency order, so indirect dependents are found too.
                 for other in session.project(Some(&project)).await?.services {
                     if other.scale > 0

@@ -1,7 +1,6 @@
 //! `conduct rm`: removes stopped services from a project.
 
 use super::down::remove_services;
-use crate::compose::FileOptions;
 use crate::errors::Error;
 use crate::projects::release_of;
 use crate::releases::StopTimeout;
@@ -32,7 +31,7 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
     let (project, mut services) = session.select_services(&args.services).await?;
     if args.services.is_empty() {
-        let inactive = FileOptions::default().inactive_services(session).await;
+        let inactive = session.deployed_inactive_services(&project).await;
         services.retain(|service| !inactive.contains(&service.name));
     }
     let bundles = session.bundles().await?;

@@ -1,11 +1,12 @@
 //! `conduct start`: starts stopped services.
 
+use conduct_api::ProjectChange;
+
 use super::run::{self, StartOptions};
 use crate::errors::Error;
-use crate::projects::Target;
+use crate::projects::{Target, is_stopped, starts_with_project};
 use crate::session::Session;
 use crate::{Exit, Failure, releases};
-use conduct_api::ProjectChange;
 
 /// Start stopped services with their previous number of instances
 ///
@@ -14,7 +15,7 @@ use conduct_api::ProjectChange;
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct start worker")]
 pub(crate) struct Args {
-    /// Services to start [default: all services in the project]
+    /// Services to start [default: all services in the active profiles]
     #[arg(value_name = "SERVICE")]
     services: Vec<String>,
     /// Accepted for Docker Compose compatibility. Waiting is the default.
@@ -28,7 +29,10 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
     let options = &args.options;
     options.validate(session)?;
-    let (project, mut services) = match session.target(&args.services).await? {
+    let Some(target) = session.active_target(&args.services, starts_with_project).await? else {
+        return Ok(Exit::Done);
+    };
+    let (project, mut services) = match target {
         Target::Bundle(bundle) => return run::start(&bundle, options, session).await,
         Target::Services { project, services } => (project, services),
     };
@@ -41,16 +45,11 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     }
 
     let deployed = session.project(Some(&project)).await?;
-    let mut needed = services.clone();
+    let mut needed = if args.services.is_empty() { Vec::new() } else { services.clone() };
     for service in deployed.services.iter().rev() {
         if needed.contains(&service.name) {
             needed.extend_from_slice(&service.depends_on);
-            // Unlike a restored job, a stopped service has no replicas in the release.
-            let mut planned =
-                deployed.releases.last().into_iter().flat_map(|release| &release.services);
-            if service.replicas > 0
-                && planned.any(|entry| entry.name == service.name && entry.replicas == 0)
-            {
+            if is_stopped(&deployed, service) {
                 services.push(service.name.clone());
             }
         }

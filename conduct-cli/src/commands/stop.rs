@@ -3,7 +3,6 @@
 use conduct_api::ProjectChange;
 
 use super::run::scale;
-use crate::compose::FileOptions;
 use crate::errors::Error;
 use crate::projects::Target;
 use crate::session::{Session, WaitOptions};
@@ -26,31 +25,15 @@ pub(crate) struct Args {
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
-    match session.target(&args.services).await? {
+    let Some(target) = session.active_target(&args.services, |_, _| true).await? else {
+        return Ok(Exit::Done);
+    };
+    match target {
         Target::Bundle(bundle) => {
             args.timeout.reject_for_bundle()?;
             scale(session, &bundle, 0, None, false, &args.wait).await
         }
-        Target::Services { project, mut services } => {
-            if args.services.is_empty() {
-                let inactive = FileOptions::default().inactive_services(session).await;
-                let deployed = session.project(Some(&project)).await?.services;
-                let (skipped, active): (Vec<String>, Vec<String>) = deployed
-                    .into_iter()
-                    .map(|service| service.name)
-                    .partition(|name| inactive.contains(name));
-                if !skipped.is_empty() {
-                    session.output.note(format_args!(
-                        "Skipping services in inactive profiles: {}",
-                        skipped.join(", ")
-                    ));
-                    if active.is_empty() {
-                        return Ok(Exit::Done);
-                    }
-                    services = active;
-                }
-            }
-
+        Target::Services { project, services } => {
             let change =
                 ProjectChange::Stop { services, stop_timeout_seconds: args.timeout.seconds };
             releases::change(&project, &change, &args.timeout.extend(&args.wait), session).await
