@@ -1,10 +1,12 @@
 //! Detects changes in the `develop.watch` paths of a project by polling.
 
+use std::fs::DirEntry;
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use conduct_compose::{Origin, Service};
+use regex::Regex;
 use serde::Deserialize;
 
 use super::files::LoadedProject;
@@ -12,17 +14,60 @@ use crate::{Exit, Failure, OrFail as _, Output, sanitize};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const FILES_MAX: usize = 200_000;
+/// Escaped wildcards, and the regular expressions that replace them.
+const WILDCARDS: &[(&str, &str)] = &[
+    (r"\*\*/", "(.*/)?"),
+    (r"\*\*", ".*"),
+    (r"\*", "[^/]*"),
+    (r"\?", "[^/]"),
+    (r"\[\^", "[^"),
+    (r"\[", "["),
+    (r"\]", "]"),
+    (r"\-", "-"),
+];
 
 #[derive(Deserialize)]
 struct Rule {
     path: PathBuf,
     action: String,
     #[serde(default)]
-    ignore: Vec<String>,
+    ignore: Patterns,
+    include: Option<Patterns>,
     #[serde(skip)]
     service: String,
     #[serde(skip)]
     fingerprint: u64,
+}
+
+/// Paths in the syntax of `.dockerignore`, each with its text.
+#[derive(Default, Deserialize)]
+#[serde(try_from = "serde_json::Value")]
+struct Patterns(Vec<(Regex, String)>);
+
+impl TryFrom<serde_json::Value> for Patterns {
+    type Error = String;
+
+    fn try_from(value: serde_json::Value) -> Result<Patterns, String> {
+        let list = value.as_array().map_or(std::slice::from_ref(&value), Vec::as_slice);
+        let patterns = list.iter().map(|entry| {
+            let invalid = || format!("{entry} is not a valid pattern");
+            let text = entry.as_str().ok_or_else(invalid)?;
+            let path = text.trim_start_matches('!').trim_start_matches("./").trim_matches('/');
+            let body = WILDCARDS
+                .iter()
+                .fold(regex::escape(path), |text, (from, to)| text.replace(from, to));
+            let regex = Regex::new(&format!("^{body}(/|$)")).map_err(|_| invalid())?;
+            Ok((regex, text.replace("!./", "!")))
+        });
+        patterns.collect::<Result<_, _>>().map(Patterns)
+    }
+}
+
+impl Patterns {
+    fn matches(&self, path: &str) -> bool {
+        let last = self.0.iter().rfind(|(regex, _)| regex.is_match(path));
+        last.is_some_and(|(_, text)| !text.starts_with('!'))
+    }
 }
 
 pub(crate) struct Watcher(Vec<Rule>);
@@ -99,7 +144,7 @@ impl Rule {
             if metadata.is_dir() {
                 let entries = path.read_dir().into_iter().flatten().flatten();
                 pending.extend(
-                    entries.map(|entry| entry.path()).filter(|path| !self.is_ignored(path)),
+                    entries.filter(|entry| self.is_watched(entry)).map(|entry| entry.path()),
                 );
             } else {
                 (path, metadata.len(), metadata.modified().ok()).hash(&mut hasher);
@@ -109,14 +154,49 @@ impl Rule {
         Err(Failure::new(Exit::Usage, message).hint("Exclude directories with ignore."))
     }
 
-    fn is_ignored(&self, path: &Path) -> bool {
-        let matches = |pattern: &str| match pattern.trim_start_matches("**/").strip_prefix('*') {
-            Some(suffix) => path.to_string_lossy().ends_with(suffix),
-            None => pattern
-                .strip_prefix("**/")
-                .map_or_else(|| path == self.path.join(pattern), |name| path.ends_with(name)),
-        };
-        path.ends_with(".git")
-            || self.ignore.iter().any(|pattern| matches(pattern.trim_end_matches("/**")))
+    fn is_watched(&self, entry: &DirEntry) -> bool {
+        let path = entry.path();
+        let name =
+            path.strip_prefix(&self.path).unwrap_or(&path).to_string_lossy().replace('\\', "/");
+        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
+            let has_exceptions = self.ignore.0.iter().any(|(_, text)| {
+                text.starts_with("!*")
+                    || text
+                        .starts_with(&format!("!{}/", name.split('/').next().unwrap_or_default()))
+            });
+            !path.ends_with(".git") && (has_exceptions || !self.ignore.matches(&format!("{name}/")))
+        } else {
+            !self.ignore.matches(&name)
+                && self.include.as_ref().is_none_or(|own| own.matches(&name))
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_included_files_that_are_not_ignored_count_as_changes() {
+        let dir = tempfile::tempdir().unwrap();
+        std::fs::create_dir(dir.path().join("gen")).unwrap();
+        let rule = serde_json::json!({
+            "path": dir.path(), "action": "rebuild", "include": "**/*.[a-c]",
+            "ignore": ["gen/", "!gen/kept.c", "?_test.*"],
+        });
+        let rule: Rule = serde_json::from_value(rule).unwrap();
+
+        for (name, is_change) in [
+            ("a.c", true),
+            ("a.o", false),
+            ("a_test.c", false),
+            ("gen/a.c", false),
+            ("gen/kept.c", true),
+            ("gen.c", true),
+        ] {
+            let before = rule.scan().unwrap();
+            std::fs::write(dir.path().join(name), "").unwrap();
+            assert_eq!(rule.scan().unwrap() != before, is_change, "{name}");
+        }
     }
 }
