@@ -492,7 +492,10 @@ impl Rules {
             label.len() <= 63 && is_word(label, "_-") && label.trim_matches('-') == label
         };
         for (key, names) in [
-            ("networking.dns-search", Vec::from_iter(&networking.dns_search)),
+            (
+                "networking.dns-search",
+                networking.dns_search.iter().filter(|name| !name.is_empty()).collect(),
+            ),
             ("networking.host-gateways", Vec::from_iter(&networking.host_gateways)),
         ] {
             self.at(key).limit_count(names.len(), LIST_ITEMS_MAX);

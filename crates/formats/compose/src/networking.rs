@@ -219,10 +219,10 @@ pub(crate) fn read_setting(
         }
         !networking.sysctls.is_empty()
     } else {
-        // `dns_search: .` means no search domain, and 127.0.0.11 is the default server.
+        // 127.0.0.11 is the default server.
         for entry in items(Some(value))
             .iter()
-            .filter(|entry| !matches!(entry.as_str(), Ok("" | "." | "127.0.0.11")))
+            .filter(|entry| !matches!(entry.as_str(), Ok("" | "127.0.0.11")))
         {
             if key == "dns" {
                 networking.dns.push(parse_as::<IpAddr>(entry)?.to_canonical());

@@ -26,6 +26,8 @@ use crate::protocol::ShimSpec;
 use crate::run_directory::{Record, RunDir, Stage, read_json};
 
 const HOSTS: &str = "/etc/hosts";
+/// Unlike in Docker, `localhost` is not `::1`. A health check with `wget localhost` would fail for a
+/// server that listens only on IPv4, and here that takes the instance out of service.
 const DEFAULT_HOSTS: &str = "127.0.0.1\tlocalhost\n::1\tip6-localhost ip6-loopback\n\
     fe00::0\tip6-localnet\nff00::0\tip6-mcastprefix\nff02::1\tip6-allnodes\nff02::2\tip6-allrouters\n";
 /// Name resolution files (`resolv.conf` and `hosts`) that are generated separately for each
@@ -207,6 +209,8 @@ fn resolv_conf(node_conf: &str, descriptor: &ServiceSpec, network: Option<&Netwo
     for (key, words) in [("search", dns_search), ("options", &options)] {
         if !words.is_empty() {
             lines.retain(|line| !line.starts_with(key));
+        }
+        if words.iter().any(|word| !word.is_empty()) {
             lines.push(format!("{key} {}", words.join(" ")));
         }
     }

@@ -20,6 +20,7 @@ pub struct Networking {
     pub ports: Vec<PublishedPort>,
     /// DNS servers for external names, used instead of the node's resolvers.
     pub dns: Vec<IpAddr>,
+    /// An empty name only removes the node's search domains.
     pub dns_search: Vec<String>,
     /// Resolver options for `resolv.conf`, such as `ndots:2`.
     pub dns_options: Vec<String>,
