@@ -107,7 +107,8 @@ pub struct Reader {
 
 impl Reader {
     pub fn parse(&mut self, name: &str, text: &str) -> ComposeResult<Value> {
-        let file = yaml::parse(name, text, &mut self.budget)?;
+        let file =
+            yaml::parse(name, text, &mut self.budget, &mut |warning| self.problems.add(warning))?;
         file.as_object().map_err(|error| error.named("a Compose file"))?;
         self.budget.spend(text.len(), file.span())?;
         Ok(file)

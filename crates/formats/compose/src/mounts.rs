@@ -265,6 +265,11 @@ impl<'d> Mounts<'d> {
         let definition =
             self.document.get("services").and_then(|services| services.get(&service.name));
         service.settings.shares_volumes = shares_volumes(&service.name, self.document);
+        for (_, is_read_only, location) in volumes_from(&service.definition, self.document) {
+            if is_read_only {
+                reader.problems.warn(location, "conduct enforces this :ro, unlike Docker Compose");
+            }
+        }
         let implied = self.all.iter().filter(|(user, mount)| {
             mount.is_implied && definition.is_some_and(|own| std::ptr::eq(*user, own))
         });

@@ -408,6 +408,22 @@ mod tests {
     }
 
     #[test]
+    fn differences_from_docker_are_reported() {
+        for (keys, expected) in [
+            ("environment: {A: 2020-01-31, B: '2020-01-31'}", "unquoted date"),
+            ("volumes_from: ['b:ro']", "enforces this :ro"),
+        ] {
+            let (.., problems) =
+                read(&format!("services: {{a: {{image: a, {keys}}}, b: {{image: a}}}}"));
+            assert!(matches!(&problems[..], [only] if only.contains(expected)), "{problems:?}");
+        }
+        assert_eq!(
+            conf("services: {a: {image: a, dns_search: .}}")["networking"]["dns_search"],
+            json!([""])
+        );
+    }
+
+    #[test]
     fn only_cluster_wide_tcp_ports_go_through_the_ingress() {
         let conf = conf(
             "services: {a: {image: a, expose: [9/udp, 1000-2000], ports: [':443:443', '53-54:53-54/udp',

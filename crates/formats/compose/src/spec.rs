@@ -674,13 +674,23 @@ fn set_image_defaults(
         let covering = own.container.mounts.iter().filter(|(target, mount)| {
             Path::new(path) == Path::new(target.as_str()) || !matches!(mount, Mount::Files { .. })
         });
-        let mut targets = own
+        let targets = own
             .volumes
             .values()
             .flat_map(|volume| &volume.path)
             .chain(covering.map(|(target, _)| target));
-        if !targets.any(|target| Path::new(path).starts_with(target.as_str()))
-            && !["/dev", "/proc", "/sys"].iter().any(|kernel| Path::new(path).starts_with(kernel))
+        let targets = targets.map(|target| Path::new(target.as_str()));
+        if let Some(outer) = targets.filter(|target| Path::new(path).starts_with(target)).max() {
+            if outer != Path::new(path) {
+                let message = format!(
+                    "the image's volume {path} is stored in {}; Docker would store it separately",
+                    outer.display()
+                );
+                problems.warn(&service.definition, message);
+            }
+        } else if !["/dev", "/proc", "/sys"]
+            .iter()
+            .any(|kernel| Path::new(path).starts_with(kernel))
         {
             image.container.mounts.insert(parse_at(&service.definition, path)?, Mount::Private);
             if service.settings.shares_volumes {

@@ -160,11 +160,16 @@ fn check_depth(depth: usize, span: &Span) -> ComposeResult<()> {
 }
 
 /// Parses a single YAML document, expanding its aliases and merge keys.
-pub(crate) fn parse(name: &str, text: &str, budget: &mut Budget) -> ComposeResult<Value> {
+pub(crate) fn parse(
+    name: &str,
+    text: &str,
+    budget: &mut Budget,
+    warn: &mut dyn FnMut(Diagnostic),
+) -> ComposeResult<Value> {
     let text = text.trim_start_matches('\u{feff}');
     let source = Source::new(name, indent_continuations(text).as_deref().unwrap_or(text));
     let parser = Parser::new_from_str(source.text());
-    let mut reader = Reader { source: &source, parser, anchors: SortedMap::new(), budget };
+    let mut reader = Reader { source: &source, parser, anchors: SortedMap::new(), budget, warn };
 
     let mut document = None;
     loop {
@@ -213,6 +218,7 @@ struct Reader<'a> {
     parser: Parser<'a, StrInput<'a>>,
     anchors: SortedMap<usize, Value>,
     budget: &'a mut Budget,
+    warn: &'a mut dyn FnMut(Diagnostic),
 }
 
 /// How a YAML value is merged with the value of the same key in an earlier Compose file.
@@ -252,6 +258,11 @@ impl<'a> Reader<'a> {
                     || tag.as_ref().is_some_and(|tag| tag.suffix == "str");
                 if text.contains(DISCARD) {
                     return Err(ComposeError::in_span(&span, "a string cannot contain a NUL byte"));
+                }
+                if !is_text && is_date(&text) {
+                    let message =
+                        "Docker reformats an unquoted date, but conduct does not; quote it";
+                    (self.warn)(Diagnostic::warning(&span, message));
                 }
                 (if is_text { Value::string(text) } else { plain_scalar(&text) }, anchor, tag)
             }
@@ -340,6 +351,11 @@ fn plain_scalar(text: &str) -> Value {
         "false" | "False" | "FALSE" => false.into(),
         _ => parse_number(text).unwrap_or_else(|| text.into()),
     }
+}
+
+fn is_date(text: &str) -> bool {
+    let shape = text.replace(|c: char| c.is_ascii_digit(), "0").replace(['T', 't'], " ");
+    shape == "0000-00-00" || shape.starts_with("0000-00-00 00:00:00")
 }
 
 fn parse_number(text: &str) -> Option<Value> {
