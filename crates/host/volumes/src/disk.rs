@@ -1,22 +1,20 @@
 //! Operations on directory trees that a workload controls: [`Usage`] measures them, [`copy_tree`]
 //! copies them and [`remove_tree`] removes them. Such trees may be malicious, so nothing here
-//! follows symlinks or uses recursion.
+//! follows symlinks or recurses without a limit.
 
 use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, ErrorKind};
-use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown, symlink};
+use std::os::fd::AsRawFd as _;
+use std::os::unix::fs::{MetadataExt, OpenOptionsExt as _, PermissionsExt, lchown, symlink};
 use std::path::{Path, PathBuf};
 
 use conduct_model::{SortedMap, SortedSet};
+use nix::libc;
 use nix::sys::statfs::{OVERLAYFS_SUPER_MAGIC, statfs};
 
 /// Unit of `st_blocks`. Every file counts as at least this size toward disk usage, since even empty
 /// files consume inodes.
 const BLOCK_BYTES: u64 = 512;
-
-/// Path length above which recursive deletion first moves a deeply nested directory to the top of
-/// the tree. This keeps paths below the kernel's limit of 4,096 bytes.
-const PATH_BYTES_MAX: usize = 2048;
 
 /// Maximum number of nested directories that [`walk`] keeps open while traversing a tree. Deeper
 /// directories are visited later.
@@ -268,27 +266,82 @@ fn unlock(path: &Path, file: &Metadata) -> io::Result<()> {
     Ok(())
 }
 
-/// Removes a directory tree that is no longer in use. Handles read-only directories, and nesting
-/// deep enough to overflow the stack in `fs::remove_dir_all`.
+/// Removes a directory tree, even with read-only directories or nesting deep enough to overflow the
+/// stack in `fs::remove_dir_all`. Replacing a directory with a symlink meanwhile cannot redirect it.
 pub fn remove_tree(top: &Path) -> io::Result<()> {
-    let is_deep = |path: &Path| {
-        path.as_os_str().len() > PATH_BYTES_MAX || path.iter().count() >= OPEN_DIRECTORIES_MAX
-    };
-    let moved_path = |inode: u64| top.join(format!(".deep-{inode}"));
-
-    let mut moved = Vec::new();
-    let mut next = Some(top.to_owned());
-    while let Some(directory) = next {
-        walk(&directory, |path, file| {
-            unlock(path, file)?;
-            if file.is_dir() && is_deep(path) {
-                fs::rename(path, moved_path(file.ino()))?;
-                moved.push(file.ino());
-            }
-            Ok(())
-        })?;
-        next = moved.pop().map(moved_path);
+    if top.is_symlink() {
+        return fs::remove_file(top);
     }
+    ignore_missing(open_directory(top).and_then(|(_handle, path)| {
+        while remove_entries(&path, &path, 0)? {}
+        fs::remove_dir(top)
+    }))
+}
 
-    ignore_missing(fs::remove_dir_all(top))
+/// Unlocks a directory. Returns a handle, and a path that leads to the directory while that is open.
+fn open_directory(path: &Path) -> io::Result<(File, PathBuf)> {
+    let flags = libc::O_PATH | libc::O_DIRECTORY | libc::O_NOFOLLOW;
+    let handle = File::options().read(true).custom_flags(flags).open(path)?;
+    let path = PathBuf::from(format!("/proc/self/fd/{}", handle.as_raw_fd()));
+    unlock(&path, &handle.metadata()?)?;
+    Ok((handle, path))
+}
+
+/// Empties `directory`. Deep subdirectories are moved to `top` instead; returns whether there were any.
+fn remove_entries(directory: &Path, top: &Path, depth: usize) -> io::Result<bool> {
+    const DEPTH_MAX: usize = 32;
+
+    let mut has_moved = false;
+    let mut remove = |entry: fs::DirEntry| {
+        if !entry.file_type()?.is_dir() {
+            return fs::remove_file(entry.path());
+        }
+        let (handle, path) = open_directory(&entry.path())?;
+        if depth == DEPTH_MAX {
+            has_moved = true;
+            return fs::rename(
+                entry.path(),
+                top.join(format!(".deep-{}", handle.metadata()?.ino())),
+            );
+        }
+        has_moved |= remove_entries(&path, top, depth + 1)?;
+        fs::remove_dir(entry.path())
+    };
+    fs::read_dir(directory)?.try_for_each(|entry| ignore_missing(remove(entry?)))?;
+    Ok(has_moved)
+}
+
+#[cfg(test)]
+mod tests {
+    use nix::fcntl::{AT_FDCWD, RenameFlags, renameat2};
+
+    use super::*;
+
+    #[test]
+    fn a_directory_that_turns_into_a_symlink_does_not_redirect_a_removal() {
+        let dir = tempfile::tempdir().unwrap();
+        let [outside, top] = ["outside", "top"].map(|name| dir.path().join(name));
+        let [inner, link] = [top.join("inner"), dir.path().join("link")];
+        let names = || (0..500).map(|number| number.to_string());
+        for name in names() {
+            fs::create_dir_all(inner.join(&name)).unwrap();
+            fs::create_dir_all(outside.join(&name)).unwrap();
+            fs::set_permissions(outside.join(name), Permissions::from_mode(0o555)).unwrap();
+        }
+        fs::set_permissions(&inner, Permissions::from_mode(0o555)).unwrap();
+        symlink(&outside, &link).unwrap();
+
+        std::thread::scope(|scope| {
+            let removal = scope.spawn(|| remove_tree(&top));
+            while !removal.is_finished()
+                && inner.metadata().is_ok_and(|inner| inner.permissions().readonly())
+            {}
+            // Fails if the removal was faster.
+            let _ = renameat2(AT_FDCWD, &inner, AT_FDCWD, &link, RenameFlags::RENAME_EXCHANGE);
+        });
+
+        assert!(
+            names().all(|name| outside.join(name).metadata().unwrap().permissions().readonly())
+        );
+    }
 }

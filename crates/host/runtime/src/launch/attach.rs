@@ -194,8 +194,7 @@ impl VolumeInit {
         self.set_owner_and_mode(&staging)?;
         sync_tree(&staging)?;
 
-        let lock = CopyLock::acquire(&copy.lock_file(), false, Duration::ZERO)?;
-        let lock = lock.zip(CopyLock::acquire(&copy.external_lock_file()?, false, Duration::ZERO)?);
+        let lock = lock_if_unused(copy)?;
         // A running instance may have written to the volume during the copy.
         if !is_empty(data)? {
             return remove_tree(&staging);
@@ -221,10 +220,16 @@ impl VolumeInit {
     }
 }
 
+/// Locks a volume unless an instance of any project has it mounted.
+fn lock_if_unused(copy: &CopyDir) -> io::Result<Option<(CopyLock, CopyLock)>> {
+    let own = CopyLock::acquire(&copy.lock_file(), false, Duration::ZERO)?;
+    Ok(own.zip(CopyLock::acquire(&copy.external_lock_file()?, false, Duration::ZERO)?))
+}
+
 fn clear_if_unused(copy: &CopyDir, data: &Path) -> io::Result<()> {
     let directory = fs::File::open(copy.path())?;
     directory.lock()?;
-    let Some(_lock) = CopyLock::acquire(&copy.lock_file(), false, Duration::ZERO)? else {
+    let Some(_lock) = lock_if_unused(copy)? else {
         return Ok(());
     };
     for entry in fs::read_dir(data)? {
