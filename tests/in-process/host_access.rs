@@ -57,6 +57,24 @@ fn secrets_and_volumes_of_a_privileged_service_need_the_rights_to_deploy_it() {
 }
 
 #[test]
+fn anonymous_volumes_of_a_privileged_service_need_the_rights_to_deploy_it() {
+    let cluster = Cluster::with(1, WITH_AUTH);
+    let image = cluster.push_image("shop/app");
+    let path = cluster.dir().join("compose.yaml");
+    let create = |user: &TestUser<'_>, is_privileged: bool| {
+        let service = json!({"image": image, "command": "sleep 9999", "volumes": ["/data"], "privileged": is_privileged});
+        std::fs::write(&path, json!({"name": "shop", "services": {"app": service}}).to_string())
+            .unwrap();
+        user.conduct(&format!("create {}", path.display()))
+    };
+
+    create(&TestUser::admin(&cluster[0]), true).ok();
+
+    let team = TestUser::scoped(&cluster[0], "team", &["shop"]);
+    create(&team, false).failed(5, "an anonymous volume requires the same rights");
+}
+
+#[test]
 fn a_hook_cannot_be_an_arbitrary_binary() {
     let cluster = Cluster::start(1);
     for hook in ["/bin/true", "../../../bin/true"] {

@@ -122,6 +122,16 @@ pub fn check_service(view: &View, client: &Client, service: &Descriptor) -> Resu
         check_volume(view, client, id)?;
         check_sharing(view, service, id)?;
     }
+
+    // The releases of a service pass their anonymous volumes on to each other.
+    let keeps_volumes = |release: &Descriptor| {
+        release.service.as_ref().is_some_and(|info| info.keeps_anonymous_volumes)
+    };
+    if keeps_volumes(service) {
+        check_users(view, client, "an anonymous volume", check_control, |other| {
+            other.system == service.system && keeps_volumes(other)
+        })?;
+    }
     Ok(())
 }
 
