@@ -184,7 +184,7 @@ fn report_removal(service: &conduct_api::ProjectService, purge: bool, session: &
     if service.has_anonymous_volumes && !service.is_job && !purge {
         session.output.note(format_args!(
             "{name}: its anonymous volumes will not be reused; their files stay in containers/ in \
-             the node's state directory for 7 days"
+             the node's state directory for up to 7 days"
         ));
     }
 }

@@ -33,6 +33,8 @@ const ALIASES_MAX: usize = 64;
 const LIST_ITEMS_MAX: usize = 32;
 const SERVICES_MAX: usize = 200;
 const SECRETS_MAX: usize = 64;
+/// The copies take memory on the node that no instance's limit covers.
+const SECRET_COPIES_MAX: usize = 256;
 const VOLUMES_MAX: usize = 64;
 const OTHER_WRITERS_MAX: usize = 64;
 /// Leaves space for file system metadata.
@@ -285,6 +287,10 @@ impl Rules {
                     == service_bundle_name(spec.system.name.as_str(), spec.system.version.as_str()),
             "the name of a one-off job does not match its project",
         );
+        if spec.one_off.is_some() || spec.service.is_some() {
+            // `shop/-api-web` would get the name of `shop-api/web`.
+            self.check_names([&spec.system.version.to_string()]);
+        }
         let Some(service) = &spec.service else { return };
         self.at("name").require(
             spec.name.as_str() == service_bundle_name(spec.system.name.as_str(), &service.name)
@@ -366,6 +372,10 @@ impl Rules {
 
     fn check_secrets(&mut self, spec: &ServiceSpec) {
         self.at("secrets").limit_count(spec.secrets.len(), SECRETS_MAX);
+        let mounts = spec.components.values().flat_map(|own| own.container.mounts.values());
+        let copies = spec.secrets.len() * spec.components.len()
+            + mounts.filter(|mount| matches!(mount, Mount::Secret { .. })).count();
+        self.require(copies <= SECRET_COPIES_MAX, format_args!("an instance can have at most {SECRET_COPIES_MAX} copies of secrets, counting each container and mount"));
         for (index, secret) in spec.secrets.iter().enumerate().take(SECRETS_MAX) {
             let id = &secret.id;
             self.at_item("secrets", &id.name).require(

@@ -19,6 +19,7 @@ pub(crate) type ServiceAddresses = SortedMap<String, Ipv4Addr>;
 /// Maximum number of candidates tried for a service's virtual IP. The IP is derived from a hash of
 /// the service name, so it may already be taken.
 const COLLISIONS_MAX: u32 = 1024;
+const HOST_NAME: &str = "host.docker.internal";
 const LABEL_BYTES_MAX: usize = 63;
 
 pub(crate) struct Directory {
@@ -157,7 +158,12 @@ impl Directory {
     /// Resolves the lowercase DNS `name` for a query from an instance of the release `client`.
     /// Returns `None` if the query should go to the upstream name servers.
     pub(crate) fn resolve(&self, client: &Release, name: &str) -> Option<Resolution> {
-        let find = |name: &str| self.zones(client).find_map(|zone| zone.resolve(name));
+        let find = |name: &str| {
+            let is_reserved = name.ends_with(DOMAIN) || name == HOST_NAME;
+            let mut zones =
+                self.zones(client).filter(|zone| !is_reserved || zone.system == client.system);
+            zones.find_map(|zone| zone.resolve(name))
+        };
         // A service with `network_mode: bridge` has only the names of its containers.
         let follow =
             |link: &String| find(link).or_else(|| find(&replica_name(&client.system, link, 1)));
@@ -166,7 +172,7 @@ impl Directory {
         }
 
         let service = |key: &str| self.services.get(key).copied().map(Resolution::Service);
-        if name == "host.docker.internal" {
+        if name == HOST_NAME {
             return Some(Resolution::Instances(
                 self.plan.machine_ips.iter().copied().take(1).collect(),
             ));
@@ -494,6 +500,7 @@ mod tests {
         let evil = service("evil", "db", &[("a", "shop-db-2")], &[20]);
         let releases = vec![
             evil.clone(),
+            service("evil", "proxy", &[("a", "payments.conduct")], &[21]),
             web.clone(),
             service("shop", "db", &[("b", "store")], &[30, 31]),
             service("shop", "spare", &[("b", "db"), ("c", "store")], &[40]),
@@ -516,6 +523,7 @@ mod tests {
         assert_eq!(targets(&web, "shop-db-1"), Some(vec![30]));
         assert_eq!(targets(&web, "shop-db-2"), Some(vec![31]));
         assert_eq!(targets(&web, "db.a"), Some(vec![20]));
+        assert_eq!(targets(&web, "payments.conduct"), None);
         assert_eq!(targets(&web, "spare.c"), None);
         assert_eq!(targets(&evil, "shop-db-1"), None);
         assert_eq!(directory.resolve(&web, "shop-spare-1"), directory.resolve(&web, "spare"));

@@ -8,6 +8,7 @@
 //! The scheduler chooses the IDs and never reuses one that it has dropped, so cleanup only frees
 //! space and can afford to wait. The run directory links to both directories, and the shim locks them.
 
+use std::cmp::Reverse;
 use std::fs::{self, DirBuilder};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{DirBuilderExt, symlink};
@@ -36,6 +37,8 @@ const REMOVAL_DELAY: Duration = Duration::from_secs(50);
 /// How long an operator can recover unused anonymous volumes, and the files of an unknown project.
 const RETENTION: Duration = Duration::from_secs(7 * 24 * 60 * 60);
 
+/// Maximum number of replicas of one project whose unused anonymous volumes a node retains.
+const RETAINED_MAX: usize = 64;
 /// How long a start waits for an instance that the scheduler gave up while this node was down.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -111,16 +114,31 @@ pub fn remove_unused_replica_files(
     replicas: &SortedMap<SystemName, Vec<Replica>>,
     now: SystemTime,
 ) -> io::Result<()> {
+    let mut all = list(state)?;
+    all.sort_by_cached_key(|dir| Reverse(dir.unused_since()));
+    let mut counts = SortedMap::<_, usize>::new();
     let mut result = Ok(());
-    for dir in list(state)? {
-        result =
-            result.and(dir.remove_if_unused(replicas.get(&dir.project).map(Vec::as_slice), now));
+    for dir in &all {
+        let count = counts.entry(&dir.project).or_default();
+        *count += usize::from(dir.has_volumes);
+        let replicas = replicas.get(&dir.project).map(Vec::as_slice);
+        let is_retained = dir.has_volumes && *count <= RETAINED_MAX || replicas.is_none();
+        result = result.and(dir.remove_if_unused(replicas, is_retained, now));
     }
     result
 }
 
 impl Directory {
-    fn remove_if_unused(&self, replicas: Option<&[Replica]>, now: SystemTime) -> io::Result<()> {
+    fn unused_since(&self) -> Option<SystemTime> {
+        self.path.join(UNUSED).metadata().ok()?.modified().ok()
+    }
+
+    fn remove_if_unused(
+        &self,
+        replicas: Option<&[Replica]>,
+        is_retained: bool,
+        now: SystemTime,
+    ) -> io::Result<()> {
         let marker = self.path.join(UNUSED);
         let id =
             |replica: &Replica| if self.has_volumes { replica.volumes } else { replica.container };
@@ -137,8 +155,7 @@ impl Directory {
             (false, true) => {}
         }
 
-        let is_retained = (self.has_volumes || replicas.is_none()) && !purged.exists();
-        let delay = if is_retained { RETENTION } else { REMOVAL_DELAY };
+        let delay = if is_retained && !purged.exists() { RETENTION } else { REMOVAL_DELAY };
         if marker.metadata()?.modified()? + delay <= now
             && let Some(_lock) = CopyLock::acquire(&self.path, false, Duration::ZERO)?
         {
@@ -180,5 +197,13 @@ mod tests {
         assert_eq!(remaining(Some(vec![]), REMOVAL_DELAY), [false, true]);
         purge_replica_files(state, &spec.system.name).unwrap();
         assert_eq!(remaining(None, REMOVAL_DELAY), [false; 2]);
+
+        for number in 0..RETAINED_MAX as u128 + 3 {
+            let name = format!("{}.{}.{VOLUMES}", spec.system.name, InstanceId::from_u128(number));
+            fs::create_dir(parent(state).join(name)).unwrap();
+        }
+        remaining(Some(vec![]), Duration::ZERO);
+        remaining(Some(vec![]), REMOVAL_DELAY);
+        assert_eq!(list(state).unwrap().len(), RETAINED_MAX);
     }
 }

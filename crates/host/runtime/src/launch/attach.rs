@@ -38,6 +38,11 @@ pub(crate) fn attach(
     let descriptor = &prepared.descriptor;
     let mut attached = SortedMap::new();
     let mut budget = CopyBudget::new(&config.limits, descriptor);
+    if let Some(files) = &prepared.configuration
+        && descriptor.volumes().values().any(|volume| volume.files.is_some())
+    {
+        budget.allow(files).map_err(RuntimeError::file("measure", files))?;
+    }
     for (component, declared) in &descriptor.components {
         for (name, volume) in &declared.volumes {
             let id = VolumeId { system: descriptor.system.name.clone(), name: name.clone() };
@@ -56,6 +61,7 @@ pub(crate) fn attach(
                 if let Some(index) = &volume.files {
                     let ids = container_ids(&config.state, &id.system).map_err(io::Error::other)?;
                     let files = ProjectFiles::open(prepared.configuration.as_deref(), index, ids)?;
+                    budget.spend(files.bytes())?;
                     let directory = fs::File::open(copy.path())?;
                     directory.lock()?;
                     let is_job = descriptor.restart == Restart::Never;
