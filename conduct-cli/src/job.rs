@@ -634,15 +634,18 @@ async fn forward_signals(
     send_signal(client, id, instance, None, "KILL").await.map(|()| exit)
 }
 
+pub(crate) fn is_one_off_of(job: &Bundle, project: &str) -> bool {
+    let version = &job.attributes.system_version;
+    job.attributes.system == project
+        && job.service.is_none()
+        && version.starts_with("job-")
+        && job.name() == service_bundle_name(project, version)
+}
+
 /// Removes the one-off jobs of a project that was never deployed, and so has no release to stop them.
 pub(crate) async fn remove_all(client: &Client, project: &str) -> Result<(), ClientError> {
     for job in client.bundles().await? {
-        let version = &job.attributes.system_version;
-        if job.attributes.system == project
-            && job.service.is_none()
-            && version.starts_with("job-")
-            && job.name() == service_bundle_name(project, version)
-        {
+        if is_one_off_of(&job, project) {
             remove(client, &job.bundle_id).await?;
         }
     }

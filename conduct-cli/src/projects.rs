@@ -269,45 +269,35 @@ impl Session<'_> {
     /// A single name can also refer to a bundle. If there is no current project, it can refer to a
     /// project too.
     pub(crate) async fn select(&mut self, names: &[String]) -> Result<Selection, Error> {
-        let names = names.iter().map(|name| self.enter_project(name).map(str::to_owned));
-        let names = &names.collect::<Result<Vec<_>, _>>()?[..];
-        let project = match names {
-            [name] => match self.current_project().await? {
-                Some(project) if !matching_services(&project, name).is_empty() => project,
-                current => return self.select_project_or_bundle(name, current.is_some()).await,
-            },
-            _ => self.project(None).await?,
-        };
-        if let Some(name) = names.iter().find(|name| matching_services(&project, name).is_empty()) {
-            return Err(self.missing_service(&project, name).await.into());
+        if let [name] = names {
+            let name = self.enter_project(name)?;
+            let current = self.current_project().await?;
+            if current.as_ref().is_none_or(|project| matching_services(project, name).is_empty()) {
+                return self.select_project_or_bundle(name, current.is_some()).await;
+            }
         }
-
-        self.named_project = Some(project.name.clone());
-        let names: Vec<&str> =
-            names.iter().flat_map(|name| matching_services(&project, name)).collect();
-        let chosen = project
-            .services
-            .iter()
-            .filter(|service| names.is_empty() || names.contains(&&*service.name));
-        let chosen = chosen.cloned().collect();
+        let (project, chosen) = self.select_services(names).await?;
         Ok(Selection::Services(project, chosen))
     }
 
-    /// Like [`Session::select`], for commands that work only on the services of a project.
+    /// Selects services of the current project. Unlike in [`Session::select`], a name never stands
+    /// for a whole project.
     pub(crate) async fn select_services(
         &mut self,
         names: &[String],
     ) -> Result<(Project, Vec<ProjectService>), Error> {
-        match self.select(names).await? {
-            Selection::Services(project, services) => Ok((project, services)),
-            Selection::Bundle(_) => {
-                let message =
-                    sanitize(&format!("{} is not the name of a service", names.join(" ")));
-                Err(Failure::new(Exit::NotFound, message)
-                    .hint(format_args!("List the services: {}", self.command("ps")))
-                    .into())
-            }
+        let names = names.iter().map(|name| self.enter_project(name));
+        let names = names.collect::<Result<Vec<_>, _>>()?;
+        let project = self.project(None).await?;
+        if let Some(name) = names.iter().find(|name| matching_services(&project, name).is_empty()) {
+            return Err(self.missing_service(&project, name).await.into());
         }
+
+        let names: Vec<&str> =
+            names.iter().flat_map(|name| matching_services(&project, name)).collect();
+        let mut chosen = project.services.clone();
+        chosen.retain(|service| names.is_empty() || names.contains(&&*service.name));
+        Ok((project, chosen))
     }
 
     /// Like [`Session::select`], but also recognizes a service by its bundle name or ID.

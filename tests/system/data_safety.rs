@@ -93,6 +93,7 @@ fn no_rename_scale_rollback_or_job_gives_a_database_a_second_writer() {
 
     // Outside the project directory, the argument still names a service.
     run(&mut project.cluster[0].conduct(&["-p", "shop", "down", "backup", "--yes"])).ok();
+    project.run("rm -sf shop").failed(3, "no service shop");
     project.run("exec db true").ok();
 }
 

@@ -8,7 +8,7 @@ use std::process::{Command, Stdio};
 
 use conduct_compose::{
     ComposeError, Disk, Environment, Problems, Project, Reader, Service, default_project_name,
-    field, is_project_name,
+    field, is_project_name, services_with_profiles,
 };
 use conduct_hocon::{Diagnostic, Object, Value, nearest_name};
 use conduct_image::Platform;
@@ -322,8 +322,8 @@ impl FileOptions {
         Ok((name, Some(services)))
     }
 
-    /// Returns the services of inactive profiles. There are none if the files are invalid, or if the
-    /// project was selected only by its name.
+    /// Returns the services of inactive profiles, or of any profile if errors prevent telling. There
+    /// are none if the project was selected only by its name.
     pub(crate) async fn inactive_services(&self, session: &mut Session<'_>) -> Vec<String> {
         if session.options.project.is_some() && session.options.compose_files.is_empty() {
             return Vec::new();
@@ -333,12 +333,10 @@ impl FileOptions {
             .unwrap_or_default();
         reader.variables.values.insert("COMPOSE_PROJECT_NAME".to_owned(), name.clone());
         let read = Project::read(name, &files, &session.options.profiles, &[], &mut reader);
-        let (_, errors, _) = reader.problems.into_lists();
-        let Some(project) = read.ok().filter(|_| errors.is_empty()) else { return Vec::new() };
-        let inactive = project
-            .non_sidecar_names()
-            .filter(|name| project.services.iter().all(|service| service.name != *name));
-        inactive.map(str::to_owned).collect()
+        match read {
+            Ok(project) => project.inactive_names(),
+            Err(_) => files.iter().flat_map(services_with_profiles).map(str::to_owned).collect(),
+        }
     }
 
     /// Reads and validates the Compose files and prints warnings, without contacting the cluster.

@@ -27,7 +27,7 @@ mod yaml;
 pub use build::{Build, BuildContext, Dockerfile};
 pub use document::{Problems, Reader};
 pub use mounts::volume_replacement_hint;
-pub use project::{Project, default_project_name, is_project_name};
+pub use project::{Project, default_project_name, is_project_name, services_with_profiles};
 pub use project_dir::{Disk, FileSource, MountedFiles, ProjectDir, read_text};
 pub use record::{Record, export, set_environment};
 pub use service::{

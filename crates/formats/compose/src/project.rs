@@ -107,6 +107,15 @@ impl Project {
         all.filter(|(_, definition)| joined_service(definition).is_none()).map(|(name, _)| name)
     }
 
+    /// Returns the services that have a profile and were not loaded.
+    pub fn inactive_names(&self) -> Vec<String> {
+        let is_loaded = |name: &str| self.services.iter().any(|service| service.name == name);
+        services_with_profiles(&self.document)
+            .filter(|name| !is_loaded(name))
+            .map(str::to_owned)
+            .collect()
+    }
+
     /// Returns the names of all profiles, including inactive ones.
     pub fn profiles(&self) -> SortedSet<&str> {
         let all = entries(self.document.get("services"))
@@ -185,6 +194,11 @@ impl Project {
         let file = normalize_file(&self.name, &self.merged, services.collect(), &absolute)?;
         Ok(map_strings(&file, &mut |text, _| Ok(text.replace('$', "$$")))?.to_json())
     }
+}
+
+pub fn services_with_profiles(document: &Value) -> impl Iterator<Item = &str> {
+    let all = entries(document.get("services"));
+    all.filter(|(_, service)| !items(service.get("profiles")).is_empty()).map(|(name, _)| name)
 }
 
 pub fn is_project_name(name: &str) -> bool {
