@@ -786,15 +786,13 @@ impl Projects {
             }
         }
 
-        if result == ApplyResult::Succeeded
-            && self.current_request(slots).is_some_and(|apply| apply.changes_definition)
-        {
-            let had_served = project(slots).has_served;
-            project(slots).has_served = goals.iter().any(|goal| had_served || !goal.is_stopped);
-        }
         if let Some(apply) =
             self.current_request(slots).filter(|_| result == ApplyResult::Succeeded)
         {
+            project(slots).has_served |= (apply.changes_definition
+                || apply.kind == ApplyKind::Start)
+                && goals.iter().any(|goal| !goal.is_stopped);
+            project(slots).has_served &= !apply.services.is_empty();
             slots.retain_replicas(|name| {
                 apply.services.get(name).is_some_and(|spec| spec.replicas > 0)
             });

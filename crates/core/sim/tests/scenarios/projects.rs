@@ -809,3 +809,17 @@ fn a_replica_with_anonymous_volumes_fails_over_and_its_original_instance_wins_on
     assert_ne!(to, node);
     assert_eq!((moved.number, moved.volumes), (1, original.volumes), "the old data is retained");
 }
+
+#[test]
+fn a_project_that_was_created_and_then_started_rolls_back_a_broken_release() {
+    let mut sim = Sim::with_seed(34).start();
+    let first = prepare(&mut sim, "");
+    let mut create = sim.apply_request(&first.releases, first.secret);
+    create.services.values_mut().for_each(|service| service.is_stopped = true);
+    assert_eq!(deploy(&mut sim, create), ApplyResult::Succeeded);
+    change(&mut sim, &ProjectChange::Start(Vec::new()));
+
+    let broken = prepare(&mut sim, "front");
+
+    assert!(matches!(apply(&mut sim, &broken), ApplyResult::RolledBack(_)));
+}
