@@ -148,8 +148,14 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         return Box::pin(deploy_until_exit(args, &files, session)).await;
     }
     if args.no_start {
+        if args.plan.clone().clear_recreate() {
+            let message = "containers can be recreated only when they start";
+            return Err(Failure::new(Exit::Usage, message)
+                .hint("Use that option with conduct up.")
+                .into());
+        }
         skip_running_services(&mut files.project, session).await?;
-        if files.project.services.is_empty() {
+        if files.project.services.is_empty() && !args.plan.prune {
             return Ok(Exit::Done);
         }
     }
@@ -177,7 +183,7 @@ async fn deploy(
         }
         super::cluster::warn_if_quarantined(session).await?;
 
-        let readiness = wait_for_services(&project.name, args, session).await;
+        let readiness = wait_for_services(&project.name, &plan, args, session).await;
         if awaits_verdict && readiness.is_ok() {
             releases::wait_for_verdicts(&project.name, plan.current.as_ref(), None, session)
                 .await?;
@@ -231,7 +237,7 @@ async fn deploy(
         session.show("", &json!([]))?;
         return Ok(Exit::Done);
     }
-    let readiness = wait_for_services(&project.name, args, session).await;
+    let readiness = wait_for_services(&project.name, &plan, args, session).await;
     // The release succeeded, so a failed request for the summary must not change the exit status.
     if let Err(error) = print_summary(&project.name, &plan, session).await {
         if matches!(&error, Error::Failure(failure) if failure.exit != Exit::Done) {
@@ -439,6 +445,7 @@ pub(super) async fn watch(
     }
 
     let mut args = args.clone();
+    args.plan.clear_recreate();
     let mut interrupted = std::pin::pin!(tokio::signal::ctrl_c());
     loop {
         session.output.note("Watching for changes. Press Ctrl-C to stop.");
@@ -457,15 +464,16 @@ pub(super) async fn watch(
     }
 }
 
-/// Waits until all of a project's services have their instances. A release can succeed without
+/// Waits until the services in `plan` have their instances. A release can succeed without
 /// that, because it is not rolled back for a shortage that it did not cause.
 async fn wait_for_services(
     project: &str,
+    plan: &Plan<'_>,
     args: &Args,
     session: &mut Session<'_>,
 ) -> Result<(), Error> {
     let mut services = session.project(Some(project)).await?.services;
-    services.retain(|service| args.plan.only.is_empty() || args.plan.only.contains(&service.name));
+    services.retain(|service| plan.steps.iter().any(|step| step.service.name == service.name));
     let bundles = session.bundles().await?;
     for service in
         services.iter().filter(|service| !service.is_job && service.policies.schedule.is_none())

@@ -2,6 +2,7 @@
 //! the cluster. Archives are reproducible, so a service is unchanged if its digests match.
 
 use std::fs::File;
+use std::mem::take;
 use std::path::Path;
 use std::rc::Rc;
 
@@ -99,6 +100,13 @@ fn pull_policy() -> impl TypedValueParser<Value = PullPolicy> {
 }
 
 impl PlanOptions {
+    /// Clears the options that replace unchanged containers, and returns whether any was set.
+    pub(crate) fn clear_recreate(&mut self) -> bool {
+        take(&mut self.force_recreate)
+            | take(&mut self.renew_anon_volumes)
+            | take(&mut self.always_recreate_deps)
+    }
+
     /// Reads the project and adapts it to the cluster: adds placement constraints for bind mounts
     /// and devices, and checks that volumes can be replicated.
     pub(crate) async fn read_for_cluster(
@@ -327,6 +335,15 @@ impl<'p> Plan<'p> {
                 } else {
                     options.always_recreate_deps
                 };
+            if recreates
+                && service.is_job
+                && old.is_some_and(|old| old.bundle_id == id && !old.bundle_executions.is_empty())
+            {
+                session.output.warning(format_args!(
+                    "{} is a running job, so it is not recreated; stop it first",
+                    service.name
+                ));
+            }
             let renews_volumes =
                 options.renew_anon_volumes && (recreates || action == ServiceAction::Replace);
             steps.push(Step {
