@@ -145,6 +145,12 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     }
 
     if args.aborts() {
+        // A retry that passes must not hide the failure.
+        for service in &mut files.project.services {
+            if args.exit_code_from.as_ref().is_none_or(|name| *name == service.name) {
+                service.disable_default_restart();
+            }
+        }
         return Box::pin(deploy_until_exit(args, &files, session)).await;
     }
     if args.no_start {

@@ -520,6 +520,11 @@ impl Service {
         !self.settings.networking.network_names.is_empty()
     }
 
+    /// Applies Docker's default restart policy, unless the file sets one.
+    pub fn disable_default_restart(&mut self) {
+        self.settings.restart.get_or_insert(Restart::Never);
+    }
+
     /// Returns whether the service runs one instance on every eligible node.
     pub fn is_global(&self) -> bool {
         self.settings.is_global
