@@ -6,6 +6,7 @@ use std::path::Path;
 
 use conduct_api::SessionAction;
 use conduct_image::copy::{pack, unpack};
+use conduct_model::SortedSet;
 
 use crate::errors::Error;
 use crate::instance::relay_session;
@@ -27,7 +28,7 @@ pub(crate) struct Args {
     /// Component of the instance to copy to or from [default: the first]
     #[arg(long, value_name = "NAME")]
     component: Option<String>,
-    /// Replica number [default: the lowest that is ready]
+    /// Replica number [default: copy to all replicas of a service, or from the lowest that is ready]
     #[arg(long, value_name = "NUMBER")]
     index: Option<u32>,
 }
@@ -41,15 +42,23 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     let status = match (parse_remote(source), parse_remote(target)) {
         (None, Some((bundle, path))) => {
             pack(Path::new(source), BufWriter::new(&archive))
-                .and_then(|()| archive.rewind())
                 .or_fail(Exit::Failed, format_args!("could not read {source}"))?;
             let action =
                 SessionAction::Upload { path: path.to_owned(), name: base_name(source).to_owned() };
-            let (mut sender, receiver) = session
-                .open_instance_session(bundle, *index, component.as_deref(), &action)
-                .await?;
-            relay_session(sender.send_all(clone_as_async(&archive)?), receiver, tokio::io::sink())
-                .await?
+            let name = session.enter_project(bundle)?;
+            let instances = session.instances(name, *index).await?;
+            let mut status = 0;
+            for replica in
+                SortedSet::from_iter(instances.iter().map(|(_, instance)| instance.replica))
+            {
+                archive.rewind().or_fail(Exit::Failed, "could not read a temporary file")?;
+                let (mut sender, receiver) = session
+                    .open_instance_session(name, replica, component.as_deref(), &action)
+                    .await?;
+                let sending = sender.send_all(clone_as_async(&archive)?);
+                status = status.max(relay_session(sending, receiver, tokio::io::sink()).await?);
+            }
+            status
         }
         (Some((bundle, path)), None) => {
             let action = SessionAction::Download { path: path.to_owned() };

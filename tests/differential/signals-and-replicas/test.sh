@@ -11,6 +11,9 @@ retry $COMPOSE exec -T --index 2 app grep . /background
 $COMPOSE cp --index 2 app:/background copy >&2
 cat copy
 $COMPOSE exec -T --index 1 app test ! -e /background
+$COMPOSE cp copy app:/uploaded >&2
+$COMPOSE exec -T --index 1 app test -e /uploaded
+$COMPOSE exec -T --index 2 app test -e /uploaded
 $COMPOSE kill >&2
 $COMPOSE exec -T app true || echo killed
 $COMPOSE ps -a --format '{{.State}} {{.ExitCode}}' | uniq
