@@ -634,7 +634,18 @@ async fn forward_signals(
     send_signal(client, id, instance, None, "KILL").await.map(|()| exit)
 }
 
-pub(crate) fn is_one_off_of(job: &Bundle, project: &str) -> bool {
+/// Tells the user about the running one-off jobs of a project. Returns whether there are any.
+pub(crate) fn report_running(project: &str, all: &[Bundle], session: &mut Session<'_>) -> bool {
+    let running =
+        all.iter().filter(|job| is_one_off_of(job, project) && job.scale() > job.completed);
+    for job in running.clone() {
+        let stop = session.command(&format!("stop {}", session.id(&job.bundle_id)));
+        session.output.note(format_args!("A one-off job is running. Stop it: {stop}"));
+    }
+    running.count() > 0
+}
+
+fn is_one_off_of(job: &Bundle, project: &str) -> bool {
     let version = &job.attributes.system_version;
     job.attributes.system == project
         && job.service.is_none()

@@ -346,7 +346,7 @@ impl Session<'_> {
         }
 
         let project = self.project(None).await?;
-        let inactive = self.deployed_inactive_services(&project).await;
+        let inactive = self.deployed_inactive_services(&project).await?;
         let mut services = Vec::new();
         if !inactive.is_empty() {
             self.output.note(sanitize(&format!(
@@ -364,10 +364,13 @@ impl Session<'_> {
         Ok(Some(Target::Services { project: project.name, services }))
     }
 
-    pub(crate) async fn deployed_inactive_services(&mut self, project: &Project) -> Vec<String> {
-        let mut names = FileOptions::default().inactive_services(self).await;
+    pub(crate) async fn deployed_inactive_services(
+        &mut self,
+        project: &Project,
+    ) -> Result<Vec<String>, Error> {
+        let mut names = FileOptions::default().inactive_services(self).await?;
         names.retain(|name| project.services.iter().any(|service| service.name == *name));
-        names
+        Ok(names)
     }
 
     async fn former_service(&mut self, names: &[String]) -> Option<Selection> {

@@ -140,7 +140,9 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     }
     let mut documents = Vec::new();
     if let Some(current) = &deployed {
-        let inactive = session.deployed_inactive_services(current).await.join(", ");
+        // The user has confirmed the removal if the files are unreadable.
+        let inactive =
+            session.deployed_inactive_services(current).await.unwrap_or_default().join(", ");
         if !inactive.is_empty() {
             session.output.note(sanitize(&format!("Including inactive profiles: {inactive}")));
         }
@@ -206,6 +208,11 @@ pub(super) async fn remove_services(
     let client = session.client()?;
     let stop_timeout_seconds = timeout.seconds;
     let release = if kept.is_empty() {
+        if crate::job::report_running(&project.name, &session.bundles().await?, session) {
+            let message = "removing the last service would stop the project's one-off jobs";
+            let hint = format!("Wait for them, or stop everything: {}", session.command("down"));
+            return Err(Failure::new(Exit::Rejected, message).hint(hint).into());
+        }
         let query = DownQuery { purge: false, stop_timeout_seconds };
         retry(|| client.remove_project(&project.name, query)).await?
     } else {

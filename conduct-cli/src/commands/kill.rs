@@ -33,6 +33,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     };
     match target {
         Ok(Target::Services { project, services }) if is_kill => {
+            crate::job::report_running(&project, &session.bundles().await?, session);
             let change = ProjectChange::Stop { services, stop_timeout_seconds: Some(0) };
             return releases::change(&project, &change, &args.wait, session).await;
         }

@@ -146,6 +146,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             ));
             session.hint(sanitize(&format!("{}: {problem}. Details: {why_command}", service.name)));
         }
+        crate::job::report_running(&project.name, &bundles, session);
         let last = project.releases.last();
         let reverted = last.and_then(|last| {
             project.releases.iter().find(|release| Some(release.number) == last.reverts)

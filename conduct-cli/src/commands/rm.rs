@@ -1,14 +1,11 @@
 //! `conduct rm`: removes stopped services from a project.
 
-use conduct_api::Bundle;
-
 use super::down::remove_services;
 use crate::errors::Error;
-use crate::job::is_one_off_of;
 use crate::projects::release_of;
 use crate::releases::StopTimeout;
 use crate::session::Session;
-use crate::{Exit, Failure, sanitize};
+use crate::{Exit, sanitize};
 
 /// Remove stopped services
 ///
@@ -34,7 +31,7 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
     let (project, mut services) = session.select_services(&args.services).await?;
     if args.services.is_empty() {
-        let inactive = session.deployed_inactive_services(&project).await;
+        let inactive = session.deployed_inactive_services(&project).await?;
         services.retain(|service| !inactive.contains(&service.name));
     }
     let bundles = session.bundles().await?;
@@ -66,18 +63,6 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     }
     // The project may have changed during the prompt.
     let project = session.project(Some(&project.name)).await?;
-    let removes_all = !names.is_empty()
-        && project.services.iter().all(|service| {
-            names.contains(service.policies.pre_start_of.as_ref().unwrap_or(&service.name))
-        });
-    let is_running =
-        |job: &Bundle| is_one_off_of(job, &project.name) && job.scale() > job.completed;
-    if removes_all && session.bundles().await?.iter().any(is_running) {
-        let message = "removing the last service would stop a running one-off job";
-        return Err(Failure::new(Exit::Rejected, message)
-            .hint(format_args!("Wait for the job, or stop everything: {}", session.command("down")))
-            .into());
-    }
     let removed = remove_services(&project, &names, StopTimeout::default(), session).await?;
     session.show("", &removed)?;
     Ok(Exit::Done)

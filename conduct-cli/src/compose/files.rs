@@ -322,21 +322,26 @@ impl FileOptions {
         Ok((name, Some(services)))
     }
 
-    /// Returns the services of inactive profiles, or of any profile if errors prevent telling. There
+    /// Returns the services of inactive profiles, or of any profile if the files are invalid. There
     /// are none if the project was selected only by its name.
-    pub(crate) async fn inactive_services(&self, session: &mut Session<'_>) -> Vec<String> {
-        if session.options.project.is_some() && session.options.compose_files.is_empty() {
-            return Vec::new();
+    pub(crate) async fn inactive_services(
+        &self,
+        session: &mut Session<'_>,
+    ) -> Result<Vec<String>, Error> {
+        if session.options.project.is_some() && session.options.compose_files.is_empty()
+            || !self.has_file(&session.options)
+        {
+            return Ok(Vec::new());
         }
-        let Ok((mut reader, files)) = self.open(session).await else { return Vec::new() };
+        let (mut reader, files) = self.open(session).await?;
         let name = resolve_project_name(session.options.project.as_ref(), &files, &mut reader)
             .unwrap_or_default();
         reader.variables.values.insert("COMPOSE_PROJECT_NAME".to_owned(), name.clone());
         let read = Project::read(name, &files, &session.options.profiles, &[], &mut reader);
-        match read {
+        Ok(match read {
             Ok(project) => project.inactive_names(),
             Err(_) => files.iter().flat_map(services_with_profiles).map(str::to_owned).collect(),
-        }
+        })
     }
 
     /// Reads and validates the Compose files and prints warnings, without contacting the cluster.
