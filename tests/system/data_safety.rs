@@ -227,6 +227,26 @@ fn a_checkout_with_only_placeholders_deletes_no_files() {
 }
 
 #[test]
+fn removing_volumes_from_does_not_empty_the_shared_volume() {
+    if !images::available() {
+        return;
+    }
+    let owner = "a: {image: busybox, command: sleep 9999, stop_signal: KILL, volumes: [/d]}";
+    let user = "b: {image: busybox, command: touch /d/file, restart: 'no', volumes_from: [a]}";
+    let project = Project::new(&format!("services: {{{owner}, {user}}}"));
+    project.run("up").ok();
+    project.run("wait b").ok();
+
+    project.write("compose.yaml", &format!("services: {{{owner}}}"));
+    project.run("up --prune").failed(5, "Mount a.d as a named volume");
+
+    let owner = owner.replace("/d", "'a.d:/d'");
+    project.write("compose.yaml", &format!("services: {{{owner}}}\nvolumes: {{a.d: {{}}}}"));
+    project.run("up --prune").ok();
+    project.run("exec a test -e /d/file").ok();
+}
+
+#[test]
 fn a_job_reproduces_its_output_exactly() {
     if !images::available() {
         return;

@@ -47,6 +47,10 @@ impl ExistingVolumes {
     }
 }
 
+fn anonymous_names(service: &Service) -> impl Iterator<Item = String> {
+    service.with_sidecars().flat_map(Service::anonymous_volume_names)
+}
+
 fn can_run_on(service: &Service, agent: &Agent) -> bool {
     let roles = agent.roles.iter().filter_map(|role| role.parse().ok()).collect();
     let address = agent.host().trim_matches(['[', ']']).parse().ok();
@@ -131,10 +135,11 @@ pub(super) async fn check_volumes(
     services: &[Service],
     session: &mut Session<'_>,
 ) -> Result<(), Error> {
-    if services
-        .iter()
-        .all(|service| service.volumes.is_empty() && service.copied_sources.is_empty())
-    {
+    if services.iter().all(|service| {
+        service.volumes.is_empty()
+            && service.copied_sources.is_empty()
+            && anonymous_names(service).next().is_none()
+    }) {
         return Ok(());
     }
 
@@ -154,6 +159,15 @@ pub(super) async fn check_volumes(
             session.output.warning(sanitize(&format!(
                 "{label} gets a copy of {source}, not the files in the volume {project}/{name}"
             )));
+        }
+        for name in anonymous_names(service).filter(|name| existing.host(name).is_some()) {
+            problems.push(format!(
+                "without volumes_from, {label} would not get its data, which is in {project}/{name}"
+            ));
+            let remove = session.command(&format!("volume remove {project}/{name}"));
+            hints.insert(format!(
+                "Mount {name} as a named volume. To start without that data: {remove}"
+            ));
         }
         for (name, volume) in &service.volumes {
             let id = format!("{project}/{name}");

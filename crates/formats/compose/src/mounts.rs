@@ -327,6 +327,12 @@ impl<'d> Mounts<'d> {
                 service.mount(&mount.target, ContainerMount::Private, location)?;
             }
             Source::Named { name, key } => {
+                if key.is_none() {
+                    let message = format!(
+                        "volumes_from makes this the named volume {name}, which down and up -V keep"
+                    );
+                    reader.problems.warn(location, message);
+                }
                 self.add_named(name, key.as_deref(), mount, service, reader)?;
             }
             Source::Remote(key) => self.add_remote(key, mount, service, reader)?,
@@ -871,7 +877,7 @@ fn service_mounts(service: &str, document: &Value, dir: &ProjectDir) -> Vec<Comp
                 Ok(Mount { source: Source::Tmpfs { key: None, .. }, .. }) if name != service => {}
                 Ok(mut mount) => {
                     if is_inherited && mount.source == Source::Private {
-                        let name = volume_name(&format!("{name}."), Path::new(&mount.target));
+                        let name = shared_volume_name(name, &mount.target);
                         mount.source = Source::Named { name, key: None };
                     }
                     mount.is_read_only |= is_read_only;
@@ -887,6 +893,20 @@ fn service_mounts(service: &str, document: &Value, dir: &ProjectDir) -> Vec<Comp
     }
 
     mounts.into_values().map(Ok).chain(errors.into_iter().map(Err)).collect()
+}
+
+/// Returns the name that an anonymous volume has while `volumes_from` shares it.
+fn shared_volume_name(service: &str, target: &str) -> String {
+    volume_name(&format!("{service}."), Path::new(target))
+}
+
+impl Service {
+    /// Returns the names that the anonymous volumes would have with `volumes_from`.
+    pub fn anonymous_volume_names(&self) -> impl Iterator<Item = String> {
+        let mounts = self.component.container.mounts.iter();
+        let anonymous = mounts.filter(|(_, mount)| **mount == ContainerMount::Private);
+        anonymous.map(|(target, _)| shared_volume_name(&self.name, target.as_str()))
+    }
 }
 
 fn shares_volumes(service: &str, document: &Value) -> bool {
