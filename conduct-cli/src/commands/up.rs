@@ -348,16 +348,31 @@ async fn start_state(project: &str, plan: &Plan<'_>, client: &Client) -> StartSt
     let states = requested.map(|step| {
         // Until the release gets to an unchanged service, its status is that of an earlier run.
         let mut planned = current.releases.last().into_iter().flat_map(|last| &last.services);
-        let progress = planned.find(|own| own.bundle == step.id).and_then(|own| own.progress);
+        let progress =
+            planned.find(|entry| entry.bundle == step.id).and_then(|entry| entry.progress);
         if (step.recreates || step.reruns || step.action == ServiceAction::Retry)
-            && matches!(progress, Some(ServiceProgress::Waiting | ServiceProgress::Replacing))
+            && progress == Some(ServiceProgress::Waiting)
         {
             return StartState::Starting;
         }
-        bundles
+
+        let Some(bundle) = bundles.iter().find(|bundle| bundle.bundle_id == step.id) else {
+            return StartState::Blocked;
+        };
+        let mut instances = bundle.bundle_executions.iter();
+        let has_old = instances
+            .any(|instance| step.old_instances.iter().any(|old| old.instance == instance.instance));
+        if !(has_old && step.recreates) || step.service.is_job {
+            state_of(bundle)
+        } else if current
+            .services
             .iter()
-            .find(|bundle| bundle.bundle_id == step.id)
-            .map_or(StartState::Blocked, state_of)
+            .any(|service| service.state == conduct_api::ServiceState::Updating)
+        {
+            StartState::Starting
+        } else {
+            StartState::Blocked
+        }
     });
     states.min().unwrap_or(StartState::Started)
 }
@@ -653,7 +668,7 @@ async fn print_summary(
         };
         let addresses = addresses(&bundle, None, &ingress);
 
-        for old in &step.volume_users {
+        for old in step.old_instances.iter().filter(|_| step.keeps_volumes) {
             let mut instances = bundle.bundle_executions.iter();
             if let Some(new) =
                 instances.find(|new| new.replica == old.replica && new.node != old.node)

@@ -161,8 +161,10 @@ pub(crate) struct Step<'p> {
     /// Whether the service is unchanged and has completed. As in Docker, `up` runs it again.
     pub reruns: bool,
     pub renews_volumes: bool,
-    /// The running instances whose anonymous volumes their replacements should get.
-    pub volume_users: Vec<conduct_api::Execution>,
+    /// Whether the new instances should get the anonymous volumes of the old ones.
+    pub keeps_volumes: bool,
+    /// The instances that ran before the deployment.
+    pub old_instances: Vec<conduct_api::Execution>,
     pub bundle: Rc<Archive>,
     pub configuration: Archive,
 }
@@ -358,11 +360,9 @@ impl<'p> Plan<'p> {
                     && service.policies.pre_start_of.is_none()
                     && old.is_some_and(|old| old.completed >= old.scale().max(1)),
                 renews_volumes,
-                volume_users: old
-                    .filter(|_| {
-                        !renews_volumes && deployed.is_some_and(|old| old.has_anonymous_volumes)
-                    })
-                    .map_or_else(Vec::new, |old| old.bundle_executions.clone()),
+                keeps_volumes: !renews_volumes
+                    && deployed.is_some_and(|old| old.has_anonymous_volumes),
+                old_instances: old.map_or_else(Vec::new, |old| old.bundle_executions.clone()),
                 bundle,
                 configuration,
             });
