@@ -7,7 +7,7 @@ use crate::command::{cargo, output, root, run_streaming, target};
 use crate::files::create_dir;
 
 /// The oldest commit that the current sources must interoperate with.
-const PINNED_COMMIT: &str = "717dd5f36bd82a1f1aba0de0e7be2b214a318688";
+const PINNED_COMMIT: &str = "458688589f92ec9da596d5dbb6479d8be76151b2";
 
 /// Patch that turns the current sources into a simulated future version.
 const PATCH: &str = "tests/next-version.patch";
