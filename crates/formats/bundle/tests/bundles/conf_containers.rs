@@ -3,7 +3,11 @@
 use std::num::NonZeroU16;
 
 use conduct_bundle::conf::{ReadOutcome, capabilities, extra_privilege, read};
-use conduct_model::{Component, HealthChecks, HostMount, LimitPair, Mount, ProbeTest, TimeSpan};
+use conduct_bundle::rules;
+use conduct_model::{
+    Component, HealthChecks, HostMount, LimitPair, Mount, OneOff, ProbeTest, Restart, TimeSpan,
+    service_bundle_name,
+};
 
 fn read_with_component(component: &str, overlay: Option<&str>) -> ReadOutcome {
     let conf = format!(
@@ -135,6 +139,36 @@ fn invalid_container_and_health_settings_are_reported() {
             "{text}: {found:?}"
         );
     }
+}
+
+#[test]
+fn copies_of_secrets_are_limited_across_containers() {
+    let mounts = (0..30)
+        .map(|index| format!("container.mounts./{index} {{ type = secret, source = key }}\n"));
+    let mut spec = read_with_component(&String::from_iter(mounts), None).descriptor.unwrap();
+    let sidecar = spec.components.values().next().unwrap().clone();
+
+    for containers in 2..=9 {
+        spec.components.insert(format!("sidecar{containers}").parse().unwrap(), sidecar.clone());
+        let is_rejected = rules::check(&spec)
+            .iter()
+            .any(|violation| violation.message.contains("copies of secrets"));
+        assert_eq!(is_rejected, containers == 9, "{containers} containers");
+    }
+}
+
+#[test]
+fn a_job_cannot_take_the_name_of_a_service_in_another_project() {
+    let mut spec = read_with_component("", None).descriptor.unwrap();
+    spec.one_off = Some(OneOff::Detached);
+    spec.restart = Restart::Never;
+
+    for (job, is_valid) in [("api-web", true), ("-api-web", false)] {
+        spec.system.version = job.parse().unwrap();
+        spec.name = service_bundle_name("db", job).parse().unwrap();
+        assert_eq!(rules::check(&spec).is_empty(), is_valid, "{job}");
+    }
+    assert_eq!(spec.name.as_str(), service_bundle_name("db-api", "web"));
 }
 
 #[test]
