@@ -27,6 +27,8 @@ use crate::session::Session;
 use crate::sources::{FetchedSource, Sources, Temporary};
 use crate::{Exit, Failure, OrFail as _, sanitize};
 
+const IGNORE_EXTENSIONS: [&str; 2] = ["dockerignore", "containerignore"];
+
 /// Gzip level for layers. Several times faster than the default level, with about 10% larger
 /// output.
 const COMPRESSION: Compression = Compression::new(2);
@@ -122,8 +124,29 @@ fn resolve_inside(dir: &Path, path: &Path) -> io::Result<PathBuf> {
     let dir = dir.canonicalize()?;
     let found = dir.join(path).canonicalize().ok().filter(|found| found.starts_with(&dir));
     found.ok_or_else(|| {
-        io::Error::other(sanitize(&format!("the Git context does not contain {}", path.display())))
+        io::Error::other(sanitize(&format!(
+            "the Git context does not contain {}, or it is a link out of the context",
+            path.display()
+        )))
     })
+}
+
+/// Rejects ignore files that link out of a Git checkout. Buildah follows such links and can print
+/// the target in an error message.
+fn check_ignore_files(spec: &Build, context: &Path, dockerfile: &Path) -> io::Result<()> {
+    if !matches!(spec.context, BuildContext::Git { .. }) {
+        return Ok(());
+    }
+    for extension in IGNORE_EXTENSIONS {
+        for path in
+            [context.join(format!(".{extension}")), dockerfile.with_added_extension(extension)]
+        {
+            if path.is_symlink() {
+                resolve_inside(context, path.strip_prefix(context).unwrap_or(&path))?;
+            }
+        }
+    }
+    Ok(())
 }
 
 /// Returns the path of the Dockerfile to build. An inline or rewritten Dockerfile is first saved in
@@ -138,14 +161,18 @@ fn prepare_dockerfile(
         && spec.options.iter().any(|option| option.starts_with("--build-arg"));
     let copy = dir.join("Dockerfile");
     let text = match &spec.dockerfile {
-        Dockerfile::Inline(text) => text.clone(),
+        Dockerfile::Inline(text) => {
+            check_ignore_files(spec, context, &copy)?;
+            text.clone()
+        }
         Dockerfile::File(path) => {
             let path =
                 &if path.is_absolute() { path.clone() } else { resolve_inside(context, path)? };
+            check_ignore_files(spec, context, path)?;
             if !needs_labels {
                 return Ok(path.clone());
             }
-            for extension in ["dockerignore", "containerignore"] {
+            for extension in IGNORE_EXTENSIONS {
                 if path.with_added_extension(extension).is_file() {
                     fs::copy(path.with_added_extension(extension), copy.with_extension(extension))?;
                 }

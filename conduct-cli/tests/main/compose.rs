@@ -202,16 +202,19 @@ fn a_git_context_is_checked_out_and_cannot_reach_local_files() {
         run(command.env("CONDUCT", env!("CARGO_BIN_EXE_conduct")))
     };
     shell(
-        r#"mkdir -p bin repo/app repo/link
+        r#"mkdir -p bin repo/app repo/link repo/ignore repo/own-ignore
         printf '#!/bin/sh\nfor last; do :; done; exec sh -c "$last"' > bin/ssh
         printf '#!/bin/sh\nfor last; do :; done; cat "$last/Dockerfile" >> built' > bin/docker
         chmod +x bin/*
         echo 'FROM private' > Dockerfile
         echo "services: {a: {build: 'ssh://host$PWD/repo#v1:\$DIR'}}" > compose.yaml
         cd repo
-        echo 'FROM scratch' > app/Dockerfile
+        echo 'FROM scratch' | tee app/Dockerfile ignore/Dockerfile own-ignore/Dockerfile
         ln -s "$HOME" outside
         ln -s "$HOME/Dockerfile" link/Dockerfile
+        ln -s "$HOME/Dockerfile" ignore/.containerignore
+        ln -s "$HOME/Dockerfile" own-ignore/Dockerfile.dockerignore
+        ln -s Dockerfile app/.dockerignore
         git init -b v1 && git add . && git -c user.name=a -c user.email=a@b commit -m a"#,
     )
     .ok();
@@ -220,7 +223,7 @@ fn a_git_context_is_checked_out_and_cannot_reach_local_files() {
         shell(&format!("DIR={path} PATH=$PWD/bin:$PATH $CONDUCT -p a build --builder docker"))
     };
     build("app").ok();
-    for path in ["outside", "link", ".."] {
+    for path in ["outside", "link", "..", "ignore", "own-ignore"] {
         build(path).failed(1, "the Git context does not contain");
     }
     assert_eq!(fs::read_to_string(dir.path().join("built")).unwrap(), "FROM scratch\n");
