@@ -24,7 +24,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::archive::{Archive, open};
 use crate::bndl::{self, ConfOptions};
-use crate::compose::{FileOptions, prepare_one_off, usage_error};
+use crate::compose::{FileOptions, prepare_one_off, report_conflicts, usage_error};
 use crate::errors::Error;
 use crate::instance::{ProcessOptions, resolve_variables, send_signal};
 use crate::retry::retry;
@@ -249,6 +249,8 @@ pub(crate) struct Job {
     /// The archive with a service's mounted files.
     configuration: Option<Archive>,
     spec: ServiceSpec,
+    /// The local Compose project, reduced to the job's service.
+    project: Option<Project>,
 }
 
 impl Job {
@@ -269,7 +271,12 @@ impl Job {
         }
         let (bundle, configuration) =
             prepare_one_off(&mut project, &options.sources, session).await?;
-        Ok(Job { bundle, spec: configuration.read_spec()?, configuration: Some(configuration) })
+        Ok(Job {
+            bundle,
+            spec: configuration.read_spec()?,
+            configuration: Some(configuration),
+            project: Some(project),
+        })
     }
 
     /// Finds a deployed service, an image or a file.
@@ -305,6 +312,7 @@ impl Job {
                 bundle,
                 spec: configuration.read_spec()?,
                 configuration: Some(configuration),
+                project: None,
             });
         }
 
@@ -364,7 +372,7 @@ impl Job {
             component.volumes.retain(|name, _| name.as_str().starts_with(Volume::HOST_PREFIX));
             component.container.mounts.retain(|_, mount| !matches!(mount, Mount::Volume { .. }));
         }
-        Ok(Job { bundle: Rc::new(bundle), configuration: None, spec })
+        Ok(Job { bundle: Rc::new(bundle), configuration: None, spec, project: None })
     }
 
     async fn upload(&self, session: &mut Session<'_>) -> Result<String, Error> {
@@ -439,6 +447,10 @@ impl Job {
             started = start(&client, &id, affinity.as_deref(), limit) => started?,
             exit = &mut interrupted => return Ok(exit),
             };
+            if let Some(project) = &self.project {
+                report_conflicts(&project.name, &Vec::from_iter(&project.services), session)
+                    .await?;
+            }
             if is_detached {
                 return Ok(Exit::Done);
             }

@@ -183,6 +183,10 @@ fn check_mounts(
         sh("writer", "cat /conf/setting /data/inner/rows /notes.db").ok(),
         "two\nold\nnew\nnote\nmore\n"
     );
+
+    let job = conduct(&["run", "--no-deps", "writer", "cat", "/data/inner/rows"]);
+    assert_eq!(job.ok(), "old\nnew\n");
+    assert!(job.stderr.contains("also changed them: ./data/inner/rows\n"), "{job:?}");
 }
 
 fn check_kernel_settings(conduct: Conduct<'_>, host_dir: &Path, cluster: &Cluster) {

@@ -18,5 +18,5 @@ pub(crate) use files::{
 pub(crate) use plan::{
     Plan, PlanOptions, Step, derive_service, fetch_record, prepare_one_off, pull_image,
 };
-pub(crate) use volumes::{create_volumes, prepare_volumes, report_bind_mounts};
+pub(crate) use volumes::{create_volumes, prepare_volumes, report_bind_mounts, report_conflicts};
 pub(crate) use watch::Watcher;

@@ -650,7 +650,7 @@ fn hard_link(_: &std::fs::Metadata) -> Option<(u64, u64)> {
 }
 
 /// Warns about local changes that did not reach their volume.
-async fn report_conflicts(
+pub(crate) async fn report_conflicts(
     project: &str,
     services: &[&Service],
     session: &mut Session<'_>,
