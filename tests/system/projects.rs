@@ -337,9 +337,9 @@ fn commands_accept_compose_service_names_and_a_new_deployment_supersedes_the_old
     let ip = chain.cluster[0].ip();
     chain.run(&format!("node drain {ip} --force")).ok();
     chain.run("up").failed(4, "db is not ready");
-    // So does a successful deployment of another service.
+    // As in Docker Compose, services that the command excludes do not count.
     fs::write(chain.dir.join("new.yaml"), "services: {web: {deploy: {replicas: 0}}}").unwrap();
-    chain.run("up -f compose.yaml -f new.yaml --no-deps web").failed(4, "db is not ready");
+    chain.run("up -f compose.yaml -f new.yaml --no-deps web").ok();
     chain.run(&format!("node undrain {ip}")).ok();
     chain.run("up").ok();
     chain.wait_for_release(0);

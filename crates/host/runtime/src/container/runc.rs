@@ -867,7 +867,7 @@ mod tests {
         for fixed in ["1.2.8", "1.3.3", "1.4.0-rc.3", "1.4.0", "1.5.1", "2.0.0"] {
             assert_eq!(version(fixed).vulnerabilities(), [""; 0], "{fixed}");
         }
-        assert_eq!(version("1.3.0").vulnerabilities(), all[2..]);
+        assert_eq!(version("1.3.0").vulnerabilities(), all[1..]);
         let warning = version("1.3.0").warning().unwrap();
         assert!(warning.contains("runc 1.3.0 is vulnerable to CVE-2025-31133, "), "{warning}");
     }
