@@ -719,10 +719,8 @@ fn restart_stops(cluster: &ClusterView, assignment: &Assignment, rollout: &Rollo
     let mut spare =
         (old.ready + new.ready.min(rollout.replaced)).saturating_sub(rollout.min_available());
     // An instance that never becomes ready would hold up its replacement until the start timeout.
-    let is_down = old.ready == 0 && rollout.min_available() == 0;
     let old = assignment.instances().filter(|(id, assigned)| {
-        rollout.is_old(*id, assigned)
-            && (assigned.phase == Phase::Running || is_down && assigned.phase == Phase::HoldsGate)
+        rollout.is_old(*id, assigned) && matches!(assigned.phase, Phase::Running | Phase::HoldsGate)
     });
     let may_stop = |(_, assigned): &(SlotId, &AssignedInstance)| {
         if cluster.is_ready(assigned) {

@@ -98,6 +98,25 @@ fn restart_has_no_downtime_even_if_every_node_has_an_instance() {
 }
 
 #[test]
+fn restart_replaces_a_replica_that_is_stuck_starting() {
+    let mut sim = Sim::with_seed(5).start();
+    let web = sim.load(bundle("web").scale(2).per_node(10).start_timeout(TimeSpan::secs(600)));
+    let set_start = |sim: &mut Sim, start| {
+        sim.history.bundles.get_mut(&web).expect("web is loaded").behavior.start = start;
+    };
+    set_start(&mut sim, Start::NeverReady);
+    sim.ok(0, web, Request::Scale(3));
+    sim.until(secs(5), "a third instance", |world| world.running_of(web).count() == 3);
+    sim.run(secs(2));
+    assert_eq!(sim.ready(web), 2);
+
+    set_start(&mut sim, ready_after(200));
+    let id = deploy(&mut sim, web, |_| ());
+    assert_eq!(finish(&mut sim, id, &[web], 2, secs(15)), RolloutResult::Succeeded);
+    sim.until_ready(web, 3, secs(5));
+}
+
+#[test]
 fn crashing_or_hanging_release_leaves_old_instances_running() {
     for start in [Start::Exits(millis(50)..millis(60), ExitStatus::Code(1)), Start::NeverReady] {
         let limit = if start == Start::NeverReady { secs(32) } else { secs(2) };
