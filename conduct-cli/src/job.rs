@@ -31,9 +31,11 @@ use crate::retry::retry;
 use crate::session::Session;
 use crate::sources::{Kind, SourceOptions, Sources};
 use crate::upload::{self, download};
-use crate::{Exit, Failure, OrFail as _, format_seconds, sanitize};
+use crate::{Exit, Failure, OrFail as _, Output, format_seconds, sanitize};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
+/// How long a job waits for a node before the user is told why.
+const EXPLANATION_DELAY: Duration = Duration::from_secs(2);
 /// How long to wait for a job to stop before leaving its removal to the cluster.
 const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
 /// Number of overlapping runs of a scheduled job that may share a node.
@@ -444,7 +446,7 @@ impl Job {
         let mut interrupted = Box::pin(shutdown_signal()?);
         let run = async {
             let started = tokio::select! {
-            started = start(&client, &id, affinity.as_deref(), limit) => started?,
+            started = start(&client, &id, affinity.as_deref(), limit, session.output) => started?,
             exit = &mut interrupted => return Ok(exit),
             };
             if let Some(project) = &self.project {
@@ -592,9 +594,11 @@ async fn start(
     id: &str,
     affinity: Option<&str>,
     limit: Duration,
+    output: &mut Output,
 ) -> Result<Option<String>, Error> {
     client.scale(id, 1, affinity, false).await?;
     let started_at = Instant::now();
+    let mut has_explained = false;
     loop {
         sleep(POLL_INTERVAL).await;
         let found = retry(|| client.bundles_matching(id)).await?;
@@ -617,7 +621,16 @@ async fn start(
             return Ok(None);
         }
 
-        if job.preparing == 0 && job.has_error && started_at.elapsed() >= limit {
+        let is_blocked = job.preparing == 0 && job.has_error;
+        if is_blocked && !has_explained && started_at.elapsed() >= EXPLANATION_DELAY {
+            has_explained = true;
+            let why = retry(|| client.why(id)).await?;
+            let reasons = why.nodes.into_iter().map(|node| node.reason);
+            for reason in SortedSet::from_iter(why.overall.into_iter().chain(reasons)) {
+                output.note(format_args!("cannot start yet: {}", sanitize(&reason)));
+            }
+        }
+        if is_blocked && started_at.elapsed() >= limit {
             let mut failure = Failure::new(
                 Exit::Timeout,
                 format_args!("no node could run the job within {}", format_seconds(limit)),
