@@ -95,6 +95,11 @@ fn no_rename_scale_rollback_or_job_gives_a_database_a_second_writer() {
     run(&mut project.cluster[0].conduct(&["-p", "shop", "down", "backup", "--yes"])).ok();
     project.run("rm -sf shop").failed(3, "no service shop");
     project.run("exec db true").ok();
+
+    project.write("compose.yaml", &file);
+    project.run("stop db").ok();
+    project.run("run -d db").ok();
+    project.run("run --wait-timeout 6 db").failed(4, "shop/data allows one writer");
 }
 
 #[test]
@@ -227,23 +232,33 @@ fn a_checkout_with_only_placeholders_deletes_no_files() {
 }
 
 #[test]
-fn removing_volumes_from_does_not_empty_the_shared_volume() {
+fn adding_or_removing_volumes_from_does_not_empty_a_volume() {
     if !images::available() {
         return;
     }
-    let owner = "a: {image: busybox, command: sleep 9999, stop_signal: KILL, volumes: [/d]}";
-    let user = "b: {image: busybox, command: touch /d/file, restart: 'no', volumes_from: [a]}";
-    let project = Project::new(&format!("services: {{{owner}, {user}}}"));
+    // The image declares /data as a volume.
+    let owner = |volumes: &str| format!("a: {{image: redis, volumes: [{volumes}]}}");
+    let user = "b: {image: busybox, command: touch /data/file, restart: 'no', volumes_from: [a]}";
+    let project = Project::new(&format!("services: {{{}}}", owner("/data")));
+    project.run("up").ok();
+
+    project.write("compose.yaml", &format!("services: {{{}, {user}}}", owner("/data")));
+    for command in ["up", "run b"] {
+        project.run(command).failed(5, "would replace an anonymous volume of a");
+    }
+    project.run("volume create shop/a.data").ok();
     project.run("up").ok();
     project.run("wait b").ok();
 
-    project.write("compose.yaml", &format!("services: {{{owner}}}"));
-    project.run("up --prune").failed(5, "Mount a.d as a named volume");
+    for volumes in ["/data", ""] {
+        project.write("compose.yaml", &format!("services: {{{}}}", owner(volumes)));
+        project.run("up --prune").failed(5, "Mount a.data as a named volume");
+    }
 
-    let owner = owner.replace("/d", "'a.d:/d'");
-    project.write("compose.yaml", &format!("services: {{{owner}}}\nvolumes: {{a.d: {{}}}}"));
+    let owner = owner("'a.data:/data'");
+    project.write("compose.yaml", &format!("services: {{{owner}}}\nvolumes: {{a.data: {{}}}}"));
     project.run("up --prune").ok();
-    project.run("exec a test -e /d/file").ok();
+    run(project.command("exec a sh -c").arg("test -e /data/file")).ok();
 }
 
 #[test]

@@ -23,8 +23,8 @@ use super::files::{
 };
 use super::mounts::pack_mounts;
 use super::volumes::{
-    check_replication, check_volumes, constrain_to_host_paths, create_volumes,
-    find_external_volumes,
+    check_anonymous_volumes, check_replication, check_volumes, constrain_to_host_paths,
+    create_volumes, find_external_volumes,
 };
 use crate::archive::{Archive, decode_spec, open};
 use crate::bndl::ConfOptions;
@@ -270,7 +270,9 @@ impl<'p> Plan<'p> {
             let (record, configuration) =
                 pack_configuration(&project.name, service, &artifact, session.output)?;
             let bundle = Rc::clone(&artifact.archive);
-            if let Some(cause) = find_root_access(&configuration.read_spec()?) {
+            let spec = configuration.read_spec()?;
+            check_anonymous_volumes(&project.name, service, &spec, session).await?;
+            if let Some(cause) = find_root_access(&spec) {
                 session.output.warning(sanitize(&format!(
                     "{} gets root access to its node through {cause}; on a core node, that includes the cluster's keys",
                     service.name

@@ -10,7 +10,7 @@ use std::time::Duration;
 
 use conduct_api::{Agent, NewVolume, NodePaths, Volume, VolumeAction, VolumeChange};
 use conduct_compose::{Project, Service, TrackedVolume, VolumeSeed, volume_replacement_hint};
-use conduct_model::{Digest, FileIndex, SortedMap, SortedSet, SyncRecord, VolumeId};
+use conduct_model::{Digest, FileIndex, ServiceSpec, SortedMap, SortedSet, SyncRecord, VolumeId};
 
 use super::build::write_blob;
 use super::mounts::{Scan, synced_digest};
@@ -45,10 +45,6 @@ impl ExistingVolumes {
         let volume = self.0.get(name)?;
         volume.copy.as_ref().or(volume.next_copy.as_ref()).map(|copy| copy.host.as_str())
     }
-}
-
-fn anonymous_names(service: &Service) -> impl Iterator<Item = String> {
-    service.with_sidecars().flat_map(Service::anonymous_volume_names)
 }
 
 fn can_run_on(service: &Service, agent: &Agent) -> bool {
@@ -130,16 +126,54 @@ pub(super) async fn find_external_volumes(
     Ok(())
 }
 
+/// Returns the deployed service or sidecar whose anonymous volume `volumes_from` would name `volume`.
+async fn find_anonymous_owner(
+    project: &str,
+    volume: &str,
+    session: &mut Session<'_>,
+) -> Result<Option<String>, Error> {
+    let client = session.client()?;
+    let deployed = retry(|| client.project(project)).await?;
+    Ok(deployed
+        .into_iter()
+        .flat_map(|project| project.services)
+        .filter(|service| service.has_anonymous_volumes)
+        .flat_map(|service| service.sidecars.into_keys().chain([service.name]))
+        .find(|owner| volume.starts_with(&format!("{owner}."))))
+}
+
+/// Fails if the data of an anonymous volume is still in the named volume that `volumes_from` created.
+pub(super) async fn check_anonymous_volumes(
+    project: &str,
+    service: &Service,
+    spec: &ServiceSpec,
+    session: &mut Session<'_>,
+) -> Result<(), Error> {
+    let names = service.anonymous_volume_names(spec);
+    if names.is_empty() {
+        return Ok(());
+    }
+    let existing = ExistingVolumes::fetch(project, session).await?;
+    let Some(name) = names.iter().find(|name| existing.host(name).is_some()) else { return Ok(()) };
+
+    let message = format!(
+        "without volumes_from, {} would not get its data, which is in {project}/{name}",
+        service.name
+    );
+    let remove = session.command(&format!("volume remove {project}/{name}"));
+    let hint = format!("Mount {name} as a named volume. To start without that data: {remove}");
+    Err(Failure::new(Exit::Rejected, sanitize(&message)).hint(sanitize(&hint)).into())
+}
+
 pub(super) async fn check_volumes(
     project: &str,
     services: &[Service],
     session: &mut Session<'_>,
 ) -> Result<(), Error> {
-    if services.iter().all(|service| {
-        service.volumes.is_empty()
-            && service.copied_sources.is_empty()
-            && anonymous_names(service).next().is_none()
-    }) {
+    if services
+        .iter()
+        .all(|service| service.volumes.is_empty() && service.copied_sources.is_empty())
+    {
         return Ok(());
     }
 
@@ -160,15 +194,6 @@ pub(super) async fn check_volumes(
                 "{label} gets a copy of {source}, not the files in the volume {project}/{name}"
             )));
         }
-        for name in anonymous_names(service).filter(|name| existing.host(name).is_some()) {
-            problems.push(format!(
-                "without volumes_from, {label} would not get its data, which is in {project}/{name}"
-            ));
-            let remove = session.command(&format!("volume remove {project}/{name}"));
-            hints.insert(format!(
-                "Mount {name} as a named volume. To start without that data: {remove}"
-            ));
-        }
         for (name, volume) in &service.volumes {
             let id = format!("{project}/{name}");
             let Some(host) = existing.host(name) else {
@@ -180,15 +205,9 @@ pub(super) async fn check_volumes(
                         session.command(&format!("volume create {id}"))
                     ));
                     exit = Exit::NotFound;
-                } else if name.starts_with(&format!("{label}."))
-                    && let Some(deployed) = retry(|| client.project(project)).await?
-                    && deployed
-                        .services
-                        .iter()
-                        .any(|old| old.name == *label && old.has_anonymous_volumes)
-                {
+                } else if let Some(owner) = find_anonymous_owner(project, name, session).await? {
                     problems.push(format!(
-                        "volumes_from would replace an anonymous volume of {label} with the new, \
+                        "volumes_from would replace an anonymous volume of {owner} with the new, \
                          empty volume {id}"
                     ));
                     let create = session.command(&format!("volume create {id}"));
@@ -219,6 +238,7 @@ pub(super) async fn check_volumes(
         }
     }
 
+    problems.dedup();
     let Some((first, others)) = problems.split_first() else { return Ok(()) };
     let failure = others
         .iter()
@@ -668,7 +688,7 @@ pub(crate) async fn report_conflicts(
         if let Ok(count @ 1..) = result.as_ref().map(|sync| sync.deleted) {
             session.output.note(sanitize(&format!(
                 "{source}: its last update deleted the files that are missing locally ({count}); \
-                 a rollback restores them"
+                 earlier releases still contain them"
             )));
         }
         match result {

@@ -8,8 +8,8 @@ use std::path::{Component, Path, PathBuf};
 use conduct_bundle::conf::{VOLUME_KEYS, host_volume_name, volume_name};
 use conduct_hocon::{Kind, Value};
 use conduct_model::{
-    FileIndex, HostMount, Mount as ContainerMount, RemoteMount, SnapshotPolicy, SortedMap,
-    SortedSet, Volume, VolumeAccess, service_bundle_name,
+    FileIndex, HostMount, Mount as ContainerMount, RemoteMount, ServiceSpec, SnapshotPolicy,
+    SortedMap, SortedSet, Volume, VolumeAccess, service_bundle_name,
 };
 
 use crate::document::Reader;
@@ -901,11 +901,19 @@ fn shared_volume_name(service: &str, target: &str) -> String {
 }
 
 impl Service {
-    /// Returns the names that the anonymous volumes would have with `volumes_from`.
-    pub fn anonymous_volume_names(&self) -> impl Iterator<Item = String> {
-        let mounts = self.component.container.mounts.iter();
-        let anonymous = mounts.filter(|(_, mount)| **mount == ContainerMount::Private);
-        anonymous.map(|(target, _)| shared_volume_name(&self.name, target.as_str()))
+    /// Returns the names that the anonymous volumes in this service's `spec` would have with
+    /// `volumes_from`. They include those of images and sidecars.
+    pub fn anonymous_volume_names(&self, spec: &ServiceSpec) -> Vec<String> {
+        let mut names = Vec::new();
+        for (name, component) in &spec.components {
+            let sidecar =
+                self.sidecars.iter().find(|sidecar| sidecar.component_name() == name.as_str());
+            let owner = &sidecar.unwrap_or(self).name;
+            let mounts = component.container.mounts.iter();
+            let anonymous = mounts.filter(|(_, mount)| **mount == ContainerMount::Private);
+            names.extend(anonymous.map(|(target, _)| shared_volume_name(owner, target.as_str())));
+        }
+        names
     }
 }
 
