@@ -330,7 +330,7 @@ def wait_for_writes():
 def primary_off(primary, replica, third):
     power_off(primary)
     until("status reports the failover", lambda: "failover in progress" in conduct("status", third, False))
-    reason = until("why reports the failover", lambda: "failing over" in (output := conduct("why replicas-postgres", third, False)) and output)
+    reason = until("why reports the failover", lambda: "failing over" in (output := conduct("why postgres", third, False)) and output)
     assert "restore" not in reason, reason
     wait_for_writes()
     power_on(primary)
@@ -388,7 +388,7 @@ def all_off(primary, replica, third):
     if order[2] == third:
         wait_for_writes()
     else:
-        until("it waits for the other copy", lambda: "may be newer" in conduct("why replicas-postgres", third, False))
+        until("it waits for the other copy", lambda: "may be newer" in conduct("why postgres", third, False))
     power_on(order[2])
 
 
@@ -406,7 +406,7 @@ def second_fault(primary, replica, third):
     power_off(primary)
     sh("nft flush chain ip partitions slow")
     for name in ["postgres", "redis"]:
-        until("it says what it waits for", lambda: "which is down" in conduct(f"why replicas-{name}", third, False))
+        until("it says what it waits for", lambda: "which is down" in conduct(f"why {name}", third, False))
     assert not any(os.path.ismount(path / "mount") for path in devices(replica)), "an incomplete copy was promoted"
     power_on(primary)
 
@@ -437,7 +437,7 @@ def disk_fails_before_all_off(primary, replica, third):
     partition(replica, [primary, third])
     power_on(primary)
     power_on(third)
-    until("it waits for the other copy", lambda: "may be newer" in conduct("why replicas-redis", third, False))
+    until("it waits for the other copy", lambda: "may be newer" in conduct("why redis", third, False))
     heal()
     power_on(replica)
     sh(f"cmp {HOME}/late {file(node_at(wait_for_replicas()['redis']['copy']))}")
@@ -486,7 +486,7 @@ def changes(primary, replica, third):
     """Moves, resizes and snapshots a volume, then drops and recreates its replica."""
     print(conduct(f"volume move replicas/postgres --to {ip(third)}"))
     print(conduct("volume resize replicas/postgres 128MiB"))
-    assert int(conduct("exec replicas-postgres -- busybox df -m /var/lib/postgresql/data").split()[-5]) > 100
+    assert int(conduct("exec postgres -- busybox df -m /var/lib/postgresql/data").split()[-5]) > 100
     assert "cannot shrink" in (output := conduct("volume resize replicas/postgres 100MiB", check=False)), output
     conduct("volume snapshot replicas/redis")
     deploy(copies=1)
@@ -599,9 +599,9 @@ def random_data():
 def inspect():
     """Checks data integrity and that both copies are identical."""
     found = wait_for_replicas()
-    conduct("exec replicas-postgres -- pg_amcheck -h 127.0.0.1 -U postgres --heapallindexed postgres")
-    conduct("stop replicas-postgres")
-    conduct("stop replicas-redis")
+    conduct("exec postgres -- pg_amcheck -h 127.0.0.1 -U postgres --heapallindexed postgres")
+    conduct("stop postgres")
+    conduct("stop redis")
     for volume in found.values():
         compare_copies(volume)
     deploy()
