@@ -715,6 +715,19 @@ impl ClusterView {
         self.nodes.get(node).is_some_and(|node| node.offer.is_agent)
     }
 
+    /// Returns whether two nodes may hold the copies of one volume. They must have the same type,
+    /// because after a failover one mounts a file system that the other wrote.
+    pub(crate) fn can_pair(&self, one: &NodeKey, other: &NodeKey) -> bool {
+        one != other && self.is_agent(one) == self.is_agent(other)
+    }
+
+    /// Returns whether another node could hold the replica of a volume on `node`.
+    pub(crate) fn has_replication_peer(&self, node: &NodeKey) -> bool {
+        self.nodes().any(|other| {
+            self.can_pair(node, &other.key) && self.offers(&other.key, ComponentKind::Replica)
+        })
+    }
+
     pub(crate) fn copy(
         &self,
         location: Location,

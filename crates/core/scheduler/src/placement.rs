@@ -380,7 +380,15 @@ pub(crate) fn place_volumes(
 ) -> Result<NodeKey, Vec<(NodeKey, Rejection)>> {
     let (desired, assignment) = system;
     let (requested, excluded) = restrictions;
-    let constraints = CopyConstraints { requested, excluded, primary: None, avoid: &[] };
+
+    // A service that has not started yet may need a replica of these volumes.
+    let mut declared = desired.values().flat_map(|user| &user.requirements.volumes);
+    let may_replicate =
+        declared.any(|volume| volume.is_replicated && sizes.contains_key(&volume.name));
+    let nodes = cluster.nodes().map(|node| node.key);
+    let avoid =
+        &Vec::from_iter(nodes.filter(|node| may_replicate && !cluster.has_replication_peer(node)));
+    let constraints = CopyConstraints { requested, excluded, primary: None, avoid };
     place_copies(cluster, desired, assignment, sizes, planned, constraints)
 }
 
@@ -430,16 +438,9 @@ fn place_copies(
         rejected_by.extend(rejections(cluster, &NewInstance::first(*bundle, desired)));
     }
 
-    // Only pair nodes of the same type, because after a failover one mounts a file system that the
-    // other wrote.
-    let can_pair = |one: &NodeKey, other: &NodeKey| {
-        one != other && cluster.is_agent(one) == cluster.is_agent(other)
-    };
     let has_partner = |node: &NodeKey| match &primary {
-        Some(primary) => can_pair(node, primary),
-        None => cluster.nodes().any(|other| {
-            can_pair(node, &other.key) && cluster.offers(&other.key, ComponentKind::Replica)
-        }),
+        Some(primary) => cluster.can_pair(node, primary),
+        None => cluster.has_replication_peer(node),
     };
     let mut declared = users.values().flat_map(|user| &user.requirements.volumes);
     if primary.is_some() || declared.any(|volume| volume.is_replicated) {

@@ -131,10 +131,17 @@ pub(crate) fn is_replication_changing(
             volume.size_bytes.is_some()
                 && matches!(cluster.copy(current, system, name), Some(CopyState::Complete { .. }))
                 && cluster.offers(&current.node, ComponentKind::Replica)
+                && can_serve_replicated(cluster, volume, &current.node)
         }
         (false, Some(_)) => cluster.has_intact_copy(current, system, name),
         _ => false,
     }
+}
+
+/// Returns whether a volume would be usable with replication enabled. Its users wait for the first
+/// replica, so without a peer they would never start again.
+fn can_serve_replicated(cluster: &ClusterView, volume: &Volume, node: &NodeKey) -> bool {
+    volume.has_had_replica || cluster.has_replication_peer(node)
 }
 
 /// Returns a reason to wait if replication is being enabled or disabled for one of the bundle's
@@ -197,7 +204,11 @@ fn problem(
         Some(Location { node, .. })
             if is_replicated && cluster.offers(&node, ComponentKind::Replica) =>
         {
-            Some(VolumeProblem::Changing(node))
+            Some(if can_serve_replicated(cluster, volume, &node) {
+                VolumeProblem::Changing(node)
+            } else {
+                VolumeProblem::NoReplica(vec![(node, Rejection::NodeTypeMismatch)])
+            })
         }
         // The source of a move may report completion before the target does.
         Some(current) => cluster

@@ -439,6 +439,31 @@ fn copy_on_failed_or_replaced_disk_is_resynced() {
 }
 
 #[test]
+fn a_volume_on_the_only_agent_stays_in_use_and_is_replicated_after_a_move() {
+    let mut sim = Sim::with_seed(5).start();
+    let agent = sim.add_agent();
+    sim.until_converged(secs(20));
+    let move_to = |sim: &mut Sim, node: usize| {
+        let node = Some(sim.machines[node].key());
+        send_volume_action(sim, 0, VolumeAction::Move { node, size_bytes: None });
+        sim.run(secs(30));
+    };
+    let old = sim.load(bundle("db").volume("data"));
+    move_to(&mut sim, agent);
+
+    let new = sim.load(bundle("db").volume("data").replicated().scale(0));
+    sim.ok(0, new, Request::Scale(1));
+    sim.run(secs(30));
+    assert_eq!(sim.ready_on(&[agent], old), 1, "{}", sim.timeline());
+    assert!(sim.timeline().contains("has no suitable peer"), "{}", sim.timeline());
+
+    sim.ok(0, old, Request::Scale(0));
+    move_to(&mut sim, 1);
+    assert_eq!(sim.ready_on(&[1], new), 1, "{}", sim.timeline());
+    assert!(in_sync_replica(&sim, 0).is_some());
+}
+
+#[test]
 fn core_node_volume_is_never_replicated_to_agent() {
     let mut sim = Sim::with_seed(5).start();
     let db = load_database(&mut sim);
