@@ -510,10 +510,6 @@ pub struct VolumeReplica {
     /// ID of the replication link, or 0 if there is none. Changing it forces the primary and the
     /// replica to reconnect.
     pub link: u64,
-    /// Initial DRBD generation ID of a new volume. The primary and the replica both start from this
-    /// ID, so the first sync only transfers the blocks that contain data. Cleared once the first
-    /// replica is in sync or abandoned.
-    pub seed: Option<u64>,
     pub switchover: Option<Switchover>,
     pub next_size_bytes: Option<u64>,
     /// The last node that failed to host the replica, and the reason.
@@ -1116,8 +1112,6 @@ impl VolumeReplica {
     /// Detaches the replica and returns its location. The primary continues unreplicated until a
     /// new replica is placed.
     pub(crate) fn take_copy(&mut self) -> Option<Location> {
-        // Once the primary has sent any data, it no longer knows which blocks an empty copy needs.
-        self.seed = self.seed.filter(|_| self.sync_state == SyncState::Blank);
         self.sync_state = SyncState::Blank;
         self.link = 0;
         self.copy.take()

@@ -257,8 +257,8 @@ impl<'a> ReplicaPair<'a> {
 
     fn order(&self, is_current: bool) -> ReplicationOrder {
         let is_primary = is_current && !self.replica.is_unmounting();
-        let VolumeReplica { sync_state, link, seed, .. } = *self.replica;
-        ReplicationOrder { is_primary, sync_state, link, size_bytes: self.size_bytes(), seed }
+        let VolumeReplica { sync_state, link, .. } = *self.replica;
+        ReplicationOrder { is_primary, sync_state, link, size_bytes: self.size_bytes() }
     }
 
     pub(crate) fn orders(&self) -> Vec<(Location, ReplicationOrder)> {
@@ -408,11 +408,11 @@ impl<'a> ReplicaPair<'a> {
             _ if !primary.is_some_and(ReplicationState::is_serving) => {
                 Some(VolumeProblem::Changing(node))
             }
-            _ if self.replica.seed.is_none() || self.volume.has_had_replica => None,
-            (.., None) => Some(VolumeProblem::NoReplica(self.rejections())),
+            _ if self.volume.has_had_replica => None,
             // A large, previously unreplicated volume must not be unavailable for minutes during
             // its initial sync.
             _ if primary.is_some_and(|state| state.device.is_far_ahead) => None,
+            (.., None) => Some(VolumeProblem::NoReplica(self.rejections())),
             (.., Some(copy)) if self.cluster.is_gone(&copy.node) => {
                 Some(VolumeProblem::NoReplica(self.rejections()))
             }

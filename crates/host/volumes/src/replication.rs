@@ -314,14 +314,14 @@ impl Replica {
             CopyRecord { copy: Some(self.copy.clone()), size_bytes: Some(order.size_bytes) };
         let create = || {
             let new = self.dir.create_unformatted(&record)?;
-            write_metadata(&new.image(), &new.drbd_metadata(), Origin::Blank { seed: order.seed })?;
+            write_metadata(&new.image(), &new.drbd_metadata(), Origin::Blank { seed: None })?;
             self.dir.publish()
         };
         create().or_else(|error| self.dir.incomplete().remove().and(Err(error)))
     }
 
     /// Enables replication for a volume, making this node's existing copy the DRBD primary.
-    fn enable_replication(&self, order: ReplicationOrder) -> io::Result<()> {
+    fn enable_replication(&self) -> io::Result<()> {
         if !self.dir.has_file_system() {
             return Err(io::Error::other(
                 "it was created without a dedicated file system; set copies: 1, run conduct \
@@ -335,7 +335,7 @@ impl Replica {
             let image = self.dir.image();
             let metadata = self.dir.drbd_metadata();
             wait_until_closed(&image)?;
-            write_metadata(&image, &metadata, Origin::UpToDate { seed: order.seed })
+            write_metadata(&image, &metadata, Origin::UpToDate { seed: None })
         })
     }
 
@@ -635,9 +635,8 @@ impl Reconciler {
         let mut state = ReplicationState { order, ..ReplicationState::default() };
         // While unreplicated, the copy may have received writes that its peer never saw.
         state.device.disk = Disk::Failed;
-        if let Some(order) = order.filter(ReplicationOrder::may_write_alone) {
-            let Err(error) = self.run(move |replica| replica.enable_replication(order)).await
-            else {
+        if order.is_some_and(|order| order.may_write_alone()) {
+            let Err(error) = self.run(Replica::enable_replication).await else {
                 return (None, Duration::ZERO);
             };
             state.device.disk = Disk::Whole;

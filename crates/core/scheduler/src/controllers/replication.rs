@@ -207,9 +207,7 @@ impl ReplicationController {
         }
 
         if slots.assignment.volumes[name].replica.is_none() {
-            let seed = Some(self.rng.next_u64());
-            volume_mut(slots, name).replica =
-                Some(VolumeReplica { seed, ..VolumeReplica::default() });
+            volume_mut(slots, name).replica = Some(VolumeReplica::default());
         } else {
             remove_replica(slots, cluster, name);
             let volume = volume_mut(slots, name);
@@ -260,7 +258,6 @@ impl ReplicationController {
                 publish(slots, name, VolumeDecision::Outdated(copy.node));
             }
             (_, SyncState::Current) => {
-                replica.seed = None;
                 replica.failure = None;
                 volume_mut(slots, name).has_had_replica = true;
                 publish(slots, name, VolumeDecision::InSync(copy.node));
@@ -478,7 +475,7 @@ impl ReplicationController {
         }
 
         let has_never_synced =
-            pair.replica.sync_state == SyncState::Blank || pair.replica.seed.is_some();
+            pair.replica.sync_state == SyncState::Blank || !pair.volume.has_had_replica;
         self.has_timed_out(now, copy, Condition::ReplicaDisconnected)
             | (cluster.status(&copy.node).is_none()
                 && self.has_timed_out(now, copy, Condition::NodeRemoved))

@@ -49,10 +49,6 @@ pub struct ReplicationOrder {
     /// link ID.
     pub link: u64,
     pub size_bytes: u64,
-    /// A value written to the DRBD metadata of both the primary and the replica, so that DRBD
-    /// treats them as having started out identical. The initial sync then transfers only the blocks
-    /// that the primary has written since. Only set for a volume's first replica.
-    pub seed: Option<u64>,
 }
 
 /// The state that a node reports for its copy of a replicated volume.
@@ -163,7 +159,6 @@ impl ReplicationOrder {
         sync_state: SyncState::Blank,
         link: 0,
         size_bytes: 0,
-        seed: None,
     };
 
     pub const fn may_write_alone(&self) -> bool {
