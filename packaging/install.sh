@@ -184,13 +184,14 @@ update_package_lists() {
 }
 
 install_dependencies() {
-    iproute=iproute2 tini=tini
-    if command -v dnf >/dev/null; then iproute=iproute tini=tini-static; fi
+    iproute=iproute2 tini=tini dmsetup=dmsetup
+    if command -v dnf >/dev/null; then iproute=iproute tini=tini-static dmsetup=device-mapper; fi
     required=$(
         missing_package runc runc crun
         missing_package nftables nft
         missing_package "$iproute" ip
         missing_package e2fsprogs mkfs.ext4
+        missing_package "$dmsetup" dmsetup
         missing_package restic restic
         missing_package drbd-utils drbdsetup
         missing_package ca-certificates update-ca-certificates update-ca-trust

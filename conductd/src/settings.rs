@@ -356,6 +356,7 @@ impl EffectiveSettings {
             },
             hooks_dir: PathBuf::from(self.text("conduct.hooks-dir")?),
             restic: PathBuf::from(self.text("conduct.restic")?),
+            volume_copy_on_write: self.one_of("conduct.volumes.copy-on-write", BOOLEAN_VALUES)?,
             volume_undo_window: self.duration("conduct.snapshots.keep-for-undo")?,
             first_snapshot_delay: self.duration("conduct.snapshots.first-after")?,
             runc: PathBuf::from(self.text("conduct.runc")?),

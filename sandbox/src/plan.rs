@@ -258,6 +258,8 @@ impl NodeOptions {
         set("control.anonymous", "on");
         // On machines that forbid namespaces, start with a warning instead of failing.
         set("isolation.mode", "auto");
+        // All nodes share one disk, on which images and their replicas would reserve gigabytes.
+        set("volumes.copy-on-write", "off");
         if let Some(port) = self.ingress_port() {
             set("ingress.enabled", "on");
             set("ingress.port", &port.to_string());

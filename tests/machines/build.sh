@@ -5,7 +5,7 @@ root=$1
 shift
 . /etc/os-release
 # The machines are offline, so install.sh could not install these.
-dependencies="ca-certificates drbd-utils e2fsprogs iproute2 nftables restic runc"
+dependencies="ca-certificates dmsetup drbd-utils e2fsprogs iproute2 nftables restic runc"
 # mmdebstrap produces the same files as debootstrap, in a third of the time.
 mmdebstrap --quiet --variant=apt --mode=root \
     --aptopt='Acquire::Retries 5' \

@@ -59,6 +59,8 @@ impl Node {
             "conduct.control.anonymous=on".to_owned(),
             // The veth mode would change the host's firewall.
             "conduct.network.mode=internal".to_owned(),
+            // Disk images would reserve gigabytes per test. The server tests cover them.
+            "conduct.volumes.copy-on-write=off".to_owned(),
             // To stay small, `Bundle::ready` does not contain its binary.
             format!("conduct.isolation.read-only-paths=[{:?}]", binary("ready")),
         ];

@@ -273,7 +273,8 @@ fn install_script_installs_missing_dependencies_or_names_the_package() {
         [ -e updated ] || exit 100
         for word; do case $word in -* | *=* | install | update) ;; *) echo $word >> installed;; esac; done"#,
     );
-    for command in ["ip", "mkfs.ext4", "update-ca-certificates", "docker-init", "sleep"] {
+    for command in ["ip", "mkfs.ext4", "dmsetup", "update-ca-certificates", "docker-init", "sleep"]
+    {
         directory.write_script(&format!("bin/{command}"), "");
     }
     directory.sh("ln -s $(command -v timeout) $(command -v tail) bin").ok();

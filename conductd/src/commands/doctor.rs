@@ -11,8 +11,9 @@ use std::time::{Duration, Instant};
 
 use conduct_api::{Agent, Members, UniqueAddress, paths};
 use conduct_daemon::{
-    Keys, KeysError, Settings, check_node_type, daemon_pid, find_restic, free_bytes,
-    get_from_daemon, isolation_warning, read_seeds, replication_unavailable_reason, stdout, wall,
+    Keys, KeysError, Settings, check_node_type, copy_on_write_unavailable_reason, daemon_pid,
+    find_restic, free_bytes, get_from_daemon, isolation_warning, read_seeds,
+    replication_unavailable_reason, stdout, wall,
 };
 use conduct_model::{FileSystemType, SortedSet, WallTime};
 use conduct_net::Validity;
@@ -197,7 +198,7 @@ fn check(settings: &Settings, is_service: bool) -> Vec<Finding> {
     findings.extend([
         check_open_files(running),
         check_dns(&fs::read_to_string("/etc/resolv.conf").unwrap_or_default(), 53),
-        check_volumes(),
+        check_volumes(settings),
         check_replication(settings),
         check_restic(&settings.restic),
     ]);
@@ -298,13 +299,16 @@ fn check_state_dir(settings: &Settings) -> Finding {
     }
 }
 
-fn check_volumes() -> Finding {
+fn check_volumes(settings: &Settings) -> Finding {
+    let Some(reason) = copy_on_write_unavailable_reason(settings) else {
+        return ok("volumes", "volumes grow automatically and have copy-on-write snapshots");
+    };
     match check_volume_size_support() {
-        Ok(()) => ok("volumes", "volumes with a size limit get their own file system"),
+        Ok(()) => warning("volumes", format!("snapshots pause services: {reason}")),
         Err(reason) => warning(
             "volumes",
             format!(
-                "size limits are only monitored, and an instance that exceeds one is killed: {reason}"
+                "snapshots pause services, and an instance that exceeds a size limit is killed: {reason}"
             ),
         ),
     }

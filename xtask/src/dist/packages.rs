@@ -134,8 +134,7 @@ impl Packer<'_> {
             "Package: conduct\nVersion: {version}\nArchitecture: {arch}\n\
              Maintainer: The conduct authors\nInstalled-Size: {}\nSection: admin\n\
              Priority: optional\n\
-             Recommends: ca-certificates, e2fsprogs, iproute2, nftables, passt, restic, runc, tini\n\
-             Suggests: drbd-utils\n\
+             Recommends: ca-certificates, dmsetup, drbd-utils, e2fsprogs, iproute2, nftables, passt, restic, runc, tini\n\
              Conflicts: policycoreutils-sandbox\n\
              Description: {SUMMARY}\n {DESCRIPTION}\n",
             bytes?.div_ceil(1024),
@@ -174,7 +173,7 @@ impl Packer<'_> {
             Scripts::new("true", "[ \"$1\" = 0 ]")?;
         let spec = format!(
             "Name: conduct\nVersion: {}\nRelease: 1\nSummary: {SUMMARY}\nLicense: {LICENSE}\n\
-             AutoReqProv: no\nRecommends: ca-certificates, e2fsprogs, iproute, nftables, passt, restic, runc\n\
+             AutoReqProv: no\nRecommends: ca-certificates, device-mapper, e2fsprogs, iproute, nftables, passt, restic, runc\n\
              Conflicts: policycoreutils-sandbox\n\
              %description\n{DESCRIPTION}\n\
              %post\n{post_install}%preun\n{pre_remove}%postun\n{post_remove}\

@@ -74,6 +74,7 @@ fn config(
             Box::pin(async { Err("this host has no peers".to_owned()) })
         }),
         volumes: dir.join("volumes"),
+        volume_copy_on_write: false,
         runc: "runc".into(),
         docker: "docker".into(),
         images: dir.join("images"),

@@ -73,6 +73,7 @@ pub struct RuntimeConfig {
     pub node: NodeKey,
     /// Directory in which volumes are stored.
     pub volumes: PathBuf,
+    pub volume_copy_on_write: bool,
     /// Restores a snapshot into the empty directory of a new volume copy. If the copy is deleted
     /// during the restore, the returned future is dropped, which must stop all writes.
     pub restore_snapshot: Box<dyn Fn(VolumeCopy, String, PathBuf) -> Hook<()> + Send + Sync>,

@@ -332,6 +332,7 @@ fn volumes_config(config: &Arc<RuntimeConfig>) -> VolumesConfig {
         node: config.node,
         state: config.state.clone(),
         volumes: config.volumes.clone(),
+        copy_on_write: config.volume_copy_on_write,
         evictor: volume_evictor(config.runs.clone()),
         restore_snapshot: Box::new(move |copy, snapshot, target| {
             (snapshots.restore_snapshot)(copy, snapshot, target)

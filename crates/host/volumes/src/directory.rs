@@ -8,6 +8,7 @@
 //!   data/        the volume's contents, unless it has a dedicated file system
 //!   disk.ext4    image of the dedicated file system
 //!   mount/       mount point of the image, containing data/ and lost+found
+//!   snapshot/    mount point of a temporary snapshot of the image
 //!   mirror.drbd  DRBD metadata. If it exists, only DRBD may open disk.ext4
 //!   compared     its mtime records the last verification against the replica
 //!   failed       marks a copy that DRBD could not read or write
@@ -19,23 +20,24 @@
 
 use std::fs::{self, File, Permissions, TryLockError};
 use std::hash::{BuildHasher, RandomState};
-use std::io::{self, ErrorKind, Seek, Write};
+use std::io::{self, ErrorKind, Write};
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use conduct_helper::isolation::with_context;
-use conduct_helper::subprocess::{find_binary, memory_file, wait};
 use conduct_io::tasks::lock;
 use conduct_model::{Digest, Volume, VolumeAccess, VolumeCopy, VolumeEpoch, VolumeId};
 use nix::mount::{MntFlags, umount2};
+use nix::sys::statfs::{EXT4_SUPER_MAGIC, FsType, statfs};
 use nix::sys::statvfs::{Statvfs, fstatvfs, statvfs};
 use nix::unistd::{geteuid, syncfs};
 use serde::{Deserialize, Serialize};
 
-use crate::disk::{mebibytes, remove_tree};
+use crate::block::{self, BlockDevice};
+use crate::command::{require_binaries, run};
+use crate::disk::{ignore_missing, mebibytes, remove_tree};
 use crate::error::VolumeError;
 
 /// Permissions of the directories above the volume data, which only the daemon may access.
@@ -45,9 +47,9 @@ const INCOMPLETE: &str = "incomplete";
 /// Disk space that must remain free on the node after a volume's disk image is allocated.
 const NODE_RESERVE_BYTES: u64 = 64 << 20;
 
-/// Timeout for external commands such as `mkfs.ext4` and `mount`. It is long because `mount` has to
-/// replay the journal after a power failure.
-const COMMAND_TIMEOUT: Duration = Duration::from_secs(300);
+/// Inode density of a growing volume. It is twice the default, for trees of small files.
+pub(crate) const BYTES_PER_INODE: u64 = 8192;
+
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Serializes mounting, so that two threads cannot both mount the same file system.
@@ -61,7 +63,18 @@ pub struct CopyRecord {
     /// Identifies which copy of a cluster-managed volume this directory holds. `None` for a volume
     /// that exists independently on each node.
     pub(crate) copy: Option<VolumeCopy>,
+    /// The size limit. Without one, a dedicated file system grows automatically.
     pub size_bytes: Option<u64>,
+    /// Size of the dedicated file system, or `None` for a plain directory.
+    pub(crate) capacity_bytes: Option<u64>,
+}
+
+impl CopyRecord {
+    /// Describes a copy that has a dedicated file system only if that is needed to enforce a limit.
+    pub(crate) fn new(copy: Option<VolumeCopy>, size_bytes: Option<u64>) -> CopyRecord {
+        let capacity_bytes = size_bytes.filter(|_| check_volume_size_support().is_ok());
+        CopyRecord { copy, size_bytes, capacity_bytes }
+    }
 }
 
 impl CopyDir {
@@ -156,7 +169,15 @@ impl CopyDir {
         self.drbd_metadata().exists()
     }
 
-    fn mount_point(&self) -> PathBuf {
+    fn snapshot_mount_point(&self) -> PathBuf {
+        self.0.join("snapshot")
+    }
+
+    pub(crate) fn snapshot_store(&self) -> PathBuf {
+        self.0.join("snapshot.cow")
+    }
+
+    pub(crate) fn mount_point(&self) -> PathBuf {
         self.0.join("mount")
     }
 
@@ -176,31 +197,55 @@ impl CopyDir {
             if self.drbd_metadata().try_exists()? {
                 return Err(io::Error::other("the copy on this node is not the primary"));
             } else if !self.is_mounted()? {
-                // `mount` reuses the loop device of an earlier daemon in another mount namespace. A
-                // second device would corrupt the file system.
-                self.mount(&self.image(), "loop,")?;
+                self.mount(self.open_disk()?.path())?;
             }
         }
-
-        // A replicated file system may have been written by the peer node, so it is untrusted.
-        let data = self.mount_point().join("data");
-        if data.is_symlink() {
-            Err(io::Error::other("its data directory has been replaced by a symlink"))
-        } else {
-            Ok(data)
-        }
+        data_in(&self.mount_point())
     }
 
-    pub(crate) fn mount(&self, device: &Path, options: &str) -> io::Result<()> {
-        fs::create_dir_all(self.mount_point())?;
-        // Lazy inode table initialization would punch holes into the image, which is already zeroed
-        // there.
-        let options = format!("-t ext4 -o {options}nosuid,nodev,noinit_itable");
-        run("mount", &options, &[device, &self.mount_point()]).map(drop)
+    pub(crate) fn open_disk(&self) -> io::Result<BlockDevice> {
+        BlockDevice::open(&self.image())
+    }
+
+    /// Extends the disk image and its block devices, but not the file system.
+    pub(crate) fn grow_disk(&self, bytes: u64) -> io::Result<()> {
+        let image = File::options().write(true).open(self.image())?;
+        reserve(&image, bytes)?;
+        image.sync_all()?;
+        block::refresh_size(&self.image())
+    }
+
+    pub(crate) fn mount(&self, device: &Path) -> io::Result<()> {
+        mount(device, &self.mount_point(), "rw")
+    }
+
+    /// Mounts a snapshot of the image, which replays its journal, and returns its data directory.
+    pub(crate) fn mount_snapshot(&self, device: &Path) -> io::Result<PathBuf> {
+        self.unmount_snapshot()?;
+        mount(device, &self.snapshot_mount_point(), "ro,noexec")?;
+        data_in(&self.snapshot_mount_point())
+    }
+
+    pub(crate) fn unmount_snapshot(&self) -> io::Result<()> {
+        self.remove_mount_point(&self.snapshot_mount_point())
+    }
+
+    /// Removes the snapshot of a daemon that was killed while it used one.
+    pub(crate) fn recover(&self) -> io::Result<()> {
+        if self.has_file_system() {
+            block::recover(&self.image())?;
+            self.unmount_snapshot()?;
+            ignore_missing(fs::remove_file(self.snapshot_store()))?;
+        }
+        Ok(())
     }
 
     pub(crate) fn is_mounted(&self) -> io::Result<bool> {
-        match self.mount_point().metadata() {
+        self.is_mount_point(&self.mount_point())
+    }
+
+    fn is_mount_point(&self, path: &Path) -> io::Result<bool> {
+        match path.metadata() {
             Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
             found => Ok(found?.dev() != self.0.metadata()?.dev()),
         }
@@ -211,20 +256,26 @@ impl CopyDir {
     }
 
     pub(crate) fn unmount(&self) -> io::Result<()> {
-        if self.is_mounted()? {
-            with_context("unmount a volume", umount2(&self.mount_point(), MntFlags::MNT_DETACH))?;
+        self.unmount_snapshot()?;
+        self.detach(&self.mount_point())
+    }
+
+    pub(crate) fn unmount_everywhere(&self) -> io::Result<()> {
+        self.remove_mount_point(&self.mount_point())
+    }
+
+    fn detach(&self, path: &Path) -> io::Result<()> {
+        if self.is_mount_point(path)? {
+            with_context("unmount a volume", umount2(path, MntFlags::MNT_DETACH))?;
         }
         Ok(())
     }
 
-    /// Unmounts the volume's file system and removes its mount point. The removal also detaches it
-    /// from all other mount namespaces.
-    pub(crate) fn unmount_everywhere(&self) -> io::Result<()> {
-        self.unmount()?;
-        match fs::remove_dir(self.mount_point()) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-            removed => removed,
-        }
+    /// Unmounts a file system and removes its mount point. The removal also detaches it from all
+    /// other mount namespaces.
+    fn remove_mount_point(&self, path: &Path) -> io::Result<()> {
+        self.detach(path)?;
+        ignore_missing(fs::remove_dir(path))
     }
 
     pub(crate) fn while_unmounted(&self, work: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
@@ -237,8 +288,17 @@ impl CopyDir {
     pub(crate) fn create_incomplete(&self, record: &CopyRecord) -> io::Result<PathBuf> {
         let new = self.create_unformatted(record)?;
         if new.has_file_system() {
-            let options = "-q -m 0 -E nodiscard,lazy_itable_init=1,lazy_journal_init=1";
-            run("mkfs.ext4", options, &[&new.image()])?;
+            // The defaults for a small file system would be slow once it has grown.
+            let layout = match record.size_bytes {
+                None => format!("-b 4096 -i {BYTES_PER_INODE}"),
+                Some(_) => String::new(),
+            };
+            let options =
+                format!("-q -m 0 {layout} -E nodiscard,lazy_itable_init=1,lazy_journal_init=1");
+            run("mkfs.ext4", &options, &[&new.image()])?;
+            // mkfs punches holes to zero blocks.
+            let image = File::options().write(true).open(new.image())?;
+            reserve(&image, image.metadata()?.len())?;
         }
         let data = new.data()?;
         fs::create_dir(&data)?;
@@ -254,7 +314,7 @@ impl CopyDir {
         fs::DirBuilder::new().recursive(true).mode(DIR_MODE).create(&new.0)?;
         fs::write(new.0.join("copy.json"), serde_json::to_vec(record)?)?;
         fs::write(new.lock_file(), "")?;
-        if let Some(bytes) = record.size_bytes.filter(|_| check_volume_size_support().is_ok()) {
+        if let Some(bytes) = record.capacity_bytes {
             let image =
                 File::options().write(true).create_new(true).mode(0o600).open(new.image())?;
             reserve(&image, bytes)?;
@@ -262,10 +322,18 @@ impl CopyDir {
         Ok(new)
     }
 
-    pub(crate) fn record_size(&self, bytes: u64) -> io::Result<()> {
-        let record = self.record()?;
+    pub(crate) fn capacity_bytes(&self) -> io::Result<u64> {
+        Ok(self.record()?.capacity_bytes.unwrap_or(0))
+    }
+
+    /// Records that the file system has grown, along with its limit if it has one.
+    pub(crate) fn record_capacity(&self, bytes: u64) -> io::Result<()> {
+        let mut record = self.record()?;
+        record.capacity_bytes = Some(bytes);
+        record.size_bytes = record.size_bytes.map(|_| bytes);
+
         let new = self.0.join("copy.new");
-        fs::write(&new, serde_json::to_vec(&CopyRecord { size_bytes: Some(bytes), ..record })?)?;
+        fs::write(&new, serde_json::to_vec(&record)?)?;
         sync(&new)?;
         fs::rename(new, self.0.join("copy.json"))
     }
@@ -283,7 +351,8 @@ impl CopyDir {
     pub(crate) fn publish(&self) -> io::Result<()> {
         let new = self.incomplete();
         for entry in fs::read_dir(&new.0)? {
-            sync(&entry?.path())?;
+            // The record is replaced whenever the volume grows.
+            ignore_missing(sync(&entry?.path()))?;
         }
         sync(&new.0)?;
         fs::rename(&new.0, &self.0)?;
@@ -314,6 +383,24 @@ impl CopyDir {
     }
 }
 
+fn mount(device: &Path, target: &Path, options: &str) -> io::Result<()> {
+    fs::create_dir_all(target)?;
+    // Lazy inode table initialization would punch holes into the image, which is already zeroed
+    // there.
+    let options = format!("--no-canonicalize -t ext4 -o {options},nosuid,nodev,noinit_itable");
+    run("mount", &options, &[device, target]).map(drop)
+}
+
+fn data_in(mount_point: &Path) -> io::Result<PathBuf> {
+    // A replicated file system may have been written by the peer node, so it is untrusted.
+    let data = mount_point.join("data");
+    if data.is_symlink() {
+        Err(io::Error::other("its data directory has been replaced by a symlink"))
+    } else {
+        Ok(data)
+    }
+}
+
 fn volume_dir(root: &Path, volume: &VolumeId) -> PathBuf {
     root.join(file_name(volume.system.as_str())).join(file_name(volume.name.as_str()))
 }
@@ -336,9 +423,17 @@ pub fn sync(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
+/// Returns how much more disk space can be [reserved](reserve) next to `path`.
+pub(crate) fn available_bytes(path: &Path) -> io::Result<u64> {
+    Ok(FileSystemStats::of(path)?.free_bytes.saturating_sub(NODE_RESERVE_BYTES))
+}
+
 /// Extends a file to `bytes` and preallocates its disk space. Fails if that would leave the node
 /// with too little free space.
 pub(crate) fn reserve(file: &File, bytes: u64) -> io::Result<()> {
+    static LOCK: Mutex<()> = Mutex::new(());
+
+    let _guard = lock(&LOCK);
     let current_bytes = file.metadata()?.len();
     let free = FileSystemStats::from(fstatvfs(file)?).free_bytes;
     let available = current_bytes + free.saturating_sub(NODE_RESERVE_BYTES);
@@ -416,34 +511,6 @@ impl Drop for CopyLock {
     }
 }
 
-/// Finds a system binary. Also searches the `sbin` directories, which are often missing from a
-/// service's `PATH`.
-fn find_system_binary(name: &str) -> Option<PathBuf> {
-    ["", "/usr/sbin", "/sbin"].iter().find_map(|dir| find_binary(&Path::new(dir).join(name)))
-}
-
-/// Runs a command and returns its stdout. `args` is split on whitespace and passed before `paths`.
-pub(crate) fn run(name: &str, args: &str, paths: &[&Path]) -> io::Result<String> {
-    let failed = |reason: &str| {
-        let words: Vec<_> = reason.split_whitespace().collect();
-        io::Error::other(format!("{name} failed: {}", words.join(" ")))
-    };
-
-    let mut command =
-        Command::new(find_system_binary(name).ok_or_else(|| failed("it is not installed"))?);
-    let stdout = memory_file(&[])?;
-    let stderr = memory_file(&[])?;
-    command.args(args.split_whitespace()).args(paths).stdin(Stdio::null());
-    let mut child = command.stdout(stdout.try_clone()?).stderr(stderr.try_clone()?).spawn()?;
-
-    let read = |mut file: File| file.rewind().and_then(|()| io::read_to_string(file));
-    match wait(&mut child, COMMAND_TIMEOUT)? {
-        Some(status) if status.success() => read(stdout),
-        Some(_) => Err(failed(&read(stderr)?)),
-        None => Err(failed(&format!("timed out after {} s", COMMAND_TIMEOUT.as_secs()))),
-    }
-}
-
 pub(crate) fn random_number() -> u128 {
     let random = || u128::from(RandomState::new().hash_one(()));
     random() << 64 | random()
@@ -463,14 +530,25 @@ pub fn check_volume_size_support() -> Result<(), String> {
     }
     let control = File::options().write(true).open("/dev/loop-control");
     control.map_err(|error| format!("/dev/loop-control cannot be opened: {error}"))?;
-    require_binaries(&[("mkfs.ext4", "e2fsprogs"), ("mount", "mount")])
+    require_binaries(&[
+        ("mkfs.ext4", "e2fsprogs"),
+        ("resize2fs", "e2fsprogs"),
+        ("mount", "mount"),
+        ("losetup", "mount"),
+    ])
 }
 
-/// Checks that the given binaries are installed. Each is paired with the package that provides it.
-pub(crate) fn require_binaries(needed: &[(&str, &str)]) -> Result<(), String> {
-    match needed.iter().find(|(name, _)| find_system_binary(name).is_none()) {
-        Some((name, package)) => Err(format!("{name} is missing; install the package {package}")),
-        None => Ok(()),
+/// Checks that volumes under `root` can grow automatically and have copy-on-write snapshots. The
+/// error describes the missing prerequisite.
+pub fn check_copy_on_write_support(root: &Path) -> Result<(), String> {
+    const XFS_SUPER_MAGIC: FsType = FsType(0x5846_5342);
+
+    check_volume_size_support()?;
+    block::check_device_mapper()?;
+    // On Btrfs and ZFS, a write to preallocated space can still fail when the disk is full.
+    match root.ancestors().find_map(|path| statfs(path).ok()).map(|disk| disk.filesystem_type()) {
+        Some(EXT4_SUPER_MAGIC | XFS_SUPER_MAGIC) => Ok(()),
+        _ => Err(format!("{} is not on ext4 or XFS", root.display())),
     }
 }
 
@@ -563,7 +641,7 @@ pub fn find_copy(
         let dir = CopyDir::per_node(root, id);
         let _guard = lock(&CREATE_LOCK);
         if !dir.exists().map_err(|error| VolumeError::unusable(id, error))? {
-            let record = CopyRecord { copy: None, size_bytes: volume.size_bytes };
+            let record = CopyRecord::new(None, volume.size_bytes);
             let created = dir.create_incomplete(&record).and_then(|_| dir.complete(true));
             created.map_err(|error| VolumeError::unusable(id, error))?;
         }

@@ -150,7 +150,7 @@ fn next_entry(open: &mut Vec<fs::ReadDir>) -> io::Result<Option<PathBuf>> {
     Ok(None)
 }
 
-fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
+pub(crate) fn ignore_missing(result: io::Result<()>) -> io::Result<()> {
     match result {
         Err(error) if matches!(error.kind(), ErrorKind::NotFound | ErrorKind::NotADirectory) => {
             Ok(())

@@ -19,9 +19,9 @@ use nix::errno::Errno;
 use nix::fcntl::OFlag;
 use nix::unistd::{Whence, lseek};
 
-use crate::directory::{
-    check_volume_size_support, random_number, require_binaries, reserve, run, sync,
-};
+use crate::block::{BlockDevice, loop_devices};
+use crate::command::{require_binaries, run};
+use crate::directory::{check_volume_size_support, random_number, reserve, sync};
 
 const STATUS: &str = "/proc/drbd";
 const NAME_PREFIX: &str = "conduct-";
@@ -76,11 +76,7 @@ const JUST_CREATED: u64 = 4;
 /// Checks that this node can host replicated volumes. The error describes the missing prerequisite.
 pub fn check_replication_support() -> Result<(), String> {
     check_volume_size_support()?;
-    require_binaries(&[
-        ("drbdsetup", "drbd-utils"),
-        ("resize2fs", "e2fsprogs"),
-        ("losetup", "mount"),
-    ])?;
+    require_binaries(&[("drbdsetup", "drbd-utils")])?;
 
     // Outside a container, PID 2 is kthreadd.
     let network = |process: &str| fs::read_link(format!("/proc/{process}/ns/net")).ok();
@@ -277,12 +273,6 @@ impl Generation {
     }
 }
 
-/// Returns the loop devices backed by `file`.
-pub(crate) fn loop_devices(file: &Path) -> io::Result<Vec<PathBuf>> {
-    let output = run("losetup", "--noheadings --output NAME --associated", &[file])?;
-    Ok(output.lines().map(|line| line.trim().into()).collect())
-}
-
 /// Detaches the loop devices backed by `files`. The kernel defers their removal until DRBD releases
 /// them.
 pub(crate) fn detach_loop_devices(files: [&Path; 2]) -> io::Result<()> {
@@ -376,7 +366,8 @@ impl Resource {
                 "{DISK_OPTIONS} {FENCING} {}",
                 activity_log_option(image.metadata()?.len())
             );
-            let image = open(image)?;
+            let disk = BlockDevice::open(image)?;
+            let image = disk.path().display();
             let metadata = open(metadata)?;
             let minor = self.minor;
             // After a crash, the blocks that were in use may differ from those of the peer.

@@ -5,25 +5,31 @@
 //! [`disk`] handles untrusted directory trees, and [`ids`] allocates the user IDs that own their
 //! files.
 
+mod block;
+mod command;
 mod directory;
 pub mod disk;
 mod drbd;
 mod error;
 #[doc(hidden)]
 pub mod fuzz;
+mod growth;
 pub mod ids;
 mod project_files;
 mod replication;
+mod snapshot;
 mod store;
 mod transfer;
 mod wire;
 
 pub use directory::{
-    CopyDir, CopyLock, CopyRecord, VolumeLock, check_volume_size_support, find_copy, sync,
+    CopyDir, CopyLock, CopyRecord, VolumeLock, check_copy_on_write_support,
+    check_volume_size_support, find_copy, sync,
 };
 pub use drbd::check_replication_support;
 pub use error::VolumeError;
 pub use project_files::{ProjectFiles, last_sync};
 pub use replication::{Evictor, unmount_all};
+pub use snapshot::VolumeSnapshot;
 pub use store::{HeldCopy, Volumes, VolumesConfig};
 pub use wire::VolumeStream;

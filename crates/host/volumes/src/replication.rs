@@ -22,10 +22,12 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::directory::{CopyDir, CopyLock, CopyRecord, LOCK_TIMEOUT, blocking, reserve, run, sync};
+use crate::block::{loop_devices, refresh_size};
+use crate::command::run;
+use crate::directory::{CopyDir, CopyLock, CopyRecord, LOCK_TIMEOUT, blocking, reserve, sync};
 use crate::drbd::{
-    Generation, Origin, Resource, Status, detach_loop_devices, image_bytes, loop_devices,
-    metadata_bytes, write_metadata,
+    Generation, Origin, Resource, Status, detach_loop_devices, image_bytes, metadata_bytes,
+    write_metadata,
 };
 
 /// Polling intervals for the DRBD device: while a state change is expected, and while it is idle.
@@ -304,14 +306,13 @@ impl Replica {
         device.is_mounted = self.dir.is_mounted()?;
         if device.disk != Disk::Failed {
             device.reserved_bytes = self.dir.image().metadata()?.len();
-            device.size_bytes = self.dir.record()?.size_bytes.unwrap_or(0);
+            device.size_bytes = self.dir.capacity_bytes()?;
         }
         Ok((device, status))
     }
 
     fn create_blank(&self, order: ReplicationOrder) -> io::Result<()> {
-        let record =
-            CopyRecord { copy: Some(self.copy.clone()), size_bytes: Some(order.size_bytes) };
+        let record = CopyRecord::new(Some(self.copy.clone()), Some(order.size_bytes));
         let create = || {
             let new = self.dir.create_unformatted(&record)?;
             write_metadata(&new.image(), &new.drbd_metadata(), Origin::Blank { seed: None })?;
@@ -370,7 +371,7 @@ impl Replica {
             }
             ReplicationStep::Flush => self.flush(),
             ReplicationStep::Resume => resource.resume(),
-            ReplicationStep::Mount => self.dir.mount(&resource.device_file(), ""),
+            ReplicationStep::Mount => self.dir.mount(&resource.device_file()),
             ReplicationStep::Evict => {
                 let _lock = self.evict()?;
                 resource.resume()?;
@@ -395,9 +396,7 @@ impl Replica {
                     let file = File::options().write(true).open(&path)?;
                     reserve(&file, bytes)?;
                     file.sync_all()?;
-                    for device in loop_devices(&path)? {
-                        run("losetup", "--set-capacity", &[&device])?;
-                    }
+                    refresh_size(&path)?;
                 }
                 Ok(())
             }
@@ -406,7 +405,7 @@ impl Replica {
                 // This fails until the peer has grown its image to the same size.
                 let size = PathBuf::from(format!("{}K", order.size_bytes >> 10));
                 run("resize2fs", "", &[&resource.device_file(), &size])?;
-                self.dir.record_size(order.size_bytes)
+                self.dir.record_capacity(order.size_bytes)
             }
         }
     }
@@ -759,6 +758,7 @@ impl Reconciler {
 /// be using the state directory.
 pub fn unmount_all(root: &Path, evictor: &Evictor) -> io::Result<()> {
     let release = |dir: CopyDir| {
+        dir.recover()?;
         if dir.is_replicated() && !dir.is_incomplete() {
             let copy = dir.record()?.copy.ok_or(io::ErrorKind::InvalidData)?;
             Replica::new(copy, dir, evictor, || ()).release()

@@ -10,16 +10,21 @@ use std::time::{Duration, Instant};
 use conduct_api::VolumeUsage;
 use conduct_io::tasks::{lock, spawn_blocking, spawn_once, supervise};
 use conduct_model::runtime::{RuntimeEvent, VolumeEvent, VolumeOrder};
-use conduct_model::{NodeKey, SortedMap, VolumeCopy, VolumeEpoch};
+use conduct_model::{NodeKey, SortedMap, Volume, VolumeCopy, VolumeEpoch};
 use futures_util::future::BoxFuture;
 use tokio::sync::{OwnedRwLockReadGuard, RwLock, Semaphore, mpsc, watch};
 use tokio_util::sync::CancellationToken;
 
-use crate::directory::{CopyDir, CopyRecord, FileSystemStats, blocking, random_number};
+use crate::block::BlockDevice;
+use crate::directory::{
+    CopyDir, CopyRecord, FileSystemStats, blocking, check_copy_on_write_support, random_number,
+};
 use crate::disk::{map_owners, tree_bytes};
 use crate::error::VolumeError;
+use crate::growth;
 use crate::ids::OwnerMap;
 use crate::replication::{DesiredState, Evictor, Replica};
+use crate::snapshot::VolumeSnapshot;
 use crate::transfer::{SentFiles, receive_tree, send_tree};
 use crate::wire::{Message, PassId, VolumeStream, Wire, canceled_error, protocol_error};
 
@@ -50,6 +55,8 @@ pub struct VolumesConfig {
     pub state: PathBuf,
     /// The directory that holds the data of all volumes on this node.
     pub volumes: PathBuf,
+    /// Whether new volumes get a dedicated file system where the node supports that.
+    pub copy_on_write: bool,
     pub evictor: Evictor,
     /// Restores a snapshot into an empty directory. The future must stop writing when it is dropped.
     pub restore_snapshot: Box<dyn Fn(VolumeCopy, String, PathBuf) -> Hook<()> + Send + Sync>,
@@ -81,6 +88,8 @@ struct Work {
     running: Arc<RwLock<()>>,
     /// Lock that serializes creating, receiving and sending this volume copy.
     transfer: tokio::sync::Mutex<()>,
+    /// Locked while the copy has a copy-on-write snapshot.
+    snapshot: Arc<tokio::sync::Mutex<()>>,
     /// Token that is canceled to ask running operations, such as snapshots, to stop using this
     /// volume copy. It is then replaced with a fresh token.
     recall: Mutex<CancellationToken>,
@@ -108,6 +117,7 @@ struct Measurement {
 /// Guard that prevents this node's copy of a volume from being deleted while it is in use.
 pub struct HeldCopy {
     dir: PathBuf,
+    copy: CopyDir,
     work: Arc<Work>,
     recall: CancellationToken,
     _running: OwnedRwLockReadGuard<()>,
@@ -118,6 +128,11 @@ impl HeldCopy {
     /// at any time.
     pub fn dir(&self) -> &Path {
         &self.dir
+    }
+
+    /// Whether [`Volumes::snapshot`] works for this copy.
+    pub fn has_copy_on_write(&self) -> bool {
+        BlockDevice::find_origin(&self.copy.image()).is_ok_and(|origin| origin.is_some())
     }
 
     /// Waits until the caller must drop this guard, because the volume is being deleted or its
@@ -156,6 +171,12 @@ impl Volumes {
 
         volumes.report(VolumeEvent::Found { copies }).await;
         supervise("volume-usage", Arc::downgrade(&volumes.0), watch_usage);
+
+        let root = volumes.0.config.volumes.clone();
+        let store = Arc::downgrade(&volumes.0);
+        std::thread::Builder::new()
+            .name("volume-growth".to_owned())
+            .spawn(move || growth::watch(&root, || store.strong_count() > 0))?;
         Ok(volumes)
     }
 
@@ -281,8 +302,11 @@ impl Volumes {
         let dir = self.dir(copy);
         if !dir.exists()? {
             let new = dir.clone();
-            let record = CopyRecord { copy: Some(copy.clone()), size_bytes };
-            let data = blocking(move || new.create_incomplete(&record)).await?;
+            let volumes = self.clone();
+            let id = copy.clone();
+            let data =
+                blocking(move || new.create_incomplete(&volumes.new_record(&id, size_bytes)?))
+                    .await?;
             let is_empty = snapshot.is_none();
             if let Some(snapshot) = snapshot {
                 let restore =
@@ -298,6 +322,21 @@ impl Volumes {
 
         lock(&self.0.complete).entry(copy.clone()).or_default();
         Ok(())
+    }
+
+    /// Decides how a new copy is stored. This call blocks.
+    fn new_record(&self, copy: &VolumeCopy, size_bytes: Option<u64>) -> io::Result<CopyRecord> {
+        let config = &self.0.config;
+        let mut record = CopyRecord::new(Some(copy.clone()), size_bytes);
+        if size_bytes.is_none()
+            && config.copy_on_write
+            && !copy.volume.name.as_str().starts_with(Volume::HOST_PREFIX)
+            && check_copy_on_write_support(&config.volumes).is_ok()
+        {
+            let disk = config.volumes.ancestors().find(|path| path.exists());
+            record.capacity_bytes = disk.map(growth::initial_bytes).transpose()?;
+        }
+        Ok(record)
     }
 
     /// Deletes a partially written volume copy if `result` is an error, to free disk space. A retry
@@ -427,7 +466,7 @@ impl Volumes {
             // A previous transfer may have completed the copy while this one waited for the lock.
             if !dir.exists()? {
                 runtime.block_on(self.report(VolumeEvent::Receiving { copy: copy.clone() }));
-                let record = CopyRecord { copy: Some(copy.clone()), size_bytes };
+                let record = self.new_record(&copy, size_bytes)?;
                 let received = self.owners(&copy).and_then(|owners| {
                     receive_into(wire, &dir, &record, &owners, after, (!is_final).then_some(pass))
                 });
@@ -458,7 +497,17 @@ impl Volumes {
 
         let recall = lock(&work.recall).clone();
         let dir = blocking(move || dir.data()).await?;
-        Ok(HeldCopy { dir, work, recall, _running: running })
+        Ok(HeldCopy { dir, copy: self.dir(copy), work, recall, _running: running })
+    }
+
+    /// Takes copy-on-write snapshots of several volumes at one instant. Waits until their earlier
+    /// snapshots are released, so concurrent callers must list volumes in the same order.
+    pub async fn snapshot(&self, held: &[&HeldCopy]) -> io::Result<Vec<VolumeSnapshot>> {
+        let mut volumes = Vec::new();
+        for held in held {
+            volumes.push((held.copy.clone(), Arc::clone(&held.work.snapshot).lock_owned().await));
+        }
+        blocking(move || VolumeSnapshot::take(volumes)).await
     }
 
     /// Returns the most recently measured disk usage of each volume on this node, without accessing
@@ -533,6 +582,9 @@ fn find_copies(root: &Path) -> io::Result<Vec<VolumeCopy>> {
     let mut copies = Vec::new();
     let mut incomplete = Vec::new();
     for dir in CopyDir::all(root)? {
+        if let Err(error) = dir.recover() {
+            tracing::warn!(dir = %dir.path().display(), %error, "could not remove an unfinished snapshot");
+        }
         let found = if dir.is_incomplete() {
             dir.set_aside(random_number()).map(|renamed| incomplete.push(renamed))
         } else {

@@ -80,6 +80,7 @@ pub struct Settings {
     pub restic: PathBuf,
     /// The only directory from which the node runs hooks.
     pub hooks_dir: PathBuf,
+    pub volume_copy_on_write: bool,
     pub volume_undo_window: TimeSpan,
     pub first_snapshot_delay: TimeSpan,
     pub runc: PathBuf,

@@ -10,7 +10,9 @@ mod servers;
 #[cfg(test)]
 mod tests;
 
-pub use crate::runtime::{isolation_warning, replication_unavailable_reason};
+pub use crate::runtime::{
+    copy_on_write_unavailable_reason, isolation_warning, replication_unavailable_reason,
+};
 pub use conduct_access::identity::{
     JoinRequest, JoinResponse, Keys, KeysError, check_node_type, missing_names_hint,
 };

@@ -26,7 +26,7 @@ use conduct_storage::snapshots::store::Snapshots;
 use conduct_storage::transfers::Transfers;
 use conduct_storage::volumes::bind_mounts;
 use conduct_storage::volumes::routes::ReceiveVolume;
-use conduct_volumes::check_replication_support;
+use conduct_volumes::{check_copy_on_write_support, check_replication_support};
 use tokio::sync::{mpsc, watch};
 
 const KINDS: [(FileSystemType, ComponentKind); 4] = [
@@ -87,6 +87,7 @@ pub(crate) fn config(
         name: format!("{}-{}", settings.ip, settings.cluster_port),
         node,
         volumes: dir("volumes"),
+        volume_copy_on_write: settings.volume_copy_on_write,
         restore_snapshot: Box::new(move |copy, snapshot, dir| {
             let peer_server = peer_server.clone();
             Box::pin(async move {
@@ -164,11 +165,21 @@ pub(crate) fn component_kinds(settings: &Settings) -> SortedSet<ComponentKind> {
         .collect()
 }
 
+/// Returns the reason why new volumes on this node are plain directories, or `None` if they are not.
+pub fn copy_on_write_unavailable_reason(settings: &Settings) -> Option<String> {
+    if !settings.volume_copy_on_write {
+        return Some("conduct.volumes.copy-on-write is off".to_owned());
+    }
+    check_copy_on_write_support(&settings.state_dir.join("volumes")).err()
+}
+
 /// Returns the reason why this node cannot host replicated volumes, or `None` if it can.
 pub fn replication_unavailable_reason(settings: &Settings) -> Option<String> {
     match settings.network_mode {
         NetworkMode::Host => Some("conduct.network.mode is host, so it has no tunnel".to_owned()),
-        _ => check_replication_support().err(),
+        _ => {
+            check_replication_support().err().or_else(|| copy_on_write_unavailable_reason(settings))
+        }
     }
 }
 

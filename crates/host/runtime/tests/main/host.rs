@@ -208,6 +208,7 @@ pub(crate) fn config(dir: &StateDir, setup: &Setup, first_port: u16) -> RuntimeC
             Box::pin(async { Err("this host has no peers".to_owned()) })
         }),
         volumes: dir.path().join("volumes"),
+        volume_copy_on_write: false,
         runc: setup.runc.clone(),
         docker: setup.docker.clone(),
         images: dir.path().join("images"),

@@ -1,0 +1,178 @@
+//! Grows volumes that have no size limit before they fill up.
+//!
+//! A disk image is always fully allocated, so a write that its file system accepts cannot fail for
+//! lack of space on the node. When the node's disk is full, the volume stops growing, and the
+//! application gets `ENOSPC`.
+
+use std::fs::File;
+use std::io;
+use std::os::fd::AsFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::{Path, PathBuf};
+use std::thread::JoinHandle;
+use std::time::Duration;
+
+use conduct_model::SortedMap;
+use nix::errno::Errno;
+use nix::poll::{PollFd, PollFlags, poll};
+
+use crate::block::BlockDevice;
+use crate::command::run;
+use crate::directory::{BYTES_PER_INODE, CopyDir, FileSystemStats, available_bytes};
+use crate::disk::reserve_bytes;
+
+/// Bounds of the free space that a volume keeps for the writes that arrive while it grows.
+const HEADROOM_BYTES_MIN: u64 = 256 << 20;
+const HEADROOM_BYTES_MAX: u64 = 4 << 30;
+const STEP_BYTES: u64 = 32 << 20;
+
+const POLL_MILLIS: u16 = 100;
+const IDLE_POLL_MILLIS: u16 = 10_000;
+const RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// Returns the size of a new volume on the disk that holds `path`.
+pub(crate) fn initial_bytes(path: &Path) -> io::Result<u64> {
+    Ok(headroom_bytes(spare_bytes(path)?))
+}
+
+/// Returns the size to which a mounted volume should grow, or `None` if it has enough free space or
+/// the node has none. Ignores the volume's size limit.
+pub(crate) fn wanted_bytes(dir: &CopyDir) -> io::Result<Option<u64>> {
+    let volume = FileSystemStats::of(&dir.mount_point().join("data"))?;
+    let spare = spare_bytes(dir.path())?;
+    let Some(missing) = missing_bytes(&volume, spare) else { return Ok(None) };
+
+    let capacity = dir.capacity_bytes()?;
+    let possible = dir.image().metadata()?.len() + spare;
+    let wanted = (capacity + missing).min(possible) / STEP_BYTES * STEP_BYTES;
+    Ok((wanted > capacity).then_some(wanted))
+}
+
+/// Returns the disk space that growing volumes may take. The rest lets the node unpack a release.
+fn spare_bytes(path: &Path) -> io::Result<u64> {
+    Ok(available_bytes(path)?.saturating_sub(2 * reserve_bytes(path)?))
+}
+
+/// Each additional volume gets less, so that many small volumes fit on a node.
+fn headroom_bytes(spare_bytes: u64) -> u64 {
+    (spare_bytes / 32).clamp(HEADROOM_BYTES_MIN, HEADROOM_BYTES_MAX).next_multiple_of(STEP_BYTES)
+}
+
+fn missing_bytes(volume: &FileSystemStats, spare_bytes: u64) -> Option<u64> {
+    let used_inodes = volume.inodes.saturating_sub(volume.free_inodes);
+    let used = volume.used_bytes.max(used_inodes.saturating_mul(BYTES_PER_INODE));
+    let free = volume.free_bytes.min(volume.free_inodes.saturating_mul(BYTES_PER_INODE));
+
+    // Usage stays below 85%, at which applications such as Elasticsearch stop placing data.
+    let headroom = headroom_bytes(spare_bytes).max(used / 4);
+    (free < headroom / 4 * 3).then(|| headroom / 2 * 3 - free)
+}
+
+/// Grows the unreplicated volumes under `root` while `is_running` returns true, including those that
+/// are being restored or received. This needs no quorum. Replicated volumes grow on the owner's
+/// order, because both nodes need the space.
+pub(crate) fn watch(root: &Path, is_running: impl Fn() -> bool) {
+    while is_running() {
+        if let Err(error) = watch_mounts(root, &is_running) {
+            tracing::warn!(%error, "could not check the free space of volumes, will retry");
+            std::thread::sleep(RETRY_DELAY);
+        }
+    }
+}
+
+fn watch_mounts(root: &Path, is_running: impl Fn() -> bool) -> io::Result<()> {
+    let mounts = File::open("/proc/self/mounts")?;
+    let mut volumes = Vec::new();
+    let mut is_stale = true;
+    let mut workers = SortedMap::<PathBuf, JoinHandle<()>>::new();
+    while is_running() {
+        if is_stale {
+            volumes = CopyDir::all(root)?;
+            volumes.retain(|dir| {
+                dir.is_mounted().unwrap_or(false)
+                    && !dir.is_replicated()
+                    && !dir.record().is_ok_and(|record| record.size_bytes.is_some())
+            });
+        }
+
+        // A directory is renamed when its copy is complete.
+        is_stale = volumes.iter().any(|dir| !dir.has_file_system());
+        workers.retain(|_, worker| !worker.is_finished());
+        for dir in &volumes {
+            if !workers.contains_key(dir.path()) && next_bytes(dir).is_ok_and(|next| next.is_some())
+            {
+                workers.insert(dir.path().to_owned(), spawn_worker(dir.clone())?);
+            }
+        }
+
+        let timeout = if volumes.is_empty() { IDLE_POLL_MILLIS } else { POLL_MILLIS };
+        is_stale |= match poll(&mut [PollFd::new(mounts.as_fd(), PollFlags::POLLPRI)], timeout) {
+            Err(Errno::EINTR) => false,
+            changes => changes? > 0,
+        };
+    }
+    Ok(())
+}
+
+/// Like [`wanted_bytes`], but also continues an interrupted growth.
+fn next_bytes(dir: &CopyDir) -> io::Result<Option<u64>> {
+    let record = dir.record()?;
+    let bytes = wanted_bytes(dir)?.max(Some(dir.image().metadata()?.len()));
+    Ok(bytes.filter(|_| record.size_bytes.is_none() && bytes > record.capacity_bytes))
+}
+
+fn spawn_worker(dir: CopyDir) -> io::Result<JoinHandle<()>> {
+    std::thread::Builder::new().spawn(move || {
+        if let Err(error) = grow(&dir) {
+            tracing::warn!(dir = %dir.path().display(), %error, "could not grow a volume, will retry");
+            std::thread::sleep(RETRY_DELAY);
+        }
+    })
+}
+
+fn grow(dir: &CopyDir) -> io::Result<()> {
+    // The open directory keeps the file system in use, so DRBD cannot attach to the image meanwhile.
+    let mount = File::open(dir.mount_point())?;
+    let image = dir.image();
+    let device = BlockDevice::find_origin(&image)?.map_or_else(|| dir.open_disk(), Ok)?;
+    if mount.metadata()?.dev() != device.number()? {
+        return Err(io::Error::other("the volume is no longer mounted"));
+    }
+
+    while let Some(bytes) = next_bytes(dir)? {
+        dir.grow_disk(bytes)?;
+        run("resize2fs", "", &[device.path()])?;
+        dir.record_capacity(bytes)?;
+        tracing::info!(dir = %dir.path().display(), bytes, "volume grown");
+    }
+    Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    const GIB: u64 = 1 << 30;
+
+    fn volume(used_bytes: u64, free_bytes: u64) -> FileSystemStats {
+        let inodes = (used_bytes + free_bytes) / BYTES_PER_INODE;
+        FileSystemStats { used_bytes, free_bytes, inodes, free_inodes: inodes }
+    }
+
+    #[test]
+    fn a_volume_grows_before_it_is_85_percent_full_and_then_has_enough() {
+        for used in [GIB / 2, 17 * GIB, 1700 * GIB] {
+            let free = used * 15 / 85;
+            let missing = missing_bytes(&volume(used, free), 32 * GIB).unwrap();
+            assert_eq!(missing_bytes(&volume(used, free + missing), 32 * GIB), None);
+        }
+    }
+
+    #[test]
+    fn a_volume_grows_before_it_runs_out_of_inodes() {
+        let empty = volume(0, GIB);
+        assert_eq!(missing_bytes(&empty, 32 * GIB), None);
+        let crowded = FileSystemStats { free_inodes: empty.inodes / 2, ..empty };
+        assert!(missing_bytes(&crowded, 32 * GIB).is_some());
+    }
+}

@@ -1,0 +1,129 @@
+//! Temporary copy-on-write snapshots, from which backups read while the volumes stay in use. A
+//! snapshot contains what a power failure at that instant would have left on disk.
+
+use std::fs::{self, File};
+use std::io;
+use std::os::unix::fs::OpenOptionsExt;
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use tokio::sync::OwnedMutexGuard;
+
+use crate::block::{BlockDevice, activate_snapshots};
+use crate::directory::{CopyDir, available_bytes, blocking, reserve};
+
+/// Smallest useful store for overwritten blocks. It must at least hold the replayed journal.
+const STORE_BYTES_MIN: u64 = 16 << 20;
+
+/// A mounted, read-only snapshot of a volume. Writes to the volume are slower until it is dropped.
+pub struct VolumeSnapshot {
+    data: PathBuf,
+    pause: Duration,
+    mount: Option<Mount>,
+}
+
+struct Mount {
+    dir: CopyDir,
+    device: BlockDevice,
+    /// Keeps the volume's next snapshot from using the mount point.
+    _lock: OwnedMutexGuard<()>,
+}
+
+impl VolumeSnapshot {
+    /// Captures all volumes at one instant. This call blocks.
+    pub(crate) fn take(
+        volumes: Vec<(CopyDir, OwnedMutexGuard<()>)>,
+    ) -> io::Result<Vec<VolumeSnapshot>> {
+        let offline = || io::Error::other("the volume went offline on this node");
+        let mut image_bytes = 0;
+        for (dir, _) in &volumes {
+            image_bytes += dir.image().metadata()?.len();
+        }
+        let Some((first, _)) = volumes.first() else { return Ok(Vec::new()) };
+        // The other half is left for volumes that have to grow meanwhile.
+        let share = ((available_bytes(first.path())? / 2) as f64 / image_bytes as f64).min(1.0);
+
+        let mut origins = Vec::new();
+        let mut devices = Vec::new();
+        for (dir, _) in &volumes {
+            let origin = BlockDevice::find_origin(&dir.image())?.ok_or_else(offline)?;
+            devices.push(prepare(dir, &origin, share)?);
+            origins.push(origin);
+        }
+
+        // Include files that were never synced. Unlike a freeze, this does not block writers.
+        volumes.iter().try_for_each(|(dir, _)| dir.sync_file_system())?;
+        let pause = activate_snapshots(&origins, &devices)?;
+
+        let mut snapshots = Vec::new();
+        for (((dir, lock), device), origin) in volumes.into_iter().zip(devices).zip(origins) {
+            // A disk that DRBD has detached or is resyncing holds no consistent file system.
+            if !dir.is_mounted()? || dir.is_replicated() && !origin.has_holder()? {
+                return Err(offline());
+            }
+            let mount = Mount { dir, device, _lock: lock };
+            let data = mount.dir.mount_snapshot(mount.device.path())?;
+            snapshots.push(VolumeSnapshot { data, pause, mount: Some(mount) });
+        }
+        Ok(snapshots)
+    }
+
+    /// Returns the directory with the volume's files.
+    pub fn dir(&self) -> &Path {
+        &self.data
+    }
+
+    /// Returns how long the volume's disk I/O was suspended.
+    pub const fn pause(&self) -> Duration {
+        self.pause
+    }
+
+    /// Removes the snapshot. If this fails, the data read from it may be incomplete.
+    pub async fn release(mut self) -> io::Result<()> {
+        let mount = self.mount.take().expect("a snapshot is released only once");
+        if blocking(move || mount.is_valid()).await? {
+            Ok(())
+        } else {
+            Err(io::Error::other(
+                "the node's disk could not hold the blocks that changed during the snapshot; free \
+                 some disk space",
+            ))
+        }
+    }
+}
+
+impl Drop for VolumeSnapshot {
+    fn drop(&mut self) {
+        // Unmounting can block.
+        if let Some(mount) = self.mount.take() {
+            std::thread::spawn(move || drop(mount));
+        }
+    }
+}
+
+impl Mount {
+    fn is_valid(&self) -> io::Result<bool> {
+        self.device.is_valid_snapshot()
+    }
+}
+
+impl Drop for Mount {
+    fn drop(&mut self) {
+        if let Err(error) = self.dir.unmount_snapshot() {
+            tracing::warn!(dir = %self.dir.path().display(), %error, "could not unmount a snapshot");
+        }
+    }
+}
+
+/// Prepares a snapshot that lasts until `share` of the volume has been overwritten.
+fn prepare(dir: &CopyDir, origin: &BlockDevice, share: f64) -> io::Result<BlockDevice> {
+    let bytes = (dir.image().metadata()?.len() as f64 * share) as u64;
+    let path = dir.snapshot_store();
+    let store = File::options().write(true).create(true).truncate(true).mode(0o600).open(&path)?;
+    let device = reserve(&store, (bytes + 1).next_multiple_of(STORE_BYTES_MIN))
+        .and_then(|()| origin.prepare_snapshot(&path));
+
+    // The space is freed when the kernel removes the snapshot.
+    fs::remove_file(path)?;
+    device
+}
