@@ -7,6 +7,7 @@ tests:
       - {series: 'conduct_member_down{node="a", member="b"}', values: '_x50 1x20'}
       - {series: 'conduct_member_disk_failing{node="a", member="b"}', values: '_x50 1x20'}
       - {series: 'conduct_member_loss_risk{node="a", member="b", risk="quorum"}', values: '_x45 1x25'}
+      - {series: 'conduct_snapshot_pause_exceeded{volume="never"}', values: '0x49 1x20'}
       - {series: 'conduct_snapshot_restic_missing{volume="never"}', values: '0x49 1x20'}
       - {series: 'up{job="conduct", node="c"}', values: '1x49 0x20'}
       - {series: 'conduct_service_crash_loop{service="never-ready"}', values: '0x49 1x20'}
@@ -49,6 +50,7 @@ tests:
           - {labels: '{alertname="NodeDown", member="c"}', value: 1}
           - {labels: '{alertname="DiskFailing", member="b"}', value: 1}
           - {labels: '{alertname="SinglePointOfFailure", member="b", risk="quorum"}', value: 1}
+          - {labels: '{alertname="SnapshotPauseExceeded", volume="never"}', value: 1}
           - {labels: '{alertname="ResticMissing", volume="never"}', value: 1}
           - {labels: '{alertname="CrashLoop", service="never-ready"}', value: 1}
           - {labels: '{alertname="CrashLoop", service="crashes"}', value: 1}

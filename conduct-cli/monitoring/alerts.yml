@@ -63,6 +63,12 @@ groups:
         labels: {severity: critical}
         annotations:
           summary: "The primary and replica of volume {{ $labels.volume }} differ."
+      - alert: SnapshotPauseExceeded
+        expr: >-
+          max by (volume) (conduct_snapshot_pause_exceeded) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "Snapshots of volume {{ $labels.volume }} would pause its services for too long: raise snapshots.pause."
       - alert: ResticMissing
         expr: >-
           max by (volume) (conduct_snapshot_restic_missing) == 1

@@ -17,8 +17,8 @@ use crate::{Exit, Failure, OrFail as _, Table, binary_size, format_seconds, sani
 pub(crate) enum Action {
     /// Take a snapshot of a volume
     ///
-    /// The volume's instances are paused briefly to make the snapshot consistent. The snapshot is
-    /// stored on two other nodes, unless a snapshot destination is configured.
+    /// Volumes that are used together with it are captured at the same instant. Without
+    /// copy-on-write, their instances are paused for up to 30 s.
     Snapshot {
         #[arg(value_name = "PROJECT/NAME")]
         volume: VolumeId,
@@ -108,7 +108,7 @@ pub(crate) async fn take(
     let snapshot = &report.snapshot;
     let paused =
         report.paused_ms.map(|millis| format_seconds(std::time::Duration::from_millis(millis)));
-    let text = format!(
+    let mut text = format!(
         "Snapshot {} of {volume}: {}, {} new, stored on {}.{}",
         snapshot.short_id(),
         binary_size(snapshot.size_bytes),
@@ -118,8 +118,12 @@ pub(crate) async fn take(
             .map(|duration| format!(" Instances were paused for {duration}."))
             .unwrap_or_default(),
     );
+    if !report.other_volumes.is_empty() {
+        text += &format!(" Captured together with {}.", report.other_volumes.join(", "));
+    }
 
     let mut document = json!(snapshot);
+    document["otherVolumes"] = json!(report.other_volumes);
     document["addedBytes"] = json!(report.added_bytes);
     document["pausedMs"] = json!(report.paused_ms);
     Ok((document, sanitize(&text)))

@@ -435,6 +435,14 @@ impl Evaluator {
                 let message = format!("The two copies of the volume {volume} differ.");
                 local.insert(("ReplicaMismatch", volume), (0, message));
             }
+            if state.exceeds_pause {
+                let message = format!(
+                    "Snapshots of the volume {volume} fail: without copy-on-write, they would \
+                     pause its services for too long. Raise its snapshots.pause, or run conductd \
+                     doctor on {host}."
+                );
+                local.insert(("SnapshotPauseExceeded", volume), (0, message));
+            }
             if state.lacks_restic {
                 let message = format!(
                     "Cannot take snapshots of the volume {volume}: install restic on {host}."
@@ -666,6 +674,7 @@ mod tests {
             readings.add_volume(LocalVolume {
                 snapshot_interval: Some(TimeSpan::secs(600)),
                 lacks_restic: is_bad,
+                exceeds_pause: is_bad,
                 replica: is_bad
                     .then(|| conduct_api::VolumeReplica { differs: true, ..Default::default() }),
                 ..volume("never")
@@ -686,6 +695,7 @@ mod tests {
             ("ReplicaMismatch never", 20, 29),
             ("ResticMissing never", 20, 29),
             ("SinglePointOfFailure b", 30, 39),
+            ("SnapshotPauseExceeded never", 20, 29),
             ("SnapshotTooOld never", 30, 89),
             ("TaskPanicked 10.0.0.1", 20, 80),
             ("TunnelBroken c", 21, 29),

@@ -626,6 +626,7 @@ pub(crate) struct LocalVolume {
     /// Interval between snapshots, or `None` if the volume currently needs none.
     pub(crate) snapshot_interval: Option<TimeSpan>,
     pub(crate) lacks_restic: bool,
+    pub(crate) exceeds_pause: bool,
     pub(crate) snapshot_age_seconds: Option<i64>,
 }
 
@@ -650,6 +651,8 @@ pub(crate) fn local_volumes(app: &App, view: &View, usage: &NodeUsage) -> Vec<Lo
             lacks_restic: snapshot_interval
                 .and(current_status(view, id))
                 .is_some_and(|status| status.lacks_restic),
+            exceeds_pause: snapshot_interval.is_some()
+                && app.extension::<Snapshots>().exceeds_pause(id),
             snapshot_age_seconds: app.extension::<Snapshots>().age_seconds(id),
         })
     });
@@ -691,6 +694,11 @@ fn add_volumes(page: &mut Page, volumes: &[LocalVolume]) {
     add("conduct_snapshot_interval_seconds", "Interval between snapshots of a volume.", |volume| {
         Some(volume.snapshot_interval?.as_millis() as f64 / 1e3)
     });
+    add(
+        "conduct_snapshot_pause_exceeded",
+        "1 while snapshots fail because they would pause the volume's services for too long.",
+        |volume| volume.snapshot_interval.map(|_| volume.exceeds_pause.into()),
+    );
     add(
         "conduct_snapshot_restic_missing",
         "1 while snapshots are skipped because restic is not installed on the volume's node.",

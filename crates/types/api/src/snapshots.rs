@@ -10,6 +10,7 @@ use crate::values::{Timestamp, quoted};
 pub struct Snapshot {
     /// The restic snapshot ID.
     pub id: String,
+    /// The instant that the snapshot shows. Equal for volumes that were captured together.
     pub taken_at: Timestamp,
     pub reason: SnapshotReason,
     /// Total size of the files in the snapshot.
@@ -80,6 +81,8 @@ pub struct SnapshotReport {
     /// How long instances were paused. Omitted if none was paused.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub paused_ms: Option<u64>,
+    /// The other volumes that were captured at the same instant.
+    pub other_volumes: Vec<String>,
     pub warnings: Vec<String>,
 }
 
@@ -148,8 +151,9 @@ impl SnapshotReason {
 impl SnapshotList {
     pub const LATEST: &str = "latest";
 
-    /// Finds a snapshot by ID prefix or by the keyword `latest`. `latest` skips the snapshots taken
-    /// automatically before a restore, so that a second restore does not undo the first.
+    /// Finds a snapshot by ID prefix, exact time or the keyword `latest`. `latest` skips the
+    /// snapshots taken automatically before a restore, so that a second restore does not undo the
+    /// first.
     pub fn find(&self, reference: &str) -> Result<&Snapshot, SnapshotNotFound> {
         let all = self.snapshots.iter();
         if reference == SnapshotList::LATEST {
@@ -163,8 +167,11 @@ impl SnapshotList {
             });
         }
 
-        let mut matching =
-            all.filter(|snapshot| !reference.is_empty() && snapshot.id.starts_with(reference));
+        let time = reference.parse::<Timestamp>().ok();
+        let mut matching = all.filter(|snapshot| {
+            Some(snapshot.taken_at) == time
+                || !reference.is_empty() && snapshot.id.starts_with(reference)
+        });
         match (matching.next(), matching.next()) {
             (Some(only), None) => Ok(only),
             (None, _) => Err(SnapshotNotFound::Unknown(reference.to_owned())),

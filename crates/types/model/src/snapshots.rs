@@ -24,8 +24,8 @@ pub struct SnapshotPolicy {
     pub component: Option<String>,
     /// Timeout for each of the snapshot's `before` and `after` hooks.
     pub timeout: TimeSpan,
-    /// Maximum time to pause instances during a snapshot. If `None`, they keep running and files
-    /// may change while being read.
+    /// Maximum time to pause instances during a scheduled snapshot without copy-on-write. If
+    /// `None`, they keep running and files may change while being read.
     pub pause: Option<TimeSpan>,
 }
 
@@ -40,7 +40,7 @@ impl Default for SnapshotPolicy {
             after: Vec::new(),
             component: None,
             timeout: TimeSpan::secs(600),
-            pause: Some(TimeSpan::secs(30)),
+            pause: Some(TimeSpan::secs(2)),
         }
     }
 }

@@ -221,7 +221,7 @@ fn snapshot_retention_defaults_to_24_without_a_count_or_age() {
         Some((policy.keep.get(), seconds(policy.keep_for), policy.pause.map(seconds)))
     };
 
-    assert_eq!(policy("every = 1h"), Some((24, 0, Some(30))));
+    assert_eq!(policy("every = 1h"), Some((24, 0, Some(2))));
     assert_eq!(policy("keep-for = 1h, pause = off"), Some((1, 3600, None)));
     assert_eq!(policy("keep = 3, keep-for = 1m, pause = 5s"), Some((3, 60, Some(5))));
     for invalid in ["keep = 0", "every = 5", "pause = 1h", "before = true"] {

@@ -2,6 +2,7 @@
 //! since the previous snapshot, but some writes leave the ctime unchanged. This module bumps the
 //! ctime of the files that may be affected.
 
+use std::cell::Cell;
 use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};
 use std::os::fd::AsRawFd;
@@ -21,6 +22,21 @@ const DEPTH_MAX: usize = 128;
 /// Returns the most recent ctime in a directory tree.
 pub(super) fn newest_change(dir: &Path) -> io::Result<SystemTime> {
     walk(dir, 0, &|_, _| Ok(false))
+}
+
+/// Returns whether no file in a tree can have changed since `since`. `mapped` holds the inodes that
+/// can be written through mmap.
+pub(super) fn is_unchanged(
+    dir: &Path,
+    since: SystemTime,
+    mapped: &SortedSet<u64>,
+) -> io::Result<bool> {
+    let has_mapped = Cell::new(false);
+    let newest = walk(dir, 0, &|_, file| {
+        has_mapped.set(has_mapped.get() || mapped.contains(&file.ino()));
+        Ok(false)
+    })?;
+    Ok(newest < since && !has_mapped.get())
 }
 
 /// Updates the ctime of files whose changes restic might otherwise miss. Returns the most recent
@@ -101,6 +117,9 @@ mod tests {
         let written = newest_change(volume.path()).unwrap();
         let mapped = SortedSet::from([before[0].ino(), before[2].ino()]);
         let never = SystemTime::now() + Duration::from_secs(60);
+        assert!(is_unchanged(volume.path(), never, &SortedSet::new()).unwrap());
+        assert!(!is_unchanged(volume.path(), written, &SortedSet::new()).unwrap());
+        assert!(!is_unchanged(volume.path(), never, &mapped).unwrap());
 
         // The kernel's clock for file timestamps only ticks every few milliseconds.
         let mut marks =

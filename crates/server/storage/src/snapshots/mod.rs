@@ -6,6 +6,7 @@
 //! Only the repository lists all snapshots. The cluster state records just the newest one.
 
 pub mod bucket;
+mod capture;
 mod changes;
 pub mod credentials;
 mod gateway;

@@ -12,7 +12,7 @@ use std::time::Duration;
 use anyhow::{Context as _, anyhow, bail};
 use conduct_api::{Snapshot, SnapshotDestination, SnapshotReason, Timestamp};
 use conduct_helper::tool::Tool;
-use conduct_model::NodeKey;
+use conduct_model::{NodeKey, WallTime};
 use nix::sys::stat::Mode;
 use serde::Deserialize;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader};
@@ -28,6 +28,8 @@ const HOST: &str = "conduct";
 const COMPLETE: &str = "complete";
 const SIZE_TAG: &str = "bytes=";
 const ORIGIN_TAG: &str = "origin=";
+/// Tag with the instant that a snapshot shows. Volumes that were captured together share it.
+const TIME_TAG: &str = "at=";
 
 /// Timeout for quick restic commands. restic itself would retry an unresponsive server for 15
 /// minutes.
@@ -266,7 +268,10 @@ impl Repository {
             contents.originals.push((original, id.clone()));
             contents.complete.push(Snapshot {
                 id,
-                taken_at: time,
+                taken_at: tags
+                    .iter()
+                    .find_map(|tag| tag.strip_prefix(TIME_TAG)?.parse().ok())
+                    .unwrap_or(time),
                 reason: SnapshotReason::ALL
                     .into_iter()
                     .find(|reason| has_tag(reason.as_str()))
@@ -300,6 +305,13 @@ impl Repository {
         let gate = gate.map(|gate| format!("--exclude-file={}", gate.0.display()));
         let mut args = vec!["backup", "--json", "--host", HOST, &name];
         args.extend(gate.as_deref());
+
+        // A power loss can keep a write but lose its ctime, so reread all files once per boot.
+        let boot_id = std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
+        let scan = format!("{boot_id}{}", dir.display());
+        let last_scan = self.work_dir.join("last-full-scan");
+        let is_full_scan = !std::fs::read_to_string(&last_scan).is_ok_and(|last| last == scan);
+        args.extend((is_full_scan && gate.is_none()).then_some("--force"));
         let run = Run {
             args: &args,
             volume: Some((dir, false)),
@@ -322,6 +334,9 @@ impl Repository {
         if read_error.is_none() || summary.snapshot_id.is_empty() {
             output.check()?;
         }
+        if is_full_scan && let Err(error) = std::fs::write(&last_scan, scan) {
+            tracing::warn!(%error, "could not record a full scan; the next snapshot repeats it");
+        }
         Ok(Backup { summary, read_error })
     }
 
@@ -330,10 +345,12 @@ impl Repository {
         &self,
         backup: &Backup,
         reason: SnapshotReason,
+        taken_at: WallTime,
     ) -> anyhow::Result<()> {
         let BackupLine { snapshot_id, total_bytes_processed, .. } = &backup.summary;
         anyhow::ensure!(!snapshot_id.is_empty(), "restic did not report a snapshot ID");
         let mut tags = format!("{COMPLETE},{},{SIZE_TAG}{total_bytes_processed}", reason.as_str());
+        tags += &format!(",{TIME_TAG}{}", Timestamp(taken_at));
         tags.extend(self.origin.map(|origin| format!(",{ORIGIN_TAG}{origin}")));
         let run =
             Run { args: &["tag", "--no-lock", "--add", &tags, snapshot_id], ..Run::default() };

@@ -5,7 +5,7 @@ use conduct_api::{Snapshot, SnapshotReason};
 use conduct_model::{SnapshotPolicy, SortedSet, TimeSpan, WallTime};
 
 /// Delay before a failed snapshot is retried, unless the schedule's interval is shorter.
-const RETRY_DELAY: TimeSpan = TimeSpan::secs(5 * 60);
+pub(super) const RETRY_DELAY: TimeSpan = TimeSpan::secs(5 * 60);
 const DAY_MILLIS: u64 = 86_400_000;
 
 /// Whether a scheduled snapshot is due, given the times of the newest snapshot and of the last

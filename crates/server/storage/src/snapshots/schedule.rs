@@ -21,7 +21,9 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::snapshots::replicas::Replicas;
 use crate::snapshots::restic::find_restic;
 use crate::snapshots::rules;
-use crate::snapshots::status::{NewestSnapshot, SnapshotStatus, newest, origin, snapshot_policy};
+use crate::snapshots::status::{
+    NewestSnapshot, SnapshotStatus, newest, origin, snapshot_group, snapshot_policy,
+};
 use crate::snapshots::store::{SCHEDULE_CHECK_INTERVAL, Snapshots, labels, local_copy};
 
 /// Delay between attempts to replicate snapshots to another node.
@@ -100,17 +102,39 @@ impl Snapshots {
                 replicated_at = Some(Instant::now());
             } else if self.is_due(&copy, seen_at, &mut used_since) {
                 let _permit = self.scheduled.acquire().await;
-                let progress = watch::Sender::default();
-                // `take` reports its own outcome.
-                let _ = self.take(volume, SnapshotReason::Scheduled, &progress).await;
+                // Another volume's snapshot may have included this one in the meantime.
+                if self.is_due(&copy, seen_at, &mut used_since) {
+                    self.take_scheduled(volume).await;
+                }
             }
             conduct_io::tasks::next_tick(SCHEDULE_CHECK_INTERVAL).await;
         }
 
         let _guard = self.update(volume, |state| Arc::clone(&state.write_lock)).lock_owned().await;
-        self.update(volume, |state| (state.status, state.last_failure) = (None, None));
+        self.update(volume, |state| {
+            state.status = None;
+            state.last_failure = None;
+            state.pause_timed_out_at = None;
+        });
         self.ages.remove(&labels(volume));
         self.remove_work_dir(volume).await;
+    }
+
+    /// Takes a snapshot of a volume's group, unless one of its repositories is busy.
+    async fn take_scheduled(&self, volume: &VolumeId) {
+        let reason = SnapshotReason::Scheduled;
+        let group = snapshot_group(&self.node.latest_view(), volume, reason);
+        let try_lock = |copy: &VolumeCopy| {
+            self.update(&copy.volume, |state| Arc::clone(&state.write_lock)).try_lock_owned().ok()
+        };
+        let Some(_guards) = group.iter().map(try_lock).collect::<Option<Vec<_>>>() else { return };
+        // `take_locked` reports its own outcome.
+        let _ = Box::pin(self.take_locked(volume, &group, reason, &watch::Sender::default())).await;
+    }
+
+    /// Returns whether a local volume's snapshots need a longer pause than its policy allows.
+    pub fn exceeds_pause(&self, volume: &VolumeId) -> bool {
+        self.volumes().get(volume).is_some_and(|state| state.pause_timed_out_at.is_some())
     }
 
     /// Returns the UIDs of the alive nodes that store the newest snapshot.
@@ -166,7 +190,10 @@ impl Snapshots {
             && state.write_lock.try_lock().is_ok()
             && (newest.is_some()
                 || rules::has_passed(every.min(self.settings.first_snapshot_delay), since, now))
-            && rules::is_due(every, newest.max(state.pause_timed_out_at), state.last_failure, now)
+            && state
+                .pause_timed_out_at
+                .is_none_or(|at| rules::has_passed(every.max(rules::RETRY_DELAY), at, now))
+            && rules::is_due(every, newest, state.last_failure, now)
     }
 
     /// Whether the newest snapshot exists only on this node, although another node could store it.

@@ -2,8 +2,12 @@
 //! volume, this is the snapshot policy, the [`SnapshotStatus`], and how much data would be lost if
 //! the volume's node failed permanently.
 
+use conduct_api::SnapshotReason;
 use conduct_base::app::host_of;
-use conduct_model::{BundleId, NodeKey, SnapshotPolicy, TimeSpan, VolumeEpoch, VolumeId, WallTime};
+use conduct_model::{
+    BundleId, NodeKey, SnapshotPolicy, SortedSet, TimeSpan, Volume, VolumeCopy, VolumeEpoch,
+    VolumeId, WallTime,
+};
 use conduct_node::{BundleView, InstanceState, Object, Status, View};
 use serde::{Deserialize, Serialize};
 
@@ -85,6 +89,50 @@ pub(crate) fn snapshot_policy<'a>(
         )
     })?;
     Some((id, bundle, declared.unwrap_or_default()))
+}
+
+/// Returns the local volumes to capture at one instant with `volume`, sorted and including itself:
+/// those that its project's services use together with it, directly or transitively. Empty if the
+/// volume is not on this node.
+pub(super) fn snapshot_group(
+    view: &View,
+    volume: &VolumeId,
+    reason: SnapshotReason,
+) -> Vec<VolumeCopy> {
+    let inactive = view.inactive_releases();
+    let mut group = SortedSet::new();
+    let mut pending = vec![volume.clone()];
+    while let Some(id) = pending.pop() {
+        let current = view.volumes.get(&id).and_then(|state| state.current());
+        if let Some(current) = current.filter(|copy| copy.node == view.node)
+            && group.insert(VolumeCopy { volume: id.clone(), epoch: current.epoch })
+        {
+            let users = volume_users(view, &id).filter(|(bundle, _)| !inactive.contains(*bundle));
+            let services =
+                users.flat_map(|(_, user)| &user.descriptor).filter(|user| !user.is_one_off);
+            let names = services.flat_map(|user| &user.volumes).map(|used| used.name.clone());
+            pending.extend(names.map(|name| VolumeId { system: id.system.clone(), name }));
+        }
+    }
+
+    let own_interval = snapshot_policy(view, volume).and_then(|(.., policy)| policy.every);
+    let joins = |other: &VolumeId| {
+        let Some((_, bundle, policy)) = snapshot_policy(view, other) else { return false };
+        let is_healthy = bundle.scale() <= bundle.completed
+            || bundle.instances.values().any(|instance| instance.state == InstanceState::Ready);
+        match reason {
+            _ if other.name.as_str().starts_with(Volume::HOST_PREFIX) => false,
+            SnapshotReason::BeforeRemove => false,
+            // Too frequent snapshots, or those of a failing service, would evict the useful ones.
+            SnapshotReason::Scheduled => {
+                is_healthy && policy.every.is_some() && policy.every <= own_interval
+            }
+            SnapshotReason::Manual | SnapshotReason::BeforeRestore => {
+                policy.every.is_some() || own_interval.is_none()
+            }
+        }
+    };
+    group.into_iter().filter(|copy| copy.volume == *volume || joins(&copy.volume)).collect()
 }
 
 /// Returns a volume's snapshot interval. Returns `None` if the volume has no snapshot schedule, or
