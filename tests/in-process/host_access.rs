@@ -37,6 +37,11 @@ fn secrets_and_volumes_of_a_privileged_service_need_the_rights_to_deploy_it() {
         ("DELETE", "/v2/secrets/shop/script", ""),
         ("PUT", "/v2/projects/shop", &release.to_string()),
         ("POST", "/v2/volumes/shop/data", r#"{"action": "restore", "snapshot": "ab"}"#),
+        (
+            "POST",
+            "/v2/volumes/shop/copy",
+            r#"{"action": "create", "source": "shop/data", "snapshot": "ab"}"#,
+        ),
     ] {
         team.request(node, method, path, body).check_error(403, "role", reason);
     }

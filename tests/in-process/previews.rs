@@ -56,7 +56,7 @@ restart service web
     let volumes = "orphan volume shop/data
   ! keeps its data, but no service uses it anymore
 create volume shop/renamed
-  ! starts empty
+  ! starts empty; to keep the old data, stop its services and run: conduct volume rename shop/data shop/renamed
 ";
     let renamed = conduct(&cluster, "diff --env VOLUME=renamed");
     assert!(renamed.ok().ends_with(volumes), "{renamed:?}");

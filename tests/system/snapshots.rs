@@ -191,6 +191,107 @@ fn a_snapshot_is_consistent_readable_by_restic_and_outlives_the_node_of_its_volu
     });
 }
 
+#[test]
+fn volumes_of_a_service_are_captured_and_restored_at_one_instant() {
+    if !have("restic", "restic") {
+        return;
+    }
+
+    let cluster = Cluster::with(1, &["conduct.snapshots.first-after=1s"]);
+    let node = &cluster[0];
+    let script =
+        COUNTER.replace(r#""last"]"#, r#"os.environ["CONDUCT_VOLUME_LOG"] + "/last"]"#).replace(
+            r#""begins at", count"#,
+            r#""resumed", count > 0, int(os.read(first, 8) or 0) - count in (0, 1)"#,
+        );
+    let volumes = "components.web.volumes { data.snapshots.pause = 1m, log {} }";
+    let id = cluster.load(0, &Bundle::python(cluster.dir(), "shop", &script, volumes));
+    cluster.run(0, &id, 1);
+    wait_for_output(node, "volume snapshots shop/log", "scheduled");
+    assert_eq!(json(node, &["snapshot", "shop/log"])["otherVolumes"][0], "shop/data");
+    let times = list_snapshots(node, "shop/data", "takenAt");
+    assert_eq!((times.len(), times), (2, list_snapshots(node, "shop/log", "takenAt")));
+
+    volume(node, &["restore", "shop/data", "shop/log", "--no-snapshot", "--yes"]).ok();
+    eventually("the counter restarts once, with matching volumes", || {
+        let mut lines = node.output(&id)?;
+        lines.retain(|line| line.starts_with("resumed"));
+        holds(lines == ["resumed False True", "resumed True True"], lines)
+    });
+}
+
+#[test]
+fn a_volume_is_cloned_while_in_use_and_renamed_once_stopped() {
+    if !have("restic", "restic") {
+        return;
+    }
+
+    let mut cluster = Cluster::with(1, &["conduct.snapshots.first-after=1h"]);
+    let id = cluster.load(0, &counter(&cluster, ""));
+    cluster.run(0, &id, 1);
+    let agent = cluster.add_agent();
+    cluster.start_node(agent);
+    cluster.settle();
+    let node = &cluster[0];
+    let count = |node: &Node, name: &str| {
+        let dir = only_entry(&node.dir().join("volumes").join(name));
+        fs::read_to_string(dir.join("data/last")).unwrap().trim().parse::<u64>().unwrap()
+    };
+
+    for scope in ["shop", "staging"] {
+        let token = create_token(node, scope, "deploy", &format!(r#", "scopes": ["{scope}"]"#));
+        let headers = [("Authorization", token.as_str()), ("Content-Type", "application/json")];
+        let body = br#"{"action": "create", "source": "shop/data", "snapshot": "ab"}"#;
+        let path = "/v2/volumes/staging/data";
+        let response = conduct_tests::http::request(node.control(), "POST", path, &headers, body);
+        assert_eq!(response.unwrap().status, 403, "{scope}");
+    }
+
+    let host = cluster[agent].ip().to_string();
+    volume(node, &["clone", "shop/data", "staging/data", "--node", &host]).ok();
+    assert!(count(&cluster[agent], "staging/data") > 0);
+    volume(node, &["rename", "shop/data", "staging/data"]).failed(5, "already exists");
+    volume(node, &["rename", "shop/data", "shop/new"]).failed(5, "uses the volume");
+
+    cluster.run(0, &id, 0);
+    let last = count(node, "shop/data");
+    volume(node, &["rename", "shop/data", "shop/new"]).ok();
+    assert_eq!(count(node, "shop/new"), last);
+    eventually("the old volume is gone", || {
+        let names = volume(node, &["list", "-q"]).stdout;
+        holds(names == "shop/new\nstaging/data\n", names)
+    });
+}
+
+#[test]
+fn a_snapshot_that_needs_a_long_pause_resumes_the_service_and_raises_an_alert() {
+    if !have("restic", "restic") {
+        return;
+    }
+
+    // This restic hangs in the pass during which instances are paused.
+    let dir = tempfile::tempdir().unwrap();
+    let restic = dir.path().join("restic");
+    let script = r#"#!/bin/sh
+        for arg; do case $arg in --exclude-file=*) cat "${arg#*=}"; exec sleep 600;; esac; done
+        exec restic "$@""#;
+    fs::write(&restic, script).unwrap();
+    run(Command::new("chmod").arg("+x").arg(&restic)).ok();
+    let cluster =
+        Cluster::with(1, &[&format!("conduct.restic={restic:?}"), "conduct.isolation=off"]);
+    let node = &cluster[0];
+    cluster.run(0, &cluster.load(0, &counter(&cluster, "every = 1s")), 1);
+
+    wait_for_output(node, "volume show shop/data", "within a pause of 2 s");
+    wait_for_output(node, "monitor alerts", "SnapshotPauseExceeded");
+    let data = only_entry(&node.dir().join("volumes/shop/data")).join("data");
+    fs::remove_file(data.join("before")).unwrap();
+    let count = || fs::read_to_string(data.join("last")).unwrap().trim().parse::<u64>().unwrap();
+    let resumed_at = count();
+    eventually("the service runs for several intervals", || holds(count() > resumed_at + 3000, ()));
+    assert!(!data.join("before").exists(), "the snapshot was retried");
+}
+
 /// A fake S3 server with one bucket, `bucket`, and the access key ID `key`.
 struct S3Server(
     Child,

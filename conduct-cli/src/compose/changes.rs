@@ -230,6 +230,10 @@ async fn volume_changes(
         orphans.map(|(name, _)| describe("orphan", name, text, true)).collect();
 
     let has_orphans = !changes.is_empty();
+    let old = match &changes[..] {
+        [only] => only.name.clone(),
+        _ => format!("{project}/OLD"),
+    };
     for name in plan.volume_names().into_iter().filter(|name| !existing.contains_key(*name)) {
         let is_mounted = |step: &Step<'_>| {
             step.action != ServiceAction::Keep && step.service.volumes.contains_key(name)
@@ -237,6 +241,12 @@ async fn volume_changes(
         if plan.steps.iter().any(is_mounted) {
             let text = match planned(name).and_then(|volume| volume.seed.as_ref()) {
                 Some(seed) => format!("starts with a copy of {}", seed.source),
+                None if has_orphans && !name.starts_with(Volume::HOST_PREFIX) => {
+                    let rename = session.command(&format!("volume rename {old} {project}/{name}"));
+                    format!(
+                        "starts empty; to keep the old data, stop its services and run: {rename}"
+                    )
+                }
                 None => "starts empty".to_owned(),
             };
             changes.push(describe("create", name, &text, has_orphans));

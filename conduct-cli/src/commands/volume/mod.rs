@@ -1,5 +1,6 @@
 //! `conduct volume`: commands that manage persistent volumes and their snapshots.
 
+mod clone;
 mod snapshots;
 
 use std::time::Duration;
@@ -85,7 +86,25 @@ enum Action {
     ///
     /// The replaced data remains on its node as an unused copy until you remove it.
     Restore(Restore),
-    /// Cancel a move or restore, leaving the volume unchanged
+    /// Copy a volume to a new one, in the same or another project
+    ///
+    /// The copy is made from a new snapshot, so the volume can stay in use.
+    Clone {
+        #[command(flatten)]
+        names: clone::Names,
+        /// Copy this existing snapshot instead: an ID, an ID prefix or `latest`
+        #[arg(long, value_name = "ID")]
+        snapshot: Option<String>,
+        /// Address or key of the node that will store the copy [default: the source's node]
+        #[arg(long)]
+        node: Option<String>,
+    },
+    /// Rename a volume that no running service uses
+    ///
+    /// The data is copied, so the node temporarily needs space for both volumes. Earlier snapshots
+    /// keep the old name and are deleted after 7 days.
+    Rename(clone::Names),
+    /// Cancel a move, restore or rename, leaving the volume unchanged
     Cancel(VolumeArg),
     /// Delete a volume that no running service uses
     ///
@@ -108,7 +127,10 @@ struct VolumeArg {
 struct Restore {
     #[command(flatten)]
     named: VolumeArg,
-    /// Snapshot ID or ID prefix
+    /// Further volumes of the project to restore to the same instant
+    #[arg(value_name = "OTHER", conflicts_with = "copy")]
+    others: Vec<VolumeId>,
+    /// Snapshot ID or ID prefix, of the first volume
     #[arg(long, value_name = "ID", default_value = "latest")]
     snapshot: String,
     /// Restore from this unused copy of the volume instead of a snapshot; `conduct volume show`
@@ -207,6 +229,10 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
                 .and_then(|volume| volume.copy);
             restore(session, args).await?
         }
+        Action::Clone { names, snapshot, node } => {
+            clone::clone(session, names, snapshot.as_deref(), node.clone()).await?
+        }
+        Action::Rename(names) => clone::rename(session, names).await?,
         Action::Cancel(VolumeArg { volume }) => {
             let id = volume.to_string();
             let volume =
@@ -343,13 +369,23 @@ async fn show(session: &mut Session<'_>, id: &VolumeId) -> Result<Exit, Error> {
 
 async fn restore(session: &mut Session<'_>, args: &Restore) -> Result<ChangeOutcome, Error> {
     let id = args.named.volume.to_string();
-    let mut change =
-        VolumeChange { node: args.node.clone(), ..VolumeChange::new(VolumeAction::Restore) };
+    let all = Vec::from_iter([&args.named.volume].into_iter().chain(&args.others));
+    let names = Vec::from_iter(all.iter().map(ToString::to_string));
+    let mut change = VolumeChange {
+        node: args.node.clone(),
+        others: names[1..].to_vec(),
+        ..VolumeChange::new(VolumeAction::Restore)
+    };
     let source = match args.copy {
         Some(epoch) => format!("the copy {}", change.copy.insert(epoch.to_string())),
         None => {
-            let snapshot = snapshots::find(session, &args.named.volume, &args.snapshot).await?;
-            change.snapshot = Some(snapshot.id.clone());
+            let snapshot =
+                snapshots::find(session, &args.named.volume, &args.others, &args.snapshot).await?;
+            change.snapshot = Some(if args.others.is_empty() {
+                snapshot.id.clone()
+            } else {
+                snapshot.taken_at.to_string()
+            });
             let age = times::age(&snapshot.taken_at.to_string());
             format!(
                 "the snapshot {}, taken {age} ago. Data written since then will be lost",
@@ -358,23 +394,51 @@ async fn restore(session: &mut Session<'_>, args: &Restore) -> Result<ChangeOutc
         }
     };
 
+    let subject = names.join(" and ");
+    let volumes = session.client()?.volumes().await?;
+    let (restored, kept): (Vec<_>, Vec<_>) =
+        volumes.iter().partition(|volume| names.contains(&volume.id));
+    for volume in kept.iter().filter(|volume| args.copy.is_none() && volume.snapshot_at.is_some()) {
+        let mut users =
+            restored.iter().flat_map(|volume| &volume.users).filter(|user| user.scale > 0);
+        if let Some(user) =
+            users.find(|user| volume.users.iter().any(|other| other.bundle_id == user.bundle_id))
+        {
+            session.output.warning(sanitize(&format!(
+                "{} also uses {}; name it too to restore it to the same instant",
+                user.name, volume.id
+            )));
+        }
+    }
+
     let loss =
-        sanitize(&format!("The instances of {id} will restart with the data from {source}."));
+        sanitize(&format!("The instances of {subject} will restart with the data from {source}."));
     session.confirm(args.yes, &loss)?;
     if args.yes {
         session.output.note(&loss);
     }
 
-    let volumes = session.client()?.volumes().await?;
-    if !args.no_snapshot && volumes.iter().any(|volume| volume.id == id && is_readable(volume)) {
+    let mut saved: Vec<Value> = Vec::new();
+    for (volume, name) in all.into_iter().zip(&names) {
+        let can_save = restored.iter().any(|volume| volume.id == *name && is_readable(volume));
+        if args.no_snapshot || !can_save || saved.contains(&json!(name)) {
+            continue;
+        }
         // A failed snapshot must not block the restore: the data may be corrupt, and it remains on
         // its node anyway.
-        match snapshots::take(session, &args.named.volume, SnapshotReason::BeforeRestore).await {
-            Ok((_, text)) => session.output.note(text),
+        match snapshots::take(session, volume, SnapshotReason::BeforeRestore).await {
+            Ok((snapshot, text)) => {
+                saved.extend(snapshot["otherVolumes"].as_array().cloned().unwrap_or_default());
+                session.output.note(text);
+            }
             Err(error) => session.output.warning(error.into_failure().message),
         }
     }
-    Ok(apply_change(session, &id, &change).await?.with_summary("Restored", "on"))
+    let verb = change
+        .others
+        .iter()
+        .fold("Restored".to_owned(), |text, other| format!("{text} {other} and"));
+    Ok(apply_change(session, &id, &change).await?.with_summary(&verb, "on"))
 }
 
 /// Fails unless the volume can currently be snapshotted and deleted.
@@ -409,12 +473,8 @@ async fn remove(
     let client = session.client()?;
     let id = args.named.volume.to_string();
     let copy = args.copy.map(|epoch| epoch.to_string());
-    if let Some(user) = volume.users.iter().find(|user| user.scale > 0 && copy.is_none()) {
-        let stop = session.command_for("stop", &user.bundle_id).await?;
-        let message = format!("{} uses the volume {id}", sanitize(&user.name));
-        return Err(Failure::new(Exit::Rejected, message)
-            .hint(format_args!("Stop it first: {stop}"))
-            .into());
+    if copy.is_none() {
+        check_stopped(&volume, session).await?;
     }
 
     let target =
@@ -463,6 +523,13 @@ async fn remove(
         text += &format!("\nThe copy on {host} is kept. Use it: {restore}. Or delete it: {remove}");
     }
     Ok(ChangeOutcome::new(volume).with_text(text))
+}
+
+async fn check_stopped(volume: &Volume, session: &mut Session<'_>) -> Result<(), Error> {
+    let Some(user) = volume.users.iter().find(|user| user.scale > 0) else { return Ok(()) };
+    let stop = session.command_for("stop", &user.bundle_id).await?;
+    let message = sanitize(&format!("{} uses the volume {}", user.name, volume.id));
+    Err(Failure::new(Exit::Rejected, message).hint(format_args!("Stop it first: {stop}")).into())
 }
 
 fn is_readable(volume: &Volume) -> bool {

@@ -143,15 +143,25 @@ async fn fetch_snapshots(
     Ok(list)
 }
 
-/// Resolves `latest` or an ID prefix to a snapshot of `volume`.
+/// Resolves `latest` or an ID prefix to a snapshot of `volume` that was captured together with
+/// `others`.
 pub(crate) async fn find(
     session: &mut Session<'_>,
     volume: &VolumeId,
+    others: &[VolumeId],
     reference: &str,
 ) -> Result<Snapshot, Error> {
-    let list = fetch_snapshots(session, volume).await?;
+    let mut list = fetch_snapshots(session, volume).await?;
+    let mut subject = volume.to_string();
+    for other in others {
+        let theirs = fetch_snapshots(session, other).await?.snapshots;
+        list.snapshots
+            .retain(|own| theirs.iter().any(|snapshot| snapshot.taken_at == own.taken_at));
+        subject += &format!(" together with {other}");
+    }
+
     let found = list.find(reference).map_err(|reason| {
-        Failure::new(Exit::NotFound, format_args!("could not restore {volume}: {reason}")).hint(
+        Failure::new(Exit::NotFound, format_args!("could not restore {subject}: {reason}")).hint(
             format_args!("See all: {}", session.command(&format!("volume snapshots {volume}"))),
         )
     })?;

@@ -487,6 +487,9 @@ pub struct Volume {
     /// Whether the volume is still waiting for its initial restore. Until that succeeds, the volume
     /// must not be created empty.
     pub awaits_restore: bool,
+    /// Whether the volume is being copied to a new name. No instance may start, because its writes
+    /// would be lost.
+    pub is_locked: bool,
     /// Highest volume epoch number that an owner has issued or accepted.
     pub last_number: u32,
     /// Volume copies that nodes must delete, oldest first.
@@ -577,6 +580,8 @@ pub enum VolumeFailure {
     Quota(Excess),
     /// A replicated volume cannot shrink.
     CannotShrink,
+    /// The given volume is being renamed.
+    Locked(VolumeName),
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

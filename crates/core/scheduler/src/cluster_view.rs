@@ -134,6 +134,8 @@ pub enum VolumeProblem {
     /// The node that should host the volume does not have the volume's current copy.
     Missing(NodeKey),
     NotRestored,
+    /// The volume is being renamed.
+    Locked,
     /// A node has a copy of the volume that is newer than any the scheduler knows about.
     UnknownCopy(Location),
     /// The bundle also needs the volume `other`, which is on a different node.

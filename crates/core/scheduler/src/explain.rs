@@ -418,6 +418,10 @@ impl VolumeFailure {
             VolumeFailure::Busy(other) => {
                 format!("{}/{other} is being created, moved or restored", volume.system)
             }
+            VolumeFailure::Locked(other) => format!(
+                "{other} is being renamed; to abort that: conduct volume cancel {}/{other}",
+                volume.system
+            ),
             VolumeFailure::Exists => "it already exists".to_owned(),
             VolumeFailure::NotCreated => "it has no data yet".to_owned(),
             VolumeFailure::InUse(bundle) => format!("{bundle} uses it"),
@@ -462,6 +466,9 @@ impl VolumeWait {
             VolumeProblem::Missing(node) => format!("is missing on the disk of {}", name(*node)),
             VolumeProblem::NotShared => {
                 "was removed or has two copies, so other projects cannot mount it".to_owned()
+            }
+            VolumeProblem::Locked => {
+                format!("is being renamed. To use it again: conduct volume cancel {volume}")
             }
             VolumeProblem::NotRestored => format!(
                 "is not restored yet. Restore it: {restore}. Or start with an empty volume: conduct volume \

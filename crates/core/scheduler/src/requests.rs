@@ -299,11 +299,20 @@ pub enum VolumeAction {
     /// Removes the volume from the cluster. Unlike `Remove`, this never deletes the data, even if
     /// the volume's node is reachable.
     Abandon,
-    /// Cancels the volume operation that is in progress.
+    /// Cancels the volume operation that is in progress, and unlocks the volume.
     Cancel,
     /// Marks the volume as waiting to be restored from another cluster. This prevents an empty
     /// volume from being created in its place, unless an operator asks for one.
     AwaitRestore,
+    /// Restores the volume and `others` in one operation, so that no instance sees a mix of old and
+    /// restored data. `snapshot` must identify a snapshot of each.
+    RestoreTogether {
+        snapshot: Arc<str>,
+        others: Vec<VolumeName>,
+        node: Option<NodeKey>,
+    },
+    /// Keeps the data of an unused volume from changing until a `Cancel` or its removal.
+    Lock,
 }
 
 /// The latest operator request for each volume of a system.

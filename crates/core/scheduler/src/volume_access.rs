@@ -189,6 +189,7 @@ fn problem(
     };
 
     let unusable = match volume.current {
+        _ if volume.is_locked => Some(VolumeProblem::Locked),
         None if volume.awaits_restore => Some(VolumeProblem::NotRestored),
         None => Some(VolumeProblem::NotCreated),
         Some(_) if volume.replica.is_some() => {

@@ -42,7 +42,7 @@ pub enum PeerPermission<'a> {
     Archive(Digest),
     /// The requesting agent must be assigned to run a bundle that uses this secret.
     Secret(&'a SecretId),
-    /// The requesting agent must host the volume, or be the node on which it is being restored.
+    /// The requesting agent must host the volume, or be the target of its restore or clone.
     Volume(&'a VolumeId),
     /// The requesting agent must currently host the volume.
     CurrentVolume(&'a VolumeId),
@@ -69,6 +69,13 @@ impl PeerPermission<'_> {
         };
         let is_on_agent =
             |place: Option<Location>| place.is_some_and(|location| location.node == agent);
+        let restores = |is_wanted: &dyn Fn(&str) -> bool| {
+            let records = view.volumes.values().filter_map(|volume| volume.decided.as_ref());
+            records.filter_map(|record| record.operation.as_ref()).any(|operation| {
+                operation.target.node == agent
+                    && matches!(&operation.kind, OperationKind::Restore { snapshot } if is_wanted(snapshot))
+            })
+        };
 
         match *self {
             PeerPermission::CoreOnly => false,
@@ -85,15 +92,7 @@ impl PeerPermission<'_> {
                         || id.configuration == Some(digest)
                         || layers.any(|layer| layer.digest == digest)
                 };
-                let mut operations = view
-                    .volumes
-                    .values()
-                    .filter_map(|volume| volume.decided.as_ref()?.operation.as_ref());
-                let seeds_volume = operations.any(|operation| {
-                    let is_source = matches!(&operation.kind, OperationKind::Restore { snapshot } if initial_files_digest(snapshot) == Some(digest));
-                    is_source && operation.target.node == agent
-                });
-                seeds_volume
+                restores(&|snapshot| initial_files_digest(snapshot) == Some(digest))
                     || view
                         .bundles
                         .iter()
@@ -114,6 +113,9 @@ impl PeerPermission<'_> {
             }),
             PeerPermission::Volume(volume) => {
                 <[_; 2]>::from(locations(volume)).into_iter().any(is_on_agent)
+                    || restores(&|snapshot| {
+                        Volume::clone_source(snapshot).is_some_and(|(source, _)| source == *volume)
+                    })
             }
             PeerPermission::CurrentVolume(volume) | PeerPermission::VolumeWrite(volume) => {
                 is_on_agent(locations(volume).0)

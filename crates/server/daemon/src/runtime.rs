@@ -95,7 +95,9 @@ pub(crate) fn config(
                 let restored = match initial_files_digest(&snapshot) {
                     Some(digest) => bind_mounts::seed_volume(app, digest, dir).await,
                     None => {
-                        app.extension::<Snapshots>().restore(&copy.volume, &snapshot, &dir).await
+                        let (volume, selector) = conduct_model::Volume::clone_source(&snapshot)
+                            .unwrap_or((copy.volume, &snapshot));
+                        app.extension::<Snapshots>().restore(&volume, selector, &dir).await
                     }
                 };
                 restored.map_err(|error| format!("{error:#}"))

@@ -23,6 +23,8 @@ pub struct Volume {
     pub next_copy: Option<VolumeLocation>,
     /// Whether instances are stopped until the volume's new copy is ready.
     pub is_switching: bool,
+    /// Whether the volume is being renamed, which keeps its instances from starting.
+    pub is_locked: bool,
     /// The reason why the last volume operation failed.
     pub failure: Option<String>,
     /// The loaded bundles that mount the volume.
@@ -113,7 +115,7 @@ pub struct VolumeChange {
     pub node: Option<String>,
     /// Volume size for `create`, `move` and `restore`.
     pub size_bytes: Option<u64>,
-    /// ID of the snapshot to restore.
+    /// ID of the snapshot to restore or clone. With `others`, the `takenAt` of their snapshots.
     pub snapshot: Option<String>,
     /// Epoch that identifies the inactive volume copy to restore or remove.
     pub copy: Option<String>,
@@ -121,6 +123,12 @@ pub struct VolumeChange {
     /// pushed to this node as a blob.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub files: Option<String>,
+    /// For `create`, the volume whose `snapshot` provides the initial contents.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub source: Option<String>,
+    /// For `restore`, further volumes of the project to restore in the same atomic operation.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub others: Vec<String>,
 }
 
 /// The result of the last sync of project files to a volume.
@@ -159,6 +167,8 @@ pub enum VolumeAction {
     /// Blocks the automatic creation of an empty volume when a bundle starts. The volume must be
     /// restored or created explicitly.
     AwaitRestore,
+    /// Keeps instances from starting on an unused volume, until `cancel` or its removal.
+    Lock,
 }
 
 impl VolumeChange {
@@ -177,6 +187,8 @@ impl VolumeChange {
             snapshot: None,
             copy: None,
             files: None,
+            source: None,
+            others: Vec::new(),
         }
     }
 }

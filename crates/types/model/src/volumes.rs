@@ -67,6 +67,23 @@ impl Volume {
     pub const HOST_PREFIX: &str = "host.";
     /// Prefix of the snapshot name that creates a volume from uploaded files. Their digest follows.
     pub const INITIAL_FILES_PREFIX: &str = "files-";
+
+    /// Returns the snapshot name that creates a volume from the snapshot `id` of `source`.
+    pub fn clone_snapshot(source: &VolumeId, id: &str) -> String {
+        format!("{source}@{id}")
+    }
+
+    /// Parses the result of [`Volume::clone_snapshot`].
+    pub fn clone_source(snapshot: &str) -> Option<(VolumeId, &str)> {
+        let (source, id) = snapshot.rsplit_once('@')?;
+        Some((source.parse().ok()?, id))
+    }
+
+    /// Returns whether restoring `snapshot` creates a new volume, with its own snapshot history.
+    pub fn is_initial_content(snapshot: &str) -> bool {
+        snapshot.starts_with(Volume::INITIAL_FILES_PREFIX)
+            || Volume::clone_source(snapshot).is_some()
+    }
 }
 
 /// Access mode of a volume, which decides which instances may use it concurrently.

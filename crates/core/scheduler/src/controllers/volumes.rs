@@ -183,12 +183,36 @@ impl VolumeStep<'_> {
         action: VolumeAction,
     ) -> Result<(), VolumeFailure> {
         let volume = self.volume_mut(name).clone();
+        if action == VolumeAction::Cancel {
+            self.volume_mut(name).is_locked = false;
+        }
+
         match (action, &volume.operation) {
             (VolumeAction::Cancel, Some(operation)) => {
                 self.abort(operation.target, &VolumeFailure::Cancelled);
             }
             (VolumeAction::Cancel, None) => self.cancel_switchover(name),
             (_, Some(_)) => return Err(VolumeFailure::Busy(name.clone())),
+            (VolumeAction::Lock | VolumeAction::Restore { .. } | VolumeAction::UseCopy(_), _)
+                if volume.is_locked =>
+            {
+                return Err(VolumeFailure::Locked(name.clone()));
+            }
+            (VolumeAction::Lock, _) => {
+                volume.current.ok_or(VolumeFailure::NotCreated)?;
+                self.check_unused(name)?;
+                self.volume_mut(name).is_locked = true;
+            }
+            (VolumeAction::RestoreTogether { snapshot, others, node }, _) => {
+                let sizes = self.restorable_sizes(others.iter().chain([name]))?;
+                self.start_beside(&OperationKind::Restore { snapshot }, name, node, sizes)?;
+            }
+            (VolumeAction::Restore { snapshot, .. }, _)
+                if volume.current.is_some()
+                    && conduct_model::Volume::is_initial_content(&snapshot) =>
+            {
+                return Err(VolumeFailure::Exists);
+            }
             (VolumeAction::Create { .. }, _) if volume.current.is_some() => {
                 return Err(VolumeFailure::Exists);
             }
@@ -333,6 +357,31 @@ impl VolumeStep<'_> {
         size_bytes: Option<u64>,
     ) -> Result<(), VolumeFailure> {
         let sizes = [(name.clone(), size_bytes.or(declared_size(self.desired, name)))].into();
+        self.start_beside(kind, name, node, sizes)
+    }
+
+    /// Returns the sizes of volumes, provided that all of them exist and can be restored now.
+    fn restorable_sizes<'n>(
+        &self,
+        names: impl Iterator<Item = &'n VolumeName>,
+    ) -> Result<SortedMap<VolumeName, Option<u64>>, VolumeFailure> {
+        let size = |name: &VolumeName| match self.assignment.volumes.get(name) {
+            Some(volume) if volume.operation.is_some() => Err(VolumeFailure::Busy(name.clone())),
+            Some(volume) if volume.is_locked => Err(VolumeFailure::Locked(name.clone())),
+            Some(volume) if volume.current.is_some() => Ok((name.clone(), volume.size_bytes)),
+            _ => Err(VolumeFailure::NotCreated),
+        };
+        names.map(size).collect()
+    }
+
+    /// Like [`Self::start_colocated`], for all the volumes in `sizes`.
+    fn start_beside(
+        &mut self,
+        kind: &OperationKind,
+        name: &VolumeName,
+        node: Option<NodeKey>,
+        sizes: SortedMap<VolumeName, Option<u64>>,
+    ) -> Result<(), VolumeFailure> {
         let group = volume_group(self.desired, name);
         let known = [name]
             .into_iter()
@@ -433,11 +482,7 @@ impl VolumeStep<'_> {
         }
     }
 
-    fn remove(
-        &mut self,
-        name: &VolumeName,
-        deleted: Option<Location>,
-    ) -> Result<(), VolumeFailure> {
+    fn check_unused(&self, name: &VolumeName) -> Result<(), VolumeFailure> {
         let running =
             bundles_using(self.desired, name).into_iter().find(|(_, desired)| desired.scale > 0);
         if let Some((_, user)) = running {
@@ -450,7 +495,15 @@ impl VolumeStep<'_> {
                 .map(|desired| Arc::from(desired.requirements.display_name()));
             return Err(VolumeFailure::Stopping(known.unwrap_or_else(|| bundle.short().into())));
         }
+        Ok(())
+    }
 
+    fn remove(
+        &mut self,
+        name: &VolumeName,
+        deleted: Option<Location>,
+    ) -> Result<(), VolumeFailure> {
+        self.check_unused(name)?;
         if let Some(copy) = deleted {
             self.mark_obsolete(name, copy.epoch);
             self.detach_replica(name, None);
@@ -465,6 +518,7 @@ impl VolumeStep<'_> {
         volume.awaits_restore = false;
         volume.has_had_replica = false;
         volume.origin = None;
+        volume.is_locked = false;
         self.publish(name, VolumeDecision::Removed);
         Ok(())
     }
@@ -609,7 +663,7 @@ impl VolumeStep<'_> {
             volume.size_bytes = size_bytes;
             volume.awaits_restore = false;
             let is_seeded = matches!(&kind, OperationKind::Restore { snapshot }
-                if snapshot.starts_with(conduct_model::Volume::INITIAL_FILES_PREFIX));
+                if conduct_model::Volume::is_initial_content(snapshot));
             if is_seeded || kind == OperationKind::Create {
                 volume.origin = Some(target.epoch);
             }
@@ -708,6 +762,8 @@ fn requested_size(
         | VolumeAction::Remove
         | VolumeAction::Abandon
         | VolumeAction::Cancel
+        | VolumeAction::Lock
+        | VolumeAction::RestoreTogether { .. }
         | VolumeAction::AwaitRestore => return None,
     };
     Some(size.or(declared_size(desired, name)).unwrap_or(0))

@@ -114,6 +114,47 @@ fn a_node_that_lost_its_volume_starts_nothing_until_a_restore() {
 }
 
 #[test]
+fn only_an_unused_volume_can_be_locked_and_nothing_starts_until_it_is_unlocked() {
+    let (mut sim, db, home) = database();
+    let failure_of = |sim: &mut Sim, action| {
+        send_volume_action(sim, 0, action);
+        sim.run(secs(2));
+        volume(sim, 0).decided.unwrap().failure
+    };
+    assert_eq!(failure_of(&mut sim, VolumeAction::Lock), Some(VolumeFailure::InUse("db".into())));
+    let clone = VolumeAction::Restore { snapshot: "a/b@01".into(), node: None, size_bytes: None };
+    assert_eq!(failure_of(&mut sim, clone), Some(VolumeFailure::Exists));
+
+    sim.ok(0, db, Request::Scale(0));
+    sim.run(secs(5));
+    assert_eq!(failure_of(&mut sim, VolumeAction::Lock), None);
+    assert_eq!(failure_of(&mut sim, restore()), Some(VolumeFailure::Locked(data().name)));
+    sim.ok(0, db, Request::Scale(1));
+    sim.run(secs(10));
+    assert_eq!(sim.starts(db), [home]);
+    assert!(bundle_error(&sim, 0, db).contains("conduct volume cancel db/data"));
+
+    send_volume_action(&mut sim, 0, VolumeAction::Cancel);
+    sim.until_ready(db, 1, secs(5));
+}
+
+#[test]
+fn volumes_that_are_restored_together_switch_in_one_restart() {
+    let mut sim = Sim::with_seed(5).start();
+    let db = sim.load(bundle("db").volume("data").volume("log"));
+    sim.until_ready(db, 1, secs(5));
+    let others = vec!["log".parse().unwrap()];
+    let action = VolumeAction::RestoreTogether { snapshot: "latest".into(), others, node: None };
+    send_volume_action(&mut sim, 0, action);
+    sim.run(secs(15));
+
+    let volumes = sim.view(0).unwrap().volumes;
+    let epochs = volumes.values().map(|volume| volume.current().unwrap().epoch.number);
+    assert_eq!(Vec::from_iter(epochs), [2, 2]);
+    assert_eq!(sim.starts(db).len(), 2);
+}
+
+#[test]
 fn second_writer_waits_for_first_even_across_system_versions() {
     let (mut sim, db, home) = database();
     let next = bundle("db").volume("data").scale(0);

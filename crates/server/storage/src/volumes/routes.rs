@@ -90,9 +90,14 @@ async fn change(
     let view = app.view().await?;
     host_access::check_volume(&view, &client, &id)?;
 
-    let (verb, mut action) = parse_action(&view, &change)?;
+    let (verb, mut action) = parse_action(&view, &client, &id, &change)?;
     if id.name.as_str().starts_with(Volume::HOST_PREFIX)
-        && matches!(action, VolumeAction::Move { .. } | VolumeAction::Restore { .. })
+        && matches!(
+            action,
+            VolumeAction::Move { .. }
+                | VolumeAction::Restore { .. }
+                | VolumeAction::RestoreTogether { .. }
+        )
     {
         return Err(ApiError::conflict(format!(
             "{id} is a bind mount, whose files the cluster does not move\n\
@@ -130,13 +135,10 @@ async fn change(
         VolumeAction::Create { .. } | VolumeAction::Restore { .. } | VolumeAction::AwaitRestore
     );
     let is_removal = matches!(action, VolumeAction::Remove | VolumeAction::Abandon);
-    if (is_removal || matches!(action, VolumeAction::Restore { .. } | VolumeAction::UseCopy(_)))
-        && let Some(project) = external_users(&view, &id, is_removal).into_iter().next()
-    {
-        let verb = if is_removal { "remove" } else { "stop" };
-        return Err(ApiError::conflict(format!(
-            "the project {project} also uses the volume {id}\n{verb} its services first"
-        )));
+    if is_removal || action == VolumeAction::Lock {
+        check_unshared(&view, &id, true)?;
+    } else if change.action == api::VolumeAction::Restore {
+        check_unshared(&view, &id, false)?;
     }
     if !may_be_new && !view.volumes.contains_key(&id) {
         return Err(unknown_volume(&id));
@@ -147,7 +149,10 @@ async fn change(
     let based_on = decided(&view).map(|record| record.revision);
     if decided(&view).is_none_or(|record| record.request != Some(request)) {
         let command = Command::set(&name, &VolumeRequest { based_on, action });
-        app.change(client, verb, &name, command).await?;
+        let mut subject = name.clone();
+        subject.extend(change.others.iter().map(|other| format!(", {other}")));
+        subject.extend(change.source.iter().map(|source| format!(" from {source}")));
+        app.change(client, verb, &subject, command).await?;
     }
 
     let mut views = app.node.views();
@@ -224,6 +229,8 @@ pub async fn create(
 /// the audit log.
 fn parse_action(
     view: &View,
+    client: &Client,
+    id: &VolumeId,
     change: &VolumeChange,
 ) -> Result<(&'static str, VolumeAction), ApiError> {
     use api::VolumeAction as A;
@@ -236,7 +243,48 @@ fn parse_action(
             && text.bytes().all(|byte| byte.is_ascii_hexdigit())
     };
 
+    let has_others = !change.others.is_empty();
+    let source =
+        change.source.as_deref().map(|name| allowed_data(view, client, name)).transpose()?;
+    if let Some(source) = source {
+        let is_plain =
+            change.action == A::Create && copy.is_none() && change.files.is_none() && !has_others;
+        let snapshot = change.snapshot.as_deref().filter(is_id).filter(|_| is_plain);
+        let snapshot = snapshot.ok_or_else(|| {
+            ApiError::malformed("source needs the action create and a snapshot ID")
+        })?;
+        let snapshot = Volume::clone_snapshot(&source, snapshot).into();
+        return Ok(("clone volume", VolumeAction::Restore { snapshot, node, size_bytes }));
+    }
+
     Ok(match (change.action, change.snapshot.as_deref(), copy) {
+        (A::Restore, Some(time), None) if has_others && size_bytes.is_none() => {
+            let snapshot =
+                time.parse::<Timestamp>().map_err(ApiError::malformed)?.to_string().into();
+            let mut others = SortedSet::new();
+            for name in &change.others {
+                let other = allowed_data(view, client, name)?;
+                if other.system != id.system {
+                    return Err(ApiError::malformed(
+                        "only volumes of one project can be restored together",
+                    ));
+                }
+                view.volumes
+                    .get(&other)
+                    .and_then(VolumeView::current)
+                    .ok_or_else(|| unknown_volume(&other))?;
+                check_unshared(view, &other, false)?;
+                others.insert(other.name);
+            }
+            let others = others.into_iter().collect();
+            ("restore volumes", VolumeAction::RestoreTogether { snapshot, others, node })
+        }
+        _ if has_others => {
+            return Err(ApiError::malformed(
+                "others needs the action restore, a snapshot time and no size",
+            ));
+        }
+        (A::Lock, None, None) => ("lock volume", VolumeAction::Lock),
         (A::Create, None, None) => ("create volume", VolumeAction::Create { node, size_bytes }),
         (A::Move, None, None) => ("move volume", VolumeAction::Move { node, size_bytes }),
         (A::Restore, Some(snapshot), None) if is_id(&snapshot) => (
@@ -269,6 +317,28 @@ pub fn allowed_id(client: &Client, name: &str) -> Result<VolumeId, ApiError> {
     let id: VolumeId = name.parse().map_err(invalid_name)?;
     client.check_system(id.system.as_str())?;
     Ok(id)
+}
+
+/// Parses the name of a further volume whose data a request reads or replaces.
+fn allowed_data(view: &View, client: &Client, name: &str) -> Result<VolumeId, ApiError> {
+    let id = allowed_id(client, name)?;
+    host_access::check_volume(view, client, &id)?;
+    if id.name.as_str().starts_with(Volume::HOST_PREFIX) {
+        return Err(ApiError::conflict(format!(
+            "{id} is a bind mount, whose files the cluster does not copy"
+        )));
+    }
+    Ok(id)
+}
+
+fn check_unshared(view: &View, id: &VolumeId, includes_stopped: bool) -> Result<(), ApiError> {
+    let Some(project) = external_users(view, id, includes_stopped).into_iter().next() else {
+        return Ok(());
+    };
+    let verb = if includes_stopped { "remove" } else { "stop" };
+    Err(ApiError::conflict(format!(
+        "the project {project} also uses the volume {id}\n{verb} its services first"
+    )))
 }
 
 pub(crate) fn unknown_volume(id: &VolumeId) -> ApiError {
@@ -368,6 +438,7 @@ fn describe(view: &View, id: &VolumeId) -> api::Volume {
         }),
         is_switching: decided.operation.as_ref().is_some_and(|operation| operation.is_final)
             || failover.is_some_and(|failover| failover.is_final),
+        is_locked: decided.is_locked,
         failure: decided
             .failure
             .as_ref()

@@ -1,0 +1,119 @@
+//! `conduct volume clone` and `rename`. Both restore a snapshot under a new name.
+
+use conduct_api::{SnapshotReason, Volume, VolumeAction, VolumeChange};
+use conduct_model::VolumeId;
+
+use super::{ChangeOutcome, apply_change, is_readable, snapshots};
+use crate::errors::Error;
+use crate::session::Session;
+use crate::{Exit, Failure};
+
+#[derive(Debug, clap::Args)]
+pub(super) struct Names {
+    /// Existing volume, such as shop/data
+    source: VolumeId,
+    /// New volume, such as staging/data
+    target: VolumeId,
+}
+
+pub(super) async fn clone(
+    session: &mut Session<'_>,
+    names: &Names,
+    snapshot: Option<&str>,
+    node: Option<String>,
+) -> Result<ChangeOutcome, Error> {
+    let Names { source, target } = names;
+    let mut change = plan_creation(session, names).await?;
+    change.node = node.or(change.node);
+    change.snapshot = match snapshot {
+        Some(reference) => Some(snapshots::find(session, source, &[], reference).await?.id),
+        None => take_snapshot(session, source, SnapshotReason::Manual).await?,
+    };
+    let outcome = apply_change(session, &target.to_string(), &change).await?;
+    Ok(outcome.with_summary(&format!("Cloned {source} to"), "on"))
+}
+
+/// Locks the source, clones it and removes it. The lock outlives an interrupted command, so that no
+/// service can write to a volume whose clone may already be in use.
+pub(super) async fn rename(
+    session: &mut Session<'_>,
+    names: &Names,
+) -> Result<ChangeOutcome, Error> {
+    let client = session.client()?;
+    let source = names.source.to_string();
+    let change = plan_creation(session, names).await?;
+    super::check_stopped(&client.volume(&source).await?, session).await?;
+    session.request(client.change_volume(&source, &VolumeChange::new(VolumeAction::Lock))).await?;
+
+    let outcome = replace_locked(session, names, change).await.map_err(|error| {
+        let cancel = session.command(&format!("volume cancel {source}"));
+        session
+            .explain(error)
+            .hint(format_args!("To use {source} again, or to retry, unlock it: {cancel}"))
+    })?;
+    let mut outcome = outcome.with_summary(&format!("Renamed {source} to"), "on");
+    outcome.text += " A service that still uses the old name gets an empty volume.";
+    Ok(outcome)
+}
+
+async fn replace_locked(
+    session: &mut Session<'_>,
+    names: &Names,
+    mut change: VolumeChange,
+) -> Result<ChangeOutcome, Error> {
+    let client = session.client()?;
+    let source = names.source.to_string();
+    let target = names.target.to_string();
+    change.snapshot = take_snapshot(session, &names.source, SnapshotReason::BeforeRemove).await?;
+    let outcome = apply_change(session, &target, &change).await?;
+    // The source's snapshots will expire. This also proves that the target is readable.
+    take_snapshot(session, &names.target, SnapshotReason::Manual).await?;
+
+    if !client.volume(&source).await?.is_locked {
+        let message = format!("the rename was canceled, so {target} may lack the latest writes");
+        return Err(Failure::new(Exit::Failed, message).into());
+    }
+    session
+        .request(client.change_volume(&source, &VolumeChange::new(VolumeAction::Remove)))
+        .await?;
+    Ok(outcome)
+}
+
+/// Returns the request that creates the target, without its snapshot. Fails if the target exists or
+/// is forbidden.
+async fn plan_creation(session: &mut Session<'_>, names: &Names) -> Result<VolumeChange, Error> {
+    let target = fetch_or_default(session, &names.target).await?;
+    if target.copy.is_some() || target.next_copy.is_some() {
+        let remove = session.command(&format!("volume remove {}", names.target));
+        let failure = Failure::new(Exit::Rejected, format_args!("{} already exists", names.target));
+        return Err(failure.hint(format_args!("If you do not need its data: {remove}")).into());
+    }
+
+    // Volumes that are used together must stay on one node.
+    let source = fetch_or_default(session, &names.source).await?;
+    let copy = source.copy.as_ref().filter(|_| is_readable(&source));
+    Ok(VolumeChange {
+        source: Some(names.source.to_string()),
+        node: copy.map(|copy| copy.node.clone()),
+        size_bytes: source.size_bytes,
+        ..VolumeChange::new(VolumeAction::Create)
+    })
+}
+
+async fn fetch_or_default(session: &mut Session<'_>, id: &VolumeId) -> Result<Volume, Error> {
+    match session.client()?.volume(&id.to_string()).await {
+        Err(error) if error.status() == Some(404) => Ok(Volume::default()),
+        result => Ok(result?),
+    }
+}
+
+/// Takes a snapshot and returns its ID.
+async fn take_snapshot(
+    session: &mut Session<'_>,
+    volume: &VolumeId,
+    reason: SnapshotReason,
+) -> Result<Option<String>, Error> {
+    let (snapshot, text) = snapshots::take(session, volume, reason).await?;
+    session.output.note(text);
+    Ok(snapshot["id"].as_str().map(str::to_owned))
+}
