@@ -278,7 +278,7 @@ fn a_snapshot_that_needs_a_long_pause_resumes_the_service_and_raises_an_alert() 
     fs::write(&restic, script).unwrap();
     run(Command::new("chmod").arg("+x").arg(&restic)).ok();
     let cluster =
-        Cluster::with(1, &[&format!("conduct.restic={restic:?}"), "conduct.isolation=off"]);
+        Cluster::with(1, &[&format!("conduct.restic={restic:?}"), "conduct.isolation.mode=off"]);
     let node = &cluster[0];
     cluster.run(0, &cluster.load(0, &counter(&cluster, "every = 1s")), 1);
 

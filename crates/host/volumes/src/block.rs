@@ -2,7 +2,7 @@
 //!
 //! ```text
 //! image ─ loop device ─┬─ device-mapper origin ─ [DRBD] ─ ext4
-//!                      └─ device-mapper snapshot ─ ext4, read-only
+//!                      └─ device-mapper snapshot ─ ext4
 //! ```
 //!
 //! Every device is marked for deferred removal as soon as it is open. The kernel then removes the

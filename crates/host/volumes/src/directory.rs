@@ -222,7 +222,8 @@ impl CopyDir {
     /// Mounts a snapshot of the image, which replays its journal, and returns its data directory.
     pub(crate) fn mount_snapshot(&self, device: &Path) -> io::Result<PathBuf> {
         self.unmount_snapshot()?;
-        mount(device, &self.snapshot_mount_point(), "ro,noexec")?;
+        // Writable, because a backup sets the ctime of the files that restic must reread.
+        mount(device, &self.snapshot_mount_point(), "rw,noatime,noexec")?;
         data_in(&self.snapshot_mount_point())
     }
 

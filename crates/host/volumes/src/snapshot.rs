@@ -15,7 +15,7 @@ use crate::directory::{CopyDir, available_bytes, blocking, reserve};
 /// Smallest useful store for overwritten blocks. It must at least hold the replayed journal.
 const STORE_BYTES_MIN: u64 = 16 << 20;
 
-/// A mounted, read-only snapshot of a volume. Writes to the volume are slower until it is dropped.
+/// A mounted snapshot of a volume. Writes to the volume are slower until it is dropped.
 pub struct VolumeSnapshot {
     data: PathBuf,
     pause: Duration,

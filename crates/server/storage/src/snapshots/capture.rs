@@ -23,7 +23,9 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::snapshots::changes::{is_unchanged, mark_uncertain, newest_change};
+use crate::snapshots::changes::{
+    Tree, is_unchanged, mark_uncertain, mark_unsettled, newest_change, settled_files,
+};
 use crate::snapshots::restic::{Backup, BackupLine, Gate, Repository};
 use crate::snapshots::store::{Credentials, Snapshots};
 
@@ -138,10 +140,11 @@ impl Job<'_> {
             return self.read_directories(held).await;
         }
 
+        let synced_until = SystemTime::now() - CTIME_LAG_MAX;
         match self.snapshots.runtime.volumes().snapshot(&Vec::from_iter(held)).await {
             Ok(snapshots) => {
                 captured.cancel();
-                self.read_snapshots(snapshots).await
+                self.read_snapshots(held, snapshots, synced_until).await
             }
             // A node whose disk is too full for copy-on-write still needs its backups.
             Err(error) => {
@@ -153,12 +156,21 @@ impl Job<'_> {
         }
     }
 
-    /// Backs up copy-on-write snapshots. Their ctimes are reliable: freezing a file system finishes
-    /// the writes in progress and write-protects mapped pages, so any later write sets a new ctime.
-    async fn read_snapshots(&self, snapshots: Vec<VolumeSnapshot>) -> anyhow::Result<Capture> {
+    async fn read_snapshots(
+        &self,
+        held: &[HeldCopy],
+        snapshots: Vec<VolumeSnapshot>,
+        synced_until: SystemTime,
+    ) -> anyhow::Result<Capture> {
         let taken_at = clock::wall();
         let is_in_use = self.sources.iter().any(|source| source.instance.is_some());
         let pause = snapshots.iter().map(VolumeSnapshot::pause).max().filter(|_| is_in_use);
+
+        for (copy, snapshot) in held.iter().zip(&snapshots) {
+            let settled =
+                inspect(copy.dir(), move |tree| settled_files(tree, synced_until)).await?;
+            inspect(snapshot.dir(), move |tree| mark_unsettled(tree, &settled)).await?;
+        }
 
         let mut backups = Vec::new();
         for (source, snapshot) in self.sources.iter().zip(snapshots) {
@@ -432,8 +444,9 @@ fn require_all_files(backup: Backup) -> anyhow::Result<Backup> {
 
 async fn inspect<T: Send + 'static>(
     dir: &Path,
-    walk: impl FnOnce(&Path) -> io::Result<T> + Send + 'static,
+    walk: impl FnOnce(&Tree) -> io::Result<T> + Send + 'static,
 ) -> anyhow::Result<T> {
-    let dir = dir.to_owned();
-    spawn_blocking(move || walk(&dir)).await?.context("could not look for changed files")
+    let tree = Tree { dir: dir.to_owned(), cancel: CancellationToken::new() };
+    let _guard = tree.cancel.clone().drop_guard();
+    spawn_blocking(move || walk(&tree)).await?.context("could not look for changed files")
 }

@@ -8,7 +8,7 @@ use conduct_model::{
     BundleId, NodeKey, SnapshotPolicy, SortedSet, TimeSpan, Volume, VolumeCopy, VolumeEpoch,
     VolumeId, WallTime,
 };
-use conduct_node::{BundleView, InstanceState, Object, Status, View};
+use conduct_node::{BundleView, InstanceState, Object, Status, View, VolumeView};
 use serde::{Deserialize, Serialize};
 
 /// Replicated summary of a volume's snapshots, stored under `SYSTEM/NAME`. The volume's node keeps
@@ -103,7 +103,7 @@ pub(super) fn snapshot_group(
     let mut group = SortedSet::new();
     let mut pending = vec![volume.clone()];
     while let Some(id) = pending.pop() {
-        let current = view.volumes.get(&id).and_then(|state| state.current());
+        let current = view.volumes.get(&id).and_then(VolumeView::current);
         if let Some(current) = current.filter(|copy| copy.node == view.node)
             && group.insert(VolumeCopy { volume: id.clone(), epoch: current.epoch })
         {

@@ -101,7 +101,7 @@ impl Snapshots {
                     }
                     if error.is::<PauseExceeded>() {
                         self.update(&copy.volume, |state| {
-                            state.pause_timed_out_at = Some(clock::wall())
+                            state.pause_timed_out_at = Some(clock::wall());
                         });
                     }
                     self.report(copy, &outcome).await;
@@ -130,7 +130,7 @@ impl Snapshots {
             match outcome {
                 Ok(_) => report.other_volumes.push(other.to_string()),
                 Err(error) => {
-                    report.warnings.push(format!("the snapshot of {other} failed: {error}"))
+                    report.warnings.push(format!("the snapshot of {other} failed: {error}"));
                 }
             }
         }
