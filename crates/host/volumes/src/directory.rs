@@ -593,6 +593,11 @@ impl VolumeLock {
         Ok(VolumeLock { volume, file, is_shared: true, host_path: Some(path) })
     }
 
+    /// Returns the directory of the locked copy, or `None` for a bind mount.
+    pub(crate) fn copy_dir(&self) -> Option<CopyDir> {
+        self.file.parent().filter(|_| self.host_path.is_none()).map(|dir| CopyDir(dir.to_owned()))
+    }
+
     fn check_other_writers(&self) -> io::Result<()> {
         let (Some(path), Some(directory)) = (&self.host_path, self.file.parent()) else {
             return Ok(());

@@ -463,6 +463,11 @@ impl Resource {
     }
 }
 
+pub(crate) fn is_suspended(minor: u32) -> io::Result<bool> {
+    let status = parse_status(&fs::read_to_string(STATUS)?, minor);
+    Ok(status.is_some_and(|status| status.device.is_suspended))
+}
+
 fn resource_name(endpoint: ReplicaEndpoint) -> String {
     format!("{NAME_PREFIX}{:016x}", endpoint.id())
 }

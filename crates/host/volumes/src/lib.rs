@@ -11,6 +11,7 @@ mod directory;
 pub mod disk;
 mod drbd;
 mod error;
+mod fencing;
 #[doc(hidden)]
 pub mod fuzz;
 mod growth;
@@ -28,6 +29,7 @@ pub use directory::{
 };
 pub use drbd::check_replication_support;
 pub use error::VolumeError;
+pub use fencing::ReplicatedDevice;
 pub use project_files::{ProjectFiles, last_sync};
 pub use replication::{Evictor, unmount_all};
 pub use snapshot::VolumeSnapshot;

@@ -16,7 +16,7 @@ use conduct_helper::socket::{self, SocketKind};
 use conduct_model::runtime::{ExitStatus, Health, StopStage};
 use conduct_model::{ReloadSignal, SortedSet};
 use conduct_network::enter_network_namespace;
-use conduct_volumes::{CopyLock, VolumeLock};
+use conduct_volumes::{CopyLock, ReplicatedDevice, VolumeLock};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
@@ -43,6 +43,9 @@ mod output;
 mod sidecars;
 
 pub use checks::read_checks;
+
+/// How often the shim checks whether DRBD has suspended the writes to a replicated volume.
+const FENCING_CHECK_INTERVAL_MILLIS: u64 = 250;
 pub(crate) use children::limit_process;
 
 /// Number of times that the OOM kill counter is polled after an OOM notification from the kernel.
@@ -100,6 +103,10 @@ struct Shim {
     lease: Option<Lease>,
     stopping: Option<Stopping>,
     paused: Option<PausedProcesses>,
+    replicated_devices: SortedSet<ReplicatedDevice>,
+    /// Set while one of `replicated_devices` is suspended.
+    fenced: Option<PausedProcesses>,
+    next_fencing_check: u64,
     grace_millis: u64,
     started: bool,
     /// Whether the shim has told the daemon if the instance started successfully.
@@ -127,6 +134,12 @@ impl Shim {
         let mut volume_locks: Vec<_> =
             spec.volume_locks.iter().map(VolumeLock::acquire).collect::<Result<_, _>>()?;
         volume_locks.extend(crate::replica_files::lock(&dir)?);
+        let replicated_devices = spec
+            .volume_locks
+            .iter()
+            .filter_map(|lock| ReplicatedDevice::of(lock).transpose())
+            .collect::<Result<_, _>>()
+            .map_err(failed("inspect the volumes of"))?;
         let signals = block_signals().map_err(failed("watch signals for"))?;
         nix::sys::prctl::set_child_subreaper(true)
             .map_err(|errno| failed("become the reaper of")(errno.into()))?;
@@ -176,6 +189,9 @@ impl Shim {
             lease: create_lease(&spec)?,
             stopping: None,
             paused: None,
+            replicated_devices,
+            fenced: None,
+            next_fencing_check: 0,
             grace_millis: spec.grace_millis,
             started: false,
             is_start_reported: false,
@@ -291,6 +307,7 @@ impl Shim {
 
             self.serve_client(now);
             self.continue_pause(now);
+            self.check_fencing(now);
             self.restart_sidecars(now);
             self.check_health(now);
 
@@ -375,6 +392,9 @@ impl Shim {
         if let Some((at, _)) = self.sidecars.next_restart().filter(|_| self.can_restart_sidecars())
         {
             deadline = deadline.min(at);
+        }
+        if !self.replicated_devices.is_empty() {
+            deadline = deadline.min(self.next_fencing_check);
         }
         if let Some(paused) = &self.paused {
             deadline = deadline.min(paused.next_check_at(boot_millis()));
@@ -631,6 +651,40 @@ impl Shim {
             self.is_ready_without_signal = false;
             self.first_exit = Some((ExitStatus::Code(1), wall_millis()));
             self.stop(self.grace_millis, now);
+        }
+    }
+
+    /// Freezes the instance while DRBD suspends the writes to one of its volumes. A replacement may
+    /// be running on the replica's node, and this instance could still serve stale reads or
+    /// acknowledge writes to the page cache.
+    fn check_fencing(&mut self, now: u64) {
+        if now < self.next_fencing_check {
+            return;
+        }
+        self.next_fencing_check = now + FENCING_CHECK_INTERVAL_MILLIS;
+
+        let reason =
+            self.replicated_devices.iter().find_map(|device| match device.is_suspended() {
+                Ok(false) => None,
+                Ok(true) => Some("a volume has lost contact with its replica".to_owned()),
+                Err(error) => Some(format!("could not read the status of a volume: {error}")),
+            });
+        let Some(reason) = reason else {
+            if self.fenced.take().is_some() {
+                self.output.log("resumed the instance");
+            }
+            return;
+        };
+
+        let previous = self.fenced.take();
+        let is_new = previous.is_none();
+        let mut fenced = previous.unwrap_or_else(|| PausedProcesses::new(now, u64::MAX));
+        let all = || self.groups.pids().into_iter().chain(supervised_pids(&self.dir));
+        fenced.advance(|| self.without_helpers(all()), now);
+        self.fenced = Some(fenced);
+        self.checks.ignore_next_failure();
+        if is_new {
+            self.output.log(&format!("froze the instance: {reason}"));
         }
     }
 
