@@ -14,6 +14,7 @@ use crate::controllers::{Controllers, Notification};
 use crate::explain::Decision;
 use crate::gate::start_deadline;
 use crate::slots::Slots;
+use crate::volume_access::has_failed_over;
 
 /// After a node rejects an instance, the scheduler avoids placing the same bundle there for this
 /// long.
@@ -191,6 +192,15 @@ fn lost_at(
     id: SlotId,
     assigned: &AssignedInstance,
 ) -> Option<Time> {
+    // DRBD has fenced an instance whose volume failed over, and its shim has frozen it.
+    if cluster.is_gone(&assigned.node)
+        && let Some(DesiredBundle { requirements, .. }) = slots.desired.get(&id.bundle)
+        && requirements.keeps_running
+        && has_failed_over(&slots.assignment, requirements, assigned.node)
+    {
+        return Some(slots.now);
+    }
+
     // An exclusive instance without a lease cannot be replaced and may still be serving. Keep it
     // until an operator stops it or restores its volume.
     let is_irreplaceable = |desired: &DesiredBundle| {

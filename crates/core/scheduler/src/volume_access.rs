@@ -65,6 +65,17 @@ pub(crate) fn must_release(
     })
 }
 
+/// Returns whether one of a bundle's replicated volumes has its primary on a node other than `from`.
+pub(crate) fn has_failed_over(
+    assignment: &Assignment,
+    requirements: &Requirements,
+    from: NodeKey,
+) -> bool {
+    let volumes = requirements.volumes.iter().filter_map(|used| assignment.volumes.get(&used.name));
+    let replicated = volumes.filter(|volume| volume.replica.is_some());
+    replicated.filter_map(|volume| volume.current).any(|primary| primary.node != from)
+}
+
 /// Returns the epoch of the current copy of each of a bundle's volumes.
 pub fn current_epochs(
     cluster: &ClusterView,

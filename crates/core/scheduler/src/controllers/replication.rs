@@ -36,7 +36,7 @@ use crate::assignment::{
     Location, Prng, Switchover, Version, Volume, VolumeDecision, VolumeFailure, VolumeReplica,
     truncate_text,
 };
-use crate::cluster_view::{ClusterView, CopyState, Rejection};
+use crate::cluster_view::{ClosedReason, ClusterView, CopyState, Rejection};
 use crate::placement::{NewInstance, place_volume_replica, rejection};
 use crate::slots::Slots;
 use crate::volume_access::{ReplicaPair, bundles_using, is_replication_changing, volume_group};
@@ -62,6 +62,7 @@ const REJECTION_TTL: TimeSpan = TimeSpan::secs(60);
 enum Condition {
     ReplicaDisconnected,
     NodeRemoved,
+    DaemonMissing,
     FailoverBlocked,
     NoCapacity,
 }
@@ -160,7 +161,9 @@ impl ReplicationController {
         let timeout = match condition {
             Condition::ReplicaDisconnected => REPLACEMENT_DELAY,
             Condition::NodeRemoved => REMOVED_NODE_DELAY,
-            Condition::FailoverBlocked | Condition::NoCapacity => FAILOVER_TIMEOUT,
+            Condition::DaemonMissing | Condition::FailoverBlocked | Condition::NoCapacity => {
+                FAILOVER_TIMEOUT
+            }
         };
         self.active_conditions.insert((copy, condition));
         *self.deadlines.entry((copy, condition)).or_insert(now + timeout) <= now
@@ -319,21 +322,9 @@ impl ReplicationController {
             return;
         }
 
-        // A leased instance loses its slot when the lease expires. An instance blocked on a
-        // suspended write exits only when its node learns of the failover.
-        let has_no_lease = |name: &VolumeName| {
-            let mut instances = instances_using(&slots.desired, &slots.assignment, name);
-            instances.any(|(id, _)| {
-                slots
-                    .desired
-                    .get(&id.bundle)
-                    .is_some_and(|desired| desired.requirements.keeps_running)
-            })
-        };
-        if !is_gone || members.iter().any(has_no_lease) {
+        if !is_gone {
             members.iter().for_each(|name| _ = stop_users(slots, cluster, name));
-        }
-        if is_gone && is_used(slots, members) {
+        } else if self.must_wait_for_primary(slots, cluster, members) {
             return;
         }
 
@@ -342,6 +333,40 @@ impl ReplicationController {
             replica_mut(slots, name).link = self.rng.next_u64();
             swap_roles(slots, name);
         }
+    }
+
+    /// Returns whether it is too early to fail over, although the primary's node is down.
+    fn must_wait_for_primary(
+        &mut self,
+        slots: &Slots,
+        cluster: &ClusterView,
+        members: &[VolumeName],
+    ) -> bool {
+        let pairs = pairs(slots, cluster, members);
+        // If DRBD is still connected, only the daemon is missing, and it may be about to return. The
+        // wait is short because a node that is down receives no traffic.
+        let is_connected = |pair: &ReplicaPair<'_>| {
+            pair.secondary().is_some_and(|state| state.device.is_peer_primary)
+        };
+        let may_return = pairs.iter().all(is_connected)
+            && !self.has_timed_out(slots.now, pairs[0].current, Condition::DaemonMissing);
+
+        // Such a node starts no instances, and may be about to leave the cluster.
+        let is_replica_emptying = pairs[0]
+            .replica
+            .copy
+            .is_some_and(|copy| cluster.closed_reason(&copy.node) == Some(ClosedReason::Emptying));
+
+        // A lease promises that the process has exited, which is more than DRBD guarantees. Such
+        // an instance loses its slot when the lease expires.
+        let mut instances = members
+            .iter()
+            .flat_map(|name| instances_using(&slots.desired, &slots.assignment, name));
+        let has_lease = instances.any(|(id, _)| {
+            slots.desired.get(&id.bundle).is_none_or(|user| !user.requirements.keeps_running)
+        });
+
+        may_return || is_replica_emptying || has_lease
     }
 
     /// Chooses the node that hosts the replicas for a group of volumes. The volumes are used

@@ -30,6 +30,7 @@ impl Controller for StrandedInstances {
             && stranded.assigned.phase == Phase::Running
             && !stranded.assigned.moving
             && slots.desired.get(&stranded.bundle).is_some_and(|desired| desired.requirements.keeps_running)
+            && !slots.is_exclusive(stranded.bundle)
             // Leave enough space in the assignment for replacements.
             && slots.assignment.size_in_slots() < Assignment::SLOTS_MAX / 2
         {

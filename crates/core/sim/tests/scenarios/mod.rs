@@ -5,6 +5,7 @@ mod agents;
 mod clocks;
 mod commands;
 mod disks;
+mod failover;
 mod floating_ips;
 mod instances;
 mod joining;

@@ -48,7 +48,7 @@ pub(crate) fn send_volume_action(sim: &mut Sim, node: usize, action: VolumeActio
 }
 
 /// Runs for `duration` and returns the longest interval without an acknowledged write.
-fn longest_write_stall(sim: &mut Sim, duration: SimTime) -> SimTime {
+pub(crate) fn longest_write_stall(sim: &mut Sim, duration: SimTime) -> SimTime {
     let end = sim.now + duration;
     let mut longest = SimTime::ZERO;
     while sim.now < end {

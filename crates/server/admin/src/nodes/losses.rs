@@ -149,7 +149,8 @@ impl Layout {
         for bundle in view.bundles.values() {
             let Some(descriptor) = &bundle.descriptor else { continue };
             let is_job = descriptor.restart == Restart::Never;
-            let keeps_running = descriptor.keeps_running();
+            // The lost node may have the replica, and only a quorum can resume the writes then.
+            let keeps_running = descriptor.keeps_running() && !descriptor.has_replicated_volume();
             for instance in bundle.instances.values().filter(|instance| instance.active) {
                 let key = (descriptor.display_name(), descriptor.system.name.to_string());
                 let service = services.entry(key).or_default();

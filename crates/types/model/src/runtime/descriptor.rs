@@ -176,11 +176,10 @@ impl Descriptor {
         self.exclusive || self.has_local_volumes()
     }
 
-    /// Returns whether instances keep running when their node loses quorum. Always false if they
-    /// use a replicated volume, because the rest of the cluster may fail the volume over to another
-    /// node.
+    /// Returns whether instances keep running when their node loses quorum. A replicated volume needs
+    /// no lease, because DRBD fences the old primary.
     pub fn keeps_running(&self) -> bool {
-        self.on_quarantine == OnQuarantine::Keep && !self.has_replicated_volume()
+        self.on_quarantine == OnQuarantine::Keep
     }
 
     /// Returns a volume that limits the bundle to one instance, if there is one.

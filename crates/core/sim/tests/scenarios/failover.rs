@@ -1,0 +1,130 @@
+//! Tests how long a Compose service with a replicated volume is unavailable. The limits include
+//! the time that the simulated instances take to stop and start.
+
+use conduct_model::VolumeAccess;
+use conduct_node::{Command, Reply, VolumeAction};
+use conduct_sim::{BundleSpec, Pause, Request, Sim, World, bundle, millis, secs};
+
+use super::replication::{
+    Database, data, in_sync_replica, longest_write_stall, send_volume_action, volume,
+};
+
+const SEEDS: std::ops::Range<u64> = 0..6;
+
+fn service(name: &str) -> BundleSpec {
+    bundle(name).system("db").volume("data").replicated().kept_in_quarantine()
+}
+
+fn deploy(sim: &mut Sim, spec: BundleSpec) -> Database {
+    let id = sim.load(spec);
+    sim.run(secs(8));
+    let primary = sim.primaries()[0];
+    let replica = in_sync_replica(sim, primary).expect("the replica is in sync");
+    Database { id, primary, replica, third: 3 - primary - replica }
+}
+
+/// Starts a database whose primary is on the project's owner for every third seed.
+fn database(seed: u64) -> (Sim, Database) {
+    let mut sim = Sim::with_seed(seed).start();
+    let id = deploy(&mut sim, service("db")).id;
+    let owner = *sim.events("owning").last().expect("the project has an owner");
+    let primary = (owner + seed as usize) % 3;
+    move_volume(&mut sim, primary);
+    let replica = in_sync_replica(&sim, primary).expect("the replica is in sync");
+    (sim, Database { id, primary, replica, third: 3 - primary - replica })
+}
+
+fn move_volume(sim: &mut Sim, to: usize) {
+    let key = sim.machines[to].key();
+    send_volume_action(sim, 0, VolumeAction::Move { node: Some(key), size_bytes: None });
+    sim.run(secs(15));
+    assert_eq!(volume(sim, 0).current().map(|copy| copy.node), Some(key));
+}
+
+#[test]
+fn writes_resume_within_12_s_after_primary_failure() {
+    let faults: [fn(&mut Sim, &Database); 3] = [
+        |sim, db| sim.power_off(db.primary),
+        |sim, db| sim.partition(&[db.primary], &[db.replica, db.third]),
+        |sim, db| sim.pause(db.primary, Pause::Machine),
+    ];
+    for (seed, fault) in SEEDS.flat_map(|seed| faults.map(|fault| (seed, fault))) {
+        let (mut sim, db) = database(seed);
+        fault(&mut sim, &db);
+        let stall = longest_write_stall(&mut sim, secs(20));
+        assert!(stall < secs(12), "{stall:?}\n{}", sim.timeline());
+
+        sim.heal();
+        sim.resume(db.primary);
+        sim.power_on(db.primary);
+        assert!(longest_write_stall(&mut sim, secs(30)) < secs(1), "{}", sim.timeline());
+        assert_eq!(in_sync_replica(&sim, db.third), Some(db.primary), "{}", sim.timeline());
+        assert_eq!(sim.processes_on(&[db.primary], db.id), 0);
+    }
+}
+
+#[test]
+fn old_primary_is_suspended_before_its_replacement_starts() {
+    let faults: [fn(&mut Sim, &Database); 3] = [
+        |sim, db| sim.partition(&[db.primary], &[db.replica, db.third]),
+        |sim, db| _ = sim.kill_daemon(db.primary),
+        |sim, db| sim.pause(db.primary, Pause::Daemon),
+    ];
+    for (seed, fault) in (0..3).flat_map(|seed| faults.map(|fault| (seed, fault))) {
+        let (mut sim, db) = database(seed);
+        fault(&mut sim, &db);
+        sim.until(secs(25), "a replacement", |world| world.running_of(db.id).count() == 2);
+        let mut copies = sim.machines[db.primary].volumes.replicas.values();
+        assert!(copies.any(|copy| copy.device.is_suspended), "{}", sim.timeline());
+    }
+}
+
+#[test]
+fn failover_waits_for_the_lease_of_an_exclusive_service() {
+    let mut sim = Sim::with_seed(5).start();
+    let db = deploy(&mut sim, bundle("db").volume("data").replicated().exclusive());
+    sim.partition(&[db.primary], &[db.replica, db.third]);
+    sim.until(secs(30), "a promotion", |world| world.primaries().contains(&db.replica));
+    assert_eq!(sim.processes_on(&[db.primary], db.id), 0);
+}
+
+#[test]
+fn services_that_share_a_volume_fail_over_together() {
+    let shared =
+        |name| service(name).configure(|spec| spec.volumes[0].access = VolumeAccess::Shared);
+    let mut sim = Sim::with_seed(5).start();
+    let worker = deploy(&mut sim, shared("worker"));
+    let web = sim.load(shared("web").per_node(2).scale(2));
+    sim.power_off(worker.primary);
+    sim.until(secs(12), "all instances", |world| world.ready(web) + world.ready(worker.id) == 3);
+}
+
+#[test]
+fn connected_database_survives_lost_quorum_and_daemon_restarts() {
+    for seed in SEEDS {
+        let (mut sim, db) = database(seed);
+        let starts = sim.starts(db.id);
+        let outages: [(&[usize], _); 3] =
+            [(&[db.primary], 15), (&[db.replica, db.third], 60), (&[0, 1, 2], 60)];
+        for (nodes, seconds) in outages {
+            nodes.iter().for_each(|node| _ = sim.kill_daemon(*node));
+            assert!(longest_write_stall(&mut sim, secs(seconds)) < secs(1), "{}", sim.timeline());
+            nodes.iter().for_each(|node| sim.start_daemon(*node));
+            assert!(longest_write_stall(&mut sim, secs(30)) < secs(1), "{}", sim.timeline());
+        }
+
+        sim.pause_for(db.primary, secs(9));
+        assert!(longest_write_stall(&mut sim, secs(30)) < secs(1), "{}", sim.timeline());
+        assert_eq!(sim.starts(db.id), starts, "{}", sim.timeline());
+    }
+}
+
+#[test]
+fn drain_stalls_writes_for_less_than_3_s() {
+    for seed in SEEDS {
+        let (mut sim, db) = database(seed);
+        sim.ok(0, db.id, Request::Drain(db.primary));
+        assert!(longest_write_stall(&mut sim, secs(10)) < secs(3), "{}", sim.timeline());
+        assert_eq!(sim.ready_on(&[db.replica], db.id), 1);
+    }
+}
