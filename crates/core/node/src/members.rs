@@ -3,8 +3,11 @@
 
 use conduct_membership::QuarantineReason as Reason;
 use conduct_membership::{Effect as MembershipEffect, Input, Member, Notice, Status};
-use conduct_model::{Generation, NodeKey, RequestId, Time, TimeSpan, VolumeCopy, Voters};
-use conduct_scheduler::{ClosedReason, Location, Participation, SchedulerInput};
+use conduct_model::runtime::{Peer, SyncState};
+use conduct_model::{Generation, NodeKey, RequestId, Time, TimeSpan, VolumeId, Voters};
+use conduct_scheduler::{
+    ClosedReason, Copies, Location, Participation, SchedulerInput, VolumeReplica,
+};
 
 use crate::archives::hand_over;
 use crate::cluster::node_record_keys;
@@ -25,6 +28,10 @@ const ALTERNATIVES_MAX: usize = 3;
 /// shuts down. On timeout it proceeds anyway. In a shutdown, it first stops the remaining instances
 /// itself.
 const DRAIN_TIMEOUT: TimeSpan = TimeSpan::secs(60);
+
+/// How long a node that is shutting down waits for a planned failover to start. None starts if the
+/// replica's node cannot run the volume's services.
+const HANDOVER_TIMEOUT: TimeSpan = TimeSpan::secs(5);
 
 /// Interval at which a departing node checks whether its drain is complete.
 const POLL_INTERVAL: TimeSpan = TimeSpan::millis(200);
@@ -316,16 +323,11 @@ impl Node {
             return Some(Reply::Rejected(CommandRejection::Departing));
         }
 
-        let mut copies = self.instances.copies().iter().map(|(copy, _)| copy);
-        let is_current = |copy: &VolumeCopy| {
-            let volume = self.shared.cluster.volume(&copy.volume);
-            volume.and_then(|volume| volume.current)
-                == Some(Location { node: self.shared.me, epoch: copy.epoch })
-        };
-        if let Some(copy) = copies.find(is_current).filter(|_| *command == Command::Leave) {
-            return Some(Reply::Rejected(CommandRejection::HasVolume(copy.volume)));
+        if *command == Command::Leave
+            && let Some(volume) = find_needed_volume(&self.shared, self.instances.copies())
+        {
+            return Some(Reply::Rejected(CommandRejection::HasVolume(volume)));
         }
-        drop(copies);
 
         let now = self.shared.now.time;
         let is_daemon_stop = *command == Command::StopDaemon;
@@ -349,6 +351,7 @@ impl Node {
             is_leaving: *command == Command::Leave,
             stage,
             stop_timeout,
+            handover_deadline: now + HANDOVER_TIMEOUT,
             next_check,
         });
 
@@ -380,6 +383,16 @@ impl Node {
             return;
         };
 
+        // A volume may have moved or failed over to this node since it began to leave.
+        if departure.is_leaving
+            && matches!(departure.stage, DepartureStage::Draining(_) | DepartureStage::Reporting)
+            && let Some(volume) = find_needed_volume(&self.shared, self.instances.copies())
+        {
+            let reply = Reply::Rejected(CommandRejection::HasVolume(volume));
+            self.shared.reply(departure.client, departure.request, reply);
+            return self.cancel_departure();
+        }
+
         match departure.stage {
             DepartureStage::Draining(deadline) => {
                 departure.next_check = now + POLL_INTERVAL;
@@ -390,7 +403,19 @@ impl Node {
                     && !is_final
                     && hand_over(&mut self.shared, &self.archives);
 
-                if !self.instances.has_live_instances() && !is_handing_over
+                let mut has_primary = false;
+                for replica in successors(&self.shared, self.instances.copies()) {
+                    let is_resyncing = replica.sync_state != SyncState::Current && now < deadline;
+                    if is_resyncing || replica.switchover.is_some() {
+                        departure.handover_deadline = now + HANDOVER_TIMEOUT;
+                    }
+                    has_primary = true;
+                }
+                let awaits_failover = has_primary
+                    && now < departure.handover_deadline
+                    && can_move_instances(&self.shared);
+
+                if !self.instances.has_live_instances() && !is_handing_over && !awaits_failover
                     || now >= deadline + departure.stop_timeout
                 {
                     // Without these reports, owners would have to wait at least until the node is
@@ -412,6 +437,16 @@ impl Node {
             }
             DepartureStage::Leaving | DepartureStage::Done(_) => departure.next_check = Time::NEVER,
         }
+    }
+
+    fn cancel_departure(&mut self) {
+        self.departure = None;
+        let node = self.shared.me;
+        if self.shared.cluster.drain(&node).is_none() {
+            self.shared.publish(EventKind::Draining { node, on: false });
+        }
+        self.update_drain_state();
+        self.update_scheduler_participation();
     }
 
     /// Briefly delays the daemon's exit after its final instance reports were sent, so that the
@@ -444,4 +479,39 @@ impl Node {
 fn can_move_instances(shared: &Shared) -> bool {
     !shared.is_quarantined()
         && shared.reachable_voters().any(|voter| *voter != shared.me && shared.is_staying(voter))
+}
+
+/// Returns a volume whose latest data would leave the cluster with this node.
+fn find_needed_volume(shared: &Shared, copies: &Copies) -> Option<VolumeId> {
+    copies.iter().find_map(|(copy, _)| {
+        let volume = shared.cluster.volume(&copy.volume)?;
+        let own = Some(Location { node: shared.me, epoch: copy.epoch });
+        let is_in_sync = volume
+            .replica
+            .as_ref()
+            .is_some_and(|replica| replica.copy == own && replica.sync_state == SyncState::Current);
+        let is_needed = volume.current == own
+            || volume.target_location() == own
+            // The data can arrive before the decision to move it.
+            || copy.epoch.number > volume.last_number
+            || is_in_sync && volume.current.is_some_and(|primary| !shared.is_routable(&primary.node));
+        is_needed.then_some(copy.volume)
+    })
+}
+
+/// Returns the connected replicas to which this node's primaries can be handed over.
+fn successors<'a>(
+    shared: &'a Shared,
+    copies: &'a Copies,
+) -> impl Iterator<Item = &'a VolumeReplica> {
+    copies.iter().filter_map(|(copy, state)| {
+        let volume = shared.cluster.volume(&copy.volume)?;
+        let replica = volume.replica.as_ref()?;
+        let node = replica.copy?.node;
+        let is_successor = volume.current == Some(Location { node: shared.me, epoch: copy.epoch })
+            && state.replica_state()?.device.peer != Peer::Disconnected
+            && shared.is_routable(&node)
+            && shared.is_staying(&node);
+        is_successor.then_some(replica)
+    })
 }

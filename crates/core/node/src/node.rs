@@ -185,6 +185,8 @@ pub(crate) struct Departure {
     pub(crate) stage: DepartureStage,
     /// Time allowed for stopping the instances that remain after the drain.
     pub(crate) stop_timeout: TimeSpan,
+    /// Until when the node waits for an owner to start handing over its replicated volumes.
+    pub(crate) handover_deadline: Time,
     pub(crate) next_check: Time,
 }
 

@@ -22,7 +22,7 @@ use crate::assignment::{
     AssignedInstance, Assignment, DesiredState, Location, Operation, OperationKind, Phase, Prng,
     SlotId, StopReason, Switchover, Version, Volume, VolumeDecision, VolumeFailure, VolumeReplica,
 };
-use crate::cluster_view::{ClusterView, CopyState, Rejection};
+use crate::cluster_view::{ClosedReason, ClusterView, CopyState, Rejection};
 use crate::explain::{Decision, DecisionEvent};
 use crate::placement::place_volumes;
 use crate::quotas::Excess;
@@ -621,6 +621,15 @@ impl VolumeStep<'_> {
                 _ if self.cluster.is_gone(&node) => return Err(VolumeFailure::NodeDown(node)),
                 _ => {}
             }
+        }
+        // The target may be about to leave the cluster, and would take the volume with it.
+        let home = self.assignment.volumes[name].current.map(|copy| copy.node);
+        if home != Some(target.node)
+            && operation.kind != OperationKind::UseCopy
+            && self.cluster.closed_reason(&target.node) == Some(ClosedReason::Emptying)
+        {
+            let reason = Rejection::Closed(ClosedReason::Emptying);
+            return Err(VolumeFailure::no_node(vec![(target.node, reason)]));
         }
         if operation.kind == OperationKind::UseCopy
             && self.cluster.is_copy_missing(target, system, name)

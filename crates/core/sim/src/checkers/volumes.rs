@@ -158,8 +158,7 @@ fn check_operations_complete(world: &World, recovery: &Recovery) -> Option<Strin
     view.volumes.iter().find_map(|(id, volume)| {
         let decided = volume.decided.as_ref()?;
         let has_left = |node| world.machines[index_of(node)].has_left;
-        let is_lost = world.volumes.lost.contains(id)
-            || decided.current.is_some_and(|copy| has_left(copy.node));
+        let is_lost = world.volumes.lost.contains(id);
         let leftover = volume.copies.iter().find(|(at, state)| {
             let is_unneeded =
                 !state.is_complete() || decided.obsolete.contains(&at.epoch) && !is_lost;
@@ -197,12 +196,11 @@ fn check_volumes_in_use(world: &World, recovery: &Recovery) -> Option<String> {
             instance.volumes.iter().any(|copy| volumes.contains(&copy.volume))
         };
         // Restoring volumes individually can leave them on different nodes until an operator moves
-        // one. Volumes on a node that left the cluster are gone.
+        // one.
         let is_unplaceable = || {
             let view = world.view(recovery.healed[0]);
             let node = |id| Some(view.as_ref()?.volumes.get(id)?.current()?.node);
-            let has_left = |node| world.machines[index_of(node)].has_left;
-            volumes.iter().any(|id| node(id) != node(&volumes[0]) || node(id).is_some_and(has_left))
+            volumes.iter().any(|id| node(id) != node(&volumes[0]))
         };
         // Allow time for the next instance to acquire the volume after one exits.
         let is_recent = |instance: &Instance| {

@@ -2,6 +2,7 @@
 //! the time that the simulated instances take to stop and start.
 
 use conduct_model::VolumeAccess;
+use conduct_model::runtime::Peer;
 use conduct_node::{Command, Reply, VolumeAction};
 use conduct_sim::{BundleSpec, Pause, Request, Sim, World, bundle, millis, secs};
 
@@ -126,5 +127,52 @@ fn drain_stalls_writes_for_less_than_3_s() {
         sim.ok(0, db.id, Request::Drain(db.primary));
         assert!(longest_write_stall(&mut sim, secs(10)) < secs(3), "{}", sim.timeline());
         assert_eq!(sim.ready_on(&[db.replica], db.id), 1);
+    }
+}
+
+#[test]
+fn shutdown_waits_for_the_handover() {
+    for seed in SEEDS {
+        let (mut sim, db) = database(seed);
+        sim.volumes.flushed_at = sim.now + secs(2 * seed);
+        assert_eq!(sim.command(db.primary, Command::Shutdown), Reply::Done);
+        sim.until_ready(db.id, 1, secs(3));
+    }
+}
+
+/// Makes the replica outdated, and runs until it is being resynced.
+fn start_resync(sim: &mut Sim, db: &Database) {
+    sim.partition_replicas(db.primary, db.replica, true);
+    sim.run(secs(6));
+    sim.partition_replicas(db.primary, db.replica, false);
+    sim.until(secs(5), "a resync", |world| {
+        let mut copies = world.machines[db.primary].volumes.replicas.values();
+        copies.any(|copy| matches!(copy.device.peer, Peer::Resyncing { .. }))
+    });
+}
+
+#[test]
+fn shutdown_waits_for_a_resync() {
+    for seed in SEEDS {
+        let (mut sim, db) = database(seed);
+        start_resync(&mut sim, &db);
+        assert_eq!(sim.command(db.primary, Command::Shutdown), Reply::Done);
+        sim.until_ready(db.id, 1, secs(3));
+    }
+}
+
+#[test]
+fn volume_never_leaves_with_the_target_of_a_move() {
+    for delay in 0..40 {
+        let mut sim = Sim::with_seed(5).nodes(4).start();
+        let db = sim.load(bundle("db").volume("data"));
+        let home = sim.starts(db)[0];
+        let target = (home + 1) % 4;
+        let node = Some(sim.machines[target].key());
+        send_volume_action(&mut sim, home, VolumeAction::Move { node, size_bytes: None });
+        sim.run(millis(100 * delay));
+        sim.request(target, db, Request::Leave);
+        sim.run(secs(15));
+        assert_eq!(sim.ready(db), 1, "{}", sim.timeline());
     }
 }
