@@ -421,6 +421,7 @@ impl Node {
         if self.sync.tick(&mut self.shared) {
             self.shared.membership.set_removed(self.shared.cluster.objects.revoked_nodes());
             self.remove_records_of_revoked_nodes();
+            self.update_scheduler_departed();
             self.prune_old_writers();
             self.continue_recovery();
             self.remove_abandoned_claims();

@@ -767,6 +767,16 @@ impl Node {
         self.shared.step_scheduler(SchedulerInput::Drains(nodes));
     }
 
+    pub(crate) fn update_scheduler_departed(&mut self) {
+        if self.shared.scheduler.is_voter() {
+            let members = self.shared.membership.members();
+            let left = members.filter(|member| member.status() == Status::Left);
+            let mut nodes = self.shared.cluster.objects.revoked_nodes();
+            nodes.extend(left.map(|member| member.key));
+            self.shared.step_scheduler(SchedulerInput::Departed(nodes));
+        }
+    }
+
     fn update_scheduler_unsupported(&mut self) {
         let current = self.shared.cluster.unsupported_systems();
         for system in current.symmetric_difference(&self.unsupported_systems) {

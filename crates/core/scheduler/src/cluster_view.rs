@@ -528,6 +528,8 @@ pub struct ClusterView {
     /// Nodes that an operator has asked to drain. Tracked separately because a node reports itself
     /// as draining only after a delay.
     pub(crate) drain_requests: SortedSet<NodeKey>,
+    /// Nodes that have left the cluster or were removed from it.
+    pub(crate) departed: SortedSet<NodeKey>,
     pub(crate) ledger: Ledger,
     /// The last known assignments that have volumes, which other projects may mount.
     pub assignments: SortedMap<SystemName, Arc<Assignment>>,
@@ -595,6 +597,7 @@ impl ClusterView {
             nodes: SortedMap::new(),
             flapping: SortedSet::new(),
             drain_requests: SortedSet::new(),
+            departed: SortedSet::new(),
             assignments: SortedMap::new(),
             ledger: Ledger { quotas: SortedMap::new(), reserved: SortedMap::new() },
             changes: 0,

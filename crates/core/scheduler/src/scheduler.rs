@@ -65,6 +65,8 @@ pub enum SchedulerInput {
     Barred { system: SystemName, barred: bool },
     /// The full set of nodes that an operator is draining.
     Drains(SortedSet<NodeKey>),
+    /// The full set of nodes that have left or were removed. Only voters need it.
+    Departed(SortedSet<NodeKey>),
     /// All quotas, sent whenever one changes. Only voters need them.
     Quotas(Ledger),
     /// A project's current quota usage, or `None` if the scheduler has no placement record for the
@@ -291,6 +293,12 @@ impl Scheduler {
             SchedulerInput::Drains(nodes) => {
                 self.cluster.set_drain_requests(nodes);
                 return self.retry_waiting_systems();
+            }
+            SchedulerInput::Departed(nodes) => {
+                if std::mem::replace(&mut self.cluster.departed, nodes) != self.cluster.departed {
+                    self.retry_waiting_systems();
+                }
+                return;
             }
             SchedulerInput::Quotas(ledger) => return self.handle_quotas(ledger),
             SchedulerInput::Reserved { system, amounts } => {

@@ -502,6 +502,7 @@ impl ReplicationController {
         let has_never_synced =
             pair.replica.sync_state == SyncState::Blank || !pair.volume.has_had_replica;
         self.has_timed_out(now, copy, Condition::ReplicaDisconnected)
+            | cluster.departed.contains(&copy.node)
             | (cluster.status(&copy.node).is_none()
                 && self.has_timed_out(now, copy, Condition::NodeRemoved))
             | (has_never_synced && cluster.is_gone(&copy.node))

@@ -176,3 +176,19 @@ fn volume_never_leaves_with_the_target_of_a_move() {
         assert_eq!(sim.ready(db), 1, "{}", sim.timeline());
     }
 }
+
+#[test]
+fn removing_a_node_replaces_its_replica_immediately() {
+    for seed in SEEDS {
+        let (mut sim, db) = database(seed);
+        let lost = if seed < 3 { db.primary } else { db.replica };
+        sim.power_off(lost);
+        sim.run(secs(30));
+        let has_copy = |world: &World| !world.machines[db.third].volumes.dirs.is_empty();
+        assert!(!has_copy(&sim));
+
+        let node = sim.machines[lost].key();
+        sim.command(db.third, Command::RemoveNode { node });
+        sim.until(secs(3), "a new replica", has_copy);
+    }
+}
