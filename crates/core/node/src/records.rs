@@ -694,7 +694,7 @@ impl Node {
         })
     }
 
-    fn recorded_state(&self, system: &SystemName) -> DesiredState {
+    pub(crate) fn recorded_state(&self, system: &SystemName) -> DesiredState {
         let bundles = self.shared.cluster.systems.get(system).into_iter().flatten();
         let desired = bundles.filter_map(|bundle| {
             let known = self.shared.cluster.bundles.get(bundle)?;

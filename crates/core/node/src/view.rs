@@ -1013,6 +1013,9 @@ impl Node {
 
         let mut nodes = ClusterView::new(self.shared.config.role_matching);
         nodes.assignments.clone_from(&self.shared.scheduler.cluster().assignments);
+        for system in self.shared.scheduler.cluster().assignments.keys() {
+            nodes.update_standby(system, Some(&self.recorded_state(system)));
+        }
         for member in self.shared.membership.members() {
             nodes.set_status(now, member.key, self.node_status(member.status()));
             if let Some(report) = self.shared.report_of(member.key) {

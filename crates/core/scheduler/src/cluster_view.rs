@@ -6,14 +6,15 @@ use std::sync::Arc;
 
 use conduct_model::runtime::{ComponentKind, Disk, ReplicationState, Seed};
 use conduct_model::{
-    BundleId, Constraint, InstanceId, NodeKey, Replica, Resources, Roles, SortedMap, SortedSet,
-    SystemName, Time, TimeSpan, VolumeCopy, VolumeEpoch, VolumeId, VolumeName,
+    BundleId, Constraint, InstanceId, NodeKey, Replica, Resources, Restart, Roles, SortedMap,
+    SortedSet, SystemName, Time, TimeSpan, VolumeCopy, VolumeEpoch, VolumeId, VolumeName,
 };
 use serde::{Deserialize, Serialize};
 
 use crate::assignment::{
-    ApplyId, AssignedInstance, Assignment, ComponentKinds, Location, Phase, REASON_BYTES_MAX,
-    Requirements, Termination, Version, Volume, node_hash, truncate_text,
+    ApplyId, AssignedInstance, Assignment, ComponentKinds, DesiredState, Location, Phase,
+    REASON_BYTES_MAX, Requirements, SlotContent, Termination, Version, Volume, node_hash,
+    truncate_text,
 };
 use crate::quotas::Ledger;
 
@@ -252,6 +253,8 @@ pub enum Rejection {
     /// The bundle's images are not built for the node's platform, which is given.
     Platform(Arc<str>),
     DeviceMissing(Arc<str>),
+    /// The node's free capacity is reserved for the failover of the named service.
+    Standby(Arc<str>),
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -533,9 +536,19 @@ pub struct ClusterView {
     pub(crate) ledger: Ledger,
     /// The last known assignments that have volumes, which other projects may mount.
     pub assignments: SortedMap<SystemName, Arc<Assignment>>,
+    /// For each node, the services that must be able to start there after a volume failover.
+    standby: SortedMap<NodeKey, Vec<Standby>>,
     changes: u64,
     new_offers: u64,
     now: Time,
+}
+
+/// A claim on the capacity of a node that has a copy of a service's replicated volume.
+#[derive(Clone, PartialEq, Eq, Debug)]
+pub(crate) struct Standby {
+    pub(crate) bundle: BundleId,
+    pub(crate) requirements: Arc<Requirements>,
+    pub(crate) instances: usize,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -600,6 +613,7 @@ impl ClusterView {
             departed: SortedSet::new(),
             assignments: SortedMap::new(),
             ledger: Ledger { quotas: SortedMap::new(), reserved: SortedMap::new() },
+            standby: SortedMap::new(),
             changes: 0,
             new_offers: 0,
             now: Time::ZERO,
@@ -865,6 +879,51 @@ impl ClusterView {
                 | InstanceReport::Superseded(_) => {}
             }
         }
+    }
+
+    pub(crate) fn standby(&self, node: &NodeKey) -> &[Standby] {
+        self.standby.get(node).map_or(&[], Vec::as_slice)
+    }
+
+    /// Recomputes the capacity that a project reserves for failovers. Returns whether it changed.
+    ///
+    /// The primary's node is included. Otherwise other instances from a failed node could take the
+    /// capacity while the replica is being promoted.
+    pub fn update_standby(&mut self, system: &SystemName, recorded: Option<&DesiredState>) -> bool {
+        let mut before = Vec::new();
+        self.standby.retain(|node, claims| {
+            let own = claims.extract_if(.., |claim| claim.requirements.system.name == *system);
+            before.extend(own.map(|claim| (*node, claim)));
+            !claims.is_empty()
+        });
+
+        let mut after = Vec::new();
+        if let Some((assignment, recorded)) = self.assignments.get(system).zip(recorded) {
+            for (bundle, desired) in assignment.with_planned_scales(recorded.clone()) {
+                let requirements = desired.requirements;
+                let nodes = requirements.volumes.iter().find_map(|used| {
+                    let volume = assignment.volumes.get(&used.name)?;
+                    Some([volume.current?.node, volume.replica.as_ref()?.copy?.node])
+                });
+                let slots = assignment.bundles.get(&bundle).into_iter();
+                let slots = slots.flat_map(|entry| entry.slots.values());
+                let completed = slots.filter(|slot| slot.content == SlotContent::Completed).count();
+                let scale = desired.scale.min(requirements.max_per_node) as usize;
+                let claim =
+                    Standby { bundle, requirements, instances: scale.saturating_sub(completed) };
+                if claim.instances > 0 && claim.requirements.restart != Restart::Never {
+                    after.extend(nodes.into_iter().flatten().map(|node| (node, claim.clone())));
+                }
+            }
+        }
+
+        after.sort_by_key(|(node, _)| *node);
+        let has_changed = before != after;
+        self.changes += u64::from(has_changed);
+        for (node, claim) in after {
+            self.standby.entry(node).or_default().push(claim);
+        }
+        has_changed
     }
 
     pub(crate) fn set_drain_requests(&mut self, nodes: SortedSet<NodeKey>) {

@@ -594,6 +594,9 @@ impl fmt::Display for Rejection {
             Rejection::Platform(platform) => {
                 write!(f, "is {platform}, which the image is not built for")
             }
+            Rejection::Standby(name) => {
+                write!(f, "reserves its free capacity for a failover of {name}")
+            }
             Rejection::DeviceMissing(device) => write!(f, "does not have the device {device}"),
             Rejection::Roles { needed, rule } => write_roles(f, needed, *rule),
             Rejection::Constraint(constraint) => {

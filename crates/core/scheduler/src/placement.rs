@@ -409,8 +409,18 @@ pub(crate) fn place_volume_replica(
     let own = [(primary, Rejection::HasVolume)];
     let excluded: Vec<_> = own.iter().chain(excluded).cloned().chain(unable).collect();
     let (desired, assignment) = system;
+
+    // Prefer a node that can run all of the volumes' instances at once.
+    let users: SortedMap<_, _> =
+        sizes.keys().flat_map(|name| bundles_using(desired, name)).collect();
+    let instances =
+        users.values().flat_map(|user| (0..user.scale).map(|_| &user.requirements.resources));
+    let needed = instances.fold(Resources::default(), |sum, one| sum.saturating_add(one));
+    let small = cluster.nodes().filter(|node| !node.free.covers(&needed)).map(|node| node.key);
+    // If a replica must be replaced, redundancy matters more than capacity.
+    let avoid = &if avoided.is_empty() { small.collect() } else { avoided.to_vec() };
     let constraints =
-        CopyConstraints { requested, excluded: &excluded, primary: Some(primary), avoid: avoided };
+        CopyConstraints { requested, excluded: &excluded, primary: Some(primary), avoid };
     place_copies(cluster, desired, assignment, sizes, &[], constraints)
 }
 
@@ -508,7 +518,7 @@ pub(crate) fn is_suitable(cluster: &ClusterView, node: &Node, new: &NewInstance<
 }
 
 /// Placement filters in evaluation order. `conduct why` shows the first one that rejects a node.
-const FILTERS: [Filter; 14] = [
+const FILTERS: [Filter; 15] = [
     volume_elsewhere,
     recently_rejected,
     unreachable,
@@ -523,6 +533,7 @@ const FILTERS: [Filter; 14] = [
     sibling,
     affinity,
     resources,
+    standby,
 ];
 
 type Filter = fn(&ClusterView, &Node, &NewInstance<'_>) -> Option<Rejection>;
@@ -629,6 +640,29 @@ fn affinity(_: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Option<Rejec
 
 fn resources(_: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Option<Rejection> {
     shortage(&new.requirements.resources, &node.free)
+}
+
+/// Protects the capacity that services with a replicated volume need for a failover. Does not apply
+/// to an instance that can run nowhere else, or that restarts on its previous node.
+fn standby(cluster: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Option<Rejection> {
+    if new.volume_node.is_some() || new.prefer == Some(node.key) {
+        return None;
+    }
+
+    let mut free = node.free;
+    cluster.standby(&node.key).iter().find_map(|claim| {
+        let other = &claim.requirements;
+        let shares_volume = other.system.name == new.requirements.system.name
+            && other.volumes.iter().any(|used| new.requirements.volume(&used.name).is_some());
+        if shares_volume {
+            return None;
+        }
+        for _ in count_on(node, claim.bundle)..claim.instances {
+            free = free.saturating_sub(&other.resources);
+        }
+        (!free.covers(&new.requirements.resources))
+            .then(|| Rejection::Standby(other.display_name().into()))
+    })
 }
 
 /// Returns a rejection for the first resource that has less free capacity than needed.

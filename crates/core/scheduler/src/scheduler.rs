@@ -475,6 +475,7 @@ impl Scheduler {
         } else {
             self.desired.insert(system.clone(), desired)
         };
+        self.update_standby(system);
         self.update_election(system);
     }
 
@@ -528,7 +529,14 @@ impl Scheduler {
             }
             None => self.cluster.assignments.remove(system),
         };
+        if before.is_some() || assignment.is_some() {
+            self.update_standby(system);
+        }
         before.as_ref().map(|old| &old.volumes) != assignment.map(|new| &new.volumes)
+    }
+
+    fn update_standby(&mut self, system: &SystemName) {
+        self.is_retry_pending |= self.cluster.update_standby(system, self.desired.get(system));
     }
 
     fn replan_external_users(&mut self) {

@@ -192,3 +192,24 @@ fn removing_a_node_replaces_its_replica_immediately() {
         sim.until(secs(3), "a new replica", has_copy);
     }
 }
+
+#[test]
+fn replica_node_reserves_capacity_for_a_failover() {
+    let mut sim = Sim::with_seed(5).start();
+    let memory_bytes = sim.machines[0].config.capacity.memory_bytes / 3 * 2;
+    let large = |spec: BundleSpec| spec.configure(|spec| spec.needs.memory_bytes = memory_bytes);
+    let db = deploy(&mut sim, large(service("db")));
+    let web = sim.load(large(bundle("web")));
+    sim.ok(0, web, Request::Scale(2));
+    sim.run(secs(5));
+    assert_eq!(sim.starts(web), [db.third]);
+    assert!(sim.timeline().contains("for a failover of db"), "{}", sim.timeline());
+
+    sim.power_off(db.primary);
+    sim.until_ready(db.id, 1, secs(12));
+
+    sim.power_on(db.primary);
+    sim.run(secs(15));
+    sim.ok(db.third, db.id, Request::Scale(0));
+    sim.until_ready(web, 2, secs(5));
+}

@@ -223,7 +223,11 @@ fn database_fails_back_when_replica_node_has_no_capacity() {
     let large = |name| bundle(name).configure(|spec| spec.needs.memory_bytes = memory_bytes);
     let db = sim.load(large("db").volume("data").replicated());
     let primary = sim.starts(db)[0];
-    sim.load(large("web").scale(2));
+    let replica = in_sync_replica(&sim, primary).expect("the replica is in sync");
+    sim.power_off(replica);
+    sim.machines[replica].config.capacity.memory_bytes = memory_bytes / 2;
+    sim.power_on(replica);
+    sim.run(secs(30));
 
     sim.power_off(primary);
     sim.run(secs(60));
