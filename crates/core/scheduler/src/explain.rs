@@ -892,7 +892,15 @@ fn drain_blocker(
             assignment.volumes.get(&used.name).and_then(|volume| volume.replica.as_ref()?.copy);
         let node = replica.and_then(|copy| cluster.node(&copy.node));
         node.is_some_and(|node| {
-            rejection(cluster, node, &NewInstance::first(bundle, desired)).is_none()
+            // A node that is resyncing has often just returned, and accepts instances soon.
+            matches!(
+                rejection(cluster, node, &NewInstance::first(bundle, desired)),
+                None | Some(
+                    Rejection::Flapping
+                        | Rejection::Restarting
+                        | Rejection::Closed(ClosedReason::Quarantined | ClosedReason::Adopting)
+                )
+            )
         })
     };
 

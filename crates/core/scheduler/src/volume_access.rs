@@ -109,7 +109,15 @@ pub(crate) fn check(
         let problem = problem(cluster, &id, is_replicated, volume).or_else(|| {
             let node = volume?.current?.node;
             let (other, other_node) = *first.get_or_insert((name, node));
-            (node != other_node).then(|| VolumeProblem::NotColocated { other: other.clone() })
+            (node != other_node).then(|| {
+                let switchover = [name, other]
+                    .into_iter()
+                    .find_map(|name| assignment.volumes.get(name)?.replica.as_ref()?.switchover);
+                match switchover {
+                    Some(switchover) => VolumeProblem::Changing(switchover.to),
+                    None => VolumeProblem::NotColocated { other: other.clone() },
+                }
+            })
         })?;
         Some(VolumeWait { volume: id, problem })
     });

@@ -65,6 +65,7 @@ enum Condition {
     DaemonMissing,
     FailoverBlocked,
     NoCapacity,
+    ColocationFailed,
 }
 
 #[derive(Debug)]
@@ -103,6 +104,7 @@ impl Controller for ReplicationController {
             reconcile_size(slots, cluster, name);
         }
 
+        self.colocate_volumes(slots, cluster);
         for members in volume_groups(slots) {
             self.fail_over(slots, cluster, &members);
             for name in &members {
@@ -160,6 +162,7 @@ impl ReplicationController {
     fn has_timed_out(&mut self, now: Time, copy: Location, condition: Condition) -> bool {
         let timeout = match condition {
             Condition::ReplicaDisconnected => REPLACEMENT_DELAY,
+            Condition::ColocationFailed => REJECTION_TTL,
             Condition::NodeRemoved => REMOVED_NODE_DELAY,
             Condition::DaemonMissing | Condition::FailoverBlocked | Condition::NoCapacity => {
                 FAILOVER_TIMEOUT
@@ -466,6 +469,32 @@ impl ReplicationController {
         }
     }
 
+    /// Starts planned failovers that bring the volumes of a service together on one node. They fail
+    /// over independently while no service uses them, as after `conduct down`.
+    fn colocate_volumes(&mut self, slots: &mut Slots, cluster: &ClusterView) {
+        let users = slots.desired.values().filter(|user| user.scale > 0);
+        let groups: SortedSet<_> = users
+            .filter_map(|user| user.requirements.volumes.get(1))
+            .map(|used| volume_group(&slots.desired, &used.name))
+            .collect();
+
+        for group in groups {
+            let Some((to, strays)) = plan_colocation(slots, cluster, &group) else { continue };
+            let first = pairs(slots, cluster, &strays)[0].current;
+            let has_failed = slots.assignment.volumes[&strays[0]].failure.is_some();
+            if has_failed && !self.has_timed_out(slots.now, first, Condition::ColocationFailed) {
+                continue;
+            }
+
+            self.deadlines.remove(&(first, Condition::ColocationFailed));
+            for name in &strays {
+                volume_mut(slots, name).failure = None;
+                replica_mut(slots, name).switchover =
+                    Some(Switchover { to, is_final: false, is_unmounting: false });
+            }
+        }
+    }
+
     /// Returns whether the volumes have been unused for too long because the primary's node cannot
     /// run their instances. This can happen after a failover, if the new primary's node is already
     /// full of other instances.
@@ -602,6 +631,39 @@ fn advance_switchover(
             }
         }
     }
+}
+
+/// Chooses the node for a group of volumes that are on different nodes, and returns it with the
+/// volumes that must move. Prefers the node that needs the fewest new replicas.
+fn plan_colocation(
+    slots: &Slots,
+    cluster: &ClusterView,
+    group: &SortedSet<VolumeName>,
+) -> Option<(NodeKey, Vec<VolumeName>)> {
+    let mut homes = Vec::new();
+    for (name, volume) in slots.assignment.volumes.iter().filter(|(name, _)| group.contains(*name))
+    {
+        let Some(current) = volume.current else { continue };
+        if volume.operation.is_some()
+            || volume.replica.as_ref().is_some_and(|replica| replica.switchover.is_some())
+            || !cluster.has_intact_copy(current, &slots.system, name)
+        {
+            return None;
+        }
+        homes.push((name, current.node, volume.replica.as_ref()));
+    }
+
+    let plans = homes.iter().filter_map(|&(_, to, _)| {
+        let mut strays = Vec::new();
+        let mut resyncs = 0;
+        for &(name, _, replica) in homes.iter().filter(|(_, node, _)| *node != to) {
+            resyncs += usize::from(replica?.copy.is_none_or(|copy| copy.node != to));
+            strays.push(name.clone());
+        }
+        (!strays.is_empty() && find_obstacle(slots, cluster, &strays, to).is_none())
+            .then_some((resyncs, to, strays))
+    });
+    plans.min().map(|(_, to, strays)| (to, strays))
 }
 
 /// Checks whether `node` can run all active bundles that use the volumes in `members`. Returns the

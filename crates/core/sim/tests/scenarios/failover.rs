@@ -7,7 +7,7 @@ use conduct_node::{Command, Reply, VolumeAction};
 use conduct_sim::{BundleSpec, Pause, Request, Sim, World, bundle, millis, secs};
 
 use super::replication::{
-    Database, data, in_sync_replica, longest_write_stall, send_volume_action, volume,
+    Database, in_sync_replica, longest_write_stall, send_volume_action, volume,
 };
 
 const SEEDS: std::ops::Range<u64> = 0..6;
@@ -212,4 +212,46 @@ fn replica_node_reserves_capacity_for_a_failover() {
     sim.run(secs(15));
     sim.ok(db.third, db.id, Request::Scale(0));
     sim.until_ready(web, 2, secs(5));
+}
+
+#[test]
+fn volumes_that_drifted_apart_are_colocated_for_their_service() {
+    for offset in [1, 2] {
+        let mut sim = Sim::with_seed(5).start();
+        let db = deploy(&mut sim, service("db").volume("log").replicated());
+        for request in [Request::Scale(0), Request::Unload] {
+            sim.ok(0, db.id, request);
+            sim.run(secs(5));
+        }
+        move_volume(&mut sim, (db.primary + offset) % 3);
+        assert_eq!(sim.primaries().len(), 2);
+
+        sim.ok(0, db.id, Request::Load);
+        sim.ok(0, db.id, Request::Scale(1));
+        sim.until_ready(db.id, 1, secs(15));
+        assert!(!sim.timeline().contains("not on the same node"), "{}", sim.timeline());
+    }
+}
+
+#[test]
+fn drain_during_resync_is_not_reported_as_blocked() {
+    let (mut sim, db) = database(5);
+    // After the second outage, the node counts as flapping.
+    for _ in 0..2 {
+        sim.power_off(db.replica);
+        sim.run(secs(12));
+        sim.power_on(db.replica);
+        sim.run(secs(3));
+    }
+    sim.ok(db.third, db.id, Request::Drain(db.primary));
+
+    let is_blocked = |world: &World| {
+        let now = world.machines[db.third].clock.read(world.now);
+        let diagnosis = world.node(db.third).and_then(|node| node.diagnose(now, db.id)?());
+        diagnosis.is_some_and(|diagnosis| !diagnosis.blocked_drains.is_empty())
+    };
+    sim.until(secs(20), "the handover", |world| {
+        assert!(!is_blocked(world));
+        world.primaries() == [db.replica]
+    });
 }
