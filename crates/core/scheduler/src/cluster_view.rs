@@ -166,6 +166,12 @@ pub enum VolumeProblem {
     /// DRBD reports that the replica has newer data than the primary, which contradicts the
     /// scheduler's records.
     NewerReplica(Location),
+    /// `copy` has every acknowledged write, but its node can no longer run DRBD.
+    NoDrbd {
+        copy: Location,
+        is_primary: bool,
+        reason: Arc<str>,
+    },
     /// The volume belongs to another project, which has removed or replicated it.
     NotShared,
 }

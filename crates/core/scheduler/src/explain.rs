@@ -510,6 +510,18 @@ impl VolumeWait {
                 name(copy.node),
                 copy.epoch
             ),
+            VolumeProblem::NoDrbd { copy, is_primary, reason } => {
+                let select = if *is_primary {
+                    String::new()
+                } else {
+                    format!("run {restore} --copy {}, then ", copy.epoch)
+                };
+                format!(
+                    "has its latest data on {}, where {reason}. To continue without a replica, \
+                     {select}set x-conduct: {{copies: 1}} on the volume and run conduct up",
+                    name(copy.node)
+                )
+            }
             VolumeProblem::Unusable(node, reason) => {
                 format!("cannot be used on {}: {reason}", name(*node))
             }

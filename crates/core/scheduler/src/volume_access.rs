@@ -152,7 +152,8 @@ pub(crate) fn is_replication_changing(
                 && cluster.offers(&current.node, ComponentKind::Replica)
                 && can_serve_replicated(cluster, volume, &current.node)
         }
-        (false, Some(_)) => cluster.has_intact_copy(current, system, name),
+        (false, Some(_)) => ReplicaPair::of(cluster, system, name, volume)
+            .is_some_and(|pair| pair.can_drop_replica()),
         _ => false,
     }
 }
@@ -311,6 +312,14 @@ impl<'a> ReplicaPair<'a> {
             && self.states[0].0.is_some_and(CopyState::is_intact)
     }
 
+    /// Returns whether the primary is known to have every acknowledged write. A node that has lost
+    /// its DRBD module cannot promote its copy, which therefore stays unverified after the comparison.
+    fn can_drop_replica(&self) -> bool {
+        let is_trusted =
+            self.primary().is_some_and(|state| self.order(true).trusts(state.device.disk));
+        (self.is_primary_intact() || is_trusted) && !self.is_secondary_newer()
+    }
+
     pub(crate) fn is_secondary_intact(&self) -> bool {
         self.secondary()
             .is_some_and(|state| state.device.disk == Disk::Whole && !state.device.is_primary)
@@ -379,11 +388,15 @@ impl<'a> ReplicaPair<'a> {
         match (replica.zip(self.states[1].0), self.replica.copy) {
             (Some((copy, state)), _) if is_current && state.is_intact() => {
                 match self.secondary().and_then(|state| state.problem.clone()) {
+                    Some(reason) if self.lacks_drbd(copy) => {
+                        VolumeProblem::NoDrbd { copy, is_primary: false, reason }
+                    }
                     Some(reason) => VolumeProblem::Unusable(copy.node, reason),
                     None => VolumeProblem::FailingOver(copy.node),
                 }
             }
             (_, Some(copy)) if self.is_secondary_newer() => VolumeProblem::NewerReplica(copy),
+            _ if let Some(problem) = self.unreadable_copy() => problem,
             (Some((_, state)), _) if is_unverified && !state.has_disk_fault() => {
                 VolumeProblem::Changing(node)
             }
@@ -402,6 +415,19 @@ impl<'a> ReplicaPair<'a> {
         }
     }
 
+    fn lacks_drbd(&self, copy: Location) -> bool {
+        !self.cluster.offers(&copy.node, ComponentKind::Replica)
+    }
+
+    /// Reports a copy that cannot be compared with the other one, because its state is unknown.
+    fn unreadable_copy(&self) -> Option<VolumeProblem> {
+        let states = [(Some(self.current), self.primary()), (self.replica.copy, self.secondary())];
+        states.into_iter().find_map(|(copy, state)| {
+            let state = state.filter(|state| state.device.disk == Disk::Unknown)?;
+            Some(VolumeProblem::Unusable(copy?.node, state.problem.clone()?))
+        })
+    }
+
     fn problem(&self) -> Option<VolumeProblem> {
         let node = self.current.node;
         if self.cluster.is_gone(&node) || self.is_primary_lost() || self.is_secondary_newer() {
@@ -416,7 +442,12 @@ impl<'a> ReplicaPair<'a> {
             (_, Some(state @ ReplicationState { problem: Some(reason), .. }), _)
                 if !state.is_serving() =>
             {
-                Some(VolumeProblem::Unusable(node, Arc::clone(reason)))
+                let reason = Arc::clone(reason);
+                Some(if self.lacks_drbd(self.current) {
+                    VolumeProblem::NoDrbd { copy: self.current, is_primary: true, reason }
+                } else {
+                    VolumeProblem::Unusable(node, reason)
+                })
             }
             (.., Some(copy))
                 if !primary.is_some_and(ReplicationState::is_serving)

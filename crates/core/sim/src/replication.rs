@@ -7,7 +7,8 @@
 //! daemon is down.
 
 use conduct_model::runtime::{
-    Device, Disk, Peer, ReplicationOrder, ReplicationState, ReplicationStep, VolumeEvent,
+    ComponentKind, Device, Disk, Peer, ReplicationOrder, ReplicationState, ReplicationStep,
+    VolumeEvent,
 };
 use conduct_model::{InstanceId, VolumeCopy};
 
@@ -180,6 +181,7 @@ impl World {
         self.report_replica(node, copy);
         let Replica { order, device, .. } = *self.replica(node, copy);
         if let Some(order) = order
+            && self.has_drbd(node)
             && let Some(step) = order.next_step(&device)
             && (step != ReplicationStep::Unmount || self.now >= self.volumes.flushed_at)
         {
@@ -188,8 +190,10 @@ impl World {
     }
 
     fn report_replica(&mut self, node: usize, copy: &VolumeCopy) {
+        let problem = (!self.has_drbd(node)).then(|| "the drbd kernel module is missing".into());
         let replica = self.replica(node, copy);
         let state = ReplicationState {
+            problem,
             order: replica.order,
             device: replica.device,
             ..ReplicationState::default()
@@ -495,6 +499,10 @@ impl World {
     }
 
     // Queries.
+
+    fn has_drbd(&self, node: usize) -> bool {
+        self.machines[node].config.kinds.contains(&ComponentKind::Replica)
+    }
 
     fn is_running(&self, node: usize) -> bool {
         self.machines[node].is_powered && !self.machines[node].is_suspended()

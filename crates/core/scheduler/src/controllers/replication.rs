@@ -284,7 +284,7 @@ impl ReplicationController {
         let Some(pair) = pair(slots, cluster, name) else { return };
         let (Some(primary), Some(secondary)) = (pair.primary(), pair.secondary()) else { return };
         if primary.device.disk != Disk::Unverified
-            || primary.is_stuck()
+            || secondary.device.disk == Disk::Unknown
             || secondary.device.has_newer_data
             || secondary.device.has_disk_fault()
         {

@@ -1,6 +1,7 @@
 //! Tests that a replicated volume survives the loss of any node. The checkers verify that no
 //! acknowledged write is lost.
 
+use conduct_model::runtime::ComponentKind;
 use conduct_model::{BundleId, Restart, VolumeId};
 use conduct_node::{Reply, VolumeAction, VolumeFailure, VolumeView};
 use conduct_sim::{BundleSpec, DiskFault, Pause, Request, Sim, SimTime, bundle, millis, secs};
@@ -378,6 +379,69 @@ fn failed_or_stalled_disk_is_reported_and_volume_fails_over() {
         assert!(in_sync_replica(&sim, db.third).is_some(), "{}", sim.timeline());
         let view = sim.view(db.third).expect("the daemon is running");
         assert!(view.members.values().all(|member| !member.has_disk_fault));
+    }
+}
+
+fn boot_without_drbd(sim: &mut Sim, node: usize) {
+    sim.machines[node].config.kinds.remove(&ComponentKind::Replica);
+    sim.power_on(node);
+}
+
+/// Replaces the database's bundle with one that has `copies: 1`.
+fn deploy_with_one_copy(sim: &mut Sim, db: &Database) -> BundleId {
+    let new = sim.load(bundle("db").volume("data").scale(0));
+    sim.ok(db.third, db.id, Request::Scale(0));
+    sim.ok(db.third, new, Request::Scale(1));
+    sim.run(secs(40));
+    new
+}
+
+fn assert_advice(sim: &Sim, db: &Database, advice: &str) {
+    let message = sim.view(db.third).and_then(|view| view.bundles[&db.id].error.clone());
+    assert!(message.as_ref().is_some_and(|text| text.contains(advice)), "{message:?}");
+}
+
+#[test]
+fn a_volume_fails_over_and_then_runs_on_one_copy_as_its_nodes_lose_drbd() {
+    let (mut sim, db) = database(5);
+    sim.power_off(db.primary);
+    boot_without_drbd(&mut sim, db.primary);
+    sim.run(secs(40));
+    assert_eq!(sim.ready_on(&[db.replica], db.id), 1, "{}", sim.timeline());
+
+    sim.power_off(db.replica);
+    boot_without_drbd(&mut sim, db.replica);
+    sim.run(secs(40));
+    assert_advice(&sim, &db, "replica, set x-conduct: {copies: 1}");
+
+    let new = deploy_with_one_copy(&mut sim, &db);
+    assert_eq!(sim.ready_on(&[db.replica], new), 1, "{}", sim.timeline());
+}
+
+#[test]
+fn only_the_newest_copy_is_used_if_both_nodes_lose_drbd_at_once() {
+    for is_replica_newer in [false, true] {
+        let (mut sim, db) = database(5);
+        let copy = volume(&sim, 0).in_sync_replica().expect("the replica is in sync");
+        if is_replica_newer {
+            sim.fail_replicas(db.primary);
+        }
+        for node in [db.primary, db.replica] {
+            sim.power_off(node);
+            boot_without_drbd(&mut sim, node);
+        }
+        sim.run(secs(40));
+        let select = format!("--copy {}, then set", copy.epoch);
+        assert_advice(&sim, &db, if is_replica_newer { &select } else { "replica, set" });
+
+        let new = deploy_with_one_copy(&mut sim, &db);
+        if is_replica_newer {
+            assert!(sim.starts(new).is_empty(), "{}", sim.timeline());
+            send_volume_action(&mut sim, db.third, VolumeAction::UseCopy(copy.epoch));
+            sim.run(secs(40));
+        }
+        let newest = if is_replica_newer { db.replica } else { db.primary };
+        assert_eq!(sim.ready_on(&[newest], new), 1, "{}", sim.timeline());
     }
 }
 

@@ -113,6 +113,8 @@ pub enum Disk {
     /// A resync has finished, but the copied blocks may still be only in the page cache, where a
     /// reboot would lose them.
     Unflushed,
+    /// DRBD's tools are missing or cannot read the metadata, so the copy may be in any other state.
+    Unknown,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -174,7 +176,9 @@ impl ReplicationOrder {
         match disk {
             Disk::Whole => true,
             Disk::Unverified => matches!(self.sync_state, SyncState::Blank | SyncState::Compared),
-            Disk::Incomplete | Disk::Stale | Disk::Failed | Disk::Unflushed => false,
+            Disk::Incomplete | Disk::Stale | Disk::Failed | Disk::Unflushed | Disk::Unknown => {
+                false
+            }
         }
     }
 
