@@ -10,6 +10,7 @@
 //!   mount/       mount point of the image, containing data/ and lost+found
 //!   snapshot/    mount point of a temporary snapshot of the image
 //!   mirror.drbd  DRBD metadata. If it exists, only DRBD may open disk.ext4
+//!   source       marks the copy that holds the data, until it first connects to a replica
 //!   compared     its mtime records the last verification against the replica
 //!   failed       marks a copy that DRBD could not read or write
 //!   flushed      on a replica: identifies the last resync that was fully fsynced
@@ -155,6 +156,10 @@ impl CopyDir {
 
     pub(crate) fn verification_marker(&self) -> PathBuf {
         self.0.join("compared")
+    }
+
+    pub(crate) fn source_marker(&self) -> PathBuf {
+        self.0.join("source")
     }
 
     pub(crate) fn failure_marker(&self) -> PathBuf {

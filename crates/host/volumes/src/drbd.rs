@@ -6,24 +6,24 @@
 //! This module only provides the individual DRBD operations. `replication.rs` calls them to carry
 //! out the cluster's decisions.
 
-use std::fmt::Write as _;
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 
+use conduct_io::tasks::lock;
 use conduct_model::runtime::{Device, Disk, Peer};
 use conduct_model::{SortedMap, VolumeCopy};
 use conduct_network::ReplicaEndpoint;
-use nix::errno::Errno;
 use nix::fcntl::OFlag;
-use nix::unistd::{Whence, lseek};
 
 use crate::block::{BlockDevice, loop_devices};
 use crate::command::{require_binaries, run};
-use crate::directory::{check_volume_size_support, random_number, reserve, sync};
+use crate::directory::{check_volume_size_support, reserve, sync};
 
 const STATUS: &str = "/proc/drbd";
+const SUPPORTED_VERSION: &str = "8.4";
 const NAME_PREFIX: &str = "conduct-";
 
 /// Kernel module parameter that sets DRBD's fence-peer helper to `/bin/true`. This keeps writes
@@ -35,27 +35,38 @@ const HELPER: (&str, &str) = ("/sys/module/drbd/parameters/usermode_helper", "/b
 /// count from 0.
 const MINORS: std::ops::Range<u32> = 1000..5000;
 
-/// DRBD disk options. A resync is capped at 200 MiB/s, and throttled to 10 MiB/s while the service
-/// uses the disk.
-const DISK_OPTIONS: &str = "--on-io-error=detach --c-plan-ahead=20 --c-fill-target=1M \
-                            --c-max-rate=200M --c-min-rate=10M";
+/// DRBD disk options. A resync accelerates until its requests queue for 100 ms, and is throttled to
+/// 20 MiB/s while the service uses the disk. The rates include blocks that are only compared.
+const DISK_OPTIONS: &str = "--on-io-error=detach --resync-rate=4M --c-plan-ahead=5 \
+                            --c-fill-target=0 --c-delay-target=1 --c-max-rate=800M --c-min-rate=20M";
 
 /// DRBD fencing policy that makes a volume's primary suspend all writes when it loses its replica.
 const FENCING: &str = "--fencing=resource-and-stonith";
 
-/// Amount of data that DRBD's default activity log covers: 1,237 extents of 4 MiB.
-const ACTIVITY_LOG_BYTES: u64 = 1237 * (4 << 20);
+/// DRBD's largest activity log, and the amount of data that it covers.
+const ACTIVITY_LOG_EXTENTS: u64 = 65534;
+const ACTIVITY_LOG_BYTES: u64 = ACTIVITY_LOG_EXTENTS * (4 << 20);
+
+/// Options for new metadata. The activity log needs 4 KiB per 919 extents. It is not much larger,
+/// because writes wait while a resize rewrites it.
+const METADATA_OPTIONS: &str = "--peer-max-bio-size 1048576 --al-stripes 1 --al-stripe-size-kB 320";
 
 /// DRBD network options. A peer is considered lost after 3 s without a response, or when a write to
 /// its disk takes 9 s.
+///
+/// A resync transfers only blocks whose checksums differ, so a new, zeroed replica does not receive
+/// blocks that were never written. It requests at most half of `max-buffers` pages per 100 ms.
 const NET_OPTIONS: &str = "--protocol=C --ping-int=1 --ping-timeout=20 --timeout=30 --ko-count=3 \
-                           --connect-int=1 --socket-check-timeout=2 --max-buffers=8000 \
-                           --verify-alg=sha256 --csums-alg=sha256 --csums-after-crash-only=yes \
+                           --connect-int=1 --socket-check-timeout=2 --max-buffers=40000 \
+                           --verify-alg=blake2b-256 --csums-alg=blake2b-256 \
                            --cram-hmac-alg=sha256";
 
 /// Maximum amount of out-of-sync data for a DRBD resync to count as short. Short resyncs take a few
 /// seconds and are exempt from the limit on concurrent resyncs.
 const SHORT_RESYNC_KIB_MAX: u64 = 256 << 10;
+
+/// Size of the largest disk image whose checksums DRBD compares within seconds.
+const SHORT_COMPARISON_BYTES_MAX: u64 = image_bytes(4 << 30);
 
 /// Maximum number of large DRBD resyncs that write to a machine's disks concurrently. Further ones
 /// are queued.
@@ -65,18 +76,10 @@ const RESYNCS_MAX: usize = 2;
 const BLOCK_BYTES: u64 = 4096;
 const WORD_BYTES: u64 = 64 * BLOCK_BYTES;
 
-/// Flag bits in the DRBD metadata.
-const CONSISTENT: u32 = 0x01;
-const WAS_UP_TO_DATE: u32 = 0x10;
-const PEER_OUTDATED: u32 = 0x20;
-
-/// The generation UUID by which DRBD marks a newly created volume replica that has never held data.
-const JUST_CREATED: u64 = 4;
-
 /// Checks that this node can host replicated volumes. The error describes the missing prerequisite.
 pub fn check_replication_support() -> Result<(), String> {
     check_volume_size_support()?;
-    require_binaries(&[("drbdsetup", "drbd-utils")])?;
+    require_binaries(&[("drbdsetup", "drbd-utils"), ("drbdmeta", "drbd-utils")])?;
 
     // Outside a container, PID 2 is kthreadd.
     let network = |process: &str| fs::read_link(format!("/proc/{process}/ns/net")).ok();
@@ -86,20 +89,31 @@ pub fn check_replication_support() -> Result<(), String> {
         return Err("DRBD does not work in a container".to_owned());
     }
 
-    let version = match fs::read_to_string(STATUS) {
-        Ok(status) => status.split_whitespace().nth(1).unwrap_or_default().to_owned(),
-        Err(_) => run("modinfo", "-F version drbd", &[]).map_err(
+    let version = match loaded_version().map_err(|error| format!("{STATUS}: {error}"))? {
+        Some(version) => version,
+        None => run("modinfo", "-F version drbd", &[]).map_err(
             |_| "the drbd kernel module is missing; on Ubuntu, install the package linux-modules-extra",
         )?,
     };
-    if version.starts_with("8.4") {
+    if version.starts_with(SUPPORTED_VERSION) {
         Ok(())
     } else {
         Err(format!("the drbd kernel module is version {}, but 8.4 is required", version.trim()))
     }
 }
 
+/// Returns the version of the kernel module, if it is loaded.
+fn loaded_version() -> io::Result<Option<String>> {
+    match fs::read_to_string(STATUS) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        status => Ok(status?.split_whitespace().nth(1).map(str::to_owned)),
+    }
+}
+
 fn load_module() -> io::Result<()> {
+    // A kernel update can remove or replace the module under existing volumes.
+    check_replication_support().map_err(io::Error::other)?;
+
     // When running as a systemd service, the daemon is not allowed to load modules itself.
     if !Path::new(STATUS).exists()
         && let Err(error) = run("modprobe", "drbd", &[])
@@ -119,56 +133,18 @@ fn load_module() -> io::Result<()> {
     }
 }
 
-/// The state with which a volume replica's DRBD metadata is initialized: up to date or blank.
-#[derive(Clone, Copy)]
-pub(crate) enum Origin {
-    /// The disk image holds the volume's current data. `seed` is an initial DRBD generation ID. An
-    /// empty replica with the same `seed` only needs to sync the blocks that contain data.
-    UpToDate { seed: Option<u64> },
-    /// The volume replica has no valid data yet. If `seed` is set, the disk image is all zeros, and
-    /// both the replica and the primary use `seed` as their initial DRBD generation ID. Otherwise,
-    /// the replica needs a full resync.
-    Blank { seed: Option<u64> },
-}
-
 /// Creates or atomically replaces a volume's DRBD metadata, and pads its disk image to the size
-/// that DRBD needs. Nothing may write to the disk image meanwhile.
-pub(crate) fn write_metadata(image: &Path, metadata: &Path, origin: Origin) -> io::Result<()> {
+/// that DRBD needs. DRBD then considers the copy inconsistent. The image must not be in use.
+pub(crate) fn create_metadata(image: &Path, metadata: &Path) -> io::Result<()> {
     let image = File::options().read(true).write(true).open(image)?;
     let bytes = image_bytes(image.metadata()?.len());
     reserve(&image, bytes)?;
     image.sync_all()?;
 
-    // The lowest bit marks the primary, and small values are reserved.
-    let generation = |number: u64| number & !1 | 1 << 63;
-    let (current, bitmap_uuid, flags, out_of_sync) = match origin {
-        Origin::UpToDate { seed } => (
-            generation(random_number() as u64),
-            seed.map_or(0, generation),
-            CONSISTENT | WAS_UP_TO_DATE | PEER_OUTDATED,
-            seed.map(|_| written_words(&image)).transpose()?.unwrap_or_default(),
-        ),
-        Origin::Blank { seed } => (seed.map_or(JUST_CREATED, generation), 0, 0, Vec::new()),
-    };
-    let text = format!(
-        "version \"v08\";\nuuid {{\n{current:#018X}; {bitmap_uuid:#018X}; {0:#018X}; {0:#018X};\n\
-         flags {flags:#010X};\n}}\nla-size-sect {1};\nbm-byte-per-bit 4096;\n\
-         device-uuid {0:#018X};\nla-peer-max-bio-size 1048576;\nal-stripes 1;\n\
-         al-stripe-size-4k 8;\nbm {{\n{2}}}\n",
-        0,
-        bytes / 512,
-        bitmap(&out_of_sync, bytes.div_ceil(WORD_BYTES)),
-    );
-
-    let dump = metadata.with_extension("dump");
     let new = metadata.with_extension("new");
-    fs::write(&dump, text)?;
     let file = File::options().write(true).create(true).truncate(true).mode(0o600).open(&new)?;
     reserve(&file, metadata_bytes(bytes))?;
-    let args = ["--force", "-", "v08"].map(Path::new);
-    let rest = [new.as_path(), "flex-external".as_ref(), "restore-md".as_ref(), &dump];
-    run("drbdmeta", "", &[&args[..], &rest].concat())?;
-    fs::remove_file(dump)?;
+    drbdmeta(&new, &format!("create-md {METADATA_OPTIONS}"))?;
 
     file.sync_all()?;
     fs::rename(new, metadata)?;
@@ -197,38 +173,13 @@ pub(crate) const fn metadata_bytes(image_bytes: u64) -> u64 {
     (image_bytes / (8 * 4096) + (1 << 20)).next_multiple_of(4096)
 }
 
-/// Finds the regions of a sparse disk image that contain data. Each region is returned as the range
-/// of 64-bit words that covers it in DRBD's sync bitmap.
-fn written_words(file: &File) -> io::Result<Vec<(u64, u64)>> {
-    let mut ranges = Vec::new();
-    let mut offset = 0;
-    loop {
-        let start = match lseek(file, offset as i64, Whence::SeekData) {
-            Err(Errno::ENXIO) => return Ok(ranges),
-            found => found?,
-        };
-        let end = (lseek(file, start, Whence::SeekHole)? as u64).div_ceil(WORD_BYTES);
-        ranges.push((start as u64 / WORD_BYTES, end));
-        offset = end * WORD_BYTES;
-    }
+/// Whether even a full resync of a volume takes only seconds, because it is small and nearly empty.
+pub(crate) const fn is_full_resync_short(image_bytes: u64, used_bytes: u64) -> bool {
+    image_bytes <= SHORT_COMPARISON_BYTES_MAX && used_bytes >> 10 <= SHORT_RESYNC_KIB_MAX
 }
 
-fn bitmap(set: &[(u64, u64)], words: u64) -> String {
-    let mut text = String::new();
-    let mut next = 0;
-    for (start, end) in set.iter().copied().chain([(words, words)]) {
-        for (until, word) in [(start.min(words), 0), (end.min(words), u64::MAX)] {
-            if until > next {
-                writeln!(text, "{} times {word:#018X};", until - next)
-                    .expect("writing to a string cannot fail");
-                next = until;
-            }
-        }
-    }
-    text
-}
-
-/// The data generation UUIDs and state flags from a volume replica's DRBD metadata.
+/// The generation identifiers of a volume copy, as printed by DRBD's `get-gi` command.
+#[derive(Clone, Copy)]
 pub(crate) struct Generation {
     /// DRBD's bitmap UUID. If this replica has continued without its peer, it identifies the last
     /// version of the data that both had. Otherwise it is 0. The lowest bit is set if this replica
@@ -236,29 +187,38 @@ pub(crate) struct Generation {
     bitmap_uuid: u64,
     /// DRBD's most recent history UUID. It changes whenever a resync of the volume finishes.
     pub(crate) history_uuid: u64,
-    flags: u32,
+    is_consistent: bool,
+    was_up_to_date: bool,
+    is_peer_outdated: bool,
 }
 
 impl Generation {
-    pub(crate) fn read(metadata: &Path) -> io::Result<Generation> {
-        // Updating the access time would block on a hung disk.
-        let file =
-            File::options().read(true).custom_flags(OFlag::O_NOATIME.bits()).open(metadata)?;
-        let mut words = [[0; 8]; 8];
-        file.read_exact_at(words.as_flattened_mut(), 0)?;
-        let [_size, _current, bitmap_uuid, history_uuid, .., flags_and_magic] =
-            words.map(u64::from_be_bytes);
-        Ok(Generation { bitmap_uuid, history_uuid, flags: (flags_and_magic >> 32) as u32 })
+    /// Parses four UUIDs and seven flags. DRBD's `show-gi` command explains them.
+    fn parse(text: &str) -> io::Result<Generation> {
+        let fields = text.trim().split(':').map(|field| u64::from_str_radix(field, 16).ok());
+        let Some(&[_, bitmap_uuid, history_uuid, _, consistent, up_to_date, _, _, _, outdated, _]) =
+            fields.collect::<Option<Vec<_>>>().as_deref()
+        else {
+            return Err(io::Error::other(format!("unexpected output of get-gi: {text:?}")));
+        };
+
+        Ok(Generation {
+            bitmap_uuid,
+            history_uuid,
+            is_consistent: consistent == 1,
+            was_up_to_date: up_to_date == 1,
+            is_peer_outdated: outdated == 1,
+        })
     }
 
     /// Returns the DRBD disk state of this volume replica according to its own metadata, without
     /// consulting its peer.
     pub(crate) const fn disk(&self) -> Disk {
-        if self.flags & CONSISTENT == 0 {
+        if !self.is_consistent {
             Disk::Incomplete
-        } else if self.flags & WAS_UP_TO_DATE == 0 {
+        } else if !self.was_up_to_date {
             Disk::Stale
-        } else if self.flags & PEER_OUTDATED != 0 || self.bitmap_uuid != 0 {
+        } else if self.is_peer_outdated || self.bitmap_uuid != 0 {
             Disk::Whole
         } else {
             Disk::Unverified
@@ -271,6 +231,53 @@ impl Generation {
     pub(crate) fn has_newer_data(&self) -> bool {
         self.disk() == Disk::Whole && self.bitmap_uuid != 0 && self.bitmap_uuid & 1 == 0
     }
+}
+
+/// Caches a copy's [`Generation`] until its metadata changes, so that polling spawns no processes.
+/// The device status cannot tell, because an entire resync may happen between two polls.
+#[derive(Default)]
+pub(crate) struct GenerationCache(Mutex<Option<(Fingerprint, Generation)>>);
+
+/// The first block of a metadata file. It is only compared, never interpreted.
+type Fingerprint = [u8; BLOCK_BYTES as usize];
+
+impl GenerationCache {
+    /// Asks the kernel if the copy is `attached`. Otherwise, the kernel module is not needed.
+    pub(crate) fn get(
+        &self,
+        metadata: &Path,
+        attached: Option<&Resource>,
+    ) -> io::Result<Generation> {
+        self.get_or_query(metadata, || match attached {
+            Some(resource) => run("drbdsetup", &format!("get-gi {}", resource.minor), &[]),
+            None => drbdmeta(metadata, "get-gi"),
+        })
+    }
+
+    fn get_or_query(
+        &self,
+        metadata: &Path,
+        query: impl FnOnce() -> io::Result<String>,
+    ) -> io::Result<Generation> {
+        let current = read_fingerprint(metadata)?;
+        if let Some((fingerprint, generation)) = &*lock(&self.0)
+            && *fingerprint == current
+        {
+            return Ok(*generation);
+        }
+
+        let generation = Generation::parse(&query()?)?;
+        *lock(&self.0) = Some((current, generation));
+        Ok(generation)
+    }
+}
+
+pub(crate) fn read_fingerprint(metadata: &Path) -> io::Result<Fingerprint> {
+    // Updating the access time would block on a hung disk.
+    let file = File::options().read(true).custom_flags(OFlag::O_NOATIME.bits()).open(metadata)?;
+    let mut block = [0; BLOCK_BYTES as usize];
+    file.read_exact_at(&mut block, 0)?;
+    Ok(block)
 }
 
 /// Detaches the loop devices backed by `files`. The kernel defers their removal until DRBD releases
@@ -311,7 +318,7 @@ impl Resource {
     /// Looks up the DRBD resource of a volume copy. Also returns the ID of its connection to the
     /// other replica, if one is configured. Both replicas use the same ID.
     pub(crate) fn find(copy: &VolumeCopy) -> io::Result<Option<(Resource, Option<u64>)>> {
-        if !Path::new(STATUS).exists() {
+        if !loaded_version()?.is_some_and(|version| version.starts_with(SUPPORTED_VERSION)) {
             return Ok(None);
         }
 
@@ -363,7 +370,7 @@ impl Resource {
         let open = |file| run("losetup", "--find --nooverlap --show", &[file]);
         let attach = || {
             let options = format!(
-                "{DISK_OPTIONS} {FENCING} {}",
+                "{DISK_OPTIONS} {FENCING} --al-extents={ACTIVITY_LOG_EXTENTS} {}",
                 activity_log_option(image.metadata()?.len())
             );
             let disk = BlockDevice::open(image)?;
@@ -423,6 +430,25 @@ impl Resource {
         self.run_command("primary", "")
     }
 
+    /// Promotes a copy with new metadata, which makes it the source of the initial sync. This is the
+    /// only forced promotion. The copy must never have been connected.
+    pub(crate) fn promote_initial_source(&self) -> io::Result<()> {
+        self.run_command("disk-options", "--fencing=dont-care")?;
+        self.run_command("primary", "--force=yes")
+    }
+
+    /// Keeps a file system that is mounted afterward from modifying pages while they are being
+    /// written, which would leave different data in the two copies. Not all kernels do so by default.
+    pub(crate) fn require_stable_writes(&self) -> io::Result<()> {
+        let setting = format!("/sys/block/drbd{}/queue/stable_writes", self.minor);
+        match fs::read_to_string(&setting) {
+            Ok(value) if value.trim() == "0" => fs::write(setting, "1"),
+            // Linux 5.10 added the setting.
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
+            value => value.map(drop),
+        }
+    }
+
     pub(crate) fn demote(&self) -> io::Result<()> {
         self.run_command("secondary", "")
     }
@@ -474,6 +500,15 @@ fn resource_name(endpoint: ReplicaEndpoint) -> String {
 
 fn drbdsetup(args: &str) -> io::Result<()> {
     run("drbdsetup", args, &[]).map(drop)
+}
+
+/// Runs a `drbdmeta` command on a metadata file. `--force` permits a regular file instead of a block
+/// device, and skips prompts.
+fn drbdmeta(metadata: &Path, command: &str) -> io::Result<String> {
+    require_binaries(&[("drbdmeta", "drbd-utils")]).map_err(io::Error::other)?;
+    let mut args = vec![metadata, Path::new("flex-external")];
+    args.extend(command.split_whitespace().map(Path::new));
+    run("drbdmeta", "--force - v08", &args)
 }
 
 /// Splits `/proc/drbd` into whitespace-separated tokens, grouped by device minor number.
@@ -652,18 +687,42 @@ srcversion: 96ED19D4C144624490A9AB1
     }
 
     #[test]
-    fn initial_bitmap_marks_every_block_that_contains_data() {
-        let file = tempfile::tempfile().unwrap();
-        file.set_len(10 * WORD_BYTES).unwrap();
-        for offset in [0, 4 * WORD_BYTES - 1, 10 * WORD_BYTES - 2] {
-            file.write_all_at(b"xy", offset).unwrap();
+    fn generation_identifiers_tell_whether_a_copy_is_usable_or_newer() {
+        for (bitmap, flags, disk, is_newer) in [
+            ("0000000000000000", "0:0:0:0:0:0:0", Disk::Incomplete, false),
+            ("0000000000000000", "1:0:0:0:0:0:0", Disk::Stale, false),
+            ("0000000000000000", "1:1:1:1:0:0:1", Disk::Unverified, false),
+            ("0000000000000000", "1:1:0:0:0:1:0", Disk::Whole, false),
+            ("7C434D0917D1214B", "1:1:1:0:0:0:0", Disk::Whole, false),
+            ("7C434D0917D1214A", "1:1:0:0:0:0:0", Disk::Whole, true),
+        ] {
+            let text =
+                format!("65051E5262CD459C:{bitmap}:F3A9B0F2DFCF8B48:0000000000000004:{flags}\n");
+            let generation = Generation::parse(&text).unwrap();
+            assert_eq!(
+                (generation.disk(), generation.has_newer_data()),
+                (disk, is_newer),
+                "{text}"
+            );
         }
 
-        let runs = bitmap(&written_words(&file).unwrap(), 10);
-        let words = runs.lines().map(|line| {
-            let count = line.split(' ').next().unwrap().parse().unwrap();
-            if line.ends_with("F;") { "1" } else { "0" }.repeat(count)
-        });
-        assert_eq!(words.collect::<String>(), "1001100001");
+        for text in ["", "Device has no disk", "4:0:0:0:1:1:0:0:0:0:0:0:0:0:0:0"] {
+            assert!(Generation::parse(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn the_generation_is_queried_again_only_after_the_metadata_changes() {
+        let metadata = tempfile::NamedTempFile::new().unwrap();
+        metadata.as_file().set_len(BLOCK_BYTES).unwrap();
+        let cache = GenerationCache::default();
+        let history = |reported: u64| {
+            let query = || Ok(format!("4:0:{reported}:0:1:1:0:0:0:0:0"));
+            cache.get_or_query(metadata.path(), query).unwrap().history_uuid
+        };
+
+        assert_eq!([history(1), history(2)], [1, 1]);
+        metadata.as_file().write_all_at(b"x", 24).unwrap();
+        assert_eq!(history(3), 3);
     }
 }

@@ -24,10 +24,12 @@ use tokio_util::sync::CancellationToken;
 
 use crate::block::{loop_devices, refresh_size};
 use crate::command::run;
-use crate::directory::{CopyDir, CopyLock, CopyRecord, LOCK_TIMEOUT, blocking, reserve, sync};
+use crate::directory::{
+    CopyDir, CopyLock, CopyRecord, FileSystemStats, LOCK_TIMEOUT, blocking, reserve, sync,
+};
 use crate::drbd::{
-    Generation, Origin, Resource, Status, detach_loop_devices, image_bytes, metadata_bytes,
-    write_metadata,
+    Generation, GenerationCache, Resource, Status, create_metadata, detach_loop_devices,
+    image_bytes, is_full_resync_short, metadata_bytes, read_fingerprint,
 };
 
 /// Polling intervals for the DRBD device: while a state change is expected, and while it is idle.
@@ -66,6 +68,7 @@ pub(crate) struct Replica {
     /// volume.
     recall: Box<dyn Fn() + Send + Sync>,
     kernel: Mutex<Option<KernelState>>,
+    generation: GenerationCache,
     /// Lock that keeps instances from using the volume. Concurrent replication steps share this
     /// lock. If they took turns, one step could hold the lock while blocked on a DRBD write, and
     /// the step that resumes I/O would wait forever.
@@ -104,6 +107,7 @@ impl Replica {
             evictor: Arc::clone(evictor),
             recall: Box::new(recall),
             kernel,
+            generation: GenerationCache::default(),
             lock,
             has_failed,
         }
@@ -161,9 +165,11 @@ impl Replica {
     /// Returns a placeholder DRBD device state for when the volume replica cannot be inspected. It
     /// is only for status reports and must not drive replication decisions.
     fn fallback_device(&self) -> Device {
-        let mut device = Device { disk: Disk::Unverified, ..Device::default() };
-        if self.has_failed() || self.apply_metadata(&mut device, false).is_err() {
+        let mut device = Device::default();
+        if self.has_failed() || read_fingerprint(&self.dir.drbd_metadata()).is_err() {
             device.disk = Disk::Failed;
+        } else if self.apply_metadata(&mut device, false).is_err() {
+            device.disk = Disk::Unknown;
         }
         device
     }
@@ -181,15 +187,27 @@ impl Replica {
         }
     }
 
-    fn generation(&self) -> io::Result<Generation> {
-        Generation::read(&self.dir.drbd_metadata())
+    fn generation(&self, is_attached: bool) -> io::Result<Generation> {
+        let resource = is_attached.then(|| self.resource()).transpose()?;
+        self.generation.get(&self.dir.drbd_metadata(), resource.as_deref())
     }
 
     /// Adds information from DRBD's on-disk metadata to `device`, since the status that the kernel
     /// reports is incomplete.
     fn apply_metadata(&self, device: &mut Device, is_attached: bool) -> io::Result<()> {
-        let generation = self.generation()?;
-        device.has_newer_data = !device.is_primary && generation.has_newer_data();
+        if device.is_primary {
+            return Ok(());
+        }
+        if self.dir.source_marker().try_exists()? {
+            device.disk = Disk::Whole;
+            return Ok(());
+        }
+        if is_attached && device.disk == Disk::Incomplete {
+            return Ok(());
+        }
+
+        let generation = self.generation(is_attached)?;
+        device.has_newer_data = generation.has_newer_data();
         if !is_attached || device.disk == Disk::Unverified {
             device.disk = generation.disk();
         }
@@ -225,7 +243,7 @@ impl Replica {
     }
 
     fn flush(&self) -> io::Result<()> {
-        let finished = self.generation()?.history_uuid;
+        let finished = self.generation(true)?.history_uuid;
         // Treat a failure as permanent: a second fsync would succeed even though the kernel has
         // dropped the dirty pages.
         File::open(self.dir.image())?.sync_all().inspect_err(|_| self.mark_failed())?;
@@ -307,6 +325,13 @@ impl Replica {
         if device.disk != Disk::Failed {
             device.reserved_bytes = self.dir.image().metadata()?.len();
             device.size_bytes = self.dir.capacity_bytes()?;
+            if device.is_far_ahead && device.is_mounted {
+                // The file system may be unmounted concurrently.
+                let stats = FileSystemStats::of(&self.dir.mount_point());
+                device.is_far_ahead = !stats.is_ok_and(|stats| {
+                    is_full_resync_short(device.reserved_bytes, stats.used_bytes)
+                });
+            }
         }
         Ok((device, status))
     }
@@ -315,7 +340,7 @@ impl Replica {
         let record = CopyRecord::new(Some(self.copy.clone()), Some(order.size_bytes));
         let create = || {
             let new = self.dir.create_unformatted(&record)?;
-            write_metadata(&new.image(), &new.drbd_metadata(), Origin::Blank { seed: None })?;
+            create_metadata(&new.image(), &new.drbd_metadata())?;
             self.dir.publish()
         };
         create().or_else(|error| self.dir.incomplete().remove().and(Err(error)))
@@ -336,7 +361,9 @@ impl Replica {
             let image = self.dir.image();
             let metadata = self.dir.drbd_metadata();
             wait_until_closed(&image)?;
-            write_metadata(&image, &metadata, Origin::UpToDate { seed: None })
+            File::create(self.dir.source_marker())?.sync_all()?;
+            sync(self.dir.path())?;
+            create_metadata(&image, &metadata)
         })
     }
 
@@ -345,9 +372,9 @@ impl Replica {
         self.update_kernel_state(|state| state.resource = Some(Arc::clone(&resource)));
         let image = self.dir.image();
         let metadata = self.dir.drbd_metadata();
-        if self.has_lost_resync(&self.generation()?)? {
+        if self.has_lost_resync(&self.generation(false)?)? {
             tracing::warn!(volume = %self.copy.volume, "resync was interrupted; starting a full resync");
-            write_metadata(&image, &metadata, Origin::Blank { seed: None })?;
+            create_metadata(&image, &metadata)?;
         }
         resource.attach(&image, &metadata)
     }
@@ -358,11 +385,20 @@ impl Replica {
         match step {
             ReplicationStep::Disconnect => resource.disconnect(),
             ReplicationStep::Connect => {
+                // Once the copy has had a peer, only DRBD knows whether it is up to date.
+                if self.dir.source_marker().try_exists()? {
+                    self.remove_files(&[self.dir.source_marker()])?;
+                }
                 if !order.is_primary && !self.dir.flush_marker().try_exists()? {
                     self.flush()?;
                 }
                 self.update_kernel_state(|state| state.link = Some(order.link));
                 resource.connect(order.link, !order.is_primary)
+            }
+            ReplicationStep::Promote { is_alone: true }
+                if self.dir.source_marker().try_exists()? =>
+            {
+                resource.promote_initial_source()
             }
             ReplicationStep::Promote { is_alone } => {
                 // Only a replica is the target of a resync.
@@ -371,7 +407,10 @@ impl Replica {
             }
             ReplicationStep::Flush => self.flush(),
             ReplicationStep::Resume => resource.resume(),
-            ReplicationStep::Mount => self.dir.mount(&resource.device_file()),
+            ReplicationStep::Mount => {
+                resource.require_stable_writes()?;
+                self.dir.mount(&resource.device_file())
+            }
             ReplicationStep::Evict => {
                 let _lock = self.evict()?;
                 resource.resume()?;
@@ -491,10 +530,12 @@ impl Replica {
         }
 
         self.release()?;
-        let mut device = Device::default();
-        self.apply_metadata(&mut device, false)?;
-        if device.disk == Disk::Incomplete && !self.has_failed() {
-            return Err(io::Error::other("the copy is incomplete"));
+        if !self.has_failed() {
+            let mut device = Device::default();
+            self.apply_metadata(&mut device, false)?;
+            if device.disk == Disk::Incomplete {
+                return Err(io::Error::other("the copy is incomplete"));
+            }
         }
 
         let dir = &self.dir;
@@ -504,6 +545,7 @@ impl Replica {
             dir.failure_marker(),
             dir.flush_marker(),
             dir.drbd_metadata(),
+            dir.source_marker(),
         ])?;
         self.has_failed.store(false, Ordering::Relaxed);
         Ok(())
@@ -657,7 +699,7 @@ impl Reconciler {
                 let attached = self.run(Replica::attach).await;
                 self.record_result(None, attached);
             }
-            return true;
+            return self.failure.is_none();
         }
 
         let step = order.next_step(&device);
