@@ -17,6 +17,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
+use nix::fcntl::{Flock, FlockArg};
 
 use crate::command::{find_system_binary, require_binaries, run};
 
@@ -140,12 +141,18 @@ pub(crate) fn activate_snapshots(
     Ok(started_at.elapsed())
 }
 
+/// Keeps the devices of `image` from being resized or snapshotted until the result is dropped.
+pub(crate) fn lock_tables(image: &Path) -> io::Result<Flock<File>> {
+    Flock::lock(File::open(image)?, FlockArg::LockExclusive).map_err(|(_, error)| error.into())
+}
+
 /// Extends the devices of `image` to its current length.
 pub(crate) fn refresh_size(image: &Path) -> io::Result<()> {
     let Some(origin) = BlockDevice::find_origin(image)? else {
         return loop_devices(image)?.iter().try_for_each(|device| refresh_loop_size(device));
     };
 
+    let _lock = lock_tables(image)?;
     let disk = origin.lower_device()?;
     let name = origin.name()?;
     refresh_loop_size(&disk)?;
@@ -203,12 +210,19 @@ pub(crate) fn loop_devices(file: &Path) -> io::Result<Vec<PathBuf>> {
 }
 
 fn open_loop_device(file: &Path) -> io::Result<BlockDevice> {
-    // Without direct I/O, data is cached twice, and each commit waits for all of the volume's writeback.
-    let options = "--find --nooverlap --show --sector-size 512 --direct-io=on";
-    let path = PathBuf::from(run("losetup", options, &[file])?.trim());
+    let path = PathBuf::from(run("losetup", "--find --nooverlap --show", &[file])?.trim());
     let device = BlockDevice { file: File::open(&path)?, path };
-    run("losetup", "--detach", &[&device.path])?;
+    detach_when_unused(&device.path)?;
+
+    // Without direct I/O, data is cached twice, and each commit waits for all of the volume's writeback.
+    if let Err(error) = run("losetup", "--direct-io=on", &[&device.path]) {
+        tracing::debug!(%error, "the disk does not support direct I/O");
+    }
     Ok(device)
+}
+
+pub(crate) fn detach_when_unused(device: &Path) -> io::Result<()> {
+    run("losetup", "--detach", &[device]).map(drop)
 }
 
 /// The name survives a rename of the image, and the loop device keeps its inode from being reused.

@@ -51,6 +51,11 @@ const NODE_RESERVE_BYTES: u64 = 64 << 20;
 /// Inode density of a growing volume. It is twice the default, for trees of small files.
 pub(crate) const BYTES_PER_INODE: u64 = 8192;
 
+/// The features are listed, because a replica's node may have an older kernel than mkfs assumes.
+const MKFS_OPTIONS: &str = "-q -m 0 -I 256 -E nodiscard,lazy_itable_init=1,lazy_journal_init=1 -O \
+    none,has_journal,ext_attr,resize_inode,dir_index,filetype,extent,64bit,flex_bg,sparse_super,\
+    large_file,huge_file,dir_nlink,extra_isize,metadata_csum";
+
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 
 /// Serializes mounting, so that two threads cannot both mount the same file system.
@@ -221,7 +226,14 @@ impl CopyDir {
     }
 
     pub(crate) fn mount(&self, device: &Path) -> io::Result<()> {
-        mount(device, &self.mount_point(), "rw")
+        // The inode tables are already zeroed, and on a bare loop device, zeroing them again punches
+        // holes into the image. But with `noinit_itable`, each growth waits until the new ones are written.
+        let has_origin = BlockDevice::find_origin(&self.image())?.is_some();
+        mount(
+            device,
+            &self.mount_point(),
+            if has_origin { "init_itable=1000" } else { "noinit_itable" },
+        )
     }
 
     /// Mounts a snapshot of the image, which replays its journal, and returns its data directory.
@@ -241,7 +253,14 @@ impl CopyDir {
         if self.has_file_system() {
             block::recover(&self.image())?;
             self.unmount_snapshot()?;
-            ignore_missing(fs::remove_file(self.snapshot_store()))?;
+        }
+
+        let store = self.snapshot_store();
+        if store.try_exists()? {
+            block::loop_devices(&store)?
+                .iter()
+                .try_for_each(|device| block::detach_when_unused(device))?;
+            fs::remove_file(store)?;
         }
         Ok(())
     }
@@ -293,22 +312,17 @@ impl CopyDir {
     /// inside it.
     pub(crate) fn create_incomplete(&self, record: &CopyRecord) -> io::Result<PathBuf> {
         let new = self.create_unformatted(record)?;
-        if new.has_file_system() {
+        if let Some(bytes) = record.capacity_bytes {
             // The defaults for a small file system would be slow once it has grown.
+            let journal_mib = ((bytes >> 20) / 16).clamp(32, 128);
             let layout = match record.size_bytes {
-                None => format!("-b 4096 -i {BYTES_PER_INODE}"),
+                None => format!("-b 4096 -i {BYTES_PER_INODE} -J size={journal_mib}"),
                 Some(_) => String::new(),
             };
-            let options =
-                format!("-q -m 0 {layout} -E nodiscard,lazy_itable_init=1,lazy_journal_init=1");
-            run("mkfs.ext4", &options, &[&new.image()])?;
-            // mkfs punches holes to zero blocks.
-            let image = File::options().write(true).open(new.image())?;
-            reserve(&image, image.metadata()?.len())?;
+            run("mkfs.ext4", &format!("{MKFS_OPTIONS} {layout}"), &[&new.image()])?;
         }
         let data = new.data()?;
-        fs::create_dir(&data)?;
-        fs::set_permissions(&data, Permissions::from_mode(0o755))?;
+        create_data_dir(&data)?;
         Ok(data)
     }
 
@@ -391,10 +405,13 @@ impl CopyDir {
 
 fn mount(device: &Path, target: &Path, options: &str) -> io::Result<()> {
     fs::create_dir_all(target)?;
-    // Lazy inode table initialization would punch holes into the image, which is already zeroed
-    // there.
-    let options = format!("--no-canonicalize -t ext4 -o {options},nosuid,nodev,noinit_itable");
+    let options = format!("--no-canonicalize -t ext4 -o {options},nosuid,nodev");
     run("mount", &options, &[device, target]).map(drop)
+}
+
+pub(crate) fn create_data_dir(data: &Path) -> io::Result<()> {
+    fs::create_dir(data)?;
+    fs::set_permissions(data, Permissions::from_mode(0o755))
 }
 
 fn data_in(mount_point: &Path) -> io::Result<PathBuf> {
@@ -441,18 +458,23 @@ pub(crate) fn reserve(file: &File, bytes: u64) -> io::Result<()> {
 
     let _guard = lock(&LOCK);
     let current_bytes = file.metadata()?.len();
+    if bytes <= current_bytes {
+        return Ok(());
+    }
+
     let free = FileSystemStats::from(fstatvfs(file)?).free_bytes;
     let available = current_bytes + free.saturating_sub(NODE_RESERVE_BYTES);
     if available < bytes {
         return Err(io::Error::other(format!(
-            "its size is {}, but the node's disk has only {} free",
+            "it needs {}, but the node's disk has only {} free",
             mebibytes(bytes),
             mebibytes(available)
         )));
     }
 
-    let length = bytes.try_into().map_err(io::Error::other)?;
-    with_context("reserve its disk space", nix::fcntl::posix_fallocate(file, 0, length))
+    let offset = current_bytes.try_into().map_err(io::Error::other)?;
+    let length = (bytes - current_bytes).try_into().map_err(io::Error::other)?;
+    with_context("reserve its disk space", nix::fcntl::posix_fallocate(file, offset, length))
 }
 
 /// Usage statistics of a file system, as reported by `df`.

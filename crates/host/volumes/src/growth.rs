@@ -30,9 +30,11 @@ const POLL_MILLIS: u16 = 100;
 const IDLE_POLL_MILLIS: u16 = 10_000;
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
-/// Returns the size of a new volume on the disk that holds `path`.
-pub(crate) fn initial_bytes(path: &Path) -> io::Result<u64> {
-    Ok(headroom_bytes(spare_bytes(path)?))
+/// Returns the size of a new volume for `used_bytes` of data, on the disk that holds `path`.
+pub(crate) fn initial_bytes(path: &Path, used_bytes: u64) -> io::Result<u64> {
+    let spare = spare_bytes(path)?;
+    let wanted = (used_bytes.min(spare) / 4 * 5 + headroom_bytes(spare)).min(spare);
+    Ok(wanted.max(HEADROOM_BYTES_MIN) / STEP_BYTES * STEP_BYTES)
 }
 
 /// Returns the size to which a mounted volume should grow, or `None` if it has enough free space or
@@ -88,18 +90,16 @@ fn watch_mounts(root: &Path, is_running: impl Fn() -> bool) -> io::Result<()> {
     while is_running() {
         if is_stale {
             volumes = CopyDir::all(root)?;
-            volumes.retain(|dir| {
-                dir.is_mounted().unwrap_or(false)
-                    && !dir.is_replicated()
-                    && !dir.record().is_ok_and(|record| record.size_bytes.is_some())
-            });
+            volumes.retain(|dir| dir.is_incomplete() || may_grow(dir));
         }
 
-        // A directory is renamed when its copy is complete.
-        is_stale = volumes.iter().any(|dir| !dir.has_file_system());
+        // An incomplete directory is about to be renamed.
+        is_stale = volumes.iter().any(CopyDir::is_incomplete);
         workers.retain(|_, worker| !worker.is_finished());
         for dir in &volumes {
-            if !workers.contains_key(dir.path()) && next_bytes(dir).is_ok_and(|next| next.is_some())
+            if !workers.contains_key(dir.path())
+                && !matches!(next_bytes(dir), Ok(None))
+                && may_grow(dir)
             {
                 workers.insert(dir.path().to_owned(), spawn_worker(dir.clone())?);
             }
@@ -112,6 +112,13 @@ fn watch_mounts(root: &Path, is_running: impl Fn() -> bool) -> io::Result<()> {
         };
     }
     Ok(())
+}
+
+/// Whether `dir` holds a mounted, unreplicated volume without a size limit.
+fn may_grow(dir: &CopyDir) -> bool {
+    dir.mount_point().join("data").exists()
+        && !dir.is_replicated()
+        && !dir.record().is_ok_and(|record| record.size_bytes.is_some())
 }
 
 /// Like [`wanted_bytes`], but also continues an interrupted growth.
@@ -141,7 +148,9 @@ fn grow(dir: &CopyDir) -> io::Result<()> {
 
     while let Some(bytes) = next_bytes(dir)? {
         dir.grow_disk(bytes)?;
-        run("resize2fs", "", &[device.path()])?;
+        // Before version 1.47.1, it can read the superblock of a busy file system in mid-update.
+        let resize = || run("resize2fs", "", &[device.path()]);
+        resize().or_else(|_| resize())?;
         dir.record_capacity(bytes)?;
         tracing::info!(dir = %dir.path().display(), bytes, "volume grown");
     }

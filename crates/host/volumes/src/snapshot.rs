@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use tokio::sync::OwnedMutexGuard;
 
-use crate::block::{BlockDevice, activate_snapshots};
+use crate::block::{BlockDevice, activate_snapshots, lock_tables};
 use crate::directory::{CopyDir, available_bytes, blocking, reserve};
 
 /// Smallest useful store for overwritten blocks. It must at least hold the replayed journal.
@@ -37,23 +37,26 @@ impl VolumeSnapshot {
         let offline = || io::Error::other("the volume went offline on this node");
         let mut image_bytes = 0;
         for (dir, _) in &volumes {
+            // Include files that were never synced. Unlike a freeze, this does not block writers.
+            dir.sync_file_system()?;
             image_bytes += dir.image().metadata()?.len();
         }
         let Some((first, _)) = volumes.first() else { return Ok(Vec::new()) };
-        // The other half is left for volumes that have to grow meanwhile.
-        let share = ((available_bytes(first.path())? / 2) as f64 / image_bytes as f64).min(1.0);
+        // The rest is left for the backup, and for volumes that grow meanwhile.
+        let share = ((available_bytes(first.path())? / 4) as f64 / image_bytes as f64).min(1.0);
 
+        let mut locks = Vec::new();
         let mut origins = Vec::new();
         let mut devices = Vec::new();
         for (dir, _) in &volumes {
+            locks.push(lock_tables(&dir.image())?);
             let origin = BlockDevice::find_origin(&dir.image())?.ok_or_else(offline)?;
             devices.push(prepare(dir, &origin, share)?);
             origins.push(origin);
         }
 
-        // Include files that were never synced. Unlike a freeze, this does not block writers.
-        volumes.iter().try_for_each(|(dir, _)| dir.sync_file_system())?;
         let pause = activate_snapshots(&origins, &devices)?;
+        drop(locks);
 
         let mut snapshots = Vec::new();
         for (((dir, lock), device), origin) in volumes.into_iter().zip(devices).zip(origins) {

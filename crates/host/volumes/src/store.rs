@@ -17,9 +17,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::block::BlockDevice;
 use crate::directory::{
-    CopyDir, CopyRecord, FileSystemStats, blocking, check_copy_on_write_support, random_number,
+    CopyDir, CopyRecord, FileSystemStats, blocking, check_copy_on_write_support, create_data_dir,
+    random_number,
 };
-use crate::disk::{map_owners, tree_bytes};
+use crate::disk::{map_owners, remove_tree, tree_bytes};
 use crate::error::VolumeError;
 use crate::growth;
 use crate::ids::OwnerMap;
@@ -305,15 +306,12 @@ impl Volumes {
             let volumes = self.clone();
             let id = copy.clone();
             let data =
-                blocking(move || new.create_incomplete(&volumes.new_record(&id, size_bytes)?))
+                blocking(move || new.create_incomplete(&volumes.new_record(&id, size_bytes, 0)?))
                     .await?;
             let is_empty = snapshot.is_none();
             if let Some(snapshot) = snapshot {
-                let restore =
-                    (self.0.config.restore_snapshot)(copy.clone(), snapshot, data.clone());
-                let restored =
-                    cancel.run_until_cancelled(restore).await.ok_or_else(canceled_error)?;
-                restored.map_err(io::Error::other)?;
+                let restore = self.restore(copy, &snapshot, &data);
+                cancel.run_until_cancelled(restore).await.ok_or_else(canceled_error)??;
                 let owners = self.owners(copy)?;
                 blocking(move || map_owners(&data, |id| owners.map(id))).await?;
             }
@@ -324,8 +322,36 @@ impl Volumes {
         Ok(())
     }
 
+    /// Restores a snapshot into an incomplete copy. A restore can fill the volume faster than it
+    /// grows, so a failed attempt is repeated as long as the volume has grown during it.
+    async fn restore(&self, copy: &VolumeCopy, snapshot: &str, data: &Path) -> io::Result<()> {
+        loop {
+            let dir = self.dir(copy).incomplete();
+            let image_bytes = move || dir.image().metadata().map(|image| image.len()).ok();
+            let before = image_bytes();
+            let data = data.to_owned();
+            let restore =
+                (self.0.config.restore_snapshot)(copy.clone(), snapshot.to_owned(), data.clone());
+            let Err(reason) = restore.await else { return Ok(()) };
+
+            blocking(move || {
+                if image_bytes() <= before {
+                    return Err(io::Error::other(reason));
+                }
+                remove_tree(&data)?;
+                create_data_dir(&data)
+            })
+            .await?;
+        }
+    }
+
     /// Decides how a new copy is stored. This call blocks.
-    fn new_record(&self, copy: &VolumeCopy, size_bytes: Option<u64>) -> io::Result<CopyRecord> {
+    fn new_record(
+        &self,
+        copy: &VolumeCopy,
+        size_bytes: Option<u64>,
+        used_bytes: u64,
+    ) -> io::Result<CopyRecord> {
         let config = &self.0.config;
         let mut record = CopyRecord::new(Some(copy.clone()), size_bytes);
         if size_bytes.is_none()
@@ -334,7 +360,8 @@ impl Volumes {
             && check_copy_on_write_support(&config.volumes).is_ok()
         {
             let disk = config.volumes.ancestors().find(|path| path.exists());
-            record.capacity_bytes = disk.map(growth::initial_bytes).transpose()?;
+            record.capacity_bytes =
+                disk.map(|disk| growth::initial_bytes(disk, used_bytes)).transpose()?;
         }
         Ok(record)
     }
@@ -373,12 +400,21 @@ impl Volumes {
             let mut wire = Wire::new(self.connect(to, copy.clone()).await?, cancel.clone());
             let last =
                 lock(&self.0.complete).get_mut(&source).and_then(|complete| complete.sent.take());
+            let usage = lock(&self.0.complete).get(&source).and_then(|complete| complete.usage);
+            let used_bytes = usage.map_or(0, |usage| usage.used_bytes);
             let (after, before) = last.unzip();
             let copy = copy.clone();
             let data = held.dir.clone();
             let pass = random_number();
             let sent = blocking(move || {
-                wire.send_now(&Message::Begin { copy, size_bytes, is_final, pass, after })?;
+                wire.send_now(&Message::Begin {
+                    copy,
+                    size_bytes,
+                    used_bytes,
+                    is_final,
+                    pass,
+                    after,
+                })?;
                 let before = match wire.receive()? {
                     Message::Ready { continues } => before.filter(|_| continues),
                     Message::Done => return Ok(SentFiles::default()),
@@ -449,7 +485,9 @@ impl Volumes {
     /// Receives one pass of an incremental volume transfer, which must be for the volume copy
     /// `expected`. This call blocks.
     fn receive_pass(&self, expected: &VolumeCopy, wire: &mut Wire) -> io::Result<()> {
-        let Message::Begin { copy, size_bytes, is_final, pass, after } = wire.receive()? else {
+        let Message::Begin { copy, size_bytes, used_bytes, is_final, pass, after } =
+            wire.receive()?
+        else {
             return Err(protocol_error());
         };
         if copy != *expected {
@@ -466,7 +504,7 @@ impl Volumes {
             // A previous transfer may have completed the copy while this one waited for the lock.
             if !dir.exists()? {
                 runtime.block_on(self.report(VolumeEvent::Receiving { copy: copy.clone() }));
-                let record = self.new_record(&copy, size_bytes)?;
+                let record = self.new_record(&copy, size_bytes, used_bytes)?;
                 let received = self.owners(&copy).and_then(|owners| {
                     receive_into(wire, &dir, &record, &owners, after, (!is_final).then_some(pass))
                 });

@@ -42,6 +42,8 @@ pub(crate) enum Message {
     Begin {
         copy: VolumeCopy,
         size_bytes: Option<u64>,
+        /// Lets the receiver allocate a large enough image up front.
+        used_bytes: u64,
         is_final: bool,
         pass: PassId,
         after: Option<PassId>,

@@ -87,7 +87,7 @@ pub(crate) fn attach(
                         is_shared,
                         host_path: None,
                     },
-                    measured: (!copy.has_file_system()).then_some(measured),
+                    measured: (!copy.has_file_system() || size_bytes.is_none()).then_some(measured),
                 })
             };
             attached.insert(
