@@ -514,6 +514,9 @@ pub struct VolumeReplica {
     /// replica to reconnect.
     pub link: u64,
     pub switchover: Option<Switchover>,
+    /// Disk space that the replica needs, or 0 until the primary has reported its size.
+    pub size_bytes: u64,
+    /// The new size limit, while the volume is being resized.
     pub next_size_bytes: Option<u64>,
     /// The last node that failed to host the replica, and the reason.
     pub failure: Option<(NodeKey, Arc<str>)>,

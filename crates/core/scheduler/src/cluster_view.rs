@@ -486,8 +486,9 @@ impl CopyState {
         match self {
             CopyState::Failed(reason) => CopyState::failed(&reason),
             CopyState::Replicated(state) => {
-                let problem = state.problem.map(|reason| truncate_text(&reason, REASON_BYTES_MAX));
-                CopyState::Replicated(ReplicationState { problem, ..state })
+                let [problem, growth_problem] = [state.problem, state.growth_problem]
+                    .map(|reason| Some(truncate_text(&reason?, REASON_BYTES_MAX)));
+                CopyState::Replicated(ReplicationState { problem, growth_problem, ..state })
             }
             other => other,
         }

@@ -147,8 +147,7 @@ pub(crate) fn is_replication_changing(
 
     match (is_wanted, &volume.replica) {
         (true, None) => {
-            volume.size_bytes.is_some()
-                && matches!(cluster.copy(current, system, name), Some(CopyState::Complete { .. }))
+            matches!(cluster.copy(current, system, name), Some(CopyState::Complete { .. }))
                 && cluster.offers(&current.node, ComponentKind::Replica)
                 && can_serve_replicated(cluster, volume, &current.node)
         }
@@ -273,13 +272,23 @@ impl<'a> ReplicaPair<'a> {
     }
 
     pub(crate) fn size_bytes(&self) -> u64 {
-        self.replica.next_size_bytes.or(self.volume.size_bytes).unwrap_or(0)
+        self.limit_bytes().unwrap_or(self.replica.size_bytes)
+    }
+
+    pub(crate) fn limit_bytes(&self) -> Option<u64> {
+        self.replica.next_size_bytes.or(self.volume.size_bytes)
     }
 
     fn order(&self, is_current: bool) -> ReplicationOrder {
         let is_primary = is_current && !self.replica.is_unmounting();
-        let VolumeReplica { sync_state, link, .. } = *self.replica;
-        ReplicationOrder { is_primary, sync_state, link, size_bytes: self.size_bytes() }
+        let VolumeReplica { sync_state, link, size_bytes, .. } = *self.replica;
+        ReplicationOrder {
+            is_primary,
+            sync_state,
+            link,
+            size_bytes,
+            limit_bytes: self.limit_bytes(),
+        }
     }
 
     pub(crate) fn orders(&self) -> Vec<(Location, ReplicationOrder)> {

@@ -20,6 +20,9 @@ use crate::world::{Requires, World};
 
 const TICK: SimTime = millis(100);
 
+/// Size of a volume without a limit when its replication starts.
+const INITIAL_BYTES: u64 = 4 << 20;
+
 /// How long a DRBD peer may be silent before the connection is dropped.
 const TIMEOUT: SimTime = secs(3);
 
@@ -125,9 +128,15 @@ impl World {
             Some(_) => Disk::Failed,
             None => Disk::Incomplete,
         };
-        let reserved_bytes = order.size_bytes;
-        let size_bytes = order.size_bytes;
-        let device = Device { disk, reserved_bytes, size_bytes, ..Device::default() };
+        let size_bytes =
+            existing.map_or(order.size_bytes, |_| order.limit_bytes.unwrap_or(INITIAL_BYTES));
+        let device = Device {
+            disk,
+            reserved_bytes: size_bytes,
+            device_bytes: size_bytes,
+            size_bytes,
+            ..Device::default()
+        };
         let (session, pending, order, reported) = Default::default();
         let new = Replica {
             lineage,
@@ -180,9 +189,12 @@ impl World {
     fn reconcile_replica(&mut self, node: usize, copy: &VolumeCopy) {
         self.report_replica(node, copy);
         let Replica { order, device, .. } = *self.replica(node, copy);
+        let device = Device { wanted_bytes: self.volumes.wanted_bytes, ..device };
         if let Some(order) = order
             && self.has_drbd(node)
             && let Some(step) = order.next_step(&device)
+            && !(matches!(step, ReplicationStep::Reserve { .. })
+                && self.volumes.full_disks.contains(&node))
             && (step != ReplicationStep::Unmount || self.now >= self.volumes.flushed_at)
         {
             self.execute_replication_step(node, copy, order, step);
@@ -250,8 +262,21 @@ impl World {
                 replica.pending = None;
             }
             ReplicationStep::Demote => device.is_primary = false,
-            ReplicationStep::Reserve => device.reserved_bytes = order.size_bytes,
-            ReplicationStep::Grow => device.size_bytes = order.size_bytes,
+            ReplicationStep::Reserve { bytes } => device.reserved_bytes = bytes,
+            ReplicationStep::Resize if device.link.is_none() => {
+                device.device_bytes = device.reserved_bytes;
+            }
+            ReplicationStep::Resize => {
+                let reserved = device.reserved_bytes;
+                if let Some((other, peer_copy)) = self.synced_peer(node, copy) {
+                    let bytes = reserved.min(self.replica(other, &peer_copy).device.reserved_bytes);
+                    self.replica(other, &peer_copy).device.device_bytes = bytes;
+                    self.replica(node, copy).device.device_bytes = bytes;
+                }
+            }
+            ReplicationStep::Grow => {
+                device.size_bytes = order.limit_bytes.unwrap_or(device.device_bytes);
+            }
         }
     }
 
@@ -279,16 +304,23 @@ impl World {
         let trusts_old_metadata = self.bugs.has(Bug::UnverifiedPrimary);
         let store = &mut self.machines[node].volumes;
         for (copy, replica) in &mut store.replicas {
-            let Device { reserved_bytes, size_bytes, is_primary, has_newer_data, .. } =
-                replica.device;
+            let Device {
+                reserved_bytes, device_bytes, size_bytes, is_primary, has_newer_data, ..
+            } = replica.device;
             let disk = match replica.disk_before_failure.take().unwrap_or(replica.device.disk) {
                 Disk::Whole if !replica.is_ahead && !trusts_old_metadata => Disk::Unverified,
                 Disk::Unflushed => Disk::Incomplete,
                 disk => disk,
             };
 
-            replica.device =
-                Device { disk, reserved_bytes, size_bytes, has_newer_data, ..Device::default() };
+            replica.device = Device {
+                disk,
+                reserved_bytes,
+                device_bytes,
+                size_bytes,
+                has_newer_data,
+                ..Device::default()
+            };
             replica.session = None;
             replica.pending = None;
             replica.has_diverged |= is_primary;
@@ -354,7 +386,11 @@ impl World {
         let [source, target] = if rank(&own) >= rank(&peer) { ends } else { [ends[1], ends[0]] };
         let is_equal =
             matches!(target.2.device.disk, Disk::Whole | Disk::Unflushed) && !source.2.has_diverged;
-        if source.2.device.disk != Disk::Whole || target.2.device.is_primary {
+        let device_bytes = own.device.reserved_bytes.min(peer.device.reserved_bytes);
+        if source.2.device.disk != Disk::Whole
+            || device_bytes < source.2.device.device_bytes
+            || target.2.device.is_primary
+        {
             return ends.into_iter().for_each(|(node, copy, _)| self.disconnect(node, copy));
         }
 
@@ -372,6 +408,7 @@ impl World {
                 resync_ticks,
             });
             replica.lineage = source.2.lineage;
+            replica.device.device_bytes = device_bytes;
             replica.device.peer =
                 if is_equal { Peer::InSync } else { Peer::Resyncing { percent: 0 } };
             replica.device.is_peer_primary = peer.device.is_primary;

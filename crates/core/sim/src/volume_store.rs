@@ -94,6 +94,10 @@ pub struct VolumeHistory {
     /// When the application's unsynced data will have been flushed. Unmounting a replicated volume
     /// blocks until then.
     pub flushed_at: SimTime,
+    /// The size that applications need each replicated volume to have.
+    pub wanted_bytes: u64,
+    /// Machines that lack the space to grow a replicated volume.
+    pub full_disks: SortedSet<usize>,
     /// Time of each volume's last acknowledged write.
     pub written_at: SortedMap<VolumeId, SimTime>,
     /// Pairs of machines whose replication link is down although their daemons can communicate.

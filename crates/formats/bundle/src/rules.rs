@@ -812,10 +812,6 @@ impl Rules {
                 component.file_system_type != FileSystemType::Docker,
                 "a Docker engine cannot use a volume with two copies; use oci-image",
             );
-            self.require(
-                volume.size_bytes.is_some(),
-                "a volume with two copies needs a size, such as 20 GiB, which both nodes reserve",
-            );
         }
 
         let Some(policy) = &volume.snapshots else { return };

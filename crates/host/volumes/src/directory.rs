@@ -346,14 +346,22 @@ impl CopyDir {
         Ok(self.record()?.capacity_bytes.unwrap_or(0))
     }
 
-    /// Records that the file system has grown, along with its limit if it has one.
+    /// Records that the file system has grown.
     pub(crate) fn record_capacity(&self, bytes: u64) -> io::Result<()> {
-        let mut record = self.record()?;
-        record.capacity_bytes = Some(bytes);
-        record.size_bytes = record.size_bytes.map(|_| bytes);
+        self.replace_record(&CopyRecord { capacity_bytes: Some(bytes), ..self.record()? })
+    }
 
+    pub(crate) fn record_limit(&self, size_bytes: Option<u64>) -> io::Result<()> {
+        let record = self.record()?;
+        if record.size_bytes == size_bytes {
+            return Ok(());
+        }
+        self.replace_record(&CopyRecord { size_bytes, ..record })
+    }
+
+    fn replace_record(&self, record: &CopyRecord) -> io::Result<()> {
         let new = self.0.join("copy.new");
-        fs::write(&new, serde_json::to_vec(&record)?)?;
+        fs::write(&new, serde_json::to_vec(record)?)?;
         sync(&new)?;
         fs::rename(new, self.0.join("copy.json"))
     }

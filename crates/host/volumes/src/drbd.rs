@@ -480,6 +480,30 @@ impl Resource {
         self.run_command("resize", "--assume-clean=yes")
     }
 
+    /// Grows a disconnected DRBD device. Its peer can connect again once it has as much space.
+    pub(crate) fn grow_alone(&self) -> io::Result<()> {
+        self.run_command("resize", "--assume-clean=yes --assume-peer-has-space=yes")
+    }
+
+    /// Ends an online verification, during which the device cannot grow.
+    pub(crate) fn stop_verification(&self) -> io::Result<()> {
+        self.run_command("verify", "--stop=0")
+    }
+
+    pub(crate) fn device_bytes(&self) -> io::Result<u64> {
+        block_device_bytes(format!("/sys/block/drbd{}", self.minor).as_ref())
+    }
+
+    /// Returns the size of the backing device, if one is attached.
+    pub(crate) fn disk_bytes(&self) -> io::Result<Option<u64>> {
+        let mut largest = None;
+        // The smaller device holds the metadata.
+        for entry in fs::read_dir(format!("/sys/block/drbd{}/slaves", self.minor))? {
+            largest = largest.max(Some(block_device_bytes(&entry?.path())?));
+        }
+        Ok(largest)
+    }
+
     pub(crate) fn remove(&self) -> io::Result<()> {
         drbdsetup(&format!("down {}", self.name))
     }
@@ -492,6 +516,11 @@ impl Resource {
 pub(crate) fn is_suspended(minor: u32) -> io::Result<bool> {
     let status = parse_status(&fs::read_to_string(STATUS)?, minor);
     Ok(status.is_some_and(|status| status.device.is_suspended))
+}
+
+fn block_device_bytes(sysfs_dir: &Path) -> io::Result<u64> {
+    let sectors = fs::read_to_string(sysfs_dir.join("size"))?;
+    Ok(sectors.trim().parse::<u64>().map_err(io::Error::other)? * 512)
 }
 
 fn resource_name(endpoint: ReplicaEndpoint) -> String {

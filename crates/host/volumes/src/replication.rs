@@ -31,6 +31,7 @@ use crate::drbd::{
     Generation, GenerationCache, Resource, Status, create_metadata, detach_loop_devices,
     image_bytes, is_full_resync_short, metadata_bytes, read_fingerprint,
 };
+use crate::growth::wanted_bytes;
 
 /// Polling intervals for the DRBD device: while a state change is expected, and while it is idle.
 const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -45,6 +46,9 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
 /// longer than DRBD's timeout for a slow replica. If both nodes' disks are overloaded, DRBD
 /// therefore disconnects the replica first, and no failover occurs.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
+
+/// How long the peer may take to agree on a new device size.
+const RESIZE_TIMEOUT: Duration = Duration::from_secs(2);
 
 const VERIFICATION_INTERVAL: Duration = Duration::from_hours(7 * 24);
 
@@ -125,6 +129,7 @@ impl Replica {
             replica: self,
             blocking_step: None,
             failure: None,
+            recorded_order: None,
             reported: None,
             progress: None,
         };
@@ -159,7 +164,7 @@ impl Replica {
             Ok((device, _)) => (device, None),
             Err(error) => (self.fallback_device(), Some(error.to_string().into())),
         };
-        ReplicationState { order, device, problem, is_full: false }
+        ReplicationState { order, device, problem, ..ReplicationState::default() }
     }
 
     /// Returns a placeholder DRBD device state for when the volume replica cannot be inspected. It
@@ -324,6 +329,12 @@ impl Replica {
         device.is_mounted = self.dir.is_mounted()?;
         if device.disk != Disk::Failed {
             device.reserved_bytes = self.dir.image().metadata()?.len();
+            if let (Some(resource), Some(_)) = (&kernel.resource, status) {
+                // An interrupted reservation leaves the image larger than its block device.
+                device.reserved_bytes =
+                    device.reserved_bytes.min(resource.disk_bytes()?.unwrap_or(u64::MAX));
+                device.device_bytes = resource.device_bytes()?;
+            }
             device.size_bytes = self.dir.capacity_bytes()?;
             if device.is_far_ahead && device.is_mounted {
                 // The file system may be unmounted concurrently.
@@ -337,7 +348,11 @@ impl Replica {
     }
 
     fn create_blank(&self, order: ReplicationOrder) -> io::Result<()> {
-        let record = CopyRecord::new(Some(self.copy.clone()), Some(order.size_bytes));
+        let record = CopyRecord {
+            copy: Some(self.copy.clone()),
+            size_bytes: order.limit_bytes,
+            capacity_bytes: Some(order.size_bytes),
+        };
         let create = || {
             let new = self.dir.create_unformatted(&record)?;
             create_metadata(&new.image(), &new.drbd_metadata())?;
@@ -350,8 +365,7 @@ impl Replica {
     fn enable_replication(&self) -> io::Result<()> {
         if !self.dir.has_file_system() {
             return Err(io::Error::other(
-                "it was created without a dedicated file system; set copies: 1, run conduct \
-                 volume move, and set copies: 2 again",
+                "it is a plain directory; conduct volume move converts it while it has one copy",
             ));
         }
 
@@ -426,10 +440,10 @@ impl Replica {
                 self.dir.unmount_everywhere()
             }
             ReplicationStep::Demote => resource.demote(),
-            ReplicationStep::Reserve => {
+            ReplicationStep::Reserve { bytes } => {
                 let image = self.dir.image();
                 let metadata = self.dir.drbd_metadata();
-                let size = image_bytes(order.size_bytes);
+                let size = image_bytes(bytes);
                 resource.adjust_activity_log(size)?;
                 for (path, bytes) in [(metadata, metadata_bytes(size)), (image, size)] {
                     let file = File::options().write(true).open(&path)?;
@@ -439,12 +453,24 @@ impl Replica {
                 }
                 Ok(())
             }
+            ReplicationStep::Resize => {
+                let before = resource.device_bytes()?;
+                if order.is_primary { resource.grow_alone() } else { resource.grow() }?;
+
+                let started_at = Instant::now();
+                while resource.device_bytes()? == before && Some(before) < resource.disk_bytes()? {
+                    if started_at.elapsed() > RESIZE_TIMEOUT {
+                        return Err(io::Error::other("DRBD did not accept the new size"));
+                    }
+                    std::thread::sleep(BUSY_POLL_INTERVAL);
+                }
+                Ok(())
+            }
             ReplicationStep::Grow => {
-                resource.grow()?;
-                // This fails until the peer has grown its image to the same size.
-                let size = PathBuf::from(format!("{}K", order.size_bytes >> 10));
+                let bytes = order.limit_bytes.map_or_else(|| resource.device_bytes(), Ok)?;
+                let size = PathBuf::from(format!("{}K", bytes >> 10));
                 run("resize2fs", "", &[&resource.device_file(), &size])?;
-                self.dir.record_capacity(order.size_bytes)
+                self.dir.record_capacity(bytes)
             }
         }
     }
@@ -570,6 +596,8 @@ struct Reconciler {
     /// block](ReplicationStep::can_block), if any.
     blocking_step: Option<(ReplicationStep, JoinHandle<io::Result<()>>)>,
     failure: Option<StepFailure>,
+    /// The last order whose size limit was stored.
+    recorded_order: Option<ReplicationOrder>,
     reported: Option<(ReplicationState, Instant)>,
     /// The last value of the disk I/O counter [`Status::progress_kib`], and when it last changed.
     /// Used to detect a hung disk.
@@ -663,9 +691,13 @@ impl Reconciler {
             None => false,
         };
 
-        let problem = self.failure.as_ref().map(|failure| Arc::clone(&failure.reason));
-        let event =
-            self.event_if_changed(ReplicationState { order, device, problem, is_full: false });
+        let mut state = ReplicationState { order, device, ..ReplicationState::default() };
+        if let Some(StepFailure { step, reason, .. }) = &self.failure {
+            let is_growth = step.is_some_and(ReplicationStep::is_growth);
+            let problem = if is_growth { &mut state.growth_problem } else { &mut state.problem };
+            *problem = Some(Arc::clone(reason));
+        }
+        let event = self.event_if_changed(state);
         (event, if is_busy { BUSY_POLL_INTERVAL } else { IDLE_POLL_INTERVAL })
     }
 
@@ -702,7 +734,11 @@ impl Reconciler {
             return self.failure.is_none();
         }
 
-        let step = order.next_step(&device);
+        let wanted_bytes = self.wanted_bytes(order, device).await;
+        let step = order.next_step(&Device { wanted_bytes, ..device });
+        if step.is_none() && self.blocking_step.is_none() && !device.has_disk_fault() {
+            self.record_limit(order).await;
+        }
         self.failure.take_if(|failure| step.is_none() || failure.step != step);
         match step {
             Some(step) if !self.may_try(Some(step)) => {}
@@ -726,6 +762,14 @@ impl Reconciler {
                     tracing::warn!(volume = %self.replica.copy.volume, %error, "could not pause or resume a resync");
                 }
             }
+            None if device.is_primary && device.device_bytes < order.size_bytes => {
+                if status.is_some_and(|status| status.is_verifying)
+                    && let Err(error) =
+                        self.run(|replica| replica.resource()?.stop_verification()).await
+                {
+                    tracing::warn!(volume = %self.replica.copy.volume, %error, "could not stop replica verification");
+                }
+            }
             None if device.is_mounted
                 && device.peer == Peer::InSync
                 && status.is_some_and(|status| !status.is_verifying) =>
@@ -737,7 +781,35 @@ impl Reconciler {
             None => {}
         }
 
-        step.is_some() || order.is_primary && !device.is_mounted
+        // A full disk can last for days.
+        step.is_some_and(|step| !step.is_growth() || self.failure.is_none())
+            || order.is_primary && !device.is_mounted
+    }
+
+    /// Measures [`Device::wanted_bytes`], which is not reported because only this node acts on it.
+    async fn wanted_bytes(&self, order: ReplicationOrder, device: Device) -> u64 {
+        let is_writable = order.is_primary && device.is_mounted && !device.is_suspended;
+        if order.limit_bytes.is_some() || !is_writable || device.has_disk_fault() {
+            return 0;
+        }
+        match self.run(|replica| wanted_bytes(&replica.dir)).await {
+            Ok(bytes) => bytes.unwrap_or(0),
+            Err(error) => {
+                // The volume store warns about a volume that it cannot measure.
+                tracing::debug!(volume = %self.replica.copy.volume, %error, "could not check the free space");
+                0
+            }
+        }
+    }
+
+    /// Stores the size limit with the copy, which needs it when it is no longer replicated.
+    async fn record_limit(&mut self, order: ReplicationOrder) {
+        if self.recorded_order.replace(order) != Some(order)
+            && let Err(error) =
+                self.run(move |replica| replica.dir.record_limit(order.limit_bytes)).await
+        {
+            tracing::warn!(volume = %self.replica.copy.volume, %error, "could not record the size limit");
+        }
     }
 
     fn may_try(&self, step: Option<ReplicationStep>) -> bool {

@@ -22,7 +22,9 @@
 
 use std::sync::Arc;
 
-use conduct_model::runtime::{Disk, Peer, ReplicationState, SyncState, VolumeOrder};
+use conduct_model::runtime::{
+    Disk, PADDING_BYTES_MAX, Peer, ReplicationState, SyncState, VolumeOrder,
+};
 use conduct_model::{
     NodeKey, SortedMap, SortedSet, Time, TimeSpan, VolumeCopy, VolumeEpoch, VolumeId, VolumeName,
 };
@@ -101,6 +103,7 @@ impl Controller for ReplicationController {
             }
             self.reconcile_declaration(slots, cluster, name);
             self.advance_sync_state(slots, cluster, name);
+            follow_primary_size(slots, cluster, name);
             reconcile_size(slots, cluster, name);
         }
 
@@ -387,6 +390,7 @@ impl ReplicationController {
         let has_good_copy =
             |pair: &ReplicaPair<'_>| pair.is_primary_intact() || pair.can_fail_over();
         if !pairs.iter().all(|pair| has_good_copy(pair) && pair.volume.operation.is_none())
+            || pairs.iter().any(|pair| pair.replica.size_bytes == 0)
             || targets.iter().any(|node| Some(*node) != required)
         {
             return;
@@ -554,6 +558,21 @@ impl ReplicationController {
     }
 }
 
+/// Tells the replica to reserve as much disk space as the primary has.
+fn follow_primary_size(slots: &mut Slots, cluster: &ClusterView, name: &VolumeName) {
+    let Some(pair) = pair(slots, cluster, name) else { return };
+    let Some(state) =
+        pair.primary().filter(|state| state.device.is_mounted && state.device.disk == Disk::Whole)
+    else {
+        return;
+    };
+
+    // A canceled resize leaves the primary with more than the limit.
+    let reserved = state.device.reserved_bytes.min(pair.limit_bytes().unwrap_or(u64::MAX));
+    let size_bytes = reserved.max(state.device.device_bytes);
+    replica_mut(slots, name).size_bytes = size_bytes;
+}
+
 /// Completes a pending resize once the file system has grown, or cancels it if a node lacks free
 /// space.
 fn reconcile_size(slots: &mut Slots, cluster: &ClusterView, name: &VolumeName) {
@@ -562,10 +581,15 @@ fn reconcile_size(slots: &mut Slots, cluster: &ClusterView, name: &VolumeName) {
     let states = [(Some(pair.current), pair.primary()), (pair.replica.copy, pair.secondary())];
     let failure = states.into_iter().find_map(|(copy, state)| {
         let state = state.filter(|state| state.device.reserved_bytes < size)?;
-        Some(VolumeFailure::Node(copy?.node, state.problem.clone()?))
+        Some(VolumeFailure::Node(copy?.node, state.growth_problem.clone()?))
     });
 
-    if pair.primary().is_some_and(|state| state.device.size_bytes >= size) {
+    if pair.volume.size_bytes.is_none()
+        && pair.replica.size_bytes.saturating_sub(PADDING_BYTES_MAX) > size
+    {
+        replica_mut(slots, name).next_size_bytes = None;
+        record_failure(slots, name, VolumeFailure::CannotShrink);
+    } else if pair.primary().is_some_and(|state| state.device.size_bytes >= size) {
         replica_mut(slots, name).next_size_bytes = None;
         volume_mut(slots, name).size_bytes = Some(size);
         publish(slots, name, VolumeDecision::Grown);

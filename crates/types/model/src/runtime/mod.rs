@@ -16,7 +16,8 @@ use crate::{
 
 pub use descriptor::{ClaimedName, ComponentKind, Descriptor, Endpoint, Hardware};
 pub use replication::{
-    Device, Disk, Peer, ReplicationOrder, ReplicationState, ReplicationStep, SyncState,
+    Device, Disk, PADDING_BYTES_MAX, Peer, ReplicationOrder, ReplicationState, ReplicationStep,
+    SyncState,
 };
 
 /// A command from the node's state machine to the instance runtime, which responds with

@@ -14,10 +14,17 @@
 //! disk's metadata records the failure. Even the primary can therefore be stale without knowing it.
 //! For this reason, every copy is [`Disk::Unverified`] after a reboot, and a replica with [newer
 //! data](Device::has_newer_data) is never overwritten.
+//!
+//! A volume grows in four steps, each of which follows from the observed sizes and so continues
+//! after a crash or failover. The primary reserves disk space, the owner tells the replica to reserve
+//! as much, the DRBD device is resized, and the file system grows.
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+
+/// The most by which a disk image may exceed its file system because of alignment.
+pub const PADDING_BYTES_MAX: u64 = 1 << 19;
 
 /// How up to date a volume's replica is relative to the primary.
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -48,7 +55,10 @@ pub struct ReplicationOrder {
     /// ID of the replication link. The primary and the replica only connect if they have the same
     /// link ID.
     pub link: u64,
+    /// Disk space that the replica must reserve.
     pub size_bytes: u64,
+    /// The size limit. Without one, the volume grows on demand.
+    pub limit_bytes: Option<u64>,
 }
 
 /// The state that a node reports for its copy of a replicated volume.
@@ -60,6 +70,8 @@ pub struct ReplicationState {
     pub device: Device,
     /// Error message of the last replication step, if it failed.
     pub problem: Option<Arc<str>>,
+    /// Why the copy cannot grow. Unlike `problem`, this does not prevent a failover.
+    pub growth_problem: Option<Arc<str>>,
     pub is_full: bool,
 }
 
@@ -82,6 +94,10 @@ pub struct Device {
     pub differs: bool,
     /// Disk space reserved on the node for this copy of the volume.
     pub reserved_bytes: u64,
+    /// Size of the DRBD device.
+    pub device_bytes: u64,
+    /// The size that the mounted file system needs if it is running out of space, or else 0.
+    pub wanted_bytes: u64,
     /// Last known size of the file system on the device.
     pub size_bytes: u64,
     /// Whether this replica accepted writes from a primary whose disk had failed.
@@ -91,6 +107,10 @@ pub struct Device {
 }
 
 impl Device {
+    const fn has_unused_space(&self) -> bool {
+        self.device_bytes + PADDING_BYTES_MAX < self.reserved_bytes
+    }
+
     pub fn has_disk_fault(&self) -> bool {
         self.disk == Disk::Failed || self.is_stalled
     }
@@ -147,8 +167,14 @@ pub enum ReplicationStep {
     Unmount,
     Demote,
     /// Reserve more disk space on the node for this volume copy.
-    Reserve,
-    /// Grow the device and its file system to the size that both nodes have reserved.
+    Reserve {
+        bytes: u64,
+    },
+    /// Grow the DRBD device into the reserved space. While the copies are connected, the replica does
+    /// this. On the primary, the command waits for pending writes while it holds DRBD's configuration
+    /// lock, so losing the peer would block `Resume` forever.
+    Resize,
+    /// Grow the file system to its limit, or else to the size of the device.
     Grow,
     /// Flush resynced blocks to disk.
     Flush,
@@ -161,6 +187,7 @@ impl ReplicationOrder {
         sync_state: SyncState::Blank,
         link: 0,
         size_bytes: 0,
+        limit_bytes: None,
     };
 
     pub const fn may_write_alone(&self) -> bool {
@@ -203,13 +230,44 @@ impl ReplicationOrder {
         } else {
             self.next_replica_step(device)
         };
-        let may_grow = self.is_primary && device.is_mounted && device.peer == Peer::InSync;
-        step.or(match () {
-            () if device.disk == Disk::Failed => None,
-            () if device.reserved_bytes < self.size_bytes => Some(ReplicationStep::Reserve),
-            () if may_grow && device.size_bytes < self.size_bytes => Some(ReplicationStep::Grow),
-            () => None,
-        })
+        step.or_else(|| self.next_growth_step(device))
+    }
+
+    fn next_growth_step(&self, device: &Device) -> Option<ReplicationStep> {
+        let reserve =
+            |bytes| (device.reserved_bytes < bytes).then_some(ReplicationStep::Reserve { bytes });
+        if device.disk == Disk::Failed {
+            return None;
+        }
+        if !self.is_primary {
+            let must_resize = device.peer == Peer::InSync
+                && device.is_peer_primary
+                && device.device_bytes < self.size_bytes;
+            return reserve(self.size_bytes).or(must_resize.then_some(ReplicationStep::Resize));
+        }
+        if !device.is_mounted || device.is_suspended {
+            return None;
+        }
+
+        match self.limit_bytes {
+            Some(limit) if device.device_bytes < limit => reserve(limit),
+            Some(limit) => (device.size_bytes < limit).then_some(ReplicationStep::Grow),
+            None if device.size_bytes + PADDING_BYTES_MAX < device.device_bytes => {
+                Some(ReplicationStep::Grow)
+            }
+            None if device.has_unused_space() => None,
+            None => reserve(device.wanted_bytes),
+        }
+    }
+
+    /// Returns whether the primary must grow without its replica, which may be down for longer than the
+    /// free space lasts.
+    fn must_resize_alone(&self, device: &Device) -> bool {
+        self.limit_bytes.is_none()
+            && self.may_write_alone()
+            && device.is_mounted
+            && device.peer != Peer::InSync
+            && device.has_unused_space()
     }
 
     fn next_primary_step(&self, device: &Device) -> Option<ReplicationStep> {
@@ -225,6 +283,10 @@ impl ReplicationOrder {
                 (is_alone || has_peer).then_some(ReplicationStep::Promote { is_alone })
             }
             () if device.is_suspended => is_alone.then_some(ReplicationStep::Resume),
+            // DRBD rejects a resize during a resync.
+            () if self.must_resize_alone(device) => {
+                Some(device.link.map_or(ReplicationStep::Resize, |_| ReplicationStep::Disconnect))
+            }
             () if self.should_connect(device) => Some(ReplicationStep::Connect),
             () => (!device.is_mounted && (is_alone || has_peer)).then_some(ReplicationStep::Mount),
         }
@@ -240,6 +302,8 @@ impl ReplicationOrder {
             // After a failed flush, DRBD would keep acknowledging writes.
             () if device.disk == Disk::Failed => device.link.map(|_| ReplicationStep::Disconnect),
             () if device.has_newer_data => None,
+            // DRBD rejects a peer whose disk is too small.
+            () if device.reserved_bytes < self.size_bytes => None,
             () => self.should_connect(device).then_some(ReplicationStep::Connect),
         }
     }
@@ -256,8 +320,15 @@ impl ReplicationStep {
     /// Returns whether this replication step can block while DRBD has suspended writes. Steps that
     /// resume writes must not be queued behind such a step.
     pub const fn can_block(self) -> bool {
-        use ReplicationStep::{Demote, Flush, Grow, Mount, Reserve, Unmount};
-        matches!(self, Mount | Unmount | Demote | Reserve | Grow | Flush)
+        use ReplicationStep::{Demote, Flush, Mount, Unmount};
+        matches!(self, Mount | Unmount | Demote | Flush) || self.is_growth()
+    }
+
+    pub const fn is_growth(self) -> bool {
+        matches!(
+            self,
+            ReplicationStep::Reserve { .. } | ReplicationStep::Resize | ReplicationStep::Grow
+        )
     }
 }
 
