@@ -9,7 +9,7 @@ use std::mem::take;
 
 use conduct_membership::Input as MembershipInput;
 use conduct_model::runtime::Hardware;
-use conduct_model::{BundleId, InstanceId, NodeKey, Resources, SystemName};
+use conduct_model::{BundleId, InstanceId, NodeKey, Resources, SortedSet, SystemName};
 use conduct_scheduler::{
     CopyState, InstanceReport, LoadSample, Offer, ReportedInstance, SchedulerMessage, Update,
 };
@@ -212,6 +212,7 @@ impl Node {
                     capacity: clamp_resources(report.offer.capacity),
                     free: clamp_resources(report.offer.free),
                     is_agent: true,
+                    nearby: SortedSet::new(),
                     ..report.offer
                 };
                 Draft::new(

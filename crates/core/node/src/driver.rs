@@ -62,6 +62,8 @@ pub struct Config {
     pub platform: String,
     /// The devices that the node has, among those that loaded bundles need.
     pub devices: SortedSet<String>,
+    /// The nodes that are close enough for replication by default.
+    pub nearby: SortedSet<NodeKey>,
 }
 
 /// Timing preset for the membership protocol.
@@ -96,6 +98,7 @@ impl Config {
             feature_level: FEATURE_LEVEL,
             platform: String::new(),
             devices: SortedSet::new(),
+            nearby: SortedSet::new(),
             tunnel: None,
         }
     }

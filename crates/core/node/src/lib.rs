@@ -59,10 +59,11 @@ pub use conduct_scheduler::{Amounts, Excess, Measure, Quota, Recreate, covers, m
 pub use conduct_scheduler::{
     Apply, ApplyFailure, ApplyId, ApplyKind, ApplyResult, ApplyStage, AutoscaleDecision,
     Autoscaling, Cause, CopyState, CronPolicy, Decision, InstanceState, LoadQuery, LoadSample,
-    Location, Move, Operation, OperationKind, Policies, Progress, Project, ProjectService,
-    RoleMatching, Rollout, RolloutAction, RolloutCommand, RolloutFailure, RolloutRequest,
-    RolloutResult, Run, RunState, Runs, Schedule, ScheduleControl, ServiceChange, ServiceFailure,
-    Stage, StopReason, Verdict, Volume, VolumeAction, VolumeFailure, VolumeReplica, VolumeRequest,
+    Location, Move, NEARBY_MAX, Operation, OperationKind, Policies, Progress, Project,
+    ProjectService, RoleMatching, Rollout, RolloutAction, RolloutCommand, RolloutFailure,
+    RolloutRequest, RolloutResult, Run, RunState, Runs, Schedule, ScheduleControl, ServiceChange,
+    ServiceFailure, SingleCopy, Stage, StopReason, Verdict, Volume, VolumeAction, VolumeFailure,
+    VolumeReplica, VolumeRequest,
 };
 pub use conduct_state::Pool;
 pub use conduct_state::codec::{DATAGRAM_BYTES_MAX, FRAME_BYTES_MAX};

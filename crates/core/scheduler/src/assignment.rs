@@ -502,6 +502,26 @@ pub struct Volume {
     /// Epoch at which the volume was created. It distinguishes its snapshots from those of a removed
     /// volume with the same name. `None` if it began with a restore, and so continues that history.
     pub origin: Option<VolumeEpoch>,
+    pub single_copy: Option<SingleCopy>,
+}
+
+/// The reason that a volume is not replicated by default.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub enum SingleCopy {
+    Declared,
+    /// Numbered replicas replicate their own data.
+    Numbered,
+    NoDrbd,
+    TooFewNodes,
+    /// A service also mounts the given volume, which cannot fail over. This is recorded even if
+    /// the volume got a replica before that service was deployed.
+    Pinned(VolumeName),
+    /// No nearby node can run all services that use the volume.
+    Constrained,
+    /// The volume gets a replica the next time that all its services are stopped and started.
+    InUse,
+    /// The node could not set up DRBD. This is retried after a move or restore.
+    Failed(Arc<str>),
 }
 
 /// The secondary copy of a replicated volume, and its replication state.

@@ -82,7 +82,11 @@ pub struct Offer {
     pub platform: String,
     /// The devices that the node has, among those that loaded bundles need.
     pub devices: SortedSet<String>,
+    /// Up to [`NEARBY_MAX`] nodes that are close enough for replication by default.
+    pub nearby: SortedSet<NodeKey>,
 }
+
+pub const NEARBY_MAX: usize = 32;
 
 /// The volume copies that a node stores or is transferring.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -172,7 +176,7 @@ pub enum VolumeProblem {
         is_primary: bool,
         reason: Arc<str>,
     },
-    /// The volume belongs to another project, which has removed or replicated it.
+    /// The volume belongs to another project, which has removed it.
     NotShared,
 }
 
@@ -261,6 +265,8 @@ pub enum Rejection {
     DeviceMissing(Arc<str>),
     /// The node's free capacity is reserved for the failover of the named service.
     Standby(Arc<str>),
+    /// The node is too far from the primary of a volume that is replicated by default.
+    TooFar,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -754,6 +760,25 @@ impl ClusterView {
         })
     }
 
+    /// Returns the core nodes with DRBD that are close to `node`, even if they are down. A report
+    /// from either side is enough, because a restarted daemon has no measurements yet.
+    pub(crate) fn nearby_peers(&self, node: &NodeKey) -> impl Iterator<Item = &Node> {
+        let is_able =
+            |node: &&Node| !node.offer.is_agent && node.offer.kinds.has(ComponentKind::Replica);
+        self.nodes.get(node).filter(is_able).into_iter().flat_map(move |own| {
+            self.nodes().filter(is_able).filter(move |other| {
+                other.key != own.key
+                    && (own.offer.nearby.contains(&other.key)
+                        || other.offer.nearby.contains(&own.key))
+            })
+        })
+    }
+
+    /// Returns whether `node` has a peer for a replica, and another to replace either of them.
+    pub(crate) fn replicates_by_default(&self, node: &NodeKey) -> bool {
+        self.nearby_peers(node).nth(1).is_some()
+    }
+
     pub(crate) fn copy(
         &self,
         location: Location,
@@ -1007,8 +1032,9 @@ impl ClusterView {
     fn update(&mut self, key: NodeKey, change: impl FnOnce(&mut Node)) {
         let node = self.nodes.entry(key).or_insert_with(|| Node::new(key));
         let offered = |node: &Node| {
-            let Offer { kinds, capacity, roles, devices, .. } = &node.offer;
-            node.is_schedulable().then(|| (*kinds, *capacity, roles.clone(), devices.clone()))
+            let Offer { kinds, capacity, roles, devices, nearby, .. } = &node.offer;
+            node.is_schedulable()
+                .then(|| (*kinds, *capacity, roles.clone(), devices.clone(), nearby.clone()))
         };
 
         let before = offered(node);

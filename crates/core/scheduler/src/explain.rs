@@ -464,12 +464,10 @@ impl VolumeWait {
             ),
             VolumeProblem::NodeDown(node) => format!("is on {}, which is down", name(*node)),
             VolumeProblem::Missing(node) => format!("is missing on the disk of {}", name(*node)),
-            VolumeProblem::NotShared => {
-                "was removed or has two copies, so other projects cannot mount it".to_owned()
-            }
             VolumeProblem::Locked => {
                 format!("is being renamed. To use it again: conduct volume cancel {volume}")
             }
+            VolumeProblem::NotShared => "was removed, so other projects cannot mount it".to_owned(),
             VolumeProblem::NotRestored => format!(
                 "is not restored yet. Restore it: {restore}. Or start with an empty volume: conduct volume \
                  create {volume}"
@@ -646,6 +644,9 @@ impl fmt::Display for Rejection {
             Rejection::NodeTypeMismatch => f.write_str(
                 "has no suitable peer: replication needs two core nodes with DRBD, or two agents",
             ),
+            Rejection::TooFar => {
+                f.write_str("is more than 5 ms from the primary; to allow that, set copies: 2")
+            }
             Rejection::HasVolume => f.write_str("already has the volume"),
             Rejection::TooOld => f.write_str("is too old for this release: upgrade the node"),
             Rejection::Full { instances } => {

@@ -38,6 +38,7 @@ mod ownership;
 mod placement;
 mod quotas;
 mod reconcile;
+mod redundancy;
 mod requests;
 mod restarts;
 mod scheduler;
@@ -49,14 +50,14 @@ pub use assignment::{
     AutoscaleDecision, Cause, ComponentKinds, DesiredBundle, DesiredState, Epoch, Location,
     Operation, OperationKind, Phase, PlannedRelease, Progress, Project, ProjectStep, Recreate,
     Requirements, Rollout, RolloutFailure, RolloutRequest, RolloutResult, Run, RunState, Runs,
-    ServiceFailure, Slot, SlotContent, SlotId, Stage, StopReason, Switchover, Termination, Verdict,
-    Version, Volume, VolumeDecision, VolumeFailure, VolumeReplica, Watch,
+    ServiceFailure, SingleCopy, Slot, SlotContent, SlotId, Stage, StopReason, Switchover,
+    Termination, Verdict, Version, Volume, VolumeDecision, VolumeFailure, VolumeReplica, Watch,
 };
 pub use backoff::{EARLY_EXIT_THRESHOLD, restart_delay};
 pub use cluster_view::{
     Action, ClosedReason, ClusterView, Copies, CopyState, InstanceReport, InstanceState,
-    LEASE_TTL_MAX, NodeStatus, Offer, Order, Rejection, ReportedInstance, Resource, Revision,
-    RoleMatching, Update, Updates, VolumeProblem, VolumeWait,
+    LEASE_TTL_MAX, NEARBY_MAX, NodeStatus, Offer, Order, Rejection, ReportedInstance, Resource,
+    Revision, RoleMatching, Update, Updates, VolumeProblem, VolumeWait,
 };
 pub use controllers::quotas::reserved_amounts;
 pub use explain::{Decision, DecisionEvent, Diagnosis, WaitReason, diagnose};

@@ -9,8 +9,8 @@ use std::sync::Arc;
 
 use conduct_model::runtime::{ComponentKind, Hardware};
 use conduct_model::{
-    BundleId, Digest, InstanceId, NodeKey, Resources, Restart, SortedMap, SortedSet, Spread,
-    VolumeName, ZONE, label,
+    BundleId, CopyCount, Digest, InstanceId, NodeKey, Resources, Restart, SortedMap, SortedSet,
+    Spread, VolumeName, ZONE, label,
 };
 
 use crate::assignment::{
@@ -21,7 +21,7 @@ use crate::cluster_view::{
     ClosedReason, ClusterView, InstanceState, LOAD_MAX, Node, NodeStatus, Rejection,
     ReportedInstance, Resource, RoleMatching,
 };
-use crate::volume_access::{bundles_using, own_node};
+use crate::volume_access::{bundles_using, declared_copies, own_node};
 
 /// A placement request for one instance.
 #[derive(Clone, Copy, Debug)]
@@ -384,10 +384,16 @@ pub(crate) fn place_volumes(
     // A service that has not started yet may need a replica of these volumes.
     let mut declared = desired.values().flat_map(|user| &user.requirements.volumes);
     let may_replicate =
-        declared.any(|volume| volume.is_replicated && sizes.contains_key(&volume.name));
-    let nodes = cluster.nodes().map(|node| node.key);
-    let avoid =
-        &Vec::from_iter(nodes.filter(|node| may_replicate && !cluster.has_replication_peer(node)));
+        declared.any(|volume| volume.copies == CopyCount::Two && sizes.contains_key(&volume.name));
+    let is_automatic = sizes
+        .keys()
+        .all(|name| declared_copies(desired, name).unwrap_or_default() == CopyCount::Auto)
+        && cluster.nodes().any(|node| !node.offer.nearby.is_empty());
+    let lacks_peers = |node: &NodeKey| {
+        may_replicate && !cluster.has_replication_peer(node)
+            || is_automatic && !cluster.replicates_by_default(node)
+    };
+    let avoid = &Vec::from_iter(cluster.nodes().map(|node| node.key).filter(lacks_peers));
     let constraints = CopyConstraints { requested, excluded, primary: None, avoid };
     place_copies(cluster, desired, assignment, sizes, planned, constraints)
 }
@@ -453,12 +459,21 @@ fn place_copies(
         None => cluster.has_replication_peer(node),
     };
     let mut declared = users.values().flat_map(|user| &user.requirements.volumes);
-    if primary.is_some() || declared.any(|volume| volume.is_replicated) {
+    if primary.is_some() || declared.any(|volume| volume.copies == CopyCount::Two) {
         let able = cluster.nodes().filter(|node| node.offer.kinds.has(ComponentKind::Replica));
         rejected_by.extend(
             able.filter(|node| !has_partner(&node.key))
                 .map(|node| (node.key, Rejection::NodeTypeMismatch)),
         );
+    }
+
+    if let Some(primary) = primary.filter(|_| requested.is_none())
+        && sizes.keys().all(|name| declared_copies(desired, name) != Some(CopyCount::Two))
+        && let nearby = SortedSet::from_iter(cluster.nearby_peers(&primary).map(|node| node.key))
+        && !nearby.is_empty()
+    {
+        let distant = cluster.nodes().filter(|node| !nearby.contains(&node.key));
+        rejected_by.extend(distant.map(|node| (node.key, Rejection::TooFar)));
     }
 
     let crowded = cluster.nodes().filter(|node| node.offer.copies.is_full());

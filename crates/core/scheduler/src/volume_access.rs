@@ -8,11 +8,13 @@ use conduct_model::runtime::{
     ComponentKind, Disk, Peer, ReplicationOrder, ReplicationState, SyncState,
 };
 use conduct_model::{
-    BundleId, NodeKey, SortedMap, SortedSet, SystemName, VolumeEpoch, VolumeId, VolumeName,
+    BundleId, CopyCount, NodeKey, SortedMap, SortedSet, SystemName, VolumeEpoch, VolumeId,
+    VolumeName,
 };
 
 use crate::assignment::{
-    Assignment, DesiredBundle, DesiredState, Location, Requirements, Volume, VolumeReplica,
+    AssignedInstance, Assignment, DesiredBundle, DesiredState, Location, Requirements, SlotId,
+    Volume, VolumeReplica,
 };
 use crate::cluster_view::{ClusterView, CopyState, Rejection, VolumeProblem, VolumeWait};
 
@@ -49,17 +51,19 @@ fn find<'a>(
     }
 }
 
-/// Returns whether an instance on `node` must stop, because another project is moving or replicating
+/// Returns whether an instance on `node` must stop, because another project is moving or remounting
 /// one of its volumes, or has done so.
 pub(crate) fn must_release(
     cluster: &ClusterView,
     requirements: &Requirements,
     node: NodeKey,
 ) -> bool {
-    let mut volumes =
-        requirements.external_volumes.values().filter_map(|id| cluster.external_volume(id));
-    volumes.any(|volume| {
-        volume.replica.is_some()
+    requirements.external_volumes.values().any(|id| {
+        let Some(volume) = cluster.external_volume(id) else { return false };
+        let state = volume.current.and_then(|copy| cluster.copy(copy, &id.system, &id.name));
+        let switchover = volume.replica.as_ref().and_then(|replica| replica.switchover);
+        state.is_some_and(|state| state.replica_state().is_some() != volume.replica.is_some())
+            || switchover.is_some_and(|switchover| switchover.is_final)
             || volume.current.is_none_or(|copy| copy.node != node)
             || volume.operation.as_ref().is_some_and(|operation| operation.is_final)
     })
@@ -100,12 +104,11 @@ pub(crate) fn check(
         let id = requirements.volume_id(name);
         let volume = find(cluster, assignment, requirements, name);
         let own = requirements.volume(name);
-        let is_shareable = |volume: &Volume| volume.current.is_some() && volume.replica.is_none();
-        if own.is_none() && !volume.is_some_and(is_shareable) {
+        if own.is_none() && volume.is_none_or(|volume| volume.current.is_none()) {
             return Some(VolumeWait { volume: id, problem: VolumeProblem::NotShared });
         }
 
-        let is_replicated = own.is_some_and(|used| used.is_replicated);
+        let is_replicated = own.is_some_and(|used| used.copies == CopyCount::Two);
         let problem = problem(cluster, &id, is_replicated, volume).or_else(|| {
             let node = volume?.current?.node;
             let (other, other_node) = *first.get_or_insert((name, node));
@@ -125,8 +128,8 @@ pub(crate) fn check(
     waits.min_by_key(|wait| !wait.problem.is_persistent())
 }
 
-/// Returns whether replication is about to be enabled or disabled for a volume. It should be
-/// enabled if any bundle that uses the volume asks for replication and is not scaled to zero.
+/// Returns whether replication is about to be enabled or disabled for a volume, because a bundle
+/// that is not scaled to zero declares its number of copies.
 pub(crate) fn is_replication_changing(
     cluster: &ClusterView,
     desired: &DesiredState,
@@ -135,23 +138,23 @@ pub(crate) fn is_replication_changing(
 ) -> bool {
     let running = bundles_using(desired, name).into_iter().filter(|(_, user)| user.scale > 0);
     let declared = running.filter_map(|(_, user)| {
-        Some((user.requirements.volume(name)?.is_replicated, &user.requirements.system.name))
+        Some((user.requirements.volume(name)?.copies, &user.requirements.system.name))
     });
     let (
-        Some((is_wanted, system)),
+        Some((copies, system)),
         Some(volume @ &Volume { current: Some(current), operation: None, .. }),
     ) = (declared.max(), assignment.volumes.get(name))
     else {
         return false;
     };
 
-    match (is_wanted, &volume.replica) {
-        (true, None) => {
+    match (copies, &volume.replica) {
+        (CopyCount::Two, None) => {
             matches!(cluster.copy(current, system, name), Some(CopyState::Complete { .. }))
                 && cluster.offers(&current.node, ComponentKind::Replica)
                 && can_serve_replicated(cluster, volume, &current.node)
         }
-        (false, Some(_)) => ReplicaPair::of(cluster, system, name, volume)
+        (CopyCount::One, Some(_)) => ReplicaPair::of(cluster, system, name, volume)
             .is_some_and(|pair| pair.can_drop_replica()),
         _ => false,
     }
@@ -212,7 +215,16 @@ fn problem(
         None if volume.awaits_restore => Some(VolumeProblem::NotRestored),
         None => Some(VolumeProblem::NotCreated),
         Some(_) if volume.replica.is_some() => {
-            ReplicaPair::of(cluster, system, name, volume).and_then(|pair| pair.problem())
+            ReplicaPair::of(cluster, system, name, volume).and_then(|pair| pair.problem()).filter(
+                |problem| {
+                    // Only a service that requires two copies waits for the first replica.
+                    is_replicated
+                        || !matches!(
+                            problem,
+                            VolumeProblem::NoReplica(_) | VolumeProblem::Replicating(_)
+                        )
+                },
+            )
         }
         Some(Location { node, .. }) if cluster.is_gone(&node) => {
             Some(VolumeProblem::NodeDown(node))
@@ -570,4 +582,24 @@ pub(crate) fn volumes_to_create(
     let new = names
         .filter(|name| assignment.volumes.get(*name).and_then(Volume::target_location).is_none());
     new.map(|name| (name.clone(), declared_size(desired, name))).collect()
+}
+
+/// Returns the instances that may write to the volume.
+pub(crate) fn instances_using<'a>(
+    desired: &'a DesiredState,
+    assignment: &'a Assignment,
+    name: &VolumeName,
+) -> impl Iterator<Item = (SlotId, &'a AssignedInstance)> {
+    let node =
+        assignment.volumes.get(name).and_then(|volume| volume.current).map(|current| current.node);
+    assignment.instances().filter(move |(id, assigned)| match desired.get(&id.bundle) {
+        Some(desired) => desired.requirements.volume(name).is_some(),
+        None => Some(assigned.node) == node,
+    })
+}
+
+/// Returns the number of copies that the bundles which are not scaled to zero declare for a volume.
+pub(crate) fn declared_copies(desired: &DesiredState, name: &VolumeName) -> Option<CopyCount> {
+    let running = desired.values().filter(|user| user.scale > 0);
+    running.filter_map(|user| Some(user.requirements.volume(name)?.copies)).max()
 }

@@ -2,7 +2,7 @@
 //! seed up front, so it can be printed and replayed with a subset of its faults.
 
 use conduct_model::runtime::{Descriptor, ExitStatus};
-use conduct_model::{BundleId, OnQuarantine, System, TimeSpan, VolumeAccess, VolumeUse};
+use conduct_model::{BundleId, CopyCount, OnQuarantine, System, TimeSpan, VolumeAccess, VolumeUse};
 use conduct_node::{NodeType, Profile};
 
 use crate::faults::{Fault, FaultKind, KINDS};
@@ -343,8 +343,8 @@ fn add_volumes(rng: &mut SimRng, bundles: &mut [(Descriptor, Behavior)]) {
                 (false, _) => VolumeAccess::Exclusive,
             };
             let size_bytes = None;
-            let is_replicated = false;
-            descriptor.volumes.push(VolumeUse { name, size_bytes, access, is_replicated });
+            let copies = CopyCount::One;
+            descriptor.volumes.push(VolumeUse { name, size_bytes, access, copies });
         }
     }
 }
@@ -354,7 +354,7 @@ fn add_volumes(rng: &mut SimRng, bundles: &mut [(Descriptor, Behavior)]) {
 fn enable_replication(rng: &mut SimRng, bundles: &mut [(Descriptor, Behavior)]) {
     let count = if rng.chance(PerMillion::percent(25)) { 1 } else { 2 };
     for volume in bundles.iter_mut().take(count).flat_map(|(spec, _)| &mut spec.volumes) {
-        volume.is_replicated = true;
+        volume.copies = CopyCount::Two;
         volume.size_bytes = Some(4 << 20);
     }
 }

@@ -91,6 +91,18 @@ impl World {
         copy: &VolumeCopy,
         order: ReplicationOrder,
     ) {
+        if let Some(error) = self.volumes.setup_error {
+            let mut state = ReplicationState {
+                order: Some(order),
+                problem: Some(error.into()),
+                ..ReplicationState::default()
+            };
+            state.device.disk = Disk::Whole;
+            return self.report_volume(
+                node,
+                VolumeEvent::ReplicationChanged { copy: copy.clone(), state },
+            );
+        }
         if !std::mem::replace(&mut self.volumes.is_ticking, true) {
             self.schedule_drbd_tick();
         }

@@ -23,7 +23,7 @@ use std::ops::{Deref, DerefMut};
 
 use conduct_model::runtime::Descriptor;
 use conduct_model::{
-    BundleId, InstanceId, OnQuarantine, TimeSpan, TraceEvent, VolumeAccess, VolumeUse,
+    BundleId, CopyCount, InstanceId, OnQuarantine, TimeSpan, TraceEvent, VolumeAccess, VolumeUse,
 };
 use conduct_node::{Command, Config, Node, Reply, Status};
 
@@ -358,7 +358,7 @@ impl BundleSpec {
             name,
             size_bytes: None,
             access: VolumeAccess::Exclusive,
-            is_replicated: false,
+            copies: CopyCount::Auto,
         };
         self.configure(|spec| spec.volumes.push(used))
     }
@@ -367,7 +367,7 @@ impl BundleSpec {
     #[must_use]
     pub fn replicated(mut self) -> BundleSpec {
         for volume in &mut self.descriptor.volumes {
-            volume.is_replicated = true;
+            volume.copies = CopyCount::Two;
             volume.size_bytes = Some(4 << 20);
         }
         self

@@ -98,6 +98,8 @@ pub struct VolumeHistory {
     pub wanted_bytes: u64,
     /// Machines that lack the space to grow a replicated volume.
     pub full_disks: SortedSet<usize>,
+    /// The error with which every attempt to set up a DRBD device fails.
+    pub setup_error: Option<&'static str>,
     /// Time of each volume's last acknowledged write.
     pub written_at: SortedMap<VolumeId, SimTime>,
     /// Pairs of machines whose replication link is down although their daemons can communicate.

@@ -9,10 +9,10 @@ use std::ops::RangeInclusive;
 use std::path::Path;
 
 use conduct_model::{
-    BindProtocol, BundleName, Check, Component, Container, Device, FileSystemType, HealthChecks,
-    HttpRule, Mount, Network, Networking, OnChange, OnQuarantine, PortScope, Probe, ProbeTest,
-    PublishedPort, Restart, Role, ServiceSpec, SnapshotPolicy, SortedMap, SortedSet, Spread,
-    TimeSpan, Transport, Volume, VolumeAccess, VolumeName, Word, service_bundle_name,
+    BindProtocol, BundleName, Check, Component, Container, CopyCount, Device, FileSystemType,
+    HealthChecks, HttpRule, Mount, Network, Networking, OnChange, OnQuarantine, PortScope, Probe,
+    ProbeTest, PublishedPort, Restart, Role, ServiceSpec, SnapshotPolicy, SortedMap, SortedSet,
+    Spread, TimeSpan, Transport, Volume, VolumeAccess, VolumeName, Word, service_bundle_name,
 };
 
 /// The largest size. As a limit, it means "unlimited".
@@ -364,7 +364,7 @@ impl Rules {
         for volume in &spec.remote_volumes {
             let is_valid = matches!(volume.access, VolumeAccess::SharedWith(_))
                 && volume.size_bytes.is_none()
-                && !volume.is_replicated;
+                && volume.copies == CopyCount::Auto;
             self.require(is_valid, "a remote volume can only list its other writers");
             self.check_writers(&volume.access);
         }
@@ -805,7 +805,7 @@ impl Rules {
         self.require(volume.mode <= Some(0o7777), "mode must be at most 7777");
 
         let is_per_node = volume.access == VolumeAccess::PerNode;
-        if volume.is_replicated {
+        if volume.copies == CopyCount::Two {
             self.at_option("copies")
                 .require(!is_per_node, "a per-node volume cannot be replicated");
             self.require(
@@ -860,7 +860,8 @@ impl Rules {
     fn check_volume_set(&mut self, spec: &ServiceSpec) {
         let all = spec.volumes();
         self.at("volumes").limit_count(all.len(), VOLUMES_MAX);
-        let replicated = all.iter().find(|(_, volume)| volume.is_replicated);
+        let uses = spec.volume_uses();
+        let replicated = all.iter().find(|(_, volume)| volume.copies == CopyCount::Two);
 
         let mut first = SortedMap::new();
         let mut paths = SortedMap::new();
@@ -916,7 +917,9 @@ impl Rules {
                     continue;
                 }
                 self.require(!spec.spread.is_global, format_args!("a global service runs on all nodes, but the volume {name} exists on only one"));
-                if let Some((replicated, _)) = replicated.filter(|_| !volume.is_replicated) {
+                let has_one_copy = volume.external.is_some()
+                    || uses.iter().any(|used| used.name == *name && used.copies == CopyCount::One);
+                if let Some((replicated, _)) = replicated.filter(|_| has_one_copy) {
                     self.reject(format_args!(
                         "the volume {replicated} has two copies, but {name} has one and would prevent \
                          failover; use two copies for every volume that the service writes to"

@@ -8,8 +8,8 @@ use std::path::{Component, Path, PathBuf};
 use conduct_bundle::conf::{VOLUME_KEYS, host_volume_name, volume_name};
 use conduct_hocon::{Kind, Value};
 use conduct_model::{
-    FileIndex, HostMount, Mount as ContainerMount, RemoteMount, ServiceSpec, SnapshotPolicy,
-    SortedMap, SortedSet, Volume, VolumeAccess, service_bundle_name,
+    CopyCount, FileIndex, HostMount, Mount as ContainerMount, RemoteMount, ServiceSpec,
+    SnapshotPolicy, SortedMap, SortedSet, Volume, VolumeAccess, service_bundle_name,
 };
 
 use crate::document::Reader;
@@ -410,7 +410,7 @@ impl<'d> Mounts<'d> {
             volume.size_bytes = settings.size_bytes;
             let has_name = field(declared, "name").is_some()
                 && shared != Some(false)
-                && !settings.is_replicated;
+                && settings.copies != CopyCount::Two;
             volume.is_named = has_name || volume.is_external;
             settings.is_named = volume.is_named;
         }
@@ -419,7 +419,20 @@ impl<'d> Mounts<'d> {
             let is_same_volume = |source: &Source| matches!(source, Source::Named { name: other, .. } if other == name);
             let mut sharing = self.sharing(service, is_same_volume);
             sharing.has_other_users |= volume.is_named;
-            volume.allows_replicas = shared.unwrap_or(!sharing.is_writer);
+            // Several services write to a directory of uploads, but not to the files of a database.
+            if shared.is_none()
+                && sharing.is_writer
+                && sharing.has_replicas
+                && !sharing.other_writers.is_empty()
+            {
+                sharing.needs_single_writer = false;
+                let message = format!(
+                    "all replicas of {} write to the volume {name}, so they run on its node",
+                    service.name
+                );
+                reader.problems.warn(&mount.definition, message);
+            }
+            volume.allows_replicas = shared.unwrap_or(!sharing.needs_single_writer);
             if shared.is_none() {
                 settings.access = sharing.access();
             }
@@ -1199,6 +1212,16 @@ mod tests {
             assert_eq!(volume(1)["access"], "ReadOnly");
             assert_eq!(volume(2)["access"]["SharedWith"], json!(["p-a"]));
         }
+    }
+
+    #[test]
+    fn replicas_may_write_to_a_named_volume_that_another_service_writes_to() {
+        let web = "web: {image: a, volumes: ['data:/data'], scale: 3}";
+        let all = specs(&format!("{web}, worker: {{image: a, volumes: ['data:/data']}}"));
+        assert_eq!(all[0]["components"]["main"]["volumes"]["data"]["access"], "Shared");
+
+        let with_reader = format!("{web}, backup: {{image: a, volumes: ['data:/data:ro']}}");
+        assert!(try_specs(&with_reader).unwrap_err().contains("3 replicas would write"));
     }
 
     #[test]

@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use conduct_hocon::Value;
-use conduct_model::{SortedMap, SortedSet, Transport, service_bundle_name};
+use conduct_model::{CopyCount, SortedMap, SortedSet, Transport, service_bundle_name};
 
 use crate::document::Reader;
 use crate::mounts::{Mounts, normalize_path, service_of_container, volumes_from};
@@ -150,14 +150,16 @@ impl Project {
     pub fn replicated_volumes(&self) -> SortedSet<String> {
         let parts = self.services.iter().flat_map(Service::with_sidecars);
         let all = parts.flat_map(|service| &service.component.volumes);
-        all.filter(|(_, volume)| volume.is_replicated).map(|(name, _)| name.to_string()).collect()
+        all.filter(|(_, volume)| volume.copies == CopyCount::Two)
+            .map(|(name, _)| name.to_string())
+            .collect()
     }
 
     pub fn disable_volume_replication(&mut self) {
         for Service { component, sidecars, .. } in &mut self.services {
             for part in sidecars.iter_mut().map(|sidecar| &mut sidecar.component).chain([component])
             {
-                part.volumes.values_mut().for_each(|volume| volume.is_replicated = false);
+                part.volumes.values_mut().for_each(|volume| volume.copies = CopyCount::Auto);
             }
         }
     }

@@ -8,10 +8,10 @@ use conduct_bundle::rules::{self, Violation};
 use conduct_hocon::Value;
 use conduct_model::{
     Acl, Annotation, Annotations, BindProtocol, BundleName, Check, Component, ComponentName,
-    Container, Endpoint, EndpointName, HealthChecks, ImageName, Mount, Network, OnChange,
-    OnQuarantine, Probe, ProbeTest, ReloadSignal, Resources, Restart, SecretId, SecretUse,
-    ServiceInfo, ServiceSpec, SortedMap, System, TimeSpan, Volume, VolumeAccess, VolumeUse,
-    service_bundle_name,
+    Container, CopyCount, Endpoint, EndpointName, HealthChecks, ImageName, Mount, Network,
+    OnChange, OnQuarantine, Probe, ProbeTest, ReloadSignal, Resources, Restart, SecretId,
+    SecretUse, ServiceInfo, ServiceSpec, SortedMap, System, TimeSpan, Volume, VolumeAccess,
+    VolumeUse, service_bundle_name,
 };
 use serde_json::json;
 
@@ -417,7 +417,7 @@ fn set_placement(project: &str, service: &Service, spec: &mut ServiceSpec) {
         name,
         access,
         size_bytes: None,
-        is_replicated: false,
+        copies: CopyCount::Auto,
     }));
 }
 
@@ -532,7 +532,10 @@ fn apply_component(
             owner: volume.owner.or(old.owner),
             mode: volume.mode.or(old.mode),
             snapshots: volume.snapshots.or(old.snapshots),
-            is_replicated: volume.is_replicated || old.is_replicated,
+            copies: match volume.copies {
+                CopyCount::Auto => old.copies,
+                declared => declared,
+            },
             access: Some(volume.access.clone())
                 .filter(|access| *access != VolumeAccess::Exclusive)
                 .unwrap_or(old.access),

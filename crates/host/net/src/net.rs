@@ -603,6 +603,12 @@ impl Net {
         Some(self.peers().get(&peer)?.connection()?.0.clone())
     }
 
+    /// Returns the lowest round-trip time of the connection to `peer`. Unlike the average, it does not
+    /// rise with load.
+    pub fn min_round_trip(&self, peer: NodeKey) -> Option<Duration> {
+        Some(self.connection(peer)?.min_rtt())
+    }
+
     fn slowest_round_trip(&self) -> Option<Duration> {
         let peers = self.peers();
         let connections = peers.values().filter_map(Peer::connection);

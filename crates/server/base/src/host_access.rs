@@ -8,7 +8,7 @@ use std::path::{Component, Path};
 
 use axum::http::StatusCode;
 use conduct_model::runtime::Descriptor;
-use conduct_model::{SecretId, Volume, VolumeAccess, VolumeId, VolumeName};
+use conduct_model::{CopyCount, SecretId, Volume, VolumeAccess, VolumeId, VolumeName};
 use conduct_node::View;
 
 use crate::client::{Author, Client, Role};
@@ -145,7 +145,7 @@ fn check_sharing(view: &View, service: &Descriptor, id: &VolumeId) -> Result<(),
             continue;
         };
         let has_access = |access| own.access == access || used.access == access;
-        let reason = if own.is_replicated || used.is_replicated {
+        let reason = if own.copies.max(used.copies) == CopyCount::Two {
             "it cannot have two copies"
         } else if has_access(VolumeAccess::Exclusive) && !has_access(VolumeAccess::ReadOnly) {
             "only one of them may write to it\n\

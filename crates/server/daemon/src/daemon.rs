@@ -347,6 +347,10 @@ impl Base {
         supervise("devices", (handle.views(), runtime_events.clone()), |(views, events)| {
             runtime::report_devices(views, events)
         });
+        let state = (handle.views(), net.clone(), runtime_events.clone());
+        supervise("nearby-nodes", state, |(views, net, events)| {
+            runtime::report_nearby(views, net, events)
+        });
 
         let (runtime, orders): (Runtime, OrderHandler) = match mode {
             Mode::Standalone => {

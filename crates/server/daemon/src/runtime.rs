@@ -16,8 +16,9 @@ use conduct_helper::isolation::test_isolation;
 use conduct_io::tasks::spawn_blocking;
 use conduct_model::runtime::{ComponentKind, Hardware, RuntimeEvent};
 use conduct_model::{FileSystemType, NodeKey, Resources, SortedSet};
+use conduct_net::Net;
 use conduct_network::{NetworkMode, Plan};
-use conduct_node::{NodeType, View};
+use conduct_node::{NEARBY_MAX, NodeType, View};
 use conduct_runtime::{
     Hook, IsolationPolicy, RuntimeConfig, Service, can_run, default_memory_capacity,
     detect_component_support, has_device,
@@ -41,6 +42,9 @@ const KINDS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const EARLY_CHECKS: u32 = 2;
 const TICKS_PER_LATE_CHECK: u32 = 60;
 const DEVICES_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const NEARBY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
+/// The most latency that replication may add to a write unless the user asks for two copies.
+const NEARBY_ROUND_TRIP_MAX: Duration = Duration::from_millis(5);
 
 pub(crate) fn config(
     settings: &Settings,
@@ -260,6 +264,33 @@ pub(crate) async fn report_devices(
         tokio::select! {
             () = conduct_io::tasks::next_tick(DEVICES_CHECK_INTERVAL), if !needed.is_empty() => {}
             is_running = changed => if !is_running { return },
+        }
+    }
+}
+
+/// Tells the node which core nodes with DRBD are nearby. A member stays nearby while it is down or
+/// overloaded.
+pub(crate) async fn report_nearby(
+    views: watch::Receiver<Arc<View>>,
+    net: Net,
+    events: mpsc::Sender<RuntimeEvent>,
+) {
+    let mut reported = SortedSet::new();
+    while !events.is_closed() {
+        conduct_io::tasks::next_tick(NEARBY_CHECK_INTERVAL).await;
+        let view = Arc::clone(&views.borrow());
+        let is_near = |node: &NodeKey| {
+            reported.contains(node)
+                || net.min_round_trip(*node).is_some_and(|time| time <= NEARBY_ROUND_TRIP_MAX)
+        };
+        let able =
+            view.members.iter().filter(|(_, member)| member.has_drbd && member.counts_as_core());
+        let nearby: SortedSet<_> =
+            able.map(|(node, _)| *node).filter(is_near).take(NEARBY_MAX).collect();
+        if nearby != reported {
+            reported.clone_from(&nearby);
+            // Sending only fails during shutdown.
+            let _ = events.send(RuntimeEvent::Nearby(nearby)).await;
         }
     }
 }

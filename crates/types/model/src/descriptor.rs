@@ -16,9 +16,12 @@ use crate::names::{
     ServiceName, Tag, VolumeName, text_type,
 };
 use crate::{
-    Constraint, Networking, Resources, Roles, SecretUse, SnapshotPolicy, SortedMap, SortedSet,
-    Spread, System, TimeSpan, Volume, VolumeAccess, VolumeUse,
+    Constraint, CopyCount, Networking, Resources, Roles, SecretUse, SnapshotPolicy, SortedMap,
+    SortedSet, Spread, System, TimeSpan, Volume, VolumeAccess, VolumeUse,
 };
+
+/// The number of copies of a volume that does not declare it.
+const DEFAULT_COPIES: CopyCount = CopyCount::One;
 
 /// Everything that defines the instances of a service or bundle. Compose files and `bundle.conf`
 /// are both read into this type, and `conduct_bundle::rules` validates it.
@@ -286,11 +289,28 @@ impl ServiceSpec {
         let tracked = all.filter(|(_, volume)| {
             volume.access != VolumeAccess::PerNode && volume.external.is_none()
         });
+        let needs_failover = self.volumes().values().any(|volume| volume.copies == CopyCount::Two);
+        let uses_docker = self.components.values().any(|component| {
+            component.file_system_type == FileSystemType::Docker && !component.volumes.is_empty()
+        });
+        let default_copies = |name: &VolumeName| {
+            if uses_docker || name.as_str().starts_with(Volume::HOST_PREFIX) {
+                CopyCount::One
+            } else if needs_failover {
+                CopyCount::Two
+            } else {
+                DEFAULT_COPIES
+            }
+        };
+
         let uses = tracked.map(|(name, volume)| VolumeUse {
             name: name.clone(),
             size_bytes: volume.size_bytes,
             access: volume.access.clone(),
-            is_replicated: volume.is_replicated,
+            copies: match volume.copies {
+                CopyCount::Auto => default_copies(name),
+                declared => declared,
+            },
         });
         uses.collect()
     }

@@ -72,6 +72,6 @@ pub use snapshots::SnapshotPolicy;
 pub use time::{Now, Time, TimeSpan, WallTime};
 pub use trace::{TraceEvent, TraceLine, TraceResponse};
 pub use volumes::{
-    Volume, VolumeAccess, VolumeCopy, VolumeEpoch, VolumeId, VolumeIdError, VolumeUse,
+    CopyCount, Volume, VolumeAccess, VolumeCopy, VolumeEpoch, VolumeId, VolumeIdError, VolumeUse,
 };
 pub use voters::Voters;

@@ -48,8 +48,7 @@ pub struct Volume {
     pub mode: Option<u32>,
     pub access: VolumeAccess,
     pub snapshots: Option<SnapshotPolicy>,
-    /// Whether each write is replicated to a second node before it is acknowledged.
-    pub is_replicated: bool,
+    pub copies: CopyCount,
     /// Path of a [`crate::FileIndex`] in the configuration archive. Its files are synced to the volume
     /// before the instance starts.
     pub files: Option<String>,
@@ -84,6 +83,17 @@ impl Volume {
         snapshot.starts_with(Volume::INITIAL_FILES_PREFIX)
             || Volume::clone_source(snapshot).is_some()
     }
+}
+
+/// The declared number of copies of a volume. If its users disagree, the last variant wins.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Default, Serialize, Deserialize)]
+pub enum CopyCount {
+    /// Two if the cluster can provide them, and otherwise one.
+    #[default]
+    Auto,
+    One,
+    /// Each write is replicated to a second node before it is acknowledged.
+    Two,
 }
 
 /// Access mode of a volume, which decides which instances may use it concurrently.
@@ -134,7 +144,7 @@ pub struct VolumeUse {
     pub name: VolumeName,
     pub size_bytes: Option<u64>,
     pub access: VolumeAccess,
-    pub is_replicated: bool,
+    pub copies: CopyCount,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]

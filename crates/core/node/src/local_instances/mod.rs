@@ -286,6 +286,7 @@ impl LocalInstances {
             address: Some(config.address.ip()),
             copies: self.copies().clone(),
             platform: config.platform.clone(),
+            nearby: config.nearby.clone(),
             devices,
         }
     }
@@ -846,6 +847,7 @@ impl LocalInstances {
                 | RuntimeEvent::ChildOutOfMemory { .. }
                 | RuntimeEvent::KindAvailable(_)
                 | RuntimeEvent::Devices(_)
+                | RuntimeEvent::Nearby(_)
                 | RuntimeEvent::Volume(_)
         );
         if !self.unreadable.is_empty() && is_quarantined && !is_repeated {
@@ -921,6 +923,10 @@ impl LocalInstances {
             }
             RuntimeEvent::KindAvailable(kind) => {
                 self.has_changed |= shared.config.kinds.insert(kind);
+            }
+            RuntimeEvent::Nearby(nodes) => {
+                shared.config.nearby = nodes;
+                self.has_changed = true;
             }
             RuntimeEvent::Devices(devices) => {
                 shared.config.devices = devices;

@@ -26,22 +26,27 @@ use conduct_model::runtime::{
     Disk, PADDING_BYTES_MAX, Peer, ReplicationState, SyncState, VolumeOrder,
 };
 use conduct_model::{
-    NodeKey, SortedMap, SortedSet, Time, TimeSpan, VolumeCopy, VolumeEpoch, VolumeId, VolumeName,
+    CopyCount, NodeKey, SortedMap, SortedSet, Time, TimeSpan, VolumeCopy, VolumeEpoch, VolumeId,
+    VolumeName,
 };
 
 use super::interface::{Controller, Effect, Notification};
 use super::volumes::{
-    OrderSender, has_running_job, highest_epoch_number, instances_using, mark_obsolete, publish,
+    OrderSender, has_running_job, highest_epoch_number, mark_obsolete, publish,
     record_volume_changes, stop_users,
 };
 use crate::assignment::{
-    Location, Prng, Switchover, Version, Volume, VolumeDecision, VolumeFailure, VolumeReplica,
-    truncate_text,
+    Location, Prng, SingleCopy, Switchover, Version, Volume, VolumeDecision, VolumeFailure,
+    VolumeReplica, truncate_text,
 };
 use crate::cluster_view::{ClosedReason, ClusterView, CopyState, Rejection};
 use crate::placement::{NewInstance, place_volume_replica, rejection};
+use crate::redundancy::single_copy_reason;
 use crate::slots::Slots;
-use crate::volume_access::{ReplicaPair, bundles_using, is_replication_changing, volume_group};
+use crate::volume_access::{
+    ReplicaPair, bundles_using, declared_copies, instances_using, is_replication_changing,
+    unknown_copy, volume_group,
+};
 
 /// How long a volume replica may be unreachable before it is replaced. Waiting usually avoids a
 /// full copy, because most nodes come back within this time and need only an incremental resync.
@@ -102,12 +107,18 @@ impl Controller for ReplicationController {
                 self.isolate_lost_copy(slots, cluster, name);
             }
             self.reconcile_declaration(slots, cluster, name);
+            self.abandon_failed_default(slots, cluster, name);
+            replicate_by_default(slots, cluster, name);
             self.advance_sync_state(slots, cluster, name);
             follow_primary_size(slots, cluster, name);
             reconcile_size(slots, cluster, name);
         }
 
         self.colocate_volumes(slots, cluster);
+        for name in before.keys() {
+            record_single_copy(slots, cluster, name);
+        }
+
         for members in volume_groups(slots) {
             self.fail_over(slots, cluster, &members);
             for name in &members {
@@ -218,11 +229,28 @@ impl ReplicationController {
         if slots.assignment.volumes[name].replica.is_none() {
             volume_mut(slots, name).replica = Some(VolumeReplica::default());
         } else {
-            remove_replica(slots, cluster, name);
-            let volume = volume_mut(slots, name);
-            volume.replica = None;
-            volume.has_had_replica = false;
-            publish(slots, name, VolumeDecision::ReplicationDisabled);
+            disable_replication(slots, cluster, name);
+        }
+    }
+
+    /// Returns to one copy if a node cannot set up replication that nobody asked for.
+    fn abandon_failed_default(
+        &mut self,
+        slots: &mut Slots,
+        cluster: &ClusterView,
+        name: &VolumeName,
+    ) {
+        if let Some(pair) = pair(slots, cluster, name)
+            && !pair.volume.has_had_replica
+            && pair.replica.sync_state == SyncState::Blank
+            && declared_copies(&slots.desired, name) == Some(CopyCount::Auto)
+            && let Some(state) = pair.primary().filter(|state| !state.device.is_mounted)
+            && let Some(problem) = &state.problem
+            && self.has_timed_out(slots.now, pair.current, Condition::FailoverBlocked)
+        {
+            let reason = truncate_text(problem, VolumeReplica::REASON_BYTES_MAX);
+            disable_replication(slots, cluster, name);
+            volume_mut(slots, name).single_copy = Some(SingleCopy::Failed(reason));
         }
     }
 
@@ -558,6 +586,42 @@ impl ReplicationController {
     }
 }
 
+/// Enables replication for an unused volume whose services are about to start, if nothing speaks
+/// against it.
+fn replicate_by_default(slots: &mut Slots, cluster: &ClusterView, name: &VolumeName) {
+    if let Volume { current: Some(current), operation: None, replica: None, .. } =
+        slots.assignment.volumes[name]
+        && declared_copies(&slots.desired, name) == Some(CopyCount::Auto)
+        && matches!(cluster.copy(current, &slots.system, name), Some(CopyState::Complete { .. }))
+        && !cluster.is_gone(&current.node)
+        && unknown_copy(cluster, &slots.system, name, slots.assignment.volumes.get(name)).is_none()
+        && single_copy_reason(cluster, &slots.desired, &slots.assignment, name, current.node)
+            .is_none()
+    {
+        let volume = volume_mut(slots, name);
+        volume.replica = Some(VolumeReplica::default());
+        volume.has_had_replica = false;
+    }
+}
+
+fn record_single_copy(slots: &mut Slots, cluster: &ClusterView, name: &VolumeName) {
+    if let Some(current) = slots.assignment.volumes[name].current
+        && declared_copies(&slots.desired, name).is_some()
+    {
+        let reason =
+            single_copy_reason(cluster, &slots.desired, &slots.assignment, name, current.node);
+        volume_mut(slots, name).single_copy = reason;
+    }
+}
+
+fn disable_replication(slots: &mut Slots, cluster: &ClusterView, name: &VolumeName) {
+    remove_replica(slots, cluster, name);
+    let volume = volume_mut(slots, name);
+    volume.replica = None;
+    volume.has_had_replica = false;
+    publish(slots, name, VolumeDecision::ReplicationDisabled);
+}
+
 /// Tells the replica to reserve as much disk space as the primary has.
 fn follow_primary_size(slots: &mut Slots, cluster: &ClusterView, name: &VolumeName) {
     let Some(pair) = pair(slots, cluster, name) else { return };
@@ -698,6 +762,14 @@ fn find_obstacle(
     members: &[VolumeName],
     node: NodeKey,
 ) -> Option<Rejection> {
+    let is_elsewhere = |name: &VolumeName| {
+        let volume = slots.assignment.volumes.get(name).filter(|volume| volume.replica.is_none());
+        volume.and_then(|volume| volume.current).is_some_and(|copy| copy.node != node)
+    };
+    if volume_group(&slots.desired, &members[0]).iter().any(is_elsewhere) {
+        return Some(Rejection::VolumeElsewhere);
+    }
+
     let running = members.iter().flat_map(|name| bundles_using(&slots.desired, name));
     running.filter(|(_, desired)| desired.scale > 0).find_map(|(bundle, desired)| {
         rejection(cluster, cluster.node(&node)?, &NewInstance::first(bundle, desired))

@@ -29,7 +29,7 @@ use crate::quotas::Excess;
 use crate::requests::{Requests, VolumeAction, VolumeRequests};
 use crate::slots::{RESEND_INTERVAL, Slots};
 use crate::volume_access::{
-    bundles_using, declared_size, unknown_copy, volume_group, volumes_to_create,
+    bundles_using, declared_size, instances_using, unknown_copy, volume_group, volumes_to_create,
 };
 
 /// How long a node is excluded from placement after it fails to create a volume.
@@ -519,6 +519,7 @@ impl VolumeStep<'_> {
         volume.has_had_replica = false;
         volume.origin = None;
         volume.is_locked = false;
+        volume.single_copy = None;
         self.publish(name, VolumeDecision::Removed);
         Ok(())
     }
@@ -670,6 +671,7 @@ impl VolumeStep<'_> {
             let volume = self.volume_mut(&name);
             volume.operation = None;
             volume.size_bytes = size_bytes;
+            volume.single_copy = None;
             volume.awaits_restore = false;
             let is_seeded = matches!(&kind, OperationKind::Restore { snapshot }
                 if conduct_model::Volume::is_initial_content(snapshot));
@@ -861,20 +863,6 @@ pub(super) fn publish(slots: &mut Slots, name: &VolumeName, decision: VolumeDeci
     let volume = VolumeId { system: slots.system.clone(), name: name.clone() };
     let decision = Decision::Volume(volume, decision);
     slots.events.push(DecisionEvent { bundle, instance: None, decision });
-}
-
-/// Returns the instances that may write to the volume.
-pub(super) fn instances_using<'a>(
-    desired: &'a DesiredState,
-    assignment: &'a Assignment,
-    name: &VolumeName,
-) -> impl Iterator<Item = (SlotId, &'a AssignedInstance)> {
-    let node =
-        assignment.volumes.get(name).and_then(|volume| volume.current).map(|current| current.node);
-    assignment.instances().filter(move |(id, assigned)| match desired.get(&id.bundle) {
-        Some(desired) => desired.requirements.volume(name).is_some(),
-        None => Some(assigned.node) == node,
-    })
 }
 
 /// Returns a placeholder instance ID for a volume that is being created. Node capacity is reserved

@@ -1,7 +1,7 @@
 //! Tests for start gate arbitration between the instances of two bundles.
 
 use conduct_model::runtime::Seed;
-use conduct_model::{Time, VolumeAccess, VolumeUse};
+use conduct_model::{CopyCount, Time, VolumeAccess, VolumeUse};
 
 use super::*;
 use crate::assignment::{BundleAssignment, Phase, SlotId, StopReason};
@@ -74,7 +74,7 @@ impl Gate {
             name: "data".parse().unwrap(),
             size_bytes: None,
             access: VolumeAccess::Exclusive,
-            is_replicated: false,
+            copies: CopyCount::Auto,
         });
     }
 

@@ -18,6 +18,7 @@ pub(crate) mod policies;
 pub(crate) mod projects;
 mod quotas;
 mod recovery;
+mod redundancy;
 pub(crate) mod replication;
 mod rollouts;
 mod shutdowns;

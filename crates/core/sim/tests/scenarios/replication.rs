@@ -2,7 +2,7 @@
 //! acknowledged write is lost.
 
 use conduct_model::runtime::ComponentKind;
-use conduct_model::{BundleId, Restart, VolumeId};
+use conduct_model::{BundleId, CopyCount, Restart, VolumeId};
 use conduct_node::{Reply, VolumeAction, VolumeFailure, VolumeView};
 use conduct_sim::{BundleSpec, DiskFault, Pause, Request, Sim, SimTime, bundle, millis, secs};
 
@@ -183,7 +183,7 @@ fn drain_keeps_database_running_while_job_uses_its_volume() {
 fn services_sharing_a_volume_restart_once_when_replication_is_disabled() {
     let mut sim = Sim::with_seed(5).start();
     let plain =
-        |name| shared_volume_bundle(name).configure(|spec| spec.volumes[0].is_replicated = false);
+        |name| shared_volume_bundle(name).configure(|spec| spec.volumes[0].copies = CopyCount::One);
     let replicated = sim.load(shared_volume_bundle("db"));
     let quick = sim.load(plain("quick"));
     sim.load(plain("slow").behavior(|behavior| behavior.stop_time = Some(secs(4)..secs(5))));
@@ -389,7 +389,9 @@ fn boot_without_drbd(sim: &mut Sim, node: usize) {
 
 /// Replaces the database's bundle with one that has `copies: 1`.
 fn deploy_with_one_copy(sim: &mut Sim, db: &Database) -> BundleId {
-    let new = sim.load(bundle("db").volume("data").scale(0));
+    let spec =
+        bundle("db").volume("data").configure(|spec| spec.volumes[0].copies = CopyCount::One);
+    let new = sim.load(spec.scale(0));
     sim.ok(db.third, db.id, Request::Scale(0));
     sim.ok(db.third, new, Request::Scale(1));
     sim.run(secs(40));

@@ -5,8 +5,8 @@ use std::path::Path;
 
 use conduct_hocon::{Diagnostic, Value};
 use conduct_model::{
-    Container, Digest, MountPoint, SnapshotPolicy, SortedMap, SortedSet, Volume, VolumeAccess,
-    VolumeName, VolumeUse,
+    Container, CopyCount, Digest, MountPoint, SnapshotPolicy, SortedMap, SortedSet, Volume,
+    VolumeAccess, VolumeName, VolumeUse,
 };
 
 use crate::conf::container::{literals, read_flag, read_map};
@@ -76,7 +76,7 @@ pub(crate) fn read_remote(reader: &mut Reader<'_>, top: Fields<'_>) -> Vec<Volum
         });
     volumes
         .into_iter()
-        .map(|(name, access)| VolumeUse { name, access, size_bytes: None, is_replicated: false })
+        .map(|(name, access)| VolumeUse { name, access, size_bytes: None, copies: CopyCount::Auto })
         .collect()
 }
 
@@ -123,7 +123,11 @@ pub(crate) fn read_volume(reader: &mut Reader<'_>, value: &Value) -> Option<Volu
     });
 
     Some(Volume {
-        is_replicated: copies == Some(2),
+        copies: match copies {
+            None => CopyCount::Auto,
+            Some(1) => CopyCount::One,
+            Some(_) => CopyCount::Two,
+        },
         path: reader.optional(fields, "path", text),
         size_bytes: reader.optional(fields, "size", bytes),
         owner: reader.optional(fields, "owner", parse_owner),

@@ -149,19 +149,20 @@ impl Layout {
         for bundle in view.bundles.values() {
             let Some(descriptor) = &bundle.descriptor else { continue };
             let is_job = descriptor.restart == Restart::Never;
+            let volumes = descriptor.volumes.iter().map(|used| {
+                view.volumes.get(&VolumeId {
+                    system: descriptor.system.name.clone(),
+                    name: used.name.clone(),
+                })
+            });
             // The lost node may have the replica, and only a quorum can resume the writes then.
-            let keeps_running = descriptor.keeps_running() && !descriptor.has_replicated_volume();
+            let keeps_running = descriptor.keeps_running()
+                && volumes.clone().flatten().all(|volume| volume.replica().is_none());
             for instance in bundle.instances.values().filter(|instance| instance.active) {
                 let key = (descriptor.display_name(), descriptor.system.name.to_string());
                 let service = services.entry(key).or_default();
                 service.instances.push((instance.node, keeps_running));
-                let standbys = descriptor.volumes.iter().map(|used| {
-                    let id = VolumeId {
-                        system: descriptor.system.name.clone(),
-                        name: used.name.clone(),
-                    };
-                    Some(view.volumes.get(&id)?.in_sync_replica()?.node)
-                });
+                let standbys = volumes.clone().map(|volume| Some(volume?.in_sync_replica()?.node));
                 service.standby =
                     standbys.reduce(|one, other| one.filter(|_| one == other)).flatten();
                 if service.replacement.is_none()

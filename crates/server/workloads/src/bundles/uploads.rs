@@ -23,8 +23,8 @@ use conduct_bundle::conf::{self, ConfTexts};
 use conduct_io::tasks::spawn_blocking;
 use conduct_model::runtime::{ClaimedName, ComponentKind, Descriptor, Endpoint, Hardware};
 use conduct_model::{
-    Annotation, Annotations, BundleId, Device, Digest, FileSystemType, Mount, ServiceSpec,
-    SortedMap, SortedSet, VolumeAccess, VolumeUse,
+    Annotation, Annotations, BundleId, CopyCount, Device, Digest, FileSystemType, Mount,
+    ServiceSpec, SortedMap, SortedSet, VolumeAccess, VolumeUse,
 };
 use conduct_node::{Command, Load, View};
 use conduct_runtime::{BundleArchives, BundleContents, UnpackError, Unpacker};
@@ -571,7 +571,7 @@ fn descriptor(conf: &ServiceSpec, annotation_paths: &[String]) -> Descriptor {
                 name: name.clone(),
                 access: volume.access.clone(),
                 size_bytes: None,
-                is_replicated: false,
+                copies: CopyCount::Auto,
             });
         } else if volume.is_named {
             named_volumes.push(name.clone());

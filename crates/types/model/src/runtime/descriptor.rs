@@ -9,9 +9,9 @@ use std::num::NonZeroU16;
 use serde::{Deserialize, Serialize};
 
 use crate::{
-    Blob, Constraint, Digest, Networking, OnQuarantine, PublishedPort, Resources, Restart, Roles,
-    SecretUse, ServiceInfo, SnapshotPolicy, SortedMap, SortedSet, Spread, System, TimeSpan,
-    Transport, VolumeId, VolumeName, VolumeUse,
+    Blob, Constraint, CopyCount, Digest, Networking, OnQuarantine, PublishedPort, Resources,
+    Restart, Roles, SecretUse, ServiceInfo, SnapshotPolicy, SortedMap, SortedSet, Spread, System,
+    TimeSpan, Transport, VolumeId, VolumeName, VolumeUse,
 };
 
 /// The parts of a bundle descriptor that nodes use or display, including the overrides from the
@@ -201,7 +201,7 @@ impl Descriptor {
     }
 
     pub fn has_replicated_volume(&self) -> bool {
-        self.volumes.iter().any(|volume| volume.is_replicated)
+        self.volumes.iter().any(|volume| volume.copies == CopyCount::Two)
     }
 }
 

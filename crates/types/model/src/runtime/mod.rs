@@ -260,6 +260,8 @@ pub enum RuntimeEvent {
     KindAvailable(ComponentKind),
     /// Lists the devices that loaded bundles need and that this node has.
     Devices(SortedSet<String>),
+    /// Lists the core nodes with DRBD that are close enough for replication by default.
+    Nearby(SortedSet<NodeKey>),
     Volume(VolumeEvent),
 }
 

@@ -1,0 +1,198 @@
+//! Tests volumes that declare neither a size nor a number of copies.
+
+use conduct_model::runtime::{ComponentKind, Descriptor};
+use conduct_model::{CopyCount, SortedSet, VolumeAccess};
+use conduct_node::{SingleCopy, VolumeAction, VolumeFailure};
+use conduct_sim::{BundleSpec, Request, Sim, bundle, millis, secs};
+
+use super::replication::{Database, data, in_sync_replica, send_volume_action, volume};
+
+const GROWN_BYTES: u64 = 64 << 20;
+
+/// Starts three nodes, of which the first `nearby` are close to each other.
+fn cluster(nearby: usize) -> Sim {
+    let mut sim = Sim::with_seed(5).build_stopped();
+    set_nearby(&mut sim, nearby);
+    sim.form_cluster();
+    sim.run(secs(2));
+    sim
+}
+
+fn set_nearby(sim: &mut Sim, count: usize) {
+    let keys = SortedSet::from_iter((0..count).map(|node| sim.machines[node].key()));
+    for machine in &mut sim.machines[..count] {
+        machine.config.nearby = keys.clone();
+    }
+}
+
+fn service(name: &str) -> BundleSpec {
+    bundle(name).system("db").volume("data").kept_in_quarantine()
+}
+
+fn shared(name: &str) -> BundleSpec {
+    service(name).configure(|spec| spec.volumes[0].access = VolumeAccess::Shared)
+}
+
+fn deploy(spec: BundleSpec) -> (Sim, Database) {
+    let mut sim = cluster(3);
+    let id = sim.load(spec);
+    sim.run(secs(10));
+    let primary = sim.starts(id)[0];
+    let replica = in_sync_replica(&sim, primary).expect("the volume is replicated");
+    (sim, Database { id, primary, replica, third: 3 - primary - replica })
+}
+
+fn reason(sim: &Sim, node: usize) -> Option<SingleCopy> {
+    volume(sim, node).decided?.single_copy
+}
+
+fn capacity(sim: &Sim, node: usize) -> u64 {
+    volume(sim, node).primary().expect("the primary has reported").device.size_bytes
+}
+
+#[test]
+fn services_that_share_a_volume_fail_over_together() {
+    let (mut sim, web) = deploy(shared("web").scale(3).per_node(3));
+    let worker = sim.load(shared("worker").volume("cache"));
+    let guest = sim.load(shared("guest").system("other").configure(|spec| {
+        spec.external_volumes.insert(spec.volumes[0].name.clone(), data());
+        spec.remote_volumes = std::mem::take(&mut spec.volumes);
+    }));
+    sim.run(secs(10));
+    assert_eq!((sim.starts(web.id).len(), reason(&sim, 0)), (3, None));
+
+    sim.power_off(web.primary);
+    sim.run(secs(45));
+
+    let ready = [web.id, worker, guest].map(|id| sim.ready_on(&[web.replica], id));
+    assert_eq!(ready, [3, 1, 1], "{}", sim.timeline());
+}
+
+#[test]
+fn a_volume_that_keeps_one_copy_records_why() {
+    let check = |nearby, change: fn(&mut Descriptor), expected| {
+        let mut sim = cluster(nearby);
+        sim.load(service("db").volume("wal").configure(change));
+        sim.run(secs(5));
+        assert_eq!((volume(&sim, 0).replica(), reason(&sim, 0)), (None, Some(expected)));
+    };
+
+    check(2, |_| (), SingleCopy::TooFewNodes);
+    check(3, |spec| spec.spread.is_numbered = true, SingleCopy::Numbered);
+    check(3, |spec| spec.volumes[0].copies = CopyCount::One, SingleCopy::Declared);
+    let pinned = SingleCopy::Pinned("wal".parse().unwrap());
+    check(3, |spec| spec.volumes[1].copies = CopyCount::One, pinned);
+}
+
+#[test]
+fn a_service_that_only_one_node_can_run_gets_one_copy() {
+    let mut sim = Sim::with_seed(5).build_stopped();
+    set_nearby(&mut sim, 3);
+    sim.machines[1].config.kinds.insert(ComponentKind::OciBundle);
+    sim.form_cluster();
+
+    sim.load(service("db").configure(|spec| spec.kinds.extend([ComponentKind::OciBundle])));
+
+    assert_eq!(reason(&sim, 1), Some(SingleCopy::Constrained));
+}
+
+#[test]
+fn a_volume_in_use_gets_its_replica_at_the_next_start() {
+    let mut sim = cluster(0);
+    let db = sim.load(service("db"));
+    set_nearby(&mut sim, 3);
+    for node in sim.others(&sim.starts(db)) {
+        sim.power_off(node);
+        sim.power_on(node);
+        sim.run(secs(30));
+    }
+    assert_eq!((sim.starts(db).len(), reason(&sim, 0)), (1, Some(SingleCopy::InUse)));
+
+    sim.ok(0, db, Request::Scale(0));
+    sim.load(service("db"));
+    sim.run(secs(10));
+    assert!(in_sync_replica(&sim, 0).is_some(), "{}", sim.timeline());
+}
+
+#[test]
+fn a_deployment_does_not_wait_for_an_unavailable_node_or_give_up_its_replica() {
+    let mut sim = cluster(3);
+    let db = sim.load(service("db").scale(0));
+    sim.ok(0, db, Request::Drain(1));
+    sim.power_off(2);
+    sim.run(secs(20));
+    sim.ok(0, db, Request::Scale(1));
+    sim.until_ready(db, 1, secs(10));
+
+    sim.power_on(2);
+    sim.run(secs(30));
+    assert_eq!((in_sync_replica(&sim, 0), sim.starts(db).len()), (Some(2), 1));
+
+    let copy = volume(&sim, 0).in_sync_replica();
+    sim.power_off(2);
+    sim.run(secs(20));
+    sim.ok(0, db, Request::Scale(0));
+    sim.load(service("db"));
+    assert_eq!(volume(&sim, 0).replica().unwrap().copy, copy);
+}
+
+#[test]
+fn a_service_starts_with_one_copy_if_its_node_cannot_set_up_replication() {
+    let mut sim = cluster(3);
+    sim.volumes.setup_error = Some("no module");
+
+    let db = sim.load(service("db"));
+    sim.run(secs(60));
+
+    assert_eq!(reason(&sim, 0), Some(SingleCopy::Failed("no module".into())));
+    assert_eq!(sim.starts(db).len(), 1);
+}
+
+#[test]
+fn a_volume_grows_even_if_either_node_fails_at_any_step() {
+    for (delay, is_primary) in (0..8).flat_map(|step| [(step * 100, true), (step * 100, false)]) {
+        let (mut sim, db) = deploy(service("db"));
+        let failed = if is_primary { db.primary } else { db.replica };
+        sim.volumes.wanted_bytes = GROWN_BYTES;
+        sim.run(millis(delay));
+        sim.power_off(failed);
+        sim.run(secs(40));
+        assert_eq!((capacity(&sim, db.third), sim.ready(db.id)), (GROWN_BYTES, 1), "{delay}");
+
+        sim.power_on(failed);
+        sim.run(secs(30));
+        assert_eq!(in_sync_replica(&sim, db.third), Some(failed), "{}", sim.timeline());
+        assert_eq!(volume(&sim, db.third).decided.unwrap().size_bytes, None);
+    }
+}
+
+#[test]
+fn growth_waits_for_space_on_the_replica_and_keeps_it_current() {
+    let (mut sim, db) = deploy(service("db"));
+    sim.volumes.full_disks.insert(db.replica);
+    sim.volumes.wanted_bytes = GROWN_BYTES;
+    sim.run(secs(30));
+    assert!(capacity(&sim, db.primary) < GROWN_BYTES);
+    assert_eq!(in_sync_replica(&sim, 0), Some(db.replica));
+
+    sim.volumes.full_disks.clear();
+    sim.run(secs(2));
+    assert_eq!((capacity(&sim, db.primary), sim.starts(db.id).len()), (GROWN_BYTES, 1));
+}
+
+#[test]
+fn a_limit_stops_growth_and_cannot_be_below_the_current_size() {
+    let (mut sim, db) = deploy(service("db"));
+    let node = Some(sim.machines[db.primary].key());
+    let mut resize = |bytes| {
+        send_volume_action(&mut sim, 0, VolumeAction::Move { node, size_bytes: Some(bytes) });
+        sim.run(secs(5));
+        volume(&sim, 0).decided.unwrap()
+    };
+    assert_eq!(resize(1 << 20).failure, Some(VolumeFailure::CannotShrink));
+    assert_eq!(resize(8 << 20).size_bytes, Some(8 << 20));
+
+    sim.volumes.wanted_bytes = GROWN_BYTES;
+    sim.run(secs(5));
+    assert_eq!(capacity(&sim, 0), 8 << 20);
+}
