@@ -5,7 +5,7 @@ use std::time::Duration;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use conduct_api::{
     Bundle, PreparedRelease, ProjectApply, ProjectChange, ProjectRelease, ReleaseState,
-    ServiceAction, ServiceApply, ServiceProgress, paths,
+    ReplicaStatus, ServiceAction, ServiceApply, ServiceProgress, VolumeReplica, paths,
 };
 use conduct_client::Client;
 use conduct_compose::{Origin, Service, field};
@@ -28,6 +28,8 @@ use crate::{Exit, Failure, Table, layers, releases, sanitize, upload};
 /// How long to wait for the node that stores a new volume to report the volume's snapshot status.
 /// This normally takes a second or two.
 const SNAPSHOT_REPORT_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long to wait for the replicas of new volumes, so that a finished deployment is protected.
+const RESYNC_TIMEOUT: Duration = Duration::from_secs(30);
 /// How long `--detach` waits for the remaining replicas once each service has started one.
 const QUEUE_TIMEOUT: Duration = Duration::from_secs(30);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
@@ -639,8 +641,9 @@ async fn print_summary(
     plan: &Plan<'_>,
     session: &mut Session<'_>,
 ) -> Result<Exit, Error> {
+    let resync_deadline = Instant::now() + RESYNC_TIMEOUT;
     for name in plan.volume_names() {
-        report_possible_loss(&format!("{project}/{name}"), session).await?;
+        report_possible_loss(&format!("{project}/{name}"), resync_deadline, session).await?;
     }
     report_bind_mounts(project, plan.steps.iter().map(|step| step.service), session).await?;
 
@@ -760,7 +763,11 @@ async fn print_summary(
 
 /// Tells the user how much of a volume's data would be lost with its node, and which nodes still
 /// hold unused copies of the volume.
-async fn report_possible_loss(id: &str, session: &mut Session<'_>) -> Result<(), Error> {
+async fn report_possible_loss(
+    id: &str,
+    resync_deadline: Instant,
+    session: &mut Session<'_>,
+) -> Result<(), Error> {
     let client = session.client()?;
     let started_at = Instant::now();
     let mut volume = client.volume(id).await?;
@@ -769,9 +776,20 @@ async fn report_possible_loss(id: &str, session: &mut Session<'_>) -> Result<(),
         volume = client.volume(id).await?;
     }
 
+    let is_syncing = |replica: &VolumeReplica| {
+        matches!(replica.status, ReplicaStatus::Resyncing | ReplicaStatus::Outdated)
+    };
+    while let Some(replica) = volume.replica.clone().filter(is_syncing)
+        && Instant::now() < resync_deadline
+    {
+        session.output.status(format_args!("volume {id}: waiting for its replica ({replica})"));
+        sleep(POLL_INTERVAL).await;
+        volume = retry(|| client.volume(id)).await?;
+    }
+
     let loss = volume.possible_loss.as_deref().unwrap_or("its node has not reported its snapshots");
     let text = sanitize(&format!("volume {id}: {loss}"));
-    if volume.is_unprotected || volume.possible_loss.is_none() {
+    if volume.is_unprotected || volume.state == "degraded" || volume.possible_loss.is_none() {
         session.output.warning(text);
     } else {
         session.output.note(text);

@@ -254,7 +254,9 @@ pub(super) async fn check_replication(
     session: &mut Session<'_>,
 ) -> Result<(), Error> {
     let replicated = project.replicated_volumes();
-    let Some(first) = replicated.first() else { return Ok(()) };
+    if replicated.is_empty() {
+        return Ok(());
+    }
 
     let client = session.client()?;
     let agents = retry(|| client.agents()).await?;
@@ -262,10 +264,9 @@ pub(super) async fn check_replication(
         agents.iter().partition(|agent| agent.has_drbd);
     let is_local =
         |agent: &Agent| agent.host().parse::<std::net::IpAddr>().is_ok_and(|ip| ip.is_loopback());
-    if with_drbd.len() >= 2 {
-        return Ok(());
-    } else if matches!(session.cluster()?.selected_by, SelectedBy::Sandbox(_))
-        || agents.iter().all(is_local)
+    if with_drbd.len() < 2
+        && (matches!(session.cluster()?.selected_by, SelectedBy::Sandbox(_))
+            || agents.iter().all(is_local))
     {
         for name in &replicated {
             session.output.warning(sanitize(&format!(
@@ -276,6 +277,17 @@ pub(super) async fn check_replication(
         project.disable_volume_replication();
         return Ok(());
     }
+
+    // A volume that has a replica stays deployable while one of its nodes is down.
+    let existing = ExistingVolumes::fetch(&project.name, session).await?;
+    let mut new = replicated
+        .iter()
+        .filter(|name| existing.0.get(*name).is_none_or(|volume| volume.replica.is_none()));
+    if with_drbd.len() >= 2 {
+        return new
+            .try_for_each(|name| check_replica_nodes(project, name, existing.host(name), &agents));
+    }
+    let Some(first) = new.next() else { return Ok(()) };
 
     let requirement = format!("the volume {}/{first} needs two nodes with DRBD", project.name);
     let hosts = without_drbd.iter().map(|agent| agent.host()).collect::<Vec<_>>().join(", ");
@@ -297,6 +309,37 @@ pub(super) async fn check_replication(
         ),
     };
     Err(failure.into())
+}
+
+/// Checks that two nodes with DRBD can run the services of a volume, including the `host` that
+/// already stores it.
+fn check_replica_nodes(
+    project: &Project,
+    name: &str,
+    host: Option<&str>,
+    agents: &[Agent],
+) -> Result<(), Error> {
+    let users = project.services.iter().filter(|service| service.volumes.contains_key(name));
+    let is_eligible =
+        |agent: &&Agent| agent.has_drbd && users.clone().all(|service| can_run_on(service, agent));
+    let lacks_drbd =
+        |host: &&str| agents.iter().any(|agent| agent.host() == *host && !agent.has_drbd);
+
+    let (reason, hint) = if let Some(host) = host.filter(lacks_drbd) {
+        (
+            format!("its node {host} has no DRBD"),
+            "Move the volume, or run conductd doctor on that node.",
+        )
+    } else if agents.iter().filter(is_eligible).count() < 2 {
+        (
+            "its services' constraints allow fewer than two running nodes with DRBD".to_owned(),
+            "Relax the constraints, or remove copies: 2.",
+        )
+    } else {
+        return Ok(());
+    };
+    let message = format!("the volume {}/{name} cannot have two copies: {reason}", project.name);
+    Err(Failure::new(Exit::Rejected, sanitize(&message)).hint(hint).into())
 }
 
 /// Asks each node which of the services' bind mount sources and devices it has. Also returns the

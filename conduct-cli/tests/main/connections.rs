@@ -332,22 +332,25 @@ fn run_keeps_waiting_after_an_error_other_than_a_failed_start() {
 #[test]
 fn up_rejects_a_replicated_volume_without_drbd_and_names_the_nodes() {
     let fixture = Fixture::new();
-    let file = "name: shop\nservices: {db: {image: redis, volumes: [data:/data]}}\n\
-                volumes: {data: {x-conduct: {copies: 2, size: 1 GiB}}}";
+    let file = "name: shop\nservices: {db: {image: redis, volumes: [data:/data], \
+                deploy: {placement: {constraints: [node.labels.disk == ssd]}}}}\n\
+                volumes: {data: {x-conduct: {copies: 2}}}";
     fixture.write("compose.yaml", file);
     let agent = |number: u8| {
         let address = format!("akka.tcp://conductr-agent@10.0.0.{number}:9004");
-        serde_json::json!({"address": address, "hasDrbd": number == 1})
+        serde_json::json!({"address": address, "hasDrbd": number == 1 || number == 4})
     };
 
     for (nodes, versions, expected) in [
         (1, r#"[{"host": "10.0.0.2", "problem": "down"}]"#, "DRBD, and 10.0.0.2 is down"),
         (1, "[]", "shop/data needs two nodes with DRBD, and the cluster has no second node"),
         (3, "[]", "which is missing on 10.0.0.2, 10.0.0.3\nInstall drbd-utils on those nodes"),
+        (4, "[]", "constraints allow fewer than two running nodes with DRBD"),
     ] {
         let agents: serde_json::Value = (1..=nodes).map(agent).collect();
         let node = FakeServer::new(&format!(
             "> GET /v2/agents\n< 200 application/json\n{agents}\n\
+             > GET /v2/volumes\n< 200 application/json\n[]\n\
              > GET /v2/versions\n< 200 application/json\n{versions}"
         ));
         conduct(&fixture, &[], &["up", "--host", &node.address().to_string()])

@@ -548,6 +548,11 @@ impl Volumes {
         blocking(move || VolumeSnapshot::take(volumes)).await
     }
 
+    /// Returns whether a copy lacks a dedicated file system, and therefore copy-on-write snapshots.
+    pub fn is_plain_directory(&self, copy: &VolumeCopy) -> bool {
+        !self.dir(copy).has_file_system()
+    }
+
     /// Returns the most recently measured disk usage of each volume on this node, without accessing
     /// the disk.
     pub fn usage(&self) -> Vec<VolumeUsage> {

@@ -266,6 +266,7 @@ impl Snapshots {
             newest: newest(&view, &copy.volume),
             origin,
             failure: None,
+            is_plain_directory: false,
             lacks_restic: false,
             has_destination: false,
         };
@@ -287,12 +288,14 @@ impl Snapshots {
             return true;
         }
 
+        let is_plain_directory = self.runtime.volumes().is_plain_directory(copy);
         let lacks_restic = find_restic(&self.settings.restic.binary).is_err();
         // Always false on an agent, which cannot read the destination but always has a core node to
         // store its snapshots.
         let has_destination =
             self.destination().is_ok_and(|destination| destination.location().is_some());
         let status = self.update_status(copy, |status| {
+            status.is_plain_directory = is_plain_directory;
             status.lacks_restic = lacks_restic;
             status.has_destination = has_destination;
             status.clone()

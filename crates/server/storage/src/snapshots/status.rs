@@ -21,6 +21,7 @@ pub struct SnapshotStatus {
     pub(crate) newest: Option<NewestSnapshot>,
     /// Error message of the last snapshot attempt, if it failed.
     pub(crate) failure: Option<String>,
+    pub(crate) is_plain_directory: bool,
     pub lacks_restic: bool,
     /// Whether new snapshots are stored in an external directory or in S3.
     pub(crate) has_destination: bool,
@@ -214,7 +215,12 @@ pub(crate) fn possible_loss(view: &View, volume: &VolumeId) -> Option<(String, b
         None => {
             let first = if has_snapshot { "" } else { ", and all data until its first snapshot" };
             let text = format!("{nodes}, it loses up to {} of writes", format_interval(every));
-            return Some((text + first, false));
+            let pause = if status.is_plain_directory {
+                ". It is a plain directory, so snapshots pause its services"
+            } else {
+                ""
+            };
+            return Some((text + first + pause, false));
         }
     };
     Some((format!("{loss}. {problem}"), true))

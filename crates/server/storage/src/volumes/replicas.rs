@@ -3,8 +3,9 @@
 use conduct_api::{ReplicaStatus, VolumeLocation, VolumeReplica};
 use conduct_base::app::host_of;
 use conduct_base::members::is_gone;
+use conduct_model::Volume;
 use conduct_model::runtime::{Peer, SyncState};
-use conduct_node::{CopyState, Location, View, VolumeView};
+use conduct_node::{CopyState, Location, SingleCopy, View, VolumeView};
 
 pub(crate) fn location(view: &View, at: Location) -> VolumeLocation {
     VolumeLocation {
@@ -57,7 +58,7 @@ pub fn describe_replica(view: &View, volume: &VolumeView) -> Option<VolumeReplic
         } else if state.device.has_disk_fault() {
             "its disk is failing or hung".into()
         } else {
-            state.problem.clone()?
+            state.problem.clone().or_else(|| state.growth_problem.clone())?
         };
         Some((at.node, reason))
     });
@@ -69,5 +70,43 @@ pub fn describe_replica(view: &View, volume: &VolumeView) -> Option<VolumeReplic
         percent,
         differs: primary.is_some_and(|state| state.device.differs),
         problem: problem.map(|(node, reason)| format!("on {}: {reason}", host_of(view, node))),
+    })
+}
+
+/// Explains why a volume's services cannot fail over.
+pub(crate) fn explain_single_copy(view: &View, volume: &VolumeView) -> Option<String> {
+    let replica = describe_replica(view, volume);
+    if let Some(replica) =
+        replica.as_ref().filter(|replica| replica.status != ReplicaStatus::Current)
+    {
+        return Some(format!("Its replica is not ready: {replica}"));
+    }
+
+    let reason = match volume.decided.as_ref()?.single_copy.as_ref()? {
+        SingleCopy::Declared => "it is configured with one copy".to_owned(),
+        SingleCopy::Numbered => "numbered replicas keep one copy each".to_owned(),
+        SingleCopy::NoDrbd => "its node has no DRBD (see conductd doctor)".to_owned(),
+        SingleCopy::TooFewNodes => {
+            "that needs three core nodes with DRBD, at most 5 ms apart".to_owned()
+        }
+        SingleCopy::Pinned(other) if other.as_str().starts_with(Volume::HOST_PREFIX) => {
+            format!("it is used together with the bind mount {other}")
+        }
+        SingleCopy::Pinned(other) => {
+            format!("it is used together with {other}, which cannot follow it")
+        }
+        SingleCopy::Constrained => "no other nearby node can run its services".to_owned(),
+        SingleCopy::InUse => "it gets its replica when you stop and start its services".to_owned(),
+        SingleCopy::Failed(reason) => format!("could not set up replication: {reason}"),
+    };
+    let verdict = if replica.is_some() { "Not all its services fail over" } else { "No failover" };
+    Some(format!("{verdict}: {reason}"))
+}
+
+/// Returns why one of the nodes of a replicated volume cannot grow its copy.
+pub fn growth_problem(view: &View, volume: &VolumeView) -> Option<String> {
+    [volume.current(), volume.replica()?.copy].into_iter().flatten().find_map(|at| {
+        let reason = volume.copies.get(&at)?.replica_state()?.growth_problem.as_ref()?;
+        Some(format!("on {}: {reason}", host_of(view, at.node)))
     })
 }

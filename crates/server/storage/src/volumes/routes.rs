@@ -31,7 +31,7 @@ use serde::{Deserialize, Serialize};
 use crate::images::access::LayerAccess;
 use crate::images::staged::StagingArea;
 use crate::snapshots::status::{possible_loss, remote_snapshot_time};
-use crate::volumes::replicas::{describe_replica, is_failing_over, location};
+use crate::volumes::replicas::{describe_replica, explain_single_copy, is_failing_over, location};
 
 /// How long to wait for the project's owner node to decide on a volume change. Long enough to elect
 /// a new owner if the previous one has died.
@@ -422,6 +422,10 @@ fn describe(view: &View, id: &VolumeId) -> api::Volume {
     });
 
     let (possible_loss, is_unprotected) = possible_loss(view, id).unzip();
+    let possible_loss = possible_loss.map(|loss| match explain_single_copy(view, volume) {
+        Some(reason) => format!("{loss}. {reason}"),
+        None => loss,
+    });
     api::Volume {
         id: id.to_string(),
         state: state.to_owned(),
