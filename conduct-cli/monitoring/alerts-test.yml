@@ -21,6 +21,7 @@ tests:
       - {series: 'conduct_volume_free_bytes{volume="slow"}', values: '2000-1x70'}
       - {series: 'conduct_volume_current_copies{volume="alone"}', values: '2x49 1x20'}
       - {series: 'conduct_volume_replica_mismatch{volume="damaged"}', values: '0x49 1x20'}
+      - {series: 'conduct_volume_missing{volume="lost"}', values: '0x49 1x20'}
       - {series: 'conduct_volume_full{volume="full"}', values: '0x49 1x20'}
       - {series: 'conduct_snapshot_interval_seconds{volume="old"}', values: '1200x70'}
       - {series: 'conduct_snapshot_age_seconds{volume="old"}', values: '0+60x70'}
@@ -55,6 +56,7 @@ tests:
           - {labels: '{alertname="CrashLoop", service="never-ready"}', value: 1}
           - {labels: '{alertname="CrashLoop", service="crashes"}', value: 1}
           - {labels: '{alertname="InstancesMissing", service="waits"}', value: 1}
+          - {labels: '{alertname="VolumeMissing", volume="lost"}', value: 1}
           - {labels: '{alertname="VolumeDegraded", volume="alone"}', value: 1}
           - {labels: '{alertname="ReplicaMismatch", volume="damaged"}', value: 1}
           - {labels: '{alertname="VolumeFull", volume="fast"}', value: 1}

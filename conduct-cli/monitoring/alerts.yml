@@ -50,6 +50,13 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Volume {{ $labels.volume }} is nearly full, or will be within 24 h."
+      - alert: VolumeMissing
+        expr: >-
+          max by (volume) (conduct_volume_missing) == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations:
+          summary: "Volume {{ $labels.volume }} is missing on its node."
       - alert: VolumeDegraded
         expr: >-
           min by (volume) (conduct_volume_current_copies) < 2

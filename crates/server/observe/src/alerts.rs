@@ -420,6 +420,14 @@ impl Evaluator {
 
         for state in &readings.volumes {
             let volume = state.name.as_str();
+            if state.is_missing {
+                let message = format!("The volume {volume} is missing on {host}.");
+                local.insert(("VolumeMissing", volume), (60, message));
+            }
+            if let Some(problem) = &state.growth_problem {
+                let message = format!("The volume {volume} cannot grow {problem}.");
+                local.insert(("VolumeFull", volume), (30, message));
+            }
             if state.is_full {
                 let message = format!("The volume {volume} is nearly full.");
                 local.insert(("VolumeFull", volume), (0, message));
@@ -675,6 +683,8 @@ mod tests {
                 snapshot_interval: Some(TimeSpan::secs(600)),
                 lacks_restic: is_bad,
                 exceeds_pause: is_bad,
+                is_missing: is_bad,
+                growth_problem: is_bad.then(String::new),
                 replica: is_bad
                     .then(|| conduct_api::VolumeReplica { differs: true, ..Default::default() }),
                 ..volume("never")
@@ -702,6 +712,8 @@ mod tests {
             ("TunnelMissing 10.0.0.1", 21, 29),
             ("VolumeDegraded never", 25, 29),
             ("VolumeFull fast", 40, 89),
+            ("VolumeFull never", 21, 29),
+            ("VolumeMissing never", 21, 29),
         ];
         assert_eq!(found, expected.map(|(name, first, last)| (name.to_owned(), first, last)));
     }

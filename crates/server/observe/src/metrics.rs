@@ -24,7 +24,7 @@ use conduct_model::{BundleId, InstanceId, METRICS_ENDPOINT, SortedMap, SortedSet
 use conduct_node::{BundleView, Cause, Decision, Event, EventKind, InstanceState, Status, View};
 use conduct_storage::snapshots::status::{current_status, interval};
 use conduct_storage::snapshots::store::Snapshots;
-use conduct_storage::volumes::replicas::describe_replica;
+use conduct_storage::volumes::replicas::{describe_replica, growth_problem};
 use conduct_traffic::services::network::broken_tunnels;
 use conduct_workloads::bundles::describe::{replicas, state_name};
 use conduct_workloads::bundles::uploads::running_uploads;
@@ -622,6 +622,8 @@ pub(crate) struct LocalVolume {
     /// underlying disk.
     pub(crate) free_bytes: Option<u64>,
     pub(crate) is_full: bool,
+    pub(crate) is_missing: bool,
+    pub(crate) growth_problem: Option<String>,
     pub(crate) replica: Option<VolumeReplica>,
     /// Interval between snapshots, or `None` if the volume currently needs none.
     pub(crate) snapshot_interval: Option<TimeSpan>,
@@ -646,6 +648,8 @@ pub(crate) fn local_volumes(app: &App, view: &View, usage: &NodeUsage) -> Vec<Lo
             used_bytes,
             free_bytes: used_bytes.map(|used| size.saturating_sub(used).min(usage.disk_free_bytes)),
             is_full: volume.is_full(),
+            is_missing: !volume.copies.contains_key(&current),
+            growth_problem: growth_problem(view, volume),
             replica: describe_replica(view, volume),
             snapshot_interval,
             lacks_restic: snapshot_interval
@@ -673,8 +677,11 @@ fn add_volumes(page: &mut Page, volumes: &[LocalVolume]) {
         "Free space in a volume, limited by the free space on its disk.",
         |volume| Some(volume.free_bytes? as f64),
     );
-    add("conduct_volume_full", "1 while a volume is nearly full.", |volume| {
-        Some(volume.is_full.into())
+    add("conduct_volume_full", "1 while a volume is nearly full or cannot grow.", |volume| {
+        Some((volume.is_full || volume.growth_problem.is_some()).into())
+    });
+    add("conduct_volume_missing", "1 while a volume is missing on its node.", |volume| {
+        Some(volume.is_missing.into())
     });
     add(
         "conduct_volume_current_copies",
