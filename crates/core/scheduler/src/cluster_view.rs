@@ -917,6 +917,14 @@ impl ClusterView {
         self.standby.get(node).map_or(&[], Vec::as_slice)
     }
 
+    /// Returns whether one of the two nodes that `claim` applies to is unreachable or draining.
+    pub(crate) fn may_fail_over(&self, claim: &Standby) -> bool {
+        self.standby.iter().any(|(node, claims)| {
+            claims.iter().any(|other| other.bundle == claim.bundle)
+                && (!self.is_reachable(node) || self.is_draining(node))
+        })
+    }
+
     /// Recomputes the capacity that a project reserves for failovers. Returns whether it changed.
     ///
     /// The primary's node is included. Otherwise other instances from a failed node could take the

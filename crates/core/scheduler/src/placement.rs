@@ -19,7 +19,7 @@ use crate::assignment::{
 };
 use crate::cluster_view::{
     ClosedReason, ClusterView, InstanceState, LOAD_MAX, Node, NodeStatus, Rejection,
-    ReportedInstance, Resource, RoleMatching,
+    ReportedInstance, Resource, RoleMatching, Standby,
 };
 use crate::volume_access::{bundles_using, declared_copies, own_node};
 
@@ -113,6 +113,11 @@ pub fn place(cluster: &ClusterView, new: &NewInstance<'_>) -> Option<NodeKey> {
 
     if candidates.iter().any(|node| Some(node.key) == new.prefer) {
         return new.prefer;
+    }
+
+    let keeps_standby = |node: &&Node| standby_conflict(cluster, node, new, |_| true).is_none();
+    if candidates.iter().any(keeps_standby) {
+        candidates.retain(keeps_standby);
     }
 
     let lowest = candidates.iter().map(|node| node.load).min()?;
@@ -659,7 +664,22 @@ fn resources(_: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Option<Reje
 
 /// Protects the capacity that services with a replicated volume need for a failover. Does not apply
 /// to an instance that can run nowhere else, or that restarts on its previous node.
+///
+/// Replication by default must not keep other services from starting, so its claims are binding only
+/// while a failover may be under way. Otherwise [`place`] treats them as a preference.
 fn standby(cluster: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Option<Rejection> {
+    standby_conflict(cluster, node, new, |claim| {
+        claim.requirements.volumes.iter().any(|used| used.copies == CopyCount::Two)
+            || cluster.may_fail_over(claim)
+    })
+}
+
+fn standby_conflict(
+    cluster: &ClusterView,
+    node: &Node,
+    new: &NewInstance<'_>,
+    applies: impl Fn(&Standby) -> bool,
+) -> Option<Rejection> {
     if new.volume_node.is_some() || new.prefer == Some(node.key) {
         return None;
     }
@@ -669,7 +689,7 @@ fn standby(cluster: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Option<
         let other = &claim.requirements;
         let shares_volume = other.system.name == new.requirements.system.name
             && other.volumes.iter().any(|used| new.requirements.volume(&used.name).is_some());
-        if shares_volume {
+        if shares_volume || !applies(claim) {
             return None;
         }
         for _ in count_on(node, claim.bundle)..claim.instances {

@@ -196,3 +196,14 @@ fn a_limit_stops_growth_and_cannot_be_below_the_current_size() {
     sim.run(secs(5));
     assert_eq!(capacity(&sim, 0), 8 << 20);
 }
+
+#[test]
+fn a_replica_that_nobody_asked_for_leaves_its_capacity_to_services_that_need_it() {
+    let memory_bytes = cluster(3).machines[0].config.capacity.memory_bytes / 3 * 2;
+    let large = |spec: BundleSpec| spec.configure(|spec| spec.needs.memory_bytes = memory_bytes);
+    let (mut sim, db) = deploy(large(service("db")));
+
+    let [first, second] = ["first", "second"].map(|name| sim.load(large(bundle(name))));
+
+    assert_eq!([sim.starts(first), sim.starts(second)], [[db.third], [db.replica]]);
+}
