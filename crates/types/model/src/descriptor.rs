@@ -21,7 +21,7 @@ use crate::{
 };
 
 /// The number of copies of a volume that does not declare it.
-const DEFAULT_COPIES: CopyCount = CopyCount::One;
+const DEFAULT_COPIES: CopyCount = CopyCount::Auto;
 
 /// Everything that defines the instances of a service or bundle. Compose files and `bundle.conf`
 /// are both read into this type, and `conduct_bundle::rules` validates it.
