@@ -373,7 +373,7 @@ impl<'a> ReplicaPair<'a> {
             ((Some(CopyState::Replicated(state)), _), _) if state.device.disk == Disk::Failed => {
                 Some(Some("its disk has failed".into()))
             }
-            ((_, true), SyncState::Outdated) => Some(None),
+            ((_, true), SyncState::Outdated | SyncState::Detaching) => Some(None),
             _ => None,
         }
     }

@@ -350,7 +350,9 @@ impl Resource {
 
         let endpoint = ReplicaEndpoint::of(copy);
         let name = resource_name(endpoint);
-        drbdsetup(&format!("new-resource {name}"))?;
+        // The fencing policy is a disk option, so a primary loses it with its disk. It would then
+        // acknowledge pending writes that never reached the peer.
+        drbdsetup(&format!("new-resource {name} --on-no-data-accessible=suspend-io"))?;
         let is_taken = |minor: u32| Path::new(&format!("/sys/block/drbd{minor}")).exists();
         for minor in MINORS.filter(|minor| !is_taken(*minor)) {
             match drbdsetup(&format!("new-minor {name} {minor} 0")) {

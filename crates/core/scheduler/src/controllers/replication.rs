@@ -264,7 +264,12 @@ impl ReplicationController {
             return;
         };
 
-        let primary = primary.filter(|state| state.device.disk == Disk::Whole);
+        // Wait until an earlier link is closed. It proves nothing about the current one, and an old
+        // primary can still have writes acknowledged over it.
+        let primary = primary.filter(|state| {
+            state.device.disk == Disk::Whole
+                && state.device.link.is_none_or(|link| link == pair.replica.link)
+        });
         let is_in_sync = primary.is_some_and(|state| state.device.peer == Peer::InSync);
         let has_lost_peer = primary.is_some_and(|state| match state.device.peer {
             _ if state.is_stuck() || state.device.is_stalled => false,
@@ -282,6 +287,8 @@ impl ReplicationController {
             SyncState::Compared if primary.is_some() => SyncState::Outdated,
             SyncState::Outdated if is_in_sync => SyncState::Joining,
             SyncState::Joining | SyncState::Current if has_lost_peer => SyncState::Outdated,
+            // The primary's disk has failed since its report, maybe before the resync was flushed.
+            SyncState::Joining if pair.is_secondary_newer() => return,
             SyncState::Joining if is_in_sync && pair.is_secondary_intact() => SyncState::Current,
             _ => return,
         };
@@ -446,6 +453,9 @@ impl ReplicationController {
         sizes.retain(|name, _| node.is_none() || kept.get(name) != node.as_ref());
 
         for (name, node, reason) in failed {
+            if !self.detach_replica(slots, cluster, name) {
+                return;
+            }
             remove_replica(slots, cluster, name);
             if let Some(message) = reason {
                 let rejection = Rejection::VolumeFailed { reason: Arc::clone(&message) };
@@ -483,13 +493,21 @@ impl ReplicationController {
         match found {
             Ok((sizes, node)) => {
                 for name in sizes.keys().filter(|name| kept.get(name) != Some(&node)) {
-                    self.create_replica(slots, cluster, name, node);
+                    if self.detach_replica(slots, cluster, name) {
+                        self.create_replica(slots, cluster, name, node);
+                    }
                 }
             }
             Err(rejections) => {
                 let failure = VolumeFailure::no_node(rejections);
                 if requested.is_some() {
                     abort_switchover(slots, members, &failure);
+                }
+                for name in members {
+                    let replica = replica_mut(slots, name);
+                    if replica.sync_state == SyncState::Detaching {
+                        replica.sync_state = SyncState::Outdated;
+                    }
                 }
                 // Cancel pending resizes, so that the next attempt uses the current sizes.
                 for name in members {
@@ -551,6 +569,10 @@ impl ReplicationController {
         pair: &ReplicaPair<'_>,
         copy: Location,
     ) -> bool {
+        if pair.replica.sync_state == SyncState::Detaching {
+            return true;
+        }
+
         let is_disconnected =
             pair.primary().is_none_or(|state| state.device.peer == Peer::Disconnected);
         if !is_disconnected
@@ -567,6 +589,30 @@ impl ReplicationController {
             | (cluster.status(&copy.node).is_none()
                 && self.has_timed_out(now, copy, Condition::NodeRemoved))
             | (has_never_synced && cluster.is_gone(&copy.node))
+    }
+
+    /// Disconnects the replica, and returns whether it can be removed. Until the primary confirms,
+    /// its disk may have failed, which leaves the latest writes only on the replica.
+    fn detach_replica(
+        &mut self,
+        slots: &mut Slots,
+        cluster: &ClusterView,
+        name: &VolumeName,
+    ) -> bool {
+        let primary = pair(slots, cluster, name).and_then(|pair| pair.primary());
+        let is_alone = primary
+            .is_some_and(|state| state.device.disk == Disk::Whole && state.device.link.is_none());
+
+        let replica = replica_mut(slots, name);
+        match replica.sync_state {
+            SyncState::Blank => true,
+            SyncState::Detaching => is_alone,
+            _ => {
+                replica.sync_state = SyncState::Detaching;
+                replica.link = self.rng.next_u64();
+                false
+            }
+        }
     }
 
     fn create_replica(

@@ -27,7 +27,7 @@ use serde::{Deserialize, Serialize};
 pub const PADDING_BYTES_MAX: u64 = 1 << 19;
 
 /// How up to date a volume's replica is relative to the primary.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub enum SyncState {
     /// The replica has not been created yet.
     #[default]
@@ -42,11 +42,13 @@ pub enum SyncState {
     /// The primary has rebooted, and the replica has confirmed that it has no newer data. The
     /// primary can therefore safely resume its role. Once it does, the state changes to `Outdated`.
     Compared,
+    /// The replica is about to be replaced. Like `Outdated`, but the copies must not connect.
+    Detaching,
 }
 
 /// The desired state of one copy of a replicated volume, as decided by the node that owns the
 /// project.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Serialize, Deserialize)]
 pub struct ReplicationOrder {
     pub is_primary: bool,
     /// How up to date the replica is. This always describes the replica, even in the desired state
@@ -76,7 +78,7 @@ pub struct ReplicationState {
 }
 
 /// Observed state of the DRBD device that backs a volume copy.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub struct Device {
     pub disk: Disk,
     pub is_primary: bool,
@@ -116,7 +118,7 @@ impl Device {
     }
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub enum Disk {
     /// The disk is new or is the target of a resync, so it holds no usable file system.
     #[default]
@@ -137,7 +139,7 @@ pub enum Disk {
     Unknown,
 }
 
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
 pub enum Peer {
     #[default]
     Disconnected,
@@ -194,7 +196,7 @@ impl ReplicationOrder {
         self.is_primary
             && matches!(
                 self.sync_state,
-                SyncState::Blank | SyncState::Outdated | SyncState::Compared
+                SyncState::Blank | SyncState::Outdated | SyncState::Compared | SyncState::Detaching
             )
     }
 
@@ -274,6 +276,10 @@ impl ReplicationOrder {
         let is_alone = self.may_write_alone();
         let has_peer = device.peer == Peer::InSync && !device.is_peer_primary;
         match () {
+            // No disk is left, so the suspended writes would block their processes forever.
+            () if device.disk == Disk::Failed && device.is_suspended => {
+                self.next_replica_step(device)
+            }
             () if !self.trusts(device.disk) => None,
             // A promotion without the peer turns fencing off until the next `Connect`.
             () if !device.is_primary && is_alone && device.link.is_some() => {
