@@ -61,6 +61,8 @@ pub enum Bug {
     UnsyncedReplica,
     /// Marks a replica as in sync without copying any data.
     SkippedResync,
+    /// Never completes a resync.
+    EndlessResync,
     /// After a reboot, assumes that a replicated volume is up to date without comparing it with the
     /// other replica.
     UnverifiedPrimary,

@@ -320,6 +320,12 @@ fn mirror(target: &mut Target<'_>) -> Fault {
                 world.primaries().into_iter().take(1).for_each(|primary| world.power_off(primary));
             })
             .end(on_all(World::power_on)),
+        1 => Fault::new("one disk of a replicated volume fails").begin(move |world| {
+            let nodes = world.redundant_nodes();
+            if !nodes.is_empty() {
+                world.fail_replicas(nodes[node % nodes.len()]);
+            }
+        }),
         _ => Fault::new(format!("the replication link between n{node} and n{other} is down"))
             .begin(move |world| world.partition_replicas(node, other, true))
             .end(move |world| world.partition_replicas(node, other, false)),

@@ -1,13 +1,12 @@
-//! A model of DRBD 8.4 with protocol C and `resource-and-stonith` fencing, and of the applications
-//! that write to it. Simulated daemons follow [`ReplicationOrder::next_step`], like real ones.
+//! Runs the [model of DRBD](Drbd) on simulated machines, with the applications that write to it.
+//! Simulated daemons follow [`ReplicationOrder::next_step`], like real ones.
 //!
-//! Like DRBD, the model allows both copies to be primary while disconnected, and reconnects
-//! automatically. A write takes two ticks: one to reach both copies, and one to be synced and
-//! acknowledged. A power failure discards unsynced writes. The kernel keeps replicating while the
-//! daemon is down.
+//! A write takes two ticks: one to reach both copies, and one to be synced and acknowledged. The
+//! kernel keeps replicating while the daemon is down.
 
+use conduct_drbd_model::{Connection, DiskState, Drbd};
 use conduct_model::runtime::{
-    ComponentKind, Device, Disk, Peer, ReplicationOrder, ReplicationState, ReplicationStep,
+    ComponentKind, Disk, Peer, ReplicationOrder, ReplicationState, ReplicationStep, SyncState,
     VolumeEvent,
 };
 use conduct_model::{InstanceId, VolumeCopy};
@@ -44,7 +43,7 @@ impl World {
     pub fn primaries(&self) -> Vec<usize> {
         let mut nodes = self.all_nodes();
         let replicas = |node: usize| self.machines[node].volumes.replicas.values();
-        nodes.retain(|node| replicas(*node).any(|replica| replica.device.is_primary));
+        nodes.retain(|node| replicas(*node).any(|replica| replica.drbd.is_primary));
         nodes
     }
 
@@ -52,35 +51,38 @@ impl World {
     /// detaches the disk and continues on the peer's disk without suspending writes.
     pub fn fail_replicas(&mut self, node: usize) {
         for copy in self.replicas_of(node) {
-            let survivor = self.synced_peer(node, &copy);
-            let failed = self.replica(node, &copy);
-            failed.disk_before_failure = Some(failed.device.disk);
-            failed.device.disk = Disk::Failed;
-            let Some((other, peer_copy)) = survivor else {
-                self.disconnect(node, &copy);
-                continue;
-            };
-
-            failed.device.peer = Peer::Disconnected;
-            let survivor = self.replica(other, &peer_copy);
-            survivor.device.peer = Peer::Disconnected;
-            survivor.device.has_newer_data = !survivor.device.is_primary;
-            survivor.is_ahead = true;
-            survivor.has_diverged = true;
+            self.update_device(node, &copy, Drbd::fail_disk);
+            self.coverage.count("replicated disk failed");
         }
+    }
+
+    /// Returns the machines whose replicated volumes all have two current copies.
+    pub(crate) fn redundant_nodes(&self) -> Vec<usize> {
+        let mut nodes = self.all_nodes();
+        nodes.retain(|node| {
+            let replicas = &self.machines[*node].volumes.replicas;
+            !replicas.is_empty()
+                && replicas.iter().all(|(copy, replica)| {
+                    replica.order.is_some_and(|order| order.sync_state == SyncState::Current)
+                        && replica.drbd.device().peer == Peer::InSync
+                        && self.live_peer(*node, copy).is_some()
+                })
+        });
+        nodes
     }
 
     /// Stalls or resumes the backing disk of the machine's replicated volumes.
     pub fn stall_replicas(&mut self, node: usize, is_stalled: bool) {
         for copy in self.replicas_of(node) {
-            self.replica(node, &copy).device.is_stalled = is_stalled;
+            self.replica(node, &copy).drbd.is_stalled = is_stalled;
         }
     }
 
     /// Whether an application is writing to this volume copy and would currently get its writes
     /// acknowledged.
     pub(crate) fn can_acknowledge(&self, node: usize, copy: &VolumeCopy) -> bool {
-        self.writer(node, copy).is_some() && self.can_write(node, copy)
+        let (own, peer) = self.devices(node, copy);
+        self.writer(node, copy).is_some() && self.is_running(node) && own.can_write(peer.as_ref())
     }
 
     // Daemon side.
@@ -135,33 +137,17 @@ impl World {
         let acknowledged = self.volumes.acknowledged_part(synced);
         self.volumes.acknowledged.insert(lineage, acknowledged);
 
-        let disk = match existing {
-            Some(_) if order.may_write_alone() => Disk::Whole,
-            Some(_) => Disk::Failed,
-            None => Disk::Incomplete,
+        let mut drbd = match existing {
+            Some(data) => Drbd::up_to_date(data, order.limit_bytes.unwrap_or(INITIAL_BYTES)),
+            None => Drbd::blank(Data::Empty, order.size_bytes),
         };
-        let size_bytes =
-            existing.map_or(order.size_bytes, |_| order.limit_bytes.unwrap_or(INITIAL_BYTES));
-        let device = Device {
-            disk,
-            reserved_bytes: size_bytes,
-            device_bytes: size_bytes,
-            size_bytes,
-            ..Device::default()
-        };
-        let (session, pending, order, reported) = Default::default();
-        let new = Replica {
-            lineage,
-            synced,
-            has_diverged: false,
-            is_ahead: disk == Disk::Whole,
-            disk_before_failure: None,
-            device,
-            session,
-            pending,
-            order,
-            reported,
-        };
+        // While unreplicated, the copy may have received writes that its peer never saw.
+        let is_unusable = existing.is_some() && !order.may_write_alone();
+        if is_unusable {
+            drbd.fail_disk(None);
+        }
+        let (session, writer, order, reported) = Default::default();
+        let new = Replica { lineage, drbd, is_unusable, session, writer, order, reported };
         self.machines[node].volumes.replicas.insert(copy.clone(), new);
         Ok(())
     }
@@ -180,7 +166,7 @@ impl World {
             replica.order = None;
             replica.reported = None;
             while let Some(step) =
-                ReplicationOrder::RELEASE.next_step(&self.replica(node, copy).device)
+                ReplicationOrder::RELEASE.next_step(&self.replica(node, copy).drbd.device())
             {
                 self.execute_replication_step(node, copy, ReplicationOrder::RELEASE, step);
             }
@@ -200,11 +186,11 @@ impl World {
 
     fn reconcile_replica(&mut self, node: usize, copy: &VolumeCopy) {
         self.report_replica(node, copy);
-        let Replica { order, device, .. } = *self.replica(node, copy);
-        let device = Device { wanted_bytes: self.volumes.wanted_bytes, ..device };
+        let Replica { order, mut drbd, .. } = *self.replica(node, copy);
+        drbd.wanted_bytes = self.volumes.wanted_bytes;
         if let Some(order) = order
             && self.has_drbd(node)
-            && let Some(step) = order.next_step(&device)
+            && let Some(step) = order.next_step(&drbd.device())
             && !(matches!(step, ReplicationStep::Reserve { .. })
                 && self.volumes.full_disks.contains(&node))
             && (step != ReplicationStep::Unmount || self.now >= self.volumes.flushed_at)
@@ -219,7 +205,7 @@ impl World {
         let state = ReplicationState {
             problem,
             order: replica.order,
-            device: replica.device,
+            device: replica.drbd.device(),
             ..ReplicationState::default()
         };
         if replica.reported.replace(state.clone()).as_ref() != Some(&state) {
@@ -239,56 +225,19 @@ impl World {
             self.send_sigkill(node, instance);
         }
 
-        let data = self.volumes.acknowledged_part(self.machines[node].volumes.dirs[copy].data);
-        let replica = self.replica(node, copy);
-        let device = &mut replica.device;
-        let lineage = replica.lineage;
+        if !self.update_device(node, copy, |own, peer| own.execute(order, step, peer)) {
+            return;
+        }
         match step {
-            ReplicationStep::Disconnect => self.disconnect(node, copy),
-            ReplicationStep::Connect => device.link = Some(order.link),
             ReplicationStep::Promote { .. } => {
-                device.is_primary = true;
-                device.disk = Disk::Whole;
-                replica.is_ahead |= device.peer != Peer::InSync;
-                replica.has_diverged |= device.peer != Peer::InSync;
+                let Replica { lineage, drbd, .. } = *self.replica(node, copy);
+                let data = self.volumes.acknowledged_part(drbd.data);
                 let latest = self.volumes.acknowledged[&lineage];
                 self.volumes.promotions.push((copy.clone(), data, latest));
                 self.coverage.count("mirror promoted");
             }
-            ReplicationStep::Resume | ReplicationStep::Evict => {
-                device.is_suspended = false;
-                replica.has_diverged = true;
-                replica.is_ahead = true;
-                if step == ReplicationStep::Evict {
-                    self.coverage.count("primary evicted");
-                }
-                self.finish_write(node, copy);
-            }
-            ReplicationStep::Flush => {
-                device.disk = Disk::Whole;
-                self.dir(node, copy).is_complete = true;
-            }
-            ReplicationStep::Mount => device.is_mounted = true,
-            ReplicationStep::Unmount => {
-                device.is_mounted = false;
-                replica.pending = None;
-            }
-            ReplicationStep::Demote => device.is_primary = false,
-            ReplicationStep::Reserve { bytes } => device.reserved_bytes = bytes,
-            ReplicationStep::Resize if device.link.is_none() => {
-                device.device_bytes = device.reserved_bytes;
-            }
-            ReplicationStep::Resize => {
-                let reserved = device.reserved_bytes;
-                if let Some((other, peer_copy)) = self.synced_peer(node, copy) {
-                    let bytes = reserved.min(self.replica(other, &peer_copy).device.reserved_bytes);
-                    self.replica(other, &peer_copy).device.device_bytes = bytes;
-                    self.replica(node, copy).device.device_bytes = bytes;
-                }
-            }
-            ReplicationStep::Grow => {
-                device.size_bytes = order.limit_bytes.unwrap_or(device.device_bytes);
-            }
+            ReplicationStep::Evict => self.coverage.count("primary evicted"),
+            _ => {}
         }
     }
 
@@ -314,193 +263,148 @@ impl World {
     /// Resets the machine's DRBD devices after a power failure, discarding unsynced writes.
     pub(crate) fn reset_devices(&mut self, node: usize) {
         let trusts_old_metadata = self.bugs.has(Bug::UnverifiedPrimary);
-        let store = &mut self.machines[node].volumes;
-        for (copy, replica) in &mut store.replicas {
-            let Device {
-                reserved_bytes, device_bytes, size_bytes, is_primary, has_newer_data, ..
-            } = replica.device;
-            let disk = match replica.disk_before_failure.take().unwrap_or(replica.device.disk) {
-                Disk::Whole if !replica.is_ahead && !trusts_old_metadata => Disk::Unverified,
-                Disk::Unflushed => Disk::Incomplete,
-                disk => disk,
-            };
+        for copy in self.replicas_of(node) {
+            let replica = self.replica(node, &copy);
+            let mut drbd = replica.drbd;
+            drbd.lose_power();
+            if replica.is_unusable {
+                drbd.fail_disk(None);
+            } else if trusts_old_metadata && drbd.disk == DiskState::Consistent {
+                drbd.disk = DiskState::UpToDate;
+            }
+            self.store_device(node, &copy, drbd);
+        }
+    }
 
-            replica.device = Device {
-                disk,
-                reserved_bytes,
-                device_bytes,
-                size_bytes,
-                has_newer_data,
-                ..Device::default()
-            };
-            replica.session = None;
-            replica.pending = None;
-            replica.has_diverged |= is_primary;
-            store.dirs.entry(copy.clone()).and_modify(|stored| stored.data = replica.synced);
+    /// Changes a device and, if the connection works, its peer.
+    fn update_device<T>(
+        &mut self,
+        node: usize,
+        copy: &VolumeCopy,
+        change: impl FnOnce(&mut Drbd<Data>, Option<&mut Drbd<Data>>) -> T,
+    ) -> T {
+        let (mut own, mut peer) = self.devices(node, copy);
+        let result = change(&mut own, peer.as_mut());
+        if let Some(((other, peer_copy), mut peer)) = self.live_peer(node, copy).zip(peer) {
+            // A reachable peer sees a disconnect immediately.
+            if own.connection.is_none() {
+                peer.lose_connection();
+            }
+            self.store_device(other, &peer_copy, peer);
+        }
+        self.store_device(node, copy, own);
+        result
+    }
+
+    fn store_device(&mut self, node: usize, copy: &VolumeCopy, mut drbd: Drbd<Data>) {
+        drbd.is_suspended &= !self.bugs.has(Bug::NoFencing);
+        let replica = self.replica(node, copy);
+        replica.session.take_if(|_| drbd.connection.is_none());
+        if !std::mem::replace(&mut replica.drbd, drbd).is_suspended && drbd.is_suspended {
+            self.coverage.count("writes held");
+        }
+
+        let dir = self.dir(node, copy);
+        dir.data = drbd.data;
+        match drbd.device().disk {
+            Disk::Failed => {}
+            disk => dir.is_complete = !matches!(disk, Disk::Incomplete | Disk::Unflushed),
         }
     }
 
     fn maintain_session(&mut self, node: usize, copy: &VolumeCopy) {
         let now = self.now;
-        let peer = self.live_peer(node, copy);
-        let Some(session) = &mut self.replica(node, copy).session else {
+        let has_contact = self.live_peer(node, copy).is_some();
+        let Replica { session: Some(session), drbd, .. } = self.replica(node, copy) else {
             return self.connect_copies(node, copy);
         };
-        let Some((other, peer_copy)) = peer else {
+        if !has_contact {
             if now.since(session.last_contact) >= TIMEOUT {
-                self.drop_session(node, copy);
+                self.update_device(node, copy, |own, _| own.lose_connection());
             }
             return;
-        };
-
-        session.last_contact = now;
-        session.resync_ticks = session.resync_ticks.map(|ticks| ticks.saturating_sub(1));
-        if session.resync_ticks.take_if(|ticks| *ticks == 0).is_some() {
-            let data = self.dir(node, copy).data;
-            let synced = self.replica(node, copy).synced;
-            if !self.bugs.has(Bug::SkippedResync) {
-                self.dir(other, &peer_copy).data = data;
-                self.replica(other, &peer_copy).synced = synced;
-            }
-            self.replica(other, &peer_copy).device.disk = Disk::Unflushed;
-            for (node, copy) in [(node, copy), (other, &peer_copy)] {
-                let replica = self.replica(node, copy);
-                replica.device.peer = Peer::InSync;
-                replica.has_diverged = false;
-                replica.is_ahead = false;
-                replica.device.has_newer_data = false;
-            }
         }
 
-        let is_primary = self.replica(other, &peer_copy).device.is_primary;
-        self.replica(node, copy).device.is_peer_primary = is_primary;
+        session.last_contact = now;
+        if drbd.connection == Some(Connection::SyncSource) && now >= session.resync_ends_at {
+            let skips_data = self.bugs.has(Bug::SkippedResync);
+            self.update_device(node, copy, |source, target| {
+                let target = target.expect("the connection works");
+                let before = target.data;
+                source.finish_resync(target);
+                if skips_data {
+                    target.data = before;
+                }
+            });
+        }
     }
 
     fn connect_copies(&mut self, node: usize, copy: &VolumeCopy) {
-        let own = self.replica(node, copy).clone();
+        let mut own = self.replica(node, copy).clone();
         let mut others =
             self.all_nodes().into_iter().filter(|other| self.can_replicate(node, *other));
         let found = others.find_map(|other| {
             let mut all = self.machines[other].volumes.replicas.iter();
             let found = all.find(|(peer_copy, replica)| {
-                peer_copy.volume == copy.volume
-                    && replica.session.is_none()
-                    && replica.device.link.is_some_and(|link| Some(link) == own.device.link)
+                peer_copy.volume == copy.volume && own.drbd.can_connect(&replica.drbd)
             });
             found.map(|(copy, replica)| (other, copy.clone(), replica.clone()))
         });
-        let Some((other, peer_copy, peer)) = found else { return };
-
-        let ends = [(node, copy, &own), (other, &peer_copy, &peer)];
-        let rank = |replica: &Replica| {
-            (replica.device.disk == Disk::Whole, replica.has_diverged, replica.device.is_primary)
-        };
-        let [source, target] = if rank(&own) >= rank(&peer) { ends } else { [ends[1], ends[0]] };
-        let is_equal =
-            matches!(target.2.device.disk, Disk::Whole | Disk::Unflushed) && !source.2.has_diverged;
-        let device_bytes = own.device.reserved_bytes.min(peer.device.reserved_bytes);
-        if source.2.device.disk != Disk::Whole
-            || device_bytes < source.2.device.device_bytes
-            || target.2.device.is_primary
-        {
-            return ends.into_iter().for_each(|(node, copy, _)| self.disconnect(node, copy));
-        }
+        let Some((other, peer_copy, mut peer)) = found else { return };
+        own.drbd.connect(&mut peer.drbd);
 
         self.volumes.last_id += 1;
-        let ticks = self.machines[node].rng.in_range(2..30);
-        for ((node, copy, _), (other, peer_copy, peer)) in [(source, target), (target, source)] {
-            let resync_ticks = (!is_equal && node == source.0).then_some(ticks);
-            let id = self.volumes.last_id;
-            let heard = self.now;
+        let id = self.volumes.last_id;
+        let last_contact = self.now;
+        let resync_ends_at = if self.bugs.has(Bug::EndlessResync) {
+            SimTime::NEVER
+        } else {
+            self.now + millis(100 * self.machines[node].rng.in_range(2..30))
+        };
+        let ends = [(node, copy, &own), (other, &peer_copy, &peer)];
+        for [(node, copy, own), (other, peer_copy, peer)] in [ends, [ends[1], ends[0]]] {
             let replica = self.replica(node, copy);
-            replica.session = Some(Session {
-                id,
-                peer: (other, peer_copy.clone()),
-                last_contact: heard,
-                resync_ticks,
-            });
-            replica.lineage = source.2.lineage;
-            replica.device.device_bytes = device_bytes;
-            replica.device.peer =
-                if is_equal { Peer::InSync } else { Peer::Resyncing { percent: 0 } };
-            replica.device.is_peer_primary = peer.device.is_primary;
-            replica.device.is_suspended &= !is_equal;
-        }
-
-        if !is_equal {
-            self.replica(target.0, target.1).device.disk = Disk::Incomplete;
-            self.dir(target.0, target.1).is_complete = false;
-        }
-    }
-
-    /// Disconnects a volume copy from its DRBD peer. A reachable peer sees the disconnect
-    /// immediately.
-    fn disconnect(&mut self, node: usize, copy: &VolumeCopy) {
-        if let Some((other, peer_copy)) = self.live_peer(node, copy) {
-            self.drop_session(other, &peer_copy);
-        }
-        self.drop_session(node, copy);
-        self.replica(node, copy).device.link = None;
-    }
-
-    fn drop_session(&mut self, node: usize, copy: &VolumeCopy) {
-        let is_fenced = !self.bugs.has(Bug::NoFencing);
-        let Replica { device, session, .. } = self.replica(node, copy);
-        let suspends_writes = device.is_primary && device.peer == Peer::InSync && is_fenced;
-        device.is_suspended |= suspends_writes;
-        *session = None;
-        device.peer = Peer::Disconnected;
-        device.is_peer_primary = false;
-        if suspends_writes {
-            self.coverage.count("writes held");
+            if own.drbd.connection == Some(Connection::SyncTarget) {
+                replica.lineage = peer.lineage;
+            }
+            let peer = (other, peer_copy.clone());
+            replica.session = Some(Session { id, peer, last_contact, resync_ends_at });
+            self.store_device(node, copy, own.drbd);
         }
     }
 
     // Application writes.
 
     fn write_through(&mut self, node: usize, copy: &VolumeCopy) {
-        if self.replica(node, copy).pending.is_some() {
+        let (own, peer) = self.devices(node, copy);
+        if own.pending.is_some() {
             return self.finish_write(node, copy);
         }
-        let device = self.replica(node, copy).device;
-        let is_open = device.is_mounted && !device.is_suspended;
+        let is_open = own.is_mounted && !own.is_suspended && !own.is_stalled;
         let Some(instance) = self.writer(node, copy).filter(|_| is_open) else { return };
-        let Some((disk, stored)) = self.working_disk(node, copy) else { return };
+        let Some(before) = own.read(peer.as_ref()) else { return };
 
         self.volumes.last_id += 1;
         let write = self.volumes.last_id;
-        let before = std::mem::replace(&mut self.dir(disk, &stored).data, Data::Written(write));
         if let Data::Written(before) = before {
             self.volumes.previous.insert(write, before);
         }
         self.volumes.unacknowledged.insert(write, self.volumes.acknowledged_part(before));
-        self.replica(node, copy).pending = Some((write, instance));
-        if let Some((other, peer_copy)) = self.synced_peer(node, copy) {
-            self.dir(other, &peer_copy).data = Data::Written(write);
-        }
+        self.replica(node, copy).writer = Some(instance);
+        self.update_device(node, copy, |own, peer| own.begin_write(Data::Written(write), peer));
     }
 
     fn finish_write(&mut self, node: usize, copy: &VolumeCopy) {
-        let pending = self.replica(node, copy).pending;
-        let Some((write, instance)) = pending.filter(|_| self.can_write(node, copy)) else {
-            return;
-        };
-
-        let data = Data::Written(write);
-        if let Some((other, peer_copy)) = self.synced_peer(node, copy) {
-            self.dir(other, &peer_copy).data = data;
-            if !self.bugs.has(Bug::UnsyncedReplica) {
-                self.replica(other, &peer_copy).synced = data;
+        let skips_sync = self.bugs.has(Bug::UnsyncedReplica);
+        let written = self.update_device(node, copy, |own, peer| {
+            if skips_sync {
+                own.finish_write(peer.copied().as_mut())
+            } else {
+                own.finish_write(peer)
             }
-        }
-
-        self.replica(node, copy).pending = None;
-        let (disk, stored) =
-            self.working_disk(node, copy).expect("a writable copy has a working disk");
-        let replica = self.replica(disk, &stored);
-        replica.synced = data;
-        replica.has_diverged |= replica.device.peer != Peer::InSync;
-        let lineage = replica.lineage;
+        });
+        let Replica { lineage, writer, .. } = *self.replica(node, copy);
+        let (Some(data @ Data::Written(write)), Some(instance)) = (written, writer) else { return };
         if !self.instance(node, instance).is_some_and(Instance::is_running) {
             return;
         }
@@ -518,29 +422,7 @@ impl World {
         }
     }
 
-    /// Whether the volume copy is a primary that can complete writes. A primary that has not yet
-    /// noticed the loss of its replica cannot, because each write still waits for the replica.
-    fn can_write(&self, node: usize, copy: &VolumeCopy) -> bool {
-        let device = self.machines[node].volumes.replicas[copy].device;
-        self.is_running(node)
-            && device.is_primary
-            && !device.is_suspended
-            && self.working_disk(node, copy).is_some()
-            && (device.peer == Peer::Disconnected || self.live_peer(node, copy).is_some())
-    }
-
-    /// Returns the volume copy that stores a DRBD primary's writes. This is the primary's own copy,
-    /// or its peer's if the local disk has failed.
-    fn working_disk(&self, node: usize, copy: &VolumeCopy) -> Option<(usize, VolumeCopy)> {
-        let device = self.machines[node].volumes.replicas[copy].device;
-        match device.disk {
-            Disk::Whole if !device.is_stalled => Some((node, copy.clone())),
-            Disk::Failed => self.live_peer(node, copy),
-            _ => None,
-        }
-    }
-
-    fn writer(&self, node: usize, copy: &VolumeCopy) -> Option<InstanceId> {
+    pub(crate) fn writer(&self, node: usize, copy: &VolumeCopy) -> Option<InstanceId> {
         self.machines[node]
             .running()
             .find(|(_, instance)| instance.volumes.contains(copy))
@@ -567,7 +449,7 @@ impl World {
 
     /// Returns the DRBD peer's node and volume copy, if the connection to that peer is currently
     /// working.
-    fn live_peer(&self, node: usize, copy: &VolumeCopy) -> Option<(usize, VolumeCopy)> {
+    pub(crate) fn live_peer(&self, node: usize, copy: &VolumeCopy) -> Option<(usize, VolumeCopy)> {
         let session = self.machines[node].volumes.replicas[copy].session.as_ref()?;
         let (other, peer_copy) = &session.peer;
         let peer_session =
@@ -576,9 +458,11 @@ impl World {
             .then(|| session.peer.clone())
     }
 
-    fn synced_peer(&self, node: usize, copy: &VolumeCopy) -> Option<(usize, VolumeCopy)> {
-        let is_in_sync = self.machines[node].volumes.replicas[copy].device.peer == Peer::InSync;
-        self.live_peer(node, copy).filter(|_| is_in_sync)
+    /// Returns a device and, if the connection works, its peer.
+    fn devices(&self, node: usize, copy: &VolumeCopy) -> (Drbd<Data>, Option<Drbd<Data>>) {
+        let device =
+            |node: usize, copy: &VolumeCopy| self.machines[node].volumes.replicas[copy].drbd;
+        (device(node, copy), self.live_peer(node, copy).map(|(node, copy)| device(node, &copy)))
     }
 
     fn replicas_of(&self, node: usize) -> Vec<VolumeCopy> {

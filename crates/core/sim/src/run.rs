@@ -65,6 +65,7 @@ pub fn run(plan: &Plan, recording: Recording, bug: Option<Bug>) -> Report {
         recover(&mut world);
     }
     world.finish();
+    lose_primary(&mut world);
 
     Report {
         fingerprint: world.fingerprint.0,
@@ -114,6 +115,23 @@ fn recover(world: &mut World) {
         }
     }
     world.run_until(healed_at + RECOVERY_DURATION + world.profile_delay());
+}
+
+/// Demands a failover if all machines have been repaired, whatever the cluster has been through.
+fn lose_primary(world: &mut World) {
+    let nodes = world.remaining_nodes();
+    let is_healed = world.recovery.as_ref().is_some_and(|recovery| recovery.healed == nodes);
+    if !is_healed || !world.violations.is_empty() {
+        return;
+    }
+
+    let is_expendable = |primary: &usize| {
+        let others: Vec<_> = nodes.iter().copied().filter(|node| node != primary).collect();
+        world.redundant_nodes().contains(primary) && can_make_progress(world, &others)
+    };
+    if let Some(primary) = world.primaries().into_iter().find(is_expendable) {
+        checkers::demand_failover(world, primary);
+    }
 }
 
 /// Whether `nodes` can make progress on their own. They must form a quorum of the current voters.

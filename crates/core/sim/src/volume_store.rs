@@ -1,7 +1,8 @@
 //! Simulated volume state: the volume copies on each machine, and the write history against which
 //! their contents are checked.
 
-use conduct_model::runtime::{Device, Disk, ReplicationOrder, ReplicationState};
+use conduct_drbd_model::Drbd;
+use conduct_model::runtime::{ReplicationOrder, ReplicationState};
 use conduct_model::{InstanceId, SortedMap, SortedSet, VolumeCopy, VolumeId};
 
 use crate::time::SimTime;
@@ -16,25 +17,17 @@ pub struct VolumeStore {
     pub replicas: SortedMap<VolumeCopy, Replica>,
 }
 
-/// DRBD state of one volume copy. The copy's [`Directory`] holds the data visible to the kernel,
-/// including unsynced writes that a power failure discards.
+/// DRBD state of one volume copy. The copy's [`Directory`] shows the device's data.
 #[derive(Clone, Debug)]
 pub struct Replica {
     /// Lineage ID, shared by all volume copies whose data descends from the same primary.
     pub(crate) lineage: u64,
-    /// Data that has been synced to disk and survives a power failure.
-    pub(crate) synced: Data,
-    /// Whether DRBD knows that this volume copy may differ from its peer.
-    pub(crate) has_diverged: bool,
-    /// Whether this volume copy is newer than its peer, according to DRBD's generation UUIDs.
-    pub(crate) is_ahead: bool,
-    /// The DRBD disk state from before the disk failed. A failed disk cannot record a new state, so
-    /// DRBD reads this one from its metadata after a reboot.
-    pub(crate) disk_before_failure: Option<Disk>,
-    pub device: Device,
+    pub drbd: Drbd<Data>,
+    /// Whether the disk counts as failed even after a reboot.
+    pub(crate) is_unusable: bool,
     pub(crate) session: Option<Session>,
-    /// ID of the in-flight write, and the instance that is waiting for it.
-    pub(crate) pending: Option<(u64, InstanceId)>,
+    /// The instance that submitted the last write.
+    pub(crate) writer: Option<InstanceId>,
     /// Latest replication command that the daemon received for this volume copy.
     pub(crate) order: Option<ReplicationOrder>,
     pub(crate) reported: Option<ReplicationState>,
@@ -46,9 +39,7 @@ pub(crate) struct Session {
     pub(crate) id: u64,
     pub(crate) peer: (usize, VolumeCopy),
     pub(crate) last_contact: SimTime,
-    /// Simulation ticks remaining until the DRBD resync completes. Set only on the side that sends
-    /// the data.
-    pub(crate) resync_ticks: Option<u64>,
+    pub(crate) resync_ends_at: SimTime,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -5,7 +5,7 @@ use conduct_sim::checkers::compare_decisions;
 use conduct_sim::run::run;
 use conduct_sim::world::Recovery;
 use conduct_sim::{
-    Bug, DiskFault, ExitKind, Pause, Recording, Request, Sim, SimTime, bundle, millis, secs,
+    Bug, DiskFault, ExitKind, Pause, Plan, Recording, Request, Sim, SimTime, bundle, millis, secs,
 };
 
 use crate::scenarios::policies::{report_job_due, schedule_job};
@@ -528,12 +528,11 @@ fn detects_promoted_copy_with_missing_write() {
     assert_caught_by(rule, Bug::UnsyncedReplica, |sim| {
         let db = load_database(sim);
         sim.ok(db.third, db.id, Request::Scale(0));
-        sim.ok(db.third, db.id, Request::Drain(db.primary));
         sim.run(secs(10));
-        sim.power_off(db.primary);
         sim.power_off(db.replica);
-        sim.power_on(db.primary);
         sim.power_on(db.replica);
+        sim.run(secs(30));
+        sim.power_off(db.primary);
         sim.run(secs(60));
     });
 
@@ -555,4 +554,26 @@ fn detects_promoted_copy_with_missing_write() {
         sim.power_off(db.primary);
         sim.run(secs(60));
     });
+}
+
+#[test]
+fn detects_missing_replica_in_random_worlds() {
+    let kinds = [conduct_sim::faults::FaultKind::from_name("mirror").expect("the kind exists")];
+    let mut violations = (0..10).flat_map(|seed| {
+        let plan = Plan::generate(seed, 3, secs(30), Some(&kinds));
+        run(&plan, Recording::Nothing, Some(Bug::EndlessResync)).violations
+    });
+    assert!(violations.any(|found| found.rule == "a replicated volume has two in-sync copies"));
+}
+
+#[test]
+fn detects_missing_failover() {
+    let rule = &["two primaries can never both acknowledge a write"];
+    for is_stalled in [false, true] {
+        let mut sim = Sim::with_seed(23).only_rules(rule).start().allowing_violations();
+        let db = load_database(&mut sim);
+        sim.stall_replicas(db.replica, is_stalled);
+        conduct_sim::checkers::demand_failover(&mut sim, db.primary);
+        assert_eq!(sim.violations.len(), usize::from(is_stalled), "{}", sim.timeline());
+    }
 }

@@ -27,6 +27,7 @@ mod state;
 mod traffic;
 mod volumes;
 
+pub use replication::demand_failover;
 pub use runs::{compare_decisions, missing_coverage};
 pub use state::state_bytes;
 

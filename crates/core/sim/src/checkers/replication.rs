@@ -1,14 +1,21 @@
 //! Checks that a replicated volume never loses an acknowledged write, has at most one primary that
-//! can acknowledge writes, and eventually regains its replica.
+//! can acknowledge writes, fails over in time, and eventually regains its replica.
 
 use conduct_model::VolumeCopy;
 
+use super::instances::may_be_delayed;
 use super::rules::Rules;
 use super::volumes::is_fully_healed;
 use crate::machine::index_of;
 use crate::time::{SimTime, secs};
 use crate::volume_store::{Data, VolumeHistory};
 use crate::world::{Checker, Recovery, World};
+
+/// Time from the loss of a primary until its replica is writable.
+const FAILOVER_DEADLINE: SimTime = secs(12);
+
+/// Additional time to prepare an instance, and for others in its system to pass the start gate.
+const START_DEADLINE: SimTime = secs(8);
 
 pub(super) fn rules(rules: &mut Rules) {
     rules.always("two primaries can never both acknowledge a write", OnePrimary);
@@ -85,4 +92,50 @@ fn check_replica_in_sync(world: &World, recovery: &Recovery) -> Option<String> {
         (!is_exempt && volume.in_sync_replica().is_none())
             .then(|| format!("{id} has {replica:?} and {:?}", volume.copies))
     })
+}
+
+/// Powers off `primary` in an otherwise healthy cluster, and checks that its volumes and their
+/// writers move to the replicas in time.
+pub fn demand_failover(world: &mut World, primary: usize) {
+    let mut replicas = Vec::new();
+    let mut written = Vec::new();
+    for (copy, replica) in &world.machines[primary].volumes.replicas {
+        let peer = world.live_peer(primary, copy).filter(|_| replica.drbd.is_primary);
+        let Some((node, peer_copy)) = peer else { continue };
+        let writer = world.writer(primary, copy).and_then(|id| world.instance(primary, id));
+        let must_restart = writer.is_some_and(|writer| {
+            let bundle = world.history.bundles.get(&writer.bundle);
+            bundle.is_some_and(|bundle| !may_be_delayed(world, writer.bundle, bundle))
+        });
+        if must_restart && !world.history.may_be_drained(node, world.now, SimTime::ZERO) {
+            written.push((node, peer_copy.clone()));
+            world.coverage.count("restart after failover demanded");
+        }
+        replicas.push((node, peer_copy));
+    }
+
+    world.coverage.count("failover demanded");
+    world.recovery = None;
+    world.power_off(primary);
+
+    let are_mounted = |world: &World| {
+        replicas.iter().all(|(node, copy)| {
+            let replica = world.machines[*node].volumes.replicas.get(copy);
+            replica.is_some_and(|replica| replica.drbd.is_mounted)
+        })
+    };
+    let are_written =
+        |world: &World| written.iter().all(|(node, copy)| world.can_acknowledge(*node, copy));
+    let deadline = world.now + FAILOVER_DEADLINE + world.profile_delay();
+    let problem = if !world.run_until_condition(deadline, are_mounted) {
+        "is not mounted"
+    } else if !world.run_until_condition(deadline + START_DEADLINE, are_written) {
+        "has no writer"
+    } else {
+        return;
+    };
+    if world.violations.is_empty() {
+        let message = format!("a volume of n{primary} {problem} on its replica");
+        world.report_violation("a replicated volume fails over in time", message);
+    }
 }

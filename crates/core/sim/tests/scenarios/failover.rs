@@ -76,7 +76,7 @@ fn old_primary_is_suspended_before_its_replacement_starts() {
         fault(&mut sim, &db);
         sim.until(secs(25), "a replacement", |world| world.running_of(db.id).count() == 2);
         let mut copies = sim.machines[db.primary].volumes.replicas.values();
-        assert!(copies.any(|copy| copy.device.is_suspended), "{}", sim.timeline());
+        assert!(copies.any(|copy| copy.drbd.device().is_suspended), "{}", sim.timeline());
     }
 }
 
@@ -147,7 +147,7 @@ fn start_resync(sim: &mut Sim, db: &Database) {
     sim.partition_replicas(db.primary, db.replica, false);
     sim.until(secs(5), "a resync", |world| {
         let mut copies = world.machines[db.primary].volumes.replicas.values();
-        copies.any(|copy| matches!(copy.device.peer, Peer::Resyncing { .. }))
+        copies.any(|copy| matches!(copy.drbd.device().peer, Peer::Resyncing { .. }))
     });
 }
 
