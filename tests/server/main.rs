@@ -7,6 +7,7 @@
 #![expect(clippy::unwrap_used, reason = "test code")]
 
 mod cluster;
+mod drbd_model;
 mod server;
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
@@ -14,6 +15,7 @@ use std::process::ExitCode;
 use std::time::Instant;
 
 use conduct_tests::{root, transcript};
+use drbd_model::the_drbd_model_matches_the_kernel;
 use server::{HOST_REGISTRY, Server};
 
 macro_rules! cases {
@@ -33,6 +35,7 @@ const CASES: &[Case] = cases![
     a_node_inside_of_a_container_has_limits,
     a_sandbox_without_root_has_limits,
     network_shares_are_mounted_and_a_hung_share_blocks_nothing_else,
+    the_drbd_model_matches_the_kernel,
     replicated_databases_lose_no_write,
 ];
 
