@@ -161,9 +161,10 @@ fn bundles_use_no_internal_crates() {
 fn pure_crates_have_no_side_effects() {
     let mut violations = Vec::new();
     for name in PURE_CRATES {
-        for file in sources(&directory(name).join("src")) {
+        let src = directory(name).join("src");
+        for file in sources(&src).into_iter().filter(|file| !file.starts_with(src.join("tests"))) {
             let code = std::fs::read_to_string(&file).expect("a source file is text");
-            // Tests are at the end of a file.
+            // Other tests are at the end of a file.
             let shipped = code.split("#[cfg(test)]\nmod tests {").next().unwrap_or_default();
             let lines = shipped.lines().enumerate();
             for (number, line) in lines.filter(|(_, line)| !line.trim_start().starts_with("//")) {

@@ -6,7 +6,7 @@ mod gate;
 mod ownership;
 mod placement;
 mod reconcile;
-
+mod replication;
 mod scale;
 
 use std::sync::Arc;
