@@ -334,6 +334,10 @@ impl ReplicationController {
             // The replica may be a former primary with unreplicated writes, so fail over to it
             // instead.
             (SyncState::Current, _) if secondary.device.disk == Disk::Whole => return,
+            // An unverified primary has never written alone, so this replica is still current.
+            (SyncState::Detaching, None) if secondary.device.disk == Disk::Whole => {
+                SyncState::Current
+            }
             (SyncState::Outdated, _) => SyncState::Joining,
             (_, None) => SyncState::Compared,
             // A new link ID disconnects the replica.
