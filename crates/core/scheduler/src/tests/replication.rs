@@ -529,15 +529,16 @@ impl Checker {
 
     /// Returns the owner's decision if it knows everything, and no daemon has anything left to do.
     fn settled_decision(&mut self, state: &State) -> Option<Rc<Decision>> {
-        let is_idle = |copy: &LocalCopy| {
+        let is_idle = |index: usize| {
+            let copy = &state.copies[index];
             copy.in_flight.is_empty()
                 && !copy.is_silent
                 && !copy.drbd.is_stalled
-                && copy.order.is_some()
+                && (copy.order.is_some() || !self.is_in_pair(state, index))
                 && copy.report == Some(self.report(copy))
                 && self.next_step(copy).is_none()
         };
-        let is_settled = state.copies.iter().all(is_idle);
+        let is_settled = (0..state.copies.len()).all(is_idle);
         let decision = is_settled.then(|| self.decision(state, Trigger::ShortTimeout))?;
         (decision.volume == state.volume && !decision.has_new_link).then_some(decision)
     }
