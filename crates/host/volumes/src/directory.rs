@@ -141,7 +141,11 @@ impl CopyDir {
     /// lock out the volume's own project.
     pub fn external_lock_file(&self) -> io::Result<PathBuf> {
         let path = self.0.join("guests");
-        File::options().append(true).create(true).open(&path).map(|_| path)
+        // An eviction needs the file even if the disk is full or read-only.
+        if !path.try_exists()? {
+            File::create(&path)?;
+        }
+        Ok(path)
     }
 
     /// Takes an exclusive lock on this node's copy of the volume, which keeps instances from using
@@ -334,6 +338,7 @@ impl CopyDir {
         fs::DirBuilder::new().recursive(true).mode(DIR_MODE).create(&new.0)?;
         fs::write(new.0.join("copy.json"), serde_json::to_vec(record)?)?;
         fs::write(new.lock_file(), "")?;
+        new.external_lock_file()?;
         if let Some(bytes) = record.capacity_bytes {
             let image =
                 File::options().write(true).create_new(true).mode(0o600).open(new.image())?;

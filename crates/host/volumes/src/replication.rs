@@ -76,7 +76,7 @@ pub(crate) struct Replica {
     /// Lock that keeps instances from using the volume. Concurrent replication steps share this
     /// lock. If they took turns, one step could hold the lock while blocked on a DRBD write, and
     /// the step that resumes I/O would wait forever.
-    lock: Mutex<Weak<CopyLock>>,
+    lock: Mutex<Weak<[CopyLock; 2]>>,
     /// Whether this volume replica's disk has failed. A marker file also records the failure, but
     /// writing that file to the failed disk may not work.
     has_failed: AtomicBool,
@@ -477,19 +477,25 @@ impl Replica {
 
     /// Kills all instances on this node that use the volume. No new instance can use it while the
     /// returned lock is held.
-    fn evict(&self) -> io::Result<Arc<CopyLock>> {
+    fn evict(&self) -> io::Result<Arc<[CopyLock; 2]>> {
         (self.recall)();
         let mut shared = lock(&self.lock);
-        let file = self.dir.lock_file();
-        (self.evictor)(&file)?;
+        let files = [self.dir.lock_file(), self.dir.external_lock_file()?];
+        let kill_users = || files.iter().try_for_each(|file| (self.evictor)(file.as_path()));
+        kill_users()?;
 
         let lock = match shared.upgrade() {
             Some(lock) => lock,
-            None => Arc::new(self.dir.lock(LOCK_TIMEOUT)?),
+            None => {
+                let own = self.dir.lock(LOCK_TIMEOUT)?;
+                let external = CopyLock::acquire(&files[1], false, LOCK_TIMEOUT)?
+                    .ok_or_else(|| io::Error::other("another project still uses the volume"))?;
+                Arc::new([own, external])
+            }
         };
         *shared = Arc::downgrade(&lock);
         // A shim may have spawned a process just before it was killed.
-        (self.evictor)(&file)?;
+        kill_users()?;
         Ok(lock)
     }
 
