@@ -302,6 +302,8 @@ pub(crate) struct Status {
     pub(crate) device: Device,
     /// Whether the DRBD device is connected to its replication peer or is trying to connect.
     pub(crate) is_linked: bool,
+    /// Whether the connection has broken, but DRBD's receiver thread has not cleaned up yet.
+    pub(crate) is_closing: bool,
     pub(crate) is_verifying: bool,
     /// Whether DRBD reports a transient disk state (attaching or negotiating).
     pub(crate) is_transient: bool,
@@ -418,6 +420,11 @@ impl Resource {
         drbdsetup(&format!("disconnect {} --force=yes", self.addresses()))
     }
 
+    /// Lets the device write without its peer until the next [`connect`](Self::connect).
+    pub(crate) fn disable_fencing(&self) -> io::Result<()> {
+        self.run_command("disk-options", "--fencing=dont-care")
+    }
+
     fn addresses(&self) -> String {
         format!("ipv4:{} ipv4:{}", self.endpoint.device(), self.endpoint.relay())
     }
@@ -427,7 +434,7 @@ impl Resource {
     /// never promotes a replica that it knows to be outdated or inconsistent.
     pub(crate) fn promote(&self, is_peer_fenced: bool) -> io::Result<()> {
         if is_peer_fenced {
-            self.run_command("disk-options", "--fencing=dont-care")?;
+            self.disable_fencing()?;
         }
         self.run_command("primary", "")
     }
@@ -435,7 +442,7 @@ impl Resource {
     /// Promotes a copy with new metadata, which makes it the source of the initial sync. This is the
     /// only forced promotion. The copy must never have been connected.
     pub(crate) fn promote_initial_source(&self) -> io::Result<()> {
-        self.run_command("disk-options", "--fencing=dont-care")?;
+        self.disable_fencing()?;
         self.run_command("primary", "--force=yes")
     }
 
@@ -623,6 +630,10 @@ fn parse_status(text: &str, minor: u32) -> Option<Status> {
     Some(Status {
         device,
         is_linked: link != "StandAlone",
+        is_closing: matches!(
+            link,
+            "Timeout" | "BrokenPipe" | "NetworkFailure" | "ProtocolError" | "TearDown"
+        ),
         is_verifying,
         is_transient: matches!(disks.0, "Attaching" | "Negotiating"),
         is_resync_paused: flags.contains('u'),

@@ -50,6 +50,9 @@ const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 /// How long the peer may take to agree on a new device size.
 const RESIZE_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// How long DRBD may take to clean up a broken connection before it is considered blocked.
+const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
 const VERIFICATION_INTERVAL: Duration = Duration::from_hours(7 * 24);
 
 /// The most recently requested replication state for this node's copy of a volume.
@@ -397,7 +400,7 @@ impl Replica {
         tracing::debug!(volume = %self.copy.volume, ?step, "executing replication step");
         let resource = self.resource()?;
         match step {
-            ReplicationStep::Disconnect => resource.disconnect(),
+            ReplicationStep::Disconnect => self.disconnect(order, &resource),
             ReplicationStep::Connect => {
                 // Once the copy has had a peer, only DRBD knows whether it is up to date.
                 if self.dir.source_marker().try_exists()? {
@@ -473,6 +476,37 @@ impl Replica {
                 self.dir.record_capacity(bytes)
             }
         }
+    }
+
+    fn disconnect(&self, order: ReplicationOrder, resource: &Resource) -> io::Result<()> {
+        // DRBD loses a flush that is in flight when it suspends writes. The current link must keep
+        // its fencing, because it would stay in use if the daemon exited before the disconnect.
+        if order.may_write_alone()
+            && self.kernel()?.link != Some(order.link)
+            && resource.status()?.is_some_and(|status| status.device.peer == Peer::InSync)
+        {
+            resource.disable_fencing()?;
+        }
+
+        // If the peer was lost during a resize, the receiver thread waits for the suspended writes.
+        // A disconnect would wait for that thread while holding the lock that resuming needs.
+        let started_at = Instant::now();
+        while resource
+            .status()?
+            .is_some_and(|status| status.is_closing && status.device.is_suspended)
+        {
+            if started_at.elapsed() > CLOSE_TIMEOUT {
+                if order.may_write_alone() && !self.has_failed() {
+                    resource.resume()?;
+                    break;
+                }
+                let _lock = self.evict()?;
+                resource.resume()?;
+                return resource.disconnect().and(self.dir.unmount_everywhere());
+            }
+            std::thread::sleep(BUSY_POLL_INTERVAL);
+        }
+        resource.disconnect()
     }
 
     /// Kills all instances on this node that use the volume. No new instance can use it while the

@@ -221,7 +221,7 @@ impl ReplicationOrder {
             return None;
         }
         if device.link.is_some_and(|link| link != self.link) {
-            return Some(ReplicationStep::Disconnect);
+            return self.next_disconnect_step(device);
         }
         if device.disk == Disk::Unflushed {
             return Some(ReplicationStep::Flush);
@@ -233,6 +233,21 @@ impl ReplicationOrder {
             self.next_replica_step(device)
         };
         step.or_else(|| self.next_growth_step(device))
+    }
+
+    fn next_disconnect_step(&self, device: &Device) -> Option<ReplicationStep> {
+        // A disconnect waits for DRBD's receiver thread, which during a resize waits for the
+        // suspended writes.
+        if device.is_suspended && self.may_write_alone() && self.trusts(device.disk) {
+            return Some(ReplicationStep::Resume);
+        }
+
+        // Only the primary can disconnect without suspending writes.
+        let waits_for_primary = !self.is_primary
+            && self.sync_state == SyncState::Detaching
+            && device.peer == Peer::InSync
+            && device.is_peer_primary;
+        (!waits_for_primary).then_some(ReplicationStep::Disconnect)
     }
 
     fn next_growth_step(&self, device: &Device) -> Option<ReplicationStep> {
@@ -351,5 +366,33 @@ impl ReplicationState {
             order.may_write_alone() || order.is_primary && self.device.peer == Peer::InSync
         };
         self.device.is_primary && self.device.is_mounted && self.order.is_some_and(is_guarded)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn step(is_primary: bool, sync_state: SyncState, device: Device) -> Option<ReplicationStep> {
+        let order =
+            ReplicationOrder { is_primary, sync_state, link: 2, ..ReplicationOrder::RELEASE };
+        order.next_step(&Device { disk: Disk::Whole, link: Some(1), ..device })
+    }
+
+    #[test]
+    fn a_primary_resumes_before_it_disconnects_only_if_it_may_write_alone() {
+        let device = Device { is_primary: true, is_suspended: true, ..Device::default() };
+        assert_eq!(step(true, SyncState::Outdated, device), Some(ReplicationStep::Resume));
+        assert_eq!(step(true, SyncState::Current, device), Some(ReplicationStep::Disconnect));
+    }
+
+    #[test]
+    fn a_detaching_replica_disconnects_after_its_primary() {
+        let connected = Device { peer: Peer::InSync, is_peer_primary: true, ..Device::default() };
+        assert_eq!(step(false, SyncState::Detaching, connected), None);
+        assert_eq!(
+            step(false, SyncState::Detaching, Device::default()),
+            Some(ReplicationStep::Disconnect)
+        );
     }
 }
