@@ -55,6 +55,19 @@ fn spare_bytes(path: &Path) -> io::Result<u64> {
     Ok(available_bytes(path)?.saturating_sub(2 * reserve_bytes(path)?))
 }
 
+/// Fails unless a volume without a size limit may take `bytes` more of the disk that holds `path`.
+pub(crate) fn require_spare_bytes(path: &Path, bytes: u64) -> io::Result<()> {
+    let spare = spare_bytes(path.ancestors().find(|dir| dir.exists()).unwrap_or(path))?;
+    if bytes <= spare {
+        return Ok(());
+    }
+    Err(io::Error::other(format!(
+        "it needs {} MiB more, but the node's disk can spare only {} MiB",
+        bytes.div_ceil(1 << 20),
+        spare >> 20
+    )))
+}
+
 /// Each additional volume gets less, so that many small volumes fit on a node.
 fn headroom_bytes(spare_bytes: u64) -> u64 {
     (spare_bytes / 32).clamp(HEADROOM_BYTES_MIN, HEADROOM_BYTES_MAX).next_multiple_of(STEP_BYTES)

@@ -31,7 +31,7 @@ use crate::drbd::{
     Generation, GenerationCache, Resource, Status, create_metadata, detach_loop_devices,
     image_bytes, is_full_resync_short, metadata_bytes, read_fingerprint,
 };
-use crate::growth::wanted_bytes;
+use crate::growth::{require_spare_bytes, wanted_bytes};
 
 /// Polling intervals for the DRBD device: while a state change is expected, and while it is idle.
 const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -357,6 +357,9 @@ impl Replica {
             capacity_bytes: Some(order.size_bytes),
         };
         let create = || {
+            if order.limit_bytes.is_none() {
+                require_spare_bytes(self.dir.path(), order.size_bytes)?;
+            }
             let new = self.dir.create_unformatted(&record)?;
             create_metadata(&new.image(), &new.drbd_metadata())?;
             self.dir.publish()
@@ -447,6 +450,10 @@ impl Replica {
                 let image = self.dir.image();
                 let metadata = self.dir.drbd_metadata();
                 let size = image_bytes(bytes);
+                if order.limit_bytes.is_none() && !order.is_primary {
+                    let missing = size.saturating_sub(self.dir.image().metadata()?.len());
+                    require_spare_bytes(self.dir.path(), missing)?;
+                }
                 resource.adjust_activity_log(size)?;
                 for (path, bytes) in [(metadata, metadata_bytes(size)), (image, size)] {
                     let file = File::options().write(true).open(&path)?;
