@@ -64,6 +64,10 @@ const FAILOVER_TIMEOUT: TimeSpan = TimeSpan::secs(5);
 /// How long to avoid placing a volume replica on a node that has failed to host one.
 const REJECTION_TTL: TimeSpan = TimeSpan::secs(60);
 
+/// How long a replica may keep its volume from growing before it is replaced. A daemon restart takes
+/// less time.
+const GROWTH_TIMEOUT: TimeSpan = TimeSpan::secs(30);
+
 /// A condition that must persist for a timeout before the controller acts on it.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 enum Condition {
@@ -73,6 +77,7 @@ enum Condition {
     FailoverBlocked,
     NoCapacity,
     ColocationFailed,
+    GrowthBlocked,
 }
 
 #[derive(Debug)]
@@ -177,6 +182,7 @@ impl ReplicationController {
         let timeout = match condition {
             Condition::ReplicaDisconnected => REPLACEMENT_DELAY,
             Condition::ColocationFailed => REJECTION_TTL,
+            Condition::GrowthBlocked => GROWTH_TIMEOUT,
             Condition::NodeRemoved => REMOVED_NODE_DELAY,
             Condition::DaemonMissing | Condition::FailoverBlocked | Condition::NoCapacity => {
                 FAILOVER_TIMEOUT
@@ -444,6 +450,15 @@ impl ReplicationController {
                 failed.push((name, copy.node, reason));
             } else if self.should_replace_replica(slots.now, cluster, pair, copy) {
                 avoided.push(copy.node);
+            } else if required.is_none()
+                && is_replica_blocking_growth(pair)
+                && self.has_timed_out(slots.now, copy, Condition::GrowthBlocked)
+            {
+                // The replica stays in sync unless another node fits.
+                if self.rejections.iter().all(|(node, ..)| *node != copy.node) {
+                    let rejection = Rejection::VolumeFailed { reason: "it cannot grow".into() };
+                    self.rejections.push((copy.node, rejection, slots.now + REJECTION_TTL));
+                }
             } else {
                 kept.insert(name, copy.node);
             }
@@ -670,6 +685,17 @@ fn disable_replication(slots: &mut Slots, cluster: &ClusterView, name: &VolumeNa
     volume.replica = None;
     volume.has_had_replica = false;
     publish(slots, name, VolumeDecision::ReplicationDisabled);
+}
+
+/// Returns whether a volume without a size limit is waiting for its replica to reserve disk space.
+fn is_replica_blocking_growth(pair: &ReplicaPair<'_>) -> bool {
+    let size_bytes = pair.replica.size_bytes;
+    pair.limit_bytes().is_none()
+        && pair.secondary().is_none_or(|state| state.device.reserved_bytes < size_bytes)
+        && pair.primary().is_some_and(|state| {
+            state.device.peer == Peer::InSync
+                && state.device.device_bytes < size_bytes.saturating_sub(PADDING_BYTES_MAX)
+        })
 }
 
 /// Tells the replica to reserve as much disk space as the primary has.

@@ -3,7 +3,7 @@
 use conduct_model::runtime::{ComponentKind, Descriptor};
 use conduct_model::{CopyCount, SortedSet, VolumeAccess};
 use conduct_node::{SingleCopy, VolumeAction, VolumeFailure};
-use conduct_sim::{BundleSpec, Request, Sim, bundle, millis, secs};
+use conduct_sim::{BundleSpec, Pause, Request, Sim, bundle, millis, secs};
 
 use super::replication::{Database, data, in_sync_replica, send_volume_action, volume};
 
@@ -167,11 +167,28 @@ fn a_volume_grows_even_if_either_node_fails_at_any_step() {
 }
 
 #[test]
-fn growth_waits_for_space_on_the_replica_and_keeps_it_current() {
+fn a_replica_that_cannot_grow_is_replaced() {
+    for is_disk_full in [true, false] {
+        let (mut sim, db) = deploy(service("db"));
+        if is_disk_full {
+            sim.volumes.full_disks.insert(db.replica);
+        } else {
+            sim.pause(db.replica, Pause::Daemon);
+        }
+        sim.volumes.wanted_bytes = GROWN_BYTES;
+        sim.run(secs(70));
+        assert_eq!(in_sync_replica(&sim, db.third), Some(db.third), "{}", sim.timeline());
+        assert_eq!((capacity(&sim, db.primary), sim.starts(db.id).len()), (GROWN_BYTES, 1));
+    }
+}
+
+#[test]
+fn growth_waits_for_space_on_the_replica_if_no_other_node_fits() {
     let (mut sim, db) = deploy(service("db"));
+    sim.ok(0, db.id, Request::Drain(db.third));
     sim.volumes.full_disks.insert(db.replica);
     sim.volumes.wanted_bytes = GROWN_BYTES;
-    sim.run(secs(30));
+    sim.run(secs(120));
     assert!(capacity(&sim, db.primary) < GROWN_BYTES);
     assert_eq!(in_sync_replica(&sim, 0), Some(db.replica));
 
