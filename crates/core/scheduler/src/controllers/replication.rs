@@ -126,6 +126,9 @@ impl Controller for ReplicationController {
 
         for members in volume_groups(slots) {
             self.fail_over(slots, cluster, &members);
+        }
+        // A failover can split a group.
+        for members in volume_groups(slots) {
             for name in &members {
                 self.compare_after_reboot(slots, cluster, name);
             }
@@ -369,7 +372,24 @@ impl ReplicationController {
         }
 
         let is_gone = cluster.is_gone(&pairs[0].current.node);
-        if !(is_gone || is_broken) || !can_fail_over(&pairs) {
+        if !(is_gone || is_broken) {
+            return;
+        }
+
+        // A rebooted primary must yield to a current replica, even if the rest of its group cannot.
+        // `colocate_volumes` then reunites the group.
+        let is_group_ready = can_fail_over(&pairs);
+        let mut moving = Vec::new();
+        for (name, pair) in members.iter().zip(&pairs) {
+            if is_group_ready
+                || pair.can_fail_over()
+                    && pair.primary().is_some_and(|state| state.device.disk == Disk::Unverified)
+                    && self.has_timed_out(slots.now, pair.current, Condition::FailoverBlocked)
+            {
+                moving.push(name);
+            }
+        }
+        if moving.is_empty() {
             return;
         }
 
@@ -379,7 +399,7 @@ impl ReplicationController {
             return;
         }
 
-        for name in members {
+        for name in moving {
             // The old primary must not connect to the new one before it has stepped down.
             replica_mut(slots, name).link = self.rng.next_u64();
             swap_roles(slots, name);
@@ -820,14 +840,19 @@ fn plan_colocation(
     let plans = homes.iter().filter_map(|&(_, to, _)| {
         let mut strays = Vec::new();
         let mut resyncs = 0;
+        let mut is_behind = false;
         for &(name, _, replica) in homes.iter().filter(|(_, node, _)| *node != to) {
             resyncs += usize::from(replica?.copy.is_none_or(|copy| copy.node != to));
+            is_behind |= replica?.sync_state != SyncState::Current;
             strays.push(name.clone());
         }
         (!strays.is_empty() && find_obstacle(slots, cluster, &strays, to).is_none())
-            .then_some((resyncs, to, strays))
+            .then_some((resyncs, is_behind, to, strays))
     });
-    plans.min().map(|(_, to, strays)| (to, strays))
+
+    // If the replicas exist already, wait to see which node catches up first.
+    let (resyncs, is_behind, to, strays) = plans.min()?;
+    (resyncs > 0 || !is_behind).then_some((to, strays))
 }
 
 /// Checks whether `node` can run all active bundles that use the volumes in `members`. Returns the

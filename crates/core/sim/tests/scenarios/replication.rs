@@ -327,6 +327,32 @@ fn two_volumes_of_a_service_survive_reboots_in_any_order() {
 }
 
 #[test]
+fn a_service_survives_a_reboot_while_one_of_its_replicas_cannot_catch_up() {
+    for seed in SEEDS {
+        let mut sim = Sim::with_seed(seed).start();
+        let spec = bundle("db").volume("data").volume("log").replicated();
+        let db = sim.load(spec.configure(|spec| spec.volumes[1].size_bytes = None));
+        sim.run(secs(5));
+        let primary = sim.starts(db)[0];
+        let replica = in_sync_replica(&sim, primary).expect("the replica is in sync");
+
+        // The log outgrows its replica while they are disconnected.
+        sim.volumes.full_disks.insert(replica);
+        sim.volumes.wanted_bytes = 64 << 20;
+        for is_partitioned in [true, false] {
+            sim.partition_replicas(primary, replica, is_partitioned);
+            sim.run(secs(15));
+        }
+        assert_eq!(in_sync_replica(&sim, primary), Some(replica));
+
+        sim.power_off(primary);
+        sim.power_on(primary);
+        sim.run(secs(60));
+        assert_eq!(sim.ready_on(&[primary], db), 1, "{}", sim.timeline());
+    }
+}
+
+#[test]
 fn an_operator_can_use_a_rebooted_copy_whose_peer_is_lost() {
     for is_primary in [true, false] {
         let (mut sim, db) = database(5);
