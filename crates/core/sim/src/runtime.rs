@@ -195,9 +195,16 @@ impl World {
 
         let behavior = self.history.bundles.get(&instance.bundle);
         let behavior = behavior.map_or_else(Behavior::default, |bundle| bundle.behavior.clone());
-        if behavior.start == Start::Fails {
+        let is_unmounted = instance.volumes.iter().any(|copy| {
+            machine.volumes.replicas.get(copy).is_some_and(|replica| !replica.drbd.is_mounted)
+        });
+        if is_unmounted || behavior.start == Start::Fails {
             machine.instances.remove(&id);
-            let reason = "bin/app: no such file or directory".to_owned();
+            let reason = if is_unmounted {
+                "the copy on this node is not the primary".to_owned()
+            } else {
+                "bin/app: no such file or directory".to_owned()
+            };
             return self.report_instance(node, RuntimeEvent::Failed { instance: id, reason });
         }
 
