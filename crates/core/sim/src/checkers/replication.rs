@@ -14,6 +14,9 @@ use crate::world::{Checker, Recovery, World};
 /// Time from the loss of a primary until its replica is writable.
 const FAILOVER_DEADLINE: SimTime = secs(12);
 
+/// The same if an instance has a lease, which must expire first. Compose services have none.
+const LEASED_FAILOVER_DEADLINE: SimTime = secs(12 + 16);
+
 /// Additional time to prepare an instance, and for others in its system to pass the start gate.
 const START_DEADLINE: SimTime = secs(8);
 
@@ -114,7 +117,17 @@ pub fn demand_failover(world: &mut World, primary: usize) {
         replicas.push((node, peer_copy));
     }
 
-    world.coverage.count("failover demanded");
+    let has_lease = world.machines[primary].instances.values().any(|instance| {
+        instance.exited_at.is_none()
+            && !instance.descriptor.keeps_running()
+            && !instance.volumes.is_empty()
+    });
+    let (timeout, label) = if has_lease {
+        (LEASED_FAILOVER_DEADLINE, "leased failover demanded")
+    } else {
+        (FAILOVER_DEADLINE, "failover demanded")
+    };
+    world.coverage.count(label);
     world.recovery = None;
     world.power_off(primary);
 
@@ -126,7 +139,7 @@ pub fn demand_failover(world: &mut World, primary: usize) {
     };
     let are_written =
         |world: &World| written.iter().all(|(node, copy)| world.can_acknowledge(*node, copy));
-    let deadline = world.now + FAILOVER_DEADLINE + world.profile_delay();
+    let deadline = world.now + timeout + world.profile_delay();
     let problem = if !world.run_until_condition(deadline, are_mounted) {
         "is not mounted"
     } else if !world.run_until_condition(deadline + START_DEADLINE, are_written) {
