@@ -231,7 +231,6 @@ fn a_volume_is_cloned_while_in_use_and_renamed_once_stopped() {
     cluster.run(0, &id, 1);
     let agent = cluster.add_agent();
     cluster.start_node(agent);
-    cluster.settle();
     let node = &cluster[0];
     let count = |node: &Node, name: &str| {
         let dir = only_entry(&node.dir().join("volumes").join(name));
@@ -248,7 +247,10 @@ fn a_volume_is_cloned_while_in_use_and_renamed_once_stopped() {
     }
 
     let host = cluster[agent].ip().to_string();
-    volume(node, &["clone", "shop/data", "staging/data", "--node", &host]).ok();
+    eventually("the agent has joined and has a clone", || {
+        let cloned = volume(node, &["clone", "shop/data", "staging/data", "--node", &host]);
+        holds(cloned.code == 0, cloned)
+    });
     assert!(count(&cluster[agent], "staging/data") > 0);
     volume(node, &["rename", "shop/data", "staging/data"]).failed(5, "already exists");
     volume(node, &["rename", "shop/data", "shop/new"]).failed(5, "uses the volume");
