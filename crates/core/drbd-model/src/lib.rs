@@ -173,7 +173,15 @@ impl<D: Copy + PartialEq> Drbd<D> {
         mut peer: Option<&mut Self>,
     ) -> bool {
         match step {
-            ReplicationStep::Disconnect => self.disconnect(),
+            ReplicationStep::Disconnect => {
+                let disables_fencing = order.may_write_alone()
+                    && self.link != Some(order.link)
+                    && self.device().peer == Peer::InSync;
+                self.disconnect();
+                if disables_fencing && self.is_primary {
+                    self.resume();
+                }
+            }
             ReplicationStep::Connect => {
                 self.link = Some(order.link);
                 self.discards_data = !order.is_primary;
