@@ -578,8 +578,10 @@ fn core_node_volume_is_never_replicated_to_agent() {
 #[test]
 fn bundle_enables_and_disables_volume_replication() {
     let mut sim = Sim::with_seed(5).start();
-    let sized =
-        |spec: &mut conduct_model::runtime::Descriptor| spec.volumes[0].size_bytes = Some(1 << 20);
+    let sized = |spec: &mut conduct_model::runtime::Descriptor| {
+        spec.volumes[0].size_bytes = Some(1 << 20);
+        spec.volumes[0].copies = CopyCount::One;
+    };
     let plain = sim.load(bundle("db").volume("data").configure(sized));
     let replicated = sim.load(bundle("db").volume("data").replicated().scale(0));
 
