@@ -1,8 +1,7 @@
 //! Follows the README on three minimal Debian 13 servers, from `conduct node add` to HTTPS, then
-//! tests a database failover. The test thread plays the user's laptop (10.0.0.254) and also hosts
-//! DNS, the CA and a registry.
+//! cuts the power of each server under the application in `orders/`. The test thread plays the
+//! user's laptop (10.0.0.254) and also hosts DNS, the CA and a registry.
 
-use std::collections::BTreeSet;
 use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
@@ -10,6 +9,7 @@ use std::process::Command;
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
+use conduct_model::{SortedMap, SortedSet};
 use conduct_tests::acme::TestCa;
 use conduct_tests::images::{self, Registry};
 use conduct_tests::{CommandOutput, holds, machines, root, run, within};
@@ -20,25 +20,25 @@ use tempfile::TempDir;
 use crate::server::{SSH_OPTIONS, Server, build_image};
 
 /// The packages in the servers' apt repository.
-const PACKAGES: &[&str] =
-    &["runc", "nftables", "iproute2", "restic", "drbd-utils", "e2fsprogs", "passt", "tini"];
+const PACKAGES: &[&str] = &[
+    "runc",
+    "nftables",
+    "iproute2",
+    "restic",
+    "drbd-utils",
+    "dmsetup",
+    "e2fsprogs",
+    "passt",
+    "tini",
+];
 const DOMAIN: &str = "shop.example.com";
 const CERTIFICATE_LIFETIME_SECONDS: u64 = 90 * 24 * 3600;
 const TIMEOUT: Duration = Duration::from_secs(300);
-/// Number of database commits to wait for before the simulated power failure, and again after it.
-const COMMITS: usize = 30;
-
-const DATABASE: &str = r#"
-services:
-  db:
-    image: postgres:15
-    restart: always
-    environment: {POSTGRES_HOST_AUTH_METHOD: trust}
-    ports: ["5432:5432"]
-    volumes: ["data:/var/lib/postgresql/data"]
-    x-conduct: {conf: {start-timeout: 10m}}
-volumes:
-  data: {x-conduct: {copies: 2, size: 160 MiB}}"#;
+/// Number of orders to wait for before each power failure, and again after it.
+const ORDERS: usize = 8;
+/// How long a request may be pending before the next one starts. A request that hangs would
+/// otherwise hide the end of an outage.
+const REQUEST_INTERVAL_MAX: Duration = Duration::from_secs(3);
 
 struct Cluster {
     /// The cluster's server VMs. The one at index N has the address 10.0.0.N+1.
@@ -46,6 +46,7 @@ struct Cluster {
     ca: TestCa,
     registry: Registry,
     home: TempDir,
+    customers: Customers,
 }
 
 type Step = (&'static str, fn(&mut Cluster));
@@ -53,8 +54,10 @@ type Step = (&'static str, fn(&mut Cluster));
 const STEPS: &[Step] = &[
     ("node add installs everything", add_nodes),
     ("every node serves HTTPS", serve_https),
-    ("the database has two copies", start_database),
-    ("a power failure loses no commit", power_off_primary),
+    ("a plain Compose file gets two copies of each volume", deploy_orders),
+    ("the site survives the loss of server 1", |cluster| cut_power(cluster, 0)),
+    ("the site survives the loss of server 2", |cluster| cut_power(cluster, 1)),
+    ("the site survives the loss of server 3", |cluster| cut_power(cluster, 2)),
     ("flushed nftables rules are restored", flush_firewall),
     ("workloads cannot starve the daemon", overload_primary),
 ];
@@ -72,6 +75,8 @@ pub(crate) fn run_steps(should_hold: bool) -> bool {
     });
 
     if !has_passed {
+        let state = cluster.on_laptop("set +e; conduct status; conduct volume list; conduct info");
+        println!("{}{}", state.stdout, state.stderr);
         for (server, number) in cluster.servers.iter().zip(1..) {
             println!("server {number}:\n{}", server.logs());
         }
@@ -99,7 +104,7 @@ impl Cluster {
             ip link add switch address 02:00:00:00:00:fe up type bridge
             ip address add 10.0.0.254/24 dev switch
             for n in 1 2 3; do ip tuntap add port$n mode tap; ip link set port$n master switch up; done
-            mkdir -p shop orders .local/bin
+            mkdir -p shop .local/bin
             ln -s "$0" release
             printf '#!/bin/sh\nexec %s {SSH_OPTIONS} -i "%s/key" "$@"\n' "$(command -v ssh)" "$1" > .local/bin/ssh
             chmod +x .local/bin/ssh"#
@@ -112,6 +117,7 @@ impl Cluster {
             registry: images::registry(),
             servers: Server::boot_on_bridge(&image, 3),
             home,
+            customers: Customers::default(),
         }
     }
 
@@ -126,21 +132,21 @@ impl Cluster {
         run(shell.envs([self.registry.mirror_env()]))
     }
 
-    fn volume(&self) -> Result<Value, String> {
-        let output = self.on_laptop("conduct volume list -o json");
-        let volumes: Value =
-            serde_json::from_str(&output.stdout).map_err(|_| format!("{output:?}"))?;
-        let orders =
-            volumes.as_array().into_iter().flatten().find(|volume| volume["id"] == "orders/data");
-        orders.cloned().ok_or_else(|| volumes.to_string())
-    }
-
-    /// Returns the index of the server that holds the primary copy of the database.
-    fn primary(&self) -> usize {
-        poll("the volume has a primary", || {
-            let volume = self.volume()?;
-            let index = (0..3).find(|index| volume["copy"]["host"] == address(*index));
-            index.ok_or_else(|| volume.to_string())
+    /// Waits until each volume of the application can fail over. Returns the index of the server
+    /// with the primary copy, by volume name.
+    fn wait_for_replicas(&self) -> SortedMap<&'static str, usize> {
+        poll("each volume has a current replica", || {
+            let output = self.on_laptop("conduct volume list -o json");
+            let volumes: Vec<Value> =
+                serde_json::from_str(&output.stdout).map_err(|_| format!("{output:?}"))?;
+            let find_primary = |name| {
+                let id = format!("orders/{name}");
+                let volume = volumes.iter().find(|volume| volume["id"] == id).unwrap();
+                let is_current = volume["replica"]["status"] == "current";
+                holds(volume["state"] == "ready" && is_current, volume)?;
+                Ok((name, (0..3).find(|index| volume["copy"]["host"] == address(*index)).unwrap()))
+            };
+            ["data", "queue", "uploads"].into_iter().map(find_primary).collect()
         })
     }
 }
@@ -188,7 +194,9 @@ fn serve_https(cluster: &mut Cluster) {
         holds(output.code == 0, output)
     });
     // Leave the emulated CPUs to the later steps, which deploy their own database.
-    cluster.on_laptop("cd shop; conduct stop db").ok();
+    cluster
+        .on_laptop("cd shop; conduct stop db; conduct volume remove shop/data --no-snapshot --yes")
+        .ok();
 
     for index in 0..3 {
         wait_for_https(&cluster.ca.file("root.pem"), index);
@@ -205,62 +213,111 @@ fn wait_for_https(ca: &Path, index: usize) {
     });
 }
 
-/// Runs an SQL statement through the published database port of a server.
-fn query(index: usize, statement: &str) -> Result<String, String> {
-    let connection = format!("host={} user=postgres sslmode=disable", address(index));
-    let output = run(Command::new("timeout").args(["15", "psql", "-XAtc", statement, &connection]));
-    holds(output.code == 0, &output).map(|()| output.stdout)
+/// Sends a request to the application through a server, and returns the response.
+fn request(index: usize, action: &str) -> Result<String, String> {
+    let url = format!("http://{}:8000/cgi-bin/orders.sh/{action}", address(index));
+    let output = run(Command::new("curl").args(["-sS", "-m15", "--noproxy", "*", &url]));
+    output.stdout.strip_suffix("ok\n").map(str::to_owned).ok_or_else(|| format!("{output:?}"))
 }
 
-fn start_database(cluster: &mut Cluster) {
-    fs::write(cluster.home.path().join("orders/compose.yaml"), DATABASE).unwrap();
-    cluster.on_laptop("cd orders; conduct up --wait-timeout 800").ok();
-    poll("the database responds", || query(0, "CREATE TABLE IF NOT EXISTS orders (id int)"));
-    poll("the replica is current", || {
-        let volume = cluster.volume()?;
-        holds(volume["state"] == "ready" && volume["replica"].is_object(), volume)
-    });
-    // Unlike the official image, the test image runs `initdb --no-sync`.
-    cluster.servers[cluster.primary()].run("sync");
+/// The application's clients. Each order writes a row, an upload and a Redis list entry.
+#[derive(Default)]
+struct Customers {
+    last_id: usize,
+    acknowledged: Vec<usize>,
 }
 
-fn power_off_primary(cluster: &mut Cluster) {
-    let primary = cluster.primary();
-    let survivors = [(primary + 1) % 3, (primary + 2) % 3];
+impl Customers {
+    /// Places orders through `servers` before, during and after `fault`. Returns the longest time
+    /// without an acknowledgment since the fault.
+    fn order_during(&mut self, servers: [usize; 2], fault: impl FnOnce()) -> Duration {
+        let (sender, responses) = mpsc::channel();
+        let mut fault = Some(fault);
+        let mut times = Vec::new();
 
-    let (sender, commits) = mpsc::channel();
-    // The writer stops when the receiver is dropped.
-    let writer = std::thread::spawn(move || {
-        for id in 0_usize.. {
-            let result = query(survivors[id % 2], &format!("INSERT INTO orders VALUES ({id})"));
-            if result.is_err() {
+        within(TIMEOUT, "the site accepts orders", || {
+            self.last_id += 1;
+            let id = self.last_id;
+            let sender = sender.clone();
+            std::thread::spawn(move || {
+                let response = request(servers[id % 2], &format!("order?{id}"));
+                sender.send(response.map(|_| (id, Instant::now()))).unwrap();
+            });
+            if let Some(fault) = fault.take_if(|_| times.len() >= ORDERS) {
+                fault();
+                times = vec![Instant::now()];
+            }
+
+            let first = responses.recv_timeout(REQUEST_INTERVAL_MAX).ok();
+            let mut failure = None;
+            for response in first.into_iter().chain(responses.try_iter()) {
+                match response {
+                    Ok((id, at)) => {
+                        self.acknowledged.push(id);
+                        times.push(at);
+                    }
+                    Err(reason) => failure = Some(reason),
+                }
+            }
+            if let Some(reason) = failure {
                 std::thread::sleep(Duration::from_secs(1));
+                return Err(reason);
             }
-            if sender.send(result.map(|_| id)).is_err() {
-                return;
-            }
+            holds(fault.is_none() && times.len() > ORDERS, times.len())
+        });
+
+        drop(sender);
+        self.acknowledged.extend(responses.iter().flatten().map(|(id, _)| id));
+        times.windows(2).map(|pair| pair[1] - pair[0]).max().unwrap()
+    }
+
+    /// Checks through a server that each acknowledged order is stored and gets processed.
+    fn check_orders(&self, index: usize) {
+        let find_missing = |store: &str| {
+            let response = poll("the site responds", || request(index, store));
+            let stored: SortedSet<usize> = response.lines().flat_map(str::parse).collect();
+            Vec::from_iter(self.acknowledged.iter().filter(|id| !stored.contains(*id)))
+        };
+
+        for store in ["rows", "queue", "uploads"] {
+            let lost = find_missing(store);
+            assert!(lost.is_empty(), "acknowledged orders are missing from the {store}: {lost:?}");
         }
-    });
-    let next_commit = || within(TIMEOUT, "a commit is acknowledged", || commits.recv().unwrap());
-
-    let mut acknowledged: BTreeSet<usize> = (0..COMMITS).map(|_| next_commit()).collect();
-    cluster.servers[primary].power_off();
-    acknowledged.extend((0..COMMITS).map(|_| next_commit()));
-    drop(commits);
-    writer.join().unwrap();
-
-    let rows = poll("the database responds", || query(survivors[0], "TABLE orders"));
-    let stored: BTreeSet<usize> = rows.lines().map(|id| id.parse().unwrap()).collect();
-    let lost: Vec<_> = acknowledged.difference(&stored).collect();
-    assert!(lost.is_empty(), "acknowledged commits are lost: {lost:?}");
-    assert_ne!(cluster.primary(), primary);
-    for index in survivors {
-        wait_for_https(&cluster.ca.file("root.pem"), index);
+        poll("the worker has processed each order", || {
+            let pending = find_missing("receipts");
+            holds(pending.is_empty(), pending)
+        });
     }
 }
 
+fn deploy_orders(cluster: &mut Cluster) {
+    let project = root().join("tests/server/orders");
+    let deploy = format!("cd '{}'; conduct up --wait-timeout 800 2>&1", project.display());
+    println!("{}", cluster.on_laptop(&deploy).ok());
+    poll("the database responds", || request(0, "migrate"));
+
+    // Unlike the official image, the test image runs `initdb --no-sync`.
+    cluster.servers[cluster.wait_for_replicas()["data"]].run("sync");
+}
+
+fn cut_power(cluster: &mut Cluster, index: usize) {
+    let mut primaries = cluster.wait_for_replicas();
+    primaries.retain(|_, primary| *primary == index);
+    let survivors = [(index + 1) % 3, (index + 2) % 3];
+
+    let outage = cluster.customers.order_during(survivors, || cluster.servers[index].power_off());
+    println!("  outage: {outage:.1?}, failed over: {:?}", Vec::from_iter(primaries.keys()));
+    cluster.customers.check_orders(survivors[0]);
+    for survivor in survivors {
+        wait_for_https(&cluster.ca.file("root.pem"), survivor);
+    }
+
+    cluster.servers[index].power_on();
+    cluster.customers.check_orders(index);
+}
+
 fn flush_firewall(cluster: &mut Cluster) {
-    let server = &cluster.servers[cluster.primary()];
+    let server = &cluster.servers[cluster.wait_for_replicas()["data"]];
     // The order of chains depends on which one was created first.
     let list = "nft list table ip conduct | sort";
     let before = server.run(list);
@@ -278,7 +335,7 @@ fn flush_firewall(cluster: &mut Cluster) {
 }
 
 fn overload_primary(cluster: &mut Cluster) {
-    let primary = cluster.primary();
+    let primary = cluster.wait_for_replicas()["data"];
     let server = &cluster.servers[primary];
     let daemon_group = "cd /sys/fs/cgroup/conductd.service";
     let settings = format!("{daemon_group}; cat cpu.weight io.weight memory.min memory.low");
@@ -303,5 +360,5 @@ fn overload_primary(cluster: &mut Cluster) {
     // The cgroup limit must have triggered the OOM killer, not memory pressure on the host.
     server.run(&format!("{node_group}; grep '^oom [1-9]' memory.events.local"));
     assert_eq!(server.run(&protected), pids);
-    poll("the database responds", || query(primary, "TABLE orders"));
+    cluster.customers.check_orders(primary);
 }

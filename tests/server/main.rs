@@ -36,6 +36,7 @@ const CASES: &[Case] = cases![
     a_sandbox_without_root_has_limits,
     network_shares_are_mounted_and_a_hung_share_blocks_nothing_else,
     the_drbd_model_matches_the_kernel,
+    volumes_grow_and_snapshots_do_not_stall_them,
     replicated_databases_lose_no_write,
 ];
 
@@ -379,28 +380,24 @@ fn network_shares_are_mounted_and_a_hung_share_blocks_nothing_else(server: &Serv
     server.run("conduct down shares; systemctl stop nfs-server nfsdcld smbd");
 }
 
-/// Injects each fault into replicated databases 20 times, or `CONDUCT_RUNS` times if that is set.
+fn env_number(name: &str, default: u32) -> u32 {
+    std::env::var(name).map_or(default, |value| value.parse().unwrap())
+}
+
+fn volumes_grow_and_snapshots_do_not_stall_them(server: &Server) {
+    let size_mib = env_number("CONDUCT_DATABASE_MIB", 128);
+    let steps = format!(
+        "fast_writer small_files full_disk one_instant killed_daemon throughput \
+         load_database {size_mib} snapshots restore"
+    );
+    server.run_steps("volumes.py", &steps);
+}
+
 fn replicated_databases_lose_no_write(server: &Server) {
-    const FAULTS: &str = "primary_off replica_off primary_isolated replica_isolated copies_partitioned \
-                          tunnel_down primary_frozen drain all_off second_fault primary_disk_fails \
-                          disk_fails_before_all_off";
-    let runs = std::env::var("CONDUCT_RUNS").map_or(20, |value| value.parse().unwrap());
-    server.run(&format!("cat > replication.py <<'FILE'\n{}\nFILE", include_str!("replication.py")));
-    let step = |step: &str| {
-        println!("  {step}: {}", server.run(&format!("python3 replication.py {step}")))
-    };
-
-    step("set_up");
-    for run in 0..runs {
-        FAULTS.split_whitespace().for_each(|fault| step(&format!("{fault} {run}")));
-        step("inspect");
-    }
-    let rest = "random_data partition_during_drain changes damage inspect throughput resync_queue";
-    rest.split(' ').for_each(step);
-
-    let outcome = server.run("python3 replication.py primary_disk_hangs");
-    println!("  primary_disk_hangs: {outcome}");
-    if !outcome.contains("needs a reboot") {
-        step("tear_down");
-    }
+    let first = env_number("CONDUCT_FIRST_FAULT", 0);
+    let count = env_number("CONDUCT_FAULTS", 100);
+    let steps = format!(
+        "set_up regressions throughput random_faults {first} {count} primary_disk_hangs tear_down"
+    );
+    server.run_steps("replication.py", &steps);
 }

@@ -1,4 +1,7 @@
-"""Three nodes on one server, with PostgreSQL and Redis on replicated volumes. `replication.py STEP [RUN]`.
+"""Three nodes on one server, with PostgreSQL and Redis on replicated volumes.
+
+`replication.py STEP [NUMBER...] [STEP...]`, with the steps set_up, regressions (or one of them), throughput,
+random_faults FIRST COUNT, inspect, primary_disk_hangs and tear_down. After a failure, recover reboots all nodes.
 
 Each node has an address, a kernel WireGuard tunnel and a disk that can lose power. Faults are injected
 while clients write through all three nodes. A write appends a unique value to a list and returns its
@@ -6,21 +9,28 @@ position, so a second primary or a stale copy returns a position twice. Lost wri
 without relying on what the cluster reports.
 """
 
-import glob, json, os, pathlib, re, signal, socket, subprocess, sys, threading, time
+import collections, contextlib, glob, json, os, pathlib, random, re, resource, shutil, signal, socket, time
 
 import psycopg2
 
-NODES, OFF = [1, 2, 3], set()
-TIMEOUT = 600
-DISK_BYTES = 3 << 30
+from common import (MIB, TRANSIENT_ERRORS, Task, api, block_devices, compare_pgbench, is_suspended, main, mapping_name,
+                    mounts, occupy, postgres_service, read, run_steps, sh, snapshot_devices, take_snapshot, until, wait_for_alert)
+
+NODES, OFF, WRITERS = [1, 2, 3], set(), []
+# DRBD resources by node. Once a resource has lost its disk, nothing in the kernel links it to a node.
+RESOURCES = collections.defaultdict(set)
+SPARE_DISK = "/dev/vdc"
+DISK_SECTORS = (8 << 30) // 512
 HOME = pathlib.Path("/root/replicas")
 
 # Small WAL segments keep the volume small. All durability settings are enabled.
 # Monitoring is disabled, because injected faults could roll back the number of copies.
+# PostgreSQL mounts both volumes, so they stay on the same nodes and each fault hits both.
 COMPOSE = """
 services:
   postgres:
     image: postgres:15
+    restart: always
     user: postgres
     entrypoint: [sh, -ec]
     command:
@@ -30,22 +40,23 @@ services:
         exec postgres -h 0.0.0.0 -c hba_file=/tmp/hba -c shared_buffers=8MB -c min_wal_size=2MB \\
           -c max_wal_size=8MB -c recovery_init_sync_method=syncfs -c jit=off
     ports: ["5432:5432"]
-    volumes: ["postgres:/var/lib/postgresql/data"]
+    volumes: ["postgres:/var/lib/postgresql/data", "redis:/redis:ro"]
     deploy: {update_config: {monitor: 0s}}
     x-conduct: {conf: {start-timeout: 10m}}
   redis:
     image: redis:7
+    restart: always
     command: redis-server --protected-mode no --save "" --appendonly yes --appendfsync always
     ports: ["6379:6379"]
     volumes: ["redis:/data"]
     deploy: {update_config: {monitor: 0s}}
 volumes:
   postgres: {x-conduct: {copies: COPIES, size: 96 MiB, snapshots: false}}
-  redis: {x-conduct: {copies: 2, size: 32 MiB, snapshots: false}}
+  redis: {x-conduct: {copies: COPIES, snapshots: {every: "off"}}}
 """
 
 LARGE = """
-x-large: &large {x-conduct: {copies: COPIES, size: 480 MiB, snapshots: false}}
+x-large: &large {x-conduct: {copies: COPIES, size: 1 GiB, snapshots: false}}
 services:
   box: {image: busybox, command: sleep 100000, stop_signal: KILL, volumes: ["a:/a", "b:/b", "c:/c"]}
 volumes: {a: *large, b: *large, c: *large}
@@ -59,26 +70,12 @@ volumes:
 """
 
 
-def sh(script, check=True):
-    done = subprocess.run(["bash", "-ec", script], text=True, capture_output=True)
-    assert not check or done.returncode == 0, f"{script}\n{done.stdout}{done.stderr}"
-    return (done.stdout + ("" if check else done.stderr)).strip()
-
-
-def until(what, probe, interval=0.5, timeout=TIMEOUT):
-    end, last = time.time() + timeout, None
-    while time.time() < end:
-        try:
-            if last := probe():
-                return last
-        except (AssertionError, OSError, psycopg2.Error) as error:
-            last = error
-        time.sleep(interval)
-    raise AssertionError(f"timed out waiting until {what}: {last}")
-
-
 def ip(node):
     return f"10.9.0.{node}"
+
+
+def state_dir(node):
+    return f"/n{node}/state"
 
 
 def node_at(location):
@@ -97,14 +94,12 @@ def daemon(node):
 
 def processes(node):
     parents, own = {}, set()
-    for directory in glob.glob("/proc/[0-9]*"):
-        try:
-            pid, state = int(directory[6:]), open(f"{directory}/stat").read().rsplit(")", 1)[1].split()
-            if state[0] != "Z":
-                parents[pid] = int(state[1])
-                own |= {pid} if f"/n{node}/state" in open(f"{directory}/cmdline").read() else set()
-        except OSError:
-            pass
+    for pid in set(filter(str.isdigit, os.listdir("/proc"))) - set(read("/proc/2/task/2/children").split()):
+        state = read(f"/proc/{pid}/stat").rpartition(")")[2].split()
+        if state and state[0] != "Z":
+            parents[int(pid)] = int(state[1])
+            if state_dir(node) in read(f"/proc/{pid}/cmdline"):
+                own.add(int(pid))
     while more := {pid for pid, parent in parents.items() if parent in own} - own:
         own |= more
     return own
@@ -142,24 +137,48 @@ def others(*nodes):
     return [node for node in NODES if node not in nodes]
 
 
-def set_disk(node, kind):
-    """A disk that `drops` writes reports success, like one that has lost power with a full cache."""
-    loop = sh(f"losetup -nO NAME -j /disk{node}")
-    table = {"works": f"linear {loop} 0", "drops": f"flakey {loop} 0 0 60 1 drop_writes",
-             "fails": f"flakey {loop} 0 0 60 1 error_writes"}[kind]
-    sh(f"dmsetup load n{node} --table '0 {DISK_BYTES // 512} {table}'; dmsetup resume --nolockfs n{node}")
+def create_disk(node):
+    """Stacks the file system on `nN`, a loop device and `mediumN`. The loop device's page cache acts
+    as the disk's write cache, so even direct I/O is durable only after a flush.
+    """
+    sh(f"""dmsetup create medium{node} --table '0 {DISK_SECTORS} linear {SPARE_DISK} {(node - 1) * DISK_SECTORS}'
+        dmsetup create n{node} --table "0 {DISK_SECTORS} linear $(losetup -f --show /dev/mapper/medium{node}) 0"
+        mkfs.ext4 -q -F -E nodiscard,lazy_itable_init=1 /dev/mapper/n{node}
+        mkdir /n{node}; mount -o noinit_itable /dev/mapper/n{node} /n{node}""")
+
+
+def set_failure(mapping, feature):
+    """Applies a feature of dm-flakey to a device, or repairs the device if it is `None`."""
+    target = f"flakey $4 $5 0 60 1 {feature}" if feature else "linear $4 $5"
+    sh(f"""set -- $(dmsetup table {mapping}); dmsetup load {mapping} --table "0 $2 {target}"
+        dmsetup resume --nolockfs --noudevsync {mapping}""")
+
+
+def fail_disk(node):
+    minors = devices(node).values()
+    set_failure(f"n{node}", "error_writes")
+    remember_resources(node, minors)
 
 
 def devices(node):
     """Returns the DRBD minor of each replicated copy on a node, by directory."""
     # A device that has lost its disk is still mounted.
-    mounts = re.findall(rf"^/dev/drbd(\d+) (/n{node}/state/volumes/\S+)/mount ", open("/proc/mounts").read(), re.M)
-    found = {pathlib.Path(directory): int(minor) for minor, directory in mounts}
-    for holder in glob.glob("/sys/block/loop*/holders/drbd*"):
-        image = pathlib.Path(open(holder.split("/holders")[0] + "/loop/backing_file").read().strip())
-        if image.name == "disk.ext4" and image.parts[1] == f"n{node}":
-            found[image.parent] = int(holder.rsplit("drbd", 1)[1])
+    mounted = re.findall(rf"^/dev/drbd(\d+) (/n{node}/state/volumes/\S+)/mount ", read("/proc/mounts"), re.M)
+    found = {pathlib.Path(directory): int(minor) for minor, directory in mounted}
+    return found | {file.parent: int(device[4:]) for device, file in block_devices(f"/n{node}").items() if device.startswith("drbd")}
+
+
+def resources():
+    """Returns the minor and the addresses of each DRBD resource, by name."""
+    found = {}
+    for text in sh("drbdsetup show all", timeout=60).split("resource ")[1:]:
+        if minor := re.search(r"minor (\d+);", text):
+            found[text.split()[0]] = int(minor[1]), sorted(re.findall(r"ipv4 ([\d.:]+);", text))
     return found
+
+
+def remember_resources(node, minors):
+    RESOURCES[node] |= {name for name, (minor, _) in resources().items() if minor in minors}
 
 
 def power_off(*nodes):
@@ -168,33 +187,58 @@ def power_off(*nodes):
     send(pids, signal.SIGSTOP)
     for node in nodes:
         partition(node, others(node))
-        # Its open connections would keep the tunnel and its port for minutes.
-        sh(f"nsenter -t $(pgrep -f '^[^ ]* router /n{node}/') -n ip link delete wg0")
+        set_failure(f"medium{node}", "drop_writes")
     pids = set().union(pids, *map(processes, nodes))
+    for pid in pids:
+        if "\0router\0" in read(f"/proc/{pid}/cmdline"):
+            # Its open connections would keep the tunnel and its port for minutes. A node that is
+            # still booting has no tunnel.
+            sh(f"nsenter -t {pid} -n ip link delete wg0", check=False)
     send(pids, signal.SIGKILL)
-    for node in nodes:
-        set_disk(node, "drops")
+
+
+def clear_kernel_state(node):
+    """Removes the processes, mounts and devices of a node that is off, as a reboot would."""
+    def attempt():
+        send(processes(node), signal.SIGKILL)
+        for device in filter(is_suspended, block_devices(f"/n{node}")):
+            sh(f"dmsetup resume --noudevsync {mapping_name(device)}", timeout=60)
+
+        remember_resources(node, devices(node).values())
+        own = {name: found for name, found in resources().items() if name in RESOURCES[node]}
+        script = ["set +e"]
+        for minor, addresses in own.values():
+            if addresses:
+                script.append(f"drbdsetup disconnect ipv4:{addresses[0]} ipv4:{addresses[1]} --force=yes")
+            script.append(f"drbdsetup resume-io {minor}")
+        script += [f"umount -cl {path}" for path in reversed(mounts(f"/n{node}"))]
+        script += [f"drbdsetup down {name} || exit" for name in own]
+        sh("\n".join([*script, "true"]), timeout=60)
+
+        # The rest normally disappears with its last user, unless the daemon was still setting it up.
+        disk = os.stat(f"/dev/mapper/n{node}").st_rdev
+        for name in map(mapping_name, os.listdir("/sys/block")):
+            if name.startswith(f"conduct-{disk}-"):
+                sh(f"dmsetup remove --deferred --noudevsync {name}", check=False, timeout=60)
+        for device in block_devices(f"/n{node}"):
+            if read(f"/sys/block/{device}/loop/autoclear") == "0":
+                sh(f"losetup -d /dev/{device}")
+
+        assert not (left := processes(node)), left
+        if f" /n{node} " in read("/proc/mounts"):
+            sh(f"umount /n{node}", timeout=60)
+        # This fails while another mount namespace keeps the file system, and its cache, alive.
+        os.close(os.open(f"/dev/mapper/n{node}", os.O_RDONLY | os.O_EXCL))
+        return True
+    until(f"the disk of node {node} is free", attempt, interval=0.2, timeout=90)
 
 
 def power_on(node):
-    """Clears the kernel state that a reboot would, without writing to the disk, and starts the
-    node.
-    """
-    shown = sh("drbdsetup show all").split("resource ")
-    for directory, minor in devices(node).items():
-        text = next(resource for resource in shown if re.search(rf"minor {minor};", resource))
-        ends = [f"ipv4:{address}" for address in re.findall(r"ipv4 ([\d.:]+);", text)]
-        sh(f"drbdsetup disconnect {' '.join(sorted(ends))} --force=yes; true", check=False)
-        sh(f"drbdsetup resume-io {minor}", check=False)
-        sh(f"umount -l {directory}/mount", check=False)
-        until("the device is free", lambda: sh(f"drbdsetup down {text.split()[0]}; echo done"))
-    for text in sh("drbdsetup show all").split("resource ")[1:]:
-        if "meta-disk" not in text:
-            sh(f"drbdsetup down {text.split()[0]}")
-    until("its processes have exited", lambda: send(processes(node), signal.SIGKILL) or not processes(node))
-    until("its disk is free", lambda: sh(f"umount -R /n{node}; echo done"))
-    set_disk(node, "works")
-    sh(f"blockdev --flushbufs /dev/mapper/n{node}; mount /dev/mapper/n{node} /n{node}")
+    clear_kernel_state(node)
+    sh(f"blockdev --flushbufs /dev/mapper/n{node} /dev/mapper/medium{node}")
+    set_failure(f"medium{node}", None)
+    set_failure(f"n{node}", None)
+    sh(f"mount -o noinit_itable /dev/mapper/n{node} /n{node}")
     start(node)
     OFF.remove(node)
 
@@ -206,21 +250,42 @@ def start(node):
 
 def conduct(args, node=None, check=True):
     node = node or others(*OFF)[0]
-    return sh(f"cd {HOME}; CONDUCT_STATE_DIR=/n{node}/state conduct {args}", check)
+    return sh(f"cd {HOME}; conduct {args}", check, CONDUCT_STATE_DIR=state_dir(node))
 
 
 def volumes(node=None):
-    return {volume["id"].split("/")[1]: volume for volume in json.loads(conduct("volume list -o json", node))}
+    found = api(state_dir(node or others(*OFF)[0]), "volumes")
+    return {volume["id"].split("/")[1]: volume for volume in found if volume["copy"] and "/host." not in volume["id"]}
+
+
+def copy_dir(volume, copy=None):
+    copy = copy or volume["copy"]
+    return pathlib.Path(state_dir(node_at(copy)), "volumes", volume["id"], copy["epoch"])
+
+
+def healthy_volumes():
+    """Returns the volumes if the kernel and all nodes agree that each can fail over."""
+    status = read("/proc/drbd")
+    assert status.count(" ds:") == status.count(" ds:UpToDate/UpToDate"), status
+    for node in NODES:
+        found = volumes(node)
+        assert "redis" in found, found
+        for volume in found.values():
+            assert volume["state"] in ["ready", "full"] and (volume["replica"] or {}).get("status") == "current", volume
+            assert all(user["ready"] >= user["scale"] for user in volume["users"]), volume
+        members = api(state_dir(node), "members")["members"]
+        assert sum(member["verdict"] == "reachable" and member["voter"] for member in members) == len(NODES), members
+    return found
 
 
 def wait_for_replicas():
-    def probe():
-        found = volumes()
-        is_healthy = lambda volume: volume["state"] in ["ready", "full"] and (volume.get("replica") or {}).get("status", "current") == "current" \
-            and any(user["ready"] for user in volume["users"])
-        assert all(map(is_healthy, found.values())), found
-        return found
-    return until("all volumes are ready, with their replicas", probe, interval=2)
+    return until("all volumes are ready, with their replicas", healthy_volumes, timeout=300)
+
+
+def roles(volume):
+    """Returns the primary, the replica and the third node."""
+    primary, replica = node_at(volume["copy"]), node_at(volume["replica"]["copy"])
+    return primary, replica, others(primary, replica)[0]
 
 
 def deploy(copies=2):
@@ -228,24 +293,11 @@ def deploy(copies=2):
     return conduct("up --wait-timeout 800 2>&1")
 
 
-def align():
-    """Moves both volumes to the same nodes, so that each fault hits both. Returns the primary, the
-    replica and the third node.
-    """
-    wanted, redis = (wait_for_replicas()[name] for name in ["postgres", "redis"])
-    primary, replica = node_at(wanted["copy"]), node_at(wanted["replica"]["copy"])
-    if (node_at(redis["copy"]), node_at(redis["replica"]["copy"])) != (primary, replica):
-        for node in [replica, primary]:
-            conduct(f"volume move replicas/redis --to {ip(node)}")
-        wait_for_replicas()
-    return primary, replica, others(primary, replica)[0]
-
-
 # The writers.
 
 class Postgres:
     def __init__(self, node):
-        self.connection = psycopg2.connect(host=ip(node), user="postgres", sslmode="disable", connect_timeout=10)
+        self.connection = psycopg2.connect(host=ip(node), user="postgres", sslmode="disable", gssencmode="disable", connect_timeout=4)
         self.connection.autocommit = True
 
     def execute(self, query):
@@ -257,119 +309,329 @@ class Postgres:
         return self.execute("WITH next AS (UPDATE last SET place = place + 1 RETURNING place) "
                         f"INSERT INTO writes SELECT place, {value} FROM next RETURNING place")[0]
 
-    def all(self):
-        return self.execute("SELECT value FROM writes ORDER BY place")
+    def read_from(self, place):
+        return self.execute(f"SELECT value FROM writes WHERE place >= {place} ORDER BY place")
+
+    def process_identity(self):
+        return self.execute("SELECT pg_postmaster_start_time()")
 
 
 class Redis:
     def __init__(self, node):
-        self.stream = socket.create_connection((ip(node), 6379), timeout=120).makefile("rwb", 0)
+        self.socket = socket.create_connection((ip(node), 6379), timeout=120)
+        self.stream = self.socket.makefile("rb")
 
-    def execute(self, command, kind):
-        self.stream.write(command.encode() + b"\r\n")
+    def read_number(self, kind):
         line = self.stream.readline()
         assert line.startswith(kind) and line.endswith(b"\n"), line
-        return int(line[1:])
+        return int(line[len(kind):])
+
+    def execute(self, command, kind):
+        self.socket.sendall(command.encode() + b"\r\n")
+        return self.read_number(kind)
 
     def append(self, value):
         return self.execute(f"RPUSH writes {value}", b":")
 
-    def all(self):
-        count, lines = self.execute("LRANGE writes 0 -1", b"*"), open(self.stream.fileno(), "rb", closefd=False)
-        self.stream._sock.settimeout(None)
-        return [int(lines.readline() and lines.readline()) for _ in range(count)]
+    def read_from(self, place):
+        count = self.execute(f"LRANGE writes {place - 1} -1", b"*")
+        return [self.read_number(b"$") and self.read_number(b"") for _ in range(count)]
+
+    def process_identity(self):
+        return re.search(rb"run_id:(\w+)", self.stream.read(self.execute("INFO server", b"$")))[1]
+
+
+Write = collections.namedtuple("Write", "place value node sent_at acknowledged_at")
 
 
 class Writers:
-    """One writer per node. Writers wait for late responses, which also count as acknowledgments."""
+    """One client per node. A client whose request hangs is replaced, but keeps waiting: a late
+    response also counts as an acknowledgment.
+    """
 
     def __init__(self, engine):
-        self.engine, self.file = engine, HOME / f"{engine.__name__}.json"
-        self.acknowledged = json.loads(self.file.read_text()) if self.file.exists() else []
-        self.before, self.times, self.is_paused = len(self.acknowledged), [], False
-        for node in NODES:
-            threading.Thread(target=self.write, args=[node], daemon=True).start()
+        self.engine, self.name, self.is_paused = engine, engine.__name__, False
+        self.file = open(HOME / f"{self.name}.jsonl", "a+", buffering=1)
+        self.file.seek(0)
+        self.writes = [Write(*json.loads(line)) for line in self.file]
+        self.checked, self.values, self.errors, self.clients, self.active_at = 0, {}, {}, {}, dict.fromkeys(NODES, 0)
+        Task(self.supervise)
 
-    def write(self, node):
+    def supervise(self):
         while True:
+            for node in NODES:
+                if not self.is_paused and time.time() - self.active_at[node] > 5:
+                    self.clients[node], self.active_at[node] = object(), time.time()
+                    Task(self.write, node, self.clients[node])
+            time.sleep(0.5)
+
+    def write(self, node, identity):
+        client = None
+        while self.clients[node] is identity and not self.is_paused:
             try:
-                client = self.engine(node)
-                while True:
-                    if not self.is_paused:
-                        value, sent_at = time.time_ns() // 10 * 10 + node, time.time()
-                        self.acknowledged.append([client.append(value), value])
-                        self.times.append((sent_at, time.time()))
-                    time.sleep(0.2)
-            except (AssertionError, OSError, psycopg2.Error):
-                time.sleep(0.5)
+                self.active_at[node] = time.time()
+                client = client or self.engine(node)
+                value, sent_at = time.time_ns() // 10 * 10 + node, time.time()
+                write = Write(client.append(value), value, node, sent_at, time.time())
+                self.writes.append(write)
+                os.write(self.file.fileno(), json.dumps(write).encode() + b"\n")
+                time.sleep(0.3)
+            except TRANSIENT_ERRORS as error:
+                client, self.errors[node] = None, error
+                time.sleep(1)
 
-    def wait_for_writes(self):
-        since = time.time()
-        fresh = lambda: sum(sent_at > since for sent_at, _ in self.times) >= 5
-        until(f"{self.engine.__name__} acknowledges writes", fresh, interval=0.2)
+    def wait_for_writes(self, since):
+        def probe():
+            assert sum(write.sent_at > since for write in self.writes[-50:]) >= 3, self.errors
+            return True
+        until(f"{self.name} acknowledges writes", probe, interval=0.2)
 
-    def check(self):
-        self.is_paused = True
-        acknowledged = list(self.acknowledged)
-        stored = until("the database can be read", lambda: self.engine(1).all())
-        lost = [write for write in acknowledged if stored[write[0] - 1:write[0]] != [write[1]]]
-        assert not lost, f"{self.engine.__name__} has lost the writes {lost}"
-        self.file.write_text(json.dumps(acknowledged))
-        ends = sorted(end for _, end in self.times)
-        pause = max(later - earlier for earlier, later in zip(ends, ends[1:]))
-        return f"{self.engine.__name__} paused {pause:.1f} s, and has all {len(acknowledged) - self.before} writes"
+    def check(self, is_complete=False):
+        """Checks the writes since the last check, or all of them."""
+        start = 0 if is_complete else max(0, self.checked - 20)
+        writes = self.writes[start:]
+        for write in writes:
+            assert self.values.setdefault(write.place, write.value) == write.value, \
+                f"{self.name} had two writers or lost a write: {[other for other in self.writes if other.place == write.place]}"
+
+        first = min(write.place for write in writes)
+        fetch = lambda: self.engine(max(self.writes[-50:], key=lambda write: write.sent_at).node).read_from(first)
+        [stored] = until(f"{self.name} can be read", lambda: [dict(enumerate(Task(fetch).result(15), first))])
+        lost = [write for write in writes if stored.get(write.place) != write.value]
+        assert not lost, f"{self.name} has lost {len(lost)} writes: {lost[:10]}"
+        self.checked = start + len(writes)
+
+    def longest_pause(self, since):
+        times = sorted([since, *(write.acknowledged_at for write in self.writes if write.acknowledged_at > since)])
+        return max(later - earlier for earlier, later in zip(times, times[1:]))
 
 
 def wait_for_writes():
+    since = time.time()
+    if not WRITERS:
+        WRITERS.extend(map(Writers, [Postgres, Redis]))
     for writers in WRITERS:
-        writers.wait_for_writes()
+        writers.is_paused = False
+    for writers in WRITERS:
+        writers.wait_for_writes(since)
 
 
-# Faults. After each one, all nodes are powered on and all partitions are healed.
+def pause_writers():
+    for writers in WRITERS:
+        writers.is_paused = True
 
-def primary_off(primary, replica, third):
-    power_off(primary)
-    until("status reports the failover", lambda: "failover in progress" in conduct("status", third, False))
-    reason = until("why reports the failover", lambda: "failing over" in (output := conduct("why postgres", third, False)) and output)
-    assert "restore" not in reason, reason
+
+def check_writes(is_complete=False):
     wait_for_writes()
-    power_on(primary)
+    for writers in WRITERS:
+        writers.check(is_complete)
 
 
-def replica_off(primary, replica, third):
-    power_off(replica)
-    wait_for_writes()
-    power_on(replica)
+def describe_pauses(since):
+    return ", ".join(f"{writers.name} paused {writers.longest_pause(since):.1f} s" for writers in WRITERS)
 
 
-def primary_isolated(primary, replica, third):
-    partition(primary, [replica, third])
-    wait_for_writes()
+# Random faults. Each is injected on entering its context, and repaired on leaving it.
+
+@contextlib.contextmanager
+def power_loss(node, peer):
+    power_off(node)
+    yield
+    power_on(node)
+    heal()
 
 
-def replica_isolated(primary, replica, third):
-    primary_isolated(replica, primary, third)
+@contextlib.contextmanager
+def disk_errors(node, peer):
+    fail_disk(node)
+    yield
+    power_off(node)
+    power_on(node)
+    heal()
 
 
-def copies_partitioned(primary, replica, third):
-    partition(primary, [replica])
-    wait_for_writes()
+@contextlib.contextmanager
+def isolation(node, peer):
+    partition(node, others(node))
+    yield
+    heal()
 
 
-def tunnel_down(primary, replica, third):
-    partition(replica, [primary, third], only_tunnel=True)
-    wait_for_writes()
+@contextlib.contextmanager
+def broken_link(node, peer):
+    partition(node, [peer])
+    yield
+    heal()
 
 
-def primary_frozen(primary, replica, third):
-    """The primary resumes while still partitioned, with client requests in flight."""
-    send(pids := processes(primary), signal.SIGSTOP)
-    partition(primary, [replica, third])
-    wait_for_writes()
+@contextlib.contextmanager
+def broken_tunnel(node, peer):
+    partition(node, others(node), only_tunnel=True)
+    yield
+    heal()
+
+
+@contextlib.contextmanager
+def freeze(node, peer):
+    """The node resumes while still partitioned, with client requests in flight."""
+    send(pids := processes(node), signal.SIGSTOP)
+    partition(node, others(node))
+    yield
     send(pids, signal.SIGCONT)
+    time.sleep(1)
+    heal()
+
+
+FAULT_WEIGHTS = {power_loss: 5, disk_errors: 2, isolation: 3, broken_link: 2, broken_tunnel: 2, freeze: 3}
+ROLES = ["primary", "replica", "third"]
+# A volume never shrinks, so growth comes late: it slows down all later resyncs and comparisons.
+GROWTH_FAULTS = range(89, 100, 2)
+
+
+class Plan:
+    """What a fault does. Its number is the seed."""
+
+    def __init__(self, number):
+        rng = random.Random(number)
+        [self.fault] = rng.choices(list(FAULT_WEIGHTS), FAULT_WEIGHTS.values())
+        [self.activity] = [growth] if number in GROWTH_FAULTS else rng.choices([steady_state, resync, snapshot], [9, 9, 2])
+        [self.role] = rng.choices(ROLES, [2, 2, 1 if self.activity in [steady_state, resync] else 0])
+        self.peer_index, self.seconds = rng.randrange(2), rng.uniform(1, 6)
+        # A brief fault is repaired while the cluster is still reacting to it.
+        self.is_brief = rng.random() < 0.25
+
+
+# Activities. Each returns once it has begun, with the Redis volume and a function that tells
+# whether it is still in progress.
+
+def steady_state():
+    return wait_for_replicas()["redis"], lambda: True
+
+
+def resync():
+    """Interrupts the recovery from the previous fault, if that needs a resync."""
+    is_resyncing = lambda: "cs:SyncTarget" in read("/proc/drbd")
+
+    def probe():
+        volume = (volumes() if is_resyncing() else healthy_volumes()).get("redis")
+        # A node that has just returned may not know of a failover yet.
+        assert volume and volume["replica"]["copy"] and f"{copy_dir(volume)}/mount " in read("/proc/mounts"), volume
+        return volume
+    return until("a resync runs or is not needed", probe, interval=0.1, timeout=300), is_resyncing
+
+
+def snapshot():
+    volume = wait_for_replicas()["redis"]
+    request = Task(take_snapshot, state_dir(node_at(volume["copy"])), volume["id"])
+    until("a snapshot exists", lambda: snapshot_devices() or not request.is_alive(), interval=0.1)
+    if request.error:
+        print(f"    the snapshot failed before the fault: {request.error}")
+    return volume, snapshot_devices
+
+
+def growth():
+    volume = wait_for_replicas()["redis"]
+    directory = copy_dir(volume)
+    image_bytes, record = (directory / "disk.ext4").stat().st_size, read(directory / "copy.json")
+    Task(occupy, directory / f"mount/ballast{image_bytes}", 180 * MIB).result()
+    until("the volume starts to grow", lambda: (directory / "disk.ext4").stat().st_size > image_bytes, interval=0.02)
+    # The last step of a growth records the new capacity.
+    return volume, lambda: read(directory / "copy.json") == record
+
+
+def write_noise(volume):
+    """Gives the next resync enough work to be interrupted."""
+    sh(f"dd if=/dev/urandom of={copy_dir(volume)}/mount/noise bs=1M count=12 conv=notrunc,fsync", timeout=120)
+
+
+def random_faults(first, count):
+    overlaps, started_at, compared = collections.defaultdict(list), time.time(), first
     wait_for_writes()
+    for number in range(first, first + count):
+        plan, since = Plan(number), time.time()
+        if number >= compared + 10 and plan.activity is not resync:
+            for volume in wait_for_replicas().values():
+                compare_copies(volume)
+            check_writes(is_complete=True)
+            compared, since = number, time.time()
+
+        volume, is_active = plan.activity()
+        node = roles(volume)[ROLES.index(plan.role)]
+        # Without a current replica, the databases have to wait for the primary.
+        is_tolerated = not plan.is_brief and (plan.role != "primary" or plan.activity in [steady_state, snapshot])
+        print(f"    {number} {time.strftime('%T')} {'' if is_tolerated else 'brief '}{plan.fault.__name__} "
+              f"on {plan.role} {node} during {plan.activity.__name__}", end="", flush=True)
+        with plan.fault(node, others(node)[plan.peer_index]):
+            overlaps[plan.activity.__name__].append(has_overlap := bool(is_active()))
+            time.sleep(plan.seconds)
+            if is_tolerated:
+                if plan.fault is disk_errors and plan.role == "primary":
+                    wait_for_failover(node)
+                check_writes()
+                if plan.role != "third" and Plan(number + 1).activity is resync:
+                    until("the volume accepts a file", lambda: write_noise(volumes(others(node)[0])["redis"]) or True)
+        if not is_tolerated:
+            check_writes()
+        if plan.activity is growth:
+            until("the growth completes", lambda: shutil.disk_usage(copy_dir(healthy_volumes()["redis"]) / "mount").free > 190 * MIB, timeout=600)
+        print(f"{'' if has_overlap else ' (missed)'}: {describe_pauses(since)}, total {time.time() - started_at:.0f} s")
+
+    print("    faults during " + ", ".join(f"{name}: {sum(hits)} of {len(hits)}" for name, hits in overlaps.items()))
+    inspect()
+    assert all(any(hits) for hits in overlaps.values() if len(hits) >= 5), "no fault hit one of the activities"
 
 
+# Scripted faults. After each one, all nodes are powered on and all partitions are healed.
+
+def under_writes(fault):
+    def step(*args):
+        nodes = roles(wait_for_replicas()["redis"])
+        wait_for_writes()
+        since = time.time()
+        fault(*nodes, *args)
+        heal()
+        wait_for_replicas()
+        check_writes()
+        print(f"    {describe_pauses(since)}")
+    return step
+
+
+@contextlib.contextmanager
+def no_database_restart(node):
+    identify = lambda: until("both respond", lambda: [engine(node).process_identity() for engine in [Postgres, Redis]])
+    before = identify()
+    yield
+    wait_for_replicas()
+    assert identify() == before, "a database was restarted"
+
+
+def outlast_leases():
+    end = time.time() + 30
+    while time.time() < end:
+        wait_for_writes()
+
+
+@under_writes
+def lost_quorum(primary, replica, third):
+    """The daemons cannot reach each other, but the copies stay connected."""
+    with no_database_restart(primary):
+        sh("nft add rule ip partitions input th dport 9004 drop")
+        outlast_leases()
+        output = conduct("secret set replicas/word <<< rejected", primary, check=False)
+        assert re.search("quorum|quarantined", output), output
+        heal()
+
+
+@under_writes
+def daemon_restarts(primary, replica, third):
+    with no_database_restart(primary):
+        for node in [primary, replica]:
+            send(daemons(node), signal.SIGKILL)
+            wait_for_replicas()
+        outlast_leases()
+
+
+@under_writes
 def drain(primary, replica, third):
     conduct(f"node drain {ip(primary)}")
     wait_for_writes()
@@ -377,9 +639,10 @@ def drain(primary, replica, third):
     conduct(f"node undrain {ip(primary)}")
 
 
-def all_off(primary, replica, third):
-    """All nodes lose power. The node that boots last rotates with each run."""
-    order = [primary, replica, third][RUN % 3:] + [primary, replica, third][:RUN % 3]
+@under_writes
+def all_off(primary, replica, third, first):
+    """All nodes lose power, and boot in turn from the role with the index `first`."""
+    order = [primary, replica, third][first:] + [primary, replica, third][:first]
     power_off(*NODES)
     heal()
     partition(order[2], order[:2])
@@ -392,17 +655,18 @@ def all_off(primary, replica, third):
     power_on(order[2])
 
 
+@under_writes
 def second_fault(primary, replica, third):
     """The primary is lost while the replica is resyncing."""
     power_off(replica)
     wait_for_writes()
     for directory, minor in devices(primary).items():
-        sh(f"dd if=/dev/urandom of={directory}/mount/filling bs=1M count=8 conv=fsync")
+        sh(f"dd if=/dev/urandom of={directory}/mount/noise bs=1M count=8 conv=fsync")
     # Make the resync slow enough to observe.
     slow_down_tunnels()
     heal()
     power_on(replica)
-    until("both resyncs run", lambda: open("/proc/drbd").read().count("cs:SyncTarget") == 2, interval=0.1)
+    until("both resyncs run", lambda: read("/proc/drbd").count("cs:SyncTarget") == 2, interval=0.1)
     power_off(primary)
     sh("nft flush chain ip partitions slow")
     for name in ["postgres", "redis"]:
@@ -411,27 +675,34 @@ def second_fault(primary, replica, third):
     power_on(primary)
 
 
-def wait_for_disk_failover(replica, third):
-    until("the volumes have failed over", lambda: all(node_at(volume["copy"]) == replica for volume in volumes(third).values()), interval=2)
+def wait_for_failover(primary):
+    has_left = lambda volume: node_at(volume["copy"]) != primary
+    until("the volumes have failed over", lambda: all(map(has_left, volumes(others(primary)[0]).values())))
+
+
+def wait_for_disk_failover(primary, third):
+    wait_for_failover(primary)
     wait_for_writes()
-    until("an alert fires", lambda: "DiskFailing" in conduct("monitor alerts", third, False), interval=2)
+    wait_for_alert(state_dir(third), "DiskFailing")
 
 
+@under_writes
 def primary_disk_fails(primary, replica, third):
-    set_disk(primary, "fails")
-    wait_for_disk_failover(replica, third)
+    fail_disk(primary)
+    wait_for_disk_failover(primary, third)
     power_off(primary)
     power_on(primary)
 
 
+@under_writes
 def disk_fails_before_all_off(primary, replica, third):
     """Writes reach only the replica, and no daemon learns of it. The primary boots first."""
     file = lambda node: next(path for path in devices(node) if "redis" in path.parts) / "mount/late"
     on_primary, minors = file(primary), devices(primary)
     send(daemons(*NODES), signal.SIGSTOP)
-    set_disk(primary, "fails")
+    fail_disk(primary)
     sh(f"head -c 64k /dev/urandom > {HOME}/late; dd if={HOME}/late of={on_primary} conv=fsync")
-    until("DRBD has detached the disks", lambda: open("/proc/drbd").read().count("ds:UpToDate/Diskless") == len(minors))
+    until("DRBD has detached the disks", lambda: read("/proc/drbd").count("ds:UpToDate/Diskless") == len(minors))
     power_off(*NODES)
     heal()
     partition(replica, [primary, third])
@@ -443,21 +714,6 @@ def disk_fails_before_all_off(primary, replica, third):
     sh(f"cmp {HOME}/late {file(node_at(wait_for_replicas()['redis']['copy']))}")
 
 
-FAULTS = [primary_off, replica_off, primary_isolated, replica_isolated, copies_partitioned, tunnel_down,
-          primary_frozen, drain, all_off, second_fault, primary_disk_fails, disk_fails_before_all_off]
-
-
-def under_writes(fault):
-    nodes = align()
-    WRITERS.extend(map(Writers, [Postgres, Redis]))
-    wait_for_writes()
-    fault(*nodes)
-    heal()
-    wait_for_replicas()
-    wait_for_writes()
-    print("; ".join(writers.check() for writers in WRITERS))
-
-
 # The other steps.
 
 def set_up():
@@ -465,23 +721,39 @@ def set_up():
     sh("""systemctl stop conductd; ip link add nodes up type dummy
         nft 'table ip partitions { chain input { type filter hook input priority 0; }; chain slow { type filter hook input priority 1; }; }'""")
     for node in NODES:
-        sh(f"""ip address add {ip(node)}/32 dev nodes; truncate -s {DISK_BYTES} /disk{node}; mkdir /n{node}
-            dmsetup create n{node} --table "0 {DISK_BYTES // 512} linear $(losetup -f --show /disk{node}) 0"
-            mkfs.ext4 -q /dev/mapper/n{node}; mount /dev/mapper/n{node} /n{node}
-            {daemon(node)} init {'--ca /n1/state' if node > 1 else ''}""")
+        create_disk(node)
+        sh(f"ip address add {ip(node)}/32 dev nodes; {daemon(node)} init {'--ca /n1/state' if node > 1 else ''}")
         start(node)
         (HOME / "founded").touch()
-        until("it is a member", lambda: len(json.loads(conduct("agents -o json", 1))) == node)
-    assert "replicas/redis: it survives the loss of any one node" in (output := deploy(copies=1)), output
-    replica = node_at(volumes()["redis"]["replica"]["copy"])
-    until("the node of the replica has the image", lambda: sh(f"find /n{replica}/state -xdev -name redis-server"), interval=3)
-    until("PostgreSQL is up", lambda: Postgres(1)).execute(
+        until("it is a member", lambda: len(api(state_dir(1), "agents")) == node)
+    deploy(copies=1)
+    until("PostgreSQL is up", lambda: Postgres(1), timeout=600).execute(
         "CREATE EXTENSION amcheck; CREATE TABLE last AS SELECT 0 AS place; "
         "CREATE TABLE writes (place int PRIMARY KEY, value bigint); CHECKPOINT; SELECT 1")
-    deploy()
+    print(deploy())
+    _, replica, _ = roles(wait_for_replicas()["redis"])
+    until("the node of the replica has the image", lambda: sh(f"find /n{replica}/state -xdev -name redis-server"), interval=3)
+
+
+def recover():
+    heal()
+    sh("nft flush chain ip partitions slow")
+    power_off(*NODES)
+    # The owners of resources without a disk are unknown to a new process.
+    attached = [minor for node in NODES for minor in devices(node).values()]
+    RESOURCES[1] |= {name for name, (minor, _) in resources().items() if minor not in attached}
+    for node in NODES:
+        power_on(node)
+    heal()
     wait_for_replicas()
 
 
+def regressions():
+    run_steps(globals(), """lost_quorum daemon_restarts drain all_off 0 all_off 1 all_off 2 second_fault primary_disk_fails
+        disk_fails_before_all_off partition_during_drain changes damage inspect random_data resync_queue""")
+
+
+@under_writes
 def changes(primary, replica, third):
     """Moves, resizes and snapshots a volume, then drops and recreates its replica."""
     print(conduct(f"volume move replicas/postgres --to {ip(third)}"))
@@ -495,13 +767,14 @@ def changes(primary, replica, third):
     deploy()
 
 
+@under_writes
 def partition_during_drain(primary, replica, third):
     """Unsynced files survive a drain whose link fails while they are being flushed."""
     mount = lambda node: next(path for path in devices(node) if "redis" in path.parts) / "mount"
     slow_down_tunnels()
     sh(f"head -c 2M /dev/urandom > {HOME}/files; split -b 32k {HOME}/files {mount(primary)}/part")
     conduct(f"node drain --no-wait {ip(primary)}")
-    until("Redis has exited", lambda: not sh("pgrep redis-server", check=False), interval=0.1)
+    until("the databases have exited", lambda: not sh("pgrep 'redis-server|postgres'", check=False), interval=0.1)
     time.sleep(3)  # The node has its order by then, and needs 20 s for the files.
     partition(replica, [primary, third], only_tunnel=True)
     until("a copy is outdated", lambda: volumes()["redis"]["replica"]["status"] != "current")
@@ -513,6 +786,7 @@ def partition_during_drain(primary, replica, third):
     conduct(f"node undrain {ip(primary)}")
 
 
+@under_writes
 def damage(primary, replica, third):
     """Verification detects a corrupt block, and replacing the replica repairs it."""
     copy = wait_for_replicas()["redis"]["replica"]["copy"]
@@ -532,24 +806,21 @@ def resync_queue():
         conduct("-p large up -f large.yaml --no-wait")
     deploy_with(1)
     until("it runs", lambda: conduct("-p large exec box -- echo up"), interval=2)
-    conduct("-p large exec box -- sh -c 'for name in a b c; do busybox dd if=/dev/zero of=/$name/file bs=1M count=400 conv=fsync; done'")
     deploy_with(2)
-    states = lambda: sorted(re.findall(r"cs:(SyncTarget|PausedSyncT)", open("/proc/drbd").read()))
+    states = lambda: sorted(re.findall(r"cs:(SyncTarget|PausedSyncT)", read("/proc/drbd")))
     until("one resync waits", lambda: states() == ["PausedSyncT", "SyncTarget", "SyncTarget"], interval=0.2)
     wait_for_replicas()
     assert sum(volume["replica"]["status"] == "current" for volume in volumes().values()) == 5
     conduct("-p large down -f large.yaml --volumes --yes")
 
 
-def compare_copies(volume):
-    directories = [f"/n{node_at(at)}/state/volumes/{volume['id']}/{at['epoch']}" for at in [volume["copy"], volume["replica"]["copy"]]]
-    # A frozen file system has all its writes on both disks.
-    sh(f"fsfreeze -f {directories[0]}/mount")
-    try:
-        sh(f"cmp {directories[0]}/disk.ext4 {directories[1]}/disk.ext4; cp {directories[1]}/disk.ext4 /copy")
-    finally:
-        sh(f"fsfreeze -u {directories[0]}/mount")
-    sh("e2fsck -fn /copy; rm /copy")
+def compare_copies(volume, is_idle=False):
+    primary, replica = copy_dir(volume), copy_dir(volume, volume["replica"]["copy"])
+    # A frozen file system has all its writes on both disks. fsck would report open, deleted files.
+    sh(f"""bytes=$(blockdev --getsize64 $(findmnt -no SOURCE {primary}/mount))
+        fsfreeze -f {primary}/mount; trap 'fsfreeze -u {primary}/mount' EXIT
+        cmp -n $bytes {primary}/disk.ext4 {replica}/disk.ext4
+        {f'e2fsck -fn {replica}/disk.ext4' if is_idle else ''}""")
 
 
 def random_data():
@@ -564,7 +835,7 @@ def random_data():
         sh(f"sync -f {directory}/mount")
 
     def resynced_kib():
-        found = re.search(rf"{minor}: cs:(SyncSource|Connected).*\n.*ns:(\d+)", open("/proc/drbd").read())
+        found = re.search(rf"{minor}: cs:(SyncSource|Connected).*\n.*ns:(\d+)", read("/proc/drbd"))
         return int(found[2]) if found else 0
 
     deploy_with(1)
@@ -574,7 +845,7 @@ def random_data():
     fill()
     assert any((directory / "disk.ext4").read_bytes()[-(256 << 10):]), "the end of the device has no data"
     deploy_with(2)
-    compare_copies(volume := wait_for_replicas()["noise"])
+    compare_copies(volume := wait_for_replicas()["noise"], is_idle=True)
     replica, minor = node_at(volume["replica"]["copy"]), devices(node_at(volume["copy"]))[directory]
     sh("sysctl vm.dirty_expire_centisecs=360000")
     for lost_after_kib in [4 << 10, None]:
@@ -590,61 +861,69 @@ def random_data():
         until("the loss is noticed", lambda: volumes()["noise"]["replica"]["status"] != "current")
         heal()
         power_on(replica)
-        until("the copies are connected", lambda: f"{minor}: cs:Connected" in open("/proc/drbd").read())
-        compare_copies(wait_for_replicas()["noise"])
+        until("the copies are connected", lambda: f"{minor}: cs:Connected" in read("/proc/drbd"))
+        compare_copies(wait_for_replicas()["noise"], is_idle=True)
     sh("sysctl vm.dirty_expire_centisecs=3000")
     conduct("-p random down -f random.yaml --volumes --yes")
 
 
 def inspect():
     """Checks data integrity and that both copies are identical."""
-    found = wait_for_replicas()
+    wait_for_replicas()
+    check_writes(is_complete=True)
+    pause_writers()
+    until("no snapshot is left", lambda: not snapshot_devices())
     conduct("exec postgres -- pg_amcheck -h 127.0.0.1 -U postgres --heapallindexed postgres")
     conduct("stop postgres")
     conduct("stop redis")
-    for volume in found.values():
-        compare_copies(volume)
+    for volume in wait_for_replicas().values():
+        compare_copies(volume, is_idle=True)
+    print(f"    {sum(len(writers.writes) for writers in WRITERS)} acknowledged writes are stored in identical, clean copies")
     deploy()
 
 
 def throughput():
-    """Compares throughput with a manually configured DRBD pair with default settings over
-    WireGuard.
-    """
-    primary, _, _ = align()
-    ours = next(path for path in devices(primary) if "postgres" in path.parts) / "mount"
-    sh(r"""cd /root; for n in 1 2; do wg genkey > key$n; truncate -s 160M /n$n/hand; done
+    """Compares pgbench with a manually configured DRBD pair with default settings over WireGuard."""
+    pause_writers()
+    sh(r"""cd /root; for n in 1 2; do wg genkey > key$n; dd if=/dev/zero of=/n$n/hand bs=1M count=256 conv=fsync; done
         for n in 1 2; do o=$((3 - n)); ip link add hand$n type wireguard
           wg set hand$n listen-port 950$n private-key key$n peer $(wg pubkey < key$o) allowed-ips 0.0.0.0/0 endpoint 10.9.0.$o:950$o
           # Both ends are on this machine. Each connects to an address that is routed only through the tunnel.
           ip address add 10.8.$n.1/32 dev hand$n; ip link set hand$n up; ip route add 10.8.$n.2 dev hand$n
           sysctl -qw net.ipv4.conf.hand$n.accept_local=1 net.ipv4.conf.hand$n.rp_filter=0
           nft "table ip hand { chain in { type filter hook prerouting priority -400; iifname hand$n ip saddr set 10.8.$n.2 ip daddr set 10.8.$n.1 notrack; }; }"
-          loop=$(losetup -f --show /n$n/hand); drbdmeta --force $n v08 $loop internal create-md
+          loop=$(losetup -f --show --direct-io=on /n$n/hand); drbdmeta --force $n v08 $loop internal create-md
           drbdsetup new-resource hand$n; drbdsetup new-minor hand$n $n 0; drbdsetup attach $n $loop $loop internal; losetup -d $loop
           drbdsetup connect hand$n ipv4:10.8.$n.1:7789 ipv4:10.8.$n.2:7789 --protocol=C
         done""")
-    until("they are connected", lambda: re.search(r" 1: cs:Connected", open("/proc/drbd").read()))
+    until("they are connected", lambda: re.search(r" 1: cs:Connected", read("/proc/drbd")))
     sh("""drbdsetup new-current-uuid 1 --clear-bitmap; drbdsetup primary 1; mkdir /hand
         mkfs.ext4 -q -E nodiscard,lazy_itable_init=0 /dev/drbd1; mount /dev/drbd1 /hand""")
-    for name, job in [("large writes", "--bs=1M --end_fsync=1 --loops=2"), ("commits", "--bs=8k --fdatasync=1 --runtime=8 --time_based")]:
-        def rate(directory):
-            done = sh(f"fio --name=x --directory={directory} --rw=write --size=24M {job} --unlink=1 --output-format=json")
-            return json.loads(done)["jobs"][0]["write"]["bw"]
-        own, hand = (sorted(rates)[2] for rates in zip(*[(rate(ours), rate("/hand")) for _ in range(5)]))
-        print(f"{name}: {own} KiB/s, manual setup {hand} KiB/s, {100 * own // hand}%")
+
+    services = {"conduct": postgres_service("conduct", "bench"), "manual": postgres_service("manual", "/hand/data")}
+    bench = {"x-conduct": {"copies": 2, "size": "256 MiB", "snapshots": False}}
+    (HOME / "bench.yaml").write_text(json.dumps({"services": services, "volumes": {"bench": bench}}))
+    conduct("-p bench up -f bench.yaml --wait-timeout 800")
+    wait_for_replicas()
+    compare_pgbench("conduct", "manual", 0.9)
+
+    conduct("-p bench down -f bench.yaml --volumes --yes")
     sh("""umount /hand; rmdir /hand; nft delete table ip hand
         for n in 1 2; do drbdsetup down hand$n; ip link delete hand$n; rm /n$n/hand; done""")
 
 
+def blocked_devices():
+    return re.findall(r"cs:StandAlone ro:Primary.* r-.*\n.* lo:0 pe:0 ua:0 ap:[1-9]", read("/proc/drbd"))
+
+
 def primary_disk_hangs():
     """DRBD 8.4 may never complete a flush that hung. Only a reboot frees that device, so this runs last."""
-    primary, replica, third = align()
-    WRITERS.extend(map(Writers, [Postgres, Redis]))
+    primary, replica, third = roles(wait_for_replicas()["redis"])
     wait_for_writes()
+    since = time.time()
     sh(f"dmsetup suspend --nolockfs --noflush n{primary}")
     try:
-        wait_for_disk_failover(replica, third)
+        wait_for_disk_failover(primary, third)
     finally:
         sh(f"dmsetup resume n{primary}")
 
@@ -652,24 +931,35 @@ def primary_disk_hangs():
         stale = [volume["replica"] for volume in volumes(third).values() if volume["replica"]["status"] != "current"]
         if not stale:
             return "recovered"
-        blocked = re.findall(r"cs:StandAlone ro:Primary.* r-.*\n.* lo:0 pe:0 ua:0 ap:[1-9]", open("/proc/drbd").read())
-        assert len(blocked) == len(stale) and all("hung" in (copy.get("problem") or "") for copy in stale), stale
+        assert len(blocked_devices()) == len(stale) and all("hung" in (copy.get("problem") or "") for copy in stale), stale
         assert "DiskFailing" in conduct("monitor alerts", third, False)
         return "needs a reboot"
-    print(until("each old copy has resynced or is reported as blocked", outcome, interval=2))
-    wait_for_writes()
-    print("; ".join(writers.check() for writers in WRITERS))
+    result = until("each old copy has resynced or is reported as blocked", outcome, interval=2, timeout=600)
+    check_writes(is_complete=True)
+    print(f"    {result}, {describe_pauses(since)}")
 
 
 def tear_down():
-    conduct("down --volumes --yes")
-    until("all copies are gone", lambda: "cs:" not in open("/proc/drbd").read())
+    if blocked_devices():
+        print("    skipped: a DRBD device is blocked until the server reboots")
+        return
+
+    pause_writers()
+    conduct("down")
+    for name in ["postgres", "redis"]:
+        conduct(f"volume remove replicas/{name} --no-snapshot --yes")
+    until("all devices are gone", lambda: "cs:" not in read("/proc/drbd") and not any(block_devices(f"/n{node}") for node in NODES))
+    power_off(*NODES)
     for node in NODES:
-        until("its processes have exited", lambda: send(processes(node), signal.SIGKILL) or not processes(node))
-        until("its disk is free", lambda: sh(f"umount -R /n{node}; echo done"))
-        sh(f"dmsetup remove --retry n{node}; losetup -d $(losetup -nO NAME -j /disk{node}); rm -r /disk{node} /n{node}")
+        clear_kernel_state(node)
+        sh(f"""dmsetup remove --retry n{node}; losetup -d $(losetup -nO NAME -j /dev/mapper/medium{node})
+            dmsetup remove --retry medium{node}; rmdir /n{node}""")
     sh(f"ip link delete nodes; nft delete table ip partitions; rm -r {HOME}; systemctl start conductd")
 
 
-STEP, RUN, WRITERS = globals()[sys.argv[1]], int((sys.argv[2:] or [0])[0]), []
-under_writes(STEP) if STEP in [*FAULTS, partition_during_drain, changes, damage] else STEP()
+if __name__ == "__main__":
+    # Clients that never get a response keep their connections.
+    resource.setrlimit(resource.RLIMIT_NOFILE, (16384, 16384))
+    main(globals(), """cat /proc/drbd; nft list table ip partitions
+        for n in 1 2 3; do echo node $n; grep -v access /n$n.log | tail -30
+          export CONDUCT_STATE_DIR=/n$n/state; timeout 8 conduct volume list && timeout 8 conduct why replicas/postgres; done""")

@@ -1,5 +1,5 @@
 //! [`Server`], a stock Debian VM in QEMU with its own kernel, cgroup v2 and systemd. Its disk image
-//! is built once per host, and writes are discarded when the VM stops.
+//! is built once per host, and writes go to an overlay that is deleted with the [`Server`].
 //!
 //! A standalone server has the address 10.0.2.15 and can reach only [`HOST_REGISTRY`]. The servers
 //! of a cluster can reach only their bridge.
@@ -28,7 +28,11 @@ const COMMAND_TIMEOUT: Duration = Duration::from_secs(900);
 /// How long to wait for the first kernel output before concluding that KVM does not work.
 const KVM_PROBE_TIMEOUT: Duration = Duration::from_secs(10);
 
+/// Size of a server's sparse disk. The file system covers only part of it, unless a test grows it.
+const DISK_SIZE: &str = "80G";
+
 pub(crate) struct Server {
+    command: Command,
     qemu: Child,
     image: PathBuf,
     sshd: SocketAddr,
@@ -37,7 +41,8 @@ pub(crate) struct Server {
 }
 
 impl Server {
-    /// Boots a server that has the package under test and the sample `hello-shell` in `/opt`.
+    /// Boots a server that has the package under test, the sample `hello-shell`, `pgbench` and
+    /// the test scripts in `/opt`. Its disk `/dev/vdc` is unused.
     pub(crate) fn boot() -> Server {
         let mut release =
             fs::read_dir(machines::release()).unwrap().map(|entry| entry.unwrap().path());
@@ -49,11 +54,10 @@ impl Server {
         let dir = tempfile::tempdir().unwrap();
 
         // Pass the files on a second disk, which is much faster than SSH.
-        let pack =
-            r#"cp "$0" conduct.deb; tar -cf files conduct.deb -C "$1" hello-shell; rm conduct.deb"#;
-        let mut shell = Command::new("sh");
-        run(shell.args(["-ec", pack]).arg(package).arg(root().join("bundles")).current_dir(&dir))
-            .ok();
+        let pack = r#"mkdir opt; cp "$0" opt/conduct.deb
+            cp -r "$1/bundles/hello-shell" "$1"/tests/server/*.py /usr/lib/postgresql/*/bin/pgbench opt
+            tar -cf files -C opt .; rm -r opt; truncate -s 24G spare"#;
+        run(Command::new("sh").args(["-ec", pack]).arg(package).arg(root()).current_dir(&dir)).ok();
 
         let ssh_port = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap().port();
         let ip = registry.address().ip();
@@ -62,13 +66,14 @@ impl Server {
             "user,model=virtio-net-pci,restrict=on,hostfwd=tcp:127.0.0.1:{ssh_port}-:22,\
              guestfwd=tcp:{HOST_REGISTRY}-cmd:busybox nc {ip} {port}"
         );
-        let mut qemu = qemu(choose_accelerator(&image), &image, dir.path(), "");
-        qemu.args(["-smp", "2", "-m", "3072", "-nic", &network]);
-        qemu.args(["-drive", "file=files,format=raw,if=virtio,readonly=on"]);
-        let qemu = qemu.spawn().expect("QEMU starts");
+        let mut command = qemu(choose_accelerator(&image), &image, dir.path(), "");
+        command.args(["-smp", "2", "-m", "3072", "-nic", &network]);
+        command.args(["-drive", "file=files,format=raw,if=virtio,readonly=on"]);
+        command.args(["-drive", "file=spare,format=raw,if=virtio,cache=unsafe"]);
+        let qemu = command.spawn().expect("QEMU starts");
 
         let sshd = ([127, 0, 0, 1], ssh_port).into();
-        let server = Server { qemu, image, sshd, dir, _registry: Some(registry) };
+        let server = Server { command, qemu, image, sshd, dir, _registry: Some(registry) };
         // Enable lingering, or each SSH login would start root's systemd user instance.
         let prepare = "tar -xf /dev/vdb -C /opt; loginctl enable-linger";
         server.wait_until("the server has booted", prepare);
@@ -88,10 +93,11 @@ impl Server {
                 "tap,model=virtio-net-pci,script=no,downscript=no,ifname=port{number},\
                  mac=02:00:00:00:00:{number:02x}"
             );
-            let mut qemu = qemu(accelerator, image, dir.path(), &options);
-            qemu.args(["-nodefaults", "-m", "1536", "-nic", &network]);
+            let mut command = qemu(accelerator, image, dir.path(), &options);
+            command.args(["-nodefaults", "-m", "1536", "-nic", &network]);
             Server {
-                qemu: qemu.spawn().expect("QEMU starts"),
+                qemu: command.spawn().expect("QEMU starts"),
+                command,
                 image: image.to_owned(),
                 sshd: ([10, 0, 0, number], 22).into(),
                 dir,
@@ -108,6 +114,11 @@ impl Server {
 
     pub(crate) fn power_off(&mut self) {
         kill_and_wait(&mut self.qemu);
+    }
+
+    pub(crate) fn power_on(&mut self) {
+        self.qemu = self.command.spawn().expect("QEMU starts");
+        self.wait_until("the server has booted", "true");
     }
 
     pub(crate) fn ssh(&self, user: &str) -> Command {
@@ -131,6 +142,14 @@ impl Server {
     #[track_caller]
     pub(crate) fn run(&self, script: &str) -> String {
         self.run_as("root", script).ok().trim().to_owned()
+    }
+
+    /// Runs steps of a Python test script, which prints its progress and has its own timeouts.
+    #[track_caller]
+    pub(crate) fn run_steps(&self, script: &str, steps: &str) {
+        let mut ssh = self.ssh("root");
+        ssh.arg(format!("python3 /opt/{script} {steps}")).stdin(Stdio::null());
+        assert!(ssh.status().unwrap().success(), "{script} failed");
     }
 
     /// Retries a script until it succeeds, and returns its stdout.
@@ -186,9 +205,13 @@ fn kill_and_wait(qemu: &mut Child) {
     let _ = qemu.wait();
 }
 
-/// Builds the QEMU command line. The serial console is written to the file `console` in `dir`, and
-/// the VM is killed when this process exits.
+/// Creates a disk overlay in `dir` and builds the QEMU command line. The serial console is written
+/// to the file `console` there, and the VM is killed when this process exits.
 fn qemu(accelerator: &str, image: &Path, dir: &Path, kernel_options: &str) -> Command {
+    let mut create = Command::new("qemu-img");
+    create.args("create -f qcow2 -F raw -b".split(' ')).arg(image.join("disk"));
+    run(create.arg(dir.join("overlay")).arg(DISK_SIZE)).ok();
+
     let mut qemu = Command::new("setpriv");
     qemu.args(["--pdeathsig", "KILL", "qemu-system-x86_64", "-accel", accelerator]);
     qemu.args("-display none -vga none -device virtio-rng-pci -serial file:console".split(' '));
@@ -197,8 +220,9 @@ fn qemu(accelerator: &str, image: &Path, dir: &Path, kernel_options: &str) -> Co
     let options = if accelerator == "tcg" { "norandmaps mitigations=off" } else { "" };
     let options = format!("root=/dev/vda console=ttyS0 tsc=reliable {options} {kernel_options}");
     qemu.arg("-kernel").arg(image.join("kernel")).args(["-append", &options]);
-    let disk = format!("file={}/disk,format=raw,if=virtio,snapshot=on", image.display());
-    qemu.arg("-initrd").arg(image.join("initrd")).args(["-drive", &disk]);
+    // A guest's flush reaches the host's page cache, which outlives a killed QEMU.
+    let disk = "file=overlay,format=qcow2,if=virtio,cache=unsafe";
+    qemu.arg("-initrd").arg(image.join("initrd")).args(["-drive", disk]);
     // Without these CPU features, the emulated CPU spends most of its time on encryption.
     qemu.args(["-cpu", "qemu64,+aes,+pclmulqdq,+ssse3,+sse4.1,+sse4.2,+popcnt"]);
     qemu.current_dir(dir).stdin(Stdio::null());

@@ -52,6 +52,7 @@ pub(crate) fn differential(args: &[String]) -> Result<(), String> {
 pub(crate) fn test_servers(args: &[String]) -> Result<(), String> {
     install_missing(&[
         ("qemu-system-x86_64", "qemu-system-x86"),
+        ("qemu-img", "qemu-utils"),
         ("mmdebstrap", "mmdebstrap"),
         ("mkfs.ext4", "e2fsprogs"),
         ("systemctl", "systemd"),
@@ -66,7 +67,7 @@ pub(crate) fn test_servers(args: &[String]) -> Result<(), String> {
         ("named", "bind9"),
         ("nsupdate", "bind9-dnsutils"),
         ("curl", "curl"),
-        ("psql", "postgresql-client"),
+        ("pg_ctlcluster", "postgresql"),
     ])?;
 
     // An emulated CPU is too slow for three debug-build daemons.
