@@ -222,7 +222,7 @@ impl<D: Copy + PartialEq> Drbd<D> {
                 _ => return false,
             },
             ReplicationStep::Grow => {
-                self.size_bytes = order.limit_bytes.unwrap_or(self.device_bytes)
+                self.size_bytes = order.limit_bytes.unwrap_or(self.device_bytes);
             }
         }
 
