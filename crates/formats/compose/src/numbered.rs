@@ -264,7 +264,10 @@ volumes:
 
     #[test]
     fn mixed_volume_copy_counts_are_rejected_before_pulling_the_image() {
-        let file = FILE.replace("{per-node: true}", "{copies: 2, size: 1g}");
+        let file = FILE.replace("{per-node: true}", "{copies: 2}");
+        assert_eq!(read(&file).err(), None);
+
+        let file = file.replace("  data:\n", "  data: {x-conduct: {copies: 1}}\n");
         let message = read(&file).err().unwrap_or_default();
         assert!(message.contains("cache-0 has two copies, but data-0 has one"), "{message}");
     }
