@@ -88,6 +88,19 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "Volume {{ $labels.volume }} has had no snapshot for more than twice its interval."
+      - alert: BackupStale
+        expr: >-
+          max by (item) (conduct_backup_stale) == 1
+        for: 30m
+        labels: {severity: warning}
+        annotations:
+          summary: "The off-site backup of {{ $labels.item }} is missing or outdated."
+      - alert: BackupDamaged
+        expr: >-
+          max by (item) (conduct_backup_damaged) == 1
+        labels: {severity: critical}
+        annotations:
+          summary: "A backup of {{ $labels.item }} failed verification."
       - alert: CertificateExpiring
         expr: >-
           conduct_certificate_expiry_seconds - time() < 7 * 86400

@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, IsTerminal as _, Seek as _};
 use std::path::{Path, PathBuf};
 
-use conduct_api::{SavedObject, SavedState};
+use conduct_api::{BackupDestination, SavedObject, SavedState};
 use conduct_client::backup::{Backup, BackupError, Passphrase};
 use conduct_client::{ByteCounter, S3Object, download, redact_url, upload};
 use conduct_model::{SortedSet, split_display_name};
@@ -12,6 +12,7 @@ use tempfile::NamedTempFile;
 
 use crate::errors::transfer_failure;
 use crate::progress::with_progress;
+use crate::session::env_var;
 use crate::sources::scheme;
 use crate::{Exit, Failure, OrFail as _, Output, pluralize, sanitize};
 
@@ -23,6 +24,30 @@ pub(crate) struct DecryptOptions {
     /// Identity file from age-keygen that holds a recipient's private key; repeatable
     #[arg(long, value_name = "FILE")]
     identity: Vec<PathBuf>,
+}
+
+/// Parses the destination of an off-site backup. The S3 settings come from the environment.
+pub(crate) fn parse_destination(text: &str) -> Result<BackupDestination, Failure> {
+    if text.starts_with('/') {
+        return Ok(BackupDestination::Directory { path: text.to_owned() });
+    }
+    let path = text.strip_prefix("s3://").ok_or_else(|| {
+        Failure::new(Exit::Usage, "the destination must be /DIR or s3://BUCKET/PREFIX")
+    })?;
+
+    let key = |name| {
+        env_var(name).ok_or_else(|| {
+            Failure::new(Exit::Usage, format_args!("S3 requires the environment variable {name}"))
+        })
+    };
+    let endpoint =
+        env_var("AWS_ENDPOINT_URL").unwrap_or_else(|| "https://s3.amazonaws.com".to_owned());
+    Ok(BackupDestination::S3 {
+        url: format!("{}/{path}", endpoint.trim_end_matches('/')),
+        region: env_var("AWS_REGION"),
+        access_key_id: key("AWS_ACCESS_KEY_ID")?,
+        secret_access_key: key("AWS_SECRET_ACCESS_KEY")?,
+    })
 }
 
 pub(crate) enum BackupLocation<'a> {

@@ -358,6 +358,7 @@ impl EffectiveSettings {
             restic: PathBuf::from(self.text("conduct.restic")?),
             volume_copy_on_write: self.one_of("conduct.volumes.copy-on-write", BOOLEAN_VALUES)?,
             volume_undo_window: self.duration("conduct.snapshots.keep-for-undo")?,
+            snapshot_verify_interval: self.duration("conduct.snapshots.verify-every")?,
             first_snapshot_delay: self.duration("conduct.snapshots.first-after")?,
             runc: PathBuf::from(self.text("conduct.runc")?),
             docker: PathBuf::from(self.text("conduct.docker")?),

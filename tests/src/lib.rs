@@ -43,6 +43,7 @@ mod node;
 pub mod previous;
 pub mod prometheus;
 pub mod receiver;
+pub mod s3;
 mod shapes;
 pub mod strace;
 pub mod tools;

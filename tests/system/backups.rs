@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::PermissionsExt as _;
+use std::path::{Path, PathBuf};
 use std::process::Stdio;
 use std::time::{Duration, Instant};
 
@@ -166,19 +167,24 @@ import os, time, urllib.request
 
 os.chdir(os.environ["CONDUCT_VOLUME_DATA"])
 print("marked" if os.path.exists("mark") else "empty", flush=True)
-open("mark", "w").close()
+open("mark", "wb", 0).write(os.urandom(100_000))
 status = "%s/bundles/%s?isStarted=true" % (os.environ["CONDUCTR_STATUS"], os.environ["BUNDLE_ID"])
 urllib.request.urlopen(urllib.request.Request(status, method="PUT")).read()
 time.sleep(1000)
 "#;
 
+fn largest_file(dir: &Path) -> PathBuf {
+    let found = run(std::process::Command::new("find").arg(dir).args(["-type", "f"]));
+    found.ok().lines().max_by_key(|path| fs::metadata(path).unwrap().len()).unwrap().into()
+}
+
 #[test]
-fn a_restored_bundle_starts_on_the_latest_snapshot_and_never_on_an_empty_volume() {
+fn damage_is_reported_and_a_restored_bundle_never_starts_on_an_empty_volume() {
     if !have("restic", "restic") {
         return;
     }
 
-    let old = Cluster::start(1);
+    let mut old = Cluster::start(1);
     let new = Cluster::start(1);
     let from = &old[0];
     let to = &new[0];
@@ -190,15 +196,39 @@ fn a_restored_bundle_starts_on_the_latest_snapshot_and_never_on_an_empty_volume(
     });
 
     let dir = tempfile::tempdir().unwrap();
-    let snapshots = dir.path().join("snapshots");
-    let file = dir.path().join("all.backup");
-    fs::create_dir(&snapshots).unwrap();
-    conduct(from, &format!("volume destination {}", snapshots.display())).ok();
+    let destination = dir.path().join("backup");
+    let enable = format!("backup enable {}", destination.display());
+    conduct(from, &enable).failed(1, "could not open the destination");
+    fs::create_dir(&destination).unwrap();
     conduct(from, "volume snapshot saved/data").ok();
-    conduct(from, &format!("backup {} -r {RECIPIENT}", file.display())).ok();
-    drop(old);
+    assert_eq!(conduct(from, &enable).ok().matches("excluded").count(), 2);
+    let key = dir.path().join("key.txt");
+    fs::write(&key, conduct(from, "backup key").ok()).unwrap();
 
-    let restore = format!("restore {} --identity {}", file.display(), identity_file(dir.path()));
+    // Damage on the nodes raises an alert, and a restore falls back to the off-site copy.
+    fs::remove_file(largest_file(&from.dir().join("snapshots/saved"))).unwrap();
+    conduct(from, "volume restore saved/data --yes --no-snapshot").ok();
+    assert!(from.log().contains("data files are missing"));
+
+    let pack = largest_file(&destination.join("cluster/data"));
+    let intact = fs::read(&pack).unwrap();
+    fs::set_permissions(&pack, fs::Permissions::from_mode(0o600)).unwrap();
+    fs::write(&pack, [&[!intact[0]], &intact[1..]].concat()).unwrap();
+    let verified = conduct(from, "backup now --verify");
+    assert!(verified.code == 1 && verified.stdout.contains("damaged"), "{verified:?}");
+
+    old[0].stop();
+    old.start_node_with(0, &["conduct.snapshots.verify-every=1m"]);
+    eventually("alerts report the damage", || {
+        let alerts = old[0].json("/v2/alerts")?.to_string();
+        let expected = ["backup of cluster is damaged", "snapshots of saved/data are damaged"];
+        holds(expected.iter().all(|text| alerts.contains(text)), alerts)
+    });
+    drop(old);
+    fs::write(&pack, intact).unwrap();
+
+    let restore =
+        format!("restore {} --recovery-key-file {}", destination.display(), key.display());
     let restored = conduct(to, &restore);
     restored.failed(4, "unsaved stays stopped: the volume unsaved/data has no data");
     restored.failed(4, "conduct volume create unsaved/data");

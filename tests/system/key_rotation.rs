@@ -144,7 +144,7 @@ fn rotation_drops_no_requests_and_invalidates_the_keys_of_a_removed_node() {
     let instances = cluster[0].instances(&id).unwrap();
     let before = take_snapshot(&cluster[0]);
     assert!(can_decrypt(&stolen, &cluster[0], &before));
-    let snapshot_password = cluster[0].json("/v2/snapshot-password").unwrap();
+    let recovery_key = cluster[0].json("/v2/recovery-key").unwrap();
 
     run(&mut as_user(&cluster[0], "cluster rotate-keys")).failed(2, "add --yes");
     let is_done = AtomicBool::new(false);
@@ -220,7 +220,7 @@ fn rotation_drops_no_requests_and_invalidates_the_keys_of_a_removed_node() {
         });
     }
     eventually("the node can read secrets", || has_secret(&cluster[offline], SECRET, "first"));
-    assert_eq!(cluster[offline].json("/v2/snapshot-password").unwrap(), snapshot_password);
+    assert_eq!(cluster[offline].json("/v2/recovery-key").unwrap(), recovery_key);
 
     // Clients that only trust the original CA still work.
     let outdated = run(&mut cluster[0].conduct(&["members"]));

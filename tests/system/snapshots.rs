@@ -1,17 +1,18 @@
 //! Tests for volume snapshots, using a real restic binary.
 
 use std::fs;
-use std::net::TcpStream;
 use std::path::{Path, PathBuf};
-use std::process::{Child, Command};
+use std::process::Command;
 use std::time::Duration;
 
 use conduct_model::Digest;
-use conduct_tests::client::create_token;
+use conduct_tests::backups::{SECRET, has_secret};
+use conduct_tests::client::{conduct, create_token, set_secret};
+use conduct_tests::s3::S3Server;
 use conduct_tests::tools::have;
 use conduct_tests::{
-    Addresses, Bundle, Cluster, CommandOutput, Node, eventually, holds, images, kill, root, run,
-    runs_long_tests, test_timeout, within,
+    Bundle, Cluster, CommandOutput, Node, eventually, holds, images, kill, run, runs_long_tests,
+    test_timeout, within,
 };
 use serde_json::Value;
 
@@ -135,7 +136,7 @@ fn a_snapshot_is_consistent_readable_by_restic_and_outlives_the_node_of_its_volu
     assert!(taken["pausedMs"].is_u64(), "{taken}");
     assert_eq!(node.instances(&id).unwrap(), [instance]);
 
-    let password = volume(node, &["password"]).ok().trim().to_owned();
+    let password = conduct(node, "backup key").ok().trim().to_owned();
     let volume_password = Digest::of(format!("shop/data\n{password}\n").as_bytes()).to_string();
     let restic = |node: usize, words: &[&str]| {
         let repository = only_entry(&cluster[node].dir().join("snapshots/shop/data"));
@@ -154,9 +155,9 @@ fn a_snapshot_is_consistent_readable_by_restic_and_outlives_the_node_of_its_volu
     for (token, method, path) in [
         (&blog, "GET", "/v2/snapshots/shop/data"),
         (&blog, "POST", "/v2/snapshots/shop/data"),
-        (&blog, "GET", "/v2/snapshot-password"),
-        (&shop, "GET", "/v2/snapshot-password"),
-        (&shop, "GET", "/v2/snapshot-destination"),
+        (&blog, "GET", "/v2/recovery-key"),
+        (&shop, "GET", "/v2/recovery-key"),
+        (&shop, "GET", "/v2/offsite-backup"),
     ] {
         let headers = [("Authorization", token.as_str())];
         let response = conduct_tests::http::request(node.control(), method, path, &headers, b"");
@@ -168,9 +169,7 @@ fn a_snapshot_is_consistent_readable_by_restic_and_outlives_the_node_of_its_volu
     run(&mut node.conduct(&["run", &node.load(&thief)])).failed(5, "_cluster/snapshot-password");
 
     let audit = run(&mut node.conduct(&["cluster", "audit"])).ok().to_owned();
-    assert!(
-        audit.contains("snapshot volume shop/data") && audit.contains("read snapshot password")
-    );
+    assert!(audit.contains("snapshot volume shop/data") && audit.contains("read the recovery key"));
     assert!(cluster.nodes().iter().all(|node| !node.log().contains(&password)));
 
     // The first replica was read above. Now only the second is left.
@@ -294,58 +293,17 @@ fn a_snapshot_that_needs_a_long_pause_resumes_the_service_and_raises_an_alert() 
     assert!(!data.join("before").exists(), "the snapshot was retried");
 }
 
-/// A fake S3 server with one bucket, `bucket`, and the access key ID `key`.
-struct S3Server(
-    Child,
-    String,
-    #[expect(dead_code, reason = "keeps the address reserved")] Addresses,
-);
-
-impl S3Server {
-    const SECRET: &str = "the-secret-of-the-bucket";
-
-    fn start(dir: &Path) -> S3Server {
-        let addresses = Addresses::reserve();
-        let address = format!("{}:9900", addresses.ip(1));
-        fs::create_dir_all(dir.join("bucket")).unwrap();
-        let mut server = Command::new("python3");
-        server.arg(root().join("tests/system/s3_server.py")).arg(&address).arg(dir);
-        let server = S3Server(server.arg(S3Server::SECRET).spawn().unwrap(), address, addresses);
-        eventually("S3 listens", || {
-            TcpStream::connect(&server.1).map_err(|error| error.to_string())
-        });
-        server
-    }
-
-    fn set_as_destination(&self, node: &Node) {
-        let mut set =
-            node.conduct(&["volume", "destination", "s3://bucket/backups", "--output", "json"]);
-        set.env("AWS_ENDPOINT_URL", format!("http://{}", self.1)).env("AWS_ACCESS_KEY_ID", "key");
-        assert!(
-            !run(set.env("AWS_SECRET_ACCESS_KEY", S3Server::SECRET))
-                .ok()
-                .contains(S3Server::SECRET)
-        );
-    }
-}
-
-impl Drop for S3Server {
-    fn drop(&mut self) {
-        // An error means that the process has already exited.
-        let _ = self.0.kill();
-        let _ = self.0.wait();
-    }
-}
-
 #[test]
-fn scheduled_s3_snapshots_of_an_agent_report_failures_and_restore_on_a_new_cluster() {
-    if !have("restic", "restic") {
+fn an_s3_backup_follows_the_snapshots_of_an_agent_and_restores_a_new_cluster() {
+    if !have("restic", "restic") || !S3Server::is_available() {
         return;
     }
 
+    let server = S3Server::start();
+    let with_s3 = |node: &Node, line: &str| {
+        run(node.conduct(&Vec::from_iter(line.split(' '))).envs(server.env()))
+    };
     let mut cluster = Cluster::start(1);
-    let server = S3Server::start(&cluster.dir().join("s3"));
-    server.set_as_destination(&cluster[0]);
     let agent = cluster.add_agent();
     cluster.start_node(agent);
     let host = cluster[agent].ip().to_string();
@@ -353,6 +311,28 @@ fn scheduled_s3_snapshots_of_an_agent_report_failures_and_restore_on_a_new_clust
         let created = volume(&cluster[0], &["create", "shop/data", "--node", &host]);
         holds(created.code == 0, created)
     });
+
+    conduct(&cluster[0], "backup status").failed(1, "disabled");
+    let enable = "backup enable s3://bucket/shop";
+    let enabled = with_s3(&cluster[0], enable);
+    let key = conduct(&cluster[0], "backup key").ok().to_owned();
+    assert!(
+        enabled.ok().contains(&key) && enabled.stdout.matches(" ok").count() == 2,
+        "{enabled:?}"
+    );
+
+    // Everything from here on reaches the destination only through the schedule.
+    set_secret(&cluster[0], "shop/password", SECRET);
+    assert_eq!(cluster[0].put(&format!("/v2/domain-agents/{host}")).status, 200);
+    // No node has this interface, so none takes the address.
+    let json_type = [("Content-Type", "application/json")];
+    let floating = cluster[0].request(
+        "PUT",
+        "/v2/floating-ips/192.0.2.9",
+        &json_type,
+        br#"{"interface": "absent0"}"#,
+    );
+    assert_eq!(floating.unwrap().status, 200);
 
     let id = cluster.load(0, &counter(&cluster, "every = 1s, keep = 1, pause = off"));
     cluster.run(0, &id, 1);
@@ -376,8 +356,13 @@ fn scheduled_s3_snapshots_of_an_agent_report_failures_and_restore_on_a_new_clust
             volume["possibleLoss"].as_str().is_some_and(|loss| loss.contains(reason));
         holds(names_failure && volume["snapshotAt"].is_string(), volume)
     });
-    let kept = list_snapshots(&cluster[0], "shop/data", "id");
-    assert_eq!(kept.len(), 1);
+    eventually("the last snapshot is off-site", || {
+        let backup = cluster[0].json("/v2/offsite-backup")?;
+        let newest = &cluster[0].json("/v2/volumes/shop/data")?["snapshotAt"];
+        holds(backup["items"][1]["takenAt"] == *newest, backup)
+    });
+    let listed = conduct(&cluster[0], "volume snapshots shop/data");
+    assert_eq!(listed.ok().matches(&format!("{},", cluster[0].ip())).count(), 1, "{listed:?}");
 
     cluster[agent].kill();
     cluster.start_node(agent);
@@ -388,29 +373,43 @@ fn scheduled_s3_snapshots_of_an_agent_report_failures_and_restore_on_a_new_clust
         holds(metric(&cluster[agent], "conduct_snapshot_failures_total")? > 0, ())
     });
 
-    let password = volume(&cluster[0], &["password"]).ok().to_owned();
+    conduct(&cluster[0], "backup now").failed(1, reason);
+
+    // The agent reads the off-site copy through a core node.
+    fs::remove_dir_all(cluster[0].dir().join("snapshots")).unwrap();
+    volume(&cluster[0], &["restore", "shop/data", "--yes", "--no-snapshot", "--node", &host]).ok();
+
     let mut grep = Command::new("grep");
-    grep.args(["-rlF", "-D", "skip", "-e", password.trim(), "-e", S3Server::SECRET])
-        .arg(cluster.dir());
+    grep.args(["-rlF", "-D", "skip", "-e", key.trim(), "-e", S3Server::SECRET]).arg(cluster.dir());
     assert_eq!(run(&mut grep).stdout, "");
-    cluster[agent].kill();
+    drop(cluster);
 
     let new = Cluster::start(1);
-    server.set_as_destination(&new[0]);
-    volume(&new[0], &["snapshots", "shop/data"]).failed(1, "conduct volume password --set");
-    let set_password = |password: &str| {
-        fs::write(new.dir().join("password"), password).unwrap();
-        let mut set = new[0].conduct(&["volume", "password", "--set"]);
-        set.stdin(fs::File::open(new.dir().join("password")).unwrap())
-            .output()
-            .unwrap()
-            .status
-            .code()
-    };
-    assert_eq!((set_password(&password), set_password("other")), (Some(0), Some(5)));
-    assert_eq!(list_snapshots(&new[0], "shop/data", "id"), kept);
-    volume(&new[0], &["restore", "shop/data", "--yes"]).ok();
-    assert!(only_entry(&new[0].dir().join("volumes/shop/data")).join("data/before").exists());
+    let objects = server.list();
+    with_s3(&new[0], enable).failed(1, "has a different recovery key");
+    let key_file = new.dir().join("key.txt");
+    fs::write(&key_file, key).unwrap();
+    let restore = format!("restore s3://bucket/shop --recovery-key-file {}", key_file.display());
+    with_s3(&new[0], &restore).ok();
+
+    eventually("the counter resumes from the backup", || {
+        let lines = new[0].output(&id)?;
+        holds(
+            lines.first().is_some_and(|line| line.starts_with("begins") && line != "begins at 0"),
+            lines,
+        )
+    });
+    assert!(has_secret(&new[0], "shop/password", SECRET));
+    let state = new[0].json("/v2/state").unwrap().to_string();
+    assert!(state.contains("192.0.2.9") && state.contains("domain-agent"), "{state}");
+
+    // Even with the key, the new cluster leaves the old backup untouched.
+    with_s3(&new[0], enable).failed(1, "belongs to another cluster");
+    eventually("the new cluster takes snapshots", || {
+        holds(events(&new, "took a snapshot") > 0, ())
+    });
+    assert_eq!(server.list(), objects);
+    assert!(new[0].get("/metrics").unwrap().text().contains("conduct_backup_stale{"));
 }
 
 /// SQL loop that transfers money between random accounts. Each transaction keeps the total balance
@@ -430,7 +429,6 @@ fn postgresql_starts_from_a_snapshot_taken_under_writes_and_a_removed_volume_exp
     let settings = ["conduct.start-timeout=300s", "conduct.snapshots.first-after=1h"];
     let mut cluster = Cluster::with(1, &settings);
     let node = &cluster[0];
-    let dir = cluster.dir().join("destination");
     let mut load =
         node.conduct(&["load", "-q", "--name", "db", "--env", "POSTGRES_PASSWORD=secret"]);
     load.args(["--volume", "data=/var/lib/postgresql/data"]).arg(images::layout("postgres"));
@@ -471,9 +469,6 @@ fn postgresql_starts_from_a_snapshot_taken_under_writes_and_a_removed_volume_exp
         Some(changed()).filter(|count| *count > 10).ok_or(String::new())
     });
 
-    volume(node, &["destination", dir.to_str().unwrap()]).ok();
-    volume(node, &["snapshot", "db/data"]).failed(1, "could not open the destination");
-    fs::create_dir(&dir).unwrap();
     std::thread::scope(|scope| {
         let taking = scope.spawn(|| volume(node, &["snapshot", "db/data"]));
         // Checkpoints rewrite the table files and let PostgreSQL discard older WAL.
@@ -506,7 +501,7 @@ fn postgresql_starts_from_a_snapshot_taken_under_writes_and_a_removed_volume_exp
     cluster.start_node_with(0, &["conduct.snapshots.keep-for-undo=1s"]);
     eventually("the snapshots are gone", || {
         let mut find = Command::new("find");
-        find.args(["snapshots", "data", "-type", "f"]).current_dir(dir.join("db/data"));
+        find.args(["-type", "f"]).current_dir(cluster[0].dir().join("snapshots/db/data"));
         let files = run(&mut find).stdout;
         holds(files.is_empty(), files)
     });

@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use crate::command::{is_installed, run_streaming};
+use crate::command::{is_installed, output, run_streaming};
 
 /// An external tool, its Debian package, and what the tests use it for.
 struct Tool {
@@ -93,6 +93,12 @@ const TOOLS: &[Tool] = &[
 
 /// Installs missing tools if possible, and reports those that are still missing.
 pub(crate) fn prepare() {
+    if !is_installed("weed")
+        && let Err(error) = install_seaweedfs()
+    {
+        println!("tools: weed is missing (conda-forge package seaweedfs), for S3 backups: {error}");
+    }
+
     let packages: Vec<&str> = missing().iter().map(|tool| tool.package).collect();
     if packages.is_empty() {
         return println!("tools: all {} are installed", TOOLS.len());
@@ -105,6 +111,18 @@ pub(crate) fn prepare() {
     for Tool { binary, package, purpose } in missing() {
         println!("tools: {binary} is missing (Debian package {package}), for {purpose}");
     }
+}
+
+/// Installs SeaweedFS from conda-forge, because Debian has no package for it.
+fn install_seaweedfs() -> Result<(), String> {
+    const PREFIX: &str = "/usr/local/lib/seaweedfs";
+    if !is_root() {
+        return Err("cannot install packages without root".to_owned());
+    }
+    let create = ["create", "-qy", "-p", PREFIX, "-c", "conda-forge", "seaweedfs=4.18"];
+    output(Command::new("micromamba").args(create))?;
+    output(Command::new("ln").args(["-sf", &format!("{PREFIX}/bin/weed"), "/usr/local/bin"]))
+        .map(drop)
 }
 
 /// Returns whether this process runs as root on Debian, where no test may be skipped.

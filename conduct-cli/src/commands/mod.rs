@@ -164,7 +164,7 @@ commands! {
             Volume => volume needs Deploy,
             Network => network needs Admin,
         }
-        Shared("Back up or restore the cluster state") => {
+        Shared("Back up or restore the cluster") => {
             Backup => backup needs Admin,
             Restore => restore needs Admin,
         }

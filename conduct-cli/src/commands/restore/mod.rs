@@ -5,11 +5,13 @@ mod plan;
 mod volumes;
 
 use std::io::{self, IsTerminal as _};
+use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use conduct_api::{
-    AuditQuery, RestoreEffect, RestoreItem, SavedBundle, SavedObject, SavedState, SavedVolume,
-    Timestamp,
+    AuditQuery, OffsiteSource, RestoreEffect, RestoreItem, SavedBundle, SavedObject, SavedState,
+    SavedVolume, Timestamp,
 };
 use conduct_client::backup::Backup;
 use conduct_client::{ByteCounter, Client};
@@ -19,8 +21,11 @@ use tokio::time::Instant;
 
 use self::plan::{Mode, Step, plan};
 use crate::archive::{self, Archive};
-use crate::backups::{BackupLocation, DecryptOptions, count_services, temporary_file};
+use crate::backups::{
+    BackupLocation, DecryptOptions, count_services, parse_destination, temporary_file,
+};
 use crate::errors::Error;
+use crate::progress::with_progress;
 use crate::session::{Session, WaitOptions};
 use crate::sources::{FetchedSource, Temporary};
 use crate::wait::{Goal, wait};
@@ -42,11 +47,18 @@ const REDRAW_INTERVAL: Duration = Duration::from_secs(1);
 /// Shows the planned changes first. If the restore is interrupted, run it again. A restore never
 /// replaces or removes access tokens, modifies existing volumes, or reruns jobs.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example: conduct restore cluster.backup --dry-run")]
+#[command(
+    after_help = "Example: conduct restore s3://backups/production --recovery-key-file key.txt"
+)]
 pub(crate) struct Args {
-    /// Backup file, http(s) or s3 URL, or - for stdin [default: stdin]
+    /// Destination of an off-site backup, or a backup file as a path, an http(s) or s3 URL, or - for
+    /// stdin [default: stdin]
     #[arg(value_name = "FILE|URL")]
     backup: Option<String>,
+    /// Restore an off-site backup, using the recovery key in this file
+    #[arg(long, value_name = "FILE", requires = "backup",
+          conflicts_with_all = ["undo", "passphrase_file", "identity"])]
+    recovery_key_file: Option<PathBuf>,
     /// Roll back to the last state snapshot before this time: a duration such as 2h, or an RFC 3339
     /// timestamp
     #[arg(long, value_name = "TIME", value_parser = times::parse,
@@ -59,6 +71,9 @@ pub(crate) struct Args {
     /// Do not restore access tokens
     #[arg(long)]
     without_tokens: bool,
+    /// Do not restore floating IPs, for example because the original cluster still uses them
+    #[arg(long)]
+    without_floating_ips: bool,
     /// Show the changes without applying them
     #[arg(long)]
     dry_run: bool,
@@ -92,8 +107,11 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     let (mode, backup, desired) = match args.undo {
         Some(time) => (Mode::Undo, None, read_snapshot(time, session).await?),
         None => {
-            let location = BackupLocation::parse(args.backup.as_deref().unwrap_or("-"))?;
-            let (backup, _) = location.read(&args.keys, session.output).await?;
+            let location = args.backup.as_deref().unwrap_or("-");
+            let backup = match &args.recovery_key_file {
+                Some(key_file) => read_offsite(location, key_file, session).await?,
+                None => BackupLocation::parse(location)?.read(&args.keys, session.output).await?.0,
+            };
             let state = backup.state.clone();
             (Mode::Restore, Some(backup), state)
         }
@@ -101,10 +119,19 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
 
     let current = client.state().await?;
     let steps = plan(&current, &desired, mode);
-    let include_tokens = mode == Mode::Restore && !args.without_tokens;
-    let mut items = plan_items(&client, &desired, backup.as_ref(), include_tokens).await?;
+    let is_included = |object: &SavedObject| match object.kind.as_str() {
+        SavedObject::TOKEN_KIND => mode == Mode::Restore && !args.without_tokens,
+        SavedObject::FLOATING_IP_KIND => mode == Mode::Restore && !args.without_floating_ips,
+        // An undo must not grant access that has been revoked.
+        SavedObject::DOMAIN_AGENT_KIND => mode == Mode::Restore,
+        _ => true,
+    };
+    let mut items = plan_items(&client, &desired, backup.as_ref(), is_included).await?;
     let volumes =
         if mode == Mode::Restore { volumes::missing(&current, &desired) } else { Vec::new() };
+    if args.recovery_key_file.is_some() && !volumes.is_empty() {
+        check_volumes_are_readable(&items, session)?;
+    }
     show_plan(&steps, &items, &volumes, &desired, mode, session)?;
     items.retain(|planned| planned.effect != RestoreEffect::Keep);
 
@@ -166,19 +193,16 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         client.restore(item, false).await?;
     }
 
-    for (volume, reason) in volumes::restore(&volumes, session).await? {
+    for (volume, reason) in volumes::restore(&volumes, &desired, session).await? {
         problems
             .waiting
             .push(format!("the volume {} was not restored: {reason}", sanitize(&volume)));
         problems.add_hint(volume_hint(&volume, session));
     }
-    let destination = SecretId::snapshot_destination().to_string();
-    if items.iter().any(|planned| matches!(&planned.item, RestoreItem::Secret(secret) if secret.name == destination))
-    {
+    if effect_on(&items, &SecretId::snapshot_destination()).is_some() {
         session.output.note(format!(
-            "This cluster now uses the snapshot destination from the backup. If the original \
-             cluster is still running, choose a different one: {}",
-            session.command("volume destination")
+            "This cluster only reads the old backup. Give it its own: {}",
+            session.command("backup enable DESTINATION")
         ));
     }
 
@@ -235,6 +259,60 @@ impl Problems {
     }
 }
 
+async fn read_offsite(
+    location: &str,
+    key_file: &Path,
+    session: &mut Session<'_>,
+) -> Result<Backup, Error> {
+    let key = std::fs::read_to_string(key_file)
+        .or_fail(Exit::Usage, format_args!("could not read {}", key_file.display()))?;
+    let source = OffsiteSource {
+        destination: parse_destination(location)?,
+        recovery_key: key.trim().to_owned(),
+    };
+
+    let client = session.client()?;
+    let file = temporary_file()?;
+    let counter = ByteCounter::default();
+    let download = client.download_offsite_backup(&source, file.path(), &counter);
+    with_progress(download, &counter, session.output.progress("downloading", None)).await?;
+
+    let opened = Backup::open_offsite(file.into_file(), &source.recovery_key);
+    let verified = opened.and_then(|backup| backup.verify().map(|_| backup));
+    let mut backup = verified.or_fail(Exit::Failed, "could not use the backup")?;
+
+    // The backup may have moved, and the credentials in it may have been revoked.
+    let name = SecretId::snapshot_destination().to_string();
+    let destination = serde_json::to_vec(&source.destination).expect("it serializes to JSON");
+    for secret in backup.secrets.iter_mut().flat_map(|saved| &mut saved.secrets) {
+        if secret.name == name {
+            secret.value = BASE64_STANDARD.encode(&destination);
+        }
+    }
+    Ok(backup)
+}
+
+fn effect_on(items: &[PlannedItem], id: &SecretId) -> Option<RestoreEffect> {
+    items.iter().find_map(|planned| match &planned.item {
+        RestoreItem::Secret(secret) if secret.name == id.to_string() => Some(planned.effect),
+        _ => None,
+    })
+}
+
+/// Fails if the cluster keeps a recovery key or a destination other than that of the backup.
+fn check_volumes_are_readable(items: &[PlannedItem], session: &Session<'_>) -> Result<(), Failure> {
+    let is_kept = |id| effect_on(items, &id) == Some(RestoreEffect::Keep);
+    let (setting, remedy) = if is_kept(SecretId::snapshot_password()) {
+        ("recovery key", "Restore to a new cluster.".to_owned())
+    } else if is_kept(SecretId::snapshot_destination()) {
+        ("backup destination", format!("Remove it first: {}", session.command("backup disable")))
+    } else {
+        return Ok(());
+    };
+    let message = format!("the cluster already has another {setting}; nothing was changed");
+    Err(Failure::new(Exit::Rejected, message).hint(remedy))
+}
+
 async fn read_snapshot(time: Timestamp, session: &mut Session<'_>) -> Result<SavedState, Error> {
     let client = session.client()?;
     let snapshots = client.state_snapshots().await?;
@@ -255,14 +333,11 @@ async fn plan_items(
     client: &Client,
     desired: &SavedState,
     backup: Option<&Backup>,
-    include_tokens: bool,
+    is_included: impl Fn(&SavedObject) -> bool,
 ) -> Result<Vec<PlannedItem>, Error> {
     let secrets =
         backup.into_iter().flat_map(|backup| &backup.secrets).flat_map(|saved| &saved.secrets);
-    let objects = desired
-        .objects
-        .iter()
-        .filter(|object| include_tokens || object.kind != SavedObject::TOKEN_KIND);
+    let objects = desired.objects.iter().filter(|object| is_included(object));
 
     let mut items = Vec::new();
     for item in
@@ -348,6 +423,7 @@ fn describe_item(item: &RestoreItem) -> (&str, &str) {
             Err(_) => history,
         },
         "acme-thumbprint" => ("cluster", "certificates and credentials"),
+        SavedObject::FLOATING_IP_KIND => ("floating-ip", name),
         "trigger-status" => ("trigger", name),
         _ => (kind, name),
     }

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use conduct_api::{SavedState, SavedVolume, SnapshotList, VolumeAction, VolumeChange};
+use conduct_api::{SavedState, SavedVolume, SnapshotList, Timestamp, VolumeAction, VolumeChange};
 use conduct_client::Client;
+use conduct_model::{SortedMap, SortedSet};
 
 use crate::errors::Error;
 use crate::session::Session;
@@ -31,20 +32,34 @@ pub(super) async fn reserve(volumes: &[&SavedVolume], client: &Client) -> Result
 /// error message of each volume that could not be restored.
 pub(super) async fn restore(
     volumes: &[&SavedVolume],
+    desired: &SavedState,
     session: &mut Session<'_>,
 ) -> Result<Vec<(String, String)>, Error> {
     let client = session.client()?;
-    let mut running = Vec::new();
+    let mut running = SortedMap::new();
     let mut failed = Vec::new();
     for volume in volumes {
         match start_restore(volume, session).await {
-            Ok(()) => running.push(&volume.name),
+            Ok(taken_at) => _ = running.insert(volume.name.clone(), taken_at),
             Err(error) if error.is_unreachable() => return Err(error),
             Err(error) => failed.push((volume.name.clone(), error.into_failure().message)),
         }
     }
 
-    for name in running {
+    // The intervals of the volumes differ, or the cluster was lost between their uploads.
+    for bundle in desired.bundles.iter().filter(|bundle| bundle.scale > Some(0)) {
+        let times: SortedSet<Timestamp> =
+            bundle.volumes.iter().filter_map(|name| *running.get(name)?).collect();
+        if times.len() > 1 {
+            let command = session.command(&format!("volume restore {}", bundle.volumes.join(" ")));
+            session.output.warning(sanitize(&format!(
+                "the volumes of {} are from different times; if they must match, run: {command}",
+                bundle.name
+            )));
+        }
+    }
+
+    for name in running.keys() {
         let volume = loop {
             match client.volume(name).await? {
                 volume if volume.next_copy.is_none() => break volume,
@@ -59,13 +74,17 @@ pub(super) async fn restore(
     Ok(failed)
 }
 
-async fn start_restore(saved: &SavedVolume, session: &mut Session<'_>) -> Result<(), Error> {
+/// Returns the time of the snapshot, unless the restore had already started.
+async fn start_restore(
+    saved: &SavedVolume,
+    session: &mut Session<'_>,
+) -> Result<Option<Timestamp>, Error> {
     let client = session.client()?;
     let name = &saved.name;
     // An earlier, interrupted run may already have started this restore.
     let volume = client.volume(name).await?;
     if volume.copy.or(volume.next_copy).is_some() {
-        return Ok(());
+        return Ok(None);
     }
 
     let snapshots = client.snapshots(name).await?;
@@ -83,5 +102,5 @@ async fn start_restore(saved: &SavedVolume, session: &mut Session<'_>) -> Result
     session
         .output
         .note(sanitize(&format!("Restoring {name} from the snapshot {id}, which is {age} old.")));
-    Ok(())
+    Ok(Some(latest.taken_at))
 }

@@ -1,7 +1,7 @@
 //! `conduct volume`: commands that manage persistent volumes and their snapshots.
 
 mod clone;
-mod snapshots;
+pub(super) mod snapshots;
 
 use std::time::Duration;
 

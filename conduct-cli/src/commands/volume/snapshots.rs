@@ -1,17 +1,14 @@
-//! The `conduct volume` subcommands that manage snapshots: `snapshot`, `snapshots`, `destination`
-//! and `password`.
+//! The `conduct volume` subcommands that manage snapshots: `snapshot` and `snapshots`.
 
-use std::io::{self, IsTerminal as _};
-
-use conduct_api::{Snapshot, SnapshotDestination, SnapshotList, SnapshotPassword, SnapshotReason};
+use conduct_api::{Snapshot, SnapshotList, SnapshotReason};
 use conduct_model::AccessRole;
 use conduct_model::VolumeId;
 use serde_json::json;
 
 use crate::commands::tree::Needs as _;
 use crate::errors::Error;
-use crate::session::{Session, env_var};
-use crate::{Exit, Failure, OrFail as _, Table, binary_size, format_seconds, sanitize, times};
+use crate::session::Session;
+use crate::{Exit, Failure, Table, binary_size, format_seconds, sanitize, times};
 
 #[derive(Debug, clap::Subcommand)]
 pub(crate) enum Action {
@@ -29,36 +26,6 @@ pub(crate) enum Action {
         #[arg(value_name = "PROJECT/NAME")]
         volume: VolumeId,
     },
-    /// Show or set where snapshots are stored
-    ///
-    /// S3 credentials are read from AWS_ACCESS_KEY_ID and AWS_SECRET_ACCESS_KEY, and stored like
-    /// secrets.
-    #[command(needs = AccessRole::Admin)]
-    Destination(Destination),
-    /// Print the master password from which all snapshot passwords are derived
-    #[command(needs = AccessRole::Admin)]
-    Password {
-        /// Set the snapshot master password from stdin, for example to access the snapshots of a
-        /// lost cluster
-        #[arg(long)]
-        set: bool,
-        /// Overwrite the existing password
-        #[arg(long, requires = "set")]
-        force: bool,
-    },
-}
-
-#[derive(Debug, clap::Args)]
-pub(crate) struct Destination {
-    /// Where to store snapshots: `nodes` for other cluster nodes, a directory mounted on all nodes,
-    /// or s3://BUCKET/PREFIX
-    place: Option<String>,
-    /// S3 endpoint, for providers other than AWS
-    #[arg(long, value_name = "URL", env = "AWS_ENDPOINT_URL")]
-    endpoint: Option<String>,
-    /// Region of the S3 bucket
-    #[arg(long, env = "AWS_REGION")]
-    region: Option<String>,
 }
 
 pub(crate) async fn run(action: &Action, session: &mut Session<'_>) -> Result<Exit, Error> {
@@ -73,12 +40,6 @@ pub(crate) async fn run(action: &Action, session: &mut Session<'_>) -> Result<Ex
             session.show(&format!("{text}\n"), &snapshot)?;
         }
         Action::Snapshots { volume } => show_list(session, volume).await?,
-        Action::Destination(args) => destination(args, session).await?,
-        Action::Password { set: true, force } => set_password(*force, session).await?,
-        Action::Password { .. } => {
-            let stored = session.client()?.snapshot_password().await?;
-            session.show(&format!("{}\n", stored.password), &json!(stored))?;
-        }
     }
     Ok(Exit::Done)
 }
@@ -140,6 +101,11 @@ async fn fetch_snapshots(
         let nodes = sanitize(&list.unreachable.join(", "));
         session.output.warning(format_args!("unreachable nodes may have more snapshots: {nodes}"));
     }
+    if let Some(reason) = &list.offsite_failure {
+        session
+            .output
+            .warning(format_args!("could not list off-site snapshots: {}", sanitize(reason)));
+    }
     Ok(list)
 }
 
@@ -185,82 +151,4 @@ async fn show_list(session: &mut Session<'_>, volume: &VolumeId) -> Result<(), E
         ]);
     }
     Ok(session.show(&table.text(), &json!(snapshots))?)
-}
-
-async fn destination(args: &Destination, session: &mut Session<'_>) -> Result<(), Error> {
-    let client = session.client()?;
-    let before = session.request(client.snapshot_destination()).await?;
-    let mut destination = before.clone();
-    if let Some(place) = &args.place {
-        session.request(client.set_snapshot_destination(&parse_destination(place, args)?)).await?;
-        destination = session.request(client.snapshot_destination()).await?;
-    }
-
-    let location = destination.location();
-    let text = format!(
-        "Snapshots are stored {}.\n",
-        match &location {
-            Some(location) => sanitize(&format!("in {location}/PROJECT/NAME")),
-            None => "on the cluster's nodes".to_owned(),
-        }
-    );
-    session.show(&text, &json!(destination))?;
-
-    if let Some(old_location) =
-        before.location().filter(|previous| Some(previous) != location.as_ref())
-    {
-        session.output.warning(format_args!(
-            "the snapshots in {} remain there, but are no longer listed",
-            sanitize(&old_location)
-        ));
-    }
-    if args.place.is_some() && location.is_some() {
-        let command = session.command("volume password");
-        session.hint(format_args!("Store the snapshot password outside the cluster: {command}"));
-    }
-    Ok(())
-}
-
-fn parse_destination(text: &str, args: &Destination) -> Result<SnapshotDestination, Failure> {
-    let Some(path) = text.strip_prefix("s3://") else {
-        return match text {
-            "nodes" => Ok(SnapshotDestination::Nodes),
-            path if path.starts_with('/') => {
-                Ok(SnapshotDestination::Directory { path: path.to_owned() })
-            }
-            _ => Err(Failure::new(
-                Exit::Usage,
-                "the destination must be nodes, /DIR or s3://BUCKET/PREFIX",
-            )),
-        };
-    };
-
-    let key = |name| {
-        env_var(name).ok_or_else(|| {
-            Failure::new(Exit::Usage, format_args!("S3 requires the environment variable {name}"))
-        })
-    };
-    let endpoint = args.endpoint.as_deref().unwrap_or("https://s3.amazonaws.com");
-    Ok(SnapshotDestination::S3 {
-        url: format!("{}/{path}", endpoint.trim_end_matches('/')),
-        region: args.region.clone(),
-        access_key_id: key("AWS_ACCESS_KEY_ID")?,
-        secret_access_key: key("AWS_SECRET_ACCESS_KEY")?,
-    })
-}
-
-async fn set_password(force: bool, session: &mut Session<'_>) -> Result<(), Error> {
-    let mut password = String::new();
-    if io::stdin().is_terminal() {
-        password = session.output.prompt_secret("Password: ")?;
-    } else {
-        io::stdin()
-            .read_line(&mut password)
-            .or_fail(Exit::Failed, "could not read the password")?;
-    }
-
-    let password =
-        SnapshotPassword { password: password.trim_end_matches(['\r', '\n']).to_owned(), force };
-    let done = session.client()?.set_snapshot_password(&password).await?;
-    Ok(session.show("Stored the snapshot password.\n", &json!(done))?)
 }

@@ -1,20 +1,27 @@
 //! API calls for backup, restore, state snapshots and cluster recovery.
 
 use std::path::Path;
+use std::time::Duration;
 
+use bytes::BytesMut;
 use conduct_api::{
-    AuditEntry, BackupRequest, BackupResponse, Done, LateChange, RestoreEffect, RestoreItem,
+    AuditEntry, BackupDestination, BackupRequest, BackupResponse, Done, LateChange, OffsiteBackup,
+    OffsiteEvent, OffsiteRun, OffsiteSource, RecoveryKey, RestoreEffect, RestoreItem,
     RestoreRequest, SavedState, StateSnapshot, Survey, Timestamp, Voters, paths,
 };
 use conduct_model::Digest;
 use reqwest::Method;
 use sha2::{Digest as _, Sha256};
 
+use crate::backup::TOTAL_BYTES_MAX;
 use crate::client::{Client, Request};
 use crate::error::ClientError;
 use crate::transfer::{ByteCounter, FILE_BYTES_MAX, save_body};
 
 type ApiResult<T> = Result<T, ClientError>;
+
+/// Timeout for requests during which the node waits for the backup destination.
+const DESTINATION_TIMEOUT: Duration = Duration::from_secs(200);
 
 impl Client {
     /// Fetches the cluster's desired state with a quorum read.
@@ -26,6 +33,58 @@ impl Client {
 
     pub async fn backup(&self, request: &BackupRequest) -> ApiResult<BackupResponse> {
         self.call(Request::new(Method::POST, paths::BACKUP).json(request), "a backup").await
+    }
+
+    pub async fn offsite_backup(&self) -> ApiResult<OffsiteBackup> {
+        let request = Request::get(paths::OFFSITE);
+        self.send_with_timeout(&request, self.limits.change).await?.json("a backup status").await
+    }
+
+    pub async fn enable_offsite_backup(&self, destination: &BackupDestination) -> ApiResult<Done> {
+        let request = Request::new(Method::PUT, paths::OFFSITE).json(destination);
+        self.send_with_timeout(&request, DESTINATION_TIMEOUT).await?.json("an acknowledgment").await
+    }
+
+    pub async fn disable_offsite_backup(&self) -> ApiResult<Done> {
+        self.call(Request::new(Method::DELETE, paths::OFFSITE), "an acknowledgment").await
+    }
+
+    /// Updates the off-site backup and waits for it. The inner error is the reason that it failed.
+    pub async fn run_offsite_backup(
+        &self,
+        run: OffsiteRun,
+        mut on_progress: impl FnMut(&str),
+    ) -> ApiResult<Result<OffsiteBackup, String>> {
+        let mut response =
+            self.send(&Request::new(Method::POST, paths::OFFSITE).json(&run)).await?;
+        let mut buffer = BytesMut::new();
+        while let Some(event) =
+            response.next_line(&mut buffer, self.limits.stream, "backup progress").await?
+        {
+            match event {
+                OffsiteEvent::Progress(step) => on_progress(&step),
+                OffsiteEvent::Done(backup) => return Ok(Ok(backup)),
+                OffsiteEvent::Failed(reason) => return Ok(Err(reason)),
+            }
+        }
+        Ok(Err("the node stopped before the backup finished".to_owned()))
+    }
+
+    /// Downloads the newest cluster state in an off-site backup as a backup file.
+    pub async fn download_offsite_backup(
+        &self,
+        source: &OffsiteSource,
+        path: &Path,
+        counter: &ByteCounter,
+    ) -> ApiResult<u64> {
+        let request = Request::new(Method::POST, paths::OFFSITE_DOWNLOAD).json(source);
+        let response = self.send_with_timeout(&request, DESTINATION_TIMEOUT).await?;
+        save_body(response, path, TOTAL_BYTES_MAX, counter, &mut |_| {}).await
+    }
+
+    pub async fn recovery_key(&self) -> ApiResult<RecoveryKey> {
+        let request = Request::get(paths::RECOVERY_KEY);
+        self.send_with_timeout(&request, self.limits.change).await?.json("a recovery key").await
     }
 
     /// Downloads an archive to a new file with owner-only permissions, and verifies its digest.

@@ -135,7 +135,7 @@ impl S3Object {
     }
 }
 
-/// Client for the objects under `https://HOST/BUCKET/PREFIX`, using an explicit access key.
+/// Reads the objects under `https://HOST/BUCKET/PREFIX`, using an explicit access key.
 pub struct S3Prefix<'a> {
     web: &'a WebClient,
     bucket: Url,
@@ -153,7 +153,6 @@ struct S3Request {
     name: Option<String>,
     query: Option<String>,
     range: Option<Range<u64>>,
-    body: Bytes,
 }
 
 impl<'a> S3Prefix<'a> {
@@ -223,17 +222,6 @@ impl<'a> S3Prefix<'a> {
             .ok_or_else(|| self.invalid("the server ignores range requests"))
     }
 
-    pub async fn write(&self, name: &str, content: Vec<u8>) -> Result<(), ClientError> {
-        let call = S3Request { body: content.into(), ..S3Request::for_object(Method::PUT, name) };
-        error_for_status(self.send(&call).await?).await.map(drop)
-    }
-
-    pub async fn delete(&self, name: &str) -> Result<(), ClientError> {
-        error_for_status(self.send(&S3Request::for_object(Method::DELETE, name)).await?)
-            .await
-            .map(drop)
-    }
-
     fn invalid(&self, reason: &str) -> ClientError {
         ClientError::Url { url: redact_url(self.bucket.as_str()), reason: reason.to_owned() }
     }
@@ -262,10 +250,7 @@ impl<'a> S3Prefix<'a> {
         let mut headers = SortedMap::from_iter(range);
         sign(&call.method, &url, &mut headers, &self.key, region, Timestamp::now());
 
-        let mut request = self.web.request(call.method.clone(), &url)?;
-        if call.method == Method::PUT {
-            request = request.body(call.body.clone());
-        }
+        let request = self.web.request(call.method.clone(), &url)?;
         self.web
             .send(
                 headers

@@ -4,8 +4,8 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use conduct_api::{
-    Done, SnapshotDestination, SnapshotEvent, SnapshotList, SnapshotPassword, SnapshotProgress,
-    SnapshotQuery, SnapshotReason, SnapshotReport, paths,
+    SnapshotEvent, SnapshotList, SnapshotProgress, SnapshotQuery, SnapshotReason, SnapshotReport,
+    paths,
 };
 use reqwest::Method;
 
@@ -44,30 +44,5 @@ impl Client {
             }
         }
         Ok(Err("the volume's node stopped before the snapshot finished".to_owned()))
-    }
-
-    pub async fn snapshot_destination(&self) -> Result<SnapshotDestination, ClientError> {
-        self.send(&Request::get(paths::SNAPSHOT_DESTINATION)).await?.json("a destination").await
-    }
-
-    pub async fn set_snapshot_destination(
-        &self,
-        destination: &SnapshotDestination,
-    ) -> Result<Done, ClientError> {
-        let request = Request::new(Method::PUT, paths::SNAPSHOT_DESTINATION).json(destination);
-        self.send(&request).await?.json("an acknowledgment").await
-    }
-
-    pub async fn snapshot_password(&self) -> Result<SnapshotPassword, ClientError> {
-        let request = Request::get(paths::SNAPSHOT_PASSWORD);
-        self.send_with_timeout(&request, self.limits.change).await?.json("a password").await
-    }
-
-    pub async fn set_snapshot_password(
-        &self,
-        password: &SnapshotPassword,
-    ) -> Result<Done, ClientError> {
-        let request = Request::new(Method::PUT, paths::SNAPSHOT_PASSWORD).json(password);
-        self.send(&request).await?.json("an acknowledgment").await
     }
 }

@@ -98,6 +98,10 @@ impl View {
     /// Returns whether this node should run cluster-wide singleton tasks. During a membership
     /// change, this can briefly be true on two nodes or on none.
     pub fn is_first_voter(&self) -> bool {
+        self.quarantine.is_none() && self.first_voter() == Some(self.node)
+    }
+
+    pub fn first_voter(&self) -> Option<NodeKey> {
         let is_reachable = |key: &&NodeKey| {
             **key == self.node
                 || self.members.get(key).is_some_and(|member| member.status == Status::Alive)
@@ -105,8 +109,7 @@ impl View {
         // These tasks write to the replicated state, which needs a working disk.
         let has_disk_fault =
             |key: &&NodeKey| self.members.get(key).is_some_and(|member| member.has_disk_fault);
-        let first = self.voters.iter().filter(is_reachable).min_by_key(has_disk_fault);
-        self.quarantine.is_none() && first == Some(&self.node)
+        self.voters.iter().filter(is_reachable).min_by_key(has_disk_fault).copied()
     }
 
     /// Returns whether two cluster views agree on quorum state, member health and replicated

@@ -83,6 +83,7 @@ pub struct Settings {
     pub volume_copy_on_write: bool,
     pub volume_undo_window: TimeSpan,
     pub first_snapshot_delay: TimeSpan,
+    pub snapshot_verify_interval: TimeSpan,
     pub runc: PathBuf,
     pub docker: PathBuf,
     pub limits: LimitPolicy,

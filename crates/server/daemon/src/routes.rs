@@ -109,6 +109,7 @@ fn sections() -> Vec<Section> {
         ),
         section("Snapshots", Port::Control, conduct_storage::snapshots::routes::routes()),
         section("Backups", Port::Control, backups::routes::routes()),
+        section("Off-site backup", Port::Control, backups::offsite_routes::routes()),
         section("Recovery", Port::Control, nodes::recovery::routes()),
         section("Routes for proxies", Port::Control, services::proxies::routes()),
         section("Log targets", Port::Control, conduct_observe::log_targets::routes::routes()),

@@ -5,6 +5,7 @@ use conduct_access::identity::{JoinRequest, JoinResponse};
 use conduct_access::keys::{Admission, ReportKeys, Rotation};
 use conduct_access::secrets::DecryptSecret;
 use conduct_access::with_secret::WithSecret;
+use conduct_admin::backups::offsite::RunBackup;
 use conduct_admin::nodes::admin::DrainSender;
 use conduct_admin::nodes::joining::{JoinTokenUse, StoredJoinToken};
 use conduct_admin::nodes::key_rotation::FetchKeys;
@@ -14,7 +15,7 @@ use conduct_admin::upgrades::keeper::{ABSTAINS, AwaitRestart, DOWN, WAITS};
 use conduct_admin::upgrades::trial::{HANDOVER_VARIABLE, Handover, LIVENESS_PATH, TRIAL_VARIABLE};
 use conduct_admin::upgrades::{ReadVersion, StartUpgrade};
 use conduct_api::{
-    AcmeSettings, AllowedVersions, SessionFrame, SnapshotDestination, SnapshotEvent, TerminalSize,
+    AcmeSettings, AllowedVersions, BackupDestination, SessionFrame, SnapshotEvent, TerminalSize,
     Upgrade, paths,
 };
 use conduct_base::audit::files::Chunk;
@@ -38,6 +39,7 @@ use conduct_storage::images::disks::MeasureDisk;
 use conduct_storage::images::unpack::Unpack;
 use conduct_storage::snapshots::bucket::UseBucket;
 use conduct_storage::snapshots::credentials::CredentialsRequest;
+use conduct_storage::snapshots::offsite_status::{OffsiteRecord, OffsiteSettings};
 use conduct_storage::snapshots::replicas::UseReplica;
 use conduct_storage::snapshots::schedule::RecordSnapshots;
 use conduct_storage::snapshots::status::SnapshotStatus;
@@ -72,7 +74,7 @@ const TEXTS: &[(&str, &str)] = &[
     (".file.", AUDIT_FILE),
     ("listAudit.Ok.0.0.", AUDIT_FILE),
     (".stream.", "stdout"),
-    ("destination.", r#"{"kind":"nodes"}"#),
+    ("destination.", r#"{"kind":"directory","path":"/t1"}"#),
     (".dns.", r#"{"type":"hook","program":"t1","environment":{"t2":"t3"}}"#),
     (".credentials.", "{}"),
 ];
@@ -97,7 +99,7 @@ fn objects_requests_and_secrets_match_their_golden_bytes() {
     objects! {
         Admission AlertLog DomainAgent FloatingIpConfig JoinTokenUse StoredJoinToken LogTarget
         Notifier NotifierStatus IssuanceProblem PushedImage Rotation SnapshotStatus Thumbprint Trigger
-        TriggerCall TriggerStatus
+        TriggerCall TriggerStatus OffsiteRecord OffsiteSettings
     }
 
     add_requests(&mut golden);
@@ -137,7 +139,7 @@ fn add_streams(golden: &mut Golden) {
     add_all! {
         golden, add, StreamRequest:
         AwaitRestart LogBatch OpenSession TakeSnapshot StartUpgrade UseBucket UseReplica
-        ReceiveVolume
+        ReceiveVolume RunBackup
     }
     golden.add_fixed("stream awaitRestart response", &[WAITS, ABSTAINS, DOWN]);
     golden.add_json::<Batch>("stream logBatch content");
@@ -169,7 +171,7 @@ fn add_secrets(golden: &mut Golden) {
     golden.add_json::<PendingOrder>("secret acme order");
     golden.add_json::<InternalCa>("secret domain authority");
     golden.add_json::<Certificate>("secret certificate");
-    golden.add_json::<SnapshotDestination>("secret snapshot destination");
+    golden.add_json::<BackupDestination>("secret snapshot destination");
 }
 
 /// Adds golden samples for the data that the old and new daemons exchange during an upgrade.

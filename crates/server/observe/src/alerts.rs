@@ -9,6 +9,7 @@ use std::collections::VecDeque;
 use std::time::Duration;
 
 use conduct_access::identity::Keyring;
+use conduct_admin::backups::offsite::{BackupProblems, backup_problems};
 use conduct_admin::nodes::losses::{Risk, risks};
 use conduct_api::{Alert, ReplicaStatus, Timestamp, paths};
 use conduct_base::app::{App, PerView, host_of};
@@ -242,6 +243,7 @@ struct Readings {
     failing_log_targets: Vec<String>,
     certificate_expires_at: WallTime,
     domains: Vec<DomainAlert>,
+    backups: BackupProblems,
     trends: SortedMap<Series, f64>,
 }
 
@@ -252,6 +254,11 @@ impl Readings {
             down_members: down.map(|(key, _)| host_of(view, *key)).collect(),
             certificate_expires_at: app.extension::<Keyring>().identity().validity().expires_at(),
             failing_disks: failing_disks(view).collect(),
+            backups: if view.is_first_voter() {
+                backup_problems(view)
+            } else {
+                BackupProblems::default()
+            },
             domains: if view.is_first_voter() { domain_alerts(app, view) } else { Vec::new() },
             ..Readings::default()
         };
@@ -376,6 +383,13 @@ impl Evaluator {
             let message = format!("The disk of {member} is full, failing or unresponsive.");
             cluster_wide.insert(("DiskFailing", member), (0, message));
         }
+        for (item, message) in &readings.backups.stale {
+            cluster_wide.insert(("BackupStale", item.as_str()), (1_800, message.clone()));
+        }
+        for (item, message) in &readings.backups.damaged {
+            cluster_wide.insert(("BackupDamaged", item.as_str()), (0, message.clone()));
+        }
+
         for DomainAlert { name, domain, seconds, message } in &readings.domains {
             cluster_wide.insert((*name, domain.as_str()), (*seconds, message.clone()));
         }
@@ -661,6 +675,12 @@ mod tests {
                 ),
                 broken_tunnels: Vec::from_iter(is_bad.then(|| ("c".to_owned(), 9003))),
                 failing_disks: Vec::from_iter(is_bad.then(|| "d".to_owned())),
+                backups: BackupProblems {
+                    stale: Vec::from_iter(
+                        (20..60).contains(&minute).then(|| ("e".to_owned(), String::new())),
+                    ),
+                    damaged: Vec::from_iter(is_bad.then(|| ("e".to_owned(), String::new()))),
+                },
                 tunnel_problem: is_bad.then(|| "no device".to_owned()),
                 services: [("a".to_owned(), service)].into(),
                 failing_log_targets: Vec::from_iter(is_bad.then(|| "t".to_owned())),
@@ -693,6 +713,8 @@ mod tests {
         });
 
         let expected = [
+            ("BackupDamaged e", 20, 29),
+            ("BackupStale e", 50, 59),
             ("CertificateExpiring 10.0.0.1", 66, 89),
             ("CrashLoop a", 22, 37),
             ("DaemonLogDropped 10.0.0.1", 20, 80),

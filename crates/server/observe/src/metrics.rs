@@ -9,6 +9,7 @@ use axum::extract::{MatchedPath, Query, Request, State};
 use axum::http::{StatusCode, header};
 use axum::middleware::Next;
 use axum::response::{IntoResponse, Response};
+use conduct_admin::backups::offsite::backup_problems;
 use conduct_admin::nodes::losses::risks;
 use conduct_api::{
     NodeUsage, ReplicaStatus, ScrapeQuery, ScrapeTarget, Usage, VolumeReplica, paths,
@@ -511,6 +512,18 @@ fn add_cluster(page: &mut Page, view: &View) {
         "conduct_member_disk_failing",
         "1 for each member whose disk is full, failing or unresponsive.",
         failing_disks(view).map(|host| (labels(&[("member", &host)]), 1.0)),
+    );
+
+    let backups = backup_problems(view);
+    page.add(
+        "conduct_backup_stale",
+        "1 for the cluster state and each volume whose off-site backup is missing or outdated.",
+        backups.stale.iter().map(|(item, _)| (labels(&[("item", item)]), 1.0)),
+    );
+    page.add(
+        "conduct_backup_damaged",
+        "1 for the cluster state and each volume whose backup or snapshots failed verification.",
+        backups.damaged.iter().map(|(item, _)| (labels(&[("item", item)]), 1.0)),
     );
 
     let risks = risks(view).into_iter();

@@ -30,7 +30,7 @@ use conduct_io::tasks::{spawn_blocking, spawn_once, supervise};
 use conduct_model::{SortedMap, SortedSet, Time};
 use conduct_net::Sender;
 use conduct_network::FloatingIp;
-use conduct_node::{Command, HeldLease, LeasePriority, NodeType, QuarantineReason};
+use conduct_node::{Command, HeldLease, LeasePriority, NodeType, QuarantineReason, View};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
@@ -379,6 +379,12 @@ fn parse_ip(address: &str) -> Result<IpAddr, ApiError> {
     Ok(address.parse::<IpAddr>().map_err(invalid)?.to_canonical())
 }
 
+pub fn is_node_address(view: &View, ip: IpAddr) -> bool {
+    view.members.values().any(|member| {
+        member.address.is_some_and(|socket| socket.ip() == ip) || member.source_ip == Some(ip)
+    })
+}
+
 async fn set(
     app: App,
     client: Client,
@@ -398,9 +404,7 @@ async fn set(
         return Err(ApiError::malformed(format!(
             "{ip} cannot be a floating IP; choose an unused address in the node network"
         )));
-    } else if view.members.values().any(|member| {
-        member.address.is_some_and(|socket| socket.ip() == ip) || member.source_ip == Some(ip)
-    }) {
+    } else if is_node_address(&view, ip) {
         return Err(ApiError::conflict(format!(
             "{ip} belongs to a node; choose an unused address"
         )));

@@ -95,6 +95,8 @@ impl SavedObject {
     pub const TOKEN_KIND: &str = "access-token";
     pub const APPLY_KIND: &str = "apply";
     pub const NETWORK_KIND: &str = "network";
+    pub const FLOATING_IP_KIND: &str = "floating-address";
+    pub const DOMAIN_AGENT_KIND: &str = "domain-agent";
 }
 
 /// Sensitive data that is only included in encrypted backups.
@@ -182,4 +184,86 @@ pub struct StateSnapshot {
     /// Whether this is an automatic hourly snapshot, rather than one triggered by an operator or a
     /// restore.
     pub is_hourly: bool,
+}
+
+/// Storage for an off-site backup.
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize, ToSchema)]
+#[serde(tag = "kind", rename_all = "camelCase")]
+pub enum BackupDestination {
+    /// A shared directory that is mounted at the same path on all nodes.
+    Directory { path: String },
+    #[serde(rename_all = "camelCase")]
+    S3 {
+        /// Bucket URL, such as `https://s3.amazonaws.com/BUCKET/PREFIX`.
+        url: String,
+        region: Option<String>,
+        access_key_id: String,
+        secret_access_key: String,
+    },
+}
+
+impl BackupDestination {
+    /// Returns the location in restic syntax, without credentials.
+    pub fn location(&self) -> String {
+        match self {
+            BackupDestination::Directory { path } => path.trim_end_matches('/').to_owned(),
+            BackupDestination::S3 { url, .. } => format!("s3:{}", url.trim_end_matches('/')),
+        }
+    }
+}
+
+/// The key that decrypts a cluster's off-site backup and all its volume snapshots.
+#[derive(Clone, Serialize, Deserialize, ToSchema)]
+pub struct RecoveryKey {
+    pub key: String,
+}
+
+/// An off-site backup to restore.
+#[derive(Clone, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub struct OffsiteSource {
+    pub destination: BackupDestination,
+    pub recovery_key: String,
+}
+
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct OffsiteBackup {
+    /// Where the cluster writes its backups. Not set if off-site backups are disabled.
+    pub location: Option<String>,
+    pub items: Vec<OffsiteItem>,
+}
+
+/// Status of the cluster state or of one volume in the off-site backup.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct OffsiteItem {
+    /// `cluster`, or a volume such as `shop/data`.
+    pub name: String,
+    /// Whether this is a volume that has opted out of scheduled snapshots.
+    pub is_excluded: bool,
+    /// The point in time that a restore would return to.
+    pub taken_at: Option<Timestamp>,
+    pub verified_at: Option<Timestamp>,
+    /// Why the backup is missing or outdated.
+    pub problem: Option<String>,
+    /// The error that the last verification found.
+    pub damage: Option<String>,
+}
+
+#[derive(Clone, Copy, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct OffsiteRun {
+    /// Read back and verify all data after the upload.
+    pub verify: bool,
+}
+
+/// One line of the streamed response to a backup request. The last line is `done` or `failed`.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase")]
+pub enum OffsiteEvent {
+    Progress(String),
+    /// The run has finished. Individual items may have failed.
+    Done(OffsiteBackup),
+    Failed(String),
 }

@@ -36,8 +36,10 @@ mod webhooks;
 
 pub use audit::{AuditEntry, AuditQuery, AuditResult, AuditVerification, INCOMPLETE_HEADER};
 pub use backups::{
-    BackupRequest, BackupResponse, RestoreEffect, RestoreItem, RestoreRequest, SavedBundle,
-    SavedCa, SavedObject, SavedSecret, SavedSecrets, SavedState, SavedVolume, StateSnapshot,
+    BackupDestination, BackupRequest, BackupResponse, OffsiteBackup, OffsiteEvent, OffsiteItem,
+    OffsiteRun, OffsiteSource, RecoveryKey, RestoreEffect, RestoreItem, RestoreRequest,
+    SavedBundle, SavedCa, SavedObject, SavedSecret, SavedSecrets, SavedState, SavedVolume,
+    StateSnapshot,
 };
 pub use bundles::{
     Accepted, Attributes, Bundle, BundleConfig, BundleDiagnosis, BundleEndpoint, BundlePort,
@@ -101,8 +103,8 @@ pub use routing::{
     ServiceHost, Share,
 };
 pub use snapshots::{
-    Snapshot, SnapshotDestination, SnapshotEvent, SnapshotList, SnapshotNotFound, SnapshotPassword,
-    SnapshotProgress, SnapshotQuery, SnapshotReason, SnapshotReport,
+    Snapshot, SnapshotEvent, SnapshotList, SnapshotNotFound, SnapshotProgress, SnapshotQuery,
+    SnapshotReason, SnapshotReport,
 };
 pub use sse::{Frame, FrameReader};
 pub use tokens::{

@@ -27,6 +27,9 @@ pub const STATE: &str = "/v2/state";
 pub const STATE_SNAPSHOTS: &str = "/v2/state/snapshots";
 pub const STATE_SNAPSHOT: &str = "/v2/state/snapshots/{time}";
 pub const BACKUP: &str = "/v2/backup";
+pub const OFFSITE: &str = "/v2/offsite-backup";
+pub const OFFSITE_DOWNLOAD: &str = "/v2/offsite-backup/download";
+pub const RECOVERY_KEY: &str = "/v2/recovery-key";
 pub const ARCHIVE: &str = "/v2/archives/{digest}";
 pub const RESTORE: &str = "/v2/restore";
 pub const RESTORE_AUDIT: &str = "/v2/restore/audit";
@@ -50,8 +53,6 @@ pub const ROUTE_CHANGES: &str = "/v2/routes/events";
 pub const PROXY: &str = "/v2/proxies/{proxy}";
 
 pub const SNAPSHOTS: &str = "/v2/snapshots/{*volume}";
-pub const SNAPSHOT_DESTINATION: &str = "/v2/snapshot-destination";
-pub const SNAPSHOT_PASSWORD: &str = "/v2/snapshot-password";
 
 pub const TOKENS: &str = "/v2/tokens";
 pub const TOKEN: &str = "/v2/tokens/{token}";

@@ -1,4 +1,4 @@
-//! API types for volume snapshots and their storage destinations.
+//! API types for volume snapshots.
 
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
@@ -50,6 +50,9 @@ pub struct SnapshotList {
     pub snapshots: Vec<Snapshot>,
     /// Nodes that did not respond and may hold more snapshots.
     pub unreachable: Vec<String>,
+    /// Why the snapshots in the off-site backup are missing from the list.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub offsite_failure: Option<String>,
 }
 
 /// One line of the streamed response to a snapshot request. The last line is `done` or `failed`.
@@ -84,35 +87,6 @@ pub struct SnapshotReport {
     /// The other volumes that were captured at the same instant.
     pub other_volumes: Vec<String>,
     pub warnings: Vec<String>,
-}
-
-/// Storage destination for new snapshots. Each volume has its own repository under `SYSTEM/NAME`.
-#[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize, ToSchema)]
-#[serde(tag = "kind", rename_all = "camelCase")]
-pub enum SnapshotDestination {
-    #[default]
-    Nodes,
-    /// A shared directory that is mounted at the same path on all nodes.
-    Directory { path: String },
-    #[serde(rename_all = "camelCase")]
-    S3 {
-        /// Bucket URL, such as `https://s3.amazonaws.com/BUCKET/PREFIX`.
-        url: String,
-        region: Option<String>,
-        access_key_id: String,
-        /// S3 secret access key. Always empty in responses.
-        secret_access_key: String,
-    },
-}
-
-#[derive(Clone, PartialEq, Eq, Default, Serialize, Deserialize, ToSchema)]
-#[serde(default)]
-pub struct SnapshotPassword {
-    pub password: String,
-    /// Overwrite the existing snapshot password. Snapshots taken with the old password become
-    /// unreadable.
-    #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub force: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
@@ -176,20 +150,6 @@ impl SnapshotList {
             (Some(only), None) => Ok(only),
             (None, _) => Err(SnapshotNotFound::Unknown(reference.to_owned())),
             (Some(_), Some(_)) => Err(SnapshotNotFound::Ambiguous(reference.to_owned())),
-        }
-    }
-}
-
-impl SnapshotDestination {
-    /// Returns the repository location in restic syntax, or `None` if snapshots are stored on
-    /// nodes.
-    pub fn location(&self) -> Option<String> {
-        match self {
-            SnapshotDestination::Nodes => None,
-            SnapshotDestination::Directory { path } => Some(path.trim_end_matches('/').to_owned()),
-            SnapshotDestination::S3 { url, .. } => {
-                Some(format!("s3:{}", url.trim_end_matches('/')))
-            }
         }
     }
 }

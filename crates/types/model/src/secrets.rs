@@ -42,12 +42,12 @@ pub enum SecretIdError {
 const CLUSTER_SYSTEM: &str = "_cluster";
 
 impl SecretId {
-    /// Returns the ID of the secret that holds the password of all snapshot repositories.
+    /// Returns the ID of the secret that holds the recovery key.
     pub fn snapshot_password() -> SecretId {
         SecretId::internal("snapshot-password")
     }
 
-    /// Returns the ID of the secret that holds the snapshot destination and its credentials, as
+    /// Returns the ID of the secret that holds the backup destination and its credentials, as
     /// JSON.
     pub fn snapshot_destination() -> SecretId {
         SecretId::internal("snapshot-destination")

@@ -25,6 +25,8 @@ const KEY_FILE_BYTES_MAX: u64 = 1 << 20;
 /// decrypt.
 const WORK_FACTOR: u8 = 18;
 const WORK_FACTOR_MAX: u8 = 22;
+/// A recovery key has 256 random bits, so it needs no stretching.
+const RECOVERY_KEY_WORK_FACTOR: u8 = 10;
 
 pub struct Passphrase(SecretString);
 
@@ -145,4 +147,16 @@ pub(crate) fn decrypt(
             error => damaged(error),
         }
     })
+}
+
+pub(crate) fn encrypt_with_recovery_key(key: &str, plaintext: &[u8]) -> io::Result<Vec<u8>> {
+    let mut recipient = scrypt::Recipient::new(key.to_owned().into());
+    recipient.set_work_factor(RECOVERY_KEY_WORK_FACTOR);
+    age::encrypt(&recipient, plaintext).map_err(io::Error::other)
+}
+
+pub(crate) fn decrypt_with_recovery_key(key: &str, bytes: &[u8]) -> Result<Vec<u8>, BackupError> {
+    let mut identity = scrypt::Identity::new(key.to_owned().into());
+    identity.set_max_work_factor(WORK_FACTOR_MAX);
+    age::decrypt(&identity, bytes).map_err(|error| BackupError::Damaged(error.to_string()))
 }

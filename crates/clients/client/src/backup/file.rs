@@ -7,6 +7,7 @@
 //! | `DIGEST.layer` | an image layer |
 //! | `audit.jsonl` | the audit log |
 //! | `secrets.json` | secrets and the CA; only in encrypted backups |
+//! | `secrets.json.age` | secrets, encrypted with the recovery key; only in off-site backups |
 //! | `bundles.json`, `members.json`, `agents.json` | the nodes and the instances running on them |
 //!
 //! Encryption with age covers the entire zip file, because configurations can also contain
@@ -24,18 +25,22 @@ use conduct_model::{BundleId, Digest, SortedMap, SortedSet, WallTime, to_bundle_
 use serde::de::DeserializeOwned;
 use sha2::{Digest as _, Sha256};
 
-use crate::backup::encryption::{AGE_MAGIC, Encryption, Passphrase, decrypt};
+use crate::backup::encryption::{
+    AGE_MAGIC, Encryption, Passphrase, decrypt, decrypt_with_recovery_key,
+    encrypt_with_recovery_key,
+};
 use crate::backup::error::BackupError;
 
 const STATE: &str = "state.json";
 const BUNDLES: &str = "bundles.json";
 const AUDIT: &str = "audit.jsonl";
 const SECRETS: &str = "secrets.json";
+const ENCRYPTED_SECRETS: &str = "secrets.json.age";
 
 /// Maximum size of a file inside a backup that is read into memory.
 const DOCUMENT_BYTES_MAX: u64 = 64 << 20;
 const AUDIT_LINE_BYTES_MAX: u64 = 64 << 10;
-const TOTAL_BYTES_MAX: u64 = 1 << 40;
+pub(crate) const TOTAL_BYTES_MAX: u64 = 1 << 40;
 const CHUNK_BYTES: usize = 256 << 10;
 
 /// The data to write to a new backup.
@@ -105,6 +110,34 @@ impl Contents {
     }
 }
 
+/// A backup as a directory, which restic can save incrementally. [`Backup::open_offsite`] reads a
+/// zip file of it.
+pub struct BackupDir(pub PathBuf);
+
+impl BackupDir {
+    pub fn audit_path(&self) -> PathBuf {
+        self.0.join(AUDIT)
+    }
+
+    pub fn archive_path(&self, state: &SavedState, digest: Digest) -> PathBuf {
+        let mut layers = state.bundles.iter().flat_map(|bundle| &bundle.layers);
+        let extension = if layers.any(|layer| layer.digest == digest) { "layer" } else { "zip" };
+        self.0.join(format!("{digest}.{extension}"))
+    }
+
+    /// Writes the state and the secrets, which never reach a disk unencrypted.
+    pub fn write(
+        &self,
+        state: &SavedState,
+        secrets: &SavedSecrets,
+        recovery_key: &str,
+    ) -> io::Result<()> {
+        std::fs::write(self.0.join(STATE), serde_json::to_vec_pretty(state)?)?;
+        let secrets = encrypt_with_recovery_key(recovery_key, &serde_json::to_vec(secrets)?)?;
+        std::fs::write(self.0.join(ENCRYPTED_SECRETS), secrets)
+    }
+}
+
 trait Seekable: Read + Seek + Send {}
 
 impl<T: Read + Seek + Send> Seekable for T {}
@@ -156,6 +189,15 @@ impl Backup {
             None => read_conductr_state(&zip)?,
         };
         Ok(Backup { state, secrets: read_json(&zip, SECRETS)?, is_encrypted, zip })
+    }
+
+    pub fn open_offsite(file: File, recovery_key: &str) -> Result<Backup, BackupError> {
+        let backup = Backup::open(file, &[], || Ok(None))?;
+        let entry = find(&backup.zip, ENCRYPTED_SECRETS)
+            .ok_or_else(|| BackupError::Damaged(format!("{ENCRYPTED_SECRETS} is missing")))?;
+        let encrypted = backup.zip.read(entry, DOCUMENT_BYTES_MAX)?;
+        let secrets = parse(SECRETS, &decrypt_with_recovery_key(recovery_key, &encrypted)?)?;
+        Ok(Backup { secrets: Some(secrets), ..backup })
     }
 
     /// Reads the entire backup and verifies its digests. Returns the number of audit entries.

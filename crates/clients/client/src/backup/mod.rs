@@ -6,4 +6,5 @@ mod file;
 
 pub use encryption::{Encryption, Passphrase};
 pub use error::BackupError;
-pub use file::{Backup, Contents};
+pub(crate) use file::TOTAL_BYTES_MAX;
+pub use file::{Backup, BackupDir, Contents};

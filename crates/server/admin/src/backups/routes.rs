@@ -31,6 +31,7 @@ use conduct_node::{
 };
 use conduct_storage::transfers::Transfers;
 use conduct_traffic::domains::routes::is_user_provided;
+use conduct_traffic::floating_ips::is_node_address;
 use conduct_workloads::bundles::routes::change_bundle;
 use tokio_util::io::ReaderStream;
 
@@ -103,7 +104,7 @@ pub fn routes() -> Vec<Route> {
     ]
 }
 
-fn without_secrets(mut state: SavedState) -> SavedState {
+pub(super) fn without_secrets(mut state: SavedState) -> SavedState {
     state.objects.retain(|object| object.kind != Secret::KIND);
     state
 }
@@ -163,7 +164,7 @@ fn secret_id(name: &str) -> Result<SecretId, ApiError> {
         .ok_or_else(|| ApiError::malformed(format!("{} is not a valid secret name", quoted(name))))
 }
 
-fn decrypt(app: &App, name: &str, secret: Secret) -> Result<SavedSecret, ApiError> {
+pub(super) fn decrypt(app: &App, name: &str, secret: Secret) -> Result<SavedSecret, ApiError> {
     let key = app.secrets_key.as_ref().ok_or_else(no_secrets_key_error)?;
     let value = key.decrypt(&secret_id(name)?, &secret.encrypted).ok_or_else(|| {
         ApiError::conflict(format!(
@@ -267,6 +268,12 @@ fn plan_object(
             // The existing token may be the one that this restore is using.
             effect = RestoreEffect::Keep;
         }
+    }
+    if kind == SavedObject::FLOATING_IP_KIND
+        && is_node_address(view, name.parse().map_err(|_| not_restorable())?)
+    {
+        // A new machine now has this address, and must not lose it to another node.
+        effect = RestoreEffect::Keep;
     }
     Ok((effect, Command::Set { kind, name, value: Some(value) }))
 }

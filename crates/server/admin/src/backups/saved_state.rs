@@ -38,8 +38,8 @@ const EXCLUDED_KINDS: &[&str] = &[
     "alerts",
     "pushed-image",
     "certificate-order",
-    "domain-agent",
-    "floating-address",
+    "offsite-settings",
+    "offsite-record",
 ];
 
 /// Exports the cluster's desired state. Secrets are included and remain encrypted with this

@@ -12,9 +12,12 @@ use conduct_base::openapi::List;
 use conduct_base::route::Route;
 use conduct_model::{
     Constraint, NodeKey, Resources, Restart, Roles, SortedMap, SortedSet, VolumeId, Voters,
+    WallTime,
 };
 use conduct_node::{NodeType, Status, View};
-use conduct_storage::snapshots::status::{NewestSnapshot, interval, is_reachable, newest};
+use conduct_storage::snapshots::status::{
+    NewestSnapshot, interval, is_reachable, newest, offsite_snapshot_time,
+};
 use conduct_storage::volumes::replicas::describe_replica;
 
 pub fn routes() -> Vec<Route> {
@@ -125,6 +128,7 @@ struct Volume {
     /// used for failover.
     replica: Option<String>,
     newest: Option<NewestSnapshot>,
+    offsite_at: Option<WallTime>,
     /// Whether the volume should have snapshots: it is in use, and the user has not disabled them.
     wants_snapshots: bool,
 }
@@ -186,6 +190,7 @@ impl Layout {
                 standby: volume.in_sync_replica().map(|replica| replica.node),
                 replica: describe_replica(view, volume).map(|status| status.to_string()),
                 newest: newest(view, id),
+                offsite_at: offsite_snapshot_time(view, id),
                 wants_snapshots: interval(view, id).is_some(),
             })
         });
@@ -227,15 +232,19 @@ impl Layout {
             }
         }
 
-        for Volume { id, node, standby, replica, newest, .. } in &self.volumes {
-            let surviving_snapshot = newest.as_ref().filter(|snapshot| snapshot.survives(remains));
+        for Volume { id, node, standby, replica, newest, offsite_at, .. } in &self.volumes {
+            let surviving_snapshot = newest
+                .as_ref()
+                .filter(|snapshot| snapshot.survives(remains))
+                .map(|snapshot| snapshot.taken_at)
+                .or(*offsite_at);
             // If the volume's node is already unavailable, the snapshot is the only remaining copy.
             let has_last_snapshot = !remains(node)
                 && surviving_snapshot.is_none()
                 && newest.as_ref().is_some_and(|snapshot| snapshot.survives(|node| *node == lost));
             let has_last_copy = !remains(node) && *standby == Some(lost);
             if *node == lost || has_last_copy || has_last_snapshot {
-                let snapshot_at = surviving_snapshot.map(|snapshot| Timestamp(snapshot.taken_at));
+                let snapshot_at = surviving_snapshot.map(Timestamp);
                 let stored_on = standby.filter(remains).map(|key| self.nodes[&key].host.clone());
                 let replica = replica.clone().filter(|_| stored_on.is_none() && !has_last_copy);
                 loss.volumes.push(VolumeLoss { id: id.clone(), snapshot_at, stored_on, replica });
@@ -343,7 +352,15 @@ mod tests {
             let node = key(node);
             let standby = None;
             let replica = None;
-            self.volumes.push(Volume { id, node, standby, replica, newest, wants_snapshots: true });
+            self.volumes.push(Volume {
+                id,
+                node,
+                standby,
+                replica,
+                newest,
+                offsite_at: None,
+                wants_snapshots: true,
+            });
         }
 
         fn summary(&self, lost: u8) -> String {

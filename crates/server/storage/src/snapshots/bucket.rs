@@ -1,11 +1,11 @@
-//! Proxies an agent's S3 requests through a core node, and only allows access to one volume's
-//! snapshot repository. This way agents never need the S3 access key, which would expose the
+//! Proxies an agent's S3 requests through a core node, and only allows reading one volume's
+//! off-site repository. This way agents never need the S3 access key, which would expose the
 //! snapshots of all volumes.
 
 use std::io;
 
 use anyhow::{Context as _, bail, ensure};
-use conduct_api::SnapshotDestination;
+use conduct_api::BackupDestination;
 use conduct_base::app::App;
 use conduct_base::peer_access::PeerPermission;
 use conduct_base::peers::{ByteStream, StreamRequest};
@@ -13,13 +13,13 @@ use conduct_client::S3Prefix;
 use conduct_model::{Digest, VolumeId};
 use conduct_net::Sender;
 use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::io::{AsyncWrite, AsyncWriteExt as _};
 use tokio::time::timeout;
 
 use crate::snapshots::replicas::{
-    BUCKET, FileName, REQUEST_TIMEOUT, ReplicaRequest, UseReplica, respond, volume_path,
+    BUCKET, FileName, REQUEST_TIMEOUT, ReplicaRequest, UseReplica, respond,
 };
-use crate::snapshots::store::Snapshots;
+use crate::snapshots::store::{Snapshots, offsite_path};
 
 /// Maximum size of a snapshot repository file that is proxied to S3. Each file is buffered in
 /// memory. restic's pack files are 8 MiB.
@@ -30,15 +30,15 @@ impl Snapshots {
         &self,
         volume: &VolumeId,
         request: ReplicaRequest,
-        stream: &mut (impl AsyncRead + AsyncWrite + Unpin),
+        stream: &mut (impl AsyncWrite + Unpin),
     ) -> anyhow::Result<()> {
-        let SnapshotDestination::S3 { url, region, access_key_id, secret_access_key } =
+        let Some(BackupDestination::S3 { url, region, access_key_id, secret_access_key }) =
             self.destination()?
         else {
-            bail!("the snapshot destination is no longer S3");
+            bail!("the backup destination is no longer S3");
         };
 
-        let url = format!("{}/{}", url.trim_end_matches('/'), volume_path(volume));
+        let url = format!("{}/{}", url.trim_end_matches('/'), offsite_path(volume));
         let dir = S3Prefix::new(&self.web, &url, region, access_key_id, secret_access_key)?;
         let key = |name: FileName| {
             anyhow::Ok(
@@ -65,27 +65,10 @@ impl Snapshots {
                 respond(stream, Ok(size)).await?;
                 stream.write_all(&content).await?;
             }
-            ReplicaRequest::Write(_, name, bytes) => {
-                ensure!(
-                    bytes <= FILE_BYTES_MAX,
-                    "the file exceeds the limit of {FILE_BYTES_MAX} bytes"
-                );
-                let mut content = vec![0; bytes as usize];
-                stream.read_exact(&mut content).await?;
-                ensure!(
-                    name.1.is_none_or(|digest| digest == Digest::of(&content)),
-                    "the file does not match its digest"
-                );
-                dir.write(&key(name)?, content).await?;
-                respond(stream, Ok(())).await?;
-            }
-            ReplicaRequest::Delete(_, name) => {
-                dir.delete(&key(name)?).await?;
-                respond(stream, Ok(())).await?;
-            }
-            ReplicaRequest::Find | ReplicaRequest::DeleteAll(_) => {
-                bail!("this request is not supported for S3")
-            }
+            ReplicaRequest::Find
+            | ReplicaRequest::Write(..)
+            | ReplicaRequest::Delete(..)
+            | ReplicaRequest::DeleteAll(_) => bail!("agents can only read the off-site backup"),
         }
         Ok(())
     }

@@ -1,12 +1,11 @@
-//! The encryption password and storage destination for volume snapshots. Both are stored as cluster
-//! secrets, so they are included in cluster backups.
+//! The recovery key and the backup destination. Both are stored as cluster secrets, so they are
+//! included in cluster backups.
 //!
-//! Each volume has its own password, derived from the cluster-wide one. Agents request the
-//! destination and a volume's password from a core node. They never receive the cluster-wide
-//! password.
+//! Each volume has its own password, derived from the recovery key. Agents request the destination
+//! and a volume's password from a core node. They never receive the recovery key.
 
 use anyhow::{Context as _, anyhow, bail, ensure};
-use conduct_api::SnapshotDestination;
+use conduct_api::BackupDestination;
 use conduct_base::app::App;
 use conduct_base::clock;
 use conduct_base::node::random_id;
@@ -37,24 +36,17 @@ impl Snapshots {
             });
         }
 
-        if will_write {
-            // Another node may just have acknowledged a new destination. The caller checks for quorum.
-            self.node.command(random_id(), Command::ReadQuorum).await?;
-        }
-
         // Users can reproduce this derivation with `sha256sum`, as the guide describes.
-        let text = format!("{volume}\n{}\n", self.cluster_password(will_write).await?);
+        let text = format!("{volume}\n{}\n", self.recovery_key(will_write).await?);
         let password = Digest::of(text.as_bytes()).to_string();
         Ok(Credentials { password, destination: self.destination()? })
     }
 
-    /// Returns the cluster's snapshot password, or a default derived from the cluster's key if none
-    /// is set.
+    /// Returns the recovery key, or a default derived from the cluster's key if none is stored.
     ///
-    /// The default is only saved if `will_write` is set. To restore a lost cluster's snapshots, an
-    /// administrator must enter that cluster's password, which needs `--force` once a default is
-    /// saved.
-    pub(super) async fn cluster_password(&self, will_write: bool) -> anyhow::Result<String> {
+    /// The default is only stored if `will_write` is set. Until then, a restore can still add the
+    /// key of a lost cluster.
+    pub async fn recovery_key(&self, will_write: bool) -> anyhow::Result<String> {
         let key = self.key.as_ref().context(NO_KEY)?;
         match decrypt(key, &*self.node.view().await?, &SecretId::snapshot_password())? {
             Some(password) => Ok(password),
@@ -63,18 +55,19 @@ impl Snapshots {
         }
     }
 
-    pub(super) fn destination(&self) -> anyhow::Result<SnapshotDestination> {
+    /// Returns the off-site backup that this cluster reads from. It may belong to another cluster.
+    pub(super) fn destination(&self) -> anyhow::Result<Option<BackupDestination>> {
         let key = self.key.as_ref().context(NO_KEY)?;
         let json = decrypt(key, &self.node.latest_view(), &SecretId::snapshot_destination())?;
-        Ok(json.map(|json| serde_json::from_str(&json)).transpose()?.unwrap_or_default())
+        Ok(json.map(|json| serde_json::from_str(&json)).transpose()?)
     }
 
     /// Stores the initial password for snapshots as a cluster secret. All nodes derive the same
     /// password from `key`, so it is harmless if several do this at once.
     async fn store_first_password(&self, key: &SecretsKey) -> anyhow::Result<String> {
-        const NO_QUORUM: &str = "could not store the snapshot password: the node has no quorum";
+        const NO_QUORUM: &str = "could not store the recovery key: the node has no quorum";
         let id = SecretId::snapshot_password();
-        // An administrator may have just set a different password.
+        // A restore may have just added a different key.
         ensure!(
             self.node.command(random_id(), Command::ReadQuorum).await? == Reply::Done,
             NO_QUORUM
@@ -135,7 +128,7 @@ impl PeerRequest for CredentialsRequest {
         let mut credentials =
             app.extension::<Snapshots>().credentials(&self.volume, self.will_write).await?;
         // The agent reaches the bucket through a core node.
-        if let SnapshotDestination::S3 { access_key_id, secret_access_key, .. } =
+        if let Some(BackupDestination::S3 { access_key_id, secret_access_key, .. }) =
             &mut credentials.destination
         {
             access_key_id.clear();

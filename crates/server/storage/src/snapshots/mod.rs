@@ -2,7 +2,7 @@
 //! `schedule.rs` decides when to take one, and `take.rs` takes it.
 //!
 //! Snapshots are taken by the node that hosts the volume. Each volume has its own repository, which
-//! is either stored at the cluster's configured snapshot destination or replicated on other nodes.
+//! is replicated on other nodes. `offsite.rs` copies from there to the backup destination.
 //! Only the repository lists all snapshots. The cluster state records just the newest one.
 
 pub mod bucket;
@@ -10,14 +10,17 @@ mod capture;
 mod changes;
 pub mod credentials;
 mod gateway;
+pub mod offsite;
+pub mod offsite_status;
 pub mod replicas;
 pub mod restic;
 pub mod routes;
-mod rules;
+pub mod rules;
 pub mod schedule;
 pub mod status;
 pub mod store;
 pub mod take;
+mod verify;
 
 use std::sync::Arc;
 
@@ -43,6 +46,7 @@ pub(super) fn start(setup: &mut Setup) {
         state_dir: settings.state_dir.clone(),
         undo_window: settings.volume_undo_window,
         first_snapshot_delay: settings.first_snapshot_delay,
+        verify_interval: settings.snapshot_verify_interval,
     };
     let snapshots = Snapshots::new(
         settings,
@@ -60,5 +64,8 @@ pub(super) fn start(setup: &mut Setup) {
     setup.peers.register_stream::<UseReplica>();
     setup.peers.register_stream::<UseBucket>();
     setup.task("snapshot-volumes", |app| Arc::clone(app.extension::<Snapshots>()).watch_volumes());
+    setup.task("snapshot-verification", |app| {
+        Arc::clone(app.extension::<Snapshots>()).verify_local()
+    });
     setup.task("snapshot-expiry", |app| Arc::clone(app.extension::<Snapshots>()).expire_removed());
 }

@@ -10,9 +10,12 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
-use conduct_api::{Snapshot, SnapshotDestination, SnapshotReason, Timestamp};
+use bytes::Bytes;
+use conduct_api::{BackupDestination, Snapshot, SnapshotReason, Timestamp};
+use conduct_base::clock;
 use conduct_helper::tool::Tool;
-use conduct_model::{NodeKey, WallTime};
+use conduct_model::{NodeKey, TimeSpan, WallTime};
+use futures_util::stream::{self, BoxStream};
 use nix::sys::stat::Mode;
 use serde::Deserialize;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader};
@@ -30,6 +33,7 @@ const SIZE_TAG: &str = "bytes=";
 const ORIGIN_TAG: &str = "origin=";
 /// Tag with the instant that a snapshot shows. Volumes that were captured together share it.
 const TIME_TAG: &str = "at=";
+const WRITER_TAG: &str = "writer=";
 
 /// Timeout for quick restic commands. restic itself would retry an unresponsive server for 15
 /// minutes.
@@ -43,6 +47,9 @@ const GATE_CHECK_INTERVAL: Duration = Duration::from_millis(10);
 const ERROR_BYTES_MAX: usize = 4096;
 const REASON_CHARS_MAX: usize = 400;
 const EXIT_SOME_FILES_UNREAD: i32 = 3;
+/// Number of scheduled verifications that together read all data of a repository.
+const VERIFY_PARTS: u64 = 14;
+const DUMP_CHUNK_BYTES: usize = 128 << 10;
 
 /// Environment for restic. Small packs, a single thread and aggressive garbage collection keep its
 /// memory usage below 100 MiB.
@@ -94,8 +101,8 @@ pub struct Restic {
 #[derive(Clone)]
 pub(super) enum Location {
     Nodes(Replicas),
-    /// A directory or URL under the configured snapshot destination.
-    External(String, SnapshotDestination),
+    /// A directory or URL under the backup destination.
+    External(String, BackupDestination),
     /// An S3 URL that this agent accesses through a core node.
     Relayed(String, Replicas),
 }
@@ -119,6 +126,23 @@ pub(super) struct Contents {
     /// The old and new ID of each finished snapshot. There are two because finished snapshots are
     /// tagged as complete, and restic assigns a new ID when it tags a snapshot.
     pub(super) originals: Vec<(String, String)>,
+    /// The cluster that wrote each snapshot of the cluster state.
+    pub(super) writers: Vec<String>,
+}
+
+impl Contents {
+    /// Finds a snapshot by its time, which is preserved in a copy, unlike its ID.
+    pub(super) fn taken_at(&self, time: Timestamp) -> Option<&Snapshot> {
+        self.complete.iter().find(|snapshot| snapshot.taken_at == time)
+    }
+}
+
+/// How much file data a verification reads. It always checks the metadata and that no file is missing.
+#[derive(Clone, Copy)]
+pub enum Coverage {
+    All,
+    /// One of [`VERIFY_PARTS`] parts, which changes after this interval.
+    Rotating(TimeSpan),
 }
 
 /// A line that `restic backup --json` prints.
@@ -161,6 +185,24 @@ struct Run<'a> {
     /// Maximum time without progress. Defaults to `SHORT_COMMAND_TIMEOUT`.
     timeout: Option<Duration>,
     is_background: bool,
+    /// Repository to copy from, which has the same password.
+    source: Option<&'a Replicas>,
+}
+
+impl Run<'_> {
+    /// Returns the defaults for a long command that reports its progress.
+    fn background() -> Self {
+        Run { timeout: Some(STALL_TIMEOUT), is_background: true, ..Run::default() }
+    }
+}
+
+/// Returns a function that detects changes in lines such as `[0:12] 50.00%  1 / 2 packs`.
+fn detect_progress() -> impl FnMut(&str) -> bool {
+    let mut previous = String::new();
+    move |line| {
+        let progress = line.split_once(']').map_or(line, |(_elapsed, rest)| rest);
+        std::mem::replace(&mut previous, progress.to_owned()) != progress
+    }
 }
 
 struct ResticOutput {
@@ -216,7 +258,7 @@ impl Repository {
     /// Lists the snapshots, or returns `None` if the repository does not exist. Does not lock the
     /// repository, so a dead node's stale lock cannot delay a restore.
     pub(super) async fn contents(&self) -> anyhow::Result<Option<Contents>> {
-        if let Location::External(dir, SnapshotDestination::Directory { path }) = &self.location {
+        if let Location::External(dir, BackupDestination::Directory { path }) = &self.location {
             std::fs::metadata(path)
                 .with_context(|| format!("could not open the destination {path}"))?;
             if !Path::new(dir).join("config").try_exists()? {
@@ -243,11 +285,7 @@ impl Repository {
             return Ok(None);
         }
         if output.stderr.contains("wrong password") {
-            bail!(
-                "the snapshots in {} use a different password; enter it with: conduct volume \
-                 password --set",
-                self.locations().join(" and ")
-            );
+            bail!("the backup in {} has a different recovery key", self.locations().join(" and "));
         }
         output.check()?;
 
@@ -261,6 +299,9 @@ impl Repository {
             listed.into_iter().filter(|snapshot| snapshot.hostname == HOST)
         {
             let has_tag = |tag: &str| tags.iter().any(|other| other == tag);
+            contents.writers.extend(
+                tags.iter().find_map(|tag| tag.strip_prefix(WRITER_TAG)).map(str::to_owned),
+            );
             if !has_tag(COMPLETE) {
                 contents.incomplete.push(id);
                 continue;
@@ -317,6 +358,7 @@ impl Repository {
             volume: Some((dir, false)),
             timeout: Some(STALL_TIMEOUT),
             is_background: gate.is_none(),
+            ..Run::default()
         };
 
         let mut summary = BackupLine::default();
@@ -361,7 +403,7 @@ impl Repository {
     pub(super) async fn forget(&self, ids: &[&str]) -> anyhow::Result<()> {
         let args = [&["forget", "--prune", "--max-unused", "10%"], ids].concat();
         let timeout = Some(LONG_COMMAND_TIMEOUT);
-        let run = Run { args: &args, timeout, is_background: true, volume: None };
+        let run = Run { args: &args, timeout, is_background: true, ..Run::default() };
         self.run_with_lock(run, |_| false).await?.check()
     }
 
@@ -381,8 +423,79 @@ impl Repository {
     pub(super) async fn restore(&self, id: &str, dir: &Path) -> anyhow::Result<()> {
         let args = &["restore", "--no-lock", "--no-cache", "--target", ".", id];
         let timeout = Some(LONG_COMMAND_TIMEOUT);
-        let run = Run { args, volume: Some((dir, true)), timeout, is_background: false };
+        let run = Run { args, volume: Some((dir, true)), timeout, ..Run::default() };
         self.run(run, |_| false).await?.check()
+    }
+
+    /// Creates a complete snapshot of a directory with the cluster state.
+    pub(super) async fn back_up_state(&self, dir: &Path, writer: &str) -> anyhow::Result<()> {
+        let name = dir.file_name().unwrap_or_default().to_string_lossy();
+        let tag = format!("{WRITER_TAG}{writer}");
+        // The images are hard links, whose ctime changes with every backup.
+        let args = &["backup", "--json", "--ignore-ctime", "--host", HOST, "--tag", &tag, &name];
+        let run = Run { args, volume: Some((dir, false)), ..Run::background() };
+
+        let mut summary = BackupLine::default();
+        let read = |line: &str| match serde_json::from_str::<BackupLine>(line) {
+            Ok(line) if line != summary && summary.snapshot_id.is_empty() => {
+                summary = line;
+                true
+            }
+            _ => false,
+        };
+        self.run_with_lock(run, read).await?.check()?;
+        self.complete(
+            &Backup { summary, read_error: None },
+            SnapshotReason::Scheduled,
+            clock::wall(),
+        )
+        .await
+    }
+
+    /// Copies a snapshot into this repository. restic also reports success if it no longer exists.
+    /// The source is not locked, so that a slow upload cannot block new snapshots.
+    pub(super) async fn copy_from(&self, source: &Replicas, id: &str) -> anyhow::Result<()> {
+        let run =
+            Run { args: &["copy", "--no-lock", id], source: Some(source), ..Run::background() };
+        self.run_with_lock(run, detect_progress()).await?.check()
+    }
+
+    /// Verifies the repository and returns the damage, if any. Nothing may write to it meanwhile.
+    pub(super) async fn find_damage(&self, coverage: Coverage) -> anyhow::Result<Option<String>> {
+        let data = match coverage {
+            Coverage::All => "--read-data".to_owned(),
+            Coverage::Rotating(interval) => {
+                let round = clock::wall().as_millis() / interval.as_millis().max(1);
+                format!("--read-data-subset={}/{VERIFY_PARTS}", round % VERIFY_PARTS + 1)
+            }
+        };
+        let run = Run { args: &["check", "--no-lock", &data], ..Run::background() };
+        let output = self.run(run, detect_progress()).await?;
+        if output.status.is_none() {
+            output.check()?;
+        }
+        Ok((output.status != Some(0)).then(|| output.reason()))
+    }
+
+    /// Streams a directory of a snapshot as a zip file. The stream ends with an error if restic fails.
+    pub(super) fn dump(
+        &self,
+        id: &str,
+        dir: &str,
+    ) -> anyhow::Result<BoxStream<'static, anyhow::Result<Bytes>>> {
+        let args = &["dump", "--no-lock", "--no-cache", "--archive", "zip", id, dir];
+        let mut command = self.command(Run { args, ..Run::default() })?;
+        let child = command.spawn().context("could not start restic")?;
+        Ok(Box::pin(stream::try_unfold(child, |mut child| async move {
+            let mut chunk = Vec::with_capacity(DUMP_CHUNK_BYTES);
+            let reading = child.stdout.as_mut().expect("it is a pipe").read_buf(&mut chunk);
+            if tokio::time::timeout(SHORT_COMMAND_TIMEOUT, reading).await?? > 0 {
+                return Ok(Some((chunk.into(), child)));
+            }
+            let output = child.wait_with_output().await?;
+            let stderr = String::from_utf8_lossy(&output.stderr).into_owned();
+            ResticOutput { status: output.status.code(), stderr }.check().map(|()| None)
+        })))
     }
 
     /// Runs restic. If the repository is locked, removes stale locks, which a killed restic leaves
@@ -417,13 +530,14 @@ impl Repository {
     ) -> anyhow::Result<ResticOutput> {
         let mut command = self.command(run)?;
         let mut gateway = None;
-        match &self.location {
-            Location::Nodes(replicas) | Location::Relayed(_, replicas) => command.env(
-                "RESTIC_REPOSITORY",
-                &gateway.insert(Gateway::open(replicas.clone()).await?).url,
-            ),
-            Location::External(location, _) => command.env("RESTIC_REPOSITORY", location),
-        };
+        if let Location::Nodes(replicas) | Location::Relayed(_, replicas) = &self.location {
+            let gateway = gateway.insert(Gateway::open(replicas.clone()).await?);
+            command.env("RESTIC_REPOSITORY", &gateway.url);
+        } else if let Some(source) = run.source {
+            let gateway = gateway.insert(Gateway::open(source.clone()).await?);
+            command.env("RESTIC_FROM_REPOSITORY", &gateway.url);
+            command.env("RESTIC_FROM_PASSWORD", &self.password);
+        }
 
         let mut child = command.spawn().context("could not start restic")?;
         let (stdout, stderr) =
@@ -458,6 +572,9 @@ impl Repository {
                     errors.lines().last().map(|line| format!(": {line}")).unwrap_or_default();
                 bail!("restic made no progress for {} s{last}", timeout.as_secs())
             }
+            Err(error) if error.kind() == ErrorKind::NotFound => {
+                Ok(ResticOutput { status: Some(1), stderr: error.to_string() })
+            }
             status => Ok(ResticOutput { status: status?, stderr: errors }),
         }
     }
@@ -471,7 +588,7 @@ impl Repository {
 
         let mut tool = Tool {
             program: find_restic(&self.restic.binary)?,
-            is_confined: self.restic.can_confine && run.volume.is_some(),
+            is_confined: self.restic.can_confine && (run.volume.is_some() || run.source.is_some()),
             readable: std::env::var_os("SSL_CERT_FILE").map(PathBuf::from).into_iter().collect(),
             writable: vec![work.clone()],
             working_dir: "/".into(),
@@ -483,12 +600,12 @@ impl Repository {
 
         let mut keys = Vec::new();
         match &self.location {
-            Location::External(dir, SnapshotDestination::Directory { .. }) => {
+            Location::External(dir, BackupDestination::Directory { .. }) => {
                 tool.writable.push(dir.into());
             }
             Location::External(
                 _,
-                SnapshotDestination::S3 { region, access_key_id, secret_access_key, .. },
+                BackupDestination::S3 { region, access_key_id, secret_access_key, .. },
             ) => {
                 keys.extend([
                     ("AWS_ACCESS_KEY_ID", access_key_id),
@@ -496,9 +613,7 @@ impl Repository {
                 ]);
                 keys.extend(region.as_ref().map(|region| ("AWS_DEFAULT_REGION", region)));
             }
-            Location::External(_, SnapshotDestination::Nodes)
-            | Location::Nodes(_)
-            | Location::Relayed(..) => {}
+            Location::Nodes(_) | Location::Relayed(..) => {}
         }
 
         let mut command = tool.command(&self.restic.daemon)?;
@@ -506,14 +621,28 @@ impl Repository {
         command.envs(INHERITED_ENV.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
         command.envs(RESTIC_ENV).envs(keys).env("RESTIC_PASSWORD", &self.password);
         command.env("RESTIC_CACHE_DIR", work.join("cache")).env("TMPDIR", work.join("tmp"));
+        if let Location::External(location, _) = &self.location {
+            command.env("RESTIC_REPOSITORY", location);
+        }
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         Ok(command)
     }
 }
 
-/// Reads a stream until EOF, keeping only its last `ERROR_BYTES_MAX` bytes.
+/// Reads restic's stderr until EOF, keeping only the last `ERROR_BYTES_MAX` bytes. Fails with
+/// `NotFound` as soon as a data file is missing, because restic would retry each for minutes.
 async fn read_tail(mut source: impl AsyncRead + Unpin, tail: &mut Vec<u8>) -> std::io::Result<()> {
     while source.read_buf(tail).await? > 0 {
+        let is_missing = |line: &str| {
+            line.starts_with("Load(<data/")
+                && ["does not exist", "no such file"].iter().any(|text| line.contains(text))
+        };
+        if String::from_utf8_lossy(tail).lines().any(is_missing) {
+            return Err(std::io::Error::new(
+                ErrorKind::NotFound,
+                "data files are missing in repository",
+            ));
+        }
         tail.drain(..tail.len().saturating_sub(ERROR_BYTES_MAX));
     }
     Ok(())

@@ -22,7 +22,7 @@ pub(super) fn is_due(
 
 /// Returns whether `since` and `now` are at least `span` apart. This also applies if `since` is in
 /// the future, so that a timestamp from a wrong clock cannot postpone snapshots indefinitely.
-pub(super) fn has_passed(span: TimeSpan, since: WallTime, now: WallTime) -> bool {
+pub fn has_passed(span: TimeSpan, since: WallTime, now: WallTime) -> bool {
     now.as_millis().abs_diff(since.as_millis()) >= span.as_millis()
 }
 

@@ -225,7 +225,11 @@ impl Snapshots {
         let _permit = self.listings.acquire().await?;
         let (found, unreachable) =
             self.read_all(volume, &self.credentials(volume, false).await?).await?;
-        let list = SnapshotList { snapshots: self.merge(volume, &found), unreachable };
+        let list = SnapshotList {
+            snapshots: self.merge(volume, &found),
+            unreachable,
+            offsite_failure: None,
+        };
 
         let listed = list.find(SnapshotList::LATEST).ok().and_then(|latest| {
             let (repository, _) = found.iter().find(|(_, contents)| {
@@ -268,7 +272,10 @@ impl Snapshots {
             failure: None,
             is_plain_directory: false,
             lacks_restic: false,
-            has_destination: false,
+            damage: view
+                .objects
+                .get::<SnapshotStatus>(&copy.volume.to_string())
+                .and_then(|status| status.damage),
         };
 
         self.update(&copy.volume, |state| {
@@ -290,14 +297,9 @@ impl Snapshots {
 
         let is_plain_directory = self.runtime.volumes().is_plain_directory(copy);
         let lacks_restic = find_restic(&self.settings.restic.binary).is_err();
-        // Always false on an agent, which cannot read the destination but always has a core node to
-        // store its snapshots.
-        let has_destination =
-            self.destination().is_ok_and(|destination| destination.location().is_some());
         let status = self.update_status(copy, |status| {
             status.is_plain_directory = is_plain_directory;
             status.lacks_restic = lacks_restic;
-            status.has_destination = has_destination;
             status.clone()
         });
 

@@ -11,6 +11,8 @@ use conduct_model::{
 use conduct_node::{BundleView, InstanceState, Object, Status, View, VolumeView};
 use serde::{Deserialize, Serialize};
 
+use crate::snapshots::offsite_status::{OffsiteRecord, OffsiteSettings};
+
 /// Replicated summary of a volume's snapshots, stored under `SYSTEM/NAME`. The volume's node keeps
 /// it up to date.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -23,8 +25,8 @@ pub struct SnapshotStatus {
     pub(crate) failure: Option<String>,
     pub(crate) is_plain_directory: bool,
     pub lacks_restic: bool,
-    /// Whether new snapshots are stored in an external directory or in S3.
-    pub(crate) has_destination: bool,
+    /// The error that the last verification found in the snapshots on the nodes.
+    pub damage: Option<String>,
     /// Epoch at which the volume was created.
     pub(crate) origin: Option<VolumeEpoch>,
 }
@@ -69,7 +71,7 @@ pub(crate) fn volume_users<'a>(
 /// Returns a volume's effective snapshot policy and the bundle that it comes from. If several
 /// bundles mount the volume, prefers one that is running or meant to run, then one that declares a
 /// policy, then the most recently loaded.
-pub(crate) fn snapshot_policy<'a>(
+pub fn snapshot_policy<'a>(
     view: &'a View,
     volume: &VolumeId,
 ) -> Option<(BundleId, &'a BundleView, SnapshotPolicy)> {
@@ -172,6 +174,13 @@ pub(crate) fn remote_snapshot_time(view: &View, volume: &VolumeId) -> Option<Wal
     newest(view, volume)
         .filter(|snapshot| snapshot.survives(is_available))
         .map(|snapshot| snapshot.taken_at)
+        .or_else(|| offsite_snapshot_time(view, volume))
+}
+
+/// Returns the time of the newest snapshot in the off-site backup, unless that is damaged.
+pub fn offsite_snapshot_time(view: &View, volume: &VolumeId) -> Option<WallTime> {
+    let record = OffsiteRecord::get(view, Some(volume));
+    record.taken_at.filter(|_| record.damage.is_none())
 }
 
 /// Describes how much data would be lost if the volume's node failed permanently. Also returns
@@ -208,9 +217,8 @@ pub(crate) fn possible_loss(view: &View, volume: &VolumeId) -> Option<(String, b
             format!("No snapshots are taken until restic is installed on {host}")
         }
         Some(reason) => format!("Its last snapshot failed: {reason}"),
-        None if is_alone && !status.has_destination => {
-            "No other node stores its snapshots: add a node, or use conduct volume destination"
-                .into()
+        None if is_alone && OffsiteSettings::enabled(view).is_none() => {
+            "No other node stores its snapshots: add a node, or use conduct backup enable".into()
         }
         None => {
             let first = if has_snapshot { "" } else { ", and all data until its first snapshot" };
@@ -273,8 +281,9 @@ fn advice(view: &View, id: &VolumeId, service: &str) -> Option<String> {
     let restore = format!("conduct volume restore {id}");
     let mut others = volume.copies.iter();
     let other = others.find(|(at, state)| state.is_complete() && is_reachable(view, &at.node));
-    let has_snapshot =
-        newest(view, id).is_some_and(|snapshot| snapshot.survives(|node| is_reachable(view, node)));
+    let has_snapshot = newest(view, id)
+        .is_some_and(|snapshot| snapshot.survives(|node| is_reachable(view, node)))
+        || offsite_snapshot_time(view, id).is_some();
     let remedy = match other {
         _ if has_snapshot => format!("restore its latest snapshot: {restore}"),
         Some((at, _)) => format!("use an earlier copy: {restore} --copy {}", at.epoch),

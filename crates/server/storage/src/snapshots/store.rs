@@ -5,7 +5,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use anyhow::Context as _;
-use conduct_api::{Snapshot, SnapshotDestination, SnapshotList, Timestamp};
+use conduct_api::{BackupDestination, Snapshot, SnapshotList, Timestamp};
 use conduct_base::clock;
 use conduct_base::node::{NodeHandle, random_id};
 use conduct_base::secrets_key::SecretsKey;
@@ -21,8 +21,9 @@ use prometheus_client::metrics::gauge::Gauge;
 use prometheus_client::registry::{Registry, Unit};
 use serde::{Deserialize, Serialize};
 use tokio::sync::Semaphore;
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
+use crate::snapshots::offsite_status::{OffsiteRecord, OffsiteSettings};
 use crate::snapshots::replicas::{self, ReplicaClient, Replicas, volume_path};
 use crate::snapshots::restic::{Contents, Location, Repository, Restic};
 use crate::snapshots::rules;
@@ -37,6 +38,8 @@ const REMOVAL_PROPAGATION_DELAY: TimeSpan = TimeSpan::secs(60);
 /// of memory.
 const SCHEDULED_MAX: usize = 2;
 const LISTINGS_MAX: usize = 2;
+/// How long a listing waits for the backup destination if the nodes have snapshots too.
+const OFFSITE_LIST_TIMEOUT: Duration = Duration::from_secs(20);
 
 pub struct SnapshotSettings {
     pub restic: Restic,
@@ -45,6 +48,7 @@ pub struct SnapshotSettings {
     pub(crate) undo_window: TimeSpan,
     /// How long an instance must run before the first snapshot of a new volume copy is taken.
     pub(crate) first_snapshot_delay: TimeSpan,
+    pub(crate) verify_interval: TimeSpan,
 }
 
 pub struct Snapshots {
@@ -122,21 +126,73 @@ impl Snapshots {
         selector: &str,
         dir: &Path,
     ) -> anyhow::Result<()> {
-        let (found, unreachable) =
-            self.read_all(volume, &self.credentials(volume, false).await?).await?;
-        let list = SnapshotList { snapshots: self.merge(volume, &found), unreachable };
-        let snapshot = list.find(selector)?;
-        let mut repositories = found
-            .iter()
-            .filter(|(_, contents)| contents.complete.iter().any(|other| other.id == snapshot.id));
-        let (repository, _) =
-            repositories.next().expect("the list was built from these repositories");
-        repository.restore(&snapshot.id, dir).await
+        let (found, list) = self.read_with_offsite(volume).await?;
+        let taken_at = list.find(selector)?.taken_at;
+
+        // If the snapshot is damaged on the nodes, its off-site copy may still be intact.
+        let mut failures = Vec::new();
+        for (repository, contents) in &found {
+            let Some(snapshot) = contents.taken_at(taken_at) else { continue };
+            if !failures.is_empty() {
+                clear_dir(dir).await.context("could not delete a partial restore")?;
+            }
+            match repository.restore(&snapshot.id, dir).await {
+                Ok(()) => return Ok(()),
+                Err(error) => {
+                    let failure = format!("{}: {error:#}", repository.locations().join(" and "));
+                    tracing::warn!(%volume, error = failure, "could not restore a snapshot");
+                    failures.push(failure);
+                }
+            }
+        }
+        anyhow::bail!(failures.join("; "))
     }
 
-    /// Returns a volume's repositories with their snapshots, and the nodes that did not respond.
-    /// The nodes are queried even if snapshots now go to external storage, because they may still
-    /// hold snapshots from before that was configured.
+    /// Reads a volume's repositories on the nodes, followed by the off-site one. A snapshot that is
+    /// in both is listed once, under its ID on the nodes.
+    async fn read_with_offsite(
+        &self,
+        volume: &VolumeId,
+    ) -> anyhow::Result<(Vec<(Repository, Contents)>, SnapshotList)> {
+        let credentials = self.credentials(volume, false).await?;
+        let (mut found, unreachable) = self.read_all(volume, &credentials).await?;
+
+        let reading = Box::pin(self.read_offsite(volume, &credentials));
+        let mut offsite_failure = None;
+        if found.is_empty() {
+            found.extend(reading.await?);
+        } else {
+            // An outage of the destination must not prevent a restore from the nodes.
+            match timeout(OFFSITE_LIST_TIMEOUT, reading).await.context("no response").flatten() {
+                Ok(offsite) => found.extend(offsite),
+                Err(error) => offsite_failure = Some(format!("{error:#}")),
+            }
+        }
+
+        let mut snapshots = self.merge(volume, &found);
+        snapshots.dedup_by(|copy, original| {
+            let is_same = copy.taken_at == original.taken_at;
+            if is_same {
+                original.stored_on.append(&mut copy.stored_on);
+            }
+            is_same
+        });
+        Ok((found, SnapshotList { snapshots, unreachable, offsite_failure }))
+    }
+
+    async fn read_offsite(
+        &self,
+        volume: &VolumeId,
+        credentials: &Credentials,
+    ) -> anyhow::Result<Option<(Repository, Contents)>> {
+        let Some(destination) = &credentials.destination else { return Ok(None) };
+        let location = external_location(&self.replica_client(volume).await?, destination)?;
+        let repository = self.repository(volume, location, credentials);
+        Ok(repository.contents().await?.map(|contents| (repository, contents)))
+    }
+
+    /// Returns a volume's repositories on the nodes with their snapshots, and the nodes that did not
+    /// respond.
     pub(super) async fn read_all(
         &self,
         volume: &VolumeId,
@@ -152,8 +208,7 @@ impl Snapshots {
             let repository = self.repository(volume, location, credentials);
             anyhow::Ok(repository.contents().await?.map(|contents| (repository, contents)))
         };
-        let external = external_location(&client, &credentials.destination)?;
-        let all = try_join_all(on_nodes.chain(external).map(read)).await?;
+        let all = try_join_all(on_nodes.map(read)).await?;
         Ok((all.into_iter().flatten().collect(), found.unreachable))
     }
 
@@ -184,9 +239,7 @@ impl Snapshots {
 
     pub(super) async fn list_snapshots(&self, volume: &VolumeId) -> anyhow::Result<SnapshotList> {
         let _permit = self.listings.acquire().await?;
-        let (found, unreachable) =
-            self.read_all(volume, &self.credentials(volume, false).await?).await?;
-        Ok(SnapshotList { snapshots: self.merge(volume, &found), unreachable })
+        Ok(self.read_with_offsite(volume).await?.1)
     }
 
     /// Deletes the snapshots in `ids` and all incomplete ones. The caller must hold the volume's
@@ -251,8 +304,16 @@ impl Snapshots {
         }
 
         if !is_recreated {
-            let (found, unreachable) =
-                self.read_all(volume, &self.credentials(volume, false).await?).await?;
+            let credentials = self.credentials(volume, false).await?;
+            let (mut found, unreachable) = self.read_all(volume, &credentials).await?;
+            // The backup that this cluster was restored from belongs to another cluster.
+            let location = credentials.destination.as_ref().map(BackupDestination::location);
+            if OffsiteSettings::enabled(&self.node.latest_view())
+                .is_some_and(|own| own.location == location)
+            {
+                found.extend(self.read_offsite(volume, &credentials).await?);
+            }
+
             let view = self.node.view().await?;
             if exists(&view, volume) || view.objects.get::<RemovedVolume>(&name) != Some(removed) {
                 return Ok(());
@@ -272,6 +333,7 @@ impl Snapshots {
                 self.remove_work_dir(volume).await;
                 anyhow::ensure!(unreachable.is_empty(), "{} not reachable", unreachable.join(", "));
                 self.node.command(random_id(), Command::delete::<SnapshotStatus>(&name)).await?;
+                self.node.command(random_id(), Command::delete::<OffsiteRecord>(&name)).await?;
                 tracing::info!(%volume, count = all.len(), "snapshots of a removed volume deleted");
             }
         }
@@ -341,20 +403,32 @@ impl Snapshots {
     }
 }
 
-/// Returns the location of a volume's external repository, or `None` if snapshots are stored on the
-/// nodes.
-pub(super) fn external_location(
+async fn clear_dir(dir: &Path) -> std::io::Result<()> {
+    let mut entries = tokio::fs::read_dir(dir).await?;
+    while let Some(entry) = entries.next_entry().await? {
+        if entry.file_type().await?.is_dir() {
+            tokio::fs::remove_dir_all(entry.path()).await?;
+        } else {
+            tokio::fs::remove_file(entry.path()).await?;
+        }
+    }
+    Ok(())
+}
+
+/// Returns the path of a volume's repository, relative to the backup destination.
+pub(super) fn offsite_path(volume: &VolumeId) -> String {
+    format!("volumes/{}", volume_path(volume))
+}
+
+fn external_location(
     client: &ReplicaClient,
-    destination: &SnapshotDestination,
-) -> anyhow::Result<Option<Location>> {
-    let Some(base) = destination.location() else {
-        return Ok(None);
-    };
-    let location = format!("{base}/{}", volume_path(&client.volume));
-    if !matches!(destination, SnapshotDestination::S3 { .. })
+    destination: &BackupDestination,
+) -> anyhow::Result<Location> {
+    let location = format!("{}/{}", destination.location(), offsite_path(&client.volume));
+    if !matches!(destination, BackupDestination::S3 { .. })
         || !client.view.is_agent(client.view.node)
     {
-        return Ok(Some(Location::External(location, destination.clone())));
+        return Ok(Location::External(location, destination.clone()));
     }
 
     // Rendezvous hashing spreads the volumes across the core nodes.
@@ -363,7 +437,7 @@ pub(super) fn external_location(
     let holders =
         vec![core.context("an agent accesses S3 through a core node, but none is reachable")?];
     let bucket_client = ReplicaClient { is_bucket: true, ..client.clone() };
-    Ok(Some(Location::Relayed(location, Replicas { client: bucket_client, id: 0, holders })))
+    Ok(Location::Relayed(location, Replicas { client: bucket_client, id: 0, holders }))
 }
 
 pub(super) fn labels(volume: &VolumeId) -> Labels {
@@ -385,5 +459,5 @@ pub(super) fn local_copy(view: &View, volume: &VolumeId) -> Option<VolumeCopy> {
 #[derive(Clone, Serialize, Deserialize)]
 pub struct Credentials {
     pub password: String,
-    pub destination: SnapshotDestination,
+    pub destination: Option<BackupDestination>,
 }

@@ -25,7 +25,7 @@ use crate::snapshots::replicas::Replicas;
 use crate::snapshots::restic::{Backup, Location, Repository, find_restic};
 use crate::snapshots::rules;
 use crate::snapshots::status::{NewestSnapshot, snapshot_group, snapshot_policy};
-use crate::snapshots::store::{Credentials, Snapshots, external_location, labels, local_copy};
+use crate::snapshots::store::{Credentials, Snapshots, labels, local_copy};
 
 /// Substring of restic's error message when repository files are missing.
 const MISSING_DATA: &str = "missing in repo";
@@ -233,7 +233,7 @@ impl Snapshots {
         {
             report.warnings.push(
                 "the snapshot is on the same node as the volume, because the cluster has no \
-                 other core node; choose another destination with: conduct volume destination"
+                 other core node; for off-site copies, see: conduct backup status"
                     .to_owned(),
             );
         }
@@ -285,17 +285,8 @@ impl Snapshots {
         credentials: &Credentials,
     ) -> anyhow::Result<Repository> {
         let client = self.replica_client(volume).await?;
-        let (repository, exists) = match external_location(&client, &credentials.destination)? {
-            Some(location) => {
-                let repository = self.repository(volume, location, credentials);
-                let exists = repository.contents().await?.is_some();
-                (repository, exists)
-            }
-            None => {
-                let (replicas, exists) = Replicas::prepare(client).await?;
-                (self.repository(volume, Location::Nodes(replicas), credentials), exists)
-            }
-        };
+        let (replicas, exists) = Replicas::prepare(client).await?;
+        let repository = self.repository(volume, Location::Nodes(replicas), credentials);
         if !exists {
             repository.create().await?;
         }

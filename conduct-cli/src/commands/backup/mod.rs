@@ -1,5 +1,7 @@
 //! `conduct backup`: creates and verifies cluster backups.
 
+mod offsite;
+
 use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, BufWriter, IsTerminal as _, Write};
@@ -18,14 +20,16 @@ use crate::progress::with_progress;
 use crate::session::{Format, Session};
 use crate::{Exit, Failure, OrFail as _, Output, decimal_size, pluralize, times};
 
-/// Back up projects, tokens and the audit log, but not volume data
+/// Set up off-site backups, or export the cluster state to a file
 ///
-/// With a passphrase or a recipient, the backup is encrypted with age and includes secrets. An
-/// encrypted backup taken locally on a core node, without logging in, also includes the cluster CA.
-/// Volume data is not included; use volume snapshots for that.
+/// `conduct backup enable` backs up volumes and the cluster state on a schedule.
+///
+/// Without a subcommand, exports projects, tokens and the audit log, but not volume data. With a
+/// passphrase or a recipient, the file is encrypted with age and includes secrets. An encrypted file
+/// written locally on a core node, without logging in, also includes the cluster CA.
 #[derive(Debug, clap::Args)]
 #[command(
-    after_help = "Example: conduct backup cluster.backup --passphrase-file passphrase.txt",
+    after_help = "Example: conduct backup enable s3://backups/production",
     args_conflicts_with_subcommands = true
 )]
 pub(crate) struct Args {
@@ -56,7 +60,9 @@ pub(crate) struct Args {
 
 #[derive(Debug, clap::Subcommand)]
 enum Action {
-    /// Verify the integrity of a backup; requires no cluster
+    #[command(flatten)]
+    Offsite(offsite::Action),
+    /// Verify the integrity of a backup file; requires no cluster
     Verify {
         /// File, http(s) or s3 URL, or - for stdin
         #[arg(value_name = "FILE|URL")]
@@ -98,8 +104,10 @@ fn is_location(text: &str) -> bool {
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
-    if let Some(Action::Verify { backup, keys }) = &args.action {
-        return verify(backup, keys, session).await;
+    match &args.action {
+        Some(Action::Offsite(action)) => return offsite::run(action, session).await,
+        Some(Action::Verify { backup, keys }) => return verify(backup, keys, session).await,
+        None => {}
     }
 
     let (location, bundle) = match (args.file.as_deref(), args.target.as_deref()) {
@@ -243,9 +251,11 @@ async fn back_up(
              node.",
         );
     }
-    if !state.volumes.is_empty() {
-        session
-            .hint("Volume data is not included in the backup. It is stored in volume snapshots.");
+    if !state.volumes.is_empty() && !session.output.quiet {
+        let status = session.command("backup status");
+        session.output.warning(format_args!(
+            "the file has no volume data; check the off-site backup: {status}"
+        ));
     }
     Ok(Exit::Done)
 }
