@@ -295,8 +295,9 @@ impl Scheduler {
                 return self.retry_waiting_systems();
             }
             SchedulerInput::Departed(nodes) => {
-                if std::mem::replace(&mut self.cluster.departed, nodes) != self.cluster.departed {
-                    self.retry_waiting_systems();
+                let before = std::mem::replace(&mut self.cluster.departed, nodes.clone());
+                for node in nodes.difference(&before) {
+                    self.reconcile_systems_on(node);
                 }
                 return;
             }

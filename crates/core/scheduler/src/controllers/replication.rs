@@ -468,6 +468,12 @@ impl ReplicationController {
             let Some(copy) = pair.replica.copy else { continue };
             if let Some(reason) = pair.secondary_failure() {
                 failed.push((name, copy.node, reason));
+            } else if cluster.departed.contains(&copy.node)
+                && pair.is_primary_intact()
+                && !pair.is_secondary_newer()
+            {
+                // DRBD may still be connected, but the replica can never be promoted.
+                failed.push((name, copy.node, None));
             } else if self.should_replace_replica(slots.now, cluster, pair, copy) {
                 avoided.push(copy.node);
             } else if required.is_none()
@@ -624,7 +630,6 @@ impl ReplicationController {
         let has_never_synced =
             pair.replica.sync_state == SyncState::Blank || !pair.volume.has_had_replica;
         self.has_timed_out(now, copy, Condition::ReplicaDisconnected)
-            | cluster.departed.contains(&copy.node)
             | (cluster.status(&copy.node).is_none()
                 && self.has_timed_out(now, copy, Condition::NodeRemoved))
             | (has_never_synced && cluster.is_gone(&copy.node))

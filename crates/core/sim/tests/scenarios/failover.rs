@@ -255,3 +255,11 @@ fn drain_during_resync_is_not_reported_as_blocked() {
         world.primaries() == [db.replica]
     });
 }
+
+#[test]
+fn connected_replica_is_replaced_when_its_node_leaves() {
+    let (mut sim, db) = database(5);
+    sim.ok(db.replica, db.id, Request::Leave);
+    sim.run(secs(10));
+    assert_eq!(in_sync_replica(&sim, db.primary), Some(db.third), "{}", sim.timeline());
+}
