@@ -48,6 +48,7 @@ pub(crate) const UDP_BYTES_MAX: usize = 65_536;
 
 /// Idle time after which the kernel starts sending TCP keepalive probes.
 pub(crate) const KEEP_ALIVE_TIME: Duration = Duration::from_secs(60);
+const REPLICATION_CLOSE_DELAY: Duration = Duration::from_secs(1);
 const PIPE_BYTES: usize = 128 * 1024;
 const IDLE_PIPES_MAX: usize = 2;
 
@@ -186,7 +187,7 @@ impl Forwarder {
                 // crash.
                 reset_on_close(&stream);
                 let device = forwarder.connect_from_host(copy.device()).await?;
-                forwarder.copy_bidirectional(&stream, &device).await
+                forwarder.relay_replication(device, stream).await
             }
         };
 
@@ -266,6 +267,7 @@ impl Forwarder {
             if let Some(copy) = port.replica {
                 reset_on_close(&target);
                 target.write_u64(copy.id()).await?;
+                return self.relay_replication(stream, target).await;
             }
             if port.is_on_host {
                 return self.copy_bidirectional(&stream, &target).await;
@@ -347,14 +349,38 @@ impl Forwarder {
         Ok(Flow { target, socket, responses, used_at: std::time::Instant::now() })
     }
 
+    /// Relays a DRBD connection, and delays the news that its peer has closed it. DRBD suspends I/O at
+    /// that moment, and version 8.4 never completes a flush that is in flight then. During the delay,
+    /// such flushes finish, and their writers block on their next write.
+    async fn relay_replication(&self, device: TcpStream, tunnel: TcpStream) -> io::Result<()> {
+        let started_at = std::time::Instant::now();
+        let result = tokio::select! {
+            result = self.copy(&device, &tunnel) => result,
+            result = self.copy(&tunnel, &device) => result,
+        };
+        drop(tunnel);
+
+        // A rejected handshake is retried without delay.
+        tokio::time::sleep(started_at.elapsed().min(REPLICATION_CLOSE_DELAY)).await;
+        result
+    }
+
     /// Copies data between two streams until both directions are closed.
     pub(crate) async fn copy_bidirectional(
         &self,
         one: &TcpStream,
         other: &TcpStream,
     ) -> io::Result<()> {
-        let copied = tokio::try_join!(self.copy(one, other), self.copy(other, one));
+        let copied =
+            tokio::try_join!(self.copy_and_close(one, other), self.copy_and_close(other, one));
         copied.map(drop).inspect_err(|_| [one, other].into_iter().for_each(reset_on_close))
+    }
+
+    async fn copy_and_close(&self, from: &TcpStream, to: &TcpStream) -> io::Result<()> {
+        self.copy(from, to).await?;
+        // The receiver may have closed already.
+        let _ = SockRef::from(to).shutdown(Shutdown::Write);
+        Ok(())
     }
 
     /// Copies data in one direction with `splice`, so it never enters user space. A closed receiver
@@ -373,7 +399,6 @@ impl Forwarder {
                 }
             };
             let Some((pipe, mut bytes)) = from.async_io(Interest::READABLE, fill).await? else {
-                let _ = SockRef::from(to).shutdown(Shutdown::Write);
                 return Ok(());
             };
 
