@@ -632,6 +632,20 @@ def daemon_restarts(primary, replica, third):
 
 
 @under_writes
+def replica_disconnects(primary, replica, third):
+    """The replica closes its connection, as on shutdown, while the primary is busy with flushes."""
+    for _ in range(5):
+        volume = wait_for_replicas()["redis"]
+        minor = devices(replica)[copy_dir(volume, volume["replica"]["copy"])]
+        addresses = dict(resources().values())[minor]
+        job = "--size=64k --bs=4k --rw=write --fdatasync=1 --numjobs=4 --runtime=4 --time_based --unlink=1"
+        writer = Task(sh, f"fio --name=flush --directory={copy_dir(volume)}/mount {job}")
+        until("it writes", lambda: (stat := (copy_dir(volume) / "mount/flush.3.0").stat()).st_mtime > stat.st_atime + 1, interval=0.1)
+        sh(f"drbdsetup disconnect ipv4:{addresses[0]} ipv4:{addresses[1]} --force=yes")
+        writer.result(60)
+
+
+@under_writes
 def drain(primary, replica, third):
     conduct(f"node drain {ip(primary)}")
     wait_for_writes()
@@ -749,8 +763,8 @@ def recover():
 
 
 def regressions():
-    run_steps(globals(), """lost_quorum daemon_restarts drain all_off 0 all_off 1 all_off 2 second_fault primary_disk_fails
-        disk_fails_before_all_off partition_during_drain changes damage inspect random_data resync_queue""")
+    run_steps(globals(), """lost_quorum daemon_restarts replica_disconnects drain all_off 0 all_off 1 all_off 2 second_fault
+        primary_disk_fails disk_fails_before_all_off partition_during_drain changes damage inspect random_data resync_queue""")
 
 
 @under_writes
