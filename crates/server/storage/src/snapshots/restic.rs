@@ -7,6 +7,7 @@ use std::io::ErrorKind;
 use std::os::unix::fs::PermissionsExt;
 use std::path::{Path, PathBuf};
 use std::process::Stdio;
+use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use anyhow::{Context as _, anyhow, bail};
@@ -14,12 +15,14 @@ use bytes::Bytes;
 use conduct_api::{BackupDestination, Snapshot, SnapshotReason, Timestamp};
 use conduct_base::clock;
 use conduct_helper::tool::Tool;
-use conduct_model::{NodeKey, TimeSpan, WallTime};
+use conduct_io::tasks::spawn_blocking;
+use conduct_model::{NodeKey, SortedMap, TimeSpan, WallTime};
 use futures_util::stream::{self, BoxStream};
 use nix::sys::stat::Mode;
 use serde::Deserialize;
 use tokio::io::{AsyncBufReadExt, AsyncRead, AsyncReadExt, BufReader};
 use tokio::net::unix::pipe;
+use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep, timeout_at};
 
 use crate::snapshots::gateway::Gateway;
@@ -158,6 +161,20 @@ pub(super) struct BackupLine {
     pub(super) total_bytes_processed: u64,
 }
 
+impl BackupLine {
+    /// Adopts and reports the next line if it shows progress. The summary is never replaced.
+    fn advance(&mut self, line: &str, report: impl Fn(&BackupLine)) -> bool {
+        match serde_json::from_str::<BackupLine>(line) {
+            Ok(line) if line != *self && self.snapshot_id.is_empty() => {
+                report(&line);
+                *self = line;
+                true
+            }
+            _ => false,
+        }
+    }
+}
+
 pub(super) struct Backup {
     pub(super) summary: BackupLine,
     /// Error message from restic if some files could not be read and are missing from the snapshot.
@@ -258,12 +275,12 @@ impl Repository {
     /// Lists the snapshots, or returns `None` if the repository does not exist. Does not lock the
     /// repository, so a dead node's stale lock cannot delay a restore.
     pub(super) async fn contents(&self) -> anyhow::Result<Option<Contents>> {
-        if let Location::External(dir, BackupDestination::Directory { path }) = &self.location {
-            std::fs::metadata(path)
-                .with_context(|| format!("could not open the destination {path}"))?;
-            if !Path::new(dir).join("config").try_exists()? {
-                return Ok(None);
-            }
+        if let Location::External(dir, BackupDestination::Directory { path }) = &self.location
+            && !has_repository(path, dir)
+                .await
+                .with_context(|| format!("could not open the destination {path}"))?
+        {
+            return Ok(None);
         }
         if let Location::Relayed(_, bucket) = &self.location
             && bucket.read(FileName(Kind::Config, None), 0..0, 0).await?.is_none()
@@ -362,14 +379,7 @@ impl Repository {
         };
 
         let mut summary = BackupLine::default();
-        let read = |line: &str| match serde_json::from_str::<BackupLine>(line) {
-            Ok(line) if line != summary && summary.snapshot_id.is_empty() => {
-                progress(&line);
-                summary = line;
-                true
-            }
-            _ => false,
-        };
+        let read = |line: &str| summary.advance(line, &progress);
         let output = self.run_with_lock(run, read).await?;
 
         let read_error = (output.status == Some(EXIT_SOME_FILES_UNREAD)).then(|| output.reason());
@@ -436,13 +446,7 @@ impl Repository {
         let run = Run { args, volume: Some((dir, false)), ..Run::background() };
 
         let mut summary = BackupLine::default();
-        let read = |line: &str| match serde_json::from_str::<BackupLine>(line) {
-            Ok(line) if line != summary && summary.snapshot_id.is_empty() => {
-                summary = line;
-                true
-            }
-            _ => false,
-        };
+        let read = |line: &str| summary.advance(line, |_| {});
         self.run_with_lock(run, read).await?.check()?;
         self.complete(
             &Backup { summary, read_error: None },
@@ -627,6 +631,26 @@ impl Repository {
         command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
         Ok(command)
     }
+}
+
+/// Returns whether `dir` contains a repository. Fails if its `destination` is missing or hangs.
+async fn has_repository(destination: &str, dir: &str) -> anyhow::Result<bool> {
+    // A call to a dead NFS server cannot be canceled, so let each destination block only one thread.
+    type Locks = SortedMap<String, Arc<Mutex<()>>>;
+    static LOCKS: LazyLock<Mutex<Locks>> = LazyLock::new(Mutex::default);
+
+    let deadline = Instant::now() + SHORT_COMMAND_TIMEOUT;
+    let lock = Arc::clone(LOCKS.lock().await.entry(destination.to_owned()).or_default());
+    let guard = timeout_at(deadline, lock.lock_owned()).await.context("no response")?;
+
+    let destination = PathBuf::from(destination);
+    let config = Path::new(dir).join("config");
+    let check = spawn_blocking(move || {
+        let _guard = guard;
+        std::fs::metadata(destination).and_then(|_| config.try_exists())
+    });
+    let exists = timeout_at(deadline, check).await.context("no response")??;
+    Ok(exists?)
 }
 
 /// Reads restic's stderr until EOF, keeping only the last `ERROR_BYTES_MAX` bytes. Fails with
