@@ -151,6 +151,12 @@ impl Offsite<'_> {
         };
         let known = newest(view, volume).and_then(|known| list.find(&known.id).ok());
         let newest = known.map_or_else(|| list.find(SnapshotList::LATEST), Ok)?;
+        ensure!(
+            !rules::is_future_dated(newest, clock::wall()),
+            "the snapshot {} is dated {}, which is in the future; check the nodes' clocks",
+            newest.short_id(),
+            newest.taken_at
+        );
 
         for (repository, contents) in &found {
             if let Location::Nodes(source) = &repository.location

@@ -6,6 +6,7 @@ use conduct_model::{SnapshotPolicy, SortedSet, TimeSpan, WallTime};
 
 /// Delay before a failed snapshot is retried, unless the schedule's interval is shorter.
 pub(super) const RETRY_DELAY: TimeSpan = TimeSpan::secs(5 * 60);
+const CLOCK_SKEW_MAX: TimeSpan = TimeSpan::secs(5 * 60);
 const DAY_MILLIS: u64 = 86_400_000;
 
 /// Whether a scheduled snapshot is due, given the times of the newest snapshot and of the last
@@ -26,6 +27,11 @@ pub fn has_passed(span: TimeSpan, since: WallTime, now: WallTime) -> bool {
     now.as_millis().abs_diff(since.as_millis()) >= span.as_millis()
 }
 
+/// Returns whether a snapshot is dated later than clock skew can explain.
+pub(super) fn is_future_dated(snapshot: &Snapshot, now: WallTime) -> bool {
+    snapshot.taken_at.0 > add_span(now, CLOCK_SKEW_MAX)
+}
+
 /// Returns the IDs of the snapshots that are no longer retained. `snapshots` must contain all
 /// complete snapshots, oldest first. The newest is always kept. Without a policy, only expired
 /// snapshots are returned.
@@ -34,6 +40,10 @@ pub(super) fn select_for_deletion<'a>(
     policy: Option<&SnapshotPolicy>,
     now: WallTime,
 ) -> Vec<&'a str> {
+    // Future-dated snapshots must not evict others. They are kept, since `now` may be what is wrong.
+    let end = snapshots.partition_point(|snapshot| !is_future_dated(snapshot, now));
+    let snapshots = &snapshots[..end];
+
     let mut counted = 0;
     let mut days = SortedSet::new();
     let is_kept = |snapshot: &&Snapshot| match (snapshot.expires_at, policy) {
@@ -145,6 +155,11 @@ mod tests {
         assert_eq!(deleted_ids("abCDe", Some((2, 0)), 4), "a");
         assert_eq!(deleted_ids("abCDe", Some((2, 0)), 102), "Ca");
         assert_eq!(deleted_ids("Ab", None, 100), "A");
+    }
+
+    #[test]
+    fn future_dated_snapshots_do_not_evict_others() {
+        assert_eq!(deleted_ids("abcde", Some((2, 0)), 2), "a");
     }
 
     #[test]
