@@ -101,6 +101,10 @@ async fn fetch_snapshots(
         let nodes = sanitize(&list.unreachable.join(", "));
         session.output.warning(format_args!("unreachable nodes may have more snapshots: {nodes}"));
     }
+    if let Some(reason) = &list.local_failure {
+        let reason = sanitize(reason);
+        session.output.warning(format_args!("could not list snapshots on the nodes: {reason}"));
+    }
     if let Some(reason) = &list.offsite_failure {
         session
             .output

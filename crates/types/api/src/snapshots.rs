@@ -50,6 +50,9 @@ pub struct SnapshotList {
     pub snapshots: Vec<Snapshot>,
     /// Nodes that did not respond and may hold more snapshots.
     pub unreachable: Vec<String>,
+    /// Why snapshots on reachable nodes are missing from the list.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub local_failure: Option<String>,
     /// Why the snapshots in the off-site backup are missing from the list.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub offsite_failure: Option<String>,

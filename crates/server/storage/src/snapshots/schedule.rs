@@ -228,7 +228,7 @@ impl Snapshots {
         let list = SnapshotList {
             snapshots: self.merge(volume, &found),
             unreachable,
-            offsite_failure: None,
+            ..SnapshotList::default()
         };
 
         let listed = list.find(SnapshotList::LATEST).ok().and_then(|latest| {

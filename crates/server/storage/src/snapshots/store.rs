@@ -14,7 +14,7 @@ use conduct_model::{Digest, NodeKey, SortedMap, TimeSpan, VolumeCopy, VolumeId, 
 use conduct_net::Net;
 use conduct_node::{Command, NodeType, RemovedVolume, Status, View};
 use conduct_runtime::Runtime;
-use futures_util::future::try_join_all;
+use futures_util::future::join_all;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
 use prometheus_client::metrics::gauge::Gauge;
@@ -83,6 +83,14 @@ pub struct VolumeState {
     /// When a snapshot last failed because it kept the instances paused for too long. A retry would
     /// interrupt the service again, so the next attempt waits for the regular snapshot interval.
     pub(super) pause_timed_out_at: Option<WallTime>,
+}
+
+/// A volume's repositories on the nodes.
+struct Listing {
+    found: Vec<(Repository, Contents)>,
+    unreachable: Vec<String>,
+    /// Why a repository is missing from `found`.
+    failure: Option<anyhow::Error>,
 }
 
 impl Snapshots {
@@ -155,7 +163,9 @@ impl Snapshots {
         volume: &VolumeId,
     ) -> anyhow::Result<(Vec<(Repository, Contents)>, SnapshotList)> {
         let credentials = self.credentials(volume, false).await?;
-        let (mut found, unreachable) = self.read_all(volume, &credentials).await?;
+        let Listing { mut found, unreachable, failure } =
+            self.read_available(volume, &credentials).await?;
+        let local_failure = failure.as_ref().map(|error| format!("{error:#}"));
 
         let reading = Box::pin(self.read_offsite(volume, &credentials));
         let mut offsite_failure = None;
@@ -170,6 +180,12 @@ impl Snapshots {
         }
 
         let mut snapshots = self.merge(volume, &found);
+        if let Some(error) = failure {
+            if snapshots.is_empty() {
+                return Err(error);
+            }
+            tracing::warn!(%volume, error = format!("{error:#}"), "could not list a repository");
+        }
         snapshots.dedup_by(|copy, original| {
             let is_same = copy.taken_at == original.taken_at;
             if is_same {
@@ -177,7 +193,7 @@ impl Snapshots {
             }
             is_same
         });
-        Ok((found, SnapshotList { snapshots, unreachable, offsite_failure }))
+        Ok((found, SnapshotList { snapshots, unreachable, local_failure, offsite_failure }))
     }
 
     async fn read_offsite(
@@ -198,6 +214,16 @@ impl Snapshots {
         volume: &VolumeId,
         credentials: &Credentials,
     ) -> anyhow::Result<(Vec<(Repository, Contents)>, Vec<String>)> {
+        let Listing { found, unreachable, failure } =
+            self.read_available(volume, credentials).await?;
+        failure.map_or(Ok((found, unreachable)), Err)
+    }
+
+    async fn read_available(
+        &self,
+        volume: &VolumeId,
+        credentials: &Credentials,
+    ) -> anyhow::Result<Listing> {
         let client = self.replica_client(volume).await?;
         let found = client.find().await;
         let on_nodes = found.repositories.into_iter();
@@ -208,8 +234,17 @@ impl Snapshots {
             let repository = self.repository(volume, location, credentials);
             anyhow::Ok(repository.contents().await?.map(|contents| (repository, contents)))
         };
-        let all = try_join_all(on_nodes.map(read)).await?;
-        Ok((all.into_iter().flatten().collect(), found.unreachable))
+        let results = join_all(on_nodes.map(read)).await;
+
+        let mut listing =
+            Listing { found: Vec::new(), unreachable: found.unreachable, failure: None };
+        for result in results {
+            match result {
+                Ok(repository) => listing.found.extend(repository),
+                Err(error) => listing.failure = Some(error),
+            }
+        }
+        Ok(listing)
     }
 
     /// Returns the complete snapshots of all repositories, oldest first, with their expiry times.
