@@ -48,6 +48,16 @@ pub(super) type Progress = watch::Sender<SnapshotProgress>;
 )]
 pub(super) struct PauseExceeded(TimeSpan);
 
+#[derive(Debug, thiserror::Error)]
+#[error("the copy-on-write snapshot failed: {0}")]
+struct CopyOnWriteFailed(io::Error);
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Method {
+    PreferCopyOnWrite,
+    Directories,
+}
+
 /// A volume to capture, and the repository that receives it.
 pub(super) struct Source {
     pub(super) copy: VolumeCopy,
@@ -83,6 +93,19 @@ pub(super) struct Job<'a> {
 
 impl Job<'_> {
     pub(super) async fn run(&self) -> anyhow::Result<Capture> {
+        let warning = match Box::pin(self.attempt(Method::PreferCopyOnWrite)).await {
+            Err(error) if error.is::<CopyOnWriteFailed>() => format!("{error:#}"),
+            result => return result,
+        };
+
+        // An overflow would happen again. Start over, because the `after` hooks have already run.
+        let mut capture =
+            Box::pin(self.attempt(Method::Directories)).await.context(warning.clone())?;
+        capture.warnings.push(warning);
+        Ok(capture)
+    }
+
+    async fn attempt(&self, method: Method) -> anyhow::Result<Capture> {
         let mut warnings = Vec::new();
         let mut held = Vec::new();
         for source in self.sources {
@@ -99,7 +122,7 @@ impl Job<'_> {
                 _ = select_all(held.iter().map(|copy| Box::pin(copy.recalled()))) => {
                     Err(anyhow!(MOVED))
                 }
-                result = Box::pin(self.read(&held, &captured)) => result,
+                result = Box::pin(self.read(&held, &captured, method)) => result,
             };
             // A failover must not wait for the hooks.
             drop(held);
@@ -132,11 +155,12 @@ impl Job<'_> {
         &self,
         held: &[HeldCopy],
         captured: &CancellationToken,
+        method: Method,
     ) -> anyhow::Result<Capture> {
         for source in self.sources {
             self.run_hook(source, "before", &source.policy.before).await?;
         }
-        if !held.iter().all(HeldCopy::has_copy_on_write) {
+        if method == Method::Directories || !held.iter().all(HeldCopy::has_copy_on_write) {
             return self.read_directories(held).await;
         }
 
@@ -177,7 +201,7 @@ impl Job<'_> {
             let progress = self.progress_reporter("reading");
             let backup = source.repository.back_up(snapshot.dir(), None, progress).await;
             // An overflow is the cause of any read error, so report it first.
-            snapshot.release().await?;
+            snapshot.release().await.map_err(CopyOnWriteFailed)?;
             backups.push(require_all_files(backup?)?);
         }
         Ok(Capture { taken_at, backups, pause, warnings: Vec::new() })
