@@ -13,6 +13,15 @@ use crate::snapshots::store::{SCHEDULE_CHECK_INTERVAL, Snapshots, local_copy};
 /// How often per interval the node looks for volumes that are new, damaged or due.
 const ROUNDS_PER_INTERVAL: u32 = 24;
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Check {
+    /// Runs once per interval, and blocks new snapshots.
+    Regular,
+    /// Looks for a repair without blocking snapshots. It never records damage, because concurrent
+    /// writes can look like damage.
+    Repair,
+}
+
 impl Snapshots {
     pub(super) async fn verify_local(self: Arc<Self>) {
         let interval = Duration::from_millis(self.settings.verify_interval.as_millis());
@@ -23,12 +32,11 @@ impl Snapshots {
 
             let view = self.node.latest_view();
             for copy in view.volumes.keys().filter_map(|volume| local_copy(&view, volume)) {
-                if verified.contains_key(&copy) {
-                    continue;
-                }
-                match Box::pin(self.verify_replicas(&copy)).await {
-                    Ok(true) => _ = verified.insert(copy, Instant::now()),
-                    Ok(false) => {}
+                let check =
+                    if verified.contains_key(&copy) { Check::Repair } else { Check::Regular };
+                match Box::pin(self.verify_replicas(&copy, check)).await {
+                    Ok(()) if check == Check::Regular => _ = verified.insert(copy, Instant::now()),
+                    Ok(()) => {}
                     Err(error) => {
                         let error = format!("{error:#}");
                         tracing::warn!(volume = %copy.volume, error, "could not verify snapshots");
@@ -38,25 +46,32 @@ impl Snapshots {
         }
     }
 
-    /// Verifies each replica separately, records the result, and returns whether all are intact.
-    async fn verify_replicas(&self, copy: &VolumeCopy) -> anyhow::Result<bool> {
+    /// Verifies each replica separately and records the result.
+    async fn verify_replicas(&self, copy: &VolumeCopy, check: Check) -> anyhow::Result<()> {
         let volume = &copy.volume;
-        let _guard = self.update(volume, |state| Arc::clone(&state.write_lock)).lock_owned().await;
+        let lock = self.update(volume, |state| Arc::clone(&state.write_lock));
+        let _guard = if check == Check::Regular { Some(lock.lock_owned().await) } else { None };
         let is_local = || local_copy(&self.node.latest_view(), volume).as_ref() == Some(copy);
         if !is_local() {
-            return Ok(false);
+            return Ok(());
+        }
+        let known = self.update_status(copy, |status| status.damage.clone());
+        if check == Check::Repair && known.is_none() {
+            return Ok(());
         }
 
         // Only reading everything proves that the damage is gone.
-        let coverage = if self.update_status(copy, |status| status.damage.is_some()) {
+        let coverage = if known.is_some() {
             Coverage::All
         } else {
             Coverage::Rotating(self.settings.verify_interval)
         };
         let credentials = self.credentials(volume, false).await?;
         let client = self.replica_client(volume).await?;
-        let mut found = Vec::new();
-        for (id, holders) in client.find().await.repositories {
+        let search = client.find().await;
+        let mut found =
+            unverifiable_damage(known.as_deref().unwrap_or_default(), &search.unreachable);
+        for (id, holders) in search.repositories {
             for holder in holders {
                 let replica = Replicas { client: client.clone(), id, holders: vec![holder] };
                 let repository = self.repository(volume, Location::Nodes(replica), &credentials);
@@ -66,10 +81,31 @@ impl Snapshots {
             }
         }
 
-        if is_local() {
+        if is_local() && (check == Check::Regular || found.is_empty()) {
             let damage = (!found.is_empty()).then(|| found.join("; "));
             self.update_status(copy, |status| status.damage = damage);
         }
-        Ok(found.is_empty())
+        Ok(())
+    }
+}
+
+/// Returns the entries of the `known` damage that are about unreachable nodes.
+fn unverifiable_damage(known: &str, unreachable: &[String]) -> Vec<String> {
+    known
+        .split("; ")
+        .filter(|entry| unreachable.iter().any(|host| entry.starts_with(&format!("on {host}: "))))
+        .map(str::to_owned)
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn damage_remains_while_its_node_is_unreachable() {
+        let known = "on 10.0.0.11: bad index; on 10.0.0.1: bad pack";
+        assert_eq!(unverifiable_damage(known, &["10.0.0.1".to_owned()]), ["on 10.0.0.1: bad pack"]);
+        assert!(unverifiable_damage(known, &["10.0.0.2".to_owned()]).is_empty());
     }
 }
