@@ -90,12 +90,12 @@ pub(crate) async fn take(
     Ok((document, sanitize(&text)))
 }
 
-async fn fetch_snapshots(
+pub(crate) async fn fetch_snapshots(
     session: &mut Session<'_>,
-    volume: &VolumeId,
+    volume: &str,
 ) -> Result<SnapshotList, Error> {
     let client = session.client()?;
-    let list = session.request(client.snapshots(&volume.to_string())).await?;
+    let list = session.request(client.snapshots(volume)).await?;
     // Each snapshot is stored on two nodes, so a single unreachable node normally hides none.
     if list.unreachable.len() > usize::from(!list.snapshots.is_empty()) {
         let nodes = sanitize(&list.unreachable.join(", "));
@@ -121,10 +121,10 @@ pub(crate) async fn find(
     others: &[VolumeId],
     reference: &str,
 ) -> Result<Snapshot, Error> {
-    let mut list = fetch_snapshots(session, volume).await?;
+    let mut list = fetch_snapshots(session, &volume.to_string()).await?;
     let mut subject = volume.to_string();
     for other in others {
-        let theirs = fetch_snapshots(session, other).await?.snapshots;
+        let theirs = fetch_snapshots(session, &other.to_string()).await?.snapshots;
         list.snapshots
             .retain(|own| theirs.iter().any(|snapshot| snapshot.taken_at == own.taken_at));
         subject += &format!(" together with {other}");
@@ -139,7 +139,7 @@ pub(crate) async fn find(
 }
 
 async fn show_list(session: &mut Session<'_>, volume: &VolumeId) -> Result<(), Error> {
-    let snapshots = fetch_snapshots(session, volume).await?.snapshots;
+    let snapshots = fetch_snapshots(session, &volume.to_string()).await?.snapshots;
     let mut table = Table::new(&["ID", "TAKEN", "AGE", ">SIZE", "REASON", "EXPIRES", "STORED ON"]);
     for snapshot in &snapshots {
         let taken = snapshot.taken_at.to_string();

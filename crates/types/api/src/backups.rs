@@ -36,6 +36,10 @@ pub struct SavedVolume {
     /// Volume name, such as `shop/data`.
     pub name: String,
     pub size_bytes: Option<u64>,
+    /// Epoch at which the volume was created. Distinguishes it from a removed one of the same name.
+    pub origin: Option<String>,
+    /// Interval of its scheduled snapshots, if any are taken.
+    pub snapshot_interval_ms: Option<u64>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]

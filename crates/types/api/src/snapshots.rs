@@ -22,6 +22,9 @@ pub struct Snapshot {
     pub expires_at: Option<Timestamp>,
     /// Whether the snapshot is of an earlier, removed volume with the same name.
     pub is_of_predecessor: bool,
+    /// Epoch at which the volume was created, if known.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub origin: Option<String>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]

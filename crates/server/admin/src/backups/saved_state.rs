@@ -10,6 +10,7 @@ use conduct_model::{BundleId, Restart, VolumeId, VolumeUse};
 use conduct_node::{
     Apply, BundleView, Claim, Object, Objects, Schedule, ScheduleControl, Secret, View,
 };
+use conduct_storage::snapshots::status::interval;
 
 /// Types of cluster objects that backups exclude. Some are only meaningful for this cluster's
 /// nodes. Others are one-time requests that a restore must not repeat, such as a request to delete
@@ -66,7 +67,12 @@ pub(crate) fn saved_state(view: &View) -> SavedState {
 
     let volumes = view.volumes.iter().filter_map(|(id, volume)| {
         let decided = volume.decided.as_ref().filter(|record| record.current.is_some())?;
-        Some(SavedVolume { name: id.to_string(), size_bytes: decided.size_bytes })
+        Some(SavedVolume {
+            name: id.to_string(),
+            size_bytes: decided.size_bytes,
+            origin: decided.origin.map(|origin| origin.to_string()),
+            snapshot_interval_ms: interval(view, id).map(conduct_model::TimeSpan::as_millis),
+        })
     });
 
     SavedState {

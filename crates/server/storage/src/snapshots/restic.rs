@@ -340,6 +340,7 @@ impl Repository {
                     .unwrap_or(0),
                 stored_on: self.locations(),
                 expires_at: None,
+                origin: tags.iter().find_map(|tag| tag.strip_prefix(ORIGIN_TAG)).map(str::to_owned),
                 is_of_predecessor: self
                     .origin
                     .is_some_and(|origin| !has_tag(&format!("{ORIGIN_TAG}{origin}"))),
