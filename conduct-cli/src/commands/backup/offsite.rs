@@ -2,7 +2,7 @@
 
 use conduct_api::{OffsiteBackup, OffsiteRun, SnapshotReason, Timestamp};
 use conduct_model::AccessRole;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use crate::backups::parse_destination;
 use crate::commands::tree::Needs as _;
@@ -91,16 +91,15 @@ async fn fetch_status(session: &mut Session<'_>) -> Result<OffsiteBackup, Error>
 async fn back_up(run: OffsiteRun, session: &mut Session<'_>) -> Result<(), Error> {
     // One failing volume must not keep the others from being backed up.
     let mut snapshots = Vec::new();
-    let mut captured: Vec<Value> = Vec::new();
+    let mut captured: Vec<String> = Vec::new();
     for item in fetch_status(session).await?.items {
         if let Ok(volume) = item.name.parse()
             && !item.is_excluded
         {
             let mut failure = None;
-            if !captured.contains(&json!(item.name)) {
+            if !captured.contains(&item.name) {
                 match take(session, &volume, SnapshotReason::Manual).await {
-                    Ok((taken, _)) => captured
-                        .extend(taken["otherVolumes"].as_array().cloned().unwrap_or_default()),
+                    Ok((taken, _)) => captured.extend(taken.other_volumes),
                     Err(error) => failure = Some(error.into_failure().message),
                 }
             }

@@ -27,7 +27,7 @@ pub(super) async fn clone(
     change.node = node.or(change.node);
     change.snapshot = match snapshot {
         Some(reference) => Some(snapshots::find(session, source, &[], reference).await?.id),
-        None => take_snapshot(session, source, SnapshotReason::Manual).await?,
+        None => Some(take_snapshot(session, source, SnapshotReason::Manual).await?),
     };
     let outcome = apply_change(session, &target.to_string(), &change).await?;
     Ok(outcome.with_summary(&format!("Cloned {source} to"), "on"))
@@ -47,9 +47,11 @@ pub(super) async fn rename(
 
     let outcome = replace_locked(session, names, change).await.map_err(|error| {
         let cancel = session.command(&format!("volume cancel {source}"));
+        let finish = finish_hint(session, names);
         session
             .explain(error)
-            .hint(format_args!("To use {source} again, or to retry, unlock it: {cancel}"))
+            .hint(finish)
+            .hint(format_args!("Otherwise, unlock {source} to use it or to retry: {cancel}"))
     })?;
     let mut outcome = outcome.with_summary(&format!("Renamed {source} to"), "on");
     outcome.text += " A service that still uses the old name gets an empty volume.";
@@ -64,7 +66,8 @@ async fn replace_locked(
     let client = session.client()?;
     let source = names.source.to_string();
     let target = names.target.to_string();
-    change.snapshot = take_snapshot(session, &names.source, SnapshotReason::BeforeRemove).await?;
+    change.snapshot =
+        Some(take_snapshot(session, &names.source, SnapshotReason::BeforeRemove).await?);
     let outcome = apply_change(session, &target, &change).await?;
     // The source's snapshots will expire. This also proves that the target is readable.
     take_snapshot(session, &names.target, SnapshotReason::Manual).await?;
@@ -83,14 +86,18 @@ async fn replace_locked(
 /// is forbidden.
 async fn plan_creation(session: &mut Session<'_>, names: &Names) -> Result<VolumeChange, Error> {
     let target = fetch_or_default(session, &names.target).await?;
+    let source = fetch_or_default(session, &names.source).await?;
     if target.copy.is_some() || target.next_copy.is_some() {
-        let remove = session.command(&format!("volume remove {}", names.target));
         let failure = Failure::new(Exit::Rejected, format_args!("{} already exists", names.target));
-        return Err(failure.hint(format_args!("If you do not need its data: {remove}")).into());
+        let hint = if source.is_locked {
+            finish_hint(session, names)
+        } else {
+            "Choose another name.".to_owned()
+        };
+        return Err(failure.hint(hint).into());
     }
 
     // Volumes that are used together must stay on one node.
-    let source = fetch_or_default(session, &names.source).await?;
     let copy = source.copy.as_ref().filter(|_| is_readable(&source));
     Ok(VolumeChange {
         source: Some(names.source.to_string()),
@@ -98,6 +105,13 @@ async fn plan_creation(session: &mut Session<'_>, names: &Names) -> Result<Volum
         size_bytes: source.size_bytes,
         ..VolumeChange::new(VolumeAction::Create)
     })
+}
+
+/// Explains how to finish an interrupted rename.
+fn finish_hint(session: &Session<'_>, names: &Names) -> String {
+    let Names { source, target } = names;
+    let remove = session.command(&format!("volume remove {source}"));
+    format!("If the rename created {target}, it may have new writes. Check it, then run: {remove}")
 }
 
 async fn fetch_or_default(session: &mut Session<'_>, id: &VolumeId) -> Result<Volume, Error> {
@@ -112,8 +126,8 @@ async fn take_snapshot(
     session: &mut Session<'_>,
     volume: &VolumeId,
     reason: SnapshotReason,
-) -> Result<Option<String>, Error> {
-    let (snapshot, text) = snapshots::take(session, volume, reason).await?;
+) -> Result<String, Error> {
+    let (report, text) = snapshots::take(session, volume, reason).await?;
     session.output.note(text);
-    Ok(snapshot["id"].as_str().map(str::to_owned))
+    Ok(report.snapshot.id)
 }

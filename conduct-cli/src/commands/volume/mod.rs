@@ -127,7 +127,7 @@ struct VolumeArg {
 struct Restore {
     #[command(flatten)]
     named: VolumeArg,
-    /// Further volumes of the project to restore to the same instant
+    /// Additional volumes of the project to restore to the same instant
     #[arg(value_name = "OTHER", conflicts_with = "copy")]
     others: Vec<VolumeId>,
     /// Snapshot ID or ID prefix, of the first volume
@@ -418,17 +418,17 @@ async fn restore(session: &mut Session<'_>, args: &Restore) -> Result<ChangeOutc
         session.output.note(&loss);
     }
 
-    let mut saved: Vec<Value> = Vec::new();
+    let mut saved: Vec<String> = Vec::new();
     for (volume, name) in all.into_iter().zip(&names) {
         let can_save = restored.iter().any(|volume| volume.id == *name && is_readable(volume));
-        if args.no_snapshot || !can_save || saved.contains(&json!(name)) {
+        if args.no_snapshot || !can_save || saved.contains(name) {
             continue;
         }
         // A failed snapshot must not block the restore: the data may be corrupt, and it remains on
         // its node anyway.
         match snapshots::take(session, volume, SnapshotReason::BeforeRestore).await {
-            Ok((snapshot, text)) => {
-                saved.extend(snapshot["otherVolumes"].as_array().cloned().unwrap_or_default());
+            Ok((report, text)) => {
+                saved.extend(report.other_volumes);
                 session.output.note(text);
             }
             Err(error) => session.output.warning(error.into_failure().message),
@@ -501,14 +501,15 @@ async fn remove(
     if takes_snapshot {
         let result =
             snapshots::take(session, &args.named.volume, SnapshotReason::BeforeRemove).await;
-        let (snapshot, message) = result.map_err(|error| {
+        let (report, message) = result.map_err(|error| {
             let command = session.command(&format!("volume remove {id} --no-snapshot"));
             error
                 .into_failure()
                 .hint(format_args!("The volume was not removed. To remove it anyway: {command}"))
         })?;
         session.output.note(message);
-        let expiry = times::date(snapshot["expiresAt"].as_str().unwrap_or_default());
+        let expires_at = report.snapshot.expires_at.map(|time| time.to_string());
+        let expiry = times::date(&expires_at.unwrap_or_default());
         let restore = session.command(&format!("volume restore {id}"));
         text += &format!(" You can restore it until {expiry}: {restore}");
     }

@@ -1,6 +1,6 @@
 //! The `conduct volume` subcommands that manage snapshots: `snapshot` and `snapshots`.
 
-use conduct_api::{Snapshot, SnapshotList, SnapshotReason};
+use conduct_api::{Snapshot, SnapshotList, SnapshotReason, SnapshotReport};
 use conduct_model::AccessRole;
 use conduct_model::VolumeId;
 use serde_json::json;
@@ -31,25 +31,25 @@ pub(crate) enum Action {
 pub(crate) async fn run(action: &Action, session: &mut Session<'_>) -> Result<Exit, Error> {
     match action {
         Action::Snapshot { volume } => {
-            let (snapshot, text) = take(session, volume, SnapshotReason::Manual).await?;
-            let text = if session.output.quiet {
-                snapshot["id"].as_str().unwrap_or_default()
-            } else {
-                &text
-            };
-            session.show(&format!("{text}\n"), &snapshot)?;
+            let (report, text) = take(session, volume, SnapshotReason::Manual).await?;
+            let mut document = json!(report.snapshot);
+            document["otherVolumes"] = json!(report.other_volumes);
+            document["addedBytes"] = json!(report.added_bytes);
+            document["pausedMs"] = json!(report.paused_ms);
+            let text = if session.output.quiet { report.snapshot.id } else { text };
+            session.show(&format!("{text}\n"), &document)?;
         }
         Action::Snapshots { volume } => show_list(session, volume).await?,
     }
     Ok(Exit::Done)
 }
 
-/// Takes a snapshot of `volume`. Returns its JSON representation and a one-line summary.
+/// Takes a snapshot of `volume`. Returns the report and a one-line summary.
 pub(crate) async fn take(
     session: &mut Session<'_>,
     volume: &VolumeId,
     reason: SnapshotReason,
-) -> Result<(serde_json::Value, String), Error> {
+) -> Result<(SnapshotReport, String), Error> {
     let client = session.client()?;
     let output = &mut *session.output;
     let name = volume.to_string();
@@ -82,12 +82,7 @@ pub(crate) async fn take(
     if !report.other_volumes.is_empty() {
         text += &format!(" Captured together with {}.", report.other_volumes.join(", "));
     }
-
-    let mut document = json!(snapshot);
-    document["otherVolumes"] = json!(report.other_volumes);
-    document["addedBytes"] = json!(report.added_bytes);
-    document["pausedMs"] = json!(report.paused_ms);
-    Ok((document, sanitize(&text)))
+    Ok((report, sanitize(&text)))
 }
 
 pub(crate) async fn fetch_snapshots(
