@@ -457,13 +457,18 @@ impl Evaluator {
                 let message = format!("The two copies of the volume {volume} differ.");
                 local.insert(("ReplicaMismatch", volume), (0, message));
             }
+            let cause = state
+                .snapshot_failure
+                .as_ref()
+                .map(|error| format!(" Last error: {error}"))
+                .unwrap_or_default();
             if state.exceeds_pause {
                 let message = format!(
                     "Snapshots of the volume {volume} fail: without copy-on-write, they would \
                      pause its services for too long. Raise its snapshots.pause, or run conductd \
                      doctor on {host}."
                 );
-                local.insert(("SnapshotPauseExceeded", volume), (0, message));
+                local.insert(("SnapshotPauseExceeded", volume), (0, message + cause.as_str()));
             }
             if state.lacks_restic {
                 let message = format!(
@@ -479,7 +484,10 @@ impl Evaluator {
                 let message = format!(
                     "The volume {volume} has had no snapshot for more than twice its interval."
                 );
-                local.insert(("SnapshotTooOld", volume), (age.map_or(limit, |_| 0), message));
+                local.insert(
+                    ("SnapshotTooOld", volume),
+                    (age.map_or(limit, |_| 0), message + cause.as_str()),
+                );
             }
         }
 

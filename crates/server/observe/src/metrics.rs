@@ -642,6 +642,7 @@ pub(crate) struct LocalVolume {
     pub(crate) snapshot_interval: Option<TimeSpan>,
     pub(crate) lacks_restic: bool,
     pub(crate) exceeds_pause: bool,
+    pub(crate) snapshot_failure: Option<String>,
     pub(crate) snapshot_age_seconds: Option<i64>,
 }
 
@@ -670,6 +671,7 @@ pub(crate) fn local_volumes(app: &App, view: &View, usage: &NodeUsage) -> Vec<Lo
                 .is_some_and(|status| status.lacks_restic),
             exceeds_pause: snapshot_interval.is_some()
                 && app.extension::<Snapshots>().exceeds_pause(id),
+            snapshot_failure: current_status(view, id).and_then(|status| status.failure),
             snapshot_age_seconds: app.extension::<Snapshots>().age_seconds(id),
         })
     });

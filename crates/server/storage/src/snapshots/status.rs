@@ -22,7 +22,7 @@ pub struct SnapshotStatus {
     /// The newest snapshot, which a restore uses by default.
     pub(crate) newest: Option<NewestSnapshot>,
     /// Error message of the last snapshot attempt, if it failed.
-    pub(crate) failure: Option<String>,
+    pub failure: Option<String>,
     pub(crate) is_plain_directory: bool,
     pub lacks_restic: bool,
     /// The error that the last verification found in the snapshots on the nodes.
