@@ -86,6 +86,7 @@ def api(state_dir, path, method="GET", timeout=10):
 def take_snapshot(state_dir, volume):
     outcome = api(state_dir, f"snapshots/{volume}", "POST", TIMEOUT)
     assert "done" in outcome, outcome
+    assert not any("copy-on-write" in warning for warning in outcome["done"]["warnings"]), outcome
     return outcome["done"]
 
 
