@@ -8,7 +8,7 @@ use serde_json::json;
 use tokio::time::Instant;
 
 use crate::commands::run::placement_failures;
-use crate::commands::volume::apply_change;
+use crate::commands::volume::change::apply_change;
 use crate::errors::Error;
 use crate::session::{Session, WaitOptions};
 use crate::{Exit, Failure, format_seconds, pluralize, sanitize};

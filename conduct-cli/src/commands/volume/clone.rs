@@ -3,7 +3,8 @@
 use conduct_api::{SnapshotReason, Volume, VolumeAction, VolumeChange};
 use conduct_model::VolumeId;
 
-use super::{ChangeOutcome, apply_change, is_readable, snapshots};
+use super::change::{ChangeOutcome, apply_change, check_stopped, is_readable};
+use super::snapshots;
 use crate::errors::Error;
 use crate::session::Session;
 use crate::{Exit, Failure};
@@ -42,7 +43,7 @@ pub(super) async fn rename(
     let client = session.client()?;
     let source = names.source.to_string();
     let change = plan_creation(session, names).await?;
-    super::check_stopped(&client.volume(&source).await?, session).await?;
+    check_stopped(&client.volume(&source).await?, session).await?;
     session.request(client.change_volume(&source, &VolumeChange::new(VolumeAction::Lock))).await?;
 
     let outcome = replace_locked(session, names, change).await.map_err(|error| {

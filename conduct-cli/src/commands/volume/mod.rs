@@ -1,27 +1,20 @@
 //! `conduct volume`: commands that manage persistent volumes and their snapshots.
 
+pub(super) mod change;
 mod clone;
 pub(super) mod snapshots;
-
-use std::time::Duration;
 
 use conduct_api::{NodeUsage, SnapshotReason, Volume, VolumeAction, VolumeChange, VolumeLocation};
 use conduct_model::{AccessRole, SortedMap, VolumeEpoch, VolumeId};
 use serde_json::{Value, json};
-use tokio::time::{Instant, sleep};
+use tokio::time::sleep;
 
+use self::change::{ChangeOutcome, POLL_INTERVAL, apply_change, check_stopped, is_readable};
 use super::info::render_fields;
 use crate::commands::tree::Needs as _;
 use crate::errors::Error;
 use crate::session::Session;
-use crate::{Exit, Failure, Table, binary_size, format_seconds, sanitize, times};
-
-/// How often to poll a volume during an operation such as a move. Kept short because it determines
-/// how precisely the downtime is measured.
-const POLL_INTERVAL: Duration = Duration::from_millis(50);
-
-/// How long to wait for a volume's instances to become ready after a move or restore.
-const RESTART_TIMEOUT: Duration = Duration::from_secs(300);
+use crate::{Exit, Failure, Table, binary_size, sanitize, times};
 
 /// Manage persistent volumes and their snapshots
 ///
@@ -524,121 +517,4 @@ async fn remove(
         text += &format!("\nThe copy on {host} is kept. Use it: {restore}. Or delete it: {remove}");
     }
     Ok(ChangeOutcome::new(volume).with_text(text))
-}
-
-async fn check_stopped(volume: &Volume, session: &mut Session<'_>) -> Result<(), Error> {
-    let Some(user) = volume.users.iter().find(|user| user.scale > 0) else { return Ok(()) };
-    let stop = session.command_for("stop", &user.bundle_id).await?;
-    let message = sanitize(&format!("{} uses the volume {}", user.name, volume.id));
-    Err(Failure::new(Exit::Rejected, message).hint(format_args!("Stop it first: {stop}")).into())
-}
-
-fn is_readable(volume: &Volume) -> bool {
-    ["ready", "degraded", "full", "moving", "growing"].contains(&volume.state.as_str())
-}
-
-/// The result of a volume operation.
-pub(crate) struct ChangeOutcome {
-    pub(crate) volume: Volume,
-    /// How long the volume's instances were unavailable during the operation.
-    downtime: Option<Duration>,
-    pub(crate) text: String,
-}
-
-impl ChangeOutcome {
-    const fn new(volume: Volume) -> ChangeOutcome {
-        ChangeOutcome { volume, downtime: None, text: String::new() }
-    }
-
-    fn with_text(self, text: String) -> ChangeOutcome {
-        ChangeOutcome { text, ..self }
-    }
-
-    /// Sets the result message of a volume operation to a summary such as
-    /// `Moved shop/data to 10.0.0.3.`. Appends the downtime if there was any.
-    pub(crate) fn with_summary(self, verb: &str, preposition: &str) -> ChangeOutcome {
-        let host = self.volume.copy.as_ref().map_or("", |copy| &copy.host);
-        let pause = self
-            .downtime
-            .map(|duration| format!(" Instances were paused for {}.", format_seconds(duration)));
-        let text =
-            format!("{verb} {} {preposition} {host}.{}", self.volume.id, pause.unwrap_or_default());
-        self.with_text(sanitize(&text))
-    }
-}
-
-/// Starts an operation that creates a new copy of a volume, such as a move or restore, and waits
-/// until the volume's instances use the new copy. The operation continues in the cluster if the
-/// client disconnects.
-pub(crate) async fn apply_change(
-    session: &mut Session<'_>,
-    id: &str,
-    change: &VolumeChange,
-) -> Result<ChangeOutcome, Error> {
-    let client = session.client()?;
-    let mut volume = session.request(client.change_volume(id, change)).await?;
-    let Some(target) = volume.next_copy.clone() else {
-        return Ok(ChangeOutcome::new(volume));
-    };
-
-    let ready = |volume: &Volume| volume.users.iter().map(|user| user.ready).sum::<u32>();
-    let started_at = Instant::now();
-    let initially_ready = ready(&volume);
-    let mut last_ready = started_at;
-    // A replica on a third node is assigned its epoch later, so the target epoch may be empty.
-    let is_target = |copy: &Option<VolumeLocation>| {
-        let matches_epoch =
-            |location: &VolumeLocation| target.epoch.is_empty() || location.epoch == target.epoch;
-        copy.as_ref()
-            .is_some_and(|location| location.node == target.node && matches_epoch(location))
-    };
-
-    while is_target(&volume.next_copy) {
-        if ready(&volume) >= initially_ready && !is_target(&volume.copy) {
-            last_ready = Instant::now();
-        }
-        let stage = if volume.is_switching { "switching to" } else { "copying to" };
-        let host = sanitize(&target.host);
-        let elapsed = started_at.elapsed().as_secs();
-        session.output.status(format_args!("{id}: {stage} {host} ({elapsed} s)"));
-        sleep(POLL_INTERVAL).await;
-        volume = client.volume(id).await?;
-    }
-    if !is_target(&volume.copy) {
-        let reason = volume.failure.unwrap_or_else(|| format!("another request changed {id}"));
-        return Err(Failure::new(Exit::Failed, sanitize(&reason)).into());
-    }
-
-    let switched_at = Instant::now();
-    let mut error_since = None;
-    let is_in_use = |volume: &Volume| volume.users.iter().any(|user| user.scale > 0);
-    while ready(&volume) < initially_ready.max(1) && is_in_use(&volume) {
-        let mut waiting = volume.users.iter().filter(|user| user.ready < user.scale);
-        let Some(user) = waiting.next() else { break };
-        let bundles = client.bundles().await?;
-        let bundle = bundles.iter().find(|bundle| bundle.bundle_id == user.bundle_id);
-        // The error may be stale or transient, so only fail if it persists.
-        let has_error = bundle.is_some_and(|bundle| bundle.has_error);
-        error_since = has_error.then(|| error_since.unwrap_or_else(Instant::now));
-        let has_failed = error_since.is_some_and(|since| since.elapsed().as_secs() >= 5);
-        if bundle.is_some_and(|bundle| bundle.completed >= user.scale) {
-            break;
-        }
-        if has_failed || switched_at.elapsed() > RESTART_TIMEOUT {
-            let host = sanitize(&target.host);
-            let name = sanitize(&user.name);
-            let why_command = session.command(&format!("why {}", session.id(&user.bundle_id)));
-            let message = format!("{id} is on {host} now, but {name} is not ready.");
-            return Err(Failure::unfinished(message)
-                .hint(format_args!("Details: {why_command}"))
-                .into());
-        }
-
-        session.output.status(format_args!("{id}: starting {}", sanitize(&user.name)));
-        sleep(POLL_INTERVAL).await;
-        volume = client.volume(id).await?;
-    }
-
-    let downtime = (initially_ready > 0).then(|| last_ready.elapsed());
-    Ok(ChangeOutcome { downtime, ..ChangeOutcome::new(volume) })
 }
