@@ -386,7 +386,7 @@ mod tests {
     /// reasonable, or `conductd doctor` tests them on the machine.
     const NEVER_SUSPICIOUS: &str = "node-type zone match-roles profile cluster.port control.ip control.tls.certificate \
         network.range \
-        volumes.copy-on-write \
+        snapshots.verify-every volumes.copy-on-write \
         control.tls.key annotations ingress.enabled ingress.ip ingress.public-ip ingress.public-port \
         ingress.max-memory ingress.max-connections \
         ingress.public-https-port ingress.send-proxy ingress.access-log release-key runc docker restic \
