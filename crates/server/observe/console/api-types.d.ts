@@ -16,6 +16,7 @@ declare namespace Api {
   type Autoscaling = { "id": string; "message": string; "policy": AutoscalingPolicy; "scale": number };
   type AutoscalingPolicy = { "cooldownMs": number | null; "cpuPercent": number | null; "max": number; "min": number; "query": AutoscalingQuery | null; "requestsPerSecond": number | null };
   type AutoscalingQuery = { "target": number; "text": string; "url": string };
+  type BackupDestination = { "kind": "directory"; "path": string } | { "accessKeyId": string; "kind": "s3"; "region": string | null; "secretAccessKey": string; "url": string };
   type BackupRequest = { "bundle": string | null; "withSecrets": boolean };
   type BackupResponse = { "hasCa": boolean; "isCurrent": boolean; "secrets": SavedSecrets | null; "state": SavedState };
   type BinaryInfo = { "digest": string; "version": string };
@@ -93,6 +94,11 @@ declare namespace Api {
   type NodeVersion = { "architecture": string; "host": string; "id": string; "isCore": boolean; "lastUpgrade": Upgrade | null; "previous": BinaryInfo | null; "problem": string | null; "running": BinaryInfo };
   type Notifier = { "id": string; "pending": number; "problem": string | null; "target": string };
   type NotifierRequest = { "from": string | null; "to": Array<string>; "url": string };
+  type OffsiteBackup = { "items": Array<OffsiteItem>; "location": string | null };
+  type OffsiteEvent = { "progress": string } | { "done": OffsiteBackup } | { "failed": string };
+  type OffsiteItem = { "damage": string | null; "isExcluded": boolean; "name": string; "problem": string | null; "takenAt": Timestamp | null; "verifiedAt": Timestamp | null };
+  type OffsiteRun = { "verify": boolean };
+  type OffsiteSource = { "destination": BackupDestination; "recoveryKey": string };
   type OperationForm = { "operation": string };
   type Overview = { "bundles": Record<string, Bundle>; "cluster": ClusterSummary; "nodes": Record<string, NodeSummary>; "projects": Record<string, Project>; "removed": Array<string>; "rollouts": Record<string, Rollout>; "volumes": Record<string, Volume> };
   type PortAcl = { "requests": Array<number> };
@@ -105,6 +111,7 @@ declare namespace Api {
   type Quota = { "id": string; "limits": QuotaAmounts; "used": QuotaAmounts };
   type QuotaAmounts = { "cpus": number | null; "diskBytes": number | null; "instances": number | null; "memoryBytes": number | null; "secrets": number | null; "volumes": number | null };
   type RateLimit = { "id": string; "perClient": string | null; "perService": string | null };
+  type RecoveryKey = { "key": string };
   type RegistryCredentials = { "password": string; "username": string };
   type ReleaseKind = "up" | "rollback" | "down" | "purge" | "deploy" | "scale" | "stop" | "start" | "restart";
   type ReleaseService = { "action": ServiceAction; "bundle": string; "changes": Array<string>; "image": string | null; "isJob": boolean; "isRestarted": boolean; "isScheduled": boolean; "message": string | null; "name": string; "progress": ServiceProgress | null; "replicas": number };
@@ -131,7 +138,7 @@ declare namespace Api {
   type SavedSecret = { "changedAt": Timestamp; "changedBy": string; "name": string; "value": string };
   type SavedSecrets = { "ca": SavedCa | null; "secrets": Array<SavedSecret> };
   type SavedState = { "bundles": Array<SavedBundle>; "objects": Array<SavedObject>; "removedNodes": Array<string>; "secrets": Array<string>; "takenAt": Timestamp; "volumes": Array<SavedVolume> };
-  type SavedVolume = { "name": string; "sizeBytes": number | null };
+  type SavedVolume = { "name": string; "origin": string | null; "sizeBytes": number | null; "snapshotIntervalMs": number | null };
   type Scale = { "affinity": string | null; "nrOfReschedules": number; "scale": number };
   type Schedule = { "id": string; "isPaused": boolean; "nextAt": Timestamp | null; "policy": SchedulePolicy; "runs": Array<JobRun> };
   type ScheduleAction = "run" | "stop" | "pause" | "resume";
@@ -150,14 +157,12 @@ declare namespace Api {
   type ServiceState = "running" | "starting" | "updating" | "completed" | "scheduled" | "stopped" | "failing";
   type Share = { "isSticky": boolean; "numbers": Array<number> | null };
   type SharedNetwork = { "id": string; "isInternal": boolean; "projects": Array<string>; "services": Array<string> };
-  type Snapshot = { "expiresAt": Timestamp | null; "id": string; "isOfPredecessor": boolean; "reason": SnapshotReason; "sizeBytes": number; "storedOn": Array<string>; "takenAt": Timestamp };
-  type SnapshotDestination = { "kind": "nodes" } | { "kind": "directory"; "path": string } | { "accessKeyId": string; "kind": "s3"; "region": string | null; "secretAccessKey": string; "url": string };
+  type Snapshot = { "expiresAt": Timestamp | null; "id": string; "isOfPredecessor": boolean; "origin": string | null; "reason": SnapshotReason; "sizeBytes": number; "storedOn": Array<string>; "takenAt": Timestamp };
   type SnapshotEvent = { "progress": SnapshotProgress } | { "done": SnapshotReport } | { "failed": string };
-  type SnapshotList = { "snapshots": Array<Snapshot>; "unreachable": Array<string> };
-  type SnapshotPassword = { "force": boolean; "password": string };
+  type SnapshotList = { "localFailure": string | null; "offsiteFailure": string | null; "snapshots": Array<Snapshot>; "unreachable": Array<string> };
   type SnapshotProgress = { "doneBytes": number; "step": string; "totalBytes": number };
   type SnapshotReason = "manual" | "scheduled" | "before-restore" | "before-remove";
-  type SnapshotReport = { "addedBytes": number; "pausedMs": number | null; "snapshot": Snapshot; "warnings": Array<string> };
+  type SnapshotReport = { "addedBytes": number; "otherVolumes": Array<string>; "pausedMs": number | null; "snapshot": Snapshot; "warnings": Array<string> };
   type StateSnapshot = { "isHourly": boolean; "takenAt": Timestamp };
   type SupportFile = { "path": string; "text": string };
   type Survey = { "bundlesWithoutArchive": Array<string>; "nodes": Array<SurveyedNode>; "unreachableVolumes": Array<string>; "votersEpoch": number };
@@ -181,9 +186,9 @@ declare namespace Api {
   type UsagePoint = { "cpuMillis": number; "errors": number; "memoryBytes": number; "requests": number; "time": Timestamp };
   type Variable = { "component": string | null; "name": string; "secret": string | null; "value": string | null };
   type Vec = Array<string>;
-  type Volume = { "copy": VolumeLocation | null; "failure": string | null; "hasScopedAccess": boolean; "id": string; "isNamed": boolean; "isSwitching": boolean; "isUnprotected": boolean; "nextCopy": VolumeLocation | null; "otherCopies": Array<VolumeLocation>; "possibleLoss": string | null; "replica": VolumeReplica | null; "sharedWith": Array<string>; "sizeBytes": number | null; "snapshotAt": Timestamp | null; "state": string; "users": Array<VolumeUser> };
-  type VolumeAction = "create" | "move" | "restore" | "remove" | "abandon" | "cancel" | "awaitRestore";
-  type VolumeChange = { "action": VolumeAction; "copy": string | null; "files": string | null; "node": string | null; "sizeBytes": number | null; "snapshot": string | null };
+  type Volume = { "copy": VolumeLocation | null; "failure": string | null; "hasScopedAccess": boolean; "id": string; "isLocked": boolean; "isNamed": boolean; "isSwitching": boolean; "isUnprotected": boolean; "nextCopy": VolumeLocation | null; "otherCopies": Array<VolumeLocation>; "possibleLoss": string | null; "replica": VolumeReplica | null; "sharedWith": Array<string>; "sizeBytes": number | null; "snapshotAt": Timestamp | null; "state": string; "users": Array<VolumeUser> };
+  type VolumeAction = "create" | "move" | "restore" | "remove" | "abandon" | "cancel" | "awaitRestore" | "lock";
+  type VolumeChange = { "action": VolumeAction; "copy": string | null; "files": string | null; "node": string | null; "others": Array<string>; "sizeBytes": number | null; "snapshot": string | null; "source": string | null };
   type VolumeLocation = { "epoch": string; "host": string; "node": string };
   type VolumeLoss = { "id": string; "replica": string | null; "snapshotAt": Timestamp | null; "storedOn": string | null };
   type VolumeReplica = { "copy": VolumeLocation | null; "differs": boolean; "percent": number | null; "problem": string | null; "status": ReplicaStatus };
