@@ -7,7 +7,7 @@ use crate::command::{cargo, output, root, run_streaming, target};
 use crate::files::create_dir;
 
 /// The oldest commit that the current sources must interoperate with.
-const PINNED_COMMIT: &str = "458688589f92ec9da596d5dbb6479d8be76151b2";
+const PINNED_COMMIT: &str = "34abafda7364192fe62181eeee4f7cef3daa18b4";
 
 /// Patch that turns the current sources into a simulated future version.
 const PATCH: &str = "tests/next-version.patch";
