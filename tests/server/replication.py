@@ -544,6 +544,20 @@ def write_noise(volume):
     sh(f"dd if=/dev/urandom of={copy_dir(volume)}/mount/noise bs=1M count=12 conv=notrunc,fsync", timeout=120)
 
 
+def select_newer_copies():
+    """If the primary's disk fails just as a resync ends, the cluster has the newer copy on record as
+    outdated. It must then keep both, and name the command that continues without losing a write.
+    """
+    since = time.time()
+
+    def probe():
+        if advice := re.search(r"Use the newer one: conduct (volume restore \S+ --copy [\w-]+)", conduct("why postgres", check=False)):
+            print(f" (manual step: {advice[1]})", end="", flush=True)
+            conduct(f"{advice[1]} --yes")
+        return all(writers.writes[-1].sent_at > since for writers in WRITERS)
+    until("the databases accept writes", probe, interval=3, timeout=400)
+
+
 def random_faults(first, count):
     overlaps, started_at, compared = collections.defaultdict(list), time.time(), first
     wait_for_writes()
@@ -571,6 +585,8 @@ def random_faults(first, count):
                 if plan.role != "third" and Plan(number + 1).activity is resync:
                     until("the volume accepts a file", lambda: write_noise(volumes(others(node)[0])["redis"]) or True)
         if not is_tolerated:
+            if plan.fault is disk_errors and plan.role == "primary" and plan.activity is resync:
+                select_newer_copies()
             check_writes()
         if plan.activity is growth:
             until("the growth completes", lambda: shutil.disk_usage(copy_dir(healthy_volumes()["redis"]) / "mount").free > 190 * MIB, timeout=600)
@@ -643,6 +659,17 @@ def replica_disconnects(primary, replica, third):
         until("it writes", lambda: (stat := (copy_dir(volume) / "mount/flush.3.0").stat()).st_mtime > stat.st_atime + 1, interval=0.1)
         sh(f"drbdsetup disconnect ipv4:{addresses[0]} ipv4:{addresses[1]} --force=yes")
         writer.result(60)
+
+
+@under_writes
+def failover_messages(primary, replica, third):
+    power_off(primary)
+    status = Task(until, "status reports the failover", lambda: "failover in progress" in conduct("status", third, False), 0)
+    reason = until("why reports the failover", lambda: "failing over" in (output := conduct("why postgres", third, False)) and output, 0)
+    assert "restore" not in reason, reason
+    status.result()
+    wait_for_writes()
+    power_on(primary)
 
 
 @under_writes
@@ -744,7 +771,7 @@ def set_up():
     until("PostgreSQL is up", lambda: Postgres(1), timeout=600).execute(
         "CREATE EXTENSION amcheck; CREATE TABLE last AS SELECT 0 AS place; "
         "CREATE TABLE writes (place int PRIMARY KEY, value bigint); CHECKPOINT; SELECT 1")
-    print(deploy())
+    assert "replicas/redis: it survives the loss of any one node" in (output := deploy()), output
     _, replica, _ = roles(wait_for_replicas()["redis"])
     until("the node of the replica has the image", lambda: sh(f"find /n{replica}/state -xdev -name redis-server"), interval=3)
 
@@ -763,7 +790,8 @@ def recover():
 
 
 def regressions():
-    run_steps(globals(), """lost_quorum daemon_restarts replica_disconnects drain all_off 0 all_off 1 all_off 2 second_fault
+    run_steps(globals(), """failover_messages
+        lost_quorum daemon_restarts replica_disconnects drain all_off 0 all_off 1 all_off 2 second_fault
         primary_disk_fails disk_fails_before_all_off partition_during_drain changes damage inspect random_data resync_queue""")
 
 
