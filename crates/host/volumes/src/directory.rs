@@ -351,8 +351,10 @@ impl CopyDir {
         Ok(self.record()?.capacity_bytes.unwrap_or(0))
     }
 
-    /// Records that the file system has grown.
-    pub(crate) fn record_capacity(&self, bytes: u64) -> io::Result<()> {
+    pub(crate) fn grow_file_system(&self, device: &Path, bytes: u64) -> io::Result<()> {
+        // Before version 1.47.1, it can read the superblock of a busy file system in mid-update.
+        let resize = || run("resize2fs", "", &[device, format!("{}K", bytes >> 10).as_ref()]);
+        resize().or_else(|_| resize())?;
         self.replace_record(&CopyRecord { capacity_bytes: Some(bytes), ..self.record()? })
     }
 

@@ -17,7 +17,6 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, poll};
 
 use crate::block::BlockDevice;
-use crate::command::run;
 use crate::directory::{BYTES_PER_INODE, CopyDir, FileSystemStats, available_bytes};
 use crate::disk::reserve_bytes;
 
@@ -161,10 +160,7 @@ fn grow(dir: &CopyDir) -> io::Result<()> {
 
     while let Some(bytes) = next_bytes(dir)? {
         dir.grow_disk(bytes)?;
-        // Before version 1.47.1, it can read the superblock of a busy file system in mid-update.
-        let resize = || run("resize2fs", "", &[device.path()]);
-        resize().or_else(|_| resize())?;
-        dir.record_capacity(bytes)?;
+        dir.grow_file_system(device.path(), bytes)?;
         tracing::info!(dir = %dir.path().display(), bytes, "volume grown");
     }
     Ok(())

@@ -23,7 +23,6 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
 use crate::block::{loop_devices, refresh_size};
-use crate::command::run;
 use crate::directory::{
     CopyDir, CopyLock, CopyRecord, FileSystemStats, LOCK_TIMEOUT, blocking, reserve, sync,
 };
@@ -478,9 +477,7 @@ impl Replica {
             }
             ReplicationStep::Grow => {
                 let bytes = order.limit_bytes.map_or_else(|| resource.device_bytes(), Ok)?;
-                let size = PathBuf::from(format!("{}K", bytes >> 10));
-                run("resize2fs", "", &[&resource.device_file(), &size])?;
-                self.dir.record_capacity(bytes)
+                self.dir.grow_file_system(&resource.device_file(), bytes)
             }
         }
     }
