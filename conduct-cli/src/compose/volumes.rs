@@ -566,6 +566,19 @@ async fn prepare_volume(
     node: Option<String>,
     session: &mut Session<'_>,
 ) -> Result<VolumeChange, Error> {
+    let volumes = session.client()?.volumes().await?;
+    if volumes.iter().any(|volume| volume.id == id && volume.state == "not restored") {
+        let restore = session.command(&format!("volume restore {id}"));
+        let create = session.command(&format!("volume create {id}"));
+        return Err(Failure::new(
+            Exit::Rejected,
+            format_args!("the volume {id} is not restored yet"),
+        )
+        .hint(format_args!("Restore it: {restore}"))
+        .hint(format_args!("Or start with an empty volume: {create}"))
+        .into());
+    }
+
     let label = format!("volume {id}");
     let mut change = VolumeChange {
         node,

@@ -134,6 +134,15 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     }
     show_plan(&steps, &items, &volumes, &desired, mode, session)?;
     items.retain(|planned| planned.effect != RestoreEffect::Keep);
+    for volume in &desired.volumes {
+        if args.recovery_key_file.is_some() && current.has_volume(&volume.name) {
+            let list = session.command(&format!("volume snapshots {}", volume.name));
+            session.output.warning(sanitize(&format!(
+                "the volume {} exists, so its data is not restored; choose a snapshot: {list}",
+                volume.name
+            )));
+        }
+    }
 
     let is_extra =
         |bundle: &&SavedBundle| desired.bundles.iter().all(|saved| saved.id != bundle.id);

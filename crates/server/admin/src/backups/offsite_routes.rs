@@ -88,7 +88,19 @@ async fn enable(
     let key = app.secrets_key.as_ref().ok_or_else(no_secrets_key_error)?;
 
     app.send(Command::ReadQuorum).await?;
-    let previous = app.view().await?.objects.get::<OffsiteSettings>(CLUSTER);
+    let view = app.view().await?;
+    let awaiting = view
+        .volumes
+        .iter()
+        .find(|(_, volume)| volume.decided.as_ref().is_some_and(|decided| decided.awaits_restore));
+    // Such a cluster reads the backup that it was restored from, which may have the only data.
+    if let (Some((volume, _)), None) = (awaiting, OffsiteSettings::enabled(&view)) {
+        return Err(ApiError::conflict(format!(
+            "the volume {volume} is not restored yet; restore or remove it first"
+        )));
+    }
+
+    let previous = view.objects.get::<OffsiteSettings>(CLUSTER);
     let writer = previous.map_or_else(|| random_id().to_string(), |settings| settings.writer);
     let prepared =
         Box::pin(app.extension::<Snapshots>().prepare_destination(&destination, &writer)).await;

@@ -386,6 +386,7 @@ fn describe(view: &View, id: &VolumeId) -> api::Volume {
         (Some(OperationKind::Restore { .. } | OperationKind::UseCopy), _) => "restoring",
         (None, None) if volume.decided.is_none() && !other_copies.is_empty() => "not created",
         (None, None) if decided.is_removed() => "removed",
+        (None, None) if decided.awaits_restore => "not restored",
         (None, None) => "not created",
         (None, Some(_)) if is_failing_over(view, volume) => "failing over",
         (None, Some(at)) if is_down(&at) => "node down",
