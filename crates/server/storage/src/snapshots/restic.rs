@@ -432,10 +432,20 @@ impl Repository {
     /// Restores snapshot `id` into an empty directory, which must have the same base name as the
     /// one that was backed up.
     pub(super) async fn restore(&self, id: &str, dir: &Path) -> anyhow::Result<()> {
-        let args = &["restore", "--no-lock", "--no-cache", "--target", ".", id];
+        let args = ["restore", "--no-lock", "--no-cache", "--target", ".", id, "--sparse"];
         let timeout = Some(LONG_COMMAND_TIMEOUT);
-        let run = Run { args, volume: Some((dir, true)), timeout, ..Run::default() };
-        self.run(run, |_| false).await?.check()
+        let run = |args| Run { args, volume: Some((dir, true)), timeout, ..Run::default() };
+        let mut output = self.run(run(&args[..]), |_| false).await?;
+        let lacks_sparse = output.stderr.contains("unknown flag: --sparse");
+        if lacks_sparse {
+            output = self.run(run(&args[..args.len() - 1]), |_| false).await?;
+        }
+
+        if output.status != Some(0) && output.stderr.contains("no space left on device") {
+            let remedy = if lacks_sparse { ", or use restic 0.15 for sparse files" } else { "" };
+            bail!("the files do not fit; free disk space or raise the volume's size{remedy}");
+        }
+        output.check()
     }
 
     /// Creates a complete snapshot of a directory with the cluster state.
