@@ -90,7 +90,10 @@ async fn plan_creation(session: &mut Session<'_>, names: &Names) -> Result<Volum
     let source = fetch_or_default(session, &names.source).await?;
     if target.copy.is_some() || target.next_copy.is_some() {
         let failure = Failure::new(Exit::Rejected, format_args!("{} already exists", names.target));
-        let hint = if source.is_locked {
+        let hint = if target.copy.is_none() {
+            "It is still being created. Try again when conduct volume list shows it as ready."
+                .to_owned()
+        } else if source.is_locked {
             finish_hint(session, names)
         } else {
             "Choose another name.".to_owned()
