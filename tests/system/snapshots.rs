@@ -321,6 +321,8 @@ fn an_s3_backup_follows_the_snapshots_of_an_agent_and_restores_a_new_cluster() {
         "{enabled:?}"
     );
 
+    assert!(!format!("{}{}", enabled.stdout, enabled.stderr).contains(S3Server::SECRET));
+
     // Everything from here on reaches the destination only through the schedule.
     set_secret(&cluster[0], "shop/password", SECRET);
     assert_eq!(cluster[0].put(&format!("/v2/domain-agents/{host}")).status, 200);
