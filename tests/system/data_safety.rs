@@ -232,6 +232,26 @@ fn a_checkout_with_only_placeholders_deletes_no_files() {
 }
 
 #[test]
+fn a_volume_that_awaits_its_restore_is_neither_recreated_nor_stranded() {
+    if !images::available() {
+        return;
+    }
+    let project = Project::new(
+        "services: {app: {image: busybox, command: sleep 9999, volumes: ['a:/a', 'b:/b']}}\n\
+         volumes: {a: {}, b: {}}",
+    );
+    project.run("volume create shop/a").ok();
+    let json = [("Content-Type", "application/json")];
+    let action = br#"{"action": "awaitRestore"}"#;
+    project.cluster[0].request("POST", "/v2/volumes/shop/b", &json, action).unwrap();
+
+    project.run("up").failed(5, "shop/b is not restored yet");
+    let destination = tempfile::tempdir().unwrap();
+    let enable = format!("backup enable {}", destination.path().display());
+    project.run(&enable).failed(5, "shop/b is not restored yet");
+}
+
+#[test]
 fn adding_or_removing_volumes_from_does_not_empty_a_volume() {
     if !images::available() {
         return;
