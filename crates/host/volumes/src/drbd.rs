@@ -491,7 +491,8 @@ impl Resource {
 
     /// Grows a disconnected DRBD device. Its peer can connect again once it has as much space.
     pub(crate) fn grow_alone(&self) -> io::Result<()> {
-        self.run_command("resize", "--assume-clean=yes --assume-peer-has-space=yes")
+        // DRBD rejects `--assume-clean` unless its last connection attempt reached the peer.
+        self.run_command("resize", "--assume-peer-has-space=yes")
     }
 
     /// Ends an online verification, during which the device cannot grow.
