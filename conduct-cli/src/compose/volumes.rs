@@ -465,12 +465,37 @@ fn colocated_services<'p>(first: &'p Service, project: &'p Project) -> Vec<&'p S
     }
 }
 
+/// Fails if a volume still awaits its restore, because creating it would start a service without its data.
+async fn check_restored(project: &Project, session: &mut Session<'_>) -> Result<(), Error> {
+    let services = project.services.iter().filter(|service| service.will_run());
+    let names = services.flat_map(|service| service.volumes.keys());
+    let ids: SortedSet<String> = names.map(|name| format!("{}/{name}", project.name)).collect();
+    if ids.is_empty() {
+        return Ok(());
+    }
+
+    let client = session.client()?;
+    let volumes = retry(|| client.volumes()).await?;
+    let awaiting =
+        volumes.iter().find(|volume| volume.state == "not restored" && ids.contains(&volume.id));
+    let Some(Volume { id, .. }) = awaiting else { return Ok(()) };
+
+    let restore = session.command(&format!("volume restore {id}"));
+    let create = session.command(&format!("volume create {id}"));
+    Err(Failure::new(Exit::Rejected, format_args!("the volume {id} is not restored yet"))
+        .hint(format_args!("Restore it: {restore}"))
+        .hint(format_args!("Or start with an empty volume: {create}"))
+        .into())
+}
+
 /// Returns the volumes to create because they have seed data or must be placed on a specific node,
 /// and uploads that data. The cluster creates all other volumes on demand.
 pub(crate) async fn prepare_volumes(
     project: &Project,
     session: &mut Session<'_>,
 ) -> Result<Vec<NewVolume>, Error> {
+    check_restored(project, session).await?;
+
     let mut planned: Vec<NewVolume> = Vec::new();
     let has_work = |service: &&Service| {
         service.will_run()
@@ -566,19 +591,6 @@ async fn prepare_volume(
     node: Option<String>,
     session: &mut Session<'_>,
 ) -> Result<VolumeChange, Error> {
-    let volumes = session.client()?.volumes().await?;
-    if volumes.iter().any(|volume| volume.id == id && volume.state == "not restored") {
-        let restore = session.command(&format!("volume restore {id}"));
-        let create = session.command(&format!("volume create {id}"));
-        return Err(Failure::new(
-            Exit::Rejected,
-            format_args!("the volume {id} is not restored yet"),
-        )
-        .hint(format_args!("Restore it: {restore}"))
-        .hint(format_args!("Or start with an empty volume: {create}"))
-        .into());
-    }
-
     let label = format!("volume {id}");
     let mut change = VolumeChange {
         node,
