@@ -1,12 +1,12 @@
 //! `conduct cp`: copies files to or from a running instance.
 
-use std::fs::File;
 use std::io::{BufReader, BufWriter, Seek as _};
 use std::path::Path;
 
 use conduct_api::SessionAction;
 use conduct_image::copy::{pack, unpack};
 use conduct_model::SortedSet;
+use tempfile::NamedTempFile;
 
 use crate::errors::Error;
 use crate::instance::relay_session;
@@ -36,7 +36,7 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
     let Args { source, target, component, index } = args;
     let mut archive =
-        tempfile::tempfile().or_fail(Exit::Failed, "could not create a temporary file")?;
+        NamedTempFile::new().or_fail(Exit::Failed, "could not create a temporary file")?;
 
     session.output.status(format_args!("copying {source}"));
     let status = match (parse_remote(source), parse_remote(target)) {
@@ -51,11 +51,10 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             for replica in
                 SortedSet::from_iter(instances.iter().map(|(_, instance)| instance.replica))
             {
-                archive.rewind().or_fail(Exit::Failed, "could not read a temporary file")?;
                 let (mut sender, receiver) = session
                     .open_instance_session(name, replica, component.as_deref(), &action)
                     .await?;
-                let sending = sender.send_all(clone_as_async(&archive)?);
+                let sending = sender.send_all(reopen(&archive)?);
                 status = status.max(relay_session(sending, receiver, tokio::io::sink()).await?);
             }
             status
@@ -65,12 +64,9 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             let (mut sender, receiver) = session
                 .open_instance_session(bundle, *index, component.as_deref(), &action)
                 .await?;
-            let status = relay_session(
-                sender.send_all(tokio::io::empty()),
-                receiver,
-                clone_as_async(&archive)?,
-            )
-            .await?;
+            let status =
+                relay_session(sender.send_all(tokio::io::empty()), receiver, reopen(&archive)?)
+                    .await?;
             if status == 0 {
                 archive
                     .rewind()
@@ -96,8 +92,9 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     }
 }
 
-fn clone_as_async(file: &File) -> Result<tokio::fs::File, Failure> {
-    file.try_clone().map(Into::into).or_fail(Exit::Failed, "could not open a temporary file")
+/// Opens the file with its own offset. A canceled read for the previous replica may still move a shared one.
+fn reopen(file: &NamedTempFile) -> Result<tokio::fs::File, Failure> {
+    file.reopen().map(Into::into).or_fail(Exit::Failed, "could not open a temporary file")
 }
 
 /// Splits `SERVICE:PATH`, where the service may be `NAME:TAG`. Returns `None` for a local path.
