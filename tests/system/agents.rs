@@ -258,7 +258,7 @@ fn compromised_agent_can_only_access_what_is_assigned_to_it() {
             .contains("is not on the node")
     );
     let credentials = hostile.request(core_key, &password(&own_data)).unwrap().to_string();
-    assert!(!credentials.contains(conduct(&["volume", "password"]).ok().trim()), "{credentials}");
+    assert!(!credentials.contains(conduct(&["backup", "key"]).ok().trim()), "{credentials}");
 
     let repository = fs::read_dir(core.dir().join("snapshots/bank/data")).unwrap().next();
     let repository = repository.unwrap().unwrap().path();
