@@ -69,6 +69,7 @@ fn the_model_checker_finds_planted_bugs() {
         (Bug::SkippedFlush, WRITE_LOST),
         (Bug::SkippedResync, COPIES_DIFFER),
         (Bug::TrustsRebootedDisk, WRITE_LOST),
+        (Bug::TrustsLostResync, WRITE_LOST),
         (Bug::WritesAloneWhileJoining, TWO_WRITERS),
         (Bug::NeverResumes, NO_RECOVERY),
     ] {
@@ -85,6 +86,7 @@ enum Bug {
     SkippedFlush,
     SkippedResync,
     TrustsRebootedDisk,
+    TrustsLostResync,
     WritesAloneWhileJoining,
     NeverResumes,
 }
@@ -523,7 +525,14 @@ impl Checker {
     }
 
     fn awaits_operator(&mut self, state: &State) -> bool {
+        let replica = self.replica(state);
+        let copy = replica.copy.and_then(|copy| state.find(copy.epoch.number));
+        let device = copy.map(|copy| state.copies[copy].drbd.device());
+        let must_fail_over = matches!(replica.sync_state, SyncState::Outdated | SyncState::Joining)
+            && device.is_some_and(|device| device.has_newer_data && device.disk == Disk::Whole);
+
         state.damage == Damage::Overlapping
+            && !must_fail_over
             && self.settled_decision(state).is_some_and(|decision| decision.needs_operator)
     }
 
@@ -697,6 +706,10 @@ impl Checker {
         // Assume the worst case: the application writes as soon as the copies can diverge.
         for copy in 0..state.copies.len() {
             let (own, peer) = state.pair(copy);
+            // Here a write would flush the resync, so not writing can be worse.
+            if peer.is_some_and(|peer| peer.device().disk == Disk::Unflushed) {
+                continue;
+            }
             if state.can_submit(copy) && (peer.is_none() || own.device().peer != Peer::InSync) {
                 state.normalize();
                 state.write(copy);
@@ -738,6 +751,10 @@ impl Checker {
                 }
                 let copy = &mut state.copies[copy];
                 copy.drbd.lose_power();
+                if self.bug == Some(Bug::TrustsLostResync) && copy.drbd.disk == DiskState::Outdated
+                {
+                    copy.drbd.disk = DiskState::Consistent;
+                }
                 if keeps_failure {
                     copy.drbd.fail_disk(None);
                 }
