@@ -132,8 +132,8 @@ impl<D: Copy + PartialEq> Drbd<D> {
         let disk = match self.disk {
             Diskless | DUnknown => Disk::Failed,
             Inconsistent => Disk::Incomplete,
-            _ if self.metadata.has_unflushed_resync => Disk::Unflushed,
             Outdated => Disk::Stale,
+            _ if self.metadata.has_unflushed_resync => Disk::Unflushed,
             Consistent if !self.is_ahead() => Disk::Unverified,
             Consistent | UpToDate => Disk::Whole,
         };
@@ -436,10 +436,13 @@ impl<D: Copy + PartialEq> Drbd<D> {
         let mut metadata = self.metadata;
         metadata.is_crashed_primary |= std::mem::take(&mut metadata.was_primary);
         metadata.has_marked_blocks |= metadata.is_crashed_primary;
-        let rebooted = if metadata.has_unflushed_resync && !self.has_newer_data() {
-            Drbd::blank(self.synced, self.size_bytes)
-        } else {
+        let rebooted = if !metadata.has_unflushed_resync {
             Drbd::attach(self.synced, metadata, self.size_bytes)
+        } else if self.has_newer_data() {
+            // Stands for a copy that the daemon keeps, but does not attach.
+            Drbd { disk: Outdated, ..Drbd::attach(self.synced, metadata, self.size_bytes) }
+        } else {
+            Drbd::blank(self.synced, self.size_bytes)
         };
         *self = Drbd {
             reserved_bytes: self.reserved_bytes,

@@ -218,8 +218,8 @@ impl Replica {
         if !is_attached || device.disk == Disk::Unverified {
             device.disk = generation.disk();
         }
-        if !is_attached && self.has_lost_resync(&generation)? {
-            device.disk = Disk::Incomplete;
+        if !is_attached && self.has_unflushed_resync(&generation)? {
+            device.disk = if device.has_newer_data { Disk::Stale } else { Disk::Incomplete };
         } else if is_attached
             && device.disk != Disk::Incomplete
             && self.has_unflushed_resync(&generation)?
@@ -238,15 +238,6 @@ impl Replica {
         };
         Ok(generation.disk() == Disk::Incomplete
             || flushed != generation.history_uuid.to_be_bytes())
-    }
-
-    /// Whether this volume copy may have lost blocks from its last resync because they were never
-    /// fsynced. Applies while the copy is detached from DRBD.
-    ///
-    /// A copy that has newer data than its peer is safe: committing that data flushed the whole
-    /// disk image, including the resynced blocks.
-    fn has_lost_resync(&self, generation: &Generation) -> io::Result<bool> {
-        Ok(self.has_unflushed_resync(generation)? && !generation.has_newer_data())
     }
 
     fn flush(&self) -> io::Result<()> {
@@ -391,7 +382,13 @@ impl Replica {
         self.update_kernel_state(|state| state.resource = Some(Arc::clone(&resource)));
         let image = self.dir.image();
         let metadata = self.dir.drbd_metadata();
-        if self.has_lost_resync(&self.generation(false)?)? {
+        let generation = self.generation(false)?;
+        if self.has_unflushed_resync(&generation)? {
+            // DRBD starts a generation without flushing the image. The copy may have the only record
+            // of the last writes, or lack resynced blocks. Once attached, it would pass as complete.
+            if generation.has_newer_data() {
+                return Err(io::Error::other("the node rebooted before it had flushed a resync"));
+            }
             tracing::warn!(volume = %self.copy.volume, "resync was interrupted; starting a full resync");
             create_metadata(&image, &metadata)?;
         }

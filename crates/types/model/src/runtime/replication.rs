@@ -125,7 +125,8 @@ pub enum Disk {
     Incomplete,
     /// The disk holds a consistent point-in-time image of the volume.
     Whole,
-    /// The disk is consistent, but DRBD knows that it has missed writes.
+    /// DRBD knows that the disk has missed writes, or it has newer data but was still `Unflushed` when
+    /// its node rebooted. Only an operator may select it.
     Stale,
     /// The disk had I/O errors and may have missed writes.
     Failed,
