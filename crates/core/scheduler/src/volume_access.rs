@@ -355,8 +355,24 @@ impl<'a> ReplicaPair<'a> {
         self.states[0].1 || self.primary().is_some_and(is_damaged)
     }
 
+    /// Returns whether the replica has received every acknowledged write. That includes one on which
+    /// DRBD continued when the primary's disk failed after a resync, once the primary confirms that it
+    /// cannot write alone.
+    fn is_secondary_current(&self) -> bool {
+        match self.replica.sync_state {
+            SyncState::Current => true,
+            SyncState::Outdated | SyncState::Joining => {
+                self.secondary().is_some_and(|state| state.device.has_newer_data)
+                    && self.primary().is_some_and(|state| {
+                        matches!(state.device.disk, Disk::Failed | Disk::Unverified)
+                    })
+            }
+            SyncState::Blank | SyncState::Compared | SyncState::Detaching => false,
+        }
+    }
+
     pub(crate) fn can_fail_over(&self) -> bool {
-        self.replica.sync_state == SyncState::Current
+        self.is_secondary_current()
             && self.volume.operation.is_none()
             && self.is_secondary_intact()
             && self
@@ -403,7 +419,7 @@ impl<'a> ReplicaPair<'a> {
         let node = self.current.node;
         let is_gone = self.cluster.is_gone(&node);
         let is_unverified = !is_gone && self.states[0].0.is_some_and(CopyState::is_unverified);
-        let is_current = self.replica.sync_state == SyncState::Current;
+        let is_current = self.is_secondary_current();
         let replica = self.replica.copy.filter(|copy| !self.cluster.is_gone(&copy.node));
 
         match (replica.zip(self.states[1].0), self.replica.copy) {

@@ -10,7 +10,8 @@
 //!
 //! The primary accepts unreplicated writes only while the replica is `Blank` or `Outdated`, and the
 //! copies swap roles only while it is `Current`. A quorum persists each decision before any node
-//! sees it, so these two periods never overlap.
+//! sees it, so these two periods never overlap. The exception is a primary whose disk fails just
+//! after a resync: it cannot write alone, and yields to the replica on which DRBD continued.
 //!
 //! A failover takes two decisions. First the copies swap roles. The old primary is marked outdated
 //! only after the new one reports that it is intact and has no peer, so promoting an unusable copy
@@ -402,7 +403,7 @@ impl ReplicationController {
         for name in moving {
             // The old primary must not connect to the new one before it has stepped down.
             replica_mut(slots, name).link = self.rng.next_u64();
-            swap_roles(slots, name);
+            swap_roles(slots, cluster, name);
         }
     }
 
@@ -815,7 +816,7 @@ fn advance_switchover(
                 replica_mut(slots, name).switchover =
                     Some(Switchover { to, is_final: is_ready, is_unmounting });
                 if is_unmounting && has_unmounted {
-                    swap_roles(slots, name);
+                    swap_roles(slots, cluster, name);
                 }
             }
         }
@@ -905,9 +906,15 @@ fn can_fail_over(pairs: &[ReplicaPair<'_>]) -> bool {
     pairs.iter().all(|pair| pair.can_fail_over() && node(pair) == node(&pairs[0]))
 }
 
-fn swap_roles(slots: &mut Slots, name: &VolumeName) {
+fn swap_roles(slots: &mut Slots, cluster: &ClusterView, name: &VolumeName) {
+    let is_newer = pair(slots, cluster, name).is_some_and(|pair| pair.is_secondary_newer());
     let Volume { current, replica: Some(replica), .. } = volume_mut(slots, name) else { return };
-    assert_eq!(replica.sync_state, SyncState::Current, "only an in-sync replica can be promoted");
+    if replica.sync_state != SyncState::Current {
+        assert!(is_newer, "only an in-sync or newer replica can be promoted");
+        // The failed disk may not have recorded the end of the resync, and would then claim to be
+        // ahead after a reboot.
+        replica.sync_state = SyncState::Detaching;
+    }
     std::mem::swap(current, &mut replica.copy);
     replica.switchover = None;
     if let Some(Location { node, .. }) = *current {
