@@ -1,7 +1,7 @@
 //! Tests that a replicated volume survives the loss of any node. The checkers verify that no
 //! acknowledged write is lost.
 
-use conduct_model::runtime::ComponentKind;
+use conduct_model::runtime::{ComponentKind, Peer};
 use conduct_model::{BundleId, CopyCount, Restart, VolumeId};
 use conduct_node::{Reply, VolumeAction, VolumeFailure, VolumeView};
 use conduct_sim::{BundleSpec, DiskFault, Pause, Request, Sim, SimTime, bundle, millis, secs};
@@ -303,6 +303,27 @@ fn rebooted_stale_copy_waits_for_newer_peer() {
         sim.run(secs(45));
         assert_eq!(sim.ready_on(&[newer], db.id), 1, "{}", sim.timeline());
         assert_eq!(in_sync_replica(&sim, db.third), Some(older));
+    }
+}
+
+#[test]
+fn volume_fails_over_if_the_primary_disk_fails_as_a_resync_ends() {
+    for seed in SEEDS {
+        let (mut sim, db) = database(seed);
+        sim.partition_replicas(db.primary, db.replica, true);
+        sim.run(secs(10));
+        sim.partition_replicas(db.primary, db.replica, false);
+        let deadline = sim.now + secs(10);
+        assert!(sim.run_until_condition(deadline, |world| {
+            let mut copies = world.machines[db.primary].volumes.replicas.values();
+            copies.any(|copy| copy.drbd.device().peer == Peer::InSync)
+        }));
+        assert_eq!(in_sync_replica(&sim, db.third), None);
+
+        sim.fail_replicas(db.primary);
+        sim.run(secs(40));
+        assert_eq!(sim.ready_on(&[db.replica], db.id), 1, "{}", sim.timeline());
+        assert_eq!(in_sync_replica(&sim, db.third), Some(db.third), "{}", sim.timeline());
     }
 }
 
