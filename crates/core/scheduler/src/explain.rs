@@ -504,7 +504,8 @@ impl VolumeWait {
             ),
             VolumeProblem::NewerReplica(copy) => format!(
                 "has newer data on {} than on its primary, whose disk failed. Both copies are kept. \
-                 Use the newer one: {restore} --copy {}",
+                 The newer one may be incomplete if its node rebooted just after a resync. \
+                 To use it: {restore} --copy {}",
                 name(copy.node),
                 copy.epoch
             ),
