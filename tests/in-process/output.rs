@@ -182,3 +182,15 @@ fn removing_images_does_not_delete_anonymous_volumes_without_confirmation() {
     check_output(&cluster, "shop", "down --rmi local", 2, "anonymous volumes will be deleted");
     check_output(&cluster, "shop", "down --rmi local --yes", 0, "db: removed");
 }
+
+#[test]
+fn up_names_what_does_not_survive_the_loss_of_a_node() {
+    let cluster = start_shop();
+    let path = cluster.dir().join("shop/compose.yaml");
+    let text = fs::read_to_string(&path).unwrap().replace("data:/data", "/data");
+    fs::write(&path, text.replace("depends_on: [db]", "restart: 'no'")).unwrap();
+
+    let loss = "db: if its node is lost, it loses the data in /data;";
+    check_output(&cluster, "shop", "up", 0, loss);
+    check_output(&cluster, "shop", "up", 0, "web: if its node is lost, it is not replaced");
+}

@@ -1,9 +1,9 @@
 //! Tests volumes that declare neither a size nor a number of copies.
 
 use conduct_model::runtime::{ComponentKind, Descriptor};
-use conduct_model::{CopyCount, SortedSet, VolumeAccess};
+use conduct_model::{CopyCount, ServiceInfo, SortedSet, VolumeAccess};
 use conduct_node::{SingleCopy, VolumeAction, VolumeFailure};
-use conduct_sim::{BundleSpec, Pause, Request, Sim, bundle, millis, secs};
+use conduct_sim::{BundleSpec, Pause, Request, Sim, Start, bundle, millis, secs};
 
 use super::replication::{Database, data, in_sync_replica, send_volume_action, volume};
 
@@ -66,6 +66,54 @@ fn services_that_share_a_volume_fail_over_together() {
 
     let ready = [web.id, worker, guest].map(|id| sim.ready_on(&[web.replica], id));
     assert_eq!(ready, [3, 1, 1], "{}", sim.timeline());
+}
+
+#[test]
+fn anonymous_volumes_do_not_keep_a_service_from_following_its_named_volume() {
+    let info = ServiceInfo { keeps_anonymous_volumes: true, ..ServiceInfo::named("db") };
+    let (mut sim, db) = deploy(service("db").configure(|spec| spec.service = Some(info)));
+
+    sim.power_off(db.primary);
+    sim.run(secs(20));
+
+    assert_eq!(sim.ready_on(&[db.replica], db.id), 1, "{}", sim.timeline());
+    assert!(!sim.events("leftVolumes").is_empty());
+}
+
+#[test]
+fn a_service_that_cannot_start_without_its_database_returns_right_after_it() {
+    let (mut sim, db) = deploy(shared("db"));
+    // As in a Compose project, each service has its own start gate.
+    let web =
+        sim.load(shared("web").configure(|spec| spec.system.version = "web".parse().unwrap()));
+    let set_start = |sim: &mut Sim, id, start| {
+        sim.history.bundles.get_mut(&id).expect("the bundle is registered").behavior.start = start;
+    };
+    set_start(&mut sim, db.id, Start::Ready(secs(20)..secs(21)));
+    set_start(&mut sim, web, Start::Fails);
+
+    sim.power_off(db.primary);
+    sim.run(secs(20));
+    assert!(!sim.events("crashLoop").is_empty(), "{}", sim.timeline());
+    set_start(&mut sim, web, Start::Ready(millis(10)..millis(20)));
+
+    sim.until_ready(db.id, 1, secs(20));
+    sim.until_ready(web, 1, secs(3));
+}
+
+#[test]
+fn a_later_service_that_cannot_run_next_to_the_replica_is_reported() {
+    let (mut sim, db) = deploy(shared("db"));
+    sim.power_off(db.replica);
+    sim.machines[db.replica].config.capacity.memory_bytes /= 4;
+    sim.power_on(db.replica);
+    sim.run(secs(30));
+    assert_eq!((in_sync_replica(&sim, 0), reason(&sim, 0)), (Some(db.replica), None));
+
+    let memory_bytes = sim.machines[db.replica].config.capacity.memory_bytes * 2;
+    sim.load(shared("worker").configure(|spec| spec.needs.memory_bytes = memory_bytes));
+
+    assert_eq!(reason(&sim, db.primary), Some(SingleCopy::Constrained));
 }
 
 #[test]
