@@ -3,8 +3,8 @@
 use conduct_model::{BundleId, Restart, Time, TimeSpan};
 
 use crate::assignment::{
-    AssignedInstance, BundleAssignment, Cause, DesiredBundle, Outcome, Phase, SlotContent, SlotId,
-    StopReason, StrandedInstance, Termination,
+    AssignedInstance, BundleAssignment, Cause, DesiredBundle, Outcome, Phase, Slot, SlotContent,
+    SlotId, StopReason, StrandedInstance, Termination,
 };
 use crate::backoff::{EARLY_EXIT_THRESHOLD, restart_delay};
 use crate::cluster_view::{
@@ -126,6 +126,7 @@ pub(crate) fn reconcile_instances(
             slots.publish(id, &assigned, Decision::NodeDown);
             // Any service may crash because of the outage.
             slots.first_runs.clear();
+            slots.interrupted.insert(id.bundle);
             let generation = cluster.generation(&assigned.node);
             let stranded = StrandedInstance { bundle: id.bundle, assigned, generation };
             controllers.notify(slots, &Notification::NodeDown(stranded));
@@ -301,7 +302,10 @@ fn handle_termination(
             slots.publish(id, &assigned, Decision::Stopped);
             refill_slot(slots, id, assigned, TimeSpan::ZERO);
         }
-        (Phase::Stopping(_), _) => {
+        (Phase::Stopping(reason), _) => {
+            if reason == StopReason::VolumeChanges {
+                slots.interrupted.insert(id.bundle);
+            }
             slots.publish(id, &assigned, Decision::Stopped);
             slots.remove_slot(id);
             let mut idle = slots.assignment.idle_replicas.values_mut().flatten();
@@ -447,6 +451,26 @@ fn handle_successful_start(slots: &mut Slots, bundle: BundleId) {
 
     slots.crash_loops.reset(bundle);
     slots.crash_loops.record_change(&slots.assignment, Some(bundle));
+    // A deployment needs the failure counts for its verdict.
+    if slots.interrupted.remove(&bundle) && !slots.assignment.is_applying() {
+        retry_after_outage(slots, bundle);
+    }
+}
+
+/// Retries the services that used to work, and may have failed only because `returned` was down.
+/// Many applications exit without their database, and their backoff would outlast its failover.
+fn retry_after_outage(slots: &mut Slots, returned: BundleId) {
+    let failing = slots.assignment.bundles.iter().filter(|(bundle, entry)| {
+        let is_waiting = |slot: &Slot| slot.early_exits > 0 && slot.assigned().is_none();
+        **bundle != returned
+            && entry.is_established
+            && !entry.has_given_up
+            && slots.restart_policy(**bundle) != Restart::Never
+            && (entry.failed_starts > 0 || entry.slots.values().any(is_waiting))
+    });
+    for bundle in failing.map(|(bundle, _)| *bundle).collect::<Vec<_>>() {
+        slots.reset_backoff(bundle);
+    }
 }
 
 /// Records a restart that was not caused by a failed start.

@@ -67,6 +67,9 @@ pub(crate) struct Slots {
     /// Until when a failure of each newly deployed service can be final under
     /// [`Restart::IfLongRunning`]. Not replicated: a new owner restarts the service.
     pub(crate) first_runs: SortedMap<BundleId, Time>,
+    /// Bundles that have not become ready since a node failure or a volume move stopped one of their
+    /// instances. Not replicated: under a new owner, other services wait for their backoff.
+    pub(crate) interrupted: SortedSet<BundleId>,
     pub(crate) obstacles: Obstacles,
     pub(crate) events: Vec<DecisionEvent>,
 }
@@ -165,6 +168,7 @@ impl Slots {
             spread_move: None,
             crash_loops: CrashLoops::new(now),
             first_runs: SortedMap::new(),
+            interrupted: SortedSet::new(),
             obstacles: Obstacles::default(),
             events: Vec::new(),
             assignment,
@@ -183,6 +187,7 @@ impl Slots {
         let before = std::mem::replace(&mut self.requested, desired.clone());
         self.desired = desired;
         self.replan = true;
+        self.interrupted.retain(|bundle| self.desired.contains_key(bundle));
 
         for (bundle, desired) in self.desired.clone() {
             if before.get(&bundle) != Some(&desired) {
