@@ -516,7 +516,7 @@ pub enum SingleCopy {
     /// A service also mounts the given volume, which cannot fail over. This is recorded even if
     /// the volume got a replica before that service was deployed.
     Pinned(VolumeName),
-    /// No nearby node can run all services that use the volume.
+    /// The replica's node, or else every nearby node, cannot run all services that use the volume.
     Constrained,
     /// The volume gets a replica the next time that all its services are stopped and started.
     InUse,

@@ -24,9 +24,21 @@ pub(crate) fn single_copy_reason(
     let volume = |name: &VolumeName| assignment.volumes.get(name);
     let is_replicated = |name: &VolumeName| volume(name).is_some_and(|own| own.replica.is_some());
     let group = volume_group(desired, name);
-    if is_replicated(name) {
-        let mut created = group.iter().filter(|other| volume(other).is_some());
-        return created.find(|other| !is_replicated(other)).cloned().map(SingleCopy::Pinned);
+    let users = Vec::from_iter(group.iter().flat_map(|name| bundles_using(desired, name)));
+    let can_run_users = |peer: &Node| {
+        users
+            .iter()
+            .all(|(bundle, user)| is_suitable(cluster, peer, &NewInstance::first(*bundle, user)))
+    };
+    let external = users.iter().flat_map(|(_, user)| user.requirements.external_volumes.keys());
+
+    if let Some(replica) = volume(name).and_then(|own| own.replica.as_ref()) {
+        let single = group.iter().filter(|other| volume(other).is_some() && !is_replicated(other));
+        if let Some(other) = single.chain(external).next() {
+            return Some(SingleCopy::Pinned(other.clone()));
+        }
+        let peer = cluster.node(&replica.copy?.node)?;
+        return (peer.has_reported && !can_run_users(peer)).then_some(SingleCopy::Constrained);
     }
 
     let permanent_reason = |name: &VolumeName| {
@@ -39,14 +51,7 @@ pub(crate) fn single_copy_reason(
         return Some(reason);
     }
 
-    let users = Vec::from_iter(group.iter().flat_map(|name| bundles_using(desired, name)));
-    let can_run_users = |peer: &Node| {
-        users.iter().all(|(bundle, user)| {
-            user.affinity.is_none()
-                && is_suitable(cluster, peer, &NewInstance::first(*bundle, user))
-        })
-    };
-    let external = users.iter().flat_map(|(_, user)| user.requirements.external_volumes.keys());
+    let has_affinity = users.iter().any(|(_, user)| user.affinity.is_some());
     let mut pins = group.iter().filter(|other| permanent_reason(other).is_some()).chain(external);
     let is_in_use = |name: &VolumeName| {
         !is_replicated(name) && instances_using(desired, assignment, name).next().is_some()
@@ -60,7 +65,7 @@ pub(crate) fn single_copy_reason(
         Some(SingleCopy::TooFewNodes)
     } else if let Some(other) = pins.next() {
         Some(SingleCopy::Pinned(other.clone()))
-    } else if !cluster.nearby_peers(&node).any(can_run_users) {
+    } else if has_affinity || !cluster.nearby_peers(&node).any(can_run_users) {
         Some(SingleCopy::Constrained)
     } else {
         group.iter().any(is_in_use).then_some(SingleCopy::InUse)

@@ -95,6 +95,9 @@ pub(crate) fn explain_single_copy(view: &View, volume: &VolumeView) -> Option<St
         SingleCopy::Pinned(other) => {
             format!("it is used together with {other}, which cannot follow it")
         }
+        SingleCopy::Constrained if replica.is_some() => {
+            "its replica's node does not meet their requirements".to_owned()
+        }
         SingleCopy::Constrained => "no other nearby node can run its services".to_owned(),
         SingleCopy::InUse => "it gets its replica when you stop and start its services".to_owned(),
         SingleCopy::Failed(reason) => format!("could not set up replication: {reason}"),
