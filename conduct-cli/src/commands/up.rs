@@ -8,7 +8,8 @@ use conduct_api::{
     ReplicaStatus, ServiceAction, ServiceApply, ServiceProgress, VolumeReplica, paths,
 };
 use conduct_client::Client;
-use conduct_compose::{Origin, Service, field};
+use conduct_compose::{Origin, Service, anonymous_volumes, field};
+use conduct_model::Restart;
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
@@ -671,6 +672,9 @@ async fn print_summary(
         };
         let addresses = addresses(&bundle, None, &ingress);
 
+        if replicas > bundle.completed && !step.service.is_job && !step.service.is_global() {
+            report_failover_limits(step, session)?;
+        }
         for old in step.old_instances.iter().filter(|_| step.keeps_volumes) {
             let mut instances = bundle.bundle_executions.iter();
             if let Some(new) =
@@ -759,6 +763,25 @@ async fn print_summary(
         return Err(Failure::new(Exit::Failed, message).hint(hint).into());
     }
     Ok(Exit::Done)
+}
+
+/// Tells the user what a service loses with its node, even if its named volumes are replicated.
+fn report_failover_limits(step: &Step<'_>, session: &mut Session<'_>) -> Result<(), Error> {
+    let name = &step.service.name;
+    let spec = step.configuration.read_spec()?;
+    if spec.restart == Restart::Never {
+        session.output.note(format_args!(
+            "{name}: if its node is lost, it is not replaced, because it has restart: \"no\""
+        ));
+    }
+
+    let paths = anonymous_volumes(&spec).join(", ");
+    if !paths.is_empty() {
+        session.output.note(sanitize(&format!(
+            "{name}: if its node is lost, it loses the data in {paths}; to keep it, use a named volume"
+        )));
+    }
+    Ok(())
 }
 
 /// Tells the user how much of a volume's data would be lost with its node, and which nodes still

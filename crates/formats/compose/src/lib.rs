@@ -34,6 +34,6 @@ pub use service::{
     IMAGE_COMPONENT, Origin, PullPolicy, Service, TrackedVolume, UpdateConfig, VolumeSeed,
     sidecar_component,
 };
-pub use spec::{Base, build_spec, with_image};
+pub use spec::{Base, anonymous_volumes, build_spec, with_image};
 pub use syntax::{Environment, Variables, split_command};
 pub use yaml::{ComposeError, field};

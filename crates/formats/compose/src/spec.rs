@@ -256,7 +256,8 @@ fn apply_service(
     Ok(())
 }
 
-fn anonymous_volumes(spec: &ServiceSpec) -> Vec<&str> {
+/// Returns the mount points of the anonymous volumes, including those of images and sidecars.
+pub fn anonymous_volumes(spec: &ServiceSpec) -> Vec<&str> {
     let mounts = spec.components.values().flat_map(|component| &component.container.mounts);
     mounts.filter(|(_, mount)| **mount == Mount::Private).map(|(path, _)| path.as_str()).collect()
 }
