@@ -35,10 +35,10 @@ const HELPER: (&str, &str) = ("/sys/module/drbd/parameters/usermode_helper", "/b
 /// count from 0.
 const MINORS: std::ops::Range<u32> = 1000..5000;
 
-/// DRBD disk options. A resync accelerates until its requests queue for 100 ms, and is throttled to
-/// 20 MiB/s while the service uses the disk. The rates include blocks that are only compared.
+/// DRBD disk options. A resync accelerates until its requests queue for 100 ms. The rates include
+/// blocks that are only compared.
 const DISK_OPTIONS: &str = "--on-io-error=detach --resync-rate=4M --c-plan-ahead=5 \
-                            --c-fill-target=0 --c-delay-target=1 --c-max-rate=800M --c-min-rate=20M";
+                            --c-fill-target=0 --c-delay-target=1 --c-max-rate=800M";
 
 /// DRBD fencing policy that makes a volume's primary suspend all writes when it loses its replica.
 const FENCING: &str = "--fencing=resource-and-stonith";
@@ -157,6 +157,15 @@ pub(crate) fn create_metadata(image: &Path, metadata: &Path) -> io::Result<()> {
 pub(crate) const fn image_bytes(size_bytes: u64) -> u64 {
     let bytes = size_bytes.next_multiple_of(BLOCK_BYTES);
     if bytes.is_multiple_of(WORD_BYTES) { bytes + BLOCK_BYTES } else { bytes }
+}
+
+/// Returns the disk options that depend on the size of the disk image.
+///
+/// A large resync is throttled while the service uses the disk. A new volume is exempt, because
+/// comparing its unused space at that rate would leave it without a replica for minutes.
+fn size_options(image_bytes: u64) -> String {
+    let throttle = if image_bytes <= SHORT_COMPARISON_BYTES_MAX { "0" } else { "20M" };
+    format!("--c-min-rate={throttle} {}", activity_log_option(image_bytes))
 }
 
 /// Returns the DRBD option that enables or disables the activity log, which tracks the regions to
@@ -375,7 +384,7 @@ impl Resource {
         let attach = || {
             let options = format!(
                 "{DISK_OPTIONS} {FENCING} --al-extents={ACTIVITY_LOG_EXTENTS} {}",
-                activity_log_option(image.metadata()?.len())
+                size_options(image.metadata()?.len())
             );
             let disk = BlockDevice::open(image)?;
             let image = disk.path().display();
@@ -477,10 +486,9 @@ impl Resource {
         self.run_command("verify", "")
     }
 
-    /// Enables or disables DRBD's activity log, depending on the new size of the volume's disk
-    /// image. Must be called before the disk image grows.
-    pub(crate) fn adjust_activity_log(&self, image_bytes: u64) -> io::Result<()> {
-        self.run_command("disk-options", activity_log_option(image_bytes))
+    /// Applies the [`size_options`] for a new size. Must be called before the disk image grows.
+    pub(crate) fn adjust_to_size(&self, image_bytes: u64) -> io::Result<()> {
+        self.run_command("disk-options", &size_options(image_bytes))
     }
 
     /// Grows the DRBD device to fill the smaller of the two nodes' disk images. The added region

@@ -450,7 +450,7 @@ impl Replica {
                     let missing = size.saturating_sub(self.dir.image().metadata()?.len());
                     require_spare_bytes(self.dir.path(), missing)?;
                 }
-                resource.adjust_activity_log(size)?;
+                resource.adjust_to_size(size)?;
                 for (path, bytes) in [(metadata, metadata_bytes(size)), (image, size)] {
                     let file = File::options().write(true).open(&path)?;
                     reserve(&file, bytes)?;
