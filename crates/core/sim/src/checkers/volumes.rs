@@ -9,7 +9,7 @@ use conduct_model::{VolumeAccess, VolumeCopy, VolumeId};
 use super::instances::{can_be_fenced, may_be_delayed};
 use super::rules::Rules;
 use crate::fact::Fact;
-use crate::instance::{Instance, Phase};
+use crate::instance::{Instance, Phase, Start};
 use crate::machine::index_of;
 use crate::time::{SimTime, secs};
 use crate::volume_store::Data;
@@ -207,12 +207,20 @@ fn check_volumes_in_use(world: &World, recovery: &Recovery) -> Option<String> {
             instance.exited_at.is_some_and(|at| world.now.since(at) < secs(3))
         };
         // An instance holds the volume from its placement on, even while it waits for the start
-        // gate.
+        // gate, unless its release keeps failing.
         let awaits_gate = |instance: &Instance| {
             let holds_gate = |other: &Instance| {
                 other.is_starting() && other.descriptor.system == instance.descriptor.system
             };
-            instance.phase == Phase::Prepared && world.running().any(|(_, other)| holds_gate(other))
+            let keeps_failing = world.failed_at(instance.bundle).is_some()
+                && world
+                    .history
+                    .bundles
+                    .get(&instance.bundle)
+                    .is_some_and(|own| !matches!(own.behavior.start, Start::Ready(_)));
+            instance.phase == Phase::Prepared
+                && !keeps_failing
+                && world.running().any(|(_, other)| holds_gate(other))
         };
 
         let mut all = world.machines.iter().flat_map(|machine| machine.instances.values());

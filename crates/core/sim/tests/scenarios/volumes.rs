@@ -3,7 +3,7 @@
 use conduct_model::runtime::ExitStatus;
 use conduct_model::{BundleId, VolumeAccess};
 use conduct_node::{Command, CommandRejection, Reply, VolumeAction, VolumeFailure, VolumeView};
-use conduct_sim::{DiskFault, Request, Sim, bundle, millis, secs};
+use conduct_sim::{DiskFault, Request, Sim, Start, bundle, millis, secs};
 
 use super::replication::{data, send_volume_action, volume};
 
@@ -493,4 +493,28 @@ fn volume_on_lost_node_is_abandoned_only_after_its_instance_is_fenced() {
         sim.run(secs(1));
         assert_eq!(volume(&sim, other).decided.and_then(|decision| decision.failure), failure);
     }
+}
+
+#[test]
+fn a_failing_release_yields_its_volume_while_it_waits_for_the_start_gate() {
+    let mut sim = Sim::with_seed(5).start();
+    let mut load = |name, start, volumes: &[&str], version: &str| {
+        let spec = volumes.iter().fold(bundle(name).system("db"), |spec, name| spec.volume(name));
+        let spec = spec.configure(|spec| spec.system.version = version.parse().unwrap());
+        sim.load(spec.behavior(|behavior| behavior.start = start).scale(0))
+    };
+    let delay = secs(2)..secs(3);
+    let failing = load("failing", Start::Exits(delay.clone(), ExitStatus::Code(1)), &["data"], "1");
+    let hanging = load("hanging", Start::NeverReady, &[], "1");
+    let healthy = load("healthy", Start::Ready(delay), &["data"], "2");
+
+    for id in [failing, hanging] {
+        sim.ok(0, id, Request::Scale(1));
+        sim.until(secs(10), "a start", |world| world.running_of(id).next().is_some());
+    }
+    sim.run(secs(3));
+    assert_eq!(sim.starts(failing).len(), 1);
+
+    sim.ok(0, healthy, Request::Scale(1));
+    sim.until_ready(healthy, 1, secs(6));
 }
