@@ -1456,6 +1456,12 @@ impl Assignment {
         self.bundles.get(&id.bundle)?.slots.get(&id.number)
     }
 
+    /// Returns whether the slot's bundle has failed to start, or its instances keep exiting early.
+    pub(crate) fn is_failing(&self, id: SlotId) -> bool {
+        self.bundles.get(&id.bundle).is_some_and(|entry| entry.failed_starts > 0)
+            || self.slot(id).is_some_and(|slot| slot.early_exits > 1)
+    }
+
     pub(crate) fn slots(&self) -> impl Iterator<Item = (SlotId, &Slot)> {
         self.bundles.iter().flat_map(|(bundle, entry)| {
             let slots = entry.slots.iter();

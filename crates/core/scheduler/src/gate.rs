@@ -102,8 +102,7 @@ fn preemptions(slots: &Slots, cluster: &ClusterView) -> Vec<(SlotId, Time)> {
                 && uses_gate(slots, other, gate)
                 && may_start(slots, cluster, other, assigned)
                 && reported.is_some_and(|instance| instance.state == InstanceState::Prepared)
-                && bundle.failed_starts == 0
-                && bundle.slots[&other.number].early_exits <= 1
+                && !slots.assignment.is_failing(other)
                 && (bundle.is_established
                     || slots.has_volumes(other.bundle)
                     || own.failed_starts > 0)

@@ -328,7 +328,6 @@ fn handle_termination(
         (_, Outcome::FailedStart) => {
             slots.remove_slot(id);
             handle_failed_start(slots, id, assigned, termination);
-            stop_pending_if_crash_looping(slots, id.bundle);
         }
         (_, Outcome::Failed) => schedule_restart(slots, id, assigned, termination),
         (_, Outcome::Interrupted) => {
@@ -380,23 +379,6 @@ fn schedule_restart(
 /// moved, it already has a replacement, so the slot is removed instead.
 fn refill_slot(slots: &mut Slots, id: SlotId, assigned: AssignedInstance, delay: TimeSpan) {
     if assigned.moving { slots.remove_slot(id) } else { slots.empty_slot(id, assigned.node, delay) }
-}
-
-/// Stops the pending instances of a crash-looping bundle to free their capacity.
-fn stop_pending_if_crash_looping(slots: &mut Slots, bundle: BundleId) {
-    let Some(assigned) =
-        slots.assignment.bundles.get(&bundle).filter(|entry| entry.is_crash_loop())
-    else {
-        return;
-    };
-
-    let pending = assigned.slots.iter().filter(|(number, slot)| {
-        let id = SlotId { bundle, number: **number };
-        slot.assigned().is_some_and(|instance| !slots.may_have_started(id, instance))
-    });
-    for number in pending.map(|(number, _)| *number).collect::<Vec<_>>() {
-        slots.stop(SlotId { bundle, number }, StopReason::CrashLoop);
-    }
 }
 
 /// Handles an instance that terminated before becoming ready.

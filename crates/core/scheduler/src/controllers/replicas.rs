@@ -48,6 +48,7 @@ impl Controller for Replicas {
 
     fn step(&mut self, slots: &mut Slots, cluster: &mut ClusterView) {
         self.missing.retain(|bundle, _| slots.desired.contains_key(bundle));
+        stop_pending_in_crash_loop(slots);
         retry_crash_loop(slots, cluster);
         self.adjust_scale(slots, cluster);
         slots.has_changed |=
@@ -166,6 +167,20 @@ impl Replicas {
             slots.bundle_mut(bundle).missing = missing;
         }
         true
+    }
+}
+
+/// Stops the instances that a crash loop keeps from starting, to free their capacity and volumes.
+fn stop_pending_in_crash_loop(slots: &mut Slots) {
+    for bundle in slots.crash_looping() {
+        let pending = slots.assignment.instances().filter(|(id, assigned)| {
+            id.bundle == bundle
+                && slots.is_backing_off(bundle)
+                && !slots.may_have_started(*id, assigned)
+        });
+        for id in pending.map(|(id, _)| id).collect::<Vec<_>>() {
+            slots.stop(id, StopReason::CrashLoop);
+        }
     }
 }
 
@@ -398,6 +413,7 @@ fn fill_slot(
         new.target = first.container_node.filter(|node| !new.avoid.contains(node)).or(new.target);
     }
 
+    preempt_failing_writers(cluster, input, &new, plan);
     if let Some(wait) = volume_wait(cluster, input, new.requirements, plan) {
         return wait_for_volume(cluster, input, &new, wait, plan);
     }
@@ -418,6 +434,37 @@ fn fill_slot(
     };
     let shortage = Shortage { missing: 1, rejections };
     plan.shortages.insert(slot.bundle, shortage);
+}
+
+/// Stops failing instances that hold the volumes of `new` while they wait for the start gate, if
+/// nothing else keeps `new` from starting. They are last in line, so that wait can take minutes.
+fn preempt_failing_writers(
+    cluster: &ClusterView,
+    input: &PlanInput<'_>,
+    new: &NewInstance<'_>,
+    plan: &mut Plan,
+) {
+    let wait = volume_wait(cluster, input, new.requirements, plan);
+    if !wait.is_some_and(|wait| matches!(wait.problem, VolumeProblem::InUse { .. }))
+        || input.assignment.is_failing(new.slot)
+    {
+        return;
+    }
+
+    let writers = Vec::from_iter(input.assignment.instances().filter(|(id, assigned)| {
+        let other = input.desired.get(&id.bundle).map(|other| &other.requirements);
+        other.is_some_and(|other| new.requirements.conflicting_volume(other).is_some())
+            && !assigned.is_stopping()
+            && plan.stops.iter().all(|(stopped, _)| stopped != id)
+    }));
+    let can_yield = writers.iter().all(|(id, assigned)| {
+        id.bundle != new.slot.bundle
+            && assigned.phase == Phase::Pending
+            && input.assignment.is_failing(*id)
+    });
+    if can_yield && place(cluster, new).is_some() {
+        plan.stops.extend(writers.iter().map(|(id, _)| (*id, StopReason::Preempted)));
+    }
 }
 
 fn volume_wait(
