@@ -38,15 +38,12 @@ use serde::{Deserialize, Serialize};
 
 use crate::block::{self, BlockDevice};
 use crate::command::{require_binaries, run};
-use crate::disk::{ignore_missing, mebibytes, remove_tree};
+use crate::disk::{ignore_missing, mebibytes, remove_tree, reserve_of};
 use crate::error::VolumeError;
 
 /// Permissions of the directories above the volume data, which only the daemon may access.
 const DIR_MODE: u32 = 0o700;
 const INCOMPLETE: &str = "incomplete";
-
-/// Disk space that must remain free on the node after a volume's disk image is allocated.
-const NODE_RESERVE_BYTES: u64 = 64 << 20;
 
 /// Inode density of a growing volume. It is twice the default, for trees of small files.
 pub(crate) const BYTES_PER_INODE: u64 = 8192;
@@ -463,7 +460,11 @@ pub fn sync(path: &Path) -> io::Result<()> {
 
 /// Returns how much more disk space can be [reserved](reserve) next to `path`.
 pub(crate) fn available_bytes(path: &Path) -> io::Result<u64> {
-    Ok(FileSystemStats::of(path)?.free_bytes.saturating_sub(NODE_RESERVE_BYTES))
+    Ok(available_on(statvfs(path)?))
+}
+
+fn available_on(disk: Statvfs) -> u64 {
+    FileSystemStats::from(disk).free_bytes.saturating_sub(reserve_of(&disk))
 }
 
 /// Extends a file to `bytes` and preallocates its disk space. Fails if that would leave the node
@@ -477,8 +478,7 @@ pub(crate) fn reserve(file: &File, bytes: u64) -> io::Result<()> {
         return Ok(());
     }
 
-    let free = FileSystemStats::from(fstatvfs(file)?).free_bytes;
-    let available = current_bytes + free.saturating_sub(NODE_RESERVE_BYTES);
+    let available = current_bytes + available_on(fstatvfs(file)?);
     if available < bytes {
         return Err(io::Error::other(format!(
             "it needs {}, but the node's disk has only {} free",

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use conduct_model::{SortedMap, SortedSet};
 use nix::libc;
 use nix::sys::statfs::{OVERLAYFS_SUPER_MAGIC, statfs};
+use nix::sys::statvfs::{Statvfs, statvfs};
 
 /// Unit of `st_blocks`. Every file counts as at least this size toward disk usage, since even empty
 /// files consume inodes.
@@ -231,12 +232,15 @@ impl TreeCopy {
     }
 }
 
-/// Returns how much disk space is reserved for running instances, and cannot be used to unpack
-/// images. This is 5% of the file system that holds `dir`, up to 512 MiB.
+/// Returns how much disk space is reserved for the daemon and running instances, and cannot be used
+/// for images or volumes. This is 5% of the file system that holds `dir`, up to 512 MiB.
 pub fn reserve_bytes(dir: &Path) -> io::Result<u64> {
+    Ok(reserve_of(&statvfs(dir)?))
+}
+
+pub(crate) fn reserve_of(disk: &Statvfs) -> u64 {
     const BYTES_MAX: u64 = 512 << 20;
-    let disk = nix::sys::statvfs::statvfs(dir)?;
-    Ok(BYTES_MAX.min(disk.blocks().saturating_mul(disk.fragment_size()) / 20))
+    BYTES_MAX.min(disk.blocks().saturating_mul(disk.fragment_size()) / 20)
 }
 
 pub fn copy_attributes(from: &Metadata, to: &Path) -> io::Result<()> {

@@ -51,7 +51,7 @@ pub(crate) fn wanted_bytes(dir: &CopyDir) -> io::Result<Option<u64>> {
 
 /// Returns the disk space that growing volumes may take. The rest lets the node unpack a release.
 fn spare_bytes(path: &Path) -> io::Result<u64> {
-    Ok(available_bytes(path)?.saturating_sub(2 * reserve_bytes(path)?))
+    Ok(available_bytes(path)?.saturating_sub(reserve_bytes(path)?))
 }
 
 /// Fails unless a volume without a size limit may take `bytes` more of the disk that holds `path`.
