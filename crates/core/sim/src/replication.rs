@@ -201,9 +201,11 @@ impl World {
 
     fn report_replica(&mut self, node: usize, copy: &VolumeCopy) {
         let problem = (!self.has_drbd(node)).then(|| "the drbd kernel module is missing".into());
+        let available_bytes = self.volumes.full_disks.contains(&node).then_some(0);
         let replica = self.replica(node, copy);
         let state = ReplicationState {
             problem,
+            available_bytes,
             order: replica.order,
             device: replica.drbd.device(),
             ..ReplicationState::default()

@@ -39,6 +39,12 @@ pub fn mebibytes(bytes: u64) -> String {
     format!("{:.1} MiB", bytes as f64 / f64::from(1 << 20))
 }
 
+/// Rounds down by up to 32 MiB or 1/16, so that a size which all nodes learn rarely changes.
+pub(crate) fn round_for_report(bytes: u64) -> u64 {
+    let step: u64 = 1 << (bytes / 16).max(32 << 20).ilog2();
+    bytes / step * step
+}
+
 /// Returns the disk usage of a directory tree, or 0 if it does not exist.
 pub fn tree_bytes(dir: &Path) -> io::Result<u64> {
     let mut usage = Usage::default();

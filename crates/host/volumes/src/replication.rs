@@ -24,8 +24,10 @@ use tokio_util::sync::CancellationToken;
 
 use crate::block::{loop_devices, refresh_size};
 use crate::directory::{
-    CopyDir, CopyLock, CopyRecord, FileSystemStats, LOCK_TIMEOUT, blocking, reserve, sync,
+    CopyDir, CopyLock, CopyRecord, FileSystemStats, LOCK_TIMEOUT, available_bytes, blocking,
+    reserve, sync,
 };
+use crate::disk::round_for_report;
 use crate::drbd::{
     Generation, GenerationCache, Resource, Status, create_metadata, detach_loop_devices,
     image_bytes, is_full_resync_short, metadata_bytes, read_fingerprint,
@@ -733,6 +735,10 @@ impl Reconciler {
         };
 
         let mut state = ReplicationState { order, device, ..ReplicationState::default() };
+        if !device.is_primary {
+            // If this is unknown, the reservation itself reports the error.
+            state.available_bytes = available_bytes(dir.path()).ok().map(round_for_report);
+        }
         if let Some(StepFailure { step, reason, .. }) = &self.failure {
             let is_growth = step.is_some_and(ReplicationStep::is_growth);
             let problem = if is_growth { &mut state.growth_problem } else { &mut state.problem };

@@ -22,7 +22,7 @@ use crate::assignment::{
     AssignedInstance, Assignment, DesiredState, Location, Operation, OperationKind, Phase, Prng,
     SlotId, StopReason, Switchover, Version, Volume, VolumeDecision, VolumeFailure, VolumeReplica,
 };
-use crate::cluster_view::{ClosedReason, ClusterView, CopyState, Rejection};
+use crate::cluster_view::{ClosedReason, ClusterView, CopyState, Rejection, Resource};
 use crate::explain::{Decision, DecisionEvent};
 use crate::placement::place_volumes;
 use crate::quotas::Excess;
@@ -290,6 +290,14 @@ impl VolumeStep<'_> {
             return Err(VolumeFailure::NodeDown(current.node));
         }
 
+        // A move to a third node replaces the replica.
+        let keeps_replica = node.is_none_or(|to| {
+            to == current.node || replica.copy.is_some_and(|copy| copy.node == to)
+        });
+        if let Some(size) = size_bytes.filter(|_| keeps_replica) {
+            self.check_replica_space(name, size)?;
+        }
+
         let to = node.or(size_bytes.map(|_| current.node)).or(replica.copy.map(|copy| copy.node));
         let to = to.ok_or(VolumeFailure::NoNode(Vec::new()))?;
         self.volume_mut(name).replica = Some(VolumeReplica {
@@ -301,6 +309,22 @@ impl VolumeStep<'_> {
             next_size_bytes: size_bytes.filter(|_| size_bytes > size),
             ..replica
         });
+        Ok(())
+    }
+
+    /// Fails if the volume has a replica that cannot grow to `size_bytes`. The primary reserves its
+    /// space first, and cannot release it.
+    fn check_replica_space(&self, name: &VolumeName, size_bytes: u64) -> Result<(), VolumeFailure> {
+        if let Some(VolumeReplica { copy: Some(copy), .. }) = self.assignment.volumes[name].replica
+            && let Some(CopyState::Replicated(state)) =
+                self.cluster.copy(copy, &self.controller.system, name)
+            && let Some(free) = state.available_bytes
+            && let needed = size_bytes.saturating_sub(state.device.reserved_bytes)
+            && needed > free
+        {
+            let reason = Rejection::Insufficient { resource: Resource::Disk, needed, free };
+            return Err(VolumeFailure::no_node(vec![(copy.node, reason)]));
+        }
         Ok(())
     }
 
@@ -471,6 +495,11 @@ impl VolumeStep<'_> {
                     volume.replica.is_some(),
                 ))
             {
+                if let Err(failure) = self.check_replica_space(name, size) {
+                    self.fail(name, failure);
+                    continue;
+                }
+
                 let sizes = [(name.clone(), Some(size))].into();
                 match &mut self.volume_mut(name).replica {
                     Some(replica) => {

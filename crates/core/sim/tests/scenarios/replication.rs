@@ -239,6 +239,23 @@ fn database_fails_back_when_replica_node_has_no_capacity() {
 }
 
 #[test]
+fn a_resize_that_does_not_fit_on_the_replica_reserves_nothing() {
+    let (mut sim, db) = database(5);
+    let resize = |sim: &mut Sim| {
+        sim.run(secs(2));
+        send_volume_action(sim, 0, VolumeAction::Move { node: None, size_bytes: Some(8 << 20) });
+        sim.run(secs(5));
+        let copy = sim.machines[db.primary].volumes.replicas.values().next().unwrap();
+        (copy.drbd.device().reserved_bytes, volume(sim, 0).decided.unwrap().failure.is_some())
+    };
+
+    sim.volumes.full_disks.insert(db.replica);
+    assert_eq!(resize(&mut sim), (4 << 20, true));
+    sim.volumes.full_disks.clear();
+    assert_eq!(resize(&mut sim), (8 << 20, false));
+}
+
+#[test]
 fn resize_without_capacity_does_not_block_resync() {
     let (mut sim, db) = database(5);
     let copy = volume(&sim, 0).in_sync_replica().expect("the replica is in sync");

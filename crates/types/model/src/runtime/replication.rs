@@ -74,6 +74,8 @@ pub struct ReplicationState {
     pub problem: Option<Arc<str>>,
     /// Why the copy cannot grow. Unlike `problem`, this does not prevent a failover.
     pub growth_problem: Option<Arc<str>>,
+    /// Approximately how much more disk space the node could reserve. Only a replica reports this.
+    pub available_bytes: Option<u64>,
     pub is_full: bool,
 }
 
