@@ -219,7 +219,10 @@ impl Node {
                     let volume = VolumeId { system: system.clone(), name: name.clone() };
                     let copy =
                         VolumeCopy { volume, epoch: VolumeEpoch { number: 1 << 30, nonce: 0 } };
-                    report.offer.copies.set(&copy, Some(CopyState::Complete { is_full: false }));
+                    report
+                        .offer
+                        .copies
+                        .set(&copy, Some(CopyState::Complete { is_full: false, used_bytes: 0 }));
                 }
             }
             let others = assignment.instances().filter(|(_, assigned)| assigned.node != shared.me);

@@ -89,7 +89,7 @@ impl LocalVolumes {
             {
                 CopyState::Replicated(ReplicationState::default())
             }
-            (VolumeOrder::Replicate { .. }, Some(&CopyState::Complete { is_full }))
+            (VolumeOrder::Replicate { .. }, Some(&CopyState::Complete { is_full, .. }))
                 if !is_used(copy.epoch) =>
             {
                 let mut state = ReplicationState { is_full, ..ReplicationState::default() };
@@ -116,7 +116,7 @@ impl LocalVolumes {
     /// changed.
     pub(crate) fn handle_event(&mut self, shared: &mut Shared, event: VolumeEvent) -> bool {
         use CopyState as S;
-        const COMPLETE: CopyState = S::Complete { is_full: false };
+        const COMPLETE: CopyState = S::Complete { is_full: false, used_bytes: 0 };
         let (copy, next) = match event {
             VolumeEvent::Found { copies } => {
                 for copy in copies {
@@ -145,14 +145,20 @@ impl LocalVolumes {
             }
             VolumeEvent::ReplicationStopped { copy } => {
                 let is_full = self.copies.get(&copy).is_some_and(S::is_full);
-                return self.copies.set(&copy, Some(S::Complete { is_full }));
+                return self.copies.set(&copy, Some(S::Complete { is_full, used_bytes: 0 }));
+            }
+            VolumeEvent::Measured { copy, used_bytes } => {
+                let Some(&S::Complete { is_full, .. }) = self.copies.get(&copy) else {
+                    return false;
+                };
+                return self.copies.set(&copy, Some(S::Complete { is_full, used_bytes }));
             }
             VolumeEvent::Full { copy, is_full } => {
                 let next = match self.copies.get(&copy) {
                     Some(S::Replicated(state)) => {
                         S::Replicated(ReplicationState { is_full, ..state.clone() })
                     }
-                    Some(S::Complete { .. }) => S::Complete { is_full },
+                    Some(&S::Complete { used_bytes, .. }) => S::Complete { is_full, used_bytes },
                     _ => return false,
                 };
                 let has_changed = self.copies.set(&copy, Some(next));

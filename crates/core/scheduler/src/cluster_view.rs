@@ -104,6 +104,8 @@ pub enum CopyState {
     Incomplete,
     Complete {
         is_full: bool,
+        /// Size of the data, rounded down, or 0 until it is measured.
+        used_bytes: u64,
     },
     Sending {
         is_final: bool,
@@ -476,7 +478,7 @@ impl CopyState {
     }
 
     pub fn is_full(&self) -> bool {
-        *self == CopyState::Complete { is_full: true }
+        matches!(self, CopyState::Complete { is_full: true, .. })
             || self.replica_state().is_some_and(|state| state.is_full)
     }
 

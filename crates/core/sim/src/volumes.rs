@@ -145,6 +145,13 @@ impl World {
         }
     }
 
+    /// Reports that each of the machine's volumes holds `used_bytes` of data.
+    pub fn set_volume_usage(&mut self, node: usize, used_bytes: u64) {
+        for copy in self.machines[node].volumes.dirs.keys().cloned().collect::<Vec<_>>() {
+            self.report_volume(node, VolumeEvent::Measured { copy, used_bytes });
+        }
+    }
+
     /// Opens the volume store at daemon startup, discarding unfinished jobs and partial copies.
     pub(crate) fn open_volumes(&mut self, node: usize) {
         if self.bugs.has(Bug::ReplacedCopyErased) {

@@ -20,7 +20,7 @@ use crate::directory::{
     CopyDir, CopyRecord, FileSystemStats, blocking, check_copy_on_write_support, create_data_dir,
     random_number,
 };
-use crate::disk::{map_owners, remove_tree, tree_bytes};
+use crate::disk::{map_owners, remove_tree, round_for_report, tree_bytes};
 use crate::error::VolumeError;
 use crate::growth;
 use crate::ids::OwnerMap;
@@ -581,6 +581,11 @@ impl Volumes {
 
         let current = blocking(move || measure(&dir, last)).await?;
         lock(&self.0.complete).entry(copy.clone()).or_default().usage = Some(current);
+        // Repeated, because the node forgets the size while the volume is replicated.
+        let used_bytes = round_for_report(current.used_bytes);
+        if used_bytes > 0 || last.is_some_and(|last| round_for_report(last.used_bytes) > 0) {
+            self.report(VolumeEvent::Measured { copy: copy.clone(), used_bytes }).await;
+        }
         if current.is_full != last.is_some_and(|last| last.is_full) {
             self.report(VolumeEvent::Full { copy, is_full: current.is_full }).await;
         }

@@ -459,10 +459,13 @@ impl VolumeStep<'_> {
             Some(node) if node == source => node,
             _ => {
                 excluded.push((source, Rejection::HasVolume));
+                let needed = sizes
+                    .iter()
+                    .map(|(name, size)| (name.clone(), size.or_else(|| self.used_bytes(name))));
                 place_volumes(
                     self.cluster,
                     (self.desired, self.assignment),
-                    &sizes,
+                    &needed.collect(),
                     (node, &excluded),
                     &[],
                 )
@@ -471,6 +474,14 @@ impl VolumeStep<'_> {
         };
         self.start_operation(&OperationKind::Move, target, sizes);
         Ok(())
+    }
+
+    fn used_bytes(&self, name: &VolumeName) -> Option<u64> {
+        let current = self.assignment.volumes[name].current?;
+        match self.cluster.copy(current, &self.controller.system, name)? {
+            CopyState::Complete { used_bytes, .. } => Some(*used_bytes),
+            _ => None,
+        }
     }
 
     /// Grows each volume that is smaller than the size requested by a running bundle. For an

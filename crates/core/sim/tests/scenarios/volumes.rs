@@ -518,3 +518,19 @@ fn a_failing_release_yields_its_volume_while_it_waits_for_the_start_gate() {
     sim.ok(0, healthy, Request::Scale(1));
     sim.until_ready(healthy, 1, secs(6));
 }
+
+#[test]
+fn a_volume_without_a_size_moves_only_to_a_node_that_can_hold_its_data() {
+    let (mut sim, db, home) = database();
+    let disk_bytes = sim.machines[home].config.capacity.disk_bytes;
+    for (used_bytes, fits) in [(disk_bytes * 2, false), (disk_bytes / 2, true)] {
+        sim.set_volume_usage(home, used_bytes);
+        sim.run(secs(2));
+        send_volume_action(&mut sim, 0, VolumeAction::Move { node: None, size_bytes: None });
+        sim.run(secs(10));
+
+        let decided = volume(&sim, 0).decided.expect("the volume exists");
+        assert_eq!((decided.failure.is_none(), decided.size_bytes), (fits, None));
+        assert_eq!(sim.ready_on(&[home], db), usize::from(!fits));
+    }
+}

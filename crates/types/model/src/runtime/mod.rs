@@ -172,6 +172,8 @@ pub enum VolumeEvent {
     Deleted { copy: VolumeCopy },
     /// A volume copy has become nearly full, or has free space again.
     Full { copy: VolumeCopy, is_full: bool },
+    /// Reports approximately how much data a volume copy holds.
+    Measured { copy: VolumeCopy, used_bytes: u64 },
     /// Reports the replication state of a volume copy. Sent after every change, and at daemon
     /// startup before the `Found` event.
     ReplicationChanged { copy: VolumeCopy, state: ReplicationState },
