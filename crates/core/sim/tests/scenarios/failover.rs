@@ -60,6 +60,7 @@ fn writes_resume_within_12_s_after_primary_failure() {
         sim.power_on(db.primary);
         assert!(longest_write_stall(&mut sim, secs(30)) < secs(1), "{}", sim.timeline());
         assert_eq!(in_sync_replica(&sim, db.third), Some(db.primary), "{}", sim.timeline());
+        assert_eq!(sim.primaries(), [db.replica]);
         assert_eq!(sim.processes_on(&[db.primary], db.id), 0);
     }
 }

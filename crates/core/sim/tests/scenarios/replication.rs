@@ -60,29 +60,6 @@ pub(crate) fn longest_write_stall(sim: &mut Sim, duration: SimTime) -> SimTime {
 }
 
 #[test]
-fn writes_resume_within_30_s_after_primary_failure() {
-    let faults: [fn(&mut Sim, &Database); 3] = [
-        |sim, db| sim.power_off(db.primary),
-        |sim, db| sim.partition(&[db.primary], &[db.replica, db.third]),
-        |sim, db| sim.pause(db.primary, Pause::Machine),
-    ];
-    for (seed, fault) in SEEDS.flat_map(|seed| faults.map(|fault| (seed, fault))) {
-        let (mut sim, db) = database(seed);
-        fault(&mut sim, &db);
-        let pause = longest_write_stall(&mut sim, secs(40));
-        assert!(pause < secs(30), "{pause:?}\n{}", sim.timeline());
-        assert_eq!(sim.starts(db.id), [db.primary, db.replica]);
-
-        sim.heal();
-        sim.resume(db.primary);
-        sim.power_on(db.primary);
-        assert!(longest_write_stall(&mut sim, secs(40)) < secs(1));
-        assert_eq!(in_sync_replica(&sim, db.third), Some(db.primary), "{}", sim.timeline());
-        assert_eq!(sim.primaries(), [db.replica]);
-    }
-}
-
-#[test]
 fn writes_resume_within_10_s_after_replica_failure() {
     // The last fault also models a partition between two nodes whose daemons communicate through
     // the third.
