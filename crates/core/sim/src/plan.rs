@@ -3,7 +3,7 @@
 
 use conduct_model::runtime::{Descriptor, ExitStatus};
 use conduct_model::{BundleId, CopyCount, OnQuarantine, System, TimeSpan, VolumeAccess, VolumeUse};
-use conduct_node::{NodeType, Profile};
+use conduct_node::{NEARBY_MAX, NodeType, Profile};
 
 use crate::faults::{Fault, FaultKind, KINDS};
 use crate::history::{Request, descriptor};
@@ -78,6 +78,11 @@ impl Plan {
         Plan { selected: Some(selected), ..self.clone() }
     }
 
+    fn has_default_volumes(&self) -> bool {
+        let mut volumes = self.bundles.iter().flat_map(|(spec, _)| &spec.volumes);
+        volumes.any(|volume| volume.copies == CopyCount::Auto)
+    }
+
     pub fn has_clock_faults(&self) -> bool {
         self.selected_faults().any(|(_, fault)| fault.kind == "clock")
     }
@@ -122,7 +127,11 @@ impl World {
     pub(crate) fn set_up(&mut self, plan: &Plan) {
         let has = |name| plan.kinds.iter().any(|kind| kind.name == name);
         self.profile = if has("wan") { Profile::Wan } else { Profile::Lan };
+        let keys = Vec::from_iter((0..self.machines.len()).map(|node| self.machines[node].key()));
         for (node, machine) in self.machines.iter_mut().enumerate() {
+            if plan.has_default_volumes() {
+                machine.config.nearby = keys.iter().copied().take(NEARBY_MAX).collect();
+            }
             machine.config.profile = self.profile;
             if has("duties") && node >= plan.nodes - plan.nodes / 3 {
                 machine.config.node_type = NodeType::Agent;
@@ -141,7 +150,11 @@ impl World {
         for (_, fault) in plan.selected_faults() {
             let at = started_at + fault.at;
             let fault = fault.clone();
-            self.schedule_fault_event(at, move |world| world.begin_fault(fault, at));
+            self.schedule_fault_event(at, move |world| {
+                // Volumes without a size grow while the fault takes effect.
+                world.volumes.wanted_bytes += 2 << 20;
+                world.begin_fault(fault, at);
+            });
         }
 
         for planned in &plan.requests {
@@ -350,12 +363,14 @@ fn add_volumes(rng: &mut SimRng, bundles: &mut [(Descriptor, Behavior)]) {
 }
 
 /// Enables volume replication for the first bundle, and in 75% of runs for the second too. In the
-/// remaining runs, switching between the two bundles turns replication on and off.
+/// remaining runs, switching between the two bundles turns replication on and off. Half of the
+/// runs rely on the defaults, and declare neither `copies` nor `size`.
 fn enable_replication(rng: &mut SimRng, bundles: &mut [(Descriptor, Behavior)]) {
     let count = if rng.chance(PerMillion::percent(25)) { 1 } else { 2 };
+    let is_declared = rng.chance(PerMillion::percent(50));
     for volume in bundles.iter_mut().take(count).flat_map(|(spec, _)| &mut spec.volumes) {
-        volume.copies = CopyCount::Two;
-        volume.size_bytes = Some(4 << 20);
+        volume.copies = if is_declared { CopyCount::Two } else { CopyCount::Auto };
+        volume.size_bytes = is_declared.then_some(4 << 20);
     }
 }
 
