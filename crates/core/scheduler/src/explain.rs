@@ -553,7 +553,7 @@ impl fmt::Display for StopReason {
             StopReason::VolumeChanges => "its volume is being moved or restored",
             StopReason::Restarted => "a rollout is restarting it",
             StopReason::Preempted => {
-                "it is not ready yet, and a working release needs the start gate"
+                "it is not ready yet, and a working release is waiting for it"
             }
             StopReason::Unhealthy => "its health check failed repeatedly",
             StopReason::CrashLoop => "its release is in a crash loop",
