@@ -3,14 +3,16 @@
 use std::fs;
 use std::io::{BufRead as _, BufReader, Read as _, Write as _};
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use conduct_tests::backups::{RECIPIENT, SECRET, bundles, has_secret, identity_file};
 use conduct_tests::client::{conduct, set_secret};
 use conduct_tests::tools::have;
-use conduct_tests::{Bundle, CommandOutput, Node, run};
+use conduct_tests::{Bundle, CommandOutput, Node, eventually, holds, run};
 use serde_json::Value;
 
 use crate::harness::Cluster;
+use crate::harness::clock::sleep;
 
 const PASSPHRASE: (&str, &str) = ("CONDUCT_BACKUP_PASSPHRASE", "correct horse battery");
 
@@ -119,6 +121,28 @@ fn backups_work_over_pipes_and_urls_and_restoring_into_a_nonempty_cluster_requir
     conduct(from, "backup nightly").failed(3, "If you meant a file, use ./nightly");
     conduct(from, "backup missing/a.zip").failed(1, "could not write missing/a.zip");
     assert!(conduct(from, "cluster audit").ok().contains("back up the cluster with its secrets"));
+}
+
+#[test]
+fn a_release_whose_monitoring_has_finished_since_the_backup_is_no_conflict() {
+    let cluster = Cluster::start(1);
+    let node = &cluster[0];
+    let image = cluster.push_image("idle");
+    let deploy = "deploy: {update_config: {monitor: 60s}}";
+    let compose = format!(
+        "name: shop\nservices: {{web: {{image: '{image}', command: [sleep, '9999'], {deploy}}}}}"
+    );
+    fs::write(cluster.dir().join("compose.yaml"), compose).unwrap();
+    let in_project = |args: &[&str]| run(node.conduct(args).current_dir(cluster.dir()));
+    in_project(&["up"]).ok();
+    in_project(&["backup", "shop.zip"]).ok();
+
+    let saved = node.json("/v2/state").unwrap();
+    sleep(Duration::from_secs(60));
+    eventually("the release has a verdict", || {
+        holds(node.json("/v2/state")?["objects"] != saved["objects"], ())
+    });
+    assert!(in_project(&["restore", "shop.zip"]).ok().contains("is already in this state"));
 }
 
 #[test]

@@ -189,7 +189,8 @@ fn damage_is_reported_and_a_restored_bundle_never_starts_on_an_empty_volume() {
     let from = &old[0];
     let to = &new[0];
     let [saved, unsaved] = ["saved", "unsaved"].map(|name| {
-        let more = format!("system = {name}\ncomponents.web.volumes.data.snapshots = off");
+        let policy = "{ every = off, keep = 1 }";
+        let more = format!("system = {name}\ncomponents.web.volumes.data.snapshots {policy}");
         let id = from.load(&Bundle::python(old.dir(), name, MARKER, &more));
         old.run(0, &id, 1);
         id
@@ -204,6 +205,23 @@ fn damage_is_reported_and_a_restored_bundle_never_starts_on_an_empty_volume() {
     assert_eq!(conduct(from, &enable).ok().matches("excluded").count(), 2);
     let key = dir.path().join("key.txt");
     fs::write(&key, conduct(from, "backup key").ok()).unwrap();
+
+    let repository = destination.join("volumes/saved/data");
+    let snapshots = repository.join("snapshots");
+    conduct(to, &format!("backup enable {}", snapshots.display()))
+        .failed(1, "is inside the backup");
+
+    // A missing file fails even a plain backup, and only an intact repository is pruned.
+    let pack = largest_file(&repository.join("data"));
+    let moved = dir.path().join("pack");
+    fs::rename(&pack, &moved).unwrap();
+    conduct(from, "volume snapshot saved/data").ok();
+    let checked = conduct(from, "backup now");
+    assert!(checked.code == 1 && checked.stdout.contains("damaged"), "{checked:?}");
+    assert_eq!(fs::read_dir(&snapshots).unwrap().count(), 2);
+    fs::rename(moved, pack).unwrap();
+    conduct(from, "backup now --verify").ok();
+    assert_eq!(fs::read_dir(&snapshots).unwrap().count(), 1);
 
     // Damage on the nodes raises an alert, and a restore falls back to the off-site copy.
     fs::remove_file(largest_file(&from.dir().join("snapshots/saved"))).unwrap();

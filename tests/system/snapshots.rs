@@ -256,6 +256,12 @@ fn a_volume_is_cloned_while_in_use_and_renamed_once_stopped() {
 
     cluster.run(0, &id, 0);
     let last = count(node, "shop/data");
+    let json_type = [("Content-Type", "application/json")];
+    let locked =
+        node.request("POST", "/v2/volumes/shop/data", &json_type, br#"{"action": "lock"}"#);
+    assert_eq!(locked.unwrap().status, 200);
+    assert!(volume(node, &["list"]).ok().contains("locked"));
+    volume(node, &["cancel", "shop/data"]).ok();
     volume(node, &["rename", "shop/data", "shop/new"]).ok();
     assert_eq!(count(node, "shop/new"), last);
     eventually("the old volume is gone", || {
