@@ -234,6 +234,10 @@ async fn update_all(app: &App, view: &View, request: Option<OffsiteRun>) -> anyh
         let mut record = OffsiteRecord::get(view, volume);
         let coverage = match request {
             Some(OffsiteRun { verify: true }) => Some(Coverage::All),
+            // An upload trusts the repository's index, so it does not notice missing files.
+            Some(_) if record.damage.is_none() => {
+                due_verification(app, &record).or(Some(Coverage::MetadataOnly))
+            }
             _ => due_verification(app, &record),
         };
         let outcome = Box::pin(update(app, view, &offsite, volume, coverage, &mut record)).await;
@@ -257,12 +261,12 @@ async fn update(
     let begin =
         |step| app.extension::<Runner>().step.send_replace(format!("{step} {}", item_name(volume)));
 
+    let reads_data = matches!(coverage, Some(Coverage::All | Coverage::Rotating(_)));
     begin("uploading");
     let saved = match volume {
         Some(volume) => Box::pin(offsite.save_volume(view, volume)).await,
         None => {
-            Box::pin(save_state(app, view, offsite, coverage.is_some() || record.failure.is_some()))
-                .await
+            Box::pin(save_state(app, view, offsite, reads_data || record.failure.is_some())).await
         }
     };
     let saved = saved.map(|taken_at| record.taken_at = Some(taken_at));
@@ -271,6 +275,10 @@ async fn update(
 
     begin("verifying");
     record.damage = offsite.find_damage(volume, coverage).await?;
+    if !reads_data {
+        // Frequent manual backups must not postpone the scheduled verification.
+        return saved;
+    }
     record.verified_at = Some(wall());
     saved?;
     if record.damage.is_none() {

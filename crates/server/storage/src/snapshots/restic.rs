@@ -143,6 +143,7 @@ impl Contents {
 /// How much file data a verification reads. It always checks the metadata and that no file is missing.
 #[derive(Clone, Copy)]
 pub enum Coverage {
+    MetadataOnly,
     All,
     /// One of [`VERIFY_PARTS`] parts, which changes after this interval.
     Rotating(TimeSpan),
@@ -478,6 +479,7 @@ impl Repository {
     /// Verifies the repository and returns the damage, if any. Nothing may write to it meanwhile.
     pub(super) async fn find_damage(&self, coverage: Coverage) -> anyhow::Result<Option<String>> {
         let data = match coverage {
+            Coverage::MetadataOnly => "--read-data=false".to_owned(),
             Coverage::All => "--read-data".to_owned(),
             Coverage::Rotating(interval) => {
                 let round = clock::wall().as_millis() / interval.as_millis().max(1);
