@@ -24,7 +24,7 @@ pub(super) async fn check_stopped(volume: &Volume, session: &mut Session<'_>) ->
 }
 
 pub(super) fn is_readable(volume: &Volume) -> bool {
-    ["ready", "degraded", "full", "moving", "growing"].contains(&volume.state.as_str())
+    ["ready", "degraded", "full", "locked", "moving", "growing"].contains(&volume.state.as_str())
 }
 
 /// The result of a volume operation.

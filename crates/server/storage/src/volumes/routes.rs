@@ -397,6 +397,7 @@ fn describe(view: &View, id: &VolumeId) -> api::Volume {
         {
             "growing"
         }
+        (None, Some(_)) if decided.is_locked => "locked",
         (None, Some(_)) if volume.is_full() => "full",
         (None, Some(_))
             if replica.as_ref().is_some_and(|replica| replica.status != ReplicaStatus::Current) =>
