@@ -14,10 +14,10 @@ use conduct_node::View;
 use futures_util::stream::BoxStream;
 
 use crate::snapshots::offsite_status::{CLUSTER, OffsiteSettings};
-use crate::snapshots::restic::{Coverage, Location, Repository};
+use crate::snapshots::restic::{Coverage, Location, Repository, WrongKey};
 use crate::snapshots::rules;
 use crate::snapshots::status::{newest, origin, snapshot_policy};
-use crate::snapshots::store::{Snapshots, offsite_path};
+use crate::snapshots::store::{OFFSITE_VOLUMES, Snapshots, offsite_path};
 
 /// A copy can fail because the volume's node prunes the source at the same time.
 const COPY_ATTEMPTS: usize = 3;
@@ -35,9 +35,45 @@ impl Snapshots {
         let repository =
             self.offsite_repository(destination, None, self.recovery_key(false).await?);
         let exists = check_writer(&repository, writer).await?;
+        if !exists {
+            self.check_not_nested(destination.clone(), &repository.password).await?;
+        }
 
         let repository = Repository { password: self.recovery_key(true).await?, ..repository };
         if exists { Ok(()) } else { repository.create().await }
+    }
+
+    /// Fails if a destination is among the repositories of another backup, where restic would
+    /// mistake its files for damaged ones.
+    async fn check_not_nested(
+        &self,
+        mut outer: BackupDestination,
+        password: &str,
+    ) -> anyhow::Result<()> {
+        if let BackupDestination::Directory { path } = &mut outer {
+            *path = tokio::fs::canonicalize(&*path).await?.to_string_lossy().into_owned();
+        }
+        loop {
+            let (BackupDestination::Directory { path } | BackupDestination::S3 { url: path, .. }) =
+                &mut outer;
+            let Some(slash) = path.trim_end_matches('/').rfind('/') else { return Ok(()) };
+            let name = path.split_off(slash + 1);
+            if ![CLUSTER, OFFSITE_VOLUMES].contains(&name.trim_end_matches('/')) {
+                continue;
+            }
+
+            let repository = self.offsite_repository(&outer, None, password.to_owned());
+            let exists = match repository.contents().await {
+                Ok(contents) => contents.is_some(),
+                // Other errors are expected if the credentials cover only the destination.
+                Err(error) => error.is::<WrongKey>(),
+            };
+            ensure!(
+                !exists,
+                "the destination is inside the backup in {}; choose one outside of it",
+                outer.location()
+            );
+        }
     }
 
     pub async fn open_destination(&self, view: &View) -> anyhow::Result<Offsite<'_>> {

@@ -121,6 +121,10 @@ pub(super) struct Repository {
     pub(super) work_dir: PathBuf,
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("the backup in {0} has a different recovery key")]
+pub(super) struct WrongKey(String);
+
 /// The snapshots in a repository, oldest first.
 #[derive(Default)]
 pub(super) struct Contents {
@@ -303,7 +307,7 @@ impl Repository {
             return Ok(None);
         }
         if output.stderr.contains("wrong password") {
-            bail!("the backup in {} has a different recovery key", self.locations().join(" and "));
+            bail!(WrongKey(self.locations().join(" and ")));
         }
         output.check()?;
 

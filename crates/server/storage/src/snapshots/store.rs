@@ -450,9 +450,12 @@ async fn clear_dir(dir: &Path) -> std::io::Result<()> {
     Ok(())
 }
 
+/// Directory of a backup destination that holds the repositories of the volumes.
+pub(super) const OFFSITE_VOLUMES: &str = "volumes";
+
 /// Returns the path of a volume's repository, relative to the backup destination.
 pub(super) fn offsite_path(volume: &VolumeId) -> String {
-    format!("volumes/{}", volume_path(volume))
+    format!("{OFFSITE_VOLUMES}/{}", volume_path(volume))
 }
 
 fn external_location(
