@@ -260,6 +260,13 @@ fn plan_object(
             Some((.., current)) if saved_value(&kind, current) == value => RestoreEffect::None,
             Some(_) => RestoreEffect::Replace,
         };
+    // The owner adds the verdict to a restored release, which must not block a repeated restore.
+    if kind == Apply::KIND
+        && let Some(current) = view.objects.get::<Apply>(&name)
+        && Objects::decode::<Apply>(&value) == Some(Apply { verdict: None, ..current })
+    {
+        effect = RestoreEffect::None;
+    }
     if kind == AccessToken::KIND {
         let token: AccessToken = Objects::decode(&value).ok_or_else(not_restorable)?;
         if token.expires_at <= wall() {
