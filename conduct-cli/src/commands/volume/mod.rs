@@ -126,6 +126,9 @@ struct Restore {
     /// Snapshot ID or ID prefix, of the first volume
     #[arg(long, value_name = "ID", default_value = "latest")]
     snapshot: String,
+    /// New size limit, such as 20GiB, if the snapshot does not fit into the current one
+    #[arg(long, value_parser = size_bytes, conflicts_with_all = ["copy", "others"])]
+    size: Option<u64>,
     /// Restore from this unused copy of the volume instead of a snapshot; `conduct volume show`
     /// lists the copies
     #[arg(long, value_name = "EPOCH", conflicts_with_all = ["snapshot", "node"])]
@@ -366,6 +369,7 @@ async fn restore(session: &mut Session<'_>, args: &Restore) -> Result<ChangeOutc
     let names = Vec::from_iter(all.iter().map(ToString::to_string));
     let mut change = VolumeChange {
         node: args.node.clone(),
+        size_bytes: args.size,
         others: names[1..].to_vec(),
         ..VolumeChange::new(VolumeAction::Restore)
     };

@@ -434,9 +434,10 @@ impl Repository {
         }
     }
 
-    /// Restores snapshot `id` into an empty directory, which must have the same base name as the
+    /// Restores a snapshot into an empty directory, which must have the same base name as the
     /// one that was backed up.
-    pub(super) async fn restore(&self, id: &str, dir: &Path) -> anyhow::Result<()> {
+    pub(super) async fn restore(&self, snapshot: &Snapshot, dir: &Path) -> anyhow::Result<()> {
+        let id = snapshot.id.as_str();
         let args = ["restore", "--no-lock", "--no-cache", "--target", ".", id, "--sparse"];
         let timeout = Some(LONG_COMMAND_TIMEOUT);
         let run = |args| Run { args, volume: Some((dir, true)), timeout, ..Run::default() };
@@ -447,8 +448,13 @@ impl Repository {
         }
 
         if output.status != Some(0) && output.stderr.contains("no space left on device") {
-            let remedy = if lacks_sparse { ", or use restic 0.15 for sparse files" } else { "" };
-            bail!("the files do not fit; free disk space or raise the volume's size{remedy}");
+            let cause =
+                if lacks_sparse { " (restic before 0.15 expands sparse files)" } else { "" };
+            bail!(
+                "{} MiB of files do not fit{cause}; free disk space, or run conduct volume restore \
+                 with a larger --size",
+                snapshot.size_bytes.div_ceil(1 << 20)
+            );
         }
         output.check()
     }

@@ -144,7 +144,7 @@ impl Snapshots {
             if !failures.is_empty() {
                 clear_dir(dir).await.context("could not delete a partial restore")?;
             }
-            match repository.restore(&snapshot.id, dir).await {
+            match repository.restore(snapshot, dir).await {
                 Ok(()) => return Ok(()),
                 Err(error) => {
                     let failure = format!("{}: {error:#}", repository.locations().join(" and "));
