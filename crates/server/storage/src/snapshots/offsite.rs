@@ -7,13 +7,13 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
-use conduct_api::{BackupDestination, OffsiteSource, SnapshotList};
+use conduct_api::{BackupDestination, OffsiteSource, SnapshotList, Timestamp};
 use conduct_base::clock;
 use conduct_model::{SnapshotPolicy, TimeSpan, VolumeId, WallTime};
 use conduct_node::View;
 use futures_util::stream::BoxStream;
 
-use crate::snapshots::offsite_status::{CLUSTER, OffsiteSettings};
+use crate::snapshots::offsite_status::{CLUSTER, OffsiteRecord, OffsiteSettings};
 use crate::snapshots::restic::{Coverage, Location, Repository, WrongKey};
 use crate::snapshots::rules;
 use crate::snapshots::status::{newest, origin, snapshot_policy};
@@ -223,15 +223,29 @@ impl Offsite<'_> {
 
     /// Deletes the snapshots that are no longer retained.
     pub async fn prune(&self, volume: Option<&VolumeId>) -> anyhow::Result<()> {
+        let view = self.snapshots.node.latest_view();
         let policy = match volume {
-            Some(volume) => snapshot_policy(&self.snapshots.node.latest_view(), volume)
-                .map(|(.., policy)| policy),
+            Some(volume) => snapshot_policy(&view, volume).map(|(.., policy)| policy),
             None => Some(SnapshotPolicy { keep_for: STATE_KEEP_FOR, ..SnapshotPolicy::default() }),
         };
         let repository = self.repository(volume).await?;
         let contents = repository.contents().await?.unwrap_or_default();
-        let mut unneeded =
-            rules::select_for_deletion(&contents.complete, policy.as_ref(), clock::wall());
+        let found = [(repository, contents)];
+        let [(repository, contents)] = &found;
+        let all = match volume {
+            Some(volume) => self.snapshots.merge(volume, &found),
+            None => contents.complete.clone(),
+        };
+        let mut unneeded = rules::select_for_deletion(&all, policy.as_ref(), clock::wall());
+
+        // If the uploads of another volume lag behind, a restore needs the snapshot that matches it.
+        for other in view.volumes.keys().filter(|other| Some(*other) != volume) {
+            if let Some(time) = OffsiteRecord::get(&view, Some(other)).taken_at
+                && let Some(matching) = contents.taken_at(Timestamp(time))
+            {
+                unneeded.retain(|id| *id != matching.id);
+            }
+        }
         unneeded.extend(contents.incomplete.iter().map(String::as_str));
         if unneeded.is_empty() { Ok(()) } else { repository.forget(&unneeded).await }
     }
