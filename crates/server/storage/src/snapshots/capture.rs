@@ -193,7 +193,13 @@ impl Job<'_> {
         for (copy, snapshot) in held.iter().zip(&snapshots) {
             let settled =
                 inspect(copy.dir(), move |tree| settled_files(tree, synced_until)).await?;
-            inspect(snapshot.dir(), move |tree| mark_unsettled(tree, &settled)).await?;
+            let marked = inspect(snapshot.dir(), move |tree| mark_unsettled(tree, &settled)).await;
+            if let Err(error) = marked {
+                for snapshot in snapshots {
+                    snapshot.release().await.map_err(CopyOnWriteFailed)?;
+                }
+                return Err(error);
+            }
         }
 
         let mut backups = Vec::new();
