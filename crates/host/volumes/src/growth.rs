@@ -10,14 +10,14 @@ use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use conduct_model::SortedMap;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, poll};
 
 use crate::block::BlockDevice;
-use crate::directory::{BYTES_PER_INODE, CopyDir, FileSystemStats, available_bytes};
+use crate::directory::{BYTES_PER_INODE, CopyDir, FileSystemStats, available_bytes, blocking};
 use crate::disk::reserve_bytes;
 
 /// Bounds of the free space that a volume keeps for the writes that arrive while it grows.
@@ -27,6 +27,7 @@ const STEP_BYTES: u64 = 32 << 20;
 
 const POLL_MILLIS: u16 = 100;
 const IDLE_POLL_MILLIS: u16 = 10_000;
+const GROWTH_TIMEOUT: Duration = Duration::from_secs(300);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Returns the size of a new volume for `used_bytes` of data, on the disk that holds `path`.
@@ -131,6 +132,19 @@ fn may_grow(dir: &CopyDir) -> bool {
     dir.mount_point().join("data").exists()
         && !dir.is_replicated()
         && !dir.record().is_ok_and(|record| record.size_bytes.is_some())
+}
+
+/// Waits until a volume has finished growing, or for [`GROWTH_TIMEOUT`].
+pub(crate) async fn wait_until_grown(dir: &CopyDir) -> io::Result<()> {
+    let started_at = Instant::now();
+    while started_at.elapsed() < GROWTH_TIMEOUT {
+        let dir = dir.clone();
+        if blocking(move || Ok(!may_grow(&dir) || next_bytes(&dir)?.is_none())).await? {
+            break;
+        }
+        tokio::time::sleep(Duration::from_millis(POLL_MILLIS.into())).await;
+    }
+    Ok(())
 }
 
 /// Like [`wanted_bytes`], but also continues an interrupted growth.

@@ -327,15 +327,15 @@ impl Volumes {
     async fn restore(&self, copy: &VolumeCopy, snapshot: &str, data: &Path) -> io::Result<()> {
         loop {
             let dir = self.dir(copy).incomplete();
-            let image_bytes = move || dir.image().metadata().map(|image| image.len()).ok();
-            let before = image_bytes();
+            let before = dir.capacity_bytes()?;
             let data = data.to_owned();
             let restore =
                 (self.0.config.restore_snapshot)(copy.clone(), snapshot.to_owned(), data.clone());
             let Err(reason) = restore.await else { return Ok(()) };
 
+            growth::wait_until_grown(&dir).await?;
             blocking(move || {
-                if image_bytes() <= before {
+                if dir.capacity_bytes()? <= before {
                     return Err(io::Error::other(reason));
                 }
                 remove_tree(&data)?;
