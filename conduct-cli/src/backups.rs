@@ -4,10 +4,10 @@ use std::fs::File;
 use std::io::{self, IsTerminal as _, Seek as _};
 use std::path::{Path, PathBuf};
 
-use conduct_api::{BackupDestination, SavedObject, SavedState};
+use conduct_api::{BackupDestination, SavedState};
 use conduct_client::backup::{Backup, BackupError, Passphrase};
 use conduct_client::{ByteCounter, S3Object, download, redact_url, upload};
-use conduct_model::{SortedSet, split_display_name};
+use conduct_model::{SortedSet, object_kinds, split_display_name};
 use tempfile::NamedTempFile;
 
 use crate::errors::transfer_failure;
@@ -189,8 +189,7 @@ pub(crate) fn describe(
     has_ca: bool,
     audit_entries: usize,
 ) -> String {
-    let tokens =
-        state.objects.iter().filter(|object| object.kind == SavedObject::TOKEN_KIND).count();
+    let tokens = state.objects.iter().filter(|object| object.kind == object_kinds::TOKEN).count();
     let nonzero = |number, one, many| (number > 0).then(|| pluralize(number, one, many));
     let parts = [
         Some(count_services(state)),

@@ -15,7 +15,9 @@ use conduct_api::{
 };
 use conduct_client::backup::Backup;
 use conduct_client::{ByteCounter, Client};
-use conduct_model::{Digest, SecretId, SortedSet, split_display_name, to_bundle_name};
+use conduct_model::{
+    Digest, SecretId, SortedSet, object_kinds, split_display_name, to_bundle_name,
+};
 use serde_json::{Value, json};
 use tokio::time::Instant;
 
@@ -120,10 +122,10 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     let current = client.state().await?;
     let steps = plan(&current, &desired, mode);
     let is_included = |object: &SavedObject| match object.kind.as_str() {
-        SavedObject::TOKEN_KIND => mode == Mode::Restore && !args.without_tokens,
-        SavedObject::FLOATING_IP_KIND => mode == Mode::Restore && !args.without_floating_ips,
+        object_kinds::TOKEN => mode == Mode::Restore && !args.without_tokens,
+        object_kinds::FLOATING_IP => mode == Mode::Restore && !args.without_floating_ips,
         // An undo must not grant access that has been revoked.
-        SavedObject::DOMAIN_AGENT_KIND => mode == Mode::Restore,
+        object_kinds::DOMAIN_AGENT => mode == Mode::Restore,
         _ => true,
     };
     let mut items = plan_items(&client, &desired, backup.as_ref(), is_included).await?;
@@ -188,7 +190,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     let (networks, others): (Vec<_>, Vec<_>) = items
         .iter()
         .map(|planned| &planned.item)
-        .partition(|item| has_kind(item, SavedObject::NETWORK_KIND));
+        .partition(|item| has_kind(item, object_kinds::NETWORK));
     for item in networks {
         client.restore(item, false).await?;
     }
@@ -197,7 +199,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     // Restore the release history last, because a project's owner unloads stopped releases that
     // drop out of it.
     let (history, others): (Vec<_>, Vec<_>) =
-        others.into_iter().partition(|item| has_kind(item, SavedObject::APPLY_KIND));
+        others.into_iter().partition(|item| has_kind(item, object_kinds::APPLY));
     for item in others {
         client.restore(item, false).await?;
     }
@@ -424,7 +426,7 @@ fn describe_item(item: &RestoreItem) -> (&str, &str) {
     };
     let history = ("history", name.split_once('/').map_or(name, |(project, _)| project));
     match kind {
-        SavedObject::APPLY_KIND => history,
+        object_kinds::APPLY => history,
         "secret" => match name.parse::<SecretId>() {
             Ok(id) if id.is_internal() => ("cluster", "certificates and credentials"),
             Ok(_) => (kind, name),
@@ -432,7 +434,7 @@ fn describe_item(item: &RestoreItem) -> (&str, &str) {
             Err(_) => history,
         },
         "acme-thumbprint" => ("cluster", "certificates and credentials"),
-        SavedObject::FLOATING_IP_KIND => ("floating-ip", name),
+        object_kinds::FLOATING_IP => ("floating-ip", name),
         "trigger-status" => ("trigger", name),
         _ => (kind, name),
     }

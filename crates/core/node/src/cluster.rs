@@ -18,7 +18,7 @@ use conduct_model::runtime::{ClaimedName, ComponentKind, Descriptor};
 use conduct_model::{
     AccessRole, BundleId, Digest, InstanceId, NodeKey, RateLimit, Replica, RequestId, SecretId,
     SecretName, SortedMap, SortedSet, System, SystemName, TimeSpan, TunnelEndpoint, VolumeId,
-    WallTime,
+    WallTime, object_kinds,
 };
 use conduct_scheduler::{
     Apply, ApplyId, ApplyKind, ApplyResult, Assignment, Autoscaling, InstanceState, Moves, Offer,
@@ -214,7 +214,7 @@ pub struct AccessToken {
 }
 
 impl Object for AccessToken {
-    const KIND: &'static str = "access-token";
+    const KIND: &'static str = object_kinds::TOKEN;
 }
 
 /// A bundle's exclusive reservation of its service names, paths and ports, keyed by bundle ID. The
@@ -254,7 +254,7 @@ pub struct SharedNetwork {
 }
 
 impl Object for SharedNetwork {
-    const KIND: &'static str = "network";
+    const KIND: &'static str = object_kinds::NETWORK;
 }
 
 /// An encrypted secret value, keyed by `SYSTEM/NAME`. Only core nodes have the decryption key.
@@ -327,7 +327,7 @@ impl Object for RolloutCommand {
 /// Stores deployments as replicated objects, keyed by project name and request ID:
 /// `SYSTEM/REQUEST`.
 impl Object for Apply {
-    const KIND: &'static str = "apply";
+    const KIND: &'static str = object_kinds::APPLY;
 }
 
 /// A project's deployment history, oldest first.

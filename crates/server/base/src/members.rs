@@ -3,7 +3,7 @@
 use std::net::IpAddr;
 
 use conduct_api::{UniqueAddress, quoted};
-use conduct_model::NodeKey;
+use conduct_model::{NodeKey, object_kinds};
 use conduct_node::{MemberView, Object, Status, View};
 use serde::{Deserialize, Serialize};
 
@@ -78,7 +78,7 @@ pub struct FloatingIpConfig {
 }
 
 impl Object for FloatingIpConfig {
-    const KIND: &'static str = "floating-address";
+    const KIND: &'static str = object_kinds::FLOATING_IP;
 }
 
 pub fn floating_ips(view: &View) -> impl Iterator<Item = (IpAddr, FloatingIpConfig)> {

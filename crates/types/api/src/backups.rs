@@ -95,14 +95,6 @@ pub struct SavedObject {
     pub value: String,
 }
 
-impl SavedObject {
-    pub const TOKEN_KIND: &str = "access-token";
-    pub const APPLY_KIND: &str = "apply";
-    pub const NETWORK_KIND: &str = "network";
-    pub const FLOATING_IP_KIND: &str = "floating-address";
-    pub const DOMAIN_AGENT_KIND: &str = "domain-agent";
-}
-
 /// Sensitive data that is only included in encrypted backups.
 #[derive(Clone, Default, Serialize, Deserialize, ToSchema)]
 pub struct SavedSecrets {

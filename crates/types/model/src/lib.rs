@@ -14,6 +14,7 @@ mod ids;
 mod images;
 mod names;
 mod network;
+pub mod object_kinds;
 mod rates;
 mod resources;
 mod rollouts;

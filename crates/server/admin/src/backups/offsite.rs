@@ -4,7 +4,7 @@
 //! of each volume. When a repository's verification is due and succeeds, the run also prunes it.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Read as _};
+use std::io::{self, ErrorKind};
 use std::path::Path;
 use std::time::Duration;
 
@@ -19,8 +19,9 @@ use conduct_base::first_voter::commit;
 use conduct_base::peer_access::PeerPermission;
 use conduct_base::peers::{ByteStream, StreamRequest};
 use conduct_client::backup::BackupDir;
+use conduct_client::file_digest;
 use conduct_io::tasks::{next_tick, spawn_blocking, spawn_once};
-use conduct_model::{Digest, SecretId, SortedSet, TimeSpan, VolumeId, WallTime};
+use conduct_model::{SecretId, SortedSet, TimeSpan, VolumeId, WallTime};
 use conduct_net::Sender;
 use conduct_node::{Command, Secret, View};
 use conduct_storage::archives::archive_path;
@@ -35,7 +36,6 @@ use conduct_storage::snapshots::store::Snapshots;
 use conduct_storage::transfers::Transfers;
 use futures_util::TryStreamExt as _;
 use serde::{Deserialize, Serialize};
-use sha2::{Digest as _, Sha256};
 use tokio::io::AsyncWriteExt as _;
 use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
@@ -49,7 +49,6 @@ const STATE_INTERVAL: TimeSpan = TimeSpan::secs(3600);
 const RUN_INTERVAL_MIN: TimeSpan = TimeSpan::secs(600);
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
-const CHUNK_BYTES: usize = 128 << 10;
 
 /// Returns the cluster state, as `None`, followed by the volumes.
 fn items(view: &View) -> Vec<Option<&VolumeId>> {
@@ -312,7 +311,8 @@ async fn save_state(
             if fs::hard_link(from, &to).is_err() {
                 io::copy(&mut file, &mut File::create_new(&to)?)?;
             }
-            if verify { check_digest(&to, digest) } else { Ok(()) }
+            ensure!(!verify || file_digest(&to)?.0 == digest, "it is corrupt");
+            anyhow::Ok(())
         };
         spawn_blocking(add).await?.with_context(failed)?;
     }
@@ -336,17 +336,6 @@ async fn save_state(
 
     offsite.save_state(&snapshots.staging_dir()).await?;
     Ok(taken_at)
-}
-
-fn check_digest(path: &Path, digest: Digest) -> anyhow::Result<()> {
-    let mut file = File::open(path)?;
-    let mut hasher = Sha256::new();
-    let mut chunk = vec![0; CHUNK_BYTES];
-    while let count @ 1.. = file.read(&mut chunk)? {
-        hasher.update(&chunk[..count]);
-    }
-    ensure!(Digest::from_bytes(hasher.finalize().into()) == digest, "it is corrupt");
-    Ok(())
 }
 
 async fn remove_dir(dir: &Path) -> anyhow::Result<()> {

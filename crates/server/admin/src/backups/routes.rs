@@ -24,7 +24,7 @@ use conduct_base::error::{ApiError, SourceError};
 use conduct_base::node::random_id;
 use conduct_base::openapi::List;
 use conduct_base::route::{Route, read_json};
-use conduct_model::{Digest, SECRET_BYTES_MAX, SecretId};
+use conduct_model::{Digest, SECRET_BYTES_MAX, SecretId, object_kinds};
 use conduct_node::{
     AccessToken, Apply, Claim, Command, NodeType, Object, Objects, Secret, Status, View,
     rollout_name,
@@ -276,7 +276,7 @@ fn plan_object(
             effect = RestoreEffect::Keep;
         }
     }
-    if kind == SavedObject::FLOATING_IP_KIND
+    if kind == object_kinds::FLOATING_IP
         && is_node_address(view, name.parse().map_err(|_| not_restorable())?)
     {
         // A new machine now has this address, and must not lose it to another node.

@@ -12,7 +12,7 @@ use conduct_base::clock::wall;
 use conduct_base::first_voter::{RECONCILE_INTERVAL, commit};
 use conduct_base::peer_access::PeerPermission;
 use conduct_base::peers::{PeerRequest, call_any_core_node};
-use conduct_model::{Digest, HostPattern, RequestId, SecretId, SortedMap, WallTime};
+use conduct_model::{Digest, HostPattern, RequestId, SecretId, SortedMap, WallTime, object_kinds};
 use conduct_net::Sender;
 use conduct_node::{Command, Object, Secret, View};
 use serde::de::DeserializeOwned;
@@ -254,7 +254,7 @@ pub(crate) fn thumbprint(view: &View) -> Option<String> {
 pub struct DomainAgent {}
 
 impl Object for DomainAgent {
-    const KIND: &'static str = "domain-agent";
+    const KIND: &'static str = object_kinds::DOMAIN_AGENT;
 }
 
 fn may_have_keys(view: &View, agent: conduct_model::NodeKey) -> bool {

@@ -1,0 +1,7 @@
+//! The kinds of replicated objects that clients also need to recognize, such as in a backup.
+
+pub const TOKEN: &str = "access-token";
+pub const APPLY: &str = "apply";
+pub const NETWORK: &str = "network";
+pub const FLOATING_IP: &str = "floating-address";
+pub const DOMAIN_AGENT: &str = "domain-agent";
