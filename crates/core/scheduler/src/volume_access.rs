@@ -355,9 +355,9 @@ impl<'a> ReplicaPair<'a> {
         self.states[0].1 || self.primary().is_some_and(is_damaged)
     }
 
-    /// Returns whether the replica has received every acknowledged write. That includes one on which
-    /// DRBD continued when the primary's disk failed after a resync, once the primary confirms that it
-    /// cannot write alone.
+    /// Returns whether the replica has received every acknowledged write. That includes a replica on
+    /// which DRBD continued when the primary's disk failed after a resync, once the primary confirms
+    /// that it cannot write alone.
     fn is_secondary_current(&self) -> bool {
         match self.replica.sync_state {
             SyncState::Current => true,

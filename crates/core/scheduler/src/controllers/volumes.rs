@@ -318,6 +318,8 @@ impl VolumeStep<'_> {
         if let Some(VolumeReplica { copy: Some(copy), .. }) = self.assignment.volumes[name].replica
             && let Some(CopyState::Replicated(state)) =
                 self.cluster.copy(copy, &self.controller.system, name)
+            && self.cluster.is_reachable(&copy.node)
+            && state.device.reserved_bytes > 0
             && let Some(free) = state.available_bytes
             && let needed = size_bytes.saturating_sub(state.device.reserved_bytes)
             && needed > free
