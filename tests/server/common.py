@@ -162,15 +162,16 @@ def check_target(is_met, measurement):
     assert is_met or sh("systemd-detect-virt", check=False) == "qemu", measurement
 
 
-def compare_pgbench(ours, baseline, target):
-    commands = [pgbench_command(name) for name in [ours, baseline]]
+def compare_pgbench(ours, baseline, target, *others):
+    names = [ours, baseline, *others]
+    commands = list(map(pgbench_command, names))
     for command in commands:
         sh(f"{command} -i -I dtGvp -s 2; sync")
 
     rate = lambda command: float(re.search(r"tps = ([\d.]+)", sh(f"{command} -n -M prepared -c 2 -T 6"))[1])
     rounds = [[round(rate(command)) for command in commands] for _ in range(5)]
-    ratio = statistics.median(own / other for own, other in rounds)
-    check_target(ratio >= target, f"pgbench: {ours} reaches {ratio:.0%} of {baseline}, target {target:.0%}, tps {rounds}")
+    ratio = statistics.median(own / other for own, other, *_ in rounds)
+    check_target(ratio >= target, f"pgbench: {ours} reaches {ratio:.0%} of {baseline}, target {target:.0%}, tps of {names}: {rounds}")
 
 
 # The command line.

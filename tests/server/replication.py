@@ -909,7 +909,7 @@ def inspect():
 
 
 def throughput():
-    """Compares pgbench with a manually configured DRBD pair with default settings over WireGuard."""
+    """Compares pgbench with a manually configured DRBD pair with default settings over WireGuard, and with one copy."""
     pause_writers()
     sh(r"""cd /root; for n in 1 2; do wg genkey > key$n; dd if=/dev/zero of=/n$n/hand bs=1M count=256 conv=fsync; done
         for n in 1 2; do o=$((3 - n)); ip link add hand$n type wireguard
@@ -926,12 +926,13 @@ def throughput():
     sh("""drbdsetup new-current-uuid 1 --clear-bitmap; drbdsetup primary 1; mkdir /hand
         mkfs.ext4 -q -E nodiscard,lazy_itable_init=0 /dev/drbd1; mount /dev/drbd1 /hand""")
 
-    services = {"conduct": postgres_service("conduct", "bench"), "manual": postgres_service("manual", "/hand/data")}
-    bench = {"x-conduct": {"copies": 2, "size": "256 MiB", "snapshots": False}}
-    (HOME / "bench.yaml").write_text(json.dumps({"services": services, "volumes": {"bench": bench}}))
+    services = {"conduct": postgres_service("conduct", "bench"), "manual": postgres_service("manual", "/hand/data"),
+                "single": postgres_service("single", "single")}
+    volume = lambda copies: {"x-conduct": {"copies": copies, "size": "256 MiB", "snapshots": False}}
+    (HOME / "bench.yaml").write_text(json.dumps({"services": services, "volumes": {"bench": volume(2), "single": volume(1)}}))
     conduct("-p bench up -f bench.yaml --wait-timeout 800")
-    wait_for_replicas()
-    compare_pgbench("conduct", "manual", 0.9)
+    until("the replica is current", lambda: volumes()["bench"]["replica"]["status"] == "current")
+    compare_pgbench("conduct", "manual", 0.9, "single")
 
     conduct("-p bench down -f bench.yaml --volumes --yes")
     sh("""umount /hand; rmdir /hand; nft delete table ip hand
