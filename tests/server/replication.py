@@ -544,6 +544,20 @@ def write_noise(volume):
     sh(f"dd if=/dev/urandom of={copy_dir(volume)}/mount/noise bs=1M count=12 conv=notrunc,fsync", timeout=120)
 
 
+def select_newer_copies():
+    """If the primary's disk fails just as a resync ends, and its node reboots before the failover, both
+    copies claim to be ahead. The cluster must then keep both, and name the command that loses no write.
+    """
+    since = time.time()
+
+    def probe():
+        if advice := re.search(r"To use it: conduct (volume restore \S+ --copy [\w-]+)", conduct("why postgres", check=False)):
+            print(f" (manual step: {advice[1]})", end="", flush=True)
+            conduct(f"{advice[1]} --yes")
+        return all(writers.writes[-1].sent_at > since for writers in WRITERS)
+    until("the databases accept writes", probe, interval=3, timeout=400)
+
+
 def random_faults(first, count):
     overlaps, started_at, compared = collections.defaultdict(list), time.time(), first
     wait_for_writes()
@@ -571,6 +585,8 @@ def random_faults(first, count):
                 if plan.role != "third" and Plan(number + 1).activity is resync:
                     until("the volume accepts a file", lambda: write_noise(volumes(others(node)[0])["redis"]) or True)
         if not is_tolerated:
+            if plan.fault is disk_errors and plan.role == "primary" and plan.activity is resync:
+                select_newer_copies()
             check_writes()
         if plan.activity is growth:
             until("the growth completes", lambda: shutil.disk_usage(copy_dir(healthy_volumes()["redis"]) / "mount").free > 190 * MIB, timeout=600)
