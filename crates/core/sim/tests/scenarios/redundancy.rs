@@ -86,6 +86,7 @@ fn a_service_that_cannot_start_without_its_database_returns_right_after_it() {
     // As in a Compose project, each service has its own start gate.
     let web =
         sim.load(shared("web").configure(|spec| spec.system.version = "web".parse().unwrap()));
+    sim.run(secs(5));
     let set_start = |sim: &mut Sim, id, start| {
         sim.history.bundles.get_mut(&id).expect("the bundle is registered").behavior.start = start;
     };

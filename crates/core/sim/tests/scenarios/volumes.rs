@@ -319,8 +319,7 @@ fn request_based_on_stale_revision_has_no_effect() {
 fn a_volume_is_removed_only_when_nothing_uses_it() {
     let mut sim = Sim::with_seed(5).start();
     send_volume_action(&mut sim, 0, VolumeAction::Create { node: None, size_bytes: None });
-    let broken =
-        bundle("db").volume("data").behavior(|behavior| behavior.start = conduct_sim::Start::Fails);
+    let broken = bundle("db").volume("data").behavior(|behavior| behavior.start = Start::Fails);
     let db = sim.load(broken);
     sim.run(secs(3));
 
@@ -460,7 +459,7 @@ fn a_volume_does_not_move_to_a_drained_node_that_has_not_reported_its_drain_yet(
 #[test]
 fn free_space_or_restore_resets_crash_loop_backoff() {
     let mut sim = Sim::with_seed(5).start();
-    let exits = conduct_sim::Start::Exits(millis(10)..millis(20), ExitStatus::Code(1));
+    let exits = Start::Exits(millis(10)..millis(20), ExitStatus::Code(1));
     let db = sim.load(bundle("db").volume("data").behavior(|behavior| behavior.start = exits));
     let starts_after_a_while = |sim: &mut Sim| {
         sim.run(secs(10));
