@@ -664,10 +664,16 @@ def replica_disconnects(primary, replica, third):
 @under_writes
 def failover_messages(primary, replica, third):
     power_off(primary)
-    status = Task(until, "status reports the failover", lambda: "failover in progress" in conduct("status", third, False), 0)
-    reason = until("why reports the failover", lambda: "failing over" in (output := conduct("why postgres", third, False)) and output, 0)
-    assert "restore" not in reason, reason
-    status.result()
+    # Delay the mount, because a failover can take less time than a command.
+    disks = " ".join(map(mapping_name, block_devices(f"/n{replica}")))
+    sh(f"dmsetup suspend --nolockfs {disks}")
+    try:
+        until("the failover begins", lambda: volumes(third)["postgres"]["state"] == "failing over")
+        status, reason = Task(conduct, "status", third, False), conduct("why postgres", third, False)
+        assert "failover in progress" in status.result(), status.value
+        assert "failing over" in reason and "restore" not in reason, reason
+    finally:
+        sh(f"dmsetup resume --noudevsync {disks}")
     wait_for_writes()
     power_on(primary)
 

@@ -15,7 +15,7 @@ pub(crate) fn location(view: &View, at: Location) -> VolumeLocation {
     }
 }
 
-/// Whether the replica is about to become the primary, or is being promoted.
+/// Whether the replica is about to become the primary, or is being promoted and mounted.
 pub(crate) fn is_failing_over(view: &View, volume: &VolumeView) -> bool {
     let is_healthy = |copy: Location| {
         view.members.get(&copy.node).is_some_and(|member| !is_gone(member))
@@ -25,14 +25,13 @@ pub(crate) fn is_failing_over(view: &View, volume: &VolumeView) -> bool {
                 .is_some_and(|state| state.is_intact() && !state.has_disk_fault())
     };
 
-    let (Some(primary), Some(replica)) = (volume.current(), volume.in_sync_replica()) else {
-        return false;
-    };
-    if is_healthy(primary) {
-        !is_healthy(replica) && volume.primary().is_some_and(|state| !state.device.is_primary)
-    } else {
-        is_healthy(replica)
+    if !volume.current().is_some_and(is_healthy) {
+        return volume.in_sync_replica().is_some_and(is_healthy);
     }
+
+    volume.decided.as_ref().is_some_and(|decided| decided.has_had_replica)
+        && volume.replica().and_then(|replica| replica.copy).is_some_and(|copy| !is_healthy(copy))
+        && volume.primary().is_some_and(|state| !state.device.is_mounted && state.problem.is_none())
 }
 
 /// Returns the status of a volume's replica, or `None` if the volume is not replicated.
