@@ -822,7 +822,7 @@ def partition_during_drain(primary, replica, third):
     slow_down_tunnels()
     sh(f"head -c 2M /dev/urandom > {HOME}/files; split -b 32k {HOME}/files {mount(primary)}/part")
     conduct(f"node drain --no-wait {ip(primary)}")
-    until("the databases have exited", lambda: not sh("pgrep 'redis-server|postgres'", check=False), interval=0.1)
+    until("the databases have exited", lambda: not sh("pgrep redis-server || pgrep postgres", check=False), interval=0.1)
     time.sleep(3)  # The node has its order by then, and needs 20 s for the files.
     partition(replica, [primary, third], only_tunnel=True)
     until("a copy is outdated", lambda: volumes()["redis"]["replica"]["status"] != "current")
