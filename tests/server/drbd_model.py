@@ -126,6 +126,9 @@ class Device:
         pattern = rf"^ *{self.minor}: cs:(\w+) ro:(\w+)/\w+ ds:(\S+) . ([rs])"
         found = re.search(pattern, Path("/proc/drbd").read_text(), re.M)
         connection, role, disks, flag = found.groups() if found else ("StandAlone", "Secondary", "Diskless/DUnknown", "r")
+        if connection == "PausedSyncS":
+            # The target's previous state can arrive after the resync has begun, and a paused target sends no other.
+            disks = disks.replace("/Consistent", "/Inconsistent")
         connection = {"PausedSyncS": "SyncSource", "PausedSyncT": "SyncTarget"}.get(connection, connection)
 
         # get-gi would show the kernel's memory, and not what survives a reboot.
