@@ -63,6 +63,9 @@ fn describe_effects(loss: &NodeLoss) -> Vec<String> {
         let replica =
             volume.replica.as_ref().map(|state| format!(" (replica: {state})")).unwrap_or_default();
         match (&volume.stored_on, volume.snapshot_at) {
+            (Some(host), _) if !loss.keeps_quorum => {
+                format!("{} keeps its data on {host}, but cannot fail over", volume.id)
+            }
             (Some(host), _) => format!("{} fails over to its replica on {host}", volume.id),
             (None, Some(at)) => {
                 let age = times::age(&at.to_string());
