@@ -756,6 +756,7 @@ async fn print_summary(
 
     let text = if session.output.quiet { String::new() } else { table.text() };
     session.show(&text, &json!(documents))?;
+    super::cluster::warn_if_quarantined(session).await?;
     if let Some(name) = unreachable {
         let message =
             format!("{name} is deployed, but one of its ports is in use by another process");
