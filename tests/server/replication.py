@@ -798,7 +798,7 @@ def recover():
 def regressions():
     run_steps(globals(), """failover_messages
         lost_quorum daemon_restarts replica_disconnects drain all_off 0 all_off 1 all_off 2 second_fault
-        primary_disk_fails disk_fails_before_all_off partition_during_drain changes damage inspect random_data resync_queue""")
+        primary_disk_fails disk_fails_before_all_off partition_during_drain changes damage inspect random_data fast_writer resync_queue""")
 
 
 @under_writes
@@ -845,6 +845,18 @@ def damage(primary, replica, third):
     until("an alert says so", lambda: "ReplicaMismatch" in conduct("monitor alerts", primary, False), interval=3)
     conduct(f"volume remove replicas/redis --copy {copy['epoch']} --yes")
     until("it has a new replica", lambda: wait_for_replicas()["redis"]["replica"]["copy"] != copy)
+
+
+def fast_writer():
+    """A writer that is faster than the growth of its volume waits, and gets no error."""
+    box = {"image": "busybox", "command": "sleep 100000", "stop_signal": "KILL", "volumes": ["fast:/fast"]}
+    (HOME / "fast.yaml").write_text(json.dumps({"services": {"box": box}, "volumes": {"fast": {"x-conduct": {"snapshots": False}}}}))
+    conduct("-p fast up -f fast.yaml --wait-timeout 800")
+    try:
+        wait_for_replicas()
+        conduct("-p fast exec box -- dd if=/dev/zero of=/fast/file bs=1M count=260")
+    finally:
+        conduct("-p fast down -f fast.yaml --volumes --yes")
 
 
 def resync_queue():

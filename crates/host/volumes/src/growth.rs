@@ -17,7 +17,9 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, poll};
 
 use crate::block::BlockDevice;
-use crate::directory::{BYTES_PER_INODE, CopyDir, FileSystemStats, available_bytes, blocking};
+use crate::directory::{
+    BYTES_PER_INODE, CopyDir, FileSystemStats, VolumeLock, available_bytes, blocking,
+};
 use crate::disk::reserve_bytes;
 
 /// Bounds of the free space that a volume keeps for the writes that arrive while it grows.
@@ -29,6 +31,10 @@ const POLL_MILLIS: u16 = 100;
 const IDLE_POLL_MILLIS: u16 = 10_000;
 const GROWTH_TIMEOUT: Duration = Duration::from_secs(300);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
+
+/// An instance waits for growth if, at its current rate, it would fill its volume within this time.
+const FILL_MILLIS_MIN: u64 = 2000;
+const WAIT_MILLIS_MAX: u64 = 60_000;
 
 /// Returns the size of a new volume for `used_bytes` of data, on the disk that holds `path`.
 pub(crate) fn initial_bytes(path: &Path, used_bytes: u64) -> io::Result<u64> {
@@ -180,6 +186,54 @@ fn grow(dir: &CopyDir) -> io::Result<()> {
     Ok(())
 }
 
+/// Detects that an instance fills a volume faster than it grows. The page cache accepts writes at
+/// the speed of memory, so no headroom is enough for every writer.
+pub struct GrowthMonitor {
+    dir: CopyDir,
+    backpressure: Backpressure,
+}
+
+impl GrowthMonitor {
+    /// Returns `None` if the volume is a plain directory.
+    pub fn of(lock: &VolumeLock) -> Option<GrowthMonitor> {
+        let dir = lock.copy_dir().filter(|dir| dir.image().exists())?;
+        Some(GrowthMonitor { dir, backpressure: Backpressure::default() })
+    }
+
+    /// Returns whether the instance should wait for growth. Call it several times per second. An
+    /// unreadable volume cannot grow, so it is no reason to wait.
+    pub fn should_wait(&mut self, now_millis: u64) -> bool {
+        let can_grow = || {
+            self.dir.record().is_ok_and(|record| record.size_bytes.is_none())
+                && matches!(wanted_bytes(&self.dir), Ok(Some(_)))
+        };
+        FileSystemStats::of(&self.dir.mount_point())
+            .is_ok_and(|stats| self.backpressure.update(now_millis, stats.free_bytes, can_grow))
+    }
+}
+
+/// The last measurement of free space, or the one at which the wait began.
+#[derive(Default)]
+struct Backpressure {
+    at_millis: u64,
+    free_bytes: u64,
+    awaits_growth: bool,
+}
+
+impl Backpressure {
+    fn update(&mut self, now_millis: u64, free_bytes: u64, can_grow: impl Fn() -> bool) -> bool {
+        let elapsed = now_millis.saturating_sub(self.at_millis).max(1);
+        if self.awaits_growth && free_bytes < self.free_bytes + STEP_BYTES / 2 {
+            return elapsed < WAIT_MILLIS_MAX;
+        }
+
+        let bytes_per_milli = self.free_bytes.saturating_sub(free_bytes) / elapsed;
+        let awaits_growth = free_bytes / FILL_MILLIS_MIN < bytes_per_milli && can_grow();
+        *self = Backpressure { at_millis: now_millis, free_bytes, awaits_growth };
+        awaits_growth
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -198,6 +252,26 @@ mod tests {
             let missing = missing_bytes(&volume(used, free), 32 * GIB).unwrap();
             assert_eq!(missing_bytes(&volume(used, free + missing), 32 * GIB), None);
         }
+    }
+
+    /// Returns whether the writer waits after each measurement of seconds and free MiB.
+    fn waits<const N: usize>(can_grow: bool, measurements: [(u64, u64); N]) -> [bool; N] {
+        let mut backpressure = Backpressure::default();
+        measurements.map(|(secs, mib)| backpressure.update(secs * 1000, mib << 20, || can_grow))
+    }
+
+    #[test]
+    fn only_a_fast_writer_waits_and_only_if_its_volume_can_grow() {
+        let fast = [(1, 200), (2, 100), (9, 90), (10, 300)];
+        assert_eq!(waits(true, fast), [false, true, true, false]);
+        assert_eq!(waits(false, fast), [false; 4]);
+        assert_eq!(waits(true, [(1, 20), (2, 19), (3, 18)]), [false; 3]);
+    }
+
+    #[test]
+    fn a_writer_waits_once_for_a_growth_that_never_comes() {
+        let measurements = [(1, 200), (2, 100), (62, 100), (63, 10)];
+        assert_eq!(waits(true, measurements), [false, true, false, false]);
     }
 
     #[test]

@@ -30,6 +30,7 @@ pub use directory::{
 pub use drbd::check_replication_support;
 pub use error::VolumeError;
 pub use fencing::ReplicatedDevice;
+pub use growth::GrowthMonitor;
 pub use project_files::{ProjectFiles, last_sync};
 pub use replication::{Evictor, unmount_all};
 pub use snapshot::VolumeSnapshot;

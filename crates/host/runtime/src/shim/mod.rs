@@ -16,7 +16,7 @@ use conduct_helper::socket::{self, SocketKind};
 use conduct_model::runtime::{ExitStatus, Health, StopStage};
 use conduct_model::{ReloadSignal, SortedSet};
 use conduct_network::enter_network_namespace;
-use conduct_volumes::{CopyLock, ReplicatedDevice, VolumeLock};
+use conduct_volumes::{CopyLock, GrowthMonitor, ReplicatedDevice, VolumeLock};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
@@ -44,8 +44,8 @@ mod sidecars;
 
 pub use checks::read_checks;
 
-/// How often the shim checks whether DRBD has suspended the writes to a replicated volume.
-const FENCING_CHECK_INTERVAL_MILLIS: u64 = 250;
+/// How often the shim checks whether the instance must wait for one of its volumes.
+const VOLUME_CHECK_INTERVAL_MILLIS: u64 = 250;
 pub(crate) use children::limit_process;
 
 /// Number of times that the OOM kill counter is polled after an OOM notification from the kernel.
@@ -104,9 +104,10 @@ struct Shim {
     stopping: Option<Stopping>,
     paused: Option<PausedProcesses>,
     replicated_devices: SortedSet<ReplicatedDevice>,
-    /// Set while one of `replicated_devices` is suspended.
-    fenced: Option<PausedProcesses>,
-    next_fencing_check: u64,
+    growth_monitors: Vec<GrowthMonitor>,
+    /// Set while the instance waits for a volume.
+    frozen: Option<PausedProcesses>,
+    next_volume_check: u64,
     grace_millis: u64,
     started: bool,
     /// Whether the shim has told the daemon if the instance started successfully.
@@ -140,6 +141,7 @@ impl Shim {
             .filter_map(|lock| ReplicatedDevice::of(lock).transpose())
             .collect::<Result<_, _>>()
             .map_err(failed("inspect the volumes of"))?;
+        let growth_monitors = spec.volume_locks.iter().filter_map(GrowthMonitor::of).collect();
         let signals = block_signals().map_err(failed("watch signals for"))?;
         nix::sys::prctl::set_child_subreaper(true)
             .map_err(|errno| failed("become the reaper of")(errno.into()))?;
@@ -190,8 +192,9 @@ impl Shim {
             stopping: None,
             paused: None,
             replicated_devices,
-            fenced: None,
-            next_fencing_check: 0,
+            growth_monitors,
+            frozen: None,
+            next_volume_check: 0,
             grace_millis: spec.grace_millis,
             started: false,
             is_start_reported: false,
@@ -307,7 +310,7 @@ impl Shim {
 
             self.serve_client(now);
             self.continue_pause(now);
-            self.check_fencing(now);
+            self.check_volumes(now);
             self.restart_sidecars(now);
             self.check_health(now);
 
@@ -393,8 +396,8 @@ impl Shim {
         {
             deadline = deadline.min(at);
         }
-        if !self.replicated_devices.is_empty() {
-            deadline = deadline.min(self.next_fencing_check);
+        if !self.replicated_devices.is_empty() || !self.growth_monitors.is_empty() {
+            deadline = deadline.min(self.next_volume_check);
         }
         if let Some(paused) = &self.paused {
             deadline = deadline.min(paused.next_check_at(boot_millis()));
@@ -656,32 +659,37 @@ impl Shim {
 
     /// Freezes the instance while DRBD suspends the writes to one of its volumes. A replacement may
     /// be running on the replica's node, and this instance could still serve stale reads or
-    /// acknowledge writes to the page cache.
-    fn check_fencing(&mut self, now: u64) {
-        if now < self.next_fencing_check {
+    /// acknowledge writes to the page cache. Also freezes it while it outruns a volume's growth.
+    fn check_volumes(&mut self, now: u64) {
+        if now < self.next_volume_check {
             return;
         }
-        self.next_fencing_check = now + FENCING_CHECK_INTERVAL_MILLIS;
+        self.next_volume_check = now + VOLUME_CHECK_INTERVAL_MILLIS;
 
-        let reason =
+        let mut reason =
             self.replicated_devices.iter().find_map(|device| match device.is_suspended() {
                 Ok(false) => None,
                 Ok(true) => Some("a volume has lost contact with its replica".to_owned()),
                 Err(error) => Some(format!("could not read the status of a volume: {error}")),
             });
+        for monitor in &mut self.growth_monitors {
+            if monitor.should_wait(now) && self.stopping.is_none() {
+                reason.get_or_insert_with(|| "a volume must grow first".to_owned());
+            }
+        }
         let Some(reason) = reason else {
-            if self.fenced.take().is_some() {
+            if self.frozen.take().is_some() {
                 self.output.log("resumed the instance");
             }
             return;
         };
 
-        let previous = self.fenced.take();
+        let previous = self.frozen.take();
         let is_new = previous.is_none();
-        let mut fenced = previous.unwrap_or_else(|| PausedProcesses::new(now, u64::MAX));
+        let mut frozen = previous.unwrap_or_else(|| PausedProcesses::new(now, u64::MAX));
         let all = || self.groups.pids().into_iter().chain(supervised_pids(&self.dir));
-        fenced.advance(|| self.without_helpers(all()), now);
-        self.fenced = Some(fenced);
+        frozen.advance(|| self.without_helpers(all()), now);
+        self.frozen = Some(frozen);
         self.checks.ignore_next_failure();
         if is_new {
             self.output.log(&format!("froze the instance: {reason}"));
