@@ -552,9 +552,7 @@ impl fmt::Display for StopReason {
             StopReason::Outdated => "one of its secrets has changed",
             StopReason::VolumeChanges => "its volume is being moved or restored",
             StopReason::Restarted => "a rollout is restarting it",
-            StopReason::Preempted => {
-                "it is not ready yet, and a working release is waiting for it"
-            }
+            StopReason::Preempted => "it is not ready yet, and a working release is waiting for it",
             StopReason::Unhealthy => "its health check failed repeatedly",
             StopReason::CrashLoop => "its release is in a crash loop",
             StopReason::Overdue => "it did not become ready in time",
