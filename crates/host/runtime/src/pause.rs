@@ -103,6 +103,13 @@ impl PausedProcesses {
         }
         self.is_complete = were_stopped && !has_new;
     }
+
+    /// Resumes the processes, or leaves that to `other`, an overlapping pause of the same instance.
+    pub(crate) fn release(mut self, other: Option<&mut PausedProcesses>) {
+        if let Some(other) = other {
+            other.stopped.extend(std::mem::take(&mut self.stopped));
+        }
+    }
 }
 
 impl Drop for PausedProcesses {

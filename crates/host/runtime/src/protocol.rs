@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use conduct_helper::isolation::IsolationSpec;
 use conduct_model::runtime::{ExitStatus, Health, StopStage};
-use conduct_model::{ReloadSignal, Restart, SortedMap};
+use conduct_model::{ReloadSignal, Restart, SortedMap, VolumeId};
 use conduct_network::NetworkSpec;
 use conduct_volumes::VolumeLock;
 use serde::{Deserialize, Serialize};
@@ -36,6 +36,8 @@ pub(crate) struct ShimSpec {
     pub(crate) network: Option<NetworkSpec>,
     #[serde(default)]
     pub(crate) volume_locks: Vec<VolumeLock>,
+    #[serde(default)]
+    pub(crate) writable_volumes: Vec<VolumeId>,
     /// Paths of the cgroups that contain all of the instance's processes.
     pub(crate) cgroups: Vec<PathBuf>,
     /// Paths of the additional cgroups that runc creates for the instance, in cgroup hierarchies

@@ -13,6 +13,7 @@ use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
 use conduct_model::SortedMap;
+use conduct_model::runtime::PADDING_BYTES_MAX;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, poll};
 
@@ -25,6 +26,10 @@ use crate::disk::reserve_bytes;
 /// Bounds of the free space that a volume keeps for the writes that arrive while it grows.
 const HEADROOM_BYTES_MIN: u64 = 256 << 20;
 const HEADROOM_BYTES_MAX: u64 = 4 << 30;
+/// Lower bound on a disk with plenty of space. Some applications check for free space before they
+/// write, and so never trigger growth. MongoDB, for example, needs 500 MB to build an index.
+const AMPLE_HEADROOM_BYTES_MIN: u64 = 768 << 20;
+const AMPLE_SPARE_BYTES: u64 = 8 << 30;
 const STEP_BYTES: u64 = 32 << 20;
 
 const POLL_MILLIS: u16 = 100;
@@ -33,7 +38,9 @@ const GROWTH_TIMEOUT: Duration = Duration::from_secs(300);
 const RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// An instance waits for growth if, at its current rate, it would fill its volume within this time.
-const FILL_MILLIS_MIN: u64 = 2000;
+const FILL_MILLIS_MIN: u64 = 1000;
+/// How long an instance waits for growth to start, and for it to finish.
+const PENDING_WAIT_MILLIS_MAX: u64 = 3000;
 const WAIT_MILLIS_MAX: u64 = 60_000;
 
 /// Returns the size of a new volume for `used_bytes` of data, on the disk that holds `path`.
@@ -76,7 +83,9 @@ pub(crate) fn require_spare_bytes(path: &Path, bytes: u64) -> io::Result<()> {
 
 /// Each additional volume gets less, so that many small volumes fit on a node.
 fn headroom_bytes(spare_bytes: u64) -> u64 {
-    (spare_bytes / 32).clamp(HEADROOM_BYTES_MIN, HEADROOM_BYTES_MAX).next_multiple_of(STEP_BYTES)
+    let is_ample = spare_bytes >= AMPLE_SPARE_BYTES;
+    let min = if is_ample { AMPLE_HEADROOM_BYTES_MIN } else { HEADROOM_BYTES_MIN };
+    (spare_bytes / 32).clamp(min, HEADROOM_BYTES_MAX).next_multiple_of(STEP_BYTES)
 }
 
 fn missing_bytes(volume: &FileSystemStats, spare_bytes: u64) -> Option<u64> {
@@ -196,41 +205,77 @@ pub struct GrowthMonitor {
 impl GrowthMonitor {
     /// Returns `None` if the volume is a plain directory.
     pub fn of(lock: &VolumeLock) -> Option<GrowthMonitor> {
-        let dir = lock.copy_dir().filter(|dir| dir.image().exists())?;
+        let dir = lock.copy_dir().filter(CopyDir::has_file_system)?;
         Some(GrowthMonitor { dir, backpressure: Backpressure::default() })
     }
 
     /// Returns whether the instance should wait for growth. Call it several times per second. An
     /// unreadable volume cannot grow, so it is no reason to wait.
     pub fn should_wait(&mut self, now_millis: u64) -> bool {
-        let can_grow = || {
-            self.dir.record().is_ok_and(|record| record.size_bytes.is_none())
-                && matches!(wanted_bytes(&self.dir), Ok(Some(_)))
-        };
+        let growth = || growth_state(&self.dir).unwrap_or(Growth::Impossible);
         FileSystemStats::of(&self.dir.mount_point())
-            .is_ok_and(|stats| self.backpressure.update(now_millis, stats.free_bytes, can_grow))
+            .is_ok_and(|stats| self.backpressure.update(now_millis, &stats, growth))
     }
 }
 
-/// The last measurement of free space, or the one at which the wait began.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Growth {
+    Impossible,
+    /// The node has the space, but the daemon has not reserved it yet.
+    Pending,
+    Started,
+}
+
+fn growth_state(dir: &CopyDir) -> io::Result<Growth> {
+    Ok(if dir.record()?.size_bytes.is_some() {
+        Growth::Impossible
+    } else if dir.image().metadata()?.len() > dir.capacity_bytes()? + PADDING_BYTES_MAX {
+        Growth::Started
+    } else if wanted_bytes(dir)?.is_some() {
+        Growth::Pending
+    } else {
+        Growth::Impossible
+    })
+}
+
+/// Makes a writer wait at most once for each size of the file system, so that a volume that cannot
+/// grow does not stall it repeatedly.
 #[derive(Default)]
 struct Backpressure {
-    at_millis: u64,
+    measured_at_millis: u64,
     free_bytes: u64,
-    awaits_growth: bool,
+    last_wait: Option<Wait>,
+}
+
+struct Wait {
+    since_millis: u64,
+    size_bytes: u64,
+    has_ended: bool,
 }
 
 impl Backpressure {
-    fn update(&mut self, now_millis: u64, free_bytes: u64, can_grow: impl Fn() -> bool) -> bool {
-        let elapsed = now_millis.saturating_sub(self.at_millis).max(1);
-        if self.awaits_growth && free_bytes < self.free_bytes + STEP_BYTES / 2 {
-            return elapsed < WAIT_MILLIS_MAX;
+    fn update(&mut self, now: u64, stats: &FileSystemStats, growth: impl Fn() -> Growth) -> bool {
+        let elapsed = now.saturating_sub(self.measured_at_millis).max(1);
+        let bytes_per_milli = self.free_bytes.saturating_sub(stats.free_bytes) / elapsed;
+        self.measured_at_millis = now;
+        self.free_bytes = stats.free_bytes;
+
+        let size_bytes = stats.used_bytes + stats.free_bytes;
+        self.last_wait.take_if(|wait| size_bytes >= wait.size_bytes + STEP_BYTES / 2);
+        if self.last_wait.is_none() && stats.free_bytes / FILL_MILLIS_MIN < bytes_per_milli {
+            self.last_wait = Some(Wait { since_millis: now, size_bytes, has_ended: false });
         }
 
-        let bytes_per_milli = self.free_bytes.saturating_sub(free_bytes) / elapsed;
-        let awaits_growth = free_bytes / FILL_MILLIS_MIN < bytes_per_milli && can_grow();
-        *self = Backpressure { at_millis: now_millis, free_bytes, awaits_growth };
-        awaits_growth
+        let Some(wait) = self.last_wait.as_mut().filter(|wait| !wait.has_ended) else {
+            return false;
+        };
+        let timeout = match growth() {
+            Growth::Impossible => 0,
+            Growth::Pending => PENDING_WAIT_MILLIS_MAX,
+            Growth::Started => WAIT_MILLIS_MAX,
+        };
+        wait.has_ended = now >= wait.since_millis + timeout;
+        !wait.has_ended
     }
 }
 
@@ -254,24 +299,44 @@ mod tests {
         }
     }
 
-    /// Returns whether the writer waits after each measurement of seconds and free MiB.
-    fn waits<const N: usize>(can_grow: bool, measurements: [(u64, u64); N]) -> [bool; N] {
+    #[test]
+    fn a_volume_on_a_small_server_keeps_the_free_space_that_mongodb_requires() {
+        assert!(missing_bytes(&volume(GIB / 8, 500_000_000), 10 * GIB).is_some());
+    }
+
+    /// Returns whether the writer waits after each measurement of seconds, free MiB and total MiB.
+    fn waits<const N: usize>(growth: Growth, measurements: [(u64, u64, u64); N]) -> [bool; N] {
         let mut backpressure = Backpressure::default();
-        measurements.map(|(secs, mib)| backpressure.update(secs * 1000, mib << 20, || can_grow))
+        measurements.map(|(secs, free, total)| {
+            let stats = FileSystemStats {
+                used_bytes: (total - free) << 20,
+                free_bytes: free << 20,
+                inodes: 0,
+                free_inodes: 0,
+            };
+            backpressure.update(secs * 1000, &stats, || growth)
+        })
     }
 
     #[test]
     fn only_a_fast_writer_waits_and_only_if_its_volume_can_grow() {
-        let fast = [(1, 200), (2, 100), (9, 90), (10, 300)];
-        assert_eq!(waits(true, fast), [false, true, true, false]);
-        assert_eq!(waits(false, fast), [false; 4]);
-        assert_eq!(waits(true, [(1, 20), (2, 19), (3, 18)]), [false; 3]);
+        let fast = [(1, 200, 256), (2, 90, 256), (9, 80, 256), (10, 300, 476), (11, 90, 476)];
+        assert_eq!(waits(Growth::Started, fast), [false, true, true, false, true]);
+        assert_eq!(waits(Growth::Impossible, fast), [false; 5]);
+        assert_eq!(waits(Growth::Started, [(1, 20, 256), (2, 19, 256)]), [false; 2]);
     }
 
     #[test]
-    fn a_writer_waits_once_for_a_growth_that_never_comes() {
-        let measurements = [(1, 200), (2, 100), (62, 100), (63, 10)];
-        assert_eq!(waits(true, measurements), [false, true, false, false]);
+    fn a_writer_waits_only_briefly_for_a_daemon_that_is_down() {
+        let measurements = [(1, 200, 256), (2, 90, 256), (5, 90, 256), (6, 10, 256)];
+        assert_eq!(waits(Growth::Pending, measurements), [false, true, false, false]);
+    }
+
+    #[test]
+    fn a_writer_waits_once_for_a_stuck_growth_even_if_it_frees_space() {
+        let measurements =
+            [(1, 200, 256), (2, 90, 256), (62, 90, 256), (63, 150, 256), (64, 10, 256)];
+        assert_eq!(waits(Growth::Started, measurements), [false, true, false, false, false]);
     }
 
     #[test]

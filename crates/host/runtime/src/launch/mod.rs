@@ -339,6 +339,7 @@ impl Launcher<'_> {
             isolation,
             network,
             volume_locks: prepared.volume_locks(&self.config.state)?,
+            writable_volumes: prepared.writable_volumes(),
             cgroups: groups.paths.clone(),
             cgroups_aside: groups.runc_paths.clone(),
             memory_limit_bytes: groups

@@ -5,7 +5,8 @@ use std::path::{Path, PathBuf};
 
 use conduct_bundle::conf::{bind_mounts, host_volume_name, needs_host_user_namespace};
 use conduct_model::{
-    Blob, BundleId, ComponentName, FileSystemType, ServiceSpec, SortedMap, VolumeName,
+    Blob, BundleId, ComponentName, FileSystemType, ServiceSpec, SortedMap, VolumeAccess, VolumeId,
+    VolumeName,
 };
 use conduct_volumes::VolumeLock;
 use conduct_volumes::ids::process_user;
@@ -65,6 +66,12 @@ impl Prepared {
         }
 
         Ok(locks)
+    }
+
+    pub(crate) fn writable_volumes(&self) -> Vec<VolumeId> {
+        let declared = self.descriptor.volumes().into_iter();
+        let writable = declared.filter(|(_, volume)| volume.access != VolumeAccess::ReadOnly);
+        writable.filter_map(|(name, _)| Some(self.volumes.get(name)?.lock.volume.clone())).collect()
     }
 
     /// Returns the UID that the instance's processes run as, or `None` for the daemon's user.

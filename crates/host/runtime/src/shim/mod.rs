@@ -141,7 +141,12 @@ impl Shim {
             .filter_map(|lock| ReplicatedDevice::of(lock).transpose())
             .collect::<Result<_, _>>()
             .map_err(failed("inspect the volumes of"))?;
-        let growth_monitors = spec.volume_locks.iter().filter_map(GrowthMonitor::of).collect();
+        let growth_monitors = spec
+            .writable_volumes
+            .iter()
+            .filter_map(|id| spec.volume_locks.iter().find(|lock| lock.volume == *id))
+            .filter_map(GrowthMonitor::of)
+            .collect();
         let signals = block_signals().map_err(failed("watch signals for"))?;
         nix::sys::prctl::set_child_subreaper(true)
             .map_err(|errno| failed("become the reaper of")(errno.into()))?;
@@ -291,7 +296,7 @@ impl Shim {
 
             let (messages, has_closed) = self.daemons.receive();
             if has_closed {
-                self.paused = None;
+                self.end_pause();
             }
             // Report the launch even if its components have already exited.
             self.report_ready();
@@ -561,8 +566,8 @@ impl Shim {
     }
 
     fn continue_pause(&mut self, now: u64) {
-        let Some(mut paused) = self.paused.take().filter(|pause| now < pause.until) else {
-            return;
+        let Some(mut paused) = self.paused.take_if(|pause| now < pause.until) else {
+            return self.end_pause();
         };
         if !paused.is_complete {
             let all = || self.groups.pids().into_iter().chain(supervised_pids(&self.dir));
@@ -574,10 +579,16 @@ impl Shim {
         self.paused = Some(paused);
     }
 
+    fn end_pause(&mut self) {
+        if let Some(paused) = self.paused.take() {
+            paused.release(self.frozen.as_mut());
+        }
+    }
+
     /// Sends the stop signal, and schedules SIGKILL after `grace` milliseconds. Further calls can
     /// only shorten the grace period.
     fn stop(&mut self, grace: u64, now: u64) {
-        self.paused = None;
+        self.end_pause();
         let kill_at = now.saturating_add(if self.is_held() { 0 } else { grace });
         match &mut self.stopping {
             Some(stopping) => stopping.kill_at = stopping.kill_at.min(kill_at),
@@ -678,7 +689,8 @@ impl Shim {
             }
         }
         let Some(reason) = reason else {
-            if self.frozen.take().is_some() {
+            if let Some(frozen) = self.frozen.take() {
+                frozen.release(self.paused.as_mut());
                 self.output.log("resumed the instance");
             }
             return;
