@@ -266,7 +266,7 @@ impl Network {
             bundle: start.bundle,
             address,
             host_name: host_name(
-                start.descriptor.service().unwrap_or(&start.descriptor.name),
+                &start.descriptor,
                 start.replica.map_or(start.instance, |replica| replica.container),
             ),
             number: start.replica.as_ref().map(|replica| replica.number),

@@ -4,9 +4,10 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::ops::RangeInclusive;
 use std::path::PathBuf;
 
-use conduct_model::runtime::Ports;
+use conduct_model::runtime::{Descriptor, Ports};
 use conduct_model::{
-    AddressRange, BundleId, InstanceId, PublishedPort, SortedMap, SortedSet, Subnet, Transport,
+    AddressRange, BundleId, Digest, InstanceId, PublishedPort, SortedMap, SortedSet, Subnet,
+    Transport,
 };
 use serde::{Deserialize, Serialize};
 
@@ -255,14 +256,54 @@ impl PlannedInstance {
 }
 
 /// Returns the hostname of an instance, a single DNS label such as `web-3fa9c01`.
-pub fn host_name(service: &str, instance: InstanceId) -> String {
+///
+/// The only writer of a volume always gets the same hostname, because applications such as RabbitMQ
+/// would otherwise not find their data after a failover or a restore.
+pub fn host_name(descriptor: &Descriptor, container: InstanceId) -> String {
     const SERVICE_CHARS_MAX: usize = 48;
+    let is_only_writer = descriptor.service.is_some()
+        && !descriptor.is_one_off
+        && descriptor.volumes.iter().any(|used| !used.access.allows_replicas());
+    let service = descriptor.service().unwrap_or(&descriptor.name);
+    let suffix =
+        if is_only_writer { Digest::of(service.as_bytes()).short() } else { container.short() };
+
     let label = |c: char| if c.is_ascii_alphanumeric() { c.to_ascii_lowercase() } else { '-' };
     let service: String = service.chars().take(SERVICE_CHARS_MAX).map(label).collect();
-    format!("{service}-{}", instance.short())
+    format!("{service}-{suffix}")
 }
 
 /// Returns the name that Docker Compose gives a container, such as `shop-db-1`.
 pub fn replica_name(project: &str, service: &str, number: u32) -> String {
     format!("{project}-{service}-{number}").to_ascii_lowercase()
+}
+
+#[cfg(test)]
+mod tests {
+    use conduct_model::{CopyCount, ServiceInfo, System, VolumeAccess, VolumeUse};
+
+    use super::*;
+
+    #[test]
+    fn only_the_single_writer_of_a_volume_keeps_its_hostname_in_a_new_container() {
+        let keeps_hostname = |access| {
+            let system = System { name: "shop".parse().unwrap(), version: "1".parse().unwrap() };
+            let name = "data".parse().unwrap();
+            let descriptor = Descriptor {
+                service: Some(ServiceInfo::named("queue")),
+                volumes: vec![VolumeUse {
+                    name,
+                    size_bytes: None,
+                    access,
+                    copies: CopyCount::Auto,
+                }],
+                ..Descriptor::plain("shop-queue", system)
+            };
+            let [old, new] = [1 << 120, 2 << 120].map(InstanceId::from_u128);
+            host_name(&descriptor, old) == host_name(&descriptor, new)
+        };
+
+        assert!(keeps_hostname(VolumeAccess::Exclusive));
+        assert!(!keeps_hostname(VolumeAccess::Shared));
+    }
 }

@@ -464,7 +464,7 @@ impl Planner<'_> {
                     let subnet = *self.subnets.get(&instance.node)?;
                     Some(PlannedInstance {
                         host_name: host_name(
-                            descriptor.service().unwrap_or(&descriptor.name),
+                            descriptor,
                             instance.replica.map_or(*id, |replica| replica.container),
                         ),
                         number: instance.replica.as_ref().map(|replica| replica.number),
