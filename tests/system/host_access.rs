@@ -63,6 +63,25 @@ fn a_scoped_token_needs_a_grant_for_the_host_network() {
 }
 
 #[test]
+fn a_service_with_a_volume_stays_on_the_node_that_has_its_read_only_directory() {
+    if !images::available() {
+        return;
+    }
+
+    let cluster = Cluster::start(2);
+    let registry = images::registry();
+    // All nodes share a file system, but only one daemon can follow this link.
+    let link = cluster.dir().join("certificates");
+    std::os::unix::fs::symlink(format!("/proc/self/task/{}", cluster[1].pid()), &link).unwrap();
+
+    let mounts = format!("volumes: ['./data:/data', '{}:/certificates:ro']", link.display());
+    let output = up(&TestUser::admin(&cluster[0]), &registry, "shop", &mounts);
+
+    let expected = format!("app: runs only on {}", cluster[1].ip());
+    assert!(output.stderr.contains(&expected), "{output:?}");
+}
+
+#[test]
 fn a_directory_grant_gives_access_to_nothing_outside_the_directory() {
     if !(images::available() && have_root()) {
         return;

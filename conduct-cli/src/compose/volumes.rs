@@ -374,7 +374,7 @@ fn best_nodes<'n>(services: &[&Service], nodes: &'n [NodePaths]) -> Vec<&'n str>
 }
 
 /// Adds placement constraints so that each service runs on nodes where its bind-mounted paths
-/// exist. Skips services that have volumes, are global, or already have constraints.
+/// exist. Skips services that are global, already have constraints, or write to a host directory.
 ///
 /// The scheduler matches devices. One that no node has is rejected here, before anything is stopped.
 pub(super) async fn constrain_to_host_paths(
@@ -382,9 +382,13 @@ pub(super) async fn constrain_to_host_paths(
     session: &mut Session<'_>,
 ) -> Result<(), Error> {
     let (nodes, unresponsive) = find_paths(&Vec::from_iter(&project.services), session).await?;
-    for service in
-        project.services.iter_mut().filter(|service| service.will_run() && !nodes.is_empty())
-    {
+    if nodes.is_empty() {
+        return Ok(());
+    }
+
+    let existing = ExistingVolumes::fetch(&project.name, session).await?;
+    let mut constraints = SortedMap::new();
+    for service in project.services.iter().filter(|service| service.will_run()) {
         let is_missing_everywhere =
             |path: &String| nodes.iter().all(|node| !node.present.contains(path));
         if let Some((device, _)) = service
@@ -402,7 +406,14 @@ pub(super) async fn constrain_to_host_paths(
             return Err(Failure::new(Exit::NotFound, sanitize(&message)).hint(hint).into());
         }
 
-        if service.volumes.is_empty() && !service.is_global() && service.constraints.is_empty() {
+        let group = colocated_services(service, project);
+        let is_placed = |member: &&Service| {
+            member.is_global()
+                || !member.constraints.is_empty()
+                || member.external_host.is_some()
+                || member.volumes.values().any(|volume| volume.host_dir.is_some())
+        };
+        if !service.node_paths.is_empty() && !group.iter().any(is_placed) {
             let mut nodes = nodes.clone();
             nodes.retain(|node| {
                 service
@@ -410,7 +421,18 @@ pub(super) async fn constrain_to_host_paths(
                     .iter()
                     .all(|(path, is_device)| !is_device || node.present.contains(path))
             });
-            let best = best_nodes(&[service], &nodes);
+            let best = best_nodes(&group, &nodes);
+            let mut volumes = group.iter().flat_map(|member| member.volumes.keys());
+            if let Some(host) = volumes.find_map(|name| existing.host(name))
+                && !best.contains(&host)
+            {
+                session.output.warning(sanitize(&format!(
+                    "{} may get empty bind mounts: its volume is on {host}, where they were not found",
+                    service.name
+                )));
+                continue;
+            }
+
             let mut others: SortedSet<&str> = nodes
                 .iter()
                 .map(|node| node.host.as_str())
@@ -434,8 +456,8 @@ pub(super) async fn constrain_to_host_paths(
                 [only] if !others.is_empty() => vec![format!("node.ip == {only}")],
                 _ => others.iter().map(|host| format!("node.ip != {host}")).collect(),
             };
-            service.constraints.extend(rules.iter().filter_map(|rule| rule.parse().ok()));
-            if !service.constraints.is_empty() {
+            if !rules.is_empty() {
+                constraints.insert(service.name.clone(), rules);
                 let name = &service.name;
                 let best = best.join(", ");
                 session.output.note(sanitize(&format!(
@@ -443,6 +465,11 @@ pub(super) async fn constrain_to_host_paths(
                 )));
             }
         }
+    }
+
+    for service in &mut project.services {
+        let rules = constraints.remove(&service.name).unwrap_or_default();
+        service.constraints.extend(rules.iter().filter_map(|rule| rule.parse().ok()));
     }
     Ok(())
 }
