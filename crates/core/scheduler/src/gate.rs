@@ -4,13 +4,16 @@
 use conduct_model::runtime::Seed;
 use conduct_model::{BundleId, Restart, SortedSet, SystemName, Time, TimeSpan};
 
-use crate::assignment::{AssignedInstance, Phase, Project, SlotId, StopReason};
+use crate::assignment::{AssignedInstance, DesiredBundle, Phase, Project, SlotId, StopReason};
 use crate::cluster_view::{Action, ClusterView, InstanceState, NodeStatus};
 use crate::explain::Decision;
 use crate::slots::Slots;
 
 /// Start timeout used for bundles that are no longer loaded.
 const START_TIMEOUT: TimeSpan = TimeSpan::secs(60);
+
+/// Minimum start timeout of a service that may have to recover its volume from a crash.
+const RECOVERY_TIMEOUT: TimeSpan = TimeSpan::secs(3600);
 
 /// How long a starting instance may block other instances, which start one at a time. This limit
 /// applies only to releases that have never had a ready instance.
@@ -144,9 +147,21 @@ fn gate_holders(slots: &Slots) -> impl Iterator<Item = SlotId> {
 /// as prepared. The node can launch it at any point until the start command expires, so the
 /// deadline allows for that time plus the start timeout.
 pub(crate) fn start_deadline(slots: &Slots, reported: Time, id: SlotId) -> Time {
-    let desired = slots.desired.get(&id.bundle);
-    let timeout = desired.map_or(START_TIMEOUT, |desired| desired.requirements.start_timeout);
-    reported + Action::PREPARED_AGE_MAX + timeout + SLACK
+    reported + Action::PREPARED_AGE_MAX + start_timeout(slots, id.bundle) + SLACK
+}
+
+/// Returns how long an instance may take to become ready. Outside a deployment, a database that
+/// used to work gets much longer, because each attempt would start its crash recovery over.
+pub(crate) fn start_timeout(slots: &Slots, bundle: BundleId) -> TimeSpan {
+    let Some(DesiredBundle { requirements, .. }) = slots.desired.get(&bundle) else {
+        return START_TIMEOUT;
+    };
+    let may_recover = requirements.service().is_some()
+        && requirements.restart != Restart::Never
+        && requirements.volumes.iter().any(|used| !used.access.allows_replicas())
+        && slots.assignment.bundles.get(&bundle).is_some_and(|entry| entry.is_established)
+        && !slots.assignment.is_applying();
+    requirements.start_timeout.max(if may_recover { RECOVERY_TIMEOUT } else { TimeSpan::ZERO })
 }
 
 fn revoke_overdue_gates(slots: &mut Slots, cluster: &ClusterView) {

@@ -149,7 +149,11 @@ fn build_action(
 ) -> Option<Action> {
     Some(match kind {
         OrderKind::Prepare => {
-            let requirements = slots.desired.get(&id.bundle)?.requirements.clone();
+            let mut requirements = slots.desired.get(&id.bundle)?.requirements.clone();
+            let start_timeout = gate::start_timeout(slots, id.bundle);
+            if start_timeout != requirements.start_timeout {
+                Arc::make_mut(&mut requirements).start_timeout = start_timeout;
+            }
             let volumes = current_epochs(cluster, &slots.assignment, &requirements);
             let replica = slots.assignment.slot(id)?.assigned()?.replica;
             Action::Prepare { bundle: id.bundle, requirements, volumes, replica }

@@ -27,6 +27,9 @@ const STALE_REPORT_WINDOW: TimeSpan = TimeSpan::secs(2);
 /// the member list yet. After that, the node is treated as down.
 const UNKNOWN_NODE_TIMEOUT: TimeSpan = TimeSpan::secs(30);
 
+/// How much earlier than the scheduler an application may notice that a service is down.
+const OUTAGE_DETECTION_MAX: TimeSpan = TimeSpan::secs(30);
+
 /// Handles a node's report on one of its assigned instances. The report has already been applied to
 /// the [`ClusterView`].
 pub(crate) fn handle_report(
@@ -126,7 +129,7 @@ pub(crate) fn reconcile_instances(
             slots.publish(id, &assigned, Decision::NodeDown);
             // Any service may crash because of the outage.
             slots.first_runs.clear();
-            slots.interrupted.insert(id.bundle);
+            slots.interrupted.entry(id.bundle).or_insert(slots.now);
             let generation = cluster.generation(&assigned.node);
             let stranded = StrandedInstance { bundle: id.bundle, assigned, generation };
             controllers.notify(slots, &Notification::NodeDown(stranded));
@@ -304,7 +307,7 @@ fn handle_termination(
         }
         (Phase::Stopping(reason), _) => {
             if reason == StopReason::VolumeChanges {
-                slots.interrupted.insert(id.bundle);
+                slots.interrupted.entry(id.bundle).or_insert(slots.now);
             }
             slots.publish(id, &assigned, Decision::Stopped);
             slots.remove_slot(id);
@@ -314,10 +317,16 @@ fn handle_termination(
             }
         }
         (_, Outcome::Completed) => {
+            if termination.duration >= EARLY_EXIT_THRESHOLD {
+                record_final_exit(slots, id);
+            }
             slots.publish(id, &assigned, Decision::Completed(termination));
             slots.complete(id, &assigned);
         }
         (_, Outcome::Failed | Outcome::FailedStart) if is_final(slots, id, &termination) => {
+            if matches!(slots.restart_policy(id.bundle), Restart::AtMost(_)) {
+                record_final_exit(slots, id);
+            }
             let entry = slots.bundle_mut(id.bundle);
             entry.has_given_up = true;
             entry.failed_starts = 0;
@@ -335,6 +344,16 @@ fn handle_termination(
             count_restart(slots, id.bundle, None);
             refill_slot(slots, id, assigned, TimeSpan::ZERO);
         }
+    }
+}
+
+/// Remembers an exit that [`retry_after_outage`] may undo.
+fn record_final_exit(slots: &mut Slots, id: SlotId) {
+    let is_service = slots.desired.get(&id.bundle).is_some_and(|desired| {
+        desired.requirements.service().is_some() && desired.requirements.restart != Restart::Never
+    });
+    if is_service && slots.bundle_mut(id.bundle).is_established {
+        slots.memory_mut(id).exited_at = Some(slots.now);
     }
 }
 
@@ -434,14 +453,29 @@ fn handle_successful_start(slots: &mut Slots, bundle: BundleId) {
     slots.crash_loops.reset(bundle);
     slots.crash_loops.record_change(&slots.assignment, Some(bundle));
     // A deployment needs the failure counts for its verdict.
-    if slots.interrupted.remove(&bundle) && !slots.assignment.is_applying() {
-        retry_after_outage(slots, bundle);
+    if let Some(since) = slots.interrupted.remove(&bundle)
+        && !slots.assignment.is_applying()
+    {
+        retry_after_outage(slots, bundle, since);
     }
 }
 
 /// Retries the services that used to work, and may have failed only because `returned` was down.
 /// Many applications exit without their database, and their backoff would outlast its failover.
-fn retry_after_outage(slots: &mut Slots, returned: BundleId) {
+/// Some exit with status 0, or use up their restarts.
+fn retry_after_outage(slots: &mut Slots, returned: BundleId, since: Time) {
+    let exited = slots.memory.iter().filter(|(id, memory)| {
+        memory.exited_at.is_some_and(|at| at + OUTAGE_DETECTION_MAX >= since)
+            && slots
+                .assignment
+                .slot(**id)
+                .is_some_and(|slot| slot.content == SlotContent::Completed)
+    });
+    for id in exited.map(|(id, _)| *id).collect::<Vec<_>>() {
+        slots.remove_slot(id);
+        slots.reset_backoff(id.bundle);
+    }
+
     let failing = slots.assignment.bundles.iter().filter(|(bundle, entry)| {
         let is_waiting = |slot: &Slot| slot.early_exits > 0 && slot.assigned().is_none();
         **bundle != returned

@@ -68,8 +68,9 @@ pub(crate) struct Slots {
     /// [`Restart::IfLongRunning`]. Not replicated: a new owner restarts the service.
     pub(crate) first_runs: SortedMap<BundleId, Time>,
     /// Bundles that have not become ready since a node failure or a volume move stopped one of their
-    /// instances. Not replicated: under a new owner, other services wait for their backoff.
-    pub(crate) interrupted: SortedSet<BundleId>,
+    /// instances, and since when. Not replicated: under a new owner, other services wait for their
+    /// backoff.
+    pub(crate) interrupted: SortedMap<BundleId, Time>,
     pub(crate) obstacles: Obstacles,
     pub(crate) events: Vec<DecisionEvent>,
 }
@@ -108,6 +109,8 @@ pub(crate) struct SlotMemory {
     /// the scheduler assumes that the instance may be starting, even if its node has not reported
     /// that yet.
     pub(crate) starting_until: Option<Time>,
+    /// When a service that used to work exited without being restarted.
+    pub(crate) exited_at: Option<Time>,
 }
 
 impl SlotMemory {
@@ -168,7 +171,7 @@ impl Slots {
             spread_move: None,
             crash_loops: CrashLoops::new(now),
             first_runs: SortedMap::new(),
-            interrupted: SortedSet::new(),
+            interrupted: SortedMap::new(),
             obstacles: Obstacles::default(),
             events: Vec::new(),
             assignment,
@@ -187,7 +190,7 @@ impl Slots {
         let before = std::mem::replace(&mut self.requested, desired.clone());
         self.desired = desired;
         self.replan = true;
-        self.interrupted.retain(|bundle| self.desired.contains_key(bundle));
+        self.interrupted.retain(|bundle, _| self.desired.contains_key(bundle));
 
         for (bundle, desired) in self.desired.clone() {
             if before.get(&bundle) != Some(&desired) {

@@ -1,9 +1,11 @@
 //! Tests volumes that declare neither a size nor a number of copies.
 
-use conduct_model::runtime::{ComponentKind, Descriptor};
-use conduct_model::{CopyCount, ServiceInfo, SortedSet, VolumeAccess};
+use conduct_model::runtime::{ComponentKind, Descriptor, ExitStatus};
+use conduct_model::{BundleId, CopyCount, Restart, ServiceInfo, SortedSet, TimeSpan, VolumeAccess};
 use conduct_node::{SingleCopy, VolumeAction, VolumeFailure};
-use conduct_sim::{BundleSpec, Pause, Request, Sim, Start, bundle, millis, secs};
+use conduct_sim::{
+    Behavior, BundleSpec, ExitKind, Pause, Request, Sim, Start, address_of, bundle, millis, secs,
+};
 
 use super::replication::{Database, data, in_sync_replica, send_volume_action, volume};
 
@@ -31,6 +33,18 @@ fn service(name: &str) -> BundleSpec {
 
 fn shared(name: &str) -> BundleSpec {
     service(name).configure(|spec| spec.volumes[0].access = VolumeAccess::Shared)
+}
+
+/// Makes the bundle a Compose service, which has its own start gate.
+fn as_compose_service(spec: BundleSpec) -> BundleSpec {
+    spec.configure(|spec| {
+        spec.service = Some(ServiceInfo::named(&spec.name));
+        spec.system.version = spec.name.parse().unwrap();
+    })
+}
+
+fn behavior(sim: &mut Sim, id: BundleId) -> &mut Behavior {
+    &mut sim.history.bundles.get_mut(&id).expect("the bundle is registered").behavior
 }
 
 fn deploy(spec: BundleSpec) -> (Sim, Database) {
@@ -83,23 +97,67 @@ fn anonymous_volumes_do_not_keep_a_service_from_following_its_named_volume() {
 #[test]
 fn a_service_that_cannot_start_without_its_database_returns_right_after_it() {
     let (mut sim, db) = deploy(shared("db"));
-    // As in a Compose project, each service has its own start gate.
-    let web =
-        sim.load(shared("web").configure(|spec| spec.system.version = "web".parse().unwrap()));
+    let web = sim.load(as_compose_service(shared("web")));
     sim.run(secs(5));
-    let set_start = |sim: &mut Sim, id, start| {
-        sim.history.bundles.get_mut(&id).expect("the bundle is registered").behavior.start = start;
-    };
-    set_start(&mut sim, db.id, Start::Ready(secs(20)..secs(21)));
-    set_start(&mut sim, web, Start::Fails);
+    behavior(&mut sim, db.id).start = Start::Ready(secs(20)..secs(21));
+    behavior(&mut sim, web).start = Start::Fails;
 
     sim.power_off(db.primary);
     sim.run(secs(20));
     assert!(!sim.events("crashLoop").is_empty(), "{}", sim.timeline());
-    set_start(&mut sim, web, Start::Ready(millis(10)..millis(20)));
+    behavior(&mut sim, web).start = Start::Ready(millis(10)..millis(20));
 
     sim.until_ready(db.id, 1, secs(20));
     sim.until_ready(web, 1, secs(3));
+}
+
+#[test]
+fn a_service_that_uses_up_its_restarts_during_a_failover_returns() {
+    let (mut sim, db) = deploy(shared("db"));
+    let web = shared("web").configure(|spec| spec.restart = Restart::AtMost(2));
+    let web = sim.load(as_compose_service(web));
+    behavior(&mut sim, db.id).start = Start::Ready(secs(20)..secs(21));
+    behavior(&mut sim, web).start = Start::Exits(millis(10)..millis(20), ExitStatus::Code(1));
+
+    sim.power_off(db.primary);
+    sim.run(secs(20));
+    assert_eq!(sim.starts(web).len(), 4, "{}", sim.timeline());
+    behavior(&mut sim, web).start = Start::Ready(millis(10)..millis(20));
+
+    sim.until_ready(db.id, 1, secs(20));
+    sim.until_ready(web, 1, secs(3));
+}
+
+#[test]
+fn only_a_worker_that_exits_during_a_failover_is_restarted_after_it() {
+    let (mut sim, db) = deploy(service("db"));
+    let elsewhere = format!("node.ip != {}", address_of(db.primary).ip());
+    let [task, worker] = [("task", 65), ("worker", 125)].map(|(name, seconds)| {
+        let spec = as_compose_service(bundle(name).system("db").kept_in_quarantine())
+            .configure(|spec| spec.constraints.push(elsewhere.parse().unwrap()))
+            .behavior(|own| {
+                own.exits = Some((secs(seconds)..secs(seconds + 1), ExitKind::Code(0)))
+            });
+        sim.load(spec)
+    });
+    behavior(&mut sim, db.id).start = Start::Ready(secs(10)..secs(11));
+
+    sim.run(secs(120));
+    sim.power_off(db.primary);
+    sim.run(secs(30));
+
+    assert_eq!([task, worker].map(|id| sim.starts(id).len()), [1, 2], "{}", sim.timeline());
+}
+
+#[test]
+fn crash_recovery_after_a_failover_may_exceed_the_start_timeout() {
+    let (mut sim, db) = deploy(as_compose_service(service("db").start_timeout(TimeSpan::secs(5))));
+    behavior(&mut sim, db.id).start = Start::Ready(secs(30)..secs(31));
+
+    sim.power_off(db.primary);
+
+    sim.until_ready(db.id, 1, secs(45));
+    assert_eq!(sim.starts(db.id), [db.primary, db.replica]);
 }
 
 #[test]
