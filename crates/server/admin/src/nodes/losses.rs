@@ -167,8 +167,8 @@ impl Layout {
                 let service = services.entry(key).or_default();
                 service.instances.push((instance.node, keeps_running));
                 let standbys = volumes.clone().map(|volume| Some(volume?.in_sync_replica()?.node));
-                service.standby =
-                    standbys.reduce(|one, other| one.filter(|_| one == other)).flatten();
+                let standby = standbys.reduce(|one, other| one.filter(|_| one == other));
+                service.standby = standby.flatten().filter(|_| !is_job);
                 if service.replacement.is_none()
                     && descriptor.volumes.is_empty()
                     && !is_job

@@ -42,7 +42,7 @@ export function Losses({ nodes }) {
         ...loss.interrupted.map((service) => `${name(service)} is interrupted`),
       ], "unaffected") },
       { title: "Data", cell: (loss) => lines(loss.volumes.map(({ id, snapshotAt, storedOn }) =>
-        storedOn ? `${name(id)} fails over to its replica on ${storedOn}` : `${name(id)} loses ${snapshotAt ? `the writes since its snapshot, ${ago(snapshotAt)}` : "all its data"}`), "no data loss") },
+        storedOn ? `${name(id)} ${loss.keepsQuorum ? `fails over to its replica on ${storedOn}` : `keeps its data on ${storedOn}, but cannot fail over`}` : `${name(id)} loses ${snapshotAt ? `the writes since its snapshot, ${ago(snapshotAt)}` : "all its data"}`), "no data loss") },
     ])}
     ${more}
   <//>`;
