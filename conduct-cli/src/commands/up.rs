@@ -248,7 +248,11 @@ async fn deploy(
     }
     let readiness = wait_for_services(&project.name, &plan, args, session).await;
     // The release succeeded, so a failed request for the summary must not change the exit status.
-    if let Err(error) = print_summary(&project.name, &plan, session).await {
+    let summary = async {
+        super::cluster::warn_if_quarantined(session).await?;
+        print_summary(&project.name, &plan, session).await
+    };
+    if let Err(error) = summary.await {
         if matches!(&error, Error::Failure(failure) if failure.exit != Exit::Done) {
             return Err(error);
         }
@@ -756,7 +760,6 @@ async fn print_summary(
 
     let text = if session.output.quiet { String::new() } else { table.text() };
     session.show(&text, &json!(documents))?;
-    super::cluster::warn_if_quarantined(session).await?;
     if let Some(name) = unreachable {
         let message =
             format!("{name} is deployed, but one of its ports is in use by another process");
