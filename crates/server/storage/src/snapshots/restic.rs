@@ -451,8 +451,8 @@ impl Repository {
             let cause =
                 if lacks_sparse { " (restic before 0.15 expands sparse files)" } else { "" };
             bail!(
-                "{} MiB of files do not fit{cause}; free disk space, or run conduct volume restore \
-                 with a larger --size",
+                "{} MiB of files do not fit{cause}; free disk space. If the volume has a size \
+                 limit, restore it alone with a larger --size",
                 snapshot.size_bytes.div_ceil(1 << 20)
             );
         }
