@@ -68,7 +68,7 @@ fn a_service_with_a_volume_stays_on_the_node_that_has_its_read_only_directory() 
         return;
     }
 
-    let cluster = Cluster::start(2);
+    let cluster = Cluster::with(2, &[WITH_TOKENS]);
     let registry = images::registry();
     // All nodes share a file system, but only one daemon can follow this link.
     let link = cluster.dir().join("certificates");
