@@ -31,6 +31,7 @@ const LINTS: Layer = Layer { name: "lints", description: "clippy, warnings denie
 /// those deadlines, so these tests run first and with less parallelism.
 const TIMED_TESTS: &[&str] = &[
     "access::tokens_work_immediately_on_all_nodes",
+    "databases::databases_survive_kills",
     "draining::endless_stream_does_not_block_draining",
     "ingress::new_instances_get_requests_soon",
     "joining::a_token_works_at_any_core_node",
