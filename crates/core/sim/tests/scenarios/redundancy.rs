@@ -39,7 +39,7 @@ fn shared(name: &str) -> BundleSpec {
 fn as_compose_service(spec: BundleSpec) -> BundleSpec {
     spec.configure(|spec| {
         spec.service = Some(ServiceInfo::named(&spec.name));
-        spec.system.version = spec.name.parse().unwrap();
+        spec.system.version = spec.name.parse().expect("simulated services have simple names");
     })
 }
 
@@ -116,6 +116,7 @@ fn a_service_that_uses_up_its_restarts_during_a_failover_returns() {
     let (mut sim, db) = deploy(shared("db"));
     let web = shared("web").configure(|spec| spec.restart = Restart::AtMost(2));
     let web = sim.load(as_compose_service(web));
+    sim.run(secs(2));
     behavior(&mut sim, db.id).start = Start::Ready(secs(20)..secs(21));
     behavior(&mut sim, web).start = Start::Exits(millis(10)..millis(20), ExitStatus::Code(1));
 
@@ -136,7 +137,7 @@ fn only_a_worker_that_exits_during_a_failover_is_restarted_after_it() {
         let spec = as_compose_service(bundle(name).system("db").kept_in_quarantine())
             .configure(|spec| spec.constraints.push(elsewhere.parse().unwrap()))
             .behavior(|own| {
-                own.exits = Some((secs(seconds)..secs(seconds + 1), ExitKind::Code(0)))
+                own.exits = Some((secs(seconds)..secs(seconds + 1), ExitKind::Code(0)));
             });
         sim.load(spec)
     });
