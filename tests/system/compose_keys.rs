@@ -77,10 +77,12 @@ fn mounts_devices_namespaces_and_hooks_work_as_in_docker() {
 
     let cluster = Cluster::start(2);
     let registry = images::registry();
-    let host_dir = tempfile::tempdir().unwrap();
+    // Two projects on one node may not write to overlapping host paths.
+    let host_root = tempfile::tempdir().unwrap();
+    let host_dir = |project: &str| host_root.path().join(project);
     let conduct = |project: &str, words: &[&str]| {
         let mut command = cluster[0].conduct(words);
-        command.current_dir(cluster.dir().join(project)).env("NODE", host_dir.path());
+        command.current_dir(cluster.dir().join(project)).env("NODE", host_dir(project));
         run(command.envs([registry.mirror_env()]))
     };
     let write = |name: &str, text: &str| {
@@ -95,12 +97,12 @@ fn mounts_devices_namespaces_and_hooks_work_as_in_docker() {
             check_mounts(
                 &|words| conduct("data", words),
                 &|name, text| write(&format!("data/{name}"), text),
-                host_dir.path(),
+                &host_dir("data"),
                 &cluster,
             );
         });
         write("kernel/compose.yaml", &format!("{BASE}{KERNEL}"));
-        check_kernel_settings(&|words| conduct("kernel", words), host_dir.path(), &cluster);
+        check_kernel_settings(&|words| conduct("kernel", words), &host_dir("kernel"), &cluster);
     });
 }
 
