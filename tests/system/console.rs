@@ -268,7 +268,11 @@ fn users_can_view_and_change_what_their_role_allows() {
     browser.wait_until("document.querySelectorAll('[role=option]').length === 1");
     check_view(browser, "search");
     browser.press_keys("\n");
-    browser.wait_for_text(&format!("http://{}/shop-web", cluster[0].ingress()));
+    // The page switches to another node if the first one responds slowly.
+    browser.wait_until(&format!(
+        r"document.body.innerText.match(/http:\/\/([\d.]+):{}\/shop-web[^]*Live from \1$/)",
+        cluster[0].ingress().port()
+    ));
     browser.press("Scale");
     browser.run("document.querySelector('dialog[open] input').select()");
     browser.press_keys("4");
