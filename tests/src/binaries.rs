@@ -94,7 +94,9 @@ impl CommandOutput {
     /// Asserts that the command succeeded, and returns its stdout.
     #[track_caller]
     pub fn ok(&self) -> &str {
-        assert_eq!(self.code, 0, "{self:?}");
+        // The error comes first, because logs cut off long messages.
+        let error = self.stderr.find("error: ").map_or("", |start| &self.stderr[start..]);
+        assert!(self.code == 0, "{error:?} in {self:?}");
         &self.stdout
     }
 
