@@ -207,6 +207,22 @@ fn leaving_quarantine_resets_health_score() {
 }
 
 #[test]
+fn nodes_that_suspect_each_other_do_not_amplify_their_messages() {
+    let mut node = Node::settled(3);
+    node.membership.suspect(key(1), key(0));
+    let notifications = |node: &mut Node| {
+        let responses =
+            (0..100).flat_map(|_| node.receive(1, Body::YouAreSuspect { incarnation: 0 }).0);
+        responses.filter(|body| matches!(body, Body::YouAreSuspect { .. })).count()
+    };
+    assert_eq!(notifications(&mut node), 1);
+
+    // The notification may have been lost.
+    node.now += Timing::LAN.gossip_interval;
+    assert_eq!(notifications(&mut node), 1);
+}
+
+#[test]
 fn linger_timeout_resets_after_admission() {
     let mut node = Node::settled(3);
     for _ in 0..2 {
