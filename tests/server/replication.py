@@ -662,6 +662,33 @@ def replica_disconnects(primary, replica, third):
 
 
 @under_writes
+def flapping_link(primary, replica, third):
+    """The link returns just before the primary resumes its suspended writes, and then fails again."""
+    wrapper, gate = pathlib.Path("/usr/local/sbin/drbdsetup"), HOME / "gate"
+    gate.touch()
+    wrapper.write_text(f"""#!/bin/sh
+        while [ $1 = resume-io ] && [ -e {gate} ]; do echo $2 >> {gate}d; sleep 0.2; done
+        exec {shutil.which("drbdsetup")} "$@"\n""")
+    wrapper.chmod(0o755)
+    minors = devices(primary).values()
+    # The replica's daemon would close the link.
+    send(stopped := daemons(replica), signal.SIGSTOP)
+    try:
+        partition(replica, [primary], only_tunnel=True)
+        until("the primary is about to resume", lambda: set(map(int, read(f"{gate}d").split())) == set(minors))
+        heal()
+        until("the link is up or closed", lambda: all(
+            re.search(f"{minor}: cs:(Connected.* r-|StandAlone)", read("/proc/drbd")) for minor in minors), interval=0.1)
+        partition(replica, [primary], only_tunnel=True)
+        until("writes are pending", lambda: re.search("ap:[1-9]", read("/proc/drbd")), interval=0.05)
+        gate.unlink()
+        wait_for_writes()
+    finally:
+        sh(f"rm -f {wrapper} {gate} {gate}d")
+        send(stopped, signal.SIGCONT)
+
+
+@under_writes
 def failover_messages(primary, replica, third):
     power_off(primary)
     # Delay the mount, because a failover can take less time than a command.
@@ -797,7 +824,7 @@ def recover():
 
 def regressions():
     run_steps(globals(), """failover_messages
-        lost_quorum daemon_restarts replica_disconnects drain all_off 0 all_off 1 all_off 2 second_fault
+        lost_quorum daemon_restarts replica_disconnects flapping_link drain all_off 0 all_off 1 all_off 2 second_fault
         primary_disk_fails disk_fails_before_all_off partition_during_drain changes damage inspect random_data fast_writer resync_queue""")
 
 
@@ -840,7 +867,7 @@ def damage(primary, replica, third):
     copy = wait_for_replicas()["redis"]["replica"]["copy"]
     directory = f"/n{replica}/state/volumes/replicas/redis/{copy['epoch']}"
     sh(f"dd if=/dev/urandom of={directory}/disk.ext4 bs=4k count=1 seek=8000 conv=notrunc,fsync; sync; echo 1 > /proc/sys/vm/drop_caches")
-    sh(f"touch -d '8 days ago' /n{primary}/state/volumes/replicas/redis/*/compared")
+    sh(f"touch -d '8 days ago' {directory}/compared")
     until("the copies differ", lambda: volumes()["redis"]["replica"]["differs"])
     until("an alert says so", lambda: "ReplicaMismatch" in conduct("monitor alerts", primary, False), interval=3)
     conduct(f"volume remove replicas/redis --copy {copy['epoch']} --yes")
@@ -848,12 +875,16 @@ def damage(primary, replica, third):
 
 
 def fast_writer():
-    """A writer that is faster than the growth of its volume waits, and gets no error."""
+    """A writer that is faster than the growth of its volume waits, and gets no error. The growth
+    interrupts a verification.
+    """
     box = {"image": "busybox", "command": "sleep 100000", "stop_signal": "KILL", "volumes": ["fast:/fast"]}
     (HOME / "fast.yaml").write_text(json.dumps({"services": {"box": box}, "volumes": {"fast": {"x-conduct": {"snapshots": False}}}}))
     conduct("-p fast up -f fast.yaml --wait-timeout 800")
     try:
-        wait_for_replicas()
+        volume = wait_for_replicas()["fast"]
+        sh(f"touch -d '8 days ago' {copy_dir(volume, volume['replica']['copy'])}/compared")
+        until("the copies are being compared", lambda: "cs:VerifyS ro:Secondary" in read("/proc/drbd"), interval=0.1)
         conduct("-p fast exec box -- dd if=/dev/zero of=/fast/file bs=1M count=260")
     finally:
         conduct("-p fast down -f fast.yaml --volumes --yes")

@@ -11,7 +11,7 @@
 //!   snapshot/    mount point of a temporary snapshot of the image
 //!   mirror.drbd  DRBD metadata. If it exists, only DRBD may open disk.ext4
 //!   source       marks the copy that holds the data, until it first connects to a replica
-//!   compared     its mtime records the last verification against the replica
+//!   compared     on a replica: its mtime records the last verification
 //!   failed       marks a copy that DRBD could not read or write
 //!   flushed      on a replica: identifies the last resync that was fully fsynced
 //! ```

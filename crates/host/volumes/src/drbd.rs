@@ -481,7 +481,8 @@ impl Resource {
         self.run_command(if is_paused { "pause-sync" } else { "resume-sync" }, "")
     }
 
-    /// Starts a DRBD online verification, which compares this replica's data with its peer's.
+    /// Starts a DRBD online verification, which compares this replica's data with its peer's. On a
+    /// primary, the command would wait for pending writes, and hang if they were suspended meanwhile.
     pub(crate) fn verify(&self) -> io::Result<()> {
         self.run_command("verify", "")
     }

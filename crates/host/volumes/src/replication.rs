@@ -48,8 +48,8 @@ const RELEASE_TIMEOUT: Duration = Duration::from_secs(20);
 /// therefore disconnects the replica first, and no failover occurs.
 const STALL_TIMEOUT: Duration = Duration::from_secs(20);
 
-/// How long the peer may take to agree on a new device size.
-const RESIZE_TIMEOUT: Duration = Duration::from_secs(2);
+/// How long the peer may take to agree on a change, such as a new device size.
+const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long DRBD may take to clean up a broken connection before it is considered blocked.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -462,17 +462,19 @@ impl Replica {
                 Ok(())
             }
             ReplicationStep::Resize => {
+                let is_verifying =
+                    || Ok(resource.status()?.is_some_and(|status| status.is_verifying));
+                if is_verifying()? {
+                    resource.stop_verification()?;
+                    wait_for_peer("DRBD did not stop its verification", is_verifying)?;
+                }
+
                 let before = resource.device_bytes()?;
                 if order.is_primary { resource.grow_alone() } else { resource.grow() }?;
-
-                let started_at = Instant::now();
-                while resource.device_bytes()? == before && Some(before) < resource.disk_bytes()? {
-                    if started_at.elapsed() > RESIZE_TIMEOUT {
-                        return Err(io::Error::other("DRBD did not accept the new size"));
-                    }
-                    std::thread::sleep(BUSY_POLL_INTERVAL);
-                }
-                Ok(())
+                wait_for_peer("DRBD did not accept the new size", || {
+                    Ok(resource.device_bytes()? == before
+                        && Some(before) < resource.disk_bytes()?)
+                })
             }
             ReplicationStep::Grow => {
                 let bytes = order.limit_bytes.map_or_else(|| resource.device_bytes(), Ok)?;
@@ -619,6 +621,18 @@ impl Replica {
         self.has_failed.store(false, Ordering::Relaxed);
         Ok(())
     }
+}
+
+/// Waits while a change `is_pending`. Fails with `message` if that takes too long.
+fn wait_for_peer(message: &str, is_pending: impl Fn() -> io::Result<bool>) -> io::Result<()> {
+    let started_at = Instant::now();
+    while is_pending()? {
+        if started_at.elapsed() > PEER_TIMEOUT {
+            return Err(io::Error::other(message));
+        }
+        std::thread::sleep(BUSY_POLL_INTERVAL);
+    }
+    Ok(())
 }
 
 fn wait_until_closed(image: &Path) -> io::Result<()> {
@@ -809,15 +823,7 @@ impl Reconciler {
                     tracing::warn!(volume = %self.replica.copy.volume, %error, "could not pause or resume a resync");
                 }
             }
-            None if device.is_primary && device.device_bytes < order.size_bytes => {
-                if status.is_some_and(|status| status.is_verifying)
-                    && let Err(error) =
-                        self.run(|replica| replica.resource()?.stop_verification()).await
-                {
-                    tracing::warn!(volume = %self.replica.copy.volume, %error, "could not stop replica verification");
-                }
-            }
-            None if device.is_mounted
+            None if device.is_peer_primary
                 && device.peer == Peer::InSync
                 && status.is_some_and(|status| !status.is_verifying) =>
             {

@@ -159,11 +159,13 @@ pub enum ReplicationStep {
     /// Connect to the peer. The replica discards any blocks that differ from the primary.
     Connect,
     /// Promote this volume copy to DRBD primary. If `is_alone` is set, the primary then accepts
-    /// writes without replicating them to its peer.
+    /// writes without replicating them to its peer, and fencing is off until the next `Connect`.
     Promote {
         is_alone: bool,
     },
-    /// Resume the writes that DRBD suspended, and continue without replicating to the peer.
+    /// Resume the writes that DRBD suspended, and continue without replicating to the peer. The link
+    /// must be closed. If a reconnect ended the suspension first, the command would wait for pending
+    /// writes while it holds DRBD's configuration lock, and hang if they were suspended again.
     Resume,
     Mount,
     /// Kill all processes that use the volume, then resume I/O.
@@ -239,12 +241,6 @@ impl ReplicationOrder {
     }
 
     fn next_disconnect_step(&self, device: &Device) -> Option<ReplicationStep> {
-        // A disconnect waits for DRBD's receiver thread, which during a resize waits for the
-        // suspended writes.
-        if device.is_suspended && self.may_write_alone() && self.trusts(device.disk) {
-            return Some(ReplicationStep::Resume);
-        }
-
         // Only the primary can disconnect without suspending writes.
         let waits_for_primary = !self.is_primary
             && self.sync_state == SyncState::Detaching
@@ -292,6 +288,7 @@ impl ReplicationOrder {
 
     fn next_primary_step(&self, device: &Device) -> Option<ReplicationStep> {
         let is_alone = self.may_write_alone();
+        let is_linked = device.link.is_some();
         let has_peer = device.peer == Peer::InSync && !device.is_peer_primary;
         match () {
             // No disk is left, so the suspended writes would block their processes forever.
@@ -299,8 +296,8 @@ impl ReplicationOrder {
                 self.next_replica_step(device)
             }
             () if !self.trusts(device.disk) => None,
-            // A promotion without the peer turns fencing off until the next `Connect`.
-            () if !device.is_primary && is_alone && device.link.is_some() => {
+            // Both `Promote` and `Resume` require that the peer cannot reconnect meanwhile.
+            () if (!device.is_primary || device.is_suspended) && is_alone && is_linked => {
                 Some(ReplicationStep::Disconnect)
             }
             () if !device.is_primary => {
@@ -376,26 +373,29 @@ impl ReplicationState {
 mod tests {
     use super::*;
 
+    const OLD_LINK: Option<u64> = Some(1);
+    const LINK: u64 = 2;
+
     fn step(is_primary: bool, sync_state: SyncState, device: Device) -> Option<ReplicationStep> {
         let order =
-            ReplicationOrder { is_primary, sync_state, link: 2, ..ReplicationOrder::RELEASE };
-        order.next_step(&Device { disk: Disk::Whole, link: Some(1), ..device })
+            ReplicationOrder { is_primary, sync_state, link: LINK, ..ReplicationOrder::RELEASE };
+        order.next_step(&Device { disk: Disk::Whole, ..device })
     }
 
     #[test]
-    fn a_primary_resumes_before_it_disconnects_only_if_it_may_write_alone() {
+    fn a_primary_resumes_only_when_its_peer_cannot_reconnect() {
         let device = Device { is_primary: true, is_suspended: true, ..Device::default() };
-        assert_eq!(step(true, SyncState::Outdated, device), Some(ReplicationStep::Resume));
-        assert_eq!(step(true, SyncState::Current, device), Some(ReplicationStep::Disconnect));
+        let step = |link| step(true, SyncState::Outdated, Device { link, ..device });
+        assert_eq!(step(OLD_LINK), Some(ReplicationStep::Disconnect));
+        assert_eq!(step(Some(LINK)), Some(ReplicationStep::Disconnect));
+        assert_eq!(step(None), Some(ReplicationStep::Resume));
     }
 
     #[test]
     fn a_detaching_replica_disconnects_after_its_primary() {
-        let connected = Device { peer: Peer::InSync, is_peer_primary: true, ..Device::default() };
+        let waiting = Device { link: OLD_LINK, ..Device::default() };
+        let connected = Device { peer: Peer::InSync, is_peer_primary: true, ..waiting };
         assert_eq!(step(false, SyncState::Detaching, connected), None);
-        assert_eq!(
-            step(false, SyncState::Detaching, Device::default()),
-            Some(ReplicationStep::Disconnect)
-        );
+        assert_eq!(step(false, SyncState::Detaching, waiting), Some(ReplicationStep::Disconnect));
     }
 }
