@@ -32,7 +32,7 @@ impl Membership {
         }
 
         let Message { mut header, body } = message;
-        if self.handle_recovery_gap(from, header.epoch) {
+        if self.handle_recovery_gap(from, header.epoch, &body) {
             return;
         }
 

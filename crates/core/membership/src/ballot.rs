@@ -82,7 +82,12 @@ impl Membership {
     /// Returns whether an operator has forced a new voter set that only one of this node and the
     /// sender knows about. If so, sends the new set to the sender or requests it from the sender.
     /// Until both have it, they exchange no other messages, whatever their member states.
-    pub(crate) fn handle_recovery_gap(&mut self, from: NodeKey, epoch: u64) -> bool {
+    pub(crate) fn handle_recovery_gap(&mut self, from: NodeKey, epoch: u64, body: &Body) -> bool {
+        // An agent's voter set is never adopted, so requesting it again would never end.
+        if matches!(body, Body::Voters(_)) {
+            return false;
+        }
+
         let own = self.voters.epoch();
         if is_forced_between(epoch, own) {
             self.send_voters(from);

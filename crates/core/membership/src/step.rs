@@ -239,7 +239,7 @@ impl Membership {
         }
 
         let Message { header, body } = message;
-        if !matches!(body, Body::Voters(_)) && self.handle_recovery_gap(from, header.epoch) {
+        if self.handle_recovery_gap(from, header.epoch, &body) {
             return;
         }
 

@@ -15,7 +15,7 @@ use crate::messages::{
 use crate::peers::LinkChange;
 use crate::random::Random;
 use crate::timing::Timing;
-use crate::voters::{Accepted, Ballot, BallotMessage, BallotStep, KnownVoters};
+use crate::voters::{Accepted, Ballot, BallotMessage, BallotStep, FORCED_EPOCHS, KnownVoters};
 
 /// Start time of every test node.
 const START: Time = Time::from_millis(10_000);
@@ -220,6 +220,21 @@ fn nodes_that_suspect_each_other_do_not_amplify_their_messages() {
     // The notification may have been lost.
     node.now += Timing::LAN.gossip_interval;
     assert_eq!(notifications(&mut node), 1);
+}
+
+#[test]
+fn a_forced_voter_set_from_an_agent_is_not_requested_again() {
+    let mut node = Node::settled(3);
+    let epoch = 1 + FORCED_EPOCHS;
+    let mut requests = |body| {
+        let message = Message { header: Header { epoch, ..header(7) }, body };
+        let effects = node.step(Input::AgentMessage { from: key(7), message });
+        effects.iter().any(|effect| {
+            matches!(effect, Effect::Send { message, .. } if matches!(message.body, Body::VotersRequest))
+        })
+    };
+    assert!(requests(Body::Gossip(Vec::new())));
+    assert!(!requests(Body::Voters(KnownVoters::default())));
 }
 
 #[test]
