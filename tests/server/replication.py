@@ -666,6 +666,7 @@ def flapping_link(primary, replica, third):
     """The link returns just before the primary resumes its suspended writes, and then fails again."""
     wrapper, gate = pathlib.Path("/usr/local/sbin/drbdsetup"), HOME / "gate"
     gate.touch()
+    wrapper.unlink(missing_ok=True)
     wrapper.write_text(f"""#!/bin/sh
         while [ $1 = resume-io ] && [ -e {gate} ]; do echo $2 >> {gate}d; sleep 0.2; done
         exec {shutil.which("drbdsetup")} "$@"\n""")
@@ -825,7 +826,8 @@ def recover():
 def regressions():
     run_steps(globals(), """failover_messages
         lost_quorum daemon_restarts replica_disconnects flapping_link drain all_off 0 all_off 1 all_off 2 second_fault
-        primary_disk_fails disk_fails_before_all_off partition_during_drain changes damage inspect random_data fast_writer resync_queue""")
+        primary_disk_fails disk_fails_before_all_off partition_during_drain changes damage
+        verification_yields inspect random_data fast_writer resync_queue""")
 
 
 @under_writes
@@ -874,18 +876,33 @@ def damage(primary, replica, third):
     until("it has a new replica", lambda: wait_for_replicas()["redis"]["replica"]["copy"] != copy)
 
 
+@under_writes
+def verification_yields(primary, replica, third):
+    """A verification that would take minutes delays neither a resize nor a switchover."""
+    def interrupt_with(command):
+        volume = wait_for_replicas()["postgres"]
+        directory = copy_dir(volume, volume["replica"]["copy"])
+        minor = devices(node_at(volume["replica"]["copy"]))[directory]
+        is_verifying = lambda: f"{minor}: cs:VerifyS" in read("/proc/drbd")
+        sh(f"drbdsetup disk-options {minor} --c-max-rate=250k; touch -d '8 days ago' {directory}/compared")
+        until("the verification runs", is_verifying)
+        conduct(command(volume))
+        assert not is_verifying()
+        sh(f"drbdsetup disk-options {minor} --c-max-rate=800M")
+
+    interrupt_with(lambda volume: f"volume resize replicas/postgres {volume['sizeBytes'] // MIB + 4}MiB")
+    interrupt_with(lambda volume: f"volume move replicas/postgres --to {ip(replica)}")
+
+
 def fast_writer():
-    """A writer that is faster than the growth of its volume waits, and gets no error. The growth
-    interrupts a verification.
-    """
+    """A writer that is faster than the growth of its volume waits, and gets no error."""
     box = {"image": "busybox", "command": "sleep 100000", "stop_signal": "KILL", "volumes": ["fast:/fast"]}
     (HOME / "fast.yaml").write_text(json.dumps({"services": {"box": box}, "volumes": {"fast": {"x-conduct": {"snapshots": False}}}}))
     conduct("-p fast up -f fast.yaml --wait-timeout 800")
     try:
-        volume = wait_for_replicas()["fast"]
-        sh(f"touch -d '8 days ago' {copy_dir(volume, volume['replica']['copy'])}/compared")
-        until("the copies are being compared", lambda: "cs:VerifyS ro:Secondary" in read("/proc/drbd"), interval=0.1)
-        conduct("-p fast exec box -- dd if=/dev/zero of=/fast/file bs=1M count=260")
+        wait_for_replicas()
+        conduct("-p fast exec box -- dd if=/dev/zero of=/fast/file bs=1M count=260 conv=fsync")
+        wait_for_replicas()
     finally:
         conduct("-p fast down -f fast.yaml --volumes --yes")
 

@@ -736,16 +736,16 @@ impl Membership {
 
     /// Notifies a member that it is suspected, so that it can refute the suspicion.
     ///
-    /// Repetitions are rate limited. If two nodes suspect each other, a notification is answered with
-    /// both a refutation and a notification. The resulting flood would delay their probes for good.
+    /// Repetitions are rate limited. If two nodes suspect each other, each notification causes both a
+    /// refutation and another notification. The flood would delay their probes permanently.
     pub(crate) fn notify_suspect(&mut self, key: NodeKey, incarnation: u32) {
-        let notified = &mut self.failures.entry(key).or_default().notified;
+        let last = &mut self.failures.entry(key).or_default().last_notification;
         let is_recent = |at| self.now.since(at) < self.timing.gossip_interval;
-        if notified.is_some_and(|(last, at)| last == incarnation && is_recent(at)) {
+        if last.is_some_and(|(notified, at)| notified == incarnation && is_recent(at)) {
             return;
         }
 
-        *notified = Some((incarnation, self.now));
+        *last = Some((incarnation, self.now));
         self.send(key, Delivery::Datagram, Body::YouAreSuspect { incarnation });
     }
 

@@ -313,7 +313,7 @@ impl Members {
 pub(crate) struct Failures {
     pub(crate) suspicion: Option<Suspicion>,
     /// The incarnation at which the member was last told that it is suspect, and when.
-    pub(crate) notified: Option<(u32, Time)>,
+    pub(crate) last_notification: Option<(u32, Time)>,
     /// Details of the member's absence. Set while the member is unreachable, restarting or down, or
     /// after it has left.
     pub(crate) missing: Option<Missing>,

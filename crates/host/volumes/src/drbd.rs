@@ -314,6 +314,8 @@ pub(crate) struct Status {
     /// Whether the connection has broken, but DRBD's receiver thread has not cleaned up yet.
     pub(crate) is_closing: bool,
     pub(crate) is_verifying: bool,
+    /// Whether this device started the running verification. Its peer cannot stop it.
+    pub(crate) is_verification_source: bool,
     /// Whether DRBD reports a transient disk state (attaching or negotiating).
     pub(crate) is_transient: bool,
     pub(crate) is_resync_paused: bool,
@@ -481,8 +483,8 @@ impl Resource {
         self.run_command(if is_paused { "pause-sync" } else { "resume-sync" }, "")
     }
 
-    /// Starts a DRBD online verification, which compares this replica's data with its peer's. On a
-    /// primary, the command would wait for pending writes, and hang if they were suspended meanwhile.
+    /// Starts a DRBD online verification, which compares this replica's data with its peer's. Call
+    /// this only on the replica. A primary would wait for pending writes, and hang if DRBD suspended them.
     pub(crate) fn verify(&self) -> io::Result<()> {
         self.run_command("verify", "")
     }
@@ -504,7 +506,7 @@ impl Resource {
         self.run_command("resize", "--assume-peer-has-space=yes")
     }
 
-    /// Ends an online verification, during which the device cannot grow.
+    /// Ends an online verification that this device has started. Call this only on the replica.
     pub(crate) fn stop_verification(&self) -> io::Result<()> {
         self.run_command("verify", "--stop=0")
     }
@@ -645,6 +647,7 @@ fn parse_status(text: &str, minor: u32) -> Option<Status> {
             "Timeout" | "BrokenPipe" | "NetworkFailure" | "ProtocolError" | "TearDown"
         ),
         is_verifying,
+        is_verification_source: link == "VerifyS",
         is_transient: matches!(disks.0, "Attaching" | "Negotiating"),
         is_resync_paused: flags.contains('u'),
         is_resync_queued: shorter_resyncs >= Some(RESYNCS_MAX),

@@ -419,6 +419,7 @@ impl Replica {
                 resource.promote_initial_source()
             }
             ReplicationStep::Promote { is_alone } => {
+                end_verification(&resource)?;
                 // Only a replica is the target of a resync.
                 self.remove_files(&[self.dir.flush_marker()])?;
                 resource.promote(is_alone)
@@ -462,13 +463,7 @@ impl Replica {
                 Ok(())
             }
             ReplicationStep::Resize => {
-                let is_verifying =
-                    || Ok(resource.status()?.is_some_and(|status| status.is_verifying));
-                if is_verifying()? {
-                    resource.stop_verification()?;
-                    wait_for_peer("DRBD did not stop its verification", is_verifying)?;
-                }
-
+                end_verification(&resource)?;
                 let before = resource.device_bytes()?;
                 if order.is_primary { resource.grow_alone() } else { resource.grow() }?;
                 wait_for_peer("DRBD did not accept the new size", || {
@@ -495,6 +490,7 @@ impl Replica {
 
         // If the peer was lost during a resize, the receiver thread waits for the suspended writes.
         // A disconnect would wait for that thread while holding the lock that resuming needs.
+        // The blocked thread cannot reconnect, so it is safe to resume first.
         let started_at = Instant::now();
         while resource
             .status()?
@@ -621,6 +617,17 @@ impl Replica {
         self.has_failed.store(false, Ordering::Relaxed);
         Ok(())
     }
+}
+
+/// Ends the verification that a replica is running, if any. It prevents growth, and could not be
+/// ended safely after a promotion.
+fn end_verification(resource: &Resource) -> io::Result<()> {
+    let is_verifying =
+        || Ok(resource.status()?.is_some_and(|status| status.is_verification_source));
+    if is_verifying()? {
+        resource.stop_verification()?;
+    }
+    wait_for_peer("DRBD did not stop its verification", is_verifying)
 }
 
 /// Waits while a change `is_pending`. Fails with `message` if that takes too long.

@@ -164,7 +164,7 @@ pub enum ReplicationStep {
         is_alone: bool,
     },
     /// Resume the writes that DRBD suspended, and continue without replicating to the peer. The link
-    /// must be closed. If a reconnect ended the suspension first, the command would wait for pending
+    /// must be closed. If a reconnect lifted the suspension first, the command would wait for pending
     /// writes while it holds DRBD's configuration lock, and hang if they were suspended again.
     Resume,
     Mount,
