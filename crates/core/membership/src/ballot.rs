@@ -83,7 +83,8 @@ impl Membership {
     /// sender knows about. If so, sends the new set to the sender or requests it from the sender.
     /// Until both have it, they exchange no other messages, whatever their member states.
     pub(crate) fn handle_recovery_gap(&mut self, from: NodeKey, epoch: u64, body: &Body) -> bool {
-        // An agent's voter set is never adopted, so requesting it again would never end.
+        // This message is the response. If it comes from an agent, it is ignored, so requesting it
+        // again would never end.
         if matches!(body, Body::Voters(_)) {
             return false;
         }

@@ -313,9 +313,8 @@ pub(crate) struct Status {
     pub(crate) is_linked: bool,
     /// Whether the connection has broken, but DRBD's receiver thread has not cleaned up yet.
     pub(crate) is_closing: bool,
+    /// Whether this device is running a verification that it has started. Its peer cannot stop it.
     pub(crate) is_verifying: bool,
-    /// Whether this device started the running verification. Its peer cannot stop it.
-    pub(crate) is_verification_source: bool,
     /// Whether DRBD reports a transient disk state (attaching or negotiating).
     pub(crate) is_transient: bool,
     pub(crate) is_resync_paused: bool,
@@ -595,12 +594,13 @@ fn parse_status(text: &str, minor: u32) -> Option<Status> {
     let roles = value("ro:")?.split_once('/')?;
     let disks = value("ds:")?.split_once('/')?;
 
-    let is_verifying = link.starts_with("Verify");
     let percent = words.iter().find_map(|word| {
         word.trim_start_matches("sync'ed:").strip_suffix('%')?.parse::<f32>().ok()
     });
     let peer = match disks {
-        ("UpToDate", "UpToDate") if link == "Connected" || is_verifying => Peer::InSync,
+        ("UpToDate", "UpToDate") if link == "Connected" || link.starts_with("Verify") => {
+            Peer::InSync
+        }
         _ if link.contains("Sync") || link.starts_with("WFBitMap") => {
             Peer::Resyncing { percent: percent.unwrap_or(0.0) as u8 }
         }
@@ -646,8 +646,7 @@ fn parse_status(text: &str, minor: u32) -> Option<Status> {
             link,
             "Timeout" | "BrokenPipe" | "NetworkFailure" | "ProtocolError" | "TearDown"
         ),
-        is_verifying,
-        is_verification_source: link == "VerifyS",
+        is_verifying: link == "VerifyS",
         is_transient: matches!(disks.0, "Attaching" | "Negotiating"),
         is_resync_paused: flags.contains('u'),
         is_resync_queued: shorter_resyncs >= Some(RESYNCS_MAX),

@@ -622,8 +622,7 @@ impl Replica {
 /// Ends the verification that a replica is running, if any. It prevents growth, and could not be
 /// ended safely after a promotion.
 fn end_verification(resource: &Resource) -> io::Result<()> {
-    let is_verifying =
-        || Ok(resource.status()?.is_some_and(|status| status.is_verification_source));
+    let is_verifying = || Ok(resource.status()?.is_some_and(|status| status.is_verifying));
     if is_verifying()? {
         resource.stop_verification()?;
     }
