@@ -329,9 +329,15 @@ fn namespace(pid: u32, kind: &str) -> Option<PathBuf> {
     fs::read_link(format!("/proc/{pid}/ns/{kind}")).ok()
 }
 
-/// Finds the containers that run the database `engine`, and returns one PID and the PID namespace
-/// of each. Only searches this thread's network namespace. PIDs from other namespaces are cached in
-/// `foreign`, so that later calls can skip them.
+/// Returns when a process started, in clock ticks since boot, or `None` if it has exited.
+fn start_time(pid: u32) -> Option<u64> {
+    let stat = fs::read_to_string(format!("/proc/{pid}/stat")).ok()?;
+    stat.rsplit_once(") ")?.1.split(' ').nth(19)?.parse().ok()
+}
+
+/// Finds the containers that run the database `engine`, and returns the main PID and the PID
+/// namespace of each. Only searches this thread's network namespace. PIDs from other namespaces are
+/// cached in `foreign`, so that later calls can skip them.
 fn instances(engine: Engine, foreign: &mut HashSet<u32>) -> BTreeMap<u32, Option<PathBuf>> {
     let network = fs::read_link("/proc/thread-self/ns/net").ok();
     let entries = fs::read_dir("/proc").expect("/proc is mounted");
@@ -344,9 +350,13 @@ fn instances(engine: Engine, foreign: &mut HashSet<u32>) -> BTreeMap<u32, Option
         let name = fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
         name.trim_end() == engine.process_name()
     };
+    // The main process is the oldest. It does not have the lowest PID after PIDs wrap around.
+    let by_age: BTreeSet<(u64, u32)> =
+        own.into_iter().filter(is_server).filter_map(|pid| Some((start_time(pid)?, pid))).collect();
     let mut seen = BTreeSet::new();
-    let servers = own.into_iter().filter(is_server).map(|pid| (pid, namespace(pid, "pid")));
-    servers
+    by_age
+        .into_iter()
+        .map(|(_, pid)| (pid, namespace(pid, "pid")))
         .filter(|(_, pid_namespace)| pid_namespace.is_some() && seen.insert(pid_namespace.clone()))
         .collect()
 }
