@@ -647,18 +647,30 @@ def daemon_restarts(primary, replica, third):
         outlast_leases()
 
 
-@under_writes
-def replica_disconnects(primary, replica, third):
-    """The replica closes its connection, as on shutdown, while the primary is busy with flushes."""
+def interrupt_flushes(prepare):
+    """Repeatedly breaks the connection while the primary is busy with flushes. `prepare` returns the command."""
     for _ in range(5):
-        volume = wait_for_replicas()["redis"]
-        minor = devices(replica)[copy_dir(volume, volume["replica"]["copy"])]
-        addresses = dict(resources().values())[minor]
+        command = prepare(volume := wait_for_replicas()["redis"])
         job = "--size=64k --bs=4k --rw=write --fdatasync=1 --numjobs=4 --runtime=4 --time_based --unlink=1"
         writer = Task(sh, f"fio --name=flush --directory={copy_dir(volume)}/mount {job}")
         until("it writes", lambda: (stat := (copy_dir(volume) / "mount/flush.3.0").stat()).st_mtime > stat.st_atime + 1, interval=0.1)
-        sh(f"drbdsetup disconnect ipv4:{addresses[0]} ipv4:{addresses[1]} --force=yes")
+        sh(command)
         writer.result(60)
+
+
+@under_writes
+def replica_disconnects(primary, replica, third):
+    """The replica closes its connection, as on shutdown."""
+    def prepare(volume):
+        minor = devices(replica)[copy_dir(volume, volume["replica"]["copy"])]
+        addresses = dict(resources().values())[minor]
+        return f"drbdsetup disconnect ipv4:{addresses[0]} ipv4:{addresses[1]} --force=yes"
+    interrupt_flushes(prepare)
+
+
+@under_writes
+def router_crashes(primary, replica, third):
+    interrupt_flushes(lambda _: "kill -KILL " + sh(f"pgrep -of ' [r]outer {state_dir(primary)}/'"))
 
 
 @under_writes
@@ -825,7 +837,8 @@ def recover():
 
 def regressions():
     run_steps(globals(), """failover_messages
-        lost_quorum daemon_restarts replica_disconnects flapping_link drain all_off 0 all_off 1 all_off 2 second_fault
+        lost_quorum daemon_restarts replica_disconnects router_crashes flapping_link
+        drain all_off 0 all_off 1 all_off 2 second_fault
         primary_disk_fails disk_fails_before_all_off partition_during_drain changes damage
         verification_yields inspect random_data fast_writer resync_queue""")
 

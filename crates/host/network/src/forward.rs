@@ -6,6 +6,8 @@
 
 use std::io::{self, ErrorKind, PipeReader, PipeWriter};
 use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, SocketAddrV4};
+use std::os::fd::AsFd;
+use std::process::Stdio;
 use std::sync::atomic::{AtomicUsize, Ordering};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::Duration;
@@ -18,6 +20,7 @@ use nix::sys::socket::{setsockopt, sockopt};
 use socket2::{Domain, SockRef, Socket, TcpKeepalive, Type};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::{TcpListener, TcpSocket, TcpStream, UdpSocket};
+use tokio::process::{Child, Command};
 use tokio::sync::{Semaphore, watch};
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
@@ -26,6 +29,7 @@ use tokio_util::task::TaskTracker;
 
 use crate::namespace::HostThread;
 use crate::plan::{ENTRY_PORT, REPLICATION_PORT};
+use crate::protocol::log;
 use crate::replication::ReplicaEndpoint;
 
 pub const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
@@ -354,7 +358,17 @@ impl Forwarder {
     /// such flushes finish, and their writers block on their next write.
     async fn relay_replication(&self, device: TcpStream, tunnel: TcpStream) -> io::Result<()> {
         let started_at = std::time::Instant::now();
+        let mut _holder = None;
+        let hold = async {
+            tokio::time::sleep(REPLICATION_CLOSE_DELAY).await;
+            match self.spawn_socket_holder(&device).await {
+                Ok(child) => _holder = Some(child),
+                Err(error) => log(&error),
+            }
+            std::future::pending().await
+        };
         let result = tokio::select! {
+            result = hold => result,
             result = self.copy(&device, &tunnel) => result,
             result = self.copy(&tunnel, &device) => result,
         };
@@ -363,6 +377,25 @@ impl Forwarder {
         // A rejected handshake is retried without delay.
         tokio::time::sleep(started_at.elapsed().min(REPLICATION_CLOSE_DELAY)).await;
         result
+    }
+
+    /// Starts a process that keeps `socket` open for [`REPLICATION_CLOSE_DELAY`] after the router has
+    /// exited or crashed. Dropping the result kills it.
+    async fn spawn_socket_holder(&self, socket: &TcpStream) -> io::Result<Child> {
+        let script = format!("read _; exec sleep {}", REPLICATION_CLOSE_DELAY.as_secs());
+        let mut command = Command::new("/bin/sh");
+        command.arg0("conduct-socket-holder").args(["-c", &script]).kill_on_drop(true);
+        command.stdin(Stdio::piped()).stdout(socket.as_fd().try_clone_to_owned()?);
+
+        // In the router's namespace, the process would keep the tunnel's port from the next router.
+        let runtime = tokio::runtime::Handle::current();
+        let spawn = move || {
+            let _context = runtime.enter();
+            command.spawn()
+        };
+        self.host.run(spawn).await.map_err(|error| {
+            io::Error::other(format!("could not start the holder of a replication socket: {error}"))
+        })
     }
 
     /// Copies data between two streams until both directions are closed.

@@ -2,7 +2,7 @@
 //! include a socket descriptor. A router can be older than the daemon, so messages may only be
 //! added, never changed.
 
-use std::io;
+use std::io::{self, Write};
 use std::net::SocketAddr;
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
@@ -99,4 +99,9 @@ impl RouterFiles {
         connection.send(request, None)?;
         connection.receive::<Result<T, String>>()?.0.map_err(io::Error::other)
     }
+}
+
+/// Writes an error to stderr, which is redirected to the router's log file.
+pub(crate) fn log(error: &io::Error) {
+    let _ = writeln!(io::stderr(), "{error}");
 }

@@ -6,7 +6,7 @@
 
 use std::ffi::CStr;
 use std::fs::{self, File};
-use std::io::{self, Write};
+use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
@@ -43,7 +43,7 @@ use crate::namespace::{
     HostThread, ip, namespace_of, nft, reset_sysctls, run_in_namespace, sysctl,
 };
 use crate::plan::{PROBE_PORT, Peer, Plan, Readiness, Setup, Uplink};
-use crate::protocol::{MESSAGE_BYTES_MAX, Request, RouterFiles};
+use crate::protocol::{MESSAGE_BYTES_MAX, Request, RouterFiles, log};
 use crate::replication::ReplicaEndpoint;
 use crate::rules::{LOCAL_MARK, Routes, build_rules};
 use crate::ruleset::{DENY_ALL, Ruleset, has_rules};
@@ -130,11 +130,6 @@ pub fn router_main(dir: PathBuf, lookup: InstanceLookup) -> ExitCode {
     log(&error);
     report(Err(error.to_string()));
     ExitCode::FAILURE
-}
-
-/// Writes an error to stderr, which is redirected to the router's log file.
-fn log(error: &io::Error) {
-    let _ = writeln!(io::stderr(), "{error}");
 }
 
 /// Returns the running instances that have a network namespace, each with its shim's PID. Must be
