@@ -103,6 +103,21 @@ fn no_rename_scale_rollback_or_job_gives_a_database_a_second_writer() {
 }
 
 #[test]
+fn a_volume_with_the_user_ids_of_another_node_stays_accessible() {
+    if !images::available() {
+        return;
+    }
+    let project = Project::new(&WRITERS.replace(", 'HOST:/host'", ""));
+    project.run("run --rm cleanup mkdir -m 700 /data/private").ok();
+
+    // A failover leaves such owners if the nodes have allocated different IDs to the project.
+    let shift = "cd volumes/shop/data/*/data; id=$(($(stat -c %u .) + 65536)); chown -R $id:$id .";
+    run(Command::new("sh").args(["-ec", shift]).current_dir(project.cluster[0].dir())).ok();
+
+    project.run("run --rm cleanup touch /data/private/file").ok();
+}
+
+#[test]
 fn no_second_project_or_symlink_gives_a_bind_mount_a_second_writer() {
     if !images::available() {
         return;

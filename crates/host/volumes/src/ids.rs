@@ -58,10 +58,10 @@ pub fn portable_ids() -> IdRange {
 }
 
 /// Maps the user IDs that a project has on any other node to its IDs on this node.
-pub(crate) struct OwnerMap(pub(crate) Option<(u32, IdRange)>);
+pub struct OwnerMap(pub(crate) Option<(u32, IdRange)>);
 
 impl OwnerMap {
-    pub(crate) fn of(state: &Path, system: &SystemName) -> Result<OwnerMap, VolumeError> {
+    pub fn of(state: &Path, system: &SystemName) -> Result<OwnerMap, VolumeError> {
         let containers = container_ids(state, system)?;
         Ok(OwnerMap(process_user(state, system)?.map(|user| (user, containers))))
     }
@@ -69,7 +69,7 @@ impl OwnerMap {
     /// Translates a file owner's ID from another node to this node. Returns `None` if the daemon is
     /// rootless. IDs outside the ranges that conduct allocates are unchanged, because Docker and
     /// unsandboxed bundles use ordinary host IDs.
-    pub(crate) fn map(&self, id: u32) -> Option<u32> {
+    pub fn map(&self, id: u32) -> Option<u32> {
         self.0.map(|(user, containers)| match id {
             _ if PROCESS_POOL.contains(id) => user,
             _ if CONTAINER_POOL.contains(id) => containers.first + id % CONTAINER_IDS,

@@ -13,8 +13,8 @@ use conduct_model::{
     ComponentName, FileSystemType, Mount, Restart, SortedMap, Volume, VolumeAccess, VolumeId,
     VolumeName,
 };
-use conduct_volumes::disk::{change_owner, copy_attributes, remove_tree, sync_tree};
-use conduct_volumes::ids::{CONTAINER_IDS, container_ids};
+use conduct_volumes::disk::{change_owner, copy_attributes, map_owners, remove_tree, sync_tree};
+use conduct_volumes::ids::{CONTAINER_IDS, OwnerMap, container_ids};
 use conduct_volumes::{CopyDir, CopyLock, ProjectFiles, VolumeError, VolumeLock, find_copy, sync};
 use nix::unistd::geteuid;
 
@@ -57,6 +57,8 @@ pub(crate) fn attach(
                 if volume.is_temporary {
                     clear_if_unused(&copy, &data)?;
                 }
+                let owners = OwnerMap::of(&config.state, &id.system).map_err(io::Error::other)?;
+                remap_foreign_owners(&copy, &data, &owners)?;
                 init.apply(config, &copy, &data, &mut budget)?;
                 if let Some(index) = &volume.files {
                     let ids = container_ids(&config.state, &id.system).map_err(io::Error::other)?;
@@ -230,6 +232,33 @@ impl VolumeInit {
 fn lock_if_unused(copy: &CopyDir) -> io::Result<Option<(CopyLock, CopyLock)>> {
     let own = CopyLock::acquire(&copy.lock_file(), false, Duration::ZERO)?;
     Ok(own.zip(CopyLock::acquire(&copy.external_lock_file()?, false, Duration::ZERO)?))
+}
+
+/// Gives a volume's files the project's IDs on this node. A volume that has failed over keeps those of
+/// its previous node, which differ if another project had taken them on either node.
+fn remap_foreign_owners(copy: &CopyDir, data: &Path, owners: &OwnerMap) -> io::Result<()> {
+    // The marker is replicated, so either node can finish an interrupted remapping.
+    let marker = data.with_file_name("remapping-owners");
+    let is_needed = || {
+        let user = data.metadata()?.uid();
+        io::Result::Ok(owners.map(user).is_some_and(|local| local != user) || marker.try_exists()?)
+    };
+    if !is_needed()? {
+        return Ok(());
+    }
+
+    let directory = fs::File::open(copy.path())?;
+    directory.lock()?;
+    // Another start may have finished meanwhile.
+    if !is_needed()? {
+        return Ok(());
+    }
+    let _lock = lock_if_unused(copy)?
+        .ok_or_else(|| io::Error::other("its files need new owners, but it is still in use"))?;
+
+    fs::File::create(&marker)?.sync_all()?;
+    map_owners(data, |id| owners.map(id))?;
+    fs::remove_file(&marker)
 }
 
 fn clear_if_unused(copy: &CopyDir, data: &Path) -> io::Result<()> {
