@@ -360,6 +360,7 @@ impl Forwarder {
         let started_at = std::time::Instant::now();
         let mut _holder = None;
         let hold = async {
+            // Rejected handshakes are frequent, and need no process.
             tokio::time::sleep(REPLICATION_CLOSE_DELAY).await;
             match self.spawn_socket_holder(&device).await {
                 Ok(child) => _holder = Some(child),
@@ -387,7 +388,8 @@ impl Forwarder {
         command.arg0("conduct-socket-holder").args(["-c", &script]).kill_on_drop(true);
         command.stdin(Stdio::piped()).stdout(socket.as_fd().try_clone_to_owned()?);
 
-        // In the router's namespace, the process would keep the tunnel's port from the next router.
+        // The process must not keep the router's namespace alive, or the next router could not bind
+        // the WireGuard port.
         let runtime = tokio::runtime::Handle::current();
         let spawn = move || {
             let _context = runtime.enter();
