@@ -138,6 +138,7 @@ fn members_and_agents_have_their_own_event_streams() {
     };
     check_event(&mut members, "memberUp");
     check_event(&mut agents, "agentAdded");
+    cluster.settle();
 
     let path = format!("/v2/members/{ip}");
     let member = eventually("the node is up", || {
