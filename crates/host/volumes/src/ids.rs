@@ -15,7 +15,9 @@ use conduct_image::unpack::IdRange;
 use conduct_model::{Digest, SystemName};
 use nix::unistd::geteuid;
 
+use crate::disk::{map_owners, walk};
 use crate::error::VolumeError;
+use crate::xattrs::map_acls;
 
 /// First host UID allocated to workloads that run as plain processes instead of containers. Neither
 /// Linux distributions nor systemd assign UIDs in this range.
@@ -75,6 +77,13 @@ impl OwnerMap {
             _ if CONTAINER_POOL.contains(id) => containers.first + id % CONTAINER_IDS,
             _ => id,
         })
+    }
+
+    /// Translates the owners and ACLs of all files in `dir`, which no workload may be using.
+    pub fn apply(&self, dir: &Path) -> io::Result<()> {
+        let map_id = |id| self.map(id);
+        walk(dir, |path, file| if file.is_symlink() { Ok(()) } else { map_acls(path, map_id) })?;
+        map_owners(dir, map_id)
     }
 }
 

@@ -22,6 +22,7 @@ mod snapshot;
 mod store;
 mod transfer;
 mod wire;
+mod xattrs;
 
 pub use directory::{
     CopyDir, CopyLock, CopyRecord, VolumeLock, check_copy_on_write_support,

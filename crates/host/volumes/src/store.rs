@@ -20,7 +20,7 @@ use crate::directory::{
     CopyDir, CopyRecord, FileSystemStats, blocking, check_copy_on_write_support, create_data_dir,
     random_number,
 };
-use crate::disk::{map_owners, remove_tree, round_for_report, tree_bytes};
+use crate::disk::{remove_tree, round_for_report, tree_bytes};
 use crate::error::VolumeError;
 use crate::growth;
 use crate::ids::OwnerMap;
@@ -313,7 +313,7 @@ impl Volumes {
                 let restore = self.restore(copy, &snapshot, &data);
                 cancel.run_until_cancelled(restore).await.ok_or_else(canceled_error)??;
                 let owners = self.owners(copy)?;
-                blocking(move || map_owners(&data, |id| owners.map(id))).await?;
+                blocking(move || owners.apply(&data)).await?;
             }
             blocking(move || dir.complete(is_empty)).await?;
         }

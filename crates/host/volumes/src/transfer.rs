@@ -34,6 +34,7 @@ use nix::unistd::{Whence, lseek, mkfifo, syncfs};
 use crate::disk::remove_tree;
 use crate::ids::OwnerMap;
 use crate::wire::{Attributes, MESSAGE_BYTES_MAX, Message, Wire, protocol_error};
+use crate::xattrs::{self, Xattr};
 
 const BLOCK_BYTES: u64 = 256 << 10;
 
@@ -165,7 +166,13 @@ impl Sender<'_> {
             self.send_entry(dir, path.join(&name), name)?;
         }
         self.names_bytes -= listed_bytes;
+        self.send_xattrs(dir, path)?;
         self.wire.send(&Message::Leave(attributes(&dir.metadata()?)))
+    }
+
+    fn send_xattrs(&mut self, entry: &File, path: &Path) -> io::Result<()> {
+        let xattrs = xattrs::read(&fd_path(entry)).map_err(read_error(path))?;
+        if xattrs.is_empty() { Ok(()) } else { self.wire.send(&Message::Xattrs(xattrs)) }
     }
 
     fn account_for_name(&mut self, name: &OsStr) -> io::Result<usize> {
@@ -194,6 +201,7 @@ impl Sender<'_> {
         } else if kind.is_symlink() {
             self.wire.send(&Message::Symlink { name, to: readlinkat(&entry, "")?, attributes })
         } else if kind.is_fifo() {
+            self.send_xattrs(&entry, &path)?;
             self.wire.send(&Message::Fifo { name, attributes })
         } else if !kind.is_file() {
             self.wire.send(&Message::Gone { name })
@@ -227,6 +235,7 @@ impl Sender<'_> {
                 let file = File::open(fd_path(entry)).map_err(read_error(path))?;
                 self.wire.send(&Message::File { name, is_known: known.is_some() })?;
                 let blocks = self.send_blocks(&file, metadata.len(), known.as_ref())?;
+                self.send_xattrs(entry, path)?;
                 let end =
                     Message::FileEnd { length: metadata.len(), attributes: attributes(metadata) };
                 self.wire.send(&end)?;
@@ -333,8 +342,8 @@ pub(crate) fn receive_tree(wire: &mut Wire, root: &Path, owners: &OwnerMap) -> i
         return Err(protocol_error());
     };
     let root = open_writable(root, Metadata::is_dir)?;
-    let mut receiver =
-        Receiver { wire, root: &root, owners, buffer: vec![0; BLOCK_BYTES as usize] };
+    let buffer = vec![0; BLOCK_BYTES as usize];
+    let mut receiver = Receiver { wire, root: &root, owners, buffer, xattrs: Vec::new() };
     receiver.receive_dir(&root, entries, 0)
 }
 
@@ -343,6 +352,8 @@ struct Receiver<'a> {
     root: &'a File,
     owners: &'a OwnerMap,
     buffer: Vec<u8>,
+    /// The extended attributes of the entry that is completed next.
+    xattrs: Vec<Xattr>,
 }
 
 impl Receiver<'_> {
@@ -398,6 +409,7 @@ impl Receiver<'_> {
                     self.set_attributes(&path(&name)?, &attributes, true)?;
                 }
                 Message::Gone { name } => remove(&path(&name)?)?,
+                Message::Xattrs(xattrs) => self.xattrs = xattrs,
                 _ => return Err(protocol_error()),
             }
         }
@@ -420,6 +432,7 @@ impl Receiver<'_> {
                 Message::FileEnd { length, attributes } => {
                     return file.set_len(length).map(|()| attributes);
                 }
+                Message::Xattrs(xattrs) => self.xattrs = xattrs,
                 _ => return Err(protocol_error()),
             }
         }
@@ -434,10 +447,10 @@ impl Receiver<'_> {
         fs::hard_link(fd_path(&dir).join(name), new)
     }
 
-    /// Sets the owner, timestamps and mode of `path`. `has_mode` must be false for symlinks,
-    /// because `chmod` would follow them.
+    /// Sets the owner, timestamps, extended attributes and mode of `path`. `has_mode` must be false
+    /// for symlinks, because setting the last two would follow them.
     fn set_attributes(
-        &self,
+        &mut self,
         path: &Path,
         attributes: &Attributes,
         has_mode: bool,
@@ -447,6 +460,7 @@ impl Receiver<'_> {
             [attributes.accessed, attributes.modified].map(|time| TimeSpec::new(time.0, time.1));
         utimensat(AT_FDCWD, path, &accessed, &modified, UtimensatFlags::NoFollowSymlink)?;
         if has_mode {
+            xattrs::replace(path, std::mem::take(&mut self.xattrs), |id| self.owners.map(id))?;
             fs::set_permissions(path, Permissions::from_mode(attributes.mode))
         } else {
             Ok(())

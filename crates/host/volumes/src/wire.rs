@@ -18,6 +18,8 @@ use tokio::runtime::Handle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
+use crate::xattrs::Xattr;
+
 /// How long a volume transfer may make no progress before the other node is considered failed.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Interval between keepalive messages while one side of a volume transfer is busy and sends no
@@ -102,6 +104,9 @@ pub(crate) enum Message {
     Done,
     Busy,
     Failed(String),
+    /// The extended attributes for the `Leave`, `FileEnd` or `Fifo` that follows. Omitted if there
+    /// are none.
+    Xattrs(Vec<Xattr>),
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]
@@ -248,6 +253,7 @@ pub(crate) fn protocol_error() -> io::Error {
 #[cfg(test)]
 mod tests {
     use conduct_state::golden::{Golden, Rules};
+    use rustix::fs::{XattrFlags, getxattr, setxattr};
 
     use super::*;
     use crate::fuzz::{receive, send};
@@ -258,6 +264,33 @@ mod tests {
         // The receiver does not default missing fields, so fields cannot be added to a message.
         golden.add::<[Message; 1]>("volume message");
         golden.check();
+    }
+
+    #[test]
+    fn a_transfer_keeps_extended_attributes() {
+        let runtime = tokio::runtime::Runtime::new().unwrap();
+        let _entered = runtime.enter();
+        let source = tempfile::tempdir().unwrap();
+        let target = tempfile::tempdir().unwrap();
+        std::fs::create_dir(source.path().join("dir")).unwrap();
+        for name in ["dir/file", "dir/plain"] {
+            std::fs::write(source.path().join(name), "data").unwrap();
+        }
+        let names = [".", "dir", "dir/file"];
+        for name in names {
+            let path = source.path().join(name);
+            setxattr(path, "user.id", name.as_bytes(), XattrFlags::empty()).unwrap();
+        }
+
+        receive(&send(source.path()).unwrap(), target.path()).unwrap();
+
+        let read_id = |name: &str| {
+            let mut value = [0_u8; 16];
+            let length = getxattr(target.path().join(name), "user.id", &mut value).ok()?;
+            String::from_utf8(value[..length].to_vec()).ok()
+        };
+        assert_eq!(names.map(read_id), names.map(|name| Some(name.to_owned())));
+        assert_eq!(read_id("dir/plain"), None);
     }
 
     #[test]

@@ -13,7 +13,7 @@ use conduct_model::{
     ComponentName, FileSystemType, Mount, Restart, SortedMap, Volume, VolumeAccess, VolumeId,
     VolumeName,
 };
-use conduct_volumes::disk::{change_owner, copy_attributes, map_owners, remove_tree, sync_tree};
+use conduct_volumes::disk::{change_owner, copy_attributes, remove_tree, sync_tree};
 use conduct_volumes::ids::{CONTAINER_IDS, OwnerMap, container_ids};
 use conduct_volumes::{CopyDir, CopyLock, ProjectFiles, VolumeError, VolumeLock, find_copy, sync};
 use nix::unistd::geteuid;
@@ -57,8 +57,12 @@ pub(crate) fn attach(
                 if volume.is_temporary {
                     clear_if_unused(&copy, &data)?;
                 }
-                let owners = OwnerMap::of(&config.state, &id.system).map_err(io::Error::other)?;
-                remap_foreign_owners(&copy, &data, &owners)?;
+                // Docker uses host IDs, which are the same on all nodes.
+                if declared.file_system_type != FileSystemType::Docker {
+                    let owners =
+                        OwnerMap::of(&config.state, &id.system).map_err(io::Error::other)?;
+                    remap_foreign_owners(&copy, &data, &owners)?;
+                }
                 init.apply(config, &copy, &data, &mut budget)?;
                 if let Some(index) = &volume.files {
                     let ids = container_ids(&config.state, &id.system).map_err(io::Error::other)?;
@@ -254,10 +258,10 @@ fn remap_foreign_owners(copy: &CopyDir, data: &Path, owners: &OwnerMap) -> io::R
         return Ok(());
     }
     let _lock = lock_if_unused(copy)?
-        .ok_or_else(|| io::Error::other("its files need new owners, but it is still in use"))?;
+        .ok_or_else(|| io::Error::other("cannot remap file ownership while it is in use"))?;
 
     fs::File::create(&marker)?.sync_all()?;
-    map_owners(data, |id| owners.map(id))?;
+    owners.apply(data)?;
     fs::remove_file(&marker)
 }
 
