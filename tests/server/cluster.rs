@@ -34,6 +34,8 @@ const PACKAGES: &[&str] = &[
 const DOMAIN: &str = "shop.example.com";
 const CERTIFICATE_LIFETIME_SECONDS: u64 = 90 * 24 * 3600;
 const TIMEOUT: Duration = Duration::from_secs(300);
+/// Long enough for the first sync of all volumes, which can be as slow as 1 MB/s without KVM.
+const POLL_TIMEOUT: Duration = Duration::from_secs(2700);
 /// Number of orders to wait for before each power failure, and again after it.
 const ORDERS: usize = 8;
 /// How long a request may be pending before the next one starts. A request that hangs would
@@ -159,7 +161,7 @@ fn address(index: usize) -> String {
 /// emulated CPUs.
 #[track_caller]
 fn poll<T>(condition: &str, mut check: impl FnMut() -> Result<T, String>) -> T {
-    within(TIMEOUT, condition, || {
+    within(POLL_TIMEOUT, condition, || {
         check().inspect_err(|_| std::thread::sleep(Duration::from_secs(2)))
     })
 }
@@ -188,7 +190,7 @@ fn serve_https(cluster: &mut Cluster) {
     cluster.on_laptop(&format!("conduct {}", cluster.ca.configure_args())).ok();
 
     fs::write(cluster.home.path().join("shop/compose.yaml"), readme_block("yaml")).unwrap();
-    cluster.on_laptop("cd shop; conduct up").ok();
+    cluster.on_laptop("cd shop; conduct up --wait-timeout 800").ok();
     poll("the database accepts connections", || {
         let output = cluster.on_laptop("cd shop; conduct exec db -- pg_isready -h db");
         holds(output.code == 0, output)
