@@ -4,7 +4,7 @@
 use std::io;
 use std::path::Path;
 
-use rustix::fs::{XattrFlags, getxattr, listxattr, removexattr, setxattr};
+use rustix::fs::{XattrFlags, getxattr, listxattr, listxattr_query, removexattr, setxattr};
 use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 
@@ -87,7 +87,7 @@ pub(crate) fn map_acls(path: &Path, map_id: impl Fn(u32) -> Option<u32>) -> io::
 
 fn list_names(path: &Path) -> io::Result<Vec<Vec<u8>>> {
     // Most files have none, and need no buffer.
-    if matches!(listxattr(path, &mut [0_u8; 0]), Ok(0) | Err(Errno::OPNOTSUPP)) {
+    if matches!(listxattr_query(path), Ok(0) | Err(Errno::OPNOTSUPP)) {
         return Ok(Vec::new());
     }
 
