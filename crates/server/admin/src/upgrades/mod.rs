@@ -33,7 +33,7 @@ use conduct_base::setup::Setup;
 use conduct_base::sockets::SOCKETS_VARIABLE;
 use conduct_base::state_dir::replace_file;
 use conduct_client::file_digest;
-use conduct_io::tasks::spawn_blocking;
+use conduct_io::tasks::{spawn_blocking, spawn_once};
 use conduct_net::Sender;
 use conduct_node::View;
 use serde::{Deserialize, Serialize};
@@ -53,6 +53,8 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(60);
 const TRANSFER_IDLE_TIMEOUT: Duration = Duration::from_secs(30);
 const CHUNK_BYTES: usize = 256 * 1024;
 
+static RUNNING_DIGEST: OnceCell<String> = OnceCell::const_new();
+
 pub fn start(setup: &mut Setup) -> anyhow::Result<()> {
     setup.peers.register::<ReadVersion>();
     setup.peers.register_stream::<StartUpgrade>();
@@ -71,7 +73,6 @@ pub struct Upgrades {
     options: Vec<std::ffi::OsString>,
     /// Updates the installed systemd unit to match the given binary.
     update_unit: fn(&Path) -> anyhow::Result<()>,
-    running: OnceCell<BinaryInfo>,
     preparation: Mutex<()>,
     /// The prepared upgrade or restart, if any. The `bool` is true if the binary or the settings
     /// change. In that case, the daemon first does a trial run and rolls back if it fails.
@@ -94,7 +95,6 @@ impl Upgrades {
             listing,
             options,
             update_unit,
-            running: OnceCell::new(),
             preparation: Mutex::new(()),
             pending: OnceLock::new(),
             is_prepared: CancellationToken::new(),
@@ -240,20 +240,12 @@ impl Upgrades {
 
         Ok(NodeVersion {
             problem,
-            running: self.running_binary().await?,
+            running: running_binary().await?,
             architecture: std::env::consts::ARCH.to_owned(),
             previous: history.previous,
             last_upgrade: history.last,
             ..NodeVersion::default()
         })
-    }
-
-    async fn running_binary(&self) -> anyhow::Result<BinaryInfo> {
-        let read = async || {
-            let version = env!("CARGO_PKG_VERSION").to_owned();
-            anyhow::Ok(BinaryInfo { version, digest: digest(CURRENT_EXE.into()).await? })
-        };
-        self.running.get_or_try_init(read).await.cloned()
     }
 
     fn lock(&self) -> anyhow::Result<tokio::sync::MutexGuard<'_, ()>> {
@@ -284,7 +276,7 @@ impl Upgrades {
     ) -> anyhow::Result<Option<Upgrade>> {
         let history = self.dir.history()?;
         let new = self.obtain_binary(&request.source, file, history.previous.as_ref()).await?;
-        let from = self.running_binary().await?;
+        let from = running_binary().await?;
         let is_same_file = is_running(&new);
         let to = if is_same_file { from.clone() } else { inspect_binary(&new).await? };
         if to == from && !request.force {
@@ -439,6 +431,14 @@ pub(crate) async fn copy(
     }
 }
 
+/// Returns the version and digest of this daemon. On a busy machine, hashing can outlast the request
+/// that needs it, so it continues in its own task for the next request.
+async fn running_binary() -> anyhow::Result<BinaryInfo> {
+    let hashing = RUNNING_DIGEST.get_or_try_init(|| digest(CURRENT_EXE.into()));
+    let digest = spawn_once("binary-digest", hashing).await??.clone();
+    Ok(BinaryInfo { version: env!("CARGO_PKG_VERSION").to_owned(), digest })
+}
+
 async fn digest(path: PathBuf) -> anyhow::Result<String> {
     let read =
         move || file_digest(&path).with_context(|| format!("could not read {}", path.display()));
@@ -529,5 +529,24 @@ impl StreamRequest for StartUpgrade {
         // file.
         copy(&mut (&mut *stream).take(self.0.file_bytes()), &mut tokio::io::sink()).await?;
         Ok(stream.write_all(&json::<()>(&Err(reason))).await?)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use futures_util::FutureExt as _;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn hashing_the_running_binary_outlasts_a_canceled_request() {
+        assert!(running_binary().now_or_never().is_none());
+
+        let hashed = async {
+            while !RUNNING_DIGEST.initialized() {
+                tokio::time::sleep(Duration::from_millis(10)).await;
+            }
+        };
+        timeout(Duration::from_secs(120), hashed).await.expect("the digest is cached");
     }
 }
