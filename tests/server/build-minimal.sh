@@ -31,5 +31,6 @@ systemctl --quiet --root . enable systemd-networkd systemd-network-generator
 install -D -m 644 /dev/null var/lib/systemd/linger/root
 rm -rf etc/systemd/system/timers.target.wants
 cd ..
-mkfs.ext4 -q -d root disk 16G
+# Volumes start small on a small disk, which shortens their first sync in the emulator.
+mkfs.ext4 -q -d root disk 8G
 rm -rf root
