@@ -3,12 +3,14 @@
 
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
+use std::process::Stdio;
 
 use conduct_model::{SortedMap, Subnet};
 use nix::libc;
+use tokio::process::{Child, Command};
 
 use crate::links::Link;
-use crate::namespace::ip;
+use crate::namespace::{ip, tool};
 use crate::netlink::{Netlink, attribute, find_attribute, nested};
 use crate::plan::Peer;
 
@@ -34,6 +36,7 @@ pub(super) struct KernelTunnel {
     peers: Vec<Peer>,
     /// Public key of the next-hop peer for each subnet.
     next_hops: SortedMap<Subnet, [u8; 32]>,
+    _cleanup: Child,
 }
 
 impl KernelTunnel {
@@ -44,6 +47,7 @@ impl KernelTunnel {
     }
 
     pub(super) fn open(key: [u8; 32], port: u16) -> io::Result<KernelTunnel> {
+        let cleanup = spawn_cleanup()?;
         let netlink = Netlink::open(libc::NETLINK_GENERIC)?;
         let mut family = None;
         let header = [libc::CTRL_CMD_GETFAMILY as u8, 1, 0, 0];
@@ -60,8 +64,13 @@ impl KernelTunnel {
         )?;
         let family = u16::from_ne_bytes(family.ok_or(io::ErrorKind::InvalidData)?);
 
-        let tunnel =
-            KernelTunnel { netlink, family, peers: Vec::new(), next_hops: SortedMap::new() };
+        let tunnel = KernelTunnel {
+            netlink,
+            family,
+            peers: Vec::new(),
+            next_hops: SortedMap::new(),
+            _cleanup: cleanup,
+        };
         tunnel
             .set(&[attribute(PRIVATE_KEY, &key), attribute(PORT, &port.to_ne_bytes())].concat())?;
         Ok(tunnel)
@@ -107,6 +116,17 @@ impl KernelTunnel {
         }
         Ok(())
     }
+}
+
+/// Starts a process that deletes `wg0` when the result is dropped or the router exits. Open sockets
+/// can keep the router's namespace alive for minutes, and the interface would keep the next router
+/// from binding its UDP port.
+fn spawn_cleanup() -> io::Result<Child> {
+    const SCRIPT: &str = r#"trap '' HUP INT TERM; read _; exec "$0" link delete wg0"#;
+    let mut command = Command::new("/bin/sh");
+    command.arg0("conduct-tunnel-cleanup").args(["-c", SCRIPT]);
+    command.arg(tool("ip", "iproute2")?.get_program());
+    command.stdin(Stdio::piped()).stdout(Stdio::null()).spawn()
 }
 
 fn allowed_ip(address: Ipv4Addr, prefix_bits: u8) -> Vec<u8> {
