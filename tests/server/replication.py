@@ -670,7 +670,10 @@ def replica_disconnects(primary, replica, third):
 
 @under_writes
 def router_crashes(primary, replica, third):
-    interrupt_flushes(lambda _: "kill -KILL " + sh(f"pgrep -of ' [r]outer {state_dir(primary)}/'"))
+    router = lambda: sh(f"pgrep -of ' [r]outer {state_dir(primary)}/'")
+    # Any open socket keeps the namespace alive like this.
+    with open(f"/proc/{router()}/ns/net"):
+        interrupt_flushes(lambda _: f"kill -KILL {router()}")
 
 
 @under_writes
@@ -839,8 +842,17 @@ def regressions():
     run_steps(globals(), """failover_messages
         lost_quorum daemon_restarts replica_disconnects router_crashes flapping_link
         drain all_off 0 all_off 1 all_off 2 second_fault
-        primary_disk_fails disk_fails_before_all_off partition_during_drain changes damage
+        primary_disk_fails disk_fails_before_all_off partition_during_drain resize_without_replica changes damage
         verification_yields inspect random_data fast_writer resync_queue""")
+
+
+@under_writes
+def resize_without_replica(primary, replica, third):
+    power_off(replica)
+    output = conduct("volume resize replicas/postgres 112MiB", primary, check=False)
+    assert "cannot grow until its replica is available" in output, output
+    power_on(replica)
+    until("the volume has grown", lambda: volumes()["postgres"]["sizeBytes"] == 112 * MIB)
 
 
 @under_writes

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use conduct_api::{Volume, VolumeChange, VolumeLocation};
+use conduct_api::{ReplicaStatus, Volume, VolumeChange, VolumeLocation};
 use tokio::time::{Instant, sleep};
 
 use crate::errors::Error;
@@ -25,6 +25,30 @@ pub(super) async fn check_stopped(volume: &Volume, session: &mut Session<'_>) ->
 
 pub(super) fn is_readable(volume: &Volume) -> bool {
     ["ready", "degraded", "full", "locked", "moving", "growing"].contains(&volume.state.as_str())
+}
+
+/// Waits until a replicated volume has finished growing, unless its replica is unavailable.
+pub(super) async fn wait_for_growth(
+    session: &mut Session<'_>,
+    mut volume: Volume,
+) -> Result<Volume, Error> {
+    let id = sanitize(&volume.id);
+    while volume.state == "growing" {
+        if let Some(replica) = &volume.replica
+            && matches!(replica.status, ReplicaStatus::NodeDown | ReplicaStatus::Missing)
+        {
+            let message = format!("{id} cannot grow until its replica is available ({replica}).");
+            let list = session.command("volume list");
+            return Err(Failure::unfinished(message)
+                .hint(format_args!("The resize is pending. Check it with: {list}"))
+                .into());
+        }
+
+        session.output.status(format_args!("{id}: growing once both copies are in sync"));
+        sleep(POLL_INTERVAL).await;
+        volume = session.client()?.volume(&volume.id).await?;
+    }
+    Ok(volume)
 }
 
 /// The result of a volume operation.

@@ -7,9 +7,8 @@ pub(super) mod snapshots;
 use conduct_api::{NodeUsage, SnapshotReason, Volume, VolumeAction, VolumeChange, VolumeLocation};
 use conduct_model::{AccessRole, SortedMap, VolumeEpoch, VolumeId};
 use serde_json::{Value, json};
-use tokio::time::sleep;
 
-use self::change::{ChangeOutcome, POLL_INTERVAL, apply_change, check_stopped, is_readable};
+use self::change::{ChangeOutcome, apply_change, check_stopped, is_readable, wait_for_growth};
 use super::info::render_fields;
 use crate::commands::tree::Needs as _;
 use crate::errors::Error;
@@ -201,13 +200,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
                 VolumeChange { node, size_bytes: Some(*size), ..change(VolumeAction::Move) };
             let verb = format!("Allocated {} to", binary_size(*size));
             let mut resized = apply_change(session, &id, &resize).await?;
-            while resized.volume.state == "growing" {
-                session.output.status(format_args!(
-                    "{id}: growing, which requires both copies to be available"
-                ));
-                sleep(POLL_INTERVAL).await;
-                resized.volume = client.volume(&id).await?;
-            }
+            resized.volume = wait_for_growth(session, resized.volume).await?;
             if resized.volume.size_bytes != Some(*size) {
                 let reason =
                     resized.volume.failure.unwrap_or(format!("{id} is {}", resized.volume.state));
