@@ -852,6 +852,7 @@ def resize_without_replica(primary, replica, third):
     output = conduct("volume resize replicas/postgres 112MiB", primary, check=False)
     assert "cannot grow until its replica is available" in output, output
     power_on(replica)
+    heal()
     until("the volume has grown", lambda: volumes()["postgres"]["sizeBytes"] == 112 * MIB)
 
 
@@ -873,8 +874,10 @@ def changes(primary, replica, third):
 def partition_during_drain(primary, replica, third):
     """Unsynced files survive a drain whose link fails while they are being flushed."""
     mount = lambda node: next(path for path in devices(node) if "redis" in path.parts) / "mount"
-    slow_down_tunnels()
     sh(f"head -c 2M /dev/urandom > {HOME}/files; split -b 32k {HOME}/files {mount(primary)}/part")
+    # Commit only the directory. Over the slow link, that could already disconnect the replica.
+    sh(f"sync {mount(primary)}")
+    slow_down_tunnels()
     conduct(f"node drain --no-wait {ip(primary)}")
     until("the databases have exited", lambda: not sh("pgrep redis-server || pgrep postgres", check=False), interval=0.1)
     time.sleep(3)  # The node has its order by then, and needs 20 s for the files.
