@@ -874,9 +874,14 @@ def changes(primary, replica, third):
 def partition_during_drain(primary, replica, third):
     """Unsynced files survive a drain whose link fails while they are being flushed."""
     mount = lambda node: next(path for path in devices(node) if "redis" in path.parts) / "mount"
-    sh(f"head -c 2M /dev/urandom > {HOME}/files; split -b 32k {HOME}/files {mount(primary)}/part")
-    # Commit only the directory. Over the slow link, that could already disconnect the replica.
-    sh(f"sync {mount(primary)}")
+    files = {f"part{number}": os.urandom(32 << 10) for number in range(64)}
+    directory = mount(primary)
+    for name, content in files.items():
+        # ext4 would write a truncated file back as soon as it is closed.
+        with open(directory / name, "xb") as file:
+            file.write(content)
+    # Commit the directory entries while the link is fast.
+    sh(f"sync {directory}")
     slow_down_tunnels()
     conduct(f"node drain --no-wait {ip(primary)}")
     until("the databases have exited", lambda: not sh("pgrep redis-server || pgrep postgres", check=False), interval=0.1)
@@ -887,7 +892,8 @@ def partition_during_drain(primary, replica, third):
     sh("nft flush chain ip partitions slow")
     heal()
     until("the copies have switched roles", lambda: node_at(wait_for_replicas()["redis"]["copy"]) == replica)
-    sh(f"cat {mount(replica)}/part* | cmp - {HOME}/files; rm {mount(replica)}/part*")
+    assert {path.name: path.read_bytes() for path in mount(replica).glob("part*")} == files, "files were lost"
+    sh(f"rm {mount(replica)}/part*")
     conduct(f"node undrain {ip(primary)}")
 
 
