@@ -29,7 +29,7 @@ pub(crate) struct Tunnel {
 }
 
 enum Engine {
-    Kernel(KernelTunnel),
+    Kernel(Box<KernelTunnel>),
     User(Arc<UserTunnel>),
 }
 
@@ -61,7 +61,7 @@ impl Tunnel {
         };
 
         let engine = match host.run(open).await? {
-            None => Engine::Kernel(KernelTunnel::open(key, setup.tunnel_port)?),
+            None => Engine::Kernel(Box::new(KernelTunnel::open(key, setup.tunnel_port)?)),
             Some(socket) => Engine::User(UserTunnel::open(setup.range, key, socket)?),
         };
         Ok(Tunnel { engine, peers: Vec::new() })
