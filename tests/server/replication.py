@@ -843,7 +843,7 @@ def regressions():
         lost_quorum daemon_restarts replica_disconnects router_crashes flapping_link
         drain all_off 0 all_off 1 all_off 2 second_fault
         primary_disk_fails disk_fails_before_all_off partition_during_drain resize_without_replica changes damage
-        verification_yields inspect random_data fast_writer resync_queue""")
+        verification_yields inspect random_data fast_writer failover_during_resize resync_queue""")
 
 
 @under_writes
@@ -928,17 +928,42 @@ def verification_yields(primary, replica, third):
     interrupt_with(lambda volume: f"volume move replicas/postgres --to {ip(replica)}")
 
 
-def fast_writer():
-    """A writer that is faster than the growth of its volume waits, and gets no error."""
+@contextlib.contextmanager
+def scratch_volume():
+    """Yields a new volume, and a function that writes a number of MiB to it."""
     box = {"image": "busybox", "command": "sleep 100000", "stop_signal": "KILL", "volumes": ["fast:/fast"]}
     (HOME / "fast.yaml").write_text(json.dumps({"services": {"box": box}, "volumes": {"fast": {"x-conduct": {"snapshots": False}}}}))
     conduct("-p fast up -f fast.yaml --wait-timeout 800")
-    try:
-        wait_for_replicas()
-        conduct("-p fast exec box -- dd if=/dev/zero of=/fast/file bs=1M count=260 conv=fsync")
-        wait_for_replicas()
-    finally:
-        conduct("-p fast down -f fast.yaml --volumes --yes")
+    write = lambda count: conduct(f"-p fast exec box -- dd if=/dev/zero of=/fast/{time.time()} bs=1M count={count} conv=fsync")
+    yield wait_for_replicas()["fast"], write
+    wait_for_replicas()
+    conduct("-p fast down -f fast.yaml --volumes --yes")
+
+
+def fast_writer():
+    """A writer that is faster than its volume's growth waits. It gets no error, and causes no failover."""
+    with scratch_volume() as (volume, write):
+        write(260)
+        assert volumes()["fast"]["copy"]["epoch"] == volume["copy"]["epoch"], "the volume failed over"
+
+
+def failover_during_resize():
+    """The primary is partitioned while DRBD's receiver thread waits for pending writes."""
+    with scratch_volume() as (volume, write):
+        primary, replica, third = roles(volume)
+        minor = devices(primary)[copy_dir(volume)]
+        peer_minor = devices(replica)[copy_dir(volume, volume["replica"]["copy"])]
+        threads = sh("pgrep drbd_r_").split()
+        Task(write, 40)
+        until("writes are pending", lambda: re.search(rf"{minor}: cs:.*\n.* pe:\d\d", read("/proc/drbd")), interval=0.02)
+        sh(f"""nft add rule ip partitions input udp sport {9100 + primary} meta length gt 1000 drop
+            drbdsetup resize {peer_minor} --assume-clean=yes""")
+        until("the resize waits", lambda: any("drbd_suspend_io" in read(f"/proc/{pid}/stack") for pid in threads), interval=0.1)
+        partition(primary, others(primary))
+        until("the volume fails over", lambda: node_at(volumes(third)["fast"]["copy"]) == replica)
+        # The partition outlasts the timeout for a hung disk.
+        time.sleep(25)
+        heal()
 
 
 def resync_queue():

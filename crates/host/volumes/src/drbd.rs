@@ -637,15 +637,18 @@ fn parse_status(text: &str, minor: u32) -> Option<Status> {
     // DRBD 8.4 never completes a flush that its disk finished during a suspension. Such a request is pending
     // for the application, but neither for the disk nor for the peer.
     let has_lost_request = !device.is_suspended && number("ap:")? > 0 && number("pe:")? == 0;
-    let is_waiting = number("lo:")? > 0 || has_lost_request;
+    let is_closing =
+        matches!(link, "Timeout" | "BrokenPipe" | "NetworkFailure" | "ProtocolError" | "TearDown");
+    // `lo` counts all references to the disk, not only requests. A resize holds one until the
+    // application's writes have completed, however long they wait for the peer.
+    let waits_for_peer =
+        number("ap:")? > 0 && (number("pe:")? > 0 || is_closing && device.is_suspended);
+    let is_waiting = number("lo:")? > u64::from(waits_for_peer) || has_lost_request;
 
     Some(Status {
         device,
         is_linked: link != "StandAlone",
-        is_closing: matches!(
-            link,
-            "Timeout" | "BrokenPipe" | "NetworkFailure" | "ProtocolError" | "TearDown"
-        ),
+        is_closing,
         is_verifying: link == "VerifyS",
         is_transient: matches!(disks.0, "Attaching" | "Negotiating"),
         is_resync_paused: flags.contains('u'),
@@ -704,6 +707,19 @@ srcversion: 96ED19D4C144624490A9AB1
         assert_eq!(progress(PROC_DRBD), None);
         assert_eq!(progress(&resumed), Some(2136));
         assert_eq!(progress(&resumed.replace("pe:0", "pe:1")), None);
+    }
+
+    #[test]
+    fn a_resize_that_waits_for_the_peer_does_not_count_toward_a_stall() {
+        let is_waiting = |link, flags, counters| {
+            let text = PROC_DRBD.replace("WFConnection", link).replace("s---d-", flags);
+            parse_status(&text.replace("lo:0 pe:0", counters), 1000).unwrap().progress_kib.is_some()
+        };
+
+        assert!(!is_waiting("Connected", "r-----", "lo:1 pe:2"));
+        assert!(!is_waiting("NetworkFailure", "s-----", "lo:1 pe:0"));
+        assert!(is_waiting("Connected", "r-----", "lo:2 pe:2"));
+        assert!(is_waiting("Connected", "r-----", "lo:1 pe:0"));
     }
 
     #[test]
