@@ -3,6 +3,8 @@
 //! production code.
 
 use conduct_model::SortedSet;
+use conduct_model::runtime::{RuntimeOrder, VolumeOrder};
+use conduct_node::{ArchiveOrder, Effect};
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug)]
 pub enum Bug {
@@ -66,6 +68,24 @@ pub enum Bug {
     /// After a reboot, assumes that a replicated volume is up to date without comparing it with the
     /// other replica.
     UnverifiedPrimary,
+    /// Never prepares an instance.
+    NoStart,
+    /// Never stops an instance.
+    NoStop,
+    /// Never fetches an archive from another node.
+    NoArchiveFetch,
+    /// Never sends a volume to another node.
+    NoVolumeTransfer,
+    /// Never adds the floating IP.
+    NoFloatingIp,
+    /// Responds to every request that its outcome is unknown.
+    NoOutcome,
+    /// Restarts a daemon without its crash log.
+    NoCrashLog,
+    /// Gives a daemon the same random numbers after every restart.
+    RepeatedSeed,
+    /// Tells the client of every deployment that it has created release 1.
+    RepeatedReleaseNumber,
 }
 
 /// The set of bugs injected into a simulation.
@@ -82,6 +102,20 @@ impl Bugs {
 
     pub(crate) fn has(&self, bug: Bug) -> bool {
         self.injected.contains(&bug)
+    }
+
+    /// Returns whether an injected bug keeps `effect` from being executed.
+    pub(crate) fn drops(&self, effect: &Effect) -> bool {
+        self.has(match effect {
+            Effect::Runtime(RuntimeOrder::Prepare { .. }) => Bug::NoStart,
+            Effect::Runtime(RuntimeOrder::Stop { .. }) => Bug::NoStop,
+            Effect::Runtime(RuntimeOrder::Volume(VolumeOrder::Send { .. })) => {
+                Bug::NoVolumeTransfer
+            }
+            Effect::Archive(ArchiveOrder::Fetch { .. }) => Bug::NoArchiveFetch,
+            Effect::Lease { .. } => Bug::NoFloatingIp,
+            _ => return false,
+        })
     }
 
     /// Returns true if `bug` is injected, but at most once per simulation.

@@ -176,6 +176,7 @@ impl World {
         });
 
         let outcome = match reply {
+            _ if self.bugs.has(Bug::NoOutcome) => Outcome::Unknown,
             Reply::Acknowledged { .. } | Reply::Done => Outcome::Ok,
             Reply::Unknown { .. } => {
                 self.history.get_mut(id).may_have_applied = true;

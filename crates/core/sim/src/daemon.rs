@@ -43,11 +43,15 @@ impl World {
             return;
         }
 
-        let seed = machine.next_seed();
+        let seed = if self.bugs.has(Bug::RepeatedSeed) { node as u64 } else { machine.next_seed() };
         machine.generation += 1;
         let generation = machine.generation;
         let now = machine.clock.read(self.now);
-        let mut started = Node::new(now, machine.config.clone(), seed, machine.restore());
+        let mut restored = machine.restore();
+        if self.bugs.has(Bug::NoCrashLog) {
+            restored.crashes.clear();
+        }
+        let mut started = Node::new(now, machine.config.clone(), seed, restored);
         if let Some(pool) = &self.pool {
             started = started.with_pool(pool.clone());
         }
@@ -235,6 +239,10 @@ impl World {
 
     fn execute_effect(&mut self, node: usize, effect: Effect) {
         self.fingerprint.mix_effect(node, &effect);
+        if self.bugs.drops(&effect) {
+            return;
+        }
+
         match effect {
             Effect::Datagram { to, bytes } => {
                 self.send(node, index_of(to), Delivery::Datagram, bytes);

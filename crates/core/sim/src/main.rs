@@ -275,6 +275,8 @@ const RERUN_INTERVAL: u64 = 20;
 const SHOWN_PER_RULE: usize = 5;
 /// Minimum number of seeds that must be run for the coverage requirements to be enforced.
 const COVERAGE_SEEDS_MIN: u64 = 1_000;
+/// Minimum number of seeds among which every rule must have applied at least once.
+const RULE_COVERAGE_SEEDS_MIN: u64 = 150;
 
 #[derive(Default)]
 struct Summary {
@@ -282,6 +284,7 @@ struct Summary {
     steps: u64,
     node_time: Duration,
     coverage: Coverage,
+    checks: Coverage,
     failures: Vec<(Plan, Violation)>,
     /// Combined fingerprint of all runs, independent of their order.
     fingerprint: u64,
@@ -318,6 +321,10 @@ fn run_seeds(args: &Args, Seeds(from, to): Seeds, limit: Duration) -> Result<boo
     if !args.quiet {
         let reached = summary.coverage.0.iter();
         reached.for_each(|(label, times)| println!("  {times:>8}  {label}"));
+        println!("\ntimes that each rule was due and not exempt");
+        for rule in all_rules() {
+            println!("  {:>8}  {}", summary.checks.hits(rule.name), rule.name);
+        }
     }
 
     if let Some((plan, violation)) = summary.failures.first() {
@@ -329,8 +336,15 @@ fn run_seeds(args: &Args, Seeds(from, to): Seeds, limit: Duration) -> Result<boo
         return Ok(false);
     }
 
-    let missing = missing_coverage(&summary.coverage);
-    if summary.seeds < COVERAGE_SEEDS_MIN || args.faults.is_some() || missing.is_empty() {
+    let mut missing = Vec::new();
+    if summary.seeds >= RULE_COVERAGE_SEEDS_MIN {
+        let unused = all_rules().into_iter().filter(|rule| summary.checks.hits(rule.name) == 0);
+        missing.extend(unused.map(|rule| format!("never applied: {}", rule.name)));
+    }
+    if summary.seeds >= COVERAGE_SEEDS_MIN {
+        missing.extend(missing_coverage(&summary.coverage));
+    }
+    if args.faults.is_some() || args.nodes.is_some() || missing.is_empty() {
         return Ok(true);
     }
     println!(
@@ -358,6 +372,7 @@ fn run_and_record(args: &Args, seed: u64, summary: &Mutex<Summary>) -> bool {
     summary.steps += report.steps;
     summary.node_time += report.node_time;
     summary.coverage.add(&report.coverage);
+    summary.checks.add(&report.checks);
     summary.fingerprint = summary.fingerprint.wrapping_add(report.fingerprint);
     let passed = violation.is_none();
     summary.failures.extend(violation.map(|violation| (plan, violation)));

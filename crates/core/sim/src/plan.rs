@@ -62,7 +62,7 @@ impl Plan {
             requests,
             faults,
             selected: None,
-            has_floating_ip: false,
+            has_floating_ip: SimRng::new(seed, "floating IP", 0).chance(PerMillion::percent(25)),
         }
     }
 

@@ -163,7 +163,11 @@ impl World {
 
         let mut apply = view.admit_apply(&system(), request).ok()?;
         let id = self.clients.random_request_id();
-        self.history.applies.push((id, apply.clone()));
+        let mut recorded = apply.clone();
+        if self.bugs.has(Bug::RepeatedReleaseNumber) {
+            recorded.number = 1;
+        }
+        self.history.applies.push((id, recorded));
         apply.rolls_back &= !self.bugs.has(Bug::NoRollback);
         self.send_change(node, Command::set(&rollout_name(&system(), id), &apply));
         Some(id)

@@ -13,7 +13,7 @@ use crate::machine::address_of;
 use crate::machine::index_of;
 use crate::plan::Plan;
 use crate::time::{PerMillion, SimRng, SimTime, secs};
-use crate::world::World;
+use crate::world::{Rule, World};
 
 #[derive(Clone, Debug)]
 pub struct Report {
@@ -21,6 +21,8 @@ pub struct Report {
     /// Hash of all events and effects, which is equal only for identical runs.
     pub fingerprint: u64,
     pub coverage: Coverage,
+    /// How often each rule was due and not exempt.
+    pub checks: Coverage,
     pub decisions: Vec<Decision>,
     /// Time at which a request first encountered a large wall clock skew. The skew causes extra
     /// round trips, so later events may happen at different times than in a run without skew.
@@ -48,7 +50,16 @@ const RECOVERY_DURATION: SimTime = secs(80);
 const OPERATOR_TIMEOUT: SimTime = secs(120);
 
 pub fn run(plan: &Plan, recording: Recording, bug: Option<Bug>) -> Report {
-    let mut world = World::new(plan.seed, plan.nodes, checkers::all());
+    run_with_rules(plan, recording, bug, checkers::all())
+}
+
+pub fn run_with_rules(
+    plan: &Plan,
+    recording: Recording,
+    bug: Option<Bug>,
+    rules: Vec<Rule>,
+) -> Report {
+    let mut world = World::new(plan.seed, plan.nodes, rules);
     world.recording = recording;
     if let Some(bug) = bug {
         world.inject_bug(bug);
@@ -73,6 +84,7 @@ pub fn run(plan: &Plan, recording: Recording, bug: Option<Bug>) -> Report {
         node_time: Duration::from_micros(world.now.as_micros() * world.machines.len() as u64),
         violations: world.violations,
         coverage: world.coverage,
+        checks: world.checks,
         decisions: world.decisions,
         first_skew_at: world.first_skew_at,
         timeline: world.timeline,

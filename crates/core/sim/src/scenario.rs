@@ -41,7 +41,7 @@ pub struct SimBuilder {
     seed: u64,
     nodes: usize,
     changes: Vec<fn(usize, &mut Config)>,
-    only_rules: Option<&'static [&'static str]>,
+    only_rules: Option<Vec<&'static str>>,
 }
 
 /// A simulated cluster for scenario tests. All invariants are checked continuously. The first
@@ -71,8 +71,8 @@ impl SimBuilder {
     /// Checks only the named invariants. Used in scenarios where an operator's action is expected
     /// to break the others.
     #[must_use]
-    pub fn only_rules(mut self, names: &'static [&'static str]) -> SimBuilder {
-        self.only_rules = Some(names);
+    pub fn only_rules(mut self, names: &[&'static str]) -> SimBuilder {
+        self.only_rules = Some(names.to_vec());
         self
     }
 
@@ -222,6 +222,11 @@ impl Sim {
         nodes.clone().for_each(|node| self.pause(node, Pause::Machine));
         self.run(duration);
         nodes.for_each(|node| self.resume(node));
+    }
+
+    /// Repairs all machines and links, and starts the deadlines of the liveness rules.
+    pub fn end_faults(&mut self) {
+        self.world.end_all_faults(&self.world.remaining_nodes(), true);
     }
 
     // Queries.

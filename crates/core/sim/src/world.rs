@@ -4,6 +4,7 @@
 //! store execute the effects that nodes return, and schedule the results. Checkers compare the
 //! ground truth with each node's cluster view.
 
+use std::cell::Cell;
 use std::collections::VecDeque;
 
 use conduct_model::{
@@ -69,6 +70,10 @@ pub struct World {
     pub(crate) has_floating_ip: bool,
 
     rules: Vec<Rule>,
+    /// Whether the checker that is running has called [`World::count_check`].
+    pub(crate) has_checked: Cell<bool>,
+    /// How often each rule was due and not exempt.
+    pub checks: Coverage,
     /// Number of periodic checker ticks so far.
     pub ticks: u64,
     pub views: Views,
@@ -189,6 +194,8 @@ impl World {
             survivor: None,
             has_floating_ip: false,
             rules,
+            has_checked: Cell::default(),
+            checks: Coverage::default(),
             ticks: 0,
             views: Views::new(nodes),
             violations: Vec::new(),
@@ -388,8 +395,23 @@ impl World {
             if let Some(message) = run_checker(&mut *rule.checker, self) {
                 self.report_violation(rule.name, message);
             }
+            if self.has_checked.take() {
+                self.checks.count(rule.name);
+            }
         }
         self.rules = rules;
+    }
+
+    /// Records that the current rule applies. A checker calls this after it has ruled out its
+    /// exemptions, so that a rule that is never due or always exempt is noticed.
+    pub(crate) fn count_check(&self) {
+        self.has_checked.set(true);
+    }
+
+    /// Like [`World::count_check`], for use as the last operand of a condition.
+    pub(crate) fn counted(&self, is_violation: bool) -> bool {
+        self.count_check();
+        is_violation
     }
 
     pub fn inject_bug(&mut self, bug: Bug) {

@@ -1,8 +1,10 @@
 //! Tests that each checker detects the injected bugs that violate its rule.
 
 use conduct_model::{BundleId, TimeSpan};
-use conduct_sim::checkers::compare_decisions;
-use conduct_sim::run::run;
+use conduct_node::{Command, Object, PendingClaim};
+use conduct_sim::checkers::{self, compare_decisions};
+use conduct_sim::faults::FaultKind;
+use conduct_sim::run::{run, run_with_rules};
 use conduct_sim::world::Recovery;
 use conduct_sim::{
     Bug, DiskFault, ExitKind, Pause, Plan, Recording, Request, Sim, SimTime, bundle, millis, secs,
@@ -13,37 +15,54 @@ use crate::scenarios::projects::{PreparedProject, prepare};
 use crate::scenarios::replication::{fail_disk_undetected, load_database};
 use crate::seeds::plan_with_clock_jumps;
 
-fn assert_caught(bug: Bug, rules: &[&str], scenario: impl Fn(&mut Sim)) {
-    assert_caught_after(bug, SimTime::ZERO, rules, scenario);
-}
-
-/// Runs a scenario with and without `bug`, which is injected after `warmup`. Asserts that the bug
-/// violates one of `rules` and that the clean run violates no rule.
-fn assert_caught_after(bug: Bug, warmup: SimTime, rules: &[&str], scenario: impl Fn(&mut Sim)) {
-    let [without, with] = [None, Some(bug)].map(|bug| {
-        let mut sim = Sim::with_seed(23).start().allowing_violations();
-        sim.run(warmup);
-        if let Some(bug) = bug {
+/// Asserts that a scenario violates each of `rules` if `bug` is injected, and none otherwise.
+fn assert_caught(bug: Bug, rules: &[&'static str], scenario: impl Fn(&mut Sim)) {
+    assert_detected(rules, |sim, is_buggy| {
+        if is_buggy {
             sim.inject_bug(bug);
         }
-        scenario(&mut sim);
-        sim.finish();
-        sim.violations.iter().map(|found| found.rule).collect::<Vec<_>>()
+        scenario(sim);
     });
-
-    assert_eq!(without, Vec::<&str>::new(), "the scenario must pass without the bug");
-    assert!(with.iter().any(|rule| rules.contains(rule)), "{bug:?} was detected by {with:?}");
 }
 
-/// Asserts that a scenario violates the given invariant when `bug` is injected, and not otherwise.
-/// All other invariants are disabled, since they could detect the bug first.
-fn assert_caught_by(only: &'static [&'static str; 1], bug: Bug, scenario: impl Fn(&mut Sim)) {
-    for bug in [None, Some(bug)] {
-        let mut sim = Sim::with_seed(23).only_rules(only).start().allowing_violations();
-        bug.inspect(|bug| sim.inject_bug(*bug));
-        scenario(&mut sim);
-        assert_eq!(sim.violations.is_empty(), bug.is_none(), "{bug:?}\n{}", sim.timeline());
+/// Like [`assert_caught`], for a scenario that plants the bug itself. Only one rule is enabled at a
+/// time, because another could detect the bug first.
+fn assert_detected(rules: &[&'static str], scenario: impl Fn(&mut Sim, bool)) {
+    for &rule in rules {
+        for is_buggy in [false, true] {
+            let mut sim = Sim::with_seed(23).only_rules(&[rule]).start().allowing_violations();
+            scenario(&mut sim, is_buggy);
+            sim.finish();
+            let violated = sim.violations.first().map(|found| found.rule);
+            assert_eq!(violated, is_buggy.then_some(rule), "{}", sim.timeline());
+        }
     }
+}
+
+/// Asserts that `bug` violates `rule` in one of a few random simulations with faults of this kind.
+fn assert_caught_at_random(bug: Bug, rule: &str, kind: &str) {
+    let kinds = [FaultKind::from_name(kind).expect("the kind exists")];
+    let violates = |seed, bug| {
+        let plan = Plan::generate(seed, 3, secs(30), Some(&kinds));
+        let rules = checkers::all().into_iter().filter(|other| other.name == rule).collect();
+        let report = run_with_rules(&plan, Recording::Nothing, bug, rules);
+        report.violations.iter().any(|found| found.rule == rule)
+    };
+    let seed = (0..20).find(|seed| violates(*seed, Some(bug))).expect(rule);
+    assert!(!violates(seed, None), "{rule}");
+}
+
+/// Ends all faults and waits until every liveness rule is due.
+fn recover(sim: &mut Sim) {
+    sim.end_faults();
+    sim.run(secs(80));
+}
+
+#[test]
+fn every_rule_has_a_planted_bug() {
+    let mut rules: Vec<_> = checkers::all().iter().map(|rule| rule.name).collect();
+    rules.retain(|name| !include_str!("planted.rs").contains(&format!("{name:?}")));
+    assert_eq!(rules, [""; 0]);
 }
 
 fn load(sim: &mut Sim) -> BundleId {
@@ -65,12 +84,14 @@ fn run_two(sim: &mut Sim) {
 fn detects_duplicate_instance() {
     assert_caught(
         Bug::DoubleInstance,
-        &[
-            "no more instances run than requested",
-            "every instance runs once and is known to its daemon",
-        ],
+        &["every instance runs once and is known to its daemon"],
         run_two,
     );
+}
+
+#[test]
+fn detects_surplus_instance() {
+    assert_caught(Bug::WrongScale, &["no more instances run than requested"], run_two);
 }
 
 #[test]
@@ -149,10 +170,7 @@ fn detects_lease_that_never_expires() {
 fn detects_dropped_acknowledged_command() {
     assert_caught(
         Bug::LostCommand,
-        &[
-            "an acknowledged change is on the disks of a quorum",
-            "nothing that was acknowledged is lost",
-        ],
+        &["an acknowledged change is on the disks of a quorum"],
         run_two,
     );
 }
@@ -175,14 +193,18 @@ fn detects_premature_readiness() {
 
 #[test]
 fn detects_healthy_node_declared_down() {
-    assert_caught_after(Bug::SecretCut, secs(40), &["a healthy node is not marked down"], |sim| {
+    assert_detected(&["a healthy node is not marked down"], |sim, is_buggy| {
+        sim.run(secs(40));
+        if is_buggy {
+            sim.inject_bug(Bug::SecretCut);
+        }
         sim.run(secs(60));
     });
 }
 
 #[test]
 fn detects_two_of_three_nodes_without_quorum() {
-    assert_caught_by(&["any two of three core nodes form a quorum"], Bug::SecretCut, |sim| {
+    assert_caught(Bug::SecretCut, &["any two of three core nodes form a quorum"], |sim| {
         sim.run(secs(20));
     });
 }
@@ -285,7 +307,7 @@ fn detects_accepted_agent_forgery() {
 #[test]
 fn detects_exclusive_instance_that_survives_sigterm() {
     let only = &["exclusive instances never exceed their scale"];
-    assert_caught_by(only, Bug::NoKill, |sim| {
+    assert_caught(Bug::NoKill, only, |sim| {
         let db = sim.load(bundle("db").exclusive().behavior(|behavior| behavior.stop_time = None));
         // An earlier, higher scale must not mask the violation.
         sim.ok(0, db, Request::Scale(2));
@@ -302,7 +324,7 @@ fn detects_exclusive_instance_that_survives_sigterm() {
 
 #[test]
 fn detects_decision_lost_by_quorum() {
-    assert_caught_by(NO_LOST_DECISION, Bug::LostWrite, |sim| {
+    assert_caught(Bug::LostWrite, NO_LOST_DECISION, |sim| {
         sim.load(bundle("web").scale(3).kept_in_quarantine());
         sim.run(secs(1));
         (0..3).for_each(|node| _ = sim.kill_daemon(node));
@@ -314,7 +336,7 @@ fn detects_decision_lost_by_quorum() {
 #[test]
 fn detects_lost_unload_after_resent_load() {
     let rule = &["an acknowledged change is on the disks of a quorum"];
-    assert_caught_by(rule, Bug::LostCommand, |sim| {
+    assert_caught(Bug::LostCommand, rule, |sim| {
         let web = sim.add_bundle(bundle("web"));
         let load = sim.ok(0, web, Request::Load);
         sim.resend(load, 1);
@@ -326,7 +348,7 @@ fn detects_lost_unload_after_resent_load() {
 
 #[test]
 fn detects_wrong_scale_despite_majority_disk_loss() {
-    assert_caught_by(&["nothing that was acknowledged is lost"], Bug::WrongScale, |sim| {
+    assert_caught(Bug::WrongScale, &["nothing that was acknowledged is lost"], |sim| {
         run_two(sim);
         for node in [1, 2] {
             sim.kill_daemon(node);
@@ -342,7 +364,7 @@ fn detects_wrong_scale_despite_majority_disk_loss() {
 #[test]
 fn detects_stale_agent_endpoint_despite_partitioned_voter() {
     let rule = &["requests go only to instances that are ready"];
-    assert_caught_by(rule, Bug::StaleEndpoint, |sim| {
+    assert_caught(Bug::StaleEndpoint, rule, |sim| {
         let agent = sim.add_agent();
         sim.until_converged(secs(20));
         let crash = Some((secs(20)..secs(20) + millis(1), ExitKind::Code(1)));
@@ -362,7 +384,7 @@ const NO_LOST_DECISION: &[&str; 1] = &["a decision that a node has acted on is n
 
 #[test]
 fn detects_unordered_stop_despite_earlier_disk_loss() {
-    assert_caught_by(NO_LOST_DECISION, Bug::UnaskedStop, |sim| {
+    assert_caught(Bug::UnaskedStop, NO_LOST_DECISION, |sim| {
         for node in 0..3 {
             sim.kill_daemon(node);
             sim.wipe_disk(node);
@@ -376,7 +398,7 @@ fn detects_unordered_stop_despite_earlier_disk_loss() {
 
 #[test]
 fn detects_unordered_stop_despite_failing_disk() {
-    assert_caught_by(NO_LOST_DECISION, Bug::UnaskedStop, |sim| {
+    assert_caught(Bug::UnaskedStop, NO_LOST_DECISION, |sim| {
         let web = sim.load(bundle("web").kept_in_quarantine());
         sim.run(secs(1));
         let node = sim.starts(web)[0];
@@ -390,7 +412,7 @@ fn detects_unordered_stop_despite_failing_disk() {
 
 #[test]
 fn detects_surplus_instances_despite_recent_scale_change() {
-    assert_caught_by(&["the requested number of instances runs"], Bug::WrongScale, |sim| {
+    assert_caught(Bug::WrongScale, &["the requested number of instances runs"], |sim| {
         let web = sim.add_bundle(bundle("web"));
         sim.ok(0, web, Request::Load);
         sim.run(secs(60));
@@ -403,25 +425,21 @@ fn detects_surplus_instances_despite_recent_scale_change() {
 
 #[test]
 fn detects_endpoint_on_dead_machine_despite_replays_across_partition() {
-    assert_caught_by(
-        &["requests go only to instances that are ready"],
-        Bug::StaleEndpoint,
-        |sim| {
-            let agents = [(); 3].map(|()| sim.add_agent());
-            sim.until_converged(secs(20));
-            let web = sim.load(bundle("web"));
-            sim.run(secs(20));
-            let dead = sim.starts(web)[0];
+    assert_caught(Bug::StaleEndpoint, &["requests go only to instances that are ready"], |sim| {
+        let agents = [(); 3].map(|()| sim.add_agent());
+        sim.until_converged(secs(20));
+        let web = sim.load(bundle("web"));
+        sim.run(secs(20));
+        let dead = sim.starts(web)[0];
 
-            sim.set_replay_attack(true);
-            for agent in agents.into_iter().filter(|agent| *agent != dead) {
-                let others = sim.others(&[agent]);
-                sim.partition(&[agent], &others);
-            }
-            sim.power_off(dead);
-            sim.run(secs(5));
-        },
-    );
+        sim.set_replay_attack(true);
+        for agent in agents.into_iter().filter(|agent| *agent != dead) {
+            let others = sim.others(&[agent]);
+            sim.partition(&[agent], &others);
+        }
+        sim.power_off(dead);
+        sim.run(secs(5));
+    });
 }
 
 #[test]
@@ -490,7 +508,7 @@ fn detects_name_granted_twice() {
 
 #[test]
 fn detects_floating_ip_that_outlives_its_lease() {
-    assert_caught_by(&["a floating IP has at most one holder"], Bug::LastingAddress, |sim| {
+    assert_caught(Bug::LastingAddress, &["a floating IP has at most one holder"], |sim| {
         sim.add_floating_ip();
         sim.run(secs(15));
         let holder = sim.floating_ip_holders()[0];
@@ -515,17 +533,17 @@ fn abandon_primary(sim: &mut Sim) {
 #[test]
 fn detects_unfenced_primary() {
     let rule = &["two primaries can never both acknowledge a write"];
-    assert_caught_by(rule, Bug::NoFencing, abandon_primary);
+    assert_caught(Bug::NoFencing, rule, abandon_primary);
     let rule = &["only a copy with every acknowledged write acknowledges the next"];
-    assert_caught_by(rule, Bug::NoFencing, abandon_primary);
+    assert_caught(Bug::NoFencing, rule, abandon_primary);
 }
 
 #[test]
 fn detects_promoted_copy_with_missing_write() {
     let rule = &["a promoted copy has every acknowledged write"];
-    assert_caught_by(rule, Bug::NoFencing, abandon_primary);
+    assert_caught(Bug::NoFencing, rule, abandon_primary);
 
-    assert_caught_by(rule, Bug::UnsyncedReplica, |sim| {
+    assert_caught(Bug::UnsyncedReplica, rule, |sim| {
         let db = load_database(sim);
         sim.ok(db.third, db.id, Request::Scale(0));
         sim.run(secs(10));
@@ -536,14 +554,14 @@ fn detects_promoted_copy_with_missing_write() {
         sim.run(secs(60));
     });
 
-    assert_caught_by(rule, Bug::UnverifiedPrimary, |sim| {
+    assert_caught(Bug::UnverifiedPrimary, rule, |sim| {
         let db = load_database(sim);
         fail_disk_undetected(sim, db.primary);
         (0..3).for_each(|node| sim.power_on(node));
         sim.run(secs(60));
     });
 
-    assert_caught_by(rule, Bug::SkippedResync, |sim| {
+    assert_caught(Bug::SkippedResync, rule, |sim| {
         let db = load_database(sim);
         sim.power_off(db.replica);
         sim.run(secs(20));
@@ -558,12 +576,11 @@ fn detects_promoted_copy_with_missing_write() {
 
 #[test]
 fn detects_missing_replica_in_random_worlds() {
-    let kinds = [conduct_sim::faults::FaultKind::from_name("mirror").expect("the kind exists")];
-    let mut violations = (0..10).flat_map(|seed| {
-        let plan = Plan::generate(seed, 3, secs(30), Some(&kinds));
-        run(&plan, Recording::Nothing, Some(Bug::EndlessResync)).violations
-    });
-    assert!(violations.any(|found| found.rule == "a replicated volume has two in-sync copies"));
+    assert_caught_at_random(
+        Bug::EndlessResync,
+        "a replicated volume has two in-sync copies",
+        "mirror",
+    );
 }
 
 #[test]
@@ -573,7 +590,205 @@ fn detects_missing_failover() {
         let mut sim = Sim::with_seed(23).only_rules(rule).start().allowing_violations();
         let db = load_database(&mut sim);
         sim.stall_replicas(db.replica, is_stalled);
-        conduct_sim::checkers::demand_failover(&mut sim, db.primary);
+        checkers::demand_failover(&mut sim, db.primary);
         assert_eq!(sim.violations.len(), usize::from(is_stalled), "{}", sim.timeline());
     }
+}
+
+#[test]
+fn detects_node_that_never_rejoins() {
+    let rules = [
+        "all nodes see the same members",
+        "a node that reaches a quorum leaves quarantine",
+        "all nodes have the same state",
+    ];
+    assert_caught(Bug::SecretCut, &rules, recover);
+}
+
+#[test]
+fn detects_cluster_without_first_voter() {
+    assert_detected(&["one voter runs the cluster-wide tasks"], |sim, is_buggy| {
+        recover(sim);
+        if is_buggy {
+            sim.kill_daemon(0);
+        }
+    });
+}
+
+#[test]
+fn detects_leased_instance_on_minority_side() {
+    assert_caught(Bug::EndlessLease, &["nothing runs on nodes without quorum"], |sim| {
+        sim.load(bundle("web").scale(3));
+        sim.partition(&[0], &[1, 2]);
+        sim.recovery = Some(Recovery { since: sim.now, healed: vec![1, 2] });
+        sim.run(secs(20));
+    });
+}
+
+#[test]
+fn detects_work_that_never_starts() {
+    assert_caught_at_random(Bug::NoStart, "a bundle runs where its volumes are", "volume");
+    assert_caught_at_random(Bug::NoStart, "an idle service is scaled to its minimum", "policy");
+}
+
+#[test]
+fn detects_work_that_never_finishes() {
+    assert_caught_at_random(Bug::NoStop, "every stop finishes", "kill");
+    assert_caught_at_random(Bug::NoStop, "every start finishes in time", "rollout");
+    assert_caught_at_random(Bug::NoStop, "every rollout finishes with one release", "rollout");
+    assert_caught_at_random(Bug::NoStop, "every deployment finishes", "project");
+}
+
+#[test]
+fn detects_job_that_outlives_its_timeout() {
+    assert_caught(Bug::NoStop, &["every job run finishes"], |sim| {
+        schedule_job(sim, secs(600), 0, |schedule| {
+            schedule.policy.timeout = Some(TimeSpan::secs(2));
+        });
+        report_job_due(sim, 0, 5);
+        recover(sim);
+    });
+}
+
+#[test]
+fn detects_unfinished_move() {
+    assert_caught(Bug::NoVolumeTransfer, &["every move and restore finishes"], |sim| {
+        move_volume(sim);
+        recover(sim);
+    });
+}
+
+#[test]
+fn detects_missing_archive_copy() {
+    let rule = "every loaded bundle has enough good copies of its archive";
+    assert_caught_at_random(Bug::NoArchiveFetch, rule, "rot");
+}
+
+#[test]
+fn detects_request_without_outcome() {
+    assert_caught_at_random(Bug::NoOutcome, "a retried request has an outcome", "kill");
+}
+
+#[test]
+fn detects_crash_loop() {
+    assert_caught_at_random(Bug::NoCrashLog, "no node enters a crash loop", "poison");
+}
+
+#[test]
+fn detects_floating_ip_without_holder() {
+    assert_caught(Bug::NoFloatingIp, &["a floating IP has a holder"], |sim| {
+        sim.add_floating_ip();
+        recover(sim);
+    });
+}
+
+#[test]
+fn detects_container_on_two_nodes() {
+    assert_caught(Bug::DoubleInstance, &["a container has one node and one spec"], apply_twice);
+}
+
+#[test]
+fn detects_repeated_release_number() {
+    assert_caught(Bug::RepeatedReleaseNumber, &["release numbers are unique"], apply_twice);
+}
+
+#[test]
+fn detects_repeated_random_numbers() {
+    let rules = [
+        "no two generations of nodes have the same uid",
+        "nodes that know the same writes hold the same records",
+    ];
+    assert_caught(Bug::RepeatedSeed, &rules, |sim| {
+        let node = sim.add_machine();
+        for build in ["one", "other"] {
+            sim.machines[node].config.build = build.to_owned();
+            for _ in 0..2 {
+                sim.start_daemon(node);
+                sim.run(secs(2));
+                sim.kill_daemon(node);
+            }
+            sim.wipe_disk(node);
+        }
+    });
+}
+
+#[test]
+fn detects_voter_that_leaves_without_a_request() {
+    assert_detected(&["failures do not shrink the voter set below three"], |sim, is_buggy| {
+        if is_buggy {
+            sim.begin_command(2, Command::Leave);
+        }
+        sim.run(secs(20));
+    });
+}
+
+#[test]
+fn detects_node_that_gets_no_replicas() {
+    assert_detected(&["replicas are spread evenly over the nodes"], |sim, is_buggy| {
+        if is_buggy {
+            let node = sim.machines[2].key();
+            sim.command(0, Command::Drain { node, is_forced: false });
+        }
+        sim.load(bundle("web").scale(6).per_node(6));
+        recover(sim);
+    });
+}
+
+#[test]
+fn detects_release_that_a_rollout_did_not_replace() {
+    let rule = "each rollout replaces the release of the previous rollout";
+    assert_detected(&[rule], |sim, is_buggy| {
+        sim.releases.all = [(); 2].map(|()| sim.load(bundle("web").scale(0).per_node(2))).to_vec();
+        let old = sim.releases.all[0];
+        for release in sim.releases.all.clone() {
+            let view = sim.view(0).expect("the daemon is running");
+            let (command, _) =
+                sim.rollout_command(&view, release, |request| request.scale = Some(1));
+            sim.command(0, command);
+            sim.run(secs(40));
+        }
+        if is_buggy {
+            sim.ok(0, old, Request::Scale(1));
+        }
+        recover(sim);
+    });
+}
+
+#[test]
+fn detects_abandoned_claim() {
+    assert_detected(&["no claim stays pending"], |sim, is_buggy| {
+        let bundle = load(sim);
+        sim.race_claims();
+        sim.run(secs(10));
+        if is_buggy {
+            // An agent is alive, but cannot remove a claim.
+            let agent = sim.add_agent();
+            sim.until_converged(secs(20));
+            let node = sim.machines[agent].key();
+            let claim = PendingClaim { bundle, node, generation: u64::MAX, epoch: 1 };
+            sim.command(0, Command::set("abandoned", &claim));
+        }
+        recover(sim);
+    });
+}
+
+#[derive(serde::Serialize, serde::Deserialize)]
+struct Garbage(String);
+
+impl Object for Garbage {
+    const KIND: &'static str = "garbage";
+}
+
+#[test]
+fn detects_leaked_records() {
+    let rules =
+        ["the state stays small during faults", "the state is small again after the faults"];
+    assert_detected(&rules, |sim, is_buggy| {
+        for number in 0..100 {
+            let name = if is_buggy { number } else { 0 };
+            sim.begin_command(0, Command::set(&name.to_string(), &Garbage("x".repeat(8000))));
+            sim.run(millis(50));
+        }
+        recover(sim);
+    });
 }

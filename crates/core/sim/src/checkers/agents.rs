@@ -47,6 +47,7 @@ impl Checker for NoForgeryAccepted {
         if !world.ticks.is_multiple_of(10) || !has_agents() {
             return None;
         }
+        world.count_check();
         world.all_nodes().into_iter().find_map(|node| find_accepted_forgery(world, node))
     }
 }

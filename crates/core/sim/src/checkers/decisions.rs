@@ -66,7 +66,6 @@ impl Checker for NoLostDecision {
         // A node may stop an instance without a decision if it is shutting down or has lost the
         // instance's record.
         if let Fact::Stopping(id) = fact
-            && self.wanted.contains_key(id)
             && world.instance(node, *id)?.lease.is_none()
             && world.instance(node, *id)?.ready_at.is_some()
             && world.instance(node, *id)?.record_lost_at.is_none()
@@ -75,6 +74,7 @@ impl Checker for NoLostDecision {
                 .view(node)?
                 .quarantine
                 .is_none_or(|quarantine| quarantine.reason != QuarantineReason::Leaving)
+            && world.counted(self.wanted.contains_key(id))
         {
             return Some(format!("n{node} stops {} without a decision from an owner", id.short()));
         }

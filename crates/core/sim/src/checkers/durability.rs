@@ -76,6 +76,7 @@ impl Checker for AcknowledgedIsDurable {
             return None;
         }
 
+        world.count_check();
         // Start with the responding node's disk, and stop reading once enough disks have the
         // change.
         let mut disks = Vec::new();
@@ -234,6 +235,7 @@ impl Checker for NoResurrection {
                     && is_unloaded(&world.history, bundle)
                     && world.is_quorum(up().filter(is_voting))
                 {
+                    world.count_check();
                     self.gone.insert(bundle, (world.now, up().collect()));
                 }
                 None
@@ -336,6 +338,7 @@ fn find_contradiction(
         return Some("is missing although its load was acknowledged".to_owned());
     }
 
+    world.count_check();
     let is_missing = is_safe && world.intact_archives(bundle) == 0;
     is_missing.then(|| "was acknowledged, but no disk has its archive".to_owned())
 }
@@ -357,10 +360,10 @@ fn check_archive_copies(world: &World, recovery: &Recovery) -> Option<String> {
             world.machines.iter().filter(|machine| machine.has_intact_archive(bundle.bundle));
         let is_out_of_reach = world.intact_archives(*bundle) > 0
             && sources.all(|machine| !machine.is_up() && !machine.has_left);
-        let is_violation = copies < wanted
-            && !is_out_of_reach
+        let is_violation = !is_out_of_reach
             && !world.is_poison(*bundle)
-            && !world.is_lost(*bundle);
+            && !world.is_lost(*bundle)
+            && world.counted(copies < wanted);
         let name = world.bundle_name(*bundle);
         is_violation.then(|| format!("{name} has {copies} of {wanted} intact copies"))
     })
@@ -380,7 +383,7 @@ fn check_outcomes_known(world: &World, recovery: &Recovery) -> Option<String> {
         operation.started_at < recovery.since
             && operation.completed_at > recovery.since
             && !world.is_poison(operation.bundle)
-            && is_unknown(history, operation)
+            && world.counted(is_unknown(history, operation))
     })?;
     Some(format!("the outcome of {unknown}, requested at {}, is still unknown", unknown.started_at))
 }

@@ -55,6 +55,7 @@ impl Checker for EventStream {
             return None;
         }
 
+        world.count_check();
         let actual = NodeView::new(&world.view(node)?);
         let statuses = |view: &NodeView| -> SortedMap<usize, Status> {
             view.members.iter().map(|(member, (_, status))| (*member, *status)).collect()

@@ -17,11 +17,12 @@ struct OneHolder;
 impl Checker for OneHolder {
     fn on_tick(&mut self, world: &World) -> Option<String> {
         let holders = world.has_floating_ip.then(|| world.floating_ip_holders())?;
-        (holders.len() > 1).then(|| format!("machines {holders:?} all hold the floating IP"))
+        (!holders.is_empty() && world.counted(holders.len() > 1))
+            .then(|| format!("machines {holders:?} all hold the floating IP"))
     }
 }
 
 fn check_has_holder(world: &World, _: &Recovery) -> Option<String> {
-    (world.has_floating_ip && world.floating_ip_holders().is_empty())
+    (world.has_floating_ip && world.counted(world.floating_ip_holders().is_empty()))
         .then(|| "no machine holds the floating IP".to_owned())
 }

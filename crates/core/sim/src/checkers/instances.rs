@@ -72,7 +72,8 @@ impl Checker for ExclusiveWithinScale {
                 let max = later.filter(|(at, _)| at >= placed).map(|(_, scale)| *scale).max()?;
                 let nodes: Vec<usize> = running.iter().map(|(_, instance)| instance.node).collect();
                 let name = world.bundle_name(new.bundle);
-                (nodes.len() > max as usize)
+                world
+                    .counted(nodes.len() > max as usize)
                     .then(|| format!("{name} runs on {nodes:?}, but its scale is {max}"))
             }
             _ => None,
@@ -141,6 +142,9 @@ impl NoSurplusInstances {
         let grace = if is_stable { GRACE_PERIOD } else { STABLE_PERIOD + GRACE_PERIOD };
         let max = world.possible_scales(bundle, grace).highest() as usize;
         if running.len() <= max {
+            if running.first().is_some_and(|instance| self.is_stable(world, instance)) {
+                world.count_check();
+            }
             return None;
         }
 
@@ -229,7 +233,7 @@ fn check_scale(world: &World, recovery: &Recovery) -> Option<String> {
         let restarting = u32::from(is_restarting_for_secret(world, *id));
         let is_met = allowed.any(|scale| running + restarting + elsewhere >= scale.min(capacity));
         let name = &bundle.descriptor.name;
-        (!is_met).then(|| {
+        world.counted(!is_met).then(|| {
             format!("{running} instances of {name} run on the healed nodes, expected {scales}")
         })
     })
@@ -343,7 +347,7 @@ fn check_stops_complete(world: &World, recovery: &Recovery) -> Option<String> {
 
         let scales = world.possible_scales(*id, drain + STOP_TIMEOUT);
         let name = &bundle.descriptor.name;
-        let is_violation = running > scales.highest() as usize;
+        let is_violation = world.counted(running > scales.highest() as usize);
         is_violation
             .then(|| format!("{running} instances of {name} are running, expected {scales}"))
     })

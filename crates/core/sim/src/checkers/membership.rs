@@ -38,6 +38,7 @@ impl Checker for UniqueUids {
                     return None;
                 }
                 let generation = world.machines[node].generation;
+                world.count_check();
                 match self.owners.insert(uid, (node, generation))? {
                     (other, _) if other != node => {
                         Some(format!("n{node} and n{other} share the UID {uid}"))
@@ -89,9 +90,9 @@ impl Checker for NoFalseDown {
         let is_old = world.views.iter().any(|(other, view)| {
             other != node && other != victim && view.member_status(victim) == Some(Status::Down)
         });
-        let is_false = was_healthy(node) && was_healthy(victim) && !is_old;
         let is_good = world.network_healthy_for() >= HEALTHY_PERIOD;
-        (is_false && is_good).then(|| format!("n{node} declared the healthy node n{victim} down"))
+        (is_good && !is_old && was_healthy(node) && world.counted(was_healthy(victim)))
+            .then(|| format!("n{node} declared the healthy node n{victim} down"))
     }
 }
 
@@ -104,6 +105,7 @@ const FLAP_QUIET: SimTime = secs(15);
 /// Checks that membership converges after the faults end. The repaired nodes must see each other as
 /// alive, with the correct UIDs, and must not see any unreachable machine as alive.
 fn check_members_agree(world: &World, recovery: &Recovery) -> Option<String> {
+    world.count_check();
     let healed = &recovery.healed;
     for &node in healed {
         if !world.machines[node].is_up() {

@@ -35,6 +35,7 @@ impl Checker for RunsOnce {
         let views = || world.all_nodes().into_iter().filter_map(|node| world.view(node));
         let schedule: Schedule = views().find_map(|view| view.objects.get("job/job"))?;
 
+        world.count_check();
         let mut others = world.running_of(job).filter(|_| !schedule.policy.may_overlap);
         if let Some((other, _)) =
             others.find(|(other, instance)| other != id && can_be_fenced(world, instance))
@@ -66,6 +67,7 @@ fn check_runs_complete(world: &World, recovery: &Recovery) -> Option<String> {
         .find_bundle(JOB)
         .filter(|job| is_fully_schedulable(world, recovery) && !world.is_lost(*job))?;
     let view = world.view(recovery.healed[0])?;
+    world.count_check();
     let run = view.schedules.values().find_map(|schedule| schedule.active().next())?;
     Some(format!("{run:?}"))
 }
@@ -76,7 +78,7 @@ fn check_idle_scale(world: &World, recovery: &Recovery) -> Option<String> {
     let policy: Autoscaling = view.objects.get("auto/auto")?;
     let scale = view.bundles.get(&service)?.scale();
     let running = world.running_of(service).count() as u32;
-    let is_right = scale == 0 || scale == policy.min && running == scale;
-    (!is_right && !may_be_delayed(world, service, &world.history.bundles[&service]))
+    let is_exempt = scale == 0 || may_be_delayed(world, service, &world.history.bundles[&service]);
+    (!is_exempt && world.counted(scale != policy.min || running != scale))
         .then(|| format!("{running} instances are running at scale {scale}"))
 }

@@ -36,7 +36,8 @@ impl Checker for OneContainer {
         let instance = world.instance(node, *id)?;
         let container = instance.replica?.container;
         let first = *self.0.entry(container).or_insert((node, instance.bundle));
-        (first != (node, instance.bundle))
+        world
+            .counted(first != (node, instance.bundle))
             .then(|| format!("{id} continues the container {container} of another node or spec"))
     }
 }
@@ -186,7 +187,7 @@ impl AllOrNothing {
                 && (!with_secret || wanted.is_none() || version.as_ref() == wanted)
         };
 
-        (!candidates.iter().any(is_fully_applied)).then(|| {
+        world.counted(!candidates.iter().any(is_fully_applied)).then(|| {
             let number = project.apply.number;
             format!(
                 "deployment {number} finished as {result:?}, with {running:?} and secret \
@@ -247,7 +248,7 @@ impl Checker for UniqueNumbers {
                 known.iter().any(|(id, known)| id.request == *request && known.finished.is_some());
             if apply.kind == ApplyKind::Purge {
                 numbers.clear();
-            } else if has_result && !numbers.insert(apply.number) {
+            } else if has_result && world.counted(!numbers.insert(apply.number)) {
                 return Some(format!("two releases have the number {}", apply.number));
             }
         }
@@ -288,7 +289,8 @@ impl Checker for DependencyOrder {
                                 || self.served.contains(&dependency.release)
                         })
                 };
-                return (!world.history.applies.iter().any(is_in_order))
+                return world
+                    .counted(!world.history.applies.iter().any(is_in_order))
                     .then(|| format!("{service} {} starts before {needs:?}", release.short()));
             }
             _ => {}
@@ -304,6 +306,7 @@ fn check_deployments_complete(world: &World, recovery: &Recovery) -> Option<Stri
     let view = world.view(*recovery.healed.first()?)?;
     let project = view.projects.get(&system());
     let applies = view.objects.applies(&system());
+    world.count_check();
     if let Some((id, _)) = applies.0.iter().find(|(_, apply)| apply.finished.is_none()) {
         return Some(format!("deployment {} has no result: {project:?}", id.number));
     }
@@ -360,6 +363,7 @@ impl Checker for OneOwner {
                 && matches!(reply, Reply::Acknowledged { .. })
                 && has_same_uid
             {
+                world.count_check();
                 let names = |bundle| &world.history.bundles[bundle].descriptor.names;
                 if self.granted.iter().any(|granted| names(granted) == names(&claim.bundle)) {
                     return Some(format!("{} was granted twice", names(&claim.bundle)[0]));
@@ -374,6 +378,7 @@ impl Checker for OneOwner {
 fn check_no_pending_claim(world: &World, recovery: &Recovery) -> Option<String> {
     world.history.claims.first().filter(|_| recovery.healed == world.remaining_nodes())?;
     let view = world.view(*recovery.healed.first()?)?;
+    world.count_check();
     let (_, claim) = view.objects.iter::<PendingClaim>().next()?;
     Some(format!("{claim:?}"))
 }

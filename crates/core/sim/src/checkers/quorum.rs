@@ -62,6 +62,7 @@ impl Checker for OneMajority {
                     return None;
                 }
 
+                world.count_check();
                 self.accepted.push(node);
                 let mut others = self.accepted.iter().filter(|other| **other != node);
                 let other = others.find(|other| !sides.current().are_connected(**other, node))?;
@@ -119,7 +120,7 @@ impl Checker for VoterMinimum {
         let current = world.views.newest_voters();
         let is_new = std::mem::replace(&mut self.checked_epoch, current.epoch) != current.epoch;
         let is_recovery = current.epoch != previous.epoch + 1;
-        if !is_new || is_recovery || current.keys.len() >= 3 {
+        if !is_new || is_recovery {
             return None;
         }
 
@@ -127,7 +128,9 @@ impl Checker for VoterMinimum {
         if world.machines[dropped].lost_records.is_some() || was_shrunk_by_operator(world) {
             return None;
         }
-        Some(format!("n{dropped} lost its vote, which leaves {} voters", current.keys.len()))
+        world.counted(current.keys.len() < 3).then(|| {
+            format!("n{dropped} lost its vote, which leaves {} voters", current.keys.len())
+        })
     }
 }
 
@@ -168,7 +171,7 @@ impl Checker for TwoOfThree {
             if !(self.has_formed
                 && is_healthy(node)
                 && has_peer
-                && world.views.of(node).quarantined)
+                && world.counted(world.views.of(node).quarantined))
             {
                 *stuck_since = None;
                 continue;
@@ -227,7 +230,7 @@ impl Checker for QuarantineDeadline {
             let is_late = world.now.since(since) > DEADLINE + DEADLINE_SLACK;
             // Only a running supervisor can enforce the lease.
             let is_enforced = instance.has_supervisor() && !world.machines[node].is_suspended();
-            let is_violation = is_late && is_enforced && instance.has_lease();
+            let is_violation = is_enforced && instance.has_lease() && world.counted(is_late);
             is_violation.then(|| format!("{id} runs on n{node}, without a majority since {since}"))
         })
     }
@@ -281,10 +284,10 @@ fn check_quarantine_lifted(world: &World, recovery: &Recovery) -> Option<String>
 
     let stuck = world.network.sides.current().peers(first).find(|&node| {
         let machine = &world.machines[node];
-        world.views.of(node).quarantined
-            && !machine.has_left
+        !machine.has_left
             && machine.disk.fault == DiskFault::None
             && reaches_quorum(node)
+            && world.counted(world.views.of(node).quarantined)
     })?;
     Some(format!("n{stuck} is quarantined"))
 }
@@ -300,11 +303,12 @@ fn check_minority_stopped(world: &World, recovery: &Recovery) -> Option<String> 
             && !world.network.sides.current().are_connected(first, node)
     };
 
-    let (id, instance) = world.running().find(|(_, instance)| {
+    let mut instances = world.machines.iter().flat_map(|machine| &machine.instances);
+    let (id, instance) = instances.find(|(_, instance)| {
         instance.has_lease()
             && is_outside(instance)
-            && instance.has_supervisor()
             && !world.machines[instance.node].is_suspended()
+            && world.counted(instance.is_running() && instance.has_supervisor())
     })?;
     Some(format!("{} runs on n{}, which cannot reach the healed nodes", id.short(), instance.node))
 }
@@ -322,7 +326,7 @@ impl Checker for OneFirstVoter {
         let is_first = |node: &&usize| world.view(**node).is_some_and(|view| view.is_first_voter());
         let first: Vec<_> = recovery.healed.iter().filter(is_first).collect();
         let is_due = world.now.since(recovery.since) >= secs(60);
-        (is_due && first.len() != 1)
+        (is_due && world.counted(first.len() != 1))
             .then(|| format!("expected exactly one first voter, found {first:?}"))
     }
 }

@@ -51,6 +51,7 @@ impl Checker for OnePrimary {
         let writers: Vec<_> =
             all.filter(|(node, copy, _)| world.can_acknowledge(*node, copy)).collect();
         writers.iter().find_map(|(node, copy, lineage)| {
+            world.count_check();
             let (other, ..) =
                 writers.iter().find(|writer| writer.2 == *lineage && writer.0 != *node)?;
             Some(format!("n{node} and n{other} both write to {}", copy.volume))
@@ -69,7 +70,8 @@ impl Checker for HasAcknowledgedWrites {
     fn on_tick(&mut self, world: &World) -> Option<String> {
         let all = (self.list)(&world.volumes);
         let mut unchecked = all[std::mem::replace(&mut self.checked, all.len())..].iter();
-        let (copy, data, latest) = unchecked.find(|(_, data, latest)| data != latest)?;
+        let (copy, data, latest) =
+            unchecked.find(|(_, data, latest)| world.counted(data != latest))?;
         Some(format!("copy {} of {} has {data:?}, expected {latest:?}", copy.epoch, copy.volume))
     }
 }
@@ -92,7 +94,7 @@ fn check_replica_in_sync(world: &World, recovery: &Recovery) -> Option<String> {
                 || !recovery.healed.iter().filter(is_schedulable).any(|node| {
                     *node != primary && world.is_agent(*node) == world.is_agent(primary)
                 });
-        (!is_exempt && volume.in_sync_replica().is_none())
+        (!is_exempt && world.counted(volume.in_sync_replica().is_none()))
             .then(|| format!("{id} has {replica:?} and {:?}", volume.copies))
     })
 }

@@ -42,7 +42,7 @@ impl Checker for OneSupervisor {
                 || !view.bundles.contains(&instance.bundle);
             let up = world.machines[instance.node].up_since;
             let is_settled = up.is_some_and(|at| at < since) && instance.forked_at < since;
-            is_settled && !is_known && instance.stopping_since.is_none()
+            is_settled && instance.stopping_since.is_none() && world.counted(!is_known)
         })?;
         Some(format!("{} runs on n{}, but is unknown to the daemon", id.short(), instance.node))
     }
@@ -68,7 +68,9 @@ impl Checker for NoCrashLoop {
                 let last = times[CRASHES_MAX].as_millis();
                 last.saturating_sub(first) <= MINUTE_MILLIS
             };
-            let mut loops = causes.values().filter(|at| at.windows(CRASHES_MAX + 1).any(is_loop));
+            let mut loops = causes
+                .values()
+                .filter(|at| world.counted(at.windows(CRASHES_MAX + 1).any(is_loop)));
             let times = loops.next()?.len();
             Some(format!("n{node} crashed {times} times on the same input"))
         })

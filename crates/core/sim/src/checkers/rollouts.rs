@@ -116,7 +116,7 @@ impl Checker for KeepsCapacity {
                 // A node that was unreachable stops its instance long after the decision.
                 let is_late = world.now.since(world.machines[node].disrupted_at) < DETECTION_DELAY
                     && world.views.of(node).quarantined;
-                return (ready < *minimum as usize && !is_late).then(|| {
+                return (*minimum > 0 && !is_late && world.counted(ready < *minimum as usize)).then(|| {
                     format!(
                         "only {ready} of {minimum} required instances are ready after stopping {}",
                         id.short()
@@ -163,6 +163,7 @@ impl Checker for RolloutsAreSerialized {
             world.releases.all.iter().map(|release| (*release, 0)).collect();
         for rollout in view.objects.rollouts().iter().filter(|rollout| rollout.has_succeeded()) {
             let Some(balance) = balances.get_mut(&rollout.new_release()) else { continue };
+            world.count_check();
             *balance += 1;
             rollout
                 .old_release()
@@ -217,6 +218,7 @@ fn check_rollouts_complete(world: &World, recovery: &Recovery) -> Option<String>
     if world.releases.all.iter().any(|release| world.is_lost(*release)) {
         return None;
     }
+    world.count_check();
     if let Some(open) = view.objects.rollouts().iter().find(|rollout| rollout.finished.is_none()) {
         return Some(format!("{} has no result: {:?}", open.id, view.rollouts.get(&open.system)));
     }

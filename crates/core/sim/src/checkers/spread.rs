@@ -42,10 +42,11 @@ fn check_even_spread(world: &World, recovery: &Recovery) -> Option<String> {
         };
 
         let descriptor = &bundle.descriptor;
-        (is_uneven
+        (counts.iter().sum::<usize>() > 1
             && !descriptor.is_exclusive()
             && !may_be_delayed(world, *id, bundle)
-            && is_settled())
+            && is_settled()
+            && world.counted(is_uneven))
         .then(|| format!("nodes {nodes:?} run {counts:?} instances of {}", descriptor.name))
     })
 }

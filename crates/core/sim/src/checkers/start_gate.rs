@@ -55,10 +55,10 @@ impl Checker for OneStartAtATime {
                 let mut starting = world.running().filter(|(other, instance)| {
                     (other != id || instance.node != node)
                         && instance.descriptor.system == *system
-                        && instance.is_starting()
                         && (!is_restart && !instance.is_restarted
                             || is_restart && instance.is_restarted && instance.node == node)
                         && is_known(world, node, instance, world.now.since(instance.forked_at))
+                        && world.counted(instance.is_starting())
                 });
                 let release = world.instance(node, *id)?.bundle;
                 let (other, at) = starting.nth(parallelism(world, release) - 1)?;
@@ -140,8 +140,9 @@ fn check_starts_complete(world: &World, recovery: &Recovery) -> Option<String> {
         let limit = instance.descriptor.start_timeout;
         let limit = limit.map_or(START_TIMEOUT, |limit| millis(limit.as_millis()));
         let elapsed = world.now.since(instance.forked_at.max(recovery.since));
-        let is_late = instance.is_starting() && elapsed > limit + START_SLACK;
-        is_late && recovery.healed.contains(&instance.node)
+        elapsed > limit + START_SLACK
+            && recovery.healed.contains(&instance.node)
+            && world.counted(instance.is_starting())
     })?;
     let id = id.short();
     let node = instance.node;

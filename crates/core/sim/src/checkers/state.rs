@@ -68,6 +68,7 @@ impl Checker for MergeLaws {
         let is_one_sided = world.bugs.has(Bug::OneSidedMerge);
         let ab = merge(a, b, is_one_sided)?;
         let ba = merge(b, a, is_one_sided)?;
+        world.count_check();
         if content(&ab) != content(&ba) {
             let difference = difference(&ab, &ba);
             return Some(format!("merging n{one} and n{other} is not commutative: {difference}"));
@@ -145,7 +146,7 @@ impl Checker for SameRecords {
 
             let known = self.known.entry(summary.vector).or_insert((summary.records, node));
             let (records, first) = *known;
-            let is_violation = records != summary.records;
+            let is_violation = world.counted(records != summary.records);
             is_violation.then(|| {
                 format!("n{first} and n{node} have seen the same writes but hold different records")
             })
@@ -188,7 +189,7 @@ impl SameState {
         let mut compared = recovery.healed.clone();
         compared.retain(|node| !has_orphaned_write(world, recovery, *node));
         let (first, rest) = compared.split_first()?;
-        let other = rest.iter().find(|other| summary(other) != summary(first))?;
+        let other = rest.iter().find(|other| world.counted(summary(other) != summary(first)))?;
         let difference = match (state(world, *first), state(world, *other)) {
             (Some(one), Some(other)) => difference(one, other),
             _ => "one of them is not running".to_owned(),
@@ -261,6 +262,7 @@ fn check_state_size(world: &World, node: usize, slack: usize) -> Option<String> 
         + MACHINE_BYTES * world.machines.len()
         + BUNDLE_BYTES * view.bundles.len()
         + INSTANCE_BYTES * view.instances.len();
+    world.count_check();
     if records > max * slack {
         return Some(format!("n{node} stores {records} bytes of records, but the budget is {max}"));
     }

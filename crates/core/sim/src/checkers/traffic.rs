@@ -141,12 +141,12 @@ fn find_stale_route(world: &World, exited_at: SimTime, on: usize, id: InstanceId
             world.machines[voter].is_up() && world.machines[voter].disk.fault == DiskFault::None
         };
 
-        view.routes_to(id)
-            && (!world.is_agent(on) || voters.clone().any(can_write) && !voters.any(is_partitioned))
+        (!world.is_agent(on) || voters.clone().any(can_write) && !voters.any(is_partitioned))
             && !is_unaware
             && (!view.quarantined || *node == on)
             && world.machines[*node].was_up_since(since)
             && world.were_connected(*node, on, since)
+            && world.counted(view.routes_to(id))
     });
     node.map(|(node, _)| node)
 }

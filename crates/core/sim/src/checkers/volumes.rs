@@ -29,7 +29,9 @@ struct OneWriter;
 impl Checker for OneWriter {
     fn on_fact(&mut self, world: &World, node: usize, fact: &Fact<'_>) -> Option<String> {
         let Fact::Forked(id) = fact else { return None };
-        let new = world.instance(node, *id)?;
+        let new = world.instance(node, *id).filter(|new| !new.volumes.is_empty())?;
+        world.count_check();
+
         let mut others = world.running().filter(|(other, _)| other != id);
         others.find_map(|(other_id, other)| {
             let copy = new.volumes.iter().find(|copy| conflicts(world, new, copy, other))?;
@@ -88,7 +90,7 @@ impl Checker for NoStaleData {
             let latest = world.volumes.latest.get(&copy.volume).copied().unwrap_or(Data::Empty);
             let id = id.short();
             let volume = &copy.volume;
-            (data != Some(latest) && data != Some(Data::Restored))
+            (data != Some(Data::Restored) && world.counted(data != Some(latest)))
                 .then(|| format!("{id} on n{node} found {data:?} in {volume}, expected {latest:?}"))
         })
     }
@@ -103,6 +105,7 @@ impl Checker for NoWriteDeleted {
         let mut kept =
             world.volumes.latest.iter().filter(|(volume, _)| !world.volumes.lost.contains(volume));
         let (volume, latest) = kept.find(|(volume, latest)| {
+            world.count_check();
             let mut dirs = world.machines.iter().flat_map(|machine| &machine.volumes.dirs);
             !dirs.any(|(copy, stored)| {
                 copy.volume == **volume
@@ -133,7 +136,7 @@ impl Checker for LastCopyIsKept {
             // the delete order.
             let mut others =
                 kept.chain(released.map(|(_, contents)| *contents)).chain(history.wiped.clone());
-            (!others.any(|contents| history.contains(contents, write))).then(|| {
+            world.counted(!others.any(|contents| history.contains(contents, write))).then(|| {
                 format!(
                     "the deleted copy {} of {} was the last one with {data:?}",
                     copy.epoch, copy.volume
@@ -168,6 +171,7 @@ fn check_operations_complete(world: &World, recovery: &Recovery) -> Option<Strin
                 && volume.replica().is_some() == volume.in_sync_replica().is_some()
         });
 
+        world.count_check();
         match &decided.operation {
             Some(operation) => Some(format!("{id} has an unfinished operation: {operation:?}")),
             None => leftover
@@ -225,11 +229,11 @@ fn check_volumes_in_use(world: &World, recovery: &Recovery) -> Option<String> {
 
         let mut all = world.machines.iter().flat_map(|machine| machine.instances.values());
         (!is_exempt
-            && !all.any(|instance| {
+            && !is_unplaceable()
+            && world.counted(!all.any(|instance| {
                 uses(instance)
                     && (instance.is_running() || is_recent(instance) || awaits_gate(instance))
-            })
-            && !is_unplaceable())
+            })))
         .then(|| format!("{} is not running", descriptor.name))
     })
 }

@@ -1,8 +1,7 @@
 //! Tests that a floating IP fails over to another node and never has two holders.
 
 use conduct_node::LeasePriority;
-use conduct_sim::run::run;
-use conduct_sim::{Plan, Recording, Sim, SimTime, millis, mins, secs};
+use conduct_sim::{Sim, SimTime, millis, mins, secs};
 
 /// Waits until a machine other than `old` holds the floating IP, and returns that machine.
 fn next_holder(sim: &mut Sim, old: Option<usize>, limit: SimTime) -> usize {
@@ -96,14 +95,4 @@ fn single_node_keeps_floating_ip_without_daemon_until_another_joins() {
 
     sim.kill_daemon(holder);
     next_holder(&mut sim, Some(holder), secs(9));
-}
-
-#[test]
-fn floating_ip_never_has_two_holders_under_random_faults() {
-    let seeds = std::env::var("CONDUCT_SEEDS").map_or(25, |count| count.parse().expect("a number"));
-    for seed in 1..=seeds {
-        let plan = Plan::generate(seed, 3 + seed as usize % 5, mins(1), None);
-        let report = run(&Plan { has_floating_ip: true, ..plan }, Recording::Nothing, None);
-        assert_eq!(report.violations, [], "seed {seed}");
-    }
 }
