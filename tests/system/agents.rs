@@ -81,7 +81,7 @@ impl HostileAgent {
             request_handler: Arc::new(NullHandler),
             packet_runtime: runtime.handle().clone(),
         };
-        let net = runtime.block_on(async { Net::open(net, events) }).unwrap();
+        let net = runtime.block_on(async { Net::open(net, events.clone(), events) }).unwrap();
 
         let (view_sender, views) = watch::channel(None);
         let (attacks, attack_receiver) = mpsc::unbounded_channel();

@@ -164,6 +164,7 @@ struct Shared {
     clients: RwLock<ClientConfigs>,
     policy: watch::Sender<PeerPolicy>,
     events: mpsc::Sender<NetEvent>,
+    datagrams: mpsc::Sender<NetEvent>,
     peers: Mutex<SortedMap<NodeKey, Peer>>,
     archives: ArchiveServer,
     join_handler: Option<Arc<dyn JoinHandler>>,
@@ -217,8 +218,13 @@ impl Peer {
 /// Public API of the cluster transport.
 impl Net {
     /// Binds the cluster port and starts accepting peers. Incoming messages and connection changes
-    /// are sent to `events`.
-    pub fn open(config: Config, events: mpsc::Sender<NetEvent>) -> Result<Net, NetError> {
+    /// are sent to `events`, except for datagrams. They carry the heartbeats, which must not wait
+    /// behind a backlog of frames.
+    pub fn open(
+        config: Config,
+        events: mpsc::Sender<NetEvent>,
+        datagrams: mpsc::Sender<NetEvent>,
+    ) -> Result<Net, NetError> {
         let worker_runtime = Handle::current();
         let packet_runtime = config.packet_runtime.clone();
         let (udp, tcp) = socket::bind(config.bind)?;
@@ -250,6 +256,7 @@ impl Net {
             clients: RwLock::new(ClientConfigs::new(&config.identity)?),
             policy,
             events,
+            datagrams,
             peers: Mutex::default(),
             archives: ArchiveServer { source: config.archives, pacer: Pacer::default() },
             join_handler: config.join_handler,
@@ -1060,7 +1067,7 @@ impl Net {
                 }
                 Ok(bytes) => {
                     let event = NetEvent::Datagram { from, bytes };
-                    if self.shared.events.try_send(event).is_err() {
+                    if self.shared.datagrams.try_send(event).is_err() {
                         tracing::debug!(peer = %from.key.short(), "datagram dropped: the node is busy");
                     }
                 }

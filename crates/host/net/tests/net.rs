@@ -85,7 +85,7 @@ fn start(ca: &CertificateAuthority) -> Node {
 fn start_with(config: Config) -> Node {
     let key = config.identity.node();
     let (sender, events) = mpsc::channel(1024);
-    let net = Net::open(config, sender).expect("failed to open the endpoint");
+    let net = Net::open(config, sender.clone(), sender).expect("failed to open the endpoint");
     let address = net.address().expect("the endpoint has no local address");
     Node { net, key, address, events }
 }
@@ -560,7 +560,7 @@ async fn bind_error_names_the_address_in_use() {
     let ca = CertificateAuthority::create().unwrap();
     let one = start(&ca);
     let taken = Config { bind: one.address, ..config(ca.create_node().unwrap()) };
-    let error = Net::open(taken, mpsc::channel(1).0).err().unwrap();
+    let error = Net::open(taken, mpsc::channel(1).0, mpsc::channel(1).0).err().unwrap();
     let expected = format!("could not open udp {}", one.address);
     assert_eq!(error.to_string(), expected);
 }

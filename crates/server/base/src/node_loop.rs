@@ -90,6 +90,8 @@ pub enum LoopExit {
 /// The channels from which the node loop receives its inputs.
 pub struct Inputs {
     pub net: mpsc::Receiver<NetEvent>,
+    /// Small messages, including the probes that detect failures and renew leases.
+    pub datagrams: mpsc::Receiver<NetEvent>,
     /// Peers whose host reports the cluster port as closed, meaning that their daemon is not
     /// running.
     pub closed_ports: mpsc::Receiver<NodeKey>,
@@ -244,6 +246,10 @@ impl NodeLoop {
             let input = tokio::select! {
                 () = tokio::time::sleep(throttle_delay), if !throttle_delay.is_zero() => continue,
                 Some(event) = inputs.net.recv() => match net_input(event) {
+                    Ok(input) => input,
+                    Err(exit) => return exit,
+                },
+                Some(event) = inputs.datagrams.recv() => match net_input(event) {
                     Ok(input) => input,
                     Err(exit) => return exit,
                 },

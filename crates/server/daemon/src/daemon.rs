@@ -298,6 +298,7 @@ impl Base {
         let peer_access = PeerAccess::new(handle.views());
         let peer_server = PeerServer::default();
         let (net_events, net_inputs) = mpsc::channel(NET_EVENTS_MAX);
+        let (datagrams, datagram_inputs) = mpsc::channel(EVENTS_MAX);
 
         let config = conduct_net::Config {
             bind: settings.cluster_address(),
@@ -315,7 +316,7 @@ impl Base {
             identity,
         };
 
-        let net = Net::open(config, net_events)?;
+        let net = Net::open(config, net_events, datagrams)?;
         let mut registry = Registry::default();
         transfers.connect(net.clone());
         if let Some(file) = &settings.partition_file {
@@ -383,6 +384,7 @@ impl Base {
 
         let inputs = Inputs {
             net: net_inputs,
+            datagrams: datagram_inputs,
             closed_ports: closed_port_inputs,
             requests: channels.requests,
             runtime: runtime_inputs,
