@@ -17,6 +17,7 @@ use crate::disk::{Crash, DiskFault};
 use crate::fact::Fact;
 use crate::machine::{Daemon, Pause, address_of, index_of};
 use crate::network::Delivery;
+use crate::node_loop::NodeLoop;
 use crate::time::{SimTime, millis};
 use crate::views::find_unlisted_change;
 use crate::world::{Event, Requires, World};
@@ -58,6 +59,7 @@ impl World {
         machine.daemon = Some(Daemon {
             view: None,
             node: started,
+            node_loop: NodeLoop::default(),
             timer: SimTime::NEVER,
             timer_event_at: SimTime::NEVER,
             started_at: self.now,
@@ -168,7 +170,8 @@ impl World {
     }
 
     /// Feeds one input to the node and executes the resulting effects.
-    pub(crate) fn step(&mut self, node: usize, input: Input) {
+    pub(crate) fn execute_step(&mut self, node: usize, input: Input) {
+        self.charge_input(node, &input);
         let machine = &mut self.machines[node];
         let mut now = machine.clock.read(self.now);
         let skew = machine.clock.wall_skew_millis;
@@ -239,6 +242,7 @@ impl World {
 
     fn execute_effect(&mut self, node: usize, effect: Effect) {
         self.fingerprint.mix_effect(node, &effect);
+        self.charge_effect(node, &effect);
         if self.bugs.drops(&effect) {
             return;
         }

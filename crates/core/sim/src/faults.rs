@@ -31,7 +31,7 @@ macro_rules! kinds {
 pub const KINDS: &[FaultKind] = kinds![
     cut, flap, weather, clog, kill, power, pause, clock, disk, rot, replace, instance, attack,
     drain, join, poison, secret, volume, rollout, policy, agent, duties, wan, leave, recovery,
-    project, claim, mirror, outages
+    project, claim, mirror, outages, throttle
 ];
 
 /// Inputs for generating a fault: the RNG, the cluster size and two randomly chosen nodes.
@@ -206,6 +206,12 @@ fn pause(target: &mut Target<'_>) -> Fault {
         .on(node)
         .begin(move |world| world.pause(node, pause))
         .end(move |world| world.resume(node))
+}
+
+fn throttle(_: &mut Target<'_>) -> Fault {
+    Fault::new("all daemons get 5% of a CPU")
+        .begin(on_all(|world, node| world.throttle(node, 20)))
+        .end(on_all(|world, node| world.throttle(node, 1)))
 }
 
 fn clock(target: &mut Target<'_>) -> Fault {
@@ -697,6 +703,7 @@ impl World {
         let healed = all_nodes.into_iter().filter(|node| heal_all || nodes.contains(node));
         for node in healed.filter(|node| !self.machines[*node].has_left).collect::<Vec<_>>() {
             self.set_disk_fault(node, DiskFault::None);
+            self.throttle(node, 1);
             let skew = self.machines[node].clock.wall_skew_millis;
             if skew.abs() > 1_000 {
                 self.set_wall_clock(node, -skew);

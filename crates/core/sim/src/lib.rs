@@ -22,6 +22,7 @@ mod history;
 mod instance;
 mod machine;
 mod network;
+mod node_loop;
 mod plan;
 mod policies;
 pub mod projects;

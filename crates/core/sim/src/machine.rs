@@ -9,6 +9,7 @@ use conduct_state::Summary;
 
 use crate::disk::{Disk, Records};
 use crate::instance::{Instance, Phase};
+use crate::node_loop::NodeLoop;
 use crate::time::{SimRng, SimTime, micros};
 use crate::volume_store::VolumeStore;
 
@@ -55,6 +56,12 @@ pub struct Machine {
     pub(crate) settled: Option<Settled>,
     /// Bytes sent over the network, excluding archive transfers.
     pub sent_bytes: u64,
+    /// The same without the transport's overhead.
+    pub payload_bytes: u64,
+    /// Number of write batches that the daemon has submitted to its disk.
+    pub commits: u64,
+    /// The daemon gets `1 / cpu_divisor` of a CPU.
+    pub(crate) cpu_divisor: u64,
     pub(crate) is_lease_check_scheduled: bool,
     /// Set while this machine holds the floating IP. Records during which boot the IP was added,
     /// when it expires, and its lease.
@@ -65,6 +72,7 @@ pub struct Machine {
 
 pub struct Daemon {
     pub node: Node,
+    pub(crate) node_loop: NodeLoop,
     /// Deadline of the node's timer.
     pub(crate) timer: SimTime,
     /// Time of the earliest scheduled timer event.
@@ -135,6 +143,9 @@ impl Machine {
             crashes: Vec::new(),
             settled: None,
             sent_bytes: 0,
+            payload_bytes: 0,
+            commits: 0,
+            cpu_divisor: 1,
             is_lease_check_scheduled: false,
             floating_ip: None,
             next_port: 0,
