@@ -483,6 +483,10 @@ impl Membership {
         self.members.get(key)
     }
 
+    pub fn is_connected(&self, key: &NodeKey) -> bool {
+        self.links.is_up(key)
+    }
+
     pub fn status(&self, key: &NodeKey) -> Option<Status> {
         self.members.get(key).map(Member::status)
     }

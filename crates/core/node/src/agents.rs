@@ -83,7 +83,16 @@ impl Node {
             // Agents send this when their disk is full. Ignore it, since they hold no archive
             // replicas for the cluster.
             Message::Declined(_) => {}
-            Message::Gossip(_)
+            Message::Withdrawn(withdrawal) if withdrawal.proxy == from => {
+                // Relaying is rate limited, or an agent could make this node flood another.
+                if withdrawal.host == self.shared.me
+                    || self.relay_limits.admit(self.shared.now.time, from, 0)
+                {
+                    self.handle_withdrawal(from, withdrawal);
+                }
+            }
+            Message::Withdrawn(_)
+            | Message::Gossip(_)
             | Message::PullResponse(..)
             | Message::Outdated
             | Message::ConfirmRequest(_)

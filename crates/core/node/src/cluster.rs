@@ -122,23 +122,14 @@ pub(crate) struct NodeReport {
     pub node_type: NodeType,
     /// Version of the node's binary.
     pub build: String,
-    /// The routing state that the node's proxy has applied, or `None` if the node has no proxy.
-    pub routing: Option<Routing>,
+    /// Whether a stopping instance must wait until this node has withdrawn its routes.
+    pub has_proxy: bool,
     /// The resources and placement roles that the node offers to the scheduler, and the kinds of
     /// components that it can run. The node's instances are listed in separate records.
     pub offer: Offer,
     pub tunnel: Option<TunnelEndpoint>,
     /// The feature level that the node's binary supports.
     pub feature_level: u16,
-}
-
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-pub(crate) struct Routing {
-    /// Version of the routing table that the node's proxy has applied. Versions from different
-    /// nodes are not comparable.
-    pub version: u64,
-    /// Stopping instances that the proxy no longer routes to.
-    pub withdrawn: Vec<InstanceId>,
 }
 
 /// One page of a node's instance list. A terminated instance stays listed until the scheduler no
@@ -977,7 +968,7 @@ pub(crate) struct NodeState {
     /// the agent. `None` for core nodes.
     unfiltered: Option<SortedMap<u8, Arc<InstancePage>>>,
     archives: SortedMap<u8, Arc<ArchivePage>>,
-    pub(crate) routing: Option<Routing>,
+    pub(crate) has_proxy: bool,
 }
 
 /// Describes how a record update changed the decoded cluster state.
@@ -1083,7 +1074,7 @@ impl NodeState {
         self.instances.is_empty()
             && self.unfiltered.as_ref().is_none_or(SortedMap::is_empty)
             && self.archives.is_empty()
-            && self.routing.is_none()
+            && !self.has_proxy
     }
 }
 
@@ -1157,7 +1148,7 @@ impl Cluster {
             RecordKey::Bundle(bundle, _) => Change::Scale(*bundle),
             RecordKey::Node(node, NodeRecordKind::Report) => {
                 let report = payload::<NodeReport>(record)?;
-                self.set_routing(*node, report.and_then(|report| report.routing.clone()))
+                self.set_has_proxy(*node, report.is_some_and(|report| report.has_proxy))
             }
             RecordKey::Node(node, NodeRecordKind::Instances(page)) => {
                 let instances = payload::<InstancePage>(record)?;
@@ -1248,7 +1239,7 @@ impl Cluster {
         match key {
             RecordKey::Bundle(bundle, BundleRecordKind::Load) => self.set_bundle(*bundle, None),
             RecordKey::Bundle(bundle, _) => Change::Scale(*bundle),
-            RecordKey::Node(node, NodeRecordKind::Report) => self.set_routing(*node, None),
+            RecordKey::Node(node, NodeRecordKind::Report) => self.set_has_proxy(*node, false),
             RecordKey::Node(node, NodeRecordKind::Instances(page)) => {
                 self.set_instances(*node, *page, None)
             }
@@ -1382,8 +1373,8 @@ impl Cluster {
         result
     }
 
-    fn set_routing(&mut self, node: NodeKey, routing: Option<Routing>) -> Change {
-        self.update_node(node, |state| state.routing = routing);
+    fn set_has_proxy(&mut self, node: NodeKey, has_proxy: bool) -> Change {
+        self.update_node(node, |state| state.has_proxy = has_proxy);
         Change::Report(node)
     }
 

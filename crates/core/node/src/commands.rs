@@ -154,9 +154,11 @@ impl Node {
                 })
             }
             Command::RoutingApplied { version } => {
-                if self.watch.set_applied_version(version) {
+                if !self.withdrawals.has_proxy() {
                     self.own_records.report = ReportState::Outdated;
                 }
+                self.withdrawals.set_applied_version(shared.now.time, version);
+                self.terminate_drained_instances();
                 Some(Reply::Done)
             }
             Command::RequestLease { name, priority } => {

@@ -46,6 +46,7 @@ mod subnets;
 mod sync;
 mod view;
 mod watch;
+mod withdrawals;
 
 pub use admission::{AdmissionError, AdmittedRollout, ApplyRequest, RolloutParams};
 pub use claims::NameOwners;

@@ -3,7 +3,7 @@
 
 use bytes::Bytes;
 use conduct_membership::Delivery;
-use conduct_model::{BundleId, Digest, NodeKey, SystemName, TimeSpan, WallTime};
+use conduct_model::{BundleId, Digest, InstanceId, NodeKey, SystemName, TimeSpan, WallTime};
 use conduct_scheduler::Epoch;
 use conduct_state::codec::{DATAGRAM_BYTES_MAX, append_message, finish_packet, new_packet};
 use conduct_state::{Delta, NodeRecordKind, Rank, Summary, WriteId};
@@ -80,6 +80,15 @@ pub(crate) enum Message {
     },
     /// A message about acquiring, renewing or releasing the cluster-wide lease with the given name.
     Lease(String, LeaseMessage),
+    Withdrawn(Withdrawal),
+}
+
+/// Confirms that the node `proxy` no longer routes to these stopping instances on `host`.
+#[derive(Clone, Debug, Serialize, Deserialize)]
+pub(crate) struct Withdrawal {
+    pub(crate) proxy: NodeKey,
+    pub(crate) host: NodeKey,
+    pub(crate) instances: Vec<InstanceId>,
 }
 
 #[derive(Clone, Copy, Debug, Serialize, Deserialize)]

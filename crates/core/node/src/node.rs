@@ -57,6 +57,7 @@ use crate::quorum_reads::QuorumReads;
 use crate::shared::{Random, Shared, Work, is_live_status, mix, rendezvous_hash};
 use crate::sync::Sync;
 use crate::watch::Watch;
+use crate::withdrawals::Withdrawals;
 
 /// Minimum interval between events that report an unknown message type from a peer.
 const UNKNOWN_MESSAGE_INTERVAL: TimeSpan = TimeSpan::secs(60);
@@ -78,9 +79,11 @@ pub struct Node {
     pub(crate) replicator: ArchiveReplicator,
     pub(crate) sync: Sync,
     pub(crate) watch: Watch,
+    pub(crate) withdrawals: Withdrawals,
     pub(crate) own_records: OwnRecords,
     pub(crate) own_reports: OwnReports,
     pub(crate) report_limits: ReportRateLimiter,
+    pub(crate) relay_limits: ReportRateLimiter,
     /// Source IP address of each peer's latest connection. A peer can advertise any address, but it
     /// cannot forge this one.
     pub(crate) link_ips: SortedMap<NodeKey, IpAddr>,
@@ -257,9 +260,11 @@ impl Node {
             replicator: ArchiveReplicator::default(),
             sync: Sync::new(now.time),
             watch: Watch::default(),
+            withdrawals: Withdrawals::default(),
             own_records: OwnRecords::OUTDATED,
             own_reports: OwnReports::default(),
             report_limits: ReportRateLimiter::default(),
+            relay_limits: ReportRateLimiter::default(),
             link_ips: SortedMap::new(),
             changed_reports: SortedSet::new(),
             unsupported_systems: SortedSet::new(),
@@ -466,6 +471,7 @@ impl Node {
             }
         }
 
+        self.withdrawals.send(&mut self.shared);
         self.sync.send_gossip(&mut self.shared);
         self.finish_departure();
         self.shared.outbox.flush(&mut self.shared.effects);
@@ -521,6 +527,7 @@ impl Node {
             self.reads.due(),
             self.claims_due(),
             self.leases.due(),
+            self.withdrawals.due(),
             self.own_reports.due(),
             self.archives.due(),
             self.replicator.due(),
@@ -750,6 +757,7 @@ impl Node {
                 self.write_peer_report(from, rank, report, true);
             }
             Message::Report { .. } => {}
+            Message::Withdrawn(withdrawal) => self.handle_withdrawal(from, withdrawal),
             Message::Lease(name, message) => {
                 self.leases.handle_message(&mut self.shared, from, &name, message);
             }

@@ -29,6 +29,7 @@ use crate::confirmations::Purpose;
 use crate::event::EventKind;
 use crate::messages::{
     ConfirmCondition, ConfirmRequest, ConfirmResponse, ConfirmResult, Message, StateNumber,
+    Withdrawal,
 };
 use crate::node::{Node, OwnRecords, ReportState};
 use crate::persistence::{AfterWrite, Entry};
@@ -356,6 +357,12 @@ impl Node {
             Change::Report(node) => _ = self.changed_reports.insert(node),
             Change::Instances { node, page, before } => {
                 self.watch.handle_instances_change(&mut self.shared, node, page, &before);
+                self.withdrawals.update_page(
+                    &self.shared,
+                    node,
+                    page,
+                    self.watch.routing_version(),
+                );
                 self.changed_reports.insert(node);
             }
             Change::Archives { node, gained, lost } => {
@@ -738,9 +745,14 @@ impl Node {
         self.terminate_drained_instances();
     }
 
+    pub(crate) fn handle_withdrawal(&mut self, from: NodeKey, withdrawal: Withdrawal) {
+        self.withdrawals.receive(&mut self.shared, from, withdrawal);
+        self.terminate_drained_instances();
+    }
+
     /// Terminates the stopping instances that no proxy routes to anymore.
     pub(crate) fn terminate_drained_instances(&mut self) {
-        for instance in self.watch.take_withdrawn(&self.shared) {
+        for instance in self.withdrawals.drained(&self.shared) {
             self.instances.terminate(&mut self.shared, instance);
         }
     }
@@ -988,7 +1000,7 @@ impl Node {
             address: config.address,
             node_type: config.node_type,
             build: config.build.clone(),
-            routing: self.watch.applied_routing().cloned(),
+            has_proxy: self.withdrawals.has_proxy(),
             offer: self.instances.offer(config),
             tunnel: config.tunnel,
             feature_level: config.feature_level,

@@ -6,10 +6,10 @@
 //! difference as events. A client that applies all events therefore ends up with the current state.
 
 use conduct_membership::ShortKey;
-use conduct_model::{BundleId, InstanceId, NodeKey, RequestId, SortedMap, SortedSet, SystemName};
+use conduct_model::{BundleId, InstanceId, NodeKey, RequestId, SortedMap, SystemName};
 use conduct_scheduler::{InstanceState, Rollout};
 
-use crate::cluster::{ListedInstance, Routing};
+use crate::cluster::ListedInstance;
 use crate::event::EventKind;
 use crate::shared::{EventSubject, Shared};
 
@@ -44,14 +44,6 @@ pub(crate) struct Watch {
     reachability: SortedMap<ShortKey, Reachability>,
     /// Counter that increases whenever the routes or their target instances change.
     routing_version: u64,
-    /// The routing state that the local proxy has applied, or `None` if there is no proxy.
-    applied: Option<Routing>,
-    /// All stopping instances in the cluster. The value is the instance's node, and the first
-    /// version of the local routing table that no longer includes the instance.
-    stopping: SortedMap<InstanceId, (NodeKey, u64)>,
-    /// The instances that [`Watch::take_withdrawn`] has already returned. These are local instances
-    /// that are stopping and no longer receive traffic from the proxies.
-    withdrawn: SortedSet<InstanceId>,
     /// The IDs of each system's unfinished rollouts, and the traffic shares of their new releases.
     shares: SortedMap<SystemName, Vec<(RequestId, Option<u8>)>>,
 }
@@ -76,10 +68,6 @@ impl Watch {
         }
     }
 
-    pub(crate) fn applied_routing(&self) -> Option<&Routing> {
-        self.applied.as_ref()
-    }
-
     /// Records the initial status of all members at startup, without publishing events.
     pub(crate) fn init(&mut self, shared: &Shared) {
         let members = shared.membership.members().map(|member| member.key);
@@ -96,8 +84,7 @@ impl Watch {
         }
     }
 
-    /// Publishes events for a changed page of a node's instance list, and tracks its stopping
-    /// instances.
+    /// Publishes events for a changed page of a node's instance list.
     pub(crate) fn handle_instances_change(
         &mut self,
         shared: &mut Shared,
@@ -110,18 +97,6 @@ impl Watch {
         let old = visible_instances(before, reach, is_known);
         let new = visible_instances(shared.cluster.instances_on_page(&node, page), reach, is_known);
         self.publish_diff(shared, node, &old, &new);
-
-        let listed = shared.cluster.instances_on_page(&node, page);
-        let stopping =
-            listed.filter(|instance| instance.scheduled.state == InstanceState::Stopping);
-        let stopping: SortedSet<InstanceId> = stopping.map(ListedInstance::id).collect();
-        self.stopping.retain(|instance, (host, _)| {
-            *host != node || ListedInstance::page(*instance) != page || stopping.contains(instance)
-        });
-        for instance in stopping {
-            let since = (node, self.routing_version);
-            self.stopping.entry(instance).or_insert(since);
-        }
     }
 
     /// Publishes the instance and archive events that result from a change in a node's status.
@@ -238,42 +213,6 @@ impl Watch {
         for (bundle, instance, kind) in events {
             shared.publish_about(EventSubject::from((bundle, instance)), kind);
         }
-    }
-
-    /// Records which version of the routing table the local proxy has applied. Returns whether this
-    /// node's status report must be updated.
-    pub(crate) fn set_applied_version(&mut self, version: u64) -> bool {
-        let stopping = self.stopping.iter();
-        let withdrawn: Vec<InstanceId> = stopping
-            .filter(|(_, (_, since))| *since <= version)
-            .map(|(instance, _)| *instance)
-            .collect();
-        let is_same = |applied: &Routing| applied.withdrawn == withdrawn;
-        if self.applied.as_ref().is_some_and(is_same) {
-            return false;
-        }
-
-        self.applied = Some(Routing { version, withdrawn });
-        true
-    }
-
-    /// Returns this node's instances that are stopping and that all reachable proxies have removed
-    /// from their routes. Each instance is returned only once.
-    pub(crate) fn take_withdrawn(&mut self, shared: &Shared) -> Vec<InstanceId> {
-        let Watch { stopping, withdrawn, .. } = self;
-        withdrawn.retain(|instance| stopping.contains_key(instance));
-
-        let own = stopping.iter().filter(|(_, (node, _))| *node == shared.me);
-        let is_drained = |instance: &InstanceId| {
-            !shared.cluster.nodes.iter().any(|(node, known)| {
-                let routing = known.routing.as_ref();
-                routing.is_some_and(|routing| !routing.withdrawn.contains(instance))
-                    && shared.is_routable(node)
-                    && (*node == shared.me || shared.is_visible_to_peers(*instance))
-            })
-        };
-        let own = own.map(|(instance, _)| *instance).filter(is_drained);
-        own.filter(|instance| withdrawn.insert(*instance)).collect()
     }
 }
 

@@ -6,7 +6,6 @@ use conduct_model::{BundleId, InstanceId, SortedMap};
 use conduct_node::{Decision, EventKind};
 
 use super::rules::{Rules, down_deadline};
-use crate::disk::DiskFault;
 use crate::fact::Fact;
 use crate::history::{Bundle, Request};
 use crate::instance::Instance;
@@ -218,11 +217,8 @@ fn check_scale(world: &World, recovery: &Recovery) -> Option<String> {
         let per_node = bundle.descriptor.max_per_node;
         let capacity = (schedulable + others) * per_node;
         let elsewhere = others * per_node;
-        let has_surplus = running > world.target_scales(*id, SimTime::ZERO).highest();
-        let drain = if has_surplus { drain_time(world, recovery) } else { SimTime::ZERO };
-        let within = REPLACEMENT_TIMEOUT + drain;
-        let is_scaling = was_just_scaled(world, *id, within);
-        let grace = if is_scaling { within } else { SimTime::ZERO };
+        let is_scaling = was_just_scaled(world, *id, REPLACEMENT_TIMEOUT);
+        let grace = if is_scaling { REPLACEMENT_TIMEOUT } else { SimTime::ZERO };
         let scales = world.target_scales(*id, grace);
 
         // While scaling, any count between the old and the new scale is valid.
@@ -304,22 +300,6 @@ fn shares_gate_with_poison(world: &World, bundle: &Bundle) -> bool {
 
 /// Maximum time for surplus instances to exit.
 const STOP_TIMEOUT: SimTime = secs(12);
-/// Before an instance is stopped, all nodes must acknowledge that they no longer route to it. This
-/// is the timeout for that wait. It runs out if a node's disk is failing, because that node cannot
-/// acknowledge the change.
-const DRAIN_TIMEOUT: SimTime = secs(10);
-
-/// Returns the extra time to allow for stopping an instance, normally zero. A stop waits for the
-/// nodes to acknowledge that they no longer route to the instance. A reachable node with a failing
-/// disk cannot do so, which delays the stop until the drain timeout.
-fn drain_time(world: &World, recovery: &Recovery) -> SimTime {
-    let sides = world.network.sides.current();
-    let cannot_confirm = |node: usize| {
-        world.machines[node].disk.fault != DiskFault::None
-            && recovery.healed.iter().any(|core| sides.are_connected(node, *core))
-    };
-    if world.all_nodes().into_iter().any(cannot_confirm) { DRAIN_TIMEOUT } else { SimTime::ZERO }
-}
 
 /// Checks that all stops and unloads have completed, leaving no surplus instances.
 fn check_stops_complete(world: &World, recovery: &Recovery) -> Option<String> {
@@ -331,7 +311,6 @@ fn check_stops_complete(world: &World, recovery: &Recovery) -> Option<String> {
             && world.views.of(node).quarantined
             && recovery.healed.iter().any(|core| sides.are_connected(node, *core))
     };
-    let drain = drain_time(world, recovery);
 
     world.history.manually_scaled().find_map(|(id, bundle)| {
         let running = world.running_of(*id).filter(|(id, instance)| {
@@ -345,7 +324,7 @@ fn check_stops_complete(world: &World, recovery: &Recovery) -> Option<String> {
             return None;
         }
 
-        let scales = world.possible_scales(*id, drain + STOP_TIMEOUT);
+        let scales = world.possible_scales(*id, STOP_TIMEOUT);
         let name = &bundle.descriptor.name;
         let is_violation = world.counted(running > scales.highest() as usize);
         is_violation
