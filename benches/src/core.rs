@@ -188,7 +188,7 @@ pub(crate) fn exchange_state() {
             },
             |change| {
                 let change = codec::decode(&change).expect("a valid change");
-                let _ = receiver.apply(node_key(u32::MAX - 1), change).expect("a valid change");
+                let _ = receiver.apply(change).expect("a valid change");
             },
         );
         report(&format!("merging one change, {nodes} nodes"), &format!("{one:.1?}"), "");
@@ -240,6 +240,6 @@ fn cluster_state(nodes: u32) -> State {
 
 fn copy(from: &State, to: &mut State) {
     while let Ok(Some(part)) = from.delta(&to.digest(), FRAME_BYTES) {
-        let _ = to.apply(from.node(), part).expect("a valid change");
+        let _ = to.apply(part).expect("a valid change");
     }
 }

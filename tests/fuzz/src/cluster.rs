@@ -205,7 +205,7 @@ fn state_delta(bytes: &[u8]) {
     for item in items(bytes) {
         if let Ok((mut delta, _)) = codec::decode_first::<Delta>(item) {
             delta.reseal();
-            let _ = own.apply(key(2), delta);
+            let _ = own.apply(delta);
         }
         if let Ok((digest, _)) = codec::decode_first::<conduct_state::Digest>(item) {
             let _ = (own.is_behind(&digest), own.delta(&digest, FRAME_BYTES_MAX / 2));

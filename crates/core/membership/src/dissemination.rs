@@ -51,7 +51,7 @@ impl Membership {
 
         let datagrams_max = if slowdown > 1 { 1 } else { DATAGRAMS_MAX };
         let datagrams = (self.updates.len() / UPDATES_PER_DATAGRAM).clamp(1, datagrams_max);
-        for key in self.gossip_targets(self.timing.gossip_fan_out, |_| true) {
+        for key in self.gossip_targets(self.timing.gossip_fan_out) {
             for _ in 0..datagrams {
                 let updates = self.take_updates(&key);
                 self.send(key, Delivery::Datagram, Body::Gossip(updates));
@@ -98,25 +98,14 @@ impl Membership {
         self.updates.take(self.update_bytes_max, transmits_max, render)
     }
 
-    /// Selects up to `count` connected core nodes to gossip to, among those that match
-    /// `needs_update`.
-    pub fn gossip_targets(
-        &mut self,
-        count: usize,
-        needs_update: impl Fn(&NodeKey) -> bool,
-    ) -> Vec<NodeKey> {
+    /// Selects up to `count` connected core nodes to gossip to.
+    pub fn gossip_targets(&mut self, count: usize) -> Vec<NodeKey> {
         let members = &self.members;
         let links = &self.links;
         let forwards_gossip = |member: &Member| member.is_core && member.state.is_live();
-        let is_eligible = |key: &NodeKey| {
-            links.is_up(key) && members.get(key).is_some_and(forwards_gossip) && needs_update(key)
-        };
+        let is_eligible =
+            |key: &NodeKey| links.is_up(key) && members.get(key).is_some_and(forwards_gossip);
         self.peers.next_for_gossip(count, is_eligible, &mut self.random)
-    }
-
-    pub fn has_gossip_targets(&self) -> bool {
-        let mut peers = self.peers.iter().map(|peer| &peer.key);
-        peers.any(|key| self.members.is_live(key) && self.links.is_up(key))
     }
 
     /// Announces a change to this node's own state. Every message header carries that state, so

@@ -94,6 +94,9 @@ impl Node {
             Message::Withdrawn(_)
             | Message::Gossip(_)
             | Message::PullResponse(..)
+            | Message::Announce(_)
+            | Message::Fetch(_)
+            | Message::FetchResponse(_)
             | Message::Outdated
             | Message::ConfirmRequest(_)
             | Message::ConfirmResponse(_)

@@ -6,7 +6,7 @@ use conduct_membership::Delivery;
 use conduct_model::{BundleId, Digest, InstanceId, NodeKey, SystemName, TimeSpan, WallTime};
 use conduct_scheduler::Epoch;
 use conduct_state::codec::{DATAGRAM_BYTES_MAX, append_message, finish_packet, new_packet};
-use conduct_state::{Delta, NodeRecordKind, Rank, Summary, WriteId};
+use conduct_state::{Delta, NodeRecordKind, Rank, Summary, VersionVector, WriteId};
 use serde::{Deserialize, Serialize};
 
 use crate::cluster::{ArchivePage, InstancePage, NodeReport};
@@ -39,7 +39,7 @@ pub(crate) type StateNumber = u32;
 pub(crate) enum Message {
     Membership(conduct_membership::Message),
     Scheduling(conduct_scheduler::SchedulerMessage),
-    /// Gossips recent writes to the replicated state.
+    /// The sender's newest writes to the replicated state. An `Announce` follows.
     Gossip(Delta),
     /// Asks the receiver to compare its replicated state with a summary of the sender's. `wall` is
     /// the sender's wall-clock time, which is only used to detect clock skew.
@@ -81,6 +81,11 @@ pub(crate) enum Message {
     /// A message about acquiring, renewing or releasing the cluster-wide lease with the given name.
     Lease(String, LeaseMessage),
     Withdrawn(Withdrawal),
+    /// The latest versions of the writers from which the sender has recently received writes.
+    Announce(VersionVector),
+    /// Requests announced writes. Holds the first missing version of each writer.
+    Fetch(VersionVector),
+    FetchResponse(Delta),
 }
 
 /// Confirms that the node `proxy` no longer routes to these stopping instances on `host`.
@@ -228,6 +233,13 @@ impl Outbox {
             }
             Delivery::Datagram | Delivery::Stream => self.frames.push((to, packet)),
         }
+    }
+
+    /// Queues messages in a single frame.
+    pub(crate) fn send_together(&mut self, to: NodeKey, messages: [&Message; 2]) {
+        let mut packet = new_packet();
+        messages.into_iter().for_each(|message| append_message(&mut packet, message));
+        self.frames.push((to, packet));
     }
 
     /// Returns the peers for which a datagram has been queued while handling the current input.

@@ -55,7 +55,7 @@ use crate::persistence::{
 };
 use crate::quorum_reads::QuorumReads;
 use crate::shared::{Random, Shared, Work, is_live_status, mix, rendezvous_hash};
-use crate::sync::Sync;
+use crate::sync::{DELTA_BYTES_MAX, Sync};
 use crate::watch::Watch;
 use crate::withdrawals::Withdrawals;
 
@@ -723,7 +723,24 @@ impl Node {
             // The response would have to wait for the failing disk. Peers retry on timeout.
             Message::Scheduling(_) if self.shared.persistence.is_backlog_full() => {}
             Message::Scheduling(message) => self.handle_scheduler_message(from, message),
-            Message::Gossip(delta) => drop(self.merge(from, delta)),
+            // The announcement that follows fills any gap.
+            Message::Gossip(delta) => match self.shared.state.apply(delta) {
+                Ok(applied) => self.apply(applied),
+                Err(error) => self.handle_state_error(from, &error),
+            },
+            Message::Announce(latest) => {
+                self.sync.handle_announcement(&mut self.shared, from, &latest)
+            }
+            Message::Fetch(first) => {
+                if let Some(delta) = self.shared.state.writes_from(&first, DELTA_BYTES_MAX) {
+                    self.shared.send(from, Delivery::Stream, &Message::FetchResponse(delta));
+                }
+            }
+            Message::FetchResponse(delta) => {
+                if self.merge(from, delta) {
+                    self.sync.pull(&mut self.shared, from, None);
+                }
+            }
             Message::Compare { summary, wall } => {
                 self.sync.handle_compare(&mut self.shared, from, summary, wall);
             }

@@ -86,7 +86,7 @@ impl Node {
     /// Merges a batch of writes from a peer into the replicated state. Returns whether the peer has
     /// more writes to send.
     pub(crate) fn merge(&mut self, from: NodeKey, delta: Delta) -> bool {
-        match self.shared.state.apply(from, delta) {
+        match self.shared.state.apply(delta) {
             Ok(applied) => {
                 let gap = applied.has_gap;
                 let more = applied.has_more;
@@ -144,7 +144,7 @@ impl Node {
         voters: u64,
         delta: Option<Delta>,
     ) {
-        match delta.map(|delta| self.shared.state.apply(from, delta)) {
+        match delta.map(|delta| self.shared.state.apply(delta)) {
             None => self.reads.record_response(&self.shared, read, from, voters),
             Some(Ok(applied)) => {
                 if !applied.has_gap && !applied.has_more {
@@ -507,7 +507,7 @@ impl Node {
         }
 
         if let Some(delta) = delta {
-            match self.shared.state.apply(from, delta) {
+            match self.shared.state.apply(delta) {
                 Ok(applied) => self.apply(applied),
                 Err(error) => {
                     self.handle_state_error(from, &error);

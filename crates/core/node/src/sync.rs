@@ -1,12 +1,13 @@
-//! Record replication through gossip and anti-entropy. Nodes gossip their recent writes, and
-//! compare states with a peer about once per second. If the states differ, each node pulls the
-//! writes that it is missing. See "Gossip and anti-entropy" in `docs/internals/protocol.md`.
+//! Record replication through gossip and anti-entropy. Nodes announce the writes that they have
+//! recently received, and peers fetch those that they lack, so each node gets a write about once.
+//! Nodes also compare states with a peer about once per second. If the states differ, each node
+//! pulls what it is missing. See "Gossip and anti-entropy" in `docs/internals/protocol.md`.
 
 use conduct_membership::{Delivery, Member, Status, SyncAttempt};
 use conduct_model::{NodeKey, SortedMap, Time, TimeSpan, WallTime};
-use conduct_state::codec::DATAGRAM_BYTES_MAX;
 use conduct_state::{
-    Comparison, Digest, State, StateError, Summary, WriterGc, WriterId, Written, gossip_copies,
+    Comparison, Digest, State, StateError, Summary, VersionVector, WriteId, WriterGc, WriterId,
+    Written,
 };
 
 use crate::event::EventKind;
@@ -20,11 +21,8 @@ const GOSSIP_FANOUT: usize = 3;
 /// there, so it can run more often.
 const SMALL_CLUSTER_GOSSIP_INTERVAL: TimeSpan = TimeSpan::millis(25);
 
-/// Maximum size of the gossip payload in a datagram.
-const GOSSIP_BYTES: usize = DATAGRAM_BYTES_MAX - 8;
-
-/// Gossip queue length above which gossip is sent over a stream instead of in datagrams.
-const WRITES_PER_DATAGRAM_MAX: usize = 16;
+/// How long a node waits for announced writes before it fetches them from another peer.
+const FETCH_TIMEOUT: TimeSpan = TimeSpan::millis(150);
 
 /// Size limit for one delta. Larger state transfers are split into several deltas.
 pub(crate) const DELTA_BYTES_MAX: usize = 256 << 10;
@@ -68,6 +66,9 @@ const REPORT_INTERVAL: TimeSpan = TimeSpan::secs(60);
 
 pub(crate) struct Sync {
     next_gossip: Time,
+    /// The last local write that was sent to peers without a request.
+    last_pushed: Option<(WriterId, u64)>,
+    fetches: SortedMap<WriterId, Fetch>,
     next_compare: Time,
     last_reconnect_compare: Time,
     /// The state summary that this voter last announced to its agents, and when it did so.
@@ -75,7 +76,7 @@ pub(crate) struct Sync {
     /// When to send a rate-limited state announcement to the agents.
     announce_at: Time,
     last_change: Time,
-    /// Number of core nodes, which determines how often each write is retransmitted.
+    /// Number of core nodes, which determines how often each write is announced.
     core_count: usize,
     members_changed: bool,
     mismatches: u32,
@@ -88,6 +89,12 @@ pub(crate) struct Sync {
     /// Agents that have writes that this node is missing, with one such write per agent.
     unknown_writes: SortedMap<NodeKey, UnknownWrite>,
     writer_gc: WriterGc,
+}
+
+/// An outstanding request for a writer's announced writes, up to `version`.
+struct Fetch {
+    version: u64,
+    expires_at: Time,
 }
 
 /// A write that an agent has but this node is missing.
@@ -113,6 +120,8 @@ impl Sync {
     pub(crate) fn new(now: Time) -> Sync {
         Sync {
             next_gossip: Time::ZERO,
+            last_pushed: None,
+            fetches: SortedMap::new(),
             next_compare: now + COMPARE_INTERVAL,
             last_reconnect_compare: Time::ZERO,
             announced: (Summary::default(), Time::ZERO),
@@ -142,10 +151,7 @@ impl Sync {
 
     pub(crate) fn due(&self, state: &State) -> Time {
         let compare = self.announce_at.min(self.next_compare + PIGGYBACK_TIMEOUT);
-        match state.gossip_len() {
-            0 => compare,
-            _ => compare.min(self.next_gossip),
-        }
+        if state.has_gossip() { compare.min(self.next_gossip) } else { compare }
     }
 
     /// Runs an anti-entropy round if one is due. Returns whether it ran.
@@ -185,7 +191,7 @@ impl Sync {
         let peer = shared.outbox.datagram_peers().find(is_reachable);
         let peers = match peer {
             Some(peer) => vec![peer],
-            None => shared.membership.gossip_targets(1, |_| true),
+            None => shared.membership.gossip_targets(1),
         };
         for peer in peers {
             send_summary(shared, peer);
@@ -193,52 +199,68 @@ impl Sync {
         true
     }
 
-    /// Gossips new writes to a few peers, at most once per gossip interval.
+    /// Announces new writes to a few peers, at most once per gossip interval.
     pub(crate) fn send_gossip(&mut self, shared: &mut Shared) {
         let time = shared.now.time;
         if !shared.config.node_type.is_core() {
-            // Agents do not gossip. Since nothing in the queue was sent, this call empties it.
-            return shared.state.repeat_gossip();
+            // Agents do not gossip.
+            return drop(shared.state.take_gossip(1));
         }
 
         self.announce_to_agents(shared);
-        if shared.state.gossip_len() == 0 || time < self.next_gossip {
+        if !shared.state.has_gossip() || time < self.next_gossip {
             return;
         }
 
         let is_small = (1..=GOSSIP_FANOUT + 1).contains(&self.core_count);
         let interval = if is_small { SMALL_CLUSTER_GOSSIP_INTERVAL } else { GOSSIP_INTERVAL };
         self.next_gossip = time + interval.times(shared.membership.slowdown());
-        let copies = gossip_copies(self.core_count);
-        let lacks_writes = |peer: &NodeKey| shared.state.has_gossip_for(peer);
-        let peers = shared.membership.gossip_targets(GOSSIP_FANOUT, lacks_writes);
-        if peers.is_empty() && shared.membership.has_gossip_targets() {
-            return shared.state.repeat_gossip();
+
+        // This node's own writes are new to its peers, and it may be about to exit.
+        let writer = shared.state.writer();
+        let pushed = self.last_pushed.replace((writer, shared.state.stored_version()));
+        let after = pushed.filter(|(last, _)| *last == writer).map_or(0, |(_, version)| version);
+        let own = shared.state.own_writes(after, DELTA_BYTES_MAX).map(Message::Gossip);
+
+        let announcement =
+            Message::Announce(shared.state.take_gossip(gossip_rounds(self.core_count)));
+        for peer in shared.membership.gossip_targets(GOSSIP_FANOUT) {
+            match &own {
+                // The announcement must not overtake the writes.
+                Some(own) => shared.outbox.send_together(peer, [own, &announcement]),
+                None => shared.send(peer, Delivery::Datagram, &announcement),
+            }
+        }
+    }
+
+    /// Fetches the announced writes that this node lacks, unless they are already on their way.
+    pub(crate) fn handle_announcement(
+        &mut self,
+        shared: &mut Shared,
+        from: NodeKey,
+        latest: &VersionVector,
+    ) {
+        let now = shared.now.time;
+        let state = &shared.state;
+        self.fetches.retain(|writer, fetch| {
+            now < fetch.expires_at && state.vector().get(*writer) < fetch.version
+        });
+        if self.is_bulk_transfer_active(now) {
+            return;
         }
 
-        let mut remaining = &peers[..];
-        while !remaining.is_empty() {
-            let mut gossip = None;
-            if shared.state.gossip_len() <= WRITES_PER_DATAGRAM_MAX {
-                let small = shared.state.take_gossip(remaining, GOSSIP_BYTES, copies);
-                gossip = small.map(|small| (Delivery::Datagram, small));
+        let expires_at = now + FETCH_TIMEOUT.times(shared.membership.slowdown());
+        let mut first = Vec::new();
+        for (writer, version) in latest.iter() {
+            let is_requested =
+                self.fetches.get(&writer).is_some_and(|fetch| fetch.version >= version);
+            if !is_requested && !state.covers(WriteId::new(writer, version)) {
+                self.fetches.insert(writer, Fetch { version, expires_at });
+                first.push((writer, state.vector().get(writer) + 1));
             }
-            if gossip.is_none() {
-                let large = shared.state.take_gossip(remaining, DELTA_BYTES_MAX, copies);
-                gossip = large.map(|large| (Delivery::Stream, large));
-            }
-            let Some((delivery, (delta, receivers))) = gossip else {
-                // The writes that the first peer was missing are no longer queued.
-                remaining = &remaining[1..];
-                continue;
-            };
-
-            let (batch, rest) = remaining.split_at(receivers);
-            let message = Message::Gossip(delta);
-            for peer in batch {
-                shared.send(*peer, delivery, &message);
-            }
-            remaining = rest;
+        }
+        if !first.is_empty() {
+            shared.send(from, Delivery::Stream, &Message::Fetch(first.into_iter().collect()));
         }
     }
 
@@ -597,6 +619,16 @@ impl Sync {
             self.reported_at.insert(peer, now);
         }
         is_new
+    }
+}
+
+/// Returns in how many rounds a node announces a write. If each node tells k others, about e^-k of the
+/// nodes miss it.
+fn gossip_rounds(nodes: usize) -> u32 {
+    match nodes {
+        0..=5 => 2,
+        6..=99 => 3,
+        _ => 4,
     }
 }
 

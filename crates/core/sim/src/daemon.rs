@@ -464,7 +464,7 @@ impl World {
             let state = self.node(node).map(Node::state);
             let delta = state.map(|state| state.delta(&known.digest(), usize::MAX));
             if let Some(Ok(Some(delta))) = delta {
-                let applied = known.apply(self.machines[node].key(), delta);
+                let applied = known.apply(delta);
                 assert!(applied.is_ok(), "a node's own records were rejected");
             }
         }

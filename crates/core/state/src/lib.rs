@@ -34,7 +34,6 @@ pub use clock::{
     ClockReading, Hlc, STAMP_AHEAD_MAX, Stamp, VERSION_MAX, VersionVector, WriteId, WriterId,
 };
 pub use delta::{Comparison, Delta, Digest, Summary};
-pub use gossip::gossip_copies;
 pub use record::{
     BundleRecordKind, Draft, NodeRecordKind, PayloadError, Pool, Rank, Record, RecordKey,
 };

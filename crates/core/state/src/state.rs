@@ -272,8 +272,8 @@ impl State {
         let on_disk = |pending: &mut PendingWrite| pending.event.id().version <= version;
         while let Some(PendingWrite { event, .. }) = self.pending.pop_front_if(on_disk) {
             self.stored = event.id().version;
-            self.recent.push(Arc::clone(&event));
-            self.gossip.push(event);
+            self.gossip.push(event.id());
+            self.recent.push(event);
         }
         let is_writer_pruned = self.refresh_pruned_writers();
         Applied { is_writer_pruned, ..self.finish() }

@@ -2,7 +2,7 @@
 
 use std::sync::Arc;
 
-use conduct_model::{NodeKey, SortedSet};
+use conduct_model::SortedSet;
 
 use crate::StateError;
 use crate::clock::{VersionVector, WriteId, WriterId};
@@ -166,47 +166,22 @@ impl State {
         Some(Delta::new(Content::Events { events, more }))
     }
 
-    /// Returns whether the gossip queue holds a write that `receiver` may be missing.
-    pub fn has_gossip_for(&self, receiver: &NodeKey) -> bool {
-        self.gossip.has_any_for(receiver)
+    /// Returns the recent writes of the given writers, starting with the given IDs.
+    pub fn writes_from(&self, first: &VersionVector, budget: usize) -> Option<Delta> {
+        let is_wanted =
+            |event: &&Arc<Event>| (1..=event.id().version).contains(&first.get(event.id().writer));
+        let (events, more) = take_events(self.recent.events.iter().filter(is_wanted), budget);
+        (!events.is_empty()).then(|| Delta::new(Content::Events { events, more }))
     }
 
-    /// Returns the number of writes in the gossip queue.
-    pub fn gossip_len(&self) -> usize {
-        self.gossip.len()
+    pub fn has_gossip(&self) -> bool {
+        !self.gossip.is_empty()
     }
 
-    /// Takes a batch of up to `budget` bytes from the gossip queue. Writes that do not fit stay
-    /// queued.
-    ///
-    /// Also returns a count `n`. The caller should send the batch to the first `n` nodes in
-    /// `receivers`. `n` is only greater than 1 if those nodes need the same writes and all of the
-    /// writes fit in the batch.
-    pub fn take_gossip(
-        &mut self,
-        receivers: &[NodeKey],
-        budget: usize,
-        copies: u32,
-    ) -> Option<(Delta, usize)> {
-        let mut events = Vec::new();
-        let mut bytes = DELTA_BYTES;
-        let count = self.gossip.take_for(receivers, copies, |event| {
-            let fits = bytes + event.bytes() <= budget;
-            if fits {
-                bytes += event.bytes();
-                events.push(Event::clone(event));
-            }
-            fits
-        });
-
-        let content = Content::Events { events, more: false };
-        (bytes > DELTA_BYTES).then(|| (Delta::new(content), count))
-    }
-
-    /// Starts a new gossip round. Call this once every reachable peer has been sent all queued
-    /// writes.
-    pub fn repeat_gossip(&mut self) {
-        self.gossip.start_next_round();
+    /// Returns the latest versions of the writers that have written recently. Each is returned
+    /// `rounds` times.
+    pub fn take_gossip(&mut self, rounds: u32) -> VersionVector {
+        self.gossip.take(rounds)
     }
 
     /// Returns whether any writes that arrived out of order are waiting for their dependencies.
@@ -233,7 +208,7 @@ fn known_writers(store: &Store, listed: impl Fn(&Record) -> bool) -> Vec<KnownWr
 /// Methods that apply messages from peers. Each delta is applied atomically.
 impl State {
     /// Applies a delta received from a peer.
-    pub fn apply(&mut self, from: NodeKey, delta: Delta) -> Result<Applied, StateError> {
+    pub fn apply(&mut self, delta: Delta) -> Result<Applied, StateError> {
         if delta.checksum != delta.content.checksum() {
             return Err(malformed("a record does not match its checksum").into());
         }
@@ -245,11 +220,7 @@ impl State {
                     self.check_own_version(event.id().writer, event.id().version)?;
                 }
 
-                let ids: Vec<WriteId> = events.iter().map(Event::id).collect();
-                let mut applied = self.apply_events(events);
-                ids.into_iter().for_each(|id| self.gossip.record_sender(id, from));
-                applied.has_more = more;
-                Ok(applied)
+                Ok(Applied { has_more: more, ..self.apply_events(events) })
             }
             Content::Part(part) => self.apply_part(part),
         }
@@ -310,8 +281,8 @@ impl State {
         self.store.set_version(id.writer, id.version);
         self.store.insert(event.record().cloned());
         self.remove_orphans(event.removes.iter().copied().chain([id]).collect());
-        self.recent.push(Arc::clone(&event));
-        self.gossip.push(event);
+        self.recent.push(event);
+        self.gossip.push(id);
     }
 
     /// Applies buffered out-of-order writes whose dependencies have arrived.

@@ -95,7 +95,7 @@ fn pull_with_budget(budget: usize, receiver: &mut State, sender: &State) -> (App
     {
         let sent = encode(&delta);
         bytes += sent.len();
-        let applied = receiver.apply(sender.node(), decode(&sent).unwrap()).unwrap();
+        let applied = receiver.apply(decode(&sent).unwrap()).unwrap();
         all.changes.extend(applied.changes);
         all.lost.extend(applied.lost);
         all.writes.extend(applied.writes);
@@ -321,61 +321,34 @@ fn out_of_order_write_waits_for_its_dependency() {
     let [mut loader, mut unloader, mut receiver] = nodes::<3>();
     load(&mut loader, 1, 1);
     let loaded = loader.own_writes(0, DATAGRAM).unwrap();
-    let _ = unloader.apply(key(0), loaded.clone()).unwrap();
+    let _ = unloader.apply(loaded.clone()).unwrap();
     unload(&mut unloader, 1);
     let unloaded = unloader.own_writes(0, DATAGRAM).unwrap();
 
-    let early = receiver.apply(key(1), unloaded.clone()).unwrap();
+    let early = receiver.apply(unloaded.clone()).unwrap();
     assert!(early.has_gap && early.writes.is_empty());
-    assert!(!receiver.apply(key(0), loaded.clone()).unwrap().has_gap);
+    assert!(!receiver.apply(loaded.clone()).unwrap().has_gap);
     assert!(receiver.is_empty(), "a load that arrives after its removal must not survive");
     assert_eq!(receiver.summary(), unloader.summary());
     for old in [loaded, unloaded] {
-        assert!(receiver.apply(key(0), old).unwrap().changes.is_empty());
+        assert!(receiver.apply(old).unwrap().changes.is_empty());
     }
 }
 
 #[test]
-fn gossip_stops_after_reaching_all_nodes() {
-    let mut states: Vec<State> = (0..30).map(node).collect();
-    load(&mut states[0], 1, 1);
-
-    let copies = gossip_copies(states.len());
-    let mut rounds = 0;
-    let mut turn = 7usize;
-    while states.iter().any(|state| state.gossip_len() > 0) {
-        for from in 0..states.len() {
-            turn = turn.wrapping_mul(31).wrapping_add(from);
-            let to = turn % states.len();
-            let gossip = states[from].take_gossip(&[key(to as u64)], DATAGRAM, copies);
-            if let Some((delta, _)) = gossip.filter(|_| to != from) {
-                let _ = states[to].apply(key(from as u64), delta).unwrap();
-            }
-        }
-        rounds += 1;
-        assert!(rounds < 1_000, "gossip did not stop");
-    }
-
-    assert!(states.iter().all(|state| bundles(state).len() == 1));
-}
-
-#[test]
-fn write_larger_than_datagram_waits_for_stream() {
+fn gossip_announces_only_the_latest_write_and_then_stops() {
     let [mut sender, mut receiver] = nodes::<2>();
-    let subject = RecordKey::Node(key(0), NodeRecordKind::Report);
-    let long = Draft::new(subject, Rank::Counted(1, 1), vec![7u8; 2 * DATAGRAM]);
-    let written = sender.put(long).unwrap();
-    let _ = persist(&mut sender, written);
     load(&mut sender, 1, 1);
+    scale(&mut sender, 2, 1, 3);
 
-    let (small, _) = sender.take_gossip(&[key(1)], DATAGRAM, 1).unwrap();
-    assert!(encode(&small).len() <= DATAGRAM);
-    assert!(receiver.apply(key(0), small).unwrap().has_gap);
-    assert_eq!(sender.gossip_len(), 1);
+    let latest = sender.vector().clone();
+    assert!([(); 2].iter().all(|()| sender.take_gossip(2) == latest));
+    assert!(!sender.has_gossip());
 
-    let (large, _) = sender.take_gossip(&[key(1)], FRAME, 1).unwrap();
-    let _ = receiver.apply(key(0), large).unwrap();
+    let first = latest.iter().map(|(writer, _)| (writer, 1)).collect();
+    let _ = receiver.apply(sender.writes_from(&first, FRAME).unwrap()).unwrap();
     assert_eq!(receiver.summary(), sender.summary());
+    assert_eq!(receiver.take_gossip(2), latest);
 }
 
 #[test]
@@ -390,7 +363,7 @@ fn bit_flip_never_produces_corrupt_record() {
         bytes[bit / 8] ^= 1 << (bit % 8);
         let mut receiver = receiver.clone();
         if let Ok(delta) = decode(&bytes) {
-            let _ = receiver.apply(key(0), delta);
+            let _ = receiver.apply(delta);
         }
         let wrong = |record: &&std::sync::Arc<Record>| !sender.records().any(|r| r == *record);
         assert_eq!(receiver.records().find(wrong), None, "bit {bit}");
@@ -409,7 +382,7 @@ fn state_transfer_is_atomic_and_resumable_from_another_node() {
     for _ in 0..5 {
         let part = one.delta(&joiner.digest(), 5_000).unwrap().unwrap();
         assert!(encode(&part).len() <= 5_000);
-        let applied = joiner.apply(key(0), part).unwrap();
+        let applied = joiner.apply(part).unwrap();
         assert!(applied.has_more && applied.changes.is_empty() && joiner.is_empty());
     }
 
@@ -435,12 +408,12 @@ fn lost_part_is_requested_again() {
     }
     let mut parts = Vec::new();
     while let Some(part) = sender.delta(&joiner.digest(), 5_000).unwrap() {
-        let _ = joiner.apply(key(0), part.clone()).unwrap();
+        let _ = joiner.apply(part.clone()).unwrap();
         parts.push(part);
     }
 
     for part in parts.drain(1..) {
-        let _ = other.apply(key(0), part);
+        let _ = other.apply(part);
         assert!(other.is_empty());
     }
 
@@ -584,7 +557,7 @@ fn reverted_machine_continues_with_new_writer() {
     let rejected = old.is_behind(&peer.digest()).unwrap_err();
     assert!(matches!(rejected, StateError::OwnWriterAhead { .. }));
     let delta = peer.delta(&old.digest(), FRAME).unwrap().unwrap();
-    let rejected = old.apply(key(5), delta).unwrap_err();
+    let rejected = old.apply(delta).unwrap_err();
     assert!(matches!(rejected, StateError::OwnWriterAhead { .. }));
 
     let _ = old.renew_writer(writer(77)).unwrap();
@@ -781,12 +754,14 @@ impl World {
                 return self.queues[node].push_back((0, writes));
             }
             13 => {
-                let gossip =
-                    state.take_gossip(&[key(other as u64)], 60 + usize::from(argument) * 8, 3);
-                if let Some((delta, _)) =
-                    gossip.filter(|_| !argument.is_multiple_of(3) && other != node)
+                let latest = state.take_gossip(3);
+                let first = latest.iter().map(|(writer, version)| {
+                    (writer, version.saturating_sub(u64::from(argument % 4)).max(1))
+                });
+                let gossip = state.writes_from(&first.collect(), 60 + usize::from(argument) * 8);
+                if let Some(delta) = gossip.filter(|_| !argument.is_multiple_of(3) && other != node)
                 {
-                    self.receive(other, node, &delta);
+                    self.receive(other, &delta);
                 }
                 return;
             }
@@ -826,9 +801,9 @@ impl World {
         }
     }
 
-    fn receive(&mut self, to: usize, from: usize, delta: &Delta) {
+    fn receive(&mut self, to: usize, delta: &Delta) {
         let delta = decode(&encode(delta)).unwrap();
-        let applied = self.nodes[to].apply(key(from as u64), delta).unwrap();
+        let applied = self.nodes[to].apply(delta).unwrap();
         self.queues[to].push_back((0, applied.writes));
     }
 
@@ -836,7 +811,7 @@ impl World {
         let digest = self.nodes[to].digest();
         let delta = self.nodes[from].delta(&digest, budget).unwrap();
         if let Some(delta) = delta.filter(|_| from != to) {
-            self.receive(to, from, &delta);
+            self.receive(to, &delta);
         }
     }
 
@@ -907,7 +882,7 @@ proptest! {
             let mut state = state.clone();
             if let Ok(delta) = decode::<Delta>(bytes) {
                 let known = state.digest();
-                let _ = state.apply(key(1), delta);
+                let _ = state.apply(delta);
                 prop_assert!(state.vector().covers_all(&known.known));
                 let mut disk = Disk::new();
                 write(&mut disk, state.snapshot());

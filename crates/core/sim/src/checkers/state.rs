@@ -92,7 +92,7 @@ fn merge(into: &State, from: &State, is_one_sided: bool) -> Option<State> {
         let Some(delta) = from.delta(&merged.digest(), usize::MAX).ok()? else {
             return Some(merged);
         };
-        let _ = merged.apply(from.node(), delta).ok()?;
+        let _ = merged.apply(delta).ok()?;
     }
     None
 }
