@@ -461,6 +461,9 @@ impl Node {
             self.update_scheduler_reports();
 
             let Shared { persistence, effects, now, .. } = &mut self.shared;
+            if self.departure.is_some() {
+                persistence.expedite();
+            }
             let released = persistence.flush(now.time, effects);
             let is_settled = self.shared.work.is_empty() && !self.instances.has_reports();
             if released.is_empty() && is_settled {

@@ -33,6 +33,10 @@ const WRITES_MAX: usize = 32;
 /// writes are failing. Further messages are dropped, and peers retry their requests.
 const WAITING_MAX: usize = 4_096;
 
+/// How long soft state may stay unwritten. After a crash, the node routes by state that is this old
+/// until it has synced.
+const SOFT_STATE_DELAY: TimeSpan = TimeSpan::secs(2);
+
 /// Delay before failed disk writes are retried.
 const RETRY_DELAY: TimeSpan = TimeSpan::secs(1);
 
@@ -87,6 +91,8 @@ pub(crate) struct Persistence {
     /// Key-value pairs collected for the next disk write. Only the latest value of each key is
     /// kept.
     batch: SortedMap<Bytes, Option<Bytes>>,
+    /// When to submit the batch, if it holds only soft state and nothing waits for it.
+    postponed_until: Option<Time>,
     waiting: Vec<AfterWrite>,
     in_flight: VecDeque<InFlight>,
     health: Health,
@@ -126,6 +132,7 @@ impl Default for Persistence {
             writes_before_start: 0,
             last_submitted: 0,
             batch: SortedMap::new(),
+            postponed_until: None,
             waiting: Vec::new(),
             in_flight: VecDeque::new(),
             health: Health::Good,
@@ -148,6 +155,7 @@ impl Persistence {
 
     /// Adds a key-value pair to the next batch of disk writes. A value of `None` deletes the key.
     pub(crate) fn write(&mut self, entry: Entry<'_>, value: Option<&impl Serialize>) {
+        self.expedite();
         self.batch.insert(entry.key(), value.map(to_disk));
     }
 
@@ -155,12 +163,28 @@ impl Persistence {
         for (name, value) in writes {
             let key = Entry::Record(&name).key();
             self.batch.insert(key, value.map(Bytes::from));
+            self.expedite();
         }
+    }
+
+    /// Like [`Persistence::write_records`], for records that peers can send again. They are written
+    /// along with the next write, or after [`SOFT_STATE_DELAY`].
+    pub(crate) fn write_soft_state(&mut self, now: Time, writes: Writes) {
+        let is_first = self.batch.is_empty() && self.waiting.is_empty() && !writes.is_empty();
+        let until = if is_first { Some(now + SOFT_STATE_DELAY) } else { self.postponed_until };
+        self.write_records(writes);
+        self.postponed_until = until;
+    }
+
+    /// Makes the next [`Persistence::flush`] submit any postponed soft state.
+    pub(crate) fn expedite(&mut self) {
+        self.postponed_until = None;
     }
 
     /// Defers `effect` until all disk writes so far are persisted, including those queued while
     /// handling the current input.
     pub(crate) fn after_writes(&mut self, effect: AfterWrite) {
+        self.expedite();
         // Messages can be lost anyway, so dropping one only causes a retry.
         if !matches!(effect, AfterWrite::Send { .. }) || !self.is_backlog_full() {
             self.waiting.push(effect);
@@ -199,9 +223,9 @@ impl Persistence {
         (before != is_failing).then_some(is_failing)
     }
 
-    /// Returns when to next retry a failed disk write or check for a stalled disk.
+    /// Returns when to next submit or retry a disk write, or check for a stalled disk.
     pub(crate) fn due(&self) -> Time {
-        match (self.health, self.latency) {
+        let check = match (self.health, self.latency) {
             (Health::Failing { retry_at }, _) => retry_at,
             (_, Latency::Good) => {
                 let oldest = self.in_flight.front();
@@ -209,13 +233,15 @@ impl Persistence {
             }
             (_, Latency::Late { detected_at: seen }) => seen + RECHECK_DELAY,
             (_, Latency::Stalled) => Time::NEVER,
-        }
+        };
+        check.min(self.postponed_until.unwrap_or(Time::NEVER))
     }
 
     /// Submits the current batch of disk writes. Called after each input. If all writes have
     /// already completed, returns the actions that were waiting for them.
     #[must_use]
     pub(crate) fn flush(&mut self, now: Time, effects: &mut Vec<Effect>) -> Vec<AfterWrite> {
+        self.postponed_until.take_if(|until| *until <= now);
         match self.health {
             Health::Failing { retry_at } if now < retry_at => return Vec::new(),
             Health::Failing { .. } => self.health = Health::Retrying,
@@ -223,7 +249,7 @@ impl Persistence {
         }
 
         if !self.batch.is_empty() {
-            if self.in_flight.len() < WRITES_MAX {
+            if self.in_flight.len() < WRITES_MAX && self.postponed_until.is_none() {
                 effects.push(self.submit_batch(now));
             }
             return Vec::new();
@@ -285,6 +311,7 @@ impl Persistence {
         batch.append(&mut self.batch);
         waiting.append(&mut self.waiting);
         self.batch = batch;
+        self.expedite();
         self.waiting = waiting;
         self.health = Health::Failing { retry_at: now + RETRY_DELAY };
     }

@@ -70,7 +70,14 @@ impl Node {
         if !applied.changes.is_empty() {
             self.sync.mark_changed(self.shared.now.time);
         }
-        self.shared.persistence.write_records(applied.writes);
+
+        let is_status =
+            |change: &Changed| matches!(change.key, RecordKey::Node(..) | RecordKey::Assignment(_));
+        if !self.shared.scheduler.is_voter() && applied.changes.iter().all(is_status) {
+            self.shared.persistence.write_soft_state(self.shared.now.time, applied.writes);
+        } else {
+            self.shared.persistence.write_records(applied.writes);
+        }
         self.needs_new_writer |= applied.is_writer_pruned;
 
         for changed in applied.changes {
