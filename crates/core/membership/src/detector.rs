@@ -8,7 +8,7 @@
 
 use conduct_model::{NodeKey, Time, TimeSpan};
 
-use crate::members::{Failures, Missing, OwnVote, Status, Suspicion};
+use crate::members::{Failures, Member, Missing, OwnVote, Status, Suspicion};
 use crate::membership::{
     Continuation, Detector, DiskRecord, Effect, IndirectProbe, Membership, Notice, Probe, ProbeKind,
 };
@@ -28,6 +28,13 @@ const HEALTH_SCORE_MAX: u64 = 8;
 /// Highest overload level (gossip slowdown factor) at which a node still probes all peers at once
 /// when it suspects a zone outage. Above this level, it skips the extra probes.
 const ZONE_PROBES_SLOWDOWN_MAX: u64 = 2;
+/// Gossip slowdown factor from which a node retries probes less, and delays declaring members down.
+const OVERLOADED_SLOWDOWN_MIN: u64 = 6;
+/// A mass failure affects at least this many members, and at least this share of the cluster.
+const MASS_FAILURE_MEMBERS_MIN: usize = 3;
+const MASS_FAILURE_PERCENT_MIN: usize = 25;
+/// Factor by which overload or a mass failure lengthens [`Timing::down_timeout`].
+const DOWN_TIMEOUT_FACTOR: u64 = 4;
 /// Number of consecutive late probe acks after which the node warns that the network is too slow
 /// for the configured timeouts.
 const LATE_ACKS_MAX: u32 = 20;
@@ -143,8 +150,12 @@ impl Membership {
         }
     }
 
+    fn is_overloaded(&self) -> bool {
+        self.slowdown() >= OVERLOADED_SLOWDOWN_MIN
+    }
+
     fn timeout_factor(&self) -> u64 {
-        self.slowdown().min(HEALTH_SCORE_MAX) + self.detector.health_score
+        self.overload_factor() + self.detector.health_score
     }
 
     /// Probes the next unresponsive member in round-robin order, so that the cluster reconnects
@@ -163,13 +174,14 @@ impl Membership {
             missing.find(is_after_last).unwrap_or(first)
         };
 
-        self.timers.probe_missing = self.now + self.timing.missing_probe_interval;
+        self.timers.probe_missing =
+            self.now + self.timing.missing_probe_interval.times(self.overload_factor());
         self.detector.last_missing = Some(next);
         self.probe(next, ProbeKind::Missing);
     }
 
     pub(crate) fn probe(&mut self, target: NodeKey, kind: ProbeKind) {
-        self.begin_probe(target, kind, 1, false);
+        self.begin_probe(target, kind, self.overload_factor(), false);
     }
 
     fn begin_probe(
@@ -219,6 +231,7 @@ impl Membership {
     fn advance_probe(&mut self, seq: u16) {
         let now = self.now;
         let timing = self.timing;
+        let overload_factor = self.overload_factor();
         let Some(probe) = self.detector.probe(seq) else {
             return;
         };
@@ -228,7 +241,8 @@ impl Membership {
         let target = probe.target;
         let sent_at = probe.sent_at;
         let factor = probe.timeout_factor;
-        let late_ack_deadline = sent_at.max(probe.next_step) + timing.late_ack_window;
+        let late_ack_deadline =
+            sent_at.max(probe.next_step) + timing.late_ack_window.times(overload_factor);
 
         match probe.kind {
             ProbeKind::Regular if step <= timing.resends => {
@@ -238,7 +252,8 @@ impl Membership {
                     _ => sent_at + timing.probe_timeout.times(factor),
                 };
                 let is_connected = self.links.is_up(&target);
-                if is_connected {
+                // Under overload, the ack is probably just late.
+                if is_connected && (step <= 1 || !self.is_overloaded()) {
                     self.send_probe(seq, Delivery::Datagram);
                 }
                 // Other members may still be connected to the target even if this node is not.
@@ -266,11 +281,11 @@ impl Membership {
                 self.send_probe(seq, Delivery::Datagram);
             }
             ProbeKind::Quorum if step == 0 => {
-                probe.next_step = sent_at + timing.quorum_check_resend_delay;
+                probe.next_step = sent_at + timing.quorum_check_resend_delay.times(factor);
                 self.send_probe(seq, Delivery::Datagram);
             }
             ProbeKind::Quorum if step == 1 => {
-                probe.next_step = sent_at + timing.quorum_check_timeout;
+                probe.next_step = sent_at + timing.quorum_check_timeout.times(factor);
                 self.send_probe(seq, Delivery::Datagram);
                 self.send_probe(seq, Delivery::Stream);
                 let relays = self.sample_responsive_voters();
@@ -444,7 +459,7 @@ impl Membership {
         };
 
         let target = probe.target;
-        let count = self.timing.relays;
+        let count = if self.is_overloaded() { 1 } else { self.timing.relays };
         let candidates = |is_voter: bool| -> Vec<NodeKey> {
             let peers = self.peers.iter().filter(|peer| peer.is_voter == is_voter);
             let is_eligible = |key: &NodeKey| {
@@ -858,7 +873,11 @@ impl Membership {
             return;
         }
 
-        let missing = self.failures.keys().filter(|key| self.may_be_declared_down(key));
+        if self.is_overloaded() {
+            self.detector.overloaded_until = self.now + self.timing.down_timeout;
+        }
+        let timeout = self.down_timeout();
+        let missing = self.failures.keys().filter(|key| self.may_be_declared_down(key, timeout));
         let missing: Vec<NodeKey> = missing.copied().collect();
         let mut is_new = false;
         for key in &missing {
@@ -879,10 +898,23 @@ impl Membership {
         }
     }
 
+    /// Returns how long a member must be unreachable before this node votes to declare it down. If
+    /// many look dead at once, or this node is overloaded, they are more likely to be alive, and
+    /// replacing their instances would add to the load.
+    fn down_timeout(&self) -> TimeSpan {
+        let members = self.failures.keys().filter_map(|key| self.members.get(key));
+        let missing = members.filter(|member| member.state.is_missing()).count();
+        let is_mass_failure = missing >= MASS_FAILURE_MEMBERS_MIN
+            && missing * 100 >= (missing + self.members.live_count()) * MASS_FAILURE_PERCENT_MIN;
+        let is_doubtful = is_mass_failure || self.now < self.detector.overloaded_until;
+        let factor = if is_doubtful { DOWN_TIMEOUT_FACTOR } else { 1 };
+        self.timing.down_timeout.times(factor)
+    }
+
     /// Returns whether a member has been unresponsive for so long that this node should vote to
     /// declare it down. The timer restarts after this node is quarantined or paused, because the
     /// member may not have been at fault.
-    fn may_be_declared_down(&self, key: &NodeKey) -> bool {
+    fn may_be_declared_down(&self, key: &NodeKey, timeout: TimeSpan) -> bool {
         let Some(released_at) = self.quorum.released_at() else {
             return false;
         };
@@ -891,8 +923,13 @@ impl Membership {
             return false;
         };
 
-        let started_at = missing.since.max(released_at).max(self.detector.grace_until);
-        let due = started_at + self.timing.down_timeout;
+        let mut started_at = missing.since.max(released_at).max(self.detector.grace_until);
+        if self.now < self.detector.overloaded_until {
+            // Failed probes prove little under overload, so the member must also be silent.
+            let last_message = self.members.get(key).and_then(Member::last_message);
+            started_at = started_at.max(last_message.unwrap_or_default());
+        }
+        let due = started_at + timeout;
         // A closed port makes the wait longer, never shorter.
         let restart_due = missing.port_closed.map(|at| at + self.timing.restart_timeout);
         self.now >= restart_due.map_or(due, |restart_due| due.max(restart_due))

@@ -22,9 +22,11 @@ use crate::voters::{Acceptor, BallotMessage, Ballots, KnownVoters, VoterTable};
 const NOTICE_WINDOW: TimeSpan = TimeSpan::secs(10);
 /// Maximum number of diagnostic notices reported to the operator within [`NOTICE_WINDOW`].
 const NOTICES_MAX: usize = 32;
-/// Clusters with at most this many members do not slow down their gossip under overload. They
-/// gossip too little for that to be the cause.
-const UNTHROTTLED_MEMBERS_MAX: usize = 16;
+/// Clusters with at most this many members slow down only if they are starved of CPU. They gossip
+/// too little to overload a network.
+const SMALL_CLUSTER_MEMBERS_MAX: usize = 16;
+/// Limits how much overload lengthens timeouts and retry intervals.
+const OVERLOAD_FACTOR_MAX: u64 = 8;
 
 #[derive(Clone, PartialEq, Eq, Debug)]
 pub struct Settings {
@@ -361,6 +363,8 @@ pub(crate) struct Detector {
     pub(crate) consecutive_failures: u32,
     pub(crate) consecutive_late_acks: u32,
     pub(crate) overload: OverloadDetector,
+    /// Until when recent overload delays votes to declare members down. The estimate fluctuates.
+    pub(crate) overloaded_until: Time,
     /// End of the grace period after a process pause. Until then this node marks no member as
     /// suspect, because it may have missed their messages.
     pub(crate) grace_until: Time,
@@ -539,7 +543,23 @@ impl Membership {
     pub fn slowdown(&self) -> u64 {
         let slowdown = self.detector.overload.slowdown();
         let mut members = self.members.iter().filter(|member| !member.state.is_final());
-        if slowdown > 1 && members.nth(UNTHROTTLED_MEMBERS_MAX).is_some() { slowdown } else { 1 }
+        let applies = slowdown > 1
+            && (self.detector.overload.is_starved()
+                || members.nth(SMALL_CLUSTER_MEMBERS_MAX).is_some());
+        if applies { slowdown } else { 1 }
+    }
+
+    /// Reports how long a request over a stream took. Probes bypass the queue of such messages, so
+    /// they do not reveal its backlog.
+    pub fn record_stream_latency(&mut self, peer: NodeKey, latency: TimeSpan) {
+        // The cap keeps a timeout, which grows with the estimate, from raising it in a feedback loop.
+        self.detector.overload.add_ack(peer, latency.min(self.timing.ack_timeout), &self.timing);
+    }
+
+    /// Returns the factor by which overload lengthens timeouts and retry intervals. A late response
+    /// is then more likely than a lost one, and each retry would delay it further.
+    pub fn overload_factor(&self) -> u64 {
+        self.slowdown().min(OVERLOAD_FACTOR_MAX)
     }
 
     /// Returns whether a voter set change is uncommitted, so that quorums still require the

@@ -1,4 +1,4 @@
-//! Detection of CPU and network overload in large clusters.
+//! Detection of CPU and network overload.
 //!
 //! Under overload, probe acks arrive late and nodes suspect each other of having failed. That
 //! causes more gossip, probes and connections, which add to the load. Without throttling, this
@@ -13,6 +13,8 @@ const SLOWDOWN_MAX: u64 = 24;
 /// [`Timing::ack_timeout`] adds this much to the slowdown factor.
 const ACK_STEPS: u64 = 7;
 const TIMER_STEPS: u64 = 25;
+/// Average timer lag, in steps, from which a node counts as starved of CPU.
+const STARVED_STEPS_MIN: u64 = 8;
 /// Cap on a single delay sample in the overload detector, in steps. A step is the amount of delay
 /// that adds one to the gossip slowdown factor.
 const DELAY_STEPS_MAX: u64 = 70;
@@ -84,6 +86,10 @@ impl OverloadDetector {
 
     pub(crate) fn add_timer(&mut self, lag: TimeSpan, timing: &Timing) {
         self.timers.add(delay_in_steps(lag, TIMER_STEPS, timing), None);
+    }
+
+    pub(crate) fn is_starved(&self) -> bool {
+        self.timers.value >= STARVED_STEPS_MIN * STEP
     }
 
     pub(crate) fn slowdown(&self) -> u64 {

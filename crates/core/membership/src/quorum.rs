@@ -240,7 +240,7 @@ impl Membership {
     pub(crate) fn quorum_check_deadline(&self) -> Time {
         match self.quorum.check_started_at {
             Some(started_at) if self.quorum.check.is_some() && !self.is_quarantined() => {
-                started_at + self.timing.quorum_check_timeout
+                started_at + self.timing.quorum_check_timeout.times(self.overload_factor())
             }
             _ => Time::NEVER,
         }
@@ -324,7 +324,7 @@ impl Membership {
             Some(exit) if exit.requested.is_empty() => self.timing.quorum_check_timeout,
             Some(_) => self.timing.sync_timeout,
         };
-        self.quorum.check_started_at.unwrap_or_default() + timeout
+        self.quorum.check_started_at.unwrap_or_default() + timeout.times(self.overload_factor())
     }
 
     /// Starts a new attempt to leave quarantine if one is due. Attempts repeat until a quorum

@@ -98,7 +98,8 @@ impl OwnReports {
             let sent = Rank::Counted(shared.membership.generation().number, self.sent_number);
             pending.retain(|(rank, _)| *rank > sent);
         }
-        self.retry_at.get_or_insert(now + RETRY_INTERVAL);
+        self.retry_at
+            .get_or_insert(now + RETRY_INTERVAL.times(shared.membership.overload_factor()));
         self.sent_number = self.last_number;
 
         let mut voters: Vec<NodeKey> = shared.reachable_voters().copied().collect();
@@ -117,12 +118,12 @@ impl OwnReports {
     }
 }
 
-/// Limits how fast each agent can submit status reports for this node to replicate. Works like a
+/// Limits how fast each agent can submit messages for this node to replicate or relay. Works like a
 /// token bucket, and stores the time at which each agent's bucket is full again.
 #[derive(Debug, Default)]
-pub(crate) struct ReportRateLimiter(SortedMap<NodeKey, Time>);
+pub(crate) struct AgentRateLimiter(SortedMap<NodeKey, Time>);
 
-impl ReportRateLimiter {
+impl AgentRateLimiter {
     pub(crate) fn admit(&mut self, now: Time, agent: NodeKey, bytes: usize) -> bool {
         self.0.retain(|_, until| *until > now);
         let until = self.0.entry(agent).or_insert(now);

@@ -35,7 +35,7 @@ pub const FORGED_INSTANCE: InstanceId = InstanceId::from_u128(0xbad);
 pub fn resealed_packet(bytes: &[u8]) -> Option<Bytes> {
     let (mut message, _) = codec::decode_first::<Message>(bytes).ok()?;
     if let Message::Gossip(delta)
-    | Message::FetchResponse(delta)
+    | Message::FetchResponse(Some(delta))
     | Message::PullResponse(_, Some(delta))
     | Message::ReadResponse { delta: Some(delta), .. }
     | Message::ConfirmRequest(ConfirmRequest { delta: Some(delta), .. }) = &mut message
@@ -95,7 +95,7 @@ impl Node {
             messages.extend([
                 Message::Gossip(delta.clone()),
                 Message::Announce(state.vector().clone()),
-                Message::FetchResponse(delta.clone()),
+                Message::FetchResponse(Some(delta.clone())),
                 Message::Compare { summary: state.summary(), wall: far_future },
                 Message::Pull(0, state.digest()),
                 Message::PullResponse(0, Some(delta.clone())),

@@ -85,7 +85,8 @@ pub(crate) enum Message {
     Announce(VersionVector),
     /// Requests announced writes. Holds the first missing version of each writer.
     Fetch(VersionVector),
-    FetchResponse(Delta),
+    /// `None` if the writes are no longer in the log of recent writes.
+    FetchResponse(Option<Delta>),
 }
 
 /// Confirms that the node `proxy` no longer routes to these stopping instances on `host`.
@@ -201,7 +202,10 @@ pub(crate) struct CopyRequest {
     pub(crate) from: NodeKey,
 }
 
-/// Buffers outgoing messages while the node handles one input, and packs them into as few datagrams
+/// Maximum size of a frame that holds several messages.
+const SHARED_FRAME_BYTES_MAX: usize = 16 << 10;
+
+/// Buffers outgoing messages while the node handles one input, and packs them into as few packets
 /// as possible.
 #[derive(Debug, Default)]
 pub(crate) struct Outbox {
@@ -231,15 +235,15 @@ impl Outbox {
             Delivery::Datagram if packet.len() <= DATAGRAM_BYTES_MAX => {
                 self.datagrams.push((to, packet));
             }
-            Delivery::Datagram | Delivery::Stream => self.frames.push((to, packet)),
+            Delivery::Datagram | Delivery::Stream => {
+                match self.frames.iter_mut().rfind(|(peer, _)| *peer == to) {
+                    Some((_, last)) if last.len() + packet.len() <= SHARED_FRAME_BYTES_MAX => {
+                        append_message(last, message);
+                    }
+                    _ => self.frames.push((to, packet)),
+                }
+            }
         }
-    }
-
-    /// Queues messages in a single frame.
-    pub(crate) fn send_together(&mut self, to: NodeKey, messages: [&Message; 2]) {
-        let mut packet = new_packet();
-        messages.into_iter().for_each(|message| append_message(&mut packet, message));
-        self.frames.push((to, packet));
     }
 
     /// Returns the peers for which a datagram has been queued while handling the current input.

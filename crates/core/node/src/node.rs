@@ -40,7 +40,7 @@ use conduct_scheduler::{Scheduler, SchedulerInput, SchedulerMessage};
 use conduct_state::codec::{self, CodecError, DATAGRAM_BYTES_MAX};
 use conduct_state::{Pool, State, WriterId};
 
-use crate::agent_reports::{OwnReports, ReportRateLimiter};
+use crate::agent_reports::{AgentRateLimiter, OwnReports};
 use crate::archives::{self, ArchiveReplicator, Archives};
 use crate::confirmations::{Confirmations, Requests};
 use crate::driver::{
@@ -81,9 +81,11 @@ pub struct Node {
     pub(crate) watch: Watch,
     pub(crate) withdrawals: Withdrawals,
     pub(crate) own_records: OwnRecords,
+    /// When to replicate the status changes that were postponed.
+    pub(crate) report_due: Time,
     pub(crate) own_reports: OwnReports,
-    pub(crate) report_limits: ReportRateLimiter,
-    pub(crate) relay_limits: ReportRateLimiter,
+    pub(crate) report_limits: AgentRateLimiter,
+    pub(crate) relay_limits: AgentRateLimiter,
     /// Source IP address of each peer's latest connection. A peer can advertise any address, but it
     /// cannot forge this one.
     pub(crate) link_ips: SortedMap<NodeKey, IpAddr>,
@@ -262,9 +264,10 @@ impl Node {
             watch: Watch::default(),
             withdrawals: Withdrawals::default(),
             own_records: OwnRecords::OUTDATED,
+            report_due: Time::NEVER,
             own_reports: OwnReports::default(),
-            report_limits: ReportRateLimiter::default(),
-            relay_limits: ReportRateLimiter::default(),
+            report_limits: AgentRateLimiter::default(),
+            relay_limits: AgentRateLimiter::default(),
             link_ips: SortedMap::new(),
             changed_reports: SortedSet::new(),
             unsupported_systems: SortedSet::new(),
@@ -454,9 +457,7 @@ impl Node {
         self.check_disk();
         loop {
             self.drain_work();
-            if self.instances.send_reports(&mut self.shared) {
-                self.own_records.report = ReportState::Outdated;
-            }
+            self.report_instances();
             self.write_own_records();
             self.update_scheduler_reports();
 
@@ -475,6 +476,7 @@ impl Node {
         }
 
         self.withdrawals.send(&mut self.shared);
+        self.sync.send_fetch(&mut self.shared);
         self.sync.send_gossip(&mut self.shared);
         self.finish_departure();
         self.shared.outbox.flush(&mut self.shared.effects);
@@ -532,6 +534,7 @@ impl Node {
             self.leases.due(),
             self.withdrawals.due(),
             self.own_reports.due(),
+            self.report_due,
             self.archives.due(),
             self.replicator.due(),
             self.shared.persistence.due(),
@@ -731,16 +734,14 @@ impl Node {
                 Ok(applied) => self.apply(applied),
                 Err(error) => self.handle_state_error(from, &error),
             },
-            Message::Announce(latest) => {
-                self.sync.handle_announcement(&mut self.shared, from, &latest)
-            }
+            Message::Announce(latest) => self.sync.handle_announcement(&self.shared, from, &latest),
             Message::Fetch(first) => {
-                if let Some(delta) = self.shared.state.writes_from(&first, DELTA_BYTES_MAX) {
-                    self.shared.send(from, Delivery::Stream, &Message::FetchResponse(delta));
-                }
+                let delta = self.shared.state.writes_from(&first, DELTA_BYTES_MAX);
+                self.shared.send(from, Delivery::Stream, &Message::FetchResponse(delta));
             }
             Message::FetchResponse(delta) => {
-                if self.merge(from, delta) {
+                self.sync.finish_fetch(&mut self.shared, from);
+                if delta.is_none_or(|delta| self.merge(from, delta)) {
                     self.sync.pull(&mut self.shared, from, None);
                 }
             }

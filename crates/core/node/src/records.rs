@@ -7,7 +7,8 @@ use std::sync::Arc;
 use bytes::Bytes;
 use conduct_membership::{Delivery, Input as MembershipInput, Status};
 use conduct_model::{
-    BundleId, NodeKey, RateLimit, SortedMap, SortedSet, SystemName, Voters, WallTime,
+    BundleId, NodeKey, RateLimit, SortedMap, SortedSet, SystemName, Time, TimeSpan, Voters,
+    WallTime,
 };
 use conduct_scheduler::{
     Assignment, Autoscaling, DesiredBundle, DesiredState, NodeStatus, Participation, PromiseWrites,
@@ -27,6 +28,7 @@ use crate::cluster::{
 };
 use crate::confirmations::Purpose;
 use crate::event::EventKind;
+use crate::local_instances::StatusChange;
 use crate::messages::{
     ConfirmCondition, ConfirmRequest, ConfirmResponse, ConfirmResult, Message, StateNumber,
     Withdrawal,
@@ -36,6 +38,9 @@ use crate::persistence::{AfterWrite, Entry};
 use crate::quorum_reads::Reader;
 use crate::shared::mix;
 use crate::sync::DELTA_BYTES_MAX;
+
+/// How long the states before an instance's launch stay unreplicated. Most are superseded by then.
+const MINOR_STATUS_DELAY: TimeSpan = TimeSpan::millis(500);
 
 impl Node {
     // Local and remote writes.
@@ -71,9 +76,15 @@ impl Node {
             self.sync.mark_changed(self.shared.now.time);
         }
 
-        let is_status =
-            |change: &Changed| matches!(change.key, RecordKey::Node(..) | RecordKey::Assignment(_));
-        if !self.shared.scheduler.is_voter() && applied.changes.iter().all(is_status) {
+        let is_soft_state = |change: &Changed| {
+            matches!(
+                change.key,
+                RecordKey::Node(..)
+                    | RecordKey::Assignment(_)
+                    | RecordKey::Bundle(_, BundleRecordKind::Scale)
+            )
+        };
+        if !self.shared.scheduler.is_voter() && applied.changes.iter().all(is_soft_state) {
             self.shared.persistence.write_soft_state(self.shared.now.time, applied.writes);
         } else {
             self.shared.persistence.write_records(applied.writes);
@@ -753,13 +764,14 @@ impl Node {
     }
 
     pub(crate) fn handle_withdrawal(&mut self, from: NodeKey, withdrawal: Withdrawal) {
-        self.withdrawals.receive(&mut self.shared, from, withdrawal);
-        self.terminate_drained_instances();
+        if self.withdrawals.receive(&mut self.shared, from, withdrawal) {
+            self.terminate_drained_instances();
+        }
     }
 
     /// Terminates the stopping instances that no proxy routes to anymore.
     pub(crate) fn terminate_drained_instances(&mut self) {
-        for instance in self.withdrawals.drained(&self.shared) {
+        for instance in self.withdrawals.drained_instances(&self.shared) {
             self.instances.terminate(&mut self.shared, instance);
         }
     }
@@ -980,6 +992,31 @@ impl Node {
         }
 
         self.own_records.report = ReportState::LocalOnly;
+        self.update_local_pages();
+    }
+
+    /// Sends instance reports to their owners, and decides when to replicate this node's status.
+    pub(crate) fn report_instances(&mut self) {
+        let now = self.shared.now.time;
+        match self.instances.send_reports(&mut self.shared) {
+            Some(StatusChange::Minor)
+                if !self.instances.is_adopting() && !self.shared.persistence.is_failing() =>
+            {
+                let delay = MINOR_STATUS_DELAY.times(self.shared.membership.overload_factor());
+                self.report_due = self.report_due.min(now + delay);
+                self.update_local_pages();
+            }
+            Some(_) => self.report_due = now,
+            None => {}
+        }
+
+        if self.report_due <= now {
+            self.report_due = Time::NEVER;
+            self.own_records.report = ReportState::Outdated;
+        }
+    }
+
+    fn update_local_pages(&mut self) {
         let me = self.shared.me;
         let mut pages = self.instance_pages();
         for page in 0..PAGES {

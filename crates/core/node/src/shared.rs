@@ -171,6 +171,7 @@ impl Shared {
 
     pub(crate) fn step_scheduler(&mut self, input: SchedulerInput) {
         let mut effects = Vec::new();
+        self.scheduler.set_overload_factor(self.membership.overload_factor());
         self.scheduler.step(self.now.time, input, &mut effects);
         self.work.extend(effects.into_iter().map(Work::Scheduler));
     }

@@ -22,7 +22,7 @@ const GOSSIP_FANOUT: usize = 3;
 const SMALL_CLUSTER_GOSSIP_INTERVAL: TimeSpan = TimeSpan::millis(25);
 
 /// How long a node waits for announced writes before it fetches them from another peer.
-const FETCH_TIMEOUT: TimeSpan = TimeSpan::millis(150);
+const FETCH_TIMEOUT: TimeSpan = TimeSpan::millis(250);
 
 /// Size limit for one delta. Larger state transfers are split into several deltas.
 pub(crate) const DELTA_BYTES_MAX: usize = 256 << 10;
@@ -68,7 +68,9 @@ pub(crate) struct Sync {
     next_gossip: Time,
     /// The last local write that was sent to peers without a request.
     last_pushed: Option<(WriterId, u64)>,
-    fetches: SortedMap<WriterId, Fetch>,
+    /// The latest announced version of each writer that this node lags behind, and a peer that has it.
+    wanted: SortedMap<WriterId, (u64, NodeKey)>,
+    fetch: Option<Fetch>,
     next_compare: Time,
     last_reconnect_compare: Time,
     /// The state summary that this voter last announced to its agents, and when it did so.
@@ -91,9 +93,11 @@ pub(crate) struct Sync {
     writer_gc: WriterGc,
 }
 
-/// An outstanding request for a writer's announced writes, up to `version`.
+/// An outstanding request for announced writes.
+#[derive(Clone, Copy)]
 struct Fetch {
-    version: u64,
+    peer: NodeKey,
+    sent_at: Time,
     expires_at: Time,
 }
 
@@ -121,7 +125,8 @@ impl Sync {
         Sync {
             next_gossip: Time::ZERO,
             last_pushed: None,
-            fetches: SortedMap::new(),
+            wanted: SortedMap::new(),
+            fetch: None,
             next_compare: now + COMPARE_INTERVAL,
             last_reconnect_compare: Time::ZERO,
             announced: (Summary::default(), Time::ZERO),
@@ -151,7 +156,8 @@ impl Sync {
 
     pub(crate) fn due(&self, state: &State) -> Time {
         let compare = self.announce_at.min(self.next_compare + PIGGYBACK_TIMEOUT);
-        if state.has_gossip() { compare.min(self.next_gossip) } else { compare }
+        let gossip = if state.has_gossip() { self.next_gossip } else { Time::NEVER };
+        compare.min(gossip).min(self.fetch.map_or(Time::NEVER, |fetch| fetch.expires_at))
     }
 
     /// Runs an anti-entropy round if one is due. Returns whether it ran.
@@ -225,42 +231,64 @@ impl Sync {
         let announcement =
             Message::Announce(shared.state.take_gossip(gossip_rounds(self.core_count)));
         for peer in shared.membership.gossip_targets(GOSSIP_FANOUT) {
-            match &own {
+            if let Some(own) = &own {
                 // The announcement must not overtake the writes.
-                Some(own) => shared.outbox.send_together(peer, [own, &announcement]),
-                None => shared.send(peer, Delivery::Datagram, &announcement),
+                shared.send(peer, Delivery::Stream, own);
+                shared.send(peer, Delivery::Stream, &announcement);
+            } else {
+                shared.send(peer, Delivery::Datagram, &announcement);
             }
         }
     }
 
-    /// Fetches the announced writes that this node lacks, unless they are already on their way.
     pub(crate) fn handle_announcement(
         &mut self,
-        shared: &mut Shared,
+        shared: &Shared,
         from: NodeKey,
         latest: &VersionVector,
     ) {
+        for (writer, version) in latest.iter() {
+            let is_newest = self.wanted.get(&writer).is_none_or(|(known, _)| version >= *known);
+            if is_newest && !shared.state.covers(WriteId::new(writer, version)) {
+                self.wanted.insert(writer, (version, from));
+            }
+        }
+    }
+
+    /// Requests the announced writes that this node lacks. Only one request is in flight, so a busy
+    /// node gets fewer and larger batches.
+    pub(crate) fn send_fetch(&mut self, shared: &mut Shared) {
         let now = shared.now.time;
+        match self.fetch {
+            Some(fetch) if now < fetch.expires_at => return,
+            Some(fetch) => self.finish_fetch(shared, fetch.peer),
+            None => {}
+        }
+
         let state = &shared.state;
-        self.fetches.retain(|writer, fetch| {
-            now < fetch.expires_at && state.vector().get(*writer) < fetch.version
+        let is_transferring = self.is_bulk_transfer_active(now);
+        self.wanted.retain(|writer, (version, _)| {
+            !is_transferring && !state.covers(WriteId::new(*writer, *version))
         });
-        if self.is_bulk_transfer_active(now) {
+        if self.wanted.is_empty() {
             return;
         }
 
-        let expires_at = now + FETCH_TIMEOUT.times(shared.membership.slowdown());
-        let mut first = Vec::new();
-        for (writer, version) in latest.iter() {
-            let is_requested =
-                self.fetches.get(&writer).is_some_and(|fetch| fetch.version >= version);
-            if !is_requested && !state.covers(WriteId::new(writer, version)) {
-                self.fetches.insert(writer, Fetch { version, expires_at });
-                first.push((writer, state.vector().get(writer) + 1));
-            }
-        }
-        if !first.is_empty() {
-            shared.send(from, Delivery::Stream, &Message::Fetch(first.into_iter().collect()));
+        let sources: Vec<NodeKey> = self.wanted.values().map(|(_, peer)| *peer).collect();
+        let peer = sources[shared.random.next_u64() as usize % sources.len()];
+        // The peer may also have the writes that others have announced.
+        let first = self.wanted.keys().map(|writer| (*writer, state.vector().get(*writer) + 1));
+        let request = Message::Fetch(first.collect());
+        shared.send(peer, Delivery::Stream, &request);
+
+        self.wanted.retain(|_, (_, source)| *source != peer);
+        let expires_at = now + FETCH_TIMEOUT.times(shared.membership.overload_factor());
+        self.fetch = Some(Fetch { peer, sent_at: now, expires_at });
+    }
+
+    pub(crate) fn finish_fetch(&mut self, shared: &mut Shared, peer: NodeKey) {
+        if let Some(fetch) = self.fetch.take_if(|fetch| fetch.peer == peer) {
+            shared.membership.record_stream_latency(peer, shared.now.time.since(fetch.sent_at));
         }
     }
 

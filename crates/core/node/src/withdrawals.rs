@@ -11,7 +11,7 @@ use crate::messages::{Message, Withdrawal};
 use crate::shared::{Shared, rendezvous_hash};
 
 /// Confirmations are not acknowledged. They are repeated while the instance is stopping, and the
-/// delay doubles each time. After the last one, the instance's node has nearly stopped waiting.
+/// delay doubles each time. The last one is sent before the drain times out.
 const RESEND_DELAY: TimeSpan = TimeSpan::secs(1);
 const SENDS_MAX: u32 = 4;
 
@@ -103,26 +103,34 @@ impl Withdrawals {
         }
     }
 
-    /// Records a confirmation for local instances, or relays one for another node.
-    pub(crate) fn receive(&mut self, shared: &mut Shared, from: NodeKey, withdrawal: Withdrawal) {
+    /// Records a confirmation for local instances, or relays one for another node. Returns whether
+    /// a local instance has gained a confirmation.
+    pub(crate) fn receive(
+        &mut self,
+        shared: &mut Shared,
+        from: NodeKey,
+        withdrawal: Withdrawal,
+    ) -> bool {
         let Withdrawal { proxy, host, .. } = withdrawal;
         if withdrawal.instances.len() > INSTANCES_MAX || !shared.is_live(&proxy) {
-            return;
+            return false;
         }
 
+        let mut is_new = false;
         if host == shared.me {
             for instance in withdrawal.instances {
                 if let Some(stopping) = self.stopping.get_mut(&(host, instance)) {
-                    stopping.confirmed_by.insert(proxy);
+                    is_new |= stopping.confirmed_by.insert(proxy);
                 }
             }
         } else if from == proxy && shared.is_live(&host) {
             shared.send(host, Delivery::Stream, &Message::Withdrawn(withdrawal));
         }
+        is_new
     }
 
     /// Returns the local stopping instances that no reachable proxy routes to.
-    pub(crate) fn drained(&self, shared: &Shared) -> Vec<InstanceId> {
+    pub(crate) fn drained_instances(&self, shared: &Shared) -> Vec<InstanceId> {
         let own = self.stopping.iter().filter(|((host, _), _)| *host == shared.me);
         let drained = own.filter(|((_, instance), stopping)| {
             let may_route = |node: &NodeKey| {

@@ -549,6 +549,8 @@ pub struct ClusterView {
     /// Nodes that have left the cluster or were removed from it.
     pub(crate) departed: SortedSet<NodeKey>,
     pub(crate) ledger: Ledger,
+    /// Factor by which orders are resent less often, because the cluster is overloaded.
+    pub(crate) overload_factor: u64,
     /// The last known assignments that have volumes, which other projects may mount.
     pub assignments: SortedMap<SystemName, Arc<Assignment>>,
     /// For each node, the services that must be able to start there after a volume failover.
@@ -629,6 +631,7 @@ impl ClusterView {
             assignments: SortedMap::new(),
             ledger: Ledger { quotas: SortedMap::new(), reserved: SortedMap::new() },
             standby: SortedMap::new(),
+            overload_factor: 1,
             changes: 0,
             new_offers: 0,
             now: Time::ZERO,

@@ -71,11 +71,12 @@ impl Orders {
         }
 
         let now = slots.now;
+        let interval = RESEND_INTERVAL.times(cluster.overload_factor);
         let due = slots.assignment.instances().filter_map(|(id, assigned)| {
             let memory =
                 slots.memory.get(&id).filter(|memory| memory.last_decision <= version.sequence)?;
             let kind = next_order(slots, cluster, id, assigned)?;
-            let is_too_early = |(last, at)| last == kind && now.since(at) < RESEND_INTERVAL;
+            let is_too_early = |(last, at)| last == kind && now.since(at) < interval;
             (!memory.last_order.is_some_and(is_too_early)).then_some((id, *assigned, kind))
         });
 
@@ -99,9 +100,10 @@ impl Orders {
     }
 
     pub(crate) fn next_due(&self, slots: &Slots, cluster: &ClusterView) -> Option<Time> {
+        let interval = RESEND_INTERVAL.times(cluster.overload_factor);
         let repeats = slots.assignment.instances().filter_map(|(id, assigned)| {
             let (kind, at) = slots.memory.get(&id)?.last_order?;
-            (next_order(slots, cluster, id, assigned) == Some(kind)).then_some(at + RESEND_INTERVAL)
+            (next_order(slots, cluster, id, assigned) == Some(kind)).then_some(at + interval)
         });
         let proposed = self.proposed.as_ref().map(|(_, at)| *at + RESEND_INTERVAL);
         // An overdue order that was not resent is blocked on a state change, so it needs no timer.

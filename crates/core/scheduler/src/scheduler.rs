@@ -204,6 +204,11 @@ impl Scheduler {
         self.elections.message_received(now, node);
     }
 
+    /// Multiplies the interval at which orders are resent.
+    pub fn set_overload_factor(&mut self, factor: u64) {
+        self.cluster.overload_factor = factor;
+    }
+
     /// Returns whether this voter may acknowledge a scheduling decision made in `epoch`. It may not
     /// once it has accepted a newer epoch. This stops a replaced owner node from scheduling the
     /// project alongside its successor.

@@ -71,6 +71,10 @@ const CLIENT_CPU_DIVISOR: u32 = 2;
 /// their regular share.
 const CLIENT_BURST: Duration = Duration::from_millis(40);
 
+/// How many queued datagrams the loop handles in one turn. This prioritizes heartbeats,
+/// without letting a flood of them block everything else.
+const DATAGRAM_BURST_MAX: usize = 32;
+
 const CRASHES_MAX: usize = 16;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -235,6 +239,7 @@ impl NodeLoop {
     pub async fn run(mut self, mut inputs: Inputs) -> LoopExit {
         let mut stop_deadline = pin!(None::<tokio::time::Sleep>);
         let mut budget_used_until = Instant::now();
+        let mut datagrams = Vec::new();
         while self.end.is_none() {
             self.heartbeat.beat();
             let wake_at = self.timer.min(clock::time() + HEARTBEAT_INTERVAL);
@@ -249,10 +254,13 @@ impl NodeLoop {
                     Ok(input) => input,
                     Err(exit) => return exit,
                 },
-                Some(event) = inputs.datagrams.recv() => match net_input(event) {
-                    Ok(input) => input,
-                    Err(exit) => return exit,
-                },
+                1.. = inputs.datagrams.recv_many(&mut datagrams, DATAGRAM_BURST_MAX) => {
+                    let mut burst = datagrams.drain(..).flat_map(net_input);
+                    if !burst.all(|input| self.step(input)) {
+                        return LoopExit::Panicked;
+                    }
+                    continue;
+                }
                 Some(peer) = inputs.closed_ports.recv() => Input::Link {
                     peer,
                     event: LinkEvent::PortClosed,

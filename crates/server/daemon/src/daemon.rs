@@ -58,6 +58,8 @@ use crate::servers::Servers;
 /// are dropped.
 const NET_EVENTS_MAX: usize = 4096;
 const EVENTS_MAX: usize = 1024;
+/// A short queue, because a probe that has waited for long is useless.
+const DATAGRAMS_MAX: usize = 256;
 
 /// An error that persists until an operator intervenes. All other errors, such as a busy port or a
 /// full disk, are treated as transient.
@@ -298,7 +300,7 @@ impl Base {
         let peer_access = PeerAccess::new(handle.views());
         let peer_server = PeerServer::default();
         let (net_events, net_inputs) = mpsc::channel(NET_EVENTS_MAX);
-        let (datagrams, datagram_inputs) = mpsc::channel(EVENTS_MAX);
+        let (datagrams, datagram_inputs) = mpsc::channel(DATAGRAMS_MAX);
 
         let config = conduct_net::Config {
             bind: settings.cluster_address(),

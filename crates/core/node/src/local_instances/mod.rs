@@ -120,6 +120,8 @@ pub(crate) struct LocalInstances {
     /// them. They are sent after the current input has been handled.
     owner_updates: SortedMap<NodeKey, (SortedSet<InstanceId>, Vec<Update>)>,
     has_changed: bool,
+    /// Whether an instance that has no process yet has advanced toward its launch.
+    has_advanced: bool,
     /// Instances whose on-disk records cannot be decoded because another daemon version wrote them.
     /// The instances may still be running, so their records are reconstructed from the scheduler's
     /// assignments.
@@ -132,6 +134,13 @@ pub(crate) struct LocalInstances {
     /// not shutting down. The scheduler's stop commands are collected here so that
     /// [`LocalInstances::continue_shutdown`] can run them in dependency order.
     shutdown: Option<SortedSet<InstanceId>>,
+}
+
+#[derive(Clone, Copy)]
+pub(crate) enum StatusChange {
+    /// Only the owner acts on the change, and it gets a direct report.
+    Minor,
+    Urgent,
 }
 
 /// The state that this node keeps about one project and its local instances.
@@ -254,6 +263,7 @@ impl LocalInstances {
             next_restart_check: None,
             owner_updates: SortedMap::new(),
             has_changed: true,
+            has_advanced: false,
             unreadable,
             delayed_events: Vec::new(),
             shutdown: None,
@@ -1257,7 +1267,15 @@ impl LocalInstances {
         if let Some(local) = self.instances.get_mut(&instance) {
             local.record.instance.revision =
                 Revision { change: self.revision.change + 1, ..self.revision };
-            self.has_changed = true;
+            match (local.state(), local.pid) {
+                (
+                    InstanceState::Preparing | InstanceState::Prepared | InstanceState::Starting,
+                    None,
+                ) => {
+                    self.has_advanced = true;
+                }
+                _ => self.has_changed = true,
+            }
             shared.persistence.write(Entry::Instance(instance), Some(&local.record));
         }
     }
@@ -1298,16 +1316,17 @@ impl LocalInstances {
 
     /// Returns whether there are status changes for [`LocalInstances::send_reports`] to report.
     pub(crate) fn has_reports(&self) -> bool {
-        self.has_changed || !self.owner_updates.is_empty()
+        self.has_changed || self.has_advanced || !self.owner_updates.is_empty()
     }
 
-    /// Sends the queued instance reports to each project's owner node. Returns whether this node's
+    /// Sends the queued instance reports to each project's owner node. Returns how this node's
     /// advertised capacity ([`LocalInstances::offer`]) or instance list ([`LocalInstances::list`])
-    /// changed. If so, the caller must also update the node's replicated status report.
-    pub(crate) fn send_reports(&mut self, shared: &mut Shared) -> bool {
-        let has_changed = take(&mut self.has_changed);
-        self.revision.change += u64::from(has_changed);
-        if has_changed {
+    /// changed, if at all. The caller must then update the node's replicated status report.
+    pub(crate) fn send_reports(&mut self, shared: &mut Shared) -> Option<StatusChange> {
+        let minor = take(&mut self.has_advanced).then_some(StatusChange::Minor);
+        let change = take(&mut self.has_changed).then_some(StatusChange::Urgent).or(minor);
+        if change.is_some() {
+            self.revision.change += 1;
             let mut live = self.instances.values().filter(|local| !local.has_exited());
             let needs_leases = live.any(|local| !local.record.requirements.keeps_running);
             if replace(&mut self.needs_leases, needs_leases) != needs_leases {
@@ -1340,7 +1359,7 @@ impl LocalInstances {
             }
         }
 
-        has_changed
+        change
     }
 }
 
