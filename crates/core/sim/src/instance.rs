@@ -137,6 +137,8 @@ pub struct Instance {
     pub(crate) prepared_by: u32,
     /// Whether the node restarted the instance locally under the same ID.
     pub(crate) is_restarted: bool,
+    /// Whether the instance exited because its machine lost power.
+    pub(crate) has_lost_power: bool,
     pub forked_at: SimTime,
     pub ready_at: Option<SimTime>,
     /// Whether the node has accepted the instance's readiness signal.
@@ -188,6 +190,7 @@ impl Instance {
             pid: 0,
             prepared_by,
             is_restarted: false,
+            has_lost_power: false,
             forked_at: SimTime::ZERO,
             ready_at: None,
             is_ready_known: false,

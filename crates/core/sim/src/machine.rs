@@ -56,7 +56,7 @@ pub struct Machine {
     pub(crate) settled: Option<Settled>,
     /// Bytes sent over the network, excluding archive transfers.
     pub sent_bytes: u64,
-    /// The same without the transport's overhead.
+    /// Bytes of the messages sent, without the transport's overhead.
     pub payload_bytes: u64,
     /// Number of write batches that the daemon has submitted to its disk.
     pub commits: u64,

@@ -337,14 +337,14 @@ fn run_seeds(args: &Args, Seeds(from, to): Seeds, limit: Duration) -> Result<boo
     }
 
     let mut missing = Vec::new();
-    if summary.seeds >= RULE_COVERAGE_SEEDS_MIN {
+    if summary.seeds >= RULE_COVERAGE_SEEDS_MIN && args.nodes.is_none() {
         let unused = all_rules().into_iter().filter(|rule| summary.checks.hits(rule.name) == 0);
         missing.extend(unused.map(|rule| format!("never applied: {}", rule.name)));
     }
     if summary.seeds >= COVERAGE_SEEDS_MIN {
         missing.extend(missing_coverage(&summary.coverage));
     }
-    if args.faults.is_some() || args.nodes.is_some() || missing.is_empty() {
+    if args.faults.is_some() || missing.is_empty() {
         return Ok(true);
     }
     println!(

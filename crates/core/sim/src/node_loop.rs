@@ -10,8 +10,9 @@ use crate::world::{Requires, World};
 
 /// Capacities of the daemon's queues for network input. The real transport holds further frames at
 /// the sender, and drops them there.
-const DATAGRAMS_MAX: usize = 1024;
+const DATAGRAMS_MAX: usize = 256;
 const FRAMES_MAX: usize = 4096;
+const DATAGRAM_BURST_MAX: usize = 32;
 
 /// Estimated CPU time of an optimized build, including the work that a step causes on other threads.
 const STEP_MICROS: u64 = 20;
@@ -23,36 +24,50 @@ const EVENT_MICROS: u64 = 50;
 #[derive(Default)]
 pub(crate) struct NodeLoop {
     busy_until: SimTime,
-    /// Datagrams, frames and local inputs, which take turns.
-    queues: [VecDeque<Input>; 3],
+    datagrams: VecDeque<Input>,
+    frames: VecDeque<Input>,
+    disk: VecDeque<Input>,
+    local: VecDeque<Input>,
+    /// Number of datagrams handled since the last other input.
+    burst: usize,
     turn: usize,
 }
 
 impl NodeLoop {
     fn has_inputs(&self) -> bool {
-        self.queues.iter().any(|queue| !queue.is_empty())
+        self.datagrams.len() + self.frames.len() + self.disk.len() + self.local.len() > 0
     }
 
     /// Returns false if the input was dropped.
     fn push(&mut self, input: Input) -> bool {
         let (queue, capacity) = match input {
-            Input::Datagram { .. } => (0, DATAGRAMS_MAX),
-            Input::Frame { .. } => (1, FRAMES_MAX),
-            Input::Link { .. } => (1, usize::MAX),
-            _ => (2, usize::MAX),
+            Input::Datagram { .. } => (&mut self.datagrams, DATAGRAMS_MAX),
+            Input::Frame { .. } => (&mut self.frames, FRAMES_MAX),
+            Input::Link { .. } => (&mut self.frames, usize::MAX),
+            Input::Stored(_) | Input::StoreFailed { .. } => (&mut self.disk, usize::MAX),
+            Input::Timer if self.local.contains(&Input::Timer) => return true,
+            _ => (&mut self.local, usize::MAX),
         };
-        let fits = self.queues[queue].len() < capacity;
+        let fits = queue.len() < capacity;
         if fits {
-            self.queues[queue].push_back(input);
+            queue.push_back(input);
         }
         fits
     }
 
     fn pop(&mut self) -> Option<Input> {
-        (0..self.queues.len()).find_map(|_| {
-            self.turn = (self.turn + 1) % self.queues.len();
-            self.queues[self.turn].pop_front()
-        })
+        if self.burst < DATAGRAM_BURST_MAX && !self.datagrams.is_empty() {
+            self.burst += 1;
+            return self.datagrams.pop_front();
+        }
+
+        self.burst = 0;
+        let queues = [&mut self.frames, &mut self.disk, &mut self.local];
+        let next = (0..queues.len()).find_map(|_| {
+            self.turn = (self.turn + 1) % queues.len();
+            queues[self.turn].pop_front()
+        });
+        next.or_else(|| self.datagrams.pop_front())
     }
 }
 
@@ -63,7 +78,7 @@ impl World {
         self.record_disruption(node);
     }
 
-    /// Feeds an input to the node as soon as it has the time.
+    /// Feeds an input to the node, or queues it if the node is busy.
     pub(crate) fn step(&mut self, node: usize, input: Input) {
         let now = self.now;
         let Some(node_loop) = self.node_loop(node) else { return };

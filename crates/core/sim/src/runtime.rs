@@ -439,6 +439,7 @@ impl World {
         for id in &lost {
             if let Some(instance) = machine.instances.get_mut(id) {
                 instance.exited_at = Some(now);
+                instance.has_lost_power = true;
             }
         }
 

@@ -536,11 +536,15 @@ impl World {
         self.machines[node].instances.get(&id)
     }
 
-    /// Returns the last time that an instance of `bundle` exited without being asked to stop.
+    /// Returns the last time that an instance of `bundle` exited without being asked to stop. A
+    /// power loss does not count, because it must not cause a restart backoff.
     pub fn failed_at(&self, bundle: BundleId) -> Option<SimTime> {
         let instances = self.machines.iter().flat_map(|machine| machine.instances.values());
-        let failed = instances
-            .filter(|instance| instance.bundle == bundle && instance.stopping_since.is_none());
+        let failed = instances.filter(|instance| {
+            instance.bundle == bundle
+                && instance.stopping_since.is_none()
+                && !instance.has_lost_power
+        });
         failed.filter_map(|instance| instance.exited_at).max()
     }
 

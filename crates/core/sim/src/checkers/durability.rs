@@ -338,8 +338,7 @@ fn find_contradiction(
         return Some("is missing although its load was acknowledged".to_owned());
     }
 
-    world.count_check();
-    let is_missing = is_safe && world.intact_archives(bundle) == 0;
+    let is_missing = is_safe && world.counted(world.intact_archives(bundle) == 0);
     is_missing.then(|| "was acknowledged, but no disk has its archive".to_owned())
 }
 

@@ -181,6 +181,9 @@ pub(super) fn can_be_fenced(world: &World, instance: &Instance) -> bool {
 
 /// Maximum time from an instance's exit until its replacement is ready.
 const REPLACEMENT_TIMEOUT: SimTime = secs(7);
+/// Maximum time to declare nodes down if at least three, and a quarter of the cluster, are lost.
+const MASS_FAILURE_DEADLINE: SimTime = secs(23);
+const LEASE_TTL: SimTime = secs(16);
 /// Maximum restart backoff for an instance that was killed externally.
 pub(super) const BACKOFF_MAX: SimTime = secs(72);
 /// How long the cluster waits for a daemon to restart while its machine still responds.
@@ -274,11 +277,36 @@ pub(super) fn may_be_delayed(world: &World, id: BundleId, bundle: &Bundle) -> bo
     };
 
     let failed = world.failed_at(id);
-    bundles_in_system(world, bundle).any(|(_, other)| !other.behavior.is_reliable())
+    !bundle.behavior.is_reliable()
+        || was_gate_blocked(world, bundle)
+        || awaits_mass_failure(world, bundle)
         || shares_gate_with_poison(world, bundle)
         || failed.is_some_and(|at| world.now.since(at) < BACKOFF_MAX)
         || world.is_lost(id)
         || world.all_nodes().into_iter().any(is_awaited)
+}
+
+/// Whether an instance that does not become ready has recently held the bundle's start gate.
+fn was_gate_blocked(world: &World, bundle: &Bundle) -> bool {
+    let mut instances = world.machines.iter().flat_map(|machine| machine.instances.values());
+    instances.any(|instance| {
+        let has_just_failed =
+            |at| instance.ready_at.is_none() && world.now.since(at) < REPLACEMENT_TIMEOUT;
+        instance.descriptor.system == bundle.descriptor.system
+            && (instance.is_starting() || instance.exited_at.is_some_and(has_just_failed))
+            && !world.history.bundles[&instance.bundle].behavior.is_reliable()
+    })
+}
+
+/// Whether so many nodes were lost at once that the cluster may still be waiting for them.
+fn awaits_mass_failure(world: &World, bundle: &Bundle) -> bool {
+    let Some(recovery) = &world.recovery else { return false };
+    let nodes = world.remaining_nodes();
+    let sides = world.network.sides.current();
+    let lost = nodes.iter().filter(|node| !sides.are_connected(recovery.healed[0], **node)).count();
+    let lease = if bundle.descriptor.is_exclusive() { LEASE_TTL } else { SimTime::ZERO };
+    let deadline = world.scale_timeout(MASS_FAILURE_DEADLINE) + lease + REPLACEMENT_TIMEOUT;
+    lost >= 3 && lost * 4 >= nodes.len() && world.now.since(recovery.since) < deadline
 }
 
 /// Returns the bundles in the same system as `bundle`. The instances of all these bundles start one

@@ -112,9 +112,9 @@ fn detection_deadline(world: &World, is_one_way: bool) -> SimTime {
 fn find_stale_route(world: &World, exited_at: SimTime, on: usize, id: InstanceId) -> Option<usize> {
     let machine = &world.machines[on];
     let since = exited_at.since(CONNECTED_PERIOD);
-    // A node does not replicate an event that it cannot persist.
+    // A node needs seconds to notice that its disk hangs.
     let is_exempt = world.network_healthy_for() < HEALTHY_NETWORK_PERIOD
-        || machine.disk.fault != DiskFault::None
+        || matches!(machine.disk.fault, DiskFault::Stalled(_))
         // A node that lost its state replicates nothing until it has resynced.
         || machine.has_lost_state
         || world.now.since(machine.disrupted_at) < CONNECTED_PERIOD
@@ -128,8 +128,9 @@ fn find_stale_route(world: &World, exited_at: SimTime, on: usize, id: InstanceId
         // failure.
         let is_unaware =
             world.is_agent(*node) && world.now.since(world.disrupted_at) < CONNECTED_PERIOD;
-        // An agent's reports also go through a single voter, which may be partitioned from this
-        // node.
+        // The reports of an agent, or of a node that cannot write, go through a single voter, which
+        // may be partitioned from this node.
+        let is_relayed = world.is_agent(on) || machine.disk.fault != DiskFault::None;
         let mut voters = view.voters.keys.iter().map(|key| index_of(*key));
         let is_partitioned = |voter: usize| {
             world.machines[voter].is_up()
@@ -141,7 +142,7 @@ fn find_stale_route(world: &World, exited_at: SimTime, on: usize, id: InstanceId
             world.machines[voter].is_up() && world.machines[voter].disk.fault == DiskFault::None
         };
 
-        (!world.is_agent(on) || voters.clone().any(can_write) && !voters.any(is_partitioned))
+        (!is_relayed || voters.clone().any(can_write) && !voters.any(is_partitioned))
             && !is_unaware
             && (!view.quarantined || *node == on)
             && world.machines[*node].was_up_since(since)

@@ -11,6 +11,7 @@ mod instances;
 mod joining;
 mod membership;
 mod monitoring;
+mod overload;
 mod packets;
 mod partitions;
 mod pauses;
