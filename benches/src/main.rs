@@ -7,7 +7,7 @@
 //! |---|---|
 //! | `CONDUCT_RUNS` | number of runs of `peers` and `deploy` |
 //! | `CONDUCT_PEERS` | products that `peers` compares: `processes,nomad,containers,swarm,members,serf` |
-//! | `CONDUCT_NODES` | cluster size of `nodes`, and of the membership comparison in `peers` |
+//! | `CONDUCT_NODES` | cluster size of `nodes`, `burst`, `throttle` and the membership comparison in `peers` |
 //! | `CONDUCT_SETTLE_SECONDS` | seconds during which `nodes` counts false alarms |
 //! | `CONDUCT_SERVICES` | number of services in `services` |
 //! | `CONDUCT_HOLD` | seconds to keep an idle cluster running, for profiling |
@@ -27,6 +27,7 @@ mod ingress;
 mod monitoring;
 mod networks;
 mod outages;
+mod overload;
 mod peers;
 mod sandbox;
 mod scale;
@@ -49,6 +50,9 @@ const BENCHMARKS: &[Benchmark] = &[
     Benchmark { name: "nodes", measure: scale::nodes },
     Benchmark { name: "services", measure: scale::services },
     Benchmark { name: "traffic", measure: scale::traffic },
+    Benchmark { name: "cost", measure: overload::cost },
+    Benchmark { name: "burst", measure: overload::burst },
+    Benchmark { name: "throttle", measure: overload::throttle },
     Benchmark { name: "deploy", measure: deployments::changed_services },
     Benchmark { name: "line", measure: images::changed_line },
     Benchmark { name: "image", measure: images::first_start },

@@ -1,0 +1,163 @@
+//! Measures what a change costs each node, and how a cluster behaves when it lacks the CPU time.
+
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use conduct_model::SortedSet;
+use conduct_tests::{holds, http, kill, within};
+
+use crate::sandbox::{Sandbox, metric};
+use crate::testbed::{SETTLE_DELAY, instances, wait_instances};
+use crate::{env_number, median, report};
+
+const CHANGES: u32 = 6;
+const CHANGE_INTERVAL: Duration = Duration::from_secs(1);
+const INSTANCES_PER_SERVICE: usize = 10;
+const TIMEOUT: Duration = Duration::from_secs(600);
+const THROTTLE_DURATION: Duration = Duration::from_secs(120);
+
+pub(crate) fn cost() {
+    for nodes in [3, 12, 50] {
+        let sandbox = Sandbox::start(nodes);
+        let service = &start_services(&sandbox, 1)[0];
+        sleep(SETTLE_DELAY);
+
+        let read = || -> Vec<_> {
+            let names = ["conduct_gossip_sent_bytes_total", "conduct_sync_seconds_count"];
+            sandbox.controls.iter().map(|control| names.map(|name| metric(control, name))).collect()
+        };
+        let start = read();
+        sleep(CHANGE_INTERVAL * 2 * CHANGES);
+        let idle = read();
+        for count in [2, 1].repeat(CHANGES as usize) {
+            scale(&sandbox, 0, service, count);
+            sleep(CHANGE_INTERVAL);
+        }
+        let busy = read();
+
+        let [bytes, commits] = [0, 1].map(|at| {
+            let extra = |node: usize| busy[node][at] - 2.0 * idle[node][at] + start[node][at];
+            Vec::from_iter((0..nodes).map(|node| extra(node) / f64::from(CHANGES)))
+        });
+        let kilobytes = bytes.iter().sum::<f64>() / nodes as f64 / 1e3;
+        let name = format!("a start and a stop on {nodes} nodes");
+        report(
+            &format!("{name}, sent per node"),
+            &format!("{kilobytes:.1} kB"),
+            "1.5 times that on 3",
+        );
+        report(&format!("{name}, median disk commits"), &format!("{:.1}", median(commits)), "");
+    }
+}
+
+pub(crate) fn burst() {
+    let nodes = env_number("CONDUCT_NODES", 100);
+    let sandbox = Sandbox::start(nodes);
+    let services = start_services(&sandbox, nodes);
+    let mut watch = EvictionWatch::new(&sandbox);
+
+    let started_at = Instant::now();
+    std::thread::scope(|scope| {
+        for (node, service) in services.iter().enumerate() {
+            let sandbox = &sandbox;
+            scope.spawn(move || scale(sandbox, node, service, 1 + INSTANCES_PER_SERVICE));
+        }
+        within(TIMEOUT, "all instances exist", || {
+            sleep(Duration::from_secs(2));
+            let count = watch.count_instances();
+            holds(count >= nodes * (1 + INSTANCES_PER_SERVICE), format!("{count} exist"))
+        });
+    });
+
+    let name = format!("{} starts at once on {nodes} nodes", nodes * INSTANCES_PER_SERVICE);
+    report(&name, &format!("{:.0?}", started_at.elapsed()), "");
+    watch.report(&sandbox);
+}
+
+/// Lets each daemon run for 5 ms in every 100 ms.
+pub(crate) fn throttle() {
+    let nodes = env_number("CONDUCT_NODES", 3);
+    let sandbox = Sandbox::start(nodes);
+    let services = start_services(&sandbox, nodes);
+    let watch = EvictionWatch::new(&sandbox);
+
+    let started_at = Instant::now();
+    while started_at.elapsed() < THROTTLE_DURATION {
+        for (signal, millis) in [("STOP", 95), ("CONT", 5)] {
+            sandbox.daemons.iter().for_each(|pid| kill(*pid, signal));
+            sleep(Duration::from_millis(millis));
+        }
+    }
+
+    let ended_at = Instant::now();
+    scale(&sandbox, 0, &services[0], 2);
+    wait_instances(nodes + 1);
+    sandbox.wait_until_settled();
+    report("back to normal after throttling", &format!("{:.1?}", ended_at.elapsed()), "30 s");
+    watch.report(&sandbox);
+}
+
+/// Starts one instance of each of `count` services that need no lease, and returns their IDs.
+fn start_services(sandbox: &Sandbox, count: usize) -> Vec<String> {
+    sandbox.wait_until_settled();
+    let start = |number| {
+        sandbox.write_service(&format!("s{number}"), "on-quarantine = keep, memory = 8 MiB");
+        let service = sandbox.testbed.run(&format!("conduct load -q --no-wait s{number}"));
+        scale(sandbox, 0, &service, 1);
+        service
+    };
+    let services = (0..count).map(start).collect();
+    wait_instances(count);
+    services
+}
+
+fn scale(sandbox: &Sandbox, node: usize, service: &str, count: usize) {
+    let path = format!("/v2/bundles/{service}?scale={count}");
+    within(TIMEOUT, "the node accepts the scale", || {
+        let response = http::request(sandbox.controls[node], "PUT", &path, &[], b"")?;
+        if response.status != 200 {
+            sleep(CHANGE_INTERVAL);
+        }
+        holds(response.status == 200, response.text())
+    });
+}
+
+/// Detects stopped instances, and nodes that were declared down and so got a new UID.
+struct EvictionWatch {
+    members: SortedSet<String>,
+    pids: SortedSet<u32>,
+}
+
+impl EvictionWatch {
+    fn new(sandbox: &Sandbox) -> EvictionWatch {
+        EvictionWatch { members: members(sandbox), pids: instances().into_iter().collect() }
+    }
+
+    fn count_instances(&mut self) -> usize {
+        let running = instances();
+        self.pids.extend(&running);
+        running.len()
+    }
+
+    fn report(mut self, sandbox: &Sandbox) {
+        let evicted = self.members.difference(&members(sandbox)).count();
+        report("nodes declared down", &evicted.to_string(), "0");
+        let running = self.count_instances();
+        report("instances stopped", &(self.pids.len() - running).to_string(), "0");
+    }
+}
+
+/// Waits until all nodes are reachable, and returns their addresses and UIDs.
+fn members(sandbox: &Sandbox) -> SortedSet<String> {
+    let mut reachable = SortedSet::new();
+    within(TIMEOUT, "all nodes are reachable", || {
+        let list = http::request(sandbox.controls[0], "GET", "/v2/members", &[], b"")?.json();
+        let members = list["members"].as_array().into_iter().flatten();
+        reachable = members
+            .filter(|member| member["verdict"] == "reachable")
+            .map(|member| member["node"].to_string())
+            .collect();
+        holds(reachable.len() == sandbox.controls.len(), format!("{} are", reachable.len()))
+    });
+    reachable
+}
