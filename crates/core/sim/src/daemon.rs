@@ -17,8 +17,8 @@ use crate::disk::{Crash, DiskFault};
 use crate::fact::Fact;
 use crate::machine::{Daemon, Pause, address_of, index_of};
 use crate::network::Delivery;
-use crate::node_loop::NodeLoop;
-use crate::time::{SimTime, millis};
+use crate::node_loop::{NodeLoop, effect_micros, input_micros};
+use crate::time::{SimTime, micros, millis};
 use crate::views::find_unlisted_change;
 use crate::world::{Event, Requires, World};
 
@@ -153,6 +153,57 @@ impl World {
 
     // Steps.
 
+    /// Limits the daemon on `node` to `1 / divisor` of a CPU.
+    pub fn throttle(&mut self, node: usize, divisor: u64) {
+        self.machines[node].cpu_divisor = divisor;
+        self.record_disruption(node);
+    }
+
+    /// Feeds an input to the node, or queues it if the node is busy.
+    pub(crate) fn step(&mut self, node: usize, input: Input) {
+        let now = self.now;
+        let Some(node_loop) = self.node_loop(node) else { return };
+        let is_scheduled = node_loop.has_inputs();
+        if !is_scheduled && node_loop.busy_until <= now {
+            return self.execute_step(node, input);
+        }
+
+        if !node_loop.push(input) {
+            self.coverage.count("input dropped");
+        }
+        if !is_scheduled {
+            self.schedule_next_step(node);
+        }
+    }
+
+    fn schedule_next_step(&mut self, node: usize) {
+        let requires = Requires::Generation(self.machines[node].generation);
+        let Some(node_loop) = self.node_loop(node).filter(|node_loop| node_loop.has_inputs())
+        else {
+            return;
+        };
+
+        let at = node_loop.busy_until;
+        self.schedule_event(at.max(self.now), node, requires, |world, node| {
+            if let Some(input) = world.node_loop(node).and_then(NodeLoop::pop) {
+                world.execute_step(node, input);
+                world.schedule_next_step(node);
+            }
+        });
+    }
+
+    fn charge(&mut self, node: usize, cpu_micros: u64) {
+        let now = self.now;
+        let duration = micros(cpu_micros * self.machines[node].cpu_divisor);
+        if let Some(node_loop) = self.node_loop(node) {
+            node_loop.busy_until = node_loop.busy_until.max(now) + duration;
+        }
+    }
+
+    fn node_loop(&mut self, node: usize) -> Option<&mut NodeLoop> {
+        Some(&mut self.machines[node].daemon.as_mut()?.node_loop)
+    }
+
     /// Delivers `input` to the node after `delay`. The input is dropped if the daemon exits or
     /// restarts first.
     pub(crate) fn schedule_input(&mut self, node: usize, delay: SimTime, input: Input) {
@@ -170,8 +221,8 @@ impl World {
     }
 
     /// Feeds one input to the node and executes the resulting effects.
-    pub(crate) fn execute_step(&mut self, node: usize, input: Input) {
-        self.charge_input(node, &input);
+    fn execute_step(&mut self, node: usize, input: Input) {
+        self.charge(node, input_micros(&input));
         let machine = &mut self.machines[node];
         let mut now = machine.clock.read(self.now);
         let skew = machine.clock.wall_skew_millis;
@@ -242,7 +293,7 @@ impl World {
 
     fn execute_effect(&mut self, node: usize, effect: Effect) {
         self.fingerprint.mix_effect(node, &effect);
-        self.charge_effect(node, &effect);
+        self.charge(node, effect_micros(&effect));
         if self.bugs.drops(&effect) {
             return;
         }
@@ -354,6 +405,7 @@ impl World {
         }
 
         let machine = &mut self.machines[node];
+        machine.commits += 1;
         machine.written_since_backup.get_or_insert(self.now);
         let written = machine.disk.write(self.now, n, writes, &mut machine.rng);
         match written {

@@ -5,8 +5,7 @@ use std::collections::VecDeque;
 
 use conduct_node::{Effect, Input};
 
-use crate::time::{SimTime, micros};
-use crate::world::{Requires, World};
+use crate::time::SimTime;
 
 /// Capacities of the daemon's queues for network input. The real transport holds further frames at
 /// the sender, and drops them there.
@@ -23,7 +22,7 @@ const EVENT_MICROS: u64 = 50;
 
 #[derive(Default)]
 pub(crate) struct NodeLoop {
-    busy_until: SimTime,
+    pub(crate) busy_until: SimTime,
     datagrams: VecDeque<Input>,
     frames: VecDeque<Input>,
     disk: VecDeque<Input>,
@@ -34,12 +33,12 @@ pub(crate) struct NodeLoop {
 }
 
 impl NodeLoop {
-    fn has_inputs(&self) -> bool {
+    pub(crate) fn has_inputs(&self) -> bool {
         self.datagrams.len() + self.frames.len() + self.disk.len() + self.local.len() > 0
     }
 
     /// Returns false if the input was dropped.
-    fn push(&mut self, input: Input) -> bool {
+    pub(crate) fn push(&mut self, input: Input) -> bool {
         let (queue, capacity) = match input {
             Input::Datagram { .. } => (&mut self.datagrams, DATAGRAMS_MAX),
             Input::Frame { .. } => (&mut self.frames, FRAMES_MAX),
@@ -55,7 +54,7 @@ impl NodeLoop {
         fits
     }
 
-    fn pop(&mut self) -> Option<Input> {
+    pub(crate) fn pop(&mut self) -> Option<Input> {
         if self.burst < DATAGRAM_BURST_MAX && !self.datagrams.is_empty() {
             self.burst += 1;
             return self.datagrams.pop_front();
@@ -71,81 +70,21 @@ impl NodeLoop {
     }
 }
 
-impl World {
-    /// Limits the daemon on `node` to `1 / divisor` of a CPU.
-    pub fn throttle(&mut self, node: usize, divisor: u64) {
-        self.machines[node].cpu_divisor = divisor;
-        self.record_disruption(node);
-    }
-
-    /// Feeds an input to the node, or queues it if the node is busy.
-    pub(crate) fn step(&mut self, node: usize, input: Input) {
-        let now = self.now;
-        let Some(node_loop) = self.node_loop(node) else { return };
-        let is_scheduled = node_loop.has_inputs();
-        if !is_scheduled && node_loop.busy_until <= now {
-            return self.execute_step(node, input);
+pub(crate) fn input_micros(input: &Input) -> u64 {
+    match input {
+        Input::Datagram { bytes, .. } | Input::Frame { bytes, .. } => {
+            STEP_MICROS + packet_micros(bytes)
         }
-
-        if !node_loop.push(input) {
-            self.coverage.count("input dropped");
-        }
-        if !is_scheduled {
-            self.schedule_next_step(node);
-        }
+        _ => STEP_MICROS,
     }
+}
 
-    fn schedule_next_step(&mut self, node: usize) {
-        let requires = Requires::Generation(self.machines[node].generation);
-        let Some(node_loop) = self.node_loop(node).filter(|node_loop| node_loop.has_inputs())
-        else {
-            return;
-        };
-
-        let at = node_loop.busy_until;
-        self.schedule_event(at.max(self.now), node, requires, |world, node| {
-            if let Some(input) = world.node_loop(node).and_then(NodeLoop::pop) {
-                world.execute_step(node, input);
-                world.schedule_next_step(node);
-            }
-        });
-    }
-
-    pub(crate) fn charge_input(&mut self, node: usize, input: &Input) {
-        let packet = match input {
-            Input::Datagram { bytes, .. } | Input::Frame { bytes, .. } => packet_micros(bytes),
-            _ => 0,
-        };
-        self.charge(node, STEP_MICROS + packet);
-    }
-
-    pub(crate) fn charge_effect(&mut self, node: usize, effect: &Effect) {
-        let machine = &mut self.machines[node];
-        let cost = match effect {
-            Effect::Datagram { bytes, .. } | Effect::Frame { bytes, .. } => {
-                machine.payload_bytes += bytes.len() as u64;
-                packet_micros(bytes)
-            }
-            Effect::Persist { .. } => {
-                machine.commits += 1;
-                COMMIT_MICROS
-            }
-            Effect::Publish(_) => EVENT_MICROS,
-            _ => return,
-        };
-        self.charge(node, cost);
-    }
-
-    fn charge(&mut self, node: usize, cpu_micros: u64) {
-        let now = self.now;
-        let duration = micros(cpu_micros * self.machines[node].cpu_divisor);
-        if let Some(node_loop) = self.node_loop(node) {
-            node_loop.busy_until = node_loop.busy_until.max(now) + duration;
-        }
-    }
-
-    fn node_loop(&mut self, node: usize) -> Option<&mut NodeLoop> {
-        Some(&mut self.machines[node].daemon.as_mut()?.node_loop)
+pub(crate) fn effect_micros(effect: &Effect) -> u64 {
+    match effect {
+        Effect::Datagram { bytes, .. } | Effect::Frame { bytes, .. } => packet_micros(bytes),
+        Effect::Persist { .. } => COMMIT_MICROS,
+        Effect::Publish(_) => EVENT_MICROS,
+        _ => 0,
     }
 }
 

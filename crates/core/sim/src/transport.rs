@@ -49,6 +49,7 @@ impl World {
             return;
         }
 
+        self.machines[node].payload_bytes += bytes.len() as u64;
         let end = self.network.connections.end(node, peer);
         let local = &mut self.network.connections[end];
         let EndState::Open(generation) = local.state else {
