@@ -181,8 +181,10 @@ pub(super) fn can_be_fenced(world: &World, instance: &Instance) -> bool {
 
 /// Maximum time from an instance's exit until its replacement is ready.
 const REPLACEMENT_TIMEOUT: SimTime = secs(7);
-/// Maximum time to declare nodes down if at least three, and a quarter of the cluster, are lost.
-const MASS_FAILURE_DEADLINE: SimTime = secs(23);
+/// Maximum time until a lost node is unreachable.
+const DETECTION_TIMEOUT: SimTime = secs(3);
+/// How long nodes then stay unreachable if at least three, and a quarter of the cluster, are lost.
+const MASS_FAILURE_TIMEOUT: SimTime = secs(20);
 const LEASE_TTL: SimTime = secs(16);
 /// Maximum restart backoff for an instance that was killed externally.
 pub(super) const BACKOFF_MAX: SimTime = secs(72);
@@ -305,7 +307,9 @@ fn awaits_mass_failure(world: &World, bundle: &Bundle) -> bool {
     let sides = world.network.sides.current();
     let lost = nodes.iter().filter(|node| !sides.are_connected(recovery.healed[0], **node)).count();
     let lease = if bundle.descriptor.is_exclusive() { LEASE_TTL } else { SimTime::ZERO };
-    let deadline = world.scale_timeout(MASS_FAILURE_DEADLINE) + lease + REPLACEMENT_TIMEOUT;
+    let down_after =
+        world.scale_timeout(DETECTION_TIMEOUT) + MASS_FAILURE_TIMEOUT + world.profile_delay();
+    let deadline = down_after + lease + REPLACEMENT_TIMEOUT;
     lost >= 3 && lost * 4 >= nodes.len() && world.now.since(recovery.since) < deadline
 }
 

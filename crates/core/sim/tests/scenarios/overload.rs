@@ -115,7 +115,9 @@ fn nodes_that_look_dead_together_get_more_time() {
     assert_no_eviction(&sim);
 }
 
-fn lose_a_third(nodes: usize) {
+#[test]
+fn losing_a_third_of_the_nodes_evicts_no_other() {
+    let nodes = std::env::var("CONDUCT_NODES").map_or(45, |count| count.parse().expect("a number"));
     let mut sim = start(nodes);
     let is_lost = |node: usize| node % 3 == 2;
     sim.all_nodes().into_iter().filter(|node| is_lost(*node)).for_each(|node| sim.power_off(node));
@@ -134,15 +136,4 @@ fn lose_a_third(nodes: usize) {
         }
     }
     assert_eq!(sim.coverage.hits("generationStarted"), 0, "a healthy node was evicted");
-}
-
-#[test]
-fn losing_a_third_of_the_nodes_evicts_no_other() {
-    lose_a_third(45);
-}
-
-#[test]
-#[ignore = "takes minutes"]
-fn losing_a_third_of_a_thousand_nodes_evicts_no_other() {
-    lose_a_third(1000);
 }
