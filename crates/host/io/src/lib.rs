@@ -1,5 +1,6 @@
 //! Building blocks for asynchronous servers and clients: supervised tasks, listeners and TLS.
 
+pub mod delta;
 // Clients also build for macOS and Windows.
 #[cfg(target_os = "linux")]
 pub mod listener;
