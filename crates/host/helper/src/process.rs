@@ -125,6 +125,15 @@ pub fn set_memory_limit(bytes_max: u64) -> io::Result<()> {
     Ok(setrlimit(Resource::RLIMIT_DATA, limit, limit)?)
 }
 
+/// Switches to the user and group `id` if this process runs as root, and prevents other processes
+/// of the same user from reading its memory.
+pub fn drop_root(id: u32) -> nix::Result<()> {
+    if Uid::effective().is_root() {
+        switch_user(id)?;
+    }
+    nix::sys::prctl::set_dumpable(false)
+}
+
 /// Permanently switches from root to the user and group `id`.
 pub fn switch_user(id: u32) -> nix::Result<()> {
     let user = Uid::from_raw(id);

@@ -501,23 +501,38 @@ fn allow_ranges(sorted: &[i64]) -> impl Iterator<Item = sock_filter> {
 /// it already holds or receives. The process can no longer open files, execute binaries, signal
 /// other processes or connect to Unix sockets.
 pub fn confine_to_sockets() -> Result<(), seccompiler::Error> {
+    seccompiler::apply_filter_all_threads(&compile_filter(socket_calls()?)?)
+}
+
+/// Like [`confine_to_sockets`], but also allows UDP sockets and `splice`.
+pub fn confine_to_relaying() -> Result<(), seccompiler::Error> {
+    let mut by_name = socket_calls()?;
+    by_name.extend([("pipe2", Vec::new()), ("splice", Vec::new())]);
+    by_name.entry("socket").or_default().extend(ip_sockets(nix::libc::SOCK_DGRAM)?);
+    by_name.entry("fcntl").or_default().extend(one_of(1, &[nix::libc::F_SETPIPE_SZ])?);
+    seccompiler::apply_filter_all_threads(&compile_filter(by_name)?)
+}
+
+/// Builds rules that allow `socket` to create IPv4 and IPv6 sockets of the type `kind`.
+fn ip_sockets(kind: i32) -> Result<Vec<SeccompRule>, seccompiler::BackendError> {
+    let of_family = |family: i32| {
+        rule(&[(0, SeccompCmpOp::Eq, family as u64), (1, SeccompCmpOp::MaskedEq(0xf), kind as u64)])
+    };
+    Ok(vec![of_family(nix::libc::AF_INET)?, of_family(nix::libc::AF_INET6)?])
+}
+
+fn socket_calls() -> Result<SortedMap<&'static str, Vec<SeccompRule>>, seccompiler::BackendError> {
     const ALLOWED: &str = "accept4 brk clock_gettime clock_nanosleep close connect epoll_ctl epoll_pwait \
         epoll_pwait2 epoll_wait exit exit_group futex getpeername getpid getrandom getsockname getsockopt gettid \
         gettimeofday lseek madvise membarrier memfd_create mmap mprotect mremap munmap nanosleep pread64 read readv \
         recvfrom recvmsg restart_syscall rseq rt_sigaction rt_sigprocmask rt_sigreturn sched_getaffinity sched_yield \
         sendmsg sendto set_robust_list setsockopt shutdown sigaltstack write writev";
     use nix::libc;
-    let tcp = |family: i32| {
-        rule(&[
-            (0, SeccompCmpOp::Eq, family as u64),
-            (1, SeccompCmpOp::MaskedEq(0xf), libc::SOCK_STREAM as u64),
-        ])
-    };
     let thread = libc::CLONE_THREAD as u64;
 
     let mut by_name: SortedMap<_, _> = ALLOWED.split(' ').map(|name| (name, Vec::new())).collect();
     by_name.extend([
-        ("socket", vec![tcp(libc::AF_INET)?, tcp(libc::AF_INET6)?]),
+        ("socket", ip_sockets(libc::SOCK_STREAM)?),
         ("clone", vec![rule(&[(0, SeccompCmpOp::MaskedEq(NAMESPACES | thread), thread)])?]),
         // `F_SETOWN` is excluded because it can be used to send signals.
         (
@@ -537,8 +552,7 @@ pub fn confine_to_sockets() -> Result<(), seccompiler::Error> {
         ("prctl", one_of(0, &[libc::PR_SET_NAME])?),
         ("tgkill", one_of(0, &[std::process::id() as i32])?),
     ]);
-
-    seccompiler::apply_filter_all_threads(&compile_filter(by_name)?)
+    Ok(by_name)
 }
 
 /// The kinds of files that a process may still create under the seccomp filter of
