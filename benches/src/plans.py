@@ -50,7 +50,7 @@ def apply(change):
 
 
 os.mkdir(SETUP["runs"])
-command = ["unshare", "--map-root-user", "--net", conductd, "router", directory]
+command = ["unshare", "--map-user=1000", "--map-group=1000", "--net", conductd, "router", directory]
 router = subprocess.Popen(command, stdin=subprocess.PIPE, stdout=subprocess.PIPE, text=True)
 try:
     with router.stdin:

@@ -181,13 +181,7 @@ fn pure_crates_have_no_side_effects() {
 /// Source files that may spawn unsupervised tasks. Their code runs in helper processes, where a
 /// failed task is noticed anyway: a shim watches its health check task, and the router exits on any
 /// panic.
-const HELPER_PROCESS_FILES: &[&str] = &[
-    "runtime/src/health.rs",
-    "network/src/dns.rs",
-    "network/src/forward.rs",
-    "network/src/ipv6.rs",
-    "network/src/router.rs",
-];
+const HELPER_PROCESS_FILES: &[&str] = &["runtime/src/health.rs", "network/src/router.rs"];
 
 #[test]
 fn the_daemon_starts_its_tasks_under_supervision() {

@@ -119,12 +119,12 @@ fn container_runs_with_any_umask_survives_daemon_restarts_and_leaks_no_process()
 
     cluster.run(0, &id, 0);
     wait_exited(before[0].pid);
-    eventually("only the daemon and the router are left", || {
+    eventually("only the daemon, the router and its relay are left", || {
         let left = cluster[0].processes();
         let name = |pid| fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
         let mut names: Vec<String> = left.iter().map(name).collect();
         names.sort();
-        holds(names == ["conduct-router\n", "conductd\n"], names)
+        holds(names == ["conduct-relay\n", "conduct-router\n", "conductd\n"], names)
     });
 }
 

@@ -52,6 +52,7 @@ mod oci_runtimes;
 mod packages;
 mod projects;
 mod registry;
+mod relay;
 mod replicas;
 mod rollouts;
 mod samples;

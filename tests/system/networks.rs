@@ -18,19 +18,19 @@ use conduct_tests::{
 
 const PRIVATE: &str = "components.web.endpoints.web { service-name = null, acls = [] }";
 
-fn have_tools() -> bool {
+pub(crate) fn have_tools() -> bool {
     have("nft", "nftables") && have("ip", "iproute2") && have("python3", "python3")
 }
 
 #[track_caller]
-fn wait_for_value(server: SocketAddr, expression: &str, expected: &str) {
+pub(crate) fn wait_for_value(server: SocketAddr, expression: &str, expected: &str) {
     eventually(expression, || {
         let value = evaluate(server, expression);
         holds(value == expected, value)
     });
 }
 
-fn start(node: &Node, bundle: &Bundle) -> (String, SocketAddr) {
+pub(crate) fn start(node: &Node, bundle: &Bundle) -> (String, SocketAddr) {
     let id = node.load(bundle);
     node.scale(&id, 1);
     let address = address(node, &id, "web");
@@ -40,13 +40,36 @@ fn start(node: &Node, bundle: &Bundle) -> (String, SocketAddr) {
 /// Evaluates `expression` in the test application and asserts its value. Does not retry, because
 /// retries would hide transient failures.
 #[track_caller]
-fn assert_value(server: SocketAddr, expression: &str, expected: &str) {
+pub(crate) fn assert_value(server: SocketAddr, expression: &str, expected: &str) {
     assert_eq!(evaluate(server, expression), expected, "{expression}");
 }
 
-fn router_pid(node: &Node) -> Option<u32> {
-    let name = |pid: &u32| fs::read_to_string(format!("/proc/{pid}/comm"));
-    node.processes().into_iter().find(|pid| name(pid).is_ok_and(|comm| comm == "conduct-router\n"))
+fn processes_named(node: &Node, name: &str) -> Vec<u32> {
+    let name_of = |pid: &u32| fs::read_to_string(format!("/proc/{pid}/comm")).unwrap_or_default();
+    node.processes().into_iter().filter(|pid| name_of(pid).trim() == name).collect()
+}
+
+pub(crate) fn router_pid(node: &Node) -> Option<u32> {
+    processes_named(node, "conduct-router").first().copied()
+}
+
+pub(crate) fn relay_pids(node: &Node) -> Vec<u32> {
+    processes_named(node, "conduct-relay")
+}
+
+#[track_caller]
+pub(crate) fn relay_pid(node: &Node) -> u32 {
+    let relays = relay_pids(node);
+    assert_eq!(relays.len(), 1, "relays: {relays:?}");
+    relays[0]
+}
+
+pub(crate) fn assert_confined(pid: u32) {
+    let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap();
+    assert!(!status.contains("Uid:\t0\t"), "{status}");
+    for line in ["CapPrm:\t0000000000000000", "NoNewPrivs:\t1", "Seccomp:\t2"] {
+        assert!(status.contains(line), "{status}");
+    }
 }
 
 const OWN_ADDRESS: &str = "socket.gethostbyname(socket.gethostname())";
@@ -522,6 +545,13 @@ fn each_uplink_provides_egress_blocks_the_node_and_cleans_up() {
         assert!(hosts.contains("192.0.2.9\tmail\n10.224.") && hosts.contains("\tbox\n"), "{hosts}");
         // A hostname from another project is resolved by the upstream DNS server.
         wait_for_value(front, "socket.gethostbyname('page')", ExternalHost::IP);
+
+        let relay = relay_pid(&node);
+        assert_confined(relay);
+        kill(relay, "KILL");
+        wait_exited(relay.into());
+        assert_value(front, &seen_as, ExternalHost::LOCAL_IP);
+        assert_value(front, "call('2001:db8::2', 80)", "outside");
 
         let router = router_pid(&node).unwrap();
         kill(router, "KILL");

@@ -5,12 +5,14 @@ use std::fs::{self, DirBuilder, File};
 use std::io::{self, ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::ops::RangeInclusive;
+use std::os::fd::AsFd;
 use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use boringtun::x25519::{PublicKey, StaticSecret};
+use conduct_helper::channel::Channel;
 use conduct_helper::process::{self, Startup};
 use conduct_helper::subprocess::memory_file;
 use conduct_io::tasks::{lock, spawn_blocking};
@@ -24,12 +26,13 @@ use tokio::net::TcpStream;
 use tokio::process::Command;
 use tokio::time::sleep;
 
-use crate::forward::connect_as;
+use crate::delta::PlanDelta;
 use crate::instance::NetworkSpec;
 use crate::links::Link;
 use crate::plan::{Plan, Setup, Uplink, host_name};
-use crate::protocol::{Request, RouterFiles};
+use crate::protocol::{Request, RouterFiles, exchange};
 use crate::router::Status;
+use crate::tcp::connect_as;
 use crate::uplink::{NetworkMode, NetworkSupport, detect_network_support};
 
 /// How long a starting instance waits for the node to get a subnet and for the router to come up.
@@ -45,7 +48,7 @@ pub struct NetworkConfig {
     /// directory.
     pub runs: PathBuf,
     /// Binary that runs [`router_main`](crate::router_main) when invoked with the argument
-    /// `router`.
+    /// `router`, and [`relay_main`](crate::relay_main) with `relay`.
     pub binary: PathBuf,
     pub mode: NetworkMode,
     pub range: AddressRange,
@@ -62,20 +65,42 @@ pub struct NetworkConfig {
 pub struct Network {
     config: NetworkConfig,
     files: RouterFiles,
-    /// The startup settings and desired network state that this daemon last sent to the router
-    /// process.
-    last_sent: tokio::sync::Mutex<Option<(Setup, Plan)>>,
+    session: tokio::sync::Mutex<Option<Session>>,
     /// Result of the last attempt to update the router process, or `None` if it failed. Can be read
     /// without waiting for an update in progress.
     last_refresh: Mutex<Option<RefreshResult>>,
     addresses: Mutex<SortedMap<InstanceId, Ipv4Addr>>,
 }
 
+/// A connection to the router, and what the router has applied through it.
+struct Session {
+    channel: Channel,
+    setup: Setup,
+    plan: Plan,
+}
+
+impl Session {
+    /// Sends the changes that lead to `plan`. Returns `None` if the router has closed the
+    /// connection.
+    async fn send_changes(self, plan: &Plan) -> io::Result<Option<Channel>> {
+        use ErrorKind::{BrokenPipe, ConnectionReset, UnexpectedEof};
+        if self.plan == *plan {
+            return Ok(Some(self.channel));
+        }
+        match exchange::<()>(&self.channel, &PlanDelta::between(&self.plan, plan), None).await {
+            Err(error) if matches!(error.kind(), BrokenPipe | ConnectionReset | UnexpectedEof) => {
+                Ok(None)
+            }
+            result => result.map(|_| Some(self.channel)),
+        }
+    }
+}
+
 impl Network {
     pub fn new(config: NetworkConfig) -> Network {
         let files = RouterFiles::beside(&config.runs);
-        let (last_sent, last_refresh, addresses) = Default::default();
-        Network { config, files, last_sent, last_refresh, addresses }
+        let (session, last_refresh, addresses) = Default::default();
+        Network { config, files, session, last_refresh, addresses }
     }
 
     /// Sends the desired network state to the router process and waits until it is applied in the
@@ -111,22 +136,24 @@ impl Network {
     }
 
     async fn refresh_plan(&self, uplink: Option<Uplink>) -> io::Result<RefreshResult> {
-        let mut sent = self.last_sent.lock().await;
-        let result = self.send_plan(&mut sent, uplink).await;
+        let mut session = self.session.lock().await;
+        let result = self.send_plan(&mut session, uplink).await;
         *lock(&self.last_refresh) = result.as_ref().ok().cloned();
         result
     }
 
     async fn send_plan(
         &self,
-        sent: &mut Option<(Setup, Plan)>,
+        session: &mut Option<Session>,
         uplink: Option<Uplink>,
     ) -> io::Result<RefreshResult> {
         let plan = (self.config.plan)().await.map_err(io::Error::other)?;
         let node_ip = plan.machine_ips.first().copied();
-        let previous = sent.take().filter(|_| self.is_running());
+        // Take the session out, so that it is not reused after an error or a cancellation.
+        let previous = session.take().filter(|_| self.is_running());
         let uplink = match (uplink, &previous) {
-            (Some(uplink), _) | (None, &Some((Setup { uplink, .. }, _))) => uplink,
+            (Some(uplink), _) => uplink,
+            (None, Some(previous)) => previous.setup.uplink,
             (None, None) => self.detect_uplink().await?,
         };
         // Do not replace the router just because the uplink is briefly unavailable.
@@ -149,16 +176,36 @@ impl Network {
             runs: config.runs.clone(),
         };
 
-        let desired = (setup.clone(), plan);
-        if previous.as_ref() != Some(&desired) {
-            match self.files.request::<()>(&Request::Apply(Box::new(desired.clone()))).await {
-                Err(_) if !self.is_running() => self.start_router(&desired).await?,
-                result => result.map(drop)?,
-            }
-        }
+        let channel = match previous {
+            Some(previous) if previous.setup == setup => previous.send_changes(&plan).await?,
+            _ => None,
+        };
+        let channel = match channel {
+            Some(channel) => channel,
+            None => self.send_full_plan(&setup, &plan).await?,
+        };
 
-        *sent = Some(desired);
+        *session = Some(Session { channel, setup: setup.clone(), plan });
         Ok((setup, node_ip))
+    }
+
+    /// Sends the whole plan on a new connection. Starts the router if it is not running.
+    async fn send_full_plan(&self, setup: &Setup, plan: &Plan) -> io::Result<Channel> {
+        let binary = File::open(&self.config.binary)?;
+        let request = Request::Apply(Box::new((setup.clone(), plan.clone())));
+        let send = || async {
+            let channel = self.files.connect()?;
+            exchange::<()>(&channel, &request, Some(binary.as_fd())).await?;
+            Ok(channel)
+        };
+
+        match send().await {
+            Err(_) if !self.is_running() => {
+                self.start_router(setup, plan).await?;
+                send().await
+            }
+            result => result,
+        }
     }
 
     async fn detect_uplink(&self) -> io::Result<Uplink> {
@@ -175,12 +222,14 @@ impl Network {
         self.files.connect().map_or_else(|error| error.kind() == ErrorKind::WouldBlock, |_| true)
     }
 
-    async fn start_router(&self, initial: &(Setup, Plan)) -> io::Result<()> {
+    async fn start_router(&self, setup: &Setup, plan: &Plan) -> io::Result<()> {
         DirBuilder::new().recursive(true).mode(0o700).create(&self.files.0)?;
         let log = self.files.log();
         let mut command = Command::new(&self.config.binary);
-        command.arg("router").arg(&self.files.0);
-        command.stdin(memory_file(&serde_json::to_vec(initial)?)?).stderr(File::create(&log)?);
+        command.arg0("conductd").arg("router").arg(&self.files.0);
+        command
+            .stdin(memory_file(&serde_json::to_vec(&(setup, plan))?)?)
+            .stderr(File::create(&log)?);
 
         let reason = match process::start("router", command).await? {
             Startup::Ready => return Ok(()),

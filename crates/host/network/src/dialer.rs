@@ -13,8 +13,8 @@ use socket2::Socket;
 use tokio::net::TcpStream;
 use tokio::sync::Mutex;
 
-use crate::forward::{connect_as, external_client_ip};
 use crate::protocol::{Request, RouterFiles};
+use crate::tcp::{connect_as, external_client_ip};
 
 const RETRY_DELAY: Duration = Duration::from_millis(50);
 

@@ -4,13 +4,14 @@
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
+use conduct_io::delta::MapDelta;
 use conduct_model::{Digest, PortScope, SortedMap, SortedSet, Subnet, Transport};
+use serde::{Deserialize, Serialize};
 
-use crate::forward::Port;
+use crate::delta::PlanDelta;
 use crate::instance::NetworkSpec;
 use crate::plan::{
-    Attachment, DOMAIN, Plan, PlannedInstance, REPLICATION_PORT, Readiness, Release, Setup,
-    replica_name,
+    Attachment, DOMAIN, Plan, PlannedInstance, Readiness, Release, Setup, replica_name,
 };
 
 /// Virtual service IPs, keyed by `SYSTEM/HOSTNAME`, `SYSTEM/NETWORK/ALIAS` or `SERVICE.conduct`.
@@ -22,6 +23,19 @@ const COLLISIONS_MAX: u32 = 1024;
 const HOST_NAME: &str = "host.docker.internal";
 const LABEL_BYTES_MAX: usize = 63;
 
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
+pub(crate) struct Port {
+    /// Direction of the port forward: `true` from the host network into the container network,
+    /// `false` for the reverse.
+    pub(crate) is_on_host: bool,
+    pub(crate) transport: Transport,
+    pub(crate) address: SocketAddr,
+}
+
+/// Each port's forwarding targets, and whether to report a bind failure to the user.
+pub(crate) type PortTargets = SortedMap<Port, (Vec<SocketAddr>, bool)>;
+
+#[derive(Clone)]
 pub(crate) struct Directory {
     pub(crate) setup: Setup,
     pub(crate) plan: Plan,
@@ -29,6 +43,13 @@ pub(crate) struct Directory {
     pub(crate) public_targets: SortedSet<(Ipv4Addr, Transport, u16)>,
     /// Instances attached to this node's router, keyed by address.
     attached: SortedMap<Ipv4Addr, NetworkSpec>,
+}
+
+#[derive(Serialize, Deserialize)]
+pub(crate) struct DirectoryDelta {
+    plan: PlanDelta,
+    services: MapDelta<String, Ipv4Addr>,
+    attached: MapDelta<Ipv4Addr, NetworkSpec>,
 }
 
 /// Result of resolving a DNS name inside the cluster.
@@ -113,6 +134,26 @@ impl Directory {
         let directory =
             Directory { setup, plan, services, public_targets: SortedSet::new(), attached };
         Directory { public_targets: directory.find_public_targets(), ..directory }
+    }
+
+    pub(crate) fn empty(setup: Setup) -> Directory {
+        let plan = Plan::standalone(setup.subnet);
+        Directory::new(setup, plan, SortedMap::new(), &SortedMap::new())
+    }
+
+    pub(crate) fn changes_since(&self, old: &Directory) -> DirectoryDelta {
+        DirectoryDelta {
+            plan: PlanDelta::between(&old.plan, &self.plan),
+            services: MapDelta::between(&old.services, &self.services),
+            attached: MapDelta::between(&old.attached, &self.attached),
+        }
+    }
+
+    pub(crate) fn apply(&mut self, delta: DirectoryDelta) {
+        self.plan = delta.plan.apply(&self.plan);
+        delta.services.apply(&mut self.services);
+        delta.attached.apply(&mut self.attached);
+        self.public_targets = self.find_public_targets();
     }
 
     pub(crate) fn is_local(&self, instance: &PlannedInstance) -> bool {
@@ -248,13 +289,12 @@ impl Directory {
         targets
     }
 
-    /// Returns the ports that the router must listen on. Each port maps to its forwarding targets
-    /// and a flag that says whether to report a bind failure to the user.
-    pub(crate) fn ports(&self) -> SortedMap<Port, (Vec<SocketAddr>, bool)> {
+    /// Returns the ports that the relay forwards.
+    pub(crate) fn ports(&self) -> PortTargets {
         let Setup { subnet, host_ip, .. } = &self.setup;
         let mut ports = SortedMap::new();
         let mut add = |is_on_host, transport, address: (IpAddr, u16), targets, is_required| {
-            let port = Port { is_on_host, transport, address: address.into(), replica: None };
+            let port = Port { is_on_host, transport, address: address.into() };
             ports.entry(port).or_insert((targets, is_required));
         };
         for service in self.setup.node_services {
@@ -313,17 +353,6 @@ impl Directory {
             for (index, ip) in ips.iter().enumerate().filter(|(_, ip)| ip.is_ipv6() || !is_shared) {
                 add(true, transport, (*ip, port), targets.clone(), index == 0);
             }
-        }
-
-        for path in self.plan.replication.iter().filter(|path| path.own < path.other) {
-            let transport = Transport::Tcp;
-            let address = path.own.relay();
-            let replica = Some(path.other);
-            let target = (path.other_subnet.gateway(), REPLICATION_PORT).into();
-            ports.insert(
-                Port { is_on_host: true, transport, address, replica },
-                (vec![target], true),
-            );
         }
         ports
     }

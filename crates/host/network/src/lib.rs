@@ -9,8 +9,9 @@
 //! ```
 //!
 //! The *router* is the process that holds this namespace. It outlives the daemon, which only sends
-//! it a new [`Plan`] after each change. As a result, the host's routes and firewall stay almost
-//! untouched, several nodes can share a machine, and root is not required.
+//! it the changes to its [`Plan`]. As a result, the host's routes and firewall stay almost
+//! untouched, several nodes can share a machine, and root is not required. The router leaves DNS
+//! and proxying to the *relay*, a confined child process.
 //!
 //! `rules` defines network isolation and the load balancing of service addresses. `ipv6` provides
 //! IPv6 egress. An instance stops receiving connections when the plan withdraws it, when `router`
@@ -19,11 +20,10 @@
 
 mod conntrack;
 mod control;
+mod delta;
 mod dialer;
 mod directory;
-mod dns;
 mod floating;
-mod forward;
 mod instance;
 mod ipv6;
 mod links;
@@ -31,18 +31,20 @@ mod namespace;
 mod netlink;
 mod plan;
 mod protocol;
+mod relay;
 mod replication;
+mod replication_proxy;
 mod router;
 mod rules;
 mod ruleset;
 mod sockets;
+mod tcp;
 mod tunnel;
 mod uplink;
 
 pub use control::{Network, NetworkConfig, forwarded_instance, stop_router, tunnel_key};
 pub use dialer::{InstanceDialer, open_router_link};
 pub use floating::FloatingIp;
-pub use forward::CONNECT_TIMEOUT;
 pub use instance::{
     NAME_SERVER, NetworkSpec, RESOLV_CONF, enter_network_namespace, network_owner, read_node_file,
 };
@@ -52,6 +54,8 @@ pub use plan::{
     Attachment, DOMAIN, Peer, Plan, PlannedEndpoint, PlannedInstance, Readiness, Release, Uplink,
     host_name, replica_name,
 };
+pub use relay::{RELAY_NAME, relay_main};
 pub use replication::{ReplicaEndpoint, ReplicationPath};
 pub use router::{InstanceLookup, ROUTER_NAME, RunningInstance, router_main};
+pub use tcp::CONNECT_TIMEOUT;
 pub use uplink::{NetworkMode, NetworkSupport, colliding_route, detect_network_support};

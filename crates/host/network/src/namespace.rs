@@ -1,17 +1,24 @@
-//! Helpers for entering network namespaces and configuring them with `ip` and `nft`.
+//! Helpers for entering network namespaces, creating sockets in them, and configuring them with
+//! `ip` and `nft`.
 
 use std::fs::{self, File};
 use std::io;
+use std::net::SocketAddr;
 use std::os::unix::process::CommandExt;
 use std::path::Path;
 use std::process::Command;
 use std::sync::mpsc;
 
 use conduct_helper::subprocess::{find_binary, memory_file};
+use conduct_io::listener::bind;
+use conduct_model::Transport;
 use nix::errno::Errno;
 use nix::libc;
 use nix::sched::{CloneFlags, setns};
+use nix::sys::socket::{setsockopt, sockopt};
 use nix::unistd::geteuid;
+use socket2::{Domain, Socket, Type};
+use tokio::process::Child;
 use tokio::sync::oneshot;
 
 /// The namespaces that a process must join to share an instance's network.
@@ -71,6 +78,51 @@ impl HostThread {
         self.0.send(job).map_err(|_| io::Error::other("a thread has panicked"))?;
         result.await.map_err(io::Error::other)?
     }
+
+    /// Starts a child process in the host network namespace.
+    pub(crate) async fn spawn(&self, mut command: tokio::process::Command) -> io::Result<Child> {
+        let runtime = tokio::runtime::Handle::current();
+        let spawn = move || {
+            let _context = runtime.enter();
+            command.spawn()
+        };
+        self.run(spawn).await
+    }
+}
+
+/// Creates a non-blocking socket for the family of `address`, in the current thread's network
+/// namespace.
+pub(crate) fn new_socket(transport: Transport, address: SocketAddr) -> io::Result<Socket> {
+    let kind = match transport {
+        Transport::Tcp => Type::STREAM,
+        Transport::Udp => Type::DGRAM,
+    };
+    Socket::new(Domain::for_address(address), kind.nonblocking(), None)
+}
+
+/// Creates a TCP listener or a bound UDP socket in the current thread's network namespace.
+pub(crate) fn bind_port(transport: Transport, address: SocketAddr) -> io::Result<Socket> {
+    if transport == Transport::Tcp {
+        return bind(address).map(Socket::from);
+    }
+    let socket = new_socket(transport, address)?;
+    socket.bind(&address.into())?;
+    Ok(socket)
+}
+
+/// Creates a socket that is bound to another machine's address (transparent proxying).
+pub(crate) fn bind_transparent(transport: Transport, address: SocketAddr) -> io::Result<Socket> {
+    let socket = new_socket(transport, address)?;
+    if address.is_ipv4() {
+        socket.set_ip_transparent_v4(true)?;
+        // Otherwise every closed connection would block its source port for a minute.
+        setsockopt(&socket, sockopt::IpBindAddressNoPort, &true)?;
+    } else {
+        socket.set_ip_transparent_v6(true)?;
+        socket.set_reuse_address(true)?;
+    }
+    socket.bind(&address.into())?;
+    Ok(socket)
 }
 
 /// Sets a sysctl such as `net.ipv4.ip_forward` in the current thread's network namespace.

@@ -1,10 +1,10 @@
-//! The router's control protocol. Each connection carries one request and one response, which may
-//! include a socket descriptor. A router can be older than the daemon, so messages may only be
-//! added, never changed.
+//! The router's control protocol. Each connection starts with a request and its response, which may
+//! include a file descriptor. A router can be older than the daemon, so messages may only be added,
+//! never changed.
 
 use std::io::{self, Write};
 use std::net::SocketAddr;
-use std::os::fd::OwnedFd;
+use std::os::fd::{BorrowedFd, OwnedFd};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -27,7 +27,10 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
 #[serde(rename_all = "kebab-case")]
 pub(crate) enum Request {
     /// Applies the desired network state. The router responds once the new nftables rules are
-    /// loaded into the kernel.
+    /// loaded into the kernel. The attached file is the binary that the relay should run.
+    ///
+    /// Each further message on this connection is a `PlanDelta` from the connection's previous
+    /// plan, and gets the same kind of response.
     Apply(Box<(Setup, Plan)>),
     /// Attaches an instance to the container network. The instance's shim sends this after creating
     /// its network namespace.
@@ -38,7 +41,7 @@ pub(crate) enum Request {
     /// `null` message with a new TCP socket in the container network, and accepts nothing else.
     /// This makes it safe to hand the connection to the unprivileged ingress.
     Sockets,
-    /// Asks which instance opened a connection that the router has proxied. The fields are the
+    /// Asks which instance opened a connection that the relay has proxied. The fields are the
     /// connection's source and destination addresses.
     Client(SocketAddr, SocketAddr),
     Status,
@@ -85,13 +88,7 @@ impl RouterFiles {
         &self,
         request: &Request,
     ) -> io::Result<(T, Option<OwnedFd>)> {
-        let exchange = async {
-            let channel = self.connect()?;
-            channel.send(request, None).await?;
-            let (response, socket) = channel.receive::<Result<T, String>>().await?;
-            Ok((response.map_err(io::Error::other)?, socket.map(OwnedFd::from)))
-        };
-        timeout(REQUEST_TIMEOUT, exchange).await?
+        exchange(&self.connect()?, request, None).await
     }
 
     pub(crate) fn request_blocking<T: DeserializeOwned>(&self, request: &Request) -> io::Result<T> {
@@ -99,6 +96,20 @@ impl RouterFiles {
         connection.send(request, None)?;
         connection.receive::<Result<T, String>>()?.0.map_err(io::Error::other)
     }
+}
+
+/// Sends a message to the router, and waits for the response.
+pub(crate) async fn exchange<T: DeserializeOwned>(
+    channel: &Channel,
+    message: &impl Serialize,
+    file: Option<BorrowedFd<'_>>,
+) -> io::Result<(T, Option<OwnedFd>)> {
+    let exchange = async {
+        channel.send(message, file).await?;
+        let (response, socket) = channel.receive::<Result<T, String>>().await?;
+        Ok((response.map_err(io::Error::other)?, socket.map(OwnedFd::from)))
+    };
+    timeout(REQUEST_TIMEOUT, exchange).await?
 }
 
 /// Writes an error to stderr, which is redirected to the router's log file.

@@ -30,24 +30,27 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::net::{UdpSocket, UnixListener};
 use tokio::sync::{Notify, watch};
+use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use crate::conntrack::delete_stale_flows;
+use crate::delta::PlanDelta;
 use crate::directory::Directory;
-use crate::dns;
-use crate::forward::{Forwarder, OpenPort, Port};
 use crate::instance::{NetworkSpec, allow_large_packets};
-use crate::ipv6::Ipv6;
+use crate::ipv6;
 use crate::links::{LIVENESS_PROBE_BYTES, Link, Links, MTU_BYTES_MAX, TICK_INTERVAL};
 use crate::namespace::{
-    HostThread, ip, namespace_of, nft, reset_sysctls, run_in_namespace, sysctl,
+    HostThread, bind_port, ip, namespace_of, nft, reset_sysctls, run_in_namespace, sysctl,
 };
-use crate::plan::{PROBE_PORT, Peer, Plan, Readiness, Setup, Uplink};
+use crate::plan::{ENTRY_PORT, PROBE_PORT, Peer, Plan, Readiness, Setup, Uplink};
 use crate::protocol::{MESSAGE_BYTES_MAX, Request, RouterFiles, log};
+use crate::relay::{Listener, Supervisor};
 use crate::replication::ReplicaEndpoint;
+use crate::replication_proxy::ReplicationProxy;
 use crate::rules::{LOCAL_MARK, Routes, build_rules};
 use crate::ruleset::{DENY_ALL, Ruleset, has_rules};
 use crate::sockets::reset_connections;
+use crate::tcp::close_listener;
 use crate::tunnel::{Tunnel, disable_fragmentation, known_mtu_bytes};
 use crate::uplink::{Pasta, Veth, add_veth_pair, remove_veth_pair, veth_pair_commands};
 
@@ -191,8 +194,8 @@ struct Router {
     setup: Setup,
     host: HostThread,
     lookup: InstanceLookup,
-    forwarder: Arc<Forwarder>,
-    ipv6: Arc<Ipv6>,
+    relay: Arc<Supervisor>,
+    replication: ReplicationProxy,
     /// Host end of the egress veth pair.
     uplink: Option<Veth>,
     tunnel_error: Mutex<Option<String>>,
@@ -226,8 +229,8 @@ struct AppliedState {
     /// The nftables rules currently loaded in the kernel, or `None` if they are unknown.
     rules: Option<Ruleset>,
     routes: Routes,
-    ports: SortedMap<Port, OpenPort>,
-    closed_ports: SortedMap<Port, String>,
+    replication_ports: SortedMap<ReplicaEndpoint, JoinHandle<()>>,
+    closed_ports: SortedMap<(Transport, SocketAddr), String>,
     /// IP addresses of former instances whose node is unreachable. Connections to these addresses
     /// are reset.
     dead_addresses: SortedSet<Ipv4Addr>,
@@ -277,10 +280,9 @@ impl Router {
         let known = serde_json::from_slice(&known).unwrap_or_default();
         let directory = Directory::new(setup.clone(), plan.clone(), SortedMap::new(), &known);
         let directory = watch::Sender::new(Arc::new(directory));
-        let forwarder = Forwarder::new(setup.range, setup.subnet, host.clone());
         let router = Arc::new(Router {
-            ipv6: Ipv6::new(directory.subscribe(), Arc::clone(&forwarder)),
-            forwarder,
+            relay: Supervisor::start(directory.subscribe(), host.clone()).await?,
+            replication: ReplicationProxy::start(directory.subscribe(), host.clone())?,
             files,
             setup,
             host,
@@ -302,20 +304,12 @@ impl Router {
             daemons: watch::Sender::new(0),
         });
 
-        dns::start(router.directory.subscribe(), Arc::clone(&router.forwarder))?;
-        let directory = router.directory.subscribe();
-        router.forwarder.open_entry(move |target| {
-            directory.borrow().public_targets.contains(&(
-                *target.ip(),
-                Transport::Tcp,
-                target.port(),
-            ))
-        })?;
-        let directory = router.directory.subscribe();
-        router.forwarder.open_replication_entry(move |copy, source| {
-            let paths = &directory.borrow().plan.replication;
-            paths.iter().any(|path| path.own == copy && path.other_subnet.gateway() == source)
-        })?;
+        let bind =
+            |transport, port| bind_port(transport, (router.setup.subnet.gateway(), port).into());
+        router
+            .relay
+            .add_listener(Listener::Dns, [bind(Transport::Udp, 53)?, bind(Transport::Tcp, 53)?]);
+        router.relay.add_listener(Listener::Entry, [bind(Transport::Tcp, ENTRY_PORT)?]);
 
         let setup = router.setup.clone();
         for (instance, _) in router.host.run(move || running_instances(&setup, lookup)).await? {
@@ -351,6 +345,9 @@ impl Router {
                 !state.instances.is_empty()
                     || !state.plan.replication.is_empty()
                     || state.plan.releases.iter().any(|release| !release.instances.is_empty())
+                    // The ingress may route to instances on a node that was declared down.
+                    || !state.plan.silent.is_empty()
+                        && state.plan.releases.iter().any(|release| release.replicas > 0)
             };
             let is_watched = *daemons.borrow_and_update() > 0;
             let is_needed = is_watched || is_used(&lock(&self.desired));
@@ -405,18 +402,24 @@ impl Router {
         }
 
         let channel = channel.with_limit(MESSAGE_BYTES_MAX);
-        let (request, _) = channel.receive().await?;
+        let (request, file) = channel.receive().await?;
         match request {
             Request::Apply(desired) if desired.0 != self.setup => {
                 fs::remove_file(self.files.socket()).map(|()| self.daemons.send_modify(|_| {}))
             }
             Request::Apply(desired) => {
+                if let Some(binary) = file {
+                    self.relay.set_binary(binary)?;
+                }
                 let mut plan = desired.1;
-                self.change(|state| {
-                    plan.keep_orphans(&state.plan);
-                    state.plan = plan;
-                });
-                channel.send(&to_response(self.apply().await), None).await
+                loop {
+                    self.change(|state| {
+                        let previous = std::mem::replace(&mut state.plan, plan.clone());
+                        state.plan.keep_orphans(&previous);
+                    });
+                    channel.send(&to_response(self.apply().await), None).await?;
+                    plan = channel.receive::<PlanDelta>().await?.0.apply(&plan);
+                }
             }
             Request::Attach(instance) => {
                 channel.send(&to_response(self.attach(instance).await), None).await
@@ -436,7 +439,7 @@ impl Router {
                 }
             }
             Request::Client(source, target) => {
-                let instance = match self.forwarder.find_client((source, target)) {
+                let instance = match self.relay.find_client(source, target).await {
                     Some(IpAddr::V4(ip)) => {
                         self.directory.borrow().attached(ip).map(|spec| spec.instance)
                     }
@@ -471,7 +474,7 @@ impl Router {
         let closed = applied
             .closed_ports
             .iter()
-            .map(|(port, reason)| (port.transport, port.address, reason.clone()));
+            .map(|(&(transport, address), reason)| (transport, address, reason.clone()));
         Status {
             uplink: self.setup.uplink,
             links: lock(&self.links).links(self.started_at.elapsed()),
@@ -500,12 +503,7 @@ impl Router {
         let applied = self.applied.lock().await;
         spec.host_ports().try_for_each(|(transport, port, _)| {
             let address = SocketAddr::new(self.setup.host_ip, port);
-            match applied.closed_ports.get(&Port {
-                is_on_host: true,
-                transport,
-                address,
-                replica: None,
-            }) {
+            match applied.closed_ports.get(&(transport, address)) {
                 Some(reason) => {
                     Err(io::Error::other(format!("could not open port {port}: {reason}")))
                 }
@@ -566,9 +564,18 @@ impl Router {
     }
 
     async fn add_ipv6(&self, spec: &NetworkSpec, namespace: Arc<File>) {
-        if self.setup.uplink != Uplink::None
-            && let Err(error) = self.ipv6.connect(spec, namespace).await
-        {
+        if self.setup.uplink == Uplink::None || !ipv6::is_available(spec, &self.host).await {
+            return;
+        }
+
+        let connect = async {
+            if !self.relay.has_listener(Listener::Ipv6) {
+                self.relay.add_listener(Listener::Ipv6, ipv6::divert_traffic(spec.gateway())?);
+                self.relay.sync().await;
+            }
+            ipv6::connect(spec, namespace).await
+        };
+        if let Err(error) = connect.await {
             log(&io::Error::other(format!("{} has no IPv6: {error}", spec.host_name)));
         }
     }
@@ -651,27 +658,53 @@ impl Router {
         });
     }
 
+    /// Opens and closes ports to match the directory, and updates the relay.
     async fn open_ports(&self, applied: &mut AppliedState) {
-        let desired = self.directory.borrow().ports();
-        let obsolete: Vec<_> =
-            applied.ports.extract_if(.., |port, _| !desired.contains_key(port)).collect();
-        for (_, port) in obsolete {
-            port.close().await;
-        }
-
         applied.closed_ports.clear();
-        for (port, (targets, is_required)) in desired {
-            if let Some(open) = applied.ports.get(&port) {
-                open.set_targets(&targets);
+        self.open_replication_ports(applied).await;
+
+        let desired = self.directory.borrow().ports();
+        self.relay.retain_listeners(|listener| match listener {
+            Listener::Port(port) => desired.contains_key(port),
+            Listener::Dns | Listener::Entry | Listener::Ipv6 => true,
+        });
+        for (port, (_, is_required)) in desired {
+            if self.relay.has_listener(Listener::Port(port)) {
                 continue;
             }
-            match self.forwarder.open(port, &targets).await {
-                Ok(open) => _ = applied.ports.insert(port, open),
+            let bind = move || bind_port(port.transport, port.address);
+            let bound = if port.is_on_host { self.host.run(bind).await } else { bind() };
+            match bound {
+                Ok(socket) => self.relay.add_listener(Listener::Port(port), [socket]),
                 Err(error) if is_required => {
-                    _ = applied.closed_ports.insert(port, error.to_string());
+                    applied.closed_ports.insert((port.transport, port.address), error.to_string());
                 }
                 Err(_) => {}
             }
+        }
+        self.relay.sync().await;
+    }
+
+    async fn open_replication_ports(&self, applied: &mut AppliedState) {
+        let paths = self.directory.borrow().plan.replication.clone();
+        let mut obsolete = std::mem::take(&mut applied.replication_ports);
+        for path in paths.into_iter().filter(|path| path.own < path.other) {
+            let opened = match obsolete.remove(&path.own) {
+                Some(task) => Ok(task),
+                None => self.replication.open_port(path.own).await,
+            };
+            match opened {
+                Ok(task) => _ = applied.replication_ports.insert(path.own, task),
+                Err(error) => {
+                    applied
+                        .closed_ports
+                        .insert((Transport::Tcp, path.own.relay()), error.to_string());
+                }
+            }
+        }
+
+        for task in obsolete.into_values() {
+            close_listener(task).await;
         }
     }
 
@@ -781,10 +814,13 @@ impl Router {
                 tokio::spawn(async move { router.apply().await });
             }
             if timeout(TICK_INTERVAL, self.peers_changed.notified()).await.is_err()
-                && let Ok(mut applied) = self.applied.try_lock()
-                && !applied.closed_ports.is_empty()
+                && self.applied.try_lock().is_ok_and(|applied| !applied.closed_ports.is_empty())
             {
-                self.open_ports(&mut applied).await;
+                // Nor must they wait for the relay, which may be stuck.
+                let router = Arc::clone(&self);
+                tokio::spawn(
+                    async move { router.open_ports(&mut *router.applied.lock().await).await },
+                );
             }
         }
     }

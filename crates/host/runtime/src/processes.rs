@@ -7,7 +7,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::Path;
 
 use conduct_model::{InstanceId, Transport};
-use conduct_network::ROUTER_NAME;
+use conduct_network::{RELAY_NAME, ROUTER_NAME};
 use nix::sys::signal::{Signal, kill};
 use nix::sys::wait::{Id, WaitPidFlag, WaitStatus, waitid, waitpid};
 use nix::unistd::Pid;
@@ -209,7 +209,10 @@ pub fn port_helpers() -> Vec<u32> {
 }
 
 fn is_port_helper(name: &str) -> bool {
-    INGRESS_NAMES.iter().chain([&ROUTER_NAME]).any(|helper| helper.to_bytes() == name.as_bytes())
+    INGRESS_NAMES
+        .iter()
+        .chain([&ROUTER_NAME, &RELAY_NAME])
+        .any(|helper| helper.to_bytes() == name.as_bytes())
 }
 
 /// Describes the other process that is listening on `address`, for use in a bind error.

@@ -16,7 +16,7 @@ use conduct_helper::tool::tool_main;
 use conduct_io::tasks::{spawn_once, supervised};
 use conduct_model::runtime::{Descriptor, RuntimeEvent, RuntimeOrder};
 use conduct_model::{BundleId, InstanceId, SortedMap};
-use conduct_network::{Network, NetworkConfig, router_main};
+use conduct_network::{Network, NetworkConfig, relay_main, router_main};
 use conduct_volumes::ids::FIRST_USER;
 use conduct_volumes::{Volumes, VolumesConfig};
 use tokio::io::{AsyncRead, AsyncWrite};
@@ -313,7 +313,7 @@ fn network_config(config: &Arc<RuntimeConfig>) -> NetworkConfig {
     let hooks = Arc::clone(config);
     NetworkConfig {
         runs: config.runs.clone(),
-        binary: config.binary.clone(),
+        binary: config.running_binary.clone(),
         mode: config.network,
         range: config.range,
         host_ip: config.host_ip,
@@ -355,6 +355,7 @@ pub fn run_helper(args: &[OsString]) -> Option<ExitCode> {
     match (mode.to_str()?, args) {
         ("shim", [dir]) => Some(shim_main(PathBuf::from(dir))),
         ("router", [dir]) => Some(router_main(PathBuf::from(dir), INSTANCE_LOOKUP)),
+        ("relay", [setup]) => Some(relay_main(setup.to_str()?)),
         ("container", [dir, name]) => Some(container_main(dir.into(), name.to_str()?, false)),
         ("held-container", [dir, name]) => Some(container_main(dir.into(), name.to_str()?, true)),
         ("pre-stop", [dir, name]) => Some(pre_stop_main(dir.into(), name.to_str()?)),

@@ -5,22 +5,23 @@ use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use conduct_io::listener::bind;
 use conduct_io::listener::dns::{self, Transport};
-use conduct_io::tasks::lock;
+use conduct_io::tasks::{lock, spawn_once};
 use conduct_model::SortedMap;
 use hickory_proto::op::{Message, MessageType, Metadata, ResponseCode};
 use hickory_proto::rr::rdata::PTR;
 use hickory_proto::rr::{Name, RData, Record};
-use socket2::Type;
+use socket2::Socket;
 use tokio::net::{TcpListener, UdpSocket};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::Semaphore;
+use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
 use crate::directory::{Directory, Resolution};
-use crate::forward::{Forwarder, connect_as};
-use crate::instance::{RESOLV_CONF, read_node_file};
+use crate::namespace::new_socket;
 use crate::plan::{DOMAIN, Release};
+use crate::relay::context::Context;
+use crate::tcp::connect_as;
 
 const SERVICE_TTL_SECONDS: u32 = 600;
 const INSTANCE_TTL_SECONDS: u32 = 1;
@@ -34,32 +35,25 @@ const QUERIES_MAX: usize = 192;
 const QUERIES_PER_PROJECT_MAX: usize = 96;
 
 struct NameServer {
-    directory: watch::Receiver<Arc<Directory>>,
-    forwarder: Arc<Forwarder>,
+    context: Arc<Context>,
     queries: Semaphore,
     project_limits: Mutex<SortedMap<String, Arc<Semaphore>>>,
 }
 
-pub(crate) fn start(
-    directory: watch::Receiver<Arc<Directory>>,
-    forwarder: Arc<Forwarder>,
-) -> io::Result<()> {
-    let address = SocketAddr::from((directory.borrow().setup.subnet.gateway(), 53));
-    let udp = std::net::UdpSocket::bind(address)?;
-    udp.set_nonblocking(true)?;
-    let udp = UdpSocket::from_std(udp)?;
-    let tcp = TcpListener::from_std(bind(address)?)?;
+pub(crate) fn serve(context: Arc<Context>, [udp, tcp]: [Socket; 2]) -> io::Result<JoinHandle<()>> {
+    let udp = UdpSocket::from_std(udp.into())?;
+    let tcp = TcpListener::from_std(tcp.into())?;
 
     let server = Arc::new(NameServer {
-        directory,
-        forwarder,
+        context,
         queries: Semaphore::new(QUERIES_MAX),
         project_limits: Mutex::default(),
     });
-    tokio::spawn(dns::serve(udp, tcp, move |query, transport, client| {
-        Arc::clone(&server).handle_query(query, transport, client)
-    }));
-    Ok(())
+    let handler = move |query, transport, client| {
+        let response = Arc::clone(&server).handle_query(query, transport, client);
+        server.context.tasks.track_future(response)
+    };
+    Ok(spawn_once("dns", dns::serve(udp, tcp, handler)))
 }
 
 impl NameServer {
@@ -76,7 +70,7 @@ impl NameServer {
             return None;
         };
 
-        let directory = Arc::clone(&self.directory.borrow());
+        let directory = self.context.directory();
         let name = question.name.to_ascii().trim_end_matches('.').to_ascii_lowercase();
         let found = match directory.release_at(client) {
             None => Err(ResponseCode::ServFail),
@@ -128,12 +122,12 @@ impl NameServer {
         let _permits = (project_limit.try_acquire().ok()?, self.queries.try_acquire().ok()?);
 
         let servers = if release.name_servers.is_empty() {
-            name_servers(&read_node_file(RESOLV_CONF).ok()?)
+            name_servers(&self.context.resolv_conf().await.ok()?)
         } else {
             release.name_servers.clone()
         };
         for server in servers {
-            let instance = self.directory.borrow().static_target(release, server);
+            let instance = self.context.directory().static_target(release, server);
             let server = (instance.unwrap_or(server), 53).into();
             let lookup = self.query_upstream(server, instance.is_none(), query, transport);
             if let Ok(Ok(response)) = timeout(UPSTREAM_TIMEOUT, lookup).await {
@@ -150,16 +144,23 @@ impl NameServer {
         query: &[u8],
         transport: Transport,
     ) -> io::Result<Vec<u8>> {
+        let kind = match transport {
+            Transport::Tcp => conduct_model::Transport::Tcp,
+            Transport::Udp => conduct_model::Transport::Udp,
+        };
+        let socket = if is_external {
+            new_socket(kind, server)?
+        } else {
+            self.context.container_socket(kind, None).await?
+        };
+
         if transport == Transport::Tcp {
-            let socket = self.forwarder.socket(is_external, server, Type::STREAM).await?;
             let mut socket = connect_as(socket, server, None).await?;
             dns::write_message(&mut socket, query).await?;
             return dns::read_message(&mut socket).await;
         }
 
-        let socket = UdpSocket::from_std(
-            self.forwarder.socket(is_external, server, Type::DGRAM).await?.into(),
-        )?;
+        let socket = UdpSocket::from_std(socket.into())?;
         socket.connect(server).await?;
         socket.send(query).await?;
         let mut response = Vec::with_capacity(dns::DATAGRAM_BYTES_MAX);
