@@ -52,6 +52,30 @@ fn repeatedly_killed_daemon_adopts_its_instances_each_time() {
 }
 
 #[test]
+fn instances_together_cannot_use_all_process_ids() {
+    if !have_root() {
+        return;
+    }
+
+    let (cluster, id) = Cluster::running(1, 1);
+    let pid = cluster[0].instances(&id).unwrap()[0].pid;
+    let number = |file: &str| std::fs::read_to_string(file).unwrap().trim().parse::<u64>().unwrap();
+    let cap = number(&node_cgroup_file(pid, "pids", ["max", "max"]));
+    assert!(cap < number("/proc/sys/kernel/pid_max").min(number("/proc/sys/kernel/threads-max")));
+}
+
+/// Returns the path of a setting of the cgroup that contains all instances on the node of `pid`.
+fn node_cgroup_file(pid: u64, controller: &str, [v1, v2]: [&str; 2]) -> String {
+    // The cgroup of the process is NODE/INSTANCE/run.
+    let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap();
+    let group = |marker: &str| groups.lines().find_map(|line| Some(line.split_once(marker)?.1));
+    match group(&format!(":{controller}:")) {
+        Some(group) => format!("/sys/fs/cgroup/{controller}{group}/../../{controller}.{v1}"),
+        None => format!("/sys/fs/cgroup{}/../../{controller}.{v2}", group("0::").unwrap()),
+    }
+}
+
+#[test]
 fn memory_capacity_is_the_same_after_a_restart_and_caps_all_instances() {
     if !have_root() {
         return;
@@ -74,13 +98,7 @@ fn memory_capacity_is_the_same_after_a_restart_and_caps_all_instances() {
     cluster.start_node(0);
     assert_eq!(capacity(&cluster), before);
 
-    // The cgroup of the process is NODE/INSTANCE/run.
-    let groups = std::fs::read_to_string(format!("/proc/{pid}/cgroup")).unwrap();
-    let group = |marker: &str| groups.lines().find_map(|line| Some(line.split_once(marker)?.1));
-    let file = match group(":memory:") {
-        Some(group) => format!("/sys/fs/cgroup/memory{group}/../../memory.limit_in_bytes"),
-        None => format!("/sys/fs/cgroup{}/../../memory.max", group("0::").unwrap()),
-    };
+    let file = node_cgroup_file(pid, "memory", ["limit_in_bytes", "max"]);
     let cap: u64 = std::fs::read_to_string(file).unwrap().trim().parse().unwrap();
     assert_eq!(cap >> 20, before >> 20);
 }

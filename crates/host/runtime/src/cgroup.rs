@@ -23,6 +23,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::unistd::{AccessFlags, faccessat};
 use serde::{Deserialize, Serialize};
 
+use crate::capacity::process_capacity;
 use crate::delegation::{Delegation, LEAF_GROUP, StopCommand};
 
 /// Name of the cgroup that contains the cgroups of all conduct nodes on a machine. Only used if
@@ -294,6 +295,13 @@ impl NodeCgroups {
             for group in self.parent_cgroups(tree) {
                 self.set_cpu_weight(&group, machine_cpu_millis())?;
             }
+        }
+        // Each instance has a limit too, but a few of them could still leave the daemon unable to
+        // start a thread.
+        if controller == PIDS
+            && let Some(processes) = process_capacity()
+        {
+            write(&tree.join(&self.relative_path), "pids.max", processes)?;
         }
         Ok(())
     }
