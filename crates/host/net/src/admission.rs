@@ -7,6 +7,10 @@
 //! - Its public key is on the list of admitted nodes. No one else has the matching private key.
 //! - The current CA issued its certificate, and no removed node has that CA's key.
 
+use std::io;
+use std::sync::{Arc, Mutex, Weak};
+
+use conduct_io::tasks::lock;
 use conduct_io::tls::NODE_NAME;
 use conduct_model::{Digest, NodeKey, SortedMap, SortedSet};
 use rustls::pki_types::{CertificateDer, ServerName};
@@ -14,6 +18,9 @@ use tokio::sync::watch;
 
 use crate::error::NetError;
 use crate::identity::{is_core, node_key_of, tls_error, verify};
+
+/// Maximum number of streams and archive connections that one agent may have open to this node.
+const AGENT_CONNECTIONS_MAX: usize = 512;
 
 /// Allowlist of the public keys of nodes that the cluster has admitted, and whether unlisted nodes
 /// may connect.
@@ -32,6 +39,29 @@ pub struct AdmissionList {
 pub struct Sender {
     pub key: NodeKey,
     pub is_core: bool,
+}
+
+/// Counts each peer's open connections, so that an agent cannot use up this node's memory and file
+/// descriptors.
+#[derive(Default)]
+pub(crate) struct ConnectionCounts(Mutex<SortedMap<NodeKey, Weak<()>>>);
+
+/// Counts as an open connection until it is dropped.
+pub(crate) struct ConnectionPermit {
+    _count: Arc<()>,
+}
+
+impl ConnectionCounts {
+    pub(crate) fn acquire(&self, peer: Sender) -> io::Result<ConnectionPermit> {
+        let mut counts = lock(&self.0);
+        counts.retain(|_, count| count.strong_count() > 0);
+        let count = counts.get(&peer.key).and_then(Weak::upgrade).unwrap_or_default();
+        if !peer.is_core && Arc::strong_count(&count) > AGENT_CONNECTIONS_MAX {
+            return Err(io::Error::other("the agent has too many open connections"));
+        }
+        counts.insert(peer.key, Arc::downgrade(&count));
+        Ok(ConnectionPermit { _count: count })
+    }
 }
 
 pub(crate) struct PeerPolicy {

@@ -23,7 +23,7 @@ use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
 use crate::BoxFuture;
-use crate::admission::{AdmissionList, PeerCredentials, PeerPolicy, Sender};
+use crate::admission::{AdmissionList, ConnectionCounts, PeerCredentials, PeerPolicy, Sender};
 use crate::archives::{self, ArchiveReader, ArchiveServer, ArchiveSource, Pacer};
 use crate::error::{
     DONE, NO_CERTIFICATE, NOT_ADMITTED, NetError, REPLACED, REVOKED, STUCK, WRONG_NODE,
@@ -242,8 +242,12 @@ impl Net {
             admitted: config.admitted,
         });
         let tls = RwLock::new(StreamTls::new(&config.identity)?);
-        let streams =
-            Arc::new(Streams { tls, policy: policy.clone(), partitions: partitions.clone() });
+        let streams = Arc::new(Streams {
+            tls,
+            policy: policy.clone(),
+            partitions: partitions.clone(),
+            counts: ConnectionCounts::default(),
+        });
         let (accepted, incoming_streams) = mpsc::channel(QUEUED_STREAMS_MAX);
 
         let shared = Arc::new(Shared {
@@ -852,6 +856,14 @@ impl Net {
         }
     }
 
+    /// Serves archives until the connection closes.
+    async fn serve_archives(self, connection: Connection, sender: Sender) {
+        self.close_when_rejected(connection.clone());
+        let round_trip = || self.slowest_round_trip();
+        self.shared.archives.serve(connection.clone(), sender, round_trip).await;
+        connection.closed().await;
+    }
+
     async fn accept_quic_stream(self, connection: Connection) {
         let accept = async {
             let (send, receive) = connection.accept_bi().await?;
@@ -913,16 +925,23 @@ impl Net {
                 }
                 _ => connection.close(NO_CERTIFICATE, b"this node does not accept join requests"),
             },
-            (tls::ARCHIVE, Ok(peer)) => {
-                self.close_when_rejected(connection.clone());
-                let net = self.clone();
+            (tls::ARCHIVE | tls::STREAM, Ok(peer)) => {
                 let sender = peer_sender(peer, &connection);
+                let permit = match self.shared.streams.counts.acquire(sender) {
+                    Ok(permit) => permit,
+                    Err(error) => return connection.close(DONE, error.to_string().as_bytes()),
+                };
+                let net = self.clone();
+                let is_archive = protocol == tls::ARCHIVE;
                 workers.spawn(async move {
-                    let round_trip = || net.slowest_round_trip();
-                    net.shared.archives.serve(connection, sender, round_trip).await;
+                    if is_archive {
+                        net.serve_archives(connection, sender).await;
+                    } else {
+                        net.accept_quic_stream(connection).await;
+                    }
+                    drop(permit);
                 });
             }
-            (tls::STREAM, Ok(_)) => _ = workers.spawn(self.clone().accept_quic_stream(connection)),
             (_, Ok(peer)) => self.add_connection(peer, connection),
             (_, Err(_)) => connection.close(NO_CERTIFICATE, b"a client certificate is required"),
         }

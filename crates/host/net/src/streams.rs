@@ -27,7 +27,9 @@ use tokio::time::{sleep, timeout};
 use tokio_rustls::TlsStream;
 
 use crate::BoxFuture;
-use crate::admission::{AdmissionList, PeerCredentials, PeerPolicy, Sender};
+use crate::admission::{
+    AdmissionList, ConnectionCounts, ConnectionPermit, PeerCredentials, PeerPolicy, Sender,
+};
 use crate::error::NetError;
 use crate::identity::Identity;
 use crate::socket::Partitions;
@@ -107,6 +109,8 @@ pub struct PeerStream {
     // One per direction, because separate tasks may be reading and writing.
     read_abort: AbortSignal,
     write_abort: AbortSignal,
+    /// Set if the peer opened the stream.
+    _permit: Option<ConnectionPermit>,
 }
 
 /// Aborts I/O on a stream to another node once that node is no longer authorized, or is cut off by
@@ -167,8 +171,12 @@ pub async fn open_stream_as(
     // `open` verifies the peer's key, which the caller has read from its node's records.
     let admitted = AdmissionList { nodes: [(peer, true)].into(), is_closed: true };
     let policy = PeerPolicy { ca: identity.ca().clone(), revoked: [].into(), admitted };
-    let streams =
-        Streams { tls, policy: watch::Sender::new(policy), partitions: Partitions::default() };
+    let streams = Streams {
+        tls,
+        policy: watch::Sender::new(policy),
+        partitions: Partitions::default(),
+        counts: ConnectionCounts::default(),
+    };
 
     let socket = timeout(OPEN_TIMEOUT, over_tcp(address)).await.map_err(io::Error::from);
     let socket = socket.flatten().map_err(NetError::unreachable(address))?;
@@ -184,6 +192,7 @@ pub(crate) struct Streams {
     pub(crate) tls: RwLock<StreamTls>,
     pub(crate) policy: watch::Sender<PeerPolicy>,
     pub(crate) partitions: Partitions,
+    pub(crate) counts: ConnectionCounts,
 }
 
 impl Streams {
@@ -208,7 +217,7 @@ impl Streams {
                 return Err(NetError::WrongNode { address, expected: peer, actual });
             }
 
-            let mut stream = self.wrap_stream(tls, credentials, Some(address));
+            let mut stream = self.wrap_stream(tls, credentials, Some(address), None);
             let message = [&(request.len() as u32).to_be_bytes(), request].concat();
             stream.write_all(&message).await.map_err(&to_error)?;
             stream.flush().await.map_err(&to_error)?;
@@ -270,7 +279,8 @@ impl Streams {
         let tls = self.tls().server.accept(socket).await?.into();
         let credentials = self.admit(&tls).map_err(io::Error::other)?;
         let sender = Sender { key: credentials.node, is_core: credentials.is_core };
-        let mut stream = self.wrap_stream(tls, credentials, address_of(sender.key));
+        let permit = self.counts.acquire(sender)?;
+        let mut stream = self.wrap_stream(tls, credentials, address_of(sender.key), Some(permit));
 
         let length = stream.read_u32().await? as usize;
         if length > REQUEST_BYTES_MAX {
@@ -300,6 +310,7 @@ impl Streams {
         tls: TlsStream<Box<dyn Transport>>,
         peer: PeerCredentials,
         address: Option<SocketAddr>,
+        permit: Option<ConnectionPermit>,
     ) -> PeerStream {
         let abort_signal = || {
             let policy = self.policy.subscribe();
@@ -311,7 +322,12 @@ impl Streams {
                 }
             })))
         };
-        PeerStream { tls: Box::new(tls), read_abort: abort_signal(), write_abort: abort_signal() }
+        PeerStream {
+            tls: Box::new(tls),
+            read_abort: abort_signal(),
+            write_abort: abort_signal(),
+            _permit: permit,
+        }
     }
 }
 

@@ -587,6 +587,28 @@ async fn revoked_node_is_disconnected_and_rejected_in_both_directions() {
 }
 
 #[tokio::test]
+async fn an_agent_can_open_only_a_limited_number_of_connections() {
+    let ca = CertificateAuthority::create().unwrap();
+    let core = start(&ca);
+    let [greedy, other] = [(); 2].map(|()| start_with(config(ca.create_node_named(&[]).unwrap())));
+    let open = async |agent: &Node| {
+        agent.net.set_address(core.key, core.address);
+        agent.net.open_stream(core.key, Bytes::new()).await.is_ok()
+    };
+
+    let mut accepted = Vec::new();
+    for _ in 0..512 {
+        assert!(open(&greedy).await);
+        accepted.push(core.net.accept_stream().await.unwrap());
+    }
+    assert!(!open(&greedy).await);
+    assert!(open(&other).await);
+
+    accepted.pop();
+    assert!(open(&greedy).await);
+}
+
+#[tokio::test]
 async fn stream_carries_request_and_supports_half_close() {
     let ca = CertificateAuthority::create().unwrap();
     let a = start(&ca);
