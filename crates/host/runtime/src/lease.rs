@@ -101,14 +101,18 @@ impl Lease {
 
     pub(crate) fn has_expired(&mut self, now: u64) -> bool {
         self.refresh();
-        now >= self.renewed_at.saturating_add(TERM_MILLIS)
+        now >= self.expires_at()
+    }
+
+    pub(crate) const fn expires_at(&self) -> u64 {
+        self.renewed_at.saturating_add(TERM_MILLIS)
     }
 
     /// Returns when the lease must next be checked for expiry with [`Lease::has_expired`].
     pub(crate) fn next_check_at(&self, now: u64) -> u64 {
         match self.renewed_at {
             u64::MAX => now + SUSPENDED_POLL_MILLIS,
-            stamp => stamp.saturating_add(TERM_MILLIS),
+            _ => self.expires_at(),
         }
     }
 

@@ -56,7 +56,9 @@ pub use pause::Pause;
 pub use processes::{
     INGRESS_NAMES, conflicting_listener, listed_children, port_helpers, reap_orphans,
 };
+pub use protocol::ShimHealth;
 pub use replica_files::{purge_replica_files, remove_unused_replica_files};
+pub use run_directory::health_socket;
 pub use runtime::{Runtime, run_helper};
 pub use secrets::SecretValue;
 pub use shim::read_checks;

@@ -243,6 +243,16 @@ pub(crate) enum FromShim {
     Paused,
 }
 
+/// The state of an instance, which its shim reports even while no daemon is running.
+#[derive(Debug, Serialize, Deserialize)]
+pub struct ShimHealth {
+    pub pid: u32,
+    /// Whether the instance passes its health checks and is not stopping.
+    pub is_healthy: bool,
+    /// Time until the instance's lease expires, or `None` if it needs no lease.
+    pub lease_left_millis: Option<u64>,
+}
+
 /// Launch progress that the shim reports on its stdout.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "kebab-case")]

@@ -20,7 +20,7 @@
 //!   layers/<component>@mount-N private copies of mounted files
 //!   container volumes          symlinks to the files of a replica; others have theirs in layers/
 //!   runc/                      OCI runtime state; with secrets, a symlink into a tmpfs
-//!   shim.json shim.process shim.sock shim.log init.process
+//!   shim.json shim.process shim.sock health.sock shim.log init.process
 //!   etc/                       name resolution files, which containers can write
 //!   secrets                    symlink to a directory in a tmpfs
 //!   checks.json                failing health checks
@@ -46,6 +46,12 @@ use crate::error::RuntimeError;
 
 /// Permissions of a run directory. Other users may traverse it but not list it.
 const DIR_MODE: u32 = 0o711;
+
+/// Returns the path of the socket on which an instance's shim sends a
+/// [`ShimHealth`](crate::ShimHealth) to each client.
+pub fn health_socket(runs: &Path, instance: InstanceId) -> PathBuf {
+    RunDir::for_instance(runs, instance).health_socket()
+}
 
 #[derive(Clone, Debug)]
 pub(crate) struct RunDir(PathBuf);
@@ -261,6 +267,10 @@ impl RunDir {
     /// variables of a non-container component.
     pub(crate) fn exec_script(&self, component: &str) -> PathBuf {
         self.bin().join(format!("{component}.exec.sh"))
+    }
+
+    pub(crate) fn health_socket(&self) -> PathBuf {
+        self.0.join("health.sock")
     }
 
     pub(crate) fn socket(&self) -> PathBuf {

@@ -3,7 +3,7 @@
 
 use std::fs::File;
 use std::os::fd::{AsFd, BorrowedFd};
-use std::os::unix::net::UnixListener;
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 
@@ -30,7 +30,7 @@ use crate::lease::{Lease, SharedTimestamp, TERM_MILLIS};
 use crate::pause::PausedProcesses;
 use crate::processes::{listed_children, supervised_pids};
 use crate::protocol::{
-    ComponentSpec, ExitRecord, FromShim, Hold, LaunchReport, ShimSpec, ToClient, ToShim,
+    ComponentSpec, ExitRecord, FromShim, Hold, LaunchReport, ShimHealth, ShimSpec, ToClient, ToShim,
 };
 use crate::run_directory::{RunDir, read_json, write_json};
 use crate::secrets::remove_secrets;
@@ -93,6 +93,7 @@ struct Shim {
     is_ready_without_signal: bool,
     output: Output,
     daemons: DaemonConnections,
+    health_listener: UnixListener,
     /// Set while a one-off job waits for its client.
     attach_deadline: Option<u64>,
     /// The session that is attached to a one-off job.
@@ -170,6 +171,8 @@ impl Shim {
         }
 
         let daemons = DaemonConnections::listen(&dir.socket())?;
+        let health_listener = socket::listen(&dir.health_socket(), SocketKind::Packets)
+            .map_err(failed("open the health socket of"))?;
         let mut shim = Shim {
             output: Output::open(&dir.logs(), spec.log_bytes)?,
             reported_oom_kills: groups.out_of_memory_kills(),
@@ -189,6 +192,7 @@ impl Shim {
             checks: Checks::default(),
             is_ready_without_signal: spec.is_ready_without_signal,
             daemons,
+            health_listener,
             attach_deadline: spec.waits_for_client.then(|| boot_millis() + ATTACH_TIMEOUT_MILLIS),
             client: None,
             interruption: None,
@@ -290,6 +294,8 @@ impl Shim {
 
         loop {
             self.wait();
+            // Accept first, so that the response reflects every exit that preceded the query.
+            let health_client = self.health_listener.accept();
             let now = boot_millis();
             self.output.read_pipes(now);
             self.reap(now);
@@ -332,6 +338,9 @@ impl Shim {
             }
 
             self.check_lease(now);
+            if let Ok((client, _)) = health_client {
+                self.send_health(client);
+            }
             self.check_memory(now);
             if self.continue_stop(now) {
                 return self.finish();
@@ -357,10 +366,22 @@ impl Shim {
         FromShim::Status { pid: self.children.main_pid(), started: self.started }
     }
 
+    fn send_health(&self, client: UnixStream) {
+        let expires_at = self.lease.as_ref().map(Lease::expires_at);
+        let health = ShimHealth {
+            pid: self.children.main_pid(),
+            is_healthy: self.stopping.is_none() && self.checks.health() == Health::Good,
+            lease_left_millis: expires_at.map(|at| at.saturating_sub(boot_millis())),
+        };
+        // Fails only if the client is gone.
+        let _ = Connection::nonblocking(client).and_then(|client| client.send(&health, None));
+    }
+
     /// Waits for input, signals, or the next timer.
     fn wait(&mut self) {
         let wait_millis = self.next_deadline().saturating_sub(boot_millis());
         let mut fds = vec![PollFd::new(self.signals.as_fd(), PollFlags::POLLIN)];
+        fds.push(PollFd::new(self.health_listener.as_fd(), PollFlags::POLLIN));
         fds.extend(self.output.fds().map(|fd| PollFd::new(fd, PollFlags::POLLIN)));
         fds.extend(self.daemons.fds().map(|fd| PollFd::new(fd, PollFlags::POLLIN)));
         fds.extend(self.client.iter().map(|client| PollFd::new(client.as_fd(), PollFlags::POLLIN)));
