@@ -156,7 +156,7 @@ pub(crate) fn apply(
 }
 
 /// Returns the ready instances of the service `name`, across all releases.
-fn ready_instances(node: &Node, name: &str) -> Vec<Instance> {
+pub(crate) fn ready_instances(node: &Node, name: &str) -> Vec<Instance> {
     let bundles = node.json("/v2/bundles").unwrap_or_default();
     let all = bundles.as_array().into_iter().flatten();
     let named = all.filter(|bundle| bundle["attributes"]["bundleName"] == name);

@@ -2,15 +2,15 @@
 
 use std::collections::BTreeSet;
 use std::io::{Read as _, Write as _};
-use std::net::{SocketAddr, TcpStream};
+use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::process::Command;
 use std::time::{Duration, Instant};
 
 use conduct_tests::load::LoadStats;
 use conduct_tests::tools::have;
 use conduct_tests::{
-    Bundle, Cluster, Instance, Load, Node, eventually, holds, http, images, kill, run,
-    runs_long_tests, wait_exited, within,
+    Bundle, Cluster, Instance, Load, Node, eventually, holds, http, images, is_alive, kill,
+    process_env_var, run, runs_long_tests, wait_exited, within,
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 
@@ -400,6 +400,138 @@ fn a_killed_daemon_does_not_affect_the_ingress_of_other_nodes() {
     assert!(took < Duration::from_secs(10), "{took:?}");
 }
 
+/// Compose file with a container that no other node can replace.
+const PINNED: &str = "
+name: pinned
+services:
+  web:
+    image: busybox
+    command: [sh, -c, 'echo up | tee /healthy > /container && exec httpd -f -h /']
+    healthcheck: {test: [CMD, cat, /healthy], interval: 1s, retries: 2}
+    stop_signal: KILL
+    deploy: {placement: {constraints: ['node.ip == $HOST']}, update_config: {monitor: 0s}}
+    x-conduct: {routes: [{path-beg: /container, port: 80}]}
+";
+
+/// Runs the only instance of `bundle` on the node `home`, and returns its PID.
+fn run_pinned(cluster: &Cluster, home: usize, bundle: Bundle) -> u64 {
+    let constraint = format!(r#"constraints = ["address == {}"]"#, cluster[home].ip());
+    let id = cluster.load(0, &bundle.with(&constraint));
+    cluster.run(0, &id, 1);
+    cluster[0].instances(&id).unwrap()[0].pid
+}
+
+#[track_caller]
+fn wait_for_status(node: &Node, path: &str, status: u16) {
+    eventually(&format!("{path} responds with {status}"), || {
+        let response = http::request(node.ingress(), "GET", path, &[], b"")?;
+        holds(response.status == status, response.text())
+    });
+}
+
+#[test]
+fn healthy_instances_get_requests_however_long_their_daemon_is_dead() {
+    if !images::available() || !have("runc", "runc") {
+        return;
+    }
+
+    let mut cluster = Cluster::with(3, &["conduct.ingress.enabled=on"]);
+    let host = format!("HOST={}", cluster[2].ip());
+    crate::availability::apply(&cluster, &images::registry(), PINNED, &[&host]).ok();
+    let container = crate::availability::ready_instances(&cluster[0], "pinned-web")[0].pid;
+    run_pinned(
+        &cluster,
+        2,
+        Bundle::responder(cluster.dir(), "web", "1").with("on-quarantine = keep"),
+    );
+    let loads =
+        [(0, "/web"), (0, "/container"), (2, "/web"), (2, "/container")].map(|(node, path)| {
+            wait_for_status(&cluster[node], path, 200);
+            Load::start(cluster[node].ingress(), path, rate() / 5)
+        });
+    let kill_home_daemon = |cluster: &mut Cluster| {
+        cluster[2].kill();
+        eventually("the node is declared down", || {
+            let routes = cluster[0].json("/v2/routes")?;
+            let mut endpoints = routes["endpoints"].as_array().unwrap().iter();
+            holds(endpoints.all(|endpoint| endpoint["servers"][0].is_null()), &routes)
+        });
+        let_traffic_flow();
+    };
+
+    kill_home_daemon(&mut cluster);
+    println!("{:?}: the daemon of the instances returns", loads[0].elapsed());
+    cluster.start_node(2);
+    cluster.settle();
+    let_traffic_flow();
+
+    kill_home_daemon(&mut cluster);
+    println!("{:?}: the daemon of the ingress restarts", loads[0].elapsed());
+    cluster[0].kill();
+    cluster.start_node(0);
+    eventually("the daemon has routes", || cluster[0].json("/v2/routes"));
+    let_traffic_flow();
+
+    println!("{:?}: all daemons are dead", loads[0].elapsed());
+    cluster[0].kill();
+    cluster[1].kill();
+    loads.into_iter().for_each(|load| drop(check_no_failures(load)));
+
+    std::fs::remove_file(format!("/proc/{container}/root/healthy")).unwrap();
+    cluster.nodes().iter().for_each(|node| wait_for_status(node, "/container", 503));
+    assert!(is_alive(container));
+}
+
+#[test]
+fn without_daemons_no_request_reaches_a_process_that_reuses_an_address() {
+    let mut cluster = Cluster::with(2, &["conduct.ingress.enabled=on"]);
+    let web = Bundle::responder_on(cluster.dir(), "web", "1", TCP_PORT);
+    let pid = run_pinned(&cluster, 1, web.with("on-quarantine = keep"));
+    let port: u16 = process_env_var(pid, "WEB_BIND_PORT").unwrap().parse().unwrap();
+    cluster.nodes().iter().for_each(wait_for_route);
+    (0..2).for_each(|node| cluster[node].kill());
+    cluster.nodes().iter().for_each(wait_for_route);
+
+    kill(pid, "KILL");
+    wait_exited(pid);
+    let stranger = eventually("the port is free", || {
+        TcpListener::bind((cluster[1].ip(), port)).map_err(|error| error.to_string())
+    });
+    std::thread::spawn(move || {
+        for mut client in stranger.incoming().map(Result::unwrap) {
+            if client.read(&mut [0; 4096]).unwrap() > 0 {
+                client.write_all(b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n").unwrap();
+            }
+        }
+    });
+
+    for node in cluster.nodes() {
+        let get = |address| {
+            http::request(address, "GET", "/web", &[], b"").map(|response| response.status)
+        };
+        assert_eq!(get(node.ingress()), Ok(503));
+        get((node.ip(), TCP_PORT).into()).unwrap_err();
+    }
+}
+
+#[test]
+fn without_daemons_an_instance_gets_requests_only_until_its_lease_expires() {
+    let mut cluster = Cluster::with(2, &["conduct.ingress.enabled=on"]);
+    // The instance ignores this stop signal, so it outlives its lease by 3 s.
+    let web =
+        Bundle::responder(cluster.dir(), "web", "1").with("components.web.stop-signal = SIGWINCH");
+    let pid = run_pinned(&cluster, 1, web);
+    let port: u16 = process_env_var(pid, "WEB_BIND_PORT").unwrap().parse().unwrap();
+    cluster.nodes().iter().for_each(wait_for_route);
+    (0..2).for_each(|node| cluster[node].kill());
+    let killed_at = Instant::now();
+
+    cluster.nodes().iter().for_each(|node| wait_for_status(node, "/web", 503));
+    assert!(killed_at.elapsed() > Duration::from_secs(8));
+    let direct = http::request((cluster[1].ip(), port).into(), "GET", "/web", &[], b"");
+    assert_eq!(direct.unwrap().status, 200);
+}
+
 #[test]
 fn quarantined_node_keeps_serving_and_fails_its_status_only_if_peers_can_serve_more() {
     if !have("dig", "bind9-dnsutils") {
@@ -493,9 +625,7 @@ fn new_instances_get_requests_soon_and_dead_ones_are_removed_from_the_routes() {
     });
 
     let instances = cluster[0].instances(&id).unwrap();
-    let id_of = |instance: &Instance| {
-        conduct_tests::process_env_var(instance.pid, "CONDUCT_INSTANCE").unwrap()
-    };
+    let id_of = |instance: &Instance| process_env_var(instance.pid, "CONDUCT_INSTANCE").unwrap();
     let ids: Vec<String> = instances.iter().map(id_of).collect();
     let own = cluster.number_of(&instances[0]);
     let killed_at = Instant::now();

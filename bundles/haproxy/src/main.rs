@@ -58,11 +58,12 @@ async fn run() -> anyhow::Result<()> {
     let socket = tokio::net::TcpListener::bind(address)
         .await
         .with_context(|| format!("could not listen on {address} for the status page"))?;
-    tokio::spawn(serve_status_page(socket, shutdown.clone(), move || {
+    let report = move || {
         let status = status.borrow();
         let json = serde_json::to_vec(&*status).expect("the status serializes to JSON");
         (status.configured, json)
-    }));
+    };
+    tokio::spawn(serve_status_page(socket, shutdown.clone(), report, |_| async { None }));
 
     tokio::spawn(cluster::watch_routes(settings.client(), routes_tx));
     // Isolated instances can have the same PID, so use the port as the unique name.

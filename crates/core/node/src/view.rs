@@ -435,6 +435,9 @@ pub struct BundleView {
     /// The node that each of the bundle's instances is assigned to.
     pub assigned: Vec<NodeKey>,
     pub instances: SortedMap<InstanceId, InstanceView>,
+    /// The instances that were ready when their node became unreachable or was declared down. They
+    /// may still be running.
+    pub stranded: SortedMap<InstanceId, InstanceView>,
     /// The bundle's desired state, or `None` if no scale has been set.
     pub desired: Option<DesiredView>,
     /// The autoscaler's latest decision since a client last set the scale.
@@ -614,10 +617,16 @@ impl Node {
         for (node, instance) in cluster.instances().take_while(|_| needs_instances) {
             if let Some(bundle) = new.get_mut(&instance.scheduled.bundle)
                 && instance.scheduled.state.uses_capacity()
-                && self.shared.is_live(&node)
             {
                 let view = self.instance_view(node, instance, subnets.entry(node).or_default());
-                bundle.instances.insert(instance.id(), view);
+                let status = members.get(&node).map(|member| member.status);
+                if instance.is_ready() && matches!(status, Some(Status::Unreachable | Status::Down))
+                {
+                    bundle.stranded.insert(instance.id(), view.clone());
+                }
+                if self.shared.is_live(&node) {
+                    bundle.instances.insert(instance.id(), view);
+                }
             }
         }
 
@@ -858,6 +867,7 @@ impl Node {
             installations: replicas.filter(|node| self.shared.is_live(node)).collect(),
             assigned: slots.filter_map(|slot| Some(slot.assigned()?.node)).collect(),
             instances: SortedMap::new(),
+            stranded: SortedMap::new(),
             desired: (recorded.is_some() || scale > 0)
                 .then(|| DesiredView { scale, affinity: self.affinity(&bundle) }),
             autoscaled: current.and_then(|assigned| assigned.autoscaled),

@@ -13,7 +13,7 @@ use conduct_model::{
 use serde::{Deserialize, Serialize};
 
 /// An endpoint of a loaded bundle that is reachable from outside the cluster.
-#[derive(Clone, PartialEq, Eq, Debug)]
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct ExposedEndpoint {
     pub id: EndpointId,
     /// Bundle ID, which distinguishes releases with the same bundle name.

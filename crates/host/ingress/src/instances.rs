@@ -27,6 +27,7 @@ use crate::certificates::client_config;
 use crate::settings::Limits;
 use crate::stream::{Connection, Stream};
 use crate::threads;
+use crate::verification::{Backend, ConnectionAge, Verifier};
 
 /// How long the load balancer skips a failed instance if others are available. Doubles with each
 /// consecutive failure.
@@ -269,6 +270,10 @@ pub(crate) struct Instance {
     host_down: Mutex<CancellationToken>,
     silence: Arc<SilenceDetector>,
     silent_since: Mutex<Option<Instant>>,
+    /// Set while no daemon would withdraw the route if the instance exited.
+    verifier: Mutex<Option<Arc<Verifier>>>,
+    /// Whether `verifier` is set. Saves a lock on each request.
+    has_verifier: AtomicBool,
 }
 
 /// Tracks whether data has been sent to an instance since it last responded.
@@ -336,7 +341,35 @@ impl Instance {
             host_down: Mutex::default(),
             silence: Arc::default(),
             silent_since: Mutex::default(),
+            verifier: Mutex::default(),
+            has_verifier: AtomicBool::new(false),
         }
+    }
+
+    /// Sets the process that must be verified before the instance gets a request, if any.
+    pub(crate) fn require_verification(&self, backend: Option<Backend>, status_port: u16) {
+        let mut verifier = lock(&self.verifier);
+        let current = verifier.as_ref().map(|verifier| verifier.backend);
+        if current != backend {
+            *verifier = backend.map(|backend| Arc::new(Verifier::new(backend, status_port)));
+            self.has_verifier.store(verifier.is_some(), Ordering::Relaxed);
+        }
+    }
+
+    async fn verify(&self, connection: ConnectionAge) -> io::Result<()> {
+        if !self.has_verifier.load(Ordering::Relaxed) {
+            return Ok(());
+        }
+
+        let started_at = Instant::now();
+        let verifier = lock(&self.verifier).clone();
+        if let Some(verifier) = verifier
+            && !Box::pin(verifier.allows(connection)).await
+        {
+            self.record_failure(started_at);
+            return Err(io::Error::other("the instance's node did not report it as healthy"));
+        }
+        Ok(())
     }
 
     /// Returns whether load balancing should skip the instance because it is removed, unreachable
@@ -538,12 +571,12 @@ impl Instance {
         };
 
         let started_at = Instant::now();
-        let connected = connect.await;
-        if let Err(error) = &connected {
+        let stream = connect.await.inspect_err(|error| {
             self.is_unreachable.fetch_or(is_unreachable_error(error), Ordering::SeqCst);
             self.record_failure(started_at);
-        }
-        connected
+        })?;
+        self.verify(ConnectionAge::New).await?;
+        Ok(stream)
     }
 
     /// Takes an idle connection from the pool for one request, or opens a new one. `host` is the
@@ -556,7 +589,10 @@ impl Instance {
     ) -> io::Result<PooledConnection> {
         let request = InFlightRequest::new(self);
         let (transport, is_reused) = match self.take_from_pool(protocol) {
-            Some(transport) => (transport, true),
+            Some(transport) => {
+                self.verify(ConnectionAge::Pooled).await?;
+                (transport, true)
+            }
             None => (Box::pin(self.open(protocol, host, limits.connect_time_max)).await?, false),
         };
         Ok(PooledConnection { transport, is_reused, protocol, request })

@@ -8,6 +8,7 @@
 //! - `connections.rs` reads requests, and `proxy.rs` selects a route and an instance for each.
 //! - `head.rs` and `body.rs` handle the two parts of an HTTP message.
 //! - `instances.rs` pools upstream connections.
+//! - `verification.rs` checks instances while a daemon is down.
 //! - `tcp.rs` proxies the ports of TCP rules.
 //! - `traffic.rs` counts HTTP and TCP requests for rollouts, using `tcp_monitor.rs` for TCP.
 //! - `activity.rs` slows down periodic work while the ingress is idle.
@@ -40,11 +41,11 @@ mod tcp_monitor;
 mod threads;
 mod traces;
 mod traffic;
+mod verification;
 
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use conduct_io::listener::proxy_protocol::{self, AddressPair};
@@ -63,10 +64,11 @@ pub use activity::{Activity, IDLE_INTERVAL_MAX};
 pub use instances::Dialer;
 pub use metrics::{LATENCY_BUCKETS_MICROS, MetricsDelta, RequestStats};
 pub use ports::{DesiredPorts, ListenerKind, Ports};
-pub use routes::Routing;
+pub use routes::{NodeRouting, Routing};
 pub use settings::{Limits, Settings};
 pub use traces::{SpanKind, TraceSpan, Tracer};
 pub use traffic::TrafficCounter;
+pub use verification::{Backend, HEALTH_QUERY_TIMEOUT, HealthReport, LocalHealth, ProcessId};
 
 use certificates::Certificates;
 use client_connection::ClientConnection;
@@ -97,14 +99,18 @@ struct Server {
     activity: Arc<Activity>,
     connections: TaskTracker,
     closing: CancellationToken,
-    is_orphaned: AtomicBool,
+    local_health: LocalHealth,
     threads: Threads,
 }
 
 impl Ingress {
     /// Starts the ingress threads. Routing updates are processed on the current Tokio runtime.
     /// Connections that arrive before the first update wait in the listen backlog.
-    pub fn start(settings: Settings, dialer: Dialer) -> io::Result<Ingress> {
+    pub fn start(
+        settings: Settings,
+        dialer: Dialer,
+        local_health: LocalHealth,
+    ) -> io::Result<Ingress> {
         let limits = settings.limits;
         let certificates = Arc::<Certificates>::default();
         let activity = Arc::new(Activity::new(limits.connections_max));
@@ -149,7 +155,7 @@ impl Ingress {
             activity,
             connections: TaskTracker::new(),
             closing,
-            is_orphaned: AtomicBool::new(false),
+            local_health,
             threads,
         });
 
@@ -171,13 +177,6 @@ impl Ingress {
     /// private key.
     pub fn set_certificates(&self, certificates: SortedMap<String, String>) {
         self.certificates.replace(certificates);
-    }
-
-    /// Sets whether the ingress has lost its connection to the daemon. Without the daemon, the
-    /// ingress cannot learn about replacement instances. Its status page therefore reports this
-    /// node as unhealthy as soon as all known instances of a route are failing.
-    pub fn set_orphaned(&self, is_orphaned: bool) {
-        self.server.is_orphaned.store(is_orphaned, Ordering::Relaxed);
     }
 
     /// Returns a watch channel with the version of the routing table that the ingress currently
@@ -269,7 +268,13 @@ impl Server {
         stop: CancellationToken,
     ) {
         if kind == ListenerKind::Status {
-            return serve_status_page(listener, stop, move || self.status(&ports.borrow())).await;
+            let server = Arc::clone(&self);
+            let health = move |path| {
+                let has_daemon = !server.proxy.routes().routing.is_stale;
+                verification::respond(path, Arc::clone(&server.local_health), has_daemon)
+            };
+            let status = move || self.status(&ports.borrow());
+            return serve_status_page(listener, stop, status, health).await;
         }
 
         // A new port arrives together with its route, but the route takes longer to build.
@@ -363,7 +368,7 @@ impl Server {
     /// routing problems.
     fn status(&self, ports: &Ports) -> (bool, Vec<u8>) {
         let routes = self.proxy.routes();
-        let Routing { version, table, problem, .. } = &*routes.routing;
+        let Routing { version, table, is_stale, node, .. } = &*routes.routing;
         let upstreams = || routes.http.iter().chain(routes.tcp.values());
 
         let unreachable = || {
@@ -372,16 +377,14 @@ impl Server {
             Some(format!("this node cannot reach any host that runs {service}"))
         };
         let outdated = || {
-            let failed = upstreams().find(|instances| {
-                self.is_orphaned.load(Ordering::Relaxed) && instances.are_all_failing()
-            })?;
+            let failed = upstreams().find(|instances| *is_stale && instances.are_all_failing())?;
             Some(format!(
                 "the daemon is unavailable, and the last known instances of {} are failing",
                 failed.endpoint.bundle
             ))
         };
         let problem = if routes.is_configured {
-            problem.clone().or_else(unreachable).or_else(outdated)
+            node.problem.clone().or_else(unreachable).or_else(outdated)
         } else {
             Some("the node is starting".to_owned())
         };

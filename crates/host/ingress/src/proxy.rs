@@ -210,6 +210,7 @@ impl<'a> Exchange<'a> {
         let mut routes = self.proxy.routes();
         let trace = routes
             .routing
+            .node
             .trace_percent
             .map(|percent| proxy.tracer.start_trace(self.request, percent));
         let started_at = Instant::now();
@@ -402,19 +403,19 @@ impl<'a> Exchange<'a> {
         }
 
         if let Some(token) = path.strip_prefix(CHALLENGE_PATH)
-            && routes.routing.domains.contains(&host.to_ascii_lowercase())
+            && routes.routing.node.domains.contains(&host.to_ascii_lowercase())
             && token.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"-_".contains(&byte))
         {
             return Err(EarlyExit::AcmeChallenge(format!(
                 "{token}.{}",
-                routes.routing.acme_thumbprint
+                routes.routing.node.acme_thumbprint
             )));
         }
 
         let is_only_for_domains = match self.client.listener_kind {
             ListenerKind::Http { is_public: true, .. }
             | ListenerKind::Https { is_public: true } => {
-                !routes.routing.own_ips.contains(&self.client.local_ip)
+                !routes.routing.node.own_ips.contains(&self.client.local_ip)
             }
             _ => false,
         };

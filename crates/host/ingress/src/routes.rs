@@ -19,6 +19,7 @@ use crate::activity::Activity;
 use crate::instances::{Dialer, Instance, Instances, Responsiveness};
 use crate::metrics::{Meter, Metrics};
 use crate::settings::Settings;
+use crate::verification::Backend;
 
 /// How often to check whether removed instances have finished their in-flight requests.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -26,11 +27,22 @@ const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
 const MAINTENANCE_INTERVAL: Duration = Duration::from_millis(500);
 
 /// A versioned routing configuration for the ingress.
-#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
+#[derive(Clone, PartialEq, Eq, Debug, Default)]
 pub struct Routing {
     pub version: u64,
     pub table: RoutingTable,
+    pub backends: SortedMap<SocketAddr, Backend>,
+    /// Whether the daemon that computed the routes has exited. The ingress then verifies all
+    /// instances itself. It cannot learn about replacements, so its status page reports this node
+    /// as unhealthy as soon as all known instances of a route are failing.
+    pub is_stale: bool,
+    pub node: NodeRouting,
+}
+
+/// The part of the routing configuration that does not depend on instances.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct NodeRouting {
     /// The reason why load balancers should avoid this node, if any. Requests are still served.
     pub problem: Option<String>,
     /// Thumbprint of the cluster's ACME account key, which lets any node respond to any HTTP-01
@@ -125,8 +137,11 @@ pub(crate) async fn apply_updates(
                 version = new.version;
                 let desired = new.table.instances();
                 for address in &desired {
-                    let new = || Arc::new(Instance::new(*address, dialer.clone(), threads));
-                    instances.entry(*address).or_insert_with(new);
+                    let create = || Arc::new(Instance::new(*address, dialer.clone(), threads));
+                    let instance = instances.entry(*address).or_insert_with(create);
+                    let backend = new.backends.get(address).copied();
+                    let unsupervised = backend.filter(|backend| new.is_stale || !backend.has_daemon);
+                    instance.require_verification(unsupervised, status_port);
                 }
                 let next = Routes::new(&new, &instances, &routes.borrow(), &metrics, &shutdown);
                 routes.send_replace(Arc::new(next));
@@ -208,7 +223,7 @@ impl Routes {
         };
 
         let RoutingTable { http, tcp, .. } = &routing.table;
-        let closing = routing.floating.iter().map(|(ip, is_leaving)| {
+        let closing = routing.node.floating.iter().map(|(ip, is_leaving)| {
             let known =
                 previous.closing.get(ip).filter(|token| *is_leaving || !token.is_cancelled());
             let token = known.cloned().unwrap_or_else(|| shutdown.child_token());

@@ -338,6 +338,7 @@ mod tests {
         {
             let system = System { name: project.parse().unwrap(), version: "1".parse().unwrap() };
             let bundle = BundleView {
+                stranded: Default::default(),
                 descriptor: Some(Arc::new(Descriptor::plain(name, system))),
                 feature_level: 0,
                 loads: Vec::new(),

@@ -2,11 +2,11 @@
 
 use std::net::{Ipv4Addr, SocketAddr};
 use std::process::{Child, Command, Stdio};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use conduct_haproxy::config;
-use conduct_ingress::{DesiredPorts, Ingress, ListenerKind, Ports, Routing, Settings};
+use conduct_ingress::{DesiredPorts, Ingress, ListenerKind, NodeRouting, Ports, Routing, Settings};
 use conduct_model::SortedSet;
 use conduct_routing::{ExposedEndpoint, RoutingTable};
 pub(crate) use conduct_tests::free_port;
@@ -106,7 +106,9 @@ pub(crate) async fn start_ingress(
 pub(crate) fn start_ingress_without_routes(settings: Settings) -> TestIngress {
     let [http, https, status] = [(); 3].map(|()| free_port());
     let settings = Settings { status_port: status.port(), ..settings };
-    let ingress = Ingress::start(settings, Default::default()).unwrap();
+    let ingress =
+        Ingress::start(settings, Default::default(), Arc::new(|_| Box::pin(async { None })))
+            .unwrap();
     let embedded = TestIngress { http, https, status, ingress, ports: Mutex::default() };
     embedded.listen([]);
     embedded
@@ -137,8 +139,7 @@ impl TestIngress {
         self.ingress.set_routing(Routing {
             version,
             table,
-            acme_thumbprint,
-            domains,
+            node: NodeRouting { acme_thumbprint, domains, ..NodeRouting::default() },
             ..Routing::default()
         });
         self.listen(ports);

@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use http_body_util::Full;
+use hyper::body::Incoming;
 use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue, X_CONTENT_TYPE_OPTIONS};
 use hyper::{Method, Request, Response, StatusCode};
 use tokio::net::TcpListener;
@@ -27,9 +28,17 @@ const SETTINGS: HttpSettings = HttpSettings {
 
 /// Serves `GET /status` for load balancer health checks until shutdown. `status` returns whether
 /// the proxy is ready (200, otherwise 503) and the JSON response body.
-pub async fn serve_status_page<F>(socket: TcpListener, shutdown: CancellationToken, status: F)
-where
+///
+/// `lookup` returns the JSON response for any other path, or `None` for a 404.
+pub async fn serve_status_page<F, L, R>(
+    socket: TcpListener,
+    shutdown: CancellationToken,
+    status: F,
+    lookup: L,
+) where
     F: Fn() -> (bool, Vec<u8>) + Clone + Send + Sync + 'static,
+    L: Fn(String) -> R + Clone + Send + Sync + 'static,
+    R: Future<Output = Option<Vec<u8>>> + Send + 'static,
 {
     let listener = Listener {
         socket,
@@ -41,34 +50,39 @@ where
 
     let serve = |socket, _| {
         let status = status.clone();
+        let lookup = lookup.clone();
         let shutdown = shutdown.clone();
         async move {
-            let handler = |request| std::future::ready(respond(&request, &status));
+            let handler = |request| respond(request, status.clone(), lookup.clone());
             serve_http(socket, &SETTINGS, shutdown, handler).await
         }
     };
     listener.run(serve).await;
 }
 
-fn respond<B>(
-    request: &Request<B>,
-    status: &impl Fn() -> (bool, Vec<u8>),
+async fn respond<R: Future<Output = Option<Vec<u8>>>>(
+    request: Request<Incoming>,
+    status: impl Fn() -> (bool, Vec<u8>),
+    lookup: impl Fn(String) -> R,
 ) -> Response<Full<Bytes>> {
     let is_read = matches!(*request.method(), Method::GET | Method::HEAD);
     let (code, content_type, body) = match request.uri().path() {
-        "/status" if is_read => {
+        _ if !is_read => {
+            (StatusCode::METHOD_NOT_ALLOWED, "text/plain", Bytes::from_static(b"use GET\n"))
+        }
+        "/status" => {
             let (is_ready, json) = status();
             let ready = [StatusCode::SERVICE_UNAVAILABLE, StatusCode::OK];
             (ready[usize::from(is_ready)], "application/json", Bytes::from(json))
         }
-        "/status" => {
-            (StatusCode::METHOD_NOT_ALLOWED, "text/plain", Bytes::from_static(b"use GET\n"))
-        }
-        _ => (
-            StatusCode::NOT_FOUND,
-            "text/plain",
-            Bytes::from_static(b"only /status is served here\n"),
-        ),
+        path => match lookup(path.to_owned()).await {
+            Some(json) => (StatusCode::OK, "application/json", Bytes::from(json)),
+            None => (
+                StatusCode::NOT_FOUND,
+                "text/plain",
+                Bytes::from_static(b"not found; try /status\n"),
+            ),
+        },
     };
 
     let mut response = Response::new(Full::new(body));

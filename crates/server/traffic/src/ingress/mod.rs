@@ -10,15 +10,16 @@
 
 pub mod metrics;
 mod protocol;
+mod route_set;
 pub mod routing;
 mod startup;
+mod stranded;
 mod supervisor;
 mod worker;
 
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder};
 use std::io;
-use std::os::fd::AsFd as _;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::process::{ExitCode, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -109,6 +110,7 @@ pub async fn start(setup: &mut Setup) -> anyhow::Result<()> {
     let binary = fs::metadata("/proc/self/exe")?;
     let launch = LaunchConfig {
         program: format!("{}-{}-{}-{}", binary.dev(), binary.ino(), binary.mtime(), binary.len()),
+        node: setup.app.node.latest_view().node,
         runs,
         range: setup.app.settings.network_range,
         settings: settings.proxy.clone(),
@@ -223,7 +225,7 @@ async fn keep_running(
 
 async fn send_updates(channel: &Channel, inputs: Inputs) -> io::Result<()> {
     let Inputs { mut desired, mut certificates } = inputs;
-    let mut ports = None;
+    let mut sent: Option<Arc<DesiredState>> = None;
     desired.mark_changed();
     certificates.mark_changed();
     loop {
@@ -237,11 +239,12 @@ async fn send_updates(channel: &Channel, inputs: Inputs) -> io::Result<()> {
             }
             Ok(()) = desired.changed() => {
                 let Some(state) = desired.borrow_and_update().clone() else { continue };
-                let routes = Message::Routes { has_instances: state.has_instances };
-                channel.send(&routes, Some(state.routes.as_fd())).await?;
-                if ports.replace(state.ports.clone()).as_ref() != Some(&state.ports) {
+                let delta = state.routes.delta_since(sent.as_ref().map(|sent| &sent.routes));
+                channel.send_with(&Message::RouteDelta, &delta).await?;
+                if sent.as_ref().is_none_or(|sent| sent.ports != state.ports) {
                     channel.send_with(&Message::WantedPorts, &state.ports).await?;
                 }
+                sent = Some(state);
             }
             () = sleep(REAP_INTERVAL) => spawn_blocking(reap_orphans).await?,
         }

@@ -1,14 +1,14 @@
 //! IPC protocol between the daemon, the ingress supervisor and its workers.
 //!
 //! Each message is one Unix socket packet and can carry one file descriptor. Large payloads travel
-//! in in-memory files, so the supervisor can forward them without parsing. The processes may run
-//! different versions, so message types are only ever added, and unknown ones are ignored.
+//! in in-memory files. The processes may run different versions, so message types are only ever
+//! added, and unknown ones are ignored.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use conduct_ingress::{ListenerKind, MetricsDelta, TraceSpan};
-use conduct_model::{AddressRange, SortedMap, Traffic};
+use conduct_model::{AddressRange, InstanceId, NodeKey, SortedMap, Traffic};
 use serde::{Deserialize, Serialize};
 
 /// Startup configuration of the ingress supervisor and its workers. If it changes, the running
@@ -17,6 +17,7 @@ use serde::{Deserialize, Serialize};
 pub(super) struct LaunchConfig {
     /// Fingerprint of the `conductd` binary, used to detect upgrades.
     pub(super) program: String,
+    pub(super) node: NodeKey,
     pub(super) runs: PathBuf,
     pub(super) range: AddressRange,
     pub(super) settings: conduct_ingress::Settings,
@@ -33,10 +34,8 @@ pub(super) enum Message {
     /// Registers the sender as the daemon that controls the ingress. That daemon then sends routes
     /// and receives metrics reports.
     Attend,
-    /// Updates the ingress routes from the serialized `Routing` attached to the message. If
-    /// `has_instances` is false, the ingress has nothing to serve, so it does not keep running for
-    /// long once the daemon disconnects.
-    Routes { has_instances: bool },
+    /// Updates the ingress routes with the attached `RouteDelta`.
+    RouteDelta,
     /// Updates the TLS certificates of the ingress. The attached file maps host names to PEM data.
     Certificates,
     /// Tells the ingress supervisor which ports to open. The attached file contains a serialized
@@ -61,6 +60,9 @@ pub(super) enum Message {
     /// Sent by an ingress worker to get a connection to the container network's router. The
     /// response carries the socket if the router is running.
     RouterLink,
+    /// Sent by an ingress worker to get a connection to the health socket of an instance's shim.
+    /// The response repeats the message, and carries the socket if the shim is running.
+    ShimLink { request: u64, instance: InstanceId },
     /// Sent by a new ingress supervisor to request the sockets, routes and certificates of the
     /// supervisor that it replaces. The last message of the reply is `Ports`.
     Inherit,

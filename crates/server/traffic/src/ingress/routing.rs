@@ -1,7 +1,6 @@
 //! Computes the desired state of this node's ingress: routes, ports, and the health status for load
 //! balancers.
 
-use std::fs::File;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,24 +11,27 @@ use conduct_base::members::floating_ips;
 use conduct_base::node::{NodeHandle, random_id};
 use conduct_base::per_bundle::{ChangedItems, PerBundle};
 use conduct_base::settings::{INGRESS_ROLE, IngressSettings, machine_addresses};
-use conduct_helper::channel::pack;
-use conduct_ingress::{DesiredPorts, ListenerKind, Routing, Tracer};
+use conduct_ingress::{Backend, DesiredPorts, ListenerKind, NodeRouting, ProcessId, Tracer};
 use conduct_model::{BundleId, BundleName, SortedMap, SortedSet};
 use conduct_node::{
     BundleView, Command, InstanceState, MemberView, QuarantineReason, QuarantineStatus, Status,
     View,
 };
-use conduct_routing::{EndpointId, ExposedEndpoint, RouteConflict, TableSources};
+use conduct_routing::{EndpointId, ExposedEndpoint, RouteConflict, RoutingTable, TableSources};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::domains::store::thumbprint;
 use crate::floating_ips::FloatingIpState;
 use crate::ingress::metrics::RequestMetrics;
+use crate::ingress::route_set::RouteSet;
 use crate::ingress::startup::STARTUP_TIMEOUT;
+use crate::ingress::stranded::{backend_of, find_survivors, watch_survivors, with_survivors};
 use crate::services::network::{PublicPorts, is_host_unreachable, public_ips};
 use crate::services::network_routes::host_tcp_ports;
-use crate::services::proxies::{describe_conflict, exposed_endpoints_of, node_ports};
+use crate::services::proxies::{
+    describe_conflict, endpoint_address, exposed_endpoints_of, node_ports,
+};
 
 /// How long the ingress keeps queuing requests when a service has no ready instance and none
 /// appears to be on the way. A service can briefly look like this between the steps of replacing an
@@ -48,9 +50,7 @@ pub struct Traces {
 }
 
 pub(super) struct DesiredState {
-    /// In-memory file that contains the serialized [`Routing`].
-    pub(super) routes: File,
-    pub(super) has_instances: bool,
+    pub(super) routes: RouteSet,
     pub(super) ports: DesiredPorts,
 }
 
@@ -68,19 +68,38 @@ pub(super) async fn publish_desired_state(
     // routes arrive.
     let _ = timeout(STARTUP_TIMEOUT, public_ports.wait_for(|are_open| *are_open)).await;
 
+    let status_port = settings.proxy.status_port;
+    let initial = find_survivors(&app.node.latest_view(), status_port, &SortedSet::new()).await;
+    let (survivors_tx, survivors) = watch::channel(initial);
+    tokio::select! {
+        () = watch_survivors(&app.node, status_port, survivors_tx) => {}
+        () = publish_changes(&app, settings, survivors, &desired, first_version) => {}
+    }
+}
+
+async fn publish_changes(
+    app: &App,
+    settings: &IngressSettings,
+    mut survivors: watch::Receiver<SortedSet<ProcessId>>,
+    desired: &watch::Sender<Option<Arc<DesiredState>>>,
+    first_version: u64,
+) {
+    let mut public_ports = app.extension::<PublicPorts>().subscribe();
     let mut views = app.node.views();
     let mut percents = app.extension::<Traces>().percent.subscribe();
     let mut leaving = app.extension::<FloatingIpState>().leaving.subscribe();
     let mut endpoints = PerBundle::new(|view, id| exposed_endpoints_of(view, id, true));
+    let mut backends = PerBundle::new(backends_of);
     let mut domains = PerBundle::new(domains_of);
     let mut sources = TableSources::default();
-    let mut routing = Routing::default();
+    let mut table = RoutingTable::default();
+    let mut routes = RouteSet::default();
     let mut tracker = EndpointTracker::default();
     let mut cached_ips = None;
-    let mut is_sent = false;
 
     loop {
         let view = Arc::clone(&views.borrow_and_update());
+        let view = with_survivors(view, &survivors.borrow_and_update());
         let is_booting = !*public_ports.borrow_and_update();
         let leaving_ips = leaving.borrow_and_update().clone();
         let floating: SortedMap<_, _> =
@@ -88,8 +107,8 @@ pub(super) async fn publish_desired_state(
         let machine_ips: &Vec<_> = cached_ips.get_or_insert_with(|| machine_addresses().collect());
         domains.update(&view);
 
-        let next = Routing {
-            version: first_version + view.routing_version,
+        routes.version = first_version + view.routing_version;
+        routes.node = NodeRouting {
             problem: find_problem(&view)
                 .or_else(|| is_booting.then(|| "the node is starting".to_owned())),
             acme_thumbprint: thumbprint(&view).unwrap_or_default(),
@@ -100,47 +119,53 @@ pub(super) async fn publish_desired_state(
                 .collect(),
             floating,
             trace_percent: *percents.borrow_and_update(),
-            ..Routing::default()
         };
 
-        let mut table = std::mem::take(&mut routing.table);
-        is_sent &= routing == next;
+        routes.reserved_ports = node_ports(&app.settings, !routes.node.domains.is_empty());
+        let ChangedItems { before, after } = backends.update(&view);
+        if before != after {
+            routes.backends = backends.iter().copied().collect();
+        }
+
         let known_conflicts = table.conflicts.clone();
         let mut changes = endpoints_by_name(&sources, endpoints.update(&view), &tracker.awaited);
-        changes.iter_mut().for_each(|(bundle, changed)| tracker.update(&view, bundle, changed));
-        let reserved = node_ports(&app.settings, !next.domains.is_empty());
-        if sources.update(&mut table, changes, &reserved) {
-            app.extension::<RequestMetrics>().sync_releases(&view, &table);
-            is_sent = false;
+        for (bundle, changed) in &mut changes {
+            tracker.update(&view, bundle, changed);
+            if changed.is_empty() {
+                routes.services.remove(bundle);
+            } else {
+                routes.services.insert(bundle.clone(), Arc::new(changed.clone()));
+            }
         }
-        routing = Routing { table, ..next };
+        if sources.update(&mut table, changes, &routes.reserved_ports) {
+            app.extension::<RequestMetrics>().sync_releases(&view, &table);
+        }
 
-        let mut ports = desired_ports(&view, settings, &routing);
+        let mut ports = desired_ports(&view, settings, &table, &routes.node);
         if is_booting {
             ports.sockets.retain(|address, kind| {
                 settings.reserved_ports().contains(&(address.port(), *kind))
             });
         }
 
-        if !is_sent || desired.borrow().as_ref().is_none_or(|state| state.ports != ports) {
-            let has_instances = !routing.table.endpoints.is_empty();
-            let packed = pack(&routing).map(|routes| DesiredState { routes, has_instances, ports });
-            is_sent = packed.is_ok();
-            match packed {
-                Ok(packed) => _ = desired.send_replace(Some(Arc::new(packed))),
-                Err(error) => tracing::error!(%error, "could not pass routes to the ingress"),
-            }
+        if desired
+            .borrow()
+            .as_ref()
+            .is_none_or(|state| state.routes != routes || state.ports != ports)
+        {
+            desired.send_replace(Some(Arc::new(DesiredState { routes: routes.clone(), ports })));
         }
 
         for conflict in
-            routing.table.conflicts.iter().filter(|conflict| !known_conflicts.contains(conflict))
+            table.conflicts.iter().filter(|conflict| !known_conflicts.contains(conflict))
         {
             report_conflict(&app.node, &view, conflict).await;
         }
 
-        let is_pending = !is_sent || !tracker.awaited.is_empty();
+        let is_pending = !tracker.awaited.is_empty();
         tokio::select! {
             changed = views.changed() => if changed.is_err() { return },
+            _ = survivors.changed() => {}
             _ = percents.changed() => {}
             _ = public_ports.changed() => {}
             _ = leaving.changed() => {}
@@ -148,6 +173,18 @@ pub(super) async fn publish_desired_state(
             () = sleep(ADDRESSES_CHECK_INTERVAL) => cached_ips = None,
         }
     }
+}
+
+/// Returns the process behind each routed address of a bundle.
+fn backends_of(view: &View, bundle: BundleId) -> Vec<(SocketAddr, Backend)> {
+    let Some(descriptor) = &view.bundles[&bundle].descriptor else { return Vec::new() };
+    let mut backends = Vec::new();
+    for (name, _) in descriptor.endpoints.iter().filter(|(_, endpoint)| !endpoint.acls.is_empty()) {
+        backends.extend(view.serving_instances(bundle).filter_map(|(id, instance)| {
+            endpoint_address(instance, name, true).zip(backend_of(view, *id, instance))
+        }));
+    }
+    backends
 }
 
 /// Returns the complete, updated list of endpoints for each bundle whose endpoints changed. The
@@ -180,8 +217,13 @@ fn endpoints_by_name(
 
 /// Returns the sockets that the ingress should listen on. These include floating IPs that the node
 /// does not currently hold, so that it can accept connections as soon as it acquires one.
-fn desired_ports(view: &View, settings: &IngressSettings, routing: &Routing) -> DesiredPorts {
-    let tcp = routing.table.tcp.keys().map(|port| (port.get(), ListenerKind::Tcp));
+fn desired_ports(
+    view: &View,
+    settings: &IngressSettings,
+    table: &RoutingTable,
+    routing: &NodeRouting,
+) -> DesiredPorts {
+    let tcp = table.tcp.keys().map(|port| (port.get(), ListenerKind::Tcp));
     let node_sockets = tcp
         .chain(settings.reserved_ports())
         .map(|(port, kind)| (SocketAddr::new(settings.ip, port), kind));

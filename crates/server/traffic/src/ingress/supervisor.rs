@@ -22,13 +22,14 @@ use conduct_ingress::{DesiredPorts, Ports};
 use conduct_io::tasks::{lock, spawn_once};
 use conduct_model::{Digest, SortedMap};
 use conduct_network::open_router_link;
-use conduct_runtime::{INGRESS_NAMES, ingress_socket};
+use conduct_runtime::{INGRESS_NAMES, health_socket, ingress_socket};
 use tokio::net::UnixListener;
 use tokio::process::Command;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::ingress::protocol::{LaunchConfig, Message, OpenPorts};
+use crate::ingress::route_set::RouteSet;
 use crate::ingress::worker::HEARTBEAT_INTERVAL;
 
 /// How often the supervisor checks whether it should exit and retries ports that failed to open.
@@ -55,8 +56,7 @@ const LOG_BYTES_MAX: u64 = 4 << 20;
 /// The configuration that the supervisor distributes to its workers.
 #[derive(Clone, Default)]
 struct WorkerConfig {
-    /// The serialized routes, and whether they contain any instances.
-    routes: Option<(Arc<File>, bool)>,
+    routes: Option<Arc<RouteSet>>,
     certificates: Option<Arc<File>>,
     access_log: Option<Arc<File>>,
     ports: Ports,
@@ -119,7 +119,7 @@ pub(super) async fn run(launch: LaunchConfig) -> anyhow::Result<()> {
         }
 
         let config = supervisor.config.borrow().clone();
-        if config.has_daemon || config.routes.is_some_and(|(_, has_instances)| has_instances) {
+        if config.has_daemon || config.routes.is_some_and(|routes| routes.has_instances()) {
             needed_at = Instant::now();
         }
         if !config.ports.failed.is_empty() {
@@ -220,9 +220,12 @@ async fn inherit(old: &Channel, config: &mut WorkerConfig) -> io::Result<()> {
             (Message::Socket(address, kind), Some(file)) => {
                 config.ports.open.insert(address, (kind, Arc::new(OwnedFd::from(file).into())));
             }
-            (Message::Routes { has_instances }, Some(file)) => {
-                config.routes = Some((Arc::new(file), has_instances));
-            }
+            (Message::RouteDelta, Some(file)) => match unpack(file) {
+                Ok(delta) => Arc::make_mut(config.routes.get_or_insert_default()).apply(delta),
+                Err(error) => {
+                    tracing::warn!(%error, "could not inherit the routes; waiting for the daemon");
+                }
+            },
             (Message::Certificates, Some(file)) => config.certificates = Some(Arc::new(file)),
             (Message::Ports, _) => return Ok(()),
             _ => {}
@@ -235,13 +238,9 @@ impl WorkerConfig {
     /// certificates, routes, then sockets, so the worker is configured before it accepts a
     /// connection.
     async fn send_changes(&self, previous: &WorkerConfig, channel: &Channel) -> io::Result<()> {
-        let routes =
-            |config: &WorkerConfig| config.routes.as_ref().map(|(file, _)| Arc::clone(file));
-        let has_instances = self.routes.as_ref().is_some_and(|entry| entry.1);
         for (message, new, old_file) in [
             (Message::AccessLog, &self.access_log, &previous.access_log),
             (Message::Certificates, &self.certificates, &previous.certificates),
-            (Message::Routes { has_instances }, &routes(self), &routes(previous)),
         ] {
             if let Some(file) = new
                 .as_ref()
@@ -249,6 +248,12 @@ impl WorkerConfig {
             {
                 channel.send(&message, Some(file.as_fd())).await?;
             }
+        }
+        if let Some(routes) = &self.routes
+            && previous.routes.as_ref().is_none_or(|old| !Arc::ptr_eq(old, routes))
+        {
+            let delta = routes.delta_since(previous.routes.as_deref());
+            channel.send_with(&Message::RouteDelta, &delta).await?;
         }
         if self.has_daemon != previous.has_daemon {
             channel.send(&Message::Attended(self.has_daemon), None).await?;
@@ -407,6 +412,12 @@ impl Supervisor {
                     (Message::Report, Some(file)) => {
                         _ = lock(&self.reports).as_ref().map(|sender| sender.try_send(file));
                     }
+                    (message @ Message::ShimLink { instance, .. }, _) => {
+                        let path = health_socket(&self.launch.runs, instance);
+                        let link = Channel::connect(&path, SocketKind::Packets).ok();
+                        let reply = channel.send(&message, link.as_ref().map(Channel::as_fd));
+                        timeout(HANDOVER_TIMEOUT, reply).await??;
+                    }
                     (Message::RouterLink, _) => {
                         let link = open_router_link(&self.launch.runs).await.ok();
                         let reply = channel
@@ -467,6 +478,7 @@ impl Supervisor {
 
         let mut workers = self.workers.subscribe();
         let mut last_reported = None;
+        let mut routes = RouteSet::default();
         let serve = async {
             loop {
                 let applied =
@@ -483,8 +495,9 @@ impl Supervisor {
                         None => return Ok(()),
                     },
                     received = channel.receive_known() => match received? {
-                        (Message::Routes { has_instances }, Some(file)) => {
-                            self.config.send_modify(|config| config.routes = Some((Arc::new(file), has_instances)));
+                        (Message::RouteDelta, Some(file)) => {
+                            routes.apply(unpack(file)?);
+                            self.config.send_modify(|config| config.routes = Some(Arc::new(routes.clone())));
                         }
                         (Message::Certificates, Some(file)) => self.config.send_modify(|config| config.certificates = Some(Arc::new(file))),
                         (Message::WantedPorts, Some(file)) => {
@@ -500,7 +513,12 @@ impl Supervisor {
         let result = serve.await;
         if weak_sender.upgrade().is_some() {
             *lock(&self.reports) = None;
-            self.config.send_modify(|config| config.has_daemon = false);
+            self.config.send_modify(|config| {
+                config.has_daemon = false;
+                if let Some(routes) = &mut config.routes {
+                    Arc::make_mut(routes).is_stale = true;
+                }
+            });
         }
         result
     }

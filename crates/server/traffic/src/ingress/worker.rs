@@ -6,25 +6,30 @@ use std::io;
 use std::net::TcpListener;
 use std::os::fd::{AsFd as _, OwnedFd};
 use std::pin::pin;
+use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, mpsc};
 use std::thread::Thread;
 use std::time::Duration;
 
 use anyhow::Context as _;
 use conduct_helper::channel::{Channel, unpack};
-use conduct_helper::process::{set_memory_limit, set_oom_score, switch_user};
+use conduct_helper::process::{drop_root, set_memory_limit, set_oom_score};
 use conduct_helper::seccomp::confine_to_sockets;
-use conduct_ingress::{Dialer, IDLE_INTERVAL_MAX, Ingress, MetricsDelta, Ports};
-use conduct_model::SortedMap;
+use conduct_ingress::{
+    Dialer, HEALTH_QUERY_TIMEOUT, IDLE_INTERVAL_MAX, Ingress, LocalHealth, MetricsDelta, Ports,
+    ProcessId,
+};
+use conduct_io::tasks::lock;
+use conduct_model::{NodeKey, SortedMap};
 use conduct_network::InstanceDialer;
-use conduct_runtime::INGRESS_NAMES;
+use conduct_runtime::{INGRESS_NAMES, ShimHealth};
 use futures_util::FutureExt as _;
 use nix::sys::prctl;
-use nix::unistd::geteuid;
-use tokio::sync::{Mutex, watch};
+use tokio::sync::{Mutex, oneshot, watch};
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::ingress::protocol::{LaunchConfig, Message, OpenPorts, Report};
+use crate::ingress::route_set::RoutingBuilder;
 
 /// UID and GID of the worker when the daemon runs as root. No account, instance or other helper
 /// uses this ID.
@@ -52,16 +57,13 @@ pub(super) async fn run(launch: LaunchConfig) -> anyhow::Result<()> {
     if let Err(error) = set_oom_score(0) {
         tracing::warn!(%error, "could not reset the OOM score");
     }
-    if geteuid().is_root() {
-        switch_user(WORKER_UID)?;
-    }
-    // Prevent other processes with the same UID from reading the TLS private keys.
-    prctl::set_dumpable(false)?;
+    drop_root(WORKER_UID)?;
 
     let channel = Arc::new(Channel::new(io::stdin().as_fd().try_clone_to_owned()?)?);
     let (links_tx, links) = tokio::sync::mpsc::channel(1);
-    let ingress =
-        Arc::new(Ingress::start(launch.settings.clone(), dialer(&launch, &channel, links))?);
+    let shims = Arc::new(Shims::new(launch.node, Arc::clone(&channel)));
+    let dialer = dialer(&launch, &channel, links);
+    let ingress = Arc::new(Ingress::start(launch.settings.clone(), dialer, shims.local_health())?);
     let (log_files_tx, log_files_rx) = mpsc::channel();
     let logger_ingress = Arc::clone(&ingress);
     let logger = std::thread::Builder::new()
@@ -75,6 +77,7 @@ pub(super) async fn run(launch: LaunchConfig) -> anyhow::Result<()> {
     let is_retired = watch::Sender::new(false);
     let handle_messages = async {
         let mut sockets = SortedMap::new();
+        let mut routing = RoutingBuilder::default();
         while let Ok(received) = channel.receive_known().await {
             let result = match received {
                 (Message::Socket(..) | Message::Ports, _) if *is_retired.borrow() => Ok(()),
@@ -89,8 +92,17 @@ pub(super) async fn run(launch: LaunchConfig) -> anyhow::Result<()> {
                         .map(|(address, socket)| (*address, (open[address], Arc::clone(socket))));
                     ingress.set_ports(Ports { open: open.collect(), failed });
                 }),
-                (Message::Routes { .. }, Some(file)) => {
-                    unpack(file).map(|routing| ingress.set_routing(routing))
+                (Message::RouteDelta, Some(file)) => match unpack(file) {
+                    Ok(delta) => {
+                        ingress.set_routing(routing.apply(delta));
+                        Ok(())
+                    }
+                    // Later deltas depend on this one. The next worker gets the full state.
+                    Err(error) => return tracing::error!(%error, "could not read the routes"),
+                },
+                (Message::ShimLink { request, .. }, link) => {
+                    shims.deliver_link(request, link);
+                    Ok(())
                 }
                 (Message::Certificates, Some(file)) => {
                     unpack(file).map(|certificates| ingress.set_certificates(certificates))
@@ -102,7 +114,6 @@ pub(super) async fn run(launch: LaunchConfig) -> anyhow::Result<()> {
                 // If a reply is already queued, nothing is waiting for this one.
                 (Message::RouterLink, file) => links_tx.try_send(file).or(Ok(())),
                 (Message::Attended(is_attached), _) => {
-                    ingress.set_orphaned(!is_attached);
                     has_daemon.send_replace(is_attached);
                     Ok(())
                 }
@@ -179,6 +190,58 @@ fn dialer(
             dialer.dial(address, client, new_link).await
         })
     }))
+}
+
+/// Reads the health of this node's instances from their shims, over sockets that the supervisor
+/// opens.
+struct Shims {
+    node: NodeKey,
+    supervisor: Arc<Channel>,
+    next_request: AtomicU64,
+    pending: std::sync::Mutex<SortedMap<u64, oneshot::Sender<Option<File>>>>,
+}
+
+impl Shims {
+    fn new(node: NodeKey, supervisor: Arc<Channel>) -> Shims {
+        Shims { node, supervisor, next_request: AtomicU64::new(0), pending: Default::default() }
+    }
+
+    fn local_health(self: &Arc<Shims>) -> LocalHealth {
+        let shims = Arc::clone(self);
+        Arc::new(move |process| {
+            let shims = Arc::clone(&shims);
+            Box::pin(async move { timeout(HEALTH_QUERY_TIMEOUT, shims.query(process)).await.ok()? })
+        })
+    }
+
+    async fn query(&self, ProcessId { node, instance, pid }: ProcessId) -> Option<Duration> {
+        // Behind NAT, nodes on different sites can have the same address.
+        if node != self.node {
+            return None;
+        }
+
+        let request = self.next_request.fetch_add(1, Ordering::Relaxed);
+        let (sender, link) = oneshot::channel();
+        lock(&self.pending).retain(|_, sender| !sender.is_closed());
+        lock(&self.pending).insert(request, sender);
+        self.supervisor.send(&Message::ShimLink { request, instance }, None).await.ok()?;
+        let Some(link) = link.await.ok()? else { return Some(Duration::ZERO) };
+
+        match Channel::new(link).ok()?.receive::<ShimHealth>().await {
+            Ok((health, _)) if health.is_healthy && (pid == 0 || health.pid == pid) => {
+                Some(health.lease_left_millis.map_or(Duration::MAX, Duration::from_millis))
+            }
+            // A shim that exits closes the connection.
+            _ => Some(Duration::ZERO),
+        }
+    }
+
+    fn deliver_link(&self, request: u64, link: Option<File>) {
+        if let Some(sender) = lock(&self.pending).remove(&request) {
+            // Fails only if the query has timed out.
+            let _ = sender.send(link);
+        }
+    }
 }
 
 /// Sends heartbeats and metrics to the supervisor. Request metrics accumulate in the worker while

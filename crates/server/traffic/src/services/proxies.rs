@@ -28,7 +28,7 @@ use conduct_io::tasks::spawn_blocking;
 use conduct_model::runtime::{ClaimedName, Descriptor, Endpoint};
 use conduct_model::{BundleId, SortedMap, SortedSet, Strategy, Transport};
 use conduct_net::Sender;
-use conduct_node::{Command, View};
+use conduct_node::{Command, InstanceView, View};
 use conduct_routing::{EndpointId, ExposedEndpoint, RouteConflict, RoutingTable, Share};
 use conduct_runtime::{conflicting_listener, port_helpers};
 use serde::{Deserialize, Serialize};
@@ -194,6 +194,21 @@ pub(crate) fn exposed_endpoints_of(
     exposed
 }
 
+/// Returns the address at which a proxy reaches the endpoint `name` of an instance.
+pub(crate) fn endpoint_address(
+    instance: &InstanceView,
+    name: &str,
+    is_in_network: bool,
+) -> Option<SocketAddr> {
+    let ports = instance.endpoints.get(name)?;
+    match instance.address.filter(|_| is_in_network || ports.host == 0) {
+        Some(address) => Some(SocketAddr::from((address, ports.bind))),
+        None => {
+            (ports.host > 0).then_some(SocketAddr::new(instance.host?.to_canonical(), ports.host))
+        }
+    }
+}
+
 fn exposed_endpoint(
     view: &View,
     id: BundleId,
@@ -202,14 +217,9 @@ fn exposed_endpoint(
     endpoint: &Endpoint,
     is_in_network: bool,
 ) -> Result<ExposedEndpoint, Box<dyn std::error::Error>> {
-    let instances = view.serving_instances(id).filter_map(|(_, instance)| {
-        let ports = instance.endpoints.get(name)?;
-        match instance.address.filter(|_| is_in_network || ports.host == 0) {
-            Some(address) => Some(SocketAddr::from((address, ports.bind))),
-            None => (ports.host > 0)
-                .then_some(SocketAddr::new(instance.host?.to_canonical(), ports.host)),
-        }
-    });
+    let instances = view
+        .serving_instances(id)
+        .filter_map(|(_, instance)| endpoint_address(instance, name, is_in_network));
 
     Ok(ExposedEndpoint {
         id: EndpointId { bundle: descriptor.name.parse()?, endpoint: name.parse()? },

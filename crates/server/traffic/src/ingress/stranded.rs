@@ -1,0 +1,127 @@
+//! Keeps instances in the routes after their node was declared down, if only its daemon is dead.
+//!
+//! Such an instance gets requests as long as its node's ingress reports it as healthy and it has
+//! not been replaced.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use conduct_base::node::NodeHandle;
+use conduct_ingress::{Backend, ProcessId};
+use conduct_model::{InstanceId, NodeKey, SortedMap, SortedSet};
+use conduct_node::{BundleView, InstanceView, Status, View};
+use futures_util::future::join_all;
+use tokio::sync::watch;
+use tokio::time::sleep;
+
+const QUERY_INTERVAL: Duration = Duration::from_millis(500);
+
+/// Publishes the healthy instances whose daemon is dead, until the node shuts down.
+pub(super) async fn watch_survivors(
+    node: &NodeHandle,
+    status_port: u16,
+    survivors: watch::Sender<SortedSet<ProcessId>>,
+) {
+    let mut views = node.views();
+    let has_failed_node = |view: &Arc<View>| {
+        view.members.values().any(|member| !matches!(member.status, Status::Alive | Status::Left))
+    };
+    loop {
+        let known = survivors.borrow().clone();
+        if known.is_empty() && views.wait_for(has_failed_node).await.is_err() {
+            return;
+        }
+
+        let found = find_survivors(&node.latest_view(), status_port, &known).await;
+        if found != known {
+            survivors.send_replace(found);
+        }
+        sleep(QUERY_INTERVAL).await;
+    }
+}
+
+/// Returns the healthy instances whose daemon is dead. Those in `known` are kept after their daemon
+/// has started, until it has rejoined the cluster.
+pub(super) async fn find_survivors(
+    view: &View,
+    status_port: u16,
+    known: &SortedSet<ProcessId>,
+) -> SortedSet<ProcessId> {
+    let mut by_node: SortedMap<NodeKey, Vec<Backend>> = SortedMap::new();
+    for bundle in view.bundles.values().filter(|bundle| can_survive(bundle)) {
+        // Query the instances of a restarting node too, so that there is no gap when it is declared
+        // down.
+        let active = bundle.instances.iter().filter(|(_, instance)| instance.active);
+        for (id, instance) in active.chain(unreplaced(bundle)) {
+            if let Some(backend) =
+                backend_of(view, *id, instance).filter(|backend| !backend.has_daemon)
+            {
+                by_node.entry(instance.node).or_default().push(backend);
+            }
+        }
+    }
+
+    let queries = by_node.into_values().map(|backends| async move {
+        let mut healthy = Vec::new();
+        for backend in backends {
+            // The whole machine is down, or it runs no ingress.
+            let Ok(report) = backend.query_health(status_port).await else { break };
+            // A live daemon behind a network partition could stop the instance without draining it.
+            if report.valid_millis > 0 && (!report.has_daemon || known.contains(&backend.process)) {
+                healthy.push(backend.process);
+            }
+        }
+        healthy
+    });
+    join_all(queries).await.into_iter().flatten().collect()
+}
+
+/// Returns a view in which the `survivors` that have not been replaced are active.
+pub(super) fn with_survivors(mut view: Arc<View>, survivors: &SortedSet<ProcessId>) -> Arc<View> {
+    if survivors.is_empty() {
+        return view;
+    }
+
+    let original = Arc::clone(&view);
+    for (bundle_id, bundle) in &original.bundles {
+        for (id, instance) in unreplaced(bundle) {
+            if backend_of(&original, *id, instance)
+                .is_some_and(|backend| survivors.contains(&backend.process))
+                && let Some(bundle) = Arc::make_mut(&mut view).bundles.get_mut(bundle_id)
+            {
+                let active = InstanceView { active: true, ..instance.clone() };
+                Arc::make_mut(bundle).instances.insert(*id, active);
+            }
+        }
+    }
+    view
+}
+
+pub(super) fn backend_of(view: &View, id: InstanceId, instance: &InstanceView) -> Option<Backend> {
+    let node = instance.node;
+    Some(Backend {
+        process: ProcessId { node, instance: id, pid: instance.pid? },
+        host: instance.host?.to_canonical(),
+        has_daemon: node == view.node || view.member_or_removed(node)?.status == Status::Alive,
+    })
+}
+
+/// Returns whether a bundle has routes and its instances need no lease.
+fn can_survive(bundle: &BundleView) -> bool {
+    bundle.descriptor.as_ref().is_some_and(|descriptor| {
+        descriptor.keeps_running()
+            && descriptor.endpoints.values().any(|endpoint| !endpoint.acls.is_empty())
+    })
+}
+
+/// Returns the stranded instances that a bundle still needs.
+fn unreplaced(bundle: &BundleView) -> impl Iterator<Item = (&InstanceId, &InstanceView)> {
+    let active = bundle.instances.values().filter(|instance| instance.active);
+    let is_short = active.count() < bundle.scale() as usize;
+    // After a volume has failed over or was restored, its old instance must not accept writes.
+    let has_volumes =
+        bundle.descriptor.as_ref().is_some_and(|descriptor| descriptor.has_local_volumes());
+    bundle.stranded.iter().filter(move |(_, instance)| {
+        is_short && (!has_volumes || bundle.assigned.contains(&instance.node))
+    })
+}
