@@ -14,7 +14,7 @@ use conduct_tests::databases::cut_power;
 use conduct_tests::{Node, kill, wait_exited};
 
 use crate::clients::now;
-use crate::network::{Delay, NODES, ip, shell};
+use crate::network::{CORES, Delay, NODES, ip, shell};
 use crate::site::{BUILDS, DISK_SIZE, Site, node_of, pause, wait};
 
 /// The three durations of injected faults. The first is too short to be reliably detected, the
@@ -39,10 +39,24 @@ const LAN_MILLIS_MAX: u64 = 50;
 pub(crate) struct Fault {
     pub name: &'static str,
     inject: fn(&mut Site, &mut Step),
-    /// Whether the fault restarts the daemon. Such faults never target the last node, so that its
-    /// daemon runs for the whole test and resource leaks become visible.
+    /// Whether the fault restarts the daemon. Such faults never target the last core node, so that
+    /// its daemon runs for the whole test and resource leaks become visible.
     restarts_daemon: bool,
 }
+
+/// The faults that can overlap on two nodes, which leaves a quorum and a replica of the web service.
+/// The others are operations that wait for a healthy cluster, or have no duration.
+const OVERLAPPING: [&str; 9] = [
+    "kill-daemon",
+    "power-off",
+    "freeze-daemon",
+    "freeze-node",
+    "partition",
+    "one-way",
+    "delay",
+    "full-disk",
+    "clock",
+];
 
 pub(crate) const FAULTS: &[Fault] = &[
     Fault { name: "kill-daemon", inject: kill_daemon, restarts_daemon: true },
@@ -62,6 +76,18 @@ pub(crate) const FAULTS: &[Fault] = &[
 ];
 
 impl Fault {
+    fn can_overlap(&self, other: &Fault) -> bool {
+        let names = [self.name, other.name];
+        // The test network has only one delay device.
+        names.iter().all(|name| OVERLAPPING.contains(name)) && names != ["delay"; 2]
+    }
+
+    fn pick_node(&self, rng: &mut SimRng, excluded: &[usize]) -> usize {
+        let mut nodes = all_but(excluded);
+        nodes.retain(|node| !self.restarts_daemon || *node != CORES - 1);
+        *rng.pick(&nodes).unwrap()
+    }
+
     /// Returns the reason why this fault cannot be injected in the current environment, if any.
     pub(crate) fn skip_reason(&self, site: &Site) -> Option<&'static str> {
         let has_library = |node: &Node| {
@@ -74,31 +100,68 @@ impl Fault {
 
 /// A scheduled fault with its target node and duration.
 pub(crate) struct Step {
-    pub fault: Fault,
+    fault: Fault,
     node: usize,
-    /// A node that the fault does not affect.
+    /// A core node that no fault affects.
     other: usize,
     duration: Duration,
     rng: SimRng,
+    /// A second fault, which starts and is healed while this one is active.
+    inner: Option<Box<Step>>,
+    is_inner: bool,
 }
 
 impl Step {
     /// Generates the fault to inject in step `number`, deterministically from the random seed.
-    /// Steps are grouped into rounds, each of which contains every fault exactly once.
+    /// Steps are grouped into rounds, each of which starts every fault exactly once. Half of the
+    /// faults that can overlap get a second one.
     pub(crate) fn generate(seed: u64, faults: &[Fault], number: usize) -> Step {
         let mut round = faults.to_vec();
         SimRng::new(seed, "round", (number / faults.len()) as u64).shuffle(&mut round);
         let fault = round[number % faults.len()];
         let mut rng = SimRng::new(seed, "step", number as u64);
-        let node = rng.below(NODES as u64 - u64::from(fault.restarts_daemon)) as usize;
+        let node = fault.pick_node(&mut rng, &[]);
         // Skip the predecessor of `node`, which `partition` may put in the minority.
-        let other = (node + 1 + rng.below(NODES as u64 - 2) as usize) % NODES;
-        let duration = Duration::from_secs(*rng.pick(&FAULT_SECONDS).unwrap());
-        Step { fault, node, other, duration, rng }
+        let mut healthy = all_but(&[node, (node + NODES - 1) % NODES]);
+        healthy.retain(|node| *node < CORES);
+        let other = *rng.pick(&healthy).unwrap();
+
+        let create = |fault, node, is_inner| {
+            let mut rng =
+                SimRng::new(seed, if is_inner { "inner" } else { "outer" }, number as u64);
+            let duration = Duration::from_secs(*rng.pick(&FAULT_SECONDS).unwrap());
+            Step { fault, node, other, duration, rng, inner: None, is_inner }
+        };
+        let mut step = create(fault, node, false);
+        round.retain(|second| fault.can_overlap(second));
+        if rng.below(2) == 0
+            && let Some(&second) = rng.pick(&round)
+        {
+            let node = second.pick_node(&mut rng, &[node, other]);
+            step.inner = Some(Box::new(create(second, node, true)));
+        }
+        step
+    }
+
+    pub(crate) fn faults(&self) -> Vec<Fault> {
+        [self].into_iter().chain(self.inner.as_deref()).map(|step| step.fault).collect()
     }
 
     pub(crate) fn run(&mut self, site: &mut Site) {
         (self.fault.inject)(site, self);
+    }
+
+    fn run_inner(&self, site: &mut Site, mut inner: Step) {
+        // The kernel of a frozen node still accepts connections, so only a daemon reliably detects it.
+        for (one, another) in [(self, &inner), (&inner, self)] {
+            if matches!(
+                (one.fault.name, another.fault.name),
+                ("kill-daemon" | "freeze-daemon", "freeze-node")
+            ) {
+                allow_failures(site, &[one.node]);
+            }
+        }
+        inner.run(site);
     }
 
     fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
@@ -116,11 +179,17 @@ impl Step {
 
     /// Waits for the fault's duration, then sends two scale requests while the fault is still
     /// active: one to the affected node and one to a healthy node. The first is skipped if the
-    /// affected node is unresponsive.
-    fn hold(&self, site: &mut Site, control: Control) {
+    /// affected node is unresponsive or an agent. An overlapping fault interrupts the wait.
+    fn hold(&mut self, site: &mut Site, control: Control) {
         const WORKERS_MAX: u64 = 4;
-        pause(self.duration);
-        if control != Control::Unresponsive {
+        let head_start = self.duration * self.pick(&[0, 1, 2, 4]) / 4;
+        pause(head_start);
+        if let Some(inner) = self.inner.take() {
+            self.run_inner(site, *inner);
+        }
+        pause(self.duration - head_start);
+
+        if control != Control::Unresponsive && self.node < CORES {
             site.workers = site.workers % WORKERS_MAX + 1;
             let is_acknowledged = site.scale(self.node).is_ok();
             assert!(
@@ -170,7 +239,7 @@ fn database_node(site: &Site) -> usize {
 
 fn move_database(site: &mut Site, to: usize) {
     if database_node(site) != to {
-        site.conduct(to, &format!("volume move shop/data --to {}", ip(to)));
+        site.conduct(to % CORES, &format!("volume move shop/data --to {}", ip(to)));
         site.converge();
     }
 }
@@ -207,14 +276,14 @@ fn kill_instance(site: &mut Site, step: &mut Step) {
 }
 
 fn power_off(site: &mut Site, step: &mut Step) {
-    if step.pick(&[false, true]) {
+    if !step.is_inner && step.pick(&[false, true]) {
         move_database(site, step.node);
     }
     step.record_disturbance(site, "loses power");
     switch_off(site, step.node);
     step.hold(site, Control::Unresponsive);
     step.record_disturbance(site, "boots");
-    site.network.heal();
+    site.network.heal(step.node);
     site.start_daemon(step.node);
 }
 
@@ -239,19 +308,20 @@ fn freeze_node(site: &mut Site, step: &mut Step) {
 /// service, so web requests through it are allowed to fail.
 fn partition(site: &mut Site, step: &mut Step) {
     let pair = [step.node, (step.node + NODES - 1) % NODES];
-    let minority = step.pick(&[&pair[..1], &pair[..]]);
+    let overlaps = step.is_inner || step.inner.is_some();
+    let minority = &pair[..if overlaps { 1 } else { step.pick(&[1, 2]) }];
     let majority = all_but(minority);
     let numbers = Vec::from_iter(minority.iter().map(|node| node + 1));
 
     step.record_disturbance(site, &format!("is partitioned, in the minority {numbers:?}"));
     fail_nodes(site, minority, DETECTION_TIME, || {
-        site.network.block(minority, &majority);
-        site.network.block(&majority, minority);
+        site.network.block(step.node, minority, &majority);
+        site.network.block(step.node, &majority, minority);
     });
     step.hold(site, Control::Rejects);
 
     step.record_disturbance(site, "is connected again");
-    site.network.heal();
+    site.network.heal(step.node);
 }
 
 fn one_way(site: &mut Site, step: &mut Step) {
@@ -262,10 +332,10 @@ fn one_way(site: &mut Site, step: &mut Step) {
         ("loses all inbound peer traffic", &others, &own),
     ]);
     step.record_disturbance(site, text);
-    fail_nodes(site, &own, ONE_WAY_DETECTION_TIME, || site.network.block(from, to));
+    fail_nodes(site, &own, ONE_WAY_DETECTION_TIME, || site.network.block(step.node, from, to));
     step.hold(site, Control::Rejects);
     step.record_disturbance(site, "is connected again");
-    site.network.heal();
+    site.network.heal(step.node);
 }
 
 fn delay(site: &mut Site, step: &mut Step) {
@@ -307,7 +377,7 @@ fn clock(site: &mut Site, step: &mut Step) {
 }
 
 fn deploy(site: &mut Site, step: &mut Step) {
-    site.deploy(step.node);
+    site.deploy(step.other);
 }
 
 fn drain(site: &mut Site, step: &mut Step) {
@@ -353,6 +423,6 @@ fn replace(site: &mut Site, step: &mut Step) {
     step.hold(site, Control::Unresponsive);
     site.conduct(step.other, &format!("node remove {} --yes", ip(step.node)));
     step.record_disturbance(site, "joins as a new node");
-    site.network.heal();
+    site.network.heal(step.node);
     site.join(step.node, step.other);
 }

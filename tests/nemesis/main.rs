@@ -1,8 +1,8 @@
-//! Chaos test that injects seeded random faults into five real daemons under load. Run it with
+//! Chaos test that injects seeded random faults into seven real daemons under load. Run it with
 //! `cargo xtask chaos MINUTES`.
 //!
-//! Faults are injected one at a time. After each, the cluster must converge and pass all checks. To
-//! add a fault, write a function and list it in [`FAULTS`].
+//! Each step injects one fault, or two that overlap. After each step, the cluster must converge and
+//! pass all checks. To add a fault, write a function and list it in [`FAULTS`].
 #![expect(clippy::print_stdout, reason = "results go to stdout")]
 #![expect(clippy::unwrap_used, reason = "test code")]
 
@@ -156,15 +156,20 @@ impl Soak {
         let seed = *seed;
         let end = now() + Duration::from_secs(*minutes * 60);
         let mut counts = BTreeMap::new();
+        let mut overlaps = 0;
         let mut traces_checked_at = now();
         self.measure();
         for number in (0..).take_while(|_| now() < end) {
             let mut step = Step::generate(seed, &self.options.faults, number);
-            self.step = (now(), format!("step {number}, {}", step.fault.name));
+            let faults = step.faults();
+            self.step = (now(), format!("step {number}, {}", names(&faults)));
             self.site.note(&self.step.1);
             step.run(&mut self.site);
             self.site.converge();
-            *counts.entry(step.fault.name).or_insert(0_u32) += 1;
+            for fault in &faults {
+                *counts.entry(fault.name).or_insert(0_u32) += 1;
+            }
+            overlaps += faults.len() - 1;
             self.measure();
             if now() > traces_checked_at + TRACE_CHECK_INTERVAL {
                 self.check_traces();
@@ -182,6 +187,7 @@ impl Soak {
         self.check();
 
         println!("\nNo violation in {:.0?} with seed {seed}.\nfaults: {counts:?}", now());
+        println!("steps with overlapping faults: {overlaps}");
         println!("{skipped}traces: {traces}");
         self.print_totals();
     }

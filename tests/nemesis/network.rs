@@ -10,7 +10,9 @@ use std::process::{Child, Command, Stdio};
 use conduct_tests::run;
 use nix::sched::{CloneFlags, setns, unshare};
 
-pub(crate) const NODES: usize = 5;
+pub(crate) const NODES: usize = 7;
+/// Number of core nodes, which come first. The others are agents.
+pub(crate) const CORES: usize = 5;
 /// Common prefix of all node IP addresses.
 pub(crate) const PREFIX: &str = "10.78.";
 
@@ -45,7 +47,7 @@ impl Network {
         shell(
             "mount --make-rprivate /; cd /proc/sys/net/ipv4; echo 1 > ip_forward
             echo 0 | tee conf/all/rp_filter > conf/default/rp_filter
-            nft 'table ip faults { chain cuts { type filter hook prerouting priority 0; }; }'",
+            nft add table ip faults",
         );
 
         let path = format!("/proc/{}/fd/{}", std::process::id(), router.as_raw_fd());
@@ -59,6 +61,11 @@ impl Network {
             shell(&format!("ip address add {PREFIX}{n}.254/24 dev n{n}; ip link set n{n} up"));
             node
         }));
+        for node in 0..NODES {
+            shell(&format!(
+                "nft 'add chain ip faults node{node} {{ type filter hook prerouting priority 0; }}'"
+            ));
+        }
         Network { router, nodes }
     }
 
@@ -72,12 +79,12 @@ impl Network {
     }
 
     /// Silently drops packets sent by the nodes in `from` to those in `to`. Clients can still reach
-    /// all nodes.
-    pub(crate) fn block(&self, from: &[usize], to: &[usize]) {
+    /// all nodes. Lasts until `node` is healed.
+    pub(crate) fn block(&self, node: usize, from: &[usize], to: &[usize]) {
         let [from, to] = [from, to]
             .map(|nodes| Vec::from_iter(nodes.iter().map(|node| ip(*node).to_string())).join(", "));
         shell(&format!(
-            "nft 'add rule ip faults cuts ip saddr {{ {from} }} ip daddr {{ {to} }} drop'"
+            "nft 'add rule ip faults node{node} ip saddr {{ {from} }} ip daddr {{ {to} }} drop'"
         ));
     }
 
@@ -85,11 +92,12 @@ impl Network {
     /// still respond with "connection refused", and peers would assume that only the daemon is
     /// restarting.
     pub(crate) fn silence(&self, node: usize) {
-        shell(&format!("nft 'add rule ip faults cuts ip saddr {} drop'", ip(node)));
+        shell(&format!("nft 'add rule ip faults node{node} ip saddr {} drop'", ip(node)));
     }
 
-    pub(crate) fn heal(&self) {
-        shell("nft flush chain ip faults cuts");
+    /// Heals the network faults of `node`, but not those of other nodes.
+    pub(crate) fn heal(&self, node: usize) {
+        shell(&format!("nft flush chain ip faults node{node}"));
     }
 }
 

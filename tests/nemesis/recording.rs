@@ -9,7 +9,7 @@ use conduct_tests::holds;
 
 use crate::clients::now;
 use crate::faults::switch_off;
-use crate::network::{NODES, ip};
+use crate::network::{CORES, ip};
 use crate::site::{CONVERGENCE_TIMEOUT, REPLICAS, Site, node_of, pause, wait};
 
 const SECOND: Duration = Duration::from_secs(1);
@@ -30,7 +30,7 @@ type Line = (Duration, &'static str, String);
 pub(crate) fn record(site: &mut Site, file: &Path) {
     let view = site.wait_for_view();
     let lost = view.web.iter().map(node_of).find(|node| *node != node_of(&view.db[0])).unwrap();
-    let other = (lost + 1) % NODES;
+    let other = (lost + 1) % CORES;
     let show_instances = |site: &mut Site, lines: &mut Vec<Line>| {
         lines.push((now(), GREEN, "$ conduct ps".to_owned()));
         let table = site.conduct(other, "ps");

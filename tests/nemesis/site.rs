@@ -1,5 +1,5 @@
-//! The system under test: five daemons, a project and its clients, along with the convergence
-//! checks.
+//! The system under test: five core nodes, two agents, a project and its clients, along with the
+//! convergence checks.
 
 use std::collections::BTreeSet;
 use std::fs;
@@ -15,7 +15,7 @@ use conduct_tests::{Instance, Node, binary, holds, images, is_alive, run, unmoun
 use serde_json::Value;
 
 use crate::clients::{Clients, connect, get_page, now, uptime_at_start};
-use crate::network::{NODES, Network, ip, shell};
+use crate::network::{CORES, NODES, Network, ip, shell};
 
 /// Timeout for the cluster to converge. Covers the maximum restart backoff (60 s) and the
 /// rebalancing delay (30 s).
@@ -155,7 +155,9 @@ impl Site {
         for number in 0..NODES {
             self.note(&format!("n{} starts at {}", number + 1, ip(number)));
             let dir = self.dir.join(format!("n{}", number + 1));
-            let mut node = Node::new(ip(number), &dir, &SETTINGS.map(str::to_owned));
+            let mut settings = SETTINGS.map(str::to_owned).to_vec();
+            settings.extend((number >= CORES).then(|| "conduct.node-type=agent".to_owned()));
+            let mut node = Node::new(ip(number), &dir, &settings);
             self.builds[number] = other_build.map_or(0, |_| number % 2);
             node.install(&self.dir.join(BUILDS[self.builds[number]]));
             node.enable_trace();
@@ -277,19 +279,29 @@ impl Site {
 
     fn wait_for_members(&self) {
         for node in 0..NODES {
-            let condition = format!("n{} is ready and reaches {NODES} voters", node + 1);
+            let condition = format!("n{} is ready and reaches all members", node + 1);
             wait(CONVERGENCE_TIMEOUT, &condition, || {
                 assert!(self.nodes[node].is_running(), "the daemon of n{} has exited", node + 1);
                 self.with_node(node, Node::ready)?;
+                // An agent has only a part of the cluster state.
+                if node >= CORES {
+                    return Ok(());
+                }
+
                 let members = self.with_node(node, |daemon| daemon.json("/v2/members"))?;
-                let good = items(&members["members"]).iter().filter(|member| {
-                    member["status"] == "Up"
-                        && member["voter"] == true
-                        && member["draining"] != true
-                });
+                let voters = items(&members["members"])
+                    .iter()
+                    .filter(|member| member["status"] == "Up" && member["voter"] == true);
                 let is_complete =
-                    good.count() == NODES && items(&members["unreachable"]).is_empty();
-                holds(is_complete, members.to_string())
+                    voters.count() == CORES && items(&members["unreachable"]).is_empty();
+                holds(is_complete, members.to_string())?;
+
+                // This list has all nodes that run instances, including core nodes.
+                let hosts = self.with_node(node, |daemon| daemon.json("/v2/agents"))?;
+                let available = items(&hosts).iter().filter(|host| {
+                    !items(&host["observedBy"]).is_empty() && host["draining"] == false
+                });
+                holds(available.count() == NODES, hosts.to_string())
             });
         }
     }
@@ -297,7 +309,7 @@ impl Site {
     /// Waits until the latest release has finished. A scale request is acknowledged when its
     /// release is stored, which is before the replica count changes.
     fn wait_for_release(&self) {
-        for node in 0..NODES {
+        for node in 0..CORES {
             let condition = format!("n{} shows the latest release as finished", node + 1);
             wait(CONVERGENCE_TIMEOUT, &condition, || {
                 let project = self.with_node(node, |daemon| daemon.json("/v2/projects/shop"))?;
@@ -307,7 +319,7 @@ impl Site {
         }
     }
 
-    /// Waits until all nodes agree that every instance is ready and the web replicas are on
+    /// Waits until all core nodes agree that every instance is ready and the web replicas are on
     /// distinct nodes. Returns the project state that they agree on.
     pub(crate) fn wait_for_view(&self) -> View {
         wait(CONVERGENCE_TIMEOUT, "all nodes show the whole project, with spread replicas", || {
@@ -319,7 +331,7 @@ impl Site {
                 && all.all(|instance| instance.is_ready && is_alive(instance.pid));
             holds(is_complete, &view)?;
 
-            for node in 1..NODES {
+            for node in 1..CORES {
                 let other = self.view(node)?;
                 holds(other == view, (node + 1, &other, &view))?;
             }
