@@ -10,6 +10,7 @@
 //! | `CONDUCT_NODES` | cluster size of `nodes`, `burst`, `throttle` and the membership comparison in `peers` |
 //! | `CONDUCT_SETTLE_SECONDS` | seconds during which `nodes` counts false alarms |
 //! | `CONDUCT_SERVICES` | number of services in `services` |
+//! | `CONDUCT_HOG_SECONDS` | duration of `hogs` |
 //! | `CONDUCT_HOLD` | seconds to keep an idle cluster running, for profiling |
 
 use std::path::Path;
@@ -53,6 +54,7 @@ const BENCHMARKS: &[Benchmark] = &[
     Benchmark { name: "cost", measure: overload::cost },
     Benchmark { name: "burst", measure: overload::burst },
     Benchmark { name: "throttle", measure: overload::throttle },
+    Benchmark { name: "hogs", measure: overload::hogs },
     Benchmark { name: "deploy", measure: deployments::changed_services },
     Benchmark { name: "line", measure: images::changed_line },
     Benchmark { name: "image", measure: images::first_start },

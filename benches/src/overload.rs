@@ -1,4 +1,4 @@
-//! Measures what a change costs each node, and how a cluster behaves when it lacks the CPU time.
+//! Measures what a change costs each node, and how a cluster behaves when it lacks resources.
 
 use std::thread::sleep;
 use std::time::{Duration, Instant};
@@ -15,6 +15,8 @@ const CHANGE_INTERVAL: Duration = Duration::from_secs(1);
 const INSTANCES_PER_SERVICE: usize = 10;
 const TIMEOUT: Duration = Duration::from_secs(600);
 const THROTTLE_DURATION: Duration = Duration::from_secs(120);
+const HOGS: [&str; 4] = ["cpu", "memory", "fork", "fsync"];
+const API_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 pub(crate) fn cost() {
     for nodes in [3, 12, 50] {
@@ -95,6 +97,77 @@ pub(crate) fn throttle() {
     sandbox.wait_until_settled();
     report("back to normal after throttling", &format!("{:.1?}", ended_at.elapsed()), "30 s");
     watch.report(&sandbox);
+}
+
+/// Runs each kind of hog on each of three nodes, next to a service with a lease.
+pub(crate) fn hogs() {
+    const NODES: usize = 3;
+    let duration = Duration::from_secs(env_number("CONDUCT_HOG_SECONDS", 600) as u64);
+    // By default, each node would offer all of the memory of the machine that they share.
+    let sandbox = Sandbox::start_with(&format!("-n {NODES} --arg=-Dconduct.capacity.memory=1GiB"));
+    sandbox.wait_until_settled();
+    let load = |name: &str, conf: &str| {
+        sandbox.write_service(name, &format!("max-per-node = 1, {conf}"));
+        sandbox.testbed.run(&format!("conduct load -q {name}"))
+    };
+
+    scale(&sandbox, 0, &load("leased", "on-quarantine = stop"), NODES);
+    wait_instances(NODES);
+    let watch = EvictionWatch::new(&sandbox);
+
+    let hogs = HOGS.map(|name| {
+        sandbox.testbed.write(&format!("{name}/web/hog.py"), include_str!("hog.py"));
+        let conf = format!(
+            r#"on-quarantine = keep, memory-limit = 1024 GiB, disk-space = 256 MB
+            components.web.start-command = [python3, "web/hog.py", {name}]"#
+        );
+        load(name, &conf)
+    });
+    hogs.iter().for_each(|hog| scale(&sandbox, 0, hog, NODES));
+    let started = within(TIMEOUT, "all hogs run", || {
+        sleep(API_POLL_INTERVAL);
+        let pids = ready_pids(&sandbox);
+        holds(pids.len() == NODES * (1 + HOGS.len()), &pids).map(|()| pids)
+    });
+
+    let mut slowest = [Duration::ZERO; 2];
+    let mut failures = 0;
+    let started_at = Instant::now();
+    for control in sandbox.controls.iter().cycle().take_while(|_| started_at.elapsed() < duration) {
+        let value = started_at.elapsed().as_micros().to_string();
+        let requests = [("GET", "/v2/bundles", ""), ("PUT", "/v2/secrets/bench/key", &*value)];
+        for ((method, path, body), slowest) in requests.iter().zip(&mut slowest) {
+            let sent_at = Instant::now();
+            let response = http::request(*control, method, path, &[], body.as_bytes());
+            *slowest = sent_at.elapsed().max(*slowest);
+            failures += usize::from(!response.is_ok_and(|response| response.status < 300));
+        }
+        sleep(API_POLL_INTERVAL);
+    }
+
+    for (kind, slowest) in ["read", "write"].iter().zip(slowest) {
+        report(
+            &format!("slowest API {kind} in {duration:?} of hogs"),
+            &format!("{slowest:.1?}"),
+            "2 s",
+        );
+    }
+    report("failed API requests", &failures.to_string(), "0");
+    let exited = started.difference(&ready_pids(&sandbox)).count();
+    report("instances replaced, including hogs", &exited.to_string(), "0");
+    watch.report(&sandbox);
+}
+
+fn ready_pids(sandbox: &Sandbox) -> SortedSet<u64> {
+    let list = http::request(sandbox.controls[0], "GET", "/v2/bundles", &[], b"")
+        .expect("a response")
+        .json();
+    let bundles = list.as_array().expect("a list").iter();
+    bundles
+        .flat_map(|bundle| bundle["bundleExecutions"].as_array().expect("a list"))
+        .filter(|instance| instance["isStarted"] == true)
+        .filter_map(|instance| instance["pid"].as_u64())
+        .collect()
 }
 
 /// Starts one instance of each of `count` services that need no lease, and returns their IDs.
