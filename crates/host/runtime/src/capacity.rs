@@ -1,5 +1,5 @@
-//! How much memory and how many processes a node offers to its instances. The result does not
-//! depend on current usage, so it is the same after a daemon restart.
+//! How much memory a node offers to its instances by default. The result does not depend on current
+//! usage, so it is the same after a daemon restart.
 
 use std::fs;
 use std::path::Path;
@@ -11,17 +11,6 @@ use crate::usage::machine_memory;
 const RESERVE_BASE_BYTES: u64 = 256 << 20;
 const RESERVE_PERCENT: u64 = 5;
 const RESERVE_BYTES_MAX: u64 = 4 << 30;
-/// Share of the machine's processes and threads that all instances together may use.
-const PROCESSES_PERCENT: u64 = 80;
-
-/// Returns how many processes and threads all instances together may have, or `None` if the
-/// kernel's limits are unreadable.
-pub(crate) fn process_capacity() -> Option<u64> {
-    let limits = ["pid_max", "threads-max"].into_iter().filter_map(|name| {
-        fs::read_to_string(format!("/proc/sys/kernel/{name}")).ok()?.trim().parse::<u64>().ok()
-    });
-    Some(limits.min()? * PROCESSES_PERCENT / 100)
-}
 
 /// Returns [`total_memory`] minus the memory reserved for the system.
 pub fn default_memory_capacity() -> Option<u64> {

@@ -23,7 +23,6 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::unistd::{AccessFlags, faccessat};
 use serde::{Deserialize, Serialize};
 
-use crate::capacity::process_capacity;
 use crate::delegation::{Delegation, LEAF_GROUP, StopCommand};
 
 /// Name of the cgroup that contains the cgroups of all conduct nodes on a machine. Only used if
@@ -37,6 +36,9 @@ const PROCESS_GROUP: &str = "run";
 /// daemon on the same machine may remove an empty parent cgroup, or new processes may appear in a
 /// cgroup.
 const GROUP_ATTEMPTS_MAX: usize = 5;
+
+/// Share of the machine's processes and threads that all instances together may use.
+const PROCESSES_PERCENT: u64 = 80;
 
 /// The cgroup controllers in use, each with a description of the limits it enforces.
 const CONTROLLERS: [(&str, &str); 3] =
@@ -478,6 +480,15 @@ fn write(group: &Path, file: &str, value: impl std::fmt::Display) -> io::Result<
     let path = group.join(file);
     let value = value.to_string();
     with_context(&format!("write {value} to {}", path.display()), fs::write(&path, &value))
+}
+
+/// Returns how many processes and threads all instances together may have, or `None` if the
+/// kernel's limits are unreadable.
+fn process_capacity() -> Option<u64> {
+    let limits = ["pid_max", "threads-max"].into_iter().filter_map(|name| {
+        fs::read_to_string(format!("/proc/sys/kernel/{name}")).ok()?.trim().parse::<u64>().ok()
+    });
+    Some(limits.min()? * PROCESSES_PERCENT / 100)
 }
 
 fn machine_cpu_millis() -> u64 {
