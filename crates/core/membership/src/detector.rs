@@ -177,7 +177,11 @@ impl Membership {
         self.timers.probe_missing =
             self.now + self.timing.missing_probe_interval.times(self.overload_factor());
         self.detector.last_missing = Some(next);
-        self.probe(next, ProbeKind::Missing);
+        // Handshakes from the whole cluster would keep a starved member from ever catching up.
+        let is_essential = self.is_voter() || self.voters.is_current_or_previous(&next);
+        if is_essential || self.links.is_up(&next) || !self.is_overloaded() {
+            self.probe(next, ProbeKind::Missing);
+        }
     }
 
     pub(crate) fn probe(&mut self, target: NodeKey, kind: ProbeKind) {

@@ -115,7 +115,7 @@ impl Store {
     pub(crate) fn records_between(&self, first: &RecordKey, last: &RecordKey) -> &[Arc<Record>] {
         let start = self.by_key.partition_point(|record| record.key() < first);
         let rest = &self.by_key[start..];
-        &rest[..rest.partition_point(|record| record.key() <= last)]
+        &rest[..rest.iter().take_while(|record| record.key() <= last).count()]
     }
 
     /// Returns the current record for a key. Among concurrent records, the one with the highest

@@ -12,7 +12,7 @@ use conduct_base::peers::{PeerRequest, call_peer};
 use conduct_io::tasks::supervise;
 use conduct_model::{NodeKey, SortedMap};
 use conduct_net::{Net, Sender};
-use conduct_node::View;
+use conduct_node::{Status, View};
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
@@ -20,16 +20,18 @@ use tokio_util::task::AbortOnDropHandle;
 use crate::event_store::{EventStore, StoredEvent};
 use crate::events::is_reported_by_all;
 
-/// Maximum number of core nodes that events are replicated to. Voters are preferred.
+/// Number of core nodes above which only the voters receive events. Every node is connected to them
+/// already, and a slow one is not replaced by another that needs the whole history.
 const RECIPIENTS_MAX: usize = 16;
 const BATCH_EVENTS_MAX: usize = 256;
 /// Maximum serialized size of a batch of events. It stays below the 128 KiB limit on peer requests.
 const BATCH_BYTES_MAX: usize = 96 * 1024;
-/// Base delay for batching events. The actual delay adds this amount for every [`RECIPIENTS_MAX`]
-/// members, rounded up. All members send their events to the same core nodes, so in a larger
-/// cluster each must send less often.
-const BATCH_DELAY: Duration = Duration::from_millis(50);
-const RETRY_DELAY: Duration = Duration::from_secs(1);
+/// Delay between batches for each member. All members send their events to the same core nodes, so
+/// in a larger cluster each must send less often.
+const BATCH_DELAY_PER_MEMBER: Duration = Duration::from_millis(15);
+const BATCH_DELAY_MAX: Duration = Duration::from_secs(3);
+const RETRY_DELAY_MIN: Duration = Duration::from_secs(1);
+const RETRY_DELAY_MAX: Duration = Duration::from_secs(30);
 
 pub(crate) async fn run(store: Arc<EventStore>, node: NodeHandle, net: Net) {
     let mut views = node.views();
@@ -55,7 +57,13 @@ pub(crate) async fn run(store: Arc<EventStore>, node: NodeHandle, net: Net) {
 
 fn recipients(view: &View) -> Vec<NodeKey> {
     let mut cores = view.alive_cores();
-    cores.truncate(RECIPIENTS_MAX);
+    let all = view
+        .members
+        .iter()
+        .filter(|(key, member)| member.status != Status::Left && !view.is_agent(**key));
+    if all.count() > RECIPIENTS_MAX {
+        cores.retain(|core| view.voters.contains(core));
+    }
     cores
 }
 
@@ -65,8 +73,9 @@ async fn replicate_to(peer: NodeKey, node: NodeHandle, store: Arc<EventStore>, n
     // locally.
     let mut positions = store.positions();
     let mut progress = None;
+    let mut retry_delay = RETRY_DELAY_MIN;
     loop {
-        positions.mark_unchanged();
+        let newest = *positions.borrow_and_update();
         let step = async {
             let Some((after, scanned)) = progress else {
                 let acked =
@@ -83,17 +92,25 @@ async fn replicate_to(peer: NodeKey, node: NodeHandle, store: Arc<EventStore>, n
             Ok(Some((acked, if acked == last { scanned } else { acked })))
         };
 
-        match step.await {
-            Ok(next) if next != progress => progress = next,
-            Ok(_) if positions.changed().await.is_err() => return,
-            Ok(_) => {
-                let members = node.latest_view().members.len();
-                sleep(BATCH_DELAY * members.div_ceil(RECIPIENTS_MAX) as u32).await;
-            }
+        let next = match step.await {
+            Ok(next) => next,
             Err(error) => {
                 tracing::debug!(peer = %peer.short(), "could not replicate events: {error:#}");
-                sleep(RETRY_DELAY).await;
+                sleep(retry_delay).await;
+                retry_delay = RETRY_DELAY_MAX.min(retry_delay * 2);
+                continue;
             }
+        };
+
+        let has_backlog = next != progress && next.is_some_and(|(_, scanned)| scanned < newest);
+        progress = next;
+        retry_delay = RETRY_DELAY_MIN;
+        if !has_backlog {
+            if positions.changed().await.is_err() {
+                return;
+            }
+            let members = node.latest_view().members.len() as u32;
+            sleep(BATCH_DELAY_MAX.min(BATCH_DELAY_PER_MEMBER * members)).await;
         }
     }
 }

@@ -50,7 +50,8 @@ pub fn routes() -> Vec<Route> {
             paths::EVENT_STREAM,
             stream,
             "Streams events as named server-sent events, with `data` in the same format as in \
-             `/v2/events`. A core node streams the events of the whole cluster. To resume a \
+             `/v2/events`. A core node streams the events of the whole cluster, but with more \
+             than 16 core nodes, only the voters do. To resume a \
              stream, even after the node restarts, send `Last-Event-ID`. You can also resume on a \
              different core node. That node starts 5 seconds before the given event, so you may \
              receive duplicates.",

@@ -42,7 +42,7 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long an audit log query waits for missing entries to be fetched from other nodes.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval for deleting old audit log files and fetching missed entries from other nodes. Both
-/// also run whenever the set of alive voters changes.
+/// also run when quorum is lost or regained, and on a voter whenever another one fails or returns.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5 * 60);
 /// Non-voting nodes stagger their audit log fetches by this interval, so that they do not all query
 /// the voters at once.
@@ -540,7 +540,14 @@ impl Audit {
 
     pub(crate) async fn maintain(self) {
         let mut views = self.0.node.views();
-        let connectivity = |view: &View| (alive_voters(view), view.quarantine.is_some());
+        // Other nodes do not react to a voter's status, which changes often under overload.
+        let connectivity = |view: &View| {
+            (
+                view.voters.contains(&view.node).then(|| alive_voters(view)),
+                view.quarantine.is_some(),
+            )
+        };
+        let mut retry_delay = CATCH_UP_TIMEOUT;
         loop {
             let before = connectivity(&views.borrow_and_update());
             if let Err(error) = self.with_files(|files| files.prune(clock::wall())).await {
@@ -551,7 +558,10 @@ impl Audit {
             if self.0.node_type.is_core() {
                 let fetched = self.start_fetches().collect::<Vec<_>>().await;
                 if fetched.iter().any(|result| !matches!(result, Ok(Some(_)))) {
-                    delay = CATCH_UP_TIMEOUT;
+                    delay = retry_delay;
+                    retry_delay = MAINTENANCE_INTERVAL.min(retry_delay * 2);
+                } else {
+                    retry_delay = CATCH_UP_TIMEOUT;
                 }
             }
 
@@ -561,8 +571,8 @@ impl Audit {
                 return;
             }
 
-            // Stagger the fetches to avoid a thundering herd: all nodes see a voter's status change
-            // at the same time.
+            // Stagger the fetches to avoid a thundering herd: after a partition, many nodes regain
+            // quorum at the same time.
             let view = self.0.node.latest_view();
             if !view.voters.contains(&view.node) {
                 let index = view.members.range(..view.node).count() as u32;
