@@ -3,12 +3,13 @@
 use std::io::{self, Write};
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, RawFd};
 use std::os::unix::net::UnixDatagram;
-use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
+use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use nix::sys::resource::{Resource, setrlimit};
 use nix::sys::socket::{UnixAddr, connect};
+use nix::unistd::{Pid, gettid};
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Exit status for errors that need manual intervention (`EX_CONFIG`). The service manager does not
@@ -51,8 +52,9 @@ impl<W: Write> Write for Output<W> {
 }
 
 const WATCH_INTERVAL: Duration = Duration::from_secs(1);
-/// Number of consecutive intervals without a heartbeat after which the loop is considered stuck.
-const MISSED_INTERVALS_MAX: u32 = 5;
+/// Time without a heartbeat after which the loop is considered stuck. Time that it spent waiting for
+/// a CPU does not count, because a restart would only add to the overload.
+const STUCK_TIMEOUT: Duration = Duration::from_secs(5);
 /// If more than this time passes between two watchdog checks, the whole process is assumed to have
 /// been paused, and the event loop is not considered stuck.
 const PAUSE_THRESHOLD: Duration = Duration::from_secs(2);
@@ -92,11 +94,25 @@ impl Signals {
 
 /// Counter of node loop iterations, which the watchdog monitors for progress.
 #[derive(Clone, Debug, Default)]
-pub struct Heartbeat(Arc<AtomicU64>);
+pub struct Heartbeat(Arc<Progress>);
+
+#[derive(Debug, Default)]
+struct Progress {
+    count: AtomicU64,
+    thread: OnceLock<Pid>,
+}
 
 impl Heartbeat {
     pub(crate) fn beat(&self) {
-        self.0.fetch_add(1, Ordering::Relaxed);
+        self.0.thread.get_or_init(gettid);
+        self.0.count.fetch_add(1, Ordering::Relaxed);
+    }
+
+    /// Returns how long the loop's thread has waited for a CPU in total, if the kernel reports it.
+    fn cpu_wait(&self) -> Option<Duration> {
+        let path = format!("/proc/self/task/{}/schedstat", self.0.thread.get()?);
+        let nanos = std::fs::read_to_string(path).ok()?.split(' ').nth(1)?.parse().ok()?;
+        Some(Duration::from_nanos(nanos))
     }
 }
 
@@ -113,10 +129,11 @@ pub fn start_watchdog(heartbeat: Heartbeat) -> io::Result<()> {
                 return;
             }
 
-            if watchdog.is_stuck(heartbeat.0.load(Ordering::Relaxed), before.elapsed()) {
-                let limit = MISSED_INTERVALS_MAX * WATCH_INTERVAL;
+            let count = heartbeat.0.count.load(Ordering::Relaxed);
+            if watchdog.is_stuck(count, before.elapsed(), heartbeat.cpu_wait().unwrap_or_default())
+            {
                 tracing::error!(
-                    "node loop stuck for {limit:?}, the watchdog is aborting the daemon"
+                    "node loop stuck for {STUCK_TIMEOUT:?}, the watchdog is aborting the daemon"
                 );
                 crate::log::flush();
                 std::process::abort();
@@ -132,15 +149,18 @@ pub fn start_watchdog(heartbeat: Heartbeat) -> io::Result<()> {
 #[derive(Default)]
 struct Watchdog {
     last_count: u64,
-    missed_intervals: u32,
+    last_cpu_wait: Duration,
+    stalled_for: Duration,
 }
 
 impl Watchdog {
-    fn is_stuck(&mut self, count: u64, interval: Duration) -> bool {
-        let is_alive = count != self.last_count || interval > PAUSE_THRESHOLD;
-        self.last_count = count;
-        self.missed_intervals = if is_alive { 0 } else { self.missed_intervals + 1 };
-        self.missed_intervals >= MISSED_INTERVALS_MAX
+    fn is_stuck(&mut self, count: u64, interval: Duration, cpu_wait: Duration) -> bool {
+        if count != self.last_count || interval > PAUSE_THRESHOLD {
+            *self = Watchdog { last_count: count, last_cpu_wait: cpu_wait, ..Watchdog::default() };
+            return false;
+        }
+        self.stalled_for += interval;
+        self.stalled_for >= STUCK_TIMEOUT + cpu_wait.saturating_sub(self.last_cpu_wait)
     }
 }
 
@@ -226,17 +246,25 @@ mod tests {
     fn loop_is_stuck_after_five_missed_heartbeats_unless_the_process_was_paused() {
         let mut watchdog = Watchdog::default();
         for count in 0..50 {
-            assert!(!watchdog.is_stuck(count / 4, WATCH_INTERVAL));
+            assert!(!watchdog.is_stuck(count / 4, WATCH_INTERVAL, Duration::ZERO));
         }
-        assert!(!watchdog.is_stuck(50, WATCH_INTERVAL));
-        for _ in 1..MISSED_INTERVALS_MAX {
-            assert!(!watchdog.is_stuck(50, WATCH_INTERVAL));
+        assert!(!watchdog.is_stuck(50, WATCH_INTERVAL, Duration::ZERO));
+        for _ in 1..5 {
+            assert!(!watchdog.is_stuck(50, WATCH_INTERVAL, Duration::ZERO));
         }
-        assert!(!watchdog.is_stuck(50, Duration::from_secs(30)));
-        for _ in 1..MISSED_INTERVALS_MAX {
-            assert!(!watchdog.is_stuck(50, WATCH_INTERVAL));
+        assert!(!watchdog.is_stuck(50, Duration::from_secs(30), Duration::ZERO));
+        for _ in 1..5 {
+            assert!(!watchdog.is_stuck(50, WATCH_INTERVAL, Duration::ZERO));
         }
-        assert!(watchdog.is_stuck(50, WATCH_INTERVAL));
+        assert!(watchdog.is_stuck(50, WATCH_INTERVAL, Duration::ZERO));
+    }
+
+    #[test]
+    fn waiting_for_a_cpu_does_not_count_as_stuck() {
+        let mut watchdog = Watchdog::default();
+        let cpu_wait = |seconds| Duration::from_millis(900) * seconds;
+        let stuck_at = (1..100).find(|at| watchdog.is_stuck(0, WATCH_INTERVAL, cpu_wait(*at)));
+        assert_eq!(stuck_at, Some(50));
     }
 
     #[test]
