@@ -355,6 +355,12 @@ impl<'a> ReplicaPair<'a> {
         self.states[0].1 || self.primary().is_some_and(is_damaged)
     }
 
+    /// Returns whether the primary copy is missing and the replica cannot take over, so that only a
+    /// restore can help.
+    pub(crate) fn needs_restore(&self) -> bool {
+        self.states[0].1 && self.replica.sync_state != SyncState::Current
+    }
+
     /// Returns whether the replica has received every acknowledged write. That includes a replica on
     /// which DRBD continued when the primary's disk failed after a resync, once the primary confirms
     /// that it cannot write alone.

@@ -354,7 +354,13 @@ pub(crate) fn plan(cluster: &mut ClusterView, input: &PlanInput<'_>) -> Plan {
         let assigned = input.assignment.bundles.get(bundle);
         let fails = assigned.is_some_and(|entry| entry.failed_starts > 0);
         // Place healthy bundles first, and give each bundle one instance before any gets a second.
-        missing.extend(tally.free_slots(input).map(|slot| (fails, slot.number, slot.bundle)));
+        // The replacement of a lost writer must get its volumes back.
+        let is_writer = |slot| {
+            !desired.requirements.volumes.is_empty() && input.assignment.slot(slot).is_some()
+        };
+        missing.extend(
+            tally.free_slots(input).map(|slot| (fails, !is_writer(slot), slot.number, slot.bundle)),
+        );
         over_limit.extend(tally.count_over_limit(input).map(|count| (*bundle, count)));
         moving.extend((!tally.moving.is_empty()).then_some(tally));
     }
@@ -366,7 +372,7 @@ pub(crate) fn plan(cluster: &mut ClusterView, input: &PlanInput<'_>) -> Plan {
         remaining: Assignment::SLOTS_MAX.saturating_sub(taken),
         charged_bundles: SortedSet::new(),
     };
-    for (_, number, bundle) in missing {
+    for (.., number, bundle) in missing {
         fill_slot(cluster, input, SlotId { bundle, number }, &mut budget, &mut plan);
     }
 

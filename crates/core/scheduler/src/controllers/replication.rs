@@ -129,7 +129,12 @@ impl Controller for ReplicationController {
             self.fail_over(slots, cluster, &members);
         }
         // A failover can split a group.
-        for members in volume_groups(slots) {
+        for mut members in volume_groups(slots) {
+            // A lost volume must not keep the others from getting a replica.
+            members.retain(|name| !cancel_switchover_if_lost(slots, cluster, name));
+            if members.is_empty() {
+                continue;
+            }
             for name in &members {
                 self.compare_after_reboot(slots, cluster, name);
             }
@@ -887,6 +892,18 @@ fn is_used(slots: &Slots, members: &[VolumeName]) -> bool {
     let mut instances =
         members.iter().flat_map(|name| instances_using(&slots.desired, &slots.assignment, name));
     instances.next().is_some()
+}
+
+/// Returns whether a volume needs a restore, and cancels its planned failover if so.
+fn cancel_switchover_if_lost(slots: &mut Slots, cluster: &ClusterView, name: &VolumeName) -> bool {
+    let Some(pair) = pair(slots, cluster, name).filter(ReplicaPair::needs_restore) else {
+        return false;
+    };
+    let failure = VolumeFailure::Node(pair.current.node, "the volume is missing".into());
+    if replica_mut(slots, name).switchover.take().is_some() {
+        record_failure(slots, name, failure);
+    }
+    true
 }
 
 fn abort_switchover(slots: &mut Slots, members: &[VolumeName], failure: &VolumeFailure) {
