@@ -17,6 +17,7 @@ use crate::assignment::{
     truncate_text,
 };
 use crate::quotas::Ledger;
+use crate::start_limit::StartLimit;
 
 /// The state of an instance as reported by its node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -551,6 +552,7 @@ pub struct ClusterView {
     pub(crate) ledger: Ledger,
     /// Factor by which orders are resent less often, because the cluster is overloaded.
     pub(crate) overload_factor: u64,
+    pub(crate) start_limit: StartLimit,
     /// The last known assignments that have volumes, which other projects may mount.
     pub assignments: SortedMap<SystemName, Arc<Assignment>>,
     /// For each node, the services that must be able to start there after a volume failover.
@@ -621,7 +623,7 @@ const FLAPPING_WINDOW: TimeSpan = TimeSpan::secs(60);
 const FLAPPING_COOLDOWN: TimeSpan = TimeSpan::secs(10);
 
 impl ClusterView {
-    pub const fn new(role_matching: RoleMatching) -> ClusterView {
+    pub fn new(role_matching: RoleMatching) -> ClusterView {
         ClusterView {
             role_matching,
             nodes: SortedMap::new(),
@@ -632,6 +634,7 @@ impl ClusterView {
             ledger: Ledger { quotas: SortedMap::new(), reserved: SortedMap::new() },
             standby: SortedMap::new(),
             overload_factor: 1,
+            start_limit: StartLimit::default(),
             changes: 0,
             new_offers: 0,
             now: Time::ZERO,

@@ -33,7 +33,7 @@ const SEEDS_TIMEOUT: TimeSpan = TimeSpan::secs(5);
 ///
 /// If no instance is prepared yet, one gets the gate in advance. A single quorum write can then
 /// record both its placement and its permission to start.
-pub(crate) fn grant_start_gate(slots: &mut Slots, cluster: &ClusterView) {
+pub(crate) fn grant_start_gate(slots: &mut Slots, cluster: &mut ClusterView) {
     revoke_overdue_gates(slots, cluster);
     for (id, at) in preemptions(slots, cluster) {
         if at <= slots.now {
@@ -53,11 +53,21 @@ pub(crate) fn grant_start_gate(slots: &mut Slots, cluster: &ClusterView) {
         let next = next_to_start(slots, cluster, gate, free);
         for (id, assigned) in waiting_instances(slots, gate) {
             let phase = if next.contains(&id) { Phase::HoldsGate } else { Phase::Pending };
-            changes.extend((phase != assigned.phase).then_some((id, phase)));
+            changes.extend((phase != assigned.phase).then_some((id, assigned.instance, phase)));
         }
     }
-    for (id, phase) in changes {
-        slots.set_phase(id, phase);
+
+    let ClusterView { start_limit, overload_factor, .. } = cluster;
+    start_limit.release(&slots.system, |instance| {
+        let found = slots.assignment.find(instance);
+        found.is_none_or(|(_, assigned)| assigned.phase != Phase::HoldsGate)
+    });
+    for (id, instance, phase) in changes {
+        if phase == Phase::Pending
+            || start_limit.admit(slots.now, *overload_factor, &slots.system, instance)
+        {
+            slots.set_phase(id, phase);
+        }
     }
 }
 

@@ -43,6 +43,7 @@ mod requests;
 mod restarts;
 mod scheduler;
 mod slots;
+mod start_limit;
 mod volume_access;
 
 pub use assignment::{

@@ -204,7 +204,7 @@ impl Scheduler {
         self.elections.message_received(now, node);
     }
 
-    /// Multiplies the interval at which orders are resent.
+    /// Makes the scheduler resend orders less often, and start fewer instances at once.
     pub fn set_overload_factor(&mut self, factor: u64) {
         self.cluster.overload_factor = factor;
     }
@@ -250,7 +250,12 @@ impl Scheduler {
     pub fn due(&self) -> Time {
         let owners = self.due.first().map(|(at, _)| *at);
         let retry = self.is_retry_pending.then_some(self.next_retry);
-        let others = [retry, self.cluster.next_due(), self.elections.next_due()];
+        let others = [
+            retry,
+            self.cluster.next_due(),
+            self.cluster.start_limit.next_due(),
+            self.elections.next_due(),
+        ];
         others.into_iter().flatten().chain(owners).min().unwrap_or(Time::NEVER)
     }
 
@@ -770,6 +775,11 @@ impl Scheduler {
         for system in due.map(|(_, system)| system.clone()).collect::<Vec<_>>() {
             self.wake_at(&system, None);
             self.reconcile(&system, |owner, _| owner.request_replan());
+        }
+
+        let overload_factor = self.cluster.overload_factor;
+        while let Some(system) = self.cluster.start_limit.next_turn(self.now, overload_factor) {
+            self.reconcile(&system, |_, _| ());
         }
     }
 

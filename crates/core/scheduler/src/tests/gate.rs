@@ -81,7 +81,7 @@ impl Gate {
     /// Runs the start gate at time `now` and returns the resulting instance phases.
     fn grant(&mut self, now: Time) -> Vec<Phase> {
         self.slots.now = now;
-        grant_start_gate(&mut self.slots, &self.cluster);
+        grant_start_gate(&mut self.slots, &mut self.cluster);
         let phase = |name| Some(self.slots.assignment.slot(slot(name))?.assigned()?.phase);
         NAMES.into_iter().filter_map(phase).collect()
     }

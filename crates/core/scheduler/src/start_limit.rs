@@ -1,0 +1,69 @@
+//! Limits how many instances a scheduler starts at once, across all of its projects. Every start
+//! causes work on every node, so an unlimited burst could overload the cluster.
+
+use std::collections::VecDeque;
+
+use conduct_model::{InstanceId, SortedMap, SortedSet, SystemName, Time, TimeSpan};
+
+/// Maximum number of starts in flight. Overload divides it.
+const STARTS_MAX: u64 = 64;
+/// How long a start counts as in flight, so that slow applications do not block others. Overload
+/// multiplies it.
+const START_DURATION_MAX: TimeSpan = TimeSpan::secs(2);
+
+#[derive(Clone, Debug, Default)]
+pub(crate) struct StartLimit {
+    /// The project of each start, and when the start stops counting.
+    in_flight: SortedMap<InstanceId, (SystemName, Time)>,
+    queue: VecDeque<SystemName>,
+    /// The projects in `queue`.
+    queued: SortedSet<SystemName>,
+    /// The project that has just reached the front of the queue.
+    turn: Option<SystemName>,
+}
+
+impl StartLimit {
+    /// Returns whether an instance may start now. Otherwise, queues its project.
+    pub(crate) fn admit(
+        &mut self,
+        now: Time,
+        overload_factor: u64,
+        system: &SystemName,
+        instance: InstanceId,
+    ) -> bool {
+        let is_next = self.queue.is_empty() || self.turn.as_ref() == Some(system);
+        if is_next && self.has_capacity(now, overload_factor) {
+            let until = now + START_DURATION_MAX.times(overload_factor);
+            self.in_flight.insert(instance, (system.clone(), until));
+            return true;
+        }
+
+        if self.queued.insert(system.clone()) {
+            self.queue.push_back(system.clone());
+        }
+        false
+    }
+
+    /// Stops counting a project's starts that have ended.
+    pub(crate) fn release(&mut self, system: &SystemName, has_ended: impl Fn(InstanceId) -> bool) {
+        self.in_flight.retain(|instance, (own, _)| own != system || !has_ended(*instance));
+    }
+
+    /// Returns the project that has waited longest, if it can start an instance now.
+    pub(crate) fn next_turn(&mut self, now: Time, overload_factor: u64) -> Option<SystemName> {
+        let is_ready = !self.queue.is_empty() && self.has_capacity(now, overload_factor);
+        self.turn = self.queue.pop_front_if(|_| is_ready);
+        self.queued.remove(self.turn.as_ref()?);
+        self.turn.clone()
+    }
+
+    pub(crate) fn next_due(&self) -> Option<Time> {
+        self.queue.front()?;
+        self.in_flight.values().map(|(_, until)| *until).min()
+    }
+
+    fn has_capacity(&mut self, now: Time, overload_factor: u64) -> bool {
+        self.in_flight.retain(|_, (_, until)| now < *until);
+        self.in_flight.len() as u64 * overload_factor < STARTS_MAX
+    }
+}
