@@ -14,6 +14,7 @@ use crate::shared::{Shared, rendezvous_hash};
 /// Delay before an archive download is retried, once every node that has the archive has been tried
 /// without success.
 const FETCH_RETRY_DELAY: TimeSpan = TimeSpan::secs(2);
+const DELETION_RETRY_DELAY: TimeSpan = TimeSpan::secs(60);
 
 /// Minimum free disk space required to accept more archives.
 const RESERVE_BYTES: u64 = 256 << 20;
@@ -195,7 +196,8 @@ impl Archives {
             None => {
                 // Sources that failed may have the archive by the next attempt.
                 fetch.failed.clear();
-                fetch.retry_at = shared.now.time + FETCH_RETRY_DELAY;
+                fetch.retry_at =
+                    shared.now.time + FETCH_RETRY_DELAY.times(shared.membership.overload_factor());
             }
         }
     }
@@ -320,7 +322,10 @@ impl Archives {
 
         let unneeded = self.unreferenced.extract_if(.., |_, delete_at| *delete_at <= now);
         for digest in unneeded.map(|(digest, _)| digest).collect::<Vec<_>>() {
-            if !is_used(&digest) && !shared.cluster.is_needed(&digest) {
+            if shared.cluster.unreadable_bundles().next().is_some() {
+                // That bundle may need the archive.
+                self.unreferenced.insert(digest, now + DELETION_RETRY_DELAY);
+            } else if !is_used(&digest) && !shared.cluster.is_needed(&digest) {
                 // Treat the archive as gone immediately, regardless of when the store deletes it.
                 self.remove(&digest);
                 self.has_changed = true;

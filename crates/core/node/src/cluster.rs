@@ -1586,7 +1586,7 @@ impl Cluster {
         self.bundles.keys().copied().chain(self.unreadable_bundles())
     }
 
-    fn unreadable_bundles(&self) -> impl Iterator<Item = BundleId> {
+    pub(crate) fn unreadable_bundles(&self) -> impl Iterator<Item = BundleId> {
         self.unreadable.iter().filter_map(|key| match key {
             RecordKey::Bundle(bundle, BundleRecordKind::Load) => Some(*bundle),
             _ => None,

@@ -36,6 +36,10 @@ const WAITING_MAX: usize = 1_024;
 /// Maximum length of an object name, in bytes.
 const NAME_BYTES_MAX: usize = 200;
 
+/// Number of removed secrets whose tombstones are kept. A key rotation on a node that has missed the
+/// removal rewrites the secret, and only the tombstone overrides that write.
+const SECRET_TOMBSTONES_MAX: usize = 1_024;
+
 /// The write that a command produced, which a quorum still has to confirm.
 pub(crate) struct CommandWrite {
     /// ID of the write that a quorum has to confirm.
@@ -82,12 +86,12 @@ impl Node {
                     node.load(id, *load)
                 })
             }
-            Command::Unload { bundle } => {
-                let description = "unload".to_owned();
-                self.submit_change(client, id, description, Some(bundle), |node| {
-                    node.unload(id, bundle)
-                })
+            Command::Unload { bundle } if self.requests.contains(&id) => {
+                self.submit_unload(client, id, bundle)
             }
+            Command::Unload { bundle } => self
+                .write_rejection()
+                .or_else(|| self.reads.begin(&mut self.shared, Reader::Unload(client, id, bundle))),
             Command::Scale { bundle, scale, affinity } => {
                 let instances = if scale == 1 { "instance" } else { "instances" };
                 let beside = affinity.map(|other| format!(" beside {}", other.short()));
@@ -373,16 +377,41 @@ impl Node {
         }
     }
 
-    /// Removes a deleted object's tombstone once a quorum has confirmed the deletion.
+    /// Removes a deleted object's tombstone once a quorum has confirmed the deletion. For a secret,
+    /// removes only the oldest tombstones beyond [`SECRET_TOMBSTONES_MAX`].
     fn remove_tombstone(&mut self, write: WriteId) {
-        if let Some(record) = self.shared.state.record(write).cloned()
-            && matches!(record.key(), RecordKey::Object(..))
-            && self
-                .shared
-                .payload::<ObjectRecord>(&record)
-                .is_some_and(|object| object.value.is_none())
-        {
-            self.remove_record(record.key());
+        let shared = &self.shared;
+        let is_tombstone = |record: &&Arc<Record>| {
+            object_kind(record.key()).is_some()
+                && shared
+                    .payload::<ObjectRecord>(record)
+                    .is_some_and(|object| object.value.is_none())
+        };
+        let is_secret = |record: &&Arc<Record>| object_kind(record.key()) == Some(Secret::KIND);
+        let Some(tombstone) = shared.state.record(write).filter(is_tombstone) else { return };
+
+        let mut expired = vec![Arc::clone(tombstone)];
+        if is_secret(&tombstone) {
+            expired =
+                shared.state.records().filter(is_secret).filter(is_tombstone).cloned().collect();
+            expired.retain(|record| shared.state.get(record.key()) == Some(record));
+            expired.sort_by_key(|record| record.stamp());
+            expired.truncate(expired.len().saturating_sub(SECRET_TOMBSTONES_MAX));
+        }
+        expired.iter().for_each(|record| self.remove_record(record.key()));
+    }
+
+    /// Stops waiting for the confirmation of name claims. Once this node has been declared down,
+    /// another node may have granted the same names.
+    pub(crate) fn abandon_unconfirmed_claims(&mut self) {
+        let claims = self.confirmations.iter().filter_map(|(id, confirmation)| {
+            let Purpose::Request(request) = confirmation.purpose else { return None };
+            let key = self.shared.state.record(confirmation.write)?.key();
+            (object_kind(key) == Some(Claim::KIND)).then_some((id, request))
+        });
+        for (confirmation, request) in claims.collect::<Vec<_>>() {
+            self.confirmations.remove(confirmation);
+            self.handle_request_timeout(request, 0);
         }
     }
 
@@ -518,6 +547,17 @@ impl Node {
         known.map_or_else(Vec::new, |(id, bundle)| bundle.loaded.archives(&id))
     }
 
+    pub(crate) fn submit_unload(
+        &mut self,
+        client: ClientHandle,
+        id: RequestId,
+        bundle: BundleId,
+    ) -> Option<Reply> {
+        self.submit_change(client, id, "unload".to_owned(), Some(bundle), |node| {
+            node.unload(id, bundle)
+        })
+    }
+
     fn unload(
         &mut self,
         request: RequestId,
@@ -617,6 +657,7 @@ impl Node {
             return Ok(record.id().into());
         }
 
+        self.check_schedulable(bundle)?;
         let desired = DesiredScale {
             request,
             affinity,
@@ -626,6 +667,19 @@ impl Node {
         let clock = ClockReading::Own(self.shared.now.wall);
         let written = self.shared.state.set_scale(clock, bundle, scale, desired)?;
         Ok(written.into())
+    }
+
+    /// Rejects a change to a project that this node could not schedule, because the voters may not be
+    /// able to either.
+    fn check_schedulable(&self, bundle: BundleId) -> Result<(), CommandRejection> {
+        let system = self.shared.cluster.descriptor(&bundle).map(|known| &known.system.name);
+        match system.filter(|system| self.unsupported_systems.contains(*system)) {
+            Some(system) => Err(CommandRejection::NodeTooOld(format!(
+                "this node cannot read a record of {system}\n\
+                 try another node, or upgrade: conduct cluster upgrade --to RELEASE"
+            ))),
+            None => Ok(()),
+        }
     }
 
     /// Returns the IDs of the earlier scale requests that are overridden if the bundle is scaled
@@ -651,12 +705,15 @@ impl Node {
 
         let scale = self.shared.state.scale(bundle).map_or(0, |scale| scale.desired);
         check_scale(i64::from(scale) + i64::from(by))?;
+        let key = RecordKey::Bundle(bundle, BundleRecordKind::Offset(request));
+        if self.shared.state.get(&key).is_none() {
+            self.check_schedulable(bundle)?;
+        }
         let clock = ClockReading::Own(self.shared.now.wall);
         if let Some(written) = self.shared.state.add_scale_offset(clock, bundle, request, by)? {
             return Ok(written.into());
         }
 
-        let key = RecordKey::Bundle(bundle, BundleRecordKind::Offset(request));
         let record = self.shared.state.get(&key).ok_or(CommandRejection::NotLoaded(bundle))?;
         Ok(record.id().into())
     }
@@ -1001,6 +1058,10 @@ impl Node {
         let about = EventSubject { request, bundle: Some(bundle), instance: None };
         self.shared.publish_about(about, EventKind::Superseded { by });
     }
+}
+
+fn object_kind(key: &RecordKey) -> Option<&str> {
+    if let RecordKey::Object(kind, _) = key { Some(kind) } else { None }
 }
 
 fn concurrent_scale_message(scale: i64) -> String {

@@ -631,7 +631,7 @@ pub enum CommandRejection {
         .0.map(|core| format!(": --host {core}")).unwrap_or_default()
     )]
     NotCore(Option<IpAddr>),
-    /// A member has not reported support for a feature that the bundle requires.
+    /// A member does not support a feature that the bundle or its project requires.
     #[error("{0}")]
     NodeTooOld(String),
 }

@@ -201,6 +201,7 @@ impl Node {
             self.shared.publish(EventKind::GenerationStarted { uid });
         }
         self.instances.begin_generation(generation.number);
+        self.abandon_unconfirmed_claims();
         // Records from an earlier generation are stale, even if peers still have them.
         self.invalidate_own_records();
     }

@@ -492,6 +492,11 @@ impl Node {
                     self.handle_request_confirmed(request, disks);
                 }
                 Work::Claim(request) => self.continue_claim(request),
+                Work::Unload(client, request, bundle) => {
+                    if let Some(reply) = self.submit_unload(client, request, bundle) {
+                        self.shared.reply(client, request, reply);
+                    }
+                }
                 Work::RequestTimedOut(request, disks) => {
                     self.handle_request_timeout(request, disks);
                 }

@@ -2,7 +2,9 @@
 //! so the node then has every change that was acknowledged before the read started.
 
 use conduct_membership::Delivery;
-use conduct_model::{NodeKey, RequestId, SortedMap, SortedSet, SystemName, Time, TimeSpan};
+use conduct_model::{
+    BundleId, NodeKey, RequestId, SortedMap, SortedSet, SystemName, Time, TimeSpan,
+};
 use conduct_scheduler::{SchedulerInput, Version};
 
 use crate::driver::{ClientHandle, CommandRejection, Reply};
@@ -37,6 +39,8 @@ pub(crate) enum Reader {
     /// reservation.
     Owner(SystemName, Version),
     Claim(RequestId),
+    /// An unload removes only the loads that its node knows.
+    Unload(ClientHandle, RequestId, BundleId),
     /// This voter is catching up on all writes, which it must do before a change to the voter set
     /// can commit. Holds the epoch of the new voter set.
     Voter(u64),
@@ -122,7 +126,12 @@ impl QuorumReads {
                     Reply::Rejected(CommandRejection::QuorumTimeout)
                 };
                 match &read.reader {
-                    Reader::Client(client, request) => shared.reply(*client, *request, reply),
+                    Reader::Unload(client, request, bundle) if is_done => {
+                        shared.work.push_back(Work::Unload(*client, *request, *bundle));
+                    }
+                    Reader::Client(client, request) | Reader::Unload(client, request, _) => {
+                        shared.reply(*client, *request, reply);
+                    }
                     Reader::Owner(system, version) if is_done => {
                         let system = system.clone();
                         let version = *version;
@@ -141,8 +150,8 @@ impl QuorumReads {
                 // Only retry quickly at first, to avoid flooding a voter that is down.
                 let is_urgent = matches!(read.reader, Reader::Voter(_))
                     && now + READ_TIMEOUT < read.deadline + RETRY_INTERVAL;
-                read.retry_at =
-                    now + if is_urgent { VOTER_CHANGE_RETRY_INTERVAL } else { RETRY_INTERVAL };
+                let interval = if is_urgent { VOTER_CHANGE_RETRY_INTERVAL } else { RETRY_INTERVAL };
+                read.retry_at = now + interval.times(shared.membership.overload_factor());
                 let message = Message::Read { read: *id, known: shared.state.digest() };
                 for voter in shared
                     .membership
