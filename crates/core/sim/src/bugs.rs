@@ -86,6 +86,8 @@ pub enum Bug {
     RepeatedSeed,
     /// Tells the client of every deployment that it has created release 1.
     RepeatedReleaseNumber,
+    /// Re-encrypts a secret with an ordinary write, which can undo a concurrent change.
+    OverwrittenSecret,
 }
 
 /// The set of bugs injected into a simulation.

@@ -185,6 +185,7 @@ impl World {
             Reply::Quarantined(_)
             | Reply::Rejected(
                 CommandRejection::Busy { .. }
+                | CommandRejection::QuorumTimeout
                 | CommandRejection::NotCore(_)
                 | CommandRejection::NodeTooOld(_)
                 | CommandRejection::DiskFailed

@@ -31,7 +31,7 @@ macro_rules! kinds {
 pub const KINDS: &[FaultKind] = kinds![
     cut, flap, weather, clog, kill, power, pause, clock, disk, rot, replace, instance, attack,
     drain, join, poison, secret, volume, rollout, policy, agent, duties, wan, leave, recovery,
-    project, claim, mirror, outages, throttle
+    project, claim, mirror, outages, throttle, keys, wear
 ];
 
 /// Inputs for generating a fault: the RNG, the cluster size and two randomly chosen nodes.
@@ -344,6 +344,21 @@ fn rollout(_: &mut Target<'_>) -> Fault {
 
 fn project(_: &mut Target<'_>) -> Fault {
     Fault::new("an operator deploys or rolls back a project").begin(World::operate_project)
+}
+
+fn keys(_: &mut Target<'_>) -> Fault {
+    Fault::new("a secret changes during a key rotation").begin(World::rotate_keys)
+}
+
+/// Breaks a disk for good. It works again only if its machine is repaired after the fault phase.
+fn wear(target: &mut Target<'_>) -> Fault {
+    let node = target.node;
+    Fault::new(format!("the disk of n{node} fails permanently")).on(node).begin(move |world| {
+        // A departure or recovery would wait for the repair.
+        if !world.is_any_leaving() && world.survivor.is_none() {
+            world.set_disk_fault(node, DiskFault::Broken);
+        }
+    })
 }
 
 fn claim(_: &mut Target<'_>) -> Fault {

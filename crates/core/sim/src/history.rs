@@ -5,7 +5,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use conduct_model::runtime::{Descriptor, Endpoint};
-use conduct_model::{BundleId, Digest, InstanceId, RequestId, SortedMap, SortedSet, System, Uid};
+use conduct_model::{BundleId, Digest, InstanceId, RequestId, SortedMap, SortedSet, System};
 use conduct_node::{Apply, ClientHandle, Reply};
 
 use crate::instance::Behavior;
@@ -139,15 +139,23 @@ pub struct History {
     /// Project deployments in the order in which clients submitted them.
     pub(crate) applies: Vec<(RequestId, Apply)>,
     pub(crate) claims: Vec<SentClaim>,
+    pub(crate) secrets: Vec<SecretChange>,
 }
 
 #[derive(Clone, Debug)]
 pub(crate) struct SentClaim {
     pub(crate) client: ClientHandle,
     pub(crate) bundle: BundleId,
-    pub(crate) node: usize,
-    /// UID that the receiving node had when the client sent its name claim.
-    pub(crate) uid: Uid,
+}
+
+/// The last request that a client made for a secret.
+#[derive(Clone, Debug)]
+pub(crate) struct SecretChange {
+    pub(crate) client: ClientHandle,
+    pub(crate) name: String,
+    /// Identifies the new value, or is `None` for a removal.
+    pub(crate) changed_by: Option<String>,
+    pub(crate) at: SimTime,
 }
 
 impl History {

@@ -31,6 +31,7 @@ mod rollouts;
 pub mod run;
 mod runtime;
 mod scenario;
+mod secrets;
 mod time;
 mod timeline;
 pub mod trace;

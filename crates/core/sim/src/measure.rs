@@ -8,7 +8,7 @@ use std::time::Duration;
 
 use anyhow::{Result, bail};
 use conduct_model::BundleId;
-use conduct_node::Node;
+use conduct_node::{Node, Status};
 use conduct_sim::checkers::state_bytes;
 use conduct_sim::run::run;
 use conduct_sim::{
@@ -20,13 +20,14 @@ use crate::cpu::{CpuTime, run_in_parallel};
 
 type Part = (&'static str, fn(&mut Table));
 
-const PARTS: [Part; 9] = [
+const PARTS: [Part; 10] = [
     ("detection", detection),
     ("majority", majority),
     ("false-downs", false_downs),
     ("traffic", traffic),
     ("spread", spread),
     ("large", large),
+    ("mass-failure", mass_failure),
     ("joiner", joiner),
     ("cycles", cycles),
     ("size", size),
@@ -246,6 +247,32 @@ fn false_downs(table: &mut Table) {
             format!("false downs per node-hour at {percent}% loss, {node_hours:.0} node-hours");
         table.row(&label, downs.iter().sum::<f64>() / node_hours, limit);
     }
+}
+
+/// Measures how quickly a large cluster agrees on its members after losing a third of them.
+fn mass_failure(table: &mut Table) {
+    let mut world = cluster(1, 1_000);
+    let (lost, healthy): (Vec<_>, Vec<_>) =
+        world.all_nodes().into_iter().partition(|node| node % 3 == 2);
+    lost.iter().for_each(|node| world.power_off(*node));
+
+    let has_converged = |world: &World| {
+        healthy.iter().map(|node| world.views.of(*node)).all(|view| {
+            !view.quarantined
+                && lost.iter().all(|node| view.member_status(*node) == Some(Status::Down))
+                && healthy.iter().all(|node| view.is_reachable(*node))
+        })
+    };
+    let seconds = (1..=120).find(|_| {
+        wait(&mut world, secs(1));
+        has_converged(&world)
+    });
+    table.row(
+        "a third of 1,000 nodes lost → views converge, s",
+        seconds.map_or(f64::INFINITY, f64::from),
+        60.0,
+    );
+    table.row("healthy nodes evicted", world.coverage.hits("generationStarted") as f64, 0.0);
 }
 
 /// Measures the network traffic of an idle cluster, including transport overhead.

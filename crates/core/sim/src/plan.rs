@@ -219,7 +219,7 @@ fn generate_faults(seed: u64, kinds: &[FaultKind], nodes: usize, duration: SimTi
     }
 
     for kind in kinds {
-        if let Some(number) = ["volume", "rollout", "policy", "agent", "project", "claim"]
+        if let Some(number) = ["volume", "rollout", "policy", "agent", "project", "claim", "keys"]
             .iter()
             .position(|name| *name == kind.name)
         {

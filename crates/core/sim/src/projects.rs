@@ -290,12 +290,14 @@ impl World {
             self.request(node, bundle, Request::Load);
 
             self.schedule_fault_event(self.now + LOAD_TIME + millis(rng.below(20)), move |world| {
-                let Some(uid) = world.node(node).map(conduct_node::Node::uid) else { return };
+                if world.node(node).is_none() {
+                    return;
+                }
                 let claim = Command::Claim { bundle, takes_over: world.bugs.has(Bug::ForcedClaim) };
                 world.record_disruption(node);
                 world.record_clock_skew();
                 let client = world.send_command(node, SimTime::ZERO, ClientKind::Scenario, claim);
-                world.history.claims.push(SentClaim { client, bundle, node, uid });
+                world.history.claims.push(SentClaim { client, bundle });
             });
         }
     }

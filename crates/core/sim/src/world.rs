@@ -63,6 +63,8 @@ pub struct World {
     pub(crate) profile: Profile,
     /// Instances that are being moved to another node. Each briefly runs alongside its replacement.
     pub(crate) moving: SortedSet<InstanceId>,
+    /// The machines on which each bundle has ever been placed.
+    pub(crate) placements: SortedSet<(BundleId, usize)>,
     /// The only voter that survived the loss of all other core nodes. Cleared once an operator has
     /// forced a new voter set.
     pub(crate) survivor: Option<usize>,
@@ -191,6 +193,7 @@ impl World {
             bugs: Bugs::default(),
             profile: Profile::Lan,
             moving: SortedSet::new(),
+            placements: SortedSet::new(),
             survivor: None,
             has_floating_ip: false,
             rules,
@@ -339,6 +342,8 @@ impl World {
                 self.views.on_event(self.now, node, event);
                 if event.kind == EventKind::Scheduling(Scheduling::Moving) {
                     self.moving.extend(event.instance);
+                } else if let EventKind::Scheduling(Scheduling::Placed { on }) = event.kind {
+                    self.placements.extend(event.bundle.map(|bundle| (bundle, index_of(on))));
                 }
             }
             _ => {}

@@ -792,3 +792,9 @@ fn detects_leaked_records() {
         recover(sim);
     });
 }
+
+#[test]
+fn overwritten_secret_is_caught() {
+    let rule = "a key rotation undoes no change to a secret";
+    assert_caught_at_random(Bug::OverwrittenSecret, rule, "keys");
+}

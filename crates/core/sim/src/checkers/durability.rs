@@ -8,7 +8,7 @@
 //! on all machines at once.
 
 use conduct_model::{BundleId, NodeKey, SortedMap, SortedSet};
-use conduct_node::{ApplyKind, EventKind, Reply, state_on_disk};
+use conduct_node::{ApplyKind, EventKind, Reply, Secret, state_on_disk};
 use conduct_state::{Pool, State};
 
 use super::rules::Rules;
@@ -32,6 +32,7 @@ pub(super) fn rules(rules: &mut Rules) {
         check_archive_copies,
     );
     rules.after_faults("a retried request has an outcome", |_| secs(30), check_outcomes_known);
+    rules.after_faults("a key rotation undoes no change to a secret", |_| secs(30), check_secrets);
 }
 
 /// Checks that each acknowledged request is reflected in the records synced to disk, so that it
@@ -197,8 +198,8 @@ fn is_uncontended(world: &World, operation: &Operation) -> bool {
     world.history.for_bundle(operation.bundle).all(|other| {
         let is_unseen_load = operation.request == Request::Unload
             && other.request == Request::Load
-            && (operation.started_at.since(other.completed_at) < PROPAGATION_TIMEOUT
-                || other.may_have_applied && !is_stable);
+            && other.may_have_applied
+            && !is_stable;
         other.id == operation.id
             || !other.may_have_effect()
             || (other.is_before(operation) && !is_unseen_load)
@@ -340,6 +341,19 @@ fn find_contradiction(
 
     let is_missing = is_safe && world.counted(world.intact_archives(bundle) == 0);
     is_missing.then(|| "was acknowledged, but no disk has its archive".to_owned())
+}
+
+fn check_secrets(world: &World, recovery: &Recovery) -> Option<String> {
+    world.history.secrets.first()?;
+    let view = world.view(*recovery.healed.iter().find(|node| !world.is_agent(**node))?)?;
+    world.history.secrets.iter().find_map(|change| {
+        let reply = world.clients.reply_to(change.client)?;
+        let found = view.objects.get::<Secret>(&change.name).map(|secret| secret.changed_by);
+        let is_undone = matches!(reply, Reply::Acknowledged { .. })
+            && world.majority_state_lost_at < Some(change.at)
+            && world.counted(found != change.changed_by);
+        is_undone.then(|| format!("{} is {found:?}, expected {:?}", change.name, change.changed_by))
+    })
 }
 
 const COPIES: usize = 3;

@@ -300,17 +300,26 @@ fn was_gate_blocked(world: &World, bundle: &Bundle) -> bool {
     })
 }
 
-/// Whether so many nodes were lost at once that the cluster may still be waiting for them.
+/// Whether so many nodes were lost at once that the cluster may still be waiting for them, and the
+/// bundle's system has placed an instance on one of them.
 fn awaits_mass_failure(world: &World, bundle: &Bundle) -> bool {
     let Some(recovery) = &world.recovery else { return false };
     let nodes = world.remaining_nodes();
     let sides = world.network.sides.current();
-    let lost = nodes.iter().filter(|node| !sides.are_connected(recovery.healed[0], **node)).count();
+    let is_lost = |node: &&usize| !sides.are_connected(recovery.healed[0], **node);
+    let lost = nodes.iter().filter(is_lost).count();
+    let is_affected = || {
+        let mut placements = world.placements.iter().filter(|(_, node)| is_lost(&node));
+        placements.any(|(placed, _)| bundles_in_system(world, bundle).any(|(id, _)| id == placed))
+    };
     let lease = if bundle.descriptor.is_exclusive() { LEASE_TTL } else { SimTime::ZERO };
     let down_after =
         world.scale_timeout(DETECTION_TIMEOUT) + MASS_FAILURE_TIMEOUT + world.profile_delay();
     let deadline = down_after + lease + REPLACEMENT_TIMEOUT;
-    lost >= 3 && lost * 4 >= nodes.len() && world.now.since(recovery.since) < deadline
+    lost >= 3
+        && lost * 4 >= nodes.len()
+        && world.now.since(recovery.since) < deadline
+        && is_affected()
 }
 
 /// Returns the bundles in the same system as `bundle`. The instances of all these bundles start one

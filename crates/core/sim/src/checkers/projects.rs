@@ -346,8 +346,7 @@ fn check_deployments_complete(world: &World, recovery: &Recovery) -> Option<Stri
 }
 
 /// Checks that when several requests try to reserve the same cluster-wide name, at most one
-/// succeeds. A request is ignored if the node that handled it was declared down in the meantime,
-/// because another request may then legitimately take the name.
+/// succeeds.
 #[derive(Default)]
 struct OneOwner {
     completed: SortedSet<usize>,
@@ -358,11 +357,7 @@ impl Checker for OneOwner {
     fn on_tick(&mut self, world: &World) -> Option<String> {
         for (number, claim) in world.history.claims.iter().enumerate() {
             let Some(reply) = world.clients.reply_to(claim.client) else { continue };
-            let has_same_uid = world.node(claim.node).is_some_and(|node| node.uid() == claim.uid);
-            if self.completed.insert(number)
-                && matches!(reply, Reply::Acknowledged { .. })
-                && has_same_uid
-            {
+            if self.completed.insert(number) && matches!(reply, Reply::Acknowledged { .. }) {
                 world.count_check();
                 let names = |bundle| &world.history.bundles[bundle].descriptor.names;
                 if self.granted.iter().any(|granted| names(granted) == names(&claim.bundle)) {

@@ -1,7 +1,7 @@
 //! Checks that a replicated volume never loses an acknowledged write, has at most one primary that
 //! can acknowledge writes, fails over in time, and eventually regains its replica.
 
-use conduct_model::VolumeCopy;
+use conduct_model::{VolumeCopy, VolumeId};
 
 use super::instances::may_be_delayed;
 use super::rules::Rules;
@@ -107,10 +107,21 @@ pub fn demand_failover(world: &mut World, primary: usize) {
     for (copy, replica) in &world.machines[primary].volumes.replicas {
         let peer = world.live_peer(primary, copy).filter(|_| replica.drbd.is_primary);
         let Some((node, peer_copy)) = peer else { continue };
+        // Volumes fail over together, so one that is waiting for a restore holds back the others.
+        let awaits_restore = |lost: &VolumeId| {
+            let mut present = world.machines[primary].volumes.replicas.keys();
+            lost.system == copy.volume.system && present.all(|other| other.volume != *lost)
+        };
+        if world.volumes.lost.iter().any(awaits_restore) {
+            continue;
+        }
+
         let writer = world.writer(primary, copy).and_then(|id| world.instance(primary, id));
         let must_restart = writer.is_some_and(|writer| {
             let bundle = world.history.bundles.get(&writer.bundle);
-            bundle.is_some_and(|bundle| !may_be_delayed(world, writer.bundle, bundle))
+            let is_replicated = |copy| world.machines[primary].volumes.replicas.contains_key(copy);
+            writer.volumes.iter().all(is_replicated)
+                && bundle.is_some_and(|bundle| !may_be_delayed(world, writer.bundle, bundle))
         });
         if must_restart && !world.history.may_be_drained(node, world.now, SimTime::ZERO) {
             written.push((node, peer_copy.clone()));
@@ -120,7 +131,10 @@ pub fn demand_failover(world: &mut World, primary: usize) {
     }
 
     let has_lease = world.machines[primary].instances.values().any(|instance| {
-        instance.exited_at.is_none()
+        // A crashed instance can be placed there again before the loss is detected.
+        let may_restart = world.failed_at(instance.bundle).is_some()
+            && instance.volumes.iter().all(|copy| world.writer(primary, copy).is_none());
+        (instance.exited_at.is_none() || may_restart)
             && !instance.descriptor.keeps_running()
             && !instance.volumes.is_empty()
     });

@@ -34,8 +34,8 @@ struct RoutesOnlyToReady {
 
 /// Maximum time for all nodes to stop routing to an instance after it exits.
 const WITHDRAWAL_TIMEOUT: SimTime = secs(2);
-/// Tolerance added to the deadline for detecting an unreachable node.
-const UNREACHABLE_SLACK: SimTime = secs(1);
+/// Additional time to detect several unreachable nodes, which are probed in turn.
+const SEVERAL_FAILURES_DELAY: SimTime = secs(1);
 /// Maximum time to detect a node that can send but not receive packets.
 const ONE_WAY_TIMEOUT: SimTime = secs(8);
 /// How long two nodes must have been connected before the checker expects them to have correct
@@ -104,7 +104,15 @@ fn detection_deadline(world: &World, is_one_way: bool) -> SimTime {
         11..=100 => millis(4_500),
         _ => secs(6),
     };
-    world.scale_timeout(unreachable_after) + world.scale_timeout(UNREACHABLE_SLACK)
+    let nodes = world.remaining_nodes();
+    let reaches_all_but_one =
+        |node: &usize| world.network.sides.current().peers(*node).count() + 1 >= nodes.len();
+    let is_single = !is_one_way && nodes.iter().any(reaches_all_but_one);
+    world.scale_timeout(if is_single {
+        unreachable_after
+    } else {
+        unreachable_after + SEVERAL_FAILURES_DELAY
+    })
 }
 
 /// Finds a node that still routes to an exited instance, even though the node has had enough time

@@ -4,7 +4,7 @@
 //! - Instances never start on empty or stale data, unless an operator restored that data.
 //! - Only an operator can delete the last copy of any data.
 
-use conduct_model::{VolumeAccess, VolumeCopy, VolumeId};
+use conduct_model::{SortedMap, VolumeAccess, VolumeCopy, VolumeId};
 
 use super::instances::{can_be_fenced, may_be_delayed};
 use super::rules::Rules;
@@ -20,7 +20,12 @@ pub(super) fn rules(rules: &mut Rules) {
     rules.always("no instance starts on an older directory", NoStaleData);
     rules.always("the latest write to a volume is on a disk", NoWriteDeleted);
     rules.always("the last copy of written data is erased only by request", LastCopyIsKept(0));
-    rules.after_faults("every move and restore finishes", |_| secs(25), check_operations_complete);
+    let mut resyncing_at = SortedMap::new();
+    rules.after_faults(
+        "every move and restore finishes",
+        |_| secs(25),
+        move |world, recovery| check_operations_complete(world, recovery, &mut resyncing_at),
+    );
     rules.after_faults("a bundle runs where its volumes are", |_| secs(30), check_volumes_in_use);
 }
 
@@ -152,7 +157,15 @@ pub(super) fn is_fully_healed(world: &World, recovery: &Recovery) -> bool {
     recovery.healed == world.remaining_nodes()
 }
 
-fn check_operations_complete(world: &World, recovery: &Recovery) -> Option<String> {
+/// Time to delete the copy that a resync has made obsolete, including the interval between checks.
+const DELETION_TIMEOUT: SimTime = secs(2);
+
+/// `resyncing_at` records when each volume was last seen without an in-sync replica.
+fn check_operations_complete(
+    world: &World,
+    recovery: &Recovery,
+    resyncing_at: &mut SortedMap<VolumeId, SimTime>,
+) -> Option<String> {
     if world.volumes.latest.is_empty() || !is_fully_healed(world, recovery) {
         return None;
     }
@@ -162,13 +175,15 @@ fn check_operations_complete(world: &World, recovery: &Recovery) -> Option<Strin
         let decided = volume.decided.as_ref()?;
         let has_left = |node| world.machines[index_of(node)].has_left;
         let is_lost = world.volumes.lost.contains(id);
+        // Until a replica is in sync, it is incomplete and the previous copy is kept.
+        if volume.replica().is_some() && volume.in_sync_replica().is_none() {
+            resyncing_at.insert(id.clone(), world.now);
+        }
+        let is_due = resyncing_at.get(id).is_none_or(|at| world.now.since(*at) >= DELETION_TIMEOUT);
         let leftover = volume.copies.iter().find(|(at, state)| {
             let is_unneeded =
                 !state.is_complete() || decided.obsolete.contains(&at.epoch) && !is_lost;
-            // Until a replica is in sync, it is incomplete and the previous copy is kept.
-            is_unneeded
-                && !has_left(at.node)
-                && volume.replica().is_some() == volume.in_sync_replica().is_some()
+            is_due && is_unneeded && !has_left(at.node)
         });
 
         world.count_check();

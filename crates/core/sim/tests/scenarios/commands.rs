@@ -265,3 +265,27 @@ fn quorum_read_returns_missed_change() {
         Reply::Rejected(CommandRejection::QuorumTimeout)
     );
 }
+
+#[test]
+fn unload_removes_an_acknowledged_load_that_its_node_has_not_received() {
+    let mut sim = Sim::with_seed(7).start();
+    let web = sim.load(bundle("web").scale(0));
+    sim.run(secs(2));
+    sim.partition(&[2], &[0, 1]);
+    sim.ok(0, web, Request::Load);
+    sim.heal();
+    sim.ok(2, web, Request::Unload);
+    sim.run(secs(5));
+    assert_eq!([0, 1, 2].map(|node| sim.has_bundle(node, web)), [false; 3]);
+}
+
+#[test]
+fn a_secret_that_is_removed_during_a_key_rotation_stays_removed() {
+    let mut sim = Sim::with_seed(7).start();
+    for _ in 0..10 {
+        sim.rotate_keys();
+        sim.run(secs(2));
+    }
+    sim.end_faults();
+    sim.run(secs(35));
+}

@@ -318,3 +318,17 @@ fn restart_always_restarts_after_success_within_constraints() {
     let starts = sim.starts(web);
     assert!(starts.len() > 4 && starts.iter().all(|node| *node == 1), "{starts:?}");
 }
+
+#[test]
+fn a_project_with_a_poison_record_keeps_its_archives_and_rejects_scaling() {
+    let mut sim = Sim::with_seed(12).start();
+    let [web, poison] = ["web", "poison"].map(|name| sim.load(bundle(name).system("shop")));
+    sim.poison("poison");
+    sim.request(0, web, Request::Scale(1));
+    sim.run(mins(3));
+
+    assert!(!sim.events("poisonSkipped").is_empty());
+    assert_eq!(sim.intact_archives(poison), 3);
+    let scale = sim.request(0, web, Request::Scale(0));
+    assert!(matches!(sim.wait_for(scale), Outcome::Rejected(_)), "{}", sim.timeline());
+}

@@ -1,9 +1,9 @@
 //! Tests that overload only slows changes down, and that their cost per node does not grow with the
 //! cluster.
 
-use conduct_model::BundleId;
+use conduct_model::{BundleId, Resources};
 use conduct_node::Status;
-use conduct_sim::{Machine, Request, Sim, SimTime, World, bundle, millis, secs};
+use conduct_sim::{Machine, Request, Sim, SimTime, Start, World, bundle, millis, secs};
 
 /// The safety rules that apply here. Deadlines do not hold under overload.
 const RULES: &[&str] = &[
@@ -117,7 +117,7 @@ fn nodes_that_look_dead_together_get_more_time() {
 
 #[test]
 fn losing_a_third_of_the_nodes_evicts_no_other() {
-    let nodes = std::env::var("CONDUCT_NODES").map_or(45, |count| count.parse().expect("a number"));
+    let nodes = 45;
     let mut sim = start(nodes);
     let is_lost = |node: usize| node % 3 == 2;
     sim.all_nodes().into_iter().filter(|node| is_lost(*node)).for_each(|node| sim.power_off(node));
@@ -136,4 +136,22 @@ fn losing_a_third_of_the_nodes_evicts_no_other() {
         }
     }
     assert_eq!(sim.coverage.hits("generationStarted"), 0, "a healthy node was evicted");
+}
+
+#[test]
+fn starts_in_flight_are_limited_and_slow_ones_block_no_others() {
+    let mut sim = start(1);
+    let spec = |number| {
+        bundle(&format!("s{number}"))
+            .scale(0)
+            .configure(|spec| spec.needs = Resources::default())
+            .behavior(|behavior| behavior.start = Start::Ready(secs(30)..secs(31)))
+    };
+    let services: Vec<_> = (0..100).map(|number| sim.load(spec(number))).collect();
+    services.into_iter().for_each(|service| _ = sim.request(0, service, Request::Scale(1)));
+
+    sim.run(millis(1500));
+    assert_eq!(sim.running().count(), 64);
+    sim.run(secs(2));
+    assert_eq!(sim.running().count(), 100);
 }
