@@ -322,6 +322,8 @@ pub(crate) struct Plan {
     pub(crate) starts: Vec<(SlotId, InstanceId, NodeKey)>,
     /// The identities of the instances in `starts`.
     pub(crate) replicas: SortedMap<SlotId, Replica>,
+    /// Bundles whose lost instance is waiting for some of its volumes, and keeps the others meanwhile.
+    pub(crate) returning_writers: SortedSet<BundleId>,
     /// Bundles whose volumes must be created first, with the node chosen for each.
     pub(crate) creations: Vec<(BundleId, NodeKey)>,
     pub(crate) shortages: SortedMap<BundleId, Shortage>,
@@ -421,6 +423,9 @@ fn fill_slot(
 
     preempt_failing_writers(cluster, input, &new, plan);
     if let Some(wait) = volume_wait(cluster, input, new.requirements, plan) {
+        if !wait.problem.is_persistent() && input.assignment.slot(slot).is_some() {
+            plan.returning_writers.insert(slot.bundle);
+        }
         return wait_for_volume(cluster, input, &new, wait, plan);
     }
 
@@ -484,6 +489,7 @@ fn volume_wait(
     let assigned =
         assigned.map(|(id, instance)| (id.bundle, instance.is_stopping() || is_stopped(id)));
     let others = assigned.chain(plan.starts.iter().map(|(id, ..)| (id.bundle, false)));
+    let others = others.chain(plan.returning_writers.iter().map(|bundle| (*bundle, true)));
     let system = (input.desired, input.assignment);
     volume_access::check(cluster, input.assignment, requirements)
         .or_else(|| volume_access::check_replication_change(cluster, system, requirements))

@@ -91,6 +91,8 @@ pub(crate) struct ReplicationController {
     /// no longer listed here, its deadline is canceled.
     active_conditions: SortedSet<(Location, Condition)>,
     rejections: Vec<(NodeKey, Rejection, Time)>,
+    /// The primary copy of each volume when this controller last tried to colocate it.
+    colocation_attempts: SortedMap<VolumeName, Location>,
     orders: OrderSender,
     follows_recovery: bool,
 }
@@ -108,6 +110,7 @@ impl Controller for ReplicationController {
 
         let before = slots.assignment.volumes.clone();
         self.rejections.retain(|(.., until)| *until > slots.now);
+        self.colocation_attempts.retain(|name, _| before.contains_key(name));
         for name in before.keys() {
             if follows_recovery {
                 self.isolate_lost_copy(slots, cluster, name);
@@ -181,6 +184,7 @@ impl ReplicationController {
             active_conditions,
             rejections,
             orders,
+            colocation_attempts: SortedMap::new(),
             follows_recovery: false,
         }
     }
@@ -582,7 +586,8 @@ impl ReplicationController {
         for group in groups {
             let Some((to, strays)) = plan_colocation(slots, cluster, &group) else { continue };
             let first = pairs(slots, cluster, &strays)[0].current;
-            let has_failed = slots.assignment.volumes[&strays[0]].failure.is_some();
+            let is_retry = self.colocation_attempts.insert(strays[0].clone(), first) == Some(first);
+            let has_failed = is_retry && slots.assignment.volumes[&strays[0]].failure.is_some();
             if has_failed && !self.has_timed_out(slots.now, first, Condition::ColocationFailed) {
                 continue;
             }
