@@ -255,8 +255,13 @@ impl State {
         key: RecordKey,
         value: T,
     ) -> Result<Written, StateError> {
+        // A peer's clock only corrects the timestamp of the current record.
+        let base = self.get(&key).and_then(|current| match clock {
+            ClockReading::Own(_) => current.stamp(),
+            ClockReading::Peer(_) => current.base(),
+        });
         let rank = self.next_rank(clock, &key);
-        self.put(Draft::new(key, rank, value))
+        self.put(Draft { base, ..Draft::new(key, rank, value) })
     }
 
     /// Rewrites a key's current record with an equivalent value in a new encoding. The timestamp is

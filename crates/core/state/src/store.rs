@@ -53,9 +53,14 @@ pub struct Change {
 /// Picks the winner among concurrently written records. The highest rank wins, and the write ID
 /// breaks ties. No two records have the same rank and write ID, so every node picks the same
 /// winner.
-fn latest<'a>(records: impl Iterator<Item = &'a Arc<Record>>) -> Option<&'a Arc<Record>> {
-    let registers =
-        records.map(|record| LWWReg { val: record, marker: (record.rank(), record.id()) });
+fn latest<'a>(records: impl Iterator<Item = &'a Arc<Record>> + Clone) -> Option<&'a Arc<Record>> {
+    // A re-encoded record keeps its timestamp, and loses to its replacement even if that is older.
+    let replaced = Vec::from_iter(records.clone().filter_map(|record| record.base()));
+    let is_current = |record: &Record| record.stamp().is_none_or(|own| !replaced.contains(&own));
+    let registers = records.map(|record| LWWReg {
+        val: record,
+        marker: (is_current(record), record.rank(), record.id()),
+    });
     let latest = registers.reduce(|mut winner, other| {
         winner.merge(other);
         winner
