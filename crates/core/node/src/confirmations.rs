@@ -75,8 +75,8 @@ struct VoterSet<'a> {
 pub(crate) struct Confirmations {
     last_id: u64,
     pending: SortedMap<ConfirmationId, Confirmation>,
-    /// The latest local write that each voter has confirmed over its current connection.
-    acked_versions: SortedMap<NodeKey, u64>,
+    /// The latest local write that was sent to each voter over its current connection.
+    sent_versions: SortedMap<NodeKey, u64>,
 }
 
 /// Tracks one write until a quorum has persisted it.
@@ -126,13 +126,13 @@ enum Progress {
 
 impl Confirmations {
     pub(crate) fn handle_connection_lost(&mut self, node: &NodeKey) {
-        self.acked_versions.remove(node);
+        self.sent_versions.remove(node);
     }
 
-    /// Forgets which of this node's writes each voter has acknowledged. Needed, for example, when
+    /// Forgets which of this node's writes were sent to each voter. Needed, for example, when
     /// the node gets a new writer ID, because its writes are then numbered from 1 again.
-    pub(crate) fn reset_acked_versions(&mut self) {
-        self.acked_versions.clear();
+    pub(crate) fn reset_sent_versions(&mut self) {
+        self.sent_versions.clear();
     }
 
     /// Starts collecting a quorum of confirmations for one of this node's writes. The write does
@@ -414,7 +414,8 @@ impl Confirmations {
             Some(digest) => shared.state.delta(digest, DELTA_BYTES_MAX).ok().flatten(),
             None => {
                 let guess = write.version.saturating_sub(ASSUMED_MISSING_WRITES);
-                let known = self.acked_versions.get(&to).copied().unwrap_or(guess);
+                let known =
+                    self.sent_versions.insert(to, shared.state.stored_version()).unwrap_or(guess);
                 shared.state.own_writes(known.min(write.version - 1), DELTA_BYTES_MAX)
             }
         };
@@ -440,13 +441,7 @@ impl Confirmations {
             .filter(|confirmation| confirmation.write == write && is_current)?;
 
         match result {
-            ConfirmResult::Stored { archives } => {
-                confirmation.record_ack(from, archives);
-                if write.writer == shared.state.writer() {
-                    let known = self.acked_versions.entry(from).or_default();
-                    *known = (*known).max(write.version);
-                }
-            }
+            ConfirmResult::Stored { archives } => confirmation.record_ack(from, archives),
             ConfirmResult::NoArchive => _ = confirmation.archive_failures.insert(from),
             ConfirmResult::DiskFailed => _ = confirmation.disk_failures.insert(from),
             ConfirmResult::Behind(digest) => {

@@ -941,7 +941,7 @@ impl Node {
     /// rewritten.
     pub(crate) fn invalidate_own_records(&mut self) {
         self.own_records = OwnRecords::OUTDATED;
-        self.confirmations.reset_acked_versions();
+        self.confirmations.reset_sent_versions();
     }
 
     /// Writes this node's status report, instance list and archive list to the replicated state, if

@@ -84,6 +84,8 @@ pub(crate) struct Sync {
     mismatches: u32,
     state_number: StateNumber,
     pulls: SortedMap<NodeKey, Pull>,
+    /// Factor by which overload delays the retries of pulls, and reduces their number.
+    overload_factor: u64,
     /// The peer that is currently sending a multi-part state transfer. Pulls from other peers are
     /// deferred, since they would return the same records.
     bulk_sender: Option<NodeKey>,
@@ -137,6 +139,7 @@ impl Sync {
             mismatches: 0,
             state_number: 0,
             pulls: SortedMap::new(),
+            overload_factor: 1,
             unknown_writes: SortedMap::new(),
             bulk_sender: None,
             reported_at: SortedMap::new(),
@@ -169,6 +172,7 @@ impl Sync {
             return false;
         }
 
+        self.overload_factor = shared.membership.overload_factor();
         self.pulls.retain(|_, pull| time.since(pull.responded_at) < PULL_TIMEOUT);
         for peer in self.take_retries(time) {
             self.send_pull(shared, peer);
@@ -547,8 +551,8 @@ impl Sync {
     /// multi-part state transfer is running.
     fn begin_pull(&mut self, now: Time, peer: NodeKey, attempt: Option<SyncAttempt>) -> bool {
         let is_redundant = match self.pulls.get(&peer) {
-            Some(pull) => pull.is_deferred || now.since(pull.requested_at) < PULL_RETRY_INTERVAL,
-            None => self.pulls.len() >= PULLS_MAX,
+            Some(pull) => pull.is_deferred || now.since(pull.requested_at) < self.retry_interval(),
+            None => self.pulls.len() * self.overload_factor as usize >= PULLS_MAX,
         };
         if attempt.is_none() && is_redundant {
             return false;
@@ -562,9 +566,13 @@ impl Sync {
         !is_deferred
     }
 
+    fn retry_interval(&self) -> TimeSpan {
+        PULL_RETRY_INTERVAL.times(self.overload_factor)
+    }
+
     fn is_bulk_transfer_active(&self, now: Time) -> bool {
         let sender = self.bulk_sender.and_then(|sender| self.pulls.get(&sender));
-        sender.is_some_and(|pull| now.since(pull.responded_at) < PULL_RETRY_INTERVAL)
+        sender.is_some_and(|pull| now.since(pull.responded_at) < self.retry_interval())
     }
 
     /// Returns whether to request the next part of a state transfer from `peer`. Only one
@@ -610,8 +618,9 @@ impl Sync {
             return Vec::new();
         }
         let mut peers = self.take_deferred(now);
+        let interval = self.retry_interval();
         for (peer, pull) in &mut self.pulls {
-            if pull.attempt.is_some() && now.since(pull.requested_at) >= PULL_RETRY_INTERVAL {
+            if pull.attempt.is_some() && now.since(pull.requested_at) >= interval {
                 pull.requested_at = now;
                 peers.push(*peer);
             }

@@ -27,6 +27,8 @@ const COMPRESSED: u8 = 0x80;
 
 /// Minimum packet size that is worth compressing.
 const COMPRESSED_BYTES_MIN: usize = 16 << 10;
+/// Packets are large mostly when nodes lag for lack of CPU time, so speed matters more than size.
+const COMPRESSION_LEVEL: u32 = 1;
 
 /// Initial buffer capacity, large enough to encode most values without reallocating.
 const INITIAL_CAPACITY: usize = 128;
@@ -125,7 +127,7 @@ pub fn finish_packet(packet: Vec<u8>) -> Bytes {
     // This is an upper bound on the compressed size, so a single call is enough.
     let mut compressed = Vec::with_capacity(packet.len() / 8 * 9 + 64);
     compressed.push(PACKET_FORMAT | COMPRESSED);
-    let status = Compress::new(Compression::default(), false).compress_vec(
+    let status = Compress::new(Compression::new(COMPRESSION_LEVEL), false).compress_vec(
         &packet[1..],
         &mut compressed,
         FlushCompress::Finish,

@@ -242,6 +242,11 @@ impl NodeLoop {
         let mut datagrams = Vec::new();
         while self.end.is_none() {
             self.heartbeat.beat();
+            // QUIC runs on this thread. A backlog of state must not keep it from receiving probes.
+            if !inputs.net.is_empty() {
+                tokio::task::yield_now().await;
+            }
+
             let wake_at = self.timer.min(clock::time() + HEARTBEAT_INTERVAL);
             let publish_timer =
                 tokio::time::sleep_until(self.view_updated_at + self.view_interval());

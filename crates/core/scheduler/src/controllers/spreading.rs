@@ -26,6 +26,9 @@ const CHECK_INTERVAL: TimeSpan = TimeSpan::secs(3);
 const FAILURE_BACKOFF: TimeSpan = TimeSpan::secs(300);
 const DOUBLINGS_MAX: u32 = 6;
 
+/// Highest overload factor at which instances are still rebalanced.
+const OVERLOAD_FACTOR_MAX: u64 = 2;
+
 /// An instance that crashed on a node may return there only after an exponential backoff. This
 /// limits how often that backoff doubles, capping it at about four hours.
 const RETURN_DOUBLINGS_MAX: u32 = 9;
@@ -58,6 +61,9 @@ impl Controller for Spreading {
         if let Some(moved) = slots.spread_move {
             self.track_move(slots, moved, is_due);
             may_improve = true;
+        } else if is_due && cluster.overload_factor > OVERLOAD_FACTOR_MAX {
+            // Moves are optional, and would add to the load.
+            self.next_check = Some(slots.now + STABILIZATION_DELAY);
         } else if is_due {
             self.return_backoffs.retain(|bundle, _| {
                 slots.desired.get(bundle).is_some_and(|desired| desired.scale > 0)
