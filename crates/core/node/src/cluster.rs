@@ -1649,7 +1649,7 @@ impl Cluster {
 
     /// Returns the project that a bundle belongs to. If the bundle's record is unreadable, searches
     /// each project's instance assignments for the bundle.
-    fn system_of(&self, bundle: &BundleId) -> Option<SystemName> {
+    pub(crate) fn system_of(&self, bundle: &BundleId) -> Option<SystemName> {
         if let Some(descriptor) = self.descriptor(bundle) {
             return Some(descriptor.system.name.clone());
         }

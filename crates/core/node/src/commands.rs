@@ -672,8 +672,8 @@ impl Node {
     /// Rejects a change to a project that this node could not schedule, because the voters may not be
     /// able to either.
     fn check_schedulable(&self, bundle: BundleId) -> Result<(), CommandRejection> {
-        let system = self.shared.cluster.descriptor(&bundle).map(|known| &known.system.name);
-        match system.filter(|system| self.unsupported_systems.contains(*system)) {
+        let system = self.shared.cluster.system_of(&bundle);
+        match system.filter(|system| self.unsupported_systems.contains(system)) {
             Some(system) => Err(CommandRejection::NodeTooOld(format!(
                 "this node cannot read a record of {system}\n\
                  try another node, or upgrade: conduct cluster upgrade --to RELEASE"

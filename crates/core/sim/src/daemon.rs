@@ -274,6 +274,7 @@ impl World {
         }
 
         if self.steps.is_multiple_of(STEPS_PER_VIEW)
+            && !self.rules.is_empty()
             && self.views.iter().next().is_some()
             && let Some(daemon) = &mut self.machines[node].daemon
         {

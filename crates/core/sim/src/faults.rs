@@ -350,7 +350,7 @@ fn keys(_: &mut Target<'_>) -> Fault {
     Fault::new("a secret changes during a key rotation").begin(World::rotate_keys)
 }
 
-/// Breaks a disk for good. It works again only if its machine is repaired after the fault phase.
+/// Breaks a disk permanently. It works again only if its machine is repaired after the fault phase.
 fn wear(target: &mut Target<'_>) -> Fault {
     let node = target.node;
     Fault::new(format!("the disk of n{node} fails permanently")).on(node).begin(move |world| {

@@ -71,7 +71,7 @@ pub struct World {
     /// Whether the core nodes compete for a floating IP.
     pub(crate) has_floating_ip: bool,
 
-    rules: Vec<Rule>,
+    pub(crate) rules: Vec<Rule>,
     /// Whether the checker that is running has called [`World::count_check`].
     pub(crate) has_checked: Cell<bool>,
     /// How often each rule was due and not exempt.

@@ -90,7 +90,7 @@ pub(crate) struct Header {
     /// is the number to add or remove instead.
     pub(crate) amount: i64,
     /// For a record that increments or decrements a replica count: the timestamp of the request
-    /// that set the count being adjusted. For an object: the timestamp of the record that it replaces.
+    /// that set the count being adjusted. For an object: the highest timestamp that it replaces.
     pub(crate) base: Option<Stamp>,
     /// IDs of the writes that loaded this record's bundle. They tie the record's lifetime to the
     /// bundle: once an unload has removed all of these writes, the record is dropped too.

@@ -257,7 +257,7 @@ impl State {
     ) -> Result<Written, StateError> {
         // A peer's clock only corrects the timestamp of the current record.
         let base = self.get(&key).and_then(|current| match clock {
-            ClockReading::Own(_) => current.stamp(),
+            ClockReading::Own(_) => current.stamp().max(current.base()),
             ClockReading::Peer(_) => current.base(),
         });
         let rank = self.next_rank(clock, &key);
@@ -272,8 +272,9 @@ impl State {
         key: RecordKey,
         value: T,
     ) -> Result<Option<Written>, StateError> {
-        let rank = self.get(&key).map(|record| record.rank());
-        rank.map(|rank| self.put(Draft::new(key, rank, value))).transpose()
+        let Some(current) = self.get(&key) else { return Ok(None) };
+        let draft = Draft { base: current.base(), ..Draft::new(key, current.rank(), value) };
+        self.put(draft).map(Some)
     }
 
     /// Deletes the request `lost`, which was overridden by the conflicting request `winner`. If it

@@ -8,7 +8,7 @@
 //! on all machines at once.
 
 use conduct_model::{BundleId, NodeKey, SortedMap, SortedSet};
-use conduct_node::{ApplyKind, EventKind, Reply, Secret, state_on_disk};
+use conduct_node::{ApplyKind, EventKind, Reply, Secret, View, state_on_disk};
 use conduct_state::{Pool, State};
 
 use super::rules::Rules;
@@ -345,7 +345,11 @@ fn find_contradiction(
 
 fn check_secrets(world: &World, recovery: &Recovery) -> Option<String> {
     world.history.secrets.first()?;
-    let view = world.view(*recovery.healed.iter().find(|node| !world.is_agent(**node))?)?;
+    let mut cores = recovery.healed.iter().filter(|node| !world.is_agent(**node));
+    cores.find_map(|node| find_undone_change(world, &world.view(*node)?))
+}
+
+fn find_undone_change(world: &World, view: &View) -> Option<String> {
     world.history.secrets.iter().find_map(|change| {
         let reply = world.clients.reply_to(change.client)?;
         let found = view.objects.get::<Secret>(&change.name).map(|secret| secret.changed_by);

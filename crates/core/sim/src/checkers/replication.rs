@@ -3,7 +3,7 @@
 
 use conduct_model::{VolumeCopy, VolumeId};
 
-use super::instances::may_be_delayed;
+use super::instances::{BACKOFF_MAX, may_be_delayed};
 use super::rules::Rules;
 use super::volumes::is_fully_healed;
 use crate::machine::index_of;
@@ -99,6 +99,21 @@ fn check_replica_in_sync(world: &World, recovery: &Recovery) -> Option<String> {
     })
 }
 
+/// Whether a bundle uses `volume` together with a replicated volume whose primary copy was lost from
+/// the same node and not restored. They can only fail over together.
+fn is_grouped_with_missing(world: &World, node: usize, volume: &VolumeId) -> bool {
+    let Some(view) = world.view(node) else { return false };
+    view.volumes.iter().any(|(id, other)| {
+        let mut users = view.bundles.values().filter_map(|bundle| bundle.descriptor.as_ref());
+        world.volumes.lost.contains(id)
+            && other.replica().is_some()
+            && other
+                .current()
+                .is_some_and(|at| index_of(at.node) == node && !other.copies.contains_key(&at))
+            && users.any(|user| user.volume_use(id).is_some() && user.volume_use(volume).is_some())
+    })
+}
+
 /// Powers off `primary` in an otherwise healthy cluster, and checks that its volumes and their
 /// writers move to the replicas in time.
 pub fn demand_failover(world: &mut World, primary: usize) {
@@ -107,12 +122,7 @@ pub fn demand_failover(world: &mut World, primary: usize) {
     for (copy, replica) in &world.machines[primary].volumes.replicas {
         let peer = world.live_peer(primary, copy).filter(|_| replica.drbd.is_primary);
         let Some((node, peer_copy)) = peer else { continue };
-        // Volumes fail over together, so one that is waiting for a restore holds back the others.
-        let awaits_restore = |lost: &VolumeId| {
-            let mut present = world.machines[primary].volumes.replicas.keys();
-            lost.system == copy.volume.system && present.all(|other| other.volume != *lost)
-        };
-        if world.volumes.lost.iter().any(awaits_restore) {
+        if is_grouped_with_missing(world, primary, &copy.volume) {
             continue;
         }
 
@@ -132,8 +142,10 @@ pub fn demand_failover(world: &mut World, primary: usize) {
 
     let has_lease = world.machines[primary].instances.values().any(|instance| {
         // A crashed instance can be placed there again before the loss is detected.
-        let may_restart = world.failed_at(instance.bundle).is_some()
-            && instance.volumes.iter().all(|copy| world.writer(primary, copy).is_none());
+        let may_restart =
+            world.failed_at(instance.bundle).is_some_and(|at| world.now.since(at) < BACKOFF_MAX)
+                && world.target_scales(instance.bundle, SimTime::ZERO).highest() > 0
+                && instance.volumes.iter().all(|copy| world.writer(primary, copy).is_none());
         (instance.exited_at.is_none() || may_restart)
             && !instance.descriptor.keeps_running()
             && !instance.volumes.is_empty()

@@ -288,4 +288,5 @@ fn a_secret_that_is_removed_during_a_key_rotation_stays_removed() {
     }
     sim.end_faults();
     sim.run(secs(35));
+    assert!(sim.checks.hits("a key rotation undoes no change to a secret") > 0);
 }
