@@ -14,6 +14,12 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use nix::sys::stat::{Mode, fchmod};
 
+/// Returns how long a thread has waited for a CPU in total, or zero if the kernel does not report it.
+pub fn cpu_wait(thread: u32) -> Duration {
+    let text = std::fs::read_to_string(format!("/proc/{thread}/schedstat")).unwrap_or_default();
+    Duration::from_nanos(text.split(' ').nth(1).and_then(|nanos| nanos.parse().ok()).unwrap_or(0))
+}
+
 /// Opens a pidfd, which becomes readable when the process exits.
 #[expect(unsafe_code, reason = "nix has no pidfd_open")]
 pub fn open_pidfd(pid: u32) -> io::Result<OwnedFd> {

@@ -66,12 +66,12 @@ impl ReplicationProxy {
         reset_on_close(&tunnel);
         let socket = self.host.run(move || new_socket(Transport::Tcp, own.device())).await?;
         let device = connect_as(socket, own.device(), None).await?;
-        self.relay_replication(device, tunnel).await
+        self.proxy_replication(device, tunnel).await
     }
 
     async fn serve_device(self, device: TcpStream, own: ReplicaEndpoint) -> io::Result<()> {
         let tunnel = self.connect_to_peer(own).await.inspect_err(|_| reset_on_close(&device))?;
-        self.relay_replication(device, tunnel).await
+        self.proxy_replication(device, tunnel).await
     }
 
     async fn connect_to_peer(&self, own: ReplicaEndpoint) -> io::Result<TcpStream> {
@@ -92,7 +92,7 @@ impl ReplicationProxy {
     /// Relays a DRBD connection, and delays the news that its peer has closed it. DRBD suspends I/O at
     /// that moment, and version 8.4 never completes a flush that is in flight then. During the delay,
     /// such flushes finish, and their writers block on their next write.
-    async fn relay_replication(&self, device: TcpStream, tunnel: TcpStream) -> io::Result<()> {
+    async fn proxy_replication(&self, device: TcpStream, tunnel: TcpStream) -> io::Result<()> {
         let started_at = std::time::Instant::now();
         let mut _holder = None;
         let hold = async {

@@ -7,9 +7,10 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
+use conduct_helper::subprocess::cpu_wait;
 use nix::sys::resource::{Resource, setrlimit};
 use nix::sys::socket::{UnixAddr, connect};
-use nix::unistd::{Pid, gettid};
+use nix::unistd::gettid;
 use tokio::signal::unix::{Signal, SignalKind, signal};
 
 /// Exit status for errors that need manual intervention (`EX_CONFIG`). The service manager does not
@@ -99,20 +100,13 @@ pub struct Heartbeat(Arc<Progress>);
 #[derive(Debug, Default)]
 struct Progress {
     count: AtomicU64,
-    thread: OnceLock<Pid>,
+    thread: OnceLock<u32>,
 }
 
 impl Heartbeat {
     pub(crate) fn beat(&self) {
-        self.0.thread.get_or_init(gettid);
+        self.0.thread.get_or_init(|| gettid().as_raw() as u32);
         self.0.count.fetch_add(1, Ordering::Relaxed);
-    }
-
-    /// Returns how long the loop's thread has waited for a CPU in total, if the kernel reports it.
-    fn cpu_wait(&self) -> Option<Duration> {
-        let path = format!("/proc/self/task/{}/schedstat", self.0.thread.get()?);
-        let nanos = std::fs::read_to_string(path).ok()?.split(' ').nth(1)?.parse().ok()?;
-        Some(Duration::from_nanos(nanos))
     }
 }
 
@@ -129,9 +123,9 @@ pub fn start_watchdog(heartbeat: Heartbeat) -> io::Result<()> {
                 return;
             }
 
+            let waited = heartbeat.0.thread.get().copied().map(cpu_wait).unwrap_or_default();
             let count = heartbeat.0.count.load(Ordering::Relaxed);
-            if watchdog.is_stuck(count, before.elapsed(), heartbeat.cpu_wait().unwrap_or_default())
-            {
+            if watchdog.is_stuck(count, before.elapsed(), waited) {
                 tracing::error!(
                     "node loop stuck for {STUCK_TIMEOUT:?}, the watchdog is aborting the daemon"
                 );

@@ -13,8 +13,9 @@ use std::time::{Duration, Instant};
 use conduct_helper::channel::{Channel, pack};
 use conduct_helper::isolation::with_context;
 use conduct_helper::socket::SocketKind;
+use conduct_helper::subprocess::cpu_wait;
 use conduct_io::tasks::{lock, spawn_once};
-use conduct_model::SortedMap;
+use conduct_model::{AddressRange, SortedMap};
 use futures_util::future::join_all;
 use socket2::Socket;
 use tokio::process::{Child, Command};
@@ -26,13 +27,14 @@ use crate::instance::{RESOLV_CONF, read_node_file};
 use crate::namespace::{HostThread, bind_transparent, new_socket};
 use crate::protocol::log;
 use crate::relay::protocol::{FileRequest, Listener, RelayRequest};
+use crate::tcp::external_client_ip;
 
 /// Time between relay starts. It doubles for as long as relays keep failing.
 const BACKOFF_MIN: Duration = Duration::from_millis(100);
 const BACKOFF_MAX: Duration = Duration::from_secs(5);
 const PING_INTERVAL: Duration = Duration::from_secs(5);
 /// A relay is killed if it does not respond within this many timeouts. A single long timeout would
-/// also expire if the whole machine was paused.
+/// also expire if the whole machine was paused. Time spent waiting for a CPU is added.
 const RESPONSE_TIMEOUTS_MAX: u32 = 10;
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1);
 /// Maximum number of jobs queued for a relay. Further ones wait.
@@ -162,6 +164,7 @@ impl Supervisor {
 
         let relay = Relay {
             supervisor: Arc::clone(self),
+            pid: child.id().expect("the child has not been awaited"),
             control,
             directory: Arc::new(Directory::empty(setup)),
             listeners: Listeners::new(),
@@ -189,6 +192,7 @@ async fn run_job<T>(
 /// A relay process, and the state that it has received.
 struct Relay {
     supervisor: Arc<Supervisor>,
+    pid: u32,
     control: Channel,
     directory: Arc<Directory>,
     listeners: Listeners,
@@ -198,9 +202,10 @@ struct Relay {
 impl Relay {
     /// Serves the relay until it exits, hangs or violates the protocol.
     async fn manage(mut self, mut child: Child, files: Channel, mut jobs: mpsc::Receiver<Job>) {
+        let range = self.directory.setup.range;
         let Err(error) = tokio::select! {
             result = self.run_jobs(&mut jobs) => result,
-            result = serve_files(&files) => result,
+            result = serve_files(&files, range) => result,
         };
 
         // A drained relay closes its channels just before it exits.
@@ -282,25 +287,36 @@ impl Relay {
             self.control.send(&request, file).await?;
             Ok(self.control.receive().await?.0)
         });
-        for _ in 0..RESPONSE_TIMEOUTS_MAX {
+        let waited_before = cpu_wait(self.pid);
+        for count in 1.. {
             if let Ok(response) = timeout(RESPONSE_TIMEOUT, &mut exchange).await {
                 return response;
+            }
+            let waited = cpu_wait(self.pid).saturating_sub(waited_before);
+            if RESPONSE_TIMEOUT * count >= RESPONSE_TIMEOUT * RESPONSE_TIMEOUTS_MAX + waited {
+                break;
             }
         }
         Err(io::Error::other("it is not responding"))
     }
 }
 
-async fn serve_files(channel: &Channel) -> io::Result<Infallible> {
+async fn serve_files(channel: &Channel, range: AddressRange) -> io::Result<Infallible> {
     loop {
-        let file = open_file(channel.receive().await?.0);
+        let file = open_file(channel.receive().await?.0, range);
         let result = file.as_ref().map(drop).map_err(ToString::to_string);
         channel.send(&result, file.as_ref().ok().map(AsFd::as_fd)).await?;
     }
 }
 
-fn open_file(request: FileRequest) -> io::Result<OwnedFd> {
+fn open_file(request: FileRequest, range: AddressRange) -> io::Result<OwnedFd> {
     Ok(match request {
+        FileRequest::Socket(_, Some(source))
+            if source.ip().to_canonical().is_ipv4()
+                && external_client_ip(range, source.ip()).is_none() =>
+        {
+            return Err(io::Error::other(format!("{source} is not an external address")));
+        }
         FileRequest::Socket(transport, Some(source)) => bind_transparent(transport, source)?.into(),
         FileRequest::Socket(transport, None) => {
             new_socket(transport, (Ipv4Addr::UNSPECIFIED, 0).into())?.into()
