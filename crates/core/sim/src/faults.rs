@@ -830,7 +830,14 @@ impl World {
         machine.has_lost_state = true;
         let voters = &self.views.newest_voters().keys;
         let affected = voters.iter().filter(|key| self.machines[index_of(**key)].has_lost_state);
-        if affected.count() > voters.len() / 2 {
+        // One of two voters is a quorum on its own, and has the only copy while the other is away.
+        let is_away = |other: usize| {
+            other != node && (!self.machines[other].is_up() || self.views.of(other).quarantined)
+        };
+        let had_only_copy = voters.len() == 2
+            && self.views.newest_voters().is_quorum(&[self.machines[node].key()])
+            && voters.iter().any(|key| is_away(index_of(*key)));
+        if affected.count() > voters.len() / 2 || had_only_copy {
             self.majority_state_lost_at = Some(self.now);
         }
     }
