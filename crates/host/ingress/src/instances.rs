@@ -349,8 +349,8 @@ impl Instance {
     /// Sets the process that must be verified before the instance gets a request, if any.
     pub(crate) fn require_verification(&self, backend: Option<Backend>, status_port: u16) {
         let mut verifier = lock(&self.verifier);
-        let current = verifier.as_ref().map(|verifier| verifier.backend);
-        if current != backend {
+        let current = verifier.as_ref().map(|verifier| verifier.backend.process);
+        if current != backend.map(|backend| backend.process) {
             *verifier = backend.map(|backend| Arc::new(Verifier::new(backend, status_port)));
             self.has_verifier.store(verifier.is_some(), Ordering::Relaxed);
         }

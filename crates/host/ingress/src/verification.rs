@@ -124,6 +124,10 @@ enum Query {
         sent_at: Instant,
         valid_for: Duration,
     },
+    /// The node has stopped responding. A pooled connection still leads to the verified process.
+    Failed {
+        at: Instant,
+    },
     /// The node has never responded, so it may run no ingress. The last known route then applies.
     Unsupported {
         retry_at: Instant,
@@ -142,6 +146,9 @@ impl Verifier {
             Query::Known { sent_at, valid_for } => {
                 now < sent_at || connection == ConnectionAge::Pooled && now < sent_at + valid_for
             }
+            Query::Failed { at } => {
+                now < at || connection == ConnectionAge::Pooled && now < at + REPORT_TTL
+            }
             Query::Unsupported { retry_at } => now < retry_at,
         };
         let query = match last.filter(is_current) {
@@ -155,6 +162,7 @@ impl Verifier {
             Query::Known { sent_at, valid_for } => {
                 valid_for == REPORT_TTL || sent_at.elapsed() < valid_for
             }
+            Query::Failed { .. } => connection == ConnectionAge::Pooled,
             Query::Unsupported { .. } => true,
         }
     }
@@ -166,9 +174,9 @@ impl Verifier {
                 let valid_for = Duration::from_millis(report.valid_millis).min(REPORT_TTL);
                 Query::Known { sent_at, valid_for }
             }
-            // Also fail the requests that have queued up, instead of making them wait again.
-            Err(_) if matches!(last, Some(Query::Known { .. })) => {
-                Query::Known { sent_at: Instant::now(), valid_for: Duration::ZERO }
+            // This also decides the requests that have queued up, instead of making them wait again.
+            Err(_) if matches!(last, Some(Query::Known { .. } | Query::Failed { .. })) => {
+                Query::Failed { at: Instant::now() }
             }
             Err(error) => {
                 if last.is_none() {

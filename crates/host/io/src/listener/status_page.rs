@@ -16,7 +16,7 @@ use tokio_util::task::TaskTracker;
 use crate::listener::accept::{Listener, OverflowPolicy};
 use crate::listener::http::{HttpSettings, serve_http};
 
-const CONNECTIONS_MAX: usize = 64;
+const CONNECTIONS_MAX: usize = 512;
 const SETTINGS: HttpSettings = HttpSettings {
     session_protocol: None,
     head_bytes_max: 16 * 1024,
@@ -43,7 +43,7 @@ pub async fn serve_status_page<F, L, R>(
     let listener = Listener {
         socket,
         connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
-        overflow_policy: OverflowPolicy::Wait,
+        overflow_policy: OverflowPolicy::Close,
         tasks: TaskTracker::new(),
         shutdown: shutdown.clone(),
     };

@@ -8,13 +8,14 @@ use std::time::Duration;
 
 use conduct_base::node::NodeHandle;
 use conduct_ingress::{Backend, ProcessId};
-use conduct_model::{InstanceId, NodeKey, SortedMap, SortedSet};
+use conduct_model::{InstanceId, SortedSet};
 use conduct_node::{BundleView, InstanceView, Status, View};
-use futures_util::future::join_all;
+use futures_util::{StreamExt as _, stream};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 const QUERY_INTERVAL: Duration = Duration::from_millis(500);
+const CONCURRENT_QUERIES_MAX: usize = 64;
 
 /// Publishes the healthy instances whose daemon is dead, until the node shuts down.
 pub(super) async fn watch_survivors(
@@ -47,33 +48,25 @@ pub(super) async fn find_survivors(
     status_port: u16,
     known: &SortedSet<ProcessId>,
 ) -> SortedSet<ProcessId> {
-    let mut by_node: SortedMap<NodeKey, Vec<Backend>> = SortedMap::new();
+    let mut backends = Vec::new();
     for bundle in view.bundles.values().filter(|bundle| can_survive(bundle)) {
         // Query the instances of a restarting node too, so that there is no gap when it is declared
         // down.
         let active = bundle.instances.iter().filter(|(_, instance)| instance.active);
         for (id, instance) in active.chain(unreplaced(bundle)) {
-            if let Some(backend) =
-                backend_of(view, *id, instance).filter(|backend| !backend.has_daemon)
-            {
-                by_node.entry(instance.node).or_default().push(backend);
-            }
+            backends.extend(backend_of(view, *id, instance).filter(|backend| !backend.has_daemon));
         }
     }
 
-    let queries = by_node.into_values().map(|backends| async move {
-        let mut healthy = Vec::new();
-        for backend in backends {
-            // The whole machine is down, or it runs no ingress.
-            let Ok(report) = backend.query_health(status_port).await else { break };
-            // A live daemon behind a network partition could stop the instance without draining it.
-            if report.valid_millis > 0 && (!report.has_daemon || known.contains(&backend.process)) {
-                healthy.push(backend.process);
-            }
-        }
-        healthy
-    });
-    join_all(queries).await.into_iter().flatten().collect()
+    let query = |backend: Backend| async move {
+        // The whole machine may be down, or run no ingress.
+        let report = backend.query_health(status_port).await.ok()?;
+        // A live daemon behind a network partition could stop the instance without draining it.
+        let is_stranded = !report.has_daemon || known.contains(&backend.process);
+        (report.valid_millis > 0 && is_stranded).then_some(backend.process)
+    };
+    let results = stream::iter(backends).map(query).buffer_unordered(CONCURRENT_QUERIES_MAX);
+    results.collect::<Vec<_>>().await.into_iter().flatten().collect()
 }
 
 /// Returns a view in which the `survivors` that have not been replaced are active.
