@@ -7,7 +7,7 @@ use crate::command::{cargo, output, root, run_streaming, target};
 use crate::files::create_dir;
 
 /// The oldest commit that the current sources must interoperate with.
-const PINNED_COMMIT: &str = "673b009e339cfc6bce1d394aac3bf56073a86082";
+const PINNED_COMMIT: &str = "4af07cbb2fcea26849a370864add9ef123a866ad";
 
 /// Patch that turns the current sources into a simulated future version.
 const PATCH: &str = "tests/next-version.patch";
