@@ -623,7 +623,7 @@ mod tests {
             let (node, ends) = NodeHandle::new(Arc::new(view));
             let mut access = AccessRules::new(vec!["nodes.example".into()], false, node.views());
             access.sessions = Some(Arc::default());
-            let audit = Audit::new(files, node, [10, 0, 0, 1].into(), NodeType::Both);
+            let audit = Audit::new(files, node, [10, 0, 0, 1].into());
             Api { access: Arc::new(access), audit, views: ends.views, _dir: dir }
         }
 

@@ -295,7 +295,7 @@ impl Base {
         }
 
         // Open the cluster network.
-        let audit = Audit::new(audit_files, handle.clone(), settings.ip, settings.node_type);
+        let audit = Audit::new(audit_files, handle.clone(), settings.ip);
         let signer = Signer::new(audit.clone(), Arc::clone(&keyring), handle.clone());
         let peer_access = PeerAccess::new(handle.views());
         let peer_server = PeerServer::default();

@@ -1,8 +1,10 @@
 //! The replicated audit log of changes and rejected requests.
 //!
 //! A change is applied only after a quorum of voters has persisted its entry. The result follows in
-//! a second line, which is replicated asynchronously. Core nodes fetch any entries that they missed
-//! from the voters. See `files.rs` for the storage format and `docs/decisions/0005-audit-log.md`
+//! a second line, which is replicated asynchronously. Voters fetch any entries that they missed from
+//! each other, and other core nodes do so when they are queried.
+//!
+//! See `files.rs` for the storage format and `docs/decisions/0005-audit-log.md`
 //! for the rationale.
 
 use std::collections::VecDeque;
@@ -16,7 +18,7 @@ use conduct_api::{AuditEntry, AuditQuery, AuditResult, AuditVerification, Timest
 use conduct_io::tasks::{lock, spawn_blocking, spawn_once};
 use conduct_model::{AccessRole, BundleId, NodeKey, RequestId, SortedMap, SortedSet, Voters};
 use conduct_net::{Net, Sender};
-use conduct_node::{AccessToken, Command, NodeType, Reply, Status, View};
+use conduct_node::{AccessToken, Command, Reply, Status, View};
 use futures_util::stream::{self, BoxStream, FuturesUnordered, StreamExt as _};
 use serde::{Deserialize, Serialize};
 use tokio::runtime::Handle;
@@ -42,11 +44,8 @@ const RETRY_DELAY: Duration = Duration::from_millis(100);
 /// How long an audit log query waits for missing entries to be fetched from other nodes.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 /// Interval for deleting old audit log files and fetching missed entries from other nodes. Both
-/// also run when quorum is lost or regained, and on a voter whenever another one fails or returns.
+/// also run on a voter whenever the set of alive voters changes.
 const MAINTENANCE_INTERVAL: Duration = Duration::from_secs(5 * 60);
-/// Non-voting nodes stagger their audit log fetches by this interval, so that they do not all query
-/// the voters at once.
-const FETCH_STAGGER: Duration = Duration::from_millis(100);
 /// How long shutdown waits for in-flight audit entries to be written and replicated.
 const CLOSE_TIMEOUT: Duration = Duration::from_millis(300);
 /// Number of recent commands for which the audit log remembers the requesting user. Matches the
@@ -75,7 +74,6 @@ struct Inner {
     files: Arc<AuditFiles>,
     node: NodeHandle,
     host: IpAddr,
-    node_type: NodeType,
     /// The transport to other nodes. Set after construction because of a circular dependency: the
     /// transport needs the audit log to handle requests.
     net: OnceLock<Net>,
@@ -126,12 +124,11 @@ fn is_durable(view: &View, others: &SortedSet<NodeKey>) -> bool {
 }
 
 impl Audit {
-    pub fn new(files: AuditFiles, node: NodeHandle, host: IpAddr, node_type: NodeType) -> Audit {
+    pub fn new(files: AuditFiles, node: NodeHandle, host: IpAddr) -> Audit {
         Audit(Arc::new(Inner {
             files: Arc::new(files),
             node,
             host,
-            node_type,
             net: OnceLock::new(),
             replicated: Mutex::default(),
             fetch_lock: tokio::sync::Mutex::default(),
@@ -540,12 +537,11 @@ impl Audit {
 
     pub(crate) async fn maintain(self) {
         let mut views = self.0.node.views();
-        // Other nodes do not react to a voter's status, which changes often under overload.
+        // Every node has its own files, so copying them to every node would take N² disk syncs.
         let connectivity = |view: &View| {
-            (
-                view.voters.contains(&view.node).then(|| alive_voters(view)),
-                view.quarantine.is_some(),
-            )
+            view.voters
+                .contains(&view.node)
+                .then(|| (alive_voters(view), view.quarantine.is_some()))
         };
         let mut retry_delay = CATCH_UP_TIMEOUT;
         loop {
@@ -555,7 +551,7 @@ impl Audit {
             }
 
             let mut delay = MAINTENANCE_INTERVAL;
-            if self.0.node_type.is_core() {
+            if before.is_some() {
                 let fetched = self.start_fetches().collect::<Vec<_>>().await;
                 if fetched.iter().any(|result| !matches!(result, Ok(Some(_)))) {
                     delay = retry_delay;
@@ -569,14 +565,6 @@ impl Audit {
                 timeout(delay, views.wait_for(|view| connectivity(view) != before)).await
             {
                 return;
-            }
-
-            // Stagger the fetches to avoid a thundering herd: after a partition, many nodes regain
-            // quorum at the same time.
-            let view = self.0.node.latest_view();
-            if !view.voters.contains(&view.node) {
-                let index = view.members.range(..view.node).count() as u32;
-                sleep(FETCH_STAGGER * index).await;
             }
         }
     }
