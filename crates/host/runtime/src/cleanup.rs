@@ -235,8 +235,7 @@ pub(crate) fn kill_instance(dir: &RunDir, instance: InstanceId) {
         signal(pid, Signal::SIGKILL);
     }
     remove_leftovers(dir, instance);
-    // No process listens on this socket any more.
-    let _ = std::fs::remove_file(dir.socket());
+    dir.remove_sockets();
 }
 
 /// Kills the remaining processes of an instance whose shim is gone, and removes its containers and

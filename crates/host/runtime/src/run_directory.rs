@@ -273,6 +273,13 @@ impl RunDir {
         self.0.join("health.sock")
     }
 
+    /// Removes the shim's sockets. Any that remain are harmless, and are deleted with the directory.
+    pub(crate) fn remove_sockets(&self) {
+        for path in [self.health_socket(), self.socket()] {
+            let _ = fs::remove_file(path);
+        }
+    }
+
     pub(crate) fn socket(&self) -> PathBuf {
         self.0.join("shim.sock")
     }

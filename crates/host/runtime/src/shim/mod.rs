@@ -849,7 +849,7 @@ impl Shim {
         }
         // The daemon reads the exit record when its connection closes.
         drop(self.daemons);
-        let _ = std::fs::remove_file(self.dir.socket());
+        self.dir.remove_sockets();
         match written {
             Ok(()) => ExitCode::SUCCESS,
             Err(_) => ExitCode::FAILURE,
