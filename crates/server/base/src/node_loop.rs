@@ -240,13 +240,9 @@ impl NodeLoop {
         let mut stop_deadline = pin!(None::<tokio::time::Sleep>);
         let mut budget_used_until = Instant::now();
         let mut datagrams = Vec::new();
+        let mut outcomes = Vec::new();
         while self.end.is_none() {
             self.heartbeat.beat();
-            // QUIC runs on this thread. A backlog of state must not keep it from receiving probes.
-            if !inputs.net.is_empty() {
-                tokio::task::yield_now().await;
-            }
-
             let wake_at = self.timer.min(clock::time() + HEARTBEAT_INTERVAL);
             let publish_timer =
                 tokio::time::sleep_until(self.view_updated_at + self.view_interval());
@@ -289,10 +285,13 @@ impl NodeLoop {
                 }
                 Some(event) = inputs.runtime.recv() => Input::Runtime(event),
                 Some(event) = inputs.archives.recv() => Input::Archive(event),
-                Some(written) = inputs.records.recv() => match written {
-                    WriteOutcome::Synced(number) => Input::Stored(number),
-                    WriteOutcome::Failed(n) => Input::StoreFailed { n },
-                },
+                // Take all results at once, because a backlog would look like a failing disk.
+                1.. = inputs.records.recv_many(&mut outcomes, usize::MAX) => {
+                    if !outcomes.drain(..).all(|outcome| self.step(write_input(outcome))) {
+                        return LoopExit::Panicked;
+                    }
+                    continue;
+                }
                 () = self.alarm.wait(wake_at) => {
                     if wake_at != self.timer {
                         continue;
@@ -505,6 +504,13 @@ fn thread_time() -> Duration {
         .now()
         .expect("Linux always supports CLOCK_THREAD_CPUTIME_ID")
         .into()
+}
+
+fn write_input(outcome: WriteOutcome) -> Input {
+    match outcome {
+        WriteOutcome::Synced(number) => Input::Stored(number),
+        WriteOutcome::Failed(n) => Input::StoreFailed { n },
+    }
 }
 
 fn net_input(event: NetEvent) -> Result<Input, LoopExit> {
