@@ -69,6 +69,11 @@ pub(crate) const REQUEST_KINDS: [&str; 9] = [
     Rebalancing::KIND,
 ];
 
+/// Returns the project that an object belongs to, if the object is a request to its scheduler.
+pub(crate) fn system_of_request(kind: &str, name: &str) -> Option<SystemName> {
+    name.split('/').next().filter(|_| REQUEST_KINDS.contains(&kind))?.parse().ok()
+}
+
 /// The replicated record that is written when a bundle is loaded into the cluster. Loading the same
 /// bundle again creates a separate record.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -1637,9 +1642,7 @@ impl Cluster {
         let unreadable = self.unreadable.iter().filter_map(|key| match key {
             RecordKey::Assignment(system) => Some(system.clone()),
             RecordKey::Bundle(bundle, _) => self.system_of(bundle),
-            RecordKey::Object(kind, name) if REQUEST_KINDS.contains(&&**kind) => {
-                name.split('/').next()?.parse().ok()
-            }
+            RecordKey::Object(kind, name) => system_of_request(kind, name),
             _ => None,
         });
         unreadable

@@ -18,7 +18,7 @@ use crate::admission::check_members;
 use crate::cluster::{
     Claim, DesiredScale, Drain, FinishedRollout, LoadedBundle, NodeState, Object, ObjectRecord,
     REPLACED_MAX, Revocation, SCALE_MAX, Secret, UNLOADS_MAX, UnloadEntry, Unloads, digests,
-    rollout_name, scale_key,
+    rollout_name, scale_key, system_of_request,
 };
 use crate::confirmations::{Objection, Purpose, Stage};
 use crate::driver::{ClientHandle, Command, CommandRejection, Load, Reply, Request};
@@ -77,8 +77,11 @@ impl From<StateError> for CommandRejection {
 impl Node {
     pub(crate) fn handle_request(&mut self, request: Request) {
         let Request { client, id, command } = request;
-        let shared = &mut self.shared;
+        if let Some(reply) = self.unschedulable_rejection(&command) {
+            return self.shared.reply(client, id, reply);
+        }
 
+        let shared = &mut self.shared;
         let reply = match command {
             Command::Load(load) => {
                 let description = format!("load {}", load.descriptor.display_name());
@@ -657,7 +660,6 @@ impl Node {
             return Ok(record.id().into());
         }
 
-        self.check_schedulable(bundle)?;
         let desired = DesiredScale {
             request,
             affinity,
@@ -670,16 +672,22 @@ impl Node {
     }
 
     /// Rejects a change to a project that this node could not schedule, because the voters may not be
-    /// able to either.
-    fn check_schedulable(&self, bundle: BundleId) -> Result<(), CommandRejection> {
-        let system = self.shared.cluster.system_of(&bundle);
-        match system.filter(|system| self.unsupported_systems.contains(system)) {
-            Some(system) => Err(CommandRejection::NodeTooOld(format!(
-                "this node cannot read a record of {system}\n\
-                 try another node, or upgrade: conduct cluster upgrade --to RELEASE"
-            ))),
-            None => Ok(()),
-        }
+    /// able to either. This includes retries, whose first attempt may be stored but not applied.
+    fn unschedulable_rejection(&self, command: &Command) -> Option<Reply> {
+        let system = match command {
+            Command::Scale { bundle, .. } | Command::Offset { bundle, .. } => {
+                self.shared.cluster.system_of(bundle)
+            }
+            // A deletion may remove the unreadable record.
+            Command::Set { kind, name, value: Some(_) } => system_of_request(kind, name),
+            _ => None,
+        };
+        let system = system.filter(|system| self.unsupported_systems.contains(system))?;
+        let rejection = CommandRejection::NodeTooOld(format!(
+            "this node cannot read a record of {system}, so changes to it are on hold\n\
+             try another node, or upgrade: conduct cluster upgrade --to RELEASE"
+        ));
+        self.write_rejection().or(Some(Reply::Rejected(rejection)))
     }
 
     /// Returns the IDs of the earlier scale requests that are overridden if the bundle is scaled
@@ -706,9 +714,6 @@ impl Node {
         let scale = self.shared.state.scale(bundle).map_or(0, |scale| scale.desired);
         check_scale(i64::from(scale) + i64::from(by))?;
         let key = RecordKey::Bundle(bundle, BundleRecordKind::Offset(request));
-        if self.shared.state.get(&key).is_none() {
-            self.check_schedulable(bundle)?;
-        }
         let clock = ClockReading::Own(self.shared.now.wall);
         if let Some(written) = self.shared.state.add_scale_offset(clock, bundle, request, by)? {
             return Ok(written.into());

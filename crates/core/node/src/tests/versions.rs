@@ -151,6 +151,27 @@ fn an_owner_steps_down_while_a_request_is_unreadable() {
 }
 
 #[test]
+fn retries_and_deployments_are_rejected_while_a_project_is_unreadable() {
+    let bundle = BundleId::plain(Digest::of(b"plain"));
+    let mut driver = Driver::start_as_owner(bundle);
+    let scale = Command::Scale { bundle, scale: 0, affinity: None };
+    let deploy = |id| Command::Set {
+        kind: Apply::KIND.to_owned(),
+        name: format!("shop/{}", RequestId::from_u128(id)),
+        value: Some(encode(&(1_u64, 200_u8))),
+    };
+    driver.request(3, scale.clone());
+    driver.request(4, deploy(4));
+
+    for reply in [driver.request(3, scale), driver.request(5, deploy(5))] {
+        assert!(
+            matches!(reply, Some(Reply::Rejected(CommandRejection::NodeTooOld(_)))),
+            "{reply:?}"
+        );
+    }
+}
+
+#[test]
 fn messages_tolerate_extra_and_missing_trailing_fields() {
     let mut driver = Driver::member();
     let whole = encode(&Message::PullResponse(1, None));
