@@ -776,6 +776,7 @@ impl ClusterView {
         self.nodes.get(node).filter(is_able).into_iter().flat_map(move |own| {
             self.nodes().filter(is_able).filter(move |other| {
                 other.key != own.key
+                    && !self.departed.contains(&other.key)
                     && (own.offer.nearby.contains(&other.key)
                         || other.offer.nearby.contains(&own.key))
             })

@@ -694,7 +694,8 @@ fn replicate_by_default(slots: &mut Slots, cluster: &ClusterView, name: &VolumeN
         slots.assignment.volumes[name]
         && declared_copies(&slots.desired, name) == Some(CopyCount::Auto)
         && matches!(cluster.copy(current, &slots.system, name), Some(CopyState::Complete { .. }))
-        && !cluster.is_gone(&current.node)
+        // On a node that never returns, the volume would keep the rest of its group from failing over.
+        && cluster.is_reachable(&current.node)
         && unknown_copy(cluster, &slots.system, name, slots.assignment.volumes.get(name)).is_none()
         && single_copy_reason(cluster, &slots.desired, &slots.assignment, name, current.node)
             .is_none()

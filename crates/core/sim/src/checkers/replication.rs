@@ -176,7 +176,8 @@ pub fn demand_failover(world: &mut World, primary: usize) {
         return;
     };
     if world.violations.is_empty() {
-        let message = format!("a volume of n{primary} {problem} on its replica");
+        let volumes = world.view(replicas[0].0).map(|view| view.volumes);
+        let message = format!("a volume of n{primary} {problem} on its replica: {volumes:?}");
         world.report_violation("a replicated volume fails over in time", message);
     }
 }
