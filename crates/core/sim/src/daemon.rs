@@ -58,6 +58,7 @@ impl World {
         }
         machine.daemon = Some(Daemon {
             view: None,
+            served_view: None.into(),
             node: started,
             node_loop: NodeLoop::default(),
             timer: SimTime::NEVER,

@@ -1,10 +1,11 @@
 //! A simulated machine with its clocks, disk, archives, instances and daemon.
 
+use std::cell::RefCell;
 use std::net::{Ipv4Addr, SocketAddr};
 
 use conduct_model::runtime::ComponentKind;
 use conduct_model::{Digest, InstanceId, NodeKey, Now, SortedMap, Time, WallTime};
-use conduct_node::{Config, Crash, Node, Restored, Settled};
+use conduct_node::{Config, Crash, Node, Restored, Settled, View, ViewFingerprint};
 use conduct_state::Summary;
 
 use crate::disk::{Disk, Records};
@@ -85,7 +86,9 @@ pub struct Daemon {
     /// is skipped until the hash changes.
     pub(crate) last_scanned: Option<Summary>,
     /// The node's most recent incrementally updated cluster view.
-    pub(crate) view: Option<Box<conduct_node::View>>,
+    pub(crate) view: Option<Box<View>>,
+    /// The view that clients get. As in the real daemon, it is rebuilt when its fingerprint changes.
+    pub(crate) served_view: RefCell<Option<Box<(ViewFingerprint, View)>>>,
 }
 
 /// Scope of a pause: only the daemon (SIGSTOP), or the whole machine with all its processes.

@@ -518,7 +518,11 @@ impl World {
 
     /// Returns the node's own view of the cluster, or `None` if its daemon is not running.
     pub fn view(&self, node: usize) -> Option<View> {
-        Some(self.node(node)?.view())
+        let daemon = self.machines[node].daemon.as_ref()?;
+        let fingerprint = daemon.node.view_fingerprint();
+        let mut served = daemon.served_view.borrow_mut();
+        served.take_if(|served| served.0 != fingerprint);
+        Some(served.get_or_insert_with(|| Box::new((fingerprint, daemon.node.view()))).1.clone())
     }
 
     /// Returns the running instances on all machines.

@@ -1,5 +1,6 @@
 //! Identifiers for bundles, systems, nodes, instances and requests.
 
+use std::cmp::Ordering;
 use std::fmt;
 use std::str::FromStr;
 
@@ -10,8 +11,28 @@ use sha2::{Digest as _, Sha256};
 use crate::names::SystemName;
 
 /// A SHA-256 digest, written as 64 hexadecimal digits.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+#[derive(Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Digest([u8; 32]);
+
+/// Orders digests by their bytes. Most map keys are digests, and a derived implementation would call
+/// `memcmp` at each step of a lookup.
+impl Ord for Digest {
+    #[inline]
+    fn cmp(&self, other: &Digest) -> Ordering {
+        let halves = |digest: &Digest| {
+            let (halves, _) = digest.0.as_chunks();
+            (u128::from_be_bytes(halves[0]), u128::from_be_bytes(halves[1]))
+        };
+        halves(self).cmp(&halves(other))
+    }
+}
+
+impl PartialOrd for Digest {
+    #[inline]
+    fn partial_cmp(&self, other: &Digest) -> Option<Ordering> {
+        Some(self.cmp(other))
+    }
+}
 
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum DigestError {
