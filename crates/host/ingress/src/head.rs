@@ -522,7 +522,7 @@ impl Head {
         self.fields.push(field);
     }
 
-    pub(crate) fn add_ca(&mut self, name: &str) {
+    pub(crate) fn add_authority(&mut self, name: &str) {
         let name = self.store(name.as_bytes());
         let start = self.bytes.len() as u32;
         self.bytes.extend_from_slice(&self.text.as_bytes()[self.target_end..]);

@@ -534,7 +534,7 @@ impl<'a> Exchange<'a> {
         if !request.authority().is_empty()
             && (!is_trusted || request.get("x-forwarded-host").is_none())
         {
-            request.add_ca("x-forwarded-host");
+            request.add_authority("x-forwarded-host");
         }
     }
 
