@@ -151,6 +151,40 @@ fn local_instances_share_a_port_and_reach_only_declared_services_even_without_th
 }
 
 #[test]
+fn containers_reach_an_irreplaceable_instance_however_long_its_daemon_is_dead() {
+    if !have_tools() {
+        return;
+    }
+
+    let mut cluster = Cluster::with(3, &["conduct.ingress.enabled=on"]);
+    let [(_, front), (cache, _)] =
+        [("front", 0, ""), ("cache", 2, PRIVATE)].map(|(name, home, more)| {
+            let home = format!(r#"constraints = ["address == {}"]"#, cluster[home].ip());
+            let more = format!(
+                "system = shop, hostnames = [{name}], on-quarantine = keep, {home}\n{more}"
+            );
+            start(&cluster[0], &bundle(cluster.dir(), name, &more))
+        });
+    wait_for_value(front, "attempt('cache', 8080)", "open");
+    let instance = evaluate(front, "keep('cache', 8080)");
+    let pid = cluster[0].instances(&cache).unwrap()[0].pid;
+
+    cluster[2].kill();
+    eventually("the node is declared down", || {
+        let instances = cluster[0].instances(&cache)?;
+        holds(instances.is_empty(), instances.len())
+    });
+    // Once this name resolves, the router also knows that the node is down.
+    start(&cluster[0], &bundle(cluster.dir(), "later", "system = shop, hostnames = [later]"));
+    wait_for_value(front, "attempt('later', 8080)", "open");
+    assert_value(front, "call('cache', 8080)", &instance);
+    assert_value(front, "ask(kept[-1], 'ME')", &instance);
+
+    kill(pid, "KILL");
+    wait_for_value(front, "socket.gethostbyname_ex('tasks.cache')", "gaierror");
+}
+
+#[test]
 fn cross_node_traffic_and_dns_survive_daemon_outages_and_avoid_dead_instances() {
     if !have_tools() {
         return;

@@ -13,7 +13,6 @@ mod protocol;
 mod route_set;
 pub mod routing;
 mod startup;
-mod stranded;
 mod supervisor;
 mod worker;
 

@@ -11,7 +11,7 @@ use conduct_base::members::floating_ips;
 use conduct_base::node::{NodeHandle, random_id};
 use conduct_base::per_bundle::{ChangedItems, PerBundle};
 use conduct_base::settings::{INGRESS_ROLE, IngressSettings, machine_addresses};
-use conduct_ingress::{Backend, DesiredPorts, ListenerKind, NodeRouting, ProcessId, Tracer};
+use conduct_ingress::{Backend, DesiredPorts, ListenerKind, NodeRouting, Tracer};
 use conduct_model::{BundleId, BundleName, SortedMap, SortedSet};
 use conduct_node::{
     BundleView, Command, InstanceState, MemberView, QuarantineReason, QuarantineStatus, Status,
@@ -26,11 +26,13 @@ use crate::floating_ips::FloatingIpState;
 use crate::ingress::metrics::RequestMetrics;
 use crate::ingress::route_set::RouteSet;
 use crate::ingress::startup::STARTUP_TIMEOUT;
-use crate::ingress::stranded::{backend_of, find_survivors, watch_survivors, with_survivors};
 use crate::services::network::{PublicPorts, is_host_unreachable, public_ips};
 use crate::services::network_routes::host_tcp_ports;
 use crate::services::proxies::{
     describe_conflict, endpoint_address, exposed_endpoints_of, node_ports,
+};
+use crate::services::stranded::{
+    Survivors, backend_of, find_survivors, watch_survivors, with_survivors,
 };
 
 /// How long the ingress keeps queuing requests when a service has no ready instance and none
@@ -70,22 +72,23 @@ pub(super) async fn publish_desired_state(
 
     let status_port = settings.proxy.status_port;
     let initial = find_survivors(&app.node.latest_view(), status_port, &SortedSet::new()).await;
-    let (survivors_tx, survivors) = watch::channel(initial);
+    let survivors = app.extension::<Survivors>();
+    survivors.0.send_replace(initial);
     tokio::select! {
-        () = watch_survivors(&app.node, status_port, survivors_tx) => {}
-        () = publish_changes(&app, settings, survivors, &desired, first_version) => {}
+        () = watch_survivors(&app.node, status_port, survivors) => {}
+        () = publish_changes(&app, settings, &desired, first_version) => {}
     }
 }
 
 async fn publish_changes(
     app: &App,
     settings: &IngressSettings,
-    mut survivors: watch::Receiver<SortedSet<ProcessId>>,
     desired: &watch::Sender<Option<Arc<DesiredState>>>,
     first_version: u64,
 ) {
     let mut public_ports = app.extension::<PublicPorts>().subscribe();
     let mut views = app.node.views();
+    let mut survivors = app.extension::<Survivors>().0.subscribe();
     let mut percents = app.extension::<Traces>().percent.subscribe();
     let mut leaving = app.extension::<FloatingIpState>().leaving.subscribe();
     let mut endpoints = PerBundle::new(|view, id| exposed_endpoints_of(view, id, true));

@@ -8,6 +8,7 @@ pub mod network;
 pub mod network_routes;
 pub mod proxies;
 pub mod rate_limits;
+pub(crate) mod stranded;
 
 use std::sync::Arc;
 
@@ -28,6 +29,7 @@ pub fn start(setup: &mut Setup) -> anyhow::Result<()> {
     let locator = Locator::new(settings.external_services.clone());
     setup.add_extension(Arc::new(locator));
     setup.add_extension(Arc::new(Proxies::default()));
+    setup.add_extension(Arc::new(stranded::Survivors::default()));
     setup.peers.register::<PortsInUseRequest>();
     setup.peers.register::<network::LinksRequest>();
     setup.server_task("network", network::sync_router);

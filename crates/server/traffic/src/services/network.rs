@@ -36,6 +36,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
 use crate::services::proxies::{Proxies, reserved_ports};
+use crate::services::stranded::{Survivors, with_survivors};
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How often to refresh the list of the host's IP addresses. Instances are blocked from connecting
@@ -90,6 +91,7 @@ pub(super) async fn sync_router(app: App) {
     let mut is_needed = false;
     let mut addresses = app.net.observed_addresses();
     let mut public_ports = app.extension::<PublicPorts>().subscribe();
+    let mut survivors = app.extension::<Survivors>().0.subscribe();
 
     loop {
         let view = Arc::clone(&views.borrow_and_update());
@@ -120,6 +122,7 @@ pub(super) async fn sync_router(app: App) {
             changed = views.changed() => if changed.is_err() { return },
             Ok(()) = addresses.changed() => {}
             Ok(()) = public_ports.changed() => {}
+            Ok(()) = survivors.changed() => {}
             () = sleep(ADDRESSES_CHECK_INTERVAL), if is_needed => {}
             () = network.wait_for_router_exit(), if is_needed && result.is_ok() => {
                 tracing::warn!("router exited; restarting");
@@ -217,7 +220,9 @@ pub fn planner(peer_server: PeerServer) -> Box<dyn Fn() -> Hook<Plan> + Send + S
             app.settled.cancelled().await;
             let others = app.net.observed_addresses().borrow().clone();
             let is_early = started_at.elapsed() < STARTUP_GRACE_PERIOD;
-            let mut plan = build_plan(&app.node.latest_view(), &app.settings, &others, is_early)?;
+            let survivors = app.extension::<Survivors>().0.borrow().clone();
+            let view = with_survivors(app.node.latest_view(), &survivors);
+            let mut plan = build_plan(&view, &app.settings, &others, is_early)?;
             if !app.extension::<PublicPorts>().are_open() {
                 // The router serves published TCP ports over IPv6, the ingress over IPv4.
                 plan.public_ips.retain(IpAddr::is_ipv4);

@@ -1,7 +1,7 @@
 //! Keeps instances in the routes after their node was declared down, if only its daemon is dead.
 //!
-//! Such an instance gets requests as long as its node's ingress reports it as healthy and it has
-//! not been replaced.
+//! Such an instance gets traffic from the ingress and from containers, as long as its node's ingress
+//! reports it as healthy and it has not been replaced.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,11 +17,15 @@ use tokio::time::sleep;
 const QUERY_INTERVAL: Duration = Duration::from_millis(500);
 const CONCURRENT_QUERIES_MAX: usize = 64;
 
+/// The healthy instances whose daemon is dead.
+#[derive(Default)]
+pub(crate) struct Survivors(pub(crate) watch::Sender<SortedSet<ProcessId>>);
+
 /// Publishes the healthy instances whose daemon is dead, until the node shuts down.
-pub(super) async fn watch_survivors(
+pub(crate) async fn watch_survivors(
     node: &NodeHandle,
     status_port: u16,
-    survivors: watch::Sender<SortedSet<ProcessId>>,
+    Survivors(survivors): &Survivors,
 ) {
     let mut views = node.views();
     let has_failed_node = |view: &Arc<View>| {
@@ -43,7 +47,7 @@ pub(super) async fn watch_survivors(
 
 /// Returns the healthy instances whose daemon is dead. Those in `known` are kept after their daemon
 /// has started, until it has rejoined the cluster.
-pub(super) async fn find_survivors(
+pub(crate) async fn find_survivors(
     view: &View,
     status_port: u16,
     known: &SortedSet<ProcessId>,
@@ -70,7 +74,7 @@ pub(super) async fn find_survivors(
 }
 
 /// Returns a view in which the `survivors` that have not been replaced are active.
-pub(super) fn with_survivors(mut view: Arc<View>, survivors: &SortedSet<ProcessId>) -> Arc<View> {
+pub(crate) fn with_survivors(mut view: Arc<View>, survivors: &SortedSet<ProcessId>) -> Arc<View> {
     if survivors.is_empty() {
         return view;
     }
@@ -90,7 +94,7 @@ pub(super) fn with_survivors(mut view: Arc<View>, survivors: &SortedSet<ProcessI
     view
 }
 
-pub(super) fn backend_of(view: &View, id: InstanceId, instance: &InstanceView) -> Option<Backend> {
+pub(crate) fn backend_of(view: &View, id: InstanceId, instance: &InstanceView) -> Option<Backend> {
     let node = instance.node;
     Some(Backend {
         process: ProcessId { node, instance: id, pid: instance.pid? },
@@ -99,12 +103,9 @@ pub(super) fn backend_of(view: &View, id: InstanceId, instance: &InstanceView) -
     })
 }
 
-/// Returns whether a bundle has routes and its instances need no lease.
+/// Returns whether a bundle's instances need no lease.
 fn can_survive(bundle: &BundleView) -> bool {
-    bundle.descriptor.as_ref().is_some_and(|descriptor| {
-        descriptor.keeps_running()
-            && descriptor.endpoints.values().any(|endpoint| !endpoint.acls.is_empty())
-    })
+    bundle.descriptor.as_ref().is_some_and(|descriptor| descriptor.keeps_running())
 }
 
 /// Returns the stranded instances that a bundle still needs.
