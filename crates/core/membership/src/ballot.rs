@@ -19,7 +19,7 @@ use crate::voters::{
 /// limit, new requests are dropped and the proposer retries them.
 const UNSYNCED_RESPONSES_MAX: u32 = 64;
 /// Number of consecutive failed Paxos proposals after which the retry backoff stops growing.
-const FAILURES_MAX: u64 = 8;
+const FAILURES_MAX: u64 = 2;
 
 impl Ballots {
     /// Returns this node's Paxos acceptor state for `epoch`.
