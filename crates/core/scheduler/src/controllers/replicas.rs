@@ -1,6 +1,7 @@
 //! The replica controller, which keeps the desired number of instances running for each bundle. It
 //! plans which instances to start, stop, move or restart. See [`plan`].
 
+use std::cmp::Reverse;
 use std::mem::{discriminant, take};
 
 use conduct_model::{
@@ -246,6 +247,7 @@ fn start_restrictions(slots: &Slots) -> StartRestrictions {
     let mut restrictions = StartRestrictions::default();
     let waits = slots.memory.iter().filter(|(_, memory)| memory.restart_at > slots.now);
     restrictions.slots.extend(waits.map(|(id, _)| *id));
+    restrictions.interrupted.extend(slots.interrupted.keys().copied());
 
     for (bundle, assigned) in &slots.assignment.bundles {
         if slots.is_backing_off(*bundle) {
@@ -307,6 +309,8 @@ pub(crate) struct StartRestrictions {
     pub(crate) slots: SortedSet<SlotId>,
     /// Maximum number of concurrently starting instances for each bundle with failed starts.
     pub(crate) starts_max: SortedMap<BundleId, usize>,
+    /// Bundles that get their volumes back before any other. See [`Slots::interrupted`].
+    pub(crate) interrupted: SortedSet<BundleId>,
     /// Nodes that recently rejected each bundle, with the reason.
     pub(crate) rejections: SortedMap<BundleId, Vec<(NodeKey, Rejection)>>,
 }
@@ -360,9 +364,11 @@ pub(crate) fn plan(cluster: &mut ClusterView, input: &PlanInput<'_>) -> Plan {
         let is_writer = |slot| {
             !desired.requirements.volumes.is_empty() && input.assignment.slot(slot).is_some()
         };
-        missing.extend(
-            tally.free_slots(input).map(|slot| (fails, !is_writer(slot), slot.number, slot.bundle)),
-        );
+        let was_interrupted = input.restrictions.interrupted.contains(bundle);
+        missing.extend(tally.free_slots(input).map(|slot| {
+            let priority = Reverse(is_writer(slot).then_some(was_interrupted));
+            (fails, priority, slot.number, slot.bundle)
+        }));
         over_limit.extend(tally.count_over_limit(input).map(|count| (*bundle, count)));
         moving.extend((!tally.moving.is_empty()).then_some(tally));
     }
