@@ -86,12 +86,15 @@ impl Checker for AllOrNothing {
 
 impl AllOrNothing {
     /// Returns whether deployment `number` has no release to roll back to, because none has
-    /// succeeded since the project was created or taken down.
+    /// started its services since the project was created or taken down.
     fn is_first(&self, world: &World, view: &View, number: u64) -> bool {
         let applies = view.objects.applies(&system());
         let last_success = applies
             .succeeded()
-            .filter(|(_, apply)| apply.changes_definition)
+            .filter(|(_, apply)| apply.changes_definition || apply.kind == ApplyKind::Start)
+            .filter(|(_, apply)| {
+                apply.services.is_empty() || apply.services.values().any(|spec| !spec.is_stopped)
+            })
             .map(|(id, _)| id.number)
             .find(|last| *last < number);
         last_success.is_none_or(|last| {
