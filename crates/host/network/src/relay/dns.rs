@@ -8,9 +8,9 @@ use std::time::Duration;
 use conduct_io::listener::dns::{self, Transport};
 use conduct_io::tasks::{lock, spawn_once};
 use conduct_model::SortedMap;
-use hickory_proto::op::{Message, MessageType, Metadata, ResponseCode};
+use hickory_proto::op::{Message, MessageType, Metadata, OpCode, ResponseCode};
 use hickory_proto::rr::rdata::PTR;
-use hickory_proto::rr::{Name, RData, Record};
+use hickory_proto::rr::{Name, RData, Record, RecordType};
 use socket2::Socket;
 use tokio::net::{TcpListener, UdpSocket};
 use tokio::sync::Semaphore;
@@ -33,6 +33,9 @@ const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
 /// limit keeps one project from using all of this capacity.
 const QUERIES_MAX: usize = 192;
 const QUERIES_PER_PROJECT_MAX: usize = 96;
+/// Maximum number of entries in all sections of a query. A lookup needs three at most: the
+/// question, EDNS options and a signature.
+const QUERY_RECORDS_MAX: usize = 8;
 
 struct NameServer {
     context: Arc<Context>,
@@ -63,9 +66,7 @@ impl NameServer {
         transport: Transport,
         client: IpAddr,
     ) -> Option<Vec<u8>> {
-        let query = Message::from_vec(&bytes)
-            .ok()
-            .filter(|message| message.metadata.message_type == MessageType::Query)?;
+        let query = parse_query(&bytes)?;
         let (IpAddr::V4(client), [question]) = (client, query.queries.as_slice()) else {
             return None;
         };
@@ -73,6 +74,7 @@ impl NameServer {
         let directory = self.context.directory();
         let name = question.name.to_ascii().trim_end_matches('.').to_ascii_lowercase();
         let found = match directory.release_at(client) {
+            _ if !is_lookup(&query) => Err(ResponseCode::Refused),
             None => Err(ResponseCode::ServFail),
             Some(release) => match records(&directory, release, &name) {
                 Some(found) => found,
@@ -169,6 +171,29 @@ impl NameServer {
     }
 }
 
+/// Parses a query, unless it is oversized. With name compression, a message with thousands of
+/// records costs far more CPU time and memory to parse than to send.
+fn parse_query(bytes: &[u8]) -> Option<Message> {
+    let header = bytes.first_chunk::<12>()?;
+    let count_at = |at: usize| usize::from(u16::from_be_bytes([header[at], header[at + 1]]));
+    let record_count: usize = [4, 6, 8, 10].into_iter().map(count_at).sum();
+    if bytes.len() > dns::DATAGRAM_BYTES_MAX || record_count > QUERY_RECORDS_MAX {
+        return None;
+    }
+
+    Message::from_vec(bytes)
+        .ok()
+        .filter(|message| message.metadata.message_type == MessageType::Query)
+}
+
+/// Returns whether a query is an ordinary lookup. Dynamic updates and zone transfers must not be
+/// forwarded, because a name server on the node may allow them from localhost.
+fn is_lookup(query: &Message) -> bool {
+    let mut types = query.queries.iter().map(|question| question.query_type);
+    query.metadata.op_code == OpCode::Query
+        && !types.any(|kind| matches!(kind, RecordType::AXFR | RecordType::IXFR))
+}
+
 /// Returns the TTL in seconds and the DNS records for `name`, or `None` if the name is external to
 /// the cluster.
 fn records(
@@ -201,4 +226,41 @@ fn name_servers(conf: &str) -> Vec<IpAddr> {
         |line: &str| line.strip_prefix("nameserver")?.split_whitespace().next()?.parse().ok();
     let servers: Vec<IpAddr> = conf.lines().filter_map(server).take(NAME_SERVERS_MAX).collect();
     if servers.is_empty() { vec![Ipv4Addr::LOCALHOST.into()] } else { servers }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Encodes a query for `a.` with `extra` additional A records.
+    fn encode_query(op_code: u8, query_type: u8, extra: u8) -> Vec<u8> {
+        let mut bytes = vec![0, 1, op_code << 3, 0, 0, 1, 0, 0, 0, 0, 0, extra];
+        bytes.extend_from_slice(&[1, b'a', 0, 0, query_type, 0, 1]);
+        for _ in 0..extra {
+            bytes.extend_from_slice(&[0xc0, 12, 0, 1, 0, 1, 0, 0, 0, 0, 0, 4, 127, 0, 0, 1]);
+        }
+        bytes
+    }
+
+    #[test]
+    fn oversized_queries_are_not_parsed() {
+        let mut bytes = encode_query(0, 1, 2);
+        assert!(parse_query(&bytes).is_some());
+        bytes.resize(dns::DATAGRAM_BYTES_MAX + 1, 0);
+        assert!(parse_query(&bytes).is_none());
+        assert!(parse_query(&encode_query(0, 1, 200)).is_none());
+    }
+
+    #[test]
+    fn updates_and_zone_transfers_are_not_lookups() {
+        for (name, op_code, query_type, expected) in [
+            ("SOA", 0, 6, true),
+            ("UPDATE", 5, 6, false),
+            ("IXFR", 0, 251, false),
+            ("AXFR", 0, 252, false),
+        ] {
+            let query = parse_query(&encode_query(op_code, query_type, 0)).unwrap();
+            assert_eq!(is_lookup(&query), expected, "{name}");
+        }
+    }
 }
