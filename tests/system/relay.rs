@@ -126,7 +126,7 @@ async fn volume_replication_continues_while_the_relay_is_stuck_or_crashes() {
         other,
         other_subnet: subnet,
     });
-    let plan = Plan { replication: paths.into(), ..Plan::standalone(subnet) };
+    let (plans, plan) = tokio::sync::watch::channel(Plan::standalone(subnet));
     let network = Network::new(NetworkConfig {
         runs: dir.path().join("runs"),
         binary: binary("conductd"),
@@ -136,12 +136,18 @@ async fn volume_replication_continues_while_the_relay_is_stuck_or_crashes() {
         host_ports: 10_000..=10_001,
         tunnel_port: 9000,
         node_services: [9001, 9002].map(|port| (Ipv4Addr::LOCALHOST, port).into()),
-        plan: Box::new(move || Box::pin(std::future::ready(Ok(plan.clone())))),
+        plan: Box::new(move || Box::pin(std::future::ready(Ok(plan.borrow().clone())))),
     });
     network.refresh().await.unwrap();
 
     let relay = relay_pid(&node);
     kill(relay, "STOP");
+    for path in paths {
+        plans.send_modify(|plan| plan.replication.push(path));
+        network.refresh().await.unwrap();
+    }
+    assert_eq!(relay_pids(&node), [relay], "the changes waited until the relay was killed");
+
     let device = TcpListener::bind(replica.device()).unwrap();
     device.set_nonblocking(true).unwrap();
     let sender = TcpStream::connect(primary.relay()).unwrap();

@@ -231,6 +231,8 @@ struct AppliedState {
     routes: Routes,
     replication_ports: SortedMap<ReplicaEndpoint, JoinHandle<()>>,
     closed_ports: SortedMap<(Transport, SocketAddr), String>,
+    /// Whether a stalled relay may still use an older directory, or hold ports that were closed.
+    is_relay_behind: bool,
     /// IP addresses of former instances whose node is unreachable. Connections to these addresses
     /// are reset.
     dead_addresses: SortedSet<Ipv4Addr>,
@@ -500,6 +502,13 @@ impl Router {
         let (spec, namespace) = self.connect(instance).await?;
         tokio::join!(self.apply(), self.add_ipv6(&spec, namespace)).0?;
 
+        // The relay must not mistake the instance for an earlier one with the same address.
+        let is_relay_behind = self.applied.lock().await.is_relay_behind;
+        if is_relay_behind {
+            self.relay.sync().await;
+            self.open_ports(&mut *self.applied.lock().await).await;
+        }
+
         let applied = self.applied.lock().await;
         spec.host_ports().try_for_each(|(transport, port, _)| {
             let address = SocketAddr::new(self.setup.host_ip, port);
@@ -658,10 +667,16 @@ impl Router {
         });
     }
 
-    /// Opens and closes ports to match the directory, and updates the relay.
+    /// Opens and closes ports to match the directory, and updates the relay. Does not wait for a
+    /// stalled relay, which would delay all later network changes.
     async fn open_ports(&self, applied: &mut AppliedState) {
         applied.closed_ports.clear();
         self.open_replication_ports(applied).await;
+
+        // A port cannot be reopened until the relay has closed it.
+        if applied.is_relay_behind {
+            applied.is_relay_behind = !self.relay.try_sync().await;
+        }
 
         let desired = self.directory.borrow().ports();
         self.relay.retain_listeners(|listener| match listener {
@@ -682,7 +697,9 @@ impl Router {
                 Err(_) => {}
             }
         }
-        self.relay.sync().await;
+        if !self.relay.try_sync().await {
+            applied.is_relay_behind = true;
+        }
     }
 
     async fn open_replication_ports(&self, applied: &mut AppliedState) {
@@ -814,7 +831,9 @@ impl Router {
                 tokio::spawn(async move { router.apply().await });
             }
             if timeout(TICK_INTERVAL, self.peers_changed.notified()).await.is_err()
-                && self.applied.try_lock().is_ok_and(|applied| !applied.closed_ports.is_empty())
+                && self.applied.try_lock().is_ok_and(|applied| {
+                    applied.is_relay_behind || !applied.closed_ports.is_empty()
+                })
             {
                 // Nor must they wait for the relay, which may be stuck.
                 let router = Arc::clone(&self);

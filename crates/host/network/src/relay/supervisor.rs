@@ -49,8 +49,28 @@ pub(crate) struct Supervisor {
     /// The executable for new relays. It stays usable even if it is replaced on disk.
     binary: Mutex<Arc<File>>,
     binary_changed: Notify,
-    /// Job queues of the current relay and of those that are draining.
-    relays: Mutex<Vec<mpsc::Sender<Job>>>,
+    /// The current relay and those that are draining.
+    relays: Mutex<Vec<RelayHandle>>,
+}
+
+#[derive(Clone)]
+struct RelayHandle {
+    queue: mpsc::Sender<Job>,
+    /// Whether a response has been outstanding for [`RESPONSE_TIMEOUT`].
+    is_stalled: watch::Receiver<bool>,
+}
+
+impl RelayHandle {
+    async fn try_sync(self) -> bool {
+        let RelayHandle { queue, mut is_stalled } = self;
+        let stall = async move { is_stalled.wait_for(|is_stalled| *is_stalled).await.is_ok() };
+        tokio::select! {
+            // Queue the job first, so that a relay catches up as soon as it recovers.
+            biased;
+            _ = run_job(&queue, Job::Sync) => true,
+            true = stall => false,
+        }
+    }
 }
 
 enum Job {
@@ -106,6 +126,14 @@ impl Supervisor {
         self.run_on_all(Job::Sync).await;
     }
 
+    /// Like [`Supervisor::sync`], but does not wait for stalled relays. Returns whether all relays
+    /// are up to date.
+    pub(crate) async fn try_sync(&self) -> bool {
+        let relays = lock(&self.relays).clone();
+        let results = join_all(relays.into_iter().map(RelayHandle::try_sync)).await;
+        !results.contains(&false)
+    }
+
     /// Returns the IP address of the instance behind a connection that a relay has opened.
     pub(crate) async fn find_client(
         &self,
@@ -118,7 +146,7 @@ impl Supervisor {
 
     async fn run_on_all<T>(&self, job: impl Fn(oneshot::Sender<T>) -> Job) -> Vec<T> {
         let relays = lock(&self.relays).clone();
-        let responses = join_all(relays.iter().map(|relay| run_job(relay, &job))).await;
+        let responses = join_all(relays.iter().map(|relay| run_job(&relay.queue, &job))).await;
         responses.into_iter().flatten().collect()
     }
 
@@ -169,9 +197,11 @@ impl Supervisor {
             directory: Arc::new(Directory::empty(setup)),
             listeners: Listeners::new(),
             is_draining: false,
+            is_stalled: watch::Sender::new(false),
         };
         let (queue, jobs) = mpsc::channel(JOBS_MAX);
-        lock(&self.relays).push(queue.clone());
+        let is_stalled = relay.is_stalled.subscribe();
+        lock(&self.relays).push(RelayHandle { queue: queue.clone(), is_stalled });
         spawn_once("relay", relay.manage(child, files, jobs));
 
         let synced = run_job(&queue, Job::Sync).await;
@@ -197,6 +227,7 @@ struct Relay {
     directory: Arc<Directory>,
     listeners: Listeners,
     is_draining: bool,
+    is_stalled: watch::Sender<bool>,
 }
 
 impl Relay {
@@ -221,7 +252,7 @@ impl Relay {
         }
 
         drop(jobs);
-        lock(&self.supervisor.relays).retain(|relay| !relay.is_closed());
+        lock(&self.supervisor.relays).retain(|relay| !relay.queue.is_closed());
     }
 
     async fn run_jobs(&mut self, jobs: &mut mpsc::Receiver<Job>) -> io::Result<Infallible> {
@@ -290,9 +321,11 @@ impl Relay {
         let waited_before = cpu_wait(self.pid);
         for count in 1.. {
             if let Ok(response) = timeout(RESPONSE_TIMEOUT, &mut exchange).await {
+                self.is_stalled.send_replace(false);
                 return response;
             }
             let waited = cpu_wait(self.pid).saturating_sub(waited_before);
+            self.is_stalled.send_replace(RESPONSE_TIMEOUT * count >= RESPONSE_TIMEOUT + waited);
             if RESPONSE_TIMEOUT * count >= RESPONSE_TIMEOUT * RESPONSE_TIMEOUTS_MAX + waited {
                 break;
             }
