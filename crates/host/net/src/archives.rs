@@ -59,10 +59,9 @@ impl ArchiveReader {
         let mut buffer = BytesMut::with_capacity(CHUNK_BYTES);
         while buffer.len() < CHUNK_BYTES {
             let length_max = CHUNK_BYTES - buffer.len();
-            let chunk =
-                timeout(RESPONSE_TIMEOUT, self.stream.read_chunk(length_max, true))
-                    .await
-                    .map_err(|_| NetError::unreachable(address)("the archive transfer stalled"))?;
+            let chunk = timeout(RESPONSE_TIMEOUT, self.stream.read_chunk(length_max, true))
+                .await
+                .map_err(|_| NetError::timed_out(address, RESPONSE_TIMEOUT))?;
             match chunk.map_err(NetError::unreachable(address))? {
                 Some(chunk) => buffer.extend_from_slice(&chunk.bytes),
                 None => break,
@@ -99,7 +98,7 @@ pub(crate) async fn request(
 
     let (stream, status) = timeout(RESPONSE_TIMEOUT, exchange)
         .await
-        .map_err(|_| NetError::unreachable(address)("no response"))??;
+        .map_err(|_| NetError::timed_out(address, RESPONSE_TIMEOUT))??;
     match status {
         [FOUND] => Ok(ArchiveReader { stream, connection }),
         _ => Err(NetError::NoArchive),

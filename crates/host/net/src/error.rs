@@ -3,6 +3,7 @@
 use std::fmt::Display;
 use std::io;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use conduct_model::NodeKey;
 use quinn::VarInt;
@@ -39,6 +40,11 @@ pub enum NetError {
 impl NetError {
     pub(crate) fn unreachable<E: Display>(address: SocketAddr) -> impl Fn(E) -> NetError {
         move |reason| NetError::Unreachable { address, reason: reason.to_string() }
+    }
+
+    pub(crate) fn timed_out(address: SocketAddr, limit: Duration) -> NetError {
+        let reason = format!("no response within {} s", limit.as_secs_f64());
+        NetError::Unreachable { address, reason }
     }
 }
 

@@ -63,14 +63,14 @@ pub(crate) async fn connect(
 ) -> Result<Connection, NetError> {
     let connecting = connecting.map_err(NetError::unreachable(address))?;
     let connected = timeout(STEP_TIMEOUT, connecting).await;
-    connected.map_err(|_| NetError::unreachable(address)("no response"))?.map_err(|error| {
-        match error {
+    connected.map_err(|_| NetError::timed_out(address, STEP_TIMEOUT))?.map_err(
+        |error| match error {
             ConnectionError::TransportError(error) if is_untrusted_certificate(error.code) => {
                 NetError::OtherCluster { address }
             }
             error => NetError::unreachable(address)(error),
-        }
-    })
+        },
+    )
 }
 
 /// Returns whether the local TLS stack rejected the server certificate because of its issuer or its
@@ -95,7 +95,7 @@ pub(crate) async fn send_request(
 
     let response = timeout(RESPONSE_TIMEOUT, exchange).await;
     connection.close(DONE, b"done");
-    response.map_err(|_| NetError::unreachable(address)("no response within 18 s"))?
+    response.map_err(|_| NetError::timed_out(address, RESPONSE_TIMEOUT))?
 }
 
 /// Serves one join request and closes the connection.

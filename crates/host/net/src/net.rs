@@ -442,7 +442,7 @@ impl Net {
 
         timeout(RESPONSE_TIMEOUT, exchange)
             .await
-            .map_err(|_| NetError::unreachable(address)("no response"))?
+            .map_err(|_| NetError::timed_out(address, RESPONSE_TIMEOUT))?
     }
 
     /// Opens a byte stream to a peer over TCP, falling back to QUIC. The peer receives the stream
@@ -746,7 +746,7 @@ impl Net {
         let candidates = self.shared.paths.lock().candidates(peer);
         let mut attempts = JoinSet::new();
         let mut error = match candidates.first() {
-            Some((_, address)) => NetError::unreachable(*address)("no response"),
+            Some((_, address)) => NetError::timed_out(*address, HANDSHAKE_TIMEOUT),
             None => return Err(NetError::UnknownAddress(peer)),
         };
 
@@ -801,7 +801,7 @@ impl Net {
         let connecting = connecting.map_err(NetError::unreachable(address))?;
         let connection = timeout(HANDSHAKE_TIMEOUT, connecting)
             .await
-            .map_err(|_| NetError::unreachable(address)("no response"))?
+            .map_err(|_| NetError::timed_out(address, HANDSHAKE_TIMEOUT))?
             .map_err(NetError::unreachable(address))?;
 
         let node = self.admit(&connection)?;
@@ -891,7 +891,7 @@ impl Net {
         let connecting = incoming.accept().map_err(NetError::unreachable(address))?;
         let connection = timeout(HANDSHAKE_TIMEOUT, connecting)
             .await
-            .map_err(|_| NetError::unreachable(address)("the handshake timed out"))?
+            .map_err(|_| NetError::timed_out(address, HANDSHAKE_TIMEOUT))?
             .map_err(NetError::unreachable(address))?;
 
         let data = connection.handshake_data();

@@ -178,8 +178,9 @@ pub async fn open_stream_as(
         counts: ConnectionCounts::default(),
     };
 
-    let socket = timeout(OPEN_TIMEOUT, over_tcp(address)).await.map_err(io::Error::from);
-    let socket = socket.flatten().map_err(NetError::unreachable(address))?;
+    let socket = timeout(OPEN_TIMEOUT, over_tcp(address)).await;
+    let socket = socket.map_err(|_| NetError::timed_out(address, OPEN_TIMEOUT))?;
+    let socket = socket.map_err(NetError::unreachable(address))?;
     let mut stream = streams.open(peer, address, socket, request).await?;
 
     // This process never revokes or partitions peers.
@@ -226,7 +227,7 @@ impl Streams {
         };
 
         let opened = timeout(OPEN_TIMEOUT, Box::pin(open)).await;
-        opened.map_err(|_| NetError::unreachable(address)("timed out opening a stream"))?
+        opened.map_err(|_| NetError::timed_out(address, OPEN_TIMEOUT))?
     }
 
     /// Accepts TCP streams from other nodes forever and sends them to `accepted`. `address_of`

@@ -733,3 +733,11 @@ async fn nodes_relay_through_core_node_until_direct_path_exists() {
     two.wait_link(one.key, |state| *state == LinkState::Connected(one.address)).await;
     assert_eq!(two.net.observed_addresses().borrow().get(&one.key), Some(&one.address));
 }
+
+#[tokio::test]
+async fn a_timeout_error_states_the_duration() {
+    let silent = UdpSocket::bind(localhost()).await.unwrap();
+    let joining = join(localhost(), silent.local_addr().unwrap(), Digest::of(b"cluster"), b"");
+    let error = Box::pin(joining).await.unwrap_err().to_string();
+    assert!(error.ends_with("no response within 5 s"), "{error}");
+}

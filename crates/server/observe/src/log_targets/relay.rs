@@ -56,7 +56,9 @@ pub(super) async fn send(
             stream.shutdown().await?;
             anyhow::Ok(serde_json::from_slice::<Outcome>(&read_all(stream).await?)?)
         };
-        let outcome = timeout(RELAY_TIMEOUT, exchange).await.context("timed out");
+        let outcome = timeout(RELAY_TIMEOUT, exchange)
+            .await
+            .with_context(|| format!("no response within {RELAY_TIMEOUT:?}"));
         let failed = || format!("could not send records through {}", host_of(view, core));
         return outcome.flatten().with_context(failed)?.map_err(anyhow::Error::msg);
     }

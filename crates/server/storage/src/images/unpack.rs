@@ -214,7 +214,7 @@ async fn fetch_and_unpack(app: App, bundle: BundleId) -> anyhow::Result<()> {
     let known = views.wait_for(|view| view.bundles.contains_key(&bundle));
     let view = timeout(FETCH_TIMEOUT, known)
         .await
-        .context("the node has not received the release")??
+        .with_context(|| format!("the node has not received the release after {FETCH_TIMEOUT:?}"))??
         .clone();
     let descriptor =
         view.bundles[&bundle].descriptor.clone().context("the node cannot read the release")?;
@@ -236,7 +236,8 @@ async fn fetch_and_unpack(app: App, bundle: BundleId) -> anyhow::Result<()> {
             if started_at.elapsed()
                 > FETCH_TIMEOUT + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN)
             {
-                bail!("timed out fetching the layers from other nodes");
+                let seconds = started_at.elapsed().as_secs();
+                bail!("timed out fetching the layers from other nodes after {seconds} s");
             }
             sleep(POLL_INTERVAL).await;
         }
