@@ -207,6 +207,14 @@ time.sleep(1000)
         assert_eq!(wait_for_line(node, &id, "password:"), expected, "{name}");
     }
 
+    let former = TestUser::team(node, "former", &["former", "service:db"]);
+    let loaded = former.load(&Bundle::python(cluster.dir(), "former", LOOKUP_APP, ""));
+    let id = loaded.ok().trim().to_owned();
+    let admin = TestUser::admin(node);
+    admin.conduct("token remove former").ok();
+    admin.conduct(&format!("run {id} --no-wait")).ok();
+    assert_eq!(wait_for_line(node, &id, "password:"), "None");
+
     for path in ["/v2/service-hosts/db", "/v2/service-hosts/db/10.0.0.9", "/services/db"] {
         let response = http::request(node.locator(), "GET", path, &[], b"").unwrap();
         let exposed = format!("{:?} {}", response.header("location"), response.text());

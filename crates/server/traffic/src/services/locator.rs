@@ -244,18 +244,19 @@ async fn hosts_for(
     let view = app.view().await?;
     let tokens = view.objects.iter::<AccessToken>().map(|(_, token)| token);
     let teams = tokens.filter(|token| token.role == Role::Deploy);
-    let excluded = teams.map(|token| token.scopes).filter(|scopes| {
-        !scopes
-            .iter()
-            .filter_map(|scope| Grant::parse(scope))
-            .any(|grant| grant.allows_service(service))
+    let (granted, excluded): (Vec<AccessToken>, Vec<AccessToken>) = teams.partition(|token| {
+        let mut grants = token.scopes.iter().filter_map(|scope| Grant::parse(scope));
+        grants.any(|grant| grant.allows_service(service))
     });
-    let excluded: Vec<String> = excluded.flatten().collect();
     let authorized = view.bundles.values().filter(|bundle| {
         bundle.descriptor.as_ref().is_some_and(|bundle| {
-            !excluded.iter().any(|scope| {
-                covers(scope, bundle.system.name.as_str()) || covers(scope, &bundle.name)
-            })
+            let is_owner = |token: &AccessToken| {
+                token.scopes.iter().any(|scope| {
+                    covers(scope, bundle.system.name.as_str()) || covers(scope, &bundle.name)
+                })
+            };
+            // A team's bundles keep running after its token is revoked.
+            !excluded.iter().any(is_owner) && (!bundle.is_scoped || granted.iter().any(is_owner))
         })
     });
 
