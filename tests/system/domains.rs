@@ -391,4 +391,14 @@ fn check_floating_ip(machines: &mut Machines) {
     // Only long test runs check the time, because other runs share the CPUs with parallel tests.
     assert!(!runs_long_tests() || lost_at.elapsed() < Duration::from_secs(10));
     holder(machines, second);
+
+    machines.boot(second);
+    machines.connect(second);
+    crate::install::wait_for_members(machines, second, 3);
+    let third = holder(machines, 0);
+    let load = Load::with_new_connections(address, "/shop", rate());
+    machines.run(third, "conductd leave").ok();
+    assert!(!has_floating_ip(machines, third));
+    holder(machines, third);
+    check_no_failures(load);
 }

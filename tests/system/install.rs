@@ -37,7 +37,7 @@ fn commands(page: &str, text: &str) -> String {
 }
 
 /// Waits until the node on machine `number` sees `count` reachable members.
-fn wait_for_members(machines: &Machines, number: u8, count: usize) {
+pub(crate) fn wait_for_members(machines: &Machines, number: u8, count: usize) {
     eventually("the members are alive", || {
         let output = machines.run(number, "curl -fsS --unix-socket /var/lib/conduct/control.sock localhost/readyz >&2; conduct members -o json");
         let members: Vec<Value> = serde_json::from_str(&output.stdout).unwrap_or_default();

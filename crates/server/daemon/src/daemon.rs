@@ -185,7 +185,7 @@ async fn run(
 
     let stop_reason = async {
         let reason = stop.await;
-        floating_ips::hand_over(&app).await;
+        app.extension::<floating_ips::FloatingIpState>().hand_over().await;
         if reason == StopReason::Stop {
             shutdown::handle_system_shutdown(&state_dir).await;
         }

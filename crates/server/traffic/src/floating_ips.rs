@@ -53,7 +53,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// State of the floating IPs on this node.
 #[derive(Default)]
-pub(crate) struct FloatingIpState {
+pub struct FloatingIpState {
     leases: watch::Sender<SortedMap<IpAddr, HeldLease>>,
     /// Floating IPs that this node is about to release.
     pub(crate) leaving: watch::Sender<SortedSet<IpAddr>>,
@@ -62,6 +62,28 @@ pub(crate) struct FloatingIpState {
 }
 
 impl FloatingIpState {
+    /// Hands floating IPs over to other nodes, where possible, before the daemon stops.
+    pub async fn hand_over(&self) {
+        self.is_stopping.send_replace(true);
+        let mut leases = self.leases.subscribe();
+        if timeout(
+            HANDOVER_TIMEOUT,
+            leases.wait_for(|current| current.values().all(|lease| !lease.is_contended)),
+        )
+        .await
+        .is_err()
+        {
+            tracing::warn!(
+                "a floating IP was not handed over; it will move when its lease expires"
+            );
+        }
+    }
+
+    /// Competes for floating IPs again, if the daemon keeps running after a handover.
+    pub fn resume(&self) {
+        self.is_stopping.send_replace(false);
+    }
+
     fn problems(&self) -> MutexGuard<'_, SortedMap<IpAddr, String>> {
         self.problems.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -86,22 +108,6 @@ pub fn start(setup: &mut Setup) -> anyhow::Result<()> {
         setup.task("floating-addresses", watch_floating_ips);
     }
     Ok(())
-}
-
-/// Hands floating IPs over to other nodes, where possible, before the daemon stops.
-pub async fn hand_over(app: &App) {
-    let state = app.extension::<FloatingIpState>();
-    state.is_stopping.send_replace(true);
-    let mut leases = state.leases.subscribe();
-    if timeout(
-        HANDOVER_TIMEOUT,
-        leases.wait_for(|current| current.values().all(|lease| !lease.is_contended)),
-    )
-    .await
-    .is_err()
-    {
-        tracing::warn!("a floating IP was not handed over; it will move when its lease expires");
-    }
 }
 
 async fn watch_floating_ips(app: App) {

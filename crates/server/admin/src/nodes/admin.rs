@@ -6,6 +6,7 @@
 
 use std::io::{self, BufRead, BufReader as BlockingReader, ErrorKind, Write};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
@@ -21,6 +22,7 @@ use conduct_helper::socket::{self, SocketKind};
 use conduct_io::tasks::supervised;
 use conduct_net::{Net, Sender};
 use conduct_node::{Command, Reply, Status, View};
+use conduct_traffic::floating_ips::FloatingIpState;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::unix::OwnedWriteHalf;
@@ -83,6 +85,7 @@ pub fn serve(app: &AppState) -> anyhow::Result<AdminServer> {
     let node = app.node.clone();
     let audit = app.audit().clone();
     let net = app.net.clone();
+    let floating_ips = Arc::clone(app.extension::<FloatingIpState>());
     let path = socket_path(&app.settings.state_dir);
     let stop = app.stopping.clone();
     let listener = listen(&path).with_context(|| format!("could not open {}", path.display()))?;
@@ -98,7 +101,8 @@ pub fn serve(app: &AppState) -> anyhow::Result<AdminServer> {
                             let node = node.clone();
                             let audit = audit.clone();
                             let net = net.clone();
-                                connections.spawn(serve_connection(stream, node, audit, net));
+                            let ips = Arc::clone(&floating_ips);
+                            connections.spawn(serve_connection(stream, node, audit, net, ips));
                         }
                         Err(error) => {
                             tracing::warn!(%error, "admin socket closed");
@@ -138,7 +142,13 @@ pub fn remove_socket(path: &Path) {
     }
 }
 
-async fn serve_connection(stream: UnixStream, node: NodeHandle, audit: Audit, net: Net) {
+async fn serve_connection(
+    stream: UnixStream,
+    node: NodeHandle,
+    audit: Audit,
+    net: Net,
+    floating_ips: Arc<FloatingIpState>,
+) {
     let peer = stream.peer_cred();
     let (read, mut write) = stream.into_split();
     let mut line = String::new();
@@ -151,7 +161,8 @@ async fn serve_connection(stream: UnixStream, node: NodeHandle, audit: Audit, ne
     let response = match (serde_json::from_str::<AdminRequest>(&line), peer) {
         (Ok(request), Ok(peer)) => {
             let author = Author::local(peer.uid(), request.command_line(), random_id());
-            let response = execute(request, author, &node, &audit, &net, &mut write).await;
+            let response =
+                execute(request, author, &node, &audit, &net, &floating_ips, &mut write).await;
             response.unwrap_or_else(|error| AdminResponse::Rejected(error.to_string()))
         }
         (Err(_), _) => {
@@ -177,6 +188,7 @@ async fn execute(
     node: &NodeHandle,
     audit: &Audit,
     net: &Net,
+    floating_ips: &FloatingIpState,
     write: &mut OwnedWriteHalf,
 ) -> Result<AdminResponse, ChangeError> {
     let view = node.view().await?;
@@ -217,7 +229,15 @@ async fn execute(
             let reply = command("undrain", Command::Undrain { node: local }).await?;
             Ok(to_response(&reply))
         }
-        AdminRequest::Leave => report_progress(node, write, command("leave", Command::Leave)).await,
+        AdminRequest::Leave => {
+            // Once the node has begun to leave, it can exit before a handover finishes.
+            floating_ips.hand_over().await;
+            let response = report_progress(node, write, command("leave", Command::Leave)).await;
+            if !matches!(response, Ok(AdminResponse::Done)) {
+                floating_ips.resume();
+            }
+            response
+        }
         AdminRequest::Shutdown => {
             let stopped = async {
                 match command("shut down", Command::Shutdown).await {
