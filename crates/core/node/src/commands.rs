@@ -77,11 +77,8 @@ impl From<StateError> for CommandRejection {
 impl Node {
     pub(crate) fn handle_request(&mut self, request: Request) {
         let Request { client, id, command } = request;
-        if let Some(reply) = self.unschedulable_rejection(&command) {
-            return self.shared.reply(client, id, reply);
-        }
-
         let shared = &mut self.shared;
+
         let reply = match command {
             Command::Load(load) => {
                 let description = format!("load {}", load.descriptor.display_name());
@@ -314,7 +311,7 @@ impl Node {
         match &mut request.stage {
             Stage::Confirmed(durability) => {
                 let durability = *durability;
-                return Some(Reply::Acknowledged { durability });
+                return Some(self.confirmed_reply(write, bundle, durability));
             }
             Stage::Confirming(clients) => clients.push(client),
             stage @ Stage::Unconfirmed => {
@@ -352,6 +349,20 @@ impl Node {
 
     // Replies.
 
+    /// Returns the reply to a request that a quorum has persisted. If this node could not apply the
+    /// change, the voters may not be able to either, so it must not report a success.
+    fn confirmed_reply(&self, write: WriteId, bundle: Option<BundleId>, durability: u32) -> Reply {
+        let cluster = &self.shared.cluster;
+        let system = match self.shared.state.record(write).map(|record| record.key()) {
+            Some(RecordKey::Bundle(_, BundleRecordKind::Load)) => None,
+            Some(RecordKey::Object(kind, name)) => system_of_request(kind, name),
+            _ => bundle.filter(|id| cluster.is_loaded(id)).and_then(|id| cluster.system_of(&id)),
+        };
+        system
+            .filter(|system| self.unsupported_systems.contains(system))
+            .map_or(Reply::Acknowledged { durability }, Reply::OnHold)
+    }
+
     /// Acknowledges a request after a quorum has persisted its write.
     pub(crate) fn handle_request_confirmed(&mut self, id: RequestId, durability: u32) {
         let Some(request) = self.requests.get(&id) else {
@@ -362,9 +373,9 @@ impl Node {
         request.record.acknowledged = Some(durability);
         let record = request.record.clone();
         self.write_request(id, Some(&record));
-        self.reply_to_clients(id, before, &Reply::Acknowledged { durability });
-
         let RequestRecord { bundle, write, .. } = record;
+        self.reply_to_clients(id, before, &self.confirmed_reply(write, bundle, durability));
+
         let about = EventSubject { request: Some(id), bundle, instance: None };
         self.shared.publish_about(about, EventKind::Written { durability });
 
@@ -671,25 +682,6 @@ impl Node {
         Ok(written.into())
     }
 
-    /// Rejects a change to a project that this node could not schedule, because the voters may not be
-    /// able to either. This includes retries, whose first attempt may be stored but not applied.
-    fn unschedulable_rejection(&self, command: &Command) -> Option<Reply> {
-        let system = match command {
-            Command::Scale { bundle, .. } | Command::Offset { bundle, .. } => {
-                self.shared.cluster.system_of(bundle)
-            }
-            // A deletion may remove the unreadable record.
-            Command::Set { kind, name, value: Some(_) } => system_of_request(kind, name),
-            _ => None,
-        };
-        let system = system.filter(|system| self.unsupported_systems.contains(system))?;
-        let rejection = CommandRejection::NodeTooOld(format!(
-            "this node cannot read a record of {system}, so changes to it are on hold\n\
-             try another node, or upgrade: conduct cluster upgrade --to RELEASE"
-        ));
-        self.write_rejection().or(Some(Reply::Rejected(rejection)))
-    }
-
     /// Returns the IDs of the earlier scale requests that are overridden if the bundle is scaled
     /// now, oldest first.
     fn replaced_requests(&self, bundle: BundleId) -> Vec<RequestId> {
@@ -706,6 +698,9 @@ impl Node {
         bundle: BundleId,
         by: i32,
     ) -> Result<CommandWrite, CommandRejection> {
+        if !self.shared.cluster.bundles.contains_key(&bundle) {
+            return Err(CommandRejection::NotLoaded(bundle));
+        }
         // A scale set by a deployment has no record to add an offset to, so set an absolute scale.
         if let Some((scale, _)) = self.planned_scale(bundle) {
             return self.set_scale(request, bundle, scale.saturating_add_signed(by), None);
@@ -1001,9 +996,37 @@ impl Node {
         })
     }
 
+    /// Withdraws an abandoned attempt of a scale request that succeeded on another node and has since
+    /// been replaced. With a timestamp from a fast clock, it would undo that later request.
+    pub(crate) fn withdraw_stale_attempt(&mut self, bundle: BundleId) {
+        let shared = &self.shared;
+        let Some(winner) = shared.state.get(&scale_key(bundle)) else { return };
+        let replaces = |new: &Record, old: &Record| {
+            let [new, old] = [new, old].map(|record| shared.payload::<DesiredScale>(record));
+            new.zip(old).is_some_and(|(new, old)| new.replaced.contains(&old.request))
+        };
+        let later = shared.state.scale_requests(bundle).iter().find(|other| {
+            other.id() != winner.id() && replaces(other, winner) && !replaces(winner, other)
+        });
+
+        if let Some((stale, later)) = later.map(|later| (winner.id(), later.id()))
+            && shared.config.node_type.is_core()
+            && !shared.persistence.is_failing()
+            && let Some(outcome) = self.shared.state.withdraw(stale, later).transpose()
+        {
+            self.apply_write_result(outcome);
+        }
+    }
+
     /// Publishes an event to tell a client that another change has overridden its request. Called
     /// for requests that were submitted through this node.
     pub(crate) fn handle_request_superseded(&mut self, lost: &LostRequest) {
+        // The winner may have been a stale attempt.
+        if matches!(lost.cause, LossCause::Race(_)) && self.shared.state.is_in_effect(&lost.record)
+        {
+            return;
+        }
+
         let write = lost.record.id();
         let request = self.requests.find_by_write(write);
         if let Some(bundle) = lost.record.key().bundle() {

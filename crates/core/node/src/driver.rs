@@ -509,6 +509,9 @@ pub enum Reply {
         /// Number of nodes that have persisted the change.
         durability: u32,
     },
+    /// The change is durable, but this node cannot read a record of the project. The change is applied
+    /// only once a voter can.
+    OnHold(SystemName),
     /// The command completed locally and needed no confirmation from other nodes.
     Done,
     /// This node has no quorum and accepts no changes. Nothing was changed.
@@ -529,7 +532,7 @@ impl From<&Reply> for TraceResponse {
             Reply::Acknowledged { .. } => TraceResponse::Acknowledged,
             Reply::Done => TraceResponse::Done,
             Reply::Quarantined(_) => TraceResponse::Quarantined,
-            Reply::Unknown { .. } => TraceResponse::Unknown,
+            Reply::OnHold(_) | Reply::Unknown { .. } => TraceResponse::Unknown,
             Reply::Rejected(_) => TraceResponse::Rejected,
         }
     }

@@ -92,6 +92,9 @@ impl Node {
         self.needs_new_writer |= applied.is_writer_pruned;
 
         for changed in applied.changes {
+            if let RecordKey::Bundle(bundle, BundleRecordKind::Scale) = changed.key {
+                self.withdraw_stale_attempt(bundle);
+            }
             self.handle_record_change(changed);
         }
         for lost in applied.lost {

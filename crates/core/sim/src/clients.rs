@@ -155,7 +155,7 @@ impl World {
                     self.handle_ready_response(node, instance, true);
                 }
                 Reply::Rejected(_) => self.handle_ready_response(node, instance, false),
-                Reply::Quarantined(_) | Reply::Unknown { .. } => {
+                Reply::Quarantined(_) | Reply::OnHold(_) | Reply::Unknown { .. } => {
                     self.retry_ready_signal(node, instance, attempts);
                 }
             },
@@ -170,6 +170,7 @@ impl World {
         self.coverage.count(match reply {
             Reply::Acknowledged { .. } => "acknowledged",
             Reply::Done => "done",
+            Reply::OnHold(_) => "on hold",
             Reply::Quarantined(_) => "quarantined",
             Reply::Unknown { .. } => "unknown",
             Reply::Rejected(_) => "rejected",
@@ -178,6 +179,10 @@ impl World {
         let outcome = match reply {
             _ if self.bugs.has(Bug::NoOutcome) => Outcome::Unknown,
             Reply::Acknowledged { .. } | Reply::Done => Outcome::Ok,
+            Reply::OnHold(_) => {
+                assert!(self.poison.is_some(), "only a poison record makes a project unreadable");
+                Outcome::OnHold
+            }
             Reply::Unknown { .. } => {
                 self.history.get_mut(id).may_have_applied = true;
                 return self.retry_on_other_node(id, node);

@@ -32,6 +32,8 @@ pub enum Outcome {
     Pending,
     /// The request was acknowledged and is durable.
     Ok,
+    /// The request is durable, but is applied only once a voter can read its project.
+    OnHold,
     /// The request was rejected and had no effect.
     Rejected(String),
     /// The request may or may not have taken effect.
@@ -448,6 +450,7 @@ impl fmt::Display for Outcome {
             Outcome::Pending => f.write_str("pending"),
             Outcome::Ok => f.write_str("acknowledged"),
             Outcome::Rejected(reason) => write!(f, "rejected: {reason}"),
+            Outcome::OnHold => f.write_str("stored, but on hold"),
             Outcome::Unknown => f.write_str("unknown"),
             Outcome::NotLoaded => f.write_str("no effect: the bundle is no longer loaded"),
             Outcome::StillRunning => f.write_str("no effect yet: instances are still running"),

@@ -79,6 +79,7 @@ impl World {
                     Reply::Acknowledged { durability } => {
                         format!("acknowledged, on {durability} disks")
                     }
+                    Reply::OnHold(_) => "on hold".to_owned(),
                     Reply::Done => "done".to_owned(),
                     Reply::Quarantined(quarantine) => format!(
                         "quarantined, {}; reaches {} of {} voters",

@@ -54,6 +54,11 @@ impl State {
         self.store.records_for(&RecordKey::Bundle(bundle, BundleRecordKind::Load))
     }
 
+    /// Returns the concurrent requests for a bundle's scale, including the one in effect.
+    pub fn scale_requests(&self, bundle: BundleId) -> &[Arc<Record>] {
+        self.store.records_for(&RecordKey::Bundle(bundle, BundleRecordKind::Scale))
+    }
+
     /// Marks a bundle as loaded. Each load request writes a separate record. An unload only deletes
     /// the records that it has seen, so a concurrent load keeps the bundle loaded.
     pub fn load<T: Serialize + Send + Sync + 'static>(

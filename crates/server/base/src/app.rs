@@ -137,6 +137,13 @@ impl AppState {
         match reply {
             Reply::Acknowledged { durability } => Ok(durability),
             Reply::Done => Ok(1),
+            Reply::OnHold(project) => {
+                let text = format!(
+                    "the change is stored, but may not be applied, because this node cannot read a \
+                     record of {project}\nupgrade all nodes: conduct cluster upgrade --to RELEASE"
+                );
+                Err(ApiError::new(StatusCode::CONFLICT, "on-hold", text))
+            }
             Reply::Quarantined(quarantined) => Err(self.quarantine_error(&quarantined)),
             Reply::Unknown { durability } => {
                 let disks = if durability == 1 { "disk" } else { "disks" };

@@ -61,6 +61,7 @@ pub fn outcome(reply: Reply) -> anyhow::Result<()> {
     match reply {
         Reply::Acknowledged { .. } | Reply::Done => Ok(()),
         Reply::Rejected(rejection) => Err(rejection.into()),
+        Reply::OnHold(project) => anyhow::bail!("changes to {project} are on hold"),
         Reply::Quarantined(_) | Reply::Unknown { .. } => anyhow::bail!("no quorum responds"),
     }
 }

@@ -151,7 +151,7 @@ fn an_owner_steps_down_while_a_request_is_unreadable() {
 }
 
 #[test]
-fn retries_and_deployments_are_rejected_while_a_project_is_unreadable() {
+fn changes_and_their_retries_are_on_hold_while_a_project_is_unreadable() {
     let bundle = BundleId::plain(Digest::of(b"plain"));
     let mut driver = Driver::start_as_owner(bundle);
     let scale = Command::Scale { bundle, scale: 0, affinity: None };
@@ -164,10 +164,7 @@ fn retries_and_deployments_are_rejected_while_a_project_is_unreadable() {
     driver.request(4, deploy(4));
 
     for reply in [driver.request(3, scale), driver.request(5, deploy(5))] {
-        assert!(
-            matches!(reply, Some(Reply::Rejected(CommandRejection::NodeTooOld(_)))),
-            "{reply:?}"
-        );
+        assert_eq!(reply, Some(Reply::OnHold(shop().name)));
     }
 }
 

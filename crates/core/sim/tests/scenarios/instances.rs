@@ -320,7 +320,7 @@ fn restart_always_restarts_after_success_within_constraints() {
 }
 
 #[test]
-fn a_project_with_a_poison_record_keeps_its_archives_and_rejects_scaling() {
+fn a_project_with_a_poison_record_keeps_its_archives_and_puts_scaling_on_hold() {
     let mut sim = Sim::with_seed(12).start();
     let [web, poison] = ["web", "poison"].map(|name| sim.load(bundle(name).system("shop")));
     sim.poison("poison");
@@ -330,5 +330,5 @@ fn a_project_with_a_poison_record_keeps_its_archives_and_rejects_scaling() {
     assert!(!sim.events("poisonSkipped").is_empty());
     assert_eq!(sim.intact_archives(poison), 3);
     let scale = sim.request(0, web, Request::Scale(0));
-    assert!(matches!(sim.wait_for(scale), Outcome::Rejected(_)), "{}", sim.timeline());
+    assert!(matches!(sim.wait_for(scale), Outcome::OnHold), "{}", sim.timeline());
 }

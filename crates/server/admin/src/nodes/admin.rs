@@ -286,6 +286,7 @@ fn to_response(reply: &Reply) -> AdminResponse {
             "this node is quarantined: it can reach {} of {} voters and is read-only",
             quarantine.reachable, quarantine.voters
         ),
+        Reply::OnHold(project) => format!("changes to {project} are on hold"),
         Reply::Unknown { .. } => "the cluster did not confirm it in time; try again".to_owned(),
     };
     AdminResponse::Rejected(reason)

@@ -424,6 +424,7 @@ impl Audit {
                 AuditResult::Rejected,
                 Some(format!("the node is quarantined: {}", quarantine.reason)),
             ),
+            Reply::OnHold(_) => (AuditResult::Unknown, Some("the change is on hold".to_owned())),
             Reply::Unknown { .. } => {
                 (AuditResult::Unknown, Some("no quorum confirmed the change in time".to_owned()))
             }
@@ -510,7 +511,8 @@ impl Audit {
     ) -> JoinHandle<anyhow::Result<()>> {
         self.spawn(|audit| async move {
             let result = timeout(RECORD_TIMEOUT, audit.replicate(voter, position)).await;
-            let result = result.context("a voter does not respond")?;
+            let result = result
+                .with_context(|| format!("a voter did not respond within {RECORD_TIMEOUT:?}"))?;
             result
                 .inspect_err(|error| tracing::debug!("failed to replicate audit entry: {error:#}"))
         })
