@@ -1009,24 +1009,32 @@ impl Node {
             other.id() != winner.id() && replaces(other, winner) && !replaces(winner, other)
         });
 
-        if let Some((stale, later)) = later.map(|later| (winner.id(), later.id()))
+        if let Some(later) = later.cloned()
+            && let Some(details) = shared.payload::<DesiredScale>(&later)
             && shared.config.node_type.is_core()
             && !shared.persistence.is_failing()
-            && let Some(outcome) = self.shared.state.withdraw(stale, later).transpose()
         {
+            let stale = Arc::clone(winner);
+            let details = DesiredScale::clone(&details);
+            let outcome = self.shared.state.reinstate_scale(&stale, &later, details);
             self.apply_write_result(outcome);
+        }
+    }
+
+    /// Returns whether a request that lost to a stale attempt is back in effect, possibly as a copy.
+    pub(crate) fn is_reinstated(&self, lost: &Record) -> bool {
+        let state = &self.shared.state;
+        match lost.key() {
+            key @ RecordKey::Bundle(_, BundleRecordKind::Scale) => {
+                state.get(key).is_some_and(|current| current.rank() == lost.rank())
+            }
+            _ => state.is_in_effect(lost),
         }
     }
 
     /// Publishes an event to tell a client that another change has overridden its request. Called
     /// for requests that were submitted through this node.
     pub(crate) fn handle_request_superseded(&mut self, lost: &LostRequest) {
-        // The winner may have been a stale attempt.
-        if matches!(lost.cause, LossCause::Race(_)) && self.shared.state.is_in_effect(&lost.record)
-        {
-            return;
-        }
-
         let write = lost.record.id();
         let request = self.requests.find_by_write(write);
         if let Some(bundle) = lost.record.key().bundle() {

@@ -98,7 +98,7 @@ impl Node {
             self.handle_record_change(changed);
         }
         for lost in applied.lost {
-            if !self.reissue_request(&lost) {
+            if !self.is_reinstated(&lost.record) && !self.reissue_request(&lost) {
                 self.handle_request_superseded(&lost);
             }
         }

@@ -282,6 +282,23 @@ impl State {
         self.put(draft).map(Some)
     }
 
+    /// Puts the scale request `later` back into effect by deleting the higher-ranked `stale`. It is
+    /// rewritten with the same timestamp, because its node may [withdraw](State::withdraw) it at the
+    /// same time.
+    pub fn reinstate_scale<T: Serialize + Send + Sync + 'static>(
+        &mut self,
+        stale: &Record,
+        later: &Record,
+        details: T,
+    ) -> Result<Written, StateError> {
+        let draft = Draft {
+            amount: later.amount(),
+            loads: later.loads().to_vec(),
+            ..Draft::new(later.key().clone(), later.rank(), details)
+        };
+        self.write(Some(draft), SortedSet::from([stale.id(), later.id()]))
+    }
+
     /// Deletes the request `lost`, which was overridden by the conflicting request `winner`. If it
     /// were kept, it could take effect again: a node with a slow clock might replace `winner` with
     /// a request that looks older than `lost`.
