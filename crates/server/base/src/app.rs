@@ -128,7 +128,11 @@ impl AppState {
     /// audit log.
     pub async fn send(&self, command: Command) -> Result<u32, ApiError> {
         let request = random_id();
-        self.outcome(request, self.node.command(request, command).await?)
+        match self.node.command(request, command).await? {
+            // Internal changes only need to be stored.
+            Reply::OnHold(_) => Ok(1),
+            reply => self.outcome(request, reply),
+        }
     }
 
     /// Converts the reply to a cluster state change into an API result. On success, returns the
@@ -140,7 +144,8 @@ impl AppState {
             Reply::OnHold(project) => {
                 let text = format!(
                     "the change is stored, but may not be applied, because this node cannot read a \
-                     record of {project}\nupgrade all nodes: conduct cluster upgrade --to RELEASE"
+                     record of {project}\ndo not repeat it; upgrade all nodes: \
+                     conduct cluster upgrade --to RELEASE"
                 );
                 Err(ApiError::new(StatusCode::CONFLICT, "on-hold", text))
             }

@@ -411,7 +411,7 @@ impl Audit {
         // If the quarantine ended just before the command arrived, the entry still has to be
         // replicated.
         if !pending.has_quorum
-            && matches!(reply, Reply::Acknowledged { .. })
+            && matches!(reply, Reply::Acknowledged { .. } | Reply::OnHold(_))
             && let Err(error) = self.replicate_to_quorum(pending.position).await
         {
             tracing::warn!("audit entry not replicated yet: {error:#}");
