@@ -93,9 +93,15 @@ impl Plan {
             };
             for instance in &old.instances {
                 let subnet = Subnet::of(instance.address);
+                let is_verified = |new: &PlannedInstance| {
+                    new.host_name == instance.host_name
+                        && new.address == instance.address
+                        && new.readiness == Readiness::Ready
+                };
                 if matches!(instance.readiness, Readiness::Ready | Readiness::Orphaned)
                     && self.silent.contains(&subnet)
                     && release.subnets.contains(&subnet)
+                    && !release.instances.iter().any(is_verified)
                 {
                     release.instances.retain(|other| other.host_name != instance.host_name);
                     let readiness =

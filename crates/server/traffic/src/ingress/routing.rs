@@ -31,9 +31,7 @@ use crate::services::network_routes::host_tcp_ports;
 use crate::services::proxies::{
     describe_conflict, endpoint_address, exposed_endpoints_of, node_ports,
 };
-use crate::services::stranded::{
-    Survivors, backend_of, find_survivors, watch_survivors, with_survivors,
-};
+use crate::services::stranded::{Survivors, backend_of, with_survivors};
 
 /// How long the ingress keeps queuing requests when a service has no ready instance and none
 /// appears to be on the way. A service can briefly look like this between the steps of replacing an
@@ -70,14 +68,7 @@ pub(super) async fn publish_desired_state(
     // routes arrive.
     let _ = timeout(STARTUP_TIMEOUT, public_ports.wait_for(|are_open| *are_open)).await;
 
-    let status_port = settings.proxy.status_port;
-    let initial = find_survivors(&app.node.latest_view(), status_port, &SortedSet::new()).await;
-    let survivors = app.extension::<Survivors>();
-    survivors.0.send_replace(initial);
-    tokio::select! {
-        () = watch_survivors(&app.node, status_port, survivors) => {}
-        () = publish_changes(&app, settings, &desired, first_version) => {}
-    }
+    publish_changes(&app, settings, &desired, first_version).await;
 }
 
 async fn publish_changes(
@@ -88,7 +79,7 @@ async fn publish_changes(
 ) {
     let mut public_ports = app.extension::<PublicPorts>().subscribe();
     let mut views = app.node.views();
-    let mut survivors = app.extension::<Survivors>().0.subscribe();
+    let mut survivors = app.extension::<Survivors>().subscribe().await;
     let mut percents = app.extension::<Traces>().percent.subscribe();
     let mut leaving = app.extension::<FloatingIpState>().leaving.subscribe();
     let mut endpoints = PerBundle::new(|view, id| exposed_endpoints_of(view, id, true));

@@ -32,6 +32,7 @@ pub fn start(setup: &mut Setup) -> anyhow::Result<()> {
     setup.add_extension(Arc::new(stranded::Survivors::default()));
     setup.peers.register::<PortsInUseRequest>();
     setup.peers.register::<network::LinksRequest>();
+    setup.server_task("survivors", stranded::watch_survivors);
     setup.server_task("network", network::sync_router);
     setup.server_task("subnets", network::grant_subnets);
     setup.server_task("proxies", |app| {

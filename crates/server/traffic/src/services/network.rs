@@ -91,7 +91,7 @@ pub(super) async fn sync_router(app: App) {
     let mut is_needed = false;
     let mut addresses = app.net.observed_addresses();
     let mut public_ports = app.extension::<PublicPorts>().subscribe();
-    let mut survivors = app.extension::<Survivors>().0.subscribe();
+    let mut survivors = app.extension::<Survivors>().subscribe().await;
 
     loop {
         let view = Arc::clone(&views.borrow_and_update());
@@ -220,8 +220,8 @@ pub fn planner(peer_server: PeerServer) -> Box<dyn Fn() -> Hook<Plan> + Send + S
             app.settled.cancelled().await;
             let others = app.net.observed_addresses().borrow().clone();
             let is_early = started_at.elapsed() < STARTUP_GRACE_PERIOD;
-            let survivors = app.extension::<Survivors>().0.borrow().clone();
-            let view = with_survivors(app.node.latest_view(), &survivors);
+            let survivors = app.extension::<Survivors>().subscribe().await;
+            let view = with_survivors(app.node.latest_view(), &survivors.borrow());
             let mut plan = build_plan(&view, &app.settings, &others, is_early)?;
             if !app.extension::<PublicPorts>().are_open() {
                 // The router serves published TCP ports over IPv6, the ingress over IPv4.

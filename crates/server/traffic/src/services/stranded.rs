@@ -6,48 +6,62 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use conduct_base::node::NodeHandle;
+use conduct_base::app::App;
 use conduct_ingress::{Backend, ProcessId};
 use conduct_model::{InstanceId, SortedSet};
 use conduct_node::{BundleView, InstanceView, Status, View};
 use futures_util::{StreamExt as _, stream};
 use tokio::sync::watch;
 use tokio::time::sleep;
+use tokio_util::sync::CancellationToken;
 
 const QUERY_INTERVAL: Duration = Duration::from_millis(500);
 const CONCURRENT_QUERIES_MAX: usize = 64;
 
 /// The healthy instances whose daemon is dead.
 #[derive(Default)]
-pub(crate) struct Survivors(pub(crate) watch::Sender<SortedSet<ProcessId>>);
+pub(crate) struct Survivors {
+    processes: watch::Sender<SortedSet<ProcessId>>,
+    first_query_done: CancellationToken,
+}
 
-/// Publishes the healthy instances whose daemon is dead, until the node shuts down.
-pub(crate) async fn watch_survivors(
-    node: &NodeHandle,
-    status_port: u16,
-    Survivors(survivors): &Survivors,
-) {
+impl Survivors {
+    /// Waits for the first query, so that a daemon restart does not drop the survivors' routes.
+    pub(crate) async fn subscribe(&self) -> watch::Receiver<SortedSet<ProcessId>> {
+        self.first_query_done.cancelled().await;
+        self.processes.subscribe()
+    }
+}
+
+/// Keeps the [`Survivors`] up to date until the node shuts down.
+pub(super) async fn watch_survivors(app: App) {
+    let Survivors { processes, first_query_done } = &**app.extension::<Survivors>();
+    let Some(ingress) = &app.settings.ingress else { return first_query_done.cancel() };
+    let node = &app.node;
+    app.settled.cancelled().await;
     let mut views = node.views();
     let has_failed_node = |view: &Arc<View>| {
         view.members.values().any(|member| !matches!(member.status, Status::Alive | Status::Left))
     };
     loop {
-        let known = survivors.borrow().clone();
-        if known.is_empty() && views.wait_for(has_failed_node).await.is_err() {
+        let known = processes.borrow().clone();
+        let found = find_survivors(&node.latest_view(), ingress.proxy.status_port, &known).await;
+        let is_idle = found.is_empty();
+        if found != known {
+            processes.send_replace(found);
+        }
+        first_query_done.cancel();
+
+        sleep(QUERY_INTERVAL).await;
+        if is_idle && views.wait_for(has_failed_node).await.is_err() {
             return;
         }
-
-        let found = find_survivors(&node.latest_view(), status_port, &known).await;
-        if found != known {
-            survivors.send_replace(found);
-        }
-        sleep(QUERY_INTERVAL).await;
     }
 }
 
 /// Returns the healthy instances whose daemon is dead. Those in `known` are kept after their daemon
 /// has started, until it has rejoined the cluster.
-pub(crate) async fn find_survivors(
+async fn find_survivors(
     view: &View,
     status_port: u16,
     known: &SortedSet<ProcessId>,
