@@ -1,5 +1,10 @@
 //! Tests for concurrent sandboxes and for `sandbox exec`.
 
+use std::time::Duration;
+
+use nix::sys::signal::{Signal, kill};
+use nix::unistd::Pid;
+
 use crate::world::{World, capture};
 
 #[test]
@@ -50,6 +55,29 @@ fn only_running_sandbox_is_the_default_and_survives_invalid_options() {
         world.sandbox_ok(args);
     }
     world.assert_cleaned_up();
+}
+
+#[test]
+fn stop_waits_for_a_slow_ingress_worker() {
+    let world = World::new();
+    world.sandbox_ok("run -n 1");
+    let find = |mode: &str| {
+        let process = world.processes().into_iter().find(|process| process.contains(mode))?;
+        Some(Pid::from_raw(process.split_once(':')?.0.parse().ok()?))
+    };
+    world.wait_until("the worker runs", || find(" ingress-worker ").is_some());
+    let worker = find(" ingress-worker ").expect("the worker runs");
+    kill(worker, Signal::SIGSTOP).expect("the worker is suspended");
+
+    std::thread::scope(|scope| {
+        scope.spawn(|| {
+            // The delay is the injected fault. The worker may have been killed as unresponsive.
+            std::thread::sleep(Duration::from_secs(2));
+            let _ = kill(worker, Signal::SIGCONT);
+        });
+        world.sandbox_ok("stop");
+        world.assert_cleaned_up();
+    });
 }
 
 #[test]

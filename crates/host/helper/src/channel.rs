@@ -5,14 +5,17 @@
 use std::collections::VecDeque;
 use std::fs::File;
 use std::io::{self, ErrorKind, Seek as _, SeekFrom, Write as _};
+use std::net::Shutdown;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd, RawFd};
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 use std::sync::Mutex;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use conduct_io::tasks::lock;
+use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, SealFlag, fcntl};
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::memfd::{MFdFlags, memfd_create};
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -200,6 +203,23 @@ impl Channel {
     pub fn pair(kind: SocketKind) -> io::Result<(Channel, OwnedFd)> {
         let (local, remote) = Socket::pair(Domain::UNIX, kind.socket_type(), None)?;
         Ok((Channel::new(local)?, remote.into()))
+    }
+
+    /// Signals the end of all messages to the peer, which can still send.
+    pub fn close_write(&self) -> io::Result<()> {
+        self.0.get_ref().socket.shutdown(Shutdown::Write)
+    }
+
+    /// Blocks the thread until the peer has closed its socket, or fails at `deadline`.
+    pub fn block_until_closed(&self, deadline: Instant) -> io::Result<()> {
+        let remaining = deadline.saturating_duration_since(Instant::now());
+        // `POLLHUP` is reported without being requested.
+        let mut socket = [PollFd::new(self.as_fd(), PollFlags::empty())];
+        match poll(&mut socket, PollTimeout::try_from(remaining).unwrap_or(PollTimeout::MAX)) {
+            Ok(0) => Err(ErrorKind::TimedOut.into()),
+            Err(Errno::EINTR) => self.block_until_closed(deadline),
+            result => Ok(result.map(drop)?),
+        }
     }
 
     /// Changes the size limit for received messages.

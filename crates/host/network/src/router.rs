@@ -377,10 +377,10 @@ impl Router {
             has_restore_failed = restored.is_err();
         }
 
-        match self.uplink.clone() {
-            Some(veth) => self.host.run(move || remove_veth_pair(&veth.interface)).await,
-            None => Ok(()),
+        if let Some(veth) = self.uplink.clone() {
+            self.host.run(move || remove_veth_pair(&veth.interface)).await?;
         }
+        self.relay.stop()
     }
 
     /// Restores conduct's nftables rules on the host after a firewall reload has flushed them.

@@ -17,6 +17,9 @@ use conduct_helper::subprocess::cpu_wait;
 use conduct_io::tasks::{lock, spawn_once};
 use conduct_model::{AddressRange, SortedMap};
 use futures_util::future::join_all;
+use nix::sys::signal::{Signal, kill};
+use nix::sys::wait::waitpid;
+use nix::unistd::Pid;
 use socket2::Socket;
 use tokio::process::{Child, Command};
 use tokio::sync::{Notify, mpsc, oneshot, watch};
@@ -55,6 +58,7 @@ pub(crate) struct Supervisor {
 
 #[derive(Clone)]
 struct RelayHandle {
+    pid: u32,
     queue: mpsc::Sender<Job>,
     /// Whether a response has been outstanding for [`RESPONSE_TIMEOUT`].
     is_stalled: watch::Receiver<bool>,
@@ -62,7 +66,7 @@ struct RelayHandle {
 
 impl RelayHandle {
     async fn try_sync(self) -> bool {
-        let RelayHandle { queue, mut is_stalled } = self;
+        let RelayHandle { queue, mut is_stalled, .. } = self;
         let stall = async move { is_stalled.wait_for(|is_stalled| *is_stalled).await.is_ok() };
         tokio::select! {
             // Queue the job first, so that a relay catches up as soon as it recovers.
@@ -105,6 +109,17 @@ impl Supervisor {
         if identity(&current)? != identity(&binary)? {
             *current = Arc::new(binary);
             self.binary_changed.notify_one();
+        }
+        Ok(())
+    }
+
+    /// Kills all relays, and blocks until they have released their ports. The router must then exit
+    /// without yielding to other tasks, which would start a new relay.
+    pub(crate) fn stop(&self) -> io::Result<()> {
+        for relay in lock(&self.relays).drain(..) {
+            let pid = Pid::from_raw(relay.pid.cast_signed());
+            kill(pid, Signal::SIGKILL)?;
+            waitpid(pid, None)?;
         }
         Ok(())
     }
@@ -201,7 +216,7 @@ impl Supervisor {
         };
         let (queue, jobs) = mpsc::channel(JOBS_MAX);
         let is_stalled = relay.is_stalled.subscribe();
-        lock(&self.relays).push(RelayHandle { queue: queue.clone(), is_stalled });
+        lock(&self.relays).push(RelayHandle { pid: relay.pid, queue: queue.clone(), is_stalled });
         spawn_once("relay", relay.manage(child, files, jobs));
 
         let synced = run_job(&queue, Job::Sync).await;

@@ -47,6 +47,8 @@ const HEARTBEAT_TIMEOUTS_MAX: u32 = 3;
 /// Minimum time between worker starts, which throttles a crash loop.
 const RESTART_DELAY: Duration = Duration::from_millis(200);
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
+/// How long a stopping supervisor waits for its workers. They finish slower requests without it.
+const WORKER_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of worker reports queued for the daemon. Further reports are dropped.
 const REPORTS_MAX: usize = 256;
 /// Size at which the access log is rotated. One old file is kept.
@@ -127,14 +129,7 @@ pub(super) async fn run(launch: LaunchConfig) -> anyhow::Result<()> {
         }
     }
 
-    supervisor.config.send_modify(|config| config.ports = Ports::default());
-    let workers: Vec<_> =
-        supervisor.workers.borrow().values().map(|worker| Arc::clone(&worker.channel)).collect();
-    for worker in workers {
-        // A worker that misses this message exits when its channel closes.
-        let _ = timeout(CHECK_INTERVAL, worker.send(&Message::Retire, None)).await;
-    }
-    Ok(())
+    supervisor.stop_workers().context("a worker is still running")
 }
 
 async fn start(launch: LaunchConfig, path: &Path) -> anyhow::Result<Arc<Supervisor>> {
@@ -286,6 +281,15 @@ impl WorkerConfig {
 }
 
 impl Supervisor {
+    /// Makes the workers exit, and waits for them, because they hold the ports too. Blocking the
+    /// thread keeps the other tasks from starting a replacement.
+    fn stop_workers(&self) -> io::Result<()> {
+        let deadline = std::time::Instant::now() + WORKER_EXIT_TIMEOUT;
+        let workers = self.workers.borrow();
+        workers.values().try_for_each(|worker| worker.channel.close_write())?;
+        workers.values().try_for_each(|worker| worker.channel.block_until_closed(deadline))
+    }
+
     fn open_ports(&self) {
         self.config.send_modify(|config| {
             let previously_failed = config.ports.failed.clone();
