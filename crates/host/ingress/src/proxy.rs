@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use conduct_model::{Digest, RouteOptions};
-use conduct_routing::{EndpointId, RouteError, RouteMatch, Share};
+use conduct_routing::{EndpointId, HttpRoute, RouteError, RouteMatch, Share};
 use http::StatusCode;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
@@ -358,11 +358,7 @@ impl<'a> Exchange<'a> {
                 break route_match;
             }
 
-            tokio::select! {
-                permit = Box::pin(self.proxy.wait_for_instance(instances, record.started_at)) => record.resume_permit = permit.ok_or(NO_INSTANCE)?,
-                () = self.body.closed() => return Err(EarlyExit::Aborted),
-                () = self.responder.wait_for_reset() => return Err(EarlyExit::Aborted),
-            }
+            Box::pin(self.queue(instances, record)).await?;
             *routes = self.proxy.routes();
         };
 
@@ -391,7 +387,57 @@ impl<'a> Exchange<'a> {
         {
             self.request.set(name.as_str(), value.as_str());
         }
-        self.send(routes, &target, bucket, record).await
+        match self.send(routes, &target, bucket, record).await {
+            Err(EarlyExit::Rejected(NO_INSTANCE)) => {
+                let route = &routes.routing.table.http[route_match.route];
+                Box::pin(self.send_to_replacement(route, target, bucket, record)).await
+            }
+            result => result,
+        }
+    }
+
+    /// Holds the request until one of the service's instances is ready.
+    async fn queue(
+        &mut self,
+        instances: &Instances,
+        record: &mut RequestRecord<'a>,
+    ) -> Result<(), EarlyExit> {
+        record.resume_permit = None;
+        tokio::select! {
+            permit = self.proxy.wait_for_instance(instances, record.started_at) => {
+                record.resume_permit = permit.ok_or(NO_INSTANCE)?;
+                Ok(())
+            }
+            () = self.body.closed() => Err(EarlyExit::Aborted),
+            () = self.responder.wait_for_reset() => Err(EarlyExit::Aborted),
+        }
+    }
+
+    /// Retries a request that no instance of the route `old` has handled, if the instances have
+    /// changed since then. The rule must be the same, because it has authorized the request.
+    async fn send_to_replacement(
+        &mut self,
+        old: &HttpRoute,
+        target: Target<'_>,
+        bucket: u8,
+        record: &mut RequestRecord<'a>,
+    ) -> Result<Outcome, EarlyExit> {
+        let mut has_changed = false;
+        loop {
+            let routes = self.proxy.routes();
+            let mut current = routes.routing.table.http.iter().zip(&routes.http);
+            let (route, instances) = current
+                .find(|(route, _)| route.endpoint == old.endpoint && route.rule == old.rule)
+                .ok_or(NO_INSTANCE)?;
+            has_changed |= route.instances != old.instances;
+            if !has_changed {
+                return Err(NO_INSTANCE.into());
+            }
+            if !instances.is_awaited {
+                return self.send(&routes, &Target { instances, ..target }, bucket, record).await;
+            }
+            self.queue(instances, record).await?;
+        }
     }
 
     async fn find_route(&self, routes: &Arc<Routes>) -> Result<RouteMatch, EarlyExit> {

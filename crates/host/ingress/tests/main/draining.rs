@@ -302,3 +302,29 @@ async fn requests_are_queued_during_replacement_within_size_and_time_limits() {
     short_timeout.limits.waiting_time_max = Duration::from_millis(100);
     assert_eq!(get(start_ingress(&[awaited], short_timeout).await.http, "/").await.status, 503);
 }
+
+#[tokio::test]
+async fn a_request_that_outlives_the_only_instance_goes_to_its_replacement() {
+    let old = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let new = Instance::start("new").await;
+    let shop = |instances: &[_]| endpoint("shop", &["path-beg=/"], instances);
+    let mut no_drain = settings();
+    no_drain.limits.drain_time_max = Duration::ZERO;
+    let ingress = start_ingress(&[shop(&[old.local_addr().unwrap()])], no_drain).await;
+
+    let mut request = tokio::spawn(get(ingress.http, "/"));
+    let (mut socket, _) = with_timeout(old.accept()).await.unwrap();
+    with_timeout(read_head(&mut socket)).await;
+
+    let mut awaited = shop(&[]);
+    awaited.is_wanted = true;
+    awaited.is_awaited = true;
+    ingress.publish(2, &[awaited]);
+    ingress.wait_until_applied(2).await;
+    drop((old, socket));
+    // No response may arrive while the request is queued.
+    assert!(tokio::time::timeout(Duration::from_millis(200), &mut request).await.is_err());
+
+    ingress.publish(3, &[shop(&[new.address])]);
+    assert_eq!(request.await.unwrap().line("instance "), Some("new"));
+}
