@@ -445,7 +445,8 @@ services:
     check_view(browser, "compose");
     browser.press("Apply");
     browser.wait_for_text("Release 1 succeeded");
-    browser.wait_for_text(&format!("http://{}/reports", cluster[0].ingress()));
+    // The host is that of the current node, and the console leaves a node that responds slowly.
+    browser.wait_for_text(&format!(":{}/reports", cluster[0].ingress().port()));
     let load = Load::start(cluster[1].ingress(), "/reports", 10);
     let counted = eventually("requests are counted", || {
         let points = usage().json();
