@@ -617,6 +617,7 @@ impl Membership {
         let suspicion = failures.suspicion.get_or_insert_with(|| Suspicion {
             previous_state,
             started_at: now,
+            deadline: Time::NEVER,
             ..Suspicion::default()
         });
 
@@ -633,8 +634,9 @@ impl Membership {
         suspicion.own_probe_failed |= is_own;
         let own_probe_failed = suspicion.own_probe_failed;
         let confirmations = suspicion.reporters.len().saturating_sub(1);
-        suspicion.deadline =
-            suspicion.started_at + suspicion_timeout(&self.timing, live_count, confirmations);
+        // A confirmation never postpones the verdict, even if the cluster has grown meanwhile.
+        let timeout = suspicion_timeout(&self.timing, live_count, confirmations);
+        suspicion.deadline = suspicion.deadline.min(suspicion.started_at + timeout);
 
         if is_new {
             self.apply_claim(key, claim.with(State::Suspect));
