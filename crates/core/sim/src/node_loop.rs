@@ -3,7 +3,7 @@
 
 use std::collections::VecDeque;
 
-use conduct_node::{Effect, Input};
+use conduct_node::{Effect, EventKind, Input};
 
 use crate::time::SimTime;
 
@@ -83,6 +83,8 @@ pub(crate) fn effect_micros(effect: &Effect) -> u64 {
     match effect {
         Effect::Datagram { bytes, .. } | Effect::Frame { bytes, .. } => packet_micros(bytes),
         Effect::Persist { .. } => COMMIT_MICROS,
+        // The warning is free, so that runs with and without clock jumps stay comparable.
+        Effect::Publish(event) if matches!(event.kind, EventKind::ClockSkew { .. }) => 0,
         Effect::Publish(_) => EVENT_MICROS,
         _ => 0,
     }
