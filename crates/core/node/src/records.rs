@@ -963,6 +963,7 @@ impl Node {
         }
 
         if self.shared.persistence.is_failing() {
+            self.expose_instances_locally();
             // Ranks must keep increasing, regardless of which node writes the records.
             self.own_reports.last_number = self.own_reports.last_number.max(self.revision + 1);
             return self.send_own_reports();

@@ -138,7 +138,8 @@ fn find_stale_route(world: &World, exited_at: SimTime, on: usize, id: InstanceId
             world.is_agent(*node) && world.now.since(world.disrupted_at) < CONNECTED_PERIOD;
         // The reports of an agent, or of a node that cannot write, go through a single voter, which
         // may be partitioned from this node.
-        let is_relayed = world.is_agent(on) || machine.disk.fault != DiskFault::None;
+        let is_relayed =
+            *node != on && (world.is_agent(on) || machine.disk.fault != DiskFault::None);
         let mut voters = view.voters.keys.iter().map(|key| index_of(*key));
         let is_partitioned = |voter: usize| {
             world.machines[voter].is_up()
