@@ -317,9 +317,6 @@ pub struct PlannedRelease {
     pub progress: Progress,
     /// Number of failed attempts to roll back to this release.
     pub failed_rollbacks: u8,
-    /// Whether the release was down and failing to start before the deployment. A rollback restores
-    /// it without a rollout, which could never succeed.
-    pub was_failing: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -1044,7 +1041,6 @@ impl PlannedRelease {
             recreate: None,
             progress: Progress::Waiting,
             failed_rollbacks: 0,
-            was_failing: false,
         }
     }
 

@@ -317,11 +317,7 @@ impl Projects {
             let is_known = project.releases.contains_key(release);
             if is_known && !supersedes || !is_known && is_named && desired.scale > 0 {
                 let planned = PlannedRelease::new(desired, slots.recorded[release].request);
-                let was_failing = slots.assignment.bundles.get(release).is_some_and(|entry| {
-                    has_failed(entry, desired)
-                        && entry.instances().all(|instance| instance.phase != Phase::Running)
-                });
-                project.releases.insert(*release, PlannedRelease { was_failing, ..planned });
+                project.releases.insert(*release, planned);
             }
         }
 
@@ -1104,9 +1100,8 @@ fn deploy_service(slots: &mut Slots, cluster: &ClusterView, goal: &Goal, secrets
         **id != release && other.scale > 0 && other.requirements.service() == Some(&goal.service)
     });
     let others: Vec<BundleId> = others.map(|(id, _)| *id).collect();
-    let restores_failing = !goal.is_requested && planned_mut(slots, release).was_failing;
     let ready = |release: &BundleId| count_ready(slots, cluster, *release);
-    let may_roll = goal.scale > 0 && !goal.is_job && !(restores_failing && ready(&release) == 0);
+    let may_roll = goal.scale > 0 && !goal.is_job;
     let old = others.iter().copied().max_by_key(ready).filter(|other| may_roll && ready(other) > 0);
     let is_serving = ready(&release) > 0;
     let needs_restart = may_roll
