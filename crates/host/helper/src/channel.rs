@@ -205,7 +205,7 @@ impl Channel {
         Ok((Channel::new(local)?, remote.into()))
     }
 
-    /// Signals the end of all messages to the peer, which can still send.
+    /// Shuts down the write half, so that the peer reads EOF.
     pub fn close_write(&self) -> io::Result<()> {
         self.0.get_ref().socket.shutdown(Shutdown::Write)
     }

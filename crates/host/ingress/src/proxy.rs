@@ -413,8 +413,8 @@ impl<'a> Exchange<'a> {
         }
     }
 
-    /// Retries a request that no instance of the route `old` has handled, if the instances have
-    /// changed since then. The rule must be the same, because it has authorized the request.
+    /// Retries a request that no instance of the route `old` has responded to, if the instances have
+    /// changed since then. The rule must be the same, because its options have been applied.
     async fn send_to_replacement(
         &mut self,
         old: &HttpRoute,

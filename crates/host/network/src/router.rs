@@ -122,7 +122,8 @@ pub fn router_main(dir: PathBuf, lookup: InstanceLookup) -> ExitCode {
         let result = runtime.block_on(async {
             let (router, listener) = Router::start(files, setup, plan, host, lookup).await?;
             report(Ok(()));
-            router.run(listener, pasta).await
+            let result = Arc::clone(&router).run(listener, pasta).await;
+            result.and(router.relay.stop())
         });
         // Dropping the runtime would wait for its blocking tasks.
         std::mem::forget(runtime);
@@ -377,10 +378,10 @@ impl Router {
             has_restore_failed = restored.is_err();
         }
 
-        if let Some(veth) = self.uplink.clone() {
-            self.host.run(move || remove_veth_pair(&veth.interface)).await?;
+        match self.uplink.clone() {
+            Some(veth) => self.host.run(move || remove_veth_pair(&veth.interface)).await,
+            None => Ok(()),
         }
-        self.relay.stop()
     }
 
     /// Restores conduct's nftables rules on the host after a firewall reload has flushed them.

@@ -67,20 +67,22 @@ pub fn run_ingress_process(arguments: &[OsString]) -> Option<ExitCode> {
     let run = || {
         let launch = serde_json::from_slice(launch.as_encoded_bytes())?;
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        if !is_worker {
-            // Abort so that the daemon restarts the supervisor. With a dead task it would only
-            // appear healthy.
-            std::panic::set_hook(Box::new(|panic| {
-                tracing::error!("{panic}");
-                std::process::abort();
-            }));
+        if is_worker {
+            let result = runtime.block_on(worker::run(launch));
+            runtime.shutdown_background();
+            return result;
         }
 
-        let result = runtime.block_on(async {
-            if is_worker { worker::run(launch).await } else { supervisor::run(launch).await }
-        });
+        // Abort so that the daemon restarts the supervisor. With a dead task it would only appear
+        // healthy.
+        std::panic::set_hook(Box::new(|panic| {
+            tracing::error!("{panic}");
+            std::process::abort();
+        }));
+        let workers = runtime.block_on(supervisor::run(launch));
+        // This closes the listeners, and ends the task that would replace the workers.
         runtime.shutdown_background();
-        result
+        workers.map(|workers| supervisor::stop_workers(&workers))
     };
 
     Some(

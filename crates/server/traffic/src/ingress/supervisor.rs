@@ -47,7 +47,7 @@ const HEARTBEAT_TIMEOUTS_MAX: u32 = 3;
 /// Minimum time between worker starts, which throttles a crash loop.
 const RESTART_DELAY: Duration = Duration::from_millis(200);
 const HANDOVER_TIMEOUT: Duration = Duration::from_secs(10);
-/// How long a stopping supervisor waits for its workers. They finish slower requests without it.
+/// How long a stopping supervisor waits for its workers. Busy ones keep draining after it exits.
 const WORKER_EXIT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Maximum number of worker reports queued for the daemon. Further reports are dropped.
 const REPORTS_MAX: usize = 256;
@@ -98,7 +98,8 @@ pub(super) fn open_log(path: &Path) -> io::Result<File> {
 }
 
 /// Runs the supervisor until it is no longer needed. Signals readiness once the ports are open.
-pub(super) async fn run(launch: LaunchConfig) -> anyhow::Result<()> {
+/// Returns the channels of the workers, which are still running.
+pub(super) async fn run(launch: LaunchConfig) -> anyhow::Result<Vec<Arc<Channel>>> {
     let path = ingress_socket(&launch.runs);
     let started = start(launch, &path).await;
     report(&started.as_ref().map(drop).map_err(|error| format!("{error:#}")));
@@ -129,7 +130,18 @@ pub(super) async fn run(launch: LaunchConfig) -> anyhow::Result<()> {
         }
     }
 
-    supervisor.stop_workers().context("a worker is still running")
+    let workers = supervisor.workers.borrow();
+    Ok(workers.values().map(|worker| Arc::clone(&worker.channel)).collect())
+}
+
+/// Makes the workers exit, and blocks until they have, because they hold the ports too.
+pub(super) fn stop_workers(workers: &[Arc<Channel>]) {
+    let deadline = std::time::Instant::now() + WORKER_EXIT_TIMEOUT;
+    let closed = workers.iter().try_for_each(|worker| worker.close_write());
+    let wait = |()| workers.iter().try_for_each(|worker| worker.block_until_closed(deadline));
+    if let Err(error) = closed.and_then(wait) {
+        tracing::warn!(%error, "a worker has not exited yet");
+    }
 }
 
 async fn start(launch: LaunchConfig, path: &Path) -> anyhow::Result<Arc<Supervisor>> {
@@ -281,15 +293,6 @@ impl WorkerConfig {
 }
 
 impl Supervisor {
-    /// Makes the workers exit, and waits for them, because they hold the ports too. Blocking the
-    /// thread keeps the other tasks from starting a replacement.
-    fn stop_workers(&self) -> io::Result<()> {
-        let deadline = std::time::Instant::now() + WORKER_EXIT_TIMEOUT;
-        let workers = self.workers.borrow();
-        workers.values().try_for_each(|worker| worker.channel.close_write())?;
-        workers.values().try_for_each(|worker| worker.channel.block_until_closed(deadline))
-    }
-
     fn open_ports(&self) {
         self.config.send_modify(|config| {
             let previously_failed = config.ports.failed.clone();
