@@ -247,11 +247,10 @@ impl Node {
             let reason = first.reason.to_string();
             self.shared.publish(EventKind::StateDamaged { entries, reason });
         }
-        if let Some(salvage) = restored.salvage
-            && self.shared.membership.members().all(|member| member.key == me)
-        {
-            // Keep whatever can be salvaged, since there is no peer to resync from.
-            let _ = self.shared.state.adopt(salvage);
+        if let Some(salvage) = restored.salvage.filter(|_| self.is_only_core_node()) {
+            // Keep whatever can be salvaged, since agents are not trusted to supply the state.
+            let unused = WriterId::from_u64(self.shared.random.next_u64());
+            let _ = self.shared.state.adopt(salvage.record_loss(unused));
         }
         if is_damaged || names.is_empty() {
             self.remove_entries(names.iter());
@@ -266,6 +265,14 @@ impl Node {
             let _ = self.decode_record(&key, record.as_ref(), false);
             self.shared.crashes.end_record();
         }
+    }
+
+    fn is_only_core_node(&self) -> bool {
+        let membership = &self.shared.membership;
+        let mut others = membership.members().filter(|member| member.key != self.shared.me);
+        self.shared.config.node_type.is_core()
+            && membership.other_voters().is_empty()
+            && others.all(|member| !member.is_core || member.status() == Status::Left)
     }
 
     fn remove_entries(&mut self, names: impl Iterator<Item = impl AsRef<[u8]>>) {

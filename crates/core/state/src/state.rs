@@ -493,6 +493,15 @@ fn seal_entry(store: &Store) -> Entry {
     entry(SEAL.to_vec(), &Seal::of(store.sum(), &store.vector))
 }
 
+impl Salvage {
+    /// Counts the loss of records as a write by the unused ID `writer`. No delta can describe that
+    /// write, so peers do a full sync, which removes their copies of the lost records.
+    pub fn record_loss(mut self, writer: WriterId) -> Salvage {
+        self.vector.raise(writer, 1);
+        self
+    }
+}
+
 impl Seal {
     fn of(records: u128, vector: &VersionVector) -> Seal {
         let vector = vector.hash();

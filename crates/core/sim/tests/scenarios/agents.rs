@@ -139,3 +139,21 @@ fn even_partition_is_detected_within_3_s_at_p90() {
     times.sort();
     assert!(times[89] <= secs(3) && times[99] <= millis(3_500), "{times:?}");
 }
+
+#[test]
+fn only_core_node_keeps_its_other_records_if_one_is_corrupt() {
+    for seed in 1..=40 {
+        let mut sim = Sim::with_seed(seed).nodes(1).start();
+        let agent = add_agents(&mut sim, 1)[0];
+        for name in ["web", "shop", "mail"] {
+            sim.load(bundle(name));
+        }
+
+        sim.corrupt_record(0);
+        sim.run(secs(30));
+        for node in [0, agent] {
+            let view = sim.view(node).expect("the daemon is running");
+            assert!(view.bundles.len() >= 2, "seed {seed}: {}", sim.timeline());
+        }
+    }
+}

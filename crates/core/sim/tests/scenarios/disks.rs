@@ -184,6 +184,7 @@ fn full_disk_lets_start_complete_and_crashed_instance_move() {
 fn node_stops_routing_to_its_exited_instance_even_if_no_disk_works() {
     let mut sim = Sim::with_seed(15).start();
     let web = sim.load(bundle("web").scale(3));
+    sim.run(secs(5));
     (0..3).for_each(|node| sim.set_disk_fault(node, DiskFault::Broken));
     sim.request(0, web, Request::Scale(3));
     sim.run(secs(10));
