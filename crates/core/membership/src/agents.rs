@@ -150,6 +150,8 @@ impl Membership {
         let health_score = self.detector.health_score;
         self.refute(Some(agent), suspected);
         self.detector.health_score = health_score;
+        // If only the agent knew the new number, it would ignore reports of this node's failure.
+        self.gossip();
     }
 
     /// Tells the voters that this agent's probe of `key` failed. The voters might not notice

@@ -633,7 +633,14 @@ impl Membership {
 
         suspicion.own_probe_failed |= is_own;
         let own_probe_failed = suspicion.own_probe_failed;
-        let confirmations = suspicion.reporters.len().saturating_sub(1);
+        let mut confirmations = suspicion.reporters.len().saturating_sub(1);
+        // Agents do not learn of suspicions, so they may never confirm one.
+        let mut cores = self.members.iter().filter(|other| other.is_core && other.state.is_live());
+        if confirmations > 0
+            && cores.all(|core| core.key == key || suspicion.reporters.contains(&core.key))
+        {
+            confirmations = self.timing.confirmations;
+        }
         // A confirmation never postpones the verdict, even if the cluster has grown meanwhile.
         let timeout = suspicion_timeout(&self.timing, live_count, confirmations);
         suspicion.deadline = suspicion.deadline.min(suspicion.started_at + timeout);
