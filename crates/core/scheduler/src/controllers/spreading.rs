@@ -22,7 +22,7 @@ const STABILIZATION_DELAY: TimeSpan = TimeSpan::secs(30);
 const CHECK_INTERVAL: TimeSpan = TimeSpan::secs(3);
 
 /// Initial delay before retrying to move an instance, after its replacement failed to start.
-/// Doubles with each consecutive failure, up to about five hours.
+/// Doubles with each failure, up to about five hours.
 const FAILURE_BACKOFF: TimeSpan = TimeSpan::secs(300);
 const DOUBLINGS_MAX: u32 = 6;
 
@@ -39,8 +39,15 @@ pub(crate) struct Spreading {
     /// Used to detect whether the instance placement or the nodes have changed since.
     seen: Option<(Version, u64)>,
     next_check: Option<Time>,
-    failures: u32,
+    failure_backoffs: SortedMap<BundleId, FailureBackoff>,
     return_backoffs: SortedMap<BundleId, ReturnBackoff>,
+}
+
+/// Delays the moves of a bundle whose replacements failed to start. Other bundles still move.
+#[derive(Debug, Default)]
+struct FailureBackoff {
+    retry_at: Time,
+    failures: u32,
 }
 
 /// Delays the return of a bundle's instances to a node on which they crashed repeatedly.
@@ -72,8 +79,14 @@ impl Controller for Spreading {
                 Some((*bundle, find_better_node(slots, cluster, *bundle, desired)?))
             });
             let found: Vec<_> = found.collect();
+            // The failures are forgotten once the bundle needs no further move.
+            self.failure_backoffs.retain(|bundle, backoff| {
+                slots.now < backoff.retry_at || found.iter().any(|(uneven, _)| uneven == bundle)
+            });
             slots.spread_move = found.iter().find_map(|&(bundle, (instance, node))| {
-                let node = node?;
+                let backoff = self.failure_backoffs.get(&bundle);
+                let node =
+                    node.filter(|_| backoff.is_none_or(|wait| wait.retry_at <= slots.now))?;
                 let may_move = !moved_after_crashes(slots, bundle)
                     || self.return_backoffs.entry(bundle).or_default().may_return(slots.now);
                 may_move.then_some((instance, node))
@@ -118,16 +131,16 @@ impl Spreading {
             // service.
             Some((bundle, _)) if slots.assignment.bundles[&bundle].failed_starts > 0 => {
                 slots.reset_backoff(bundle);
-                self.next_check = Some(slots.now + FAILURE_BACKOFF.times(1 << self.failures));
-                self.failures = (self.failures + 1).min(DOUBLINGS_MAX);
+                let backoff = self.failure_backoffs.entry(bundle).or_default();
+                backoff.retry_at = slots.now + FAILURE_BACKOFF.times(1 << backoff.failures);
+                backoff.failures = (backoff.failures + 1).min(DOUBLINGS_MAX);
             }
             // The replacement would be placed on a node that is no better.
             Some((bundle, _)) if is_rejected(bundle) => {
                 self.next_check = Some(slots.now + STABILIZATION_DELAY);
             }
             Some((_, is_moving)) if is_moving || !is_due => return,
-            Some(_) => {}
-            None => self.failures = 0,
+            _ => {}
         }
         slots.spread_move = None;
         slots.replan = true;
