@@ -90,6 +90,8 @@ pub enum Input {
     },
     /// The node has discarded its replicated state, including anything pulled from voters.
     StateDropped,
+    /// The replicated state on disk is corrupt. Only valid during startup.
+    StateLost,
     /// This node has fetched and persisted the replicated records that it needs for a voter set
     /// change. See [`Membership::unsynced_epoch`].
     Synced {

@@ -87,6 +87,7 @@ impl Membership {
                 Continuation::SendBallot(to, message) => self.send_synced_response(to, *message),
             },
             Input::StatePulled { attempt, from } => self.handle_pulled_state(attempt, from),
+            Input::StateLost => self.set_state_lost(true),
             Input::StateDropped => self.restart_quarantine_exit(),
             Input::Synced { epoch } => self.handle_synced(epoch),
             Input::NeedsLeases(needs) => {

@@ -40,6 +40,7 @@ mod quorum_reads;
 mod quotas;
 mod records;
 mod recovery;
+mod restore;
 mod secrets;
 mod shared;
 mod subnets;

@@ -226,6 +226,7 @@ impl Node {
     }
 
     fn leave_quarantine(&mut self) {
+        self.salvage_state();
         self.quarantine = None;
         self.has_left_quarantine = true;
         self.shared.publish(EventKind::QuarantineLifted);

@@ -72,6 +72,8 @@ pub struct Node {
     /// if the local disk has lost writes that peers have already seen. Under the same ID, new
     /// writes would reuse the version numbers of the lost ones.
     pub(crate) needs_new_writer: bool,
+    /// The disk entries of a corrupt replicated state, kept until the node has synced.
+    pub(crate) damaged: Vec<(Bytes, Bytes)>,
     /// Counter that increases whenever a replicated record changes.
     pub(crate) revision: u64,
     pub(crate) instances: LocalInstances,
@@ -256,6 +258,7 @@ impl Node {
             }),
             pool: None,
             needs_new_writer: false,
+            damaged: entries.damaged,
             revision: 0,
             instances,
             archives: Archives::default(),

@@ -323,6 +323,8 @@ pub(crate) enum Entry<'a> {
     /// On-disk key of a part of the replicated state. The replication layer defines the key's
     /// bytes.
     Record(&'a [u8]),
+    /// A [`Entry::Record`] of a corrupt state that has been set aside.
+    Damaged(&'a [u8]),
     Membership(&'a DiskKey),
     Instance(InstanceId),
     /// On-disk key of a project's fencing token: the version of the newest scheduler command that
@@ -340,6 +342,7 @@ pub(crate) enum Entry<'a> {
 }
 
 const RECORD: u8 = b's';
+const DAMAGED: u8 = b'd';
 const MEMBERSHIP: u8 = b'm';
 const INSTANCE: u8 = b'x';
 const ACCEPTED_VERSION: u8 = b'f';
@@ -356,6 +359,7 @@ impl Entry<'_> {
     pub(crate) fn key(self) -> Bytes {
         let (kind, name) = match self {
             Entry::Record(name) => (RECORD, name.to_vec()),
+            Entry::Damaged(name) => (DAMAGED, name.to_vec()),
             Entry::Membership(key) => (MEMBERSHIP, codec::encode(key)),
             Entry::Instance(instance) => (INSTANCE, instance.as_u128().to_be_bytes().to_vec()),
             Entry::AcceptedVersion(system) => (ACCEPTED_VERSION, codec::encode(system)),
@@ -498,6 +502,7 @@ fn record_name(key: &Bytes) -> Option<Bytes> {
 #[derive(Default)]
 pub(crate) struct Entries {
     pub(crate) records: Vec<(Bytes, Bytes)>,
+    pub(crate) damaged: Vec<(Bytes, Bytes)>,
     pub(crate) membership: Vec<DiskRecord>,
     pub(crate) instances: Vec<InstanceRecord>,
     /// Instances whose on-disk records this binary cannot decode.
@@ -526,6 +531,7 @@ impl Entries {
         let (kind, name) = key.split_first()?;
         match *kind {
             RECORD => self.records.push((record_name(key)?, value)),
+            DAMAGED => self.damaged.push((key.slice(1..), from_disk(&value)?)),
             MEMBERSHIP => self.membership.push(from_disk(&value)?),
             INSTANCE => match from_disk(&value) {
                 Some(record) => self.instances.push(record),

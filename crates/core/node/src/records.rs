@@ -4,7 +4,6 @@
 use std::mem::{replace, take};
 use std::sync::Arc;
 
-use bytes::Bytes;
 use conduct_membership::{Delivery, Input as MembershipInput, Status};
 use conduct_model::{
     BundleId, NodeKey, RateLimit, SortedMap, SortedSet, SystemName, Time, TimeSpan, Voters,
@@ -16,7 +15,7 @@ use conduct_scheduler::{
 };
 use conduct_state::{
     Applied, BundleRecordKind, Change as Changed, Delta, Digest, Draft, NodeRecordKind, Rank,
-    Record, RecordKey, Scale, State, StateError, WriteId, WriterId, Written,
+    Record, RecordKey, Scale, StateError, WriteId, WriterId, Written,
 };
 use serde::Serialize;
 use serde::de::DeserializeOwned;
@@ -230,83 +229,6 @@ impl Node {
         self.shared.is_first_voter() && !self.shared.is_quarantined() && !self.needs_new_writer
     }
 
-    // Restoring and resetting the state.
-
-    /// Restores the replicated state from disk, discarding any records that corruption has made
-    /// unreliable.
-    pub(crate) fn restore_state(&mut self, entries: Vec<(Bytes, Bytes)>) {
-        let me = self.shared.me;
-        let writer = WriterId::from_u64(self.shared.random.next_u64());
-        let names: Vec<Bytes> = entries.iter().map(|(name, _)| name.clone()).collect();
-        let restored = State::restore(me, writer, entries, self.pool());
-        self.shared.state = restored.state;
-
-        let is_damaged = !restored.damage.is_empty();
-        if let Some(first) = restored.damage.first() {
-            let entries = restored.damage.len() as u32;
-            let reason = first.reason.to_string();
-            self.shared.publish(EventKind::StateDamaged { entries, reason });
-        }
-        if let Some(salvage) = restored.salvage.filter(|_| self.is_only_core_node()) {
-            // Keep whatever can be salvaged, since agents are not trusted to supply the state.
-            let unused = WriterId::from_u64(self.shared.random.next_u64());
-            let _ = self.shared.state.adopt(salvage.record_loss(unused));
-        }
-        if is_damaged || names.is_empty() {
-            self.remove_entries(names.iter());
-            self.shared.persistence.write_records(self.shared.state.snapshot());
-        }
-
-        let mut keys: Vec<RecordKey> =
-            self.shared.state.records().map(|record| record.key().clone()).collect();
-        keys.dedup();
-        for key in keys {
-            let record = self.shared.state.get(&key).cloned();
-            let _ = self.decode_record(&key, record.as_ref(), false);
-            self.shared.crashes.end_record();
-        }
-    }
-
-    fn is_only_core_node(&self) -> bool {
-        let membership = &self.shared.membership;
-        let mut others = membership.members().filter(|member| member.key != self.shared.me);
-        self.shared.config.node_type.is_core()
-            && membership.other_voters().is_empty()
-            && others.all(|member| !member.is_core || member.status() == Status::Left)
-    }
-
-    fn remove_entries(&mut self, names: impl Iterator<Item = impl AsRef<[u8]>>) {
-        for name in names {
-            let entry = Entry::Record(name.as_ref());
-            self.shared.persistence.write(entry, None::<&()>);
-        }
-    }
-
-    /// Discards the local state so that it can be fetched again from peers. Used when a node comes
-    /// back after being removed from the cluster, so that it does not spread stale records.
-    pub(crate) fn reset_state(&mut self) {
-        let snapshot = self.shared.state.snapshot();
-        self.remove_entries(snapshot.iter().map(|(name, _)| name));
-        let writer = WriterId::from_u64(self.shared.random.next_u64());
-        self.shared.state = self.empty_state(writer);
-        self.shared.persistence.write_records(self.shared.state.snapshot());
-
-        for bundle in self.shared.cluster.loaded_bundles().collect::<Vec<_>>() {
-            self.watch.handle_bundle_unloaded(&mut self.shared, bundle);
-            self.shared.publish_about(bundle, EventKind::BundleRemoved);
-        }
-        self.shared.cluster = self.shared.cluster.clone_empty();
-        self.update_scheduler_unsupported();
-        self.update_scheduler_drains();
-        self.update_scheduler_quotas();
-
-        self.revision += 1;
-        self.invalidate_own_records();
-        self.sync.handle_state_reset();
-        self.shared.step_membership(MembershipInput::StateDropped);
-        self.shared.publish(EventKind::StateReset);
-    }
-
     // Change propagation.
 
     fn handle_record_change(&mut self, Changed { key, before, after }: Changed) {
@@ -334,7 +256,7 @@ impl Node {
     /// Decodes a new or changed replicated record. Also tells the crash tracker that this record is
     /// being processed, so that a panic is attributed to it. The caller must call `end_record` when
     /// it is done with the record.
-    fn decode_record(
+    pub(crate) fn decode_record(
         &mut self,
         key: &RecordKey,
         record: Option<&Arc<Record>>,
@@ -818,7 +740,7 @@ impl Node {
         }
     }
 
-    fn update_scheduler_unsupported(&mut self) {
+    pub(crate) fn update_scheduler_unsupported(&mut self) {
         let current = self.shared.cluster.unsupported_systems();
         for system in current.symmetric_difference(&self.unsupported_systems) {
             let barred = current.contains(system);

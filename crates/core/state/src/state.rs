@@ -422,8 +422,8 @@ pub struct Restored {
     /// The entries that could still be read from disk. Set only if the stored state is corrupt.
     ///
     /// Peers would mistake the missing records for deletions and delete them too, so the node
-    /// normally starts empty and resyncs. Only a node without peers may [`adopt`](State::adopt)
-    /// these entries.
+    /// normally starts empty and resyncs. It may [`adopt`](State::adopt) these entries only if
+    /// no peer has the state.
     pub salvage: Option<Salvage>,
 }
 
@@ -494,6 +494,11 @@ fn seal_entry(store: &Store) -> Entry {
 }
 
 impl Salvage {
+    /// Returns whether `state` has seen none of the writes that created these records.
+    pub fn is_unknown_to(&self, state: &State) -> bool {
+        !self.records.iter().any(|record| state.covers(record.id()))
+    }
+
     /// Counts the loss of records as a write by the unused ID `writer`. No delta can describe that
     /// write, so peers do a full sync, which removes their copies of the lost records.
     pub fn record_loss(mut self, writer: WriterId) -> Salvage {
@@ -605,8 +610,8 @@ impl State {
         Restored { state, damage, salvage }
     }
 
-    /// Populates an empty state with entries salvaged from a corrupt disk. Missing records are
-    /// treated as removed.
+    /// Adds entries salvaged from a corrupt disk to a state that has seen none of them. Missing
+    /// records are treated as removed.
     pub fn adopt(&mut self, salvage: Salvage) -> Applied {
         let Salvage { vector, records } = salvage;
         let records: SortedMap<WriteId, Arc<Record>> =

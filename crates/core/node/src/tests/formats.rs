@@ -60,6 +60,7 @@ fn add_disk_entries(golden: &mut Golden) {
 
     for entry in [
         Entry::Record(b"name"),
+        Entry::Damaged(b"name"),
         Entry::Membership(&DiskKey::Voters),
         Entry::Instance(InstanceId::from_u128(1)),
         Entry::AcceptedVersion(&system),
@@ -73,7 +74,7 @@ fn add_disk_entries(golden: &mut Golden) {
         golden.add_fixed(&format!("{name} key"), &entry.key());
         match entry {
             // Replicated records are covered by the golden tests in `conduct-state`.
-            Entry::Record(_) => {}
+            Entry::Record(_) | Entry::Damaged(_) => {}
             Entry::Membership(_) => golden.add::<DiskRecord>(&name),
             Entry::Instance(_) => golden.add::<InstanceRecord>(&name),
             Entry::AcceptedVersion(_) => golden.add::<Version>(&name),

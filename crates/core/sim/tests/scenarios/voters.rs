@@ -59,6 +59,33 @@ fn cluster_recovers_from_state_loss_on_all_voters_once_all_are_up() {
     sim.ok(1, web, Request::Scale(2));
 }
 
+#[test]
+fn cluster_keeps_its_other_records_if_each_voter_has_a_corrupt_one() {
+    for seed in 1..=20 {
+        let mut sim = Sim::with_seed(seed).start();
+        for number in 0..8 {
+            sim.load(bundle(&format!("web{number}")));
+        }
+        sim.run(secs(3));
+
+        (0..3).for_each(|node| sim.corrupt_record(node));
+        // The first two nodes restart again while they wait for the third.
+        sim.partition(&[0, 1], &[2]);
+        sim.run(secs(3));
+        for node in 0..2 {
+            sim.kill_daemon(node);
+            sim.start_daemon(node);
+        }
+        sim.heal();
+        sim.run(secs(30));
+
+        for node in 0..3 {
+            let view = sim.view(node).expect("the daemon is running");
+            assert!(view.bundles.len() >= 5, "seed {seed}: {}", sim.timeline());
+        }
+    }
+}
+
 /// Returns whether a voter set change loses the last acknowledged request.
 ///
 /// The scenario creates two quorums that do not overlap. At first the voters are n1, n2 and n3, so
