@@ -320,6 +320,7 @@ impl EffectiveSettings {
                 self.duration("conduct.locator.max-age")?.as_millis(),
             ),
             external_services: self.external_services()?,
+            external_grants: self.external_grants()?,
             ingress: self.ingress()?,
             capacity: self.capacity()?,
             endpoint_ports: self.port("conduct.endpoints.first-port")?
@@ -560,6 +561,15 @@ impl EffectiveSettings {
 
         let entries = entries.entries();
         entries.map(|entry| service(entry.key, entry.value)).collect()
+    }
+
+    fn external_grants(&self) -> Result<SortedMap<String, Vec<String>>, SettingsError> {
+        let mut grants = SortedMap::new();
+        for entry in self.value("conduct.locator.grants")?.as_object()?.entries() {
+            let projects = entry.value.as_strings()?.into_iter().map(str::to_owned);
+            grants.insert(entry.key.to_owned(), projects.collect());
+        }
+        Ok(grants)
     }
 
     fn capacity(&self) -> Result<Capacity, SettingsError> {

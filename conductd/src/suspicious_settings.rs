@@ -247,6 +247,16 @@ impl Warnings {
 
     fn check_security(&mut self, settings: &Settings) {
         self.add_if(
+            settings.external_services.iter().any(|(name, addresses)| {
+                addresses.iter().any(|address| address.user_info.is_some())
+                    && !settings.external_grants.contains_key(name)
+            }),
+            "conduct.locator.external",
+            "no project may read the credentials of one of these services; list the projects in \
+             conduct.locator.grants",
+        );
+
+        self.add_if(
             settings.allows_anonymous,
             "conduct.control.anonymous",
             "every user and instance on this machine controls the cluster; use it only in a sandbox",
@@ -343,6 +353,7 @@ mod tests {
         status.port=9005 control.ip=0.0.0.0
         locator.port=9007
         locator.max-age=1h
+        locator.external={db="http://me:secret@10.0.0.9"}
         dns.ip=0.0.0.0
         dns.port=9008
         statsd="203.0.113.1:8125"
@@ -391,7 +402,7 @@ mod tests {
         ingress.max-memory ingress.max-connections \
         ingress.public-https-port ingress.send-proxy ingress.access-log release-key runc docker restic \
         hooks-dir isolation.host-access \
-        isolation.mode isolation.exempt locator.external upgrade.min-version log.format";
+        isolation.mode isolation.exempt locator.grants upgrade.min-version log.format";
 
     fn settings_with_warnings(line: &str) -> Vec<&'static str> {
         let overrides =

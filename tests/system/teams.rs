@@ -195,12 +195,14 @@ print("password:", json.load(urllib.request.urlopen(url))[0].get("userInfo"), fl
 time.sleep(1000)
 "#;
     let external = r#"conduct.locator.external.db="http://me:secret@10.0.0.9""#;
-    let cluster = Cluster::with(1, &[SHARED, &[external]].concat());
+    let grants = "conduct.locator.grants={ db = [old, shop], mail = [eve] }";
+    let cluster = Cluster::with(1, &[SHARED, &[external, grants]].concat());
     let node = &cluster[0];
 
     for (user, name, expected) in [
         (TestUser::admin(node), "old", "me:secret"),
-        (TestUser::team(node, "shop", &["shop", "service:db"]), "shop", "me:secret"),
+        (TestUser::team(node, "shop", &["shop"]), "shop", "me:secret"),
+        (TestUser::admin(node), "shop-pr-1", "None"),
         (TestUser::team(node, "eve", &["eve"]), "eve", "None"),
     ] {
         let id = user.start(&Bundle::python(cluster.dir(), name, LOOKUP_APP, ""));
@@ -213,6 +215,11 @@ time.sleep(1000)
     let admin = TestUser::admin(node);
     admin.conduct("token remove former").ok();
     admin.conduct(&format!("run {id} --no-wait")).ok();
+    assert_eq!(wait_for_line(node, &id, "password:"), "None");
+
+    TestUser::team(node, "gone", &["gone"]);
+    admin.conduct("token remove gone").ok();
+    let id = admin.start(&Bundle::python(cluster.dir(), "gone", LOOKUP_APP, ""));
     assert_eq!(wait_for_line(node, &id, "password:"), "None");
 
     for path in ["/v2/service-hosts/db", "/v2/service-hosts/db/10.0.0.9", "/services/db"] {

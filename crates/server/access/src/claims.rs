@@ -63,7 +63,7 @@ impl Grant<'_> {
         }
     }
 
-    pub fn allows_service(&self, name: &str) -> bool {
+    fn allows_service(&self, name: &str) -> bool {
         matches!(self, Grant::Service(pattern) if matches_ignore_case(pattern, name))
     }
 

@@ -62,6 +62,8 @@ pub struct Settings {
     pub annotations: Vec<String>,
     pub locator_max_age: Duration,
     pub external_services: SortedMap<String, Vec<ExternalAddress>>,
+    /// Name patterns of the projects that may read the credentials of each external service.
+    pub external_grants: SortedMap<String, Vec<String>>,
     pub ingress: Option<IngressSettings>,
     pub capacity: Capacity,
     pub endpoint_ports: RangeInclusive<u16>,

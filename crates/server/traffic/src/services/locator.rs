@@ -9,10 +9,9 @@ use axum::Json;
 use axum::extract::OriginalUri;
 use axum::http::{HeaderMap, Method, StatusCode, Uri, header};
 use axum::response::{IntoResponse, Response};
-use conduct_access::claims::Grant;
 use conduct_api::{Frame, ServiceHost, quoted};
 use conduct_base::app::{App, PerView};
-use conduct_base::client::{ANYONE, Client, Role};
+use conduct_base::client::{ANYONE, Client};
 use conduct_base::error::{ApiError, plain};
 use conduct_base::feed::{Change, ChangeDetector, compare_bundles, json_frame};
 use conduct_base::node::random_id;
@@ -21,7 +20,7 @@ use conduct_base::route::{Route, query_values};
 use conduct_base::settings::ExternalAddress;
 use conduct_model::runtime::{ClaimedName, Endpoint};
 use conduct_model::{BundleId, SortedMap, SortedSet};
-use conduct_node::{AccessToken, BundleView, Status, View, covers};
+use conduct_node::{BundleView, Status, View, matches};
 use conduct_routing::{Candidate, balance};
 use conduct_runtime::connection_owner;
 use futures_util::future::{BoxFuture, FutureExt as _, Shared, join_all};
@@ -226,8 +225,7 @@ pub async fn handle_lookup(
 }
 
 /// Returns the hosts of a service. The credentials of an external service are included only if the
-/// kernel confirms that the request comes from a local instance. They are withheld if that instance
-/// belongs to a team that was not granted access to the service.
+/// kernel confirms that the request comes from a local instance of a project that was granted them.
 async fn hosts_for(
     app: &App,
     client: &Client,
@@ -242,21 +240,10 @@ async fn hosts_for(
 
     // Use a fresh view, because an instance can send a request as soon as it starts.
     let view = app.view().await?;
-    let tokens = view.objects.iter::<AccessToken>().map(|(_, token)| token);
-    let teams = tokens.filter(|token| token.role == Role::Deploy);
-    let (granted, excluded): (Vec<AccessToken>, Vec<AccessToken>) = teams.partition(|token| {
-        let mut grants = token.scopes.iter().filter_map(|scope| Grant::parse(scope));
-        grants.any(|grant| grant.allows_service(service))
-    });
+    let grants = app.settings.external_grants.get(service).map_or(&[][..], Vec::as_slice);
     let authorized = view.bundles.values().filter(|bundle| {
         bundle.descriptor.as_ref().is_some_and(|bundle| {
-            let is_owner = |token: &AccessToken| {
-                token.scopes.iter().any(|scope| {
-                    covers(scope, bundle.system.name.as_str()) || covers(scope, &bundle.name)
-                })
-            };
-            // A team's bundles keep running after its token is revoked.
-            !excluded.iter().any(is_owner) && (!bundle.is_scoped || granted.iter().any(is_owner))
+            grants.iter().any(|pattern| matches(pattern, bundle.system.name.as_str()))
         })
     });
 
