@@ -461,7 +461,12 @@ fn describe(view: &View, id: &VolumeId) -> api::Volume {
         has_scoped_access: view.objects.iter::<AccessToken>().any(|(_, token)| {
             token.role > Role::View
                 && token.scopes.iter().any(|scope| covers(scope, id.system.as_str()))
-        }),
+        }) || view.bundles.values().flat_map(|bundle| &bundle.descriptor).any(
+            |user| {
+                // A team's services keep running after its token is gone.
+                user.is_scoped && user.system.name == id.system
+            },
+        ),
         shared_with: external_users(view, id, true).into_iter().collect(),
     }
 }
