@@ -134,12 +134,16 @@ fn each_certificate_is_requested_once_and_served_by_all_nodes() {
     conduct(&cluster, &format!("domain acme --hook hook --env-file {}", variables.display())).ok();
     let before = conduct(&cluster, "domain list -o json").stdout;
     conduct(&cluster, "cluster rotate-keys --yes").ok();
-    eventually("all four certificates are new", || {
+    eventually("the four ACME and two internal certificates are new", || {
         let now = conduct(&cluster, "domain list -o json").stdout;
         let new_expiries =
             now.lines().filter(|line| line.contains("expiresAt") && !before.contains(line));
-        holds(new_expiries.count() == 4, &now)
+        holds(new_expiries.count() == 6, &now)
     });
+    let new_root = ca.file("internal-root.pem");
+    fs::write(&new_root, conduct(&cluster, "domain ca").ok()).unwrap();
+    assert_ne!(fs::read(&new_root).unwrap(), fs::read(cluster.dir().join("root.pem")).unwrap());
+    wait_until_trusted(&cluster, "wiki.internal", &new_root);
 
     // Backups include the certificates, and no node stores a key in plaintext.
     ca.signal("STOP");
@@ -156,6 +160,7 @@ fn each_certificate_is_requested_once_and_served_by_all_nodes() {
     let cluster = Cluster::with(3, &SETTINGS);
     conduct(&cluster, &format!("restore {backup} --yes")).ok();
     wait_until_trusted(&cluster, "shop.example.com", &trusted);
+    wait_until_trusted(&cluster, "wiki.internal", &new_root);
     assert_eq!(ca.orders(), 8);
 }
 

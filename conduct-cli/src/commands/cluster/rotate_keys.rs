@@ -15,7 +15,8 @@ const POLL_INTERVAL: Duration = Duration::from_millis(300);
 ///
 /// Run this after removing a core node. Requests, instances and credentials are unaffected, but
 /// join tokens become invalid. The cluster completes the rotation in the background, and nodes that
-/// are down catch up when they rejoin.
+/// are down catch up when they rejoin. The CA for private domains is replaced too, so their clients
+/// must trust the new one.
 #[derive(Debug, clap::Args)]
 pub(crate) struct Args {
     /// Do not prompt for confirmation
@@ -40,7 +41,8 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         }
         session.confirm(
             yes,
-            "These nodes will remain trusted. First remove any that you do not recognize.",
+            "These nodes will remain trusted. First remove any that you do not recognize. Clients \
+             of private domains will have to trust a new CA.",
         )?;
         keys = client.rotate_keys().await?;
     }
@@ -79,6 +81,10 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         "Stored credentials are updated automatically. Secret values are unchanged: rotate \
          any that a removed node must not know.",
     );
+    let export = session.command("domain ca");
+    session.hint(format_args!(
+        "If you use private domains, replace their CA on all clients: {export}"
+    ));
     Ok(Exit::Done)
 }
 

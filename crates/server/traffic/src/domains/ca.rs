@@ -9,6 +9,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conduct_access::claims::required_domains;
+use conduct_access::keys::Rotations;
 use conduct_api::CertificateSource as Source;
 use conduct_base::app::App;
 use conduct_base::clock::wall;
@@ -38,6 +39,21 @@ pub struct InternalCa {
     name: String,
     pub(super) certificate: String,
     key: String,
+    /// The last key rotation that had completed when this CA was created.
+    #[serde(default)]
+    rotation: Option<Digest>,
+}
+
+/// Identifies the last completed key rotation by its node CA. Its number would be ambiguous, because
+/// a restored cluster counts from the start.
+fn rotation_digest(view: &View) -> Option<Digest> {
+    Rotations::from_objects(&view.objects).last_completed()?.ca
+}
+
+/// Returns whether the domain CA predates a key rotation, so that a removed node may have its key.
+pub(super) fn is_ca_outdated(app: &App, view: &View) -> bool {
+    rotation_digest(view)
+        .is_some_and(|last| InternalCa::load(app, view).is_some_and(|ca| ca.rotation != Some(last)))
 }
 
 fn secret_id() -> SecretId {
@@ -64,7 +80,7 @@ impl InternalCa {
         read_secret(app, view, &secret_id())
     }
 
-    fn create() -> anyhow::Result<InternalCa> {
+    fn create(view: &View) -> anyhow::Result<InternalCa> {
         let key = KeyPair::generate()?;
         let name =
             format!("conduct domains {}", Digest::of(&key.subject_public_key_info()).short());
@@ -91,6 +107,7 @@ impl InternalCa {
             name,
             certificate: params.self_signed(&key)?.pem(),
             key: key.serialize_pem(),
+            rotation: rotation_digest(view),
         })
     }
 
@@ -167,7 +184,9 @@ pub(super) async fn issue_missing_certificates(app: App) {
     loop {
         let view = Arc::clone(&views.borrow_and_update());
         if view.is_first_voter()
-            && pending_changes(&app, &view, &load_certificates(&app, &view)) != Default::default()
+            && (is_ca_outdated(&app, &view)
+                || pending_changes(&app, &view, &load_certificates(&app, &view))
+                    != Default::default())
             && let Err(error) = reconcile(&app).await
         {
             tracing::warn!("could not issue a domain certificate: {error:#}");
@@ -184,7 +203,14 @@ pub(super) async fn issue_missing_certificates(app: App) {
 
 async fn reconcile(app: &App) -> anyhow::Result<()> {
     commit(&app.node, Command::ReadQuorum).await?;
-    let view = app.node.view().await?;
+    let mut view = app.node.view().await?;
+    if is_ca_outdated(app, &view) {
+        let ca = InternalCa::create(&view)?;
+        write_secret(app, &secret_id(), &ca).await?;
+        tracing::info!(target: "audit", "domain CA replaced after a key rotation");
+        view = app.node.view().await?;
+    }
+
     let (missing, unneeded) = pending_changes(app, &view, &load_certificates(app, &view));
     for id in unneeded {
         delete_secret(app, &id).await?;
@@ -199,7 +225,7 @@ async fn reconcile(app: &App) -> anyhow::Result<()> {
             let exists =
                 view.objects.version::<conduct_node::Secret>(&secret_id().to_string()).is_some();
             anyhow::ensure!(!exists, "this node has no key that decrypts the domain CA");
-            let ca = InternalCa::create()?;
+            let ca = InternalCa::create(&view)?;
             write_secret(app, &secret_id(), &ca).await?;
             ca
         }

@@ -23,7 +23,7 @@ use conduct_model::{HostPattern, SECRET_BYTES_MAX, SortedSet};
 use conduct_node::{Command, Secret, View};
 
 use crate::domains::acme::{decode_key, http_client, load_acme_settings, settings_id};
-use crate::domains::ca::InternalCa;
+use crate::domains::ca::{InternalCa, is_ca_outdated};
 use crate::domains::dns::tsig_algorithm;
 use crate::domains::issuance::{IssuanceProblem, current_problem, needs_acme};
 use crate::domains::store::{
@@ -333,8 +333,14 @@ async fn show_ca(app: App) -> Result<Json<DomainCa>, ApiError> {
             "the cluster has no domain CA yet\nit is created when a service first uses a domain",
         )
     };
-    let InternalCa { certificate, .. } =
-        InternalCa::load(&app, &*app.view().await?).ok_or_else(missing)?;
+    let view = app.view().await?;
+    if is_ca_outdated(&app, &view) {
+        return Err(ApiError::conflict(
+            "the domain CA is being replaced after a key rotation\ntry again in a few seconds",
+        ));
+    }
+
+    let InternalCa { certificate, .. } = InternalCa::load(&app, &view).ok_or_else(missing)?;
     Ok(Json(DomainCa { certificate }))
 }
 
