@@ -8,6 +8,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use conduct_access::claims::read_acls;
+use conduct_access::keys::Admission;
 use conduct_api::NetworkLink;
 use conduct_base::app::{App, host_of, loaded_at};
 use conduct_base::node::random_id;
@@ -321,12 +322,8 @@ fn build_plan(
     });
 
     let node_ips = view.members.iter().flat_map(|(key, member)| {
-        // An agent chooses its own bind address, and must not be able to block a public IP for all
-        // instances.
-        let bound = member
-            .address
-            .map(|address| address.ip())
-            .filter(|ip| v4(*ip).is_some_and(|ipv4| ipv4.is_private()));
+        let admission = view.objects.get::<Admission>(&key.to_string());
+        let bound = member.address.and_then(|address| admitted_ip(address, &admission?.names));
         [member.source_ip, others.get(key).map(SocketAddr::ip), bound].into_iter().flatten()
     });
     let node_ips =
@@ -355,6 +352,14 @@ fn build_plan(
         releases,
         replication: replication_paths(view, &subnets),
     })
+}
+
+/// Returns the IP of a member's bind address if it is among the names that the member was admitted
+/// with. An agent chooses that address, and must not be able to block any IP for all instances.
+fn admitted_ip(address: SocketAddr, names: &[String]) -> Option<IpAddr> {
+    let ip = address.ip().to_canonical();
+    let is_private = matches!(ip, IpAddr::V4(ip) if ip.is_private());
+    (is_private && names.contains(&ip.to_string())).then_some(ip)
 }
 
 fn replication_paths(view: &View, subnets: &SortedMap<NodeKey, Subnet>) -> Vec<ReplicationPath> {
@@ -661,5 +666,19 @@ impl PeerRequest for LinksRequest {
             }
         };
         Ok(others.map(describe).collect())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn an_agent_can_claim_only_an_address_that_it_was_admitted_with() {
+        let names = ["localhost", "10.0.0.7"].map(String::from);
+        let claim = |address: &str| admitted_ip(address.parse().unwrap(), &names);
+        assert_eq!(claim("10.0.0.7:9004"), Some(IpAddr::from([10, 0, 0, 7])));
+        assert_eq!(claim("[::ffff:10.0.0.7]:9004"), claim("10.0.0.7:9004"));
+        assert_eq!(claim("10.0.0.8:9004"), None);
     }
 }
