@@ -587,12 +587,26 @@ fn request_copy(shared: &mut Shared, archives: &mut Archives, to: NodeKey, copy:
     }
 }
 
+/// Returns the other core nodes that are reachable and not about to leave or shut down.
+fn remaining_cores(shared: &Shared) -> Vec<NodeKey> {
+    shared.reachable_cores().filter(|node| *node != shared.me && shared.is_staying(node)).collect()
+}
+
+/// Returns the name of a release that this core node stores and no remaining one does.
+pub(crate) fn find_last_copy(shared: &Shared, archives: &Archives) -> Option<String> {
+    let others = remaining_cores(shared);
+    shared.cluster.bundles.iter().find_map(|(bundle, known)| {
+        let is_last = known.loaded.archives(bundle).iter().all(|(digest, _)| archives.has(digest))
+            && !shared.cluster.nodes_with_archives(bundle).any(|node| others.contains(&node));
+        is_last.then(|| format!("{} {}", known.loaded.descriptor.display_name(), bundle.short()))
+    })
+}
+
 /// Asks other nodes to copy the archives that would have too few replicas once this core node
 /// leaves. Returns whether any archive still has to be copied.
 pub(crate) fn hand_over(shared: &mut Shared, archives: &Archives) -> bool {
     let me = shared.me;
-    let others: Vec<NodeKey> =
-        shared.reachable_cores().filter(|node| *node != me && shared.is_staying(node)).collect();
+    let others = remaining_cores(shared);
     let wanted = HANDOVER_COPIES.min(shared.config.nr_of_replicas as usize);
 
     let requests = shared.cluster.bundles.iter().filter_map(|(&bundle, known)| {

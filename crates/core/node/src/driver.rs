@@ -572,6 +572,12 @@ pub enum CommandRejection {
         "the volume {0} is on this node\nmove all volumes first: conduct node drain NODE --move-volumes"
     )]
     HasVolume(VolumeId),
+    #[error(
+        "no other available core node stores the release {0}\ncheck that one is reachable and has \
+         free disk space, then try again\nto accept the loss, stop this daemon and run: conduct node \
+         remove NODE"
+    )]
+    HasLastCopy(String),
     #[error("the value is {bytes} bytes, but a record holds at most {max}")]
     RecordTooLarge { bytes: usize, max: usize },
     #[error("a service can have at most {max} instances, but {wanted} were requested")]

@@ -9,7 +9,7 @@ use conduct_scheduler::{
     ClosedReason, Copies, Location, Participation, SchedulerInput, VolumeReplica,
 };
 
-use crate::archives::hand_over;
+use crate::archives::{find_last_copy, hand_over};
 use crate::cluster::node_record_keys;
 use crate::driver::{
     ClientHandle, Command, CommandRejection, Effect, ExitReason, ForceMajority, LinkOrder,
@@ -391,6 +391,17 @@ impl Node {
             && let Some(volume) = find_needed_volume(&self.shared, self.instances.copies())
         {
             let reply = Reply::Rejected(CommandRejection::HasVolume(volume));
+            self.shared.reply(departure.client, departure.request, reply);
+            return self.cancel_departure();
+        }
+
+        // The drain also finishes if the handover of archives times out or is impossible.
+        if departure.is_leaving
+            && departure.stage == DepartureStage::Reporting
+            && self.shared.config.node_type.is_core()
+            && let Some(release) = find_last_copy(&self.shared, &self.archives)
+        {
+            let reply = Reply::Rejected(CommandRejection::HasLastCopy(release));
             self.shared.reply(departure.client, departure.request, reply);
             return self.cancel_departure();
         }

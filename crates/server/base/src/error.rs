@@ -130,6 +130,7 @@ impl From<CommandRejection> for ApiError {
             R::NodeTooOld(_) => (S::CONFLICT, "node-too-old"),
             R::Departing => (S::CONFLICT, "departing"),
             R::HasVolume(_) => (S::CONFLICT, "has-volume"),
+            R::HasLastCopy(_) => (S::CONFLICT, "has-last-copy"),
             R::DiskFailed => (S::SERVICE_UNAVAILABLE, "disk-failed"),
             R::NoSuchInstance(_) => (S::NOT_FOUND, "unknown-instance"),
             R::SignalLate(_) => (S::GONE, "signal-late"),

@@ -105,6 +105,23 @@ fn archive_survives_when_its_holders_leave_in_turn() {
     assert_eq!(others.filter(|node| sim.machines[*node].has_intact_archive(web.bundle)).count(), 2);
 }
 
+#[test]
+fn node_with_the_only_reachable_copy_of_a_release_does_not_leave() {
+    let mut sim = Sim::with_seed(6).start();
+    let web = sim.load(bundle("web").scale(0));
+    sim.partition(&[0], &[1, 2]);
+    sim.run(secs(30));
+
+    let leave = sim.request(0, web, Request::Leave);
+    let outcome = format!("{:?}", sim.wait_for(leave));
+    assert!(outcome.contains("no other available core node stores the release web"), "{outcome}");
+
+    sim.heal();
+    sim.until_converged(secs(60));
+    sim.request(0, web, Request::Leave);
+    sim.until(secs(60), "the node has left", |world| world.machines[0].has_left);
+}
+
 fn remove(sim: &mut Sim, through: usize, node: usize) -> Reply {
     let node = sim.machines[node].config.key;
     sim.command(through, Command::RemoveNode { node })
