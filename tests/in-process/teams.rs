@@ -2,8 +2,9 @@
 
 use std::fs;
 
-use conduct_tests::client::{TestUser, WITH_AUTH};
-use conduct_tests::{Bundle, eventually, holds, test_timeout, within};
+use conduct_tests::client::{TestUser, WITH_AUTH, conduct};
+use conduct_tests::{Bundle, eventually, holds, run, test_timeout, within};
+use serde_json::{Value, json};
 
 use crate::harness::Cluster;
 
@@ -70,6 +71,44 @@ fn a_quota_covers_all_projects_of_a_team_through_all_nodes() {
     assert!(eve.conduct("quota list").ok().contains("3 of 1"));
     admin.conduct("quota remove eve-*").ok();
     eve.conduct("run eve-b").ok();
+}
+
+#[test]
+fn simultaneous_deployments_cannot_exceed_the_secrets_quota_together() {
+    let cluster = Cluster::start(1);
+    let node = &cluster[0];
+    let image = cluster.push_image("idle");
+    let compose = format!("services: {{web: {{image: '{image}', command: [sleep, '9999']}}}}");
+    fs::write(cluster.dir().join("compose.yaml"), compose).unwrap();
+    let projects = ["eve-a", "eve-b"];
+    for project in projects {
+        run(node.conduct(&["up", "--project", project]).current_dir(cluster.dir())).ok();
+    }
+    conduct(node, "quota set eve-* --secrets 30").ok();
+
+    let secrets: Value = (0..20).map(|number| (format!("key{number}"), "eA==")).collect();
+    let body = json!({"keep": ["web"], "secrets": secrets}).to_string();
+    let deploy = |project: &str| {
+        let headers = [("Content-Type", "application/json")];
+        let path = format!("/v2/projects/{project}");
+        let response = node.request("PUT", &path, &headers, body.as_bytes()).unwrap();
+        if response.status != 200 {
+            response.check_error(409, "quota", "the quota eve-* allows 30 secrets");
+        }
+        response.status == 200
+    };
+    let accepted = std::thread::scope(|scope| {
+        let first = scope.spawn(|| deploy(projects[0]));
+        [deploy(projects[1]), first.join().unwrap()]
+    });
+    assert_ne!(accepted, [true, true]);
+
+    // Both may have been rejected, but a rejected deployment uses no quota.
+    assert!(accepted.contains(&true) || deploy(projects[0]));
+    eventually("only one deployment counts", || {
+        let list = conduct(node, "quota list");
+        holds(list.ok().contains("20 of 30"), &list)
+    });
 }
 
 #[test]

@@ -94,12 +94,12 @@ impl View {
         let mut unset: SortedSet<_> = retained.into_iter().map(|(id, _)| id).collect();
         unset.retain(|id| self.objects.secret_version(id, None).is_none());
 
-        let mut staged = SortedMap::new();
+        let mut reserved = SortedMap::new();
         let added = unset.iter().filter(|id| {
-            let of_project = staged
+            let of_project = reserved
                 .entry(id.system.clone())
-                .or_insert_with(|| self.objects.staged_secrets(&id.system));
-            of_project.contains_key(&id.name)
+                .or_insert_with(|| self.objects.reserved_secrets(&id.system));
+            of_project.contains(&id.name)
         });
         (current.len() + added.count()) as u32
     }

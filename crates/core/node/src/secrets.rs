@@ -51,6 +51,19 @@ impl Objects {
         }
         staged
     }
+
+    /// Returns the secrets that a deployment is about to set: the staged ones, and those with a stored
+    /// version whose deployment record has not been written yet.
+    pub fn reserved_secrets(&self, project: &SystemName) -> SortedSet<SecretName> {
+        let applies = self.applies(project).0.into_values();
+        let recorded: SortedSet<RequestId> =
+            applies.flat_map(|apply| apply.secrets.into_values()).collect();
+        let mut versions = self.secret_versions(project);
+        versions.retain(|(_, version, is_retained)| *is_retained && !recorded.contains(version));
+
+        let unrecorded = versions.into_iter().map(|(name, ..)| name);
+        unrecorded.chain(self.staged_secrets(project).into_keys()).collect()
+    }
 }
 
 /// Returns whether a deployment has finished without leaving its work to a later one.

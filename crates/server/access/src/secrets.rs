@@ -279,7 +279,9 @@ pub struct Version {
     pub version: RequestId,
     /// Commands that save both the old and the new value in the secret's version history, so that a
     /// rollback can restore the old value.
-    pub writes: Vec<Command>,
+    writes: Vec<Command>,
+    /// Whether the deployment creates the secret, as opposed to changing or keeping it.
+    is_new: bool,
 }
 
 /// Assigns a version to each secret of a deployment. A secret whose value is omitted or unchanged
@@ -294,6 +296,7 @@ pub fn plan_versions(
     let mut versions = Vec::new();
     let mut added = 0;
     let staged = view.objects.staged_secrets(project);
+    let reserved = view.objects.reserved_secrets(project);
     for (name, value) in values {
         let key = app.secrets_key.as_ref().ok_or_else(no_secrets_key_error)?;
         let name = format!("{project}/{name}");
@@ -318,6 +321,7 @@ pub fn plan_versions(
             plaintext.is_some_and(|plaintext| Digest::of(&plaintext) == Digest::of(value))
         };
         let pending = staged.get(&id.name);
+        let is_new = current.is_none() && pending.is_none();
         let mut known = current
             .iter()
             .map(|(version, _)| *version)
@@ -333,7 +337,7 @@ pub fn plan_versions(
                 let secret =
                     Secret { encrypted: key.encrypt(&id, &value), changed_at: wall(), changed_by };
                 writes.extend(retain(version, &secret));
-                added += u32::from(current.is_none() && pending.is_none());
+                added += u32::from(is_new && !reserved.contains(&id.name));
                 version
             }
             (None, None) => {
@@ -342,7 +346,7 @@ pub fn plan_versions(
                 )));
             }
         };
-        versions.push(Version { id, version, writes });
+        versions.push(Version { id, version, writes, is_new });
     }
 
     if added > 0 {
@@ -351,6 +355,39 @@ pub fn plan_versions(
     }
     check_retention_limit(view, client, versions.iter().map(|planned| planned.writes.len()).sum())?;
     Ok(versions)
+}
+
+/// Stores the secret versions of a deployment, then removes the new secrets again if there are now too
+/// many. Of two concurrent deployments, at least one sees the secrets of the other in this check.
+pub async fn store_versions(
+    app: &App,
+    client: &Client,
+    project: &SystemName,
+    versions: Vec<Version>,
+) -> Result<(), ApiError> {
+    let mut added = Vec::new();
+    for Version { id, version, writes, is_new } in versions {
+        for write in writes {
+            let client = client.with_request_id(random_id());
+            app.change(client, "store a version of the secret", &id.to_string(), write).await?;
+        }
+        if is_new {
+            added.push(Secret::versioned_name(&id, version));
+        }
+    }
+    if added.is_empty() {
+        return Ok(());
+    }
+
+    let view = current_view(app).await?;
+    let result = quotas::check_secrets(&view, client, project, 0)
+        .and_then(|()| check_cluster_limit(&view, 0));
+    if result.is_err() {
+        for name in added {
+            app.send(Command::delete::<Secret>(&name)).await?;
+        }
+    }
+    result
 }
 
 /// Returns the decrypted value that a secret had in an earlier release.

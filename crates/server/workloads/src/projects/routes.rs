@@ -11,7 +11,7 @@ use axum::extract::{Path, Query};
 use axum::http::StatusCode;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use conduct_access::claims;
-use conduct_access::secrets::{self, Version};
+use conduct_access::secrets;
 use conduct_api as api;
 use conduct_api::{
     DownQuery, ProjectApply, ProjectRelease, ProjectRollback, RELEASE_CONFLICT, ServiceApply,
@@ -21,7 +21,6 @@ use conduct_base::app::{App, current_view};
 use conduct_base::client::{Client, Role};
 use conduct_base::clock::wall;
 use conduct_base::error::ApiError;
-use conduct_base::node::random_id;
 use conduct_base::openapi::List;
 use conduct_base::route::{Route, read_json};
 use conduct_compose::is_project_name;
@@ -473,17 +472,7 @@ async fn submit(
         claims::acquire(app, view, &client, release, false).await?;
     }
 
-    for Version { id, writes, .. } in versions {
-        for write in writes {
-            app.change(
-                client.with_request_id(random_id()),
-                "store a version of the secret",
-                &id.to_string(),
-                write,
-            )
-            .await?;
-        }
-    }
+    secrets::store_versions(app, &client, project, versions).await?;
 
     let action = match apply.kind {
         ApplyKind::Files | ApplyKind::Deploy => "deploy",
