@@ -26,6 +26,7 @@ mod output;
 mod placement;
 mod policies;
 mod previews;
+mod reboots;
 mod recovery;
 mod releases;
 mod service_locator;

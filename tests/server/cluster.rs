@@ -6,6 +6,7 @@ use std::fs;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::process::Command;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc;
 use std::time::{Duration, Instant};
 
@@ -57,6 +58,7 @@ const STEPS: &[Step] = &[
     ("node add installs everything", add_nodes),
     ("every node serves HTTPS", serve_https),
     ("a plain Compose file gets two copies of each volume", deploy_orders),
+    ("a rolling reboot loses no write and no stateless request", reboot_all),
     ("the site survives the loss of server 1", |cluster| cut_power(cluster, 0)),
     ("the site survives the loss of server 2", |cluster| cut_power(cluster, 1)),
     ("the site survives the loss of server 3", |cluster| cut_power(cluster, 2)),
@@ -127,11 +129,16 @@ impl Cluster {
     /// commands have installed it.
     #[track_caller]
     fn on_laptop(&self, script: &str) -> CommandOutput {
+        run(&mut self.laptop_shell(script))
+    }
+
+    fn laptop_shell(&self, script: &str) -> Command {
         let home = self.home.path();
         let mut shell = Command::new("sh");
         shell.args(["-ec", script]).current_dir(home).env_clear();
         shell.env("HOME", home).env("PATH", format!("{}/.local/bin:/usr/bin", home.display()));
-        run(shell.envs([self.registry.mirror_env()]))
+        shell.envs([self.registry.mirror_env()]);
+        shell
     }
 
     /// Waits until each volume of the application can fail over. Returns the index of the server
@@ -206,13 +213,15 @@ fn serve_https(cluster: &mut Cluster) {
 }
 
 fn wait_for_https(ca: &Path, index: usize) {
-    poll("the node serves the domain with a trusted certificate", || {
-        let mut curl = Command::new("curl");
-        curl.args(["-fsS", "--max-time", "20", "--noproxy", "*", "--cacert"]).arg(ca);
-        curl.arg("--resolve").arg(format!("{DOMAIN}:443:{}", address(index)));
-        let output = run(curl.arg(format!("https://{DOMAIN}")));
-        holds(output.code == 0 && output.stdout.contains("nginx"), output)
-    });
+    poll("the node serves the domain with a trusted certificate", || request_https(ca, index));
+}
+
+fn request_https(ca: &Path, index: usize) -> Result<(), String> {
+    let mut curl = Command::new("curl");
+    curl.args(["-fsS", "--max-time", "20", "--noproxy", "*", "--cacert"]).arg(ca);
+    curl.arg("--resolve").arg(format!("{DOMAIN}:443:{}", address(index)));
+    let output = run(curl.arg(format!("https://{DOMAIN}")));
+    holds(output.code == 0 && output.stdout.contains("nginx"), output)
 }
 
 /// Sends a request to the application through a server, and returns the response.
@@ -300,6 +309,66 @@ fn deploy_orders(cluster: &mut Cluster) {
 
     // Unlike the official image, the test image runs `initdb --no-sync`.
     cluster.servers[cluster.wait_for_replicas()["data"]].run("sync");
+}
+
+/// Calls `send` in turn for each server that passes its health check, as a load balancer does, until
+/// `is_done`. Returns the results.
+fn balance<T>(is_done: impl Fn() -> bool, mut send: impl FnMut(usize) -> T) -> Vec<T> {
+    let mut results = Vec::new();
+    while !is_done() {
+        let mut healthy = 0;
+        for index in 0..3 {
+            let url = format!("http://{}:9009/status", address(index));
+            let options = ["-fsS", "-m15", "--connect-timeout", "3", "--noproxy", "*"];
+            if run(Command::new("curl").args(options).arg(url)).code == 0 {
+                healthy += 1;
+                results.push(send(index));
+            }
+        }
+        assert!(healthy > 0, "no server passes its health check");
+        // Leave some of the emulated CPUs to the reboot.
+        std::thread::sleep(Duration::from_secs(1));
+    }
+    results
+}
+
+fn reboot_all(cluster: &mut Cluster) {
+    let boot_id = |server: &Server| server.run("cat /proc/sys/kernel/random/boot_id");
+    let before: Vec<String> = cluster.servers.iter().map(boot_id).collect();
+    let ca = cluster.ca.file("root.pem");
+    let mut id = cluster.customers.last_id;
+    let order = |index: usize| {
+        id += 1;
+        request(index, &format!("order?{id}")).map(|_| id)
+    };
+
+    let has_exited = AtomicBool::new(false);
+    let is_done = || has_exited.load(Ordering::Relaxed);
+    let mut command =
+        cluster.laptop_shell("conduct node reboot --all --yes --wait-timeout 2700 2>&1");
+    let (output, pages, orders) = std::thread::scope(|scope| {
+        let pages = scope.spawn(|| balance(is_done, |index| request_https(&ca, index)));
+        let orders = scope.spawn(|| balance(is_done, order));
+        // A panic here would leave the load running forever.
+        let output = command.output();
+        has_exited.store(true, Ordering::Relaxed);
+        (output.unwrap(), pages.join().unwrap(), orders.join().unwrap())
+    });
+    let text = String::from_utf8_lossy(&output.stdout);
+    println!("{text}");
+    assert!(output.status.success() && !text.contains("will be down"));
+    for (server, before) in cluster.servers.iter().zip(before) {
+        assert_ne!(boot_id(server), before);
+    }
+
+    let failed = Vec::from_iter(pages.iter().filter(|page| page.is_err()));
+    assert!(pages.len() > ORDERS && failed.is_empty(), "{} requests: {failed:?}", pages.len());
+    let acknowledged = Vec::from_iter(orders.into_iter().flatten());
+    println!("  {} requests, {} acknowledged orders", pages.len(), acknowledged.len());
+    assert!(acknowledged.len() > ORDERS);
+    cluster.customers.last_id = id;
+    cluster.customers.acknowledged.extend(acknowledged);
+    cluster.customers.check_orders(0);
 }
 
 fn cut_power(cluster: &mut Cluster, index: usize) {

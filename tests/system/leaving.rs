@@ -86,3 +86,11 @@ fn a_machine_that_is_shut_down_hands_over_its_instances_and_returns_as_the_same_
     cluster.settle();
     cluster.wait_running(stopped, &id, 2);
 }
+
+#[test]
+fn a_daemon_that_is_not_the_system_service_rejects_a_reboot() {
+    let cluster = Cluster::start(1);
+    // Without --yes, not even a broken check can reboot the host.
+    let mut command = cluster[0].conduct(&["node", "reboot", "--all"]);
+    run(command.stdin(std::process::Stdio::null())).failed(5, "the machine's conductd.service");
+}

@@ -18,6 +18,7 @@ use tokio_util::sync::CancellationToken;
 use super::cli::STACK_BYTES;
 use super::clock;
 use super::instances::Instances;
+use super::machine::SimulatedMachine;
 
 /// Settings that disable all features that depend on the host or need privileges.
 const OVERRIDES: [&str; 5] = [
@@ -113,7 +114,8 @@ fn run(
     let _entered = runtime.enter();
     let stop = CancellationToken::new();
     let connect = Box::new(move |events| instances.connect(events));
-    let mut node = Box::pin(run_embedded_node(settings, &conductd, connect, stop.clone()));
+    let machine = Arc::new(SimulatedMachine(settings.state_dir.clone()));
+    let mut node = Box::pin(run_embedded_node(settings, &conductd, connect, machine, stop.clone()));
 
     loop {
         let next = runtime.block_on(async {

@@ -8,6 +8,7 @@ mod cli;
 pub(crate) mod clock;
 mod daemon;
 pub(crate) mod instances;
+pub(crate) mod machine;
 
 use std::fs::File;
 use std::ops::{Deref, DerefMut};

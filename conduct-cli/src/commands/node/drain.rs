@@ -96,7 +96,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     Ok(Exit::Done)
 }
 
-async fn warn_about_anonymous_volumes(
+pub(super) async fn warn_about_anonymous_volumes(
     session: &mut Session<'_>,
     node: &Agent,
 ) -> Result<(), Error> {

@@ -1,10 +1,11 @@
-//! `conduct node`: commands that add, list, check, drain and remove nodes.
+//! `conduct node`: commands that add, list, check, drain, reboot and remove nodes.
 
 mod add;
 pub(super) mod check;
 mod df;
 mod drain;
 mod list;
+mod reboot;
 mod remove;
 mod ssh;
 mod token;
@@ -12,7 +13,7 @@ mod undrain;
 
 use super::tree::{Needs as _, subcommands};
 
-/// Add, list, check, drain and remove nodes
+/// Add, list, check, drain, reboot and remove nodes
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct node add root@10.0.0.1 root@10.0.0.2 root@10.0.0.3")]
 pub(crate) struct Args {
@@ -28,5 +29,6 @@ subcommands! {
     Remove => remove needs Admin,
     Drain => drain needs Admin,
     Undrain => undrain needs Admin,
+    Reboot => reboot needs Admin,
     Token => token needs Admin,
 }

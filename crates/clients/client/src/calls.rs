@@ -3,9 +3,9 @@
 use conduct_api::{
     Accepted, Access, Agent, Bundle, BundleDiagnosis, Done, DownQuery, DrainQuery, EventLine,
     EventQuery, LogLine, LogQuery, Members, Move, NetworkCheck, NewToken, NodeUsage, Project,
-    ProjectRelease, RemovalQuery, Rollout, RolloutAction, RolloutChange, RolloutStart, Routes,
-    ScaleQuery, SecretInfo, Token, TokenRequest, TrafficReport, Volume, VolumeChange, VolumeSync,
-    paths,
+    ProjectRelease, RebootPlan, RebootProgress, RebootRequest, RemovalQuery, Rollout,
+    RolloutAction, RolloutChange, RolloutStart, Routes, ScaleQuery, SecretInfo, Token,
+    TokenRequest, TrafficReport, Volume, VolumeChange, VolumeSync, paths,
 };
 use reqwest::Method;
 use serde::Serialize;
@@ -199,6 +199,33 @@ impl Client {
     pub async fn undrain(&self, node: &str) -> ApiResult<Done> {
         self.call(Request::new(Method::DELETE, self.path(paths::DRAIN, node)?), "an acknowledgment")
             .await
+    }
+
+    pub async fn plan_reboot(&self, node: &str) -> ApiResult<RebootPlan> {
+        // The response waits for a quorum and for the node.
+        let request = Request::get(self.path(paths::REBOOT, node)?);
+        self.send_with_timeout(&request, self.limits.change).await?.json("a reboot plan").await
+    }
+
+    /// Drains a node for a reboot, and blocks the reboot of other nodes.
+    pub async fn prepare_reboot(&self, node: &str, reboot: &RebootRequest) -> ApiResult<Done> {
+        let request = Request::new(Method::PUT, self.path(paths::REBOOT, node)?);
+        self.call(request.json(reboot), "an acknowledgment").await
+    }
+
+    /// Reboots a prepared node if that is safe now. Repeating the call never reboots it twice.
+    pub async fn advance_reboot(
+        &self,
+        node: &str,
+        reboot: &RebootRequest,
+    ) -> ApiResult<RebootProgress> {
+        let request = Request::new(Method::POST, self.path(paths::REBOOT, node)?);
+        self.call(request.json(reboot), "the progress of a reboot").await
+    }
+
+    pub async fn cancel_reboot(&self, node: &str) -> ApiResult<Done> {
+        let request = Request::new(Method::DELETE, self.path(paths::REBOOT, node)?);
+        self.call(request, "an acknowledgment").await
     }
 
     pub async fn volumes(&self) -> ApiResult<Vec<Volume>> {

@@ -9,6 +9,7 @@ use conduct_access::identity::Keyring;
 use conduct_access::secrets::Secrets;
 use conduct_admin::backups;
 use conduct_admin::nodes::joining::{BootstrapPermit, Signer};
+use conduct_admin::nodes::machine::{LocalMachine, Machine, Systemd};
 use conduct_admin::nodes::{self, key_rotation, shutdown};
 use conduct_admin::upgrades::{self, Upgrades};
 use conduct_base::app::AppState;
@@ -96,7 +97,7 @@ enum Mode {
     /// The node runs as its own `conductd` process.
     Standalone,
     /// The node is embedded as a library in another binary.
-    Embedded(RuntimeFactory),
+    Embedded(RuntimeFactory, Arc<dyn Machine>),
 }
 
 /// Runs a standalone node until it exits or a signal stops it.
@@ -129,12 +130,14 @@ pub async fn run_embedded_node(
     settings: &Settings,
     conductd: &Path,
     runtime: RuntimeFactory,
+    machine: Arc<dyn Machine>,
     stop: CancellationToken,
 ) -> anyhow::Result<LoopExit> {
     let sockets = Sockets::open(settings)?;
     let upgrades = Upgrades::new(conductd, settings, String::new(), Vec::new(), |_| Ok(()));
     let stop = Box::pin(stop.cancelled().map(|()| StopReason::Stop));
-    let running = run(settings, &upgrades, None, &sockets, conductd, Mode::Embedded(runtime), stop);
+    let mode = Mode::Embedded(runtime, machine);
+    let running = run(settings, &upgrades, None, &sockets, conductd, mode, stop);
     let (exit, _) = Box::pin(running).await?;
     Ok(exit)
 }
@@ -150,6 +153,10 @@ async fn run(
     mode: Mode,
     stop: LocalBoxFuture<'_, StopReason>,
 ) -> anyhow::Result<(LoopExit, StopReason)> {
+    let machine: Arc<dyn Machine> = match &mode {
+        Mode::Standalone => Arc::new(Systemd),
+        Mode::Embedded(_, machine) => Arc::clone(machine),
+    };
     let is_standalone = matches!(mode, Mode::Standalone);
     let loop_runtime = if is_standalone { start_loop_thread()? } else { Handle::current() };
 
@@ -165,6 +172,7 @@ async fn run(
 
     let Base { mut setup, peer_server, node, handlers, inputs } = base;
     setup.add_extension(Arc::clone(upgrades));
+    setup.add_extension(Arc::new(LocalMachine::new(machine)));
     for start in FEATURES {
         start(&mut setup)?;
     }
@@ -360,7 +368,7 @@ impl Base {
                 let runtime = Runtime::open(config, runtime_events).await?;
                 (runtime.clone(), Box::new(move |order| runtime.order(order)))
             }
-            Mode::Embedded(create_runtime) => {
+            Mode::Embedded(create_runtime, _) => {
                 // Features still use the host runtime, to read archives for example. It gets no
                 // orders, and its events are discarded.
                 config.running_binary = binary.to_owned();

@@ -19,6 +19,7 @@ pub use conduct_access::identity::{
 pub use conduct_access::initial_admin::{create_initial_credentials, is_initial_token_pending};
 pub use conduct_admin::nodes::admin::{AdminRequest, Outcome, send_admin_request, wait_for_exit};
 pub use conduct_admin::nodes::joining::BootstrapPermit;
+pub use conduct_admin::nodes::machine::Machine;
 pub use conduct_base::clock::{set_clock_source, wall};
 pub use conduct_base::log::{start_log, write_fatal_error};
 pub use conduct_base::node_loop::{LoopExit, OrderHandler};

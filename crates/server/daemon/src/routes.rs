@@ -91,6 +91,7 @@ fn sections() -> Vec<Section> {
             [instances::usage::routes(), instances::sessions::routes()].concat(),
         ),
         section("Members and agents", Port::Control, nodes::members::routes()),
+        section("Reboots", Port::Control, nodes::reboots::routes()),
         section("Versions and upgrades", Port::Control, upgrades::routes::routes()),
         section("Events", Port::Control, conduct_observe::events::routes()),
         section("Access", Port::Control, conduct_access::tokens::routes()),

@@ -9,6 +9,8 @@ use conduct_admin::backups::offsite::RunBackup;
 use conduct_admin::nodes::admin::DrainSender;
 use conduct_admin::nodes::joining::{JoinTokenUse, StoredJoinToken};
 use conduct_admin::nodes::key_rotation::FetchKeys;
+use conduct_admin::nodes::machine::{ReadBoot, RebootMachine};
+use conduct_admin::nodes::reboots::Reboot;
 use conduct_admin::nodes::recovery::ReadStateSummary;
 use conduct_admin::upgrades::files::History;
 use conduct_admin::upgrades::keeper::{ABSTAINS, AwaitRestart, DOWN, WAITS};
@@ -99,7 +101,7 @@ fn objects_requests_and_secrets_match_their_golden_bytes() {
     objects! {
         Admission AlertLog DomainAgent FloatingIpConfig JoinTokenUse StoredJoinToken LogTarget
         Notifier NotifierStatus IssuanceProblem PushedImage Rotation SnapshotStatus Thumbprint Trigger
-        TriggerCall TriggerStatus OffsiteRecord OffsiteSettings
+        TriggerCall TriggerStatus OffsiteRecord OffsiteSettings Reboot
     }
 
     add_requests(&mut golden);
@@ -121,7 +123,7 @@ fn add_requests(golden: &mut Golden) {
         golden, add, PeerRequest:
         AlertLog CredentialsRequest ReadStateSummary Chunk DecryptSecret Diagnostics DrainSender
         EventRequest FetchKeys FindPaths FloatingIpStatusRequest PortsInUseRequest HistoryRequest LinksRequest ListAudit
-        ReadLastSync PurgeReplicaFiles
+        ReadLastSync PurgeReplicaFiles ReadBoot RebootMachine
         ReadLogs MeasureDisk ReadAudit ReadChecks ReadProgress ReadUsage ReadVersion
         RecordSnapshots ReportKeys CertificatesRequest StoreEvents TakeArchive Unpack
     }

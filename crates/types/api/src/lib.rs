@@ -22,6 +22,7 @@ mod policies;
 mod prepared;
 mod projects;
 mod quotas;
+mod reboots;
 mod recovery;
 mod resolve;
 mod rollouts;
@@ -92,6 +93,7 @@ pub use projects::{
     ServiceAction, ServiceApply, ServiceProgress, ServiceState,
 };
 pub use quotas::{Quota, QuotaAmounts};
+pub use reboots::{RebootPhase, RebootPlan, RebootProgress, RebootRequest};
 pub use recovery::{LateChange, NodeStateSummary, Survey, SurveyedNode};
 pub use resolve::{BundleCandidate, ResolveBundleError, resolve};
 pub use rollouts::{

@@ -39,6 +39,7 @@ pub const EVENT_STREAM: &str = "/v2/events/stream";
 
 pub const MEMBERS: &str = "/v2/members";
 pub const DRAIN: &str = "/v2/members/{member}/drain";
+pub const REBOOT: &str = "/v2/members/{member}/reboot";
 pub const REVOCATION: &str = "/v2/members/{member}/revocation";
 pub const VERSIONS: &str = "/v2/versions";
 pub const VERSION: &str = "/v2/members/{member}/version";

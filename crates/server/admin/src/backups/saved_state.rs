@@ -17,6 +17,7 @@ use conduct_storage::snapshots::status::interval;
 /// snapshots.
 const EXCLUDED_KINDS: &[&str] = &[
     "drain",
+    "reboot",
     "revocation",
     "admission",
     "pending-claim",

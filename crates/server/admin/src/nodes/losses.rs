@@ -43,6 +43,12 @@ async fn list(app: App, client: Client) -> Result<List<NodeLoss>, ApiError> {
     Ok(List(layout.nodes.keys().map(visible).collect()))
 }
 
+/// Returns the impact of losing `node`. An unreachable node is reported as breaking the quorum.
+pub(super) fn loss_of(view: &View, node: NodeKey) -> NodeLoss {
+    let layout = Layout::from_view(view);
+    if layout.nodes.contains_key(&node) { layout.loss(node) } else { NodeLoss::default() }
+}
+
 /// Returns the avoidable single points of failure, as pairs of node address and risk.
 pub fn risks(view: &View) -> Vec<(String, Risk)> {
     let layout = Layout::from_view(view);

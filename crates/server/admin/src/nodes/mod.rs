@@ -1,11 +1,13 @@
-//! Node administration: membership, joining, key rotation, draining and recovery.
+//! Node administration: membership, joining, key rotation, draining, rebooting and recovery.
 
 pub mod admin;
 pub mod joining;
 pub mod key_rotation;
 pub mod losses;
+pub mod machine;
 pub mod members;
 pub mod rebalancing;
+pub mod reboots;
 pub mod recovery;
 pub mod shutdown;
 
@@ -22,6 +24,7 @@ use tokio::time::sleep;
 
 use crate::nodes::admin::DrainSender;
 use crate::nodes::key_rotation::FetchKeys;
+use crate::nodes::machine::{ReadBoot, RebootMachine};
 use crate::nodes::recovery::ReadStateSummary;
 
 const ADDRESS_WRITE_DELAY: Duration = Duration::from_millis(500);
@@ -31,6 +34,9 @@ pub fn start(setup: &mut Setup) -> anyhow::Result<()> {
     setup.peers.register::<ReadStateSummary>();
     setup.peers.register::<ReportKeys>();
     setup.peers.register::<FetchKeys>();
+    setup.peers.register::<ReadBoot>();
+    setup.peers.register::<RebootMachine>();
+    setup.server_task("reboots", reboots::finish_reboots);
     setup.task("certificate-renewal", |app| {
         Arc::clone(app.extension::<Keyring>()).run_renewal_loop(app.node.views())
     });
