@@ -68,9 +68,9 @@ impl ApiError {
     /// Creates the error for a resource that could not be read locally or from another node.
     pub fn unreadable(what: impl Display, error: &SourceError) -> ApiError {
         let (status, code) = match error {
-            SourceError::NotFound | SourceError::Unreachable(_) => {
-                (StatusCode::SERVICE_UNAVAILABLE, "unavailable")
-            }
+            SourceError::NotFound
+            | SourceError::Unreachable(_)
+            | SourceError::NoResponse { .. } => (StatusCode::SERVICE_UNAVAILABLE, "unavailable"),
             SourceError::Failed(_) => (StatusCode::INTERNAL_SERVER_ERROR, "failed"),
         };
         let text = format!("could not read {what}: {}", with_causes(error));
@@ -211,6 +211,9 @@ pub enum SourceError {
     NotFound,
     #[error("node {} does not respond", .0.short())]
     Unreachable(NodeKey),
+    /// A request to the node failed or timed out.
+    #[error("node {} does not respond: {reason}", node.short())]
+    NoResponse { node: NodeKey, reason: String },
     #[error("it could not be read")]
     Failed(#[source] BoxError),
 }

@@ -87,7 +87,7 @@ impl App {
         call_peer(&self.net, node, &request).await.map_err(|error| match error {
             PeerError::Net(error) => {
                 tracing::info!(peer = %node.short(), %error, "node does not respond");
-                SourceError::Unreachable(node)
+                SourceError::NoResponse { node, reason: error.to_string() }
             }
             error => SourceError::Failed(Box::new(error)),
         })
@@ -207,7 +207,8 @@ where
 {
     let query_with_timeout = async |node: NodeKey| {
         let response = tokio::time::timeout(NODE_TIMEOUT, query(node)).await;
-        (node, response.unwrap_or(Err(SourceError::Unreachable(node))))
+        let reason = format!("timed out after {} s", NODE_TIMEOUT.as_secs());
+        (node, response.unwrap_or(Err(SourceError::NoResponse { node, reason })))
     };
     join_all(nodes.into_iter().take(NODES_MAX).map(query_with_timeout)).await
 }
@@ -235,6 +236,15 @@ pub fn unreachable_nodes_header<T>(view: &View, responses: &NodeResponses<T>) ->
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn the_error_for_a_silent_node_names_the_timeout() {
+        let node: NodeKey = "01".repeat(32).parse().unwrap();
+        let responses: NodeResponses<()> =
+            query_nodes(vec![node], |_| std::future::pending()).await;
+        let error = responses[0].1.as_ref().unwrap_err().to_string();
+        assert!(error.ends_with("timed out after 4 s"), "{error}");
+    }
 
     #[test]
     fn a_request_has_exactly_one_name() {

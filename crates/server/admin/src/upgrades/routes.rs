@@ -77,7 +77,7 @@ async fn version(app: &App, client: &Client, view: &View, node: NodeKey) -> Node
     let member = &view.members[&node];
     let response = if node == view.node || member.status == Status::Alive {
         app.call(node, ReadVersion).await.map_err(|error| match error {
-            SourceError::Unreachable(_) => "not responding".to_owned(),
+            SourceError::NoResponse { .. } => "not responding".to_owned(),
             error => with_causes(&error),
         })
     } else {
