@@ -79,7 +79,7 @@ fn check_cluster_test(cluster: &Cluster, id: &str) {
     assert_eq!(field_names(&report), fields);
     assert_nothing_is_left(1);
 
-    for (signal, code) in [("INT", 130), ("HUP", 129)] {
+    for (signal, code) in [("INT", 130), ("HUP", 129), ("QUIT", 131)] {
         let running = test().stdout(Stdio::piped()).stderr(Stdio::piped()).spawn().unwrap();
         within(test_timeout(), "the cluster test has created its project", || {
             let projects = node.json("/v2/projects")?;

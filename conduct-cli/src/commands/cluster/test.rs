@@ -203,7 +203,7 @@ impl ClusterTest<'_> {
         let result: Result<String, Error> = tokio::select! {
             biased;
             exit = interrupted => Err(Failure::new(exit, "interrupted").into()),
-            failure = wait_for_hangup() => Err(failure.into()),
+            failure = wait_for_hangup_or_quit() => Err(failure.into()),
             result = timeout(limit, work) => result.unwrap_or_else(|_| {
                 let message = format!("timed out after {} s", limit.as_secs());
                 Err(Failure::new(Exit::Timeout, message).into())
@@ -467,17 +467,24 @@ impl ClusterTest<'_> {
     }
 }
 
-/// Waits for SIGHUP, so that the test project is cleaned up even if the terminal is closed.
-async fn wait_for_hangup() -> Failure {
-    #[cfg(unix)]
-    return match tokio::signal::unix::signal(tokio::signal::unix::SignalKind::hangup()) {
-        Ok(mut signal) => {
-            signal.recv().await;
-            Failure::new(Exit::Remote(129), "the terminal was closed")
+/// Waits for SIGHUP or SIGQUIT, so that the test project is cleaned up after those too.
+#[cfg(unix)]
+async fn wait_for_hangup_or_quit() -> Failure {
+    use tokio::signal::unix::{SignalKind, signal};
+
+    match (signal(SignalKind::hangup()), signal(SignalKind::quit())) {
+        (Ok(mut hangup), Ok(mut quit)) => tokio::select! {
+            _ = hangup.recv() => Failure::new(Exit::Remote(129), "the terminal was closed"),
+            _ = quit.recv() => Failure::new(Exit::Remote(131), "interrupted"),
+        },
+        (Err(error), _) | (_, Err(error)) => {
+            Failure::new(Exit::Failed, format!("could not listen for signals: {error}"))
         }
-        Err(error) => Failure::new(Exit::Failed, format!("could not listen for signals: {error}")),
-    };
-    #[cfg(not(unix))]
+    }
+}
+
+#[cfg(not(unix))]
+async fn wait_for_hangup_or_quit() -> Failure {
     std::future::pending().await
 }
 
