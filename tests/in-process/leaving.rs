@@ -1,9 +1,11 @@
 //! Tests of draining nodes.
 
-use conduct_tests::client::conduct;
-use conduct_tests::run;
+use std::time::Duration;
 
-use crate::harness::Cluster;
+use conduct_tests::client::conduct;
+use conduct_tests::{eventually, run};
+
+use crate::harness::{Cluster, clock};
 
 #[test]
 fn the_only_node_of_a_cluster_cannot_be_drained_or_leave() {
@@ -25,4 +27,18 @@ fn a_drain_keeps_instances_that_no_other_node_can_take_unless_it_is_forced() {
     assert_eq!(cluster[0].instances(&id).as_ref(), Ok(&before));
     conduct(&cluster[0], &format!("node drain {host} --force")).ok();
     assert_eq!(cluster[0].instances(&id).expect("a list").len(), 1);
+}
+
+#[test]
+fn removing_an_agent_minutes_after_it_left_needs_no_key_rotation() {
+    let mut cluster = Cluster::start(1);
+    let agent = cluster.add_agent();
+    cluster.start_node(agent);
+    eventually("the agent has joined", || cluster[agent].ready());
+    run(&mut cluster[agent].conductd(&["leave"])).ok();
+
+    // Admissions are pruned once a minute, which the API does not show.
+    clock::sleep(Duration::from_secs(125));
+    conduct(&cluster[0], &format!("node remove {}", cluster[agent].ip())).ok();
+    assert_eq!(cluster[0].json("/v2/keys").unwrap()["isExposed"], false);
 }

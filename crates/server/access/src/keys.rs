@@ -82,6 +82,14 @@ impl Admission {
     }
 }
 
+/// Replaces the [`Admission`] of an agent that has left, to show that it never had the cluster keys.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+pub struct FormerAgent {}
+
+impl Object for FormerAgent {
+    const KIND: &'static str = "former-agent";
+}
+
 /// Adds any missing members to the allowlist of admitted nodes. A member is missing if it joined
 /// without a join token, as the first node does.
 ///
@@ -189,7 +197,11 @@ impl Rotations {
         records.sort();
         let mut removed_cores = objects.revoked_nodes();
         removed_cores.retain(|node| {
-            objects.get::<Admission>(&node.to_string()).is_none_or(|admission| admission.is_core())
+            let name = node.to_string();
+            match objects.get::<Admission>(&name) {
+                Some(admission) => admission.is_core(),
+                None => objects.get::<FormerAgent>(&name).is_none(),
+            }
         });
         Rotations { records, removed_cores }
     }

@@ -2,7 +2,7 @@
 //! peer requests and secrets of all daemon features.
 
 use conduct_access::identity::{JoinRequest, JoinResponse};
-use conduct_access::keys::{Admission, ReportKeys, Rotation};
+use conduct_access::keys::{Admission, FormerAgent, ReportKeys, Rotation};
 use conduct_access::secrets::DecryptSecret;
 use conduct_access::with_secret::WithSecret;
 use conduct_admin::backups::offsite::RunBackup;
@@ -101,7 +101,7 @@ fn objects_requests_and_secrets_match_their_golden_bytes() {
     objects! {
         Admission AlertLog DomainAgent FloatingIpConfig JoinTokenUse StoredJoinToken LogTarget
         Notifier NotifierStatus IssuanceProblem PushedImage Rotation SnapshotStatus Thumbprint Trigger
-        TriggerCall TriggerStatus OffsiteRecord OffsiteSettings Reboot
+        TriggerCall TriggerStatus OffsiteRecord OffsiteSettings Reboot FormerAgent
     }
 
     add_requests(&mut golden);

@@ -20,6 +20,7 @@ const EXCLUDED_KINDS: &[&str] = &[
     "reboot",
     "revocation",
     "admission",
+    "former-agent",
     "pending-claim",
     "subnet",
     "pending-subnet",

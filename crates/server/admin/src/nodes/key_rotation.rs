@@ -10,7 +10,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
 use conduct_access::identity::{ClusterKeys, Keyring};
-use conduct_access::keys::{Admission, Rotation, RotationStep, Rotations, query_participants};
+use conduct_access::keys::{
+    Admission, FormerAgent, Rotation, RotationStep, Rotations, query_participants,
+};
 use conduct_api::RotationPhase;
 use conduct_base::app::App;
 use conduct_base::clock;
@@ -272,7 +274,22 @@ impl KeyRotation {
         let left = view.members.iter().filter(|(_, member)| member.status == Status::Left);
         let left: Vec<_> = left.map(|(node, _)| node.to_string()).collect();
         for node in left.iter().filter(|node| view.objects.version::<Admission>(node).is_some()) {
+            if view.objects.get::<Admission>(node).is_some_and(|admission| !admission.is_core()) {
+                commit(&self.app.node, Command::set(node, &FormerAgent {})).await?;
+            } else if view.objects.get::<FormerAgent>(node).is_some() {
+                // The agent had rejoined as a core node.
+                commit(&self.app.node, Command::delete::<FormerAgent>(node)).await?;
+            }
             commit(&self.app.node, Command::delete::<Admission>(node)).await?;
+        }
+
+        // Forget agents when the member list does, so that the records do not accumulate.
+        let revoked = view.objects.revoked_nodes();
+        let agents = view.objects.iter::<FormerAgent>();
+        let mut unlisted: Vec<NodeKey> = agents.filter_map(|(name, _)| name.parse().ok()).collect();
+        unlisted.retain(|node| !view.members.contains_key(node) && !revoked.contains(node));
+        for node in unlisted {
+            commit(&self.app.node, Command::delete::<FormerAgent>(&node.to_string())).await?;
         }
         Ok(())
     }
