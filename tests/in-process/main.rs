@@ -27,6 +27,7 @@ mod placement;
 mod policies;
 mod previews;
 mod reboots;
+mod problems;
 mod recovery;
 mod releases;
 mod service_locator;

@@ -118,10 +118,13 @@ fn queued_service_and_outage_are_reported() {
     let cluster = start_shop();
     conduct(&cluster, "shop", "up").ok();
     conduct(&cluster, ".", &format!("node drain {} --force", cluster[0].ip())).ok();
-    let status: Value =
-        serde_json::from_str(conduct(&cluster, ".", "status -o json").ok()).unwrap();
-    let outages = status["outages"].as_array().unwrap();
-    assert!(outages.contains(&json!("Service shop/web: 0 of 1 ready")), "{status}");
+    let status = conduct(&cluster, ".", "status -o json");
+    assert_eq!(status.code, 1, "{status:?}");
+    let status: Value = serde_json::from_str(&status.stdout).unwrap();
+    let problem = &status["problems"][0];
+    assert_eq!(problem["cause"]["subject"], "shop/db", "{status}");
+    let consequence = problem["consequences"][0]["message"].as_str().unwrap();
+    assert!(consequence.starts_with("Service shop/web: 0 of 1 ready"), "{status}");
 
     conduct(&cluster, "shop", "up --no-wait --project second").ok();
     eventually("web waits for db", || {

@@ -26,7 +26,7 @@ const bundles = times(200, (index) => ({
   bundleExecutions: times(10, (number) => instance(index * 10 + number)),
 }));
 
-const cluster = { node: nodes[0].key, quarantine: null, ingressPort: 9000, alerts: [] };
+const cluster = { node: nodes[0].key, quarantine: null, ingressPort: 9000, problems: [] };
 const frame = (name, data) => `data:${JSON.stringify(data)}\nevent:${name}\n\n`;
 const overview = (nodes, bundles) =>
   frame("overview", { cluster, nodes: byKey(nodes, "key"), bundles: byKey(bundles, "bundleId"), projects: {}, rollouts: {}, volumes: {}, removed: [] });

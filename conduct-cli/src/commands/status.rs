@@ -1,7 +1,6 @@
-//! `conduct status`: shows current outages and the impact of losing each node.
+//! `conduct status`: shows current problems and the impact of losing each node.
 
-use conduct_api::{Bundle, NodeLoss, NodeVersion, Volume, paths};
-use conduct_model::SortedMap;
+use conduct_api::{NodeLoss, NodeVersion, Problem, paths};
 use serde_json::json;
 
 use crate::bundles::host_sort_key;
@@ -9,9 +8,10 @@ use crate::errors::Error;
 use crate::session::Session;
 use crate::{Exit, Table, sanitize, times};
 
-/// Show current outages and the impact of losing each node
+/// Show current problems and the impact of losing each node
 ///
-/// Unhealthy nodes and services with missing instances are listed first.
+/// Starts with what is wrong now: each root cause, with its consequences below it. Exits with
+/// status 1 if there is a problem.
 ///
 /// Then, for each reachable node, shows whether the cluster would keep its quorum without it, which
 /// services would stop, and which data would be lost. An interrupted service restarts on another
@@ -35,12 +35,23 @@ pub(crate) async fn run(_: &Args, session: &mut Session<'_>) -> Result<Exit, Err
 
     let mut nodes = client.versions().await?;
     nodes.sort_by_key(|node| host_sort_key(&node.host));
-    let outages = describe_outages(&nodes, &client.bundles().await?, &client.volumes().await?);
-    let mut text = if outages.is_empty() { String::new() } else { outages.join("\n") + "\n\n" };
+    let problems: Vec<Problem> = client.list(paths::PROBLEMS).await?;
+    let mut text = describe_problems(&problems) + "\n\n";
     text.push_str(&table.text());
     text.extend(quorum_note(&losses, &nodes).map(|note| sanitize(&note) + "\n"));
-    session.show(&text, &json!({"outages": outages, "losses": losses}))?;
+    session.show(&text, &json!({"problems": problems, "losses": losses}))?;
 
+    // Only a node itself knows that it is starting, upgrading or quarantined.
+    let symptoms = || problems.iter().flat_map(Problem::symptoms);
+    for node in nodes.iter().filter(|node| symptoms().all(|symptom| symptom.subject != node.host)) {
+        if let Some(state) = &node.problem {
+            session.output.warning(sanitize(&format!("node {}: {state}", node.host)));
+        }
+    }
+    if let Some(service) = symptoms().find(|symptom| symptom.bundle.is_some()) {
+        let why = session.command(&format!("why {}", sanitize(&service.subject)));
+        session.hint(format_args!("Details: {why}"));
+    }
     super::cluster::warn_if_quarantined(session).await?;
     if losses
         .iter()
@@ -50,7 +61,7 @@ pub(crate) async fn run(_: &Args, session: &mut Session<'_>) -> Result<Exit, Err
         let show = session.command("volume show VOLUME");
         session.hint(format_args!("See why a volume has no snapshot on another node: {show}"));
     }
-    Ok(Exit::Done)
+    Ok(if problems.is_empty() { Exit::Done } else { Exit::Failed })
 }
 
 fn describe_effects(loss: &NodeLoss) -> Vec<String> {
@@ -79,34 +90,18 @@ fn describe_effects(loss: &NodeLoss) -> Vec<String> {
     if all.is_empty() { vec!["no service stops, no data is lost".to_owned()] } else { all }
 }
 
-/// Returns a line for each unhealthy node, failover and service with missing instances.
-fn describe_outages(nodes: &[NodeVersion], bundles: &[Bundle], volumes: &[Volume]) -> Vec<String> {
-    let mut lines = Vec::new();
-    for node in nodes {
-        if let Some(problem) = &node.problem {
-            lines.push(sanitize(&format!("Node {}: {problem}", node.host)));
-        }
+fn describe_problems(problems: &[Problem]) -> String {
+    let mut lines = vec![match problems.len() {
+        0 => "No problems.".to_owned(),
+        1 => "1 problem:".to_owned(),
+        count => format!("{count} problems:"),
+    }];
+    for Problem { cause, consequences } in problems {
+        lines.push(sanitize(&cause.message));
+        lines
+            .extend(consequences.iter().map(|effect| format!("  - {}", sanitize(&effect.message))));
     }
-
-    for volume in volumes.iter().filter(|volume| volume.state == "failing over") {
-        lines.push(sanitize(&format!("Volume {}: failover in progress", volume.id)));
-    }
-
-    // During a rollout, a service has instances of two releases.
-    let mut services: SortedMap<String, (usize, usize)> = SortedMap::new();
-    for bundle in bundles {
-        let scale = bundle.bundle_scale.as_ref().map_or(0, |desired| desired.scale);
-        let (ready, desired) = services.entry(bundle.display_name()).or_default();
-        *ready += bundle.bundle_executions.iter().filter(|instance| instance.is_active).count();
-        *desired += scale.saturating_sub(bundle.completed) as usize;
-    }
-    for (name, (ready, desired)) in services {
-        if ready < desired {
-            lines.push(sanitize(&format!("Service {name}: {ready} of {desired} ready")));
-        }
-    }
-
-    lines
+    lines.join("\n")
 }
 
 fn quorum_note(losses: &[NodeLoss], nodes: &[NodeVersion]) -> Option<String> {
@@ -117,7 +112,7 @@ fn quorum_note(losses: &[NodeLoss], nodes: &[NodeVersion]) -> Option<String> {
         .iter()
         .filter(|node| node.is_core)
         .filter(|node| {
-            matches!(node.problem.as_deref(), Some("down" | "unreachable" | "restarting"))
+            matches!(node.problem.as_deref(), Some("down" | "unreachable" | "restarting" | "left"))
         })
         .map(|node| node.host.as_str())
         .collect();

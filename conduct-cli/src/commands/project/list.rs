@@ -1,6 +1,6 @@
 //! `conduct project list`: lists projects with their latest release.
 
-use conduct_api::{Project, ServiceState};
+use conduct_api::{Problem, Project, ServiceState, paths};
 use serde_json::json;
 
 use crate::errors::Error;
@@ -51,7 +51,22 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     }
     let names: String = listed.map(|project| sanitize(&project.name) + "\n").collect();
 
-    let mut table = Table::new(&["PROJECT", "SERVICES", "RELEASE", "TIME", "BY", "RESULT"]);
+    let problems: Vec<Problem> = match client.list(paths::PROBLEMS).await {
+        Err(error) if error.status() == Some(404) => {
+            session.output.warning("this node is too old to report problems");
+            Vec::new()
+        }
+        response => response?,
+    };
+    let count_problems = |project: &Project| {
+        let affects = |problem: &&Problem| {
+            problem.symptoms().any(|symptom| symptom.projects.contains(&project.name))
+        };
+        problems.iter().filter(affects).count()
+    };
+
+    let mut table =
+        Table::new(&["PROJECT", "SERVICES", "PROBLEMS", "RELEASE", "TIME", "BY", "RESULT"]);
     for project in &projects {
         let healthy = project.services.iter().filter(|service| {
             matches!(
@@ -67,6 +82,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             } else {
                 format!("{} of {}", healthy.count(), project.services.len())
             },
+            count_problems(project).to_string(),
             last.number.to_string(),
             times::clock(&last.started_at.to_string(), false),
             last.by,
@@ -74,10 +90,18 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         ]);
     }
 
-    let documents = projects
-        .iter()
-        .map(|project| json!({"id": project.name, "services": project.services, "releases": project.releases}));
+    let documents = projects.iter().map(|project| {
+        json!({
+            "id": project.name,
+            "services": project.services,
+            "releases": project.releases,
+            "problems": count_problems(project),
+        })
+    });
     let text = if session.options.output.quiet { names } else { table.text() };
     session.show(&text, &documents.collect())?;
+    if projects.iter().any(|project| count_problems(project) > 0) {
+        session.hint(format_args!("See the problems: {}", session.command("status")));
+    }
     Ok(Exit::Done)
 }

@@ -272,13 +272,13 @@ export function releaseStatus({ state }) {
 }
 
 /** @type {(project: Api.Project) => Status} */
-export function projectStatus({ services, releases }) {
+export function projectStatus({ name, services, releases }) {
   const [last, all] = [releases.at(-1), services.map(serviceStatus)];
   if (last && !last.endedAt) return ["down", "purge"].includes(last.kind) ? { tone: "busy", label: "removing" } : releaseStatus(last);
   if (services.length === 0) return { tone: "idle", label: "down" };
-  const problems = all.filter(isProblem);
-  if (problems.length > 0) return { tone: problems.some(({ tone }) => tone === "bad") ? "bad" : "warning", label: count(problems.length, "problem") };
-  if (all.some(({ tone }) => tone === "busy")) return { tone: "busy", label: "changing" };
+  const problems = (state.cluster?.problems ?? []).filter(({ cause, consequences }) => [cause, ...consequences].some(({ projects }) => projects.includes(name)));
+  if (problems.length > 0) return { tone: all.some(({ tone }) => tone === "bad") ? "bad" : "warning", label: count(problems.length, "problem") };
+  if (all.some((status) => status.tone === "busy" || isProblem(status))) return { tone: "busy", label: "changing" };
   return all.some(({ tone }) => tone === "good") ? { tone: "good", label: "running" } : { tone: "idle", label: "stopped" };
 }
 

@@ -11,7 +11,7 @@ use std::time::Duration;
 use conduct_access::identity::Keyring;
 use conduct_admin::backups::offsite::{BackupProblems, backup_problems};
 use conduct_admin::nodes::losses::{Risk, risks};
-use conduct_api::{Alert, ReplicaStatus, Timestamp, paths};
+use conduct_api::{Alert, Problem, ReplicaStatus, Timestamp, paths};
 use conduct_base::app::{App, PerView, host_of};
 use conduct_base::client::{Client, Role};
 use conduct_base::clock::wall;
@@ -32,6 +32,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::log_targets::progress::Progress;
 use crate::metrics::{LocalVolume, Metrics, failing_disks, local_volumes, missing_instances};
+use crate::problems::find_problems;
 
 const INTERVAL: Duration = Duration::from_secs(5);
 const MINUTE: u64 = 60_000;
@@ -42,12 +43,20 @@ const DAY_SECONDS: f64 = 86_400.0;
 const CLUSTER: &str = "cluster";
 
 pub fn routes() -> Vec<Route> {
-    vec![Route::get(
-        Role::View,
-        paths::ALERTS,
-        list,
-        "Lists the currently firing alerts, oldest first.",
-    )]
+    vec![
+        Route::get(
+            Role::View,
+            paths::ALERTS,
+            list,
+            "Lists the currently firing alerts, oldest first.",
+        ),
+        Route::get(
+            Role::View,
+            paths::PROBLEMS,
+            list_problems,
+            "Lists what is wrong now, grouped by root cause. Works without a quorum.",
+        ),
+    ]
 }
 
 /// Returns the `NoQuorum` alert if this node has lost quorum. The alert is computed on demand
@@ -81,15 +90,19 @@ pub(crate) fn firing(view: &View) -> Vec<Alert> {
 }
 
 async fn list(app: App, client: Client) -> Result<List<Alert>, ApiError> {
-    Ok(List(visible(&*app.view().await?, &client)))
-}
-
-pub(crate) fn visible(view: &View, client: &Client) -> Vec<Alert> {
-    let mut all = firing(view);
+    let mut all = firing(&*app.view().await?);
     all.retain(|alert| {
         client.can_see(&alert.subject) || ["NoQuorum", "NodeDown"].contains(&alert.name.as_str())
     });
-    all
+    Ok(List(all))
+}
+
+async fn list_problems(app: App, client: Client) -> Result<List<Problem>, ApiError> {
+    Ok(List(current_problems(&*app.view().await?, Some(&client))))
+}
+
+pub(crate) fn current_problems(view: &View, client: Option<&Client>) -> Vec<Problem> {
+    find_problems(view, &firing(view), client, wall())
 }
 
 /// Periodically evaluates the alert conditions and records changes until the daemon stops.
@@ -129,7 +142,11 @@ pub(crate) async fn watch(app: App) {
             loss_risks,
             ..Readings::collect(&app, &view)
         };
-        let [cluster_wide, local] = evaluator.evaluate(&readings, &host_of(&view, view.node), now);
+        let mut conditions = evaluator.evaluate(&readings, &host_of(&view, view.node), now);
+        if !readings.down_members.is_empty() {
+            evaluator.inhibit(&view, &readings.down_members, &mut conditions, now);
+        }
+        let [cluster_wide, local] = conditions;
 
         let logs = [
             (view.node.to_string(), local, true),
@@ -575,6 +592,39 @@ impl Evaluator {
                 };
             conditions.into_iter().map(alert).collect()
         })
+    }
+
+    /// Keeps the consequences of a dead node from firing, because its own alert covers them.
+    fn inhibit(
+        &mut self,
+        view: &View,
+        down_members: &[String],
+        conditions: &mut [Vec<(Alert, bool)>; 2],
+        now: WallTime,
+    ) {
+        let recorded = firing(view);
+        let mut alerts = recorded.clone();
+        alerts.extend(conditions.iter().flatten().map(|(alert, _)| alert.clone()));
+
+        for Problem { cause, consequences } in find_problems(view, &alerts, None, now) {
+            if cause.name != "NodeDown" || !down_members.contains(&cause.subject) {
+                continue;
+            }
+            let is_covered = |name: &str, subject: &str| {
+                name != "NodeDown"
+                    && consequences
+                        .iter()
+                        .any(|other| other.name == name && other.subject == subject)
+            };
+            for (alert, is_due) in conditions.iter_mut().flatten() {
+                *is_due &= !is_covered(&alert.name, &alert.subject);
+            }
+            // Restart the pending periods, so that services can recover when the node returns. A
+            // node that flaps too briefly to raise its own alert must not postpone others forever.
+            if recorded.iter().any(|alert| cause.matches(alert)) {
+                self.pending.retain(|(name, subject), _| !is_covered(name, subject));
+            }
+        }
     }
 
     fn record_sample(&mut self, readings: &Readings, now: WallTime) {

@@ -8,6 +8,7 @@ pub mod events;
 pub mod log_targets;
 pub mod metrics;
 pub mod notifiers;
+mod problems;
 mod series;
 mod statsd;
 pub mod support;

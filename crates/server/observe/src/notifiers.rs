@@ -1,6 +1,7 @@
 //! Sends webhook and email notifications about alerts, rollouts and failed jobs. They are delivered
 //! in order and at least once. Only the first reachable node in the voter list sends them.
 
+use std::cell::LazyCell;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -36,13 +37,16 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::time::{sleep, timeout};
 
-use crate::alerts::{AlertLog, no_quorum_alert};
+use crate::alerts::{AlertLog, current_problems, no_quorum_alert};
 
 const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(10);
 const MAIL_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// How long quorum must be lost before a notification is sent.
 const NO_QUORUM_DELAY: Duration = Duration::from_secs(30);
+
+/// Maximum number of consequences that the text of a notification lists.
+const CONSEQUENCES_MAX: usize = 20;
 
 const NOTIFIERS_MAX: usize = 16;
 
@@ -218,6 +222,7 @@ impl Notifier {
             }
         }
 
+        let problems = LazyCell::new(|| current_problems(view, None));
         for (source, AlertLog(alerts)) in view.objects.iter() {
             for (alert, resolved_at) in alerts {
                 // Hash the subject, because it may contain characters that are invalid in an HTTP
@@ -227,13 +232,9 @@ impl Notifier {
                     Digest::of(format!("{} {}", alert.name, alert.subject).as_bytes()).short(),
                     alert.since.0.as_millis()
                 );
-                add(
-                    &id,
-                    "alertFiring",
-                    alert.since,
-                    format!("{}: {}", alert.name, alert.message),
-                    json!(alert),
-                );
+                let current: &[api::Problem] =
+                    if resolved_at.is_none() { problems.as_slice() } else { &[] };
+                add(&id, "alertFiring", alert.since, firing_text(&alert, current), json!(alert));
                 if let Some(time) = resolved_at {
                     add(
                         &id,
@@ -254,6 +255,19 @@ impl Notifier {
         all.sort_by_key(|notification| notification.time);
         all.split_off(all.len().saturating_sub(NOTIFICATIONS_MAX))
     }
+}
+
+/// Describes an alert, with one more line for each of its consequences.
+fn firing_text(alert: &Alert, problems: &[api::Problem]) -> String {
+    let mut lines = vec![format!("{}: {}", alert.name, alert.message)];
+    if let Some(problem) = problems.iter().find(|problem| problem.cause.matches(alert)) {
+        let listed = problem.consequences.iter().take(CONSEQUENCES_MAX);
+        lines.extend(listed.map(|symptom| format!("- {}", symptom.message)));
+        if problem.consequences.len() > CONSEQUENCES_MAX {
+            lines.push("For the full list, run: conduct status".to_owned());
+        }
+    }
+    lines.join("\n")
 }
 
 async fn list_notifiers(app: App) -> Result<List<api::Notifier>, ApiError> {
@@ -391,7 +405,7 @@ async fn report_lost_quorum(node: NodeHandle, key: SecretsKey) -> Option<()> {
             .await;
         };
 
-        notify("alertFiring", format!("{}: {}", alert.name, alert.message)).await;
+        notify("alertFiring", firing_text(&alert, &current_problems(&view, None))).await;
         views.wait_for(|latest| latest.quarantine.is_none()).await.map(drop).ok()?;
         notify("alertResolved", format!("Resolved: {} {}.", alert.name, alert.subject)).await;
     }

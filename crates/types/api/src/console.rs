@@ -6,7 +6,7 @@ use utoipa::ToSchema;
 
 use crate::bundles::Bundle;
 use crate::members::AgentResources;
-use crate::monitoring::Alert;
+use crate::monitoring::Problem;
 use crate::projects::Project;
 use crate::rollouts::Rollout;
 use crate::tokens::Access;
@@ -49,7 +49,7 @@ pub struct ClusterSummary {
     pub ingress_port: Option<u16>,
     /// HTTPS port on which the ingress serves domains.
     pub ingress_https_port: Option<u16>,
-    pub alerts: Vec<Alert>,
+    pub problems: Vec<Problem>,
 }
 
 #[derive(Clone, PartialEq, Debug, Serialize, ToSchema)]

@@ -79,7 +79,7 @@ pub use members::{
 };
 pub use monitoring::{
     Alert, ForwardingStatus, LogContent, LogProtocol, LogTarget, LogTargetAccess, LogTargetRequest,
-    LogTargetSettings, ScrapeQuery, ScrapeTarget, SupportFile,
+    LogTargetSettings, Problem, ScrapeQuery, ScrapeTarget, SupportFile, Symptom,
 };
 pub use networks::{NetworkCheck, NetworkFailure, NetworkLink, SharedNetwork};
 pub use policies::{

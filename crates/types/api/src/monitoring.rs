@@ -140,6 +140,42 @@ pub struct Alert {
     pub since: Timestamp,
 }
 
+/// Something that is wrong now: a root cause with its consequences.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct Problem {
+    pub cause: Symptom,
+    pub consequences: Vec<Symptom>,
+}
+
+impl Problem {
+    /// Returns the cause, followed by its consequences.
+    pub fn symptoms(&self) -> impl Iterator<Item = &Symptom> {
+        std::iter::once(&self.cause).chain(&self.consequences)
+    }
+}
+
+/// The cause of a problem, or one of its consequences.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct Symptom {
+    /// Name of the corresponding alert, which may not have fired yet, or `VolumeUnavailable`.
+    pub name: String,
+    /// The affected node, service, volume, domain or log target.
+    pub subject: String,
+    pub message: String,
+    /// The projects that the subject belongs to.
+    pub projects: Vec<String>,
+    /// ID of the bundle that is missing instances.
+    pub bundle: Option<String>,
+}
+
+impl Symptom {
+    pub fn matches(&self, alert: &Alert) -> bool {
+        self.name == alert.name && self.subject == alert.subject
+    }
+}
+
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, IntoParams)]
 #[serde(default, deny_unknown_fields)]
 #[into_params(parameter_in = Query)]

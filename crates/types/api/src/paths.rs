@@ -111,6 +111,7 @@ pub const HOOK: &str = "/v2/hooks/{*service}";
 pub const LOG_TARGETS: &str = "/v2/log-targets";
 pub const LOG_TARGET: &str = "/v2/log-targets/{name}";
 pub const ALERTS: &str = "/v2/alerts";
+pub const PROBLEMS: &str = "/v2/problems";
 pub const NODE_LOSSES: &str = "/v2/node-losses";
 pub const SCRAPE_TARGETS: &str = "/v2/prometheus/targets";
 pub const SUPPORT_BUNDLE: &str = "/v2/support-bundle";

@@ -2,8 +2,8 @@
 
 import { count, name, sentence } from "../format.js";
 import { bundleHref, projectHref, serviceHref } from "../router.js";
-import { allServices, bundleStatus, currentBundles, groupBy, isProblem, hasRole, nodeStatus, openRollouts } from "../state.js";
-import { projectStatus, serviceStatus, unreachableNodes, state, volumeStatus } from "../state.js";
+import { bundleStatus, currentBundles, groupBy, hasRole, nodeStatus, openRollouts } from "../state.js";
+import { projectStatus, serviceStatus, state } from "../state.js";
 import { Badge, BundleLink, Command, Empty, Heading, Icon, NodeLink, Section, Time, html, usePage } from "../widgets.js";
 import { Reasons } from "./bundle.js";
 import { eventTable, withoutDetails } from "./events.js";
@@ -15,12 +15,10 @@ const EVENTS_SHOWN = 8;
 const CARDS_SHOWN = 24;
 const LINES_PER_CARD = 8;
 const ADDRESSES_PER_CARD = 2;
-/** Alerts that duplicate another entry in the problem list. */
-const REDUNDANT_ALERTS = ["InstancesMissing", "NodeDown", "NoQuorum"];
 
 export function OverviewView() {
   const [bundles, rollouts] = [currentBundles(), openRollouts()];
-  const problems = findProblems(bundles);
+  const problems = (state.cluster?.problems ?? []).map((problem) => html`<${Problem} key=${problem.cause.name + problem.cause.subject} ...${problem} />`);
   const [shownProblems, more] = usePage(problems, 10);
   const instances = [...state.instances.values()].flat().filter(({ instance }) => instance.isActive).length;
   const numbers = `${count(instances, "instance")} ready on ${count(state.nodes.size, "node")}`;
@@ -39,28 +37,26 @@ export function OverviewView() {
     <//>`;
 }
 
-/** @param {Api.Bundle[]} bundles */
-function findProblems(bundles) {
-  /** @type {(key: string, subject: unknown, status: import("../state.js").Status, details?: unknown) => unknown} */
-  const entry = (key, subject, status, details) =>
-    html`<li key=${key}><div class="row"><strong>${subject}</strong><${Badge} ...${status} /></div>${details}</li>`;
-  const own = state.cluster?.quarantine ? state.nodes.get(state.cluster.node) : undefined;
-  const nodes = [...(own ? [own] : []), ...unreachableNodes()];
-  const volumes = [...state.volumes.values()].filter((volume) => isProblem(volumeStatus(volume)));
-  const alerts = state.cluster?.alerts.filter((alert) => !REDUNDANT_ALERTS.includes(alert.name)) ?? [];
-  return [
-    ...allServices().filter(({ service }) => isProblem(serviceStatus(service))).map(({ project, service, id }) => {
-      const bundle = state.bundles.get(service.bundle);
-      const link = html`<a href=${serviceHref(project.name, service.name)}>${name(service.name)} of ${name(project.name)}</a>`;
-      return entry(id, link, serviceStatus(service), bundle && html`<${Reasons} bundle=${bundle} />`);
-    }),
-    ...bundles.filter((bundle) => isProblem(bundleStatus(bundle))).map((bundle) =>
-      entry(bundle.bundleId, html`<${BundleLink} id=${bundle.bundleId} />`, bundleStatus(bundle), html`<${Reasons} bundle=${bundle} />`)),
-    ...nodes.map((node) => entry(node.key, html`Node <${NodeLink} node=${node.key} host=${node.host} />`, nodeStatus(node))),
-    ...volumes.map((volume) => entry(volume.id, `Volume ${name(volume.id)}`, volumeStatus(volume))),
-    ...alerts.map((alert) =>
-      entry(alert.name + alert.subject, name(alert.subject), { tone: "warning", label: alert.name }, html`<p>${sentence(alert.message)}</p>`)),
-  ];
+/** @param {Api.Problem} props */
+function Problem({ cause, consequences }) {
+  const [shown, more] = usePage(consequences, LINES_PER_CARD);
+  const line = (/** @type {Api.Symptom} */ { bundle, message }) => (bundle ? html`<a href=${bundleHref(bundle)}>${sentence(message)}</a>` : sentence(message));
+  return html`<li>
+    <${Cause} cause=${cause} />
+    ${shown.length > 0 && html`<ul class="reasons" aria-label="Consequences">${shown.map((symptom) => html`<li>${line(symptom)}</li>`)}</ul>`}${more}
+  </li>`;
+}
+
+/** @param {{cause: Api.Symptom}} props */
+function Cause({ cause }) {
+  /** @type {(subject: unknown, status: import("../state.js").Status, details?: unknown) => unknown} */
+  const entry = (subject, status, details) => html`<div class="row"><strong>${subject}</strong><${Badge} ...${status} /></div>${details}`;
+  const isFailed = (/** @type {Api.NodeSummary} */ node) => node.host === cause.subject && nodeStatus(node).tone !== "good";
+  const node = ["NodeDown", "NoQuorum"].includes(cause.name) && [...state.nodes.values()].find(isFailed);
+  if (node) return entry(html`Node <${NodeLink} node=${node.key} host=${node.host} />`, nodeStatus(node));
+  const bundle = state.bundles.get(cause.bundle ?? "");
+  if (bundle) return entry(html`<${BundleLink} id=${bundle.bundleId} />`, bundleStatus(bundle), html`<${Reasons} bundle=${bundle} />`);
+  return entry(name(cause.subject), { tone: "warning", label: cause.name }, html`<p>${sentence(cause.message)}</p>`);
 }
 
 /** @param {{items: {title: string, href: string, status: import("../state.js").Status}[], allHref: string}} props */

@@ -139,7 +139,7 @@ fn overview(app: &App, client: &Client, view: &View) -> Overview {
                 .and_then(|error| Some(error.text.lines().next()?.to_owned())),
             ingress_port: app.settings.ingress.as_ref().map(|ingress| ingress.port),
             ingress_https_port: app.settings.ingress.as_ref().map(IngressSettings::domain_port),
-            alerts: alerts::visible(view, client),
+            problems: alerts::current_problems(view, Some(client)),
         },
         nodes: nodes.map(|node| (node.key.clone(), node)).collect(),
         projects: projects::describe::visible(view, client)

@@ -359,7 +359,7 @@ fn external_users(view: &View, id: &VolumeId, includes_stopped: bool) -> SortedS
     users.collect()
 }
 
-fn describe(view: &View, id: &VolumeId) -> api::Volume {
+pub fn describe(view: &View, id: &VolumeId) -> api::Volume {
     let removed = VolumeView::default();
     let volume = view.volumes.get(id).unwrap_or(&removed);
     let decided = volume.decided.clone().unwrap_or_default();

@@ -1,0 +1,343 @@
+//! Groups what is wrong now into problems: a root cause with its consequences. `conduct status`,
+//! the console and notifications all show this grouping.
+//!
+//! Nodes, services and volumes are judged directly from the cluster view, which needs neither a
+//! quorum nor a pending period. Firing alerts add the conditions that are measured over time.
+
+use conduct_access::claims::required_domains;
+use conduct_api::{Alert, Problem, Symptom};
+use conduct_base::app::host_of;
+use conduct_base::client::Client;
+use conduct_base::members::status_name;
+use conduct_model::{
+    BundleId, NodeKey, Restart, SortedMap, SortedSet, WallTime, display_name, split_display_name,
+};
+use conduct_node::{BundleView, InstanceState, Status, View};
+use conduct_storage::volumes::routes::describe as describe_volume;
+
+use crate::metrics::failing_disks;
+
+/// How long a node failure accounts for the errors and restarts of the projects that ran there. It
+/// covers the time windows of `HighErrorRate` and `CrashLoop`.
+const AFTERMATH_MILLIS: u64 = 11 * 60_000;
+
+/// Returns the current problems, most fundamental first. With a `client`, omits everything outside
+/// its scope.
+pub(crate) fn find_problems(
+    view: &View,
+    alerts: &[Alert],
+    client: Option<&Client>,
+    now: WallTime,
+) -> Vec<Problem> {
+    let mut findings = node_findings(view);
+    findings.extend(volume_findings(view));
+    findings.extend(service_findings(view));
+
+    let is_new = |alert: &&Alert| {
+        !["NoQuorum", "NodeDown", "DiskFailing"].contains(&alert.name.as_str())
+            && !findings.iter().any(|finding| finding.symptom.matches(alert))
+    };
+    let new_alerts: Vec<&Alert> = alerts.iter().filter(is_new).collect();
+    findings.extend(new_alerts.into_iter().map(|alert| alert_finding(view, alert, alerts, now)));
+
+    if let Some(client) = client.filter(|client| !client.is_unscoped()) {
+        findings.retain_mut(|finding| {
+            let Symptom { name, subject, projects, .. } = &mut finding.symptom;
+            projects.retain(|project| client.check_system(project).is_ok());
+            ["NoQuorum", "NodeDown"].contains(&name.as_str())
+                || !projects.is_empty() && (name.starts_with("Domain") || client.can_see(subject))
+        });
+    }
+    group(&findings)
+}
+
+/// Something whose outage can cause other symptoms.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug)]
+enum Resource {
+    Quorum,
+    Node(String),
+    Volume(String),
+    Service(String),
+}
+
+struct Finding {
+    symptom: Symptom,
+    /// The resource that is unavailable, if any.
+    outage: Option<Resource>,
+    /// The resources whose outage would explain the symptom, likeliest first.
+    suspects: Vec<Resource>,
+}
+
+impl Finding {
+    fn new(name: &str, subject: &str, message: String) -> Finding {
+        let symptom = Symptom {
+            name: name.to_owned(),
+            subject: subject.to_owned(),
+            message,
+            ..Symptom::default()
+        };
+        Finding { symptom, outage: None, suspects: Vec::new() }
+    }
+}
+
+/// Follows each finding's suspects to the outage that nothing else explains.
+fn group(findings: &[Finding]) -> Vec<Problem> {
+    let mut outages: SortedMap<&Resource, usize> = SortedMap::new();
+    let mut first_reports: SortedMap<(&str, &str), usize> = SortedMap::new();
+    for (index, finding) in findings.iter().enumerate() {
+        if let Some(resource) = &finding.outage {
+            outages.entry(resource).or_insert(index);
+        }
+    }
+
+    let mut causes: Vec<usize> = (0..findings.len()).collect();
+    for (index, Finding { symptom, suspects, .. }) in findings.iter().enumerate() {
+        // Several nodes can raise the same alert.
+        let key = (symptom.name.as_str(), symptom.subject.as_str());
+        let first_report = *first_reports.entry(key).or_insert(index);
+        let failed = suspects.iter().filter_map(|suspect| outages.get(&suspect).copied());
+        // Services of different releases can depend on each other, which must not form a cycle.
+        let cause = failed.chain([first_report]).find(|other| root_of(&causes, *other) != index);
+        causes[index] = cause.unwrap_or(index);
+    }
+
+    let mut problems: SortedMap<usize, Problem> = SortedMap::new();
+    for (index, finding) in findings.iter().enumerate() {
+        let root = root_of(&causes, index);
+        let problem = problems.entry(root).or_default();
+        if root == index {
+            problem.cause = finding.symptom.clone();
+        } else {
+            problem.consequences.push(finding.symptom.clone());
+        }
+    }
+    problems.into_values().collect()
+}
+
+fn root_of(causes: &[usize], mut index: usize) -> usize {
+    while causes[index] != index {
+        index = causes[index];
+    }
+    index
+}
+
+fn node_resource(view: &View, node: NodeKey) -> Resource {
+    Resource::Node(host_of(view, node))
+}
+
+fn node_findings(view: &View) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    if let Some(quarantine) = &view.quarantine {
+        let host = host_of(view, view.node);
+        let message = format!(
+            "No quorum: {host} reaches {} of {} voters and rejects changes ({})",
+            quarantine.reachable, quarantine.voters, quarantine.reason
+        );
+        let outage = Some(Resource::Quorum);
+        findings.push(Finding { outage, ..Finding::new("NoQuorum", &host, message) });
+    }
+
+    for (key, member) in &view.members {
+        // A node may leave on purpose, unless the quorum still counts on it.
+        let is_retired = member.status == Status::Left && !view.voters.contains(key);
+        if member.status != Status::Alive && !is_retired {
+            let host = host_of(view, *key);
+            let message = format!("Node {host}: {}", status_name(member.status));
+            findings.push(Finding {
+                outage: Some(node_resource(view, *key)),
+                // A minority cannot tell failed nodes from its own isolation.
+                suspects: vec![Resource::Quorum],
+                ..Finding::new("NodeDown", &host, message)
+            });
+        }
+    }
+
+    for host in failing_disks(view) {
+        let message = format!("Node {host}: the disk is full, failing or unresponsive");
+        let outage = Some(Resource::Node(host.clone()));
+        findings.push(Finding { outage, ..Finding::new("DiskFailing", &host, message) });
+    }
+    findings
+}
+
+fn volume_findings(view: &View) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (id, volume) in &view.volumes {
+        let (name, text) = match describe_volume(view, id).state.as_str() {
+            "node down" => ("VolumeUnavailable", "its node is down"),
+            "failing over" => ("VolumeUnavailable", "failover in progress"),
+            "locked" => ("VolumeUnavailable", "locked"),
+            "missing" => ("VolumeMissing", "missing on its node"),
+            "full" => ("VolumeFull", "full"),
+            "degraded" => ("VolumeDegraded", "only one copy is current"),
+            _ => continue,
+        };
+
+        let subject = id.to_string();
+        let mut finding = Finding::new(name, &subject, format!("Volume {id}: {text}"));
+        finding.symptom.projects.push(id.system.to_string());
+        let mut copies = Vec::from_iter(volume.current());
+        if name == "VolumeDegraded" {
+            copies.extend(volume.replica().and_then(|replica| replica.copy));
+            copies.extend(volume.copies.keys().copied());
+        } else {
+            finding.outage = Some(Resource::Volume(subject));
+        }
+        finding.suspects = copies.iter().map(|copy| node_resource(view, copy.node)).collect();
+        findings.push(finding);
+    }
+    findings
+}
+
+fn service_findings(view: &View) -> Vec<Finding> {
+    // During a rollout, a service has instances of two releases.
+    let mut services: SortedMap<(String, &str), Vec<(BundleId, &BundleView)>> = SortedMap::new();
+    for (id, bundle) in &view.bundles {
+        let Some(descriptor) = bundle.descriptor.as_deref() else { continue };
+        if !descriptor.is_one_off && (bundle.scale() > 0 || !bundle.instances.is_empty()) {
+            let key = (descriptor.display_name(), descriptor.system.name.as_str());
+            services.entry(key).or_default().push((*id, &**bundle));
+        }
+    }
+    services.values().filter_map(|releases| service_finding(view, releases)).collect()
+}
+
+fn ready_count(bundle: &BundleView) -> usize {
+    bundle.instances.values().filter(|instance| instance.active).count()
+}
+
+/// Returns how many instances should be ready. Jobs and exited instances count only after an error.
+fn desired_count(bundle: &BundleView) -> usize {
+    if bundle.error.is_some() {
+        bundle.scale() as usize
+    } else if bundle.descriptor.as_ref().is_some_and(|spec| spec.restart == Restart::Never) {
+        0
+    } else {
+        bundle.remaining_scale() as usize
+    }
+}
+
+fn service_finding(view: &View, releases: &[(BundleId, &BundleView)]) -> Option<Finding> {
+    let ready: usize = releases.iter().map(|(_, bundle)| ready_count(bundle)).sum();
+    let desired: usize = releases.iter().map(|(_, bundle)| desired_count(bundle)).sum();
+    let (id, bundle) =
+        *releases.iter().find(|(_, bundle)| ready_count(bundle) < desired_count(bundle))?;
+
+    let last_failure = bundle.last_failure.as_ref().map(|exit| format!("last failure: {exit}"));
+    let reason = bundle.error.clone().or(last_failure);
+    let is_starting = view.rollout_of(id).is_some()
+        || bundle.instances.values().any(|instance| {
+            use InstanceState::{Prepared, Preparing, Starting};
+            matches!(instance.state, Preparing | Prepared | Starting)
+        });
+    if ready >= desired || is_starting && reason.is_none() && bundle.stranded.is_empty() {
+        return None;
+    }
+
+    let name = bundle.display_name();
+    let reason = reason.as_deref().and_then(|text| text.lines().next());
+    let reason = reason.map(|text| format!(" ({text})")).unwrap_or_default();
+    let message = format!("Service {name}: {ready} of {desired} ready{reason}");
+    let mut finding = Finding::new("InstancesMissing", &name, message);
+    finding.symptom.bundle = Some(id.to_string());
+    finding.symptom.projects.extend(project_of(bundle));
+    finding.outage = (ready == 0).then_some(Resource::Service(name));
+    finding.suspects = dependencies(bundle);
+    if !bundle.is_crash_loop {
+        let lost = bundle.stranded.values().map(|instance| instance.node);
+        let nodes = lost.chain(bundle.assigned.iter().copied());
+        finding.suspects.extend(nodes.map(|node| node_resource(view, node)));
+    }
+    Some(finding)
+}
+
+fn project_of(bundle: &BundleView) -> Option<String> {
+    Some(bundle.descriptor.as_ref()?.system.name.to_string())
+}
+
+/// Returns the volumes and services that a service needs.
+fn dependencies(bundle: &BundleView) -> Vec<Resource> {
+    let Some(descriptor) = &bundle.descriptor else { return Vec::new() };
+    let project = descriptor.system.name.as_str();
+    let own = descriptor.volumes.iter().map(|used| format!("{project}/{}", used.name));
+    let volumes = own.chain(descriptor.external_volumes.values().map(ToString::to_string));
+    let services = descriptor.depends_on.iter().map(|name| display_name(project, name));
+    volumes.map(Resource::Volume).chain(services.map(Resource::Service)).collect()
+}
+
+fn alert_finding(view: &View, alert: &Alert, alerts: &[Alert], now: WallTime) -> Finding {
+    let Alert { name, subject, message, .. } = alert;
+    let mut finding = Finding::new(name, subject, message.clone());
+    let prefix = |text: &str| split_display_name(text).map(|(project, _)| project.to_owned());
+    let mut projects: SortedSet<String> = prefix(subject).into_iter().collect();
+
+    match name.as_str() {
+        "InstancesMissing" | "CrashLoop" | "HighErrorRate" => {
+            finding.suspects.push(Resource::Service(subject.clone()));
+            let running = || view.bundles.values().filter(|bundle| bundle.scale() > 0);
+            for bundle in running().filter(|bundle| bundle.display_name() == *subject) {
+                projects.extend(project_of(bundle));
+                finding.suspects.extend(dependencies(bundle));
+            }
+
+            // A node that has only just failed has no alert yet.
+            let is_recent = |host: &String| {
+                !alerts.iter().any(|other| {
+                    let age = now.as_millis().saturating_sub(other.since.0.as_millis());
+                    other.name == "NodeDown" && other.subject == *host && age > AFTERMATH_MILLIS
+                })
+            };
+            let lost = running()
+                .filter(|bundle| project_of(bundle).is_some_and(|own| projects.contains(&own)))
+                .flat_map(|bundle| bundle.stranded.values())
+                .map(|instance| host_of(view, instance.node));
+            finding.suspects.extend(lost.filter(is_recent).map(Resource::Node));
+        }
+        "SinglePointOfFailure" => {
+            let cores = view.members.iter().filter(|(_, member)| member.counts_as_core());
+            finding.suspects.extend(cores.map(|(key, _)| node_resource(view, *key)));
+        }
+        "BackupStale" | "SnapshotTooOld" => {
+            finding.suspects.push(Resource::Volume(subject.clone()));
+        }
+        "DomainWithoutCertificate" | "DomainCertificateExpiring" => {
+            for (domain, services) in required_domains(view) {
+                if domain.to_string().as_str() == subject.as_str() {
+                    projects.extend(services.iter().map(String::as_str).filter_map(prefix));
+                }
+            }
+        }
+        _ => {}
+    }
+
+    finding.symptom.projects = projects.into_iter().collect();
+    finding
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn chains_cycles_and_duplicates_each_form_one_problem() {
+        let service = |name: &str, dependency: &str| Finding {
+            outage: Some(Resource::Service(name.to_owned())),
+            suspects: vec![Resource::Service(dependency.to_owned())],
+            ..Finding::new("InstancesMissing", name, String::new())
+        };
+        let problems = group(&[
+            service("web", "api"),
+            service("api", "db"),
+            service("db", "healthy"),
+            service("hen", "egg"),
+            service("egg", "hen"),
+            Finding::new("HighErrorRate", "blog", String::new()),
+            Finding::new("HighErrorRate", "blog", String::new()),
+        ]);
+
+        let subjects = problems.iter().map(|problem| {
+            Vec::from_iter(problem.symptoms().map(|symptom| symptom.subject.as_str())).join(" ")
+        });
+        assert_eq!(Vec::from_iter(subjects), ["db web api", "egg hen", "blog blog"]);
+    }
+}

@@ -1,0 +1,67 @@
+//! Tests of how `conduct status`, `project list` and notifications report what is wrong.
+
+use std::fs;
+use std::time::Duration;
+
+use conduct_tests::client::{TestUser, WITH_AUTH, conduct, json};
+use conduct_tests::receiver::{Receiver, RecordedRequest};
+use conduct_tests::{Bundle, eventually, holds};
+
+use crate::harness::instances::CRASH_TAG;
+use crate::harness::{Cluster, clock};
+
+#[test]
+fn a_dead_node_is_one_problem_and_one_notification() {
+    let (mut cluster, _) = Cluster::running(3, 3);
+    let receiver = Receiver::start();
+    conduct(&cluster[0], &format!("monitor notifier set team {}", receiver.url("/chat"))).ok();
+    assert!(conduct(&cluster[0], "status").ok().starts_with("No problems.\n"));
+
+    cluster[2].kill_all();
+    let host = cluster[2].ip();
+    let expected = format!("1 problem:\nNode {host}: down\n  - Service app: 2 of 3 ready");
+    eventually("status starts with the dead node", || {
+        let status = conduct(&cluster[0], "status");
+        holds(status.code == 1 && status.stdout.starts_with(&expected), status)
+    });
+    assert_eq!(json(&cluster[0], "monitor alerts").to_string(), "[]");
+
+    // Outlast the pending period of `InstancesMissing`.
+    clock::sleep(Duration::from_secs(320));
+    let bodies = receiver.accepted().iter().map(RecordedRequest::json).collect::<Vec<_>>();
+    let alerts = Vec::from_iter(bodies.iter().filter(|body| body["event"] == "alertFiring"));
+    assert_eq!(alerts.len(), 1, "{alerts:?}");
+    let text = alerts[0]["text"].as_str().unwrap();
+    assert!(text.starts_with("NodeDown: ") && text.contains("\n- Service app: 2 of 3"), "{text}");
+}
+
+#[test]
+fn status_works_without_a_quorum() {
+    let mut cluster = Cluster::start(3);
+    cluster[1].kill_all();
+    cluster[2].kill_all();
+    eventually("status starts with the lost quorum", || {
+        let status = conduct(&cluster[0], "status");
+        holds(status.code == 1 && status.stdout.starts_with("1 problem:\nNo quorum"), status)
+    });
+}
+
+#[test]
+fn a_scoped_token_sees_only_the_problems_of_its_projects() {
+    let cluster = Cluster::with(1, WITH_AUTH);
+    let app = Bundle::ready(cluster.dir(), "app", &format!("tags = [{CRASH_TAG}]"));
+    let web = serde_json::json!({"x-conduct": {"bundle": app.archive()}});
+    let path = cluster.dir().join("compose.yaml");
+    fs::write(&path, format!("name: shop\nservices:\n  web: {web}\n")).unwrap();
+    let [shop, blog] = ["shop", "blog"].map(|name| TestUser::team(&cluster[0], name, &[name]));
+    shop.conduct(&format!("-f {} up --no-wait --no-rollback", path.display())).ok();
+
+    eventually("the owner sees the problem", || {
+        let status = shop.conduct("status");
+        holds(status.code == 1 && status.stdout.contains("Service shop/web: 0 of 1"), status)
+    });
+    assert!(!blog.conduct("status -o json").ok().contains("shop"));
+    let projects: serde_json::Value =
+        serde_json::from_str(shop.conduct("project list -o json").ok()).unwrap();
+    assert_eq!(projects[0]["problems"], 1);
+}
