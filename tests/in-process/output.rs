@@ -146,6 +146,7 @@ fn ps_and_why_report_the_first_crashes() {
         let ps = conduct(&cluster, ".", "ps");
         holds(ps.stdout.contains("restarting") && ps.stderr.contains("exited with status 1"), ps)
     });
+    check_output(&cluster, ".", "ps", 0, " (exit 1)");
     check_output(&cluster, ".", "why web", 0, "Last failure: exited with status 1");
 }
 

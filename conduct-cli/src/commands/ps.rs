@@ -18,6 +18,9 @@ const STATES: [&str; 7] =
 /// List service instances across all nodes
 ///
 /// Outside a project directory, lists the instances of all projects.
+///
+/// RESTARTS counts the restarts of all instances of a service since it last changed, and shows how
+/// the last failed instance exited.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct ps web")]
 pub(crate) struct Args {
@@ -59,8 +62,18 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     let bundles = session.bundles().await?;
     let ingress = session.ingress(&bundles).await?;
 
-    let headings =
-        ["PROJECT", "SERVICE", "INSTANCE", "IMAGE", "NODE", "STATE", "UP", "IP", "ADDRESSES"];
+    let headings = [
+        "PROJECT",
+        "SERVICE",
+        "INSTANCE",
+        "IMAGE",
+        "NODE",
+        "STATE",
+        "UP",
+        "RESTARTS",
+        "IP",
+        "ADDRESSES",
+    ];
     let first_column = usize::from(!is_cluster_wide);
     let mut table = Table::new(&headings[first_column..]);
     let mut documents = Vec::new();
@@ -104,6 +117,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
                     text("host"),
                     text("state"),
                     times::uptime(&text("startedAt")).unwrap_or_default(),
+                    describe_restarts(&row),
                     text("ip"),
                     addresses.collect::<Vec<_>>().join(" "),
                 ];
@@ -162,6 +176,15 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         }
     }
     Ok(Exit::Done)
+}
+
+fn describe_restarts(row: &Value) -> String {
+    let count = &row["restarts"];
+    match row["lastExit"]["exitStatus"].as_i64() {
+        _ if row["lastExit"]["isOutOfMemory"] == true => format!("{count} (OOM killed)"),
+        Some(status) => format!("{count} (exit {status})"),
+        None => count.to_string(),
+    }
 }
 
 /// Converts a row to the fields of `docker compose ps`.
@@ -266,6 +289,8 @@ fn instance_rows(
             "release": release.bundle_id,
             "image": applied.or(service.image.as_ref()),
             "state": if has_crashed { "restarting" } else { state },
+            "restarts": super::why::restarts(release),
+            "lastExit": release.last_failure,
             "addresses": addresses(release, node, ingress),
         })
     };

@@ -90,7 +90,7 @@ async fn find_pending_release(
     Ok(last.services.into_iter().find(is_pending).map(|entry| (last.number, entry)))
 }
 
-fn restarts(bundle: &Bundle) -> u64 {
+pub(super) fn restarts(bundle: &Bundle) -> u64 {
     bundle.bundle_scale.as_ref().map_or(0, |desired| desired.nr_of_reschedules)
 }
 

@@ -67,6 +67,9 @@ pub struct InstanceFailure {
     /// Omitted if the process did not exit on its own.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub exit_status: Option<i32>,
+    /// Whether the kernel killed the instance because it ran out of memory.
+    #[serde(default)]
+    pub is_out_of_memory: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]

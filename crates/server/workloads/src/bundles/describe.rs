@@ -10,7 +10,7 @@ use conduct_base::app::{UNREADABLE, loaded_at};
 use conduct_base::members::unique_address;
 use conduct_model::runtime::{Descriptor, Endpoint};
 use conduct_model::{BundleId, Digest, InstanceId, NodeKey, PortScope, PublishedPort, WallTime};
-use conduct_node::{BundleView, InstanceState, InstanceView, NodeType, View};
+use conduct_node::{BundleView, Cause, InstanceState, InstanceView, NodeType, View};
 use conduct_storage::snapshots::status::with_advice;
 
 pub fn error_of(bundle: &BundleView) -> Option<String> {
@@ -72,6 +72,7 @@ pub fn describe_bundle(view: &View, id: BundleId, bundle: &BundleView, dir: &Fil
         last_failure: bundle.last_failure.as_ref().map(|termination| InstanceFailure {
             reason: termination.to_string(),
             exit_status: termination.cause.exit_status().map(i32::from),
+            is_out_of_memory: termination.cause == Cause::OutOfMemory,
         }),
     }
 }
