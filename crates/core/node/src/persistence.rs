@@ -402,6 +402,8 @@ pub(crate) struct InstanceRecord {
     /// The release whose new secret values the instance was started with, if any.
     pub(crate) secrets_release: Option<ApplyId>,
     pub(crate) replica: Option<Replica>,
+    /// When the instance was last launched, if that is known.
+    pub(crate) launched_at: Option<WallTime>,
 }
 
 /// The persisted record of a change that a client requested through this node.

@@ -86,6 +86,7 @@ impl LocalInstances {
                 address: None,
                 secrets_release: assignment.secrets_release(slot.bundle),
                 replica: assigned.replica,
+                launched_at: None,
                 instance: ReportedInstance {
                     id,
                     bundle: slot.bundle,
@@ -126,8 +127,9 @@ impl LocalInstances {
         local.record.instance.state = match (found, local.state().clone()) {
             (_, ended @ InstanceState::Ended(_)) => ended,
             (Some(Adopted::Alive { pid, ports, started, address }), state) => {
-                let started_at =
-                    shared.cluster.started_at(&shared.me, instance).unwrap_or(shared.now.wall);
+                let reported = shared.cluster.started_at(&shared.me, instance);
+                let reported = reported.filter(|at| at.as_millis() > 0);
+                let started_at = local.record.launched_at.or(reported).unwrap_or(shared.now.wall);
                 local.record_launch(shared, pid, started_at, address, ports);
                 local.was_ready |= started;
                 local.may_have_signaled = shared.membership.has_lost_state();

@@ -197,7 +197,6 @@ struct LocalInstance {
     is_check_failing: bool,
     passed_names: u8,
     pid: Option<u32>,
-    started_at_wall: WallTime,
     ports: SortedMap<String, Ports>,
     /// When the instance exited, or zero if this daemon process did not observe the exit.
     exited_at: Time,
@@ -313,7 +312,7 @@ impl LocalInstances {
             ListedInstance {
                 scheduled: local.record.instance.clone(),
                 pid: local.pid,
-                started_at: local.started_at_wall,
+                started_at: local.record.launched_at.unwrap_or_default(),
                 bind_ports: ports.map(|(name, ports)| (name.clone(), ports.bind)).collect(),
                 is_check_failing: local.is_check_failing,
                 address: local.record.address,
@@ -540,6 +539,7 @@ impl LocalInstances {
                             address: None,
                             secrets_release: None,
                             replica,
+                            launched_at: None,
                         },
                     );
                 }
@@ -1450,7 +1450,6 @@ impl LocalInstance {
             is_check_failing: false,
             passed_names: 0,
             pid: None,
-            started_at_wall: WallTime::default(),
             ports: SortedMap::new(),
             exited_at: Time::ZERO,
             local_restarts: 0,
@@ -1504,7 +1503,7 @@ impl LocalInstance {
         self.record.instance.address = Some(Arc::new(seed));
         self.record.address = address;
         self.pid = Some(pid);
-        self.started_at_wall = started_at;
+        self.record.launched_at = Some(started_at);
         self.ports = ports;
     }
 

@@ -637,7 +637,7 @@ fn a_restarted_daemon_adopts_the_instances_that_the_runtime_finds() {
 }
 
 #[test]
-fn an_instance_address_stays_listed_across_a_daemon_restart() {
+fn an_instance_address_and_start_time_stay_listed_across_a_daemon_restart() {
     let mut host = Host::new();
     let instance = id(1);
     let listed = |host: &Host| host.node.instances.list().next().unwrap().address;
@@ -651,13 +651,19 @@ fn an_instance_address_stays_listed_across_a_daemon_restart() {
         address: first,
     });
 
+    let started_at = |host: &Host| host.node.instances.list().next().unwrap().started_at;
+    let launched_at = started_at(&host);
+    assert_ne!(launched_at, WallTime::default());
+
     host.restart();
     assert!(host.node.instances.is_adopting());
     assert_eq!(listed(&host), first);
+    assert_eq!(started_at(&host), launched_at);
 
     let alive = Adopted::Alive { pid: 7, ports: ports(), started: true, address: second };
     host.send_runtime_event(RuntimeEvent::Adopted { instances: [(instance, alive)].into() });
     assert_eq!(listed(&host), second);
+    assert_eq!(started_at(&host), launched_at);
 }
 
 #[test]
