@@ -39,6 +39,9 @@ tests:
       - {series: 'conduct_task_panics_total{task="other"}', values: '0x70'}
       - {series: 'conduct_task_panics_total{task="audit"}', values: '_x50 1x20'}
       - {series: 'conduct_daemon_log_dropped_total{node="a"}', values: '0x49 5x20'}
+      - {series: 'conduct_domain_certificate_expiring{domain="old"}', values: '_x50 1x20'}
+      - {series: 'conduct_domain_certificate_missing{domain="never"}', values: '1x70'}
+      - {series: 'conduct_domain_certificate_missing{domain="new"}', values: '_x50 1x20'}
     promql_expr_test:
       - expr: ALERTS{alertstate="firing"}
         eval_time: 35m
@@ -64,6 +67,8 @@ tests:
           - {labels: '{alertname="SnapshotTooOld", volume="old"}', value: 1}
           - {labels: '{alertname="SnapshotTooOld", volume="never"}', value: 1}
           - {labels: '{alertname="CertificateExpiring", node="a"}', value: 1}
+          - {labels: '{alertname="DomainCertificateExpiring", domain="old"}', value: 1}
+          - {labels: '{alertname="DomainWithoutCertificate", domain="never"}', value: 1}
           - {labels: '{alertname="HighErrorRate", service="bad"}', value: 1}
           - {labels: '{alertname="TunnelBroken", member="b", port="9003"}', value: 1}
           - {labels: '{alertname="TunnelMissing", node="a"}', value: 1}

@@ -108,6 +108,19 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "The certificate of {{ $labels.node }} expires within 7 days."
+      - alert: DomainCertificateExpiring
+        expr: >-
+          max by (domain) (conduct_domain_certificate_expiring) == 1
+        labels: {severity: warning}
+        annotations:
+          summary: "The certificate for {{ $labels.domain }} has not been renewed. See: conduct domain list"
+      - alert: DomainWithoutCertificate
+        expr: >-
+          max by (domain) (conduct_domain_certificate_missing) == 1
+        for: 1h
+        labels: {severity: warning}
+        annotations:
+          summary: "{{ $labels.domain }} has no trusted certificate. See: conduct domain list"
       - alert: HighErrorRate
         expr: >-
           sum by (service) (increase(conduct_ingress_errors_total[5m])) / (sum by (service) (increase(conduct_ingress_requests_total[5m])) >= 20) > 0.05

@@ -26,6 +26,7 @@ use conduct_node::{BundleView, Cause, Decision, Event, EventKind, InstanceState,
 use conduct_storage::snapshots::status::{current_status, interval};
 use conduct_storage::snapshots::store::Snapshots;
 use conduct_storage::volumes::replicas::{describe_replica, growth_problem};
+use conduct_traffic::domains::routes::domain_alerts;
 use conduct_traffic::services::network::broken_tunnels;
 use conduct_workloads::bundles::describe::{replicas, state_name};
 use conduct_workloads::bundles::uploads::running_uploads;
@@ -472,6 +473,7 @@ impl Metrics {
         let mut page = Page::from_open_metrics(&text);
         let usage = self.usage();
         add_cluster(&mut page, view);
+        add_domains(&mut page, app, view);
         add_instances(&mut page, view, &usage, &self.disk_use.borrow());
         add_volumes(&mut page, &local_volumes(app, view, &usage));
 
@@ -567,6 +569,25 @@ fn add_cluster(page: &mut Page, view: &View) {
             .or_default() += 1.0;
     }
     page.add("conduct_rollouts", "Active and past rollouts by state.", rollouts);
+}
+
+/// Writes the certificate metrics. Only the first voter has samples, as for the built-in alerts.
+fn add_domains(page: &mut Page, app: &App, view: &View) {
+    let alerts = if view.is_first_voter() { domain_alerts(app, view) } else { Vec::new() };
+    let domains = |name: &'static str| {
+        let matching = alerts.iter().filter(move |alert| alert.name == name);
+        matching.map(|alert| (labels(&[("domain", &alert.domain)]), 1.0))
+    };
+    page.add(
+        "conduct_domain_certificate_missing",
+        "1 for each public domain without a trusted certificate.",
+        domains("DomainWithoutCertificate"),
+    );
+    page.add(
+        "conduct_domain_certificate_expiring",
+        "1 for each domain whose certificate is overdue for renewal.",
+        domains("DomainCertificateExpiring"),
+    );
 }
 
 /// Writes the metrics of the instances on this node.
