@@ -134,7 +134,7 @@ groups:
         for: 1m
         labels: {severity: critical}
         annotations:
-          summary: "Containers on {{ $labels.node }} cannot reach {{ $labels.member }}. Open UDP port {{ $labels.port }} between the nodes."
+          summary: "Containers on {{ $labels.node }} cannot reach {{ $labels.member }} directly. Open UDP port {{ $labels.port }} between the nodes."
       - alert: TunnelMissing
         expr: >-
           conduct_tunnel_missing == 1

@@ -510,7 +510,8 @@ impl Evaluator {
 
         for (member, port) in &readings.broken_tunnels {
             let message = format!(
-                "Containers on {host} cannot reach {member}. Open UDP port {port} between the nodes."
+                "Containers on {host} cannot reach {member} directly. Open UDP port {port} \
+                 between the nodes."
             );
             local.insert(("TunnelBroken", member), (60, message));
         }

@@ -433,7 +433,7 @@ impl Metrics {
         let broken = tunnels.unwrap_or_default().into_iter();
         page.add(
             "conduct_tunnel_broken",
-            "1 for each member whose daemon is reachable but whose tunnel is not.",
+            "1 for each member whose daemon is reachable but whose tunnel is down or relayed.",
             broken.map(|(host, port)| {
                 (labels(&[("member", &host), ("port", &port.to_string())]), 1.0)
             }),

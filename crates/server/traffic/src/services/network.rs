@@ -558,8 +558,8 @@ impl Planner<'_> {
     }
 }
 
-/// Returns the host and UDP port of each node whose daemon is alive but whose tunnel is down. Fails
-/// if this node has no tunnel at all.
+/// Returns the host and UDP port of each node whose daemon is alive but whose tunnel is down or
+/// needs a relay. Fails if this node has no tunnel at all.
 pub async fn broken_tunnels(app: &App, view: &View) -> Result<Vec<(String, u16)>, String> {
     let links = match timeout(LINKS_TIMEOUT, app.runtime.network().links()).await {
         Ok(Ok(links)) if needs_router(view) => links?,
@@ -567,14 +567,19 @@ pub async fn broken_tunnels(app: &App, view: &View) -> Result<Vec<(String, u16)>
         _ => Vec::new(),
     };
 
-    let broken: SortedSet<Subnet> =
-        links.iter().filter(|link| link.round_trip.is_none()).map(|link| link.to).collect();
+    let links: SortedMap<Subnet, &Link> = links.iter().map(|link| (link.to, link)).collect();
     let describe = |(key, member): (&NodeKey, &MemberView)| {
         let subnet = subnet_of(view, *key, app.settings.network_range)?;
-        (member.status == Status::Alive && broken.contains(&subnet))
+        let is_between_agents = view.is_agent(view.node) && view.is_agent(*key);
+        (member.status == Status::Alive && is_broken(links.get(&subnet)?, is_between_agents))
             .then_some((host_of(view, *key), member.tunnel?.port))
     };
     Ok(view.members.iter().filter_map(describe).collect())
+}
+
+/// Returns whether a link needs repair. Two agents may both be behind NAT, where a relay is normal.
+const fn is_broken(link: &Link, is_between_agents: bool) -> bool {
+    link.round_trip.is_none() || link.via.is_some() && !is_between_agents
 }
 
 /// Requests the status of a node's tunnels to all other nodes.
@@ -680,5 +685,26 @@ mod tests {
         assert_eq!(claim("10.0.0.7:9004"), Some(IpAddr::from([10, 0, 0, 7])));
         assert_eq!(claim("[::ffff:10.0.0.7]:9004"), claim("10.0.0.7:9004"));
         assert_eq!(claim("10.0.0.8:9004"), None);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_relayed_link_is_broken_unless_it_connects_two_agents() {
+        let direct = Link {
+            to: Subnet::of([10, 224, 4, 1].into()),
+            via: None,
+            round_trip: Some(Duration::ZERO),
+            silence: Duration::ZERO,
+            mtu_bytes: None,
+        };
+        assert!(!is_broken(&direct, false));
+
+        let relayed = Link { via: Some(Subnet::of([10, 224, 8, 1].into())), ..direct };
+        assert!(is_broken(&relayed, false));
+        assert!(!is_broken(&relayed, true));
     }
 }
