@@ -86,7 +86,11 @@ fn describe_effects(loss: &NodeLoss) -> Vec<String> {
         }
     });
 
-    let all: Vec<String> = stopped.chain(interrupted).chain(volumes).collect();
+    let impaired = loss.impaired.iter().map(|service| format!("{service} loses a dependency"));
+    let per_node = loss.per_node_volumes.iter().map(|id| format!("{id} loses this node's data"));
+
+    let all: Vec<String> =
+        stopped.chain(interrupted).chain(impaired).chain(volumes).chain(per_node).collect();
     if all.is_empty() { vec!["no service stops, no data is lost".to_owned()] } else { all }
 }
 

@@ -12,9 +12,10 @@ use conduct_model::{
     SortedSet, Subnet, SystemName, Time, TunnelEndpoint, Uid, VolumeId, WallTime,
 };
 use conduct_scheduler::{
-    Assignment, AutoscaleDecision, ClosedReason, ClusterView, CopyState, DesiredState, Epoch,
-    InstanceState, Location, Move, Project, Rollout, RolloutRequest, Runs, SlotContent,
-    Termination, Version, Volume, VolumeProblem, VolumeReplica, WaitReason, diagnose, rebalance,
+    Assignment, AutoscaleDecision, ClosedReason, ClusterView, ComponentKinds, CopyState,
+    DesiredState, Epoch, InstanceState, Location, Move, Project, Rollout, RolloutRequest, Runs,
+    SlotContent, Termination, Version, Volume, VolumeProblem, VolumeReplica, WaitReason, diagnose,
+    rebalance,
 };
 
 use crate::cluster::{
@@ -391,6 +392,8 @@ pub struct MemberView {
     pub draining: bool,
     /// Whether the member supports DRBD and can store a copy of a replicated volume.
     pub has_drbd: bool,
+    /// The kinds of components that the member can run.
+    pub kinds: ComponentKinds,
     /// Whether the member cannot persist its state, or has a replicated volume on a failing or hung
     /// disk.
     pub has_disk_fault: bool,
@@ -775,6 +778,7 @@ impl Node {
             capacity: offer.map(|offer| offer.capacity).unwrap_or_default(),
             free: offer.map(|offer| offer.free).unwrap_or_default(),
             draining: is_draining || self.shared.cluster.drain(&member.key).is_some(),
+            kinds: offer.map(|offer| offer.kinds).unwrap_or_default(),
             has_drbd: offer.is_some_and(|offer| offer.kinds.has(ComponentKind::Replica)),
             has_disk_fault: member.key == self.shared.me && self.shared.persistence.is_failing()
                 || offer.is_some_and(|offer| {

@@ -231,7 +231,11 @@ pub struct NodeLoss {
     /// Services that would be down temporarily if this node were lost, until another node starts a
     /// replacement instance.
     pub interrupted: Vec<String>,
+    /// Services that would run, but depend on a stopped service.
+    pub impaired: Vec<String>,
     pub volumes: Vec<VolumeLoss>,
+    /// Per-node volumes that are in use on this node, and would lose its data.
+    pub per_node_volumes: Vec<String>,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]

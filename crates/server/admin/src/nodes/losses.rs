@@ -10,9 +10,10 @@ use conduct_base::client::{Client, Role};
 use conduct_base::error::ApiError;
 use conduct_base::openapi::List;
 use conduct_base::route::Route;
+use conduct_model::runtime::ComponentKind;
 use conduct_model::{
     Constraint, NodeKey, Resources, Restart, Roles, SortedMap, SortedSet, VolumeId, Voters,
-    WallTime,
+    WallTime, display_name,
 };
 use conduct_node::{NodeType, Status, View};
 use conduct_storage::snapshots::status::{
@@ -36,6 +37,8 @@ async fn list(app: App, client: Client) -> Result<List<NodeLoss>, ApiError> {
         let mut loss = layout.loss(*node);
         loss.stopped.retain(|name| client.can_see(name));
         loss.interrupted.retain(|name| client.can_see(name));
+        loss.impaired.retain(|name| client.can_see(name));
+        loss.per_node_volumes.retain(|name| client.can_see(name));
         let is_in_scope = |(system, _): (&str, &str)| client.check_system(system).is_ok();
         loss.volumes.retain(|volume| volume.id.split_once('/').is_some_and(is_in_scope));
         loss
@@ -99,6 +102,7 @@ struct Node {
     host: String,
     address: Option<IpAddr>,
     roles: Roles,
+    kinds: Vec<ComponentKind>,
     /// Whether the node's daemon is not running. The node's instances keep serving, but the node
     /// does not count toward quorum.
     lacks_daemon: bool,
@@ -115,12 +119,18 @@ struct Service {
     replacement: Option<Replacement>,
     /// The node that holds an in-sync replica of every volume of the service.
     standby: Option<NodeKey>,
+    /// Names of the services that this one depends on.
+    dependencies: SortedSet<String>,
+    per_node_volumes: SortedSet<String>,
 }
 
 #[derive(Default)]
 struct Replacement {
     needs: Resources,
     constraints: Vec<Constraint>,
+    kinds: Vec<ComponentKind>,
+    /// Name of the service that must run on the same node.
+    affinity: Option<String>,
     /// The nodes that store the bundle archives needed to start the service.
     archives: Vec<NodeKey>,
 }
@@ -149,6 +159,10 @@ impl Layout {
                 host: host_of(view, *key),
                 address: member.address.map(|address| address.ip()),
                 roles: member.roles.clone(),
+                kinds: ComponentKind::ALL
+                    .into_iter()
+                    .filter(|kind| member.kinds.has(*kind))
+                    .collect(),
                 lacks_daemon: member.status != Status::Alive,
                 free: is_schedulable.then_some(member.free),
             };
@@ -172,6 +186,13 @@ impl Layout {
                 let key = (descriptor.display_name(), descriptor.system.name.to_string());
                 let service = services.entry(key).or_default();
                 service.instances.push((instance.node, keeps_running));
+                let qualify = |name: &str| display_name(descriptor.system.name.as_str(), name);
+                service
+                    .dependencies
+                    .extend(descriptor.depends_on.iter().map(|name| qualify(name.as_str())));
+                service
+                    .per_node_volumes
+                    .extend(descriptor.per_node_volumes.iter().map(|name| qualify(name.as_str())));
                 let standbys = volumes.clone().map(|volume| Some(volume?.in_sync_replica()?.node));
                 let standby = standbys.reduce(|one, other| one.filter(|_| one == other));
                 service.standby = standby.flatten().filter(|_| !is_job);
@@ -183,6 +204,10 @@ impl Layout {
                     service.replacement = Some(Replacement {
                         needs: descriptor.needs,
                         constraints: descriptor.constraints.clone(),
+                        kinds: descriptor.kinds.iter().copied().collect(),
+                        affinity: bundle
+                            .desired
+                            .and_then(|desired| view.display_name_of(desired.affinity?)),
                         archives: bundle.installations.clone(),
                     });
                 }
@@ -219,24 +244,42 @@ impl Layout {
 
         let keeps_quorum = loss.keeps_quorum;
         let mut reserved = SortedMap::new();
+        // The nodes of each service after the loss. Services with an affinity follow the others.
+        let mut placed: SortedMap<&str, Vec<NodeKey>> = SortedMap::new();
+        let mut displaced = Vec::new();
+        let mut per_node_volumes: SortedSet<String> = SortedSet::new();
         for ((name, _), service) in &self.services {
-            let survives = |(node, keeps_running): &(_, bool)| {
-                remains(node) && (keeps_quorum || *keeps_running)
-            };
-            if service.instances.iter().any(survives) {
-                continue;
+            if service.instances.iter().any(|(node, _)| *node == lost) {
+                per_node_volumes.extend(service.per_node_volumes.iter().cloned());
             }
-            let replacement = service.replacement.as_ref().filter(|_| keeps_quorum);
-            let has_standby = keeps_quorum && service.standby.is_some_and(|node| remains(&node));
-            if has_standby
-                || replacement
-                    .is_some_and(|replacement| self.try_place(replacement, &remains, &mut reserved))
-            {
+            let survivors: Vec<NodeKey> = service
+                .instances
+                .iter()
+                .filter(|(node, keeps_running)| remains(node) && (keeps_quorum || *keeps_running))
+                .map(|(node, _)| *node)
+                .collect();
+            if survivors.is_empty() {
+                displaced.push((name, service));
+            }
+            placed.entry(name.as_str()).or_default().extend(survivors);
+        }
+
+        displaced.sort_by_key(|(_, service)| {
+            service.replacement.as_ref().is_some_and(|replacement| replacement.affinity.is_some())
+        });
+        for (name, service) in displaced {
+            let target = service.standby.filter(remains).or_else(|| {
+                self.try_place(service.replacement.as_ref()?, &remains, &placed, &mut reserved)
+            });
+            if let Some(node) = target.filter(|_| keeps_quorum) {
+                placed.entry(name.as_str()).or_default().push(node);
                 loss.interrupted.push(name.clone());
             } else {
                 loss.stopped.push(name.clone());
             }
         }
+        loss.impaired = self.dependents(&loss.stopped);
+        loss.per_node_volumes = per_node_volumes.into_iter().collect();
 
         for Volume { id, node, standby, replica, newest, offsite_at, .. } in &self.volumes {
             let surviving_snapshot = newest
@@ -260,26 +303,49 @@ impl Layout {
         loss
     }
 
-    /// Simulates rescheduling one instance after a node failure, and returns whether a surviving
-    /// node has capacity for it. `reserved` tracks the resources taken by earlier simulated
-    /// placements.
+    /// Returns the other services that depend on the `stopped` ones, directly or indirectly.
+    fn dependents(&self, stopped: &[String]) -> Vec<String> {
+        let mut affected: SortedSet<String> = stopped.iter().cloned().collect();
+        let mut dependents = Vec::new();
+        loop {
+            let known = dependents.len();
+            for ((name, _), service) in &self.services {
+                if service.dependencies.iter().any(|dependency| affected.contains(dependency))
+                    && affected.insert(name.clone())
+                {
+                    dependents.push(name.clone());
+                }
+            }
+            if dependents.len() == known {
+                return dependents;
+            }
+        }
+    }
+
+    /// Simulates rescheduling one instance after a node failure, and returns a surviving node that
+    /// can run it. `reserved` tracks the resources taken by earlier simulated placements.
     fn try_place(
         &self,
-        Replacement { needs, constraints, archives }: &Replacement,
+        Replacement { needs, constraints, kinds, affinity, archives }: &Replacement,
         remains: &dyn Fn(&NodeKey) -> bool,
+        placed: &SortedMap<&str, Vec<NodeKey>>,
         reserved: &mut SortedMap<NodeKey, Resources>,
-    ) -> bool {
+    ) -> Option<NodeKey> {
         let found = self.nodes.iter().find(|(key, node)| {
             let required = reserved.get(*key).map_or(*needs, |used| used.saturating_add(needs));
             remains(key)
                 && node.free.is_some_and(|free| free.covers(&required))
+                && kinds.iter().all(|kind| node.kinds.contains(kind))
+                && affinity
+                    .as_deref()
+                    .is_none_or(|other| placed.get(other).is_some_and(|nodes| nodes.contains(*key)))
                 && constraints.iter().all(|constraint| constraint.allows(node.address, &node.roles))
         });
-        let Some((key, _)) = found.filter(|_| archives.iter().any(remains)) else { return false };
+        let (key, _) = found.filter(|_| archives.iter().any(remains))?;
 
         let used = reserved.entry(*key).or_default();
         *used = used.saturating_add(needs);
-        true
+        Some(*key)
     }
 
     /// Returns what would be at risk if the node `lost` failed. Omits risks that follow from the
@@ -340,8 +406,12 @@ mod tests {
             let archives = self.nodes.keys().copied().collect();
             self.services.entry((name.to_owned(), String::new())).or_insert(Service {
                 instances: nodes.iter().map(|number| (key(*number), keeps_running)).collect(),
-                replacement: Some(Replacement { needs: ONE_CPU, archives, constraints: vec![] }),
-                standby: None,
+                replacement: Some(Replacement {
+                    needs: ONE_CPU,
+                    archives,
+                    ..Replacement::default()
+                }),
+                ..Service::default()
             })
         }
 
@@ -430,6 +500,28 @@ mod tests {
             layout.run(name, &[0, 0], true);
         }
         assert_eq!(layout.summary(0), "[c] [a, b] [] [Replicas]");
+    }
+
+    #[test]
+    fn runtimes_affinity_dependencies_and_per_node_volumes_count() {
+        let mut layout = cluster(3);
+        let db = layout.run("db", &[0], true);
+        db.replacement.as_mut().unwrap().kinds.push(ComponentKind::OciImage);
+        db.per_node_volumes.insert("cache".to_owned());
+        let agent = layout.run("agent", &[0], true);
+        agent.replacement.as_mut().unwrap().affinity = Some("db".to_owned());
+        layout.run("web", &[1], true).dependencies.insert("db".to_owned());
+        layout.run("proxy", &[1], true).dependencies.insert("web".to_owned());
+
+        let loss = layout.loss(key(0));
+        assert_eq!(loss.stopped, ["db", "agent"]);
+        assert_eq!(loss.impaired, ["web", "proxy"]);
+        assert_eq!(loss.per_node_volumes, ["cache"]);
+
+        let node = layout.nodes.get_mut(&key(2)).unwrap();
+        node.kinds.push(ComponentKind::OciImage);
+        node.free = Some(ONE_CPU.saturating_add(&ONE_CPU));
+        assert_eq!(layout.summary(0), "[] [db, agent] [] []");
     }
 
     #[test]

@@ -40,9 +40,11 @@ export function Losses({ nodes }) {
       { title: "Services", cell: (loss) => lines([
         ...loss.stopped.map((service) => `${name(service)} stops`),
         ...loss.interrupted.map((service) => `${name(service)} is interrupted`),
+        ...loss.impaired.map((service) => `${name(service)} loses a dependency`),
       ], "unaffected") },
       { title: "Data", cell: (loss) => lines(loss.volumes.map(({ id, snapshotAt, storedOn }) =>
-        storedOn ? `${name(id)} ${loss.keepsQuorum ? `fails over to its replica on ${storedOn}` : `keeps its data on ${storedOn}, but cannot fail over`}` : `${name(id)} loses ${snapshotAt ? `the writes since its snapshot, ${ago(snapshotAt)}` : "all its data"}`), "no data loss") },
+        storedOn ? `${name(id)} ${loss.keepsQuorum ? `fails over to its replica on ${storedOn}` : `keeps its data on ${storedOn}, but cannot fail over`}` : `${name(id)} loses ${snapshotAt ? `the writes since its snapshot, ${ago(snapshotAt)}` : "all its data"}`)
+        .concat(loss.perNodeVolumes.map((id) => `${name(id)} loses this node's data`)), "no data loss") },
     ])}
     ${more}
   <//>`;
