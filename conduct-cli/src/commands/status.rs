@@ -116,7 +116,7 @@ fn quorum_note(losses: &[NodeLoss], nodes: &[NodeVersion]) -> Option<String> {
         .iter()
         .filter(|node| node.is_core)
         .filter(|node| {
-            matches!(node.problem.as_deref(), Some("down" | "unreachable" | "restarting" | "left"))
+            matches!(node.problem.as_deref(), Some("down" | "unreachable" | "restarting"))
         })
         .map(|node| node.host.as_str())
         .collect();
