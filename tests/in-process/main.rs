@@ -19,6 +19,7 @@ mod harness;
 mod host_access;
 mod http_security;
 mod leaving;
+mod logs;
 mod node_failures;
 mod node_keys;
 mod observability;

@@ -3,11 +3,11 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use conduct_api::{LogLevel, LogLine, LogPattern, LogQuery, Timestamp};
+use conduct_api::{LogLevel, LogLine, LogPattern, LogQuery, ProjectService, Timestamp};
 use conduct_client::terminal::is_stdout_terminal;
 use conduct_client::{Client, ClientError};
 use conduct_compose::{IMAGE_COMPONENT, sidecar_component};
-use conduct_model::SortedMap;
+use conduct_model::{SortedMap, SortedSet};
 use serde_json::json;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
@@ -56,7 +56,8 @@ pub(crate) struct Args {
     /// Only show lines that match this regular expression; prefix it with (?i) to ignore case
     #[arg(long, value_name = "PATTERN", value_parser = |text: &str| text.parse::<LogPattern>().map(|_| text.to_owned()))]
     grep: Option<String>,
-    /// Only show lines since this duration or timestamp, such as 10m or 2030-01-07T10:00
+    /// Show the lines of all releases and jobs since this duration or timestamp, such as 10m or
+    /// 2030-01-07T10:00
     #[arg(long, value_name = "TIME", value_parser = times::parse)]
     since: Option<Timestamp>,
     /// Only show lines before this duration or timestamp
@@ -106,7 +107,7 @@ pub(super) async fn show(
     stop: impl Future<Output = ()>,
     session: &mut Session<'_>,
 ) -> Result<Exit, Error> {
-    let source = LogSource::resolve(&args.services, args.previous, session).await?;
+    let source = Box::pin(resolve_source(args, session)).await?;
     let has_filter = args.grep.is_some() || args.since.is_some() || args.level.is_some();
     let default_lines = match (has_filter || source.project.is_some(), args.follow) {
         (true, _) => DEFAULT_PROJECT_LINES,
@@ -131,11 +132,33 @@ pub(super) async fn show(
     let mut warned = None;
     let mut is_truncated = false;
     let mut is_full = false;
+    let history = source.project.as_ref().filter(|_| args.since.is_some());
+    if let Some((project, services)) = history {
+        let client = session.client()?;
+        let mut missing = SortedSet::new();
+        for ProjectService { name, .. } in services {
+            let query = LogQuery {
+                service: Some(name.clone()),
+                ..select_containers(&query, &source, args, name)
+            };
+            let found = session.request(client.log_history(project, &query)).await?;
+            missing.extend(found.missing);
+            is_full |= found.lines.len() >= limit as usize;
+            let mut joined = Vec::new();
+            found.lines.into_iter().for_each(|line| append(&mut joined, &source, name, line));
+            lines.append(&mut joined);
+        }
+        for reason in &missing {
+            session.output.warning(sanitize(reason));
+        }
+    }
+
     // Fetch a project's backlog up front, because the streams would deliver it service by service
     // instead of in time order.
     for (id, service) in source
         .releases
         .iter()
+        .filter(|_| history.is_none())
         .filter(|_| !follows || source.project.is_some() || args.lines == Some(0))
     {
         let client = session.client()?;
@@ -154,6 +177,10 @@ pub(super) async fn show(
     if is_truncated || is_full && args.lines > Some(limit) {
         session.output.warning(
             "older lines were omitted: the limit is 10,000 lines per service and 3 MiB per node",
+        );
+    } else if is_full && args.lines.is_none() && args.since.is_some() {
+        session.output.warning(
+            "only the last 1,000 lines of each service are shown; for more, add --tail all",
         );
     } else if is_full
         && args.lines.is_none()
@@ -188,6 +215,55 @@ pub(super) async fn show(
     };
     session.show(&text, &lines.iter().map(|(service, line)| to_json(service, line)).collect())?;
     Ok(Exit::Done)
+}
+
+/// Resolves the services on the command line. With `--since`, these include the services that only
+/// the logs remember.
+async fn resolve_source(args: &Args, session: &mut Session<'_>) -> Result<LogSource, Error> {
+    let resolved = LogSource::resolve(&args.services, args.previous, session).await;
+    if args.since.is_none() {
+        return resolved;
+    }
+
+    let client = session.client()?;
+    let query = LogQuery { count: Some(1), since: args.since, ..LogQuery::default() };
+    let named = |name: String| ProjectService { name, ..ProjectService::default() };
+    let error = match resolved {
+        Ok(mut source) => {
+            if let Some((project, services)) = &mut source.project
+                && (args.services.is_empty()
+                    || args.services == [project.as_str()]
+                        && session.project_name().await?.is_none())
+            {
+                let mut found = client.log_history(project, &query).await?;
+                found.services.retain(|name| services.iter().all(|known| known.name != *name));
+                services.extend(found.services.into_iter().map(named));
+                // Otherwise, the search of each service reports what is missing.
+                if services.is_empty() {
+                    for reason in &found.missing {
+                        session.output.warning(sanitize(reason));
+                    }
+                }
+            }
+            return Ok(source);
+        }
+        Err(error) if args.services.is_empty() => return Err(error),
+        Err(error) => error,
+    };
+
+    let Ok(project) = session.project(None).await else { return Err(error) };
+    let logged = client.log_history(&project.name, &query).await?.services;
+    let known: Vec<_> = project.services.into_iter().chain(logged.into_iter().map(named)).collect();
+    let mut services = Vec::new();
+    for name in &args.services {
+        let name = session.enter_project(name)?;
+        let Some(service) = known.iter().find(|service| service.name == name) else {
+            return Err(error);
+        };
+        services.push(service.clone());
+    }
+    // With `--follow`, the first poll adds the running releases.
+    Ok(LogSource { project: Some((project.name, services)), releases: SortedMap::new() })
 }
 
 fn warn_about_gaps(hosts: &str, session: &mut Session<'_>) {

@@ -1,5 +1,8 @@
 //! `conduct project export`: prints a running project as a Compose file.
 
+use conduct_compose::policies::log_retention_keys;
+use conduct_model::LogRetention;
+
 use crate::Exit;
 use crate::compose::{fetch_record, usage_error};
 use crate::errors::Error;
@@ -35,7 +38,11 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
 
     let services: Vec<_> =
         records.iter().map(|(name, record, replicas)| (*name, record, *replicas)).collect();
-    let file = conduct_compose::export(&project.name, &services).map_err(usage_error)?;
+    let mut file = conduct_compose::export(&project.name, &services).map_err(usage_error)?;
+    let retentions = project.services.iter().filter_map(|service| service.policies.logs);
+    if let Some(retention) = retentions.reduce(LogRetention::union) {
+        file["x-conduct"]["logs"] = log_retention_keys(retention);
+    }
     session.show(&yaml(&file), &file)?;
     Ok(Exit::Done)
 }

@@ -107,6 +107,16 @@ impl Client {
         Ok(Logs { lines: response.json("a list of log lines").await?, unresponsive, is_truncated })
     }
 
+    /// Searches the logs of all releases and jobs of a project.
+    pub async fn log_history(
+        &self,
+        project: &str,
+        query: &LogQuery,
+    ) -> ApiResult<conduct_api::LogHistory> {
+        let request = Request::get(self.path(paths::PROJECT_LOG_HISTORY, project)?).query(query);
+        self.call(request, "a list of log lines").await
+    }
+
     /// Fetches the cluster's CA certificate in PEM format.
     pub async fn ca_certificate(&self) -> ApiResult<String> {
         let bytes = self.send(&Request::get(paths::CLUSTER_CA)).await?.bytes().await?;

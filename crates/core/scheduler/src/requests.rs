@@ -3,8 +3,8 @@
 use std::sync::Arc;
 
 use conduct_model::{
-    BundleId, NodeKey, RateLimit, RequestId, RolloutPlan, SecretName, SortedMap, SortedSet,
-    TimeSpan, VolumeEpoch, VolumeName, WallTime,
+    BundleId, LogRetention, NodeKey, RateLimit, RequestId, RolloutPlan, SecretName, SortedMap,
+    SortedSet, TimeSpan, VolumeEpoch, VolumeName, WallTime,
 };
 use serde::{Deserialize, Serialize};
 
@@ -149,6 +149,8 @@ pub struct Policies {
     pub rollout: Option<RolloutPlan>,
     /// The service whose `pre_start` step this job is.
     pub pre_start_of: Option<String>,
+    /// The log retention that the project declared when this service was deployed.
+    pub logs: Option<LogRetention>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]

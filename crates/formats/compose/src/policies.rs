@@ -1,5 +1,5 @@
 //! The `x-conduct` keys that belong to a release instead of a service's spec: `schedule`,
-//! `autoscale`, `rate_limit` and `rollout`.
+//! `autoscale`, `rate_limit` and `rollout`, and the project's `logs`.
 //!
 //! Defaults are filled in here, so that the result equals what the cluster reports for an unchanged
 //! service. The cluster checks the rules that depend on the image or on its nodes.
@@ -9,13 +9,13 @@ use conduct_api::{
     ServicePolicies,
 };
 use conduct_hocon::Value;
-use conduct_model::Rate;
+use conduct_model::{LogRetention, Rate};
 use serde_json::json;
 
 use crate::document::Problems;
 use crate::pre_start;
 use crate::service::Service;
-use crate::syntax::parse_millis;
+use crate::syntax::{parse_bytes, parse_millis};
 use crate::yaml::{
     ComposeError, ComposeResult, entries, field, flag, items, mapping, required, text,
 };
@@ -91,6 +91,37 @@ fn read(definition: &Value, problems: &mut Problems) -> ComposeResult<ServicePol
         rate_limit: rate_limit.as_ref().map(read_rate_limit).transpose()?,
         rollout: rollout.as_ref().map(read_rollout).transpose()?,
         pre_start_of: pre_start::parent(definition).map(str::to_owned),
+        logs: None,
+    })
+}
+
+/// Reads the top-level `x-conduct.logs`.
+pub(crate) fn read_log_retention(
+    document: &Value,
+    problems: &mut Problems,
+) -> ComposeResult<Option<LogRetention>> {
+    let Some(extension) = field(document, "x-conduct") else { return Ok(None) };
+    problems.check_keys(extension, &["logs"], &[]);
+    let Some(logs) = field(extension, "logs") else { return Ok(None) };
+    problems.check_keys(logs, &["max_age", "max_size"], &[]);
+
+    let size_bytes = field(logs, "max_size").map(parse_bytes).transpose()?;
+    let retention = LogRetention {
+        size_bytes: size_bytes.unwrap_or(LogRetention::DEFAULT.size_bytes),
+        age_ms: millis(logs, "max_age")?.unwrap_or(LogRetention::DEFAULT.age_ms),
+    };
+    retention.validate().map(Some).map_err(|reason| ComposeError::at(logs, reason))
+}
+
+/// Returns the value of `x-conduct.logs` that declares `retention`.
+pub fn log_retention_keys(retention: LogRetention) -> serde_json::Value {
+    let with_unit = |number: u64, factor: u64, large: &str, small: &str| match number % factor {
+        0 => format!("{}{large}", number / factor),
+        _ => format!("{number}{small}"),
+    };
+    json!({
+        "max_age": with_unit(retention.age_ms, 3_600_000, "h", "ms"),
+        "max_size": with_unit(retention.size_bytes, 1 << 20, "MiB", "B"),
     })
 }
 
@@ -266,10 +297,14 @@ fn flow_style(value: &serde_json::Value) -> String {
 
 /// Describes each policy that differs, one per line.
 pub fn differences(old: &ServicePolicies, new: &ServicePolicies) -> Vec<String> {
-    let [old, new] = [old, new].map(to_keys);
-    let changed = KEYS.into_iter().filter(|(key, _)| old[*key] != new[*key]);
-    changed
-        .map(|(key, _)| {
+    let [old, new] = [old, new].map(|policies| {
+        let mut keys = to_keys(policies);
+        keys["logs"] = policies.logs.map(log_retention_keys).unwrap_or_default();
+        keys
+    });
+    let keys = KEYS.into_iter().map(|(key, _)| key).chain(["logs"]);
+    keys.filter(|key| old[*key] != new[*key])
+        .map(|key| {
             format!("x-conduct.{key}: {} → {}", flow_style(&old[key]), flow_style(&new[key]))
         })
         .collect()

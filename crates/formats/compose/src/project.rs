@@ -279,7 +279,7 @@ fn read_services(
 ) -> ComposeResult<Vec<Service>> {
     reader.problems.check_keys(
         document,
-        &["configs", "name", "networks", "secrets", "services", "volumes"],
+        &["configs", "name", "networks", "secrets", "services", "volumes", "x-conduct"],
         &["version"],
     );
     if !(1..=SERVICES_MAX).contains(&entries(document.get("services")).count()) {
@@ -303,6 +303,7 @@ fn read_services(
     let mounts = Mounts::collect(project, document, reader);
     add_awaited_healthchecks(&mut definitions);
     let hosts = find_hosts(&definitions)?;
+    let log_retention = policies::read_log_retention(document, &mut reader.problems)?;
 
     let mut jobs = SortedSet::new();
     let mut pending = Vec::new();
@@ -325,6 +326,7 @@ fn read_services(
         if let Some(mut service) = Service::read(name, definition, document, reader) {
             let added = policies::add_to(&mut service, &mut reader.problems);
             reader.problems.ok_or_report(added);
+            service.policies.logs = log_retention;
             mounts.add_to(&mut service, reader);
             pending.push(Service { depends_on, ..service });
         }

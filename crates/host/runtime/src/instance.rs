@@ -26,7 +26,7 @@ use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::cgroup::NodeCgroups;
-use crate::cleanup::{Cleanup, kill_all, kill_instance, remove_leftovers};
+use crate::cleanup::{kill_all, kill_instance, remove_leftovers};
 use crate::config::RuntimeConfig;
 use crate::container::UnpackedLayers;
 use crate::disk_limit::{DISK_CHECK_INTERVAL, DiskLimit};
@@ -36,7 +36,6 @@ use crate::launch::prepared::Prepared;
 use crate::launch::unpack::prepare;
 use crate::launch::{Launch, Launcher, hold_point};
 use crate::lease::SharedTimestamp;
-use crate::logs::bundle_of;
 use crate::processes::supervised_pids;
 use crate::protocol::{CONNECT_TIMEOUT, ExitRecord, FromShim, Hold, ShimSpec, ToShim};
 use crate::run_directory::{Record, RunDir, Stage, boot_id, read_json};
@@ -78,7 +77,6 @@ pub(crate) struct Shared {
     pub(crate) setup_semaphores: Mutex<SortedMap<BundleId, Weak<Semaphore>>>,
     pub(crate) measurements: Semaphore,
     pub(crate) usage: UsageReader,
-    pub(crate) cleanup: Arc<Cleanup>,
     pub(crate) layers: Arc<UnpackedLayers>,
     pub(crate) volumes: Volumes,
     pub(crate) events: mpsc::Sender<RuntimeEvent>,
@@ -390,8 +388,6 @@ impl InstanceTask {
                 self.report_exit(exit).await;
             }
         }
-
-        self.shared.cleanup.prune_in_background(&self.shared.config, start.bundle);
     }
 
     async fn launch(
@@ -618,14 +614,11 @@ impl InstanceTask {
         remove_secrets(&self.dir);
 
         let record = self.dir.record();
-        let done = self.dir.path().join("done.json");
+        let done = self.dir.done();
         if let Err(error) = tokio::fs::rename(&record, &done).await
             && error.kind() != std::io::ErrorKind::NotFound
         {
             tracing::warn!(record = %record.display(), %error, "could not mark the run directory of an exited instance as done");
-        }
-        if let Ok(Some(bundle)) = bundle_of(&self.dir) {
-            self.shared.cleanup.record_exit(bundle);
         }
     }
 }
@@ -746,7 +739,7 @@ pub(crate) async fn adopt_instances(
             Ok(Some(record)) => {
                 lookups.spawn(adopt_instance(Arc::clone(shared), instance, dir, record));
             }
-            Ok(None) if dir.path().join("done.json").exists() => {}
+            Ok(None) if dir.done().exists() => {}
             Ok(None) => dir.remove()?,
             Err(error) => {
                 tracing::warn!(instance = %instance.short(), error = error.with_causes(), "removing an instance with an unreadable record");

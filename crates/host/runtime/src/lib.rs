@@ -32,6 +32,7 @@ mod port_guard;
 mod processes;
 mod protocol;
 mod replica_files;
+mod retained_logs;
 mod run_directory;
 mod runtime;
 mod secrets;
@@ -58,6 +59,7 @@ pub use processes::{
 };
 pub use protocol::ShimHealth;
 pub use replica_files::{purge_replica_files, remove_unused_replica_files};
+pub use retained_logs::{ProjectLogs, RetainedLogs};
 pub use run_directory::health_socket;
 pub use runtime::{Runtime, run_helper};
 pub use secrets::SecretValue;

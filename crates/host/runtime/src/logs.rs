@@ -6,18 +6,23 @@
 //! numbers, so readers can count them. A `+` before the text's leading space marks text that did
 //! not end with a newline.
 
+use std::cmp::Reverse;
 use std::fs::File;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::FileExt;
 use std::path::Path;
+use std::time::{Duration, Instant};
 
 use conduct_api::{
     LogLevel, LogLine, LogPage, LogPart, LogPattern, LogPosition, LogPositions, LogRequest,
     LogStream, Timestamp,
 };
-use conduct_model::{BundleId, InstanceId, WallTime};
+use conduct_model::{BundleId, InstanceId, SortedMap, WallTime};
 
 use crate::error::RuntimeError;
+use crate::retained_logs::{
+    bundle_dirs, deleted_until, last_written, project_dir, retained_dir, subdirectories,
+};
 use crate::run_directory::{Record, RunDir, read_json};
 
 /// Maximum number of log files per instance, including the current one.
@@ -35,10 +40,75 @@ const TAIL_BYTES_MAX: usize = 3 * 1024 * 1024;
 /// Maximum number of bytes by which a client that follows a log may fall behind. Beyond that, the
 /// client skips to the newest lines.
 const UNREAD_BYTES_MAX: u64 = 4 * 1024 * 1024;
+/// Time after which a search skips the remaining retained logs. The requesting node waits 4 s.
+const SEARCH_TIMEOUT: Duration = Duration::from_millis(2_500);
 
-/// Reads the logs of a bundle's instances, including exited instances whose run directories are
-/// still in `runs`.
+/// The run directory of an instance whose logs are requested.
+struct Source {
+    dir: RunDir,
+    record: Record,
+    /// For a retained log, an upper bound on the time of its last line.
+    finished_at: Option<Timestamp>,
+}
+
+/// Finds the instances of the requested bundle or project. Retained logs come last, newest first.
+fn find_sources(
+    runs: &Path,
+    request: &LogRequest,
+    page: &mut LogPage,
+) -> Result<Vec<Source>, RuntimeError> {
+    // Directories move from the first list to the second, so this order misses none.
+    let mut found = SortedMap::new();
+    for (instance, dir) in RunDir::all(runs)? {
+        if let Some(record) = read_record(&dir)? {
+            found.insert(instance, Source { dir, record, finished_at: None });
+        }
+    }
+
+    let bundles = match (&request.project, request.bundle) {
+        (Some(project), _) => {
+            let dir = project_dir(runs, project.as_str());
+            page.deleted_until = deleted_until(&dir).map(Timestamp);
+            subdirectories(&dir)?
+        }
+        (None, Some(bundle)) => bundle_dirs(runs, bundle)?,
+        (None, None) => Vec::new(),
+    };
+    for bundle in &bundles {
+        let dirs: Vec<RunDir> = match &request.part {
+            LogPart::Newest(_) => subdirectories(bundle)?.into_iter().map(RunDir::at).collect(),
+            // A follower only finishes the logs that it has begun.
+            LogPart::After(known) => {
+                known.keys().map(|instance| RunDir::for_instance(bundle, *instance)).collect()
+            }
+        };
+        for dir in dirs {
+            let finished_at = Some(Timestamp(last_written(&dir)));
+            match read_json::<Record>(&dir.done()) {
+                Ok(Some(record)) => {
+                    found.entry(record.instance).or_insert(Source { dir, record, finished_at });
+                }
+                Ok(None) => {}
+                // Without its record, nobody can tell whose log this is.
+                Err(_) => page.deleted_until = page.deleted_until.max(finished_at),
+            }
+        }
+    }
+
+    let mut sources: Vec<Source> = found.into_values().collect();
+    sources.retain(|Source { record, .. }| match &request.project {
+        Some(project) => {
+            record.origin.project == project.as_str() && record.origin.service.is_some()
+        }
+        None => request.bundle == Some(record.bundle),
+    });
+    sources.sort_by_key(|source| source.finished_at.map(Reverse));
+    Ok(sources)
+}
+
+/// Reads the logs of a bundle's or project's instances, including those that have exited.
 pub fn read_logs(runs: &Path, request: &LogRequest) -> Result<LogPage, RuntimeError> {
+    let started_at = Instant::now();
     let no_positions = LogPositions::new();
     let known = match &request.part {
         LogPart::Newest(_) => &no_positions,
@@ -46,24 +116,42 @@ pub fn read_logs(runs: &Path, request: &LogRequest) -> Result<LogPage, RuntimeEr
     };
     let mut page = LogPage::default();
     let mut budget = PAGE_BYTES_MAX;
+    let mut unmeasured_bytes = 0;
+    // Lines before this time cannot be in the result.
+    let mut cutoff = request.since;
     let pattern = request.grep.as_deref().map(str::parse).transpose();
     let pattern = pattern
         .map_err(|message: String| RuntimeError::file("search", runs)(io::Error::other(message)))?;
 
-    for (instance, dir) in RunDir::all(runs)? {
+    for Source { dir, record, finished_at } in find_sources(runs, request, &mut page)? {
+        let instance = record.instance;
+        page.services.extend(record.origin.service.clone());
         let is_selected = request.instance.is_none_or(|selected| selected == instance)
-            && (known.contains_key(&instance)
-                || read_record(&dir)?.is_some_and(|record| {
-                    record.bundle == request.bundle
-                        && (request.replica.is_none() || request.replica == record.replica)
-                }));
+            && (request.service.is_none() || request.service == record.origin.service)
+            && (request.replica.is_none() || request.replica == record.replica);
         if !is_selected || request.except.contains(&instance) {
             continue;
         }
 
+        if finished_at.is_some() && matches!(request.part, LogPart::Newest(_)) {
+            if finished_at < cutoff {
+                continue;
+            }
+            if started_at.elapsed() > SEARCH_TIMEOUT {
+                page.unsearched_until = page.unsearched_until.max(finished_at);
+                continue;
+            }
+        }
+
         let path = dir.logs();
+        let lines_before = page.lines.len();
         let mut read = || {
-            let log = Log::open(&path, instance, request, pattern.as_ref())?;
+            let mut log = Log::open(&path, instance, request, pattern.as_ref())?;
+            if !dir.path().exists() {
+                let moved = retained_dir(runs, &record).logs();
+                log = Log::open(&moved, instance, request, pattern.as_ref())?;
+            }
+            page.rotated_until = page.rotated_until.max(log.rotated_until()?);
             let end = match request.part {
                 LogPart::Newest(count) => log.read_tail(count, &mut page)?,
                 // Lines before `since` are not missing, however many there are.
@@ -80,17 +168,32 @@ pub fn read_logs(runs: &Path, request: &LogRequest) -> Result<LogPage, RuntimeEr
         };
         let position = read().map_err(RuntimeError::file("read", &path))?;
 
-        page.positions.extend(position.map(|position| (instance, position)));
-        page.lines.sort_by_key(|line| line.timestamp);
-        if let LogPart::Newest(count) = request.part {
+        // A retained log gets no new lines, and there can be too many to track.
+        if finished_at.is_none() || page.has_more {
+            page.positions.extend(position.map(|position| (instance, position)));
+        }
+        unmeasured_bytes += page.lines.iter().skip(lines_before).map(json_bytes).sum::<usize>();
+        // Measuring the page after each of thousands of short logs would take quadratic time.
+        if let LogPart::Newest(count) = request.part
+            && (unmeasured_bytes > TAIL_BYTES_MAX || page.lines.len() / 2 >= count)
+        {
             keep_newest(&mut page, count);
+            unmeasured_bytes = 0;
+            if page.has_gap || page.lines.len() >= count {
+                cutoff = cutoff.max(page.lines.first().map(|line| line.timestamp));
+            }
         }
     }
 
+    match request.part {
+        LogPart::Newest(count) => keep_newest(&mut page, count),
+        LogPart::After(_) => page.lines.sort_by_key(|line| line.timestamp),
+    }
     Ok(page)
 }
 
 fn keep_newest(page: &mut LogPage, count: usize) {
+    page.lines.sort_by_key(|line| line.timestamp);
     let wanted = count.min(page.lines.len());
     let mut bytes = 0;
     let fitting = page.lines.iter().rev().take(wanted).take_while(|line| {
@@ -119,7 +222,7 @@ pub(crate) fn bundle_of(dir: &RunDir) -> Result<Option<BundleId>, RuntimeError> 
 
 fn read_record(dir: &RunDir) -> Result<Option<Record>, RuntimeError> {
     match Record::read(dir)? {
-        None => read_json(&dir.path().join("done.json")),
+        None => read_json(&dir.done()),
         record => Ok(record),
     }
 }
@@ -179,6 +282,16 @@ impl Log<'_> {
         Ok(Log { files, bytes, instance, request, pattern })
     }
 
+    /// Returns the time of the first remaining line, if rotation has deleted earlier ones.
+    fn rotated_until(&self) -> io::Result<Option<Timestamp>> {
+        match self.files.first() {
+            Some(oldest) if oldest.first_number > 1 => {
+                read_first_line(&oldest.file, |line| Timestamp(line.at))
+            }
+            _ => Ok(None),
+        }
+    }
+
     fn position(&self, at: u64) -> Option<LogPosition> {
         let file = self.files.iter().rfind(|file| file.start <= at)?;
         Some(LogPosition { file: file.first_number, offset: at - file.start })
@@ -191,6 +304,12 @@ impl Log<'_> {
         let mut last_end = None;
         let mut end = self.bytes;
         let mut bytes = 0;
+        // Let a search for earlier lines skip newer logs without reading them.
+        if let (Some(until), Some(oldest)) = (self.request.until, self.files.first())
+            && read_first_line(&oldest.file, |line| Timestamp(line.at))? > Some(until)
+        {
+            return Ok(self.bytes);
+        }
         while end > 0 && newest.len() < count && bytes <= TAIL_BYTES_MAX {
             let block = self.read(end.saturating_sub(BLOCK_BYTES), end)?;
             last_end.get_or_insert(block.end);
@@ -388,9 +507,13 @@ pub(crate) fn parse_line(line: &[u8]) -> Option<Line<'_>> {
 
 /// Returns the sequence number of the first line in a log file.
 pub(crate) fn first_number(file: &File) -> io::Result<Option<u64>> {
+    read_first_line(file, |line| line.number)
+}
+
+fn read_first_line<T>(file: &File, field: impl FnOnce(Line<'_>) -> T) -> io::Result<Option<T>> {
     let mut head = [0; 320];
     let read = file.read_at(&mut head, 0)?;
-    Ok(parse_line(&head[..read]).map(|line| line.number))
+    Ok(parse_line(&head[..read]).map(field))
 }
 
 /// Returns the sequence number and end offset of the last complete line in a log file.
@@ -428,6 +551,7 @@ pub(crate) mod tests {
                 instance: INSTANCE,
                 bundle,
                 boot: String::new(),
+                origin: crate::run_directory::Origin::default(),
                 stage: crate::run_directory::Stage::Prepared,
             };
             record.write(&dir).unwrap();

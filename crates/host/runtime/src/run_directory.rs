@@ -4,6 +4,7 @@
 //! ```text
 //! runs/<instance>/
 //!   record.json                instance, bundle and stage, written before each step
+//!   done.json                  the record, once the node has forgotten the instance
 //!   bundle/ configuration/     unpacked archives
 //!   bin/                       the built-in `check` command, and health check scripts
 //!   tmp/ home/                 the instance's /tmp and $HOME
@@ -36,7 +37,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use conduct_model::runtime::Ports;
+use conduct_model::runtime::{Descriptor, Ports};
 use conduct_model::{BundleId, InstanceId, SortedMap};
 use conduct_volumes::disk::remove_tree;
 use serde::de::DeserializeOwned;
@@ -103,10 +104,14 @@ impl RunDir {
     /// first. If a crash interrupts the cleanup, the missing file tells the next daemon that the
     /// directory is incomplete.
     pub(crate) fn remove_all_but_logs(&self) -> Result<(), RuntimeError> {
+        self.remove_all_but(&[self.logs()])
+    }
+
+    pub(crate) fn remove_all_but(&self, kept: &[PathBuf]) -> Result<(), RuntimeError> {
         let remove = || {
             let paths = fs::read_dir(&self.0)?.map(|entry| Ok(entry?.path()));
             let mut paths = paths.collect::<io::Result<Vec<_>>>()?;
-            paths.retain(|path| *path != self.logs());
+            paths.retain(|path| !kept.contains(path));
             paths.sort_by_key(|path| *path != self.record());
             paths.iter().try_for_each(|path| {
                 if fs::symlink_metadata(path)?.is_dir() {
@@ -121,6 +126,10 @@ impl RunDir {
 
     pub(crate) fn record(&self) -> PathBuf {
         self.0.join("record.json")
+    }
+
+    pub(crate) fn done(&self) -> PathBuf {
+        self.0.join("done.json")
     }
 
     pub(crate) fn bundle(&self) -> PathBuf {
@@ -347,6 +356,26 @@ pub(crate) struct Record {
     pub(crate) stage: Stage,
     /// The replica number, once an instance of a service has started.
     pub(crate) replica: Option<u32>,
+    #[serde(default)]
+    pub(crate) origin: Origin,
+}
+
+/// What an instance belongs to. Identifies its logs after the cluster has dropped its release.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub(crate) struct Origin {
+    pub(crate) project: String,
+    /// The service or one-off job. `None` for a plain bundle, whose logs need a scope for its name.
+    pub(crate) service: Option<String>,
+}
+
+impl Origin {
+    pub(crate) fn of(descriptor: &Descriptor) -> Origin {
+        let job = descriptor.is_one_off.then_some(descriptor.name.as_str());
+        Origin {
+            project: descriptor.system.name.to_string(),
+            service: descriptor.service().or(job).map(str::to_owned),
+        }
+    }
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]

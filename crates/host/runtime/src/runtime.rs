@@ -98,7 +98,6 @@ impl Runtime {
             setup_semaphores: Mutex::default(),
             measurements: Semaphore::new(MEASUREMENTS_MAX),
             usage: UsageReader::default(),
-            cleanup: Arc::default(),
             layers: Arc::new(UnpackedLayers::new(Arc::clone(&config))),
             config,
             events,

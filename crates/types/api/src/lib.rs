@@ -70,8 +70,9 @@ pub use keys::{
     JoinTokenRequest, KeyStatus, NewJoinToken, NodeKeyStatus, RotationPhase,
 };
 pub use logs::{
-    EventLine, EventQuery, LogLevel, LogLine, LogPage, LogPart, LogPattern, LogPosition,
-    LogPositions, LogQuery, LogRequest, LogStream, MISSING_HOSTS_HEADER, TRUNCATED_HEADER,
+    EventLine, EventQuery, LogHistory, LogLevel, LogLine, LogPage, LogPart, LogPattern,
+    LogPosition, LogPositions, LogQuery, LogRequest, LogStream, MISSING_HOSTS_HEADER,
+    TRUNCATED_HEADER,
 };
 pub use members::{
     Agent, AgentObserver, AgentResources, Done, DrainQuery, Member, MemberDetail, Members,

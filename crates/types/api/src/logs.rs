@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use conduct_model::{BundleId, InstanceId, SortedMap};
+use conduct_model::{BundleId, InstanceId, SortedMap, SortedSet, SystemName};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -208,6 +208,8 @@ pub struct LogQuery {
     pub replica: Option<u32>,
     /// Omit the lines of these components, separated by commas
     pub without: Option<String>,
+    /// Only return lines from this service
+    pub service: Option<String>,
 }
 
 impl LogQuery {
@@ -228,10 +230,10 @@ pub struct EventQuery {
     pub since: Option<Timestamp>,
 }
 
-/// A request to one node for the logs of a bundle's instances, including exited ones.
+/// A request to one node for the logs of a bundle or project, including exited instances.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct LogRequest {
-    pub bundle: BundleId,
+    pub bundle: Option<BundleId>,
     pub instance: Option<InstanceId>,
     /// Instances whose logs are excluded.
     pub except: Vec<InstanceId>,
@@ -245,13 +247,18 @@ pub struct LogRequest {
     pub until: Option<Timestamp>,
     /// Components whose lines are excluded, separated by commas.
     pub without: Option<String>,
+    /// Selects all releases and jobs of a project instead of `bundle`.
+    pub project: Option<SystemName>,
+    pub service: Option<String>,
 }
 
 impl LogRequest {
     /// Creates a request without filters.
     pub const fn new(bundle: BundleId, part: LogPart) -> LogRequest {
         LogRequest {
-            bundle,
+            bundle: Some(bundle),
+            project: None,
+            service: None,
             instance: None,
             except: Vec::new(),
             since: None,
@@ -298,6 +305,27 @@ pub struct LogPage {
     /// Whether earlier lines were skipped because the reader fell behind, the files were deleted,
     /// or the lines were too long.
     pub has_gap: bool,
+    /// The services that have logs on this node, regardless of the filters.
+    #[serde(default)]
+    pub services: SortedSet<String>,
+    /// Time of the project's newest line that retention has deleted.
+    pub deleted_until: Option<Timestamp>,
+    /// Time before which rotation has deleted lines of a selected instance.
+    pub rotated_until: Option<Timestamp>,
+    /// Time before which logs were skipped because the search took too long.
+    pub unsearched_until: Option<Timestamp>,
+}
+
+/// Log lines from all releases and jobs of a project.
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(default)]
+pub struct LogHistory {
+    /// The most recent matching lines, oldest first.
+    pub lines: Vec<LogLine>,
+    /// The services that have logs, including removed ones, regardless of the filters.
+    pub services: Vec<String>,
+    /// Human-readable reasons why lines of the requested period may be missing.
+    pub missing: Vec<String>,
 }
 
 /// Response header that lists the hosts whose logs or events are missing from the response.

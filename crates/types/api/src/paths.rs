@@ -90,6 +90,7 @@ pub const VOLUME: &str = "/v2/volumes/{*volume}";
 pub const PROJECTS: &str = "/v2/projects";
 pub const PROJECT: &str = "/v2/projects/{project}";
 pub const PROJECT_CHANGES: &str = "/v2/projects/{project}/changes";
+pub const PROJECT_LOG_HISTORY: &str = "/v2/projects/{project}/log-history";
 pub const PROJECT_ROLLOUT: &str = "/v2/projects/{project}/rollout";
 pub const PROJECT_ROLLBACK: &str = "/v2/projects/{project}/rollback";
 

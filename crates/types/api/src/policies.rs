@@ -1,7 +1,7 @@
 //! API types for policies that apply to a service across releases (autoscaling and rate limits),
 //! job schedules and rebalancing.
 
-use conduct_model::Rate;
+use conduct_model::{LogRetention, Rate};
 use serde::{Deserialize, Serialize};
 use utoipa::ToSchema;
 
@@ -19,6 +19,10 @@ pub struct ServicePolicies {
     pub rollout: Option<RolloutPolicy>,
     /// The service whose `pre_start` step this job is.
     pub pre_start_of: Option<String>,
+    /// Log retention of the whole project: `sizeBytes` per node, and `ageMs`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    #[schema(value_type = Option<Object>)]
+    pub logs: Option<LogRetention>,
 }
 
 /// How traffic moves to a new version of a service. Rollbacks and restarts are always rolling.

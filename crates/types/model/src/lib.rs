@@ -12,6 +12,7 @@ mod descriptor;
 mod files;
 mod ids;
 mod images;
+mod logs;
 mod names;
 mod network;
 pub mod object_kinds;
@@ -52,6 +53,7 @@ pub use ids::{
     RequestId, RequestIdError, System, Uid,
 };
 pub use images::{Blob, DOCKER_HUB, ImageName, ImageNameError, is_tag, registry_name};
+pub use logs::LogRetention;
 pub use names::{
     BundleName, CompatibilityVersion, ComponentName, EndpointName, EnvName, FormatVersion,
     Hostname, MountPoint, MountPointError, Role, SecretName, ServiceName, SystemName, Tag,

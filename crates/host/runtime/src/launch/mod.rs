@@ -48,7 +48,7 @@ use crate::processes::{INSTANCE_VARIABLE, parse_signal};
 use crate::protocol::{
     ComponentSpec, ContainerSpec, Engine, Hold, LaunchReport, ProberSpec, ShimSpec,
 };
-use crate::run_directory::{Record, RunDir, Stage, boot_id, read_json, write_json};
+use crate::run_directory::{Origin, Record, RunDir, Stage, boot_id, read_json, write_json};
 use crate::secrets::{
     Reader, SECRETS_VARIABLE, copy_secrets, remove_secrets, secrets_dir, write_secrets,
 };
@@ -199,8 +199,15 @@ fn write_spec(
     let address = spec.network.as_ref().map(|network| network.address);
     let stage = Stage::Started { ports: ports.clone(), address, has_lease: start.lease.is_some() };
     let replica = start.replica.map(|replica| replica.number);
-    Record { instance: start.instance, replica, bundle: start.bundle, boot: boot_id(), stage }
-        .write(dir)
+    Record {
+        instance: start.instance,
+        replica,
+        bundle: start.bundle,
+        boot: boot_id(),
+        stage,
+        origin: Origin::of(&start.descriptor),
+    }
+    .write(dir)
 }
 
 pub(crate) struct Launcher<'a> {

@@ -18,7 +18,7 @@ use crate::error::RuntimeError;
 use crate::launch::attach::attach;
 use crate::launch::prepared::Prepared;
 use crate::launch::script::make_readable;
-use crate::run_directory::{Record, RunDir, Stage, boot_id, read_json, write_json};
+use crate::run_directory::{Origin, Record, RunDir, Stage, boot_id, read_json, write_json};
 use crate::unpacker::{BundleArchives, Unpacker};
 
 /// Unpacks a bundle's archives into an instance's run directory, and prepares its containers. The
@@ -57,7 +57,8 @@ pub(crate) fn prepare(
     }
 
     DiskLimit::initialize(&config.limits, dir, &prepared.descriptor)?;
-    Record { instance, bundle, boot: boot_id(), stage: Stage::Prepared, replica: None }
+    let origin = Origin::of(admitted);
+    Record { instance, bundle, boot: boot_id(), stage: Stage::Prepared, replica: None, origin }
         .write(dir)?;
     Ok(prepared)
 }

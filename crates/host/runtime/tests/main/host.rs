@@ -509,6 +509,8 @@ impl Host {
             replica: None,
             until: None,
             without: None,
+            project: None,
+            service: None,
             bundle: serde_json::from_value(record["bundle"].clone()).expect("invalid bundle ID"),
             instance: Some(instance),
             except: Vec::new(),

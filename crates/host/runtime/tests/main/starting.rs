@@ -238,9 +238,9 @@ async fn instances_get_all_documented_variables() {
 }
 
 #[tokio::test]
-async fn the_newest_two_run_directories_of_a_bundle_are_kept() {
+async fn the_logs_of_exited_instances_outlive_their_run_directories() {
     let mut host = Host::new().await;
-    let bundle = host.bundle("exit 0", "");
+    let bundle = host.bundle("echo finished", "");
     let mut instances = Vec::new();
     for _ in 0..5 {
         let (instance, ..) = host.start(bundle).await;
@@ -252,15 +252,17 @@ async fn the_newest_two_run_directories_of_a_bundle_are_kept() {
         instances.push(instance);
     }
 
-    let last = host.start(bundle).await.0;
-    host.wait_for_exit(last).await;
-    let kept = || {
-        let kept = |instance: &&_| host.dir.instance_path(**instance, "").exists();
-        instances.iter().filter(kept).count()
-    };
-    crate::tools::eventually("old run directories are pruned", || kept() == 2).await;
-    assert!(host.dir.instance_path(instances[4], "").exists());
-    assert!(host.dir.instance_path(instances[3], "").exists());
+    let runs = host.runtime.runs();
+    let mut retained = conduct_runtime::RetainedLogs::new(runs.to_owned());
+    for is_kept in [true, false] {
+        retained.collect().unwrap();
+        for instance in &instances {
+            assert_eq!(host.dir.instance_path(*instance, "").exists(), is_kept);
+        }
+    }
+    let request = conduct_api::LogRequest::new(bundle, conduct_api::LogPart::Newest(100));
+    let lines = conduct_runtime::read_logs(runs, &request).unwrap().lines;
+    assert_eq!(lines.iter().filter(|line| line.message == "finished").count(), 5);
 }
 
 #[tokio::test]

@@ -3,12 +3,13 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use axum::Json;
 use axum::extract::{Path, Query};
 use axum::http::HeaderValue;
 use axum::response::{IntoResponse, Response};
 use conduct_api::{
-    Frame, LogLevel, LogLine, LogPage, LogPart, LogPattern, LogPositions, LogQuery, LogRequest,
-    TRUNCATED_HEADER, Timestamp, paths,
+    Frame, LogHistory, LogLevel, LogLine, LogPage, LogPart, LogPattern, LogPositions, LogQuery,
+    LogRequest, TRUNCATED_HEADER, Timestamp, paths,
 };
 use conduct_base::app::{App, host_of};
 use conduct_base::client::{Client, Role};
@@ -58,6 +59,15 @@ pub fn routes() -> Vec<Route> {
         .events::<ServiceLogLine>()
         .error(404, "The project does not exist")
         .error(429, "Too many streams are open"),
+        Route::get(
+            Role::Logs,
+            paths::PROJECT_LOG_HISTORY,
+            search_history,
+            "Lists the most recent log lines of all releases and jobs of a project, including those \
+             that are no longer stored, and explains what is missing.",
+        )
+        .error(400, "A parameter is invalid, or `follow` is set")
+        .error(404, "The project does not exist"),
     ]
 }
 
@@ -79,28 +89,28 @@ fn last_down(view: &View, bundle: BundleId) -> Option<Timestamp> {
     down.finished.as_ref().map(|(at, _)| Timestamp(*at))
 }
 
-async fn list(
-    app: App,
-    client: Client,
-    Path(name): Path<String>,
-    Query(query): Query<LogQuery>,
-) -> Result<Response, ApiError> {
-    let (view, bundle) = app.bundle(&client, &name).await?;
+/// Converts the filters of a query for the logs of `subject`, whose loaded releases are `bundles`.
+fn parse_query<'v>(
+    query: &LogQuery,
+    subject: &str,
+    bundles: impl Iterator<Item = &'v Arc<BundleView>>,
+) -> Result<LogRequest, ApiError> {
     query.grep.as_deref().map(str::parse::<LogPattern>).transpose().map_err(ApiError::malformed)?;
 
-    let executions = view.bundles.get(&bundle).map(|loaded| &loaded.instances);
-    let running = executions.into_iter().flatten();
+    let running = bundles.flat_map(|bundle| &bundle.instances);
     let running = running.filter(|(_, instance)| query.previous && instance.state.uses_capacity());
-    let request = LogRequest {
-        bundle,
+    Ok(LogRequest {
+        bundle: None,
+        project: None,
+        service: query.service.clone(),
         instance: query.instance,
         except: running.map(|(instance, _)| *instance).collect(),
-        since: query.since.or_else(|| last_down(&view, bundle).filter(|_| !query.previous)),
+        since: query.since,
         stream: query.stream,
         until: query.until,
         replica: query.replica,
-        without: query.without,
-        grep: query.grep,
+        without: query.without.clone(),
+        grep: query.grep.clone(),
         level: query.level,
         part: match query.tail {
             Some(tail @ 1..=LogQuery::TAIL_MAX) => LogPart::Newest(tail as usize),
@@ -108,8 +118,87 @@ async fn list(
                 let text = format!("tail must be between 1 and {}", LogQuery::TAIL_MAX);
                 return Err(ApiError::malformed(text));
             }
-            None => LogPart::Newest(count(query.count, "lines", &bundle.to_string())?),
+            None => LogPart::Newest(count(query.count, "lines", subject)?),
         },
+    })
+}
+
+async fn search_history(
+    app: App,
+    client: Client,
+    Path(name): Path<String>,
+    Query(query): Query<LogQuery>,
+) -> Result<Json<LogHistory>, ApiError> {
+    let view = app.view().await?;
+    let project = projects::routes::find(&view, &client, &name)?;
+    if query.follow {
+        return Err(ApiError::malformed("the log history cannot be followed; remove follow"));
+    }
+
+    let filters = parse_query(
+        &query,
+        &name,
+        view.bundles.values().filter(|bundle| {
+            bundle.descriptor.as_ref().is_some_and(|descriptor| descriptor.system.name == project)
+        }),
+    )?;
+    let request = LogRequest { project: Some(project), ..filters };
+    let read = LogReader::new(&app, request).read().await?;
+
+    let services: SortedSet<String> =
+        read.pages().flat_map(|page| &page.services).cloned().collect();
+    let missing = explain_missing(&read, query.service.as_deref().unwrap_or(&name), query.since);
+    Ok(Json(LogHistory { lines: read.lines, services: Vec::from_iter(services), missing }))
+}
+
+/// Lists the reasons why lines that `subject` wrote after `since` may be missing from `read`.
+fn explain_missing(read: &ReadResult, subject: &str, since: Option<Timestamp>) -> Vec<String> {
+    let view = &read.view;
+    let in_period = |time: Option<Timestamp>| time.filter(|_| time > since);
+    let mut reasons = Vec::new();
+    for (node, member) in view.members.iter().chain(&view.removed) {
+        let host = host_of(view, *node);
+        let Some((_, Ok(page))) = read.responses.iter().find(|(other, _)| other == node) else {
+            if member.node_type.is_none_or(NodeType::runs_instances) {
+                let cause =
+                    if view.members.contains_key(node) { "did not respond" } else { "was removed" };
+                reasons.push(format!("logs on {host} are missing, because the node {cause}"));
+            }
+            continue;
+        };
+
+        if let Some(time) = in_period(page.deleted_until) {
+            reasons.push(format!(
+                "retention has deleted logs up to {time} on {host}; to keep more, set x-conduct.logs"
+            ));
+        }
+        if let Some(time) = in_period(page.rotated_until) {
+            reasons.push(format!("rotation has deleted logs of {subject} up to {time} on {host}"));
+        }
+        if let Some(time) = page.unsearched_until {
+            reasons
+                .push(format!("the search timed out for logs of {subject} up to {time} on {host}"));
+        }
+        if page.has_gap {
+            reasons.push(format!(
+                "older lines of {subject} on {host} were omitted: the limit is 3 MiB"
+            ));
+        }
+    }
+    reasons
+}
+
+async fn list(
+    app: App,
+    client: Client,
+    Path(name): Path<String>,
+    Query(query): Query<LogQuery>,
+) -> Result<Response, ApiError> {
+    let (view, bundle) = app.bundle(&client, &name).await?;
+    let request = LogRequest {
+        bundle: Some(bundle),
+        since: query.since.or_else(|| last_down(&view, bundle).filter(|_| !query.previous)),
+        ..parse_query(&query, &bundle.to_string(), view.bundles.get(&bundle).into_iter())?
     };
 
     let mut reader = LogReader::new(&app, request);
@@ -160,7 +249,7 @@ impl ReadResult {
     }
 
     fn has_gap(&self) -> bool {
-        self.pages().any(|page| page.has_gap)
+        self.pages().any(|page| page.has_gap || page.unsearched_until.is_some())
     }
 }
 
@@ -171,7 +260,7 @@ impl LogReader {
 
     async fn read(&mut self) -> Result<ReadResult, ApiError> {
         let view = self.app.view().await?;
-        let bundle = view.bundles.get(&self.request.bundle);
+        let bundle = self.request.bundle.and_then(|id| view.bundles.get(&id));
         let has_instance = |node: &NodeKey| {
             bundle.is_some_and(|loaded| {
                 loaded.instances.values().any(|instance| instance.node == *node)
@@ -385,10 +474,11 @@ impl ProjectFollower {
                 }
                 if read.pages().any(|page| page.has_more) {
                     self.interval.reset_immediately();
-                } else if is_stopped(&view.bundles[&reader.request.bundle])
+                } else if let Some(bundle) = reader.request.bundle
+                    && is_stopped(&view.bundles[&bundle])
                     && read.responses.iter().all(|(_, response)| response.is_ok())
                 {
-                    self.drained.insert(reader.request.bundle);
+                    self.drained.insert(bundle);
                 }
                 let named = |line| ServiceLogLine { service: service.clone(), line };
                 lines.extend(read.lines.into_iter().map(named));

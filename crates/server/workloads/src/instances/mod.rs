@@ -2,6 +2,7 @@
 //! sessions.
 
 pub mod checks;
+mod log_retention;
 pub mod logs;
 pub mod replica_files;
 pub mod sessions;
@@ -29,5 +30,6 @@ pub fn start(setup: &mut Setup) -> anyhow::Result<()> {
     setup.peers.register_stream::<OpenSession>();
     setup.server_task("usage-history", usage::record_usage);
     setup.server_task("replica-files", replica_files::remove_unused);
+    setup.server_task("log-retention", log_retention::run);
     Ok(())
 }

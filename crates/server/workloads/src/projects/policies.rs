@@ -5,7 +5,7 @@ use conduct_api::{RolloutPolicy, RolloutStart, RolloutStrategy, ServicePolicies}
 use conduct_base::client::Client;
 use conduct_base::error::ApiError;
 use conduct_model::runtime::Descriptor;
-use conduct_model::{BundleId, RateLimit, Restart, RolloutPlan, Strategy};
+use conduct_model::{BundleId, LogRetention, RateLimit, Restart, RolloutPlan, Strategy};
 use conduct_node::{Autoscaling, Policies, View};
 
 use crate::automation::{autoscaling, schedules};
@@ -37,7 +37,7 @@ pub(super) fn parse(
 }
 
 fn validate(request: ServicePolicies, service: &Descriptor) -> Result<Policies, String> {
-    let ServicePolicies { schedule, autoscale, rate_limit, rollout, pre_start_of } = request;
+    let ServicePolicies { schedule, autoscale, rate_limit, rollout, pre_start_of, logs } = request;
     if (schedule.is_some() || pre_start_of.is_some()) && service.restart != Restart::Never {
         return Err("a cron job or pre_start step cannot have a restart policy".to_owned());
     }
@@ -56,6 +56,7 @@ fn validate(request: ServicePolicies, service: &Descriptor) -> Result<Policies, 
         }),
         rollout: rollout.map(|policy| parse_rollout(policy, service)).transpose()?,
         pre_start_of,
+        logs: logs.map(LogRetention::validate).transpose()?,
     })
 }
 
@@ -83,6 +84,7 @@ pub(super) fn describe(policies: Policies) -> ServicePolicies {
         }),
         rollout: policies.rollout.map(describe_rollout),
         pre_start_of: policies.pre_start_of,
+        logs: policies.logs,
     }
 }
 
