@@ -12,7 +12,8 @@ use conduct_base::peers::{PeerRequest, call_peer};
 use conduct_io::tasks::supervise;
 use conduct_model::{NodeKey, SortedMap};
 use conduct_net::{Net, Sender};
-use conduct_node::{Status, View};
+use conduct_node::{Event, Status, View};
+use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 use tokio_util::task::AbortOnDropHandle;
@@ -78,8 +79,8 @@ async fn replicate_to(peer: NodeKey, node: NodeHandle, store: Arc<EventStore>, n
         let newest = *positions.borrow_and_update();
         let step = async {
             let Some((after, scanned)) = progress else {
-                let acked =
-                    call_peer(&net, peer, &StoreEvents { after: 0, events: Vec::new() }).await?;
+                let empty: StoreEvents = StoreEvents { after: 0, events: Vec::new() };
+                let acked = call_peer(&net, peer, &empty).await?;
                 return anyhow::Ok(Some((acked, acked)));
             };
 
@@ -145,13 +146,36 @@ fn next_batch(
 
 /// Peer request that replicates the sender's event log. It carries the events after position
 /// `after`. The receiver stores them and responds with the last position that it has.
+///
+/// The receiver reads each event as untyped JSON, because a newer node can send unknown event types.
 #[derive(Serialize, Deserialize)]
-pub struct StoreEvents {
+pub struct StoreEvents<E = Arc<Event>> {
     after: u64,
-    events: Vec<StoredEvent>,
+    events: Vec<StoredEvent<E>>,
 }
 
-impl PeerRequest for StoreEvents {
+impl<E: Serialize> StoreEvents<E> {
+    /// Stores the events that this version can read, and acknowledges the others too.
+    fn store(&self, store: &EventStore, from: NodeKey) -> anyhow::Result<u64> {
+        let mut events = Vec::new();
+        for stored in &self.events {
+            match serde_json::from_slice::<StoredEvent>(&serde_json::to_vec(stored)?) {
+                // This node emits its own membership and bundle events.
+                Ok(stored) if is_reported_by_all(&stored.event) => {}
+                Ok(stored) => events.push(stored),
+                Err(error) => tracing::debug!(%error, "skipped an event of an unknown type"),
+            }
+        }
+
+        let known = store.add_replicated(from, self.after, events);
+        Ok(match self.events.last() {
+            Some(last) if self.after <= known => store.skip_replicated(from, last.position),
+            _ => known,
+        })
+    }
+}
+
+impl<E: Serialize + DeserializeOwned + Send + Sync + 'static> PeerRequest for StoreEvents<E> {
     const NAME: &'static str = "storeEvents";
     type Response = u64;
 
@@ -160,9 +184,35 @@ impl PeerRequest for StoreEvents {
     }
 
     async fn handle(self, app: &App, from: Sender) -> anyhow::Result<Self::Response> {
-        let StoreEvents { after, mut events } = self;
-        // This node emits its own membership and bundle events.
-        events.retain(|stored| !is_reported_by_all(&stored.event));
-        Ok(app.extension::<EventStore>().add_replicated(from.key, after, events))
+        self.store(app.extension::<EventStore>(), from.key)
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use conduct_base::clock::wall;
+    use conduct_model::Digest;
+    use serde_json::{Value, json};
+
+    use super::*;
+
+    #[tokio::test]
+    async fn replication_continues_after_an_event_of_an_unknown_type() {
+        let dir = tempfile::tempdir().unwrap();
+        let store = EventStore::open(dir.path()).unwrap();
+        let node = NodeKey::from_digest(Digest::of(b"newer"));
+        let send = |after: u64, kinds: &[&str]| {
+            let events = kinds.iter().zip(after + 1..).map(|(kind, position)| StoredEvent {
+                position,
+                event: json!({"sequence": position, "at": wall(), "node": node, "kind": kind}),
+            });
+            StoreEvents::<Value> { after, events: events.collect() }.store(&store, node).unwrap()
+        };
+
+        assert_eq!(send(0, &["Future", "ChildOutOfMemory", "Future"]), 3);
+        assert_eq!(send(7, &["Future"]), 3, "a gap is not acknowledged");
+        assert_eq!(send(3, &["ChildOutOfMemory"]), 4);
+        let stored = store.read_after(0, 10).await.unwrap();
+        assert_eq!(Vec::from_iter(stored.iter().map(|stored| stored.event.sequence)), [2, 4]);
     }
 }

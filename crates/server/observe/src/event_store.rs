@@ -36,10 +36,10 @@ const FLUSH_INTERVAL: Duration = Duration::from_millis(10);
 const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
-pub(crate) struct StoredEvent {
+pub(crate) struct StoredEvent<E = Arc<Event>> {
     /// The event's sequence number in the event store of the node that it was read from.
     pub(crate) position: u64,
-    pub(crate) event: Arc<Event>,
+    pub(crate) event: E,
 }
 
 /// Peer request for a node's most recent events.
@@ -176,6 +176,14 @@ impl EventStore {
             }
         }
         known
+    }
+
+    /// Treats the events of `from` up to `position` as replicated, even if some were not stored.
+    pub(crate) fn skip_replicated(&self, from: NodeKey, position: u64) -> u64 {
+        let mut memory = lock(&self.memory);
+        let known = memory.origins.entry(from).or_default();
+        *known = position.max(*known);
+        *known
     }
 
     fn push(&self, memory: &mut Memory, event: Arc<Event>, origin: Option<u64>) {

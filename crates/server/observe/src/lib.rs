@@ -30,7 +30,7 @@ pub fn start(setup: &mut Setup) -> anyhow::Result<()> {
     setup.add_extension(Arc::clone(&metrics));
 
     setup.peers.register::<EventRequest>();
-    setup.peers.register::<StoreEvents>();
+    setup.peers.register::<StoreEvents<serde_json::Value>>();
     setup.peers.register::<AlertLog>();
     setup.peers.register::<Diagnostics>();
 
