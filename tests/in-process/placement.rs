@@ -141,3 +141,23 @@ fn the_cluster_removes_a_failed_one_off_job_after_keeping_it_for_why() {
     clock::sleep(Duration::from_secs(130));
     assert_eq!(node.bundles().unwrap(), [stopped]);
 }
+
+#[test]
+fn a_node_takes_no_docker_instances_after_its_engine_stops() {
+    let dir = tempfile::tempdir().unwrap();
+    let docker = dir.path().join("docker");
+    std::os::unix::fs::symlink("/bin/true", &docker).unwrap();
+    let cluster = Cluster::with(1, &[&format!("conduct.docker={}", docker.display())]);
+    let bundle =
+        Bundle::ready(cluster.dir(), "paged", "components.ready.file-system-type = docker");
+    let id = cluster.load(0, &bundle);
+    cluster.run(0, &id, 1);
+
+    std::fs::remove_file(docker).unwrap();
+    crate::harness::clock::sleep(std::time::Duration::from_secs(20));
+    cluster[0].scale(&id, 2);
+    eventually("the reason is shown", || {
+        let reason = cluster[0].get(&format!("/v2/bundles/{id}/why"))?.text();
+        holds(reason.contains("has no Docker engine"), &reason)
+    });
+}

@@ -353,7 +353,7 @@ impl Base {
 
         let state = (settings.clone(), kinds, runtime_events.clone());
         supervise("component-kinds", state, |(settings, kinds, events)| {
-            runtime::wait_for_missing_kinds(settings, kinds, events)
+            runtime::watch_kinds(settings, kinds, events)
         });
         supervise("devices", (handle.views(), runtime_events.clone()), |(views, events)| {
             runtime::report_devices(views, events)

@@ -41,6 +41,9 @@ const KINDS_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 /// installed. After that, the host is checked every five minutes.
 const EARLY_CHECKS: u32 = 2;
 const TICKS_PER_LATE_CHECK: u32 = 60;
+/// Number of consecutive failed checks after which Docker counts as stopped rather than busy.
+const DOCKER_FAILURES_MAX: u32 = 2;
+const DOCKER_PID_FILE: &str = "/run/docker.pid";
 const DEVICES_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const NEARBY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The most latency that replication may add to a write unless the user asks for two copies.
@@ -190,8 +193,8 @@ pub fn replication_unavailable_reason(settings: &Settings) -> Option<String> {
 }
 
 /// Polls for runtimes that become available after daemon startup, and reports them to the node. For
-/// example, Docker may start later during boot. Returns once no runtime is missing.
-pub(crate) async fn wait_for_missing_kinds(
+/// example, Docker may start later during boot. Also reports when Docker stops.
+pub(crate) async fn watch_kinds(
     settings: Settings,
     mut known: SortedSet<ComponentKind>,
     events: mpsc::Sender<RuntimeEvent>,
@@ -201,8 +204,10 @@ pub(crate) async fn wait_for_missing_kinds(
     let settings = Arc::new(settings);
     let mut seen = installation_mtimes(&settings);
     let mut ticks = 0_u32;
+    let mut docker_failures = 0;
+    let mut had_pid_file = Path::new(DOCKER_PID_FILE).exists();
 
-    while known.len() < all.clone().count() {
+    while !events.is_closed() {
         conduct_io::tasks::next_tick(KINDS_CHECK_INTERVAL).await;
         // A check spawns processes, which costs more than everything else an idle node does.
         ticks = if std::mem::replace(&mut seen, installation_mtimes(&settings)) == seen {
@@ -210,17 +215,38 @@ pub(crate) async fn wait_for_missing_kinds(
         } else {
             0
         };
-        if ticks > EARLY_CHECKS && !ticks.is_multiple_of(TICKS_PER_LATE_CHECK) {
+        if docker_failures == 0
+            && ticks > EARLY_CHECKS
+            && !ticks.is_multiple_of(TICKS_PER_LATE_CHECK)
+        {
             continue;
         }
+
+        // With socket activation, a check would restart an engine that the operator has stopped.
+        let has_pid_file = Path::new(DOCKER_PID_FILE).exists();
+        had_pid_file |= has_pid_file;
+        let is_docker_stopped = had_pid_file && !has_pid_file;
 
         for (component, kind) in all.clone() {
             let settings = Arc::clone(&settings);
             let check = move || match component {
+                Some(FileSystemType::Docker) if is_docker_stopped => false,
                 Some(component) => can_run(component, &settings.runc, &settings.docker),
                 None => replication_unavailable_reason(&settings).is_none(),
             };
-            if !known.contains(&kind) && spawn_blocking(check).await.is_ok_and(|works| works) {
+            if kind == ComponentKind::Docker && known.contains(&kind) {
+                let works = spawn_blocking(check).await.is_ok_and(|works| works);
+                docker_failures = if works { 0 } else { docker_failures + 1 };
+                if docker_failures == DOCKER_FAILURES_MAX {
+                    tracing::warn!("the Docker engine has stopped responding");
+                    known.remove(&kind);
+                    docker_failures = 0;
+                    ticks = 0;
+                    // Sending only fails during shutdown.
+                    let _ = events.send(RuntimeEvent::KindUnavailable(kind)).await;
+                }
+            } else if !known.contains(&kind) && spawn_blocking(check).await.is_ok_and(|works| works)
+            {
                 tracing::info!(?kind, "component kind is now available");
                 known.insert(kind);
                 // Sending only fails during shutdown.
@@ -296,13 +322,14 @@ pub(crate) async fn report_nearby(
 }
 
 /// Returns the mtimes of the `PATH` directories, the configured binaries and the Docker socket.
-/// They change when a binary is installed or Docker starts.
+/// They change when a binary is installed or Docker starts or stops.
 fn installation_mtimes(settings: &Settings) -> Vec<Option<std::time::SystemTime>> {
     let path = std::env::var_os("PATH").unwrap_or_default();
     let files = std::env::split_paths(&path).chain([
         settings.runc.clone(),
         settings.docker.clone(),
         "/run/docker.sock".into(),
+        DOCKER_PID_FILE.into(),
     ]);
     files.map(|file| file.metadata().and_then(|metadata| metadata.modified()).ok()).collect()
 }

@@ -856,6 +856,7 @@ impl LocalInstances {
             RuntimeEvent::Health { .. }
                 | RuntimeEvent::ChildOutOfMemory { .. }
                 | RuntimeEvent::KindAvailable(_)
+                | RuntimeEvent::KindUnavailable(_)
                 | RuntimeEvent::Devices(_)
                 | RuntimeEvent::Nearby(_)
                 | RuntimeEvent::Volume(_)
@@ -933,6 +934,9 @@ impl LocalInstances {
             }
             RuntimeEvent::KindAvailable(kind) => {
                 self.has_changed |= shared.config.kinds.insert(kind);
+            }
+            RuntimeEvent::KindUnavailable(kind) => {
+                self.has_changed |= shared.config.kinds.remove(&kind);
             }
             RuntimeEvent::Nearby(nodes) => {
                 shared.config.nearby = nodes;

@@ -260,6 +260,8 @@ pub enum RuntimeEvent {
     /// The node can now run another component type, because the required runtime was installed or
     /// started after daemon startup.
     KindAvailable(ComponentKind),
+    /// The node can no longer start a component type, because its runtime has stopped.
+    KindUnavailable(ComponentKind),
     /// Lists the devices that loaded bundles need and that this node has.
     Devices(SortedSet<String>),
     /// Lists the core nodes with DRBD that are close enough for replication by default.
