@@ -339,6 +339,8 @@ fn users_can_view_and_change_what_their_role_allows() {
         std::net::TcpStream::connect(files).map_err(|error| error.to_string())
     });
     check_project_page(browser, &cluster, files);
+    check_cron_runs(browser, &cluster);
+    check_backups(browser);
 
     navigate(browser, "/audit?search=load+reports", "ada\tload reports/worker");
     navigate(browser, "/audit", "dave\tpromote the rollout of shop-web");
@@ -418,6 +420,7 @@ fn check_project_page(browser: &Browser<'_>, cluster: &Cluster, files: SocketAdd
     let text = format!(
         "name: other
 services:
+  nightly: {{x-conduct: {{bundle: '{worker}', schedule: '@yearly'}}}}
   web: {{x-conduct: {{bundle: '{web}'}}, environment: {{THEME: $THEME}}}}
   worker:
     x-conduct: {{bundle: '{worker}'}}
@@ -463,6 +466,12 @@ services:
     check_no_conductr_terms();
     check_view(browser, "project");
     load.finish();
+    browser.click("[aria-label='Time range'] [value=day]");
+    browser.wait_for_text("The last day");
+    browser.wait_until(
+        "document.querySelector('main').innerText.match(/peak|every 5 minutes/) !== null",
+    );
+    check_view(browser, "project-day");
 
     browser.press("Logs");
     browser.wait_until(
@@ -494,6 +503,33 @@ services:
     browser.press_keys("exit 3\n");
     browser.wait_for_text("The shell exited with status 3.");
     navigate(browser, "/audit?search=exec", "ada\texec sh in reports/worker");
+}
+
+fn check_cron_runs(browser: &Browser<'_>, cluster: &Cluster) {
+    let perform = |action: &str| {
+        let body = json!({"action": action}).to_string();
+        let headers = [("Content-Type", "application/json")];
+        let path = "/v2/schedules/reports%2Fnightly";
+        let response = cluster[0].request("POST", path, &headers, body.as_bytes()).unwrap();
+        assert_eq!(response.status, 200, "{}", response.text());
+    };
+
+    navigate(browser, "/projects/reports/cron", "The job has not run yet.");
+    perform("run");
+    browser.wait_for_text("Show logs");
+    browser.press("Show logs");
+    browser.wait_for_text("shipped order 1");
+    perform("stop");
+    browser.wait_for_text("stopped");
+    check_view(browser, "project-cron");
+}
+
+fn check_backups(browser: &Browser<'_>) {
+    navigate(browser, "/backups", "Off-site backups are disabled.");
+    for text in ["Cluster state", "shop/orders", "no backup"] {
+        browser.wait_for_text(text);
+    }
+    check_view(browser, "backups");
 }
 
 /// A sandbox with its own home directory. The sandbox is stopped on drop.

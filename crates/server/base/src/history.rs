@@ -1,7 +1,8 @@
-//! One hour of resource usage for this node and its services, plus request counts during rollouts.
+//! One day of resource usage for this node and its services, plus request counts during rollouts.
 //! This feeds the console's charts; use Prometheus for anything more.
 //!
-//! The `curves` file in the state directory has one JSON line per time slot. Lines are appended
+//! The last hour has 10-second slots, which are downsampled to 5-minute slots for the day. The files
+//! `curves` and `curves.day` in the state directory have one JSON line per slot. Lines are appended
 //! without fsync, because a lost or corrupt line only leaves a gap in a chart.
 
 use std::collections::VecDeque;
@@ -21,13 +22,43 @@ use crate::peers::PeerRequest;
 use crate::state_dir::{DiskError, open_file, replace_file};
 
 pub const SLOT_MILLIS: u64 = 10_000;
-const RETENTION_MILLIS: u64 = 3_600_000;
 /// Maximum number of time series in a node's usage history, including the one for the whole
 /// machine. Services beyond the limit are not recorded.
 const SERIES_MAX: usize = 512;
 /// Number of lines appended to the usage history file before it is rewritten without its expired
 /// samples.
-const APPENDED_LINES_MAX: u64 = RETENTION_MILLIS / SLOT_MILLIS;
+const APPENDED_LINES_MAX: u64 = 360;
+
+/// A period of the usage history, which determines its resolution.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Period {
+    #[default]
+    Hour,
+    Day,
+}
+
+impl Period {
+    const fn millis(self) -> u64 {
+        match self {
+            Period::Hour => 3_600_000,
+            Period::Day => 24 * 3_600_000,
+        }
+    }
+
+    pub const fn slot_millis(self) -> u64 {
+        match self {
+            Period::Hour => SLOT_MILLIS,
+            Period::Day => 300_000,
+        }
+    }
+
+    /// Rounds a time down to a slot boundary. All nodes use the same boundaries, so that their
+    /// samples can be summed.
+    pub const fn slot_of(self, time: WallTime) -> WallTime {
+        WallTime::from_millis(time.as_millis() / self.slot_millis() * self.slot_millis())
+    }
+}
 
 #[derive(Clone, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
@@ -53,9 +84,11 @@ impl Subject {
 pub struct HistoryRequest {
     pub subjects: Vec<Subject>,
     pub since: WallTime,
+    #[serde(default)]
+    pub period: Period,
 }
 
-/// Resource usage and traffic of one machine, service or release during a 10-second interval.
+/// Resource usage and traffic of one machine, service or release during one slot.
 #[derive(Clone, PartialEq, Debug, Default, Serialize, Deserialize)]
 pub struct Sample {
     /// CPU usage in millicores.
@@ -76,7 +109,14 @@ pub type Slot = SortedMap<Subject, Sample>;
 
 #[derive(Debug)]
 pub struct History {
-    /// Usage samples of each 10-second interval, with the interval's start time, oldest first.
+    hour: Timeline,
+    day: Timeline,
+}
+
+#[derive(Debug)]
+struct Timeline {
+    period: Period,
+    /// The samples of each slot, oldest first.
     slots: Mutex<VecDeque<(WallTime, Slot)>>,
     file: PathBuf,
     /// Number of lines appended to the usage history file since it was last compacted. `None` if
@@ -84,19 +124,88 @@ pub struct History {
     appended_lines: Mutex<Option<u64>>,
 }
 
-/// Rounds a time down to the start of its 10-second sampling interval. All nodes use the same
-/// boundaries, so that their samples can be summed.
-fn slot_of(time: WallTime) -> WallTime {
-    WallTime::from_millis(time.as_millis() / SLOT_MILLIS * SLOT_MILLIS)
-}
-
 fn encode_line(at: WallTime, slot: &Slot) -> String {
     let series = slot.iter().filter(|(subject, _)| !matches!(subject, Subject::Release(_)));
     serde_json::to_string(&(at, Vec::from_iter(series))).expect("samples serialize to JSON") + "\n"
 }
 
+/// Merges slots into one that has their mean CPU and memory usage, and their total traffic.
+fn downsample<'s>(slots: impl Iterator<Item = &'s Slot>) -> Slot {
+    let mut merged = Slot::new();
+    let mut count = 0;
+    for slot in slots {
+        count += 1;
+        for (subject, sample) in slot {
+            let fits = merged.len() < SERIES_MAX || merged.contains_key(subject);
+            if fits && !matches!(subject, Subject::Release(_)) {
+                merged.entry(subject.clone()).or_default().add(sample);
+            }
+        }
+    }
+
+    for sample in merged.values_mut() {
+        sample.cpu_millis /= count;
+        sample.memory_bytes /= count;
+    }
+    merged
+}
+
 impl History {
     pub fn load(file: PathBuf) -> History {
+        let day = Timeline::load(file.with_extension("day"), Period::Day);
+        History { hour: Timeline::load(file, Period::Hour), day }
+    }
+
+    pub fn add_traffic(&self, now: WallTime, counts: &[(BundleId, Traffic)]) {
+        self.hour.update_slot(now, |slot| {
+            for (bundle, traffic) in counts {
+                slot.entry(Subject::Release(*bundle)).or_default().traffic.add(traffic);
+            }
+        });
+    }
+
+    pub fn add_samples(&self, now: WallTime, samples: Slot) {
+        if samples.len() > SERIES_MAX {
+            tracing::warn!(
+                SERIES_MAX,
+                "too many services on this node; some have no usage history"
+            );
+        }
+        self.hour.update_slot(now, |slot| slot.extend(samples.into_iter().take(SERIES_MAX)));
+    }
+
+    /// Downsamples and saves the newest samples. Blocks on file I/O.
+    pub fn save(&self) -> Result<(), DiskError> {
+        let day = if self.extend_day() { self.day.save() } else { Ok(()) };
+        self.hour.save().and(day)
+    }
+
+    /// Adds the last complete slot of the day under its end time. Returns whether it is new.
+    fn extend_day(&self) -> bool {
+        let recent = self.hour.slots();
+        let Some((newest, _)) = recent.back() else { return false };
+        let end = Period::Day.slot_of(*newest);
+        if self.day.slots().back().is_some_and(|(at, _)| *at == end) {
+            return false;
+        }
+
+        let start = end.as_millis().saturating_sub(Period::Day.slot_millis());
+        let covered = recent.iter().filter(|(at, _)| at.as_millis() > start && *at <= end);
+        let merged = downsample(covered.map(|(_, slot)| slot));
+        self.day.update_slot(end, |slot| *slot = merged);
+        true
+    }
+
+    fn read(&self, request: &HistoryRequest) -> Vec<(WallTime, Sample)> {
+        match request.period {
+            Period::Hour => self.hour.read(request),
+            Period::Day => self.day.read(request),
+        }
+    }
+}
+
+impl Timeline {
+    fn load(file: PathBuf, period: Period) -> Timeline {
         let bytes = fs::read(&file).unwrap_or_else(|error| {
             if error.kind() != ErrorKind::NotFound {
                 tracing::warn!(%error, "could not read the usage history");
@@ -104,7 +213,8 @@ impl History {
             Vec::new()
         });
 
-        let history = History { slots: Mutex::default(), file, appended_lines: Mutex::new(None) };
+        let history =
+            Timeline { period, slots: Mutex::default(), file, appended_lines: Mutex::new(None) };
         let mut damaged_lines = 0;
         for line in bytes.split(|byte| *byte == b'\n').filter(|line| !line.is_empty()) {
             match serde_json::from_slice::<(WallTime, Vec<(Subject, Sample)>)>(line) {
@@ -125,38 +235,20 @@ impl History {
 
     fn update_slot(&self, now: WallTime, change: impl FnOnce(&mut Slot)) {
         let mut slots = self.slots();
-        let start = slot_of(now);
+        let start = self.period.slot_of(now);
         if slots.back().is_none_or(|(newest, _)| *newest != start) {
             // Also drop future slots, in case the clock was set back.
             slots.retain(|(at, _)| {
-                *at < start && start.as_millis() - at.as_millis() < RETENTION_MILLIS
+                *at < start && start.as_millis() - at.as_millis() < self.period.millis()
             });
             slots.push_back((start, Slot::new()));
         }
         change(&mut slots.back_mut().expect("the current slot was just added").1);
     }
 
-    pub fn add_traffic(&self, now: WallTime, counts: &[(BundleId, Traffic)]) {
-        self.update_slot(now, |slot| {
-            for (bundle, traffic) in counts {
-                slot.entry(Subject::Release(*bundle)).or_default().traffic.add(traffic);
-            }
-        });
-    }
-
-    pub fn add_samples(&self, now: WallTime, samples: Slot) {
-        if samples.len() > SERIES_MAX {
-            tracing::warn!(
-                SERIES_MAX,
-                "too many services on this node; some have no usage history"
-            );
-        }
-        self.update_slot(now, |slot| slot.extend(samples.into_iter().take(SERIES_MAX)));
-    }
-
     /// Appends the newest usage samples to the history file, compacting the file if needed. Blocks
     /// on file I/O.
-    pub fn save(&self) -> Result<(), DiskError> {
+    fn save(&self) -> Result<(), DiskError> {
         let mut appended = self.appended_lines.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(lines) = appended.take().filter(|count| *count < APPENDED_LINES_MAX) {
             let line =
@@ -186,7 +278,7 @@ impl History {
         };
         self.slots()
             .iter()
-            .filter(|(at, _)| *at >= slot_of(request.since))
+            .filter(|(at, _)| *at >= self.period.slot_of(request.since))
             .filter_map(|(at, samples)| sum(*at, samples))
             .collect()
     }
@@ -222,7 +314,11 @@ mod tests {
             history.add_samples(WallTime::from_millis(slot * SLOT_MILLIS + 7), samples);
             history.save().unwrap();
         };
-        let request = HistoryRequest { subjects: services.to_vec(), since: WallTime::default() };
+        let request = HistoryRequest {
+            subjects: services.to_vec(),
+            since: WallTime::default(),
+            period: Period::Hour,
+        };
 
         let history = History::load(file.clone());
         (1..1_000).for_each(|slot| add(&history, slot));
@@ -238,5 +334,30 @@ mod tests {
         let samples = History::load(file).read(&request);
         let newest = samples.iter().rev().take(2).map(|(at, _)| at.as_millis() / SLOT_MILLIS);
         assert_eq!(Vec::from_iter(newest), [1_000, 998]);
+    }
+
+    #[test]
+    fn a_day_is_downsampled_bounded_and_survives_a_restart() {
+        let dir = tempfile::tempdir().unwrap();
+        let file = dir.path().join("curves");
+        let history = History::load(file.clone());
+        for minute in 1..=25 * 60 {
+            let traffic = Traffic { requests: 2, ..Traffic::default() };
+            let sample = Sample { cpu_millis: minute % 5 * 100, memory_bytes: 7, traffic };
+            let now = WallTime::from_millis(minute * 60_000);
+            history.add_samples(now, [(Subject::Machine, sample)].into());
+            history.save().unwrap();
+        }
+
+        let subjects = vec![Subject::Machine];
+        let request = HistoryRequest { subjects, since: WallTime::default(), period: Period::Day };
+        let samples = History::load(file).read(&request);
+        assert_eq!(samples.len(), 288);
+        for (_, sample) in samples {
+            assert_eq!(
+                (sample.cpu_millis, sample.memory_bytes, sample.traffic.requests),
+                (200, 7, 10)
+            );
+        }
     }
 }

@@ -65,6 +65,7 @@ declare namespace Api {
   type LayersRequest = { "layers": Array<Record<string, unknown>>; "source": ImageSource | null };
   type LoadForm = { "bundle": string; "bundleConf": string | null; "bundleConfOverlay": string | null; "configuration": string | null; "serviceSpec": string | null };
   type LogContent = "logs" | "events" | "daemon" | "traces";
+  type LogHistory = { "lines": Array<LogLine>; "missing": Array<string>; "services": Array<string> };
   type LogLine = { "component": string; "host": string; "instance": string; "message": string; "partial": boolean; "sequence": number; "stream": LogStream; "timestamp": Timestamp };
   type LogProtocol = "syslog" | "elasticsearch" | "loki" | "otlp" | "webhook";
   type LogStream = "stdout" | "stderr";

@@ -157,8 +157,20 @@ export const nodeLosses = () => call("GET", "/node-losses");
 /** @type {() => Promise<Api.NodeUsage[]>} */
 export const usage = () => call("GET", "/usage");
 
-/** @type {(of: Resource) => Promise<Api.UsagePoint[]>} */
-export const usageHistory = (of) => call("GET", `/${of}/usage`);
+/** @type {(of: Resource, period: string) => Promise<Api.UsagePoint[]>} */
+export const usageHistory = (of, period) => call("GET", `/${of}/usage?period=${period}`);
+
+/** @type {() => Promise<Api.Schedule[]>} */
+export const schedules = () => call("GET", "/schedules");
+
+/** @type {(project: string, filter: Record<string, string>) => Promise<Api.LogHistory>} */
+export const logHistory = (project, filter) => call("GET", `/projects/${project}/log-history?${new URLSearchParams(filter)}`);
+
+/** @type {() => Promise<Api.OffsiteBackup>} */
+export const offsiteBackup = () => call("GET", "/offsite-backup");
+
+/** @type {() => Promise<Api.StateSnapshot[]>} */
+export const stateSnapshots = () => call("GET", "/state/snapshots");
 
 /** @type {() => Promise<Api.Domain[]>} */
 export const domains = () => call("GET", "/domains");

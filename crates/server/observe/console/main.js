@@ -8,6 +8,7 @@ import { changes, connect, currentBundles, disconnect, clearState, hasRole, redr
 import { useEffect, useRef, useState } from "./vendor/hooks.js";
 import { render } from "./vendor/preact.js";
 import { AuditView } from "./views/audit.js";
+import { BackupsView } from "./views/backups.js";
 import { BundleView } from "./views/bundle.js";
 import { BundlesView } from "./views/bundles.js";
 import { DomainsView } from "./views/domains.js";
@@ -38,6 +39,7 @@ const VIEWS = {
   bundles: { title: "Bundles", view: BundlesView, item: BundleView, isUsed: () => currentBundles().length > 0 },
   nodes: { title: "Nodes", view: NodesView, item: NodeView },
   volumes: { title: "Volumes", view: VolumesView },
+  backups: { title: "Backups", view: BackupsView, role: "admin" },
   domains: { title: "Domains", view: DomainsView },
   secrets: { title: "Secrets", view: SecretsView, role: "deploy" },
   rollouts: { title: "Rollouts", view: RolloutsView, item: RolloutView },

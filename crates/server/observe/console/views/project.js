@@ -7,6 +7,7 @@ import { bundleHref, projectHref, queryValue, serviceHref } from "../router.js";
 import { allServices, instancesOf, isProblem, hasRole, projectStatus, releaseStatus, releasesOf, serviceStatus, state } from "../state.js";
 import { Badge, Choice, Heading, Icon, NeedsRole, NotFound, Time, html, table, tabs } from "../widgets.js";
 import { Instances, Reasons, Settings, addresses } from "./bundle.js";
+import { CronJobs } from "./cron.js";
 import { EventsOf } from "./events.js";
 import { Logs } from "./logs.js";
 import { RolloutNotice } from "./rollouts.js";
@@ -27,6 +28,7 @@ export const addressesOf = (service) => Object.values(state.bundles.get(service.
 const PROJECT_TABS = [
   { path: "", title: "Services", view: Services },
   { path: "logs", title: "Logs", view: MergedLogs },
+  { path: "cron", title: "Cron jobs", view: CronJobs },
   { path: "releases", title: "Releases", view: Releases },
   { path: "events", title: "Events", view: Events },
 ];

@@ -1,15 +1,15 @@
-//! Current resource usage of nodes and instances, and its history over the last hour.
+//! Current resource usage of nodes and instances, and its history over the last day.
 
 use std::time::Duration;
 
 use axum::Json;
-use axum::extract::Path;
+use axum::extract::{Path, Query};
 use conduct_api::{NodeUsage, ReleaseTraffic, RolloutTraffic, Timestamp, Usage, UsagePoint, paths};
 use conduct_base::app::{App, host_of};
 use conduct_base::client::{Client, Role};
 use conduct_base::clock::wall;
 use conduct_base::error::{ApiError, with_causes};
-use conduct_base::history::{History, HistoryRequest, SLOT_MILLIS, Sample, Slot, Subject};
+use conduct_base::history::{History, HistoryRequest, Period, SLOT_MILLIS, Sample, Slot, Subject};
 use conduct_base::members;
 use conduct_base::openapi::List;
 use conduct_base::peer_access::PeerPermission;
@@ -22,6 +22,7 @@ use conduct_node::View;
 use conduct_storage::volumes::routes::allowed_id;
 use conduct_traffic::ingress::metrics::{RequestCounts, RequestMetrics};
 use serde::{Deserialize, Serialize};
+use utoipa::IntoParams;
 
 use crate::{projects, rollouts};
 
@@ -37,22 +38,22 @@ pub fn routes() -> Vec<Route> {
             Role::View,
             "/v2/bundles/{bundle}/usage",
             bundle_usage,
-            "Returns the last hour of resource usage and request counts at 10-second intervals. \
+            "Returns the history of resource usage and request counts. \
              The values are totals for all releases that have the same name as this bundle.",
         ),
         Route::get(
             Role::View,
             "/v2/projects/{project}/usage",
             project_usage,
-            "Returns the last hour of resource usage and request counts at 10-second \
-             intervals, summed over all services of a project.",
+            "Returns the history of resource usage and request counts, \
+             summed over all services of a project.",
         )
         .error(404, "The project does not exist"),
         Route::get(
             Role::View,
             "/v2/members/{member}/usage",
             node_usage,
-            "Returns the last hour of a node's resource usage at 10-second intervals.",
+            "Returns the history of a node's resource usage.",
         )
         .error(404, "No such member"),
         Route::get(
@@ -198,12 +199,29 @@ async fn read_history(
     sums
 }
 
-async fn usage_points(app: &App, nodes: Vec<NodeKey>, subjects: Vec<Subject>) -> List<UsagePoint> {
+#[derive(Deserialize, IntoParams)]
+#[into_params(parameter_in = Query)]
+struct UsageQuery {
+    /// `hour` at 10-second intervals (default), or `day` at 5-minute intervals
+    #[serde(default)]
+    #[param(value_type = Option<String>)]
+    period: Period,
+}
+
+async fn usage_points(
+    app: &App,
+    nodes: Vec<NodeKey>,
+    subjects: Vec<Subject>,
+    period: Period,
+) -> List<UsagePoint> {
     /// How long after the start of a sampling interval all nodes can be assumed to have recorded
     /// their resource usage.
     const COMPLETE_MILLIS: u64 = 1_000;
-    let sums =
-        read_history(app, nodes, HistoryRequest { subjects, since: WallTime::default() }).await;
+    let mut sums =
+        read_history(app, nodes, HistoryRequest { subjects, since: WallTime::default(), period })
+            .await;
+    // An older node ignores the period.
+    sums.retain(|at, _| period.slot_of(*at) == *at);
     let complete =
         sums.into_iter().filter(|(at, _)| at.as_millis() + COMPLETE_MILLIS <= wall().as_millis());
     let points = complete.map(|(at, Sample { cpu_millis, memory_bytes, traffic })| {
@@ -217,36 +235,53 @@ async fn bundle_usage(
     app: App,
     client: Client,
     Path(name): Path<String>,
+    Query(query): Query<UsageQuery>,
 ) -> Result<List<UsagePoint>, ApiError> {
     let (view, bundle) = app.bundle(&client, &name).await?;
-    Ok(services_usage(&app, &view, &[bundle]).await)
+    Ok(services_usage(&app, &view, &[bundle], query.period).await)
 }
 
 async fn project_usage(
     app: App,
     client: Client,
     Path(name): Path<String>,
+    Query(query): Query<UsageQuery>,
 ) -> Result<List<UsagePoint>, ApiError> {
     let view = app.view().await?;
     let services = view.services(&projects::routes::find(&view, &client, &name)?);
-    Ok(services_usage(&app, &view, &Vec::from_iter(services.into_values())).await)
+    Ok(services_usage(&app, &view, &Vec::from_iter(services.into_values()), query.period).await)
 }
 
 /// Returns the combined usage history of several services, each identified by any one of its
 /// releases.
-async fn services_usage(app: &App, view: &View, releases: &[BundleId]) -> List<UsagePoint> {
+async fn services_usage(
+    app: &App,
+    view: &View,
+    releases: &[BundleId],
+    period: Period,
+) -> List<UsagePoint> {
     let releases = || releases.iter().map(|id| &view.bundles[id]);
     let mut nodes = reachable(view, |_, _| true);
     nodes.sort_by_key(|node| !releases().any(|release| release.assigned.contains(node)));
     let services =
         releases().filter_map(|release| release.descriptor.as_deref()).map(Subject::service);
-    usage_points(app, nodes, services.collect()).await
+    usage_points(app, nodes, services.collect(), period).await
 }
 
-async fn node_usage(app: App, Path(name): Path<String>) -> Result<List<UsagePoint>, ApiError> {
+async fn node_usage(
+    app: App,
+    Path(name): Path<String>,
+    Query(query): Query<UsageQuery>,
+) -> Result<List<UsagePoint>, ApiError> {
     let view = app.view().await?;
     let node = members::find(&view, &name)?;
-    Ok(usage_points(&app, reachable(&view, |key, _| *key == node), vec![Subject::Machine]).await)
+    Ok(usage_points(
+        &app,
+        reachable(&view, |key, _| *key == node),
+        vec![Subject::Machine],
+        query.period,
+    )
+    .await)
 }
 
 async fn traffic(
@@ -264,7 +299,9 @@ async fn traffic(
         if let Some(bundle) = bundle {
             let subjects = vec![Subject::Release(bundle)];
             let nodes = reachable(&view, |_, _| true);
-            let samples = read_history(&app, nodes, HistoryRequest { subjects, since }).await;
+            let samples =
+                read_history(&app, nodes, HistoryRequest { subjects, since, period: Period::Hour })
+                    .await;
             samples.range(..=until).for_each(|(_, sample)| sum.add(&sample.traffic));
         }
         ReleaseTraffic {
