@@ -136,7 +136,8 @@ impl Golden {
     /// `trait_name`.
     pub fn require_all(&mut self, trait_name: &str, added: &[&str]) {
         for name in find_in_sources(&self.sources, &format!("{trait_name} for "), ' ') {
-            if !added.contains(&name.as_str()) {
+            let without_generics = name.split('<').next().unwrap_or_default();
+            if !added.contains(&without_generics) {
                 self.problems.push(format!("{trait_name} {name} has no golden test"));
             }
         }
