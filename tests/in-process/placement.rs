@@ -148,13 +148,13 @@ fn a_node_takes_no_docker_instances_after_its_engine_stops() {
     let docker = dir.path().join("docker");
     std::os::unix::fs::symlink("/bin/true", &docker).unwrap();
     let cluster = Cluster::with(1, &[&format!("conduct.docker={}", docker.display())]);
-    let bundle =
-        Bundle::ready(cluster.dir(), "paged", "components.ready.file-system-type = docker");
+    let conf = "components.ready { file-system-type = docker, start-command = [] }";
+    let bundle = Bundle::ready(cluster.dir(), "paged", conf);
     let id = cluster.load(0, &bundle);
     cluster.run(0, &id, 1);
 
-    std::fs::remove_file(docker).unwrap();
-    crate::harness::clock::sleep(std::time::Duration::from_secs(20));
+    fs::remove_file(docker).unwrap();
+    clock::sleep(Duration::from_secs(20));
     cluster[0].scale(&id, 2);
     eventually("the reason is shown", || {
         let reason = cluster[0].get(&format!("/v2/bundles/{id}/why"))?.text();

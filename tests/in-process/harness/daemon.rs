@@ -21,13 +21,14 @@ use super::instances::Instances;
 use super::machine::SimulatedMachine;
 
 /// Settings that disable all features that depend on the host or need privileges.
-const OVERRIDES: [&str; 5] = [
+const OVERRIDES: [&str; 4] = [
     "conduct.network.mode=host",
     "conduct.isolation.mode=off",
     "conduct.runc=/nonexistent",
     "conduct.restic=/nonexistent",
-    "conduct.docker=/nonexistent",
 ];
+/// Hides the Docker engine of the host. A test can configure a fake one instead.
+const NO_DOCKER: &str = "conduct.docker=/nonexistent";
 
 #[derive(Debug, Default)]
 pub(super) struct Daemon {
@@ -52,7 +53,8 @@ enum Signal {
 impl EmbeddedDaemon for Daemon {
     fn start(&mut self, settings: &[String], log: File) {
         assert!(self.running.is_none(), "the daemon is already running");
-        let overrides = [settings, &OVERRIDES.map(String::from)].concat();
+        let overrides =
+            [&[NO_DOCKER.to_owned()][..], settings, &OVERRIDES.map(String::from)].concat();
         let sources = Sources { overrides, ..Sources::default() };
         let settings = sources.read().unwrap().settings().unwrap();
         assert!(settings.ingress.is_none(), "tests of the ingress belong in tests/system");
