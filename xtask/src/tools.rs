@@ -5,7 +5,7 @@ use std::process::Command;
 
 use crate::command::{is_installed, output, run_streaming};
 
-/// An external tool, its Debian package, and what the tests use it for.
+/// An external tool, its package, and what the tests use it for.
 struct Tool {
     binary: &'static str,
     package: &'static str,
@@ -91,12 +91,29 @@ const TOOLS: &[Tool] = &[
     },
 ];
 
+/// Tools from conda-forge, for which Debian has no package.
+const CONDA_TOOLS: &[Tool] = &[
+    Tool { binary: "weed", package: "seaweedfs=4.18", purpose: "S3 backups" },
+    Tool { binary: "gitea", package: "gitea=1.25", purpose: "pull requests and single sign-on" },
+    Tool {
+        binary: "oauth2-proxy",
+        package: "oauth2-proxy=7.15",
+        purpose: "forward authentication",
+    },
+    Tool { binary: "actionlint", package: "actionlint=1.7", purpose: "generated CI workflows" },
+    Tool { binary: "sops", package: "go-sops=3.13", purpose: "secrets from commands" },
+];
+
 /// Installs missing tools if possible, and reports those that are still missing.
 pub(crate) fn prepare() {
-    if !is_installed("weed")
-        && let Err(error) = install_seaweedfs()
-    {
-        println!("tools: weed is missing (conda-forge package seaweedfs), for S3 backups: {error}");
+    for Tool { binary, package, purpose } in CONDA_TOOLS {
+        if !is_installed(binary)
+            && let Err(error) = install_from_conda(binary, package)
+        {
+            println!(
+                "tools: {binary} is missing (conda-forge package {package}), for {purpose}: {error}"
+            );
+        }
     }
 
     let packages: Vec<&str> = missing().iter().map(|tool| tool.package).collect();
@@ -113,15 +130,15 @@ pub(crate) fn prepare() {
     }
 }
 
-/// Installs SeaweedFS from conda-forge, because Debian has no package for it.
-fn install_seaweedfs() -> Result<(), String> {
-    const PREFIX: &str = "/usr/local/lib/seaweedfs";
+/// Installs a conda-forge package in its own environment, and links its binary into the `PATH`.
+fn install_from_conda(binary: &str, package: &str) -> Result<(), String> {
     if !is_root() {
         return Err("cannot install packages without root".to_owned());
     }
-    let create = ["create", "-qy", "-p", PREFIX, "-c", "conda-forge", "seaweedfs=4.18"];
+    let prefix = format!("/usr/local/lib/conda-{binary}");
+    let create = ["create", "-qy", "-p", &prefix, "-c", "conda-forge", package];
     output(Command::new("micromamba").args(create))?;
-    output(Command::new("ln").args(["-sf", &format!("{PREFIX}/bin/weed"), "/usr/local/bin"]))
+    output(Command::new("ln").args(["-sf", &format!("{prefix}/bin/{binary}"), "/usr/local/bin"]))
         .map(drop)
 }
 
