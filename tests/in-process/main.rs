@@ -24,6 +24,7 @@ mod node_failures;
 mod node_keys;
 mod observability;
 mod output;
+mod pipeline;
 mod placement;
 mod policies;
 mod previews;

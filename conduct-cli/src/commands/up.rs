@@ -622,8 +622,9 @@ fn service_request(step: &Step<'_>, args: &Args) -> ServiceApply {
         is_job: service.is_job,
         policies: service.policies.clone(),
         image: match &service.origin {
-            Origin::Image(name) => Some(name.clone()),
-            Origin::Build(_) => Some(format!("built {}", step.bundle.file_name.digest.short())),
+            Origin::Image(_) | Origin::Build(_) => service
+                .image_reference()
+                .or_else(|| Some(format!("built {}", step.bundle.file_name.digest.short()))),
             Origin::LocalBundle(_) | Origin::RemoteBundle(_) => None,
         },
         changes: step.differences.clone(),

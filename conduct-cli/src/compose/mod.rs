@@ -6,6 +6,7 @@ mod changes;
 mod files;
 mod mounts;
 mod plan;
+mod promotion;
 mod volumes;
 mod watch;
 

@@ -11,8 +11,8 @@ use conduct_api::{Bundle, ServiceAction, paths};
 use conduct_bundle::archive::{ArchiveBuilder, Limits, ZipTime};
 use conduct_bundle::{archive as zip, conf};
 use conduct_compose::{
-    Base, Build, IMAGE_COMPONENT, Origin, Problems, Project, PullPolicy, Record, Service,
-    build_spec, set_environment, with_image,
+    Base, Build, IMAGE_COMPONENT, Origin, Problems, Project, PromotedImage, PullPolicy, Record,
+    Service, build_spec, set_environment, with_image,
 };
 use conduct_image::Platform;
 use conduct_model::{BundleId, ServiceSpec, SortedMap, SortedSet};
@@ -22,6 +22,7 @@ use super::files::{
     FileOptions, LoadedProject, is_enabled, platform_of, report_problems, usage_error,
 };
 use super::mounts::pack_mounts;
+use super::promotion::{extract_image, promote_images};
 use super::volumes::{
     check_anonymous_volumes, check_replication, check_volumes, constrain_to_host_paths,
     create_volumes, find_external_volumes,
@@ -53,6 +54,10 @@ pub(crate) struct PlanOptions {
     /// Use the images from conduct build, a registry or the current release instead of building
     #[arg(long, conflicts_with = "_build")]
     no_build: bool,
+    /// Use exactly the images that the same services run in this project, without building or
+    /// contacting a registry
+    #[arg(long, value_name = "PROJECT", conflicts_with_all = ["_build", "pull", "no_recreate"])]
+    images_from: Option<String>,
     /// Keep the deployed version of services that already exist
     #[arg(long)]
     no_recreate: bool,
@@ -117,6 +122,9 @@ impl PlanOptions {
         find_external_volumes(&mut files.project, session).await?;
         constrain_to_host_paths(&mut files.project, session).await?;
         check_replication(&mut files.project, session).await?;
+        if let Some(source) = &self.images_from {
+            Box::pin(promote_images(&mut files.project, source, session)).await?;
+        }
         Ok(files)
     }
 
@@ -253,7 +261,7 @@ impl<'p> Plan<'p> {
             let old = deployed_bundle(service);
             for part in service.with_sidecars() {
                 let key = |service: &'p Service| {
-                    (&service.origin, &service.platform, service.pull_policy)
+                    (&service.origin, &service.promoted, &service.platform, service.pull_policy)
                 };
                 let artifact = match fetched.iter().find(|(other, _)| key(other) == key(part)) {
                     Some((_, artifact)) => artifact.clone(),
@@ -624,6 +632,7 @@ impl ArtifactFetcher<'_> {
         for service in project.services.iter().flat_map(Service::with_sidecars) {
             if let (Origin::Image(name), PullPolicy::Always) =
                 (&service.origin, self.policy(service))
+                && service.promoted.is_none()
             {
                 images.push((name.as_str(), platform_of(service).map_err(usage_error)?));
             }
@@ -639,6 +648,10 @@ impl ArtifactFetcher<'_> {
         old: Option<&Bundle>,
         session: &mut Session<'_>,
     ) -> Result<Artifact, Error> {
+        if let Some(image) = &service.promoted {
+            return Box::pin(Artifact::from_promoted(service, image, session)).await;
+        }
+
         let platform = platform_of(service).map_err(usage_error)?;
         let platform = platform.as_ref();
         let (fetched, image_tag) = match &service.origin {
@@ -814,6 +827,35 @@ impl Artifact {
         let base = Base::read(conf, image_tag)
             .map_err(|reason| Failure::new(Exit::Usage, sanitize(&reason)))?;
         Ok(Artifact { archive: Rc::new(archive), base })
+    }
+
+    /// Downloads the image or bundle that `--images-from` has selected for `service`.
+    async fn from_promoted(
+        service: &Service,
+        image: &PromotedImage,
+        session: &mut Session<'_>,
+    ) -> Result<Artifact, Error> {
+        let source = Bundle { bundle_id: image.bundle.clone(), ..Bundle::default() };
+        let archive = open(download(&source, paths::BUNDLE_ARCHIVE, session).await?, None)?;
+        let is_image = archive.file_name.label == IMAGE_COMPONENT;
+        if !is_image && matches!(service.origin, Origin::Image(_) | Origin::Build(_)) {
+            let message =
+                format!("{} needs an image, but runs a bundle in the other project", service.name);
+            return Err(Failure::new(Exit::Rejected, message)
+                .hint("Deploy these files to that project first.")
+                .into());
+        }
+
+        let tag = match &image.reference {
+            Some(reference) => parse_name(reference)?.tag,
+            None => "latest".to_owned(),
+        };
+        let Some(component) = &image.component else {
+            return Ok(Artifact::from_archive(archive, is_image.then_some(tag.as_str()))?);
+        };
+        let fetched = extract_image(&archive, component, &tag)
+            .or_fail(Exit::Failed, format_args!("could not read the image of {}", service.name))?;
+        Ok(Artifact::new(fetched, Some(&tag), None, session.output)?)
     }
 
     /// Downloads a deployed release's image archive from the cluster, if the release was created

@@ -165,6 +165,17 @@ pub enum Origin {
     RemoteBundle(String),
 }
 
+/// An image that another deployed service runs.
+#[derive(Debug, PartialEq, Eq)]
+pub struct PromotedImage {
+    /// ID of the bundle that contains the image.
+    pub bundle: String,
+    /// The image's component, if the bundle contains several images.
+    pub component: Option<String>,
+    /// The reference that the image was deployed as, or `None` if it was built.
+    pub reference: Option<String>,
+}
+
 /// Rolling update settings of a service, from `deploy.update_config`.
 #[derive(Debug, Default)]
 pub struct UpdateConfig {
@@ -264,6 +275,8 @@ pub struct Service {
     /// service waits for it to finish.
     pub is_job: bool,
     pub origin: Origin,
+    /// Replaces the image that `origin` would be pulled or built as.
+    pub promoted: Option<PromotedImage>,
     pub platform: Option<Value>,
     pub pull_policy: PullPolicy,
     /// The service's definition from the merged Compose files.
@@ -417,6 +430,7 @@ impl Service {
             depends_on: SortedSet::new(),
             is_job: false,
             origin,
+            promoted: None,
             platform: None,
             pull_policy: PullPolicy::default(),
             node_paths: SortedMap::new(),
@@ -490,6 +504,24 @@ impl Service {
     /// Iterates over this service followed by its sidecars.
     pub fn with_sidecars(&self) -> impl Iterator<Item = &Service> {
         std::iter::once(self).chain(&self.sidecars)
+    }
+
+    /// Makes the service run an image that is already deployed.
+    pub fn promote(&mut self, image: PromotedImage) {
+        if let Some(reference) = &image.reference {
+            self.definition.remove(&["build"]);
+            self.definition.set(&["image"], reference.as_str());
+        }
+        self.promoted = Some(image);
+    }
+
+    /// Returns the reference of the service's image, or `None` for a built image or a bundle.
+    pub fn image_reference(&self) -> Option<String> {
+        match (&self.promoted, &self.origin) {
+            (Some(image), _) => image.reference.clone(),
+            (None, Origin::Image(name)) => Some(name.clone()),
+            (None, _) => None,
+        }
     }
 
     /// Returns the name of the bundle component that runs this service's image.

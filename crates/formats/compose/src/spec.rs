@@ -319,12 +319,8 @@ fn set_identity(project: &str, service: &Service, spec: &mut ServiceSpec) -> Com
         Annotation::List(vec![Annotation::Text(project.to_owned())]),
     );
 
-    let image = |part: &Service| match &part.origin {
-        Origin::Image(name) => Some(name.clone()),
-        _ => None,
-    };
     let sidecars = service.sidecars.iter().map(|sidecar| {
-        (sidecar.name.clone(), image(sidecar).unwrap_or_else(|| "built".to_owned()))
+        (sidecar.name.clone(), sidecar.image_reference().unwrap_or_else(|| "built".to_owned()))
     });
     let restarts = |name: &&String| {
         service
@@ -335,7 +331,7 @@ fn set_identity(project: &str, service: &Service, spec: &mut ServiceSpec) -> Com
     spec.service = Some(ServiceInfo {
         name: service.name.clone(),
         replica: service.settings.replica.clone(),
-        image: image(service),
+        image: service.image_reference(),
         sidecars: sidecars.collect(),
         keeps_anonymous_volumes: false,
         restarts_with: service.depends_on.iter().filter(restarts).cloned().collect(),
