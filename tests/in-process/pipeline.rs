@@ -2,7 +2,7 @@
 
 use std::fs;
 
-use conduct_tests::client::{TestUser, WITH_AUTH, conduct};
+use conduct_tests::client::{TestUser, WITH_AUTH, conduct, json};
 use conduct_tests::{Node, run};
 
 use crate::harness::Cluster;
@@ -52,4 +52,46 @@ services:
     ci.conduct(promote).failed(3, "staging has no service new");
     run(&mut node.conduct(&["-p", "staging", "up", "--no-wait", "--no-rollback"])).ok();
     ci.conduct(promote).failed(5, "release 2 of staging");
+}
+
+#[test]
+fn a_secret_is_generated_once_despite_concurrent_requests_and_failed_releases() {
+    let cluster = Cluster::start(3);
+    let node = &cluster[0];
+    let generated = std::thread::scope(|scope| {
+        let threads = [0, 1, 2, 0, 1, 2].map(|index: usize| {
+            let mut command = cluster[index].conduct(&["secret", "generate", "shop/raced"]);
+            scope.spawn(move || run(&mut command).ok().starts_with("Generated"))
+        });
+        threads.into_iter().map(|thread| usize::from(thread.join().unwrap())).sum::<usize>()
+    });
+    assert_eq!(generated, 1);
+
+    let image = cluster.push_image("idle");
+    let file = |keys: &str| {
+        let text = format!(
+            "name: shop
+services: {{web: {{image: '{image}', command: [sleep, '9999'], {keys}}}}}
+secrets: {{key: {{x-conduct: {{generate: true}}}}, raced: {{x-conduct: {{generate: true}}}}}}"
+        );
+        write_compose(node, &text);
+    };
+    let versions = || {
+        let secrets = json(node, "secret list");
+        Vec::from_iter(secrets.as_array().unwrap().iter().map(|secret| secret["changedAt"].clone()))
+    };
+    file("secrets: [raced]");
+    conduct(node, "up").ok();
+    file("secrets: [key, raced], deploy: {placement: {constraints: [node.labels.a == b]}}");
+    assert!(conduct(node, "diff").ok().contains("create secret shop/key"));
+    assert_eq!(versions().len(), 1);
+
+    assert_ne!(conduct(node, "up --wait-timeout 2").code, 0);
+    let first = versions();
+    assert!(first.len() == 2 && first[0].is_string(), "{first:?}");
+    file("secrets: [key, raced]");
+    for line in ["up", "rollback", "down", "up"] {
+        conduct(node, line).ok();
+        assert_eq!(versions(), first, "{line}");
+    }
 }

@@ -50,6 +50,7 @@ mod node_keys;
 mod observability;
 mod oci_runtimes;
 mod packages;
+mod pipeline;
 mod projects;
 mod registry;
 mod relay;

@@ -1,12 +1,14 @@
-//! `conduct secret`: sets, lists and removes secrets.
+//! `conduct secret`: sets, generates, lists and removes secrets.
 
 use std::fs::File;
 use std::io::{self, IsTerminal as _, Read};
 use std::path::PathBuf;
 
+use conduct_api::GenerateSecret;
 use conduct_model::{SECRET_BYTES_MAX, SecretId};
 use serde_json::json;
 
+use crate::compose::trim_line;
 use crate::errors::Error;
 use crate::session::Session;
 use crate::{Exit, Failure, OrFail as _, Table, sanitize, times};
@@ -29,6 +31,16 @@ enum Action {
     /// Reads the value from a prompt or stdin. If the input is a single line, its trailing newline
     /// is removed.
     Set(Set),
+    /// Create a secret with a random value, unless it already exists
+    Generate {
+        /// Secret name, such as shop/db-password
+        #[arg(value_name = "PROJECT/NAME")]
+        secret: SecretId,
+        /// Number of hexadecimal digits
+        #[arg(long, value_name = "NUMBER", default_value_t = GenerateSecret::DEFAULT_LENGTH,
+              value_parser = clap::value_parser!(u16).range(GenerateSecret::LENGTHS))]
+        length: u16,
+    },
     /// List secrets, without their values
     List,
     /// Remove a secret that no running service uses
@@ -65,6 +77,16 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             };
             (text, json!(stored))
         }
+        Action::Generate { secret, length } => {
+            let id = secret.to_string();
+            let generated = session.request(client.generate_secret(&id, *length)).await?;
+            let text = if generated.is_new {
+                format!("Generated {id}.\n")
+            } else {
+                format!("{id} already exists and keeps its value.\n")
+            };
+            (text, json!(generated))
+        }
         Action::Remove { secret } => {
             let id = secret.to_string();
             session.request(client.remove_secret(&id)).await?;
@@ -93,12 +115,7 @@ fn read_value(set: &Set, session: &mut Session<'_>) -> Result<Vec<u8>, Failure> 
     }
 
     let value = read_limited(io::stdin()).or_fail(Exit::Failed, "could not read the value")?;
-    // `echo` and password generators append a newline that is not part of the password.
-    let mut lines = str::from_utf8(&value).unwrap_or_default().lines();
-    Ok(match (lines.next(), lines.next()) {
-        (Some(line), None) => line.into(),
-        _ => value,
-    })
+    Ok(trim_line(value))
 }
 
 fn read_limited(source: impl Read) -> io::Result<Vec<u8>> {

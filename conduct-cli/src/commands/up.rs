@@ -73,7 +73,7 @@ pub(crate) struct Args {
     /// Keep redeploying services when their files change, like conduct watch
     #[arg(short, long, conflicts_with_all = ["detach", "no_start", "check", "dry_run"])]
     watch: bool,
-    /// Accepted for Docker Compose compatibility. This command never prompts.
+    /// Accepted for Docker Compose compatibility. It does not approve secret commands.
     #[arg(short = 'y', long = "yes", hide = true)]
     _yes: bool,
     #[command(flatten)]
@@ -227,6 +227,9 @@ async fn deploy(
 
     for name in plan.secrets.keys() {
         session.output.note(format_args!("secret {}/{name}: new value", project.name));
+    }
+    for name in plan.generated_secrets.keys() {
+        session.output.note(format_args!("secret {}/{name}: generated", project.name));
     }
     let number = release.number;
     if args.aborts() || release.is_first && !args.awaits_readiness() {
@@ -551,6 +554,7 @@ fn is_up_to_date(plan: &Plan<'_>, files: &LoadedProject) -> bool {
     };
 
     plan.secrets.is_empty()
+        && plan.generated_secrets.is_empty()
         && plan.pruned.is_empty()
         && last.is_some_and(|last| {
             last.state == ReleaseState::Succeeded
@@ -585,6 +589,7 @@ fn project_request(args: &Args, files: &LoadedProject, plan: &Plan<'_>) -> Proje
             kept.into_iter().map(str::to_owned).collect()
         }),
         secrets: secrets.map(|(name, _)| (name.clone(), value(name))).collect(),
+        generated_secrets: plan.generated_secrets.clone(),
         no_rollback: args.no_rollback || args.aborts(),
         deadline_ms: Some(u64::from(args.wait_timeout) * 1_000),
         commit: files.commit(),

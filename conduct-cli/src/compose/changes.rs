@@ -17,6 +17,9 @@ pub(crate) async fn list_changes(
 ) -> Result<Vec<ComposeChange>, Error> {
     let secrets = plan.secrets.keys().map(|name| format!("{}/{name}", project.name));
     let mut changes: Vec<_> = secrets.map(|id| new_change("set", "secret", &id)).collect();
+    for name in plan.generated_secrets.keys() {
+        changes.push(new_change("create", "secret", &format!("{}/{name}", project.name)));
+    }
 
     for old in deployed(plan).filter(|old| plan.pruned.contains(&old.name)) {
         let mut change = new_change("remove", "service", &old.name);

@@ -161,6 +161,8 @@ pub(crate) struct LoadedProject {
     /// The env files that were read instead of `.env`.
     pub env_files: Vec<String>,
     pub dir: Option<PathBuf>,
+    /// Whether a file was downloaded or piped in.
+    pub has_unseen_file: bool,
 }
 
 impl LoadedProject {
@@ -386,7 +388,12 @@ impl FileOptions {
             .iter()
             .map(|path| path.display().to_string())
             .collect();
-        Ok(LoadedProject { project, env_files, dir: reader.dir.base })
+        Ok(LoadedProject {
+            project,
+            env_files,
+            dir: reader.dir.base,
+            has_unseen_file: reader.has_unseen_file,
+        })
     }
 
     /// Reads the `named` services, or all if there are none. Sidecars are listed like other services.
@@ -472,6 +479,7 @@ impl FileOptions {
         for name in &names {
             let fetched = sources.fetch(name, Kind::Compose, None, session).await?;
             has_download |= fetched.is_remote;
+            reader.has_unseen_file |= fetched.is_remote || name == "-";
             let is_dir = fetched.path.is_dir();
             let paths = if is_dir {
                 files_in(&fetched.path, &reader.dir.allowed)?

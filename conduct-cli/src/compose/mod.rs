@@ -7,6 +7,7 @@ mod files;
 mod mounts;
 mod plan;
 mod promotion;
+mod secrets;
 mod volumes;
 mod watch;
 
@@ -19,5 +20,6 @@ pub(crate) use files::{
 pub(crate) use plan::{
     Plan, PlanOptions, Step, derive_service, fetch_record, prepare_one_off, pull_image,
 };
+pub(crate) use secrets::trim_line;
 pub(crate) use volumes::{create_volumes, prepare_volumes, report_bind_mounts, report_conflicts};
 pub(crate) use watch::Watcher;

@@ -12,7 +12,7 @@ use conduct_bundle::archive::{ArchiveBuilder, Limits, ZipTime};
 use conduct_bundle::{archive as zip, conf};
 use conduct_compose::{
     Base, Build, IMAGE_COMPONENT, Origin, Problems, Project, PromotedImage, PullPolicy, Record,
-    Service, build_spec, set_environment, with_image,
+    SecretSource, Service, build_spec, set_environment, with_image,
 };
 use conduct_image::Platform;
 use conduct_model::{BundleId, ServiceSpec, SortedMap, SortedSet};
@@ -23,6 +23,7 @@ use super::files::{
 };
 use super::mounts::pack_mounts;
 use super::promotion::{extract_image, promote_images};
+use super::secrets::{CommandPolicy, run_secret_commands, secrets_to_generate};
 use super::volumes::{
     check_anonymous_volumes, check_replication, check_volumes, constrain_to_host_paths,
     create_volumes, find_external_volumes,
@@ -58,6 +59,17 @@ pub(crate) struct PlanOptions {
     /// contacting a registry
     #[arg(long, value_name = "PROJECT", conflicts_with_all = ["_build", "pull", "no_recreate"])]
     images_from: Option<String>,
+    /// Whether to run the commands that the Compose files read secrets from. With skip, those
+    /// secrets keep their stored values
+    #[arg(
+        long,
+        value_name = "POLICY",
+        value_enum,
+        default_value = "ask",
+        env = "CONDUCT_SECRET_COMMANDS",
+        hide_env_values = true
+    )]
+    secret_commands: CommandPolicy,
     /// Keep the deployed version of services that already exist
     #[arg(long)]
     no_recreate: bool,
@@ -125,6 +137,7 @@ impl PlanOptions {
         if let Some(source) = &self.images_from {
             Box::pin(promote_images(&mut files.project, source, session)).await?;
         }
+        Box::pin(run_secret_commands(&mut files, self.secret_commands, session.output)).await?;
         Ok(files)
     }
 
@@ -148,6 +161,8 @@ pub(crate) struct Plan<'p> {
     pub steps: Vec<Step<'p>>,
     /// Values of new and changed secrets, keyed by name.
     pub secrets: SortedMap<&'p str, &'p [u8]>,
+    /// Lengths of the secrets that the cluster has yet to generate, keyed by name.
+    pub generated_secrets: SortedMap<String, u16>,
     /// Services that the deployment removes. These are numbered replicas, such as `db-2`, that
     /// exceed the requested replica count. With `--prune`, they also include services that are no
     /// longer in the Compose files.
@@ -402,7 +417,8 @@ impl<'p> Plan<'p> {
                 format!("{name} is no longer in the Compose files; --prune removes it")
             });
         }
-        Ok(Plan { steps, secrets, pruned, current })
+        let generated_secrets = secrets_to_generate(project, session).await?;
+        Ok(Plan { steps, secrets, generated_secrets, pruned, current })
     }
 
     /// Returns the names, without the project prefix, of the volumes used by services that have at
@@ -439,6 +455,9 @@ pub(crate) async fn prepare_one_off(
                 .into());
         }
         client.set_secret(&id, value.to_vec()).await?;
+    }
+    for (name, length) in secrets_to_generate(project, session).await? {
+        client.generate_secret(&format!("{}/{name}", project.name), length).await?;
     }
     create_volumes(project, session).await?;
     Ok(archives)
@@ -581,17 +600,17 @@ async fn changed_secrets<'p>(
     {
         let id = format!("{project}/{name}");
         let exists = stored.iter().any(|secret| secret.id == id);
+        let source = services.iter().find_map(|service| service.secret_sources.get(name));
         match value {
             Some(value)
                 if !exists || !retry(|| client.secret_equals(&id, value.clone())).await? =>
             {
                 changed.insert(name.as_str(), value.as_slice());
             }
-            None if !exists => {
-                let failure = Failure::new(
-                    Exit::NotFound,
-                    format_args!("the external secret {id} is not set"),
-                );
+            None if !exists && !matches!(source, Some(SecretSource::Generated(_))) => {
+                let kind = if source.is_some() { "secret" } else { "external secret" };
+                let failure =
+                    Failure::new(Exit::NotFound, format_args!("the {kind} {id} is not set"));
                 return Err(failure
                     .hint(format_args!("Set it: {}", session.command(&format!("secret set {id}"))))
                     .into());

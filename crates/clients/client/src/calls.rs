@@ -389,6 +389,16 @@ impl Client {
             .await
     }
 
+    /// Gives a secret a random value of `length` characters, unless it already has a value.
+    pub async fn generate_secret(
+        &self,
+        id: &str,
+        length: u16,
+    ) -> ApiResult<conduct_api::GeneratedSecret> {
+        let body = conduct_api::GenerateSecret { id: id.to_owned(), length };
+        self.call(Request::new(Method::POST, paths::SECRETS).json(&body), "an acknowledgment").await
+    }
+
     /// Returns whether the secret exists and has the given value.
     pub async fn secret_equals(&self, id: &str, value: Vec<u8>) -> ApiResult<bool> {
         let request = Request::new(Method::POST, self.path(paths::SECRET, id)?);

@@ -98,6 +98,8 @@ pub struct Reader {
     pub problems: Problems,
     /// Whether to replace writable bind mounts of host directories with volumes.
     pub binds_as_volumes: bool,
+    /// Whether a file was downloaded or piped in, so that the user may not have seen it.
+    pub has_unseen_file: bool,
     /// Replica counts that replace those in the files.
     pub replicas: Vec<(String, u32)>,
     pub(crate) budget: Budget,

@@ -31,8 +31,8 @@ pub use project::{Project, default_project_name, is_project_name, services_with_
 pub use project_dir::{Disk, FileSource, MountedFiles, ProjectDir, read_text};
 pub use record::{Record, export, set_environment};
 pub use service::{
-    IMAGE_COMPONENT, Origin, PromotedImage, PullPolicy, Service, TrackedVolume, UpdateConfig,
-    VolumeSeed, sidecar_component,
+    IMAGE_COMPONENT, Origin, PromotedImage, PullPolicy, SecretSource, Service, TrackedVolume,
+    UpdateConfig, VolumeSeed, sidecar_component,
 };
 pub use spec::{Base, anonymous_volumes, build_spec, with_image};
 pub use syntax::{Environment, Variables, split_command};

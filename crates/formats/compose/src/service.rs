@@ -7,6 +7,7 @@ use std::path::PathBuf;
 use std::str::FromStr;
 use std::time::Duration;
 
+use conduct_api::GenerateSecret;
 use conduct_bundle::conf::is_ipc_sysctl;
 use conduct_bundle::rules::is_tmpfs_option;
 use conduct_hocon::{Kind, Value};
@@ -165,6 +166,35 @@ pub enum Origin {
     RemoteBundle(String),
 }
 
+/// Where a secret with an `x-conduct` block gets its value.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum SecretSource {
+    /// The cluster generates this many characters, once.
+    Generated(u16),
+    /// The client runs a command and reads its output.
+    Command { binary: String, arguments: Vec<String> },
+}
+
+impl SecretSource {
+    fn read(block: &Value, reader: &mut Reader) -> ComposeResult<SecretSource> {
+        reader.problems.check_keys(block, &["command", "generate", "length"], &[]);
+        let generates = flag(block, "generate")? == Some(true);
+        match (generates, field(block, "length"), field(block, "command")) {
+            (true, None, None) => Ok(SecretSource::Generated(GenerateSecret::DEFAULT_LENGTH)),
+            (true, Some(length), None) => {
+                Ok(SecretSource::Generated(length.as_i64_in(GenerateSecret::LENGTHS)? as u16))
+            }
+            (false, None, Some(command)) => {
+                let mut words = parse_list::<String>(&split_command(command)?)?.into_iter();
+                let binary =
+                    words.next().ok_or_else(|| ComposeError::at(command, "command is empty"))?;
+                Ok(SecretSource::Command { binary, arguments: words.collect() })
+            }
+            _ => Err(ComposeError::at(block, "expected either generate: true or a command")),
+        }
+    }
+}
+
 /// An image that another deployed service runs.
 #[derive(Debug, PartialEq, Eq)]
 pub struct PromotedImage {
@@ -304,6 +334,8 @@ pub struct Service {
     pub copied_sources: SortedMap<String, String>,
     /// Secret values, keyed by name. External secrets have the value `None`.
     pub secrets: SortedMap<String, Option<Vec<u8>>>,
+    /// The sources of the secrets that have no value in `secrets` although they are not external.
+    pub secret_sources: SortedMap<String, SecretSource>,
     /// Mounted files, keyed by the path of their index in the configuration archive.
     pub files: SortedMap<String, MountedFiles>,
     pub update: UpdateConfig,
@@ -446,6 +478,7 @@ impl Service {
             copied_sources: SortedMap::new(),
             external_host: None,
             secrets: SortedMap::new(),
+            secret_sources: SortedMap::new(),
             files: SortedMap::new(),
             update: UpdateConfig { parallelism: 1, ..UpdateConfig::default() },
             policies: conduct_api::ServicePolicies::default(),
@@ -866,12 +899,16 @@ impl Service {
         let (key, declared) = self.declaration("secrets", usage, document)?;
         reader.problems.check_keys(
             declared,
-            &["environment", "external", "file", "name"],
+            &["environment", "external", "file", "name", "x-conduct"],
             &["labels"],
         );
 
+        // `x-conduct` takes precedence, because Docker Compose requires one of the other keys.
+        let source = field(declared, "x-conduct")
+            .map(|block| SecretSource::read(block, reader))
+            .transpose()?;
         let value = match field(declared, "environment") {
-            _ if flag(declared, "external")? == Some(true) => None,
+            _ if source.is_some() || flag(declared, "external")? == Some(true) => None,
             Some(name) => Some(reader.variable(name)?.into_bytes()),
             None => Some(reader.dir.read(required(declared, "file")?, SECRET_BYTES_MAX)?),
         };
@@ -882,6 +919,7 @@ impl Service {
         reader.budget.spend(value.as_ref().map_or(0, Vec::len), usage.span())?;
         let name = text(declared, "name")?.unwrap_or(key);
         self.secrets.insert(name.to_owned(), value);
+        self.secret_sources.extend(source.clone().map(|source| (name.to_owned(), source)));
         let name: SecretName = parse_at(usage, name)?;
         self.settings.secrets.insert(name.clone());
 
@@ -890,7 +928,8 @@ impl Service {
             || usage.get("target").is_some()
         {
             let target = absolute("/run/secrets", text(usage, "target")?.unwrap_or(key));
-            let file = field(declared, "file").map(|file| reader.dir.find(file)).transpose()?;
+            let file = field(declared, "file").filter(|_| source.is_none());
+            let file = file.map(|file| reader.dir.find(file)).transpose()?;
             let local = file.flatten().and_then(|file| reader.dir.attributes(&file));
             let attributes = read_attributes(usage, declared, reader)?
                 .or(local.map(FileAttributes::for_reading));

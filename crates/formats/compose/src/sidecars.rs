@@ -99,6 +99,7 @@ pub(crate) fn move_into_hosts(
         host.node_paths.extend(sidecar.node_paths.clone());
         host.copied_sources.extend(sidecar.copied_sources.clone());
         host.secrets.extend(sidecar.secrets.clone());
+        host.secret_sources.extend(sidecar.secret_sources.clone());
         host.files.extend(sidecar.files.clone());
         host.sidecars.push(sidecar);
     }

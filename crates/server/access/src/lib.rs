@@ -23,6 +23,8 @@ pub fn start(setup: &mut Setup) -> anyhow::Result<()> {
     let sessions = setup.app.settings.state_dir.join("console-sessions");
     setup.add_extension(Arc::new(Sessions::load(Some(sessions))));
     setup.peers.register::<DecryptSecret>();
+    setup.add_extension(Arc::new(secrets::GenerationLock::default()));
+    setup.peers.register::<secrets::CreateSecret>();
     setup.task("secrets", |app| {
         Secrets::clone(app.extension::<Secrets>()).deliver_updates(app.runtime.clone())
     });

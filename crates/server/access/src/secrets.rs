@@ -16,19 +16,20 @@ use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
 use bytes::Bytes;
-use conduct_api::{Done, SecretInfo, Timestamp, paths, quoted};
+use conduct_api::{Done, GenerateSecret, GeneratedSecret, SecretInfo, Timestamp, paths, quoted};
 use conduct_base::app::{App, current_view, name_of, no_secrets_key_error, schedule_of};
 use conduct_base::audit::changes::change;
 use conduct_base::client::{Client, Role};
 use conduct_base::clock::wall;
 use conduct_base::error::ApiError;
+use conduct_base::first_voter::commit;
 use conduct_base::host_access;
 use conduct_base::node::random_id;
 use conduct_base::openapi::List;
 use conduct_base::peer_access::PeerPermission;
 use conduct_base::peers::{self, PeerRequest};
 use conduct_base::route::Route;
-use conduct_base::secrets_key::SecretsKey;
+use conduct_base::secrets_key::{SecretsKey, random_secret};
 use conduct_model::{
     BundleId, Digest, InstanceId, RequestId, SecretId, SecretName, SecretUse, SortedMap, SortedSet,
     SystemName,
@@ -54,6 +55,13 @@ const RETAINED_PER_SCOPE_MAX: usize = 1_024;
 pub fn routes() -> Vec<Route> {
     vec![
         Route::get(Role::Deploy, paths::SECRETS, list, "Lists secrets, without their values."),
+        Route::post(
+            Role::Deploy,
+            paths::SECRETS,
+            generate,
+            "Gives a secret a random value, unless it already has a value.",
+        )
+        .error(409, "The cluster has too many secrets, or a quota would be exceeded"),
         Route::put(
             Role::Deploy,
             paths::SECRET,
@@ -146,18 +154,101 @@ async fn set(
 /// always sees the earlier one, even on a different node.
 async fn add_within_limit(
     app: App,
-    mut client: Client,
+    client: Client,
     id: SecretId,
     set: Command,
 ) -> Result<(), ApiError> {
+    app.change(client.clone(), "set secret", &id.to_string(), set).await?;
+    remove_if_over_limit(&app, client, &id).await
+}
+
+async fn remove_if_over_limit(
+    app: &App,
+    mut client: Client,
+    id: &SecretId,
+) -> Result<(), ApiError> {
     let name = id.to_string();
-    app.change(client.clone(), "set secret", &name, set).await?;
-    let result = quotas::check_secrets(&*current_view(&app).await?, &client, &id.system, 0);
+    let result = quotas::check_secrets(&*current_view(app).await?, &client, &id.system, 0);
     if result.is_err() {
         client.author.request_id = random_id();
         app.change(client, "roll back secret", &name, Command::delete::<Secret>(&name)).await?;
     }
     result
+}
+
+/// Gives a secret a random value, unless it already has a value.
+pub async fn generate(
+    app: App,
+    client: Client,
+    Json(GenerateSecret { id: name, length }): Json<GenerateSecret>,
+) -> Result<Json<GeneratedSecret>, ApiError> {
+    let id = parse_authorized_id(&client, &name)?;
+    if !GenerateSecret::LENGTHS.contains(&i64::from(length)) {
+        let (min, max) = GenerateSecret::LENGTHS.into_inner();
+        return Err(ApiError::malformed(format!("the length of {id} must be {min} to {max}")));
+    }
+
+    let view = current_view(&app).await?;
+    if exists(&view, &id) {
+        return Ok(Json(GeneratedSecret { id: name, is_new: false }));
+    }
+    client.check_token(&view)?;
+    host_access::check_secret(&view, &client, &id)?;
+    check_no_pending_deployment(&view, &id)?;
+    quotas::check_secrets(&view, &client, &id.system, 1)?;
+    check_cluster_limit(&view, 1)?;
+
+    let voter =
+        view.first_voter().ok_or_else(|| ApiError::conflict("no voter responds; try again"))?;
+    // Run in a separate task, so that a client cannot skip the limit check by disconnecting.
+    let task = conduct_io::tasks::spawn_once("secret", async move {
+        let request = CreateSecret { id: id.clone(), length, by: client.principal.name.clone() };
+        let is_new = app.call(voter, request).await.map_err(|error| {
+            ApiError::from_error(StatusCode::SERVICE_UNAVAILABLE, "unavailable", &error)
+        })?;
+        if is_new {
+            app.audit().record(client.author.clone(), format!("generate secret {id}")).await?;
+            remove_if_over_limit(&app, client, &id).await?;
+        }
+        Ok::<_, ApiError>(Json(GeneratedSecret { id: name, is_new }))
+    });
+    task.await.map_err(ApiError::internal)?
+}
+
+#[derive(Default)]
+pub(crate) struct GenerationLock(tokio::sync::Mutex<()>);
+
+/// Asks the first voter to generate a secret, and returns whether it did. The replicated state has
+/// no conditional write, so all of these requests go to one node, which handles one at a time.
+#[derive(Serialize, Deserialize)]
+pub struct CreateSecret {
+    id: SecretId,
+    length: u16,
+    by: String,
+}
+
+impl PeerRequest for CreateSecret {
+    const NAME: &'static str = "createSecret";
+    type Response = bool;
+
+    fn permission(&self) -> PeerPermission<'_> {
+        PeerPermission::CoreOnly
+    }
+
+    async fn handle(self, app: &App, _: Sender) -> anyhow::Result<Self::Response> {
+        let key = app.secrets_key.as_ref().context("the node has no secrets key")?;
+        let _guard = app.extension::<GenerationLock>().0.lock().await;
+        let view = current_view(app).await.map_err(|error| anyhow::Error::msg(error.text))?;
+        anyhow::ensure!(view.is_first_voter(), "the cluster's members are changing; try again");
+        if exists(&view, &self.id) {
+            return Ok(false);
+        }
+
+        let encrypted = key.encrypt(&self.id, &random_secret(self.length));
+        let secret = Secret { encrypted, changed_at: wall(), changed_by: self.by };
+        commit(&app.node, Command::set(&self.id.to_string(), &secret)).await?;
+        Ok(true)
+    }
 }
 
 /// Checks whether a secret has the given value. This discloses nothing new, since the client could

@@ -28,6 +28,13 @@ pub fn derive_key(ca: &CertificateAuthority) -> KeyBytes {
     *Digest::of(input.as_bytes()).as_bytes()
 }
 
+/// Returns `length` random hexadecimal digits, which need no escaping in a URL or a shell.
+pub fn random_secret(length: u16) -> Vec<u8> {
+    let mut bytes = vec![0_u8; usize::from(length)];
+    rand::rngs::SysRng.try_fill_bytes(&mut bytes).expect("the system RNG is available");
+    bytes.into_iter().map(|byte| b"0123456789abcdef"[usize::from(byte % 16)]).collect()
+}
+
 impl SecretsKey {
     pub fn from_ca(ca: &CertificateAuthority) -> SecretsKey {
         SecretsKey(Arc::new(RwLock::new(vec![derive_key(ca)])))

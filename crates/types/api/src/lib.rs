@@ -10,6 +10,7 @@ mod backups;
 mod bundles;
 mod console;
 mod domains;
+mod generated_secrets;
 mod images;
 mod instances;
 mod keys;
@@ -55,6 +56,7 @@ pub use domains::{
     AcmeSettings, CertificateSource, CustomCertificate, DnsProvider, Domain, DomainCa,
     ExternalAccount, FloatingIpInfo,
 };
+pub use generated_secrets::{GenerateSecret, GeneratedSecret};
 pub use images::{
     ClusterImages, DiskReport, ImagePart, ImagePartRequest, ImageSource, LAYERS_MISSING,
     LayersProgress, LayersRequest, NodeDisk, ServiceImages, UPLOADED_HEADER, UnpackQuery,

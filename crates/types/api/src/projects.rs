@@ -27,6 +27,11 @@ pub struct ProjectApply {
     /// current value.
     #[schema(value_type = BTreeMap<String, Option<String>>)]
     pub secrets: SortedMap<String, Option<String>>,
+    /// Secrets to generate unless they have a value, each with its length. They are not part of the
+    /// release, so a rollback keeps them.
+    #[serde(skip_serializing_if = "SortedMap::is_empty")]
+    #[schema(value_type = BTreeMap<String, u16>)]
+    pub generated_secrets: SortedMap<String, u16>,
     /// Do not roll back the project if a service fails.
     pub no_rollback: bool,
     /// Deployment timeout for each service. Defaults to 5 minutes.

@@ -91,6 +91,8 @@ async fn run(
     let mut arguments: Vec<_> = command.iter().map(|argument| (*argument).to_owned()).collect();
     // Otherwise `${CONDUCT_TOKEN}` in a Compose file would leak the token to a container.
     arguments.extend(["--ignore-environment".to_owned(), format!("--project={}", request.project)]);
+    // An uploaded file must not run commands on this node.
+    arguments.push("--secret-commands=skip".to_owned());
     arguments.extend(request.compose_files.iter().map(|name| format!("--file={DIR}/{name}")));
     let files = request.files.into_iter().map(|(name, text)| (Path::new(DIR).join(name), text));
 

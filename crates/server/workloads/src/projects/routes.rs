@@ -49,6 +49,7 @@ const TEXT_BYTES_MAX: usize = 200;
 const MIN_READY: TimeSpan = TimeSpan::secs(1);
 const CHANGES_MAX: usize = 800;
 const CHANGES_PER_SERVICE_MAX: usize = 20;
+const GENERATED_SECRETS_MAX: usize = 200;
 const ENV_FILES_MAX: usize = 16;
 const STOP_TIMEOUT_SECONDS_MAX: u16 = 3_600;
 
@@ -197,6 +198,15 @@ pub(super) async fn deploy(
         payload.services.values().flat_map(|spec| [Some(spec.min_ready_ms), spec.monitor_ms]);
     if waits.chain([payload.deadline_ms]).flatten().any(|millis| millis > WAIT_MAX.as_millis()) {
         return Err(ApiError::malformed("a deployment can wait at most 24 hours for a service"));
+    }
+
+    if payload.generated_secrets.len() > GENERATED_SECRETS_MAX {
+        let text = format!("a deployment can generate at most {GENERATED_SECRETS_MAX} secrets");
+        return Err(ApiError::malformed(text));
+    }
+    for (secret, length) in &payload.generated_secrets {
+        let request = api::GenerateSecret { id: format!("{project}/{secret}"), length: *length };
+        drop(secrets::generate(app.clone(), client.clone(), Json(request)).await?);
     }
 
     let _guard = lock_project(&app, &name).await;
