@@ -5,6 +5,7 @@ mod backups;
 mod bundles;
 mod compose;
 mod errors;
+mod git;
 mod instance;
 mod job;
 mod layers;

@@ -95,3 +95,32 @@ secrets: {{key: {{x-conduct: {{generate: true}}}}, raced: {{x-conduct: {{generat
         assert_eq!(versions(), first, "{line}");
     }
 }
+
+#[test]
+fn a_release_links_only_to_http_urls_without_credentials() {
+    let cluster = Cluster::start(1);
+    let node = &cluster[0];
+    deploy_idle(node, &cluster.push_image("idle"));
+
+    for (server, is_link) in
+        [("https://git", true), ("https://a:b@git", false), ("javascript://git", false)]
+    {
+        let url = format!("{server}/a/commit/0123456789");
+        let body = format!(r#"{{"keep": ["web"], "commit": "{url}"}}"#);
+        let headers = [("Content-Type", "application/json")];
+        let response = node.request("PUT", "/v2/projects/shop", &headers, body.as_bytes()).unwrap();
+        assert_eq!(response.status, 200, "{}", response.text());
+        assert_eq!(response.json()["commitUrl"].as_str(), is_link.then_some(url.as_str()));
+    }
+    let history = conduct(node, "history");
+    assert!(history.ok().contains(" 0123456 ") && history.stderr.contains("https://git/a/commit"));
+}
+
+/// Deploys one service, and returns the messages.
+fn deploy_idle(node: &Node, image: &str) -> String {
+    let service = format!("{{image: '{image}', command: [sleep, '9999']}}");
+    write_compose(node, &format!("name: shop\nservices: {{web: {service}}}"));
+    let output = conduct(node, "up");
+    output.ok();
+    output.stderr
+}

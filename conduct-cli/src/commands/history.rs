@@ -10,7 +10,7 @@ use crate::errors::Error;
 use crate::projects::Selection;
 use crate::rollouts::service_rollouts;
 use crate::session::Session;
-use crate::{Exit, Table, times};
+use crate::{Exit, Table, sanitize, times};
 
 /// Show the release history of a project or service
 #[derive(Debug, clap::Args)]
@@ -110,7 +110,14 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         }
     };
 
+    // Links follow the table, which would truncate them to fit the terminal.
+    let releases = document.as_array().into_iter().flatten();
+    let mut links: Vec<_> = releases.filter_map(|release| release["commitUrl"].as_str()).collect();
+    links.dedup();
     session.show(&table.text(), &document)?;
+    for link in links {
+        session.hint(format_args!("Commit: {}", sanitize(link)));
+    }
     Ok(Exit::Done)
 }
 

@@ -592,7 +592,7 @@ fn project_request(args: &Args, files: &LoadedProject, plan: &Plan<'_>) -> Proje
         generated_secrets: plan.generated_secrets.clone(),
         no_rollback: args.no_rollback || args.aborts(),
         deadline_ms: Some(u64::from(args.wait_timeout) * 1_000),
-        commit: files.commit(),
+        commit: files.dir.as_deref().and_then(crate::git::commit),
         env_files: Some(files.env_files.clone()),
         stop_timeout_seconds: args.timeout.seconds,
     }

@@ -4,7 +4,6 @@ use std::ffi::OsString;
 use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
-use std::process::{Command, Stdio};
 
 use conduct_compose::{
     ComposeError, Disk, Environment, Problems, Project, Reader, Service, default_project_name,
@@ -188,16 +187,6 @@ impl LoadedProject {
             paths.join(" --env-file ")
         );
         Err(Failure::new(Exit::Usage, sanitize(&message)).hint("Add that option, or set COMPOSE_ENV_FILES. To use the default file, add: --env-file .env"))
-    }
-
-    /// Returns the project's Git commit, or `None` if it is not in a repository or Git is not
-    /// installed.
-    pub(crate) fn commit(&self) -> Option<String> {
-        let mut git = Command::new("git");
-        git.args(["-c", "core.fsmonitor=false", "describe", "--always", "--dirty", "--exclude=*"]);
-        let output = git.current_dir(self.dir.as_ref()?).stdin(Stdio::null()).output().ok()?;
-        let commit = String::from_utf8(output.stdout).ok().filter(|_| output.status.success())?;
-        Some(commit.trim().to_owned())
     }
 }
 

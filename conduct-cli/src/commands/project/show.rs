@@ -32,8 +32,12 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
 
     let mut lines = Vec::new();
     if let Some(last) = project.releases.last() {
-        let commit =
-            last.commit.as_ref().map(|commit| format!(", commit {commit}")).unwrap_or_default();
+        let commit = last
+            .commit_url
+            .as_ref()
+            .or(last.commit.as_ref())
+            .map(|commit| format!(", commit {commit}"))
+            .unwrap_or_default();
         lines.extend([
             String::new(),
             format!("Release {} by {}{commit}: {}", last.number, last.by, last.message),

@@ -56,7 +56,7 @@ pub struct Apply {
     pub deadline: TimeSpan,
     pub by: String,
     pub at: WallTime,
-    /// Git commit of the project files, if they are in a repository.
+    /// Git commit of the project files, or its URL, if they are in a repository.
     pub commit: Option<String>,
     /// The `--env-file` options that the project files were read with.
     pub env_files: Vec<String>,

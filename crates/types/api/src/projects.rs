@@ -36,6 +36,7 @@ pub struct ProjectApply {
     pub no_rollback: bool,
     /// Deployment timeout for each service. Defaults to 5 minutes.
     pub deadline_ms: Option<u64>,
+    /// The Git commit, or the HTTP(S) URL of its web page, ending in `/commit/HASH`.
     pub commit: Option<String>,
     /// The `--env-file` options that the Compose files were read with. If unset, those of the
     /// current release are kept.
@@ -232,6 +233,8 @@ pub struct ProjectRelease {
     pub kind: ReleaseKind,
     pub by: String,
     pub commit: Option<String>,
+    /// The commit's web page. Always an HTTP(S) URL without credentials.
+    pub commit_url: Option<String>,
     pub started_at: Timestamp,
     pub ended_at: Option<Timestamp>,
     /// The release's services, in dependency order.
@@ -252,6 +255,17 @@ pub struct ProjectRelease {
 }
 
 impl ProjectRelease {
+    /// Returns the abbreviated hash in the URL of a commit, or `None` if `url` is not safe to link to.
+    pub fn linked_commit(url: &str) -> Option<&str> {
+        const BYTES_MAX: usize = 200;
+        let rest = url.strip_prefix("https://").or_else(|| url.strip_prefix("http://"))?;
+        let (repository, hash) = rest.rsplit_once("/commit/")?;
+        let is_safe = url.len() <= BYTES_MAX
+            && repository.chars().all(|c| c.is_ascii_alphanumeric() || ".-_~:/".contains(c))
+            && hash.chars().all(|c| c.is_ascii_hexdigit());
+        hash.get(..7).filter(|_| is_safe)
+    }
+
     /// Returns whether the release can make no more progress until it is promoted.
     pub fn awaits_promotion(&self) -> bool {
         let has = |progress| self.services.iter().any(|service| service.progress == Some(progress));

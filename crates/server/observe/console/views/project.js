@@ -122,13 +122,14 @@ function Releases({ project }) {
   const current = project.releases.findLast((release) => !["rollingBack", "rolledBack"].includes(release.state));
   return html`<ol class="card entries">
     ${project.releases.toReversed().map((release) => {
-      const { number, by, commit, startedAt, endedAt, rollbackTo } = release;
+      const { number, by, commit, commitUrl, startedAt, endedAt, rollbackTo } = release;
+      const hash = commit && html`<code>${name(commit)}</code>`;
       const took = endedAt && ` · took ${duration(Date.parse(endedAt) - Date.parse(startedAt))}`;
       return html`<li key=${release.id} class="stack">
         <div class="heading">
           <div>
             <div class="row"><h2>Release ${number}${rollbackTo && `, rollback to ${rollbackTo}`}</h2><${Badge} ...${releaseStatus(release)} />${release.monitoring === "running" && html`<${Badge} tone="idle" label="monitoring" />`}</div>
-            <p class="muted"><${Time} time=${startedAt} /> by ${name(by)}${took}${commit && html` · commit <code>${name(commit)}</code>`}</p>
+            <p class="muted"><${Time} time=${startedAt} /> by ${name(by)}${took}${commit && html` · commit ${commitUrl ? html`<a href=${commitUrl} rel="noreferrer">${hash}</a>` : hash}`}</p>
           </div>
           ${release === current
             ? html`<span class="muted">Current</span>`

@@ -240,6 +240,7 @@ pub fn describe_release(
     };
 
     let services = apply.services.iter().map(|(name, spec)| (name.clone(), spec.release)).collect();
+    let linked = apply.commit.as_deref().and_then(ProjectRelease::linked_commit);
     let mut release = ProjectRelease {
         env_files: apply.env_files.clone(),
         is_first: current.is_some_and(|status| !status.has_served),
@@ -260,7 +261,8 @@ pub fn describe_release(
         },
         kind: describe_kind(apply.kind),
         by: apply.by.clone(),
-        commit: apply.commit.clone(),
+        commit: linked.or(apply.commit.as_deref()).map(str::to_owned),
+        commit_url: apply.commit.clone().filter(|_| linked.is_some()),
         started_at: Timestamp(apply.at),
         ended_at: apply.finished.as_ref().map(|(at, _)| Timestamp(*at)),
         services: sort_by_dependencies(view, services).into_iter().map(service).collect(),
