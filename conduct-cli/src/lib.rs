@@ -3,6 +3,7 @@
 mod archive;
 mod backups;
 mod bundles;
+mod ci;
 mod compose;
 mod errors;
 mod git;

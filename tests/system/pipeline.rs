@@ -6,9 +6,11 @@ use std::net::TcpListener;
 use std::path::Path;
 use std::process::Command;
 
+use conduct_tests::client::WITH_AUTH;
+use conduct_tests::gitea::Gitea;
 use conduct_tests::tools::have;
-use conduct_tests::{Bundle, Cluster, run};
-use serde_json::json;
+use conduct_tests::{Bundle, Cluster, binary, eventually, holds, images, run};
+use serde_json::{Value, json};
 
 fn shell(dir: &Path, script: &str) -> Command {
     let mut command = Command::new("bash");
@@ -78,4 +80,121 @@ secrets: {key: {x-conduct: {command: /bin/echo value}}}";
     assert!(!output.ok().contains("hunter2") && !output.stderr.contains("hunter2"));
     up("/dev/null", &["--secret-commands=skip"]).ok();
     assert_eq!(node.request("POST", "/v2/secrets/shop/key", &[], b"hunter2").unwrap().status, 200);
+}
+
+/// Returns the `run` steps of a workflow's job as one script, preceded by the job's variables.
+/// `context` has the values of the workflow's expressions.
+fn job_script(workflow: &str, job: &str, context: &Value) -> String {
+    let (header, jobs) = workflow.split_once("\njobs:").unwrap();
+    let job = jobs.split_once(&format!("\n  {job}:\n")).unwrap().1.split("\n\n").next().unwrap();
+
+    let mut script = String::new();
+    for (start, rest) in
+        header.lines().chain(job.lines()).filter_map(|line| line.split_once("${{ "))
+    {
+        let (name, prefix) = start.trim_start().split_once(": ").unwrap();
+        let value = context[rest.trim_end_matches(" }}")].as_str().unwrap();
+        script += &format!("export {name}='{prefix}{value}'\n");
+    }
+    for (_, text) in job.split("\n      - ").filter_map(|step| step.split_once("run: ")) {
+        script += text.strip_prefix('|').or(text.lines().next()).unwrap();
+        script += "\nPATH=$(cat \"$GITHUB_PATH\"):$PATH\n";
+    }
+    script
+}
+
+#[test]
+fn the_generated_workflow_takes_a_gitea_pull_request_to_a_preview_and_its_merge_to_production() {
+    if !(images::available() && have("gitea", "gitea") && have("git", "git")) {
+        return;
+    }
+
+    let gitea = Gitea::start();
+    let registry = images::registry();
+    let cluster = Cluster::with(1, WITH_AUTH);
+    let node = &cluster[0];
+    let dir = cluster.dir();
+    let work = dir.join("work");
+    let repository = format!("/repos/{}/shop", Gitea::USER);
+    let page = format!("{}/{}/shop", gitea.url(), Gitea::USER);
+    let remote = page.replace("://", &format!("://{}:{}@", Gitea::USER, Gitea::PASSWORD));
+    gitea.api(
+        "POST",
+        "/user/repos",
+        &json!({"name": "shop", "auto_init": true, "default_branch": "main"}),
+    );
+    run(&mut shell(dir, &format!("git clone -c user.name=a -c user.email=a@b '{remote}' work")))
+        .ok();
+
+    let compose = format!(
+        "name: shop
+services:
+  web:
+    image: {}
+    command: sh -c 'mkdir -p /tmp/www && exec httpd -f -p 80 -h /tmp/www'
+    stop_signal: KILL
+    ports: ['8080:80']
+    secrets: [key]
+    deploy: {{update_config: {{monitor: 0s}}}}
+    x-conduct: {{domains: [shop.localhost]}}
+secrets: {{key: {{x-conduct: {{generate: true, length: 40}}}}}}",
+        registry.image("busybox")
+    );
+    fs::write(work.join("compose.yaml"), compose).unwrap();
+    let admin = |line: &str| {
+        run(node.conduct(&Vec::from_iter(line.split(' '))).current_dir(&work)).ok().to_owned()
+    };
+    let instructions = admin("init --ci gitea");
+    let commands = instructions.lines().filter_map(|line| line.strip_prefix("  conduct "));
+    let tokens: Vec<String> = commands.map(admin).collect();
+    let push = "git checkout -b feature; git add .; git commit -m deploy; git push origin feature";
+    run(&mut shell(&work, push)).ok();
+    let pull = json!({"title": "Deploy", "head": "feature", "base": "main"});
+    let number = gitea.api("POST", &format!("{repository}/pulls"), &pull)["number"].to_string();
+
+    // Stands in for the installer of a release, which has its own tests.
+    let installer = format!("mkdir -p $3/bin; ln -s '{}' $3/bin", binary("conduct").display());
+    fs::write(dir.join("install.sh"), installer).unwrap();
+    let context = json!({
+        "github.event.pull_request.number": number,
+        "secrets.CONDUCT_TOKEN": tokens[0].trim(),
+        "secrets.CONDUCT_PREVIEW_TOKEN": tokens[1].trim(),
+        "vars.CONDUCT_DOWNLOAD": format!("file://{}", dir.display()),
+    });
+    let workflow = fs::read_to_string(work.join(".gitea/workflows/conduct.yml")).unwrap();
+    let run_job = |job: &str, checkout: Option<&str>| {
+        let home = tempfile::tempdir().unwrap();
+        let workspace = tempfile::tempdir().unwrap();
+        if let Some(reference) = checkout {
+            let script = format!(
+                "git clone '{remote}' .; git fetch origin {reference}; git checkout FETCH_HEAD"
+            );
+            run(&mut shell(workspace.path(), &script)).ok();
+        }
+        let mut steps = shell(workspace.path(), &job_script(&workflow, job, &context));
+        run(steps.env("HOME", home.path()).env("GITHUB_PATH", home.path().join("path"))).ok();
+    };
+    let read_key = |project: &str| admin(&format!("-p {project} exec web -- cat /run/secrets/key"));
+
+    run_job("preview", Some(&format!("refs/pull/{number}/head")));
+    let projects = node.json("/v2/projects").unwrap();
+    let preview = projects[0]["name"].as_str().unwrap();
+    assert!(preview.contains("pr-1") && projects[1].is_null(), "{projects}");
+    let preview_key = read_key(preview);
+
+    let pull = format!("{repository}/pulls/{number}");
+    eventually("Gitea has checked the pull request", || {
+        let state = gitea.api("GET", &pull, &Value::Null);
+        holds(state["mergeable"] == true, state)
+    });
+    gitea.api("POST", &format!("{pull}/merge"), &json!({"Do": "merge"}));
+    run_job("remove-preview", None);
+    assert_eq!(node.json("/v2/projects").unwrap(), json!([]));
+
+    run_job("production", Some("main"));
+    let key = read_key("shop");
+    assert!(key.len() == 40 && key != preview_key, "{key}");
+    let merged = gitea.api("GET", &format!("{repository}/git/commits/main"), &Value::Null);
+    let link = format!("{page}/commit/{}", merged["sha"].as_str().unwrap());
+    assert_eq!(node.json("/v2/projects/shop").unwrap()["releases"][0]["commitUrl"], link);
 }

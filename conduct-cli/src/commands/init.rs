@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use conduct_compose::default_project_name;
 use serde_json::{Value, json};
 
+use crate::ci::{self, Provider};
 use crate::compose::{FileOptions, default_file, read_text};
 use crate::errors::Error;
 use crate::session::Session;
@@ -42,6 +43,9 @@ pub(crate) struct Args {
     /// Application directory
     #[arg(default_value = ".")]
     directory: PathBuf,
+    /// Also write a CI workflow that previews each pull request and deploys the main branch
+    #[arg(long, value_name = "PROVIDER", value_enum)]
+    ci: Option<Provider>,
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
@@ -56,7 +60,12 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
 
     let mut options = FileOptions::default();
     options.files.push(display_path.clone());
-    options.read(&[], session).await?;
+    let project = options.read(&[], session).await?.project;
+    if let Some(provider) = args.ci {
+        session.output.note(text.trim_end());
+        ci::set_up(provider, &project, &args.directory, session)?;
+        return Ok(Exit::Done);
+    }
 
     session.show(&text, &json!({"file": name, "isNew": existing.is_none()}))?;
     let apply = session.command(format!("up {display_path}").trim_end_matches(" ."));

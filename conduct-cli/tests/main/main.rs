@@ -1,6 +1,7 @@
 //! Integration tests that run the CLI binaries against real files and images.
 #![cfg(unix)]
 
+mod ci;
 mod compose;
 mod connections;
 mod defaults;

@@ -73,7 +73,7 @@ impl Base {
     }
 
     /// Stands in for an image or bundle that has not been fetched, to catch errors early.
-    pub(crate) fn unknown() -> Base {
+    pub fn unknown() -> Base {
         Base {
             spec: ServiceSpec::default(),
             main: IMAGE_COMPONENT.to_owned(),
