@@ -3,7 +3,7 @@
 use std::fs;
 
 use conduct_tests::client::{TestUser, WITH_AUTH, conduct, json};
-use conduct_tests::{Node, run};
+use conduct_tests::{Node, eventually, holds, run};
 
 use crate::harness::Cluster;
 
@@ -123,4 +123,19 @@ fn deploy_idle(node: &Node, image: &str) -> String {
     let output = conduct(node, "up");
     output.ok();
     output.stderr
+}
+
+#[test]
+fn a_deployed_image_needs_no_new_push_after_the_node_that_received_it_is_lost() {
+    let mut cluster = Cluster::start(3);
+    let image = cluster.push_image("idle");
+    deploy_idle(&cluster[0], &image);
+    cluster[0].kill_all();
+    eventually("the cluster has given up on the node", || {
+        let nodes = conduct(&cluster[1], "node list");
+        holds(nodes.stdout.contains("down"), nodes)
+    });
+
+    let messages = deploy_idle(&cluster[1], &image);
+    assert!(!messages.contains("keeps its current image"), "{messages}");
 }

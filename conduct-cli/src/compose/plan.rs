@@ -15,7 +15,7 @@ use conduct_compose::{
     SecretSource, Service, build_spec, set_environment, with_image,
 };
 use conduct_image::Platform;
-use conduct_model::{BundleId, ServiceSpec, SortedMap, SortedSet};
+use conduct_model::{BundleId, Digest, ServiceSpec, SortedMap, SortedSet};
 
 use super::build::{Builder, BuilderOption, ImageBuilder, image_name, local_tag};
 use super::files::{
@@ -816,7 +816,10 @@ impl ArtifactFetcher<'_> {
         }
 
         let artifact = Artifact::from_release(old, name, &tag, session).await?;
-        if artifact.is_some() && policy != PullPolicy::Never {
+        if let Some(artifact) = &artifact
+            && policy != PullPolicy::Never
+            && !artifact.is_latest_push(name, session).await?
+        {
             session
                 .output
                 .warning(format_args!("{label} keeps its current image: {}", failure.message));
@@ -846,6 +849,22 @@ impl Artifact {
         let base = Base::read(conf, image_tag)
             .map_err(|reason| Failure::new(Exit::Usage, sanitize(&reason)))?;
         Ok(Artifact { archive: Rc::new(archive), base })
+    }
+
+    /// Returns whether this image is the one that was last pushed to the cluster as `name`. The
+    /// cluster knows its digests even if the node that received it is lost.
+    async fn is_latest_push(&self, name: &str, session: &mut Session<'_>) -> Result<bool, Error> {
+        const CONTEXT: &str = "could not read the deployed image";
+        let images = session.client()?.images().await?.unwrap_or_default();
+        let Some(parts) = images.parts.get(&parse_name(name)?.to_string()) else {
+            return Ok(false);
+        };
+
+        let file = File::open(&self.archive.path).or_fail(Exit::Failed, CONTEXT)?;
+        let files = zip::Archive::open(file, Limits::default()).or_fail(Exit::Failed, CONTEXT)?;
+        let mut blobs =
+            files.entries().iter().filter_map(|entry| entry.path.name().parse::<Digest>().ok());
+        Ok(blobs.all(|digest| parts.contains(&digest)))
     }
 
     /// Downloads the image or bundle that `--images-from` has selected for `service`.

@@ -1,6 +1,6 @@
 //! API types for container images: layer transfer and disk usage.
 
-use conduct_model::{Blob, Digest};
+use conduct_model::{Blob, Digest, SortedMap};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -20,6 +20,9 @@ pub struct ClusterImages {
     pub platforms: Vec<String>,
     /// The names of the images that were pushed to a node.
     pub pushed: Vec<String>,
+    /// The digests of the manifests and configurations of each pushed image.
+    #[schema(value_type = BTreeMap<String, Vec<String>>)]
+    pub parts: SortedMap<String, Vec<Digest>>,
 }
 
 /// An image in a registry.

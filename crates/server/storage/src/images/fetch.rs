@@ -78,7 +78,12 @@ async fn describe(app: App, client: Client) -> Result<Json<ClusterImages>, ApiEr
     let runners = members.filter(|member| member.node_type.is_some_and(NodeType::runs_instances));
     let platforms: SortedSet<String> = runners.map(|member| member.platform.clone()).collect();
     let pushed = visible_images(&view, &client).map(|(name, _)| name.to_owned()).collect();
-    Ok(Json(ClusterImages { platforms: platforms.into_iter().collect(), pushed }))
+    let parts = visible_images(&view, &client).map(|(name, image)| {
+        let digests = image.texts.iter().chain([&image.top]).map(|blob| blob.digest);
+        (name.to_owned(), Vec::from_iter(digests))
+    });
+    let parts = parts.collect();
+    Ok(Json(ClusterImages { platforms: platforms.into_iter().collect(), pushed, parts }))
 }
 
 async fn read_part(
