@@ -139,3 +139,21 @@ fn a_deployed_image_needs_no_new_push_after_the_node_that_received_it_is_lost() 
     let messages = deploy_idle(&cluster[1], &image);
     assert!(!messages.contains("keeps its current image"), "{messages}");
 }
+
+#[test]
+fn deleted_archives_and_layers_are_restored_before_an_instance_needs_them() {
+    let cluster = Cluster::start(3);
+    deploy_idle(&cluster[0], &cluster.push_image("idle"));
+    conduct(&cluster[0], "stop").ok();
+    let dir = cluster[2].dir().join("archives");
+    let has_all_files = || {
+        let count = fs::read_dir(&dir).unwrap().count();
+        holds(count == 3, count)
+    };
+
+    eventually("the node has both archives and the layer", has_all_files);
+    for entry in fs::read_dir(&dir).unwrap() {
+        fs::remove_file(entry.unwrap().path()).unwrap();
+    }
+    eventually("the node has fetched them again", has_all_files);
+}

@@ -22,7 +22,7 @@ use conduct_base::state_dir::DiskError;
 use conduct_io::tasks::{spawn_blocking, spawn_once};
 use conduct_model::{Blob, Digest, NodeKey, SortedMap, SortedSet};
 use conduct_net::{ArchiveBytes, ArchiveSource, Net, NetError, Sender};
-use conduct_node::{ArchiveEvent, ArchiveOrder, FetchFailure, GoneReason};
+use conduct_node::{ArchiveEvent, ArchiveOrder, FetchFailure, GoneReason, View};
 use futures_util::future::BoxFuture;
 use futures_util::stream;
 use serde::{Deserialize, Serialize};
@@ -585,6 +585,24 @@ impl Transfers {
                 tracing::error!(archive = %digest.short(), %error, "could not verify an archive");
                 None
             }
+        }
+    }
+
+    /// Tells the node about its archives and layers that were deleted externally, so that it fetches
+    /// them again before an instance needs them. This call blocks.
+    pub(crate) fn report_missing(&self, view: &View) {
+        let mut expected = SortedSet::<Digest>::new();
+        for (id, bundle) in
+            view.bundles.iter().filter(|(_, bundle)| bundle.installations.contains(&view.node))
+        {
+            let layers = bundle.descriptor.iter().flat_map(|descriptor| &descriptor.layers);
+            expected.extend(
+                layers.map(|layer| layer.digest).chain([id.bundle]).chain(id.configuration),
+            );
+        }
+        for digest in expected.into_iter().filter(|digest| self.0.archives.path(*digest).is_none())
+        {
+            self.verified_path(digest);
         }
     }
 

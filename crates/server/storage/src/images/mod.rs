@@ -61,6 +61,7 @@ async fn sweep(app: &App) -> anyhow::Result<()> {
     let task_app = app.clone();
     let expired = expired_images(&view);
     let on_disk = spawn_blocking(move || {
+        task_app.extension::<Transfers>().report_missing(&view);
         task_app.extension::<StagingArea>().sweep(&view)?;
         task_app.runtime.remove_unused_layers()?;
         anyhow::Ok(task_app.extension::<Transfers>().report_free_space()?)
