@@ -10,6 +10,7 @@ use serde_json::json;
 
 use crate::compose::trim_line;
 use crate::errors::Error;
+use crate::retry::retry;
 use crate::session::Session;
 use crate::{Exit, Failure, OrFail as _, Table, sanitize, times};
 
@@ -79,7 +80,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         }
         Action::Generate { secret, length } => {
             let id = secret.to_string();
-            let generated = session.request(client.generate_secret(&id, *length)).await?;
+            let generated = session.request(retry(|| client.generate_secret(&id, *length))).await?;
             let text = if generated.is_new {
                 format!("Generated {id}.\n")
             } else {

@@ -108,7 +108,8 @@ fn ask_for_consent(lines: &[String], output: &mut Output) -> Result<(), Failure>
         Some(_) => Err(Failure::new(Exit::Failed, "nothing was changed")),
         // The commands are not listed, because their arguments would be stored in CI logs.
         None => Err(Failure::new(Exit::Usage, "secret commands run only with your consent")
-            .hint("If you trust the Compose file, add: --secret-commands run")),
+            .hint("If you trust the Compose file, add: --secret-commands run")
+            .hint("Or set: CONDUCT_SECRET_COMMANDS=run")),
     }
 }
 

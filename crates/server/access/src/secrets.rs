@@ -204,7 +204,10 @@ pub async fn generate(
     let task = conduct_io::tasks::spawn_once("secret", async move {
         let request = CreateSecret { id: id.clone(), length, by: client.principal.name.clone() };
         let is_new = app.call(voter, request).await.map_err(|error| {
-            ApiError::from_error(StatusCode::SERVICE_UNAVAILABLE, "unavailable", &error)
+            let cause = std::error::Error::source(&error)
+                .map_or_else(|| error.to_string(), ToString::to_string);
+            let text = format!("could not generate {id}: {cause}");
+            ApiError::new(StatusCode::SERVICE_UNAVAILABLE, "unavailable", text)
         })?;
         if is_new {
             app.audit().record(client.author.clone(), format!("generate secret {id}")).await?;

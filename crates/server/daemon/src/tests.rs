@@ -3,7 +3,7 @@
 
 use conduct_access::identity::{JoinRequest, JoinResponse};
 use conduct_access::keys::{Admission, FormerAgent, ReportKeys, Rotation};
-use conduct_access::secrets::DecryptSecret;
+use conduct_access::secrets::{CreateSecret, DecryptSecret};
 use conduct_access::with_secret::WithSecret;
 use conduct_admin::backups::offsite::RunBackup;
 use conduct_admin::nodes::admin::DrainSender;
@@ -121,7 +121,7 @@ fn add_requests(golden: &mut Golden) {
     golden.add_json::<Event>("event");
     add_all! {
         golden, add, PeerRequest:
-        AlertLog CredentialsRequest ReadStateSummary Chunk DecryptSecret Diagnostics DrainSender
+        AlertLog CredentialsRequest ReadStateSummary Chunk CreateSecret DecryptSecret Diagnostics DrainSender
         EventRequest FetchKeys FindPaths FloatingIpStatusRequest PortsInUseRequest HistoryRequest LinksRequest ListAudit
         ReadLastSync PurgeReplicaFiles ReadBoot RebootMachine
         ReadLogs MeasureDisk ReadAudit ReadChecks ReadProgress ReadUsage ReadVersion

@@ -686,11 +686,6 @@ mod tests {
         assert_eq!(claim("[::ffff:10.0.0.7]:9004"), claim("10.0.0.7:9004"));
         assert_eq!(claim("10.0.0.8:9004"), None);
     }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
 
     #[test]
     fn a_relayed_link_is_broken_unless_it_connects_two_agents() {
