@@ -130,11 +130,13 @@ fn a_deployed_image_needs_no_new_push_after_the_node_that_received_it_is_lost() 
     let mut cluster = Cluster::start(3);
     let image = cluster.push_image("idle");
     deploy_idle(&cluster[0], &image);
-    cluster[0].kill_all();
+    // A frozen daemon is declared down sooner than a killed one.
+    cluster[0].signal("STOP");
     eventually("the cluster has given up on the node", || {
-        let nodes = conduct(&cluster[1], "node list");
-        holds(nodes.stdout.contains("down"), nodes)
+        let member = cluster[1].json(&format!("/v2/members/{}", cluster[0].ip()))?;
+        holds(member["status"] == "Down", member)
     });
+    cluster[0].kill_all();
 
     let messages = deploy_idle(&cluster[1], &image);
     assert!(!messages.contains("keeps its current image"), "{messages}");

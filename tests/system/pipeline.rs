@@ -117,7 +117,8 @@ fn the_generated_workflow_takes_a_gitea_pull_request_to_a_preview_and_its_merge_
     let work = dir.join("work");
     let repository = format!("/repos/{}/shop", Gitea::USER);
     let page = format!("{}/{}/shop", gitea.url(), Gitea::USER);
-    let remote = page.replace("://", &format!("://{}:{}@", Gitea::USER, Gitea::PASSWORD));
+    let password = Gitea::PASSWORD.replace(' ', "%20");
+    let remote = page.replace("://", &format!("://{}:{password}@", Gitea::USER));
     gitea.api(
         "POST",
         "/user/repos",
