@@ -3,7 +3,7 @@
 use std::fmt;
 
 use conduct_model::runtime::Descriptor;
-use conduct_model::{BundleId, Resources, SortedMap, SystemName, VolumeName};
+use conduct_model::{BundleId, Resources, SortedMap, SystemName, VolumeName, previews};
 use serde::{Deserialize, Serialize};
 
 /// Returns whether `name` matches `pattern`, in which `*` matches any sequence of characters. Each
@@ -21,7 +21,13 @@ pub fn matches(pattern: &str, name: &str) -> bool {
 
 /// Returns whether a name pattern from a quota or token scope matches the project `system`. As a
 /// special case, `shop-*` also matches `shop`.
+///
+/// A preview counts as its parent project. A pattern such as `shop~*` matches only previews.
 pub fn covers(pattern: &str, system: &str) -> bool {
+    if pattern.contains(previews::SEPARATOR) {
+        return previews::is_preview(system) && matches(pattern, system);
+    }
+    let system = previews::split(system).map_or(system, |(parent, _)| parent);
     matches(pattern, system) || pattern.strip_suffix("-*") == Some(system)
 }
 

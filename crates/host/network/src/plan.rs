@@ -281,7 +281,9 @@ pub fn host_name(descriptor: &Descriptor, container: InstanceId) -> String {
 
 /// Returns the name that Docker Compose gives a container, such as `shop-db-1`.
 pub fn replica_name(project: &str, service: &str, number: u32) -> String {
-    format!("{project}-{service}-{number}").to_ascii_lowercase()
+    format!("{project}-{service}-{number}")
+        .replace(conduct_model::previews::SEPARATOR, "-")
+        .to_ascii_lowercase()
 }
 
 #[cfg(test)]

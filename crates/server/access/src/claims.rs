@@ -12,6 +12,7 @@ use conduct_base::client::{Client, Role};
 use conduct_base::error::ApiError;
 use conduct_base::host_access;
 use conduct_base::node::random_id;
+use conduct_model::previews::is_preview;
 use conduct_model::runtime::{ClaimedName as Name, Descriptor, Endpoint};
 use conduct_model::{Acl, BundleId, HostPattern, HttpRule, PathMatch, SortedMap, SortedSet};
 use conduct_node::{
@@ -187,7 +188,8 @@ pub fn check(
         client.check_system(owner.system.name.as_str())?;
     }
 
-    if client.is_unscoped() {
+    // The upload has confined a preview's routes to its own domain.
+    if client.is_unscoped() || is_preview(bundle.system.name.as_str()) {
         return Ok(());
     }
     let scope = Scope::new(view, &owners, client, bundle);

@@ -13,6 +13,7 @@ use conduct_base::client::{Client, Role, is_pattern};
 use conduct_base::error::ApiError;
 use conduct_base::openapi::List;
 use conduct_base::route::Route;
+use conduct_model::previews::is_preview;
 use conduct_model::runtime::Descriptor;
 use conduct_model::{Resources, ServiceSpec, SystemName, VolumeAccess};
 use conduct_node::{Amounts, Command, Measure, Quota, View, covers};
@@ -186,7 +187,7 @@ pub(crate) fn check_secrets(
     let mut limits = secret_limits(view, system).peekable();
     if limits.peek().is_none()
         && !client.is_unscoped()
-        && view.count_secrets(|project| client.check_system(project).is_ok()) + additional
+        && view.count_secrets(|project| shares_limit(client, system, project)) + additional
             > SECRETS_PER_SCOPE_MAX
     {
         let name = &client.principal.name;
@@ -206,4 +207,10 @@ pub(crate) fn check_secrets(
         let excess = conduct_node::Excess { pattern, measure: Measure::Secrets, limit, needed: 1 };
         Err(over_quota(excess, USAGE_HINT))
     })
+}
+
+/// Returns whether the secrets of `other` count toward a scoped token's limits for `project`.
+/// Previews are counted separately, so that they cannot block a deployment of their parent.
+pub(crate) fn shares_limit(client: &Client, project: &SystemName, other: &str) -> bool {
+    client.check_system(other).is_ok() && is_preview(other) == is_preview(project.as_str())
 }

@@ -28,6 +28,7 @@ use conduct_base::node::random_id;
 use conduct_base::openapi::List;
 use conduct_base::peer_access::PeerPermission;
 use conduct_base::peers::{self, PeerRequest};
+use conduct_base::previews::SECRETS_SCOPE;
 use conduct_base::route::Route;
 use conduct_base::secrets_key::{SecretsKey, random_secret};
 use conduct_model::{
@@ -147,6 +148,33 @@ async fn set(
              changed concurrently\nset it again with a new request"
         ))),
     }
+}
+
+/// Copies a secret if it exists and the preview lacks it. Returns whether it was copied.
+pub async fn copy_to_preview(
+    app: &App,
+    client: &Client,
+    source: &SecretId,
+    preview: &str,
+) -> Result<bool, ApiError> {
+    let view = app.view().await?;
+    if !client.has_grant(SECRETS_SCOPE, source.system.as_str()) {
+        client.check_system(source.system.as_str())?;
+        host_access::check_secret(&view, client, source)?;
+    }
+    let target = parse_authorized_id(client, &format!("{preview}/{}", source.name))?;
+    let Some(version) = version_of(&view, source).filter(|_| !exists(&view, &target)) else {
+        return Ok(false);
+    };
+
+    let key = app.secrets_key.as_ref().ok_or_else(no_secrets_key_error)?;
+    let value = decrypt(key, &view, source, version)
+        .map_err(|reason| ApiError::conflict(format!("could not copy {source}: {reason}")))?;
+    app.audit()
+        .record_access(client.author.clone(), format!("copy the secret {source} to {preview}"))
+        .await;
+    let client = client.with_request_id(random_id());
+    set(app.clone(), client, Path(target.to_string()), Bytes::from(value)).await.map(|_| true)
 }
 
 /// Adds a secret, then removes it again if there are now too many secrets. Checking only before the
@@ -341,9 +369,14 @@ pub fn retained_versions(view: &View) -> impl Iterator<Item = (SecretId, Request
     })
 }
 
-fn check_retention_limit(view: &View, client: &Client, additional: usize) -> Result<(), ApiError> {
+fn check_retention_limit(
+    view: &View,
+    client: &Client,
+    project: &SystemName,
+    additional: usize,
+) -> Result<(), ApiError> {
     let in_scope = retained_versions(view)
-        .filter(|(id, _)| client.check_system(id.system.as_str()).is_ok())
+        .filter(|(id, _)| quotas::shares_limit(client, project, id.system.as_str()))
         .count();
     let limit = match () {
         () if additional == 0 => return Ok(()),
@@ -447,7 +480,12 @@ pub fn plan_versions(
         quotas::check_secrets(view, client, project, added)?;
         check_cluster_limit(view, added)?;
     }
-    check_retention_limit(view, client, versions.iter().map(|planned| planned.writes.len()).sum())?;
+    check_retention_limit(
+        view,
+        client,
+        project,
+        versions.iter().map(|planned| planned.writes.len()).sum(),
+    )?;
     Ok(versions)
 }
 

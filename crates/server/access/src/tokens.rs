@@ -281,11 +281,14 @@ fn validate(request: &TokenRequest) -> Result<(), ApiError> {
     }
 
     let is_scope = |scope: &String| {
-        is_pattern(scope) || Grant::parse(scope).is_some() || host_access::is_grant(scope)
+        is_pattern(scope)
+            || Grant::parse(scope).is_some()
+            || host_access::is_grant(scope)
+            || conduct_base::previews::is_grant(scope)
     };
     if scopes.len() > SCOPES_MAX || !scopes.iter().all(is_scope) {
         let text = format!(
-            "a token can have at most {SCOPES_MAX} scopes, each like shop, shop-*, service:pay, host:shop.example.com, path:/api/shop, port:8080, port:8000-8099, dir:/srv/shop or network:host"
+            "a token can have at most {SCOPES_MAX} scopes, each like shop, shop-*, preview:shop, data:shop, secrets:shop, service:pay, host:shop.example.com, path:/api/shop, port:8080, port:8000-8099, dir:/srv/shop or network:host"
         );
         return Err(ApiError::malformed(text));
     }

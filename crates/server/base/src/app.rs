@@ -9,6 +9,7 @@ use axum::extract::FromRequestParts;
 use axum::http::request::Parts;
 use axum::http::{Extensions, StatusCode};
 use conduct_api::{BundleCandidate, ResolveBundleError, quoted, resolve};
+use conduct_model::previews::is_preview;
 use conduct_model::runtime::Descriptor;
 use conduct_model::{BundleId, NodeKey, RequestId, WallTime};
 use conduct_net::Net;
@@ -236,6 +237,11 @@ pub fn schedule_of(view: &View, job: BundleId) -> Option<&str> {
 /// Rejects a policy change for a project's service, whose policies come from its Compose file.
 /// `edit` says what to change in that file instead.
 pub fn reject_project_service(bundle: &Descriptor, edit: &str) -> Result<(), ApiError> {
+    if is_preview(bundle.system.name.as_str()) {
+        return Err(ApiError::conflict(
+            "a preview is configured by its Compose file, and has no schedules or autoscaling",
+        ));
+    }
     let Some(service) = bundle.service() else { return Ok(()) };
     Err(ApiError::conflict(format_args!(
         "{} is configured by its Compose file\nunder services.{service}, {edit}\nthen run: conduct up",

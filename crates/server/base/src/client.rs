@@ -7,7 +7,7 @@ use axum::extract::FromRequestParts;
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 use conduct_io::listener::proxy_protocol::AddressPair;
-use conduct_model::{Digest, RequestId, split_display_name};
+use conduct_model::{Digest, RequestId, previews, split_display_name};
 use conduct_node::{AccessToken, View, covers, matches};
 
 use crate::clock::wall;
@@ -17,6 +17,9 @@ pub use conduct_model::AccessRole as Role;
 
 /// Marks a route that needs no token, such as those used by instances and health checks.
 pub const ANYONE: Option<Role> = None;
+
+/// Prefix of the scope that covers a project's previews, but not the project.
+pub const PREVIEW_SCOPE: &str = "preview:";
 
 /// The transport over which a request arrived.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
@@ -178,11 +181,21 @@ impl Client {
     ///
     /// The scope `shop-*` also covers the project `shop`.
     pub fn check_system(&self, system: &str) -> Result<(), ApiError> {
-        if self.is_unscoped() || self.patterns().any(|pattern| covers(pattern, system)) {
+        if self.is_unscoped()
+            || self.patterns().any(|pattern| covers(pattern, system))
+            || (previews::is_preview(system) && self.has_grant(PREVIEW_SCOPE, system))
+        {
             Ok(())
         } else {
             Err(self.out_of_scope(&format!("the project {system}")))
         }
+    }
+
+    /// Returns whether a scope with this prefix, such as `data:shop`, covers the project.
+    pub fn has_grant(&self, prefix: &str, project: &str) -> bool {
+        let mut patterns =
+            self.principal.scopes.iter().filter_map(|scope| scope.strip_prefix(prefix));
+        patterns.any(|pattern| covers(pattern, project))
     }
 
     /// Fails if the client's access token is restricted to certain projects. Used for operations
@@ -203,7 +216,9 @@ impl Client {
 
     fn out_of_scope(&self, what: &str) -> ApiError {
         let name = &self.principal.name;
-        let scopes = self.patterns().collect::<Vec<_>>();
+        let scopes = self.principal.scopes.iter().map(String::as_str);
+        let scopes: Vec<_> =
+            scopes.filter(|scope| is_pattern(scope) || scope.starts_with(PREVIEW_SCOPE)).collect();
         let text = format!(
             "{name} may use only {}, not {what}\nan administrator can create another \
              token: conduct token create",
@@ -237,7 +252,7 @@ pub fn invalid_token() -> ApiError {
 pub fn is_pattern(text: &str) -> bool {
     const BYTES_MAX: usize = 64;
     (1..=BYTES_MAX).contains(&text.len())
-        && text.chars().all(|c| c.is_ascii_alphanumeric() || ".-_*".contains(c))
+        && text.chars().all(|c| c.is_ascii_alphanumeric() || ".-_*~".contains(c))
 }
 
 /// The user, source address and request that an audit entry is attributed to.

@@ -162,6 +162,7 @@ fn check_sharing(view: &View, service: &Descriptor, id: &VolumeId) -> Result<(),
 
 /// Checks that the client may change a secret.
 pub fn check_secret(view: &View, client: &Client, id: &SecretId) -> Result<(), ApiError> {
+    crate::previews::check_active(view, id.system.as_str())?;
     check_secret_users(view, client, id, check_control)
 }
 

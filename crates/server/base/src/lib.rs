@@ -23,6 +23,7 @@ pub mod peer_access;
 pub mod peer_server;
 pub mod peers;
 pub mod per_bundle;
+pub mod previews;
 pub mod process;
 pub mod records;
 pub mod route;

@@ -83,6 +83,7 @@ const FEATURES: &[fn(&mut Setup) -> anyhow::Result<()>] = &[
     floating_ips::start,
     backups::start,
     projects::start,
+    conduct_workloads::previews::start,
     automation::start,
     conduct_observe::start,
     upgrades::start,

@@ -25,6 +25,7 @@ use conduct_base::audit::log::{ListAudit, ReadAudit};
 use conduct_base::history::HistoryRequest;
 use conduct_base::members::FloatingIpConfig;
 use conduct_base::peers::{PeerRequest, StreamRequest};
+use conduct_base::previews::{Preview, PreviewRemoval};
 use conduct_base::sockets::{CONTROL_SOCKET, SOCKETS_VARIABLE};
 use conduct_node::{Event, Object};
 use conduct_observe::alerts::AlertLog;
@@ -102,6 +103,7 @@ fn objects_requests_and_secrets_match_their_golden_bytes() {
         Admission AlertLog DomainAgent FloatingIpConfig JoinTokenUse StoredJoinToken LogTarget
         Notifier NotifierStatus IssuanceProblem PushedImage Rotation SnapshotStatus Thumbprint Trigger
         TriggerCall TriggerStatus OffsiteRecord OffsiteSettings Reboot FormerAgent
+        Preview PreviewRemoval
     }
 
     add_requests(&mut golden);

@@ -4,5 +4,6 @@
 pub mod automation;
 pub mod bundles;
 pub mod instances;
+pub mod previews;
 pub mod projects;
 pub mod rollouts;

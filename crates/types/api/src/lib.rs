@@ -21,6 +21,7 @@ mod networks;
 pub mod paths;
 mod policies;
 mod prepared;
+mod previews;
 mod projects;
 mod quotas;
 mod reboots;
@@ -90,6 +91,7 @@ pub use policies::{
     RolloutPolicy, Schedule, ScheduleAction, ScheduleChange, SchedulePolicy, ServicePolicies,
 };
 pub use prepared::{NewVolume, PreparedRelease};
+pub use previews::{PREVIEW_REMOVING, Preview, PreviewRequest, PreviewSource, SourceVolume};
 pub use projects::{
     DownQuery, MonitoringState, Project, ProjectApply, ProjectChange, ProjectRelease,
     ProjectRollback, ProjectService, RELEASE_CONFLICT, ReleaseKind, ReleaseService, ReleaseState,

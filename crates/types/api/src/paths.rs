@@ -87,6 +87,10 @@ pub const VOLUME_SYNC: &str = "/v2/volume-sync/{*volume}";
 pub const VOLUMES: &str = "/v2/volumes";
 pub const VOLUME: &str = "/v2/volumes/{*volume}";
 
+pub const PREVIEWS: &str = "/v2/previews";
+pub const PREVIEW: &str = "/v2/previews/{project}";
+pub const PREVIEW_SECRETS: &str = "/v2/previews/{project}/secrets";
+pub const PREVIEW_SOURCES: &str = "/v2/previews/{project}/sources";
 pub const PROJECTS: &str = "/v2/projects";
 pub const PROJECT: &str = "/v2/projects/{project}";
 pub const PROJECT_CHANGES: &str = "/v2/projects/{project}/changes";

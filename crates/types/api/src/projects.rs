@@ -7,6 +7,7 @@ use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
 use crate::policies::ServicePolicies;
+use crate::previews::Preview;
 use crate::values::Timestamp;
 
 /// Error code for a release that had no effect because of another one. It can be submitted again.
@@ -129,6 +130,8 @@ pub struct Project {
     pub name: String,
     /// The node that deploys the project's releases. Ownership fails over if that node fails.
     pub owner: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub preview: Option<Preview>,
     /// The project's services, in dependency order.
     pub services: Vec<ProjectService>,
     /// The 10 most recent releases and any older rollback targets, oldest first.

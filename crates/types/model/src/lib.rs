@@ -16,6 +16,7 @@ mod logs;
 mod names;
 mod network;
 pub mod object_kinds;
+pub mod previews;
 mod rates;
 mod resources;
 mod rollouts;

@@ -41,7 +41,7 @@ use tokio::sync::{Mutex, watch};
 use tokio::time::timeout;
 
 use crate::backups::routes::{decrypt, without_secrets};
-use crate::backups::saved_state::saved_state;
+use crate::backups::saved_state::{belongs_to_preview, saved_state};
 
 /// Maximum time between two backups of the cluster state.
 const STATE_INTERVAL: TimeSpan = TimeSpan::secs(3600);
@@ -52,7 +52,9 @@ const PROGRESS_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Returns the cluster state, as `None`, followed by the volumes.
 fn items(view: &View) -> Vec<Option<&VolumeId>> {
-    let volumes = view.volumes.iter().filter(|(_, volume)| volume.current().is_some());
+    let volumes = view.volumes.iter().filter(|(id, volume)| {
+        volume.current().is_some() && !belongs_to_preview(view, id.system.as_str())
+    });
     std::iter::once(None).chain(volumes.map(|(id, _)| Some(id))).collect()
 }
 
@@ -326,8 +328,12 @@ async fn save_state(
     }
     audit.flush().await?;
 
-    let secrets: Result<_, _> =
-        view.objects.iter::<Secret>().map(|(name, secret)| decrypt(app, name, secret)).collect();
+    let secrets: Result<_, _> = view
+        .objects
+        .iter::<Secret>()
+        .filter(|(name, _)| !belongs_to_preview(view, name))
+        .map(|(name, secret)| decrypt(app, name, secret))
+        .collect();
     // Any admin token can read this backup, and revoking the token would not revoke the CA's key.
     let secrets = SavedSecrets { secrets: secrets.map_err(|error| anyhow!(error.text))?, ca: None };
     let key = snapshots.recovery_key(false).await?;

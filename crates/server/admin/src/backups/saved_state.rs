@@ -5,8 +5,9 @@ use base64::prelude::{BASE64_STANDARD, Engine as _};
 use conduct_api::{SavedBundle, SavedObject, SavedState, SavedVolume, Timestamp};
 use conduct_base::app::loaded_at;
 use conduct_base::clock::wall;
+use conduct_base::previews::Preview;
 use conduct_model::runtime::Descriptor;
-use conduct_model::{BundleId, Restart, VolumeId, VolumeUse};
+use conduct_model::{BundleId, Restart, VolumeId, VolumeUse, previews};
 use conduct_node::{
     Apply, BundleView, Claim, Object, Objects, Schedule, ScheduleControl, Secret, View,
 };
@@ -40,6 +41,8 @@ const EXCLUDED_KINDS: &[&str] = &[
     "notifier-status",
     "alerts",
     "pushed-image",
+    "preview",
+    "preview-removal",
     "certificate-order",
     "offsite-settings",
     "offsite-record",
@@ -47,19 +50,24 @@ const EXCLUDED_KINDS: &[&str] = &[
 
 /// Exports the cluster's desired state. Secrets are included and remain encrypted with this
 /// cluster's key.
+///
+/// Previews are left out, so that no backup keeps their data after they expire.
 pub(crate) fn saved_state(view: &View) -> SavedState {
+    let is_permanent = |name: &str| !belongs_to_preview(view, name);
     let mut bundles: Vec<_> = view.bundles.iter().collect();
     // A restore must not run a one-off job again.
     bundles.retain(|(_, bundle)| {
-        bundle.descriptor.as_ref().is_none_or(|descriptor| !descriptor.is_one_off)
+        bundle.descriptor.as_ref().is_none_or(|descriptor| {
+            !descriptor.is_one_off && is_permanent(descriptor.system.name.as_str())
+        })
     });
     bundles.sort_by_key(|(_, bundle)| loaded_at(bundle));
 
-    let objects = view.objects.encoded().filter(|(kind, _, value)| {
+    let objects = view.objects.encoded().filter(|(kind, name, value)| {
         // Skip unfinished deployments: the bundle scales already capture their progress.
         let is_unfinished = *kind == Apply::KIND
             && Objects::decode::<Apply>(value).is_none_or(|apply| apply.finished.is_none());
-        is_saved(kind) && !is_unfinished
+        is_saved(kind) && !is_unfinished && is_permanent(name)
     });
     let objects = objects.map(|(kind, name, value)| SavedObject {
         kind: kind.to_owned(),
@@ -68,7 +76,10 @@ pub(crate) fn saved_state(view: &View) -> SavedState {
     });
 
     let volumes = view.volumes.iter().filter_map(|(id, volume)| {
-        let decided = volume.decided.as_ref().filter(|record| record.current.is_some())?;
+        let decided = volume
+            .decided
+            .as_ref()
+            .filter(|record| record.current.is_some() && is_permanent(id.system.as_str()))?;
         Some(SavedVolume {
             name: id.to_string(),
             size_bytes: decided.size_bytes,
@@ -81,10 +92,20 @@ pub(crate) fn saved_state(view: &View) -> SavedState {
         taken_at: Timestamp(wall()),
         bundles: bundles.into_iter().map(|(id, bundle)| saved_bundle(view, *id, bundle)).collect(),
         objects: objects.collect(),
-        secrets: view.objects.iter::<Secret>().map(|(name, _)| name.to_owned()).collect(),
+        secrets: view
+            .objects
+            .iter::<Secret>()
+            .filter(|(name, _)| is_permanent(name))
+            .map(|(name, _)| name.to_owned())
+            .collect(),
         volumes: volumes.collect(),
         removed_nodes: view.objects.revoked_nodes().iter().map(ToString::to_string).collect(),
     }
+}
+
+pub(crate) fn belongs_to_preview(view: &View, name: &str) -> bool {
+    previews::owner_of(name)
+        .is_some_and(|project| view.objects.version::<Preview>(project).is_some())
 }
 
 /// Returns a cluster object's value as stored in a backup. For a job schedule, clears any manual

@@ -8,7 +8,7 @@ import { Badge, BundleLink, Command, Empty, Heading, Icon, NodeLink, Section, Ti
 import { Reasons } from "./bundle.js";
 import { eventTable, withoutDetails } from "./events.js";
 import { Quorum, PartitionNotice } from "./nodes.js";
-import { addressesOf } from "./project.js";
+import { PreviewNote, addressesOf } from "./project.js";
 import { rolloutTable } from "./rollouts.js";
 
 const EVENTS_SHOWN = 8;
@@ -82,6 +82,7 @@ function ProjectCard({ project }) {
   return html`<div class="card stack">
     <div>
       <div class="heading"><h2><a href=${href}>${name(project.name)}</a></h2><${Badge} ...${projectStatus(project)} /></div>
+      ${project.preview && html`<p class="muted"><${PreviewNote} project=${project} /></p>`}
       ${last && html`<p class="muted">Release ${last.number}${last.failure && " failed"}, <${Time} time=${last.startedAt} /></p>`}
     </div>
     ${addresses.length > 0 && html`<ul class="lines">${addresses.map((address) => html`<li>${address}</li>`)}</ul>`}

@@ -24,6 +24,14 @@ const bundlesOf = (project) => project.services.flatMap((service) => state.bundl
 /** Returns a service's external addresses. @param {Api.ProjectService} service */
 export const addressesOf = (service) => Object.values(state.bundles.get(service.bundle)?.bundleConfig.endpoints ?? {}).flatMap(addresses);
 
+/** Shows the parent and the expiry of a preview. @param {Props} props */
+export function PreviewNote({ project: { preview } }) {
+  if (!preview) return null;
+  const parent = state.projects.has(preview.parent) ? html`<a href=${projectHref(preview.parent)}>${name(preview.parent)}</a>` : name(preview.parent);
+  const time = new Date(preview.expiresAt).toLocaleString("en", { dateStyle: "medium", timeStyle: "short" });
+  return html`Preview of ${parent}, ${preview.isRemoving ? "being removed" : html`expires <time class="nowrap" datetime=${preview.expiresAt}>${time}</time>`}`;
+}
+
 /** @type {Tabs<Props>} */
 const PROJECT_TABS = [
   { path: "", title: "Services", view: Services },
@@ -38,7 +46,7 @@ export function ProjectView({ id, tab = "" }) {
   const project = state.projects.get(id);
   const last = project?.releases.at(-1);
   if (!project || !last) return html`<${NotFound} title="There is no project ${name(id)}" />`;
-  const about = html`Release ${last.number} ${last.endedAt ? releaseStatus(last).label : "started"} <${Time} time=${last.endedAt ?? last.startedAt} /> · by ${name(last.by)}`;
+  const about = html`${project.preview && html`<${PreviewNote} project=${project} /> · `}Release ${last.number} ${last.endedAt ? releaseStatus(last).label : "started"} <${Time} time=${last.endedAt ?? last.startedAt} /> · by ${name(last.by)}`;
   return html`<${Heading} title=${name(project.name)} status=${projectStatus(project)} about=${about}>
       <ul class="addresses" aria-label="Addresses">
         ${project.services.flatMap((service) => addressesOf(service).map((address) => html`<li><span class="muted">${name(service.name)}</span>${address}</li>`))}

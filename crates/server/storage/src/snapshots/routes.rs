@@ -11,12 +11,14 @@ use conduct_base::app::{App, host_of, no_secrets_key_error};
 use conduct_base::client::{Client, Role};
 use conduct_base::error::ApiError;
 use conduct_base::route::{JSON_LINES, Route};
+use conduct_model::previews::is_preview;
 use conduct_node::VolumeView;
 use tokio_util::io::ReaderStream;
 
+use crate::snapshots::status::newest;
 use crate::snapshots::store::Snapshots;
 use crate::snapshots::take::TakeSnapshot;
-use crate::volumes::routes::{allowed_id, unknown_volume};
+use crate::volumes::routes::{allowed_id, granted_id, unknown_volume};
 
 pub fn routes() -> Vec<Route> {
     vec![
@@ -59,14 +61,22 @@ async fn take(
     Path(name): Path<String>,
     Query(SnapshotQuery { reason }): Query<SnapshotQuery>,
 ) -> Result<Response, ApiError> {
-    let volume = allowed_id(&client, &name)?;
+    let view = app.view().await?;
+    // A pull request may take only the first snapshot. More would pause production at will.
+    let granted = granted_id(&client, &name)
+        .filter(|id| reason == SnapshotReason::Manual && newest(&view, id).is_none());
+    let volume = granted.map_or_else(|| allowed_id(&client, &name), Ok)?;
+    if is_preview(volume.system.as_str()) {
+        return Err(ApiError::conflict(format!(
+            "{volume} belongs to a preview, which has no snapshots"
+        )));
+    }
     if reason == SnapshotReason::Scheduled {
         return Err(ApiError::malformed(
             "the reason scheduled is reserved for scheduled snapshots",
         ));
     }
 
-    let view = app.view().await?;
     let current = view
         .volumes
         .get(&volume)

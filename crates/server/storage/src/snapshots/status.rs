@@ -4,6 +4,7 @@
 
 use conduct_api::SnapshotReason;
 use conduct_base::app::host_of;
+use conduct_model::previews::is_preview;
 use conduct_model::{
     BundleId, NodeKey, SnapshotPolicy, SortedSet, TimeSpan, Volume, VolumeCopy, VolumeEpoch,
     VolumeId, WallTime,
@@ -91,7 +92,11 @@ pub fn snapshot_policy<'a>(
             loaded_at(bundle),
         )
     })?;
-    Some((id, bundle, declared.unwrap_or_default()))
+    let mut policy = declared.unwrap_or_default();
+    if is_preview(volume.system.as_str()) {
+        policy.every = None;
+    }
+    Some((id, bundle, policy))
 }
 
 /// Returns the local volumes to capture at one instant with `volume`, sorted and including itself:

@@ -19,7 +19,9 @@ use conduct_base::members::{find, is_gone};
 use conduct_base::openapi::List;
 use conduct_base::peer_access::PeerPermission;
 use conduct_base::peers::{ByteStream, StreamRequest};
+use conduct_base::previews::{DATA_SCOPE, check_active};
 use conduct_base::route::Route;
+use conduct_model::previews::is_preview;
 use conduct_model::{SortedSet, Volume, VolumeCopy, VolumeId};
 use conduct_net::Sender;
 use conduct_node::{
@@ -79,7 +81,7 @@ async fn get(
     Ok(Json(describe(&view, &id)))
 }
 
-async fn change(
+pub async fn change(
     app: App,
     client: Client,
     Path(name): Path<String>,
@@ -89,6 +91,9 @@ async fn change(
     app.send(Command::ReadQuorum).await?;
     let view = app.view().await?;
     host_access::check_volume(&view, &client, &id)?;
+    if !matches!(change.action, api::VolumeAction::Remove | api::VolumeAction::Cancel) {
+        check_active(&view, id.system.as_str())?;
+    }
 
     let (verb, mut action) = parse_action(&view, &client, &id, &change)?;
     if id.name.as_str().starts_with(Volume::HOST_PREFIX)
@@ -194,7 +199,7 @@ async fn change(
             match volume.failure.as_ref().filter(|_| change.action != api::VolumeAction::Cancel) {
                 Some(reason) => Err(ApiError::new(StatusCode::CONFLICT, code, reason)),
                 None => {
-                    if is_removal {
+                    if is_removal && !is_preview(id.system.as_str()) {
                         app.send(Command::set(&name, &RemovedVolume { at: wall() })).await?;
                     }
                     Ok(Json(volume))
@@ -245,7 +250,7 @@ fn parse_action(
 
     let has_others = !change.others.is_empty();
     let source =
-        change.source.as_deref().map(|name| allowed_data(view, client, name)).transpose()?;
+        change.source.as_deref().map(|name| allowed_source(view, client, name, id)).transpose()?;
     if let Some(source) = source {
         let is_plain =
             change.action == A::Create && copy.is_none() && change.files.is_none() && !has_others;
@@ -329,6 +334,25 @@ fn allowed_data(view: &View, client: &Client, name: &str) -> Result<VolumeId, Ap
         )));
     }
     Ok(id)
+}
+
+/// Parses the name of the volume to clone to `target`.
+fn allowed_source(
+    view: &View,
+    client: &Client,
+    name: &str,
+    target: &VolumeId,
+) -> Result<VolumeId, ApiError> {
+    let granted = granted_id(client, name).filter(|_| is_preview(target.system.as_str()));
+    granted.map_or_else(|| allowed_data(view, client, name), Ok)
+}
+
+/// Parses the name of a volume that a `data:` scope lets the client copy into previews.
+pub(crate) fn granted_id(client: &Client, name: &str) -> Option<VolumeId> {
+    name.parse::<VolumeId>().ok().filter(|id| {
+        client.has_grant(DATA_SCOPE, id.system.as_str())
+            && !id.name.as_str().starts_with(Volume::HOST_PREFIX)
+    })
 }
 
 fn check_unshared(view: &View, id: &VolumeId, includes_stopped: bool) -> Result<(), ApiError> {

@@ -14,6 +14,7 @@ use conduct_api::CertificateSource as Source;
 use conduct_base::app::App;
 use conduct_base::clock::wall;
 use conduct_base::first_voter::{RECONCILE_INTERVAL, commit};
+use conduct_model::previews::is_in_domain;
 use conduct_model::{Digest, HostPattern, SecretId};
 use conduct_node::{Command, View};
 use rcgen::{
@@ -25,6 +26,7 @@ use serde::{Deserialize, Serialize};
 use time::OffsetDateTime;
 use tokio::time::{sleep, timeout};
 
+use crate::domains::acme::pending_order_id;
 use crate::domains::store::{
     Certificate, CertificateSet, delete_secret, load_certificates, read_secret, write_secret,
 };
@@ -174,6 +176,25 @@ fn pending_changes(
         missing.cloned().collect(),
         certificates.all().filter(is_unneeded).map(Certificate::id).collect(),
     )
+}
+
+/// Deletes the unused certificates of a domain and its subdomains, except for uploaded ones.
+pub async fn delete_certificates(app: &App, view: &View, domain: &str) -> anyhow::Result<()> {
+    let required = required_domains(view);
+    let mut secrets = Vec::new();
+    for certificate in load_certificates(app, view).all() {
+        let name = &certificate.name;
+        if certificate.source != Source::Own
+            && is_in_domain(name.as_str(), domain)
+            && !required.contains_key(name)
+        {
+            secrets.extend([pending_order_id(name), certificate.id()]);
+        }
+    }
+    for id in secrets {
+        delete_secret(app, &id).await?;
+    }
+    Ok(())
 }
 
 /// Uses the internal CA to issue missing domain certificates. Only the first reachable node in the

@@ -106,6 +106,11 @@ pub fn routes() -> Vec<Route> {
     ]
 }
 
+pub fn domain_url(app: &App, name: &HostPattern) -> String {
+    let port = app.settings.ingress.as_ref().map_or(443, IngressSettings::domain_port);
+    if port == 443 { format!("https://{name}") } else { format!("https://{name}:{port}") }
+}
+
 fn describe_domain(
     app: &App,
     view: &View,
@@ -117,11 +122,10 @@ fn describe_domain(
     let needs_acme = needs_acme(certificates, name);
     let problem = current_problem(view, name).filter(|_| needs_acme);
     let has_expired = active.is_some_and(|certificate| certificate.expires_at <= wall());
-    let port = app.settings.ingress.as_ref().map_or(443, IngressSettings::domain_port);
 
     Domain {
         id: name.to_string(),
-        url: if port == 443 { format!("https://{name}") } else { format!("https://{name}:{port}") },
+        url: domain_url(app, name),
         services: services.iter().cloned().collect(),
         source: active.map(|certificate| certificate.source),
         issuer: active.map(|certificate| certificate.issuer.clone()),

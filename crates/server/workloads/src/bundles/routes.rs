@@ -14,6 +14,7 @@ use conduct_base::client::{Client, Role};
 use conduct_base::error::{ApiError, with_causes};
 use conduct_base::node::random_id;
 use conduct_base::openapi::{List, SerializedList};
+use conduct_base::previews::check_active;
 use conduct_base::route::Route;
 use conduct_bundle::archive::ArchiveName;
 use conduct_bundle::conf::{Conf, ConfTexts};
@@ -33,6 +34,7 @@ use tokio_util::io::ReaderStream;
 
 use crate::bundles::describe::describe_bundle;
 use crate::instances::checks::add_checks;
+use crate::previews::isolation;
 use crate::projects::routes::change_services;
 
 /// Chunk size for streaming an archive in a response.
@@ -322,6 +324,13 @@ async fn scale(
     };
 
     if matches!(command, Command::Scale { scale: 1.., .. } | Command::Offset { by: 1.., .. }) {
+        if let Some(job) = view.bundles.get(&bundle).and_then(|loaded| loaded.descriptor.as_deref())
+            && job.is_one_off
+            && check_active(&view, job.system.name.as_str())?.is_some()
+            && query.scale != Some(1)
+        {
+            return Err(isolation::violation(&job.name, "more than one replica"));
+        }
         // A retried request has already been counted against the quota.
         if app.audit().author(client.request).is_none()
             && let Some(loaded) = view.bundles.get(&bundle)

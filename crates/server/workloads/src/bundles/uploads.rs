@@ -21,6 +21,7 @@ use conduct_base::settings::Settings;
 use conduct_bundle::archive::{ArchiveName, find_trailer};
 use conduct_bundle::conf::{self, ConfTexts};
 use conduct_io::tasks::spawn_blocking;
+use conduct_model::previews::is_preview;
 use conduct_model::runtime::{ClaimedName, ComponentKind, Descriptor, Endpoint, Hardware};
 use conduct_model::{
     Annotation, Annotations, BundleId, CopyCount, Device, Digest, FileSystemType, Mount,
@@ -38,6 +39,7 @@ use utoipa::ToSchema;
 
 use crate::bundles::multipart::Form;
 use crate::bundles::routes::change_bundle;
+use crate::previews::isolation;
 
 /// Maximum number of concurrent uploads. Each one uses disk bandwidth and a CPU core for hashing.
 const UPLOADS_MAX: usize = 4;
@@ -323,6 +325,7 @@ fn authorize(
         client.check_bundle(&bundle.display_name())?;
     }
     client.check_system(conf.system.name.as_str())?;
+    isolation::check_service(view, conf, &bundle)?;
     check_name(view, &bundle)?;
 
     if let Some(privilege) = bundle.privilege.as_ref().filter(|_| query.untrusted) {
@@ -578,6 +581,10 @@ fn descriptor(conf: &ServiceSpec, annotation_paths: &[String]) -> Descriptor {
         }
     }
 
+    let mut volumes = conf.volume_uses();
+    if is_preview(conf.system.name.as_str()) {
+        volumes.iter_mut().for_each(|volume| volume.copies = CopyCount::One);
+    }
     let descriptor = Descriptor {
         name: conf.name.to_string(),
         compatibility_version: conf.compatibility_version.to_string(),
@@ -597,7 +604,7 @@ fn descriptor(conf: &ServiceSpec, annotation_paths: &[String]) -> Descriptor {
         restart: conf.restart,
         constraints: conf.constraints.clone(),
         spread: conf.spread.clone(),
-        volumes: conf.volume_uses(),
+        volumes,
         remote_volumes,
         external_volumes,
         named_volumes,

@@ -24,6 +24,7 @@ use conduct_base::error::ApiError;
 use conduct_base::openapi::List;
 use conduct_base::route::{Route, read_json};
 use conduct_compose::is_project_name;
+use conduct_model::previews::is_preview;
 use conduct_model::{
     BundleId, RequestId, RolloutPlan, SECRET_BYTES_MAX, SecretId, SecretName, SortedMap, SortedSet,
     SystemName, TimeSpan, WallTime,
@@ -34,6 +35,7 @@ use conduct_node::{
 };
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
+use crate::previews::isolation;
 use crate::projects::describe::{describe, describe_release, is_visible, visible};
 use crate::projects::policies;
 use crate::rollouts::admission_error;
@@ -182,9 +184,9 @@ pub(super) async fn deploy(
     payload: ProjectApply,
 ) -> Result<Json<ProjectRelease>, ApiError> {
     let project: SystemName =
-        name.parse().ok().filter(|_| is_project_name(&name)).ok_or_else(|| {
-            ApiError::malformed(format!("{} is not a valid project name", quoted(&name)))
-        })?;
+        name.parse().ok().filter(|_| is_project_name(&name) || is_preview(&name)).ok_or_else(
+            || ApiError::malformed(format!("{} is not a valid project name", quoted(&name))),
+        )?;
     client.check_system(project.as_str())?;
 
     if payload.services.is_empty() && payload.keep.as_ref().is_none_or(Vec::is_empty)
@@ -409,7 +411,7 @@ pub(crate) async fn change_services(
     Ok(submit(app, client, &view, project, request, values).await?.0)
 }
 
-async fn down(
+pub(crate) async fn down(
     app: App,
     client: Client,
     Path(name): Path<String>,
@@ -467,6 +469,7 @@ async fn submit(
         request.kind.is_operation().then(|| request.services.keys().cloned().collect());
     let is_affected = |name: &String| named.as_ref().is_none_or(|named| named.contains(name));
     let apply = view.admit_apply(project, request).map_err(admission_error)?;
+    isolation::check_release(view, &app.settings, project.as_str(), &apply)?;
 
     let started: Vec<BundleId> = apply
         .services

@@ -23,6 +23,7 @@ use conduct_base::error::ApiError;
 use conduct_base::history::History;
 use conduct_base::openapi::List;
 use conduct_base::route::Route;
+use conduct_model::previews::is_preview;
 use conduct_model::{RequestId, RolloutPlan, SortedSet, Strategy, TimeSpan, Traffic};
 use conduct_node::{
     AdmissionError, AdmittedRollout, Command, FinishedRollout, Rollout, RolloutAction,
@@ -161,6 +162,9 @@ pub(crate) async fn start(
         view.bundles[&new].descriptor.as_deref().expect("an admitted bundle has a descriptor");
     let service = &descriptor.name;
     let system = &descriptor.system.name;
+    if is_preview(system.as_str()) {
+        return Err(crate::previews::isolation::violation(service, "rollouts of one-off jobs"));
+    }
     let old = request.old;
     check_secrets_are_set(app, new).await?;
     claims::acquire(app, &view, &client, new, false).await?;

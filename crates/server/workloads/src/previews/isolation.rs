@@ -1,0 +1,168 @@
+//! The rules that keep a preview apart from other projects. The CLI adapts a Compose file to them,
+//! but a pull request controls both the file and the client.
+
+use std::net::IpAddr;
+
+use axum::http::StatusCode;
+use conduct_access::claims::{Grant, acls_of, rule_name};
+use conduct_base::client::Client;
+use conduct_base::error::ApiError;
+use conduct_base::previews::{Preview, check_active};
+use conduct_base::settings::Settings;
+use conduct_model::previews::{is_in_domain, is_preview};
+use conduct_model::runtime::{ClaimedName, ComponentKind, Descriptor};
+use conduct_model::{CopyCount, HostPattern, Mount, NetworkKind, ServiceSpec, SortedSet};
+use conduct_node::{Apply, View, matches};
+use conduct_traffic::services::network_routes;
+
+/// Maximum number of hosts in a preview's releases. Each needs a certificate.
+const HOSTS_MAX: usize = 32;
+
+pub(crate) fn violation(subject: &str, feature: &str) -> ApiError {
+    let text = format!("{subject}: a preview cannot have {feature}");
+    ApiError::new(StatusCode::FORBIDDEN, "preview", text)
+}
+
+/// Rejects an upload that would connect a preview to another project.
+pub(crate) fn check_service(
+    view: &View,
+    spec: &ServiceSpec,
+    service: &Descriptor,
+) -> Result<(), ApiError> {
+    if let Some(id) = service.external_volumes.values().find(|id| is_preview(id.system.as_str())) {
+        return Err(violation(&id.to_string(), "volumes that another project mounts"));
+    }
+    let Some(preview) = check_active(view, service.system.name.as_str())? else { return Ok(()) };
+    if let Some(feature) = find_forbidden(spec, service, &preview.domain) {
+        return Err(violation(&service.display_name(), &feature));
+    }
+
+    let loaded = view.bundles.values().filter_map(|bundle| bundle.descriptor.as_deref());
+    let own = loaded.filter(|other| other.system.name == service.system.name).chain([service]);
+    let rules = own.flat_map(acls_of).flat_map(|acl| acl.http);
+    let hosts: SortedSet<HostPattern> = rules.filter_map(|rule| rule.host().cloned()).collect();
+    if hosts.len() > HOSTS_MAX {
+        return Err(violation(&service.display_name(), &format!("more than {HOSTS_MAX} hosts")));
+    }
+    Ok(())
+}
+
+fn find_forbidden(spec: &ServiceSpec, service: &Descriptor, domain: &str) -> Option<String> {
+    let Descriptor { networking, endpoints, .. } = service;
+    let mut mounts = spec.components.values().flat_map(|part| part.container.mounts.values());
+    let binds_host_port =
+        !service.has_own_network && endpoints.values().any(|endpoint| endpoint.bind_port != 0);
+    let features = [
+        (service.service.is_none() && !service.is_one_off, "standalone bundles"),
+        (service.kinds.contains(&ComponentKind::Docker), "components of type docker"),
+        (service.spread.is_global, "global services"),
+        (binds_host_port || !networking.ports.is_empty(), "published ports"),
+        (
+            networking.networks.values().any(|kind| *kind == NetworkKind::External),
+            "external networks",
+        ),
+        (!service.external_volumes.is_empty(), "external volumes"),
+        (!service.per_node_volumes.is_empty(), "per-node volumes"),
+        (
+            spec.volumes().values().any(|volume| volume.copies == CopyCount::Two),
+            "replicated volumes",
+        ),
+        (!service.bind_mounts.is_empty(), "bind mounts"),
+        (mounts.any(|mount| matches!(mount, Mount::Remote(_))), "NFS or CIFS mounts"),
+    ];
+    if let Some((_, feature)) = features.into_iter().find(|(is_used, _)| *is_used) {
+        return Some(feature.to_owned());
+    }
+    if let Some(name) = service.names.iter().find(|name| !matches!(name, ClaimedName::Requests(_)))
+    {
+        return Some(name.to_string());
+    }
+
+    let mut rules = acls_of(service).flat_map(|acl| acl.http);
+    let foreign =
+        rules.find(|rule| rule.host().is_none_or(|host| !is_in_domain(host.as_str(), domain)))?;
+    Some(format!("{}, which is outside {domain}", rule_name(&foreign)))
+}
+
+pub(crate) fn check_release(
+    view: &View,
+    settings: &Settings,
+    project: &str,
+    release: &Apply,
+) -> Result<(), ApiError> {
+    if release.kind.is_down() || check_active(view, project)?.is_none() {
+        return Ok(());
+    }
+    for (name, service) in &release.services {
+        if service.replicas > 1 || service.policies.autoscaling.is_some() {
+            return Err(violation(name, "more than one replica"));
+        }
+        if service.policies.schedule.is_some() {
+            return Err(violation(name, "schedules"));
+        }
+        // A domain would take port 80 from a project that has published it since the upload.
+        let bundle = view.bundles.get(&service.release).filter(|_| !service.is_stopped);
+        if let Some(descriptor) = bundle.and_then(|bundle| bundle.descriptor.as_deref()) {
+            network_routes::check_bundle(view, settings, descriptor)?;
+        }
+    }
+    Ok(())
+}
+
+/// Chooses the domain of a new preview: `NAME.preview.HOST`, for a host of the parent project. The
+/// fixed label keeps a preview called `www` from impersonating production.
+pub(super) fn choose_domain(
+    view: &View,
+    client: &Client,
+    parent: &str,
+    name: &str,
+    preferred: Option<&str>,
+) -> Option<HostPattern> {
+    let served = served_hosts(view);
+    let own = served.iter().filter(|(_, project)| *project == parent);
+    let mut bases: Vec<&str> =
+        own.map(|(host, _)| host.as_str().trim_start_matches("*.")).collect();
+    let is_granted = |host: &&str| {
+        let mut grants = client.principal.scopes.iter().filter_map(|scope| Grant::parse(scope));
+        client.is_unscoped()
+            || grants.any(|grant| matches!(grant, Grant::Host(pattern) if matches(pattern, host)))
+    };
+    bases.extend(preferred.filter(is_granted));
+    bases.retain(|host| host.parse::<IpAddr>().is_err());
+    bases.sort_by_key(|host| (Some(*host) != preferred, host.len()));
+
+    let label = parent.replace('_', "-");
+    let label = label.trim_end_matches('-');
+    let private = format!("{label}.internal");
+    let is_free = |domain: &HostPattern| {
+        let domain = domain.as_str();
+        let mut previews = view.objects.iter::<Preview>();
+        previews.all(|(_, other)| {
+            !is_in_domain(&other.domain, domain) && !is_in_domain(domain, &other.domain)
+        }) && served.iter().all(|(host, project)| {
+            !is_in_domain(host.as_str(), domain) && (*project == parent || !host.matches(domain))
+        })
+    };
+    // The second form is for projects that share a host and use the same preview name.
+    bases
+        .into_iter()
+        .chain([private.as_str()])
+        .flat_map(|base| {
+            [format!("{name}.preview.{base}"), format!("{name}--{label}.preview.{base}")]
+        })
+        .filter_map(|domain| domain.parse::<HostPattern>().ok())
+        .find(is_free)
+}
+
+/// Returns the host of each claimed route, with the project that owns the route.
+fn served_hosts(view: &View) -> SortedSet<(HostPattern, &str)> {
+    let owners = view.owners();
+    let loaded = view.bundles.values().filter_map(|bundle| bundle.descriptor.as_deref());
+    let mut hosts = SortedSet::new();
+    for rule in loaded.flat_map(acls_of).flat_map(|acl| acl.http) {
+        if let Some((host, owner)) = rule.host().zip(owners.owner_of(&rule_name(&rule))) {
+            hosts.insert((host.clone(), owner.system.name.as_str()));
+        }
+    }
+    hosts
+}
