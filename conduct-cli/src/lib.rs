@@ -11,6 +11,7 @@ mod instance;
 mod job;
 mod layers;
 mod listing;
+mod previews;
 mod progress;
 mod projects;
 mod releases;

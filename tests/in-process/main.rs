@@ -30,6 +30,7 @@ mod placement;
 mod policies;
 mod problems;
 mod reboots;
+mod previews;
 mod recovery;
 mod releases;
 mod service_locator;

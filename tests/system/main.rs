@@ -51,6 +51,7 @@ mod observability;
 mod oci_runtimes;
 mod packages;
 mod pipeline;
+mod previews;
 mod projects;
 mod registry;
 mod relay;

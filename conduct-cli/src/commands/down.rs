@@ -13,7 +13,7 @@ use crate::errors::Error;
 use crate::releases::StopTimeout;
 use crate::retry::retry;
 use crate::session::{Cluster, Session};
-use crate::{Exit, Failure, releases, sanitize};
+use crate::{Exit, Failure, previews, releases, sanitize};
 
 /// Stop and remove the services of a project
 ///
@@ -43,12 +43,20 @@ pub(crate) struct Args {
     /// Also delete the release history, with its images, old secret values and anonymous volumes
     #[arg(long)]
     purge: bool,
+    /// Remove this preview with all its data instead of the project, without prompting
+    #[arg(long, value_name = "NAME", value_parser = previews::parse_name, conflicts_with = "words")]
+    preview: Option<String>,
     /// Do not prompt for confirmation
     #[arg(short, long)]
     yes: bool,
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
+    if let Some(name) = &args.preview {
+        let parent = args.files.project_name(session).await?;
+        return previews::remove(&conduct_model::previews::project_name(&parent, name), session)
+            .await;
+    }
     let (files, services) = args.files.split_file_arg(&args.words, &session.options);
     if let Some(word) = args.words.first().filter(|word| !word.contains(['/', '.']))
         && services.len() < args.words.len()

@@ -16,10 +16,11 @@ use tokio::time::{Instant, sleep};
 use super::tree::parse_args;
 use super::wait::next_exits;
 use crate::compose::{
-    LoadedProject, Plan, PlanOptions, Step, Watcher, create_volumes, prepare_volumes,
-    report_bind_mounts, service_not_found, warn_about_orphaned_volumes,
+    LoadedProject, Plan, PlanOptions, Step, Watcher, clone_volumes, create_volumes,
+    prepare_volumes, report_bind_mounts, service_not_found, warn_about_orphaned_volumes,
 };
 use crate::errors::Error;
+use crate::previews::{self, PreviewOptions};
 use crate::projects::{addresses, domain_names, exit_status, release_of};
 use crate::retry::retry;
 use crate::session::{Session, WaitOptions};
@@ -98,6 +99,8 @@ pub(crate) struct Args {
     #[arg(long)]
     wait: bool,
     #[command(flatten)]
+    preview: PreviewOptions,
+    #[command(flatten)]
     pub(super) plan: PlanOptions,
 }
 
@@ -118,6 +121,9 @@ impl Args {
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
+    let mut args = Box::new(args.clone());
+    args.plan.files.preview.clone_from(&args.preview);
+    let args = &*args;
     if args.watch {
         return Box::pin(watch(args, true, session)).await;
     }
@@ -168,7 +174,9 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             return Ok(Exit::Done);
         }
     }
-    Box::pin(deploy(args, &files, session)).await
+    let exit = Box::pin(deploy(args, &files, session)).await?;
+    Box::pin(previews::report(&files.project, session)).await?;
+    Ok(exit)
 }
 
 async fn deploy(
@@ -180,6 +188,12 @@ async fn deploy(
     let cluster = session.cluster()?;
     session.output.note(format_args!("Deploying {} to cluster {}", project.name, cluster.name));
     session.output.hides_transfers = args.plan.quiet_pull;
+    if let Some(source) = &args.preview.secrets_from {
+        Box::pin(previews::copy_secrets(project, source, session)).await?;
+    }
+    if let Some(source) = &args.preview.data_from {
+        Box::pin(clone_volumes(project, source, session)).await?;
+    }
     let plan = Plan::new(project, &args.plan, session).await?;
     let awaits_verdict = args.wait && !args.detach;
     if let Err(mismatch) = files.check_env_files(plan.current.as_ref()) {

@@ -116,6 +116,7 @@ pub(crate) fn image_name(service: &Service) -> Option<&str> {
 /// Returns the name of a service's image in the builder's store.
 pub(crate) fn local_tag(project: &str, service: &Service, platform: &Platform) -> String {
     let tag = if *platform == Platform::host() { "latest" } else { &platform.architecture };
+    let project = project.replace(conduct_model::previews::SEPARATOR, ".");
     format!("localhost/conduct/{project}/{}:{tag}", service.name.to_ascii_lowercase())
 }
 

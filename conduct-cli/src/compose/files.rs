@@ -11,8 +11,10 @@ use conduct_compose::{
 };
 use conduct_hocon::{Diagnostic, Object, Value, nearest_name};
 use conduct_image::Platform;
+use conduct_model::previews;
 
 use crate::errors::Error;
+use crate::previews::PreviewOptions;
 use crate::session::{GlobalOptions, Session, env_var};
 use crate::sources::{Kind, SourceOptions, Sources};
 use crate::{Exit, Failure, OrFail as _, Output, sanitize};
@@ -47,6 +49,8 @@ pub(crate) struct FileOptions {
     /// Compose text that overrides all files.
     #[arg(skip)]
     pub overlay: Option<String>,
+    #[arg(skip)]
+    pub preview: PreviewOptions,
 }
 
 /// Returns the Compose file in `directory` that has one of the default names.
@@ -335,7 +339,7 @@ impl FileOptions {
         })
     }
 
-    /// Reads and validates the Compose files and prints warnings, without contacting the cluster.
+    /// Reads and validates the Compose files and prints warnings. Only a preview needs the cluster.
     /// The `named` services must exist, and are enabled regardless of their profiles.
     pub(crate) async fn read(
         &self,
@@ -345,6 +349,7 @@ impl FileOptions {
         let (mut reader, files) = self.open(session).await?;
         let name = resolve_project_name(session.options.project.as_ref(), &files, &mut reader)?;
         reader.variables.values.insert("COMPOSE_PROJECT_NAME".to_owned(), name.clone());
+        let name = Box::pin(self.preview.select(name, &files, &mut reader, session)).await?;
         let project = Project::read(name, &files, &session.options.profiles, named, &mut reader)
             .map_err(usage_error)?;
 
@@ -606,7 +611,7 @@ fn resolve_project_name(
         }
         (None, None) => reader.dir.base.as_deref().map(default_project_name).unwrap_or_default(),
     };
-    if is_project_name(&name) {
+    if is_project_name(previews::split(&name).map_or(name.as_str(), |(parent, _)| parent)) {
         return Ok(name);
     }
 

@@ -21,5 +21,7 @@ pub(crate) use plan::{
     Plan, PlanOptions, Step, derive_service, fetch_record, prepare_one_off, pull_image,
 };
 pub(crate) use secrets::trim_line;
-pub(crate) use volumes::{create_volumes, prepare_volumes, report_bind_mounts, report_conflicts};
+pub(crate) use volumes::{
+    clone_volumes, create_volumes, prepare_volumes, report_bind_mounts, report_conflicts,
+};
 pub(crate) use watch::Watcher;

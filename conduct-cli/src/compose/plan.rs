@@ -102,7 +102,7 @@ pub(crate) struct PlanOptions {
     #[arg(long = "build", hide = true)]
     _build: bool,
     #[command(flatten)]
-    files: FileOptions,
+    pub files: FileOptions,
 }
 
 fn parse_scale(text: &str) -> Result<(String, u32), &'static str> {

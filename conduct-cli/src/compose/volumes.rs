@@ -8,17 +8,19 @@ use std::io;
 use std::path::PathBuf;
 use std::time::Duration;
 
-use conduct_api::{Agent, NewVolume, NodePaths, Volume, VolumeAction, VolumeChange};
+use conduct_api::{Agent, NewVolume, NodePaths, PreviewSource, Volume, VolumeAction, VolumeChange};
 use conduct_compose::{Project, Service, TrackedVolume, VolumeSeed, volume_replacement_hint};
+use conduct_model::previews::is_preview;
 use conduct_model::{Digest, FileIndex, ServiceSpec, SortedMap, SortedSet, SyncRecord, VolumeId};
 
 use super::build::write_blob;
 use super::mounts::{Scan, synced_digest};
 use crate::errors::Error;
 use crate::layers::{gather_layers, push};
+use crate::previews::find_snapshots;
 use crate::retry::retry;
 use crate::session::{SelectedBy, Session};
-use crate::{Exit, Failure, OrFail as _, sanitize};
+use crate::{Exit, Failure, OrFail as _, sanitize, times};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -63,7 +65,7 @@ pub(super) async fn find_external_volumes(
         .filter(|(_, volume)| volume.is_named)
         .map(|(name, volume)| (name.clone(), volume.is_external))
         .collect();
-    if wanted.is_empty() {
+    if wanted.is_empty() || is_preview(&project.name) {
         return Ok(());
     }
 
@@ -82,11 +84,8 @@ pub(super) async fn find_external_volumes(
                 is_current(volume) || volume.is_named || is_external && volume.users.is_empty();
             let is_match = name == format!("{}_{}", id.system, id.name)
                 || has_plain_name && name == id.name.as_str();
-            (is_match && id.system.as_str() != project.name).then_some((
-                id,
-                volume,
-                volume.copy.as_ref()?,
-            ))
+            (is_match && id.system.as_str() != project.name && !is_preview(id.system.as_str()))
+                .then_some((id, volume, volume.copy.as_ref()?))
         }));
         if found.iter().any(|(_, volume, _)| is_current(volume)) {
             found.retain(|(_, volume, _)| is_current(volume));
@@ -608,6 +607,56 @@ pub(crate) async fn create_volumes(
 
     for digest in seeds {
         client.drop_layer(digest).await?;
+    }
+    Ok(())
+}
+
+/// Creates the missing volumes of a preview from the snapshots of the project `source`, in parallel.
+pub(crate) async fn clone_volumes(
+    project: &Project,
+    source: &str,
+    session: &mut Session<'_>,
+) -> Result<(), Error> {
+    let client = session.client()?;
+    let mut existing = ExistingVolumes::fetch(&project.name, session).await?;
+    let mut missing: SortedMap<String, &Service> = SortedMap::new();
+    for service in &project.services {
+        let names = service.volumes.keys().filter(|name| existing.host(name).is_none());
+        missing.extend(names.map(|name| (name.clone(), service)));
+    }
+    let request =
+        PreviewSource { project: source.to_owned(), names: missing.keys().cloned().collect() };
+
+    for volume in find_snapshots(&project.name, &request, session).await? {
+        let Some(service) = missing.remove(&volume.name) else { continue };
+        let id = format!("{}/{}", project.name, volume.name);
+        let age = times::age(&volume.snapshot_at.unwrap_or_default().to_string());
+        session
+            .output
+            .note(format_args!("volume {id}: copying the data of {source} from {age} ago"));
+
+        let group = colocated_services(service, project);
+        let mut names = group.iter().flat_map(|member| member.volumes.keys());
+        let beside = names.find_map(|name| existing.host(name)).map(str::to_owned);
+        // The source's node satisfies the constraints. Without any, previews spread over the cluster.
+        let is_constrained = group.iter().any(|member| !member.constraints.is_empty());
+        let change = VolumeChange {
+            source: Some(format!("{source}/{}", volume.name)),
+            snapshot: volume.snapshot,
+            node: beside.or(volume.host.filter(|_| is_constrained)),
+            size_bytes: volume.size_bytes.max(service.volumes[&volume.name].size_bytes),
+            ..VolumeChange::new(VolumeAction::Create)
+        };
+        existing.0.insert(volume.name, client.change_volume(&id, &change).await?);
+    }
+
+    for name in missing.keys() {
+        session.output.warning(format_args!(
+            "volume {name}: not copied, because {source} has no such volume"
+        ));
+    }
+    for volume in existing.0.values() {
+        wait_for_volume(&volume.id, session).await?;
     }
     Ok(())
 }

@@ -6,7 +6,7 @@ use serde_json::json;
 use crate::errors::Error;
 use crate::listing::{FormatOption, JsonLayout};
 use crate::session::Session;
-use crate::{Exit, Table, sanitize, times};
+use crate::{Exit, Table, previews, sanitize, times};
 
 /// List projects with their latest release
 #[derive(Debug, clap::Args)]
@@ -91,17 +91,45 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     }
 
     let documents = projects.iter().map(|project| {
-        json!({
+        let mut document = json!({
             "id": project.name,
             "services": project.services,
             "releases": project.releases,
             "problems": count_problems(project),
-        })
+        });
+        if let Some(preview) = &project.preview {
+            document["preview"] = json!(preview);
+        }
+        document
     });
-    let text = if session.options.output.quiet { names } else { table.text() };
+    let text = if session.options.output.quiet {
+        names
+    } else {
+        table.text() + preview_table(args, session).await?.as_str()
+    };
     session.show(&text, &documents.collect())?;
     if projects.iter().any(|project| count_problems(project) > 0) {
         session.hint(format_args!("See the problems: {}", session.command("status")));
     }
     Ok(Exit::Done)
+}
+
+/// Lists the previews, including those that have no release.
+async fn preview_table(args: &Args, session: &mut Session<'_>) -> Result<String, Error> {
+    let mut all = previews::list(session).await?;
+    all.retain(|preview| args.filter.as_ref().is_none_or(|text| preview.id.contains(text)));
+    if all.is_empty() {
+        return Ok(String::new());
+    }
+
+    let mut table = Table::new(&["PREVIEW", "PARENT", "EXPIRES", "URL"]);
+    for preview in all {
+        let expiry = if preview.is_removing {
+            "being removed".to_owned()
+        } else {
+            times::full(&preview.expires_at.to_string(), false)
+        };
+        table.row([preview.name, preview.parent, expiry, preview.url]);
+    }
+    Ok(format!("\n{}", table.text()))
 }

@@ -5,6 +5,7 @@ mod clone;
 pub(super) mod snapshots;
 
 use conduct_api::{NodeUsage, SnapshotReason, Volume, VolumeAction, VolumeChange, VolumeLocation};
+use conduct_model::previews::is_preview;
 use conduct_model::{AccessRole, SortedMap, VolumeEpoch, VolumeId};
 use serde_json::{Value, json};
 
@@ -469,7 +470,10 @@ async fn remove(
 
     let target =
         copy.as_ref().map_or_else(|| id.clone(), |epoch| format!("the copy {epoch} of {id}"));
-    let takes_snapshot = copy.is_none() && !args.no_snapshot && is_readable(&volume);
+    let takes_snapshot = copy.is_none()
+        && !args.no_snapshot
+        && is_readable(&volume)
+        && !is_preview(args.named.volume.system.as_str());
     let snapshot_note =
         if takes_snapshot { "after a final snapshot" } else { "without a final snapshot" };
     // Choose the action before prompting, since the node may come back while the prompt is open.

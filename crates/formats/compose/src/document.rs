@@ -100,6 +100,8 @@ pub struct Reader {
     pub binds_as_volumes: bool,
     /// Whether a file was downloaded or piped in, so that the user may not have seen it.
     pub has_unseen_file: bool,
+    /// If set, the files are adapted for the preview with this domain.
+    pub preview_domain: Option<String>,
     /// Replica counts that replace those in the files.
     pub replicas: Vec<(String, u32)>,
     pub(crate) budget: Budget,

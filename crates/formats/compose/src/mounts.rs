@@ -30,7 +30,7 @@ const PROJECT_DIR_PREFIX: &str = "bind.";
 /// Name prefix of volumes that replace a bind-mounted host directory.
 const PATH_PREFIX: &str = "path.";
 
-const REMOTE_TYPES: &[&str] = &["cifs", "nfs", "nfs4", "smb3"];
+pub(crate) const REMOTE_TYPES: &[&str] = &["cifs", "nfs", "nfs4", "smb3"];
 
 /// System directory trees that exist on every node. A service that mounts a path inside them can
 /// therefore run anywhere and is not pinned to one node.
@@ -624,6 +624,11 @@ impl<'d> Mounts<'d> {
                 mount,
                 service,
             );
+        }
+
+        if reader.preview_domain.is_some() {
+            reader.problems.warn(location, format!("a preview does not mount the node's {source}"));
+            return Ok(());
         }
 
         let roots =

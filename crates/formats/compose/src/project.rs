@@ -3,7 +3,7 @@
 use std::path::Path;
 
 use conduct_hocon::Value;
-use conduct_model::{CopyCount, SortedMap, SortedSet, Transport, service_bundle_name};
+use conduct_model::{CopyCount, SortedMap, SortedSet, Transport, previews, service_bundle_name};
 
 use crate::document::Reader;
 use crate::mounts::{Mounts, normalize_path, service_of_container, volumes_from};
@@ -17,7 +17,7 @@ use crate::syntax::Environment;
 use crate::yaml::{
     ComposeError, ComposeResult, entries, field, flag, items, map_strings, spanned, text,
 };
-use crate::{policies, pre_start};
+use crate::{policies, pre_start, preview};
 
 const SERVICES_MAX: usize = 200;
 /// Maximum length of the combined `PROJECT-SERVICE` name.
@@ -62,8 +62,13 @@ impl Project {
                 service.set(&["deploy", "replicas"], spanned(service, *count));
             }
         }
-        let numbered = NumberedServices::expand(&name, &mut merged, &mut reader.budget)?;
-        let mut document = simplify(&name, &merged);
+        // A preview's volumes and secrets have the same names as those of its parent.
+        let parent = previews::split(&name).map_or(name.as_str(), |(parent, _)| parent);
+        let numbered = NumberedServices::expand(parent, &mut merged, &mut reader.budget)?;
+        let mut document = simplify(parent, &merged);
+        if let Some(domain) = reader.preview_domain.clone() {
+            preview::adapt(&mut document, &domain, reader)?;
+        }
         pre_start::expand(&mut document, reader)?;
         let services =
             read_services(&name, &document, (profiles, &numbered.resolve(named)), reader);
