@@ -18,9 +18,10 @@ use std::time::{Duration, SystemTime};
 use conduct_model::{InstanceId, Replica, ServiceSpec, SortedMap, SystemName};
 use conduct_volumes::CopyLock;
 use conduct_volumes::disk::remove_tree;
+use conduct_volumes::ids::release_unused;
 
 use crate::error::RuntimeError;
-use crate::run_directory::RunDir;
+use crate::run_directory::{Record, RunDir, read_json};
 
 const LAYERS: &str = "layers";
 const VOLUMES: &str = "volumes";
@@ -126,6 +127,23 @@ pub fn remove_unused_replica_files(
         result = result.and(dir.remove_if_unused(replicas, is_retained, now));
     }
     result
+}
+
+/// Releases the user IDs of the removed projects that have no instance or file left on this node.
+pub fn release_user_ids(state: &Path, is_removed: impl Fn(&SystemName) -> bool) -> io::Result<()> {
+    release_unused(state, |project| {
+        if !is_removed(project) || list(state)?.iter().any(|dir| dir.project == *project) {
+            return Ok(false);
+        }
+        // An instance without a readable record could belong to any project.
+        let runs = RunDir::all(&state.join("runs")).map_err(io::Error::other)?;
+        Ok(runs.iter().all(|(_, dir)| {
+            [dir.record(), dir.done()].iter().any(|file| {
+                let record = read_json::<Record>(file).ok().flatten();
+                record.is_some_and(|record| record.origin.project != project.as_str())
+            })
+        }))
+    })
 }
 
 impl Directory {

@@ -440,6 +440,19 @@ fn volume_dir(root: &Path, volume: &VolumeId) -> PathBuf {
     root.join(file_name(volume.system.as_str())).join(file_name(volume.name.as_str()))
 }
 
+/// Removes a project's directory unless it has a volume copy. Returns whether it is gone.
+pub(crate) fn remove_empty_project(root: &Path, project: &str) -> io::Result<bool> {
+    let dir = root.join(file_name(project));
+    if !dir.try_exists()? {
+        return Ok(true);
+    }
+    let emptied = fs::read_dir(&dir)?.try_for_each(|volume| fs::remove_dir(volume?.path()));
+    match emptied.and_then(|()| fs::remove_dir(&dir)) {
+        Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => Ok(false),
+        result => result.map(|()| true),
+    }
+}
+
 /// Percent-encodes `name` so that it is safe to use as a single path component.
 fn file_name(name: &str) -> String {
     let mut text = String::new();

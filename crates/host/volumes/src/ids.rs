@@ -1,9 +1,9 @@
 //! Allocates the user IDs of each project on this node. IDs are never shared between projects, and
 //! never change because they own the files in volumes.
 //!
-//! Each allocation is a symlink in the state directory: `ids/<first id>` → project name. Creating a
-//! symlink is atomic, so no lock is needed. The search for a free ID starts at a hash of the name,
-//! so a project usually has the same IDs on all nodes.
+//! Each allocation is a symlink in the state directory: `ids/<first id>` → project name. The search
+//! for a project's ID starts at a hash of its name and ends at the first gap, so a project usually
+//! has the same IDs on all nodes. A lock on the directory serializes all changes.
 
 use std::fs::{self, File};
 use std::io::{self, ErrorKind};
@@ -15,6 +15,7 @@ use conduct_image::unpack::IdRange;
 use conduct_model::{Digest, SystemName};
 use nix::unistd::geteuid;
 
+use crate::directory::remove_empty_project;
 use crate::disk::{map_owners, walk};
 use crate::error::VolumeError;
 use crate::xattrs::map_acls;
@@ -34,6 +35,55 @@ pub const CONTAINER_IDS: u32 = 0x1_0000;
 /// for containers.
 const CONTAINER_POOL: Pool =
     Pool { first: 0x8_0000, ids_per_project: CONTAINER_IDS, projects_max: 28_000 };
+
+/// Link target of a released ID whose removal would hide the following IDs from the search.
+const RELEASED: &str = "/released";
+
+/// Releases the IDs of each project that `is_unused` accepts and that has no volume on this node.
+/// No ID can be allocated or looked up between that check and the release.
+pub fn release_unused(
+    state: &Path,
+    is_unused: impl Fn(&SystemName) -> io::Result<bool>,
+) -> io::Result<()> {
+    let dir = state.join("ids");
+    if !dir.try_exists()? {
+        return Ok(());
+    }
+    let lock = File::open(&dir)?;
+    lock.lock()?;
+
+    for entry in fs::read_dir(&dir)?.collect::<io::Result<Vec<_>>>()? {
+        let Ok(id) = entry.file_name().to_string_lossy().parse::<u32>() else { continue };
+        let Some(owner) = read_owner(&dir, id)? else { continue };
+        if owner != RELEASED {
+            let Ok(project) = owner.parse::<SystemName>() else { continue };
+            if !is_unused(&project)? || !remove_empty_project(&state.join("volumes"), &owner)? {
+                continue;
+            }
+        }
+        if let Some(pool) = [PROCESS_POOL, CONTAINER_POOL].iter().find(|pool| pool.contains(id)) {
+            pool.release(&dir, id)?;
+        }
+    }
+    Ok(())
+}
+
+fn read_owner(dir: &Path, id: u32) -> io::Result<Option<String>> {
+    match fs::read_link(dir.join(id.to_string())) {
+        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+        target => Ok(Some(target?.to_string_lossy().into_owned())),
+    }
+}
+
+fn write_owner(dir: &Path, id: u32, owner: &str) -> io::Result<()> {
+    let staged = dir.join("new");
+    if staged.is_symlink() {
+        fs::remove_file(&staged)?;
+    }
+    symlink(owner, &staged)?;
+    fs::rename(staged, dir.join(id.to_string()))?;
+    File::open(dir)?.sync_all()
+}
 
 /// Returns the user and group ID for a project's processes, or `None` if the daemon is not running
 /// as root.
@@ -98,25 +148,47 @@ impl Pool {
         (self.first..self.first + self.projects_max * self.ids_per_project).contains(&id)
     }
 
+    fn id_at(&self, index: u32) -> u32 {
+        self.first + index % self.projects_max * self.ids_per_project
+    }
+
+    fn release(&self, dir: &Path, id: u32) -> io::Result<()> {
+        let next = self.id_at((id - self.first) / self.ids_per_project + 1);
+        if read_owner(dir, next)?.is_none() {
+            fs::remove_file(dir.join(id.to_string()))?;
+        } else if read_owner(dir, id)?.as_deref() != Some(RELEASED) {
+            write_owner(dir, id, RELEASED)?;
+        }
+        Ok(())
+    }
+
     fn allocate(&self, state: &Path, system: &SystemName) -> Result<u32, VolumeError> {
         let dir = state.join("ids");
         let name = system.to_string();
         let [a, b, c, d, ..] = *Digest::of(name.as_bytes()).as_bytes();
         let start = u32::from_be_bytes([a, b, c, d]) % self.projects_max;
 
-        let search = || {
+        let search = || -> io::Result<u32> {
             fs::create_dir_all(&dir)?;
-            for step in 0..self.projects_max {
-                let id = self.first + (start + step) % self.projects_max * self.ids_per_project;
-                let link = dir.join(id.to_string());
-                match symlink(&name, &link) {
-                    Ok(()) => return File::open(&dir)?.sync_all().map(|()| id),
-                    Err(error) if error.kind() != ErrorKind::AlreadyExists => return Err(error),
-                    Err(_) if fs::read_link(&link)?.as_os_str() == name.as_str() => return Ok(id),
-                    Err(_) => {}
+            let lock = File::open(&dir)?;
+            lock.lock()?;
+
+            let mut free = None;
+            for id in (0..self.projects_max).map(|step| self.id_at(start + step)) {
+                match read_owner(&dir, id)? {
+                    Some(owner) if owner == name => return Ok(id),
+                    Some(owner) if owner == RELEASED => free = free.or(Some(id)),
+                    Some(_) => {}
+                    None => {
+                        free = free.or(Some(id));
+                        break;
+                    }
                 }
             }
-            Err(io::Error::other("all user IDs on this node are allocated to other projects"))
+            let id = free.ok_or_else(|| {
+                io::Error::other("all user IDs on this node are allocated to other projects")
+            })?;
+            write_owner(&dir, id, &name).map(|()| id)
         };
 
         with_context(&format!("allocate user IDs in {}", dir.display()), search())
@@ -140,5 +212,29 @@ mod tests {
         ids.sort_unstable();
         assert_eq!(ids, [100, 110, 120, 130, 140, 150]);
         assert!(allocate("g").unwrap_err().to_string().contains("are allocated to other projects"));
+
+        let before = all();
+        for (index, name) in ["a", "b", "c", "d", "e", "f"].into_iter().enumerate() {
+            pool.release(&state.path().join("ids"), before[index]).unwrap();
+            assert_eq!(allocate("f").unwrap(), before[5], "a release moves no other project");
+            assert_eq!(allocate(name).unwrap(), before[index]);
+        }
+        pool.release(&state.path().join("ids"), before[0]).unwrap();
+        assert_eq!(allocate("g").unwrap(), before[0]);
+    }
+
+    #[test]
+    fn ids_are_released_only_if_the_project_is_unused_and_has_no_volume() {
+        let state = tempfile::tempdir().unwrap();
+        let state = state.path();
+        let ids = ["used", "stored", "gone"]
+            .map(|name| CONTAINER_POOL.allocate(state, &name.parse().unwrap()).unwrap());
+        fs::create_dir_all(state.join("volumes/stored/data/1")).unwrap();
+        fs::create_dir_all(state.join("volumes/gone/data")).unwrap();
+
+        release_unused(state, |project| Ok(project.as_str() != "used")).unwrap();
+        let kept = ids.map(|id| read_owner(&state.join("ids"), id).unwrap().is_some());
+        assert_eq!(kept, [true, true, false]);
+        assert!(!state.join("volumes/gone").exists());
     }
 }

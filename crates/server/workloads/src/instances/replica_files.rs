@@ -1,15 +1,18 @@
-//! Removes the writable layers and anonymous volumes that no replica uses any more.
+//! Removes the writable layers and anonymous volumes that no replica uses any more, and then
+//! releases the user IDs of removed previews.
 
 use std::time::{Duration, SystemTime};
 
 use conduct_base::app::App;
 use conduct_base::peer_access::PeerPermission;
 use conduct_base::peers::{PeerRequest, query_nodes, reachable};
+use conduct_base::previews::Preview;
 use conduct_io::tasks::{next_tick, spawn_blocking};
 use conduct_model::SystemName;
+use conduct_model::previews::is_preview;
 use conduct_net::Sender;
 use conduct_node::View;
-use conduct_runtime::{purge_replica_files, remove_unused_replica_files};
+use conduct_runtime::{purge_replica_files, release_user_ids, remove_unused_replica_files};
 use serde::{Deserialize, Serialize};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
@@ -26,11 +29,25 @@ pub(super) async fn remove_unused(app: App) {
         let replicas =
             projects.map(|(name, all)| (name.clone(), all.replicas().collect())).collect();
         let state = app.settings.state_dir.clone();
-        let remove = move || remove_unused_replica_files(&state, &replicas, SystemTime::now());
+        let node = app.node.clone();
+        let remove = move || {
+            let removed = remove_unused_replica_files(&state, &replicas, SystemTime::now());
+            removed
+                .and(release_user_ids(&state, |name| is_removed_preview(&node.latest_view(), name)))
+        };
         if let Err(error) = spawn_blocking(remove).await.unwrap_or_else(|error| Err(error.into())) {
             tracing::warn!(%error, "could not remove the files of old containers");
         }
     }
+}
+
+/// Other projects keep their user IDs, because they can own files in bind mounts.
+fn is_removed_preview(view: &View, project: &SystemName) -> bool {
+    let mut loaded = view.bundles.values().filter_map(|bundle| bundle.descriptor.as_deref());
+    is_preview(project.as_str())
+        && view.objects.version::<Preview>(project.as_str()).is_none()
+        && view.volumes.keys().all(|id| id.system != *project)
+        && loaded.all(|descriptor| descriptor.system.name != *project)
 }
 
 /// Tells the nodes not to retain the anonymous volumes of a project that is being purged. A node
