@@ -33,14 +33,6 @@ const OVERHEAD_BYTES: u64 = 16 << 10;
 /// How often the limits are applied if nothing has changed.
 const EXPIRY_INTERVAL_MILLIS: u64 = 10 * 60_000;
 
-/// Which logs of a project are kept.
-#[derive(Clone, Copy, PartialEq, Eq, Debug)]
-pub struct ProjectLogs {
-    pub retention: LogRetention,
-    /// Older logs are from a purged project with the same name.
-    pub created_at: WallTime,
-}
-
 /// Maintains a node's retained logs. All methods perform blocking I/O.
 #[derive(Debug)]
 pub struct RetainedLogs {
@@ -50,7 +42,7 @@ pub struct RetainedLogs {
     /// The directories that the previous call of [`RetainedLogs::remove_orphans`] found.
     orphans: SortedSet<PathBuf>,
     /// When which limits were last applied. `None` if logs were added since.
-    applied: Option<(WallTime, SortedMap<String, ProjectLogs>)>,
+    applied: Option<(WallTime, SortedMap<String, LogRetention>)>,
 }
 
 impl RetainedLogs {
@@ -80,7 +72,7 @@ impl RetainedLogs {
     /// consecutive calls. This also works on a node that was down during a purge.
     pub fn remove_orphans(
         &mut self,
-        projects: &SortedMap<String, ProjectLogs>,
+        projects: &SortedMap<String, LogRetention>,
         bundles: &[BundleId],
     ) -> Result<(), RuntimeError> {
         let earlier = std::mem::take(&mut self.orphans);
@@ -102,7 +94,7 @@ impl RetainedLogs {
     /// applies to the logs that belong to none of `projects`.
     pub fn apply_limits(
         &mut self,
-        projects: SortedMap<String, ProjectLogs>,
+        projects: SortedMap<String, LogRetention>,
         fallback: LogRetention,
         now: WallTime,
     ) -> Result<(), RuntimeError> {
@@ -113,7 +105,6 @@ impl RetainedLogs {
             return Ok(());
         }
 
-        let fallback = ProjectLogs { retention: fallback, created_at: WallTime::default() };
         let dirs = subdirectories(&self.runs.join(RETAINED))?;
         let mut usages = Vec::new();
         for dir in &dirs {
@@ -178,19 +169,17 @@ struct Usage {
     kept_bytes: u64,
     /// The logs to delete, oldest first.
     expired: Vec<StoredLog>,
-    created_at: WallTime,
 }
 
 impl Usage {
-    fn new(mut logs: Vec<StoredLog>, project: ProjectLogs, now: WallTime) -> Usage {
-        let ProjectLogs { retention, created_at } = project;
+    fn new(mut logs: Vec<StoredLog>, retention: LogRetention, now: WallTime) -> Usage {
         let oldest = WallTime::from_millis(now.as_millis().saturating_sub(retention.age_ms));
         logs.sort_by_key(|log| Reverse(log.written_at));
 
         let kept_bytes = logs.iter().map(|log| log.bytes).sum();
-        let mut usage = Usage { kept: logs, kept_bytes, expired: Vec::new(), created_at };
+        let mut usage = Usage { kept: logs, kept_bytes, expired: Vec::new() };
         while usage.kept_bytes > retention.size_bytes
-            || usage.kept.last().is_some_and(|log| log.written_at < oldest.max(created_at))
+            || usage.kept.last().is_some_and(|log| log.written_at < oldest)
         {
             usage.expire_oldest();
         }
@@ -206,12 +195,7 @@ impl Usage {
 
     fn delete_expired(&self, project: &Path) -> Result<(), RuntimeError> {
         let Some(newest) = self.expired.last() else { return Ok(()) };
-        let record = || {
-            if newest.written_at < self.created_at {
-                return Ok(());
-            }
-            record_deletion(project, newest.written_at)
-        };
+        let record = || record_deletion(project, newest.written_at);
 
         // On a full disk, recording succeeds only after the deletion.
         let recorded = record();
@@ -305,19 +289,18 @@ mod tests {
 
     #[test]
     fn logs_expire_by_size_and_age_and_the_largest_project_pays_for_a_full_node() {
-        let usage = |size_bytes, age_ms, created_at| {
+        let usage = |size_bytes, age_ms| {
             let logs = (1..=10).map(|at| StoredLog {
                 dir: RunDir::at(PathBuf::new()),
                 written_at: WallTime::from_millis(at),
                 bytes: 1,
             });
             let retention = LogRetention { size_bytes, age_ms };
-            let project = ProjectLogs { retention, created_at: WallTime::from_millis(created_at) };
-            Usage::new(logs.collect(), project, WallTime::from_millis(10))
+            Usage::new(logs.collect(), retention, WallTime::from_millis(10))
         };
         let oldest = |usage: &Usage| usage.kept.last().unwrap().written_at.as_millis();
 
-        let mut all = [usage(2, 99, 0), usage(99, 2, 0), usage(99, 99, 7), usage(99, 99, 0)];
+        let mut all = [usage(2, 99), usage(99, 2), usage(99, 3), usage(99, 99)];
         assert_eq!(all.each_ref().map(oldest), [9, 8, 7, 1]);
         limit_total(&mut all, 14);
         assert_eq!(all.each_ref().map(oldest), [9, 8, 7, 6]);

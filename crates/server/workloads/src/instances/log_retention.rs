@@ -9,11 +9,9 @@ use conduct_base::error::with_causes;
 use conduct_io::tasks::{lock, spawn_blocking};
 use conduct_model::{LogRetention, SortedMap, SystemName, WallTime};
 use conduct_node::View;
-use conduct_runtime::{ProjectLogs, RetainedLogs, RuntimeError};
+use conduct_runtime::{RetainedLogs, RuntimeError};
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
-/// How far this node's clock may be behind that of the node that accepted a release.
-const CLOCK_SKEW_MILLIS: u64 = 5_000;
 
 pub(super) async fn run(app: App) {
     let logs = Arc::new(Mutex::new(RetainedLogs::new(app.runtime.runs().to_owned())));
@@ -46,7 +44,7 @@ fn sweep(logs: &mut RetainedLogs, view: &View, now: WallTime) -> Result<(), Runt
 
     let names = view.objects.projects();
     let projects: SortedMap<_, _> =
-        names.iter().map(|name| (name.to_string(), project_logs(view, name))).collect();
+        names.iter().map(|name| (name.to_string(), retention_of(view, name))).collect();
     let bundles: Vec<_> = view.bundles.keys().copied().collect();
     collected.and(logs.remove_orphans(&projects, &bundles)).and(logs.apply_limits(
         projects,
@@ -55,18 +53,11 @@ fn sweep(logs: &mut RetainedLogs, view: &View, now: WallTime) -> Result<(), Runt
     ))
 }
 
-fn project_logs(view: &View, project: &SystemName) -> ProjectLogs {
+fn retention_of(view: &View, project: &SystemName) -> LogRetention {
     let history = view.objects.applies(project);
     // A release that is rolled back must not have deleted logs.
     let deployed = history.succeeded().map(|(_, apply)| apply).find(|apply| !apply.kind.is_down());
     let services = deployed.into_iter().flat_map(|apply| apply.services.values());
     let declared = services.filter_map(|service| service.policies.logs).reduce(LogRetention::union);
-
-    let first = history.0.values().find(|apply| apply.number == 1);
-    let created_at =
-        first.map_or(0, |apply| apply.at.as_millis().saturating_sub(CLOCK_SKEW_MILLIS));
-    ProjectLogs {
-        retention: declared.unwrap_or(LogRetention::DEFAULT),
-        created_at: WallTime::from_millis(created_at),
-    }
+    declared.unwrap_or(LogRetention::DEFAULT)
 }
