@@ -23,8 +23,10 @@ services:
     init: true
     expose: [8080]
     volumes: ['data:/data']
+    secrets: [key]
     x-conduct: {domains: [shop.lan]}
 volumes: {data: }
+secrets: {key: {x-conduct: {generate: true}}}
 "#;
 
 #[test]
@@ -62,6 +64,9 @@ fn a_preview_serves_a_copy_of_the_production_data_over_https() {
 
     let up = as_pull_request("up --preview pr-1 --data-from shop");
     assert!(up.ok().contains("https://pr-1.preview.shop.lan"), "{up:?}");
+    for text in ["copying the data of shop from ", "--secrets-from shop"] {
+        assert!(up.stderr.contains(text), "{up:?}");
+    }
     as_pull_request("up --preview pr-1 --data-from shop --force-recreate").ok();
     check_page("pr-1.preview.shop.lan", "production\npr-1\npr-1\n");
     as_pull_request("volume snapshot shop/data").failed(5, "not the project shop");

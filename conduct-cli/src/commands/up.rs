@@ -192,7 +192,8 @@ async fn deploy(
         Box::pin(previews::copy_secrets(project, source, session)).await?;
     }
     if let Some(source) = &args.preview.data_from {
-        Box::pin(clone_volumes(project, source, session)).await?;
+        let secrets_from = args.preview.secrets_from.as_deref();
+        Box::pin(clone_volumes(project, source, secrets_from, session)).await?;
     }
     let plan = Plan::new(project, &args.plan, session).await?;
     let awaits_verdict = args.wait && !args.detach;

@@ -9,7 +9,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use conduct_api::{Agent, NewVolume, NodePaths, PreviewSource, Volume, VolumeAction, VolumeChange};
-use conduct_compose::{Project, Service, TrackedVolume, VolumeSeed, volume_replacement_hint};
+use conduct_compose::{
+    Project, SecretSource, Service, TrackedVolume, VolumeSeed, volume_replacement_hint,
+};
 use conduct_model::previews::is_preview;
 use conduct_model::{Digest, FileIndex, ServiceSpec, SortedMap, SortedSet, SyncRecord, VolumeId};
 
@@ -615,6 +617,7 @@ pub(crate) async fn create_volumes(
 pub(crate) async fn clone_volumes(
     project: &Project,
     source: &str,
+    secrets_from: Option<&str>,
     session: &mut Session<'_>,
 ) -> Result<(), Error> {
     let client = session.client()?;
@@ -627,7 +630,18 @@ pub(crate) async fn clone_volumes(
     let request =
         PreviewSource { project: source.to_owned(), names: missing.keys().cloned().collect() };
 
-    for volume in find_snapshots(&project.name, &request, session).await? {
+    let volumes = find_snapshots(&project.name, &request, session).await?;
+    let has_generated_secrets = project.services.iter().any(|service| {
+        service.secret_sources.values().any(|origin| matches!(origin, SecretSource::Generated(_)))
+    });
+    if has_generated_secrets && !volumes.is_empty() && secrets_from != Some(source) {
+        session.output.warning(format_args!(
+            "the copied data may need the generated secrets of {source}, such as a database \
+             password; if so, remove the preview and deploy it with --secrets-from {source}"
+        ));
+    }
+
+    for volume in volumes {
         let Some(service) = missing.remove(&volume.name) else { continue };
         let id = format!("{}/{}", project.name, volume.name);
         let age = times::age(&volume.snapshot_at.unwrap_or_default().to_string());
