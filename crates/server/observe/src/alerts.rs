@@ -144,7 +144,7 @@ pub(crate) async fn watch(app: App) {
         };
         let mut conditions = evaluator.evaluate(&readings, &host_of(&view, view.node), now);
         if !readings.down_members.is_empty() {
-            evaluator.inhibit(&view, &readings.down_members, &mut conditions, now);
+            evaluator.inhibit(&view, &readings, &mut conditions, now);
         }
         let [cluster_wide, local] = conditions;
 
@@ -337,6 +337,9 @@ impl Readings {
             .map(|(series, value)| (series, *value))
     }
 }
+
+/// Share of failed requests above which `HighErrorRate` fires.
+const ERROR_PERCENT_MAX: f64 = 5.0;
 
 /// Evaluates alert conditions against successive [`Readings`].
 #[derive(Default)]
@@ -532,7 +535,7 @@ impl Evaluator {
         let errors = self.increases(readings, Trend::Errors, now);
         for (bundle, requests) in self.increases(readings, Trend::Requests, now) {
             let percent = errors.get(bundle).unwrap_or(&0.0) / requests * 100.0;
-            if requests >= 20.0 && percent > 5.0 {
+            if requests >= 20.0 && percent > ERROR_PERCENT_MAX {
                 local.insert(
                     ("HighErrorRate", bundle),
                     (
@@ -599,7 +602,7 @@ impl Evaluator {
     fn inhibit(
         &mut self,
         view: &View,
-        down_members: &[String],
+        readings: &Readings,
         conditions: &mut [Vec<(Alert, bool)>; 2],
         now: WallTime,
     ) {
@@ -607,10 +610,15 @@ impl Evaluator {
         let mut alerts = recorded.clone();
         alerts.extend(conditions.iter().flatten().map(|(alert, _)| alert.clone()));
 
-        for Problem { cause, consequences } in find_problems(view, &alerts, None, now) {
-            if cause.name != "NodeDown" || !down_members.contains(&cause.subject) {
+        for Problem { cause, mut consequences } in find_problems(view, &alerts, None, now) {
+            if cause.name != "NodeDown" || !readings.down_members.contains(&cause.subject) {
                 continue;
             }
+            let down_at =
+                self.pending.get(&("NodeDown", cause.subject.clone())).copied().unwrap_or(now);
+            consequences.retain(|other| {
+                !self.outlasts_failover(readings, &other.name, &other.subject, down_at)
+            });
             let is_covered = |name: &str, subject: &str| {
                 name != "NodeDown"
                     && consequences
@@ -625,6 +633,35 @@ impl Evaluator {
             if recorded.iter().any(|alert| cause.matches(alert)) {
                 self.pending.retain(|(name, subject), _| !is_covered(name, subject));
             }
+        }
+    }
+
+    /// Returns whether a service kept failing after the first minute of a node's failure.
+    fn outlasts_failover(
+        &self,
+        readings: &Readings,
+        alert: &str,
+        service: &str,
+        down_at: WallTime,
+    ) -> bool {
+        let settled_at = WallTime::from_millis(down_at.as_millis() + MINUTE);
+        let increase = |trend: Trend| -> f64 {
+            let own = readings.series(trend).filter(|(series, _)| series.1 == service);
+            own.filter_map(|(series, value)| {
+                let mut samples = self.history.iter().filter(|(at, _)| *at >= settled_at);
+                samples.find_map(|(_, values)| values.get(series)).map(|earlier| value - *earlier)
+            })
+            .sum()
+        };
+        match alert {
+            "HighErrorRate" => {
+                increase(Trend::Errors) * 100.0 > increase(Trend::Requests) * ERROR_PERCENT_MAX
+            }
+            "CrashLoop" => {
+                increase(Trend::Restarts) > 0.0
+                    || readings.services.get(service).is_some_and(|state| state.is_crash_loop)
+            }
+            _ => false,
         }
     }
 
@@ -719,6 +756,27 @@ mod tests {
             }
         }
         fired.into_iter().map(|(name, (first, last))| (name, first, last)).collect()
+    }
+
+    #[test]
+    fn a_dead_node_explains_a_burst_of_failures_but_not_a_continuing_outage() {
+        let mut evaluator = Evaluator::default();
+        for minute in 0..15_u64 {
+            let mut readings = Readings::default();
+            for (service, failures) in [("burst", minute.min(1)), ("outage", minute)] {
+                readings.add(Trend::Requests, service, minute * 100);
+                readings.add(Trend::Errors, service, failures * 50);
+                readings.add(Trend::Restarts, service, failures * 3);
+            }
+            evaluator.record_sample(&readings, WallTime::from_millis(minute * MINUTE));
+
+            for alert in ["HighErrorRate", "CrashLoop"] {
+                let found = ["burst", "outage"].map(|service| {
+                    evaluator.outlasts_failover(&readings, alert, service, WallTime::default())
+                });
+                assert_eq!(found, [false, minute >= 2], "{alert} in minute {minute}");
+            }
+        }
     }
 
     #[test]
