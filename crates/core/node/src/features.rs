@@ -21,6 +21,7 @@ pub(crate) const FEATURES: &[Feature] = &[
     Feature { name: "replicated volumes", is_used: Descriptor::has_replicated_volume },
     Feature { name: "numbered replicas", is_used: |release| release.spread.is_numbered },
     Feature { name: "checked names", is_used: |release| !release.checked_names.is_empty() },
+    Feature { name: "forward authentication", is_used: has_forward_auth },
 ];
 
 /// The feature level that this binary supports.
@@ -29,6 +30,10 @@ pub(crate) const FEATURE_LEVEL: u16 = FEATURES.len() as u16;
 /// Returns the feature level that a release requires, or 0 if every version can run it.
 pub(crate) fn required_level(release: &Descriptor) -> u16 {
     FEATURES.iter().rposition(|feature| (feature.is_used)(release)).map_or(0, |row| row as u16 + 1)
+}
+
+fn has_forward_auth(release: &Descriptor) -> bool {
+    release.endpoints.values().any(|endpoint| endpoint.acls.contains(r#""forwardAuth":"#))
 }
 
 /// Returns the name of the feature that was introduced at `level`.

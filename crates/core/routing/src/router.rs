@@ -39,7 +39,7 @@ pub struct RouteMatch {
     pub route: usize,
     /// The rewritten path to forward to the instance, if the route has a rewrite.
     pub path: Option<String>,
-    /// The routes whose IP allowlist (`allow`) and `basic-auth` settings the request must satisfy.
+    /// The routes whose IP allowlist (`allow`) and authentication settings the request must satisfy.
     pub protected: Vec<usize>,
 }
 

@@ -191,7 +191,7 @@ impl RoutingTable {
         table
     }
 
-    /// Removes all instances from routes that require basic auth or an IP allowlist. Used for
+    /// Removes all instances from routes that require authentication or an IP allowlist. Used for
     /// proxies that cannot enforce these checks, so that the routes return 503 instead of being
     /// open to everyone.
     pub fn without_protected_instances(mut self) -> RoutingTable {

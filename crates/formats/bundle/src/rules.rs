@@ -624,6 +624,22 @@ impl Rules {
             && options.redirect.as_ref().is_some_and(|target| target.as_str() == host);
         self.require(!is_loop, format_args!("{host} redirects to itself"));
 
+        if let Some(auth) = &options.forward_auth {
+            const COPIED_HEADERS_MAX: usize = 32;
+            self.require(
+                options.basic_auth.is_empty(),
+                "a route cannot have both basic-auth and forward-auth; set one of them to false",
+            );
+            self.require(
+                auth.copy_headers.len() <= COPIED_HEADERS_MAX,
+                format_args!("copy-headers can list at most {COPIED_HEADERS_MAX} headers"),
+            );
+            self.require(
+                auth.copy_headers.iter().all(|name| name.as_str() != "host"),
+                "copy-headers cannot list Host; set it in request-headers",
+            );
+        }
+
         self.require(options.hsts_seconds <= Some(730 * 86_400), "hsts must be at most 730 days");
         self.limit(
             "timeout",

@@ -12,7 +12,7 @@ use crate::numbered::NumberedServices;
 use crate::project_dir::ProjectDir;
 use crate::service::{JOIN_KEYS, Service, joined_service, joins, numbered_parent};
 use crate::sidecars::{find_hosts, move_into_hosts};
-use crate::spec::{Base, build_spec};
+use crate::spec::{Base, build_spec, check_auth_services};
 use crate::syntax::Environment;
 use crate::yaml::{
     ComposeError, ComposeResult, entries, field, flag, items, map_strings, spanned, text,
@@ -363,6 +363,7 @@ fn read_services(
         }
 
         build_spec(project, service, &Base::unknown(), &mut reader.problems);
+        reader.problems.ok_or_report(check_auth_services(service, document));
         for (transport, port) in service.ports.published() {
             if let Some(other) = publishers.insert((transport, port), service)
                 && !are_siblings(service, other)

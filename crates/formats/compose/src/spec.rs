@@ -625,6 +625,30 @@ fn routes(service: &Service) -> Vec<Value> {
     items(service.definition.at("x-conduct.routes")).iter().cloned().chain(domains).collect()
 }
 
+/// Checks that the ingress can reach the services that a service's `forward-auth` options name.
+pub(crate) fn check_auth_services(service: &Service, document: &Value) -> ComposeResult<()> {
+    for route in routes(service) {
+        let Some(location) = route.at("forward-auth.service") else { continue };
+        let name = location.as_str()?;
+        let Some(auth) = document.get("services").and_then(|services| services.get(name)) else {
+            let error =
+                ComposeError::at(location, format_args!("this project has no service {name}"));
+            return Err(error.help("forward-auth takes the name of a service in this file"));
+        };
+
+        let rules = [auth.at("x-conduct.routes"), auth.at("x-conduct.domains")].map(items).concat();
+        let mut ports =
+            Vec::from_iter(rules.iter().filter_map(|rule| rule.get("port")?.as_u64().ok()));
+        ports.dedup();
+        if rules.is_empty() || ports.len() > 1 {
+            let message = format!("forward-auth needs {name} to have routes to exactly one port");
+            let help = "route its login pages, as in x-conduct: {routes: [{path-beg: /oauth2/, port: 4180}]}";
+            return Err(ComposeError::at(location, message).help(help));
+        }
+    }
+    Ok(())
+}
+
 fn declares_ports(service: &Service) -> bool {
     !service.ports.tcp.is_empty() || !routes(service).is_empty()
 }
@@ -878,6 +902,31 @@ configs: {ini: {content: text}}
         let rules =
             spec.endpoints().flat_map(|(_, endpoint)| &endpoint.acls).flat_map(|acl| &acl.http);
         assert_eq!(Vec::from_iter(rules.map(|rule| rule.options().is_protected())), [true, true]);
+    }
+
+    #[test]
+    fn forward_auth_is_inherited_and_needs_a_routed_service_of_the_project() {
+        let routes = "{host: a.test, forward-auth: {service: web, path: '/v?a', copy-headers: [X-User]}}, \
+             {host: a.test, path-beg: /up}, {host: a.test, path: /open, forward-auth: false}";
+        let file = FILE.replace("a.test", routes);
+        let spec = read(&file, &image("1", 80)).unwrap();
+        let rules =
+            spec.endpoints().flat_map(|(_, endpoint)| &endpoint.acls).flat_map(|acl| &acl.http);
+        assert_eq!(
+            Vec::from_iter(rules.map(|rule| rule.options().is_protected())),
+            [true, true, false]
+        );
+
+        for (old, new, expected) in [
+            ("service: web", "service: 'http://10.0.0.1'", "has no service"),
+            ("service: web", "service: db", "exactly one port"),
+            ("copy-headers", "headers", "unknown option headers"),
+            ("path: '/v?a', ", "", "path is missing"),
+            ("X-User", "Host", "cannot list Host"),
+        ] {
+            let error = read(&file.replace(old, new), &image("1", 80)).unwrap_err();
+            assert!(error.contains(expected), "{error}");
+        }
     }
 
     #[test]

@@ -121,6 +121,23 @@ impl<'c> Source<'c> {
         }
     }
 
+    /// Reads the rest of the body into memory.
+    pub(crate) async fn read_to_end(&mut self, bytes_max: usize) -> Result<Vec<u8>, BodyError> {
+        let mut body = Vec::new();
+        let mut charge = Charge::default();
+        loop {
+            match self.next()? {
+                Chunk::Data { bytes, .. } if body.len() + bytes.len() > bytes_max => {
+                    return Err(BodyError::TooLarge);
+                }
+                Chunk::Data { bytes, .. } => body.extend_from_slice(bytes),
+                Chunk::Pending => self.fill().await?,
+                Chunk::End(_) => return Ok(body),
+            }
+            charge.set(body.capacity());
+        }
+    }
+
     fn next(&mut self) -> Result<Chunk<'_>, BodyError> {
         match self {
             Source::Empty => Ok(Chunk::End(None)),

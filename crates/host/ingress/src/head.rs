@@ -203,6 +203,16 @@ impl Head {
         Ok(head)
     }
 
+    /// Returns a `GET` request for `target` with this request's host and headers, but without its
+    /// body or upgrade.
+    pub(crate) fn subrequest(&self, target: &str) -> Result<Head, Malformed> {
+        let mut head =
+            Head { bytes: self.bytes.clone(), fields: self.fields.clone(), ..Head::default() };
+        head.set("content-length", "");
+        head.read_request("GET", target, Some(self.authority()))?;
+        Ok(head)
+    }
+
     fn read_request(
         &mut self,
         method: &str,

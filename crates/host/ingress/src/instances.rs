@@ -124,6 +124,11 @@ impl Instances {
             && self.instances.iter().all(|instance| instance.failures.load(Ordering::Relaxed) > 0)
     }
 
+    /// Returns whether a later routing update has removed one of the instances.
+    pub(crate) fn is_any_removed(&self) -> bool {
+        self.instances.iter().any(|instance| instance.is_removed.load(Ordering::SeqCst))
+    }
+
     /// Returns the instance whose [`Instance::tag`] matches a sticky session cookie, unless that
     /// instance is ejected from load balancing.
     pub(crate) fn find_by_tag(&self, tag: &str) -> Option<Arc<Instance>> {

@@ -7,6 +7,7 @@
 //! - This module accepts connections, within the limits enforced by `clients.rs`.
 //! - `connections.rs` reads requests, and `proxy.rs` selects a route and an instance for each.
 //! - `head.rs` and `body.rs` handle the two parts of an HTTP message.
+//! - `forward_auth.rs` lets a service approve or deny requests.
 //! - `instances.rs` pools upstream connections.
 //! - `verification.rs` checks instances while a daemon is down.
 //! - `tcp.rs` proxies the ports of TCP rules.
@@ -21,6 +22,7 @@ mod certificates;
 mod client_connection;
 mod clients;
 mod connections;
+mod forward_auth;
 #[doc(hidden)]
 pub mod fuzz;
 mod head;

@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep_until, timeout, timeout_at};
 
 use crate::body::{BodyError, Pump, Sink, Source};
 use crate::client_connection::{ClientConnection, Responder};
+use crate::forward_auth::{self, Verdict};
 use crate::head::{BodyLength, Head, HeaderKind};
 use crate::instances::{
     Instance, Instances, PooledConnection, RetryState, STREAM_WINDOW_BYTES, Transport,
@@ -34,7 +35,7 @@ use crate::traffic::{Attempt, TrafficCounter};
 
 /// Maximum number of times that a request is retried because its pooled upstream connection turned
 /// out to be closed. Any further closed connection counts as a failure of the instance.
-const STALE_CONNECTIONS_MAX: usize = 2;
+pub(crate) const STALE_CONNECTIONS_MAX: usize = 2;
 /// Maximum number of interim responses, such as `103 Early Hints`, before the final response.
 const INTERIM_RESPONSES_MAX: usize = 16;
 /// Maximum time that a request stays queued once an instance is ready for it. The queue does not
@@ -121,11 +122,13 @@ impl Proxy {
 }
 
 /// The reason why a request did not end with a fully forwarded upstream response.
-enum EarlyExit {
+pub(crate) enum EarlyExit {
     Rejected(Rejection),
     /// A rejection or redirect with one additional response header.
     WithHeader(Rejection, &'static str, String),
     AcmeChallenge(String),
+    /// The body of an authentication service's denial, whose head is in [`Exchange::response`].
+    Denied(Vec<u8>),
     /// The client disconnected or received only part of the response.
     Aborted,
 }
@@ -137,7 +140,7 @@ impl From<Rejection> for EarlyExit {
 }
 
 /// The reason why an attempt to forward a request to an instance failed.
-enum AttemptError {
+pub(crate) enum AttemptError {
     /// The instance closed the connection before responding.
     Closed,
     /// The instance's host is unreachable.
@@ -178,9 +181,20 @@ struct RequestRecord<'a> {
     /// Permit that limits how many queued requests are sent to a newly ready instance at once. Held
     /// until the response starts.
     resume_permit: Option<OwnedSemaphorePermit>,
+    /// Responses of the authentication services that approved the request.
+    approvals: Vec<Head>,
 }
 
 impl RequestRecord<'_> {
+    /// Passes on the cookies of authentication services, which use them to refresh sessions.
+    fn add_auth_cookies(&mut self, response: &mut Head) {
+        for approval in std::mem::take(&mut self.approvals) {
+            for cookie in approval.get_all("set-cookie") {
+                response.add("set-cookie", cookie.as_bytes());
+            }
+        }
+    }
+
     fn start_response(&mut self, proxy: &Proxy, status: u16) {
         self.status = status;
         self.resume_permit = None;
@@ -225,6 +239,7 @@ impl<'a> Exchange<'a> {
             status,
             bytes,
             resume_permit: None,
+            approvals: Vec::new(),
         };
 
         let forwarded = match rejection {
@@ -273,6 +288,10 @@ impl<'a> Exchange<'a> {
                 (*status, *text, "text/plain; charset=utf-8")
             }
             EarlyExit::AcmeChallenge(text) => (StatusCode::OK, text.as_str(), "text/plain"),
+            EarlyExit::Denied(body) => {
+                let _charge = Charge::new(body.capacity());
+                return self.send_local_response(body, options, record).await;
+            }
             EarlyExit::Aborted => return Outcome::Aborted,
         };
         if let Some(page) = options
@@ -283,7 +302,6 @@ impl<'a> Exchange<'a> {
             content_type = "text/html; charset=utf-8";
         }
 
-        let is_secure = self.is_secure();
         let response = &mut *self.response;
         response.init_response(status);
         response.add("content-type", content_type.as_bytes());
@@ -296,18 +314,30 @@ impl<'a> Exchange<'a> {
             extra_header.set(value.capacity());
             response.add(name, value.as_bytes());
         }
+        self.send_local_response(text.as_bytes(), options, record).await
+    }
+
+    /// Sends [`Exchange::response`] with a body that is in memory.
+    async fn send_local_response(
+        &mut self,
+        body: &[u8],
+        options: Option<&RouteOptions>,
+        record: &mut RequestRecord<'_>,
+    ) -> Outcome {
+        let is_secure = self.is_secure();
+        let response = &mut *self.response;
+        record.add_auth_cookies(response);
         options.inspect(|options| options::set_headers(options, response, is_secure));
 
-        let text = if self.request.method() == "HEAD" { "" } else { text };
-        response.length = BodyLength::Exact(text.len() as u64);
-        record.start_response(self.proxy, status.as_u16());
-        record.bytes = text.len() as u64;
+        let body: &[u8] = if self.request.method() == "HEAD" { &[] } else { body };
+        response.length = BodyLength::Exact(body.len() as u64);
+        record.start_response(self.proxy, response.status);
+        record.bytes = body.len() as u64;
 
         if !self.body.is_done() || self.client.closing.is_cancelled() {
             self.responder.disable_keep_alive();
         }
-        let send =
-            async { self.responder.start_response(response)?.write(text.as_bytes(), true).await };
+        let send = async { self.responder.start_response(response)?.write(body, true).await };
         match timeout(self.proxy.settings.limits.content_idle_max, send).await {
             Ok(Ok(())) => Outcome::Complete,
             _ => Outcome::Aborted,
@@ -368,6 +398,16 @@ impl<'a> Exchange<'a> {
             trace.set_bundle(instances.endpoint.bundle.as_str());
         }
 
+        self.set_forwarded_headers();
+        for name in routes.auth.identity_headers(&instances.endpoint.bundle).into_iter().flatten() {
+            self.request.set(name.as_str(), "");
+        }
+        let has_forward_auth =
+            route_match.protected.iter().any(|&route| routes.options(route).forward_auth.is_some());
+        if has_forward_auth {
+            Box::pin(self.authenticate(routes, &route_match, record)).await?;
+        }
+
         let cookie_bucket =
             instances.is_sticky.then(|| self.request.cookie(Share::COOKIE)?.parse().ok());
         let cookie_bucket = cookie_bucket.flatten().filter(|bucket: &u8| *bucket < 100);
@@ -381,18 +421,46 @@ impl<'a> Exchange<'a> {
             new_bucket,
         };
 
-        self.set_forwarded_headers();
         for (name, value) in
             options.request_headers.iter().filter(|(name, _)| name.as_str() != "host")
         {
             self.request.set(name.as_str(), value.as_str());
         }
-        match self.send(routes, &target, bucket, record).await {
+        // The instances may have been replaced during the authentication.
+        let result = if has_forward_auth && instances.is_any_removed() {
+            Err(NO_INSTANCE.into())
+        } else {
+            self.send(routes, &target, bucket, record).await
+        };
+        match result {
             Err(EarlyExit::Rejected(NO_INSTANCE)) => {
                 let route = &routes.routing.table.http[route_match.route];
                 Box::pin(self.send_to_replacement(route, target, bucket, record)).await
             }
             result => result,
+        }
+    }
+
+    async fn authenticate(
+        &mut self,
+        routes: &Routes,
+        route_match: &RouteMatch,
+        record: &mut RequestRecord<'a>,
+    ) -> Result<(), EarlyExit> {
+        let verdict = tokio::select! {
+            verdict = forward_auth::check(self.proxy, routes, route_match, self.request) => verdict?,
+            () = self.body.closed() => return Err(EarlyExit::Aborted),
+            () = self.responder.wait_for_reset() => return Err(EarlyExit::Aborted),
+        };
+        match verdict {
+            Verdict::Approved(approvals) => {
+                record.approvals = approvals;
+                Ok(())
+            }
+            Verdict::Denied(response, body) => {
+                *self.response = *response;
+                Err(EarlyExit::Denied(body))
+            }
         }
     }
 
@@ -522,7 +590,7 @@ impl<'a> Exchange<'a> {
         }
 
         for &route in &route_match.protected {
-            let RouteOptions { allow, basic_auth, .. } = routes.options(route);
+            let RouteOptions { allow, basic_auth, forward_auth, .. } = routes.options(route);
             let ip = self.client_ip();
             if !allow.is_empty() && !allow.iter().any(|network| network.contains(ip)) {
                 return Err(FORBIDDEN.into());
@@ -531,7 +599,8 @@ impl<'a> Exchange<'a> {
             let verify = || {
                 Box::pin(passwords.verify(basic_auth, request, offload, routes.project(route), ip))
             };
-            if !basic_auth.is_empty() && !verify().await.ok_or(TOO_MANY_REQUESTS)? {
+            let needs_password = !basic_auth.is_empty() && forward_auth.is_none();
+            if needs_password && !verify().await.ok_or(TOO_MANY_REQUESTS)? {
                 let challenge = r#"Basic realm="restricted", charset="UTF-8""#;
                 return Err(EarlyExit::WithHeader(
                     UNAUTHORIZED,
@@ -708,8 +777,9 @@ impl<'a> Exchange<'a> {
         }
 
         let request = &**request;
+        let path = target.path.as_deref().unwrap_or(request.path());
         let (mut sink, pending_response) =
-            start_request(&mut connection.transport, request, target, has_body)?;
+            start_request(&mut connection.transport, request, path, options, has_body)?;
         let is_upload_done = AtomicBool::new(false);
         let is_sent = AtomicBool::new(false);
 
@@ -773,6 +843,7 @@ impl<'a> Exchange<'a> {
 
             has_length = matches!(response.length, BodyLength::Exact(_));
             set_cookies(target, instance, request, response);
+            record.add_auth_cookies(response);
             options::set_headers(options, response, target.is_secure);
             if is_http2 {
                 pump.backlog_bytes = STREAM_WINDOW_BYTES as usize;
@@ -831,23 +902,20 @@ impl<'a> Exchange<'a> {
 }
 
 /// An upstream response whose status and headers have not been read yet.
-enum PendingResponse<'c> {
+pub(crate) enum PendingResponse<'c> {
     Http1(&'c mut Reader),
     Http2(h2::client::ResponseFuture),
 }
 
-fn start_request<'c>(
+pub(crate) fn start_request<'c>(
     transport: &'c mut Transport,
     request: &Head,
-    target: &Target<'_>,
+    path: &str,
+    options: &RouteOptions,
     has_body: bool,
 ) -> Result<(Sink<'c>, PendingResponse<'c>), AttemptError> {
-    let path = target.path.as_deref().unwrap_or(request.path());
-    let authority = target
-        .options
-        .request_headers
-        .get("host")
-        .map_or(request.authority(), |host| host.as_str());
+    let authority =
+        options.request_headers.get("host").map_or(request.authority(), |host| host.as_str());
     match transport {
         Transport::Http1(Connection { reader, writer }) => {
             request.write_request(path, authority, &mut writer.pending);
@@ -857,7 +925,7 @@ fn start_request<'c>(
             ))
         }
         Transport::Http2(sender) => {
-            let scheme = if target.options.protocol.has_tls() { "https" } else { "http" };
+            let scheme = if options.protocol.has_tls() { "https" } else { "http" };
             let uri = format!("{scheme}://{authority}{path}{}", request.query());
             let head = http::Request::builder().method(request.method()).uri(uri).body(());
             let (mut head, headers) = head
@@ -882,7 +950,7 @@ fn start_request<'c>(
 
 impl<'c> PendingResponse<'c> {
     /// Reads the response head into `response` and returns the body.
-    async fn read_head(
+    pub(crate) async fn read_head(
         self,
         response: &mut Head,
         method: &str,

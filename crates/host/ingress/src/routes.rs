@@ -16,6 +16,7 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::activity::Activity;
+use crate::forward_auth::AuthIndex;
 use crate::instances::{Dialer, Instance, Instances, Responsiveness};
 use crate::metrics::{Meter, Metrics};
 use crate::settings::Settings;
@@ -72,6 +73,7 @@ pub(crate) struct Routes {
     /// that IP after their current request.
     pub(crate) closing: SortedMap<IpAddr, CancellationToken>,
     pub(crate) router: Router,
+    pub(crate) auth: AuthIndex,
     /// Instances of each HTTP route, in the order of [`RoutingTable::http`].
     pub(crate) http: Vec<Instances>,
     pub(crate) tcp: SortedMap<NonZeroU16, Instances>,
@@ -265,6 +267,7 @@ impl Routes {
             rate_limiters: rate_limiters.collect(),
             meters: metrics.meters(&routing.table),
             router: Router::new(&routing.table),
+            auth: AuthIndex::new(&routing.table),
             http: http.collect(),
             tcp: tcp.collect(),
             is_configured: true,

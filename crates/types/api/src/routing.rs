@@ -97,7 +97,7 @@ impl From<&HttpRule> for HttpRequest {
             host: rule.host().map(ToString::to_string),
             method: rule.method().map(ToString::to_string),
             rewrite: rule.rewrite().map(ToString::to_string),
-            options: rule.options().clone(),
+            options: rule.options().clone().with_fallback_lock(),
             ..HttpRequest::default()
         };
 
@@ -301,6 +301,16 @@ mod tests {
             serde_json::to_string(&sent).unwrap(),
             r#"{"http":{"requests":[{"pathBeg":"/orders","method":"GET"},{"pathRegex":"^/u/(.*)$","host":"*.example.com","rewrite":"/\\1"}]},"tcp":{"requests":[7007]}}"#
         );
+    }
+
+    #[test]
+    fn forward_auth_stays_protected_in_proxies_that_ignore_it() {
+        let json = r#"{"path": "/", "options": {"forwardAuth": {"service": "a", "path": "/", "copyHeaders": []}}}"#;
+        let rule = HttpRule::try_from(&serde_json::from_str::<HttpRequest>(json).unwrap()).unwrap();
+        let sent = serde_json::to_string(&HttpRequest::from(&rule)).unwrap();
+        let received: HttpRequest =
+            serde_json::from_str(&sent.replace("forwardAuth", "unknown")).unwrap();
+        assert!(received.options.is_protected());
     }
 
     #[test]

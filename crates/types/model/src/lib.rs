@@ -68,8 +68,8 @@ pub use rates::{Rate, RateError, RateLimit};
 pub use resources::{Constraint, ConstraintError, Resources, Roles, Spread, ZONE, label};
 pub use rollouts::{RequestCounts, RolloutPlan, Strategy, Traffic};
 pub use route_options::{
-    BasicAuthUser, Cidr, FieldName, FieldValue, RedirectTarget, RouteOptionError, RouteOptions,
-    RouteProtocol,
+    BasicAuthUser, Cidr, FieldName, FieldValue, ForwardAuth, RedirectTarget, RouteOptionError,
+    RouteOptions, RouteProtocol,
 };
 pub use secrets::{SECRET_BYTES_MAX, SecretId, SecretIdError, SecretUse};
 pub use snapshots::SnapshotPolicy;

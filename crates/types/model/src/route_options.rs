@@ -8,6 +8,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::SortedMap;
+use crate::acl::{UriPath, UriQuery};
 use crate::names::text_type;
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
@@ -47,6 +48,21 @@ pub struct RouteOptions {
     /// HTML page to serve while no instance responds.
     #[serde(skip_serializing_if = "is_default")]
     pub error_page: Option<String>,
+    /// Takes the place of `basic_auth`. See [`RouteOptions::with_fallback_lock`].
+    #[serde(skip_serializing_if = "is_default")]
+    pub forward_auth: Option<ForwardAuth>,
+}
+
+/// Forward authentication: a service that must approve each request of a route.
+#[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ForwardAuth {
+    /// Name of a service in the route's own project.
+    pub service: String,
+    pub path: UriPath,
+    pub query: Option<UriQuery>,
+    /// Headers that are copied from the service's approval to the request.
+    pub copy_headers: Vec<FieldName>,
 }
 
 fn is_default<T: Default + PartialEq>(value: &T) -> bool {
@@ -62,14 +78,24 @@ impl RouteOptions {
     /// `other`. The protocols must match. If `other` restricts access, this route must have the
     /// same restrictions, so that clients cannot use it to bypass them.
     pub fn can_serve_for(&self, other: &RouteOptions) -> bool {
-        let has_same_access_rules =
-            (&self.basic_auth, &self.allow) == (&other.basic_auth, &other.allow);
+        let has_same_access_rules = self.basic_auth == other.basic_auth
+            && self.allow == other.allow
+            && self.forward_auth == other.forward_auth;
         self.protocol == other.protocol && (has_same_access_rules || !other.is_protected())
     }
 
-    /// Returns whether the route is restricted by basic auth or an IP allowlist.
+    /// Returns whether the route is restricted by authentication or an IP allowlist.
     pub fn is_protected(&self) -> bool {
-        !self.basic_auth.is_empty() || !self.allow.is_empty()
+        !self.basic_auth.is_empty() || !self.allow.is_empty() || self.forward_auth.is_some()
+    }
+
+    /// Adds a basic auth user without a valid password if the route has forward authentication.
+    /// Older proxies ignore `forward_auth`, and would otherwise serve the route to everyone.
+    pub fn with_fallback_lock(mut self) -> RouteOptions {
+        if self.forward_auth.is_some() {
+            self.basic_auth = vec![BasicAuthUser("forward-auth:".to_owned()).masked()];
+        }
+        self
     }
 }
 

@@ -4,9 +4,9 @@ use std::num::NonZeroU16;
 
 use conduct_hocon::{Diagnostic, Entry, Value, nearest_name};
 use conduct_model::{
-    Acl, BindProtocol, Endpoint, EndpointName, FieldName, FieldValue, HostPattern, HttpRule,
-    Method, PathMatch, PathRegex, Rewrite, RouteOptions, RouteProtocol, ServiceName, SortedMap,
-    TimeSpan as Duration, UriPath,
+    Acl, BindProtocol, Endpoint, EndpointName, FieldName, FieldValue, ForwardAuth, HostPattern,
+    HttpRule, Method, PathMatch, PathRegex, Rewrite, RouteOptions, RouteProtocol, ServiceName,
+    SortedMap, TimeSpan as Duration, UriPath,
 };
 
 use crate::conf::values::{
@@ -158,7 +158,7 @@ pub(crate) fn read_http_rule(reader: &mut Reader<'_>, value: &Value) -> Option<H
         fields.object.entries().filter(|entry| !HTTP_RULE_KEYS.contains(&entry.key)).take(1)
     {
         if fields.object.get("host").is_some()
-            || nearest_name(key, ["allow", "basic-auth"]).is_some()
+            || nearest_name(key, ["allow", "basic-auth", "forward-auth"]).is_some()
         {
             reader.error(key_span, format!("unknown rule option {key}"));
         }
@@ -242,6 +242,7 @@ fn merge_options(own: &RouteOptions, outer: &RouteOptions, rule: &Value) -> Rout
         sticky: from("sticky").sticky,
         protocol: from("protocol").protocol,
         error_page: from("error-page").error_page.clone(),
+        forward_auth: from("forward-auth").forward_auth.clone(),
     }
 }
 
@@ -279,6 +280,7 @@ fn read_route_options(reader: &mut Reader<'_>, fields: Fields<'_>) -> RouteOptio
         sticky: reader.optional(fields, "sticky", flag).unwrap_or_default(),
         protocol: reader.optional(fields, "protocol", protocol).unwrap_or_default(),
         error_page: reader.optional(fields, "error-page", text),
+        forward_auth: reader.optional(fields, "forward-auth", parse_forward_auth).flatten(),
     }
 }
 
@@ -294,6 +296,41 @@ fn parse_access_list<T: std::str::FromStr<Err: std::error::Error>>(
     let all = list(key, value)?;
     let message = format!("{key} is empty; set it to false to allow all clients");
     if all.is_empty() { Err(Box::new(Diagnostic::error(value.span(), message))) } else { Ok(all) }
+}
+
+/// Parses a `forward-auth` block, or `false` for no authentication.
+fn parse_forward_auth(value: &Value) -> Result<Option<ForwardAuth>, ValueError> {
+    const KEYS: [&str; 3] = ["copy-headers", "path", "service"];
+    if matches!(value.as_bool(), Ok(false)) {
+        return Ok(None);
+    }
+
+    let invalid = |message: &str| {
+        let help =
+            "write forward-auth: {service: auth, path: /verify, copy-headers: [Remote-User]}";
+        Box::new(Diagnostic::error(value.span(), message.to_owned()).help(help.to_owned()))
+    };
+    let object = value.as_object().map_err(|_| invalid("expected a service and a path"))?;
+    if let Some(entry) = object.entries().find(|entry| !KEYS.contains(&entry.key)) {
+        return Err(invalid(&format!("unknown option {}", entry.key)));
+    }
+    let service = object.get("service").ok_or_else(|| invalid("service is missing"))?;
+    // There is no default, because many services respond to `/` with a login page and status 200.
+    let target = object.get("path").ok_or_else(|| invalid("path is missing"))?;
+    let mut parts = target.as_str().map_err(value_error)?.splitn(2, '?');
+
+    let mut copy_headers = Vec::new();
+    if let Some(names) = object.get("copy-headers") {
+        for name in list::<String>("copy-headers", names)? {
+            copy_headers.push(parse_at(names, &name.to_ascii_lowercase())?);
+        }
+    }
+    Ok(Some(ForwardAuth {
+        service: text(service)?,
+        path: parse_at(target, parts.next().unwrap_or_default())?,
+        query: parts.next().map(|query| parse_at(target, query)).transpose()?,
+        copy_headers,
+    }))
 }
 
 fn parse_headers(value: &Value) -> Result<SortedMap<FieldName, FieldValue>, ValueError> {

@@ -447,6 +447,7 @@ pub(crate) const HTTP_RULE_KEYS: &[&str] = &[
     "basic-auth",
     "compress",
     "error-page",
+    "forward-auth",
     "headers",
     "host",
     "hsts",

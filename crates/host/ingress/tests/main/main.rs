@@ -6,6 +6,7 @@ mod bodies;
 mod client;
 mod conformance;
 mod draining;
+mod forward_auth;
 mod instance;
 mod limits;
 mod options;

@@ -23,7 +23,7 @@ use crate::proxy::{TestIngress, free_port, settings, start_ingress};
 use crate::samples::endpoint;
 use crate::tls::{certificate, get_https};
 
-fn with_options(rules: &[(&str, Value)], instances: &[SocketAddr]) -> ExposedEndpoint {
+pub(crate) fn with_options(rules: &[(&str, Value)], instances: &[SocketAddr]) -> ExposedEndpoint {
     let mut shop =
         endpoint("shop", &rules.iter().map(|rule| rule.0).collect::<Vec<_>>(), instances);
     for (rule, (_, options)) in shop.acls[0].http.iter_mut().zip(rules) {
@@ -36,7 +36,11 @@ async fn serve(rules: &[(&str, Value)], instances: &[SocketAddr]) -> TestIngress
     start_ingress(&[with_options(rules, instances)], settings()).await
 }
 
-async fn get_with(ingress: &TestIngress, path: &str, headers: &[(&str, &str)]) -> Response<Bytes> {
+pub(crate) async fn get_with(
+    ingress: &TestIngress,
+    path: &str,
+    headers: &[(&str, &str)],
+) -> Response<Bytes> {
     let request = headers
         .iter()
         .fold(Request::get(path), |builder, (name, value)| builder.header(*name, *value));
