@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use bytes::Bytes;
 use conduct_model::{Digest, RouteOptions};
-use conduct_routing::{EndpointId, HttpRoute, RouteError, RouteMatch, Share};
+use conduct_routing::{EndpointId, RouteError, RouteMatch, Share};
 use http::StatusCode;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::{Instant, sleep_until, timeout, timeout_at};
@@ -210,7 +210,7 @@ struct Target<'r> {
     instances: &'r Instances,
     options: &'r RouteOptions,
     /// The rewritten path, if the route changes it.
-    path: Option<String>,
+    path: Option<&'r str>,
     is_secure: bool,
     /// The traffic bucket (0 to 99) just assigned to the client, which determines the release that
     /// serves it. It is stored in a cookie, so that the client stays on that release during a
@@ -416,7 +416,7 @@ impl<'a> Exchange<'a> {
         let target = Target {
             instances,
             options,
-            path: route_match.path,
+            path: route_match.path.as_deref(),
             is_secure: self.is_secure(),
             new_bucket,
         };
@@ -434,8 +434,8 @@ impl<'a> Exchange<'a> {
         };
         match result {
             Err(EarlyExit::Rejected(NO_INSTANCE)) => {
-                let route = &routes.routing.table.http[route_match.route];
-                Box::pin(self.send_to_replacement(route, target, bucket, record)).await
+                Box::pin(self.send_to_replacement(routes, &route_match, target, bucket, record))
+                    .await
             }
             result => result,
         }
@@ -481,11 +481,12 @@ impl<'a> Exchange<'a> {
         }
     }
 
-    /// Retries a request that no instance of the route `old` has responded to, if the instances have
-    /// changed since then. The rule must be the same, because its options have been applied.
+    /// Retries a request that no instance has responded to, if the instances have changed since it
+    /// was matched in `old_routes`.
     async fn send_to_replacement(
         &mut self,
-        old: &HttpRoute,
+        old_routes: &Routes,
+        old_match: &RouteMatch,
         target: Target<'_>,
         bucket: u8,
         record: &mut RequestRecord<'a>,
@@ -493,14 +494,19 @@ impl<'a> Exchange<'a> {
         let mut has_changed = false;
         loop {
             let routes = self.proxy.routes();
-            let mut current = routes.routing.table.http.iter().zip(&routes.http);
-            let (route, instances) = current
-                .find(|(route, _)| route.endpoint == old.endpoint && route.rule == old.rule)
-                .ok_or(NO_INSTANCE)?;
-            has_changed |= route.instances != old.instances;
-            if !has_changed {
+            if std::ptr::eq(Arc::as_ptr(&routes), old_routes) {
                 return Err(NO_INSTANCE.into());
             }
+            let new_match = self.find_route(&routes).await.map_err(|_| NO_INSTANCE)?;
+            // A replacement can have the address of its predecessor.
+            has_changed |= target.instances.is_any_removed()
+                || routes.processes(new_match.route) != old_routes.processes(old_match.route);
+            // The request's headers have been rewritten, so it cannot be checked against new rules.
+            if !has_changed || !routes.has_same_rules(&new_match, old_routes, old_match) {
+                return Err(NO_INSTANCE.into());
+            }
+
+            let instances = &routes.http[new_match.route];
             if !instances.is_awaited {
                 return self.send(&routes, &Target { instances, ..target }, bucket, record).await;
             }
@@ -777,7 +783,7 @@ impl<'a> Exchange<'a> {
         }
 
         let request = &**request;
-        let path = target.path.as_deref().unwrap_or(request.path());
+        let path = target.path.unwrap_or(request.path());
         let (mut sink, pending_response) =
             start_request(&mut connection.transport, request, path, options, has_body)?;
         let is_upload_done = AtomicBool::new(false);

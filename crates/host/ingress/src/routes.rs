@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use conduct_io::tasks::spawn_once;
 use conduct_model::{BundleName, RateLimit, RouteOptions, SortedMap, SortedSet, SystemName};
-use conduct_routing::{EndpointId, Limiter, RequestPattern, Router, RoutingTable};
+use conduct_routing::{EndpointId, Limiter, RequestPattern, RouteMatch, Router, RoutingTable};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::Instant;
@@ -20,7 +20,7 @@ use crate::forward_auth::AuthIndex;
 use crate::instances::{Dialer, Instance, Instances, Responsiveness};
 use crate::metrics::{Meter, Metrics};
 use crate::settings::Settings;
-use crate::verification::Backend;
+use crate::verification::{Backend, ProcessId};
 
 /// How often to check whether removed instances have finished their in-flight requests.
 const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(5);
@@ -192,6 +192,36 @@ impl Routes {
 
     pub(crate) fn project(&self, route: usize) -> &SystemName {
         &self.routing.table.http[route].project
+    }
+
+    /// Returns the address of each instance of a route, and the process behind it if that is known.
+    pub(crate) fn processes(&self, route: usize) -> Vec<(SocketAddr, Option<ProcessId>)> {
+        let Routing { table, backends, .. } = &*self.routing;
+        let addresses = table.http[route].instances.iter();
+        addresses
+            .map(|address| (*address, backends.get(address).map(|backend| backend.process)))
+            .collect()
+    }
+
+    /// Returns whether a request matches the same rule as in `old`, with no additional protection.
+    pub(crate) fn has_same_rules(
+        &self,
+        new_match: &RouteMatch,
+        old: &Routes,
+        old_match: &RouteMatch,
+    ) -> bool {
+        let is_same = |new_route: usize, old_route: usize| {
+            let now = &self.routing.table.http[new_route];
+            let before = &old.routing.table.http[old_route];
+            now.endpoint == before.endpoint && now.rule == before.rule
+        };
+        let was_checked =
+            |route: &usize| old_match.protected.iter().any(|checked| is_same(*route, *checked));
+        let bundle = &self.http[new_match.route].endpoint.bundle;
+
+        is_same(new_match.route, old_match.route)
+            && new_match.protected.iter().all(was_checked)
+            && self.auth.identity_headers(bundle) == old.auth.identity_headers(bundle)
     }
 
     fn new(

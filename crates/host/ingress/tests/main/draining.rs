@@ -3,11 +3,13 @@
 use std::time::{Duration, Instant};
 
 use conduct_ingress::{Ports, Settings};
+use serde_json::json;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::client::{connect_when_open, fetch, get, read_head, with_timeout};
 use crate::instance::Instance;
+use crate::options::with_options;
 use crate::proxy::{free_port, settings, start_ingress, start_ingress_without_routes};
 use crate::samples::endpoint;
 
@@ -327,4 +329,62 @@ async fn a_request_that_outlives_the_only_instance_goes_to_its_replacement() {
 
     ingress.publish(3, &[shop(&[new.address])]);
     assert_eq!(request.await.unwrap().line("instance "), Some("new"));
+}
+
+#[tokio::test]
+async fn a_retry_does_not_bypass_protection_that_was_added_in_the_meantime() {
+    let new = Instance::start("new").await;
+    for path in ["/admin", "/ADMIN"] {
+        let old = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let open = endpoint("shop", &["path-beg=/"], &[old.local_addr().unwrap()]);
+        let mut no_drain = settings();
+        no_drain.limits.drain_time_max = Duration::ZERO;
+        let ingress = start_ingress(&[open], no_drain).await;
+        let request = tokio::spawn(get(ingress.http, path));
+        let socket = accept_request(&old).await;
+
+        let rules =
+            [("path-beg=/", json!({})), ("path-beg=/admin", json!({"allow": ["10.0.0.1"]}))];
+        ingress.publish(2, &[with_options(&rules, &[new.address])]);
+        ingress.wait_until_applied(2).await;
+        drop((old, socket));
+        assert_eq!(request.await.unwrap().status, 503);
+    }
+    assert_eq!(new.requests(), [""; 0]);
+}
+
+#[tokio::test]
+async fn a_retry_reaches_a_replacement_at_the_same_address() {
+    let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let shop = [endpoint("shop", &["path-beg=/"], &[listener.local_addr().unwrap()])];
+    let mut no_drain = settings();
+    no_drain.limits.drain_time_max = Duration::ZERO;
+    let ingress = start_ingress(&shop, no_drain).await;
+    let request = tokio::spawn(get(ingress.http, "/"));
+    drop(accept_request(&listener).await);
+    let last_attempt = accept_request(&listener).await;
+
+    ingress.publish(2, &[]);
+    ingress.wait_until_applied(2).await;
+    ingress.publish(3, &shop);
+    ingress.wait_until_applied(3).await;
+    drop(last_attempt);
+
+    let mut socket = accept_request(&listener).await;
+    socket.write_all(b"HTTP/1.1 204 No Content\r\n\r\n").await.unwrap();
+    assert_eq!(request.await.unwrap().status, 204);
+}
+
+/// Accepts a connection and reads its request. Skips reachability probes, which send nothing.
+pub(crate) async fn accept_request(listener: &TcpListener) -> TcpStream {
+    with_timeout(async {
+        loop {
+            let (mut socket, _) = listener.accept().await.unwrap();
+            if socket.read_u8().await.is_ok() {
+                read_head(&mut socket).await;
+                return socket;
+            }
+        }
+    })
+    .await
 }
