@@ -30,6 +30,7 @@ mod databases;
 mod disk_failures;
 mod domains;
 mod event_streams;
+mod forward_auth;
 mod guides;
 mod haproxy;
 mod host_access;

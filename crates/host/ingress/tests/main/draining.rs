@@ -376,7 +376,7 @@ async fn a_retry_reaches_a_replacement_at_the_same_address() {
 }
 
 /// Accepts a connection and reads its request. Skips reachability probes, which send nothing.
-pub(crate) async fn accept_request(listener: &TcpListener) -> TcpStream {
+async fn accept_request(listener: &TcpListener) -> TcpStream {
     with_timeout(async {
         loop {
             let (mut socket, _) = listener.accept().await.unwrap();
