@@ -15,6 +15,8 @@ use prometheus_client::registry::{Registry, Unit};
 /// How long a release's metric series are kept after its last instance is removed, so that
 /// Prometheus still scrapes its final errors.
 const UNROUTED_SERIES_TTL: Duration = Duration::from_secs(10 * 60);
+const UNKNOWN_RELEASES_MAX: usize = 4096;
+const BUNDLE_ID_BYTES_MAX: usize = 256;
 
 #[derive(Debug, Default)]
 pub struct RequestMetrics(Arc<Mutex<Totals>>);
@@ -23,7 +25,18 @@ pub struct RequestMetrics(Arc<Mutex<Totals>>);
 struct Totals {
     /// HTTP request totals for each release, keyed by bundle ID.
     releases: SortedMap<String, Release>,
+    /// Totals of releases that have no route yet. After an upgrade or restart, the ingress reports
+    /// its backlog before the daemon has computed any routes.
+    unknown: SortedMap<String, RequestStats>,
     rejected: SortedMap<u16, u64>,
+}
+
+impl Totals {
+    fn add_release(&mut self, id: &str, service: String, digest: String) {
+        let counts = self.unknown.remove(id).unwrap_or_default();
+        self.releases
+            .insert(id.to_owned(), Release { service, digest, counts, unrouted_since: None });
+    }
 }
 
 #[derive(Debug)]
@@ -57,13 +70,13 @@ impl RequestMetrics {
     }
 
     pub fn sync_releases(&self, view: &View, table: &RoutingTable) {
-        let releases = &mut self.totals().releases;
+        let mut totals = self.totals();
         let now = Instant::now();
-        releases.retain(|_, release| {
+        totals.releases.retain(|_, release| {
             now - *release.unrouted_since.get_or_insert(now) < UNROUTED_SERIES_TTL
         });
         for (name, id) in table.bundles.values() {
-            if let Some(release) = releases.get_mut(id) {
+            if let Some(release) = totals.releases.get_mut(id) {
                 release.unrouted_since = None;
                 continue;
             }
@@ -72,17 +85,21 @@ impl RequestMetrics {
                 id.split('-').map(|part| format!("{part:.7}")).collect::<Vec<_>>().join("-");
             let loaded = view.bundles_by_display_id(id).find_map(|id| view.display_name_of(id));
             let service = loaded.unwrap_or_else(|| name.to_string());
-            let counts = RequestStats::default();
-            releases.insert(id.clone(), Release { service, digest, counts, unrouted_since: None });
+            totals.add_release(id, service, digest);
         }
     }
 
     /// Adds the request metrics reported by an ingress worker to the totals. Unknown releases and
-    /// invalid status codes are ignored, so a worker cannot create arbitrary metric series.
+    /// invalid status codes are not exported, so a worker cannot create arbitrary metric series.
     pub fn add(&self, delta: &MetricsDelta) {
         let mut totals = self.totals();
         for (id, counts) in &delta.releases {
-            totals.releases.get_mut(id).into_iter().for_each(|release| release.counts.add(counts));
+            if let Some(release) = totals.releases.get_mut(id) {
+                release.counts.add(counts);
+            } else if totals.unknown.len() < UNKNOWN_RELEASES_MAX && id.len() <= BUNDLE_ID_BYTES_MAX
+            {
+                totals.unknown.entry(id.clone()).or_default().add(counts);
+            }
         }
         for (status, count) in delta.rejected.range(100..600) {
             let total = totals.rejected.entry(*status).or_default();
@@ -103,7 +120,7 @@ impl RequestMetrics {
 
 impl Collector for RequestMetrics {
     fn encode(&self, mut encoder: DescriptorEncoder<'_>) -> std::fmt::Result {
-        let Totals { releases, rejected } = &*self.totals();
+        let Totals { releases, rejected, .. } = &*self.totals();
         let series = || {
             releases.values().map(|release| {
                 ([("service", &*release.service), ("digest", &*release.digest)], release.counts)
@@ -151,5 +168,24 @@ impl Collector for RequestMetrics {
                 .encode_counter::<NoLabelSet, _, u64>(count, None)?;
         }
         Ok(())
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn counts_that_arrive_before_the_routes_are_kept() {
+        let metrics = RequestMetrics::default();
+        let counts = RequestStats { errors: 3, ..RequestStats::default() };
+        metrics.add(&MetricsDelta {
+            releases: [("a".to_owned(), counts)].into(),
+            ..MetricsDelta::default()
+        });
+        assert!(metrics.request_counts().is_empty());
+
+        metrics.totals().add_release("a", "shop/web".to_owned(), "a".to_owned());
+        assert_eq!(metrics.request_counts()[0].errors, 3);
     }
 }
