@@ -37,7 +37,7 @@ use crate::domains::store::{
 
 const LETS_ENCRYPT: &str = "https://acme-v02.api.letsencrypt.org/directory";
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(30);
-const RESPONSE_BYTES_MAX: usize = 48 * 1024;
+pub(super) const RESPONSE_BYTES_MAX: usize = 48 * 1024;
 /// How long to wait for the CA to validate a challenge, and again for it to issue the certificate.
 const STEP_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 const POLL_INTERVAL: Duration = Duration::from_millis(200);

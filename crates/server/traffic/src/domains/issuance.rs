@@ -23,9 +23,10 @@ use crate::domains::acme::{
     settings_id,
 };
 use crate::domains::check::choose_challenge;
+use crate::domains::renewal_info::EarlyRenewals;
 use crate::domains::store::{Certificate, CertificateSet, delete_secret, load_certificates};
 
-const LEASE: &str = "certificates";
+pub(super) const LEASE: &str = "certificates";
 const CONCURRENT_REQUESTS_MAX: usize = 4;
 const CONCURRENT_CHECKS_MAX: usize = 32;
 /// Time for a new route or ACME account to reach all ingresses. Domain checks that fail within this
@@ -69,6 +70,7 @@ pub(super) fn needs_acme(certificates: &CertificateSet, name: &HostPattern) -> b
 }
 
 fn due_at(
+    app: &App,
     view: &View,
     certificates: &CertificateSet,
     settings: &AcmeSettings,
@@ -77,6 +79,7 @@ fn due_at(
     let current = certificates.get(name, Source::Acme).filter(|certificate| {
         certificate.directory.as_deref() == Some(directory_url(settings))
             && certificate.rotation == last_rotation(view)
+            && !app.extension::<EarlyRenewals>().contains(certificate)
     });
     current
         .map(Certificate::renew_at)
@@ -143,7 +146,7 @@ pub(super) async fn request_due_certificates(app: App) {
             let settings = Arc::new(load_acme_settings(&app, &view));
             for &name in &names {
                 let key = (name.clone(), settings_version(&view));
-                let due_at = due_at(&view, &certificates, &settings, name);
+                let due_at = due_at(&app, &view, &certificates, &settings, name);
                 let running = previous.remove(&key).filter(|task| !task.is_finished());
                 let start = || {
                     try_issue(app.clone(), name.clone(), Arc::clone(&settings), Arc::clone(&limits))
@@ -218,7 +221,7 @@ async fn try_issue(app: App, name: HostPattern, settings: Arc<AcmeSettings>, lim
             commit(&app.node, Command::ReadQuorum).await?;
             let view = app.node.view().await?;
             let certificates = load_certificates(&app, &view);
-            if due_at(&view, &certificates, &settings, &name) > wall() {
+            if due_at(&app, &view, &certificates, &settings, &name) > wall() {
                 return anyhow::Ok(());
             }
 

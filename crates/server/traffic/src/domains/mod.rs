@@ -3,6 +3,7 @@
 //! - `store.rs` stores certificates as cluster secrets and passes them to the ingress.
 //! - `ca.rs` issues certificates for private names.
 //! - `issuance.rs` decides when to request a certificate from an ACME CA.
+//! - `renewal_info.rs` detects certificates that the CA wants renewed early.
 //! - `check.rs` checks that a domain resolves to the cluster.
 //! - `acme.rs` performs one request, using `dns.rs` for DNS-01 challenges.
 
@@ -11,6 +12,7 @@ pub mod ca;
 mod check;
 mod dns;
 pub mod issuance;
+mod renewal_info;
 pub mod routes;
 pub mod store;
 
@@ -20,10 +22,12 @@ use conduct_base::setup::Setup;
 
 pub fn start(setup: &mut Setup) -> anyhow::Result<()> {
     setup.add_extension(Arc::new(store::CertificateCache::default()));
+    setup.add_extension(Arc::new(renewal_info::EarlyRenewals::default()));
     setup.peers.register::<store::CertificatesRequest>();
     if setup.app.settings.node_type.is_core() {
         setup.server_task("domain-ca", ca::issue_missing_certificates);
         setup.server_task("certificate-orders", issuance::request_due_certificates);
+        setup.server_task("certificate-renewal-info", renewal_info::poll);
     }
     Ok(())
 }
