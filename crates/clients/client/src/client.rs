@@ -6,7 +6,7 @@ use std::sync::{Once, OnceLock};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
-use conduct_api::ERROR_CODE_HEADER;
+use conduct_api::{ALTERNATIVES_PREFIX, ERROR_CODE_HEADER};
 use conduct_model::Digest;
 use percent_encoding::{AsciiSet, NON_ALPHANUMERIC, utf8_percent_encode};
 use rand::TryRng as _;
@@ -49,6 +49,8 @@ impl Default for Limits {
 }
 
 const USER_AGENT: &str = concat!("conduct/", env!("CARGO_PKG_VERSION"));
+/// Any response to this path, even an error, shows that a node is not frozen.
+const PROBE_PATH: &str = "/healthz";
 const JSON: &str = "application/json, */*;q=0.5";
 /// Maximum size of an error response body to read for display.
 const ERROR_BYTES_MAX: u64 = 64 * 1024;
@@ -226,6 +228,16 @@ impl Client {
             }
 
             let url = node.target.root();
+            // The cluster may have no quorum, so a frozen node is not worth the long timeout of a
+            // change.
+            if unavailable.is_some() && id.is_some() {
+                let probe = http.get(node.target.url(PROBE_PATH)).timeout(self.limits.connect);
+                if let Err(error) = probe.send().await {
+                    tried.push(Attempt { url, reason: root_cause(&error) });
+                    continue;
+                }
+            }
+
             let response = match send(builder).await {
                 Ok(response) => response,
                 Err(SendError::Request(error)) => return Err(error),
@@ -249,7 +261,27 @@ impl Client {
             }
         }
 
+        if let Some(ClientError::Status { body, .. }) = &mut unavailable {
+            *body = remove_failed_alternatives(body, &tried);
+        }
         Err(unavailable.unwrap_or(ClientError::Unreachable { tried }))
+    }
+}
+
+/// Removes the nodes that have just failed to respond from those that an error message suggests.
+fn remove_failed_alternatives(message: &str, failed: &[Attempt]) -> String {
+    let Some((reason, hosts)) = message.split_once(ALTERNATIVES_PREFIX) else {
+        return message.to_owned();
+    };
+    let has_failed = |host: &str| {
+        let mut urls = failed.iter().filter_map(|attempt| reqwest::Url::parse(&attempt.url).ok());
+        urls.any(|url| url.host_str().is_some_and(|name| name.trim_matches(['[', ']']) == host))
+    };
+    let hosts: Vec<&str> = hosts.split(" or ").filter(|host| !has_failed(host)).collect();
+    if hosts.is_empty() {
+        reason.to_owned()
+    } else {
+        format!("{reason}{ALTERNATIVES_PREFIX}{}", hosts.join(" or "))
     }
 }
 

@@ -178,7 +178,7 @@ impl AppState {
         let others: Vec<String> = ask.iter().map(|node| host_of(&view, *node)).collect();
         let others = match others.as_slice() {
             [] => String::new(),
-            others => format!("\ntry another node: {}", others.join(" or ")),
+            others => format!("{}{}", conduct_api::ALTERNATIVES_PREFIX, others.join(" or ")),
         };
         let text = format!(
             "{} is quarantined ({reason}): it can reach {reached} of {voters} voters and is \

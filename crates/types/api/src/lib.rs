@@ -133,3 +133,5 @@ pub use webhooks::{
 
 /// Response header with a machine-readable error code. The body holds the human-readable message.
 pub const ERROR_CODE_HEADER: &str = "conduct-error";
+/// Precedes the hosts that a `quarantined` error suggests, which are separated by ` or `.
+pub const ALTERNATIVES_PREFIX: &str = "\ntry another node: ";

@@ -67,13 +67,31 @@ fn mutations_fail_over_with_the_same_idempotency_key() {
 
     let accepted = run(client.scale("a", 1, None, false)).expect("accepted");
     assert_eq!(accepted.bundle_id, "0a");
-    let key = |server: &FakeServer| server.requests()[0].headers["idempotency-key"].clone();
+    let key =
+        |server: &FakeServer| server.requests().last().unwrap().headers["idempotency-key"].clone();
     assert_eq!(key(&quarantined), key(&healthy));
     assert_eq!(quarantined.requests()[0].headers["content-length"], "0");
 
     let alone = Client::new([target(&quarantined)], limits());
     let error = run(alone.scale("a", 1, None, false)).expect_err("the node is quarantined");
     assert_eq!((error.status(), error.code()), (Some(503), Some("quarantined")));
+}
+
+#[test]
+fn a_frozen_node_is_neither_sent_a_rejected_change_nor_suggested() {
+    let quarantined = FakeServer::new(
+        "> PUT /v2/bundles/a?scale=1\n< 503 text/plain conduct-error=quarantined\n\
+         no quorum\ntry another node: 127.0.0.1 or 10.0.0.3",
+    );
+    let frozen =
+        FakeServer::new("> GET /healthz\n< silence\n> PUT /v2/bundles/a?scale=1\n< silence");
+    let client = Client::new([target(&quarantined), target(&frozen)], limits());
+
+    let Err(ClientError::Status { body, .. }) = run(client.scale("a", 1, None, false)) else {
+        panic!("expected the error of the quarantined node");
+    };
+    assert_eq!(body, "no quorum\ntry another node: 10.0.0.3");
+    assert_eq!(frozen.request_lines(), ["GET /healthz"]);
 }
 
 #[test]
