@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use conduct_tests::client::{TestUser, WITH_AUTH, conduct, json};
 use conduct_tests::receiver::{Receiver, RecordedRequest};
-use conduct_tests::{Bundle, eventually, holds};
+use conduct_tests::{Bundle, eventually, holds, run};
 
 use crate::harness::instances::CRASH_TAG;
 use crate::harness::{Cluster, clock};
@@ -64,4 +64,29 @@ fn a_scoped_token_sees_only_the_problems_of_its_projects() {
     let projects: serde_json::Value =
         serde_json::from_str(shop.conduct("project list -o json").ok()).unwrap();
     assert_eq!(projects[0]["problems"], 1);
+}
+
+#[test]
+fn a_failed_job_is_removed_with_its_schedule() {
+    let cluster = Cluster::start(1);
+    let node = &cluster[0];
+    let job = Bundle::ready(cluster.dir(), "report", &format!("tags = [{CRASH_TAG}]"));
+    for is_started_manually in [false, true] {
+        run(node.conduct(&["schedule", "set", "report", "0 3 29 2 *"]).arg(job.archive())).ok();
+        if is_started_manually {
+            node.scale(node.json("/v2/bundles").unwrap()[0]["bundleId"].as_str().unwrap(), 1);
+            eventually("the job has failed", || {
+                let bundles = node.json("/v2/bundles")?;
+                holds(bundles[0]["hasError"] == true, bundles)
+            });
+        } else {
+            assert_ne!(run(&mut node.conduct(&["schedule", "run", "report"])).code, 0);
+        }
+
+        run(&mut node.conduct(&["schedule", "remove", "report"])).ok();
+        eventually("the job is gone", || {
+            let bundles = node.json("/v2/bundles")?;
+            holds(bundles[0].is_null(), bundles)
+        });
+    }
 }

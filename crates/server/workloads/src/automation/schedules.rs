@@ -20,7 +20,9 @@ use conduct_base::node::{NodeHandle, random_id};
 use conduct_base::openapi::List;
 use conduct_base::route::Route;
 use conduct_model::{BundleId, Restart, SortedSet, SystemName, TimeSpan, WallTime};
-use conduct_node::{Command, CronPolicy, Run, RunState, Schedule, ScheduleControl, View};
+use conduct_node::{
+    BundleView, Command, CronPolicy, Run, RunState, Schedule, ScheduleControl, View,
+};
 use croner::Cron;
 use jiff::ZonedDateTime;
 use jiff::tz::TimeZone;
@@ -321,6 +323,18 @@ async fn set(
     Ok(Json(describe(&view, system, &name, schedule)))
 }
 
+fn is_job_of(bundle: &BundleView, system: &SystemName, name: &str) -> bool {
+    bundle.descriptor.as_ref().is_some_and(|descriptor| {
+        descriptor.restart == Restart::Never
+            && descriptor.name == name
+            && descriptor.system.name == *system
+    })
+}
+
+fn has_instances(bundle: &BundleView) -> bool {
+    !bundle.instances.is_empty() || !bundle.assigned.is_empty()
+}
+
 /// Unloads a schedule's job bundles, except for `keep` and those that are still running.
 async fn unload_jobs(
     app: &App,
@@ -329,12 +343,9 @@ async fn unload_jobs(
     keep: Option<BundleId>,
 ) -> Result<(), ApiError> {
     for (id, bundle) in &app.view().await?.bundles {
-        let is_job = bundle.descriptor.as_ref().is_some_and(|descriptor| {
-            descriptor.restart == Restart::Never
-                && descriptor.name == name
-                && descriptor.system.name == *system
-        });
-        if is_job && Some(*id) != keep && bundle.scale() == 0 && bundle.instances.is_empty() {
+        // A run that waits for an instance survives an update of its schedule, but not the removal.
+        let is_needed = keep.is_some_and(|keep| keep == *id || bundle.scale() > bundle.completed);
+        if is_job_of(bundle, system, name) && !is_needed && !has_instances(bundle) {
             app.send(Command::Unload { bundle: *id }).await?;
         }
     }
@@ -429,6 +440,13 @@ async fn remove(
     let done =
         change(&app, client, "remove the schedule", &name, Command::delete::<Schedule>(&key))
             .await?;
+
+    // The last run's instance may still be listed, or another run may have started since the check.
+    // A job that outlasts the wait stays loaded.
+    let is_busy = |bundle: &BundleView| is_job_of(bundle, &system, &name) && has_instances(bundle);
+    let mut views = app.node.views();
+    let idle = views.wait_for(|latest| !latest.bundles.values().any(is_busy));
+    drop(tokio::time::timeout(ACTION_TIMEOUT, idle).await);
     unload_jobs(&app, &system, &name, None).await?;
     Ok(done)
 }
