@@ -21,10 +21,11 @@ mod commands {
 
 use std::ffi::OsString;
 use std::io::{self, Write};
+use std::path::PathBuf;
 use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
-use conduct_daemon::{EXIT_CONFIG, report_error};
+use conduct_daemon::{EXIT_CONFIG, report_error, restore_binary};
 use conductd::settings;
 
 use crate::commands::{
@@ -62,6 +63,12 @@ enum Command {
     Doctor(doctor::Args),
     Unit(unit::Args),
     Config(config::Args),
+    /// Used by the systemd unit: reinstall the old binary after an interrupted upgrade
+    #[command(hide = true)]
+    RestoreBinary {
+        /// Path of the installed binary
+        binary: PathBuf,
+    },
 }
 
 fn main() -> ExitCode {
@@ -102,6 +109,7 @@ fn main() -> ExitCode {
         Command::Doctor(args) => doctor::run(&args, settings),
         Command::Unit(_) => unit::run(settings),
         Command::Config(args) => config::run(&args, settings),
+        Command::RestoreBinary { binary } => restore_binary(&binary).map(|()| ExitCode::SUCCESS),
     };
 
     outcome.unwrap_or_else(|error| {

@@ -382,6 +382,34 @@ fn upgrade_interrupted_by_a_crash_or_stop_is_rolled_back() {
 }
 
 #[test]
+fn the_unit_rolls_back_after_a_crash_even_if_the_new_binary_cannot_start() {
+    if !have("openssl", "openssl") {
+        return;
+    }
+
+    let mut cluster = start(&binary("conductd"), &[LONG_TIMEOUT], &[&[]]);
+    let old = digest(&cluster[0].binary());
+    let unit = run(&mut cluster[0].conductd(&["unit"]));
+    let step = unit.ok().lines().find_map(|line| line.strip_prefix("ExecStartPre=-")).unwrap();
+
+    // The trial run kills the upgrade supervisor.
+    fs::rename(broken_daemon(&cluster, "kill -KILL $PPID"), cluster[0].binary()).unwrap();
+    let node = &mut cluster[0];
+    node.signal("USR2");
+    node.wait_exit();
+    eventually("no process is left", || holds(node.processes().is_empty(), node.processes()));
+    eventually("the port is free", || {
+        TcpListener::bind(node.control()).map_err(|error| error.to_string())
+    });
+
+    sh(cluster.dir(), &step.replace("$$", "$"));
+    assert_eq!(digest(&cluster[0].binary()), old);
+    cluster.start_node(0);
+    check_builds(&cluster, &[&old]);
+    assert!(!cluster[0].binary().with_extension("fallback").is_symlink());
+}
+
+#[test]
 fn package_upgrade_is_rolled_back_if_the_daemon_crashes_after_startup() {
     if !have("openssl", "openssl") {
         return;

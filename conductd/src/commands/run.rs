@@ -5,8 +5,8 @@ use std::time::Duration;
 use anyhow::Context;
 use conduct_daemon::{
     EXIT_CONFIG, Handover, LoopExit, PermanentError, Settings, Sockets, StopReason, Upgrades,
-    disable_core_dumps, ensure_not_left, mark_left, report_error, roll_back_after_crash, run_node,
-    start_log, write_fatal_error,
+    disable_core_dumps, ensure_not_left, mark_left, report_error, restored_settings,
+    roll_back_after_crash, run_node, start_log, write_fatal_error,
 };
 
 use crate::addresses::wait_for_addresses;
@@ -33,8 +33,12 @@ pub(crate) struct Args {
 pub(crate) fn run(args: &Args, settings: &SettingsArgs) -> anyhow::Result<ExitCode> {
     let options = settings;
     let handover = Handover::from_env();
-    let sources = match &handover {
-        Some(received) => Sources { file: Some(received.settings_file()), ..Sources::default() },
+    let fallback = match &handover {
+        Some(received) => Some(received.settings_file()),
+        None => restored_settings(|| options.read().ok())?,
+    };
+    let sources = match fallback {
+        Some(file) => Sources { file: Some(file), ..Sources::default() },
         None => options.sources(),
     };
     let effective = sources.read()?;

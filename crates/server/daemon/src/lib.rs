@@ -42,6 +42,7 @@ pub use daemon::{PermanentError, RuntimeFactory, run_embedded_node, run_node};
 pub use conduct_admin::upgrades::Upgrades;
 pub use conduct_admin::upgrades::files::UpgradeDir;
 pub use conduct_admin::upgrades::trial::{
-    Handover, LIVENESS_PATH, probe_daemon, report_error, roll_back_after_crash,
+    Handover, LIVENESS_PATH, probe_daemon, report_error, restore_binary, restored_settings,
+    roll_back_after_crash,
 };
 pub use conduct_storage::snapshots::restic::find_restic;

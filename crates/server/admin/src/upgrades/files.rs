@@ -51,6 +51,25 @@ impl UpgradeDir {
         self.0.join("fallback")
     }
 
+    /// Links to the fallback binary from beside the installed `binary`, where the systemd unit finds
+    /// it without reading any settings.
+    pub(super) fn link_fallback(&self, binary: &Path) -> anyhow::Result<()> {
+        let link = fallback_link(binary);
+        if link.is_symlink() {
+            fs::remove_file(&link)?;
+        }
+        std::os::unix::fs::symlink(self.fallback(), &link)?;
+        Ok(sync_dir(binary.parent().unwrap_or(binary))?)
+    }
+
+    pub(super) fn unlink_fallback(&self, binary: &Path) -> io::Result<()> {
+        let link = fallback_link(binary);
+        if fs::read_link(&link).is_ok_and(|target| target == self.fallback()) {
+            fs::remove_file(link)?;
+        }
+        Ok(())
+    }
+
     /// Returns the path of the settings to roll back to if the current upgrade fails.
     pub(super) fn fallback_settings(&self) -> PathBuf {
         self.0.join("fallback.conf")
@@ -186,6 +205,15 @@ impl UpgradeDir {
         }
         Ok(())
     }
+}
+
+fn fallback_link(binary: &Path) -> PathBuf {
+    binary.with_added_extension("fallback")
+}
+
+/// Returns the state directory of the node that has begun to replace `binary`.
+pub(super) fn linked_state_dir(binary: &Path) -> Option<PathBuf> {
+    Some(fs::read_link(fallback_link(binary)).ok()?.parent()?.parent()?.to_owned())
 }
 
 /// Returns whether the file now at `binary` is the one that this process is running.

@@ -126,6 +126,11 @@ impl Upgrades {
         if let Err(error) = clean_up().and(reap_keepers().map_err(Into::into)) {
             tracing::warn!(error = format!("{error:#}"), "failed to complete the last upgrade");
         }
+        if !is_trial_run()
+            && let Err(error) = self.dir.unlink_fallback(&self.binary)
+        {
+            tracing::warn!(%error, "could not remove the link to the old binary");
+        }
     }
 
     /// Waits until an upgrade is ready. The daemon must then stop and call [`Upgrades::hand_over`].
@@ -306,6 +311,10 @@ impl Upgrades {
             replace_file(&dir.fallback_settings(), &listing)?;
             if !is_same_file || !is_running(&trial.program) {
                 install(CURRENT_EXE.as_ref(), &dir.fallback())?;
+                // A rootless daemon cannot write there, but its package can still be upgraded.
+                if let Err(error) = dir.link_fallback(&trial.program) {
+                    tracing::warn!(%error, "could not link to the old binary, so a rollback after a crash depends on the new one");
+                }
             }
             dir.update_history(|history| history.last = Some(last))?;
             if new != trial.program

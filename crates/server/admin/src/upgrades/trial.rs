@@ -12,13 +12,14 @@
 //! If the process does die during a trial, for example in a power loss, the next start rolls back.
 
 use std::convert::Infallible;
+use std::fs::File;
 use std::os::unix::process::CommandExt;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 use std::time::Duration;
 
 use anyhow::Context;
-use conduct_api::{UpgradeState, paths};
+use conduct_api::{Upgrade, UpgradeState, paths};
 use conduct_base::log;
 use conduct_base::process::{Signals, notify_service_manager};
 use conduct_base::settings::Settings;
@@ -26,6 +27,7 @@ use conduct_base::sockets::{SOCKETS_VARIABLE, get_from_daemon};
 use conduct_base::state_dir::daemon_pid;
 use conduct_client::file_digest;
 use conduct_runtime::listed_children;
+use nix::fcntl::Flock;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use serde::{Deserialize, Serialize};
@@ -33,7 +35,7 @@ use tokio::process::Child;
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::{Instant, sleep, timeout};
 
-use super::files::{CURRENT_EXE, UpgradeDir, install, is_running};
+use super::files::{CURRENT_EXE, UpgradeDir, install, is_running, linked_state_dir};
 use super::keeper::LeaseKeeper;
 
 /// Environment variable that passes the upgrade state (a [`Handover`]) across `exec` as JSON.
@@ -144,21 +146,53 @@ pub(super) fn is_trial_run() -> bool {
     std::env::var_os(TRIAL_VARIABLE).is_some()
 }
 
-/// Rolls back an upgrade if the previous daemon process died partway through it. The rollback
-/// executes the old binary with the old settings.
-pub fn roll_back_after_crash(binary: &Path, settings: &Settings) -> anyhow::Result<()> {
-    let state_dir = settings.state_dir.clone();
-    let dir = UpgradeDir::new(&settings.state_dir);
+/// Returns the last upgrade if it is unfinished and no process is working on it.
+fn lock_interrupted_upgrade(state_dir: &Path) -> anyhow::Result<Option<(Upgrade, Flock<File>)>> {
+    let dir = UpgradeDir::new(state_dir);
     // An unreadable history must not prevent startup. The error is logged later.
     let last = dir.history().unwrap_or_default().last;
     let Some(last) =
         last.filter(|upgrade| upgrade.state == UpgradeState::Running && !is_trial_run())
     else {
-        return Ok(());
+        return Ok(None);
     };
-    let (Some(_lock), None) = (dir.lock_trial()?, daemon_pid(&state_dir)?) else {
-        return Ok(());
+    let (Some(lock), None) = (dir.lock_trial()?, daemon_pid(state_dir)?) else {
+        return Ok(None);
     };
+    Ok(Some((last, lock)))
+}
+
+/// Reinstalls the old binary at `binary` after an interrupted upgrade. The systemd unit runs this in
+/// the old binary, because the new one may be unable to start. The daemon then records the failure.
+pub fn restore_binary(binary: &Path) -> anyhow::Result<()> {
+    let Some(state_dir) = linked_state_dir(binary) else { return Ok(()) };
+    let Some((last, _lock)) = lock_interrupted_upgrade(&state_dir)? else { return Ok(()) };
+    // The operator may have installed another binary since.
+    if file_digest(binary)?.0.to_string() == last.to.digest {
+        install(&UpgradeDir::new(&state_dir).fallback(), binary)?;
+    }
+    Ok(())
+}
+
+/// Returns the last known good settings file if [`restore_binary`] has just reinstalled this binary.
+/// Nodes can share a binary, so the state directory must match, unless `configured` cannot tell it.
+pub fn restored_settings(
+    configured: impl FnOnce() -> Option<Settings>,
+) -> anyhow::Result<Option<PathBuf>> {
+    let binary = std::env::current_exe().context("could not locate the conductd binary")?;
+    let is_own = |dir: &PathBuf| configured().is_none_or(|settings| settings.state_dir == *dir);
+    let Some(state_dir) = linked_state_dir(&binary).filter(is_own) else { return Ok(None) };
+    let Some((last, _lock)) = lock_interrupted_upgrade(&state_dir)? else { return Ok(None) };
+    let is_restored = file_digest(&binary)?.0.to_string() == last.from.digest;
+    Ok(is_restored.then(|| UpgradeDir::new(&state_dir).fallback_settings()))
+}
+
+/// Rolls back an upgrade if the previous daemon process died partway through it. The rollback
+/// executes the old binary with the old settings.
+pub fn roll_back_after_crash(binary: &Path, settings: &Settings) -> anyhow::Result<()> {
+    let state_dir = settings.state_dir.clone();
+    let dir = UpgradeDir::new(&settings.state_dir);
+    let Some((last, _lock)) = lock_interrupted_upgrade(&state_dir)? else { return Ok(()) };
 
     let is_new_binary = last.to != last.from;
     // There is nothing to roll back if the new binary was never installed or the operator has since
