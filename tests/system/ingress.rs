@@ -95,10 +95,13 @@ fn a_node_that_is_shut_down_closes_its_ports_and_finishes_its_requests() {
     let ingress = cluster[stopped].ingress();
     wait_for_route(&cluster[stopped]);
     let mut client = http::Connection::open(ingress).unwrap();
+    let sent_at = Instant::now();
     client.request("GET", "/web/slower", &[], b"").unwrap();
 
     run(&mut cluster[stopped].conductd(&["drain", "--stop"])).ok();
     assert_eq!(cluster[stopped].wait_exit(), 0);
+    // A reboot kills the ingress as soon as the daemon has exited. The request takes 10 s.
+    assert!(sent_at.elapsed() >= Duration::from_secs(10), "the daemon did not wait");
     eventually("the port is closed", || {
         let opened = http::Connection::open(ingress).map(drop);
         holds(opened.is_err(), opened)

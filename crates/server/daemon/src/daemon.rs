@@ -38,7 +38,7 @@ use conduct_network::stop_router;
 use conduct_node::{ArchiveEvent, Config};
 use conduct_observe::console;
 use conduct_observe::event_store::EventStore;
-use conduct_runtime::{Runtime, stop_ingress};
+use conduct_runtime::Runtime;
 use conduct_storage::archives::Archives;
 use conduct_storage::transfers::{PeerArchives, Transfers};
 use conduct_storage::{images, volumes};
@@ -226,10 +226,15 @@ async fn run(
     let runs = app.runtime.runs().to_owned();
     let helpers: &[fn(&Path) -> std::io::Result<()>] = match exit {
         LoopExit::Stopped | LoopExit::Panicked => &[],
-        // The router still carries volume replication and draining ingress connections.
-        LoopExit::ShutDown => &[stop_ingress],
-        LoopExit::Left | LoopExit::Rejected(_) => &[stop_ingress, stop_router],
+        // The router still carries volume replication.
+        LoopExit::ShutDown => &[ingress::drain],
+        LoopExit::Left | LoopExit::Rejected(_) => &[ingress::drain, stop_router],
     };
+    if is_standalone && !helpers.is_empty() {
+        // This disarms systemd's watchdog, which nothing feeds once the node loop has exited.
+        let micros = nodes::admin::EXIT_TIMEOUT.as_micros();
+        notify_service_manager(&format!("STOPPING=1\nEXTEND_TIMEOUT_USEC={micros}"));
+    }
     let stop_helpers = move || helpers.iter().try_for_each(|stop_helper| stop_helper(&runs));
     if let Err(error) = conduct_io::tasks::spawn_blocking(stop_helpers).await? {
         tracing::warn!(%error, "could not stop the ingress or the container network");

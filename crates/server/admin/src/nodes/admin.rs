@@ -34,8 +34,9 @@ const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 /// How long shutdown waits for in-flight admin requests to finish.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// How long to wait for the daemon to exit after its final response.
-const EXIT_TIMEOUT: Duration = Duration::from_secs(20);
+/// How long to wait for the daemon to exit after its final response. This includes 60 s for the
+/// in-flight requests of the ingress.
+pub const EXIT_TIMEOUT: Duration = Duration::from_secs(90);
 const CHECK_INTERVAL: Duration = Duration::from_millis(20);
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]

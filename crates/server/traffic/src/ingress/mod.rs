@@ -20,9 +20,10 @@ use std::ffi::OsString;
 use std::fs::{self, DirBuilder};
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
+use std::path::Path;
 use std::process::{ExitCode, Stdio};
 use std::sync::{Arc, Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use conduct_base::app::App;
 use conduct_base::clock;
@@ -47,6 +48,7 @@ use crate::services::network::PublicPorts;
 use crate::services::proxies::Proxies;
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(30);
+const DRAIN_POLL_INTERVAL: Duration = Duration::from_millis(20);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 /// How often to reap exited processes of a previous ingress, which may be children of this daemon.
 const REAP_INTERVAL: Duration = Duration::from_secs(10);
@@ -143,6 +145,25 @@ pub async fn start(setup: &mut Setup) -> anyhow::Result<()> {
         let channel = initial_channel.lock().unwrap_or_else(PoisonError::into_inner).take();
         keep_running(app, launch.clone(), channel, inputs.clone(), first_version)
     });
+    Ok(())
+}
+
+/// Stops the ingress, and blocks until its in-flight requests have finished or timed out.
+pub fn drain(runs: &Path) -> io::Result<()> {
+    stop_ingress(runs)?;
+    let workers = match fs::File::open(supervisor::worker_lock_path(runs)) {
+        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+        opened => opened?,
+    };
+
+    let deadline = Instant::now() + worker::SHUTDOWN_TIMEOUT;
+    while workers.try_lock().is_err() {
+        if Instant::now() > deadline {
+            tracing::warn!("an ingress worker is still running; its requests may be interrupted");
+            break;
+        }
+        std::thread::sleep(DRAIN_POLL_INTERVAL);
+    }
     Ok(())
 }
 

@@ -97,6 +97,20 @@ pub(super) fn open_log(path: &Path) -> io::Result<File> {
     File::options().create(true).append(true).mode(0o600).open(path)
 }
 
+/// Returns the path of the file on which every worker holds a shared lock until it exits.
+pub(super) fn worker_lock_path(runs: &Path) -> PathBuf {
+    ingress_socket(runs).with_file_name("workers.lock")
+}
+
+/// Takes the lock that a new worker inherits. The file is read-only, because workers are untrusted.
+fn share_worker_lock(runs: &Path) -> io::Result<File> {
+    let path = worker_lock_path(runs);
+    open_log(&path)?;
+    let file = File::open(path)?;
+    file.try_lock_shared().map_err(io::Error::other)?;
+    Ok(file)
+}
+
 /// Runs the supervisor until it is no longer needed. Signals readiness once the ports are open.
 /// Returns the channels of the workers, which are still running.
 pub(super) async fn run(launch: LaunchConfig) -> anyhow::Result<Vec<Arc<Channel>>> {
@@ -334,6 +348,10 @@ impl Supervisor {
             let started_at = Instant::now();
             let serve = async {
                 let (channel, worker_end) = Channel::pair(SocketKind::Packets)?;
+                // A full disk must not prevent the worker from starting.
+                let worker_lock = share_worker_lock(&self.launch.runs).inspect_err(|error| {
+                    tracing::warn!(%error, "a shutdown will not wait for the worker's requests");
+                });
                 let mut child = reexec_command("ingress-worker", &self.launch)?
                     // By default mimalloc reserves 1 GiB at once, which would escape the memory limit.
                     .env("MIMALLOC_ARENA_RESERVE", "64MiB")
@@ -341,7 +359,7 @@ impl Supervisor {
                     // Larger thread caches make up for the shared lock.
                     .env("GLIBC_TUNABLES", "glibc.malloc.arena_max=1:glibc.malloc.tcache_count=128")
                     .stdin(worker_end)
-                    .stdout(Stdio::null())
+                    .stdout(worker_lock.map_or_else(|_| Stdio::null(), Stdio::from))
                     .spawn()?;
                 self.manage_worker(Arc::new(channel), None).await;
                 child.start_kill()?;

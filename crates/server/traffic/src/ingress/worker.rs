@@ -46,7 +46,7 @@ const ROUTER_LINK_TIMEOUT: Duration = Duration::from_secs(1);
 const DRAIN_TIMEOUT: Duration = Duration::from_secs(3600);
 /// How long in-flight requests may run after the supervisor exits. Exceeds the default response
 /// timeout of 50 s.
-const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
+pub(super) const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(60);
 /// Memory that an ingress worker may use for routes, certificates, logs and thread stacks, in
 /// addition to its memory budget for connections.
 const UNBUDGETED_BYTES_MAX: u64 = 512 << 20;
