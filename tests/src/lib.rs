@@ -12,6 +12,7 @@
 //! * [`Load`] generates HTTP traffic while a test changes the cluster
 //! * [`databases`] writes to PostgreSQL and Redis, and detects lost writes and split brain
 //! * [`differential`] compares conduct with Docker Compose
+//! * [`gitea`] runs a real Git server and OIDC provider
 //! * [`history`] checks client histories recorded under fault injection
 //! * [`receiver`] and [`prometheus`] act as external systems
 //! * [`previous`] provides the binaries of the previous release
@@ -32,6 +33,7 @@ pub mod client;
 mod cluster;
 pub mod databases;
 pub mod differential;
+pub mod gitea;
 pub mod history;
 pub mod http;
 pub mod images;
