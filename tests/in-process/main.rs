@@ -24,6 +24,7 @@ mod logs;
 mod node_failures;
 mod node_keys;
 mod observability;
+mod oidc;
 mod output;
 mod pipeline;
 mod placement;

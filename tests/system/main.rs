@@ -62,6 +62,7 @@ mod samples;
 mod secrets;
 mod service_locator;
 mod sessions;
+mod single_sign_on;
 mod snapshots;
 mod speed;
 mod state_directory;

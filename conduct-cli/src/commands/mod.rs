@@ -37,6 +37,7 @@ mod members;
 mod monitor;
 mod network;
 mod node;
+mod oidc;
 mod overview;
 mod port;
 mod port_forward;
@@ -181,8 +182,9 @@ commands! {
             Node => node,
             Cluster => cluster needs Admin,
         }
-        Shared("Manage access tokens and resource quotas") => {
+        Shared("Manage access tokens, OIDC logins and resource quotas") => {
             Token => token needs Admin,
+            Oidc => oidc needs Admin,
             Quota => quota needs Admin,
         }
         Shared("Switch between clusters, or manage registry credentials") => {

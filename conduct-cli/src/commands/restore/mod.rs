@@ -70,7 +70,7 @@ pub(crate) struct Args {
     /// are not in the backup are kept
     #[arg(long, alias = "force")]
     merge: bool,
-    /// Do not restore access tokens
+    /// Do not restore access tokens, OIDC rules or single sign-on
     #[arg(long)]
     without_tokens: bool,
     /// Do not restore floating IPs, for example because the original cluster still uses them
@@ -122,7 +122,9 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     let current = client.state().await?;
     let steps = plan(&current, &desired, mode);
     let is_included = |object: &SavedObject| match object.kind.as_str() {
-        object_kinds::TOKEN => mode == Mode::Restore && !args.without_tokens,
+        object_kinds::TOKEN | object_kinds::OIDC_RULE | object_kinds::SSO_PROVIDER => {
+            mode == Mode::Restore && !args.without_tokens
+        }
         object_kinds::FLOATING_IP => mode == Mode::Restore && !args.without_floating_ips,
         // An undo must not grant access that has been revoked.
         object_kinds::DOMAIN_AGENT => mode == Mode::Restore,

@@ -22,6 +22,8 @@ use crate::transfer::{
 };
 
 const REDIRECTS_MAX: usize = 10;
+const JSON_BYTES_MAX: u64 = 256 * 1024;
+const FORM: (&str, &str) = ("content-type", "application/x-www-form-urlencoded");
 
 /// HTTP client for servers outside the cluster, with connection pooling.
 #[derive(Debug, Default)]
@@ -141,6 +143,43 @@ impl WebClient {
         body: impl Into<Bytes>,
         timeout: Duration,
     ) -> Result<Bytes, PostError> {
+        self.exchange(url, headers, Some(body.into()), timeout, Limits::default()).await
+    }
+
+    /// Fetches a small JSON document without following redirects. Uses `POST` if there is a form.
+    pub async fn fetch_json(
+        &self,
+        url: &str,
+        authorization: Option<&str>,
+        form: Option<&[(&str, &str)]>,
+        timeout: Duration,
+    ) -> Result<serde_json::Value, PostError> {
+        let mut headers = vec![("accept", "application/json, */*;q=0.5")];
+        headers.extend(authorization.map(|value| ("authorization", value)));
+        let mut body = None;
+        if let Some(fields) = form {
+            let form = serde_urlencoded::to_string(fields).expect("string pairs always serialize");
+            body = Some(Bytes::from(form));
+            headers.push(FORM);
+        }
+
+        let limits = Limits { response_bytes: JSON_BYTES_MAX, ..Limits::default() };
+        let response = self.exchange(url, &headers, body, timeout, limits).await?;
+        serde_json::from_slice(&response).map_err(|error| PostError::Failed {
+            origin: redact_url(url),
+            reason: format!("the response is not JSON: {error}"),
+        })
+    }
+
+    /// Sends a `POST` request, or a `GET` request if there is no body. Does not follow redirects.
+    async fn exchange(
+        &self,
+        url: &str,
+        headers: &[(&str, &str)],
+        body: Option<Bytes>,
+        timeout: Duration,
+        limits: Limits,
+    ) -> Result<Bytes, PostError> {
         let url = Url::parse(url).map_err(|error| PostError::Failed {
             origin: "the URL".to_owned(),
             reason: error.to_string(),
@@ -148,18 +187,20 @@ impl WebClient {
         let origin = url.origin().ascii_serialization();
         let to_error = |reason| PostError::Failed { origin: origin.clone(), reason };
 
-        let request =
-            self.request(Method::POST, &url).map_err(|error| to_error(error.to_string()))?;
+        let request = match body {
+            Some(body) => self.request(Method::POST, &url).map(|request| request.body(body)),
+            None => self.request(Method::GET, &url),
+        };
+        let request = request.map_err(|error| to_error(error.to_string()))?;
         let request =
             headers.iter().fold(request, |request, (name, value)| request.header(*name, *value));
-        let response = request.body(body.into()).timeout(timeout).send().await;
+        let response = request.timeout(timeout).send().await;
         let response = response.map_err(|error| to_error(root_cause(&error.without_url())))?;
         if !response.status().is_success() {
             return Err(PostError::Status { origin, status: response.status() });
         }
 
-        let response =
-            HttpResponse { url: origin.clone(), inner: response, limits: Limits::default() };
+        let response = HttpResponse { url: origin.clone(), inner: response, limits };
         response.bytes().await.map_err(|error| to_error(error.to_string()))
     }
 
@@ -170,8 +211,7 @@ impl WebClient {
         timeout: Duration,
     ) -> Result<Bytes, PostError> {
         let form = serde_urlencoded::to_string(fields).expect("string pairs always serialize");
-        self.post(url, &[("content-type", "application/x-www-form-urlencoded")], form, timeout)
-            .await
+        self.post(url, &[FORM], form, timeout).await
     }
 
     /// Sends `request` with the file at `path` as its body.

@@ -218,11 +218,7 @@ impl AccessRules {
         if required_role.is_none() {
             return Ok(Principal::anonymous(Role::View));
         }
-        if transport == Transport::Plain && !is_local_connection(ends) {
-            let node = ends.destination;
-            let text = format!("only https is accepted from other machines: use https://{node}");
-            return Err(ApiError::new(StatusCode::FORBIDDEN, "https", text));
-        }
+        check_encrypted(connection)?;
 
         match self.authenticate(ends, headers) {
             Some(principal) => Ok(principal),
@@ -478,6 +474,17 @@ pub async fn allow_consoles(
     response
 }
 
+/// Rejects a connection on which credentials could be intercepted.
+pub(crate) fn check_encrypted(connection: Connection) -> Result<(), ApiError> {
+    let Connection { ends, transport } = connection;
+    if transport == Transport::Plain && !is_local_connection(ends) {
+        let node = ends.destination;
+        let text = format!("only https is accepted from other machines: use https://{node}");
+        return Err(ApiError::new(StatusCode::FORBIDDEN, "https", text));
+    }
+    Ok(())
+}
+
 /// Returns whether a connection stays on this machine, where it cannot be eavesdropped on.
 fn is_local_connection(ends: AddressPair) -> bool {
     let source = ends.source.ip().to_canonical();
@@ -519,13 +526,17 @@ const THROTTLED_ADDRESSES_MAX: usize = 1024;
 /// Rate limiter that delays responses to failed authentication attempts. Maps each client IP to the
 /// time at which its latest response is due.
 #[derive(Debug, Default)]
-struct AuthThrottle(Mutex<SortedMap<IpAddr, Instant>>);
+pub(crate) struct AuthThrottle(Mutex<SortedMap<IpAddr, Instant>>);
 
 impl AuthThrottle {
     /// Returns when to respond to an invalid token that arrived from `source` at `now`. Responses
     /// to the same address are spaced out to slow down token guessing. Fails if the delay would be
     /// too long.
-    fn schedule_response(&self, source: IpAddr, now: Instant) -> Result<Instant, ApiError> {
+    pub(crate) fn schedule_response(
+        &self,
+        source: IpAddr,
+        now: Instant,
+    ) -> Result<Instant, ApiError> {
         let mut last = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         last.retain(|_, due| *due > now);
         let due = last.get(&source).copied().unwrap_or(now) + FAILURE_INTERVAL;
@@ -542,7 +553,7 @@ impl AuthThrottle {
 }
 
 /// Splits `host:port`, where the host may be an IPv6 address in brackets.
-fn split_port(host: &str) -> (&str, Option<&str>) {
+pub(crate) fn split_port(host: &str) -> (&str, Option<&str>) {
     match host.rsplit_once(':') {
         Some((name, port)) if !port.contains(']') && !name.is_empty() => (name, Some(port)),
         _ => (host, None),

@@ -319,7 +319,7 @@ pub async fn query_participants(app: &App, view: &View) -> SortedMap<NodeKey, Pa
 
 /// Returns the CA that clients should pin, followed by the CAs that it replaced. During a key
 /// rotation, the new CA is left out until every node has a certificate from it.
-fn published_cas(app: &App) -> Vec<(Digest, String)> {
+pub(crate) fn published_cas(app: &App) -> Vec<(Digest, String)> {
     let mut cas = app.extension::<Keyring>().ca_chain();
     if cas.len() > 1 {
         let rotations = Rotations::from_objects(&app.node.views().borrow().objects);

@@ -6,6 +6,7 @@ pub mod claims;
 pub mod identity;
 pub mod initial_admin;
 pub mod keys;
+pub mod oidc;
 pub mod quotas;
 pub mod secrets;
 pub mod sessions;
@@ -28,5 +29,6 @@ pub fn start(setup: &mut Setup) -> anyhow::Result<()> {
     setup.task("secrets", |app| {
         Secrets::clone(app.extension::<Secrets>()).deliver_updates(app.runtime.clone())
     });
+    oidc::start(setup);
     initial_admin::start(setup)
 }

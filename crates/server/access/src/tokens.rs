@@ -253,15 +253,23 @@ async fn create(
         return Err(already_exists());
     }
 
-    let credentials = LoginCredentials {
-        token: secret,
-        host: Some(app.settings.control_address().to_string()),
-        ca_fingerprint: (!app.settings.has_custom_certificate()).then(|| published_ca(&app).0),
-    };
-    Ok(Json(NewToken {
-        credentials: credentials.to_string(),
+    Ok(Json(describe_new_token(&app, secret, &token)))
+}
+
+pub(crate) fn describe_new_token(app: &App, secret: String, token: &AccessToken) -> NewToken {
+    NewToken {
+        credentials: credentials(app, secret).to_string(),
         expires_at: Timestamp(token.expires_at),
-    }))
+    }
+}
+
+/// Adds what a client needs to reach and authenticate this node to a token.
+pub(crate) fn credentials(app: &App, token: String) -> LoginCredentials {
+    LoginCredentials {
+        token,
+        host: Some(app.settings.control_address().to_string()),
+        ca_fingerprint: (!app.settings.has_custom_certificate()).then(|| published_ca(app).0),
+    }
 }
 
 fn validate(request: &TokenRequest) -> Result<(), ApiError> {
@@ -279,7 +287,15 @@ fn validate(request: &TokenRequest) -> Result<(), ApiError> {
         let text = format!("{name} is reserved for clients without a token: choose another name");
         return Err(ApiError::malformed(text));
     }
+    if lifetime_seconds.is_some_and(|seconds| !(1..=LIFETIME_SECONDS_MAX).contains(&seconds)) {
+        return Err(ApiError::malformed(
+            "the token lifetime must be between one second and ten years",
+        ));
+    }
+    check_permissions(*role, scopes)
+}
 
+pub(crate) fn check_permissions(role: Role, scopes: &[String]) -> Result<(), ApiError> {
     let is_scope = |scope: &String| {
         is_pattern(scope)
             || Grant::parse(scope).is_some()
@@ -293,14 +309,9 @@ fn validate(request: &TokenRequest) -> Result<(), ApiError> {
         return Err(ApiError::malformed(text));
     }
 
-    if *role == Role::Admin && !scopes.is_empty() {
+    if role == Role::Admin && !scopes.is_empty() {
         let text = "the admin role is cluster-wide and cannot be scoped; use deploy";
         return Err(ApiError::malformed(text));
-    }
-    if lifetime_seconds.is_some_and(|seconds| !(1..=LIFETIME_SECONDS_MAX).contains(&seconds)) {
-        return Err(ApiError::malformed(
-            "the token lifetime must be between one second and ten years",
-        ));
     }
     Ok(())
 }

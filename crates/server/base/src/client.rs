@@ -269,6 +269,8 @@ impl Author {
     pub const ROOT: &str = "root";
     pub const WEBHOOK: &str = "webhook";
     pub const TRIGGER: &str = "trigger";
+    /// Prefix of `created_by` in the tokens that OIDC logins issue. Token names have no colon.
+    pub const OIDC_PREFIX: &str = "oidc:";
 
     /// Creates the audit log identity of a client without a valid access token.
     pub fn anonymous(from: impl Display, request: &str, request_id: RequestId) -> Author {

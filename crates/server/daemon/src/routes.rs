@@ -96,6 +96,7 @@ fn sections() -> Vec<Section> {
         section("Versions and upgrades", Port::Control, upgrades::routes::routes()),
         section("Events", Port::Control, conduct_observe::events::routes()),
         section("Access", Port::Control, conduct_access::tokens::routes()),
+        section("CI login and single sign-on", Port::Control, conduct_access::oidc::routes()),
         section("Quotas", Port::Control, conduct_access::quotas::routes()),
         section(
             "Join tokens and keys",

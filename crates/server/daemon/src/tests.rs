@@ -3,6 +3,7 @@
 
 use conduct_access::identity::{JoinRequest, JoinResponse};
 use conduct_access::keys::{Admission, FormerAgent, ReportKeys, Rotation};
+use conduct_access::oidc::{SsoProvider, TrustRule};
 use conduct_access::secrets::{CreateSecret, DecryptSecret};
 use conduct_access::with_secret::WithSecret;
 use conduct_admin::backups::offsite::RunBackup;
@@ -103,7 +104,7 @@ fn objects_requests_and_secrets_match_their_golden_bytes() {
         Admission AlertLog DomainAgent FloatingIpConfig JoinTokenUse StoredJoinToken LogTarget
         Notifier NotifierStatus IssuanceProblem PushedImage Rotation SnapshotStatus Thumbprint Trigger
         TriggerCall TriggerStatus OffsiteRecord OffsiteSettings Reboot FormerAgent
-        Preview PreviewRemoval
+        Preview PreviewRemoval SsoProvider TrustRule
     }
 
     add_requests(&mut golden);
@@ -169,7 +170,7 @@ fn add_secrets(golden: &mut Golden) {
         golden.add_fixed(&format!("secret {} id", T::KIND), id.as_bytes());
         golden.add_json::<T::Secret>(&format!("secret {}", T::KIND));
     }
-    add_all! { golden, add, WithSecret: LogTarget Notifier Trigger }
+    add_all! { golden, add, WithSecret: LogTarget Notifier Trigger SsoProvider }
     golden.add_json::<AcmeSettings>("secret acme settings");
     golden.add_json::<StoredAccount>("secret acme account");
     golden.add_json::<PendingOrder>("secret acme order");

@@ -1,6 +1,7 @@
 // Control API client. Requests go to one node until it fails, then fail over to the next.
 
 const KEY_ITEM = "conduct-session-key";
+const SSO_ITEM = "conduct-sso-attempt";
 const PROBE_TIMEOUT_MS = 3000;
 const STANDBY_LOGIN_TIMEOUT_MS = 5000;
 const CHANGE_TIMEOUT_MS = 30_000;
@@ -119,6 +120,32 @@ export async function logIn(credentials) {
   // An unreachable standby node does not fail the login, but is unavailable for failover later.
   const [others, signal] = [origins.filter((origin) => origin !== currentOrigin()), AbortSignal.timeout(STANDBY_LOGIN_TIMEOUT_MS)];
   await Promise.allSettled(others.map((origin) => call("POST", "/login", { headers, origin, signal })));
+}
+
+/** @type {() => Promise<Api.SsoStatus>} */
+export const ssoStatus = () => call("GET", "/oidc/sso");
+
+const redirectUri = `${location.origin}/`;
+
+/** Navigates to the single sign-on provider. Only this tab can finish the login. */
+export async function startSso() {
+  /** @type {Api.SsoAttempt} */
+  const { url, state, verifier } = await change("POST", "/oidc/sso/start", { redirectUri });
+  sessionStorage.setItem(SSO_ITEM, JSON.stringify({ state, verifier, hash: location.hash }));
+  location.assign(url);
+}
+
+/** Logs in with the code that the provider put in the URL, and restores the original route. */
+export async function finishSso() {
+  const query = new URLSearchParams(location.search);
+  const { state, verifier, hash = "" } = JSON.parse(sessionStorage.getItem(SSO_ITEM) ?? "{}");
+  sessionStorage.removeItem(SSO_ITEM);
+  history.replaceState(null, "", `/${hash}`);
+  if (query.get("state") !== state) throw new Error("this login was not started in this tab; try again");
+  const code = query.get("code");
+  if (!code) throw new Error(`the provider rejected the login: ${query.get("error_description") ?? query.get("error")}`);
+  const { credentials } = await change("POST", "/oidc/sso/login", { redirectUri, verifier, code });
+  await logIn(credentials);
 }
 
 export async function logOut() {

@@ -18,6 +18,7 @@ mod logs;
 mod members;
 mod monitoring;
 mod networks;
+mod oidc;
 pub mod paths;
 mod policies;
 mod prepared;
@@ -86,6 +87,10 @@ pub use monitoring::{
     LogTargetSettings, Problem, ScrapeQuery, ScrapeTarget, SupportFile, Symptom,
 };
 pub use networks::{NetworkCheck, NetworkFailure, NetworkLink, SharedNetwork};
+pub use oidc::{
+    CiLogin, NamedOidcRule, OidcAudience, OidcRule, OidcSubject, SsoAttempt, SsoLogin, SsoSettings,
+    SsoStart, SsoStatus,
+};
 pub use policies::{
     Autoscaling, AutoscalingPolicy, AutoscalingQuery, JobRun, JobRunState, Move, RateLimit,
     RolloutPolicy, Schedule, ScheduleAction, ScheduleChange, SchedulePolicy, ServicePolicies,

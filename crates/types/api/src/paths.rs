@@ -57,6 +57,12 @@ pub const SNAPSHOTS: &str = "/v2/snapshots/{*volume}";
 
 pub const TOKENS: &str = "/v2/tokens";
 pub const TOKEN: &str = "/v2/tokens/{token}";
+pub const OIDC_RULES: &str = "/v2/oidc/rules";
+pub const OIDC_RULE: &str = "/v2/oidc/rules/{name}";
+pub const CI_LOGIN: &str = "/v2/oidc/ci/login";
+pub const SSO: &str = "/v2/oidc/sso";
+pub const SSO_START: &str = "/v2/oidc/sso/start";
+pub const SSO_LOGIN: &str = "/v2/oidc/sso/login";
 pub const JOIN_TOKENS: &str = "/v2/join-tokens";
 pub const JOIN_TOKEN: &str = "/v2/join-tokens/{name}";
 pub const KEYS: &str = "/v2/keys";

@@ -1,6 +1,8 @@
 //! The kinds of replicated objects that clients also need to recognize, such as in a backup.
 
 pub const TOKEN: &str = "access-token";
+pub const OIDC_RULE: &str = "oidc-rule";
+pub const SSO_PROVIDER: &str = "sso-provider";
 pub const APPLY: &str = "apply";
 pub const NETWORK: &str = "network";
 pub const FLOATING_IP: &str = "floating-address";

@@ -308,11 +308,21 @@ impl Audit {
         let token = self.0.node.latest_view().objects.get::<AccessToken>(by);
         let is_limited = token.is_some_and(|token| token.role < AccessRole::Admin)
             || [Author::WEBHOOK, Author::TRIGGER].contains(&by);
+        let by = self.quota_holder(by);
         let used = lock(&self.0.budget_usage).current(BUDGET_WINDOW).get(by).copied();
         if is_limited && used >= Some(BUDGET_BYTES_MAX) { Kind::Surplus } else { Kind::Changes }
     }
 
+    /// Returns the name whose audit log quota a client uses. The tokens from a user's OIDC logins
+    /// differ only in a suffix. They share one quota, so that logging in again does not reset it.
+    fn quota_holder<'a>(&self, by: &'a str) -> &'a str {
+        let token = self.0.node.latest_view().objects.get::<AccessToken>(by);
+        let is_oidc = token.is_some_and(|token| token.created_by.starts_with(Author::OIDC_PREFIX));
+        by.rsplit_once('.').filter(|_| is_oidc).map_or(by, |(user, _)| user)
+    }
+
     fn charge(&self, by: &str, line: Position) {
+        let by = self.quota_holder(by);
         let mut usage = lock(&self.0.budget_usage);
         *usage.current(BUDGET_WINDOW).entry(by.to_owned()).or_default() += line.end - line.start;
     }

@@ -6,6 +6,7 @@ use std::time::Duration;
 use axum::Json;
 use axum::extract::Path;
 use axum::http::StatusCode;
+use conduct_access::oidc::granted_access;
 use conduct_api as api;
 use conduct_api::{
     ReplicaStatus, Timestamp, VolumeChange, VolumeLocation, VolumeUser, paths, quoted,
@@ -25,8 +26,8 @@ use conduct_model::previews::is_preview;
 use conduct_model::{SortedSet, Volume, VolumeCopy, VolumeId};
 use conduct_net::Sender;
 use conduct_node::{
-    AccessToken, Command, Location, OperationKind, RemovedVolume, View, VolumeAction,
-    VolumeFailure, VolumeRequest, VolumeView, covers,
+    Command, Location, OperationKind, RemovedVolume, View, VolumeAction, VolumeFailure,
+    VolumeRequest, VolumeView, covers,
 };
 use serde::{Deserialize, Serialize};
 
@@ -482,7 +483,7 @@ pub fn describe(view: &View, id: &VolumeId) -> api::Volume {
             user.system.name == id.system && user.named_volumes.contains(&id.name)
                 || user.external_volumes.get(&id.name) == Some(id)
         }),
-        has_scoped_access: view.objects.iter::<AccessToken>().any(|(_, token)| {
+        has_scoped_access: granted_access(view).iter().any(|token| {
             token.role > Role::View
                 && token.scopes.iter().any(|scope| covers(scope, id.system.as_str()))
         }) || view.bundles.values().flat_map(|bundle| &bundle.descriptor).any(
