@@ -571,7 +571,7 @@ impl Node {
             return;
         };
 
-        self.restore_state(start.records);
+        self.restore_state(&start.records);
         // Discard the changes, since no events precede the initial view.
         for node in self.shared.cluster.nodes.keys().copied().collect::<Vec<_>>() {
             let is_agent = self.shared.is_other_agent(&node);

@@ -11,7 +11,7 @@ use crate::persistence::Entry;
 impl Node {
     /// Restores the replicated state from disk. A corrupt state is set aside, and the node starts
     /// empty.
-    pub(crate) fn restore_state(&mut self, entries: Vec<(Bytes, Bytes)>) {
+    pub(crate) fn restore_state(&mut self, entries: &[(Bytes, Bytes)]) {
         let me = self.shared.me;
         let writer = WriterId::from_u64(self.shared.random.next_u64());
         let restored = State::restore(me, writer, entries.iter().cloned(), self.pool());
@@ -30,10 +30,10 @@ impl Node {
             let _ = self.shared.state.adopt(salvage.record_loss(unused));
         } else if is_damaged && self.shared.config.node_type.is_core() && self.damaged.is_empty() {
             // The copies of the other core nodes may be corrupt too.
-            for (name, value) in &entries {
+            for (name, value) in entries {
                 self.shared.persistence.write(Entry::Damaged(name), Some(value));
             }
-            self.damaged.clone_from(&entries);
+            self.damaged = entries.to_vec();
         }
         if is_damaged || entries.is_empty() {
             self.remove_entries(entries.iter().map(|(name, _)| name));

@@ -15,7 +15,6 @@ use nix::sys::signal::Signal;
 use serde::de::IgnoredAny;
 
 use crate::cgroup::{Cgroups, NodeCgroups};
-use crate::config::RuntimeConfig;
 use crate::error::RuntimeError;
 use crate::processes::{processes_of, reap_orphans, shim_of, shims_of, signal, supervised_pids};
 use crate::protocol::{CONNECT_TIMEOUT, ContainerSpec, ShimSpec, ToShim};

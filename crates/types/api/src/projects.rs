@@ -131,7 +131,7 @@ pub struct Project {
     /// The node that deploys the project's releases. Ownership fails over if that node fails.
     pub owner: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
-    pub preview: Option<Preview>,
+    pub preview: Option<Box<Preview>>,
     /// The project's services, in dependency order.
     pub services: Vec<ProjectService>,
     /// The 10 most recent releases and any older rollback targets, oldest first.

@@ -53,7 +53,7 @@ pub(super) async fn poll(app: App) {
                 }
                 Ok(_) => {}
                 Err(error) => {
-                    tracing::warn!(domain = %name, "could not get renewal information: {error:#}")
+                    tracing::warn!(domain = %name, "could not get renewal information: {error:#}");
                 }
             }
         }

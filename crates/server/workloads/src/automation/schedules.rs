@@ -445,7 +445,7 @@ async fn remove(
     // A job that outlasts the wait stays loaded.
     let is_busy = |bundle: &BundleView| is_job_of(bundle, &system, &name) && has_instances(bundle);
     let mut views = app.node.views();
-    let idle = views.wait_for(|latest| !latest.bundles.values().any(is_busy));
+    let idle = views.wait_for(|latest| !latest.bundles.values().any(|bundle| is_busy(bundle)));
     drop(tokio::time::timeout(ACTION_TIMEOUT, idle).await);
     unload_jobs(&app, &system, &name, None).await?;
     Ok(done)

@@ -87,7 +87,7 @@ async fn remove(app: App, name: String) {
             Ok(true) => return,
             Ok(false) => {}
             Err(error) => {
-                tracing::info!(%project, reason = error.text, "retrying a preview's removal")
+                tracing::info!(%project, reason = error.text, "retrying a preview's removal");
             }
         }
         sleep((started_at.elapsed() / 10).clamp(STEP_DELAY_MIN, STEP_DELAY_MAX)).await;

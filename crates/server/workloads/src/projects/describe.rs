@@ -118,7 +118,7 @@ pub(crate) fn describe(view: &View, project: &SystemName) -> api::Project {
         applies.0.iter().map(|(id, apply)| describe_release(view, project, id.request, apply));
     api::Project {
         name: project.to_string(),
-        preview: conduct_base::previews::describe(view, project.as_str()),
+        preview: conduct_base::previews::describe(view, project.as_str()).map(Box::new),
         owner: view.project_owners.get(project).map(|owner| host_of(view, *owner)),
         services: sort_by_dependencies(view, view.services(project))
             .into_iter()
