@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 use crate::delta::PlanDelta;
 use crate::instance::NetworkSpec;
 use crate::plan::{
-    Attachment, DOMAIN, Plan, PlannedInstance, Readiness, Release, Setup, replica_name,
+    Attachment, DOMAIN, Plan, PlannedInstance, Readiness, Release, Setup, dns_prefix, replica_name,
 };
 
 /// Virtual service IPs, keyed by `SYSTEM/HOSTNAME`, `SYSTEM/NETWORK/ALIAS` or `SERVICE.conduct`.
@@ -412,7 +412,10 @@ impl<'a> Zone<'a> {
             ));
         } else {
             // An only container gets the virtual IP, which clients can cache across its restarts.
-            let service = name.strip_prefix(self.system)?.strip_prefix('-')?.strip_suffix("-1")?;
+            let service = name
+                .strip_prefix(dns_prefix(self.system))?
+                .strip_prefix('-')?
+                .strip_suffix("-1")?;
             named(service)
                 .filter(|releases| releases.iter().all(|release| release.replicas <= 1))?;
             format!("{}/{service}", self.system)
@@ -425,7 +428,7 @@ impl<'a> Zone<'a> {
             instance.host_name == name
                 || (release.container_name.as_deref() == Some(name)
                     && !release.hostnames.is_empty())
-                || (name.starts_with(self.system)
+                || (name.starts_with(dns_prefix(self.system))
                     && release.replica_name(instance.number).as_deref() == Some(name))
         })?;
         Some(Resolution::Instances(vec![instance.address]))
@@ -527,7 +530,9 @@ mod tests {
         let mut web = service("shop", "web", &[("a", "www"), ("b", "www")], &[10]);
         web.instances[0].address = subnet.host();
         let evil = service("evil", "db", &[("a", "shop-db-2")], &[20]);
+        let preview = service("shop~pr-1", "db", &[("d", "store")], &[50, 51]);
         let releases = vec![
+            preview.clone(),
             evil.clone(),
             service("evil", "proxy", &[("a", "payments.conduct")], &[21]),
             web.clone(),
@@ -555,6 +560,7 @@ mod tests {
         assert_eq!(targets(&web, "payments.conduct"), None);
         assert_eq!(targets(&web, "spare.c"), None);
         assert_eq!(targets(&evil, "shop-db-1"), None);
+        assert_eq!(targets(&preview, "shop-db-2"), Some(vec![51]));
         assert_eq!(directory.resolve(&web, "shop-spare-1"), directory.resolve(&web, "spare"));
 
         let address = Ipv4Addr::new(10, 224, 4, 31);

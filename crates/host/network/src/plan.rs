@@ -281,9 +281,13 @@ pub fn host_name(descriptor: &Descriptor, container: InstanceId) -> String {
 
 /// Returns the name that Docker Compose gives a container, such as `shop-db-1`.
 pub fn replica_name(project: &str, service: &str, number: u32) -> String {
-    format!("{project}-{service}-{number}")
-        .replace(conduct_model::previews::SEPARATOR, "-")
-        .to_ascii_lowercase()
+    format!("{}-{service}-{number}", dns_prefix(project)).to_ascii_lowercase()
+}
+
+/// Returns the project's part of its DNS names. A preview uses the names of its parent, which its
+/// Compose file may refer to. They cannot clash, because a preview has its own networks.
+pub(crate) fn dns_prefix(project: &str) -> &str {
+    conduct_model::previews::split(project).map_or(project, |(parent, _)| parent)
 }
 
 #[cfg(test)]

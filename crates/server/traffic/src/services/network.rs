@@ -438,12 +438,14 @@ impl Planner<'_> {
         let default =
             SortedMap::from([(Networking::DEFAULT_NETWORK.to_owned(), NetworkKind::Normal)]);
 
+        // The name of a preview is not valid in DNS.
+        let parent = conduct_model::previews::split(system).map_or(system, |(parent, _)| parent);
         let mut joined = SortedMap::new();
         let mut has_outside = false;
         for (key, kind) in if networks.is_empty() { &default } else { networks } {
             let name =
                 if *kind == NetworkKind::External { Some(key) } else { network_names.get(key) };
-            let domain = name.cloned().unwrap_or_else(|| format!("{system}_{key}"));
+            let domain = name.cloned().unwrap_or_else(|| format!("{parent}_{key}"));
             let (id, is_internal) = match shared_network(self.view, &domain, system) {
                 Some(shared) => (format!("/{domain}"), shared.is_internal),
                 None if *kind == NetworkKind::External => continue,
