@@ -16,6 +16,7 @@ use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::UNIX_EPOCH;
 
+use conduct_model::previews::is_preview;
 use conduct_model::{BundleId, InstanceId, LogRetention, SortedMap, SortedSet, WallTime};
 use conduct_volumes::disk::remove_tree;
 
@@ -116,11 +117,11 @@ impl RetainedLogs {
                     dir: run,
                 }));
             }
-            usages.push(Usage::new(
-                logs,
-                projects.get(stem(dir)).copied().unwrap_or(fallback),
-                now,
-            ));
+            let retention = projects.get(stem(dir)).copied().unwrap_or(fallback);
+            usages.push(Usage {
+                is_preview: is_preview(stem(dir)),
+                ..Usage::new(logs, retention, now)
+            });
         }
         limit_total(&mut usages, NODE_BYTES_MAX);
 
@@ -169,6 +170,7 @@ struct Usage {
     kept_bytes: u64,
     /// The logs to delete, oldest first.
     expired: Vec<StoredLog>,
+    is_preview: bool,
 }
 
 impl Usage {
@@ -177,7 +179,7 @@ impl Usage {
         logs.sort_by_key(|log| Reverse(log.written_at));
 
         let kept_bytes = logs.iter().map(|log| log.bytes).sum();
-        let mut usage = Usage { kept: logs, kept_bytes, expired: Vec::new() };
+        let mut usage = Usage { kept: logs, kept_bytes, expired: Vec::new(), is_preview: false };
         while usage.kept_bytes > retention.size_bytes
             || usage.kept.last().is_some_and(|log| log.written_at < oldest)
         {
@@ -210,9 +212,12 @@ impl Usage {
 }
 
 /// Expires logs of the largest project first, so that it cannot displace the logs of smaller ones.
+/// Previews go before all others, because a pull request can create many small ones.
 fn limit_total(usages: &mut [Usage], bytes_max: u64) {
     while usages.iter().map(|usage| usage.kept_bytes).sum::<u64>() > bytes_max
-        && let Some(largest) = usages.iter_mut().max_by_key(|usage| usage.kept_bytes)
+        && let Some(largest) = usages
+            .iter_mut()
+            .max_by_key(|usage| (usage.is_preview && usage.kept_bytes > 0, usage.kept_bytes))
     {
         largest.expire_oldest();
     }
@@ -304,5 +309,9 @@ mod tests {
         assert_eq!(all.each_ref().map(oldest), [9, 8, 7, 1]);
         limit_total(&mut all, 14);
         assert_eq!(all.each_ref().map(oldest), [9, 8, 7, 6]);
+
+        all[0].is_preview = true;
+        limit_total(&mut all, 11);
+        assert_eq!(all.each_ref().map(|usage| usage.kept_bytes), [0, 3, 4, 4]);
     }
 }
