@@ -19,7 +19,7 @@ use conduct_base::openapi::List;
 use conduct_base::route::{Route, query_values};
 use conduct_base::settings::ExternalAddress;
 use conduct_model::runtime::{ClaimedName, Endpoint};
-use conduct_model::{BundleId, SortedMap, SortedSet};
+use conduct_model::{BundleId, SortedMap, SortedSet, previews};
 use conduct_node::{BundleView, Status, View, matches};
 use conduct_routing::{Candidate, balance};
 use conduct_runtime::connection_owner;
@@ -243,7 +243,7 @@ async fn hosts_for(
     let grants = app.settings.external_grants.get(service).map_or(&[][..], Vec::as_slice);
     let authorized = view.bundles.values().filter(|bundle| {
         bundle.descriptor.as_ref().is_some_and(|bundle| {
-            grants.iter().any(|pattern| matches(pattern, bundle.system.name.as_str()))
+            grants.iter().any(|pattern| is_granted(pattern, bundle.system.name.as_str()))
         })
     });
 
@@ -534,6 +534,13 @@ impl Locator {
     }
 }
 
+/// Returns whether a pattern of `conduct.locator.grants` matches a project. Previews run unreviewed
+/// code, so they need a pattern of their own, such as `shop~*`.
+fn is_granted(pattern: &str, project: &str) -> bool {
+    matches(pattern, project)
+        && (pattern.contains(previews::SEPARATOR) || !previews::is_preview(project))
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -585,6 +592,14 @@ mod tests {
         for path in ["", "/", "//", "/services", "/services/", "/v2", "/v2/x", "/service-hosts"] {
             assert_eq!(Lookup::parse(path), None, "{path}");
         }
+    }
+
+    #[test]
+    fn a_wildcard_does_not_reveal_credentials_to_previews() {
+        let granted =
+            |project| ["*", "shop*", "shop~*"].map(|pattern| is_granted(pattern, project));
+        assert_eq!(granted("shop"), [true, true, false]);
+        assert_eq!(granted("shop~pr-1"), [false, false, true]);
     }
 
     proptest::proptest! {
