@@ -97,6 +97,17 @@ pub(crate) fn set_up(
         );
     }
 
+    let has_external_secret = project.services.iter().any(|service| {
+        let mut secrets = service.secrets.iter();
+        secrets.any(|(name, value)| value.is_none() && !service.secret_sources.contains_key(name))
+    });
+    if has_external_secret {
+        session.output.warning(
+            "previews lack your external secrets; add --secrets-from PROJECT to the preview job, \
+             and --scope secrets:PROJECT to its permissions",
+        );
+    }
+
     let (file, template) = provider.workflow();
     let workflow = template
         .replace("@BRANCH@", &branch)

@@ -10,7 +10,8 @@ const FILE: &str = "
 name: shop
 services:
   db: {image: db, ports: ['5432:5432'], volumes: ['/srv/shop/db:/data:ro']}
-  web: {image: web, x-conduct: {domains: ['*.example.com']}}
+  web: {image: web, secrets: [key], x-conduct: {domains: ['*.example.com']}}
+secrets: {key: {external: true}}
 ";
 
 #[test]
@@ -48,6 +49,7 @@ fn generated_workflows_pass_actionlint_list_their_scopes_and_overwrite_nothing()
         let output = init(provider);
         assert!(output.ok().contains(&format!("{grant} {scopes}")), "{output:?}");
         assert!(output.ok().contains("--role deploy --scope preview:shop\n"), "{output:?}");
+        assert!(output.stderr.contains("--secrets-from PROJECT"), "{output:?}");
         assert!(init(provider).ok().contains("is up to date"));
         if provider != "gitlab" {
             execute("actionlint", file).ok();
