@@ -10,7 +10,7 @@
 //! `runs/` for running instances.
 
 use std::cmp::Reverse;
-use std::fs::{self, DirBuilder};
+use std::fs::{self, DirBuilder, TryLockError};
 use std::io::ErrorKind;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
@@ -135,6 +135,16 @@ impl RetainedLogs {
 }
 
 fn retain(runs: &Path, dir: &RunDir) -> Result<(), RuntimeError> {
+    let Some(lock) = dir.open_done()? else { return Ok(()) };
+    match lock.try_lock() {
+        Ok(()) if dir.done().exists() => {}
+        // The instance is starting again.
+        Ok(()) | Err(TryLockError::WouldBlock) => return Ok(()),
+        Err(TryLockError::Error(error)) => {
+            return Err(RuntimeError::file("lock", dir.done())(error));
+        }
+    }
+
     let done = fs::read(dir.done()).map_err(RuntimeError::file("read", dir.done()))?;
     let Ok(record) = serde_json::from_slice::<Record>(&done) else {
         tracing::warn!(dir = %dir.path().display(), "removing a run directory with a corrupt record");
@@ -291,6 +301,25 @@ fn log_bytes(dir: &RunDir) -> u64 {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn a_directory_that_a_new_run_is_taking_over_is_not_collected() {
+        let runs = tempfile::tempdir().unwrap();
+        let [reused, exited] = [1, 2].map(|number| {
+            let dir = RunDir::for_instance(runs.path(), InstanceId::from_u128(number));
+            dir.reset().unwrap();
+            fs::write(dir.done(), "").unwrap();
+            dir
+        });
+        let lock = reused.open_done().unwrap().unwrap();
+        lock.lock().unwrap();
+
+        let mut logs = RetainedLogs::new(runs.path().to_owned());
+        logs.collect().unwrap();
+        logs.collect().unwrap();
+        assert!(reused.path().exists());
+        assert!(!exited.path().exists());
+    }
 
     #[test]
     fn logs_expire_by_size_and_age_and_the_largest_project_pays_for_a_full_node() {

@@ -100,11 +100,25 @@ impl RunDir {
         remove_tree(&self.0).map_err(RuntimeError::file("remove", &self.0))
     }
 
-    /// Removes everything in an instance's run directory except the logs. The state file is removed
+    /// Creates the directory, or removes everything in it except the logs. The state file is removed
     /// first. If a crash interrupts the cleanup, the missing file tells the next daemon that the
     /// directory is incomplete.
-    pub(crate) fn remove_all_but_logs(&self) -> Result<(), RuntimeError> {
+    pub(crate) fn reset(&self) -> Result<(), RuntimeError> {
+        let done = self.open_done()?;
+        if let Some(file) = &done {
+            file.lock().map_err(RuntimeError::file("lock", self.done()))?;
+        }
+        self.create()?;
         self.remove_all_but(&[self.logs()])
+    }
+
+    /// Opens `done.json` if it exists. A lock on it keeps log retention from moving the directory
+    /// while a new run of the instance takes it over.
+    pub(crate) fn open_done(&self) -> Result<Option<fs::File>, RuntimeError> {
+        match fs::File::open(self.done()) {
+            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
+            opened => opened.map(Some).map_err(RuntimeError::file("open", self.done())),
+        }
     }
 
     pub(crate) fn remove_all_but(&self, kept: &[PathBuf]) -> Result<(), RuntimeError> {

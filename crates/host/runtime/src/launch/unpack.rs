@@ -33,8 +33,7 @@ pub(crate) fn prepare(
     replica: Option<Replica>,
 ) -> Result<Prepared, RuntimeError> {
     // Clear any files left by an earlier attempt or run.
-    dir.create()?;
-    dir.remove_all_but_logs()?;
+    dir.reset()?;
     let prepared = unpack(config, dir, bundle, admitted)?;
     if let Some(replica) = replica {
         crate::replica_files::link(&config.state, dir, &prepared.descriptor, replica)?;
