@@ -68,6 +68,18 @@ impl Object for Admission {
 }
 
 impl Admission {
+    /// Admits an existing member. An agent can claim any address, so only the `source` of its
+    /// traffic becomes one of its names.
+    fn without_token(
+        node_type: JoinNodeType,
+        claimed: IpAddr,
+        source: Option<IpAddr>,
+    ) -> Admission {
+        let mut names: Vec<String> = source.iter().map(ToString::to_string).collect();
+        names.push("localhost".to_owned());
+        Admission { node_type, address: source.unwrap_or(claimed), names }
+    }
+
     /// Returns the join records of all nodes that were admitted to the cluster and have not been
     /// removed.
     pub fn all(objects: &Objects) -> SortedMap<NodeKey, Admission> {
@@ -109,9 +121,8 @@ pub async fn admit_members(app: &App) -> Result<(), ApiError> {
         {
             let node_type =
                 if node_type.is_core() { JoinNodeType::Core } else { JoinNodeType::Agent };
-            let names = vec![address.ip().to_string(), "localhost".into()];
-            let address = address.ip();
-            app.send(Command::set(&name, &Admission { node_type, address, names })).await?;
+            let admission = Admission::without_token(node_type, address.ip(), member.source_ip);
+            app.send(Command::set(&name, &admission)).await?;
         }
     }
     Ok(())
@@ -428,6 +439,14 @@ mod tests {
     use RotationPhase::{Distributing, Done, Encrypting, Requested, Switching};
 
     use super::*;
+
+    #[test]
+    fn an_agent_is_not_admitted_with_an_address_that_it_only_claims() {
+        let claimed = IpAddr::from([10, 0, 0, 1]);
+        let names = |source| Admission::without_token(JoinNodeType::Agent, claimed, source).names;
+        assert_eq!(names(Some(IpAddr::from([10, 0, 0, 7]))), ["10.0.0.7", "localhost"]);
+        assert_eq!(names(None), ["localhost"]);
+    }
 
     fn key(number: u8) -> NodeKey {
         NodeKey::from_digest(Digest::of(&[number]))
