@@ -24,7 +24,7 @@ pub(crate) struct Args {
 fn parse_filter(text: &str) -> Result<String, &'static str> {
     let name = text
         .strip_prefix("name=")
-        .filter(|name| name.chars().all(|c| c.is_alphanumeric() || "-_".contains(c)));
+        .filter(|name| name.chars().all(|c| c.is_alphanumeric() || "-_~".contains(c)));
     name.map(str::to_owned).ok_or("expected name=TEXT, with a part of a project name")
 }
 
@@ -51,13 +51,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     }
     let names: String = listed.map(|project| sanitize(&project.name) + "\n").collect();
 
-    let problems: Vec<Problem> = match client.list(paths::PROBLEMS).await {
-        Err(error) if error.status() == Some(404) => {
-            session.output.warning("this node is too old to report problems");
-            Vec::new()
-        }
-        response => response?,
-    };
+    let problems: Vec<Problem> = client.list(paths::PROBLEMS).await?;
     let count_problems = |project: &Project| {
         let affects = |problem: &&Problem| {
             problem.symptoms().any(|symptom| symptom.projects.contains(&project.name))

@@ -19,7 +19,7 @@ use crate::metrics::failing_disks;
 
 /// How long a node failure accounts for the errors and restarts of the projects that ran there. It
 /// covers the time windows of `HighErrorRate` and `CrashLoop`.
-const AFTERMATH_MILLIS: u64 = 11 * 60_000;
+const ATTRIBUTION_WINDOW_MILLIS: u64 = 11 * 60_000;
 
 /// Returns the current problems, most fundamental first. With a `client`, omits everything outside
 /// its scope.
@@ -284,7 +284,9 @@ fn alert_finding(view: &View, alert: &Alert, alerts: &[Alert], now: WallTime) ->
             let is_recent = |host: &String| {
                 !alerts.iter().any(|other| {
                     let age = now.as_millis().saturating_sub(other.since.0.as_millis());
-                    other.name == "NodeDown" && other.subject == *host && age > AFTERMATH_MILLIS
+                    other.name == "NodeDown"
+                        && other.subject == *host
+                        && age > ATTRIBUTION_WINDOW_MILLIS
                 })
             };
             let lost = running()

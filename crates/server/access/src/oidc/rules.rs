@@ -204,9 +204,10 @@ fn validate(mut rule: OidcRule, provider: Option<String>) -> Result<OidcRule, Ap
 }
 
 fn is_preview_only(scopes: &[String]) -> bool {
-    const PREFIXES: [&str; 4] = ["preview:", "data:", "secrets:", "host:"];
-    scopes.iter().any(|scope| scope.starts_with("preview:"))
-        && scopes.iter().all(|scope| PREFIXES.iter().any(|prefix| scope.starts_with(*prefix)))
+    scopes.iter().any(|scope| scope.starts_with(conduct_base::client::PREVIEW_SCOPE))
+        && scopes
+            .iter()
+            .all(|scope| conduct_base::previews::is_grant(scope) || scope.starts_with("host:"))
 }
 
 async fn remove(

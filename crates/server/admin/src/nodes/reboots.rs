@@ -103,7 +103,7 @@ async fn prepare(
     check_no_other_reboot(&view, node)?;
 
     let key = node.to_string();
-    let mut problems = cluster_problems(&view, node);
+    let mut problems = reboot_blockers(&view, node);
     let owns_drain = match view.objects.get::<Reboot>(&key) {
         Some(earlier) if earlier.boot_id == request.boot_id => earlier.owns_drain,
         Some(_) => {
@@ -159,7 +159,7 @@ async fn advance(
     let view = current_view(&app).await?;
     let reboot = view.objects.get::<Reboot>(&node.to_string());
     let reboot = reboot.filter(|reboot| reboot.boot_id == request.boot_id);
-    let mut pending = cluster_problems(&view, node);
+    let mut pending = reboot_blockers(&view, node);
     if boot_id != request.boot_id {
         pending.extend(reboot.map(|_| format!("{host} is not back in service yet")));
         let phase = if pending.is_empty() { RebootPhase::Done } else { RebootPhase::Recovering };
@@ -317,12 +317,13 @@ fn volumes_of(bundle: &BundleView) -> Vec<VolumeId> {
     let Some(descriptor) = &bundle.descriptor else { return Vec::new() };
     let system = &descriptor.system.name;
     let names = descriptor.volumes.iter().map(|used| used.name.clone());
-    names.map(|name| VolumeId { system: system.clone(), name }).collect()
+    let own = names.map(|name| VolumeId { system: system.clone(), name });
+    own.chain(descriptor.external_volumes.values().cloned()).collect()
 }
 
 /// Lists what is wrong with the cluster, nodes first. A disk fault on `rebooted` does not count,
 /// because a reboot may be the remedy.
-fn cluster_problems(view: &View, rebooted: NodeKey) -> Vec<String> {
+fn reboot_blockers(view: &View, rebooted: NodeKey) -> Vec<String> {
     let mut problems = Vec::new();
     for (key, member) in &view.members {
         let state = match member.status {
@@ -346,7 +347,7 @@ fn cluster_problems(view: &View, rebooted: NodeKey) -> Vec<String> {
     for (id, bundle) in view.bundles.iter().filter(|(_, bundle)| !is_job(bundle)) {
         let name = bundle.display_name();
         let ready = bundle.instances.values().filter(|instance| instance.active).count();
-        let desired = bundle.scale().saturating_sub(bundle.completed) as usize;
+        let desired = bundle.remaining_scale() as usize;
         if view.rollout_of(*id).is_some_and(|rollout| rollout.new == *id) {
             problems.push(format!("{name} is being deployed"));
         } else if ready < desired {
