@@ -355,6 +355,8 @@ pub(super) async fn delete_stale_tokens(app: &App) -> Result<(), ApiError> {
             names.iter().map(|name| app.send(Command::delete::<AccessToken>(name))).collect();
         try_join_all(deletions).await?;
     }
+    // This publishes the view that requests are authenticated against.
+    app.view().await?;
     Ok(())
 }
 
