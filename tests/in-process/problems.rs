@@ -7,7 +7,7 @@ use conduct_tests::client::{TestUser, WITH_AUTH, conduct, json};
 use conduct_tests::receiver::{Receiver, RecordedRequest};
 use conduct_tests::{Bundle, eventually, holds, run};
 
-use crate::harness::instances::CRASH_TAG;
+use crate::harness::instances::{CRASH_TAG, FLAKY_TAG};
 use crate::harness::{Cluster, clock};
 
 #[test]
@@ -33,6 +33,17 @@ fn a_dead_node_is_one_problem_and_one_notification() {
     assert_eq!(alerts.len(), 1, "{alerts:?}");
     let text = alerts[0]["text"].as_str().unwrap();
     assert!(text.starts_with("NodeDown: ") && text.contains("\n- Service app: 2 of 3"), "{text}");
+}
+
+#[test]
+fn status_reports_a_crash_loop_while_the_service_is_ready() {
+    let cluster = Cluster::with(1, WITH_AUTH);
+    let admin = TestUser::admin(&cluster[0]);
+    admin.start(&Bundle::ready(cluster.dir(), "app", &format!("tags = [{FLAKY_TAG}]")));
+    eventually("status reports the restarts", || {
+        let status = admin.conduct("status");
+        holds(status.code == 1 && status.stdout.contains("Service app: restarted 3 times"), status)
+    });
 }
 
 #[test]

@@ -57,6 +57,12 @@ secrets: {key: {x-conduct: {command: [sops, decrypt, --extract, '[\"key\"]', sec
     up("age.txt", &[&url, consent, "--project-directory=."])
         .failed(2, "cannot run secret commands");
 
+    run(&mut shell(dir, "mkfifo pipe.yaml")).ok();
+    let pipe = dir.join("pipe.yaml");
+    std::thread::spawn(move || fs::write(pipe, FILE).unwrap());
+    up("age.txt", &["-f", "pipe.yaml", consent, "--project-directory=."])
+        .failed(2, "cannot run secret commands");
+
     let uploaded = "services: {web: {image: '127.0.0.1:1/app', secrets: [key]}}
 secrets: {key: {x-conduct: {command: /bin/echo value}}}";
     let files = json!({"compose.yaml": uploaded, ".env": "CONDUCT_SECRET_COMMANDS=run"});

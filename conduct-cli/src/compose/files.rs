@@ -473,7 +473,8 @@ impl FileOptions {
         for name in &names {
             let fetched = sources.fetch(name, Kind::Compose, None, session).await?;
             has_download |= fetched.is_remote;
-            reader.has_unseen_file |= fetched.is_remote || name == "-";
+            let is_stream = fs::metadata(name).is_ok_and(|file| !file.is_file() && !file.is_dir());
+            reader.has_unseen_file |= fetched.is_remote || is_stream || name == "-";
             let is_dir = fetched.path.is_dir();
             let paths = if is_dir {
                 files_in(&fetched.path, &reader.dir.allowed)?

@@ -15,6 +15,8 @@ use tokio::sync::mpsc;
 
 /// Instances of a bundle with this tag exit with status 1 instead of becoming ready.
 pub(crate) const CRASH_TAG: &str = "crash";
+/// If a node's first three instances have this tag, they exit with status 1 after becoming ready.
+pub(crate) const FLAKY_TAG: &str = "flaky";
 
 const STARTUP_TIME: Duration = Duration::from_millis(40);
 /// First fake PID. It exceeds the kernel's limit, so that no test can accidentally signal a real
@@ -122,6 +124,10 @@ impl State {
             RuntimeEvent::Launched { instance, pid, ports: ports.clone(), address: None };
         if start.descriptor.tags.iter().any(|tag| tag == CRASH_TAG) {
             return vec![launched, self.exit(instance, ExitStatus::Code(1))];
+        }
+        if self.pids_used <= 3 && start.descriptor.tags.iter().any(|tag| tag == FLAKY_TAG) {
+            let started = RuntimeEvent::Started { instance };
+            return vec![launched, started, self.exit(instance, ExitStatus::Code(1))];
         }
         self.instances
             .insert(instance, Adopted::Alive { pid, ports, started: true, address: None });

@@ -26,6 +26,7 @@ mod instance;
 mod instance_network;
 mod launch;
 mod lease;
+mod log_files;
 mod logs;
 mod pause;
 mod port_guard;

@@ -20,13 +20,12 @@ use conduct_api::{
 use conduct_model::{BundleId, InstanceId, SortedMap, WallTime};
 
 use crate::error::RuntimeError;
+use crate::log_files::{FILES_MAX, file_name};
 use crate::retained_logs::{
     bundle_dirs, deleted_until, last_written, project_dir, retained_dir, subdirectories,
 };
 use crate::run_directory::{Record, RunDir, read_json};
 
-/// Maximum number of log files per instance, including the current one.
-pub(crate) const FILES_MAX: u32 = 5;
 pub(crate) const FILE_BYTES_MAX: u64 = conduct_model::Container::LOG_BYTES_MAX / FILES_MAX as u64;
 
 /// Size of one read from a log file. Must exceed the maximum line length.
@@ -437,13 +436,6 @@ struct Block {
     start: u64,
     end: u64,
     text: Vec<u8>,
-}
-
-pub(crate) fn file_name(number: u32) -> String {
-    match number {
-        0 => "output.log".to_owned(),
-        _ => format!("output.log.{number}"),
-    }
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]

@@ -21,7 +21,7 @@ use conduct_model::{BundleId, InstanceId, LogRetention, SortedMap, SortedSet, Wa
 use conduct_volumes::disk::remove_tree;
 
 use crate::error::RuntimeError;
-use crate::logs::{FILES_MAX, file_name};
+use crate::log_files::{FILES_MAX, file_name};
 use crate::run_directory::{Record, RunDir, read_json, write_json};
 
 const RETAINED: &str = "retained";

@@ -12,7 +12,8 @@ use conduct_api::LogStream;
 use conduct_model::{BundleId, InstanceId, SortedMap, SortedSet, WallTime};
 use serde::{Deserialize, Serialize};
 
-use crate::logs::{FILES_MAX, Line, bundle_of, file_name, first_number, last_number, parse_line};
+use crate::log_files::{FILES_MAX, file_name};
+use crate::logs::{Line, bundle_of, first_number, last_number, parse_line};
 use crate::run_directory::RunDir;
 
 const CURSORS: &str = "cursors.json";

@@ -73,7 +73,7 @@ const TEXTS: &[(&str, &str)] = &[
     (".since.", TIME),
     (".until.", TIME),
     (".timestamp.", TIME),
-    (".deleted_until.", TIME),
+    ("_until.", TIME),
     (".takenAt.", TIME),
     (".expiresAt.", TIME),
     (".file.", AUDIT_FILE),

@@ -160,6 +160,10 @@ impl<E: Serialize> StoreEvents<E> {
         let mut events = Vec::new();
         for stored in &self.events {
             match serde_json::from_slice::<StoredEvent>(&serde_json::to_vec(stored)?) {
+                // A batch with a forged event is neither stored nor acknowledged.
+                Ok(stored) if stored.event.node != from => {
+                    return Ok(store.add_replicated(from, self.after, Vec::new()));
+                }
                 // This node emits its own membership and bundle events.
                 Ok(stored) if is_reported_by_all(&stored.event) => {}
                 Ok(stored) => events.push(stored),

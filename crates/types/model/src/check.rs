@@ -7,9 +7,9 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::TimeSpan;
-use crate::acl::{UriError, UriPath, UriQuery};
 use crate::choices::BindProtocol;
 use crate::names::{EnvName, WordError};
+use crate::uri::{UriError, UriPath, UriQuery};
 
 const COUNT_MAX: u32 = 10_000;
 const SECONDS_MAX: u64 = 86_400;

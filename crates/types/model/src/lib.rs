@@ -26,12 +26,13 @@ mod secrets;
 mod snapshots;
 mod time;
 mod trace;
+mod uri;
 mod volumes;
 mod voters;
 
 pub use acl::{
     Acl, GroupError, HostPattern, HostPatternError, HttpRule, Method, PathMatch, PathRegex,
-    PathRegexError, Rewrite, RewritePart, RuleError, UriError, UriPath, UriQuery,
+    PathRegexError, Rewrite, RewritePart, RuleError,
 };
 pub use check::{Address, AddressError, Check, CheckError, CheckMode, Liveness, Target};
 pub use choices::{
@@ -75,6 +76,7 @@ pub use secrets::{SECRET_BYTES_MAX, SecretId, SecretIdError, SecretUse};
 pub use snapshots::SnapshotPolicy;
 pub use time::{Now, Time, TimeSpan, WallTime};
 pub use trace::{TraceEvent, TraceLine, TraceResponse};
+pub use uri::{UriError, UriPath, UriQuery};
 pub use volumes::{
     CopyCount, Volume, VolumeAccess, VolumeCopy, VolumeEpoch, VolumeId, VolumeIdError, VolumeUse,
 };

@@ -8,8 +8,8 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::SortedMap;
-use crate::acl::{UriPath, UriQuery};
 use crate::names::text_type;
+use crate::uri::{UriPath, UriQuery};
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]

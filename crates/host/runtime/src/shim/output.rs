@@ -14,7 +14,8 @@ use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::unistd::pipe2;
 
 use crate::error::RuntimeError;
-use crate::logs::{FILE_BYTES_MAX, FILES_MAX, file_name, format_line, last_number};
+use crate::log_files::{FILES_MAX, file_name};
+use crate::logs::{FILE_BYTES_MAX, format_line, last_number};
 use crate::shim::clock::boot_millis;
 
 /// Maximum length of a log line. Longer lines are split.

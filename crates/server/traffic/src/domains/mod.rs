@@ -27,7 +27,9 @@ pub fn start(setup: &mut Setup) -> anyhow::Result<()> {
     if setup.app.settings.node_type.is_core() {
         setup.server_task("domain-ca", ca::issue_missing_certificates);
         setup.server_task("certificate-orders", issuance::request_due_certificates);
-        setup.server_task("certificate-renewal-info", renewal_info::poll);
+        setup.server_task("certificate-renewal-info", |app| {
+            renewal_info::poll(app, issuance::LEASE)
+        });
     }
     Ok(())
 }

@@ -15,7 +15,6 @@ use serde_json::Value;
 use x509_parser::extensions::ParsedExtension;
 
 use crate::domains::acme::{RESPONSE_BYTES_MAX, directory_url, http_client, load_acme_settings};
-use crate::domains::issuance::LEASE;
 use crate::domains::store::{Certificate, load_certificates};
 
 /// The interval that Let's Encrypt asks for.
@@ -33,9 +32,10 @@ impl EarlyRenewals {
     }
 }
 
-pub(super) async fn poll(app: App) {
+/// Polls the CA while this node holds `lease`.
+pub(super) async fn poll(app: App, lease: &str) {
     let mut leases = app.node.leases();
-    while leases.wait_for(|held| held.contains_key(LEASE)).await.is_ok() {
+    while leases.wait_for(|held| held.contains_key(lease)).await.is_ok() {
         let view = app.node.latest_view();
         let settings = load_acme_settings(&app, &view);
         let certificates = Vec::from_iter(load_certificates(&app, &view).all().cloned());
