@@ -357,7 +357,9 @@ fn an_s3_backup_follows_the_snapshots_of_an_agent_and_restores_a_new_cluster() {
     eventually("an event reports the reason", || holds(events(&cluster, reason) > 0, ()));
     assert!(metric(&cluster[agent], "conduct_snapshot_failures_total").unwrap() > 0);
     let runs_of_after = fs::read(data.join("after")).unwrap().len();
-    assert!(runs_of_after > events(&cluster, "took a snapshot"));
+    // A snapshot that is taken before the instance is ready runs neither hook.
+    let without_hooks = events(&cluster, "the before command did not run");
+    assert!(runs_of_after + without_hooks > events(&cluster, "took a snapshot"));
     eventually("the agent has reported the failure", || {
         let volume = cluster[0].json("/v2/volumes/shop/data")?;
         let names_failure =
