@@ -111,6 +111,12 @@ fn a_release_links_only_to_http_urls_without_credentials() {
         let response = node.request("PUT", "/v2/projects/shop", &headers, body.as_bytes()).unwrap();
         assert_eq!(response.status, 200, "{}", response.text());
         assert_eq!(response.json()["commitUrl"].as_str(), is_link.then_some(url.as_str()));
+        // A release must be sent again if the one that it supersedes finishes at that moment.
+        eventually("the release has finished", || {
+            let project = node.request("GET", "/v2/projects/shop", &[], &[]).unwrap().json();
+            let releases = project["releases"].as_array().unwrap();
+            holds(releases.iter().all(|release| release["state"] == "succeeded"), &project)
+        });
     }
     let history = conduct(node, "history");
     assert!(history.ok().contains(" 0123456 ") && history.stderr.contains("https://git/a/commit"));
