@@ -87,8 +87,8 @@ pub fn routes() -> Vec<Route> {
         .raw_body::<ProjectApply>("application/json")
         .error(
             409,
-            "A rollout is in progress, a name or port is taken, a secret is missing, or a \
-             quota would be exceeded",
+            "A rollout is in progress, a name or port is taken, a secret is missing, a quota \
+             would be exceeded, or the request must be sent again (`release-conflict`)",
         ),
         Route::delete(
             Role::Deploy,
@@ -114,7 +114,7 @@ pub fn routes() -> Vec<Route> {
             "Rolls back the project or one service by creating a new release from an earlier one.",
         )
         .error(404, "The project does not exist")
-        .error(409, "There is no earlier release"),
+        .error(409, "There is no earlier release, or the request must be sent again (`release-conflict`)"),
         Route::post(
             Role::Deploy,
             paths::PROJECT_ROLLOUT,
