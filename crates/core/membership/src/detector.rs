@@ -434,7 +434,11 @@ impl Membership {
             // loss raise the slowdown in a feedback loop.
             let delay =
                 if probe.steps > 1 { latency.min(self.timing.ack_timeout) } else { latency };
-            self.detector.overload.add_ack(probe.target, delay, &self.timing);
+            if self.is_core(&probe.target) {
+                self.detector.overload.add_ack(probe.target, delay, &self.timing);
+            } else {
+                self.detector.overload.add_agent_ack(probe.target, delay, &self.timing);
+            }
             if self.detector.record_ack(latency, probe.timeout_factor, &self.timing) {
                 self.emit_notice(Notice::SlowNetwork);
             }

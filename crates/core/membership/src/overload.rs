@@ -80,7 +80,17 @@ fn delay_in_steps(delay: TimeSpan, steps_per_timeout: u64, timing: &Timing) -> u
 
 impl OverloadDetector {
     pub(crate) fn add_ack(&mut self, from: NodeKey, latency: TimeSpan, timing: &Timing) {
-        self.acks.add(delay_in_steps(latency, ACK_STEPS, timing), Some(from));
+        self.add_ack_delay(from, delay_in_steps(latency, ACK_STEPS, timing));
+    }
+
+    /// Adds an ack that can only lower the estimate, because an agent may delay it on purpose.
+    /// Without these acks, a node whose peers are all agents would keep its last estimate forever.
+    pub(crate) fn add_agent_ack(&mut self, from: NodeKey, latency: TimeSpan, timing: &Timing) {
+        self.add_ack_delay(from, delay_in_steps(latency, ACK_STEPS, timing).min(self.acks.value));
+    }
+
+    fn add_ack_delay(&mut self, from: NodeKey, delay: u64) {
+        self.acks.add(delay, Some(from));
         self.baseline = self.acks.value.min(self.baseline + STEP / ACKS_PER_BASELINE_STEP);
     }
 

@@ -3,7 +3,7 @@
 
 use conduct_model::BundleId;
 use conduct_node::{Command, CommandRejection, Reply};
-use conduct_sim::{Request, Sim, SimTime, bundle, millis, secs};
+use conduct_sim::{Pause, Request, Sim, SimTime, bundle, millis, secs};
 
 fn add_agents(sim: &mut Sim, count: usize) -> Vec<usize> {
     let agents = (0..count).map(|_| sim.add_agent()).collect();
@@ -154,6 +154,25 @@ fn only_core_node_keeps_its_other_records_if_one_is_corrupt() {
         for node in [0, agent] {
             let view = sim.view(node).expect("the daemon is running");
             assert!(view.bundles.len() >= 2, "seed {seed}: {}", sim.timeline());
+        }
+    }
+}
+
+#[test]
+fn agents_that_delay_their_acks_do_not_throttle_core_nodes() {
+    // Clusters of up to 16 members ignore late acks.
+    let mut sim = Sim::with_seed(11).start();
+    let agents = add_agents(&mut sim, 15);
+    sim.run(secs(20));
+
+    for _ in 0..50 {
+        agents.iter().for_each(|agent| sim.pause(*agent, Pause::Daemon));
+        sim.run(millis(150));
+        agents.iter().for_each(|agent| sim.resume(*agent));
+        sim.run(millis(20));
+
+        for core in 0..3 {
+            assert_eq!(sim.node(core).expect("the daemon is running").slowdown(), 1, "n{core}");
         }
     }
 }
