@@ -236,7 +236,7 @@ pub(crate) async fn follow(
             )
         }
         _ => format!(
-            "{name} was not rolled back. See what is running: {}",
+            "{name} may be running a mix of releases. See what is running: {}",
             session.command_in(name, "ps").await
         ),
     };

@@ -101,6 +101,29 @@ fn failed_service_rolls_back_whole_project_without_rerunning_jobs() {
     assert_eq!(sim.ready(first.releases["api"].0), 2);
 }
 
+#[test]
+fn rollback_keeps_the_new_release_and_fails_if_the_old_one_cannot_start() {
+    // The project cannot end up entirely on one release.
+    let rules = ["release numbers are unique", "requests go only to instances that are ready"];
+    let mut sim = Sim::with_seed(3).only_rules(&rules).start();
+    let first = prepare(&mut sim, "");
+    assert_eq!(apply(&mut sim, &first), ApplyResult::Succeeded);
+    let old_api = sim.history.bundles.get_mut(&first.releases["api"].0).expect("a release");
+    old_api.behavior.start = Start::Exits(millis(10)..millis(20), ExitStatus::Code(1));
+
+    let second = prepare(&mut sim, "front");
+    let result = apply(&mut sim, &second);
+    assert!(matches!(result, ApplyResult::Failed(_)), "{result:?}\n{}", sim.timeline());
+    for (project, service) in [(&first, "db"), (&second, "api"), (&first, "front")] {
+        let (release, replicas) = project.releases[service];
+        assert_eq!(sim.ready(release), replicas as usize, "{service}\n{}", sim.timeline());
+    }
+
+    let third = prepare(&mut sim, "");
+    assert_eq!(apply(&mut sim, &third), ApplyResult::Succeeded);
+    assert_runs(&sim, &third);
+}
+
 fn kill_first(sim: &mut Sim, release: BundleId) {
     let (node, instance) = sim.instances_on(&sim.all_nodes(), release)[0];
     sim.kill_instance(node, instance);
