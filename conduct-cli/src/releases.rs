@@ -4,8 +4,8 @@
 use std::time::Duration;
 
 use conduct_api::{
-    MonitoringState, Project, ProjectChange, ProjectRelease, RELEASE_CONFLICT, ReleaseKind,
-    ReleaseService, ReleaseState, ServiceAction, ServiceProgress, ServiceState, paths,
+    MonitoringState, Project, ProjectChange, ProjectRelease, ProjectService, RELEASE_CONFLICT,
+    ReleaseKind, ReleaseService, ReleaseState, ServiceAction, ServiceProgress, ServiceState, paths,
 };
 use conduct_client::{Client, ClientError};
 use conduct_model::SortedMap;
@@ -227,7 +227,8 @@ pub(crate) async fn follow(
         .max();
     let hint = match (release.state, previous) {
         (ReleaseState::RolledBack, Some(number)) => {
-            format!("Rolled back: {name} is running release {number}.")
+            let services = project.as_ref().map_or(&[][..], |project| &project.services);
+            describe_rollback(name, number, services)
         }
         (ReleaseState::RolledBack, None) => "Rolled back.".to_owned(),
         (ReleaseState::Failed, None) => {
@@ -241,6 +242,20 @@ pub(crate) async fn follow(
         ),
     };
     Err(failure.hint(sanitize(&hint)).into())
+}
+
+/// Describes a finished rollback. It restores the release `number`, whose services can fail too.
+fn describe_rollback(name: &str, number: u64, services: &[ProjectService]) -> String {
+    let is_down = |service: &&ProjectService| {
+        let is_wanted = matches!(service.state, ServiceState::Starting | ServiceState::Failing);
+        is_wanted && !service.is_job && service.ready == 0
+    };
+    let down = Vec::from_iter(services.iter().filter(is_down).map(|service| service.name.as_str()));
+    if down.is_empty() {
+        format!("Rolled back: {name} is running release {number}.")
+    } else {
+        format!("Rolled back to release {number}, but no instance of {} is ready.", down.join(", "))
+    }
 }
 
 /// Waits until monitoring has finished, and fails unless it has passed. This covers the release
@@ -483,4 +498,27 @@ async fn print_progress(
         });
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn a_rollback_names_the_services_that_did_not_recover() {
+        let services = [
+            ("web", ServiceState::Running, 1),
+            ("admin", ServiceState::Stopped, 0),
+            ("db", ServiceState::Failing, 0),
+        ]
+        .map(|(name, state, ready)| ProjectService {
+            name: name.into(),
+            state,
+            ready,
+            ..ProjectService::default()
+        });
+
+        assert!(describe_rollback("shop", 2, &services[..2]).ends_with("is running release 2."));
+        assert!(describe_rollback("shop", 2, &services).ends_with("no instance of db is ready."));
+    }
 }
