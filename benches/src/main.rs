@@ -5,7 +5,7 @@
 //!
 //! | variable | meaning |
 //! |---|---|
-//! | `CONDUCT_RUNS` | number of runs of `peers` and `deploy` |
+//! | `CONDUCT_RUNS` | number of runs of `peers`, `deploy` and `preview` |
 //! | `CONDUCT_PEERS` | products that `peers` compares: `processes,nomad,containers,swarm,members,serf` |
 //! | `CONDUCT_NODES` | cluster size of `nodes`, `burst`, `throttle` and the membership comparison in `peers` |
 //! | `CONDUCT_SETTLE_SECONDS` | seconds during which `nodes` counts false alarms |
@@ -56,6 +56,7 @@ const BENCHMARKS: &[Benchmark] = &[
     Benchmark { name: "throttle", measure: overload::throttle },
     Benchmark { name: "hogs", measure: overload::hogs },
     Benchmark { name: "deploy", measure: deployments::changed_services },
+    Benchmark { name: "preview", measure: deployments::preview },
     Benchmark { name: "line", measure: images::changed_line },
     Benchmark { name: "image", measure: images::first_start },
     Benchmark { name: "ingress", measure: ingress::ingress },
