@@ -3,8 +3,8 @@
 use std::os::unix::process::parent_id;
 use std::path::Path;
 use std::process::{Command, Stdio};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, OnceLock};
 
 use anyhow::{Context as _, anyhow, ensure};
 use conduct_base::app::App;
@@ -29,15 +29,26 @@ pub struct Systemd;
 
 impl Machine for Systemd {
     fn boot_id(&self) -> Result<String, String> {
+        // Peers poll this, and on a busy machine systemctl can outlast their timeout.
+        static BOOT_ID: OnceLock<String> = OnceLock::new();
+        if let Some(id) = BOOT_ID.get() {
+            return Ok(id.clone());
+        }
+
         let read = || {
             check_system_service()?;
             anyhow::Ok(std::fs::read_to_string("/proc/sys/kernel/random/boot_id")?)
         };
-        read().map(|id| id.trim().to_owned()).map_err(|error| format!("{error:#}"))
+        let id = read().map_err(|error| format!("{error:#}"))?;
+        Ok(BOOT_ID.get_or_init(|| id.trim().to_owned()).clone())
     }
 
     fn reboot(&self) -> Result<(), String> {
-        systemctl(&["reboot"]).map(drop).map_err(|error| format!("{error:#}"))
+        // The unit may have been disabled since the first check.
+        check_system_service()
+            .and_then(|()| systemctl(&["reboot"]))
+            .map(drop)
+            .map_err(|error| format!("{error:#}"))
     }
 }
 
