@@ -313,12 +313,11 @@ fn replica_node(volume: &VolumeView) -> Option<NodeKey> {
     Some(volume.replica()?.copy?.node)
 }
 
-fn volumes_of(bundle: &BundleView) -> Vec<VolumeId> {
+fn own_volumes(bundle: &BundleView) -> Vec<VolumeId> {
     let Some(descriptor) = &bundle.descriptor else { return Vec::new() };
     let system = &descriptor.system.name;
     let names = descriptor.volumes.iter().map(|used| used.name.clone());
-    let own = names.map(|name| VolumeId { system: system.clone(), name });
-    own.chain(descriptor.external_volumes.values().cloned()).collect()
+    names.map(|name| VolumeId { system: system.clone(), name }).collect()
 }
 
 /// Lists what is wrong with the cluster, nodes first. A disk fault on `rebooted` does not count,
@@ -388,22 +387,26 @@ impl Impact {
         let mut downtime: SortedSet<String> = loss.stopped.into_iter().collect();
         let mut remaining = Vec::new();
 
-        // The volumes of a service fail over together or not at all.
         let can_fail_over = |id: &VolumeId| {
             view.volumes.get(id).and_then(replica_node).is_some_and(|to| !is_draining(view, to))
         };
-        let mut pinned: SortedSet<VolumeId> = SortedSet::new();
-        for (id, bundle) in &view.bundles {
-            let mut volumes = volumes_of(bundle);
-            volumes.retain(|volume| view.volumes.contains_key(volume));
-            if (blocked.contains(id) && !is_job(bundle)) || !volumes.iter().all(can_fail_over) {
-                pinned.extend(volumes);
-            }
-        }
+        let created = view.volumes.iter().filter(|(_, volume)| volume.current().is_some());
+        let immovable = created.map(|(id, _)| id.clone()).filter(|id| !can_fail_over(id));
+        let users = view.bundles.iter().map(|(id, bundle)| VolumeUser {
+            volumes: own_volumes(bundle),
+            is_stopped: bundle.scale() == 0,
+            is_blocked: blocked.contains(id) && !is_job(bundle),
+        });
+        let pinned = pinned_volumes(immovable.collect(), &Vec::from_iter(users));
 
         for (id, bundle) in view.bundles.iter().filter(|(_, bundle)| runs_on(bundle, node)) {
             let name = bundle.display_name();
-            let is_pinned = volumes_of(bundle).iter().any(|volume| pinned.contains(volume));
+            let mut external = bundle
+                .descriptor
+                .iter()
+                .flat_map(|descriptor| descriptor.external_volumes.values());
+            let is_pinned = own_volumes(bundle).iter().any(|volume| pinned.contains(volume))
+                || external.any(|volume| pinned.contains(volume));
             let runs_elsewhere =
                 bundle.instances.values().any(|instance| instance.active && instance.node != node);
             if is_job(bundle) {
@@ -437,5 +440,66 @@ impl Impact {
             obstacles.push(format!("{name} would go down, which was not confirmed"));
         }
         obstacles
+    }
+}
+
+/// A release and the volumes of its own project that it mounts.
+struct VolumeUser {
+    volumes: Vec<VolumeId>,
+    is_stopped: bool,
+    /// Whether the scheduler cannot move its instances.
+    is_blocked: bool,
+}
+
+/// Extends `pinned`, the volumes without a usable replica, to all volumes that a drain leaves in
+/// place. As in the scheduler, the volumes of a release fail over together or not at all, and a
+/// stopped release counts only for volumes that no running release uses.
+fn pinned_volumes(mut pinned: SortedSet<VolumeId>, users: &[VolumeUser]) -> SortedSet<VolumeId> {
+    let running = users.iter().filter(|user| !user.is_stopped);
+    let in_use: SortedSet<&VolumeId> = running.flat_map(|user| &user.volumes).collect();
+    loop {
+        let known = pinned.len();
+        for user in users {
+            if user.is_blocked || user.volumes.iter().any(|id| pinned.contains(id)) {
+                let held =
+                    user.volumes.iter().filter(|id| !user.is_stopped || !in_use.contains(id));
+                pinned.extend(held.cloned());
+            }
+        }
+        if pinned.len() == known {
+            return pinned;
+        }
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn ids(names: &str) -> Vec<VolumeId> {
+        names.split_whitespace().map(|name| format!("shop/{name}").parse().unwrap()).collect()
+    }
+
+    fn user(volumes: &str) -> VolumeUser {
+        VolumeUser { volumes: ids(volumes), is_stopped: false, is_blocked: false }
+    }
+
+    fn pinned(single_copies: &str, users: &[VolumeUser]) -> Vec<VolumeId> {
+        pinned_volumes(ids(single_copies).into_iter().collect(), users).into_iter().collect()
+    }
+
+    #[test]
+    fn a_pinned_volume_pins_all_volumes_that_services_connect_to_it() {
+        let mut users = [user("c d"), user("b c"), user("a b"), user("e")];
+        assert_eq!(pinned("", &users), ids(""));
+        assert_eq!(pinned("a", &users), ids("a b c d"));
+        users[2].is_blocked = true;
+        assert_eq!(pinned("", &users), ids("a b c d"));
+    }
+
+    #[test]
+    fn a_stopped_release_pins_only_unused_volumes() {
+        let users = [VolumeUser { is_stopped: true, ..user("a b c") }, user("b")];
+        assert_eq!(pinned("a", &users), ids("a c"));
     }
 }
