@@ -78,6 +78,12 @@ async fn plan(
         return Err(unhealthy(&[format!("{host} is not responding or is shutting down")]));
     };
 
+    // Otherwise a brief resync would make the user confirm downtime that is not needed.
+    let problems = replication_problems(&view);
+    if !problems.is_empty() {
+        return Err(unhealthy(&problems));
+    }
+
     let Impact { keeps_quorum, downtime, .. } = assess(&app, &view, node).await?;
     let downtime = downtime.into_iter().collect();
     Ok(Json(RebootPlan { id: node.to_string(), host, boot_id, keeps_quorum, downtime }))
@@ -237,6 +243,7 @@ async fn release_finished(app: &App) -> Result<(), ApiError> {
             app.send(Command::delete::<Reboot>(&node.to_string())).await?;
         } else if let Some(Boot::Running(boot_id)) = read_boot(app, &view, node).await?
             && boot_id != reboot.boot_id
+            && !is_reconnecting(&view, node)
         {
             release(app, &reboot).await?;
         }
@@ -334,14 +341,7 @@ fn reboot_blockers(view: &View, rebooted: NodeKey) -> Vec<String> {
         problems.push(format!("{} is {state}", host_of(view, *key)));
     }
 
-    for (id, volume) in view.volumes.iter().filter(|(_, volume)| replica_node(volume).is_some()) {
-        let is_connected = volume.primary().is_some_and(|state| state.device.peer == Peer::InSync);
-        if volume.replica().is_some_and(|replica| replica.switchover.is_some()) {
-            problems.push(format!("the volume {id} is failing over"));
-        } else if !is_connected || volume.in_sync_replica().is_none() {
-            problems.push(format!("the replica of the volume {id} is not in sync"));
-        }
-    }
+    problems.extend(replication_problems(view));
 
     for (id, bundle) in view.bundles.iter().filter(|(_, bundle)| !is_job(bundle)) {
         let name = bundle.display_name();
@@ -354,6 +354,37 @@ fn reboot_blockers(view: &View, rebooted: NodeKey) -> Vec<String> {
         }
     }
     problems
+}
+
+fn replication_problems(view: &View) -> Vec<String> {
+    let problems = view.volumes.iter().filter_map(|(id, volume)| {
+        replication_problem(volume).map(|problem| format!("the volume {id} {problem}"))
+    });
+    problems.collect()
+}
+
+fn replication_problem(volume: &VolumeView) -> Option<&'static str> {
+    let replica = volume.replica()?;
+    if replica.copy.is_none() {
+        return volume.decided.as_ref()?.has_had_replica.then_some("has lost its replica");
+    }
+
+    let primary = volume.primary().filter(|state| state.device.peer == Peer::InSync);
+    let Some(primary) = primary.filter(|_| volume.in_sync_replica().is_some()) else {
+        return Some("has a replica that is not in sync");
+    };
+    // The roles swap before the new primary is promoted and mounted.
+    (replica.switchover.is_some() || !primary.is_serving()).then_some("is failing over")
+}
+
+/// Returns whether a replica on `node` has yet to connect to a primary that is up. It connects through
+/// the router, so until then the node may be unable to reach instances too.
+fn is_reconnecting(view: &View, node: NodeKey) -> bool {
+    view.volumes.values().filter(|volume| replica_node(volume) == Some(node)).any(|volume| {
+        let host = volume.current().and_then(|copy| view.members.get(&copy.node));
+        host.is_some_and(|member| member.status == Status::Alive)
+            && volume.primary().is_some_and(|state| state.device.peer == Peer::Disconnected)
+    })
 }
 
 async fn assess(app: &App, view: &View, node: NodeKey) -> Result<Impact, ApiError> {
@@ -474,7 +505,61 @@ fn pinned_volumes(mut pinned: SortedSet<VolumeId>, users: &[VolumeUser]) -> Sort
 
 #[cfg(test)]
 mod tests {
+    use conduct_model::runtime::{Device, ReplicationOrder, ReplicationState, SyncState};
+    use conduct_model::{Digest, VolumeEpoch};
+    use conduct_node::{CopyState, Location, Volume, VolumeReplica};
+
     use super::*;
+
+    fn replicated(sync_state: SyncState, peer: Peer, is_mounted: bool) -> VolumeView {
+        let location = |number: u8| Location {
+            node: NodeKey::from_digest(Digest::from_bytes([number; 32])),
+            epoch: VolumeEpoch { number: number.into(), nonce: 0 },
+        };
+        let state = ReplicationState {
+            order: Some(ReplicationOrder {
+                is_primary: true,
+                sync_state,
+                ..ReplicationOrder::RELEASE
+            }),
+            device: Device { is_primary: true, is_mounted, peer, ..Device::default() },
+            ..ReplicationState::default()
+        };
+        let replica =
+            VolumeReplica { copy: Some(location(2)), sync_state, ..VolumeReplica::default() };
+        VolumeView {
+            decided: Some(Volume {
+                current: Some(location(1)),
+                replica: Some(replica),
+                has_had_replica: true,
+                ..Volume::default()
+            }),
+            copies: [(location(1), CopyState::Replicated(state))].into(),
+            assigned: Vec::new(),
+        }
+    }
+
+    #[test]
+    fn a_replicated_volume_blocks_reboots_until_it_is_mounted_and_in_sync() {
+        let behind = Some("has a replica that is not in sync");
+        for (sync_state, peer, is_mounted, problem) in [
+            (SyncState::Current, Peer::InSync, true, None),
+            (SyncState::Current, Peer::InSync, false, Some("is failing over")),
+            (SyncState::Current, Peer::Disconnected, true, behind),
+            (SyncState::Joining, Peer::InSync, true, behind),
+        ] {
+            assert_eq!(replication_problem(&replicated(sync_state, peer, is_mounted)), problem);
+        }
+    }
+
+    #[test]
+    fn a_missing_replica_blocks_reboots_only_if_the_volume_had_one() {
+        let mut volume = replicated(SyncState::Blank, Peer::Disconnected, true);
+        volume.decided.as_mut().unwrap().replica = Some(VolumeReplica::default());
+        assert_eq!(replication_problem(&volume), Some("has lost its replica"));
+        volume.decided.as_mut().unwrap().has_had_replica = false;
+        assert_eq!(replication_problem(&volume), None);
+    }
 
     fn ids(names: &str) -> Vec<VolumeId> {
         names.split_whitespace().map(|name| format!("shop/{name}").parse().unwrap()).collect()
