@@ -15,7 +15,7 @@ use crate::session::Session;
 use crate::{Exit, Failure, format_seconds, sanitize};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// How long to wait for a healthy cluster before draining a node.
+/// How long to wait for a healthy cluster before draining the first node.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Reboot nodes one at a time, moving their instances first
@@ -75,10 +75,13 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             allow_downtime: plans.iter().flat_map(|plan| plan.downtime.clone()).collect(),
         };
         let started_at = Instant::now();
+        // After a reboot, the cluster can pass one check and then need another resync.
+        let settle_timeout =
+            if index == 0 { SETTLE_TIMEOUT } else { Duration::from_secs(args.wait_timeout.into()) };
         let mut phase = None;
         let outcome: Result<(), Error> = tokio::select! {
             exit = &mut interrupted => Err(Failure::new(exit, "interrupted").into()),
-            outcome = Box::pin(reboot(args, plan, &request, &mut phase, session)) => outcome,
+            outcome = Box::pin(reboot(args, plan, &request, settle_timeout, &mut phase, session)) => outcome,
         };
         outcome.map_err(|error| explain_stop(error, &plans[index..], phase, session))?;
 
@@ -119,7 +122,14 @@ async fn plan_reboots(args: &Args, client: &Client) -> Result<Vec<RebootPlan>, E
 
     let mut plans: Vec<RebootPlan> = Vec::new();
     for name in &names {
-        let plan = client.plan_reboot(name).await?;
+        let started_at = Instant::now();
+        let plan = loop {
+            match client.plan_reboot(name).await {
+                Err(error) if may_clear(&error) && started_at.elapsed() < SETTLE_TIMEOUT => {}
+                result => break result?,
+            }
+            sleep(CHECK_INTERVAL).await;
+        };
         if plans.iter().all(|other| other.id != plan.id) {
             plans.push(plan);
         }
@@ -167,11 +177,16 @@ fn is_temporary(error: &ClientError) -> bool {
     error.is_connection() || matches!(error.status(), Some(429 | 502..=504))
 }
 
+fn may_clear(error: &ClientError) -> bool {
+    is_temporary(error) || error.code() == Some("unhealthy")
+}
+
 /// Reboots one node and waits until the cluster is healthy. Keeps the last known phase in `phase`.
 async fn reboot(
     args: &Args,
     plan: &RebootPlan,
     request: &RebootRequest,
+    settle_timeout: Duration,
     phase: &mut Option<RebootPhase>,
     session: &mut Session<'_>,
 ) -> Result<(), Error> {
@@ -179,8 +194,7 @@ async fn reboot(
     let host = sanitize(&plan.host);
     let started_at = Instant::now();
     while let Err(error) = client.prepare_reboot(&plan.id, request).await {
-        let may_clear = is_temporary(&error) || error.code() == Some("unhealthy");
-        if !may_clear || started_at.elapsed() >= SETTLE_TIMEOUT {
+        if !may_clear(&error) || started_at.elapsed() >= settle_timeout {
             return Err(error.into());
         }
         session.output.status("waiting for the cluster to be healthy");
@@ -231,9 +245,11 @@ fn explain_stop(
     let host = sanitize(&plans[0].host);
     let (state, remaining) = match phase {
         None => ("was not rebooted", plans),
-        Some(RebootPhase::Draining) => ("was not rebooted, and its drain was not undone", plans),
+        Some(RebootPhase::Draining) => {
+            ("was still draining at the last check, and its drain was not undone", plans)
+        }
         Some(RebootPhase::Rebooting) => {
-            ("has gone down. Its drain is undone automatically once it has rebooted", &plans[1..])
+            ("has gone down. Its drain is undone automatically once it is back", &plans[1..])
         }
         Some(RebootPhase::Recovering | RebootPhase::Done) => ("has rebooted", &plans[1..]),
     };
