@@ -342,33 +342,38 @@ fn reboot_all(cluster: &mut Cluster) {
         request(index, &format!("order?{id}")).map(|_| id)
     };
 
+    cluster.wait_for_replicas();
+    let page = |index: usize| {
+        request_https(&ca, index).inspect_err(|error| println!("  {}: {error}", address(index)))
+    };
     let has_exited = AtomicBool::new(false);
     let is_done = || has_exited.load(Ordering::Relaxed);
-    let mut command =
-        cluster.laptop_shell("conduct node reboot --all --yes --wait-timeout 2700 2>&1");
-    let (output, pages, orders) = std::thread::scope(|scope| {
-        let pages = scope.spawn(|| balance(is_done, |index| request_https(&ca, index)));
+    let mut command = cluster.laptop_shell(
+        "bash -o pipefail -c 'conduct node reboot --all --yes --wait-timeout 2700 2>&1 | tee log'",
+    );
+    let (status, pages, orders) = std::thread::scope(|scope| {
+        let pages = scope.spawn(|| balance(is_done, page));
         let orders = scope.spawn(|| balance(is_done, order));
         // A panic here would leave the load running forever.
-        let output = command.output();
+        let status = command.status();
         has_exited.store(true, Ordering::Relaxed);
-        (output.unwrap(), pages.join().unwrap(), orders.join().unwrap())
+        (status.unwrap(), pages.join().unwrap(), orders.join().unwrap())
     });
-    let text = String::from_utf8_lossy(&output.stdout);
-    println!("{text}");
-    assert!(output.status.success() && !text.contains("will be down"));
+    let text = fs::read_to_string(cluster.home.path().join("log")).unwrap();
+    assert!(status.success() && !text.contains("will be down"));
     for (server, before) in cluster.servers.iter().zip(before) {
         assert_ne!(boot_id(server), before);
     }
 
-    let failed = Vec::from_iter(pages.iter().filter(|page| page.is_err()));
-    assert!(pages.len() > ORDERS && failed.is_empty(), "{} requests: {failed:?}", pages.len());
     let acknowledged = Vec::from_iter(orders.into_iter().flatten());
     println!("  {} requests, {} acknowledged orders", pages.len(), acknowledged.len());
     assert!(acknowledged.len() > ORDERS);
     cluster.customers.last_id = id;
     cluster.customers.acknowledged.extend(acknowledged);
     cluster.customers.check_orders(0);
+
+    let failed = Vec::from_iter(pages.iter().filter(|page| page.is_err()));
+    assert!(pages.len() > ORDERS && failed.is_empty(), "{} requests: {failed:?}", pages.len());
 }
 
 fn cut_power(cluster: &mut Cluster, index: usize) {
