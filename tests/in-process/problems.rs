@@ -11,8 +11,8 @@ use crate::harness::instances::{CRASH_TAG, FLAKY_TAG};
 use crate::harness::{Cluster, clock};
 
 #[test]
-fn a_dead_node_is_one_problem_and_one_notification() {
-    let (mut cluster, _) = Cluster::running(3, 3);
+fn a_dead_node_is_one_problem_and_one_notification_until_the_outage_grows() {
+    let (mut cluster, id) = Cluster::running(3, 3);
     let receiver = Receiver::start();
     conduct(&cluster[0], &format!("monitor notifier set team {}", receiver.url("/chat"))).ok();
     assert!(conduct(&cluster[0], "status").ok().starts_with("No problems.\n"));
@@ -33,6 +33,16 @@ fn a_dead_node_is_one_problem_and_one_notification() {
     assert_eq!(alerts.len(), 1, "{alerts:?}");
     let text = alerts[0]["text"].as_str().unwrap();
     assert!(text.starts_with("NodeDown: ") && text.contains("\n- Service app: 2 of 3"), "{text}");
+
+    cluster[0].scale(&id, 4);
+    clock::sleep(Duration::from_secs(300));
+    eventually("the larger outage has its own notification", || {
+        let bodies = receiver.accepted().iter().map(RecordedRequest::json).collect::<Vec<_>>();
+        let expected = "InstancesMissing: app is missing 2 of its instances.";
+        holds(bodies.iter().any(|body| body["text"] == expected), bodies)
+    });
+    let status = conduct(&cluster[0], "status");
+    assert!(status.stdout.starts_with("1 problem:\nNode "), "{status:?}");
 }
 
 #[test]

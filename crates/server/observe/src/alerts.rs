@@ -330,6 +330,10 @@ impl Readings {
         self.volumes.push(volume);
     }
 
+    fn missing(&self, service: &str) -> usize {
+        self.services.get(service).map_or(0, |state| state.missing)
+    }
+
     fn series(&self, trend: Trend) -> impl Iterator<Item = (&Series, f64)> {
         self.trends
             .iter()
@@ -348,6 +352,9 @@ struct Evaluator {
     history: VecDeque<(WallTime, SortedMap<Series, f64>)>,
     /// The time at which each active condition became true, keyed by alert name and subject.
     pending: SortedMap<(&'static str, String), WallTime>,
+    /// For each dead node, the services that its notification listed, and how many of their
+    /// instances have been missing ever since. Not replicated: a restart can cause a redundant alert.
+    announced: SortedMap<String, SortedMap<String, usize>>,
 }
 
 impl Evaluator {
@@ -607,6 +614,7 @@ impl Evaluator {
         now: WallTime,
     ) {
         let recorded = firing(view);
+        self.update_announced(view, readings, &recorded);
         let mut alerts = recorded.clone();
         alerts.extend(conditions.iter().flatten().map(|(alert, _)| alert.clone()));
 
@@ -617,7 +625,13 @@ impl Evaluator {
             let down_at =
                 self.pending.get(&("NodeDown", cause.subject.clone())).copied().unwrap_or(now);
             consequences.retain(|other| {
-                !self.outlasts_failover(readings, &other.name, &other.subject, down_at)
+                if other.name == "InstancesMissing" {
+                    let announced = self.announced.get(&cause.subject);
+                    let missing = announced.and_then(|services| services.get(&other.subject));
+                    missing.is_some_and(|missing| readings.missing(&other.subject) <= *missing)
+                } else {
+                    !self.outlasts_failover(readings, &other.name, &other.subject, down_at)
+                }
             });
             let is_covered = |name: &str, subject: &str| {
                 name != "NodeDown"
@@ -632,6 +646,24 @@ impl Evaluator {
             // node that flaps too briefly to raise its own alert must not postpone others forever.
             if recorded.iter().any(|alert| cause.matches(alert)) {
                 self.pending.retain(|(name, subject), _| !is_covered(name, subject));
+            }
+        }
+    }
+
+    /// Tracks the outages that each `NodeDown` alert covers. Once it has fired, they can only shrink.
+    fn update_announced(&mut self, view: &View, readings: &Readings, recorded: &[Alert]) {
+        self.announced.retain(|host, _| readings.down_members.contains(host));
+        for (service, missing) in self.announced.values_mut().flatten() {
+            *missing = readings.missing(service).min(*missing);
+        }
+
+        for Problem { cause, consequences } in current_problems(view, None) {
+            if cause.name == "NodeDown" && !recorded.iter().any(|alert| cause.matches(alert)) {
+                let services = consequences
+                    .iter()
+                    .filter(|symptom| symptom.name == "InstancesMissing")
+                    .map(|symptom| (symptom.subject.clone(), readings.missing(&symptom.subject)));
+                self.announced.insert(cause.subject, services.collect());
             }
         }
     }
