@@ -228,14 +228,15 @@ impl Client {
             }
 
             let url = node.target.root();
-            // The cluster may have no quorum, so a frozen node is not worth the long timeout of a
-            // change.
-            if unavailable.is_some() && id.is_some() {
-                let probe = http.get(node.target.url(PROBE_PATH)).timeout(self.limits.connect);
-                if let Err(error) = probe.send().await {
-                    tried.push(Attempt { url, reason: root_cause(&error) });
-                    continue;
-                }
+            // A frozen node accepts connections, so it would use up the long timeout of a change,
+            // and could apply the change much later. Only the last resort is worth that.
+            let is_last_resort = tried.len() + 1 == self.nodes.len();
+            if id.is_some()
+                && !is_last_resort
+                && let Err(reason) = probe(&http, &node.target, self.limits.response).await
+            {
+                tried.push(Attempt { url, reason });
+                continue;
             }
 
             let response = match send(builder).await {
@@ -265,6 +266,14 @@ impl Client {
             *body = remove_failed_alternatives(body, &tried);
         }
         Err(unavailable.unwrap_or(ClientError::Unreachable { tried }))
+    }
+}
+
+/// Checks that a node responds within `timeout`, and returns the reason if it does not.
+async fn probe(http: &reqwest::Client, target: &Target, timeout: Duration) -> Result<(), String> {
+    match tokio::time::timeout(timeout, http.get(target.url(PROBE_PATH)).send()).await {
+        Ok(sent) => sent.map(drop).map_err(|error| root_cause(&error)),
+        Err(_) => Err(timeout_message(timeout)),
     }
 }
 

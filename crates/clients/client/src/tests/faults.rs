@@ -70,11 +70,25 @@ fn mutations_fail_over_with_the_same_idempotency_key() {
     let key =
         |server: &FakeServer| server.requests().last().unwrap().headers["idempotency-key"].clone();
     assert_eq!(key(&quarantined), key(&healthy));
-    assert_eq!(quarantined.requests()[0].headers["content-length"], "0");
+    assert_eq!(quarantined.requests().last().unwrap().headers["content-length"], "0");
 
     let alone = Client::new([target(&quarantined)], limits());
     let error = run(alone.scale("a", 1, None, false)).expect_err("the node is quarantined");
     assert_eq!((error.status(), error.code()), (Some(503), Some("quarantined")));
+}
+
+#[test]
+fn a_change_skips_a_frozen_first_node() {
+    let frozen =
+        FakeServer::new("> GET /healthz\n< silence\n> PUT /v2/bundles/a?scale=1\n< silence");
+    let healthy = FakeServer::new(
+        "> PUT /v2/bundles/a?scale=1\n< 200 application/json\n{\"bundleId\": \"0a\"}",
+    );
+    let client = Client::new([target(&frozen), target(&healthy)], limits());
+
+    run(client.scale("a", 1, None, false)).expect("accepted");
+    assert_eq!(frozen.request_lines(), ["GET /healthz"]);
+    assert_eq!(healthy.request_lines(), ["PUT /v2/bundles/a?scale=1"]);
 }
 
 #[test]
