@@ -121,6 +121,34 @@ impl MeteringProxy {
 }
 
 #[test]
+fn an_update_replaces_a_layer_whose_only_copy_is_corrupt() {
+    if !have_tools() {
+        return;
+    }
+
+    let cluster = Cluster::start(1);
+    let node = &cluster[0];
+    let registry = Registry::open();
+    let layout = cluster.dir().join("layout");
+    let [old, new] = [1, 2].map(|tag| format!("{}/shop/app:{tag}", registry.address()));
+    images::with_layers(&layout, &[]);
+    images::push(&layout, &old, None).ok();
+    run(&mut apply(node, "shop", &old, 1)).ok();
+
+    // Without replicas, the new layer is stored but not unpacked.
+    images::add_layer(&layout, "large", LARGE_BYTES);
+    images::push(&layout, &new, None).ok();
+    run(&mut apply(node, "idle", &new, 0)).ok();
+    let digest = large_digest(&layout);
+    let blob =
+        large_files(node, "archives").into_iter().find(|path| path.ends_with(&digest)).unwrap();
+    fs::File::options().write(true).open(&blob).unwrap().write_all(b"damage").unwrap();
+
+    run(&mut apply(node, "shop", &new, 1)).ok();
+    assert!(!fs::read(&blob).unwrap().starts_with(b"damage"));
+}
+
+#[test]
 fn a_layer_is_pulled_once_stored_once_repaired_and_removed_with_its_last_release() {
     if !have_tools() {
         return;

@@ -4,8 +4,9 @@ use std::time::Duration;
 
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use conduct_api::{
-    Bundle, PreparedRelease, ProjectApply, ProjectChange, ProjectRelease, ReleaseState,
-    ReplicaStatus, ServiceAction, ServiceApply, ServiceProgress, VolumeReplica, paths,
+    Bundle, LAYERS_MISSING, PreparedRelease, ProjectApply, ProjectChange, ProjectRelease,
+    ReleaseState, ReplicaStatus, ServiceAction, ServiceApply, ServiceProgress, VolumeReplica,
+    paths,
 };
 use conduct_client::Client;
 use conduct_compose::{Origin, Service, anonymous_volumes, field};
@@ -195,7 +196,7 @@ async fn deploy(
         let secrets_from = args.preview.secrets_from.as_deref();
         Box::pin(clone_volumes(project, source, secrets_from, session)).await?;
     }
-    let plan = Plan::new(project, &args.plan, session).await?;
+    let mut plan = Plan::new(project, &args.plan, session).await?;
     let awaits_verdict = args.wait && !args.detach;
     if let Err(mismatch) = files.check_env_files(plan.current.as_ref()) {
         session.output.warning(mismatch.message);
@@ -217,15 +218,15 @@ async fn deploy(
     }
 
     warn_about_orphaned_volumes(&project.name, &plan, session).await?;
-    for step in plan.steps.iter().filter(|step| !step.is_loaded) {
-        upload::load_with_retries(&step.bundle, &step.configuration, &step.service.name, session)
-            .await?;
+    match Box::pin(load_and_unpack(&plan, session)).await {
+        Err(Error::Client(error)) if error.code() == Some(LAYERS_MISSING) => {
+            session.output.note("The cluster has lost an image layer. Transferring it again.");
+            // A build exports only the layers that the cluster lacks, so the plan is outdated.
+            plan = Plan::new(project, &args.plan, session).await?;
+            Box::pin(load_and_unpack(&plan, session)).await?;
+        }
+        result => result?,
     }
-
-    let replaced = plan.steps.iter().filter(|step| step.action == ServiceAction::Replace);
-    let images =
-        replaced.map(|step| (&*step.service.name, &*step.id, step.service.update.stops_first));
-    layers::unpack(images.collect(), session).await?;
     create_volumes(project, session).await?;
 
     let request = project_request(args, files, &plan);
@@ -280,6 +281,19 @@ async fn deploy(
         ));
     }
     readiness.map(|()| Exit::Done)
+}
+
+/// Loads the services that the cluster lacks, and unpacks the images that replace running ones.
+async fn load_and_unpack(plan: &Plan<'_>, session: &mut Session<'_>) -> Result<(), Error> {
+    for step in plan.steps.iter().filter(|step| !step.is_loaded) {
+        upload::load_with_retries(&step.bundle, &step.configuration, &step.service.name, session)
+            .await?;
+    }
+
+    let replaced = plan.steps.iter().filter(|step| step.action == ServiceAction::Replace);
+    let images =
+        replaced.map(|step| (&*step.service.name, &*step.id, step.service.update.stops_first));
+    layers::unpack(images.collect(), session).await
 }
 
 /// Follows a release that cannot be rolled back, until every container has been started. As in

@@ -10,7 +10,8 @@ use std::time::{Duration, Instant};
 use anyhow::{Context as _, bail};
 use axum::Json;
 use axum::extract::{Path, Query};
-use conduct_api::{UnpackQuery, UnpackStatus, paths};
+use axum::http::StatusCode;
+use conduct_api::{LAYERS_MISSING, UnpackQuery, UnpackStatus, paths};
 use conduct_base::app::{App, host_of};
 use conduct_base::client::{Client, Role};
 use conduct_base::error::ApiError;
@@ -20,7 +21,7 @@ use conduct_base::peers::{PeerRequest, query_nodes, reachable};
 use conduct_base::route::Route;
 use conduct_io::tasks::{lock, spawn_blocking, spawn_once};
 use conduct_model::runtime::ComponentKind;
-use conduct_model::{Blob, BundleId, SortedMap, VolumeId};
+use conduct_model::{Blob, BundleId, Digest, SortedMap, VolumeId};
 use conduct_net::Sender;
 use conduct_node::{Command, NodeType, Reply, View};
 use conduct_volumes::disk::reserve_bytes;
@@ -53,7 +54,8 @@ pub(super) fn routes() -> Vec<Route> {
         "Prepares for a rollout by downloading and unpacking the new release's images in advance. \
          This happens on the nodes that currently run the service. To wait for them to finish, \
          repeat the request until the `busy` list in the response is empty.",
-    )]
+    )
+    .error(409, "No node has an intact copy of the image, so the client must load it again")]
 }
 
 async fn unpack(
@@ -92,6 +94,15 @@ async fn unpack(
             // The rollout handles unreachable nodes.
             Ok(Some(_)) | Err(_) => {}
         }
+    }
+
+    // The busy nodes keep waiting for the layers, and continue once the client has provided them.
+    if !response.busy.is_empty() && new.installations.is_empty() {
+        let text = format!(
+            "no node has an intact copy of the image of {}\ndeploy it again to upload the image",
+            descriptor.display_name()
+        );
+        return Err(ApiError::new(StatusCode::CONFLICT, LAYERS_MISSING, text));
     }
     Ok(Json(response))
 }
@@ -219,7 +230,7 @@ async fn fetch_and_unpack(app: App, bundle: BundleId) -> anyhow::Result<()> {
     let descriptor =
         view.bundles[&bundle].descriptor.clone().context("the node cannot read the release")?;
 
-    let fetch = async || {
+    let fetch = async |lost: Vec<Digest>| {
         let archives = app.extension::<Transfers>().archives();
         let missing =
             descriptor.layers.iter().filter(|layer| archives.path(layer.digest).is_none());
@@ -232,7 +243,10 @@ async fn fetch_and_unpack(app: App, bundle: BundleId) -> anyhow::Result<()> {
         }
 
         let started_at = Instant::now();
-        while app.node.command(random_id(), Command::Fetch { bundle }).await? != Reply::Done {
+        // The state machine learns of `lost` layers asynchronously.
+        while app.node.command(random_id(), Command::Fetch { bundle }).await? != Reply::Done
+            || lost.iter().any(|digest| archives.path(*digest).is_none())
+        {
             if started_at.elapsed()
                 > FETCH_TIMEOUT + Duration::from_secs(bytes / BYTES_PER_SECOND_MIN)
             {
@@ -247,10 +261,15 @@ async fn fetch_and_unpack(app: App, bundle: BundleId) -> anyhow::Result<()> {
         Ok(spawn_blocking(move || runtime.unpack_images(bundle, &admitted)).await?)
     };
 
-    let Err(error) = fetch().await? else { return Ok(()) };
-    // Unpacking deletes a corrupt layer. Retry once if another node may have an intact copy.
-    let archives = app.extension::<Transfers>().archives();
-    let is_gone = descriptor.layers.iter().any(|layer| archives.path(layer.digest).is_none());
-    let has_source = view.bundles[&bundle].installations.iter().any(|node| *node != view.node);
-    Ok(if is_gone && has_source { fetch().await? } else { Err(error) }?)
+    let Err(error) = fetch(Vec::new()).await? else { return Ok(()) };
+    // Verification deletes corrupt layers. Retry once another node or the client has replaced them.
+    let transfers = Transfers::clone(app.extension::<Transfers>());
+    let digests: Vec<Digest> = descriptor.layers.iter().map(|layer| layer.digest).collect();
+    let lost = spawn_blocking(move || {
+        Vec::from_iter(
+            digests.into_iter().filter(|digest| transfers.verified_path(*digest).is_none()),
+        )
+    })
+    .await?;
+    Ok(if lost.is_empty() { Err(error) } else { fetch(lost).await? }?)
 }
