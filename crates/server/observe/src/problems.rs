@@ -13,7 +13,7 @@ use conduct_model::{
     BundleId, NodeKey, Restart, SortedMap, SortedSet, WallTime, display_name, split_display_name,
 };
 use conduct_node::{BundleView, InstanceState, Status, View};
-use conduct_storage::volumes::routes::describe as describe_volume;
+use conduct_storage::volumes::routes::VolumeStatus;
 
 use crate::metrics::failing_disks;
 
@@ -175,13 +175,14 @@ fn node_findings(view: &View) -> Vec<Finding> {
 fn volume_findings(view: &View) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (id, volume) in &view.volumes {
-        let (name, text) = match describe_volume(view, id).state.as_str() {
-            "node down" => ("VolumeUnavailable", "its node is down"),
-            "failing over" => ("VolumeUnavailable", "failover in progress"),
-            "locked" => ("VolumeUnavailable", "locked"),
-            "missing" => ("VolumeMissing", "missing on its node"),
-            "full" => ("VolumeFull", "full"),
-            "degraded" => ("VolumeDegraded", "only one copy is current"),
+        let status = VolumeStatus::of(view, volume);
+        let (name, text) = match status {
+            VolumeStatus::NodeDown => ("VolumeUnavailable", "its node is down"),
+            VolumeStatus::FailingOver => ("VolumeUnavailable", "failover in progress"),
+            VolumeStatus::Locked => ("VolumeUnavailable", "locked"),
+            VolumeStatus::Missing => ("VolumeMissing", "missing on its node"),
+            VolumeStatus::Full => ("VolumeFull", "full"),
+            VolumeStatus::Degraded => ("VolumeDegraded", "only one copy is current"),
             _ => continue,
         };
 
@@ -189,7 +190,7 @@ fn volume_findings(view: &View) -> Vec<Finding> {
         let mut finding = Finding::new(name, &subject, format!("Volume {id}: {text}"));
         finding.symptom.projects.push(id.system.to_string());
         let mut copies = Vec::from_iter(volume.current());
-        if name == "VolumeDegraded" {
+        if status == VolumeStatus::Degraded {
             copies.extend(volume.replica().and_then(|replica| replica.copy));
             copies.extend(volume.copies.keys().copied());
         } else {

@@ -26,7 +26,7 @@ use conduct_model::previews::is_preview;
 use conduct_model::{SortedSet, Volume, VolumeCopy, VolumeId};
 use conduct_net::Sender;
 use conduct_node::{
-    Command, Location, OperationKind, RemovedVolume, View, VolumeAction, VolumeFailure,
+    Command, CopyState, Location, OperationKind, RemovedVolume, View, VolumeAction, VolumeFailure,
     VolumeRequest, VolumeView, covers,
 };
 use serde::{Deserialize, Serialize};
@@ -384,6 +384,92 @@ fn external_users(view: &View, id: &VolumeId, includes_stopped: bool) -> SortedS
     users.collect()
 }
 
+/// The condition of a volume, as shown to users.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub enum VolumeStatus {
+    Creating,
+    Moving,
+    Restoring,
+    NotCreated,
+    Removed,
+    NotRestored,
+    FailingOver,
+    NodeDown,
+    Missing,
+    Growing,
+    Locked,
+    Full,
+    Degraded,
+    Ready,
+}
+
+impl VolumeStatus {
+    pub fn of(view: &View, volume: &VolumeView) -> VolumeStatus {
+        let decided = volume.decided.clone().unwrap_or_default();
+        match (decided.operation.as_ref().map(|operation| &operation.kind), decided.current) {
+            (Some(OperationKind::Create), _) => VolumeStatus::Creating,
+            (Some(OperationKind::Move), _) => VolumeStatus::Moving,
+            (Some(OperationKind::Restore { .. } | OperationKind::UseCopy), _) => {
+                VolumeStatus::Restoring
+            }
+            (None, None)
+                if volume.decided.is_none()
+                    && volume.copies.values().any(CopyState::is_complete) =>
+            {
+                VolumeStatus::NotCreated
+            }
+            (None, None) if decided.is_removed() => VolumeStatus::Removed,
+            (None, None) if decided.awaits_restore => VolumeStatus::NotRestored,
+            (None, None) => VolumeStatus::NotCreated,
+            (None, Some(_)) if is_failing_over(view, volume) => VolumeStatus::FailingOver,
+            (None, Some(at)) if is_down(view, at) => VolumeStatus::NodeDown,
+            (None, Some(at)) if !volume.copies.contains_key(&at) => VolumeStatus::Missing,
+            (None, Some(_))
+                if volume.replica().is_some_and(|config| config.switchover.is_some()) =>
+            {
+                VolumeStatus::Moving
+            }
+            (None, Some(_))
+                if volume.replica().is_some_and(|config| config.next_size_bytes.is_some()) =>
+            {
+                VolumeStatus::Growing
+            }
+            (None, Some(_)) if decided.is_locked => VolumeStatus::Locked,
+            (None, Some(_)) if volume.is_full() => VolumeStatus::Full,
+            (None, Some(_))
+                if describe_replica(view, volume)
+                    .is_some_and(|replica| replica.status != ReplicaStatus::Current) =>
+            {
+                VolumeStatus::Degraded
+            }
+            (None, Some(_)) => VolumeStatus::Ready,
+        }
+    }
+
+    const fn name(self) -> &'static str {
+        match self {
+            VolumeStatus::Creating => "creating",
+            VolumeStatus::Moving => "moving",
+            VolumeStatus::Restoring => "restoring",
+            VolumeStatus::NotCreated => "not created",
+            VolumeStatus::Removed => "removed",
+            VolumeStatus::NotRestored => "not restored",
+            VolumeStatus::FailingOver => "failing over",
+            VolumeStatus::NodeDown => "node down",
+            VolumeStatus::Missing => "missing",
+            VolumeStatus::Growing => "growing",
+            VolumeStatus::Locked => "locked",
+            VolumeStatus::Full => "full",
+            VolumeStatus::Degraded => "degraded",
+            VolumeStatus::Ready => "ready",
+        }
+    }
+}
+
+fn is_down(view: &View, copy: Location) -> bool {
+    view.members.get(&copy.node).is_none_or(is_gone)
+}
+
 pub fn describe(view: &View, id: &VolumeId) -> api::Volume {
     let removed = VolumeView::default();
     let volume = view.volumes.get(id).unwrap_or(&removed);
@@ -393,44 +479,15 @@ pub fn describe(view: &View, id: &VolumeId) -> api::Volume {
     let (replica_copy, failover) =
         volume.replica().map(|config| (config.copy, config.switchover)).unwrap_or_default();
     let next = decided.operation.as_ref().map(|operation| operation.target);
-    let is_down = |at: &Location| view.members.get(&at.node).is_none_or(is_gone);
 
     // While the current copy is lost, obsolete copies are not deleted, because one may be the last.
     let is_lost =
-        decided.current.is_some_and(|at| is_down(&at) || !volume.copies.contains_key(&at));
+        decided.current.is_some_and(|at| is_down(view, at) || !volume.copies.contains_key(&at));
     let others = volume.copies.iter().filter(|(at, state)| {
         let is_used = [decided.current, next].contains(&Some(**at)) || replica_copy == Some(**at);
         state.is_complete() && !is_used && (is_lost || !decided.obsolete.contains(&at.epoch))
     });
     let other_copies: Vec<_> = others.map(|(at, _)| location(*at)).collect();
-
-    let state = match (decided.operation.as_ref().map(|operation| &operation.kind), decided.current)
-    {
-        (Some(OperationKind::Create), _) => "creating",
-        (Some(OperationKind::Move), _) => "moving",
-        (Some(OperationKind::Restore { .. } | OperationKind::UseCopy), _) => "restoring",
-        (None, None) if volume.decided.is_none() && !other_copies.is_empty() => "not created",
-        (None, None) if decided.is_removed() => "removed",
-        (None, None) if decided.awaits_restore => "not restored",
-        (None, None) => "not created",
-        (None, Some(_)) if is_failing_over(view, volume) => "failing over",
-        (None, Some(at)) if is_down(&at) => "node down",
-        (None, Some(at)) if !volume.copies.contains_key(&at) => "missing",
-        (None, Some(_)) if failover.is_some() => "moving",
-        (None, Some(_))
-            if volume.replica().is_some_and(|config| config.next_size_bytes.is_some()) =>
-        {
-            "growing"
-        }
-        (None, Some(_)) if decided.is_locked => "locked",
-        (None, Some(_)) if volume.is_full() => "full",
-        (None, Some(_))
-            if replica.as_ref().is_some_and(|replica| replica.status != ReplicaStatus::Current) =>
-        {
-            "degraded"
-        }
-        (None, Some(_)) => "ready",
-    };
 
     let users = view.bundles.iter().filter_map(|(bundle_id, bundle)| {
         let descriptor =
@@ -455,7 +512,7 @@ pub fn describe(view: &View, id: &VolumeId) -> api::Volume {
     });
     api::Volume {
         id: id.to_string(),
-        state: state.to_owned(),
+        state: VolumeStatus::of(view, volume).name().to_owned(),
         copy: decided.current.map(location),
         size_bytes: decided.size_bytes,
         replica,
