@@ -52,8 +52,9 @@ fn status_reports_a_crash_loop_while_the_service_is_ready() {
     admin.start(&Bundle::ready(cluster.dir(), "app", &format!("tags = [{FLAKY_TAG}]")));
     eventually("status reports the restarts", || {
         let status = admin.conduct("status");
-        holds(status.code == 1 && status.stdout.contains("Service app: restarted 3 times"), status)
+        holds(status.code == 1 && status.stdout.contains("app were restarted 3 times"), status)
     });
+    assert!(admin.conduct("monitor alerts").stdout.contains("CrashLoop"));
 }
 
 #[test]

@@ -262,6 +262,8 @@ struct Readings {
     domains: Vec<DomainAlert>,
     backups: BackupProblems,
     trends: SortedMap<Series, f64>,
+    /// The restart counters of the releases that were loaded in the last minute.
+    new_releases: Vec<Series>,
 }
 
 impl Readings {
@@ -287,6 +289,9 @@ impl Readings {
                 service.missing += missing_instances(bundle);
                 service.is_crash_loop |= bundle.is_crash_loop;
                 let series = (Trend::Restarts, bundle.display_name(), id.short());
+                if bundle.loads.iter().all(|(_, at)| minutes_between(*at, wall()) == 0) {
+                    readings.new_releases.push(series.clone());
+                }
                 readings.trends.insert(series, bundle.restarts as f64);
             }
         }
@@ -698,14 +703,25 @@ impl Evaluator {
     }
 
     fn record_sample(&mut self, readings: &Readings, now: WallTime) {
-        if !self.is_new_minute(now) {
-            return;
+        // A restart counter gets its first sample immediately, so that early crashes count.
+        let baselines: Vec<(Series, f64)> = readings
+            .series(Trend::Restarts)
+            .filter(|(series, _)| self.oldest_sample(series, now).is_none())
+            .map(|(series, value)| {
+                (series.clone(), if readings.new_releases.contains(series) { 0.0 } else { value })
+            })
+            .collect();
+
+        if self.is_new_minute(now) {
+            self.history.retain_mut(|(at, values)| {
+                values.retain(|(trend, ..), _| minutes_between(*at, now) <= trend.window_minutes());
+                !values.is_empty()
+            });
+            self.history.push_back((now, readings.trends.clone()));
         }
-        self.history.retain_mut(|(at, values)| {
-            values.retain(|(trend, ..), _| minutes_between(*at, now) <= trend.window_minutes());
-            !values.is_empty()
-        });
-        self.history.push_back((now, readings.trends.clone()));
+        if let Some((_, latest)) = self.history.back_mut() {
+            latest.extend(baselines);
+        }
     }
 }
 

@@ -21,11 +21,6 @@ use crate::metrics::failing_disks;
 /// covers the time windows of `HighErrorRate` and `CrashLoop`.
 const ATTRIBUTION_WINDOW_MILLIS: u64 = 11 * 60_000;
 
-/// A service that has restarted this often per replica is in a crash loop, until all of its
-/// instances have run for [`STABLE_MILLIS`].
-const CRASH_LOOP_RESTARTS: u64 = 3;
-const STABLE_MILLIS: u64 = 60_000;
-
 /// Returns the current problems, most fundamental first. With a `client`, omits everything outside
 /// its scope.
 pub(crate) fn find_problems(
@@ -44,13 +39,6 @@ pub(crate) fn find_problems(
     };
     let new_alerts: Vec<&Alert> = alerts.iter().filter(is_new).collect();
     findings.extend(new_alerts.into_iter().map(|alert| alert_finding(view, alert, alerts, now)));
-
-    // The alert takes a minute or two to fire.
-    for finding in view.bundles.iter().filter_map(|(id, bundle)| crash_loop(*id, bundle, now)) {
-        if findings.iter().all(|other| other.symptom.subject != finding.symptom.subject) {
-            findings.push(finding);
-        }
-    }
 
     if let Some(client) = client.filter(|client| !client.is_unscoped()) {
         findings.retain_mut(|finding| {
@@ -261,25 +249,6 @@ fn service_finding(view: &View, releases: &[(BundleId, &BundleView)]) -> Option<
         let nodes = lost.chain(bundle.assigned.iter().copied());
         finding.suspects.extend(nodes.map(|node| node_resource(view, node)));
     }
-    Some(finding)
-}
-
-/// Reports a service that may be ready right now, but keeps failing.
-fn crash_loop(id: BundleId, bundle: &BundleView, now: WallTime) -> Option<Finding> {
-    let exit = bundle.last_failure.as_ref()?;
-    let started_at = bundle.instances.values().map(|instance| instance.started_at).max()?;
-    let is_stable = now.as_millis().saturating_sub(started_at.as_millis()) >= STABLE_MILLIS;
-    let restarts = bundle.restarts;
-    if is_stable || restarts.checked_div(desired_count(bundle) as u64)? < CRASH_LOOP_RESTARTS {
-        return None;
-    }
-
-    let name = bundle.display_name();
-    let message = format!("Service {name}: restarted {restarts} times (last failure: {exit})");
-    let mut finding = Finding::new("CrashLoop", &name, message);
-    finding.symptom.bundle = Some(id.to_string());
-    finding.symptom.projects.extend(project_of(bundle));
-    finding.suspects = dependencies(bundle);
     Some(finding)
 }
 
