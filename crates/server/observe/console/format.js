@@ -45,7 +45,9 @@ export const cpus = (number) => `${Number(number.toFixed(3))} CPU`;
 export function duration(ms) {
   const seconds = Math.max(0, Math.round(ms / 1000));
   if (seconds < 60) return `${seconds} s`;
-  return seconds < 3600 ? `${Math.floor(seconds / 60)} min` : `${Math.floor(seconds / 3600)} h`;
+  if (seconds < 3600) return `${Math.floor(seconds / 60)} min`;
+  const hours = Math.floor(seconds / 3600);
+  return hours < 48 ? `${hours} h` : count(Math.floor(hours / 24), "day");
 }
 
 /** Formats a time: relative up to a day, absolute after that. @param {string} time */
