@@ -22,12 +22,11 @@ use tokio_util::io::InspectReader;
 use crate::body::Source;
 use crate::certificates::HTTP2;
 use crate::client_connection::{ClientConnection, Responder};
+use crate::exchange::{Exchange, Outcome};
 use crate::head::{Head, REQUEST_FIELDS_MAX};
 use crate::http2::{Inbox, TABLE_ENTRY_BYTES};
 use crate::memory::Charge;
-use crate::proxy::{
-    CLIENT_TIMEOUT, Exchange, HEAD_TOO_LARGE, MALFORMED, Outcome, Proxy, Rejection,
-};
+use crate::proxy::{CLIENT_TIMEOUT, HEAD_TOO_LARGE, MALFORMED, Proxy, Rejection};
 use crate::stream::{Connection, Corked, Reader, Stream, TLS_SESSION_BYTES, tunnel};
 
 /// Start of the HTTP/2 connection preface.

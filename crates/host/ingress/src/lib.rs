@@ -5,7 +5,8 @@
 //! outside that version. It opens no files or ports itself, so it can run unprivileged.
 //!
 //! - This module accepts connections, within the limits enforced by `clients.rs`.
-//! - `connections.rs` reads requests, and `proxy.rs` selects a route and an instance for each.
+//! - `connections.rs` reads requests, and `exchange.rs` selects a route and an instance for each.
+//! - `proxy.rs` holds the shared state, and sends a request to an instance.
 //! - `head.rs` and `body.rs` handle the two parts of an HTTP message.
 //! - `forward_auth.rs` lets a service approve or deny requests.
 //! - `instances.rs` pools upstream connections.
@@ -22,6 +23,7 @@ mod certificates;
 mod client_connection;
 mod clients;
 mod connections;
+mod exchange;
 mod forward_auth;
 #[doc(hidden)]
 pub mod fuzz;

@@ -8,7 +8,10 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use conduct_io::tasks::spawn_once;
-use conduct_model::{BundleName, RateLimit, RouteOptions, SortedMap, SortedSet, SystemName};
+use conduct_model::{
+    BundleName, FieldName, ForwardAuth, RateLimit, RouteOptions, SortedMap, SortedSet, SystemName,
+    service_bundle_name,
+};
 use conduct_routing::{EndpointId, Limiter, RequestPattern, RouteMatch, Router, RoutingTable};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
@@ -16,7 +19,6 @@ use tokio::time::Instant;
 use tokio_util::sync::CancellationToken;
 
 use crate::activity::Activity;
-use crate::forward_auth::AuthIndex;
 use crate::instances::{Dialer, Instance, Instances, Responsiveness};
 use crate::metrics::{Meter, Metrics};
 use crate::settings::Settings;
@@ -306,4 +308,62 @@ impl Routes {
             responsiveness,
         }
     }
+}
+
+/// Headers that their receiver verifies, so clients may send them even if they are in `copy_headers`.
+const CREDENTIAL_HEADERS: [&str; 2] = ["authorization", "cookie"];
+
+/// The parts of a routing table that forward authentication needs.
+#[derive(Default)]
+pub(crate) struct AuthIndex {
+    /// The routes of each authentication service, keyed by project and bundle name.
+    services: SortedMap<(SystemName, String), Vec<usize>>,
+    identity_headers: SortedMap<BundleName, SortedSet<FieldName>>,
+}
+
+impl AuthIndex {
+    fn new(table: &RoutingTable) -> AuthIndex {
+        let mut index = AuthIndex::default();
+        for route in &table.http {
+            let Some(auth) = &route.rule.options().forward_auth else { continue };
+            index.services.insert(service_key(&route.project, auth), Vec::new());
+            let names = auth
+                .copy_headers
+                .iter()
+                .filter(|name| !CREDENTIAL_HEADERS.contains(&name.as_str()));
+            index
+                .identity_headers
+                .entry(route.endpoint.bundle.clone())
+                .or_default()
+                .extend(names.cloned());
+        }
+
+        if !index.services.is_empty() {
+            for (position, route) in table.http.iter().enumerate() {
+                let key = (route.project.clone(), route.endpoint.bundle.to_string());
+                if let Some(routes) = index.services.get_mut(&key) {
+                    routes.push(position);
+                }
+            }
+        }
+        index
+    }
+
+    pub(crate) fn service_routes(
+        &self,
+        project: &SystemName,
+        auth: &ForwardAuth,
+    ) -> Option<&[usize]> {
+        self.services.get(&service_key(project, auth)).map(Vec::as_slice)
+    }
+
+    /// Returns the headers that `bundle` trusts to identify the user. Clients must not set them on
+    /// any of its routes, because the application cannot tell which route a request took.
+    pub(crate) fn identity_headers(&self, bundle: &BundleName) -> Option<&SortedSet<FieldName>> {
+        self.identity_headers.get(bundle)
+    }
+}
+
+fn service_key(project: &SystemName, auth: &ForwardAuth) -> (SystemName, String) {
+    (project.clone(), service_bundle_name(project.as_str(), &auth.service))
 }
