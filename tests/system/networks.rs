@@ -507,6 +507,43 @@ fn check_ipv6(node: &Node, dir: &Path, front: SocketAddr, other: SocketAddr) {
 }
 
 #[test]
+fn an_instance_can_fill_only_half_of_the_connection_tracking_table() {
+    if !have_tools() || !conduct_tests::tools::have_root() {
+        return;
+    }
+
+    let cluster = Cluster::start(1);
+    let node = &cluster[0];
+    let (_, hostile) = start(node, &bundle(cluster.dir(), "hostile", "system = shop"));
+    let (_, other) = start(node, &bundle(cluster.dir(), "other", "system = shop"));
+    let call_other = "call('other.conduct', 8080, '1 + 1')";
+    wait_for_value(hostile, call_other, "2");
+    let router = router_pid(node).unwrap().to_string();
+    let read = |name: &str| -> usize {
+        let path = format!("/proc/sys/net/netfilter/nf_conntrack_{name}");
+        run(Command::new("nsenter").args(["-t", &router, "-n", "cat", &path]))
+            .ok()
+            .trim()
+            .parse()
+            .unwrap()
+    };
+
+    let limit = read("max") / 2;
+    let sockets = limit / 1000 + 5;
+    let target = evaluate(other, OWN_ADDRESS);
+    let flood = format!(
+        "len([udp.sendto(b'', ('{target}', 20000 + port)) \
+         for udp in [socket.socket(type=socket.SOCK_DGRAM) for _ in range({sockets})] \
+         for port in range(1000)])"
+    );
+    assert_value(hostile, &flood, &(sockets * 1000).to_string());
+
+    let count = read("count");
+    assert!((limit / 2..limit + 500).contains(&count), "{count} entries, limit {limit}");
+    assert_value(other, call_other, "2");
+}
+
+#[test]
 fn flushed_nftables_rules_are_restored() {
     let Some(_outside) = have_tools().then(start_outside).flatten() else {
         return;

@@ -33,7 +33,7 @@ use tokio::sync::{Notify, watch};
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
-use crate::conntrack::delete_stale_flows;
+use crate::conntrack::{delete_stale_flows, limit_flows};
 use crate::delta::PlanDelta;
 use crate::directory::Directory;
 use crate::instance::{NetworkSpec, allow_large_packets};
@@ -322,6 +322,10 @@ impl Router {
             }
         }
         router.apply().await?;
+        // The rules have loaded conntrack by now, but a minimal kernel may lack `nft_connlimit`.
+        if let Err(error) = limit_flows(router.setup.subnet.gateway()) {
+            log(&io::Error::other(format!("instances have no connection limit: {error}")));
+        }
         tokio::spawn(Arc::clone(&router).watch_links(router.open_probe_sockets()?));
 
         let listener = socket::listen(&router.files.socket(), SocketKind::Stream)?;
