@@ -184,6 +184,36 @@ fn no_request_fails_while_a_daemon_is_upgraded() {
     });
 }
 
+#[test]
+fn the_last_requests_of_a_replaced_worker_are_counted_by_the_next_daemon() {
+    let mut cluster = Cluster::with(1, &["conduct.ingress.enabled=on"]);
+    run_pinned(&cluster, 0, Bundle::responder(cluster.dir(), "web", "1.0.0"));
+    wait_for_route(&cluster[0]);
+    let old_worker = processes_named(&cluster[0], "conduct-ingress")[0];
+    let mut client = http::Connection::open(cluster[0].ingress()).unwrap();
+    client.request("GET", "/web", &[], b"").unwrap();
+    assert_eq!(client.response().unwrap().status, 200);
+
+    cluster[0].stop();
+    cluster[0].install(&conduct_tests::binary("conductd"));
+    let replace = r#"cp "$0" "$0.new" && mv "$0.new" "$0""#;
+    run(Command::new("sh").args(["-c", replace]).arg(cluster[0].binary())).ok();
+    cluster.start_node(0);
+    cluster.settle();
+    cluster[0].stop();
+
+    client.request("GET", "/missing", &[], b"").unwrap();
+    assert_eq!(client.response().unwrap().status, 404);
+    drop(client);
+    wait_exited(old_worker.into());
+
+    cluster.start_node(0);
+    eventually("the request is counted", || {
+        let metrics = cluster[0].get("/metrics")?.text();
+        holds(metrics.contains(r#"conduct_ingress_rejected_total{status="404"} 1"#), metrics)
+    });
+}
+
 /// Returns the PIDs of the processes on `node` that are called `name`.
 fn processes_named(node: &Node, name: &str) -> Vec<u32> {
     let name_of =

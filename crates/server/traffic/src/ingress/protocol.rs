@@ -66,8 +66,8 @@ pub(super) enum Message {
     /// Sent by a new ingress supervisor to request the sockets, routes and certificates of the
     /// supervisor that it replaces. The last message of the reply is `Ports`.
     Inherit,
-    /// Tells the old ingress supervisor to hand over its workers and exit. The new supervisor sends
-    /// this after `Inherit`.
+    /// Tells the old ingress supervisor to hand over its workers and unsent reports, and exit. The
+    /// new supervisor sends this after `Inherit`.
     TakeOver,
     /// Hands an ingress worker over to the new supervisor. The socket for communicating with the
     /// worker is attached to the message.

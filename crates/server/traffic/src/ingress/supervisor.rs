@@ -5,6 +5,7 @@
 //! or a settings change, a new supervisor inherits the sockets and workers, and the old workers
 //! keep serving their existing connections.
 
+use std::collections::VecDeque;
 use std::fs::{self, File};
 use std::io;
 use std::os::fd::{AsFd as _, OwnedFd};
@@ -80,8 +81,10 @@ struct Supervisor {
     desired_ports: Mutex<DesiredPorts>,
     /// Running workers, keyed by the file descriptor of their channel.
     workers: watch::Sender<SortedMap<i32, Worker>>,
-    /// Queue of the workers' metrics reports, to be sent to the currently connected daemon.
-    reports: Mutex<Option<mpsc::Sender<File>>>,
+    /// The workers' metrics reports that have not been sent to a daemon yet.
+    reports: Mutex<VecDeque<File>>,
+    /// Tells the session of the connected daemon that there are reports.
+    report_signal: Mutex<Option<mpsc::Sender<()>>>,
 }
 
 pub(super) fn digest_of(launch: &LaunchConfig) -> io::Result<String> {
@@ -197,18 +200,24 @@ async fn start(launch: LaunchConfig, path: &Path) -> anyhow::Result<Arc<Supervis
         desired_ports: Mutex::new(desired),
         workers: watch::Sender::default(),
         reports: Mutex::default(),
+        report_signal: Mutex::default(),
     });
 
     if let Some(old) = old {
         old.send(&Message::TakeOver, None).await?;
-        while let Ok((Message::Worker { is_retired }, Some(file))) =
-            timeout(HANDOVER_TIMEOUT, old.receive_known()).await?
+        while let Ok((message, Some(file))) = timeout(HANDOVER_TIMEOUT, old.receive_known()).await?
         {
-            let supervisor = Arc::clone(&supervisor);
-            let channel = Arc::new(Channel::new(file)?);
-            spawn_once("ingress-worker", async move {
-                supervisor.manage_worker(channel, Some(is_retired)).await;
-            });
+            match message {
+                Message::Worker { is_retired } => {
+                    let supervisor = Arc::clone(&supervisor);
+                    let channel = Arc::new(Channel::new(file)?);
+                    spawn_once("ingress-worker", async move {
+                        supervisor.manage_worker(channel, Some(is_retired)).await;
+                    });
+                }
+                Message::Report => supervisor.queue_report(file),
+                _ => {}
+            }
         }
     }
 
@@ -307,6 +316,27 @@ impl WorkerConfig {
 }
 
 impl Supervisor {
+    fn queue_report(&self, report: File) {
+        let mut reports = lock(&self.reports);
+        if reports.len() < REPORTS_MAX {
+            reports.push_back(report);
+        }
+        // A full channel already holds a signal.
+        _ = lock(&self.report_signal).as_ref().map(|signal| signal.try_send(()));
+    }
+
+    /// Sends the queued reports. Those that cannot be sent stay queued for the next daemon.
+    async fn send_reports(&self, channel: &Channel) -> io::Result<()> {
+        loop {
+            let Some(report) = lock(&self.reports).pop_front() else { return Ok(()) };
+            let sent = channel.send(&Message::Report, Some(report.as_fd())).await;
+            if sent.is_err() {
+                self.queue_report(report);
+                return sent;
+            }
+        }
+    }
+
     fn open_ports(&self) {
         self.config.send_modify(|config| {
             let previously_failed = config.ports.failed.clone();
@@ -434,9 +464,7 @@ impl Supervisor {
                             is_serving && !std::mem::replace(&mut config.is_serving, true)
                         });
                     }
-                    (Message::Report, Some(file)) => {
-                        _ = lock(&self.reports).as_ref().map(|sender| sender.try_send(file));
-                    }
+                    (Message::Report, Some(file)) => self.queue_report(file),
                     (message @ Message::ShimLink { instance, .. }, _) => {
                         let path = health_socket(&self.launch.runs, instance);
                         let link = Channel::connect(&path, SocketKind::Packets).ok();
@@ -487,6 +515,9 @@ impl Supervisor {
                     for (worker, is_retired) in workers {
                         channel.send(&Message::Worker { is_retired }, Some(worker.as_fd())).await?;
                     }
+                    if let Err(error) = self.send_reports(&channel).await {
+                        tracing::warn!(%error, "could not hand over the request counts");
+                    }
                     std::process::exit(0);
                 }
                 _ => {}
@@ -495,16 +526,17 @@ impl Supervisor {
     }
 
     async fn serve_daemon(&self, channel: &Channel) -> io::Result<()> {
-        let (sender, mut reports) = mpsc::channel(REPORTS_MAX);
+        let (sender, mut signals) = mpsc::channel(1);
         let weak_sender = sender.downgrade();
         // Replacing the sender ends the session of any previous daemon.
-        *lock(&self.reports) = Some(sender);
+        *lock(&self.report_signal) = Some(sender);
         self.config.send_modify(|config| config.has_daemon = true);
 
         let mut workers = self.workers.subscribe();
         let mut last_reported = None;
         let mut routes = RouteSet::default();
         let serve = async {
+            self.send_reports(channel).await?;
             loop {
                 let applied =
                     workers.borrow_and_update().values().map(|worker| worker.applied_version).min();
@@ -515,8 +547,8 @@ impl Supervisor {
                 }
                 tokio::select! {
                     _ = workers.changed() => {}
-                    report = reports.recv() => match report {
-                        Some(report) => channel.send(&Message::Report, Some(report.as_fd())).await?,
+                    signal = signals.recv() => match signal {
+                        Some(()) => self.send_reports(channel).await?,
                         None => return Ok(()),
                     },
                     received = channel.receive_known() => match received? {
@@ -537,7 +569,7 @@ impl Supervisor {
 
         let result = serve.await;
         if weak_sender.upgrade().is_some() {
-            *lock(&self.reports) = None;
+            *lock(&self.report_signal) = None;
             self.config.send_modify(|config| {
                 config.has_daemon = false;
                 if let Some(routes) = &mut config.routes {

@@ -26,7 +26,7 @@ use conduct_runtime::{INGRESS_NAMES, ShimHealth};
 use futures_util::FutureExt as _;
 use nix::sys::prctl;
 use tokio::sync::{Mutex, oneshot, watch};
-use tokio::time::{Instant, sleep, timeout};
+use tokio::time::{Instant, timeout};
 
 use crate::ingress::protocol::{LaunchConfig, Message, OpenPorts, Report};
 use crate::ingress::route_set::RoutingBuilder;
@@ -35,6 +35,9 @@ use crate::ingress::route_set::RoutingBuilder;
 /// uses this ID.
 const WORKER_UID: u32 = 65_531;
 const REPORT_INTERVAL: Duration = Duration::from_millis(200);
+/// How long the statistics for rollouts and autoscaling are kept for the next daemon. A longer
+/// backlog would look like a load spike.
+const TRAFFIC_AGE_MAX: Duration = Duration::from_secs(10);
 pub(super) const HEARTBEAT_INTERVAL: Duration = IDLE_INTERVAL_MAX;
 /// Target size of one access log write. A busy log is flushed more often, because a long write
 /// delays requests on the same CPU.
@@ -138,14 +141,17 @@ pub(super) async fn run(launch: LaunchConfig) -> anyhow::Result<()> {
             ingress.close_connections();
             ingress.wait_until_drained().await;
         }
-        // Allow time for the final report.
-        sleep(REPORT_INTERVAL * 2).await;
+    };
+    let report = async {
+        send_reports(&ingress, &channel, &has_daemon, logger.thread(), retire).await?;
+        // Let the supervisor close the channel, which it does after reading the final report.
+        channel.close_write()?;
+        std::future::pending::<io::Result<()>>().await
     };
 
     tokio::select! {
         () = handle_messages => {}
-        () = retire => {}
-        _ = send_reports(&ingress, &channel, &has_daemon, logger.thread()) => {}
+        _ = report => {}
     }
 
     ingress.set_ports(Ports::default());
@@ -245,20 +251,28 @@ impl Shims {
 }
 
 /// Sends heartbeats and metrics to the supervisor. Request metrics accumulate in the worker while
-/// no daemon is attached.
+/// no daemon is attached. Once `drained` completes, sends a final report and returns.
 async fn send_reports(
     ingress: &Ingress,
     channel: &Channel,
     has_daemon: &watch::Sender<bool>,
     logger: &Thread,
+    drained: impl Future<Output = ()>,
 ) -> io::Result<()> {
     let mut applied = ingress.applied_version();
     let mut spans = ingress.tracer().subscribe();
     let tick = || ingress.activity().tick(REPORT_INTERVAL);
     let mut next_report = pin!(tick());
     let mut last_heartbeat_at = Instant::now();
-    loop {
+    let mut last_report_at = Instant::now();
+    let mut drained = pin!(drained);
+    let mut is_drained = false;
+    while !is_drained {
         let needs_heartbeat = tokio::select! {
+            () = &mut drained => {
+                is_drained = true;
+                false
+            }
             changed = applied.changed() => changed.map(|()| true).map_err(io::Error::other)?,
             was_active = &mut next_report => {
                 next_report.set(tick());
@@ -274,8 +288,10 @@ async fn send_reports(
             last_heartbeat_at = Instant::now();
         }
 
-        let traffic = ingress.traffic().take().now_or_never().unwrap_or_default();
-        if *has_daemon.borrow() {
+        let take_traffic = || ingress.traffic().take().now_or_never().unwrap_or_default();
+        if is_drained || *has_daemon.borrow() {
+            last_report_at = Instant::now();
+            let traffic = take_traffic();
             // If reporting falls behind, the oldest spans are dropped.
             let spans =
                 (0..spans.len()).filter_map(|_| spans.try_recv().ok()).map(Arc::unwrap_or_clone);
@@ -286,8 +302,11 @@ async fn send_reports(
             {
                 channel.send_with(&Message::Report, &report).await?;
             }
+        } else if last_report_at.elapsed() > TRAFFIC_AGE_MAX {
+            take_traffic();
         }
     }
+    Ok(())
 }
 
 /// Flushes the access log periodically. Runs on a dedicated thread, so that a slow disk does not
