@@ -113,6 +113,23 @@ fn a_node_that_is_shut_down_closes_its_ports_and_finishes_its_requests() {
 }
 
 #[test]
+fn a_node_that_leaves_finishes_its_requests_to_containers_on_other_nodes() {
+    if !have("nft", "nftables") || !have("ip", "iproute2") {
+        return;
+    }
+
+    let mut cluster = Cluster::with(3, &["conduct.ingress.enabled=on"]);
+    run_pinned(&cluster, 0, Bundle::responder(cluster.dir(), "web", "1.0.0").with("network = own"));
+    wait_for_route(&cluster[2]);
+    let mut client = http::Connection::open(cluster[2].ingress()).unwrap();
+    client.request("GET", "/web/slower", &[], b"").unwrap();
+
+    run(&mut cluster[2].conductd(&["leave"])).ok();
+    assert_eq!(cluster[2].wait_exit(), 0);
+    assert_eq!(client.response().unwrap().status, 200);
+}
+
+#[test]
 fn no_request_fails_while_instances_are_scaled_killed_and_replaced_by_a_new_release() {
     let (cluster, old) = start(1);
     let new = cluster.load(0, &Bundle::responder(cluster.dir(), "web", "2.0.0"));

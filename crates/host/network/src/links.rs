@@ -113,7 +113,7 @@ impl Links {
                 mtu_bytes: None,
                 mtu_check,
             };
-            self.0.insert(subnet, known.remove(&subnet).unwrap_or(new));
+            self.0.insert(subnet, Path { is_core, ..known.remove(&subnet).unwrap_or(new) });
         }
     }
 

@@ -3,7 +3,7 @@
 
 use std::io::ErrorKind;
 use std::net::{IpAddr, SocketAddr};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::Context as _;
@@ -16,6 +16,7 @@ use conduct_base::peer_access::PeerPermission;
 use conduct_base::peer_server::PeerServer;
 use conduct_base::peers::PeerRequest;
 use conduct_base::settings::{Settings, machine_addresses};
+use conduct_io::tasks::lock;
 use conduct_model::runtime::{ClaimedName, Descriptor};
 use conduct_model::{
     AddressRange, BundleId, Hostname, NetworkKind, Networking, NodeKey, PortScope, PublishedPort,
@@ -50,6 +51,9 @@ const CHECK_TIMEOUT: Duration = Duration::from_millis(3500);
 const LINKS_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time after startup in which a daemon on a busy host may not have heard from its peers yet.
 const STARTUP_GRACE_PERIOD: Duration = Duration::from_secs(10);
+/// How long the tunnel to a node stays open after it has left. This covers the 60 s in which its
+/// ingress finishes its requests.
+const DEPARTURE_GRACE_PERIOD: Duration = Duration::from_secs(75);
 const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Whether the node accepts public traffic. After a boot it waits until it can reach instances.
@@ -214,7 +218,9 @@ pub fn tunnel_end(settings: &Settings) -> Option<TunnelEndpoint> {
 /// its current configuration in the meantime.
 pub fn planner(peer_server: PeerServer) -> Box<dyn Fn() -> Hook<Plan> + Send + Sync> {
     let started_at = Instant::now();
+    let recent_peers = Arc::new(Mutex::new(RecentPeers::default()));
     Box::new(move || {
+        let recent_peers = Arc::clone(&recent_peers);
         let peer_server = peer_server.clone();
         Box::pin(async move {
             let app = peer_server.app().await;
@@ -224,6 +230,7 @@ pub fn planner(peer_server: PeerServer) -> Box<dyn Fn() -> Hook<Plan> + Send + S
             let survivors = app.extension::<Survivors>().subscribe().await;
             let view = with_survivors(app.node.latest_view(), &survivors.borrow());
             let mut plan = build_plan(&view, &app.settings, &others, is_early)?;
+            lock(&recent_peers).add_departed(&mut plan.peers, &view, app.settings.network_range);
             if !app.extension::<PublicPorts>().are_open() {
                 // The router serves published TCP ports over IPv6, the ingress over IPv4.
                 plan.public_ips.retain(IpAddr::is_ipv4);
@@ -231,6 +238,42 @@ pub fn planner(peer_server: PeerServer) -> Box<dyn Fn() -> Hook<Plan> + Send + S
             Ok(plan)
         })
     })
+}
+
+/// The tunnel parameters of other nodes, and when the view last had them. A node's records are
+/// removed as soon as it leaves, while its ingress still needs the tunnel for open requests.
+#[derive(Default)]
+struct RecentPeers(SortedMap<NodeKey, (Peer, Instant)>);
+
+impl RecentPeers {
+    /// Remembers `peers`, and adds the nodes that have just left, unless their keys are revoked.
+    fn add_departed(&mut self, peers: &mut Vec<Peer>, view: &View, range: AddressRange) {
+        let now = Instant::now();
+        let current: SortedMap<Subnet, Peer> =
+            peers.iter().map(|peer| (peer.subnet, peer.clone())).collect();
+        for node in view.members.keys() {
+            if let Some(peer) =
+                subnet_of(view, *node, range).and_then(|subnet| current.get(&subnet))
+            {
+                self.0.insert(*node, (peer.clone(), now));
+            }
+        }
+
+        let revoked = view.objects.revoked_nodes();
+        self.0.retain(|node, (_, seen_at)| {
+            now - *seen_at < DEPARTURE_GRACE_PERIOD && !revoked.contains(node)
+        });
+        for (old, _) in self.0.values().filter(|(old, _)| !current.contains_key(&old.subnet)) {
+            // The machine may have joined again as a new node.
+            if peers
+                .iter()
+                .all(|peer| peer.endpoint != old.endpoint && peer.public_key != old.public_key)
+            {
+                // A former core node is no longer trusted, nor chosen as a relay.
+                peers.push(Peer { is_core: false, ..old.clone() });
+            }
+        }
+    }
 }
 
 fn build_plan(
