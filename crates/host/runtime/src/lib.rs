@@ -26,7 +26,6 @@ mod instance;
 mod instance_network;
 mod launch;
 mod lease;
-mod log_files;
 mod logs;
 mod pause;
 mod port_guard;

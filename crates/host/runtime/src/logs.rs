@@ -20,13 +20,13 @@ use conduct_api::{
 use conduct_model::{BundleId, InstanceId, SortedMap, WallTime};
 
 use crate::error::RuntimeError;
-use crate::log_files::{FILES_MAX, file_name};
 use crate::retained_logs::{
     bundle_dirs, deleted_until, last_written, project_dir, retained_dir, subdirectories,
 };
-use crate::run_directory::{Record, RunDir, read_json};
+use crate::run_directory::{LOG_FILES_MAX, Record, RunDir, log_file_name, read_json};
 
-pub(crate) const FILE_BYTES_MAX: u64 = conduct_model::Container::LOG_BYTES_MAX / FILES_MAX as u64;
+pub(crate) const FILE_BYTES_MAX: u64 =
+    conduct_model::Container::LOG_BYTES_MAX / LOG_FILES_MAX as u64;
 
 /// Size of one read from a log file. Must exceed the maximum line length.
 const BLOCK_BYTES: u64 = 64 * 1024;
@@ -255,8 +255,8 @@ impl Log<'_> {
         pattern: Option<&'a LogPattern>,
     ) -> io::Result<Log<'a>> {
         let mut files: Vec<LogFile> = Vec::new();
-        for number in 0..FILES_MAX {
-            let file = match File::open(dir.join(file_name(number))) {
+        for number in 0..LOG_FILES_MAX {
+            let file = match File::open(dir.join(log_file_name(number))) {
                 Err(error) if error.kind() == ErrorKind::NotFound => continue,
                 opened => opened?,
             };
@@ -551,7 +551,7 @@ pub(crate) mod tests {
         }
 
         fn path(&self, number: u32) -> std::path::PathBuf {
-            RunDir::for_instance(self.runs.path(), INSTANCE).logs().join(file_name(number))
+            RunDir::for_instance(self.runs.path(), INSTANCE).logs().join(log_file_name(number))
         }
 
         pub(crate) fn write(&self, lines: std::ops::Range<u64>) {
@@ -568,7 +568,7 @@ pub(crate) mod tests {
         }
 
         pub(crate) fn rotate(&self) {
-            for number in (0..FILES_MAX - 1).rev() {
+            for number in (0..LOG_FILES_MAX - 1).rev() {
                 let _ = std::fs::rename(self.path(number), self.path(number + 1));
             }
         }
@@ -694,7 +694,7 @@ pub(crate) mod tests {
         assert!(page.has_gap && !page.has_more);
         assert_eq!(lines.last(), Some(&399_999));
 
-        let newest = 400_000..400_000 + u64::from(FILES_MAX);
+        let newest = 400_000..400_000 + u64::from(LOG_FILES_MAX);
         for line in newest.clone() {
             writer.rotate();
             writer.write(line..line + 1);

@@ -21,7 +21,7 @@ use conduct_model::{BundleId, InstanceId, LogRetention, SortedMap, SortedSet, Wa
 use conduct_volumes::disk::remove_tree;
 
 use crate::error::RuntimeError;
-use crate::log_files::{FILES_MAX, file_name};
+use crate::run_directory::{LOG_FILES_MAX, log_file_name};
 use crate::run_directory::{Record, RunDir, read_json, write_json};
 
 const RETAINED: &str = "retained";
@@ -282,7 +282,7 @@ fn stem(path: &Path) -> &str {
 
 /// Returns an upper bound on the time of an instance's last log line.
 pub(crate) fn last_written(dir: &RunDir) -> WallTime {
-    modified_at(&dir.logs().join(file_name(0)))
+    modified_at(&dir.logs().join(log_file_name(0)))
 }
 
 fn modified_at(file: &Path) -> WallTime {
@@ -294,7 +294,8 @@ fn modified_at(file: &Path) -> WallTime {
 }
 
 fn log_bytes(dir: &RunDir) -> u64 {
-    let files = (0..FILES_MAX).flat_map(|number| fs::metadata(dir.logs().join(file_name(number))));
+    let files =
+        (0..LOG_FILES_MAX).flat_map(|number| fs::metadata(dir.logs().join(log_file_name(number))));
     files.map(|file| file.len()).sum()
 }
 

@@ -48,6 +48,17 @@ use crate::error::RuntimeError;
 /// Permissions of a run directory. Other users may traverse it but not list it.
 const DIR_MODE: u32 = 0o711;
 
+/// Maximum number of log files per instance, including the current one.
+pub(crate) const LOG_FILES_MAX: u32 = 5;
+
+/// Returns the name of the file in `log/` that has been rotated `number` times.
+pub(crate) fn log_file_name(number: u32) -> String {
+    match number {
+        0 => "output.log".to_owned(),
+        _ => format!("output.log.{number}"),
+    }
+}
+
 /// Returns the path of the socket on which an instance's shim sends a
 /// [`ShimHealth`](crate::ShimHealth) to each client.
 pub fn health_socket(runs: &Path, instance: InstanceId) -> PathBuf {

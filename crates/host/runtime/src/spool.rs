@@ -12,9 +12,8 @@ use conduct_api::LogStream;
 use conduct_model::{BundleId, InstanceId, SortedMap, SortedSet, WallTime};
 use serde::{Deserialize, Serialize};
 
-use crate::log_files::{FILES_MAX, file_name};
 use crate::logs::{Line, bundle_of, first_number, last_number, parse_line};
-use crate::run_directory::RunDir;
+use crate::run_directory::{LOG_FILES_MAX, RunDir, log_file_name};
 
 const CURSORS: &str = "cursors.json";
 
@@ -171,7 +170,7 @@ impl Spool {
         self.seen.retain(|instance, _| dirs.contains_key(instance));
 
         for (instance, dir) in &dirs {
-            let newest = ignore_not_found(fs::metadata(dir.logs().join(file_name(0))))?;
+            let newest = ignore_not_found(fs::metadata(dir.logs().join(log_file_name(0))))?;
             let Some(inode) =
                 newest.filter(|metadata| metadata.len() > 0).map(|metadata| metadata.ino())
             else {
@@ -190,8 +189,8 @@ impl Spool {
             }
             if let Some(&(.., cursor)) = self.state.instances.get(instance) {
                 // Rotation moves files to higher numbers, so this order misses none.
-                (0..FILES_MAX).try_for_each(|index| {
-                    self.link(*instance, &dir.logs().join(file_name(index)), cursor)
+                (0..LOG_FILES_MAX).try_for_each(|index| {
+                    self.link(*instance, &dir.logs().join(log_file_name(index)), cursor)
                 })?;
             }
             self.seen.insert(*instance, inode);

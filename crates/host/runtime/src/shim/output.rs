@@ -14,8 +14,8 @@ use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::unistd::pipe2;
 
 use crate::error::RuntimeError;
-use crate::log_files::{FILES_MAX, file_name};
 use crate::logs::{FILE_BYTES_MAX, format_line, last_number};
+use crate::run_directory::{LOG_FILES_MAX, log_file_name};
 use crate::shim::clock::boot_millis;
 
 /// Maximum length of a log line. Longer lines are split.
@@ -115,7 +115,7 @@ pub(super) struct Output {
 impl Output {
     pub(super) fn open(dir: &Path, total_bytes: Option<u64>) -> Result<Output, RuntimeError> {
         std::fs::create_dir_all(dir).map_err(RuntimeError::file("create", dir))?;
-        let path = dir.join(file_name(0));
+        let path = dir.join(log_file_name(0));
         let file = append(&path).map_err(RuntimeError::file("open", &path))?;
         let written = file.metadata().map_or(0, |file| file.len());
         let last = last_number(&file).map_err(RuntimeError::file("read", &path))?;
@@ -125,7 +125,7 @@ impl Output {
             dir: dir.to_owned(),
             file,
             written,
-            file_bytes_max: (total_bytes.unwrap_or(u64::MAX) / u64::from(FILES_MAX))
+            file_bytes_max: (total_bytes.unwrap_or(u64::MAX) / u64::from(LOG_FILES_MAX))
                 .clamp(FILE_BYTES_MIN, FILE_BYTES_MAX),
             pending: Vec::new(),
             pipes: Vec::new(),
@@ -342,14 +342,14 @@ impl Output {
     }
 
     fn rotate(&mut self) {
-        for number in (0..FILES_MAX - 1).rev() {
+        for number in (0..LOG_FILES_MAX - 1).rev() {
             // This overwrites the oldest file. Missing files are fine.
             let _ = std::fs::rename(
-                self.dir.join(file_name(number)),
-                self.dir.join(file_name(number + 1)),
+                self.dir.join(log_file_name(number)),
+                self.dir.join(log_file_name(number + 1)),
             );
         }
-        if let Ok(file) = append(&self.dir.join(file_name(0))) {
+        if let Ok(file) = append(&self.dir.join(log_file_name(0))) {
             self.file = file;
             self.written = 0;
         }
@@ -394,14 +394,14 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let mut output = Output::open(dir.path(), None).unwrap();
         let line = vec![b'x'; LINE_BYTES_MAX];
-        for _ in 0..(u64::from(FILES_MAX) + 2) * FILE_BYTES_MAX / LINE_BYTES_MAX as u64 {
+        for _ in 0..(u64::from(LOG_FILES_MAX) + 2) * FILE_BYTES_MAX / LINE_BYTES_MAX as u64 {
             output.write(LogStream::Stdout, "", &line);
         }
         output.flush();
 
         let files = std::fs::read_dir(dir.path()).unwrap();
         let sizes: Vec<u64> = files.map(|entry| entry.unwrap().metadata().unwrap().len()).collect();
-        assert_eq!(sizes.len(), FILES_MAX as usize, "{sizes:?}");
+        assert_eq!(sizes.len(), LOG_FILES_MAX as usize, "{sizes:?}");
         assert!(sizes.iter().all(|size| (1..=FILE_BYTES_MAX).contains(size)), "{sizes:?}");
         assert_eq!(Output::open(dir.path(), None).unwrap().number, output.number);
     }
