@@ -8,7 +8,7 @@ use conduct_daemon::wall;
 use conduct_model::{BundleId, Digest, InstanceId};
 use conduct_tests::client::{WITH_AUTH, create_token};
 use conduct_tests::{Bundle, CommandOutput, Node, holds, http, run, within};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::harness::Cluster;
 
@@ -111,5 +111,34 @@ fn retained_logs_need_the_projects_scope_and_a_purge_leaves_no_files() {
     within(TIMEOUT, "no file is left", || {
         let retained = fs::read_dir(cluster[0].dir().join("runs/retained")).unwrap();
         holds(!second.exists() && retained.count() == 0, "")
+    });
+}
+
+#[test]
+fn a_node_that_missed_a_purge_hides_and_deletes_the_old_logs() {
+    let mut cluster = Cluster::start(3);
+    Bundle::ready(cluster.dir(), "app", "");
+    let before = wall().as_millis() - 1;
+    deploy(&cluster, "max_age: 30d").ok();
+    conduct(&cluster, "down --yes").ok();
+    cluster[2].stop();
+    conduct(&cluster, "down --purge --yes").ok();
+    deploy(&cluster, "max_age: 30d").ok();
+
+    // The line is newer than the new project, as on a node whose clock is ahead.
+    let dir = add_exited(&cluster[2], 1, "shop/old", 1);
+    let done = dir.join("done.json");
+    let mut record: Value = serde_json::from_slice(&fs::read(&done).unwrap()).unwrap();
+    record["origin"]["project_created_at"] = json!(before);
+    fs::write(done, record.to_string()).unwrap();
+    cluster.start_node(2);
+    cluster.settle();
+
+    let bundle = BundleId::plain(Digest::of(b"shop/old"));
+    let retained = cluster[2].dir().join(format!("runs/retained/shop.logs/{bundle}/{:032x}", 1));
+    within(TIMEOUT, "the old log is deleted", || {
+        let logs = conduct(&cluster, "logs --since 1h");
+        assert!(!logs.ok().contains("shop/old"), "{logs:?}");
+        holds(!dir.exists() && !retained.exists(), "")
     });
 }

@@ -399,3 +399,33 @@ services:
     conduct(&["up"]).ok();
     assert_eq!(conduct(&["exec", "web", "ls", "/app"]).ok(), "1\n");
 }
+
+#[test]
+fn a_project_keeps_its_logs_after_down_but_cannot_read_those_of_a_purged_one() {
+    if !images::available() || !have("runc", "runc") {
+        return;
+    }
+    let registry = images::registry();
+    let cluster = Cluster::with(1, &[]);
+    let file = "name: shop
+services:
+  web: {image: busybox, command: [sh, -c, 'echo greeting; sleep 999'], stop_signal: KILL}";
+    fs::write(cluster.dir().join("compose.yaml"), file).unwrap();
+    let conduct = |line: &str| {
+        let mut command = cluster[0].conduct(&Vec::from_iter(line.split(' ')));
+        run(command.current_dir(cluster.dir()).envs([registry.mirror_env()]))
+    };
+
+    for (runs, down) in [(1, "down"), (2, "down --purge"), (1, "down")] {
+        conduct("up").ok();
+        for (line, count) in [("logs web", 1), ("logs --since 1h", runs)] {
+            let logs = eventually("the instance has written its line", || {
+                let logs = conduct(line);
+                holds(logs.stdout.matches("greeting").count() >= count, &logs)?;
+                Ok(logs)
+            });
+            assert_eq!(logs.ok().matches("greeting").count(), count, "{logs:?}");
+        }
+        conduct(down).ok();
+    }
+}

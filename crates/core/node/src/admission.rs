@@ -208,6 +208,19 @@ impl View {
         Ok(AdmittedRollout::New(Box::new(request)))
     }
 
+    /// Returns the value that distinguishes a project from purged ones with the same name. `None`
+    /// if it has no release or an older version created it.
+    pub fn project_created_at(&self, project: &SystemName) -> Option<WallTime> {
+        let mut applies = self.objects.applies(project).0;
+        // Of two releases with the same number, the owner is about to reject one.
+        if let Some(state) = self.projects.get(project)
+            && applies.contains_key(&state.apply)
+        {
+            applies.retain(|id, _| *id == state.apply || id.number != state.apply.number);
+        }
+        applies.values().filter_map(|apply| apply.project_created_at).max()
+    }
+
     /// Validates a deployment request and builds the record to replicate. The record describes the
     /// whole project, so it also includes existing services that the request leaves in place
     /// without listing them.
@@ -231,6 +244,18 @@ impl View {
                 "too many releases of {project} have superseded each other; wait for one to finish"
             );
             return Err(AdmissionError::InProgress(text));
+        }
+
+        // A purge has taken effect once its services have stopped, even if its result is not known.
+        let is_new = applies.is_purged()
+            || applies.0.last_key_value().is_none_or(|(_, last)| {
+                last.kind == ApplyKind::Purge
+                    && running.values().all(|id| self.bundles[id].scale() == 0)
+            });
+        let mut project_created_at = self.project_created_at(project);
+        if is_new {
+            let earliest = project_created_at.map_or(0, |at| at.as_millis().saturating_add(1));
+            project_created_at = Some(request.at.max(WallTime::from_millis(earliest)));
         }
 
         let number = self.next_release_number(project, &applies);
@@ -272,6 +297,7 @@ impl View {
             finished: None,
             verdict: None,
             reverts: None,
+            project_created_at,
         };
 
         let with_timeout = |name: String| Some((name, request.stop_timeout?));

@@ -68,6 +68,8 @@ pub struct Apply {
     pub verdict: Option<(WallTime, Verdict)>,
     /// For an automatic rollback, the number of the release that failed monitoring.
     pub reverts: Option<u64>,
+    /// Distinguishes the project from a purged one with the same name. Each release inherits it.
+    pub project_created_at: Option<WallTime>,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -62,6 +62,7 @@ fn config(
         control: service(9005),
         status: service(9007),
         locator: service(9008),
+        project_created_at: Box::new(|_, _| Box::pin(async { Ok(None) })),
         secrets: Box::new(|_| Box::pin(async { Err("this host has no secrets".to_owned()) })),
         archives: archives.clone(),
         archive: Box::new(move |digest| Some(archives.join(digest.to_string()))),

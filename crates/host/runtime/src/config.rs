@@ -9,7 +9,10 @@ use std::pin::Pin;
 
 use conduct_bundle::conf::MEMORY_LIMIT_BYTES_MIN;
 use conduct_model::runtime::StartInstance;
-use conduct_model::{AddressRange, BundleId, Digest, NodeKey, ServiceSpec, SortedSet, VolumeCopy};
+use conduct_model::{
+    AddressRange, BundleId, Digest, InstanceId, NodeKey, ServiceSpec, SortedSet, SystemName,
+    VolumeCopy, WallTime,
+};
 use conduct_network::{NetworkMode, Plan};
 use conduct_volumes::VolumeStream;
 
@@ -27,6 +30,8 @@ const PROCESSES_MAX: u64 = 1 << 22;
 pub type Hook<T> = Pin<Box<dyn Future<Output = Result<T, String>> + Send>>;
 
 type FetchSecrets = Box<dyn Fn(&StartInstance) -> Hook<Vec<SecretValue>> + Send + Sync>;
+
+type FindProject = Box<dyn Fn(SystemName, InstanceId) -> Hook<Option<WallTime>> + Send + Sync>;
 
 type StreamFuture = Hook<Box<dyn VolumeStream>>;
 
@@ -68,6 +73,8 @@ pub struct RuntimeConfig {
     pub archives: PathBuf,
     /// Fetches a bundle's secrets. Called before every start of a bundle that uses secrets.
     pub secrets: FetchSecrets,
+    /// Looks up when an instance's project was created, which decides who may read its logs.
+    pub project_created_at: FindProject,
     /// Name of this node's cgroup, which separates it from other nodes on the same machine.
     pub name: String,
     pub node: NodeKey,

@@ -38,7 +38,7 @@ use crate::launch::{Launch, Launcher, hold_point};
 use crate::lease::SharedTimestamp;
 use crate::processes::supervised_pids;
 use crate::protocol::{CONNECT_TIMEOUT, ExitRecord, FromShim, Hold, ShimSpec, ToShim};
-use crate::run_directory::{Record, RunDir, Stage, boot_id, read_json};
+use crate::run_directory::{Origin, Record, RunDir, Stage, boot_id, read_json};
 use crate::secrets::{Rotation, SecretValue, remove_secrets, rotate_secrets};
 use crate::usage::{CpuSample, UsageReader};
 
@@ -322,8 +322,16 @@ impl InstanceTask {
         let shared = Arc::clone(&self.shared);
         let dir = self.dir.clone();
         let instance = self.instance;
+        let mut origin = Origin::of(&admitted, None);
+        if origin.service.is_some() {
+            let lookup = (shared.config.project_created_at)(admitted.system.name.clone(), instance);
+            origin.project_created_at = lookup.await.map_err(RuntimeError::Descriptor)?;
+        }
+
         let result = spawn_blocking(move || {
-            prepare(&shared.config, &shared.layers, &dir, instance, bundle, &admitted, replica)
+            let stage = Stage::Prepared;
+            let record = Record { instance, bundle, boot: boot_id(), stage, replica: None, origin };
+            prepare(&shared.config, &shared.layers, &dir, &record, &admitted, replica)
         })
         .await;
         result.map_err(|error| RuntimeError::Descriptor(error.to_string()))?

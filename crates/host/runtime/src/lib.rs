@@ -59,7 +59,7 @@ pub use processes::{
 };
 pub use protocol::ShimHealth;
 pub use replica_files::{purge_replica_files, release_user_ids, remove_unused_replica_files};
-pub use retained_logs::RetainedLogs;
+pub use retained_logs::{ProjectLogs, RetainedLogs};
 pub use run_directory::health_socket;
 pub use runtime::{Runtime, run_helper};
 pub use secrets::SecretValue;

@@ -6,6 +6,7 @@
 //! numbers, so readers can count them. A `+` before the text's leading space marks text that did
 //! not end with a newline.
 
+use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -67,7 +68,8 @@ fn find_sources(
     let bundles = match (&request.project, request.bundle) {
         (Some(project), _) => {
             let dir = project_dir(runs, project.as_str());
-            page.deleted_until = deleted_until(&dir).map(Timestamp);
+            let is_own = |at: &WallTime| Some(*at) > request.project_created_at;
+            page.deleted_until = deleted_until(&dir).filter(is_own).map(Timestamp);
             subdirectories(&dir)?
         }
         (None, Some(bundle)) => bundle_dirs(runs, bundle)?,
@@ -105,6 +107,23 @@ fn find_sources(
     Ok(sources)
 }
 
+/// Limits a request to what an instance wrote for the requested project, as opposed to a purged
+/// one with the same name. Returns `None` if that is nothing.
+fn restrict_to_project<'r>(
+    request: &'r LogRequest,
+    record: &Record,
+) -> Option<Cow<'r, LogRequest>> {
+    match (request.project_created_at, record.origin.project_created_at) {
+        (Some(requested), Some(own)) if requested != own => None,
+        // A job that is requested by its own ID may have run before the first release.
+        (Some(requested), None) if request.project.is_some() || record.replica.is_some() => {
+            let since = request.since.max(Some(Timestamp(requested)));
+            Some(Cow::Owned(LogRequest { since, ..request.clone() }))
+        }
+        _ => Some(Cow::Borrowed(request)),
+    }
+}
+
 /// Reads the logs of a bundle's or project's instances, including those that have exited.
 pub fn read_logs(runs: &Path, request: &LogRequest) -> Result<LogPage, RuntimeError> {
     let started_at = Instant::now();
@@ -124,6 +143,7 @@ pub fn read_logs(runs: &Path, request: &LogRequest) -> Result<LogPage, RuntimeEr
 
     for Source { dir, record, finished_at } in find_sources(runs, request, &mut page)? {
         let instance = record.instance;
+        let Some(request) = &restrict_to_project(request, &record) else { continue };
         page.services.extend(record.origin.service.clone());
         let is_selected = request.instance.is_none_or(|selected| selected == instance)
             && (request.service.is_none() || request.service == record.origin.service)

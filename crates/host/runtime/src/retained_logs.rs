@@ -34,6 +34,14 @@ const OVERHEAD_BYTES: u64 = 16 << 10;
 /// How often the limits are applied if nothing has changed.
 const EXPIRY_INTERVAL_MILLIS: u64 = 10 * 60_000;
 
+/// Which of the logs under a project's name to keep.
+#[derive(Clone, Copy, PartialEq, Eq, Debug)]
+pub struct ProjectLogs {
+    pub retention: LogRetention,
+    /// The logs of projects that were created earlier have been purged.
+    pub created_at: Option<WallTime>,
+}
+
 /// Maintains a node's retained logs. All methods perform blocking I/O.
 #[derive(Debug)]
 pub struct RetainedLogs {
@@ -43,7 +51,7 @@ pub struct RetainedLogs {
     /// The directories that the previous call of [`RetainedLogs::remove_orphans`] found.
     orphans: SortedSet<PathBuf>,
     /// When which limits were last applied. `None` if logs were added since.
-    applied: Option<(WallTime, SortedMap<String, LogRetention>)>,
+    applied: Option<(WallTime, SortedMap<String, ProjectLogs>)>,
 }
 
 impl RetainedLogs {
@@ -73,7 +81,7 @@ impl RetainedLogs {
     /// consecutive calls. This also works on a node that was down during a purge.
     pub fn remove_orphans(
         &mut self,
-        projects: &SortedMap<String, LogRetention>,
+        projects: &SortedMap<String, ProjectLogs>,
         bundles: &[BundleId],
     ) -> Result<(), RuntimeError> {
         let earlier = std::mem::take(&mut self.orphans);
@@ -95,7 +103,7 @@ impl RetainedLogs {
     /// applies to the logs that belong to none of `projects`.
     pub fn apply_limits(
         &mut self,
-        projects: SortedMap<String, LogRetention>,
+        projects: SortedMap<String, ProjectLogs>,
         fallback: LogRetention,
         now: WallTime,
     ) -> Result<(), RuntimeError> {
@@ -108,16 +116,21 @@ impl RetainedLogs {
 
         let dirs = subdirectories(&self.runs.join(RETAINED))?;
         let mut usages = Vec::new();
+        let mut result = Ok(());
         for dir in &dirs {
+            let project = projects.get(stem(dir));
             let mut logs = Vec::new();
             for bundle in subdirectories(dir)? {
-                logs.extend(RunDir::all(&bundle)?.into_iter().map(|(_, run)| StoredLog {
-                    written_at: last_written(&run),
-                    bytes: log_bytes(&run) + OVERHEAD_BYTES,
-                    dir: run,
-                }));
+                for (_, run) in RunDir::all(&bundle)? {
+                    if project.is_some_and(|project| is_purged(&run, project)) {
+                        result = result.and(run.remove());
+                        continue;
+                    }
+                    let bytes = log_bytes(&run) + OVERHEAD_BYTES;
+                    logs.push(StoredLog { written_at: last_written(&run), bytes, dir: run });
+                }
             }
-            let retention = projects.get(stem(dir)).copied().unwrap_or(fallback);
+            let retention = project.map_or(fallback, |project| project.retention);
             usages.push(Usage {
                 is_preview: is_preview(stem(dir)),
                 ..Usage::new(logs, retention, now)
@@ -125,7 +138,6 @@ impl RetainedLogs {
         }
         limit_total(&mut usages, NODE_BYTES_MAX);
 
-        let mut result = Ok(());
         for (dir, usage) in dirs.iter().zip(&usages) {
             result = result.and(usage.delete_expired(dir));
         }
@@ -165,6 +177,13 @@ fn retain(runs: &Path, dir: &RunDir) -> Result<(), RuntimeError> {
     created
         .and_then(|()| fs::rename(dir.path(), target.path()))
         .map_err(RuntimeError::file("move", dir.path()))
+}
+
+fn is_purged(dir: &RunDir, project: &ProjectLogs) -> bool {
+    // A log without a readable record is never shown, and expires as usual.
+    let record = read_json::<Record>(&dir.done()).ok().flatten();
+    let created_at = record.and_then(|record| record.origin.project_created_at);
+    created_at.is_some() && created_at < project.created_at
 }
 
 struct StoredLog {

@@ -38,7 +38,7 @@ use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
 use conduct_model::runtime::{Descriptor, Ports};
-use conduct_model::{BundleId, InstanceId, SortedMap};
+use conduct_model::{BundleId, InstanceId, SortedMap, WallTime};
 use conduct_volumes::disk::remove_tree;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
@@ -391,14 +391,18 @@ pub(crate) struct Origin {
     pub(crate) project: String,
     /// The service or one-off job. `None` for a plain bundle, whose logs need a scope for its name.
     pub(crate) service: Option<String>,
+    /// Distinguishes projects with the same name. `None` if the instance preceded the project's
+    /// releases, as after a restore.
+    pub(crate) project_created_at: Option<WallTime>,
 }
 
 impl Origin {
-    pub(crate) fn of(descriptor: &Descriptor) -> Origin {
+    pub(crate) fn of(descriptor: &Descriptor, project_created_at: Option<WallTime>) -> Origin {
         let job = descriptor.is_one_off.then_some(descriptor.name.as_str());
         Origin {
             project: descriptor.system.name.to_string(),
             service: descriptor.service().or(job).map(str::to_owned),
+            project_created_at,
         }
     }
 }

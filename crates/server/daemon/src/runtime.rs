@@ -15,10 +15,12 @@ use conduct_base::state_dir::free_bytes;
 use conduct_helper::isolation::test_isolation;
 use conduct_io::tasks::spawn_blocking;
 use conduct_model::runtime::{ComponentKind, Hardware, RuntimeEvent};
-use conduct_model::{FileSystemType, NodeKey, Resources, SortedSet};
+use conduct_model::{
+    FileSystemType, InstanceId, NodeKey, Resources, SortedSet, SystemName, WallTime,
+};
 use conduct_net::Net;
 use conduct_network::{NetworkMode, Plan};
-use conduct_node::{NEARBY_MAX, NodeType, View};
+use conduct_node::{ApplyKind, NEARBY_MAX, NodeType, View};
 use conduct_runtime::{
     Hook, IsolationPolicy, RuntimeConfig, Service, can_run, default_memory_capacity,
     detect_component_support, has_device,
@@ -48,6 +50,8 @@ const DEVICES_CHECK_INTERVAL: Duration = Duration::from_secs(5);
 const NEARBY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The most latency that replication may add to a write unless the user asks for two copies.
 const NEARBY_ROUND_TRIP_MAX: Duration = Duration::from_millis(5);
+/// How long a new instance waits for its project's release to reach this node.
+const RELEASE_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub(crate) fn config(
     settings: &Settings,
@@ -59,6 +63,7 @@ pub(crate) fn config(
     network_plan: Box<dyn Fn() -> Hook<Plan> + Send + Sync>,
 ) -> anyhow::Result<RuntimeConfig> {
     let net = secrets.net.clone();
+    let views = secrets.views.clone();
     let service = |port| Service { ip: settings.local_ip(), port };
     let dir = |name| settings.state_dir.join(name);
     let is_off = match isolation_warning(settings, binary)? {
@@ -90,6 +95,10 @@ pub(crate) fn config(
         archive: Box::new(move |digest| transfers.verified_path(digest)),
         secrets: Box::new(move |start| {
             Box::pin(secrets.clone().fetch_for_start(start.bundle, start.secrets_release))
+        }),
+        project_created_at: Box::new(move |project, instance| {
+            let views = views.clone();
+            Box::pin(async move { Ok(project_created_at(views, &project, instance).await) })
         }),
         name: format!("{}-{}", settings.ip, settings.cluster_port),
         node,
@@ -125,6 +134,30 @@ pub(crate) fn config(
         memory_capacity_bytes: memory_capacity(settings.capacity),
         isolation: IsolationPolicy { is_disabled: is_off, ..settings.isolation.clone() },
     })
+}
+
+/// Identifies the project of a new instance, whose order can overtake the project's first release.
+async fn project_created_at(
+    mut views: watch::Receiver<Arc<View>>,
+    project: &SystemName,
+    instance: InstanceId,
+) -> Option<WallTime> {
+    let deadline = tokio::time::Instant::now() + RELEASE_TIMEOUT;
+    loop {
+        let view = Arc::clone(&views.borrow_and_update());
+        let is_known = view.assignments.get(project).is_some_and(|assignment| {
+            if assignment.project.is_none() {
+                return assignment.instances().any(|(_, assigned)| assigned.instance == instance);
+            }
+            let history = view.objects.applies(project);
+            history.0.last_key_value().is_some_and(|(_, apply)| apply.kind != ApplyKind::Purge)
+        });
+        if is_known
+            || !matches!(tokio::time::timeout_at(deadline, views.changed()).await, Ok(Ok(())))
+        {
+            return view.project_created_at(project);
+        }
+    }
 }
 
 /// Returns whether helper processes can be isolated in a mount namespace. This is not guaranteed,

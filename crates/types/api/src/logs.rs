@@ -2,7 +2,7 @@
 
 use std::str::FromStr;
 
-use conduct_model::{BundleId, InstanceId, SortedMap, SortedSet, SystemName};
+use conduct_model::{BundleId, InstanceId, SortedMap, SortedSet, SystemName, WallTime};
 use serde::{Deserialize, Serialize};
 use utoipa::{IntoParams, ToSchema};
 
@@ -250,6 +250,8 @@ pub struct LogRequest {
     /// Selects all releases and jobs of a project instead of `bundle`.
     pub project: Option<SystemName>,
     pub service: Option<String>,
+    /// Excludes the logs of other projects that had the same name.
+    pub project_created_at: Option<WallTime>,
 }
 
 impl LogRequest {
@@ -258,6 +260,7 @@ impl LogRequest {
         LogRequest {
             bundle: Some(bundle),
             project: None,
+            project_created_at: None,
             service: None,
             instance: None,
             except: Vec::new(),

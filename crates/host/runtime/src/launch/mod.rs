@@ -199,13 +199,14 @@ fn write_spec(
     let address = spec.network.as_ref().map(|network| network.address);
     let stage = Stage::Started { ports: ports.clone(), address, has_lease: start.lease.is_some() };
     let replica = start.replica.map(|replica| replica.number);
+    let created_at = Record::read(dir)?.and_then(|record| record.origin.project_created_at);
     Record {
         instance: start.instance,
         replica,
         bundle: start.bundle,
         boot: boot_id(),
         stage,
-        origin: Origin::of(&start.descriptor),
+        origin: Origin::of(&start.descriptor, created_at),
     }
     .write(dir)
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use conduct_bundle::archive;
 use conduct_bundle::conf::{ConfTexts, bind_mounts, extra_privilege};
 use conduct_model::runtime::StartInstance;
-use conduct_model::{BundleId, Digest, InstanceId, Replica, ServiceSpec, SortedMap};
+use conduct_model::{BundleId, Digest, Replica, ServiceSpec, SortedMap};
 use conduct_volumes::disk::change_owner;
 
 use crate::config::RuntimeConfig;
@@ -18,7 +18,7 @@ use crate::error::RuntimeError;
 use crate::launch::attach::attach;
 use crate::launch::prepared::Prepared;
 use crate::launch::script::make_readable;
-use crate::run_directory::{Origin, Record, RunDir, Stage, boot_id, read_json, write_json};
+use crate::run_directory::{Record, RunDir, read_json, write_json};
 use crate::unpacker::{BundleArchives, Unpacker};
 
 /// Unpacks a bundle's archives into an instance's run directory, and prepares its containers. The
@@ -27,14 +27,13 @@ pub(crate) fn prepare(
     config: &RuntimeConfig,
     layers: &Arc<UnpackedLayers>,
     dir: &RunDir,
-    instance: InstanceId,
-    bundle: BundleId,
+    record: &Record,
     admitted: &conduct_model::runtime::Descriptor,
     replica: Option<Replica>,
 ) -> Result<Prepared, RuntimeError> {
     // Clear any files left by an earlier attempt or run.
     dir.reset()?;
-    let prepared = unpack(config, dir, bundle, admitted)?;
+    let prepared = unpack(config, dir, record.bundle, admitted)?;
     if let Some(replica) = replica {
         crate::replica_files::link(&config.state, dir, &prepared.descriptor, replica)?;
     }
@@ -56,9 +55,7 @@ pub(crate) fn prepare(
     }
 
     DiskLimit::initialize(&config.limits, dir, &prepared.descriptor)?;
-    let origin = Origin::of(admitted);
-    Record { instance, bundle, boot: boot_id(), stage: Stage::Prepared, replica: None, origin }
-        .write(dir)?;
+    record.write(dir)?;
     Ok(prepared)
 }
 

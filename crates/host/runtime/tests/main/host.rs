@@ -190,6 +190,7 @@ pub(crate) fn config(dir: &StateDir, setup: &Setup, first_port: u16) -> RuntimeC
         control: Service { ip, port: 9005 },
         status: Service { ip, port: setup.status_port },
         locator: Service { ip, port: 9008 },
+        project_created_at: Box::new(|_, _| Box::pin(async { Ok(None) })),
         secrets: Box::new(|_| Box::pin(async { Err("this host has no secrets".to_owned()) })),
         archives: archives.clone(),
         archive: Box::new(move |digest: Digest| Some(archives.join(digest.to_string()))),

@@ -9,7 +9,7 @@ use conduct_base::error::with_causes;
 use conduct_io::tasks::{lock, spawn_blocking};
 use conduct_model::{LogRetention, SortedMap, SystemName, WallTime};
 use conduct_node::View;
-use conduct_runtime::{RetainedLogs, RuntimeError};
+use conduct_runtime::{ProjectLogs, RetainedLogs, RuntimeError};
 
 const SWEEP_INTERVAL: Duration = Duration::from_secs(10);
 
@@ -53,11 +53,14 @@ fn sweep(logs: &mut RetainedLogs, view: &View, now: WallTime) -> Result<(), Runt
     ))
 }
 
-fn retention_of(view: &View, project: &SystemName) -> LogRetention {
+fn retention_of(view: &View, project: &SystemName) -> ProjectLogs {
     let history = view.objects.applies(project);
     // A release that is rolled back must not have deleted logs.
     let deployed = history.succeeded().map(|(_, apply)| apply).find(|apply| !apply.kind.is_down());
     let services = deployed.into_iter().flat_map(|apply| apply.services.values());
     let declared = services.filter_map(|service| service.policies.logs).reduce(LogRetention::union);
-    declared.unwrap_or(LogRetention::DEFAULT)
+    ProjectLogs {
+        retention: declared.unwrap_or(LogRetention::DEFAULT),
+        created_at: view.project_created_at(project),
+    }
 }

@@ -11,7 +11,7 @@ use conduct_api::{
     Frame, LogHistory, LogLevel, LogLine, LogPage, LogPart, LogPattern, LogPositions, LogQuery,
     LogRequest, TRUNCATED_HEADER, Timestamp, paths,
 };
-use conduct_base::app::{App, host_of};
+use conduct_base::app::{App, host_of, loaded_at};
 use conduct_base::client::{Client, Role};
 use conduct_base::clock::wall;
 use conduct_base::error::{ApiError, STOPPING, SourceError};
@@ -23,7 +23,7 @@ use conduct_base::peers::{
 };
 use conduct_base::route::{COUNT_MAX, Route, count};
 use conduct_io::tasks::spawn_blocking;
-use conduct_model::{BundleId, NodeKey, SortedMap, SortedSet, SystemName};
+use conduct_model::{BundleId, NodeKey, SortedMap, SortedSet, SystemName, WallTime};
 use conduct_net::Sender;
 use conduct_node::{ApplyKind, BundleView, NodeType, View};
 use conduct_runtime::read_logs;
@@ -89,6 +89,19 @@ fn last_down(view: &View, bundle: BundleId) -> Option<Timestamp> {
     down.finished.as_ref().map(|(at, _)| Timestamp(*at))
 }
 
+/// Identifies the project of a service or job. The bundle ID does not, because a project that
+/// reuses a name can upload the same service again.
+fn project_created_at(view: &View, bundle: &BundleView) -> Option<WallTime> {
+    let descriptor = bundle.descriptor.as_ref()?;
+    let project = &descriptor.system.name;
+    if descriptor.service().is_none() && !descriptor.is_one_off {
+        return None;
+    }
+    // Until its first release, a project consists only of its uploads.
+    view.project_created_at(project)
+        .or_else(|| loaded_at(bundle).filter(|_| view.objects.applies(project).0.is_empty()))
+}
+
 /// Converts the filters of a query for the logs of `subject`, whose loaded releases are `bundles`.
 fn parse_query<'v>(
     query: &LogQuery,
@@ -102,6 +115,7 @@ fn parse_query<'v>(
     Ok(LogRequest {
         bundle: None,
         project: None,
+        project_created_at: None,
         service: query.service.clone(),
         instance: query.instance,
         except: running.map(|(instance, _)| *instance).collect(),
@@ -142,7 +156,8 @@ async fn search_history(
             bundle.descriptor.as_ref().is_some_and(|descriptor| descriptor.system.name == project)
         }),
     )?;
-    let request = LogRequest { project: Some(project), ..filters };
+    let project_created_at = view.project_created_at(&project);
+    let request = LogRequest { project: Some(project), project_created_at, ..filters };
     let read = LogReader::new(&app, request).read().await?;
 
     let services: SortedSet<String> =
@@ -197,6 +212,10 @@ async fn list(
     let (view, bundle) = app.bundle(&client, &name).await?;
     let request = LogRequest {
         bundle: Some(bundle),
+        project_created_at: view
+            .bundles
+            .get(&bundle)
+            .and_then(|loaded| project_created_at(&view, loaded)),
         since: query.since.or_else(|| last_down(&view, bundle).filter(|_| !query.previous)),
         ..parse_query(&query, &bundle.to_string(), view.bundles.get(&bundle).into_iter())?
     };
@@ -261,6 +280,9 @@ impl LogReader {
     async fn read(&mut self) -> Result<ReadResult, ApiError> {
         let view = self.app.view().await?;
         let bundle = self.request.bundle.and_then(|id| view.bundles.get(&id));
+        if let Some(bundle) = bundle {
+            self.request.project_created_at = project_created_at(&view, bundle);
+        }
         let has_instance = |node: &NodeKey| {
             bundle.is_some_and(|loaded| {
                 loaded.instances.values().any(|instance| instance.node == *node)
