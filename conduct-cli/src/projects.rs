@@ -144,7 +144,7 @@ impl Session<'_> {
             return self.project(None).await.map(Some);
         }
         match self.project_name().await {
-            Ok(Some(name)) => Ok(self.client()?.project(&name).await?),
+            Ok(Some(name)) => Ok(self.client()?.project_in_scope(&name).await?),
             Ok(None) => Ok(None),
             Err(error) => {
                 let reason = error.into_failure().message;
@@ -248,7 +248,7 @@ impl Session<'_> {
         // An unreadable Compose file is reported later, when the name is resolved.
         let Ok(Some(name)) = self.project_name().await else { return Ok(None) };
         let client = self.client()?;
-        let project = self.request(retry(|| client.project(&name))).await?;
+        let project = self.request(retry(|| client.project_in_scope(&name))).await?;
         let mut services = project.into_iter().flat_map(|project| project.services);
         Ok(services
             .find(|service| service.sidecars.contains_key(sidecar))

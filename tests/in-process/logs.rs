@@ -96,7 +96,7 @@ fn retained_logs_need_the_projects_scope_and_a_purge_leaves_no_files() {
     conduct(&cluster, "down --yes").ok();
     within(TIMEOUT, "the run directory is removed", || holds(!first.exists(), ""));
 
-    for (project, status) in [("shop", 200), ("bank", 404)] {
+    for (project, status) in [("shop", 200), ("bank", 403)] {
         let scopes = format!(r#", "scopes": ["{project}"]"#);
         let token = create_token(&cluster[0], project, "logs", &scopes);
         let headers = [("Authorization", token.as_str())];

@@ -69,9 +69,9 @@ fn a_pull_request_token_deploys_a_preview_but_cannot_read_or_change_production()
     assert_eq!(pull.request(node, "POST", "/v2/snapshots/shop/data?reason=manual", "").status, 403);
     for (method, path, body, status) in [
         ("POST", "secrets/shop~pr-1/key", "production", 200),
-        ("GET", "projects/shop", "", 404),
+        ("GET", "projects/shop", "", 403),
         ("PUT", "projects/shop", "{}", 403),
-        ("DELETE", "projects/shop", "", 404),
+        ("DELETE", "projects/shop", "", 403),
         ("DELETE", "previews/shop", "", 400),
         ("GET", "bundles/shop-web/logs", "", 404),
         ("GET", "bundles/shop-web/archive", "", 404),
@@ -92,6 +92,10 @@ fn a_pull_request_token_deploys_a_preview_but_cannot_read_or_change_production()
         pull.request(node, "PUT", "/v2/previews/shop~www", r#"{"parentDomain": "bank.lan"}"#);
     assert!(foreign.json()["domain"].as_str().unwrap().ends_with(".example.lan"));
 
+    for project in ["shop", "absent"] {
+        pull.conduct(&format!("down -p {project}"))
+            .failed(5, &format!("not the project {project}"));
+    }
     assert!(pull.conduct("down -p shop --preview pr-1").ok().contains("was removed"));
     assert!(pull.conduct("down -p shop --preview pr-1").ok().contains("no preview"));
     assert_eq!(list(node, "volumes").len(), 1);

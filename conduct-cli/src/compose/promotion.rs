@@ -30,7 +30,7 @@ pub(super) async fn promote_images(
 ) -> Result<(), Error> {
     let client = session.client()?;
     let label = sanitize(source);
-    let deployed = retry(|| client.project(source)).await?.ok_or_else(|| {
+    let deployed = retry(|| client.project_in_scope(source)).await?.ok_or_else(|| {
         Failure::new(Exit::NotFound, format!("there is no project {label} to take images from"))
             .hint(format_args!("If it exists, your token needs: --scope {label}"))
     })?;

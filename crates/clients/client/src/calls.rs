@@ -277,6 +277,14 @@ impl Client {
         }
     }
 
+    /// Like [`Client::project`], but also returns `None` for a name outside the token's scope.
+    pub async fn project_in_scope(&self, name: &str) -> ApiResult<Option<Project>> {
+        match self.project(name).await {
+            Err(error) if error.code() == Some("scope") => Ok(None),
+            result => result,
+        }
+    }
+
     pub async fn remove_project(&self, name: &str, query: DownQuery) -> ApiResult<ProjectRelease> {
         let request = Request::new(Method::DELETE, self.path(paths::PROJECT, name)?).query(&query);
         self.call(request, "a description of a release").await

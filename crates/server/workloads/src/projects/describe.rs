@@ -14,7 +14,7 @@ use conduct_node::{
 };
 
 /// Returns whether a project exists and is within the client's scope.
-pub(crate) fn is_visible(applies: &ApplyHistory, project: &SystemName, client: &Client) -> bool {
+fn is_visible(applies: &ApplyHistory, project: &SystemName, client: &Client) -> bool {
     !applies.0.is_empty() && client.check_system(project.as_str()).is_ok()
 }
 

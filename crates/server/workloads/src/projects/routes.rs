@@ -36,7 +36,7 @@ use conduct_node::{
 use tokio::sync::{Mutex, OwnedMutexGuard};
 
 use crate::previews::isolation;
-use crate::projects::describe::{describe, describe_release, is_visible, visible};
+use crate::projects::describe::{describe, describe_release, visible};
 use crate::projects::policies;
 use crate::rollouts::admission_error;
 
@@ -148,11 +148,13 @@ async fn list(app: App, client: Client) -> Result<List<api::Project>, ApiError> 
     Ok(List(visible(&*app.view().await?, &client)))
 }
 
+/// Checks the scope first, so that the error does not reveal whether another team's project exists.
 pub(crate) fn find(view: &View, client: &Client, name: &str) -> Result<SystemName, ApiError> {
-    let project = name
-        .parse()
-        .ok()
-        .filter(|candidate| is_visible(&view.objects.applies(candidate), candidate, client));
+    let project = name.parse::<SystemName>().ok();
+    if let Some(project) = &project {
+        client.check_system(project.as_str())?;
+    }
+    let project = project.filter(|project| !view.objects.applies(project).0.is_empty());
     project.ok_or_else(|| {
         let text = format!("there is no project {}", quoted(name));
         ApiError::new(StatusCode::NOT_FOUND, "unknown-project", text)
