@@ -64,7 +64,13 @@ impl PreviewOptions {
             Some(name) => {
                 let parent_domain = find_main_host(files, reader);
                 let request = PreviewRequest { ttl_ms: self.ttl, parent_domain };
-                renew(&previews::project_name(&project, name), &request, session).await?
+                let id = previews::project_name(&project, name);
+                let existing = list(session).await?;
+                let preview = renew(&id, &request, session).await?;
+                if existing.iter().all(|other| other.id != id || other.is_removing) {
+                    session.new_preview = Some(id);
+                }
+                preview
             }
             None if previews::is_preview(&project) => find(&project, session).await?,
             None => return Ok(project),
@@ -200,6 +206,17 @@ pub(crate) async fn find_snapshots(
             )
         })?;
     }
+}
+
+/// Starts removing the preview that a failed command created. A preview with a release stays,
+/// because its logs explain the failure.
+pub(crate) async fn discard_new(session: &mut Session<'_>) -> Result<(), Error> {
+    let Some(project) = session.new_preview.take() else { return Ok(()) };
+    let client = session.client()?;
+    if retry(|| client.project(&project)).await?.is_none() {
+        retry(|| client.delete(paths::PREVIEW, &project)).await?;
+    }
+    Ok(())
 }
 
 /// Removes a preview and waits until nothing of it is left.

@@ -232,6 +232,8 @@ pub(crate) struct Session<'o> {
     cluster: Option<Cluster>,
     /// The project that the services named on the command line belong to, if any.
     pub named_project: Option<String>,
+    /// The preview that this command created, and removes again if it fails to deploy it.
+    pub new_preview: Option<String>,
 }
 
 #[derive(Debug, Clone)]
@@ -267,7 +269,7 @@ impl<'o> Session<'o> {
         output.is_plain =
             progress == Some("plain") || options.output.ansi.as_deref() == Some("never");
         output.is_json = options.output.json_messages;
-        Session { output, options, cluster: None, named_project: None }
+        Session { output, options, cluster: None, named_project: None, new_preview: None }
     }
 
     /// Returns the target cluster. It is resolved lazily, so commands that don't use a cluster need

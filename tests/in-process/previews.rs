@@ -54,6 +54,12 @@ fn a_pull_request_token_deploys_a_preview_but_cannot_read_or_change_production()
     let preview = format!("{up} --preview pr-1");
     pull.conduct(&format!("{preview} --secrets-from shop")).failed(5, "--scope secrets:shop");
     pull.conduct(&format!("{preview} --data-from shop")).failed(5, "--scope data:shop");
+    eventually("the failed deployments leave no preview", || {
+        let previews = list(node, "previews");
+        holds(previews.is_empty(), &previews)
+    });
+    pull.conduct(&preview).failed(3, "shop~pr-1/key is not set");
+    assert_eq!(list(node, "previews")[0]["isRemoving"], false);
     let deployed = trusted.conduct(&format!("{preview} --secrets-from shop"));
     assert!(deployed.ok().contains("https://api.pr-1.preview.shop.example.lan"), "{deployed:?}");
     assert!(!deployed.stdout.contains("25432"), "{deployed:?}");

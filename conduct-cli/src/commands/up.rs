@@ -122,6 +122,17 @@ impl Args {
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
+    let result = Box::pin(read_and_deploy(args, session)).await;
+    if result.is_err()
+        && let Err(error) = Box::pin(previews::discard_new(session)).await
+    {
+        let reason = session.explain(error).message;
+        session.output.warning(format_args!("could not remove the empty preview: {reason}"));
+    }
+    result
+}
+
+async fn read_and_deploy(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
     let mut args = Box::new(args.clone());
     args.plan.files.preview.clone_from(&args.preview);
     let args = &*args;

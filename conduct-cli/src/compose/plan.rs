@@ -608,6 +608,8 @@ async fn changed_secrets<'p>(
                 changed.insert(name.as_str(), value.as_slice());
             }
             None if !exists && !matches!(source, Some(SecretSource::Generated(_))) => {
+                // A secret can be set only in a preview that exists.
+                session.new_preview = None;
                 let kind = if source.is_some() { "secret" } else { "external secret" };
                 let failure =
                     Failure::new(Exit::NotFound, format_args!("the {kind} {id} is not set"));
