@@ -5,7 +5,7 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use conduct_tests::tools::have;
-use conduct_tests::{Cluster, eventually, holds, images, run, runs_long_tests};
+use conduct_tests::{Cluster, eventually, holds, images, run, runs_long_tests, within};
 
 /// Appends the name of each deployment to a page on the volume.
 const SHOP: &str = r#"
@@ -83,5 +83,13 @@ fn a_preview_serves_a_copy_of_the_production_data_over_https() {
     let elapsed = started_at.elapsed();
     assert!(!runs_long_tests() || elapsed < Duration::from_secs(15), "{elapsed:?}");
     assert!(!again.stderr.contains("first snapshot"), "{again:?}");
+
+    as_pull_request("down --preview pr-1").ok();
+    within(Duration::from_secs(150), "no path on the node names the preview", || {
+        let names =
+            ["-name", "shop*pr-1*", "-o", "-name", "*pr-1.preview*", "-o", "-lname", "*~pr-1*"];
+        let found = run(Command::new("find").arg(node.dir()).args(names));
+        holds(found.stdout.is_empty(), &found)
+    });
     check_page("shop.lan", "production\n");
 }

@@ -58,7 +58,7 @@ pub use processes::{
     INGRESS_NAMES, conflicting_listener, listed_children, port_helpers, reap_orphans,
 };
 pub use protocol::ShimHealth;
-pub use replica_files::{purge_replica_files, release_user_ids, remove_unused_replica_files};
+pub use replica_files::{clean_up_projects, purge_replica_files, remove_unused_replica_files};
 pub use retained_logs::{ProjectLogs, RetainedLogs};
 pub use run_directory::health_socket;
 pub use runtime::{Runtime, run_helper};

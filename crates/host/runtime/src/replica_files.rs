@@ -15,10 +15,11 @@ use std::os::unix::fs::{DirBuilderExt, symlink};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use conduct_model::previews::is_preview;
 use conduct_model::{InstanceId, Replica, ServiceSpec, SortedMap, SystemName};
-use conduct_volumes::CopyLock;
 use conduct_volumes::disk::remove_tree;
 use conduct_volumes::ids::release_unused;
+use conduct_volumes::{CopyLock, remove_empty_projects};
 
 use crate::error::RuntimeError;
 use crate::run_directory::{Record, RunDir, read_json};
@@ -129,8 +130,20 @@ pub fn remove_unused_replica_files(
     result
 }
 
+/// Removes the empty volume directories of removed projects, and the files and user IDs of removed
+/// previews. Other projects keep their user IDs, because they can own files in bind mounts.
+pub fn clean_up_projects(state: &Path, is_removed: impl Fn(&SystemName) -> bool) -> io::Result<()> {
+    let is_removed_preview =
+        |project: &SystemName| is_preview(project.as_str()) && is_removed(project);
+    let mut result = remove_empty_projects(&state.join("volumes"), &is_removed);
+    for dir in list(state)?.iter().filter(|dir| is_removed_preview(&dir.project)) {
+        result = result.and(dir.remove_unless_locked());
+    }
+    result.and(release_user_ids(state, is_removed_preview))
+}
+
 /// Releases the user IDs of the removed projects that have no instance or file left on this node.
-pub fn release_user_ids(state: &Path, is_removed: impl Fn(&SystemName) -> bool) -> io::Result<()> {
+fn release_user_ids(state: &Path, is_removed: impl Fn(&SystemName) -> bool) -> io::Result<()> {
     release_unused(state, |project| {
         if !is_removed(project) || list(state)?.iter().any(|dir| dir.project == *project) {
             return Ok(false);
@@ -174,9 +187,14 @@ impl Directory {
         }
 
         let delay = if is_retained && !purged.exists() { RETENTION } else { REMOVAL_DELAY };
-        if marker.metadata()?.modified()? + delay <= now
-            && let Some(_lock) = CopyLock::acquire(&self.path, false, Duration::ZERO)?
-        {
+        if marker.metadata()?.modified()? + delay <= now {
+            self.remove_unless_locked()?;
+        }
+        Ok(())
+    }
+
+    fn remove_unless_locked(&self) -> io::Result<()> {
+        if let Some(_lock) = CopyLock::acquire(&self.path, false, Duration::ZERO)? {
             remove_tree(&self.path)?;
         }
         Ok(())

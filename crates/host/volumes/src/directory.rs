@@ -29,7 +29,7 @@ use std::time::{Duration, Instant};
 
 use conduct_helper::isolation::with_context;
 use conduct_io::tasks::lock;
-use conduct_model::{Digest, Volume, VolumeAccess, VolumeCopy, VolumeEpoch, VolumeId};
+use conduct_model::{Digest, SystemName, Volume, VolumeAccess, VolumeCopy, VolumeEpoch, VolumeId};
 use nix::mount::{MntFlags, umount2};
 use nix::sys::statfs::{EXT4_SUPER_MAGIC, FsType, statfs};
 use nix::sys::statvfs::{Statvfs, fstatvfs, statvfs};
@@ -95,7 +95,12 @@ impl CopyDir {
             root.try_exists()?.then(|| root.to_owned()).into_iter().collect();
         for _ in ["system", "name", "epoch"] {
             for dir in std::mem::take(&mut level) {
-                for entry in fs::read_dir(dir)? {
+                let entries = match fs::read_dir(dir) {
+                    // Empty directories can be removed at any time.
+                    Err(error) if error.kind() == ErrorKind::NotFound => continue,
+                    entries => entries?,
+                };
+                for entry in entries {
                     level.extend(Some(entry?.path()).filter(|path| path.is_dir()));
                 }
             }
@@ -438,6 +443,27 @@ fn data_in(mount_point: &Path) -> io::Result<PathBuf> {
 
 fn volume_dir(root: &Path, volume: &VolumeId) -> PathBuf {
     root.join(file_name(volume.system.as_str())).join(file_name(volume.name.as_str()))
+}
+
+/// Removes the directories of the projects that `is_unused` accepts and that have no volume copy.
+pub fn remove_empty_projects(
+    root: &Path,
+    is_unused: impl Fn(&SystemName) -> bool,
+) -> io::Result<()> {
+    if !root.try_exists()? {
+        return Ok(());
+    }
+    for entry in fs::read_dir(root)? {
+        let entry = entry?;
+        // No other character of a project's name is encoded.
+        let name = entry.file_name().to_string_lossy().replace(&file_name("~"), "~");
+        if entry.file_type()?.is_dir()
+            && name.parse::<SystemName>().is_ok_and(|project| is_unused(&project))
+        {
+            remove_empty_project(root, &name)?;
+        }
+    }
+    Ok(())
 }
 
 /// Removes a project's directory unless it has a volume copy. Returns whether it is gone.

@@ -26,7 +26,7 @@ mod xattrs;
 
 pub use directory::{
     CopyDir, CopyLock, CopyRecord, VolumeLock, check_copy_on_write_support,
-    check_volume_size_support, find_copy, sync,
+    check_volume_size_support, find_copy, remove_empty_projects, sync,
 };
 pub use drbd::check_replication_support;
 pub use error::VolumeError;

@@ -1,5 +1,5 @@
 //! Removes the writable layers and anonymous volumes that no replica uses any more, and then
-//! releases the user IDs of removed previews.
+//! cleans up after removed projects.
 
 use std::time::{Duration, SystemTime};
 
@@ -9,10 +9,9 @@ use conduct_base::peers::{PeerRequest, query_nodes, reachable};
 use conduct_base::previews::Preview;
 use conduct_io::tasks::{next_tick, spawn_blocking};
 use conduct_model::SystemName;
-use conduct_model::previews::is_preview;
 use conduct_net::Sender;
 use conduct_node::View;
-use conduct_runtime::{purge_replica_files, release_user_ids, remove_unused_replica_files};
+use conduct_runtime::{clean_up_projects, purge_replica_files, remove_unused_replica_files};
 use serde::{Deserialize, Serialize};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(30);
@@ -32,8 +31,7 @@ pub(super) async fn remove_unused(app: App) {
         let node = app.node.clone();
         let remove = move || {
             let removed = remove_unused_replica_files(&state, &replicas, SystemTime::now());
-            removed
-                .and(release_user_ids(&state, |name| is_removed_preview(&node.latest_view(), name)))
+            removed.and(clean_up_projects(&state, |name| is_removed(&node.latest_view(), name)))
         };
         if let Err(error) = spawn_blocking(remove).await.unwrap_or_else(|error| Err(error.into())) {
             tracing::warn!(%error, "could not remove the files of old containers");
@@ -41,11 +39,9 @@ pub(super) async fn remove_unused(app: App) {
     }
 }
 
-/// Other projects keep their user IDs, because they can own files in bind mounts.
-fn is_removed_preview(view: &View, project: &SystemName) -> bool {
+fn is_removed(view: &View, project: &SystemName) -> bool {
     let mut loaded = view.bundles.values().filter_map(|bundle| bundle.descriptor.as_deref());
-    is_preview(project.as_str())
-        && view.objects.version::<Preview>(project.as_str()).is_none()
+    view.objects.version::<Preview>(project.as_str()).is_none()
         && view.volumes.keys().all(|id| id.system != *project)
         && loaded.all(|descriptor| descriptor.system.name != *project)
 }
