@@ -18,6 +18,7 @@ mod releases;
 mod retry;
 mod rollouts;
 mod session;
+mod shell;
 mod sources;
 mod times;
 mod upload;

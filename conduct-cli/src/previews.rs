@@ -25,7 +25,7 @@ pub(crate) struct PreviewOptions {
     #[arg(long, value_name = "NAME", value_parser = parse_name, conflicts_with_all = ["check", "dry_run", "prepare"])]
     pub preview: Option<String>,
     /// Remove the preview this long after its last deployment [default: 7d]
-    #[arg(long, value_name = "DURATION", requires = "preview", value_parser = parse_ttl)]
+    #[arg(long, value_name = "DURATION", requires = "preview", value_parser = times::parse_millis)]
     ttl: Option<u64>,
     /// Fill the preview's new volumes from the latest snapshots of this project
     #[arg(long, value_name = "PROJECT", requires = "preview")]
@@ -41,13 +41,6 @@ pub(crate) fn parse_name(text: &str) -> Result<String, String> {
     }
     let max = previews::NAME_BYTES_MAX;
     Err(format!("use up to {max} lowercase letters, digits and single dashes, as in pr-42"))
-}
-
-fn parse_ttl(text: &str) -> Result<u64, &'static str> {
-    let millis = Value::string(text).as_duration_ms().ok();
-    millis
-        .filter(|_| text.ends_with(char::is_alphabetic))
-        .ok_or("expected a duration such as 12h or 3d")
 }
 
 impl PreviewOptions {
@@ -110,11 +103,7 @@ async fn renew(
 
 pub(crate) async fn list(session: &mut Session<'_>) -> Result<Vec<Preview>, Error> {
     let client = session.client()?;
-    match retry(|| client.list::<Preview>(paths::PREVIEWS)).await {
-        // The node's version has no previews.
-        Err(error) if error.status() == Some(404) => Ok(Vec::new()),
-        result => Ok(result?),
-    }
+    Ok(retry(|| client.list::<Preview>(paths::PREVIEWS)).await?)
 }
 
 async fn find(project: &str, session: &mut Session<'_>) -> Result<Preview, Error> {

@@ -10,6 +10,7 @@ use tokio::time::{Instant, sleep};
 
 use crate::errors::Error;
 use crate::session::{Session, WaitOptions};
+use crate::times::parse_millis;
 use crate::wait::{FailingChecks, failure_with_logs};
 use crate::{Exit, Failure, format_seconds, pluralize, sanitize};
 
@@ -96,12 +97,6 @@ pub(crate) struct RolloutOptions {
 
 fn parse_strategy(text: &str) -> Result<RolloutStrategy, &'static str> {
     serde_json::from_value(json!(text)).map_err(|_| "expected rolling, blue-green or canary")
-}
-
-pub(crate) fn parse_millis(text: &str) -> Result<u64, &'static str> {
-    let has_unit = text.ends_with(char::is_alphabetic) || text == "0";
-    let millis = conduct_hocon::Value::string(text).as_duration_ms().ok();
-    millis.filter(|_| has_unit).ok_or("expected a duration with a unit, such as 500ms, 30s or 10m")
 }
 
 impl RolloutOptions {

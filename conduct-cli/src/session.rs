@@ -434,13 +434,10 @@ impl<'o> Session<'o> {
         if yes {
             return Ok(());
         }
-        match self.output.prompt(&format!("{loss} Continue? [y/N] "))? {
-            Some(response) if ["y", "yes"].contains(&response.to_lowercase().as_str()) => Ok(()),
-            Some(_) => Err(Failure::new(Exit::Failed, "nothing was changed")),
-            None => Err(Failure::new(Exit::Usage, "not confirmed, so nothing was changed")
-                .detail(loss)
-                .hint("To continue, add --yes.")),
-        }
+        let unconfirmed = Failure::new(Exit::Usage, "not confirmed, so nothing was changed")
+            .detail(loss)
+            .hint("To continue, add --yes.");
+        self.output.confirm(&format!("{loss} Continue?"), unconfirmed)
     }
 
     /// Prints a suggested next step, unless hints are disabled or the output is machine-readable.

@@ -83,6 +83,12 @@ fn format_duration(seconds: i64) -> String {
     if shown.is_empty() { "0s".to_owned() } else { shown.join(", ") }
 }
 
+pub(crate) fn parse_millis(text: &str) -> Result<u64, &'static str> {
+    let has_unit = text.ends_with(char::is_alphabetic) || text == "0";
+    let millis = conduct_hocon::Value::string(text).as_duration_ms().ok();
+    millis.filter(|_| has_unit).ok_or("expected a duration with a unit, such as 500ms, 30s or 10m")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -16,7 +16,7 @@ use serde_json::json;
 use crate::compose::read_text;
 use crate::git::{self, Remote, is_plain};
 use crate::session::Session;
-use crate::{Exit, Failure, OrFail as _, Output, sanitize};
+use crate::{Exit, Failure, OrFail as _, Output, sanitize, shell};
 
 const OIDC_SETUP: &str = "Then add these variables to the repository's CI settings:
   CONDUCT_CLUSTER   the value that these commands print, which is not secret
@@ -116,7 +116,8 @@ pub(crate) fn set_up(
     let is_new = write_new(&Path::new(&root).join(file), &workflow)?;
 
     let scopes = production_scopes(project, session.output);
-    let scopes = Vec::from_iter(scopes.iter().map(String::as_str).map(quote)).join(" --scope ");
+    let scopes =
+        Vec::from_iter(scopes.iter().map(String::as_str).map(format_scope)).join(" --scope ");
     let issuer = provider.issuer(&remote.server);
     let grant = |suffix: &str, jobs: &str, scopes: &str| match &issuer {
         Some(issuer) => format!(
@@ -168,12 +169,8 @@ fn write_new(path: &Path, text: &str) -> Result<bool, Failure> {
     }
 }
 
-fn quote(scope: &str) -> String {
-    if scope.split(':').all(is_plain) {
-        scope.to_owned()
-    } else {
-        format!("'{}'", sanitize(scope).replace('\'', r"'\''"))
-    }
+fn format_scope(scope: &str) -> String {
+    if scope.split(':').all(is_plain) { scope.to_owned() } else { shell::quote(&sanitize(scope)) }
 }
 
 /// Returns the scopes needed to deploy the project, and warns about what they do not cover.

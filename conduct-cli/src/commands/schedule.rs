@@ -10,9 +10,9 @@ use serde_json::json;
 use crate::commands::tree::Needs as _;
 use crate::errors::Error;
 use crate::job::{self, JobSettings};
-use crate::rollouts::parse_millis;
 use crate::session::Session;
 use crate::sources::SourceOptions;
+use crate::times::parse_millis;
 use crate::wait::failure_with_logs;
 use crate::{Exit, Failure, Table, sanitize, times};
 

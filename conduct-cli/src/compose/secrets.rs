@@ -100,17 +100,14 @@ pub(super) async fn run_secret_commands(
 
 fn ask_for_consent(lines: &[String], output: &mut Output) -> Result<(), Failure> {
     let question = format!(
-        "The Compose file reads secrets with these commands:\n  {}\nRun them on this machine? [y/N] ",
+        "The Compose file reads secrets with these commands:\n  {}\nRun them on this machine?",
         lines.join("\n  ")
     );
-    match output.prompt(&question)? {
-        Some(response) if ["y", "yes"].contains(&response.to_lowercase().as_str()) => Ok(()),
-        Some(_) => Err(Failure::new(Exit::Failed, "nothing was changed")),
-        // The commands are not listed, because their arguments would be stored in CI logs.
-        None => Err(Failure::new(Exit::Usage, "secret commands run only with your consent")
-            .hint("If you trust the Compose file, add: --secret-commands run")
-            .hint("Or set: CONDUCT_SECRET_COMMANDS=run")),
-    }
+    // The commands are not listed, because their arguments would be stored in CI logs.
+    let unconfirmed = Failure::new(Exit::Usage, "secret commands run only with your consent")
+        .hint("If you trust the Compose file, add: --secret-commands run")
+        .hint("Or set: CONDUCT_SECRET_COMMANDS=run");
+    output.confirm(&question, unconfirmed)
 }
 
 /// Runs a command and returns its output. It shares the terminal, where it may ask for a password.

@@ -9,9 +9,10 @@ use conduct_api::LoginCredentials;
 use conduct_client::Context;
 use serde_json::{Value, json};
 
-use super::ssh::{CONTROL_PORT, Machine, quote, run_parallel, ssh};
+use super::ssh::{CONTROL_PORT, Machine, run_parallel, ssh};
 use crate::errors::Error;
 use crate::session::{Session, env_var, unknown_context};
+use crate::shell::quote;
 use crate::{Exit, Failure, OrFail as _, format_seconds, pluralize, sanitize};
 
 /// Maximum number of concurrent SSH sessions. With OpenSSH's defaults, a jump host rejects more

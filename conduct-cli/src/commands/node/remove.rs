@@ -2,9 +2,10 @@
 
 use serde_json::json;
 
-use super::ssh::{Machine, quote, run_parallel, ssh};
+use super::ssh::{Machine, run_parallel, ssh};
 use crate::errors::Error;
 use crate::session::Session;
+use crate::shell::quote;
 use crate::{Exit, Failure, sanitize};
 
 /// Permanently remove a node from the cluster

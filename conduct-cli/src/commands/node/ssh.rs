@@ -9,6 +9,7 @@ use conduct_client::Context;
 use conduct_model::SortedMap;
 
 use crate::session::Session;
+use crate::shell::quote;
 use crate::{Exit, Failure, OrFail as _, sanitize};
 
 const OUTPUT_BYTES_MAX: u64 = 1 << 20;
@@ -178,22 +179,4 @@ pub(super) fn ssh(
             .hint(format_args!("Make sure that you can connect: ssh {}", sanitize(destination))),
         _ => last.fold(Failure::new(Exit::Failed, context), Failure::detail),
     })
-}
-
-/// Quotes `word` as a single POSIX shell argument.
-pub(super) fn quote(word: &str) -> String {
-    format!("'{}'", word.replace('\'', r"'\''"))
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn quoted_words_survive_nested_shells() {
-        let word = r#"it's "$(a)" `b` \ ; *"#;
-        let inner = format!("printf %s {}", quote(word));
-        let output = Command::new("sh").args(["-c", &format!("sh -c {}", quote(&inner))]).output();
-        assert_eq!(output.unwrap().stdout, word.as_bytes());
-    }
 }

@@ -8,9 +8,10 @@ use serde_json::json;
 
 use crate::commands::tree::Needs as _;
 use crate::errors::Error;
-use crate::rollouts::{RolloutOptions, parse_millis};
+use crate::rollouts::RolloutOptions;
 use crate::session::Session;
 use crate::sources::registries::{find_credentials, login_hint, parse_name, pull_failure};
+use crate::times::parse_millis;
 use crate::{Exit, Failure, Table, sanitize};
 
 /// Deploy new images automatically, on a webhook or by polling the registry

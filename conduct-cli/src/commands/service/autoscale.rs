@@ -6,8 +6,8 @@ use serde_json::json;
 
 use crate::commands::tree::Needs as _;
 use crate::errors::Error;
-use crate::rollouts::parse_millis;
 use crate::session::Session;
+use crate::times::parse_millis;
 use crate::{Exit, Table};
 
 /// Scale services automatically based on load

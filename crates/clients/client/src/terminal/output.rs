@@ -189,6 +189,15 @@ impl Output {
         Ok(Some(input.trim().to_owned()))
     }
 
+    /// Asks a yes-or-no question, and fails unless the user agrees.
+    pub fn confirm(&mut self, question: &str, without_terminal: Failure) -> Result<(), Failure> {
+        match self.prompt(&format!("{question} [y/N] "))? {
+            Some(response) if ["y", "yes"].contains(&response.to_lowercase().as_str()) => Ok(()),
+            Some(_) => Err(Failure::new(Exit::Failed, "nothing was changed")),
+            None => Err(without_terminal),
+        }
+    }
+
     /// Shows a transient status line on the terminal, which the next output replaces.
     pub fn status(&mut self, text: impl Display) {
         if self.quiet || self.is_plain || !is_stderr_terminal() {
