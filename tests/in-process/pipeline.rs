@@ -2,6 +2,7 @@
 
 use std::fs;
 
+use base64::prelude::{BASE64_STANDARD, Engine as _};
 use conduct_tests::client::{TestUser, WITH_AUTH, conduct, json};
 use conduct_tests::{Node, eventually, holds, run};
 
@@ -93,6 +94,39 @@ secrets: {{key: {{x-conduct: {{generate: true}}}}, raced: {{x-conduct: {{generat
     for line in ["up", "rollback", "down", "up"] {
         conduct(node, line).ok();
         assert_eq!(versions(), first, "{line}");
+    }
+}
+
+#[test]
+fn generation_never_contradicts_a_value_that_a_lost_node_may_have_set() {
+    let cluster = Cluster::start(1);
+    let node = &cluster[0];
+    let post = |path: &str, body: &str| node.request("POST", path, &[], body.as_bytes()).unwrap();
+    let leave_claim = |number: u8, value: &str| {
+        let request = serde_json::json!({"item": {"secret": {
+            "name": format!("shop/key@ffffffff-ffff-ffff-0000-{number:012}"),
+            "value": BASE64_STANDARD.encode(value),
+            "changedAt": "2026-01-01T00:00:00.000Z",
+            "changedBy": "anna",
+        }}});
+        assert_eq!(post("/v2/restore", &request.to_string()).status, 200);
+    };
+    let stored = || node.json("/v2/state").unwrap()["secrets"].as_array().unwrap().len();
+
+    leave_claim(1, "first");
+    conduct(node, "secret generate shop/key").ok();
+    assert_eq!((post("/v2/secrets/shop/key", "first").status, stored()), (200, 1));
+
+    assert_eq!(node.delete("/v2/secrets/shop/key").status, 200);
+    leave_claim(2, "second");
+    leave_claim(3, "third");
+    assert_ne!(conduct(node, "secret generate shop/key").code, 0);
+    assert_eq!(stored(), 2);
+
+    assert_eq!(node.delete("/v2/secrets/shop/key").status, 200);
+    conduct(node, "secret generate shop/key").ok();
+    for old in ["first", "second", "third"] {
+        assert_eq!(post("/v2/secrets/shop/key", old).status, 409);
     }
 }
 

@@ -52,6 +52,8 @@ const SECRETS_MAX: u32 = 4_096;
 const RETAINED_MAX: usize = 8_192;
 /// Maximum number of secret versions retained for rollbacks across the projects of a scoped token.
 const RETAINED_PER_SCOPE_MAX: usize = 1_024;
+/// The upper 64 bits of a secret version that is a claim. See [`CreateSecret`].
+const CLAIM_PREFIX: u128 = 0xffff_ffff_ffff_ffff;
 
 pub fn routes() -> Vec<Route> {
     vec![
@@ -223,8 +225,9 @@ pub async fn generate(
     client.check_token(&view)?;
     host_access::check_secret(&view, &client, &id)?;
     check_no_pending_deployment(&view, &id)?;
-    quotas::check_secrets(&view, &client, &id.system, 1)?;
-    check_cluster_limit(&view, 1)?;
+    let added = u32::from(!view.objects.reserved_secrets(&id.system).contains(&id.name));
+    quotas::check_secrets(&view, &client, &id.system, added)?;
+    check_cluster_limit(&view, added)?;
 
     let voter =
         view.first_voter().ok_or_else(|| ApiError::conflict("no voter responds; try again"))?;
@@ -249,8 +252,14 @@ pub async fn generate(
 #[derive(Default)]
 pub(crate) struct GenerationLock(tokio::sync::Mutex<()>);
 
-/// Asks the first voter to generate a secret, and returns whether it did. The replicated state has
-/// no conditional write, so all of these requests go to one node, which handles one at a time.
+/// Asks the first voter to generate a secret, and returns whether it did.
+///
+/// Two nodes can both act as the first voter, and an unacknowledged write can surface much later. So
+/// a node first stores its value on a quorum as a *claim*, and sets the secret only if a quorum read
+/// then finds no claim with another value. Quorums overlap, so all nodes that set the secret write
+/// the same value. Forwarding to one node only keeps requests from rejecting each other.
+///
+/// A claim is a retained version that no release uses, and is re-encrypted and removed like one.
 #[derive(Serialize, Deserialize)]
 pub struct CreateSecret {
     id: SecretId,
@@ -275,11 +284,50 @@ impl PeerRequest for CreateSecret {
             return Ok(false);
         }
 
-        let encrypted = key.encrypt(&self.id, &random_secret(self.length));
+        // The author of an earlier claim may already have set the secret on its own disk.
+        let claimed = read_claims(key, &view, &self.id).into_values().flatten().next();
+        let value = claimed.unwrap_or_else(|| random_secret(self.length));
+        let encrypted = key.encrypt(&self.id, &value);
         let secret = Secret { encrypted, changed_at: wall(), changed_by: self.by };
+        let version = RequestId::from_u128((CLAIM_PREFIX << 64) | random_id().as_u128());
+        let own_claim = Secret::versioned_name(&self.id, version);
+        commit(&app.node, Command::set(&own_claim, &secret)).await?;
+
+        let view = current_view(app).await.map_err(|error| anyhow::Error::msg(error.text))?;
+        let claims = read_claims(key, &view, &self.id);
+        let is_uncontested = claims.contains_key(&own_claim)
+            && claims.values().all(|other| other.as_ref() == Some(&value));
+        if exists(&view, &self.id) || !is_uncontested {
+            commit(&app.node, Command::delete::<Secret>(&own_claim)).await?;
+            anyhow::ensure!(
+                exists(&view, &self.id),
+                "another request chose a different value\ntry again, or run: conduct secret set {}",
+                self.id
+            );
+            return Ok(false);
+        }
+
         commit(&app.node, Command::set(&self.id.to_string(), &secret)).await?;
+        // A node's writes replicate in order, so every reader sees either a claim or the secret.
+        for (claim, _) in claims {
+            if let Err(error) = commit(&app.node, Command::delete::<Secret>(&claim)).await {
+                tracing::warn!(%claim, %error, "could not remove an unused secret version");
+            }
+        }
         Ok(true)
     }
+}
+
+/// Returns the claims on a secret by object name, with their values if `key` can decrypt them.
+fn read_claims(key: &SecretsKey, view: &View, id: &SecretId) -> SortedMap<String, Option<Vec<u8>>> {
+    let versions = retained_versions(view)
+        .filter(|(other, version)| other == id && version.as_u128() >> 64 == CLAIM_PREFIX);
+    let claims = versions.map(|(_, version)| {
+        let name = Secret::versioned_name(id, version);
+        let claim = view.objects.get::<Secret>(&name);
+        (name, claim.and_then(|claim| key.decrypt(id, &claim.encrypted)))
+    });
+    claims.collect()
 }
 
 /// Checks whether a secret has the given value. This discloses nothing new, since the client could
