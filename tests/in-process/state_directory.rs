@@ -4,6 +4,7 @@ use std::fs::{self, File};
 use std::path::Path;
 use std::process::Command;
 
+use conduct_tests::client::{conduct, set_secret};
 use conduct_tests::{Bundle, eventually, holds, run};
 
 use crate::harness::Cluster;
@@ -27,6 +28,25 @@ fn a_node_with_truncated_records_gets_them_from_its_peers() {
     assert_eq!(cluster[2].bundles().unwrap(), [id.as_str()]);
     cluster.wait_running(2, &id, 1);
     cluster.run(2, &id, 3);
+}
+
+#[test]
+fn the_only_node_can_be_recovered_from_truncated_records() {
+    let (mut cluster, id) = Cluster::running(1, 1);
+    set_secret(&cluster[0], "shop/key", "value");
+    conduct(&cluster[0], "cluster snapshot").ok();
+    cluster[0].kill_all();
+    let records = cluster[0].dir().join("records.redb");
+    File::options().write(true).open(&records).unwrap().set_len(5000).unwrap();
+
+    cluster[0].start(&[]);
+    let node = &cluster[0];
+    assert_eq!(eventually("the node responds", || node.json("/v2/voters"))["epoch"], 0);
+    conduct(node, "cluster recover --yes").ok();
+    conduct(node, "restore --undo 0s --yes").ok();
+
+    cluster.wait_running(0, &id, 1);
+    assert_eq!(node.request("POST", "/v2/secrets/shop/key", &[], b"value").unwrap().status, 200);
 }
 
 #[test]

@@ -51,6 +51,13 @@ pub(super) async fn warn_if_quarantined(session: &mut Session<'_>) -> Result<(),
     session.output.warning(session.explain(error).message);
 
     let members = client.members().await?;
+    if members.members.iter().all(|member| !member.voter) {
+        let recover = session.command("cluster recover");
+        session.hint("This node is still joining, or has lost its list of voters.");
+        session.hint(format_args!("If no other core node is left, run: {recover}"));
+        return Ok(());
+    }
+
     let missing =
         members.members.iter().filter(|member| member.voter && !members.is_reachable(member));
     let mut missing_hosts: Vec<&str> = missing.map(|member| member.node.host()).collect();

@@ -42,6 +42,13 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     if session.is_human_readable() {
         session.output.print(&describe_losses(&survey, last_change(&client).await?))?;
     }
+    if survey.voters_epoch == 0 {
+        session.output.warning(
+            "this node has no list of voters. Continue only if no other core node is left: all \
+             other nodes will have to join again. If its releases are lost too, its instances \
+             will stop, and their logs and anonymous volumes will be deleted. Named volumes are kept.",
+        );
+    }
     if dry_run {
         return Ok(Exit::Done);
     }
@@ -80,6 +87,11 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         session
             .output
             .print(&format!("The cluster is accepting changes again, with {voters}: {hosts}\n"))?;
+    }
+    if survey.voters_epoch == 0 {
+        let restore = session.command("restore --undo 0s");
+        session.hint(format_args!("If projects are missing, restore them: {restore}"));
+        return Ok(Exit::Done);
     }
     let late = session.command("cluster late-changes");
     session.hint(format_args!("If lost nodes rejoin, review their changes: {late}"));

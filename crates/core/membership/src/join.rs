@@ -596,16 +596,20 @@ impl Membership {
     /// nodes, and this node must be one of them.
     pub fn may_force_voters(&self, keys: &SortedSet<NodeKey>) -> bool {
         let is_core = |key| self.members.get(key).is_some_and(|member| member.is_core);
-        self.voters.is_initialized()
-            && keys.len() <= VOTERS_MAX
-            && keys.contains(&self.me)
-            && keys.iter().all(is_core)
+        keys.len() <= VOTERS_MAX && keys.contains(&self.me) && keys.iter().all(is_core)
     }
 
     /// Replaces the voter set without a quorum, to recover from the permanent loss of a majority.
+    /// A node that has lost its voter set has lost the cluster ID too, and chooses a new one.
     pub(crate) fn force_voters(&mut self, keys: SortedSet<NodeKey>) {
         if !self.may_force_voters(&keys) {
             return;
+        }
+
+        let mut cluster = self.voters.known().cluster;
+        if !self.voters.is_initialized() {
+            cluster = self.random.next() | 1;
+            self.members.update(&self.me, |member| member.join_order = member.join_order.max(1));
         }
 
         let jump = FORCED_EPOCHS + self.random.next() % FORCED_EPOCHS;
@@ -613,10 +617,6 @@ impl Membership {
         self.set_state_lost(false);
         self.emit_notice(Notice::VotersForced { epoch });
         self.effects.push(Effect::VotersForced { before: self.voters.epoch(), is_own: true });
-        self.adopt_voters(KnownVoters {
-            cluster: self.voters.known().cluster,
-            current: Voters { epoch, keys },
-            previous: None,
-        });
+        self.adopt_voters(KnownVoters { cluster, current: Voters { epoch, keys }, previous: None });
     }
 }

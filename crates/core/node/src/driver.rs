@@ -626,8 +626,6 @@ pub enum CommandRejection {
     MajorityPresent,
     #[error("this node is already leaving")]
     Departing,
-    #[error("this node has not joined a cluster yet")]
-    NoCluster,
     #[error("a name must have 1 to {max} characters")]
     InvalidNameLength { max: usize },
     /// A limit on the size of the replicated state has been reached.

@@ -293,9 +293,6 @@ impl Node {
     /// lost.
     pub(crate) fn force_majority(&mut self, force: ForceMajority) -> Reply {
         let epoch = self.shared.membership.voters().epoch;
-        if epoch == 0 {
-            return Reply::Rejected(CommandRejection::NoCluster);
-        }
         let survivors = force.survivors.into_iter().collect();
         if force.epoch != epoch || !self.shared.membership.may_force_voters(&survivors) {
             return Reply::Rejected(CommandRejection::NotConfirmed { epoch });

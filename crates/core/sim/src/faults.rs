@@ -955,6 +955,9 @@ impl World {
                     if view.voters_epoch == 0 && world.machines[node].has_lost_state {
                         return world.survivor = None;
                     }
+                    if view.voters_epoch == 0 {
+                        return world.schedule_forced_recovery(node);
+                    }
 
                     let force =
                         ForceMajority { epoch: view.voters_epoch, survivors: [view.node].into() };

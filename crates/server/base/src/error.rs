@@ -136,7 +136,6 @@ impl From<CommandRejection> for ApiError {
             R::SignalLate(_) => (S::GONE, "signal-late"),
             R::NotConfirmed { .. } => (S::CONFLICT, "not-confirmed"),
             R::MajorityPresent => (S::CONFLICT, "majority-present"),
-            R::NoCluster => (S::SERVICE_UNAVAILABLE, "no-cluster"),
             R::Full { .. } => (S::FORBIDDEN, "full"),
             R::SubnetContested(_) | R::NoSubnetLeft(_) => (S::CONFLICT, "conflict"),
             R::NotCore(_) => (S::SERVICE_UNAVAILABLE, "no-core"),

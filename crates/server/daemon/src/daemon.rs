@@ -303,8 +303,8 @@ impl Base {
         } else if !has_seeds && view.voters.is_empty() {
             tracing::error!(
                 "this node has the keys of an existing cluster but knows none of its members, \
-                 so it is waiting to be contacted; add a member to conduct.seeds, or, to \
-                 create a new cluster, move keys/ away and run: conductd init"
+                 so it is waiting to be contacted; add a member to conduct.seeds, or, if no \
+                 other core node is left, run on this machine: sudo conduct cluster recover"
             );
         }
 

@@ -137,6 +137,21 @@ fn a_downgraded_node_does_not_own_a_system_with_an_unsupported_feature() {
 }
 
 #[test]
+fn the_only_node_keeps_its_state_when_recovered_from_an_unreadable_voter_list() {
+    let mut disk = Driver::start_as_owner(numbered()).disk;
+    let voters = Entry::Membership(&conduct_membership::DiskKey::Voters).key();
+    disk.insert(voters, Bytes::from_static(b"corrupt"));
+    let restored = Restored { records: Vec::from_iter(disk), ..Restored::default() };
+    let mut driver = Driver::from_node(Node::new(Driver::now(0), config(1), 8, restored));
+    assert!(!driver.owns_shop_within_20_seconds());
+
+    let force = crate::ForceMajority { epoch: 0, survivors: [key(1)].into() };
+    assert_eq!(driver.request(3, Command::ForceMajority(force)), Some(Reply::Done));
+    assert!(driver.owns_shop_within_20_seconds());
+    assert_eq!(Vec::from_iter(driver.node.view().bundles.into_keys()), [numbered()]);
+}
+
+#[test]
 fn an_owner_steps_down_while_a_request_is_unreadable() {
     let mut driver = Driver::start_as_owner(BundleId::plain(Digest::of(b"plain")));
     let name = format!("shop/{}", RequestId::from_u128(3));
