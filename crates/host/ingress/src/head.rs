@@ -54,6 +54,11 @@ pub(crate) enum HeaderKind {
     Removed,
 }
 
+/// Normalizes a byte of a header name. CGI and PHP read `X-User`, `X_User` and `X.User` as one name.
+const fn normalize(byte: u8) -> u8 {
+    if byte.is_ascii_alphanumeric() { byte.to_ascii_lowercase() } else { b'-' }
+}
+
 impl HeaderKind {
     pub(crate) fn from_name(name: &[u8]) -> HeaderKind {
         const NAMES: [(&str, HeaderKind); 14] = [
@@ -74,12 +79,9 @@ impl HeaderKind {
             ("transfer_encoding", HeaderKind::Removed),
         ];
 
-        // CGI does not distinguish dashes from underscores.
         let has_prefix = |prefix: &[u8]| {
-            let normalize =
-                |byte: &u8| if *byte == b'_' { b'-' } else { byte.to_ascii_lowercase() };
             name.len() >= prefix.len()
-                && name.iter().zip(prefix).all(|(byte, other)| normalize(byte) == *other)
+                && name.iter().zip(prefix).all(|(byte, other)| normalize(*byte) == *other)
         };
         match name.first() {
             Some(b'x' | b'X') if has_prefix(b"x-forwarded-") || has_prefix(b"x-real-ip") => {
@@ -544,13 +546,12 @@ impl Head {
         });
     }
 
-    /// Replaces a header, including spellings with underscores instead of dashes. An empty value
+    /// Replaces a header, including spellings with other punctuation. An empty value
     /// removes the header.
     pub(crate) fn set(&mut self, name: &str, value: &str) {
-        let normalize = |byte: &u8| if *byte == b'_' { b'-' } else { byte.to_ascii_lowercase() };
         for field in &mut self.fields {
             let field_name = &self.bytes[field.name.0 as usize..field.name.1 as usize];
-            if field_name.iter().map(normalize).eq(name.as_bytes().iter().map(normalize)) {
+            if field_name.iter().copied().map(normalize).eq(name.bytes().map(normalize)) {
                 field.kind = HeaderKind::Removed;
             }
         }

@@ -60,6 +60,8 @@ async fn approved_requests_carry_only_the_identity_from_the_auth_service() {
             .header("cookie", "session=ann")
             .header("x-user", "forged")
             .header("x_user", "forged")
+            .header("x.user", "forged")
+            .header("x.forwarded~for", "forged")
             .header("x-role", "forged")
             .body(Full::from("hello"))
             .unwrap()
