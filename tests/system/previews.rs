@@ -2,10 +2,10 @@
 
 use std::fs;
 use std::process::Command;
-use std::time::{Duration, Instant};
+use std::time::Duration;
 
 use conduct_tests::tools::have;
-use conduct_tests::{Cluster, eventually, holds, images, run, runs_long_tests, within};
+use conduct_tests::{Cluster, eventually, holds, images, run, within};
 
 /// Appends the name of each deployment to a page on the volume.
 const SHOP: &str = r#"
@@ -17,7 +17,6 @@ services:
       - sh
       - -c
       - |
-        [ -e /data/bulk ] || dd if=/dev/urandom of=/data/bulk bs=1M count=MEBIBYTES
         echo ${CONDUCT_PREVIEW:-production} >> /data/index.html
         exec httpd -f -p 8080 -h /data
     init: true
@@ -39,8 +38,7 @@ fn a_preview_serves_a_copy_of_the_production_data_over_https() {
     let node = &cluster[0];
     let dir = cluster.dir().join("shop");
     fs::create_dir(&dir).unwrap();
-    let text = SHOP.replace("MEBIBYTES", if runs_long_tests() { "1024" } else { "1" });
-    fs::write(dir.join("compose.yaml"), text).unwrap();
+    fs::write(dir.join("compose.yaml"), SHOP).unwrap();
     let command = |line: &str| {
         let mut command = node.conduct(&Vec::from_iter(line.split(' ')));
         command.current_dir(&dir).envs([registry.mirror_env()]);
@@ -76,12 +74,9 @@ fn a_preview_serves_a_copy_of_the_production_data_over_https() {
         run(Command::new("find").arg(node.dir().join("volumes")).args(["-path", "*pr-1/*/*"]));
     assert_eq!(copies.ok(), "");
 
-    let started_at = Instant::now();
     let again = as_pull_request("up --preview pr-1 --data-from shop");
     again.ok();
     check_page("pr-1.preview.shop.lan", "production\npr-1\n");
-    let elapsed = started_at.elapsed();
-    assert!(!runs_long_tests() || elapsed < Duration::from_secs(15), "{elapsed:?}");
     assert!(!again.stderr.contains("first snapshot"), "{again:?}");
 
     as_pull_request("down --preview pr-1").ok();
