@@ -303,6 +303,7 @@ fn single_sign_on_needs_its_own_nonce_and_a_verified_email_and_finishes_on_any_n
     finish(json!({"aud": "other"})).check_error(403, "oidc", "another audience");
     finish(json!({"iss": "https://id.invalid"})).check_error(403, "oidc", "another issuer");
     finish(json!({"email_verified": false})).check_error(403, "oidc", "without a verified email");
+    finish(json!({"email_verified": false, "groups": "/sales"})).check_error(403, "oidc", "/sales");
     let token = bearer(&finish(json!({})));
     assert_eq!(get(&cluster[1], "/v2/access", &token).json()["role"], "logs");
 }

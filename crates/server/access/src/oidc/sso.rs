@@ -217,14 +217,18 @@ fn identify_user(claims: &Value) -> Identity {
     let is_verified = verified.as_bool() == Some(true) || verified.as_str() == Some("true");
     let email = claims["email"].as_str().filter(|_| is_verified);
 
-    // GitLab calls the claim `groups_direct`.
-    let groups = claims["groups"].as_array().or(claims["groups_direct"].as_array());
-    let groups = groups.into_iter().flatten().filter_map(Value::as_str);
-    let mut subjects: Vec<_> = groups.map(|group| OidcSubject::Group(group.to_owned())).collect();
+    // GitLab calls the claim `groups_direct`, and AD FS sends a single group as a string.
+    let claim =
+        if claims["groups"].is_null() { &claims["groups_direct"] } else { &claims["groups"] };
+    let groups = claim.as_array().into_iter().flatten().chain([claim]);
+    let groups = Vec::from_iter(groups.filter_map(Value::as_str));
+    let mut subjects: Vec<_> =
+        groups.iter().map(|&group| OidcSubject::Group(group.to_owned())).collect();
     subjects.extend(email.map(|email| OidcSubject::Email(email.to_owned())));
 
     let actor = email.or(claims["sub"].as_str()).unwrap_or_default();
     let note = if email.is_some() { "" } else { " without a verified email address" };
-    let description = format!("the user {}{note}", quoted(actor));
+    let groups = if groups.is_empty() { "none".to_owned() } else { quoted(&groups.join(", ")) };
+    let description = format!("the user {}{note} (groups: {groups})", quoted(actor));
     Identity { actor: actor.to_owned(), description, subjects }
 }
