@@ -511,6 +511,7 @@ impl Host {
             until: None,
             without: None,
             project: None,
+            project_created_at: None,
             service: None,
             bundle: serde_json::from_value(record["bundle"].clone()).expect("invalid bundle ID"),
             instance: Some(instance),
