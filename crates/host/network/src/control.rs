@@ -18,7 +18,7 @@ use conduct_helper::subprocess::memory_file;
 use conduct_io::tasks::{lock, spawn_blocking};
 use conduct_model::runtime::{Ports, StartInstance};
 use conduct_model::{
-    AddressRange, BindProtocol, InstanceId, ServiceSpec, SortedMap, Subnet, Transport,
+    AddressRange, BindProtocol, InstanceId, ServiceSpec, SortedMap, SortedSet, Subnet, Transport,
 };
 use futures_util::future::BoxFuture;
 use socket2::Socket;
@@ -320,6 +320,7 @@ impl Network {
             ),
             number: start.replica.as_ref().map(|replica| replica.number),
             ports: ports.collect(),
+            restricted_endpoints: SortedSet::new(),
             sysctls: descriptor.networking.sysctls.clone(),
             fixed_addresses: descriptor.networking.addresses.clone(),
             node_ip: node_ip.unwrap_or(setup.subnet.gateway()),

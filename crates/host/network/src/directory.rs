@@ -289,6 +289,31 @@ impl Directory {
         targets
     }
 
+    /// Returns whether `client` may use `port`. Host ports are restricted because they bypass the
+    /// access checks of the ingress.
+    pub(crate) fn allows_client(&self, port: Port, client: IpAddr) -> bool {
+        let restricts_port = |spec: &NetworkSpec| {
+            spec.ports.iter().any(|(name, (transport, ports))| {
+                (*transport, ports.host) == (port.transport, port.address.port())
+                    && spec.restricted_endpoints.contains(name)
+            })
+        };
+        let is_restricted = port.is_on_host
+            && port.address.ip() == self.setup.host_ip
+            && self.attached.values().any(restricts_port);
+        !is_restricted || self.is_node(client.to_canonical())
+    }
+
+    fn is_node(&self, ip: IpAddr) -> bool {
+        let is_listed = match ip {
+            IpAddr::V4(ip) => {
+                self.plan.node_ips.contains(&ip) || self.plan.machine_ips.contains(&ip)
+            }
+            IpAddr::V6(ip) => self.plan.node_ipv6s.contains(&ip),
+        };
+        is_listed || ip.is_loopback() || ip == self.setup.host_ip
+    }
+
     /// Returns the ports that the relay forwards.
     pub(crate) fn ports(&self) -> PortTargets {
         let Setup { subnet, host_ip, .. } = &self.setup;

@@ -55,6 +55,9 @@ pub struct NetworkSpec {
     /// Protocol (TCP or UDP) and port numbers of each of the instance's endpoints, keyed by
     /// endpoint name.
     pub(crate) ports: SortedMap<String, (Transport, Ports)>,
+    /// Endpoints whose host ports accept only the cluster's nodes as clients.
+    #[serde(default)]
+    pub restricted_endpoints: SortedSet<String>,
     pub(crate) sysctls: SortedMap<String, String>,
     /// Additional static addresses that the instance's processes can bind to.
     #[serde(default)]

@@ -166,6 +166,11 @@ impl Forwarder {
         stream: TcpStream,
         client: IpAddr,
     ) -> io::Result<()> {
+        if !self.context.directory().allows_client(port, client) {
+            reset_on_close(&stream);
+            return Ok(());
+        }
+
         let targets = self.targets_of(port);
         let is_over_limit = lock(&self.clients)
             .get(&client)
@@ -210,6 +215,9 @@ impl Forwarder {
             let is_alive =
                 |flow: &Flow| !flow.responses.is_finished() && self.has_target(port, flow.target);
             if !flows.get(&client).is_some_and(is_alive) {
+                if !self.context.directory().allows_client(port, client.ip()) {
+                    continue;
+                }
                 flows.retain(|_, flow| is_alive(flow));
                 if flows.len() >= UDP_CLIENTS_MAX {
                     let oldest = flows

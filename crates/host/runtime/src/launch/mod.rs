@@ -240,7 +240,12 @@ impl Launcher<'_> {
                     namespace_owner(self.config, descriptor).map_err(RuntimeError::Network)?;
                 let is_held = self.hold.is_some();
                 let spec = self.network.prepare(start, descriptor, &ports, uplink, is_held, owner);
-                network = Some(spec.await.map_err(RuntimeError::Network)?);
+                let mut spec = spec.await.map_err(RuntimeError::Network)?;
+                // Prometheus may run outside the cluster.
+                let scraped = scraped_endpoint(prepared);
+                spec.restricted_endpoints =
+                    ports.keys().filter(|name| name.as_str() != scraped).cloned().collect();
+                network = Some(spec);
             }
             write_name_files(dir, descriptor, network.as_ref())?;
             self.launch_with(dir, prepared, start, &ports, network).await
@@ -542,9 +547,7 @@ impl Launcher<'_> {
             endpoints.map(move |(name, endpoint)| (kind, name, endpoint))
         });
 
-        let scraped =
-            Annotation::find(&prepared.descriptor.annotations, &["prometheus", "endpoint"]);
-        let scraped = scraped.and_then(Annotation::as_text).unwrap_or(METRICS_ENDPOINT);
+        let scraped = scraped_endpoint(prepared);
         for (kind, name, endpoint) in endpoints {
             let bind = endpoint.bind_port;
             // Host ports are only needed by the service locator, Prometheus and host-network proxies.
@@ -621,4 +624,10 @@ fn start_command(component: &Component) -> Result<Vec<Word>, RuntimeError> {
         }
     }
     Ok(words)
+}
+
+/// Returns the name of the endpoint that Prometheus scrapes.
+fn scraped_endpoint(prepared: &Prepared) -> &str {
+    let name = Annotation::find(&prepared.descriptor.annotations, &["prometheus", "endpoint"]);
+    name.and_then(Annotation::as_text).unwrap_or(METRICS_ENDPOINT)
 }
