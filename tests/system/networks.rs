@@ -544,7 +544,7 @@ fn an_instance_can_fill_only_half_of_the_connection_tracking_table() {
 }
 
 #[test]
-fn clients_outside_the_cluster_reach_no_host_port_except_for_metrics() {
+fn clients_outside_the_cluster_reach_only_the_host_ports_that_are_meant_for_them() {
     let Some(_outside) = have_tools().then(start_outside).flatten() else {
         return;
     };
@@ -560,18 +560,12 @@ fn clients_outside_the_cluster_reach_no_host_port_except_for_metrics() {
     let [echo, metrics] = ["echo", "metrics"].map(|name| address(&node, &id, name));
 
     wait_for_value(web, "6 * 7", "42");
-    let udp = UdpSocket::bind((node.ip(), 0)).unwrap();
-    udp.set_read_timeout(Some(Duration::from_secs(1))).unwrap();
-    eventually("the node's datagram comes back", || {
-        udp.send_to(b"ping", echo).unwrap();
-        udp.recv(&mut [0; 4]).map_err(|error| error.to_string())
-    });
 
     let outside = SocketAddr::new(ExternalHost::IP.parse().unwrap(), 80);
     let call = |to: SocketAddr| format!("call('{}', {}, '6 * 7')", to.ip(), to.port());
     wait_for_value(outside, &call(metrics), "42");
     assert_value(outside, &call(web), "ConnectionResetError");
-    assert_value(outside, &format!("datagram('{}', {})", echo.ip(), echo.port()), "TimeoutError");
+    wait_for_value(outside, &format!("bool(datagram('{}', {}))", echo.ip(), echo.port()), "True");
 }
 
 #[test]

@@ -241,10 +241,7 @@ impl Launcher<'_> {
                 let is_held = self.hold.is_some();
                 let spec = self.network.prepare(start, descriptor, &ports, uplink, is_held, owner);
                 let mut spec = spec.await.map_err(RuntimeError::Network)?;
-                // Prometheus may run outside the cluster.
-                let scraped = scraped_endpoint(prepared);
-                spec.restricted_endpoints =
-                    ports.keys().filter(|name| name.as_str() != scraped).cloned().collect();
+                spec.restricted_endpoints = restricted_endpoints(prepared).collect();
                 network = Some(spec);
             }
             write_name_files(dir, descriptor, network.as_ref())?;
@@ -624,6 +621,17 @@ fn start_command(component: &Component) -> Result<Vec<Word>, RuntimeError> {
         }
     }
     Ok(words)
+}
+
+/// Returns the endpoints that only cluster nodes may connect to. Prometheus and the clients of the
+/// service locator can run outside the cluster.
+fn restricted_endpoints(prepared: &Prepared) -> impl Iterator<Item = String> {
+    let scraped = scraped_endpoint(prepared);
+    let components = prepared.descriptor.components.values();
+    components
+        .flat_map(|component| &component.endpoints)
+        .filter(move |(name, endpoint)| name.as_str() != scraped && endpoint.service_name.is_none())
+        .map(|(name, _)| name.to_string())
 }
 
 /// Returns the name of the endpoint that Prometheus scrapes.
