@@ -21,8 +21,7 @@ use conduct_model::{BundleId, InstanceId, LogRetention, SortedMap, SortedSet, Wa
 use conduct_volumes::disk::remove_tree;
 
 use crate::error::RuntimeError;
-use crate::run_directory::{LOG_FILES_MAX, log_file_name};
-use crate::run_directory::{Record, RunDir, read_json, write_json};
+use crate::run_directory::{LOG_FILES_MAX, Record, RunDir, log_file_name, read_json, write_json};
 
 const RETAINED: &str = "retained";
 const DELETED: &str = "deleted.json";

@@ -136,7 +136,8 @@ pub(crate) fn config(
     })
 }
 
-/// Identifies the project of a new instance, whose order can overtake the project's first release.
+/// Identifies the project of a new instance, whose start request can arrive before the project's
+/// first release. Until then, the view may still show a purged project with the same name.
 async fn project_created_at(
     mut views: watch::Receiver<Arc<View>>,
     project: &SystemName,
@@ -152,11 +153,10 @@ async fn project_created_at(
             let history = view.objects.applies(project);
             history.0.last_key_value().is_some_and(|(_, apply)| apply.kind != ApplyKind::Purge)
         });
-        if is_known
-            || !matches!(tokio::time::timeout_at(deadline, views.changed()).await, Ok(Ok(())))
-        {
+        if is_known {
             return view.project_created_at(project);
         }
+        tokio::time::timeout_at(deadline, views.changed()).await.ok()?.ok()?;
     }
 }
 
