@@ -42,7 +42,8 @@ fn the_only_node_can_be_recovered_from_truncated_records() {
     cluster[0].start(&[]);
     let node = &cluster[0];
     assert_eq!(eventually("the node responds", || node.json("/v2/voters"))["epoch"], 0);
-    conduct(node, "cluster recover --yes").ok();
+    conduct(node, "cluster recover --yes").failed(5, "may still be joining");
+    conduct(node, "cluster recover --yes --force-new-cluster").ok();
     conduct(node, "restore --undo 0s --yes").ok();
 
     cluster.wait_running(0, &id, 1);

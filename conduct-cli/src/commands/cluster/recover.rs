@@ -28,10 +28,13 @@ pub(crate) struct Args {
     /// Show the state of the nodes without changing anything
     #[arg(long)]
     dry_run: bool,
+    /// Recover a node that has lost its list of voters. All other nodes must then join again
+    #[arg(long)]
+    force_new_cluster: bool,
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
-    let &Args { yes, dry_run } = args;
+    let &Args { yes, dry_run, force_new_cluster } = args;
     let client = session.client()?;
     let survey = session.request(client.survey()).await?;
     session.show(&nodes_table(&survey), &json!(survey))?;
@@ -51,6 +54,10 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     }
     if dry_run {
         return Ok(Exit::Done);
+    }
+    if survey.voters_epoch == 0 && !force_new_cluster {
+        let failure = Failure::new(Exit::Rejected, "this node may still be joining a cluster");
+        return Err(failure.hint("If no other core node is left, add --force-new-cluster.").into());
     }
 
     if !yes {
