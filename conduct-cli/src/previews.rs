@@ -61,7 +61,7 @@ impl PreviewOptions {
                 let existing = list(session).await?;
                 let preview = renew(&id, &request, session).await?;
                 if existing.iter().all(|other| other.id != id || other.is_removing) {
-                    session.new_preview = Some(id);
+                    session.new_preview = Some(preview.clone());
                 }
                 preview
             }
@@ -198,12 +198,14 @@ pub(crate) async fn find_snapshots(
 }
 
 /// Starts removing the preview that a failed command created. A preview with a release stays,
-/// because its logs explain the failure.
+/// because its logs explain the failure. So does one that another command has renewed.
 pub(crate) async fn discard_new(session: &mut Session<'_>) -> Result<(), Error> {
-    let Some(project) = session.new_preview.take() else { return Ok(()) };
+    let Some(preview) = session.new_preview.take() else { return Ok(()) };
     let client = session.client()?;
-    if retry(|| client.project(&project)).await?.is_none() {
-        retry(|| client.delete(paths::PREVIEW, &project)).await?;
+    if list(session).await?.contains(&preview)
+        && retry(|| client.project(&preview.id)).await?.is_none()
+    {
+        retry(|| client.delete(paths::PREVIEW, &preview.id)).await?;
     }
     Ok(())
 }

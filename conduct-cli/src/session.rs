@@ -233,7 +233,7 @@ pub(crate) struct Session<'o> {
     /// The project that the services named on the command line belong to, if any.
     pub named_project: Option<String>,
     /// The preview that this command created, and removes again if it fails to deploy it.
-    pub new_preview: Option<String>,
+    pub new_preview: Option<conduct_api::Preview>,
 }
 
 #[derive(Debug, Clone)]

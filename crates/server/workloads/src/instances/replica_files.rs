@@ -41,7 +41,8 @@ pub(super) async fn remove_unused(app: App) {
 
 fn is_removed(view: &View, project: &SystemName) -> bool {
     let mut loaded = view.bundles.values().filter_map(|bundle| bundle.descriptor.as_deref());
-    view.objects.version::<Preview>(project.as_str()).is_none()
+    view.quarantine.is_none()
+        && view.objects.version::<Preview>(project.as_str()).is_none()
         && view.volumes.keys().all(|id| id.system != *project)
         && loaded.all(|descriptor| descriptor.system.name != *project)
 }
