@@ -259,7 +259,8 @@ pub(crate) struct GenerationLock(tokio::sync::Mutex<()>);
 /// then finds no claim with another value. Quorums overlap, so all nodes that set the secret write
 /// the same value. Forwarding to one node only keeps requests from rejecting each other.
 ///
-/// A claim is a retained version that no release uses, and is re-encrypted and removed like one.
+/// A claim is a retained version that no release uses, and is re-encrypted and removed like one. An
+/// unacknowledged write that outlives its claim is an hour older than the next value, so it loses.
 #[derive(Serialize, Deserialize)]
 pub struct CreateSecret {
     id: SecretId,
