@@ -491,8 +491,12 @@ services:
     // The worker is in the last row.
     navigate(browser, "/projects/reports", "2 of 2");
     confirm_action(browser, "Stop", "conduct stop worker --project reports");
-    browser.wait_for_text("stopped");
+    // The buttons move when a release ends, because its progress is shown above them.
+    browser.wait_for_text("Release 4 succeeded");
+    browser
+        .wait_until("document.querySelector('tbody tr:last-child').innerText.includes('stopped')");
     confirm_action(browser, "Start", "conduct start worker --project reports");
+    browser.wait_for_text("Release 5 succeeded");
     browser.wait_for_text("2 of 2");
 
     browser.press("Terminal");
