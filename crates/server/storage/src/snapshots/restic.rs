@@ -54,13 +54,15 @@ const EXIT_SOME_FILES_UNREAD: i32 = 3;
 const VERIFY_PARTS: u64 = 14;
 const DUMP_CHUNK_BYTES: usize = 128 << 10;
 
-const RESTIC_ENV: [(&str, &str); 2] = [("RESTIC_PACK_SIZE", "8"), ("RESTIC_PROGRESS_FPS", "4")];
-/// Together with small packs, this keeps restic's memory usage below 100 MiB.
-const LOW_MEMORY_ENV: [(&str, &str); 3] =
-    [("GOMAXPROCS", "1"), ("GOGC", "20"), ("GOMEMLIMIT", "64MiB")];
-/// A restore is limited by the CPU time for hashing, and a service is waiting for it.
-const RESTORE_ENV: [(&str, &str); 3] =
-    [("GOMAXPROCS", "4"), ("GOGC", "50"), ("GOMEMLIMIT", "256MiB")];
+/// Environment for restic. Small packs, a single thread and aggressive garbage collection keep its
+/// memory usage below 100 MiB.
+const RESTIC_ENV: [(&str, &str); 5] = [
+    ("RESTIC_PACK_SIZE", "8"),
+    ("RESTIC_PROGRESS_FPS", "4"),
+    ("GOMAXPROCS", "1"),
+    ("GOGC", "20"),
+    ("GOMEMLIMIT", "64MiB"),
+];
 
 /// Proxy and TLS environment variables that restic inherits from the daemon.
 const INHERITED_ENV: [&str; 7] = [
@@ -205,7 +207,6 @@ struct Run<'a> {
     /// Maximum time without progress. Defaults to `SHORT_COMMAND_TIMEOUT`.
     timeout: Option<Duration>,
     is_background: bool,
-    is_restore: bool,
     /// Repository to copy from, which has the same password.
     source: Option<&'a Replicas>,
 }
@@ -439,13 +440,7 @@ impl Repository {
         let id = snapshot.id.as_str();
         let args = ["restore", "--no-lock", "--no-cache", "--target", ".", id, "--sparse"];
         let timeout = Some(LONG_COMMAND_TIMEOUT);
-        let run = |args| Run {
-            args,
-            volume: Some((dir, true)),
-            timeout,
-            is_restore: true,
-            ..Run::default()
-        };
+        let run = |args| Run { args, volume: Some((dir, true)), timeout, ..Run::default() };
         let mut output = self.run(run(&args[..]), |_| false).await?;
         let lacks_sparse = output.stderr.contains("unknown flag: --sparse");
         if lacks_sparse {
@@ -649,13 +644,7 @@ impl Repository {
         }
 
         let mut command = tool.command(&self.restic.daemon)?;
-        // restic restores with one worker per connection.
-        let (limits, connections) =
-            if run.is_restore { (RESTORE_ENV, 4) } else { (LOW_MEMORY_ENV, 2) };
-        command.args(run.args).envs(limits);
-        for backend in ["rest", "s3"] {
-            command.args(["-o", &format!("{backend}.connections={connections}")]);
-        }
+        command.args(run.args).args(["-o", "rest.connections=2", "-o", "s3.connections=2"]);
         command.envs(INHERITED_ENV.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
         command.envs(RESTIC_ENV).envs(keys).env("RESTIC_PASSWORD", &self.password);
         command.env("RESTIC_CACHE_DIR", work.join("cache")).env("TMPDIR", work.join("tmp"));
