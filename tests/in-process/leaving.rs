@@ -1,4 +1,4 @@
-//! Tests of draining nodes.
+//! Tests of draining and removing nodes.
 
 use std::time::Duration;
 
@@ -41,4 +41,23 @@ fn removing_an_agent_minutes_after_it_left_needs_no_key_rotation() {
     clock::sleep(Duration::from_secs(125));
     conduct(&cluster[0], &format!("node remove {}", cluster[agent].ip())).ok();
     assert_eq!(cluster[0].json("/v2/keys").unwrap()["isExposed"], false);
+}
+
+#[test]
+fn a_removed_node_no_longer_counts_toward_quorum_when_the_command_returns() {
+    let mut cluster = Cluster::start(4);
+    let key = |node: usize| {
+        cluster[0].json(&format!("/v2/members/{}", cluster[node].ip())).unwrap()["key"].to_string()
+    };
+    // Two of four voters form a quorum only if they include the lowest key.
+    let mut nodes = [0, 1, 2, 3];
+    nodes.sort_by_key(|node| key(*node));
+    let [failed, survivor, _, removed] = nodes;
+
+    cluster[removed].kill_all();
+    conduct(&cluster[survivor], &format!("node remove {} --yes", cluster[removed].ip())).ok();
+    cluster[failed].kill_all();
+
+    clock::sleep(Duration::from_secs(10));
+    conduct(&cluster[survivor], "token create after-the-failure --role view").ok();
 }

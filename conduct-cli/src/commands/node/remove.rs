@@ -36,21 +36,8 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
 
     let client = session.client()?;
     let name = sanitize(node);
-    let response = session.request(client.remove_node(node, *yes)).await.map_err(|error| {
-        let needs_yes = matches!(&error, Error::Client(error) if matches!(error.code(), Some("not-down" | "has-volume")));
-        let failure = session.explain(error);
-        let drain = session.command(&format!("node drain {name} --move-volumes"));
-        let remove = session.command(&format!("node remove {name} --yes"));
-        if needs_yes {
-failure
-                .hint(format_args!("Move its instances first: {drain}"))
-                .hint(format_args!("Remove it anyway: {remove}"))
-} else if failure.exit == Exit::NotFound && node.contains('@') {
-failure.hint(format_args!("Remove it over SSH: conduct node remove --ssh {name}"))
-} else {
-failure
-}
-    })?;
+    let removal = session.request(client.remove_node(node, *yes)).await;
+    let response = removal.map_err(|error| explain_failure(error, &name, session))?;
 
     let text = format!("Removed {name}. Its key is revoked on all nodes.\n");
     let document = json!({"id": node, "requestId": response.request_id});
@@ -64,6 +51,25 @@ failure
         ));
     }
     Ok(Exit::Done)
+}
+
+fn explain_failure(error: Error, name: &str, session: &Session<'_>) -> Failure {
+    let needs_yes = match &error {
+        Error::Client(error) => matches!(error.code(), Some("not-down" | "has-volume")),
+        _ => false,
+    };
+    let failure = session.explain(error);
+    if needs_yes {
+        let drain = session.command(&format!("node drain {name} --move-volumes"));
+        let remove = session.command(&format!("node remove {name} --yes"));
+        failure
+            .hint(format_args!("Move its instances first: {drain}"))
+            .hint(format_args!("Remove it anyway: {remove}"))
+    } else if failure.exit == Exit::NotFound && name.contains('@') {
+        failure.hint(format_args!("Remove it over SSH: conduct node remove --ssh {name}"))
+    } else {
+        failure
+    }
 }
 
 fn remove_over_ssh(destination: &str, yes: bool, session: &mut Session<'_>) -> Result<(), Failure> {

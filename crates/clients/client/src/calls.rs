@@ -1,5 +1,7 @@
 //! Typed methods for the control API endpoints.
 
+use std::time::Duration;
+
 use conduct_api::{
     Accepted, Access, Agent, Bundle, BundleDiagnosis, Done, DownQuery, DrainQuery, EventLine,
     EventQuery, LogLine, LogQuery, Members, Move, NetworkCheck, NewToken, NodeUsage, Project,
@@ -16,6 +18,9 @@ use crate::error::ClientError;
 use crate::streams::EventStream;
 
 type ApiResult<T> = Result<T, ClientError>;
+
+/// Timeout for removing a node. The cluster waits up to 45 s for the node to lose its vote.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(75);
 
 #[derive(Debug, Serialize)]
 pub struct Logs {
@@ -362,10 +367,11 @@ impl Client {
     }
 
     /// Removes a node from the cluster by revoking its key. Requires `force` unless the node is
-    /// down.
+    /// down. Returns once the node no longer counts toward quorum.
     pub async fn remove_node(&self, node: &str, force: bool) -> ApiResult<Done> {
         let request = Request::new(Method::PUT, self.path(paths::REVOCATION, node)?);
-        self.call(request.query(&RemovalQuery { force }), "an acknowledgment").await
+        let request = request.query(&RemovalQuery { force });
+        self.send_with_timeout(&request, REMOVAL_TIMEOUT).await?.json("an acknowledgment").await
     }
 
     /// Fetches the identity and permissions associated with the client's token.

@@ -38,6 +38,8 @@ pub struct View {
     pub removed: SortedMap<NodeKey, MemberView>,
     pub voters: Vec<NodeKey>,
     pub voters_epoch: u64,
+    /// Whether the change to `voters` is uncommitted, so that the previous voters need a quorum too.
+    pub are_voters_changing: bool,
     /// The loaded bundles. Unchanged entries share memory with the previous cluster view.
     pub bundles: SortedMap<BundleId, Arc<BundleView>>,
     pub declared: DeclaredNames,
@@ -344,6 +346,7 @@ pub struct ViewFingerprint {
     revision: u64,
     routing_version: u64,
     voters_epoch: u64,
+    are_voters_changing: bool,
     quarantine: Option<QuarantineStatus>,
     adopting: bool,
     members: Vec<MemberFingerprint>,
@@ -571,6 +574,7 @@ impl Node {
             revision: self.revision,
             routing_version: self.watch.routing_version(),
             voters_epoch: self.shared.membership.voters().epoch,
+            are_voters_changing: self.shared.membership.are_voters_changing(),
             quarantine: self.quarantine_status(),
             adopting: self.instances.is_adopting(),
             members: members.map(MemberFingerprint::of).collect(),
@@ -656,6 +660,7 @@ impl Node {
             removed,
             voters: voters.keys.iter().copied().collect(),
             voters_epoch: voters.epoch,
+            are_voters_changing: self.shared.membership.are_voters_changing(),
             bundles,
             declared: cluster.declared.clone(),
             volumes,

@@ -1,6 +1,7 @@
 //! Membership routes: listing members, agents and voters, and joining, draining and removing nodes.
 
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use axum::Json;
 use axum::extract::{Form, Path, Query};
@@ -23,7 +24,11 @@ use conduct_node::{
     Command, EventKind, ForceMajority, MemberView, NodeType, Status, View, VolumeView,
 };
 use serde::Deserialize;
+use tokio::time::timeout;
 use utoipa::ToSchema;
+
+/// How long a removal waits for the node to lose its vote. The voters must first declare it down.
+const VOTER_REMOVAL_TIMEOUT: Duration = Duration::from_secs(45);
 
 pub fn routes() -> Vec<Route> {
     vec![
@@ -86,14 +91,16 @@ pub fn routes() -> Vec<Route> {
             paths::REVOCATION,
             remove,
             "Permanently removes another node from the cluster. The remaining nodes disconnect \
-             from it, reject its connections and stop listing it. To remove a node that is no \
-             longer in the member list, specify its full ID (node key).",
+             from it, reject its connections and stop listing it. Responds once the node no \
+             longer counts toward quorum. To remove a node that is no longer in the member list, \
+             specify its full ID (node key).",
         )
         .error(404, "No such member")
         .error(
             409,
             "The node is not down, is the one serving this request, or is needed for quorum",
-        ),
+        )
+        .error(504, "The node's key is revoked, but the node still counts toward quorum"),
         Route::get(Role::View, paths::VOTERS, voters, "Lists the nodes that count toward quorum."),
         Route::put(
             Role::Admin,
@@ -249,7 +256,22 @@ async fn remove(
     }
 
     conduct_access::keys::admit_members(&app).await?;
-    change(&app, client, "remove node", &node.to_string(), Command::RemoveNode { node }).await
+    let command = Command::RemoveNode { node };
+    let done = change(&app, client, "remove node", &node.to_string(), command).await?;
+
+    // Until then, the cluster tolerates one failure fewer than its member list suggests.
+    let mut views = app.node.views();
+    let voted_out =
+        views.wait_for(|view| !view.voters.contains(&node) && !view.are_voters_changing);
+    if matches!(timeout(VOTER_REMOVAL_TIMEOUT, voted_out).await, Ok(Ok(_))) {
+        return Ok(done);
+    }
+    let text = format!(
+        "the key of {} is revoked, but the node still counts toward quorum\n\
+         keep the other nodes running, and repeat the removal with its ID: {node}",
+        host_of(&view, node)
+    );
+    Err(ApiError::new(StatusCode::GATEWAY_TIMEOUT, "still-voter", text))
 }
 
 async fn drain(
