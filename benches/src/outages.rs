@@ -91,13 +91,12 @@ pub(crate) fn outages() {
     let (mut cluster, front, _) = start();
     cluster[2].kill();
     let node = cluster[2].ip().to_string();
-    let remove = || {
-        eventually("the node is removed", || {
-            let output = run(&mut cluster[0].conduct(&["node", "remove", &node, "--yes"]));
-            holds(output.code == 0, output)
-        });
-    };
-    measure("a removed node is disconnected", "5 s", front, remove, "is_silent(kept[-1])");
+    let mut removal = cluster[0].conduct(&["node", "remove", &node, "--yes"]);
+    // The command returns only after the voter set has changed, which takes longer.
+    std::thread::scope(|threads| {
+        let remove = || _ = threads.spawn(move || _ = run(&mut removal).ok());
+        measure("a removed node is disconnected", "5 s", front, remove, "is_silent(kept[-1])");
+    });
 }
 
 pub(crate) fn sandbox() {

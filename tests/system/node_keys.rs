@@ -38,20 +38,21 @@ fn wait_for_member_count(node: &Node, count: usize) {
 #[test]
 fn a_removed_node_is_disconnected_and_cannot_return_with_its_old_certificate() {
     const REMOVED: &str = "an administrator removed it";
-    // Three of five nodes are a quorum, even while the first removal is still changing the voter
-    // set.
     let mut cluster = Cluster::start(5);
-    let remove = |cluster: &Cluster, node: usize, options: &[&str]| {
-        run(cluster[0].conduct(&["node", "remove", &cluster[node].ip().to_string()]).args(options))
+    let remove = |cluster: &Cluster, node: usize| {
+        cluster[0].conduct(&["node", "remove", &cluster[node].ip().to_string()])
     };
-    remove(&cluster, 0, &[]).failed(5, "cannot remove itself");
-    remove(&cluster, 3, &[]).failed(5, "is not down");
+    run(&mut remove(&cluster, 0)).failed(5, "cannot remove itself");
+    run(&mut remove(&cluster, 3)).failed(5, "is not down");
 
+    // The command returns only after the voter set has changed, which takes longer.
+    let mut removal = remove(&cluster, 3);
     let started_at = Instant::now();
-    remove(&cluster, 3, &["--yes"]).ok();
+    let removal = std::thread::spawn(move || run(removal.arg("--yes")));
     wait_until_rejected(&mut cluster[3], REMOVED);
     println!("disconnected after {:?}", started_at.elapsed());
     assert!(started_at.elapsed() < REVOCATION_MAX, "after {:?}", started_at.elapsed());
+    removal.join().unwrap().ok();
     (0..3).for_each(|node| wait_for_member_count(&cluster[node], 4));
 
     // Removing a dead node needs no confirmation.
@@ -61,7 +62,7 @@ fn a_removed_node_is_disconnected_and_cannot_return_with_its_old_certificate() {
         holds(member["status"] == "Down", member)
     });
     cluster[2].kill();
-    remove(&cluster, 2, &[]).ok();
+    run(&mut remove(&cluster, 2)).ok();
     (0..2).for_each(|node| wait_for_member_count(&cluster[node], 3));
 
     cluster[1].stop();
