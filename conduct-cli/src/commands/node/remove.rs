@@ -36,6 +36,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
 
     let client = session.client()?;
     let name = sanitize(node);
+    session.output.status(format_args!("Waiting until {name} no longer counts toward quorum"));
     let removal = session.request(client.remove_node(node, *yes)).await;
     let response = removal.map_err(|error| explain_failure(error, &name, session))?;
 

@@ -570,6 +570,11 @@ impl Membership {
         self.voters.known().previous.is_some()
     }
 
+    /// Returns the voters before an uncommitted change, if there is one.
+    pub fn previous_voters(&self) -> impl Iterator<Item = NodeKey> {
+        self.voters.known().previous.iter().flat_map(|voters| &voters.keys).copied()
+    }
+
     /// Returns the epoch of the voter set that this node has persisted.
     pub fn written_epoch(&self) -> u64 {
         self.voters.written_epoch

@@ -38,8 +38,8 @@ pub struct View {
     pub removed: SortedMap<NodeKey, MemberView>,
     pub voters: Vec<NodeKey>,
     pub voters_epoch: u64,
-    /// Whether the change to `voters` is uncommitted, so that the previous voters need a quorum too.
-    pub are_voters_changing: bool,
+    /// The voters before an uncommitted change, which still need a quorum too. Otherwise empty.
+    pub previous_voters: Vec<NodeKey>,
     /// The loaded bundles. Unchanged entries share memory with the previous cluster view.
     pub bundles: SortedMap<BundleId, Arc<BundleView>>,
     pub declared: DeclaredNames,
@@ -92,6 +92,10 @@ impl View {
         let mut cores: Vec<NodeKey> = cores.map(|(key, _)| *key).collect();
         cores.sort_by_key(|node| !self.voters.contains(node));
         cores
+    }
+
+    pub fn counts_toward_quorum(&self, node: NodeKey) -> bool {
+        self.voters.contains(&node) || self.previous_voters.contains(&node)
     }
 
     pub fn is_agent(&self, node: NodeKey) -> bool {
@@ -660,7 +664,7 @@ impl Node {
             removed,
             voters: voters.keys.iter().copied().collect(),
             voters_epoch: voters.epoch,
-            are_voters_changing: self.shared.membership.are_voters_changing(),
+            previous_voters: self.shared.membership.previous_voters().collect(),
             bundles,
             declared: cluster.declared.clone(),
             volumes,

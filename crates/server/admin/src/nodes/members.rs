@@ -17,6 +17,7 @@ use conduct_base::client::{Client, Role};
 use conduct_base::error::ApiError;
 use conduct_base::feed::{Change, ChangeDetector, differences, json_frame};
 use conduct_base::members::{authority, find, is_gone, status_name, uid, unique_address};
+use conduct_base::node::NodeGone;
 use conduct_base::openapi::List;
 use conduct_base::route::Route;
 use conduct_model::{NodeKey, Resources};
@@ -100,7 +101,10 @@ pub fn routes() -> Vec<Route> {
             409,
             "The node is not down, is the one serving this request, or is needed for quorum",
         )
-        .error(504, "The node's key is revoked, but the node still counts toward quorum"),
+        .error(
+            504,
+            "Not confirmed in time, or the node still counts toward quorum: retry with its full ID",
+        ),
         Route::get(Role::View, paths::VOTERS, voters, "Lists the nodes that count toward quorum."),
         Route::put(
             Role::Admin,
@@ -259,19 +263,28 @@ async fn remove(
     let command = Command::RemoveNode { node };
     let done = change(&app, client, "remove node", &node.to_string(), command).await?;
 
-    // Until then, the cluster tolerates one failure fewer than its member list suggests.
+    // The change is already in the audit log, whatever happens next.
+    let voted_out = wait_until_voted_out(&app, node).await;
+    voted_out.map(|()| done).map_err(|error| ApiError { is_recorded: true, ..error })
+}
+
+/// Waits until a removed node no longer counts toward quorum. While it does, the cluster tolerates
+/// one failure fewer than its member list suggests.
+async fn wait_until_voted_out(app: &App, node: NodeKey) -> Result<(), ApiError> {
     let mut views = app.node.views();
-    let voted_out =
-        views.wait_for(|view| !view.voters.contains(&node) && !view.are_voters_changing);
-    if matches!(timeout(VOTER_REMOVAL_TIMEOUT, voted_out).await, Ok(Ok(_))) {
-        return Ok(done);
+    let voted_out = views.wait_for(|view| !view.counts_toward_quorum(node));
+    match timeout(VOTER_REMOVAL_TIMEOUT, voted_out).await {
+        Ok(Ok(_)) => Ok(()),
+        Ok(Err(_)) => Err(NodeGone.into()),
+        Err(_) => {
+            let text = format!(
+                "the key of {} is revoked, but the node still counts toward quorum\n\
+                 keep the other nodes running, and retry with the node's ID: {node}",
+                host_of(&app.node.latest_view(), node)
+            );
+            Err(ApiError::new(StatusCode::GATEWAY_TIMEOUT, "still-voter", text))
+        }
     }
-    let text = format!(
-        "the key of {} is revoked, but the node still counts toward quorum\n\
-         keep the other nodes running, and repeat the removal with its ID: {node}",
-        host_of(&view, node)
-    );
-    Err(ApiError::new(StatusCode::GATEWAY_TIMEOUT, "still-voter", text))
 }
 
 async fn drain(
