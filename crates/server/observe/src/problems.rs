@@ -30,6 +30,7 @@ pub(crate) fn find_problems(
     now: WallTime,
 ) -> Vec<Problem> {
     let mut findings = node_findings(view);
+    findings.extend(project_findings(view));
     findings.extend(volume_findings(view));
     findings.extend(service_findings(view));
 
@@ -44,8 +45,9 @@ pub(crate) fn find_problems(
         findings.retain_mut(|finding| {
             let Symptom { name, subject, projects, .. } = &mut finding.symptom;
             projects.retain(|project| client.check_system(project).is_ok());
+            let is_project_wide = name.starts_with("Domain") || name == "ProjectOnHold";
             ["NoQuorum", "NodeDown"].contains(&name.as_str())
-                || !projects.is_empty() && (name.starts_with("Domain") || client.can_see(subject))
+                || !projects.is_empty() && (is_project_wide || client.can_see(subject))
         });
     }
     group(&findings)
@@ -158,6 +160,18 @@ fn node_findings(view: &View) -> Vec<Finding> {
         findings.push(Finding { outage, ..Finding::new("DiskFailing", &host, message) });
     }
     findings
+}
+
+fn project_findings(view: &View) -> impl Iterator<Item = Finding> {
+    view.projects_on_hold.iter().map(|project| {
+        let message = format!(
+            "Project {project}: may not recover from failures, because {} cannot read its records",
+            host_of(view, view.node)
+        );
+        let mut finding = Finding::new("ProjectOnHold", project.as_str(), message);
+        finding.symptom.projects.push(project.to_string());
+        finding
+    })
 }
 
 fn volume_findings(view: &View) -> Vec<Finding> {
@@ -319,7 +333,23 @@ fn alert_finding(view: &View, alert: &Alert, alerts: &[Alert], now: WallTime) ->
 
 #[cfg(test)]
 mod tests {
+    use conduct_base::fixtures::view_with_token;
+    use conduct_model::{AccessRole, Digest};
+
     use super::*;
+
+    #[test]
+    fn a_project_that_the_node_cannot_schedule_is_a_problem() {
+        let now = WallTime::default();
+        let mut view = view_with_token(Digest::of(b"token"), AccessRole::View, now);
+        assert_eq!(find_problems(&view, &[], None, now), []);
+
+        view.projects_on_hold.insert("shop".parse().unwrap());
+        let problems = find_problems(&view, &[], None, now);
+        let [Problem { cause, .. }] = &problems[..] else { panic!("{problems:?}") };
+        assert_eq!(cause.name, "ProjectOnHold");
+        assert_eq!(cause.projects, ["shop"]);
+    }
 
     #[test]
     fn chains_cycles_and_duplicates_each_form_one_problem() {

@@ -159,9 +159,10 @@ impl Problem {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct Symptom {
-    /// Name of the corresponding alert, which may not have fired yet, or `VolumeUnavailable`.
+    /// Name of the corresponding alert, which may not have fired yet. `VolumeUnavailable` and
+    /// `ProjectOnHold` have no alert.
     pub name: String,
-    /// The affected node, service, volume, domain or log target.
+    /// The affected node, project, service, volume, domain or log target.
     pub subject: String,
     pub message: String,
     /// The projects that the subject belongs to.

@@ -181,6 +181,7 @@ fn changes_and_their_retries_are_on_hold_while_a_project_is_unreadable() {
     for reply in [driver.request(3, scale), driver.request(5, deploy(5))] {
         assert_eq!(reply, Some(Reply::OnHold(shop().name)));
     }
+    assert!(driver.node.view().projects_on_hold.contains(&shop().name));
 }
 
 #[test]
