@@ -64,6 +64,12 @@ const RESTIC_ENV: [(&str, &str); 5] = [
     ("GOMEMLIMIT", "64MiB"),
 ];
 
+/// Overrides for restores, which are interactive and CPU-bound. restic runs one restore worker per
+/// connection.
+const RESTORE_ENV: [(&str, &str); 2] = [("GOMAXPROCS", "4"), ("GOMEMLIMIT", "256MiB")];
+const RESTORE_CONNECTIONS: u8 = 4;
+const CONNECTIONS: u8 = 2;
+
 /// Proxy and TLS environment variables that restic inherits from the daemon.
 const INHERITED_ENV: [&str; 7] = [
     "HTTP_PROXY",
@@ -644,9 +650,17 @@ impl Repository {
         }
 
         let mut command = tool.command(&self.restic.daemon)?;
-        command.args(run.args).args(["-o", "rest.connections=2", "-o", "s3.connections=2"]);
+        let is_restore = run.args.first() == Some(&"restore");
+        let connections = if is_restore { RESTORE_CONNECTIONS } else { CONNECTIONS };
+        command.args(run.args);
+        for backend in ["rest", "s3"] {
+            command.args(["-o", &format!("{backend}.connections={connections}")]);
+        }
         command.envs(INHERITED_ENV.iter().filter_map(|name| Some((name, std::env::var_os(name)?))));
         command.envs(RESTIC_ENV).envs(keys).env("RESTIC_PASSWORD", &self.password);
+        if is_restore {
+            command.envs(RESTORE_ENV);
+        }
         command.env("RESTIC_CACHE_DIR", work.join("cache")).env("TMPDIR", work.join("tmp"));
         if let Location::External(location, _) = &self.location {
             command.env("RESTIC_REPOSITORY", location);
