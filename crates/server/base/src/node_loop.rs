@@ -139,7 +139,7 @@ impl StartedNode {
     /// Creates the node's state machine and feeds it the startup input. Returns `None` if that
     /// causes a panic.
     pub fn start(config: Config, state_dir: &Path, restored: Restored) -> Option<StartedNode> {
-        let crashes = CrashLog(state_dir.join("crashes"));
+        let crashes = CrashLog { path: state_dir.join("crashes"), build: config.build.clone() };
         let restored = Restored { crashes: crashes.read(), ..restored };
         let seed = rand::rngs::SysRng.try_next_u64();
         let seed = seed.expect("the system RNG is available");
@@ -556,13 +556,19 @@ fn log(event: &Event) {
 /// The `crashes` file, which records the inputs that made the node panic, and when. The node skips
 /// an input that has caused three panics within a minute. The record is kept on disk so that it
 /// survives the restart after each panic.
-struct CrashLog(PathBuf);
+struct CrashLog {
+    path: PathBuf,
+    /// The daemon's version. Crashes of other versions are ignored, because an upgrade may have fixed
+    /// their cause.
+    build: String,
+}
 
 impl CrashLog {
     fn read(&self) -> Vec<Crash> {
-        let text = fs::read_to_string(&self.0).unwrap_or_default();
+        let text = fs::read_to_string(&self.path).unwrap_or_default();
         let crash = |line: &str| {
-            let (at, handling) = line.split_once(' ')?;
+            let (at, rest) = line.split_once(' ')?;
+            let (handling, _) = rest.split_once(' ').filter(|(_, build)| *build == self.build)?;
             Some(Crash {
                 at: WallTime::from_millis(at.parse().ok()?),
                 input: Fingerprint(handling.parse().ok()?),
@@ -579,8 +585,9 @@ impl CrashLog {
         let mut crashes = self.read();
         crashes.push(Crash { input: handling, at });
         let newest = crashes.iter().rev().take(CRASHES_MAX).rev();
-        let lines = newest.map(|crash| format!("{} {}\n", crash.at.as_millis(), crash.input.0));
-        if let Err(error) = replace_file(&self.0, &lines.collect::<String>()) {
+        let lines = newest
+            .map(|crash| format!("{} {} {}\n", crash.at.as_millis(), crash.input.0, self.build));
+        if let Err(error) = replace_file(&self.path, &lines.collect::<String>()) {
             tracing::error!(%error, "failed to record the node panic");
         }
     }
@@ -675,14 +682,17 @@ mod tests {
     use super::*;
 
     #[test]
-    fn crash_log_keeps_the_newest_entries() {
+    fn crash_log_keeps_the_newest_entries_of_this_version() {
         let dir = tempfile::tempdir().unwrap();
-        let crashes = CrashLog(dir.path().join("crashes"));
+        let crashes = CrashLog { path: dir.path().join("crashes"), build: "1.0.0".to_owned() };
         assert_eq!(crashes.read(), []);
         for number in 0..20 {
             crashes.add(Some(Fingerprint(number)));
         }
         let read = crashes.read().into_iter().map(|crash| crash.input.0);
         assert_eq!(read.collect::<Vec<_>>(), (4..20).collect::<Vec<_>>());
+
+        let upgraded = CrashLog { build: "1.0.1".to_owned(), ..crashes };
+        assert_eq!(upgraded.read(), []);
     }
 }
