@@ -449,7 +449,10 @@ impl Membership {
     /// whose zone has the fewest voters, then the oldest.
     fn next_voter(&self) -> Option<&Member> {
         let candidates = self.members.iter().filter(|member| {
-            member.is_core && member.state == State::Alive && !self.voters.contains(&member.key)
+            member.is_core
+                && member.state == State::Alive
+                && !self.voters.contains(&member.key)
+                && !self.removed.contains(&member.key)
         });
         candidates
             .min_by_key(|member| (self.count_voters_in_zone(member), member.join_order, member.key))

@@ -601,8 +601,8 @@ impl Membership {
     }
 
     /// Sets the list of nodes that an operator has removed from the cluster. A member that is down
-    /// is normally expected to return, but these nodes are not. Once they are down, they stop being
-    /// voters and are eventually deleted from the member table.
+    /// is normally expected to return, but these nodes are not. They are never promoted. Once they
+    /// are down, they stop being voters and are eventually deleted from the member table.
     pub fn set_removed(&mut self, removed: SortedSet<NodeKey>) {
         self.removed = removed;
     }

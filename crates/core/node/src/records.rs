@@ -355,6 +355,7 @@ impl Node {
                 self.watch.invalidate_routes();
             }
             Change::Object { kind, name, was_set: false } if *kind == *Revocation::KIND => {
+                self.shared.membership.set_removed(self.shared.cluster.objects.revoked_nodes());
                 if let Ok(member) = name.parse::<NodeKey>()
                     && self.shared.is_removed(&member)
                     && self
