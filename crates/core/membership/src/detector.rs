@@ -998,6 +998,12 @@ impl Membership {
             return;
         }
 
+        // After an outage, the sender may be the only node that remembers a member's last generation.
+        let unknown = pre_votes
+            .iter()
+            .filter(|(member, generation)| self.resolve_short_key(*member, *generation).is_none());
+        self.request_members(voter, unknown.map(|(member, _)| *member).collect());
+
         for (member, generation) in pre_votes {
             if let Some((key, state)) = self.find_generation(*member, *generation)
                 && state.is_missing()

@@ -121,7 +121,10 @@ impl Membership {
         for update in updates {
             unknown.extend(self.handle_update(from, update));
         }
+        self.request_members(from, unknown);
+    }
 
+    pub(crate) fn request_members(&mut self, from: NodeKey, mut unknown: Vec<ShortKey>) {
         unknown.truncate(REQUESTED_MEMBERS_MAX);
         if !unknown.is_empty() && self.now >= self.timers.request_members {
             self.timers.request_members = self.now + self.timing.gossip_interval;
@@ -171,7 +174,7 @@ impl Membership {
 
     /// Expands an abbreviated node ID to the full ID. Returns `None` if the member is unknown, or
     /// if `generation` is newer than the generation in the member table.
-    fn resolve_short_key(&self, member: ShortKey, generation: u64) -> Option<NodeKey> {
+    pub(crate) fn resolve_short_key(&self, member: ShortKey, generation: u64) -> Option<NodeKey> {
         let member = self.members.find(member)?;
         let is_known = member.key == self.me || generation <= member.generation.number;
         is_known.then_some(member.key)
@@ -553,8 +556,17 @@ impl Membership {
     pub(crate) fn send_members(&mut self, to: NodeKey, members: &[ShortKey]) {
         let members = members.iter().take(REQUESTED_MEMBERS_MAX);
         let known = members.filter_map(|member| self.members.find(*member));
-        let known = known.filter(|member| member.state != State::Remembered);
-        let records: Vec<MemberRecord> = known.map(Member::record).collect();
+        let has_pre_voted = |key| {
+            self.failures.get(key).is_some_and(|failures| failures.pre_votes.contains_key(&self.me))
+        };
+        let records: Vec<MemberRecord> = known
+            .filter_map(|member| match member.state {
+                // The state from disk may be stale, but this node has since probed the member in vain.
+                State::Remembered => has_pre_voted(&member.key)
+                    .then(|| MemberRecord { state: State::Unreachable, ..member.record() }),
+                _ => Some(member.record()),
+            })
+            .collect();
         if !records.is_empty() {
             self.send(to, Delivery::Stream, Body::Members { records, send_back: 0 });
         }

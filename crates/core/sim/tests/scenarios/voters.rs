@@ -258,6 +258,23 @@ fn a_dead_voter_stays_down_across_restarts_and_keeps_its_vote_until_it_is_remove
 }
 
 #[test]
+fn a_node_is_declared_down_although_one_voter_missed_its_last_restart() {
+    let mut sim = Sim::with_seed(1).start();
+    sim.power_off(2);
+    sim.power_off(1);
+    sim.run(secs(1));
+    sim.power_on(1);
+    sim.run(secs(10));
+
+    sim.power_off(1);
+    sim.power_off(0);
+    sim.power_on(0);
+    sim.power_on(2);
+    sim.run(secs(15));
+    assert_eq!(sim.member_status(0, 1), Some(Status::Down), "{}", sim.timeline());
+}
+
+#[test]
 fn the_last_node_keeps_the_quorum_if_one_of_three_is_down_and_another_leaves() {
     for [dead, leaving, survivor] in ORDERS {
         let mut sim = Sim::with_seed(9).start();
