@@ -41,6 +41,11 @@ impl OwnReports {
         self.retry_at.unwrap_or(Time::NEVER)
     }
 
+    /// Returns whether a voter has failed to replicate a report in time.
+    pub(crate) const fn is_overdue(&self) -> bool {
+        self.retries > 0
+    }
+
     pub(crate) fn set(&mut self, generation: u64, report: Report) {
         let is_same = |(rank, latest): &(Rank, Report)| {
             *latest == report && matches!(rank, Rank::Counted(of, _) if *of == generation)

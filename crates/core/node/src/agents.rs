@@ -98,6 +98,7 @@ impl Node {
             | Message::Fetch(_)
             | Message::FetchResponse(_)
             | Message::Outdated
+            | Message::Exited(_)
             | Message::ConfirmRequest(_)
             | Message::ConfirmResponse(_)
             | Message::Copy(_)

@@ -22,6 +22,7 @@ mod commands;
 mod confirmations;
 mod driver;
 mod event;
+mod exits;
 mod features;
 #[doc(hidden)]
 pub mod hostile;

@@ -135,7 +135,7 @@ impl Node {
     }
 
     /// Tells the network transport a peer's address, if the address is new or has changed.
-    fn announce_address(&mut self, peer: NodeKey) {
+    pub(crate) fn announce_address(&mut self, peer: NodeKey) {
         if let Some(address) = self.shared.membership.member(&peer).map(Member::address)
             && self.addresses.insert(peer, address) != Some(address)
         {

@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::{ArchivePage, InstancePage, NodeReport};
 use crate::driver::{Effect, LeasePriority};
+use crate::exits::Exits;
 
 /// A status report from an agent, which a voter stores as one replicated record on the agent's
 /// behalf.
@@ -87,6 +88,8 @@ pub(crate) enum Message {
     Fetch(VersionVector),
     /// `None` if the writes are no longer in the log of recent writes.
     FetchResponse(Option<Delta>),
+    /// The sender's instances that have exited, although it cannot update its instance list.
+    Exited(Exits),
 }
 
 /// Confirms that the node `proxy` no longer routes to these stopping instances on `host`.

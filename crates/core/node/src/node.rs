@@ -47,6 +47,7 @@ use crate::driver::{
     ArchiveEvent, ClientHandle, Config, Effect, ExitReason, Input, LinkEvent, Profile,
 };
 use crate::event::{EventKind, QuarantineReason};
+use crate::exits::ExitAnnouncer;
 use crate::leases::Leases;
 use crate::local_instances::LocalInstances;
 use crate::messages::Message;
@@ -86,6 +87,7 @@ pub struct Node {
     /// When to replicate the status changes that were postponed.
     pub(crate) report_due: Time,
     pub(crate) own_reports: OwnReports,
+    pub(crate) exit_announcer: ExitAnnouncer,
     pub(crate) report_limits: AgentRateLimiter,
     pub(crate) relay_limits: AgentRateLimiter,
     /// Source IP address of each peer's latest connection. A peer can advertise any address, but it
@@ -269,6 +271,7 @@ impl Node {
             own_records: OwnRecords::OUTDATED,
             report_due: Time::NEVER,
             own_reports: OwnReports::default(),
+            exit_announcer: ExitAnnouncer::default(),
             report_limits: AgentRateLimiter::default(),
             relay_limits: AgentRateLimiter::default(),
             link_ips: SortedMap::new(),
@@ -479,6 +482,7 @@ impl Node {
         }
 
         self.withdrawals.send(&mut self.shared);
+        self.announce_exits();
         self.sync.send_fetch(&mut self.shared);
         self.sync.send_gossip(&mut self.shared);
         self.finish_departure();
@@ -542,6 +546,7 @@ impl Node {
             self.leases.due(),
             self.withdrawals.due(),
             self.own_reports.due(),
+            self.exit_announcer.due(),
             self.report_due,
             self.archives.due(),
             self.replicator.due(),
@@ -787,6 +792,7 @@ impl Node {
             }
             Message::Report { .. } => {}
             Message::Withdrawn(withdrawal) => self.handle_withdrawal(from, withdrawal),
+            Message::Exited(exits) => self.handle_exits(from, &exits),
             Message::Lease(name, message) => {
                 self.leases.handle_message(&mut self.shared, from, &name, message);
             }

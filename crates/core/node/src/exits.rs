@@ -1,0 +1,92 @@
+//! Route withdrawal for a node with a failing disk. Such a node asks a voter to replicate its status.
+//! If no voter does, or the node could not even join, it tells each peer directly which of its
+//! instances have exited. Peers stop routing to them, and persist nothing.
+
+use std::sync::Arc;
+
+use conduct_membership::Delivery;
+use conduct_model::{InstanceId, NodeKey, SortedSet, Time, TimeSpan, WallTime};
+use conduct_scheduler::{Cause, InstanceState};
+
+use crate::cluster::ListedInstance;
+use crate::messages::Message;
+use crate::node::Node;
+
+/// Announcements are not acknowledged, so they are repeated.
+const RESEND_INTERVAL: TimeSpan = TimeSpan::secs(1);
+
+/// Instances that have exited, each with its start time. That time distinguishes them from a later
+/// restart under the same ID.
+pub(crate) type Exits = SortedSet<(InstanceId, WallTime)>;
+
+#[derive(Debug, Default)]
+pub(crate) struct ExitAnnouncer {
+    exits: Exits,
+    send_at: Option<Time>,
+}
+
+impl ExitAnnouncer {
+    pub(crate) fn due(&self) -> Time {
+        self.send_at.unwrap_or(Time::NEVER)
+    }
+}
+
+impl Node {
+    pub(crate) fn announce_exits(&mut self) {
+        let now = self.shared.now.time;
+        let exits = self.unreported_exits();
+        let announcer = &mut self.exit_announcer;
+        if exits != announcer.exits {
+            let send_at = (!exits.is_empty()).then_some(now);
+            *announcer = ExitAnnouncer { exits, send_at };
+        }
+        if announcer.due() > now {
+            return;
+        }
+
+        announcer.send_at = Some(now + RESEND_INTERVAL);
+        let message = Message::Exited(announcer.exits.clone());
+        let members = self.shared.membership.members().map(|member| member.key);
+        let peers = members.filter(|peer| *peer != self.shared.me && self.shared.is_live(peer));
+        for peer in peers.collect::<Vec<_>>() {
+            self.announce_address(peer);
+            self.shared.send(peer, Delivery::Stream, &message);
+        }
+    }
+
+    fn unreported_exits(&self) -> Exits {
+        let is_cut_off = self.shared.config.node_type.is_core()
+            && self.shared.persistence.is_failing()
+            && (!self.has_left_quarantine || self.own_reports.is_overdue());
+        if !is_cut_off {
+            return Exits::new();
+        }
+
+        // Lost instances are left out, because a clone of this node would lose the original's.
+        let exited = self.instances.list().filter(|listed| {
+            matches!(&listed.scheduled.state, InstanceState::Ended(end) if end.cause != Cause::Lost)
+        });
+        exited.map(|listed| (listed.id(), listed.started_at)).collect()
+    }
+
+    /// Stops routing to instances of `from`, until the next version of its instance list arrives.
+    pub(crate) fn handle_exits(&mut self, from: NodeKey, exits: &Exits) {
+        let is_stale = |listed: &ListedInstance| {
+            listed.is_ready() && exits.contains(&(listed.id(), listed.started_at))
+        };
+        let stale = self.shared.cluster.instances_on(&from).filter(|listed| is_stale(listed));
+        let pages: SortedSet<u8> = stale.map(|listed| ListedInstance::page(listed.id())).collect();
+
+        for page in pages {
+            let current = self.shared.cluster.instances_on_page(&from, page);
+            let patched = current.map(|listed| ListedInstance {
+                is_check_failing: listed.is_check_failing || is_stale(listed),
+                ..listed.clone()
+            });
+            let patched = Arc::new(patched.collect());
+            self.revision += 1;
+            let change = self.shared.cluster.set_instances(from, page, Some(patched));
+            self.propagate_change(change, true);
+        }
+    }
+}
