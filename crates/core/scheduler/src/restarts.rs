@@ -187,9 +187,8 @@ fn report_trusted_at(
 }
 
 /// Returns the time at which an instance is considered lost. Normally this is when its node is
-/// declared down. An instance that must never run twice is only lost once its lease has certainly
-/// expired, because it may still be running until then. Instances on unknown nodes get a grace
-/// period.
+/// declared down. An instance that must never run twice, and may have started, is only lost once its
+/// lease has certainly expired. Instances on unknown nodes get a grace period.
 fn lost_at(
     slots: &Slots,
     cluster: &ClusterView,
@@ -221,7 +220,10 @@ fn lost_at(
         Some(_) => return None,
         None => slots.owned_since + UNKNOWN_NODE_TIMEOUT,
     };
-    Some(if slots.is_exclusive(id.bundle) { since + LEASE_TTL_MAX } else { since })
+    let has_never_run = slots.memory.get(&id).is_some_and(|memory| memory.is_new)
+        && !slots.may_have_started(id, assigned);
+    let has_lease = slots.is_exclusive(id.bundle) && !has_never_run;
+    Some(if has_lease { since + LEASE_TTL_MAX } else { since })
 }
 
 /// Updates the phase of a live instance from its reported state.

@@ -96,6 +96,9 @@ pub(crate) struct SlotMemory {
     /// Sequence number of the last scheduling decision about this instance. Commands for the
     /// instance are held back until a quorum has persisted that decision.
     pub(crate) last_decision: u64,
+    /// Whether this owner placed the instance, and it has not run before. Any other pending instance
+    /// may have been reset because of a stale report.
+    pub(crate) is_new: bool,
     /// Earliest time at which the slot's next instance may be placed.
     pub(crate) restart_at: Time,
     /// Time at which the node last reported the instance as prepared, on the node's clock.
@@ -380,6 +383,7 @@ impl Slots {
         let slot = Slot { content: SlotContent::Assigned(assigned), early_exits };
         self.bundle_mut(id.bundle).slots.insert(id.number, slot);
         self.reset(id);
+        self.memory_mut(id).is_new = true;
         self.publish(id, &assigned, Decision::Placed { on: node });
         if let Some(on) = data_node.filter(|on| *on != node) {
             self.publish(id, &assigned, Decision::LeftVolumes { on });
