@@ -60,8 +60,15 @@ pub(crate) fn handle_report(
         InstanceReport::Rejected(rejection) => {
             place_elsewhere(slots, controllers, cluster, id, assigned, rejection);
         }
-        // Keep resending the order until the node can rule out an orphaned process.
-        InstanceReport::Orphaned if slots.is_exclusive(id.bundle) => {}
+        // Keep resending the order until the node can rule out an orphaned process. That process can
+        // never become ready, so other instances need not wait for it.
+        InstanceReport::Orphaned if slots.is_exclusive(id.bundle) => {
+            if assigned.phase == Phase::HoldsGate && slots.may_have_started(id, &assigned) {
+                slots.set_phase(id, Phase::Overdue);
+            } else if assigned.is_stopping() {
+                slots.memory_mut(id).starting_until = None;
+            }
+        }
         InstanceReport::Unknown | InstanceReport::Orphaned => {
             handle_unknown_instance(slots, controllers, cluster, id, assigned);
         }
