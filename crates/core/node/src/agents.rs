@@ -231,7 +231,13 @@ impl Node {
                 Draft::new(
                     key,
                     rank,
-                    NodeReport { address, node_type: NodeType::Agent, offer, ..*report },
+                    NodeReport {
+                        address,
+                        node_type: NodeType::Agent,
+                        offer,
+                        skipped_bundles: SortedSet::new(),
+                        ..*report
+                    },
                 )
             }
             _ => return self.report_misbehavior(node),

@@ -69,6 +69,10 @@ pub(crate) const REQUEST_KINDS: [&str; 9] = [
     Rebalancing::KIND,
 ];
 
+/// The requests that may have to wait while the project's scheduler skips one of its bundles.
+pub(crate) const HELD_KINDS: [&str; 4] =
+    [Apply::KIND, RolloutRequest::KIND, RolloutCommand::KIND, ScheduleControl::KIND];
+
 /// Returns the project that an object belongs to, if the object is a request to its scheduler.
 pub(crate) fn system_of_request(kind: &str, name: &str) -> Option<SystemName> {
     name.split('/').next().filter(|_| REQUEST_KINDS.contains(&kind))?.parse().ok()
@@ -135,6 +139,8 @@ pub(crate) struct NodeReport {
     pub tunnel: Option<TunnelEndpoint>,
     /// The feature level that the node's binary supports.
     pub feature_level: u16,
+    /// The bundles whose records the node skips, because they crash it.
+    pub skipped_bundles: SortedSet<BundleId>,
 }
 
 /// One page of a node's instance list. A terminated instance stays listed until the scheduler no
@@ -1637,9 +1643,13 @@ impl Cluster {
     }
 
     /// Returns the projects for which this node must not make scheduling decisions, because one of
-    /// their records is unreadable or requires a newer binary.
-    pub(crate) fn unsupported_systems(&self) -> SortedSet<SystemName> {
+    /// their records is unreadable or requires a newer binary. Ignores the bundles in `skipped_everywhere`.
+    pub(crate) fn unsupported_systems(
+        &self,
+        skipped_everywhere: &SortedSet<BundleId>,
+    ) -> SortedSet<SystemName> {
         let unreadable = self.unreadable.iter().filter_map(|key| match key {
+            RecordKey::Bundle(bundle, _) if skipped_everywhere.contains(bundle) => None,
             RecordKey::Assignment(system) => Some(system.clone()),
             RecordKey::Bundle(bundle, _) => self.system_of(bundle),
             RecordKey::Object(kind, name) => system_of_request(kind, name),

@@ -16,9 +16,9 @@ use conduct_state::{
 
 use crate::admission::check_members;
 use crate::cluster::{
-    Claim, DesiredScale, Drain, FinishedRollout, LoadedBundle, NodeState, Object, ObjectRecord,
-    REPLACED_MAX, Revocation, SCALE_MAX, Secret, UNLOADS_MAX, UnloadEntry, Unloads, digests,
-    rollout_name, scale_key, system_of_request,
+    Claim, DesiredScale, Drain, FinishedRollout, HELD_KINDS, LoadedBundle, NodeState, Object,
+    ObjectRecord, REPLACED_MAX, Revocation, SCALE_MAX, Secret, UNLOADS_MAX, UnloadEntry, Unloads,
+    digests, rollout_name, scale_key, system_of_request,
 };
 use crate::confirmations::{Objection, Purpose, Stage};
 use crate::driver::{ClientHandle, Command, CommandRejection, Load, Reply, Request};
@@ -353,13 +353,23 @@ impl Node {
     /// change, the voters may not be able to either, so it must not report a success.
     fn confirmed_reply(&self, write: WriteId, bundle: Option<BundleId>, durability: u32) -> Reply {
         let cluster = &self.shared.cluster;
-        let system = match self.shared.state.record(write).map(|record| record.key()) {
-            Some(RecordKey::Bundle(_, BundleRecordKind::Load)) => None,
-            Some(RecordKey::Object(kind, name)) => system_of_request(kind, name),
-            _ => bundle.filter(|id| cluster.is_loaded(id)).and_then(|id| cluster.system_of(&id)),
+        let key = self.shared.state.record(write).map(|record| record.key());
+        let (system, needs_skipped_bundles) = match key {
+            Some(RecordKey::Bundle(_, BundleRecordKind::Load)) => (None, false),
+            Some(RecordKey::Object(kind, name)) => {
+                (system_of_request(kind, name), HELD_KINDS.contains(&&**kind))
+            }
+            _ => (
+                bundle.filter(|id| cluster.is_loaded(id)).and_then(|id| cluster.system_of(&id)),
+                bundle.is_some_and(|id| self.skipped_bundles.contains(&id)),
+            ),
         };
         system
-            .filter(|system| self.unsupported_systems.contains(system))
+            .filter(|system| {
+                self.unsupported_systems.contains(system)
+                    || needs_skipped_bundles
+                        && self.systems_with_skipped_bundles().any(|other| other == *system)
+            })
             .map_or(Reply::Acknowledged { durability }, Reply::OnHold)
     }
 
@@ -582,7 +592,8 @@ impl Node {
         }
 
         let instances = self.instance_count(bundle);
-        if instances > 0 {
+        // A skipped bundle cannot be scaled to zero first.
+        if instances > 0 && !self.skipped_bundles.contains(&bundle) {
             return Err(CommandRejection::StillRunning { bundle, instances });
         }
 

@@ -150,6 +150,7 @@ impl Node {
         if self.shared.scheduler.is_voter() {
             let status = self.node_status(status);
             self.shared.step_scheduler(SchedulerInput::Node { node, status });
+            self.update_scheduler_unsupported();
         }
 
         self.sync.mark_members_changed();

@@ -98,6 +98,8 @@ pub struct Node {
     /// Projects for which this node must not make scheduling decisions, because it cannot interpret
     /// all their records.
     pub(crate) unsupported_systems: SortedSet<SystemName>,
+    /// Bundles whose records this node skips, because they have crashed it repeatedly.
+    pub(crate) skipped_bundles: SortedSet<BundleId>,
     /// Events about unknown messages are suppressed until this time.
     suppress_unknown_until: Time,
     pub(crate) confirmations: Confirmations,
@@ -277,6 +279,7 @@ impl Node {
             link_ips: SortedMap::new(),
             changed_reports: SortedSet::new(),
             unsupported_systems: SortedSet::new(),
+            skipped_bundles: SortedSet::new(),
             suppress_unknown_until: Time::ZERO,
             confirmations: Confirmations::default(),
             reads: QuorumReads::default(),

@@ -10,8 +10,8 @@ use conduct_model::{
     WallTime,
 };
 use conduct_scheduler::{
-    Assignment, Autoscaling, DesiredBundle, DesiredState, NodeStatus, Participation, PromiseWrites,
-    Quota, SchedulerEffect, SchedulerInput,
+    Assignment, Autoscaling, ClosedReason, DesiredBundle, DesiredState, NodeStatus, Participation,
+    PromiseWrites, Quota, SchedulerEffect, SchedulerInput,
 };
 use conduct_state::{
     Applied, BundleRecordKind, Change as Changed, Delta, Digest, Draft, NodeRecordKind, Rank,
@@ -35,7 +35,7 @@ use crate::messages::{
 use crate::node::{Node, OwnRecords, ReportState};
 use crate::persistence::{AfterWrite, Entry};
 use crate::quorum_reads::Reader;
-use crate::shared::mix;
+use crate::shared::{Shared, mix};
 use crate::sync::DELTA_BYTES_MAX;
 
 /// How long the states before an instance's launch stay unreplicated. Most are superseded by then.
@@ -602,6 +602,7 @@ impl Node {
         let membership = &self.shared.membership;
         let are_changing = membership.are_voters_changing() || voters != *membership.voters();
         self.shared.step_scheduler(SchedulerInput::Voters { voters, are_changing });
+        self.update_scheduler_unsupported();
     }
 
     /// Tells the scheduler which decisions this node may currently make.
@@ -741,8 +742,26 @@ impl Node {
         }
     }
 
+    /// Tells the scheduler what this node cannot read. The node leaves the affected projects to other
+    /// voters. If a bundle crashes all live voters, it schedules the rest of that project itself.
     pub(crate) fn update_scheduler_unsupported(&mut self) {
-        let current = self.shared.cluster.unsupported_systems();
+        let Shared { cluster, crashes, state, .. } = &self.shared;
+        let skipped: SortedSet<_> = cluster
+            .unreadable_bundles()
+            .filter(|bundle| {
+                let record = state.get(&RecordKey::Bundle(*bundle, BundleRecordKind::Load));
+                record.is_some_and(|record| crashes.find_poison(record.payload()).is_some())
+            })
+            .collect();
+        if skipped != self.skipped_bundles {
+            self.skipped_bundles.clone_from(&skipped);
+            self.own_records.report = ReportState::Outdated;
+            self.shared.step_scheduler(SchedulerInput::Skipped(skipped));
+        }
+
+        let skipped = self.skipped_bundles.iter().copied();
+        let skipped_everywhere = skipped.filter(|id| !self.can_other_voter_schedule(id)).collect();
+        let current = self.shared.cluster.unsupported_systems(&skipped_everywhere);
         for system in current.symmetric_difference(&self.unsupported_systems) {
             let barred = current.contains(system);
             let system = system.clone();
@@ -752,6 +771,19 @@ impl Node {
             self.shared.step_scheduler(SchedulerInput::Barred { system, barred });
         }
         self.unsupported_systems = current;
+    }
+
+    fn can_other_voter_schedule(&self, bundle: &BundleId) -> bool {
+        let voters = self.shared.membership.voters().keys.iter();
+        let others = voters.filter(|voter| **voter != self.shared.me && self.shared.is_live(voter));
+        others.filter_map(|voter| self.shared.report_of(*voter)).any(|report| {
+            !report.skipped_bundles.contains(bundle)
+                && report.offer.closed != Some(ClosedReason::DiskFailing)
+        })
+    }
+
+    pub(crate) fn systems_with_skipped_bundles(&self) -> impl Iterator<Item = SystemName> {
+        self.skipped_bundles.iter().filter_map(|bundle| self.shared.cluster.system_of(bundle))
     }
 
     /// Initializes the scheduler at startup. Provides every project's placement record
@@ -982,6 +1014,7 @@ impl Node {
             offer: self.instances.offer(config),
             tunnel: config.tunnel,
             feature_level: config.feature_level,
+            skipped_bundles: self.skipped_bundles.clone(),
         }
     }
 

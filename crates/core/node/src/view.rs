@@ -54,7 +54,7 @@ pub struct View {
     pub assignments: SortedMap<SystemName, Arc<Assignment>>,
     /// The owner that wrote each project's latest assignment.
     pub project_owners: SortedMap<SystemName, NodeKey>,
-    /// The projects that this node does not schedule, because it cannot read one of their records.
+    /// The projects that this node cannot fully schedule, because it cannot read one of their records.
     pub projects_on_hold: SortedSet<SystemName>,
     /// Run history of each schedule, keyed by `SYSTEM/NAME`.
     pub schedules: SortedMap<String, Runs>,
@@ -667,7 +667,10 @@ impl Node {
             voters: voters.keys.iter().copied().collect(),
             voters_epoch: voters.epoch,
             previous_voters: self.shared.membership.previous_voters().collect(),
-            projects_on_hold: self.unsupported_systems.clone(),
+            projects_on_hold: self
+                .systems_with_skipped_bundles()
+                .chain(self.unsupported_systems.clone())
+                .collect(),
             bundles,
             declared: cluster.declared.clone(),
             volumes,

@@ -688,7 +688,13 @@ pub struct AssignedInstance {
     /// toward the desired replicas, and stops once enough other instances are ready.
     pub moving: bool,
     pub replica: Option<Replica>,
+    pub volumes: VolumeFilter,
 }
+
+/// A Bloom filter of the volumes that an instance mounts. It stands in for the instance's
+/// [`Requirements`] once its bundle is unloaded or unreadable, and has a fixed size.
+#[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
+pub struct VolumeFilter(u32);
 
 /// Lifecycle phase of an instance, as decided by the owner.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -1273,6 +1279,23 @@ impl Version {
     /// Returns the next version in the same epoch.
     pub(crate) const fn next(self) -> Version {
         Version { epoch: self.epoch, sequence: self.sequence.saturating_add(1) }
+    }
+}
+
+impl VolumeFilter {
+    pub(crate) fn of(requirements: &Requirements) -> VolumeFilter {
+        let uses = requirements.volumes.iter().chain(&requirements.remote_volumes);
+        VolumeFilter(uses.fold(0, |bits, used| bits | VolumeFilter::bits(&used.name)))
+    }
+
+    pub(crate) fn may_contain(self, name: &VolumeName) -> bool {
+        let bits = VolumeFilter::bits(name);
+        self.0 & bits == bits
+    }
+
+    fn bits(name: &VolumeName) -> u32 {
+        let digest = Digest::of(name.as_str().as_bytes());
+        digest.as_bytes()[..3].iter().fold(0, |bits, byte| bits | 1 << (byte % 32))
     }
 }
 

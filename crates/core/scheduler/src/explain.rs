@@ -821,7 +821,8 @@ pub fn diagnose(
         over_quota.filter(|_| missing > 0).map(|(count, excess)| (missing.min(*count), excess));
     let missing = missing - over_quota.map_or(0, |(count, _)| count);
 
-    let others = assignment.instances().map(|(id, instance)| (id.bundle, instance.is_stopping()));
+    let others = volume_access::possible_writers(desired_state, assignment, requirements);
+    let others = others.map(|(id, instance)| (id.bundle, instance.is_stopping()));
     let volume_wait = volume_wait
         .or_else(|| volume_access::check_writer_conflict(desired_state, requirements, others));
     let volume_node = volume_access::node_of(cluster, assignment, requirements);

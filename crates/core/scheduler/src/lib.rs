@@ -52,7 +52,8 @@ pub use assignment::{
     Operation, OperationKind, Phase, PlannedRelease, Progress, Project, ProjectStep, Recreate,
     Requirements, Rollout, RolloutFailure, RolloutRequest, RolloutResult, Run, RunState, Runs,
     ServiceFailure, SingleCopy, Slot, SlotContent, SlotId, Stage, StopReason, Switchover,
-    Termination, Verdict, Version, Volume, VolumeDecision, VolumeFailure, VolumeReplica, Watch,
+    Termination, Verdict, Version, Volume, VolumeDecision, VolumeFailure, VolumeFilter,
+    VolumeReplica, Watch,
 };
 pub use backoff::{EARLY_EXIT_THRESHOLD, restart_delay};
 pub use cluster_view::{

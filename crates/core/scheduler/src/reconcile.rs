@@ -8,7 +8,7 @@
 use std::mem::take;
 use std::sync::Arc;
 
-use conduct_model::{NodeKey, SortedMap, SystemName, Time};
+use conduct_model::{NodeKey, SortedMap, Time};
 
 use crate::assignment::{Assignment, DesiredState, Epoch, Version};
 use crate::cluster_view::{ClusterView, InstanceReport, InstanceState, Order, Update};
@@ -46,17 +46,8 @@ pub(crate) struct Decisions {
 }
 
 impl Reconciler {
-    /// Creates a reconciler from the latest placement record (assignment) read from a quorum.
-    /// `generation` identifies the current run of this node's daemon.
-    pub(crate) fn new(
-        now: Time,
-        generation: u64,
-        subject: (SystemName, Epoch),
-        assignment: Option<Arc<Assignment>>,
-        desired: DesiredState,
-    ) -> Reconciler {
-        let (system, epoch) = subject;
-        let mut slots = Slots::new(now, generation, system, epoch, assignment);
+    /// Creates the reconciler of a newly elected owner.
+    pub(crate) fn new(mut slots: Slots, desired: DesiredState) -> Reconciler {
         let controllers = Controllers::new(&slots);
         slots.set_desired(desired);
         gate::assume_started(&mut slots);

@@ -87,7 +87,7 @@ fn handle_unknown_instance(
     assigned: AssignedInstance,
 ) {
     // If the instance cannot have started, its order has not arrived yet and will be resent.
-    if slots.may_have_started(id, &assigned) {
+    if slots.may_have_started(id, &assigned) && !slots.is_held(id, &assigned) {
         cluster.release(&assigned.node, assigned.instance);
         handle_termination(slots, controllers, id, assigned, lost_termination(&assigned));
     }
@@ -130,6 +130,7 @@ pub(crate) fn reconcile_instances(
     cluster: &mut ClusterView,
 ) {
     let instances = slots.assignment.instances().map(|(id, assigned)| (id, *assigned));
+    let instances = instances.filter(|(id, assigned)| !slots.is_held(*id, assigned));
     for (id, assigned) in instances.collect::<Vec<_>>() {
         if lost_at(slots, cluster, id, &assigned).is_some_and(|at| at <= slots.now) {
             cluster.release(&assigned.node, assigned.instance);

@@ -24,6 +24,7 @@ use crate::ownership::{
 use crate::quotas::{Amounts, Ledger};
 use crate::reconcile::{Decisions, Reconciler};
 use crate::requests::{ProjectWrite, Requests, RolloutEnd};
+use crate::slots::Slots;
 
 /// Maximum number of placement retries per millisecond, across all projects. Without this limit,
 /// retries for thousands of blocked projects would delay the handling of cluster changes.
@@ -63,6 +64,9 @@ pub enum SchedulerInput {
     /// Whether this node must not schedule the project, because it cannot decode one of the
     /// project's records.
     Barred { system: SystemName, barred: bool },
+    /// The full set of bundles whose records this node skips, because they crash it. Must be sent
+    /// before the desired state that lacks them.
+    Skipped(SortedSet<BundleId>),
     /// The full set of nodes that an operator is draining.
     Drains(SortedSet<NodeKey>),
     /// The full set of nodes that have left or were removed. Only voters need it.
@@ -146,6 +150,7 @@ pub struct Scheduler {
     /// Systems whose assignment is still in use.
     assigned: SortedSet<SystemName>,
     barred: SortedSet<SystemName>,
+    skipped: SortedSet<BundleId>,
     /// Reconcilers of the systems that this node owns.
     owned: SortedMap<SystemName, Reconciler>,
     /// Maps each desired or assigned bundle to its system.
@@ -185,6 +190,7 @@ impl Scheduler {
             requests: SortedMap::new(),
             assigned: SortedSet::new(),
             barred: SortedSet::new(),
+            skipped: SortedSet::new(),
             owned: SortedMap::new(),
             systems: SortedMap::new(),
             waiting: SortedSet::new(),
@@ -321,6 +327,7 @@ impl Scheduler {
                 });
             }
             SchedulerInput::EpochFloor(floor) => self.elections.set_floor(now, floor),
+            SchedulerInput::Skipped(bundles) => return self.handle_skipped(bundles),
             SchedulerInput::Barred { system, barred } => {
                 if barred {
                     self.barred.insert(system.clone())
@@ -490,6 +497,18 @@ impl Scheduler {
         self.update_election(system);
     }
 
+    /// Starts a new election for each affected project, because a reconciler treats the same bundles
+    /// as skipped for its whole life.
+    fn handle_skipped(&mut self, bundles: SortedSet<BundleId>) {
+        let changed = self.skipped.symmetric_difference(&bundles);
+        let systems: Vec<_> = changed.filter_map(|id| self.systems.get(id).cloned()).collect();
+        self.skipped = bundles;
+        for system in systems {
+            let changes = self.elections.claim_again(self.now, &system);
+            self.apply_election_effects(changes);
+        }
+    }
+
     fn handle_requests(&mut self, system: &SystemName, requests: Requests) {
         if !self.is_voter() {
             return;
@@ -615,11 +634,13 @@ impl Scheduler {
         self.index(system, bundles.copied());
 
         let desired = self.desired.get(system).cloned().unwrap_or_default();
-        let subject = (system.clone(), epoch);
         let predates_recovery = known
             .as_ref()
             .is_some_and(|assignment| assignment.version.epoch.number <= self.elections.floor());
-        let mut owner = Reconciler::new(self.now, self.generation, subject, known, desired);
+        let mut slots = Slots::new(self.now, self.generation, system.clone(), epoch, known);
+        let bundles = slots.assignment.bundles.keys().copied();
+        slots.skipped = bundles.filter(|bundle| self.skipped.contains(bundle)).collect();
+        let mut owner = Reconciler::new(slots, desired);
         if predates_recovery {
             owner.notify(&Notification::Recovery);
         }

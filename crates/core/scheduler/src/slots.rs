@@ -14,7 +14,7 @@ use conduct_model::{
 
 use crate::assignment::{
     AssignedInstance, Assignment, BundleAssignment, DesiredState, Epoch, IdleReplica, Phase, Slot,
-    SlotContent, SlotId, StopReason, Version, bundle_hash, mix, node_hash,
+    SlotContent, SlotId, StopReason, Version, VolumeFilter, bundle_hash, mix, node_hash,
 };
 use crate::backoff::CrashLoops;
 use crate::cluster_view::Rejection;
@@ -43,6 +43,9 @@ pub(crate) struct Slots {
     /// The effective desired state. Same as `requested`, except where a controller such as the
     /// autoscaler has overridden the replica count.
     pub(crate) desired: DesiredState,
+    /// The project's bundles that are missing from the desired state only because their records
+    /// crash this node. Their running instances are left alone, and releases wait.
+    pub(crate) skipped: SortedSet<BundleId>,
     /// The project's placement record, including changes that a quorum has not persisted yet. A
     /// controller that modifies it directly must set `has_changed`.
     pub(crate) assignment: Assignment,
@@ -159,6 +162,7 @@ impl Slots {
             recorded: DesiredState::new(),
             requested: DesiredState::new(),
             desired: DesiredState::new(),
+            skipped: SortedSet::new(),
             next_version: Version { epoch, sequence: 1 },
             highest_since: assignment
                 .instances()
@@ -213,8 +217,8 @@ impl Slots {
 
         for (bundle, assigned) in &mut self.assignment.bundles {
             // Clear the history of bundles that are no longer loaded.
-            if !self.desired.contains_key(bundle) && (assigned.request != 0 || assigned.has_error())
-            {
+            let is_loaded = self.desired.contains_key(bundle) || self.skipped.contains(bundle);
+            if !is_loaded && (assigned.request != 0 || assigned.has_error()) {
                 let slots = take(&mut assigned.slots);
                 *assigned = BundleAssignment { slots, ..BundleAssignment::default() };
                 self.has_changed = true;
@@ -261,9 +265,11 @@ impl Slots {
 
     /// Snapshots the assignment with all pending changes as the next version.
     pub(crate) fn next_proposal(&mut self) -> Arc<Assignment> {
-        let desired = &self.desired;
-        self.assignment.bundles.retain(|bundle, assigned| {
-            !assigned.is_empty() && (desired.contains_key(bundle) || !assigned.slots.is_empty())
+        let Slots { assignment, desired, skipped, .. } = self;
+        assignment.bundles.retain(|bundle, assigned| {
+            skipped.contains(bundle)
+                || !assigned.is_empty()
+                    && (desired.contains_key(bundle) || !assigned.slots.is_empty())
         });
         self.assignment.idle_replicas.retain(|_, idle| !idle.is_empty());
         self.assignment.unconfirmed = self
@@ -319,6 +325,12 @@ impl Slots {
             }
             Phase::Overdue | Phase::Running | Phase::Stopping(_) => true,
         }
+    }
+
+    /// Returns whether an instance must keep its slot even if it has exited or its node is down,
+    /// because its restart policy is unknown.
+    pub(crate) fn is_held(&self, id: SlotId, assigned: &AssignedInstance) -> bool {
+        self.skipped.contains(&id.bundle) && assigned.phase == Phase::Running
     }
 
     /// Returns whether `bundle` is backing off after failed starts.
@@ -378,7 +390,9 @@ impl Slots {
         self.highest_since = self.highest_since.saturating_add(1);
         let phase = Phase::Pending;
         let since = self.highest_since;
-        let assigned = AssignedInstance { node, instance, phase, since, moving: false, replica };
+        let volumes = VolumeFilter::of(&self.desired[&id.bundle].requirements);
+        let assigned =
+            AssignedInstance { node, instance, phase, since, moving: false, replica, volumes };
         let early_exits = self.assignment.slot(id).map_or(0, |slot| slot.early_exits);
         let slot = Slot { content: SlotContent::Assigned(assigned), early_exits };
         self.bundle_mut(id.bundle).slots.insert(id.number, slot);

@@ -550,6 +550,19 @@ pub(crate) fn volume_group(desired: &DesiredState, name: &VolumeName) -> SortedS
     group
 }
 
+/// Returns the instances that [`check_writer_conflict`] has to consider.
+pub(crate) fn possible_writers<'a>(
+    desired: &'a DesiredState,
+    assignment: &'a Assignment,
+    requirements: &'a Requirements,
+) -> impl Iterator<Item = (SlotId, &'a AssignedInstance)> {
+    assignment.instances().filter(|(id, assigned)| {
+        let mut uses = requirements.volumes.iter().chain(&requirements.remote_volumes);
+        desired.contains_key(&id.bundle)
+            || uses.any(|used| assigned.volumes.may_contain(&used.name))
+    })
+}
+
 /// Checks whether a new instance may write to its volumes while the instances in `others` are
 /// running, and returns the conflict if not. Each item of `others` holds an instance's bundle and
 /// whether that instance is stopping.
@@ -567,7 +580,7 @@ pub(crate) fn check_writer_conflict(
         Some(other) => {
             Some((requirements.conflicting_volume(&other.requirements)?, VolumeProblem::Stopping))
         }
-        // The volumes of an unloaded bundle are unknown, so assume a conflict.
+        // The access modes of an unloaded or skipped bundle are unknown, so assume a conflict.
         None => Some((&first.name, VolumeProblem::Stopping)),
     });
 
@@ -616,7 +629,7 @@ pub(crate) fn instances_using<'a>(
         assignment.volumes.get(name).and_then(|volume| volume.current).map(|current| current.node);
     assignment.instances().filter(move |(id, assigned)| match desired.get(&id.bundle) {
         Some(desired) => desired.requirements.volume(name).is_some(),
-        None => Some(assigned.node) == node,
+        None => Some(assigned.node) == node && assigned.volumes.may_contain(name),
     })
 }
 

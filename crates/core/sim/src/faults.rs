@@ -988,6 +988,12 @@ impl World {
         self.poison = Some(text);
     }
 
+    /// Installs a version that can read the poison record. Each daemon runs it after its next restart.
+    pub fn fix_poison(&mut self) {
+        self.poison = None;
+        self.machines.iter_mut().for_each(|machine| machine.crashes.clear());
+    }
+
     /// Starts a new machine that joins the cluster through `seeds`, and returns its node index.
     pub fn join_via(&mut self, seeds: &[usize]) -> usize {
         let node = self.add_machine();

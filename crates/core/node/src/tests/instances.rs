@@ -328,6 +328,7 @@ fn assignment(sequence: u64, assigned: &[(InstanceId, Phase)]) -> Assignment {
             phase: *phase,
             since: 1,
             moving: false,
+            volumes: conduct_scheduler::VolumeFilter::default(),
         });
         let bundle = assignment.bundles.entry(web()).or_default();
         bundle.slots.insert(number, Slot { content, early_exits: 0 });

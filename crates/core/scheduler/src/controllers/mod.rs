@@ -48,9 +48,7 @@ pub(crate) struct Controllers(Vec<Box<dyn Controller>>);
 impl Controllers {
     /// Creates the controllers in execution order: scaling first, then quotas, then placement.
     pub(crate) fn new(slots: &Slots) -> Controllers {
-        Controllers(vec![
-            Box::new(projects::Projects::default()),
-            Box::new(monitor::Monitor::default()),
+        let mut controllers: Vec<Box<dyn Controller>> = vec![
             Box::new(autoscaling::Autoscalers::default()),
             Box::new(global::Global),
             Box::new(schedules::Schedules::default()),
@@ -62,7 +60,13 @@ impl Controllers {
             Box::new(spreading::Spreading::default()),
             Box::new(replicas::Replicas::new(&slots.assignment)),
             Box::new(jobs::Jobs::default()),
-        ])
+        ];
+        // A release can be deployed and monitored only if all of its services are known.
+        if slots.skipped.is_empty() {
+            controllers.insert(0, Box::new(projects::Projects::default()));
+            controllers.insert(1, Box::new(monitor::Monitor::default()));
+        }
+        Controllers(controllers)
     }
 
     pub(crate) fn set_requests(&mut self, slots: &mut Slots, requests: &Requests) {

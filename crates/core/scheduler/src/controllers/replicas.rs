@@ -247,6 +247,7 @@ fn start_restrictions(slots: &Slots) -> StartRestrictions {
     let mut restrictions = StartRestrictions::default();
     let waits = slots.memory.iter().filter(|(_, memory)| memory.restart_at > slots.now);
     restrictions.slots.extend(waits.map(|(id, _)| *id));
+    restrictions.skipped.clone_from(&slots.skipped);
     restrictions.interrupted.extend(slots.interrupted.keys().copied());
 
     for (bundle, assigned) in &slots.assignment.bundles {
@@ -311,6 +312,8 @@ pub(crate) struct StartRestrictions {
     pub(crate) starts_max: SortedMap<BundleId, usize>,
     /// Bundles that get their volumes back before any other. See [`Slots::interrupted`].
     pub(crate) interrupted: SortedSet<BundleId>,
+    /// See [`Slots::skipped`].
+    pub(crate) skipped: SortedSet<BundleId>,
     /// Nodes that recently rejected each bundle, with the reason.
     pub(crate) rejections: SortedMap<BundleId, Vec<(NodeKey, Rejection)>>,
 }
@@ -491,7 +494,7 @@ fn volume_wait(
     plan: &Plan,
 ) -> Option<VolumeWait> {
     let is_stopped = |id| plan.stops.iter().any(|(stopped, _)| *stopped == id);
-    let assigned = input.assignment.instances();
+    let assigned = volume_access::possible_writers(input.desired, input.assignment, requirements);
     let assigned =
         assigned.map(|(id, instance)| (id.bundle, instance.is_stopping() || is_stopped(id)));
     let others = assigned.chain(plan.starts.iter().map(|(id, ..)| (id.bundle, false)));
@@ -913,12 +916,16 @@ impl Tally {
     }
 }
 
+/// Stops the instances of unloaded bundles. A skipped bundle loses only those that are not ready yet.
 fn stop_unloaded(input: &PlanInput<'_>, plan: &mut Plan) {
     let slots = input.assignment.slots();
     for (id, slot) in slots.filter(|(id, _)| !input.desired.contains_key(&id.bundle)) {
+        let is_skipped = input.restrictions.skipped.contains(&id.bundle);
         match &slot.content {
-            SlotContent::Assigned(assigned) if assigned.is_stopping() => {}
+            SlotContent::Assigned(assigned)
+                if assigned.is_stopping() || is_skipped && assigned.phase == Phase::Running => {}
             SlotContent::Assigned(_) => plan.stops.push((id, StopReason::Unloaded)),
+            _ if is_skipped => {}
             SlotContent::Empty { .. } | SlotContent::Completed => plan.clears.push(id),
         }
     }

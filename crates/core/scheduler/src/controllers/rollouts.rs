@@ -160,7 +160,7 @@ impl Rollout {
 
         let old = self.old.and_then(|id| desired.get_mut(&id));
         let affinity = old.as_ref().and_then(|bundle| bundle.affinity);
-        let requested = old.as_ref().map_or(0, |bundle| bundle.scale);
+        let requested = old.as_ref().map_or(old_counts.running, |bundle| bundle.scale);
         let (old_scale, new_scale) = self.scales(requested, old_counts, new_counts);
         if let Some(bundle) = old {
             bundle.scale = bundle.scale.min(old_scale);
@@ -223,14 +223,8 @@ impl Controller for Rollouts {
 
         let mut requested = slots.requested.clone();
         requested.iter_mut().for_each(|(bundle, entry)| entry.scale = scale(bundle, entry));
-        let active = slots.assignment.rollouts.iter().filter(|rollout| self.is_active(rollout));
-        for rollout in active.cloned().collect::<Vec<_>>() {
-            self.advance(slots, cluster, &requested, rollout);
-        }
-        while let Some(rollout) =
-            self.start_next(slots.highest_since, cluster, &requested, &slots.assignment)
-        {
-            self.advance(slots, cluster, &requested, rollout);
+        if slots.skipped.is_empty() {
+            self.advance_all(slots, cluster, &requested);
         }
 
         let rollouts = &mut slots.assignment.rollouts;
@@ -271,7 +265,8 @@ impl Controller for Rollouts {
         _: &ClusterView,
         confirmed: Version,
     ) -> Vec<Effect> {
-        if self.last_decision > confirmed.sequence
+        if !slots.skipped.is_empty()
+            || self.last_decision > confirmed.sequence
             || self.results_written_at.is_some_and(|at| slots.now.since(at) < RESEND_INTERVAL)
         {
             return Vec::new();
@@ -292,6 +287,24 @@ impl Controller for Rollouts {
 }
 
 impl Rollouts {
+    /// Advances the rollouts in progress, and starts the pending ones that can start.
+    fn advance_all(
+        &mut self,
+        slots: &mut Slots,
+        cluster: &mut ClusterView,
+        requested: &DesiredState,
+    ) {
+        let active = slots.assignment.rollouts.iter().filter(|rollout| self.is_active(rollout));
+        for rollout in active.cloned().collect::<Vec<_>>() {
+            self.advance(slots, cluster, requested, rollout);
+        }
+        while let Some(rollout) =
+            self.start_next(slots.highest_since, cluster, requested, &slots.assignment)
+        {
+            self.advance(slots, cluster, requested, rollout);
+        }
+    }
+
     /// Adds the current deployment's active rollouts to the pending rollout requests.
     fn sync_project_steps(&mut self, assignment: &Assignment) {
         self.requests.retain(|_, (request, _)| !request.is_step);
@@ -483,7 +496,7 @@ impl Rollouts {
         failure: RolloutFailure,
     ) {
         let found = slots.assignment.active_rollouts().find(|rollout| rollout.is_new(id, assigned));
-        if let Some(mut rollout) = found.cloned() {
+        if let Some(mut rollout) = found.filter(|_| slots.skipped.is_empty()).cloned() {
             rollout.fail(failure);
             if found != Some(&rollout) {
                 self.tracker(rollout.id).reset_timers();

@@ -49,10 +49,10 @@ impl Controller for Schedules {
         }
 
         let mut histories = take(&mut slots.assignment.schedules);
+        let is_loaded = |job| slots.requested.contains_key(&job) || slots.skipped.contains(&job);
         // Keep the history of a removed schedule for as long as its jobs are loaded.
         histories.retain(|name, history| {
-            self.0.contains_key(name)
-                || history.runs.iter().any(|run| slots.requested.contains_key(&run.job))
+            self.0.contains_key(name) || history.runs.iter().any(|run| is_loaded(run.job))
         });
 
         for (name, runs) in &mut histories {
@@ -60,7 +60,7 @@ impl Controller for Schedules {
             for run in runs.runs.iter_mut().filter(|run| run.is_active()) {
                 let is_cancelled = schedule
                     .is_some_and(|schedule| run.due <= schedule.control.cancelled_at)
-                    || !slots.requested.contains_key(&run.job);
+                    || !is_loaded(run.job);
                 match run.instance.and_then(|instance| slots.assignment.find(instance)) {
                     None if is_cancelled => {
                         run.state = RunState::Cancelled;

@@ -46,7 +46,7 @@ impl Controller for StrandedInstances {
             let desired = slots.desired.get(&stranded.bundle).filter(|desired| desired.scale > 0);
             let is_wanted = desired.is_some_and(|desired| {
                 !slots.assignment.is_rolling_out(&desired.requirements.name)
-            });
+            }) || slots.skipped.contains(&stranded.bundle);
             match can_reinstate(cluster, &stranded) {
                 None if is_wanted && slots.now < deadline => {
                     self.deadlines.insert(stranded.assigned.instance, deadline);

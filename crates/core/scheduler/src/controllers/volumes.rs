@@ -861,8 +861,8 @@ fn instances_to_stop(
     let stops = instances_using(desired, assignment, name).filter(|(id, assigned)| {
         let requirements = desired.get(&id.bundle).map(|entry| &entry.requirements);
         // Stopping a job would make it run twice, so wait for it to finish. The exception is a job
-        // without a lease on a lost node, which would never finish.
-        let is_job = requirements.is_some_and(|requirements| {
+        // without a lease on a lost node, which would never finish. A skipped bundle may be a job.
+        let is_job = requirements.is_none_or(|requirements| {
             requirements.restart == Restart::Never
                 && !(requirements.keeps_running && cluster.is_gone(&assigned.node))
         });

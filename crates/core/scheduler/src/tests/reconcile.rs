@@ -11,6 +11,7 @@ use crate::cluster_view::{
 };
 use crate::explain::Decision;
 use crate::reconcile::{Decisions, Reconciler};
+use crate::slots::Slots;
 
 #[derive(Clone, Copy, Debug, PartialEq)]
 struct PlacedInstance {
@@ -38,10 +39,10 @@ impl Owner {
         }
         let now = Time::from_millis(100);
         let epoch = Epoch { number: 1, owner: node("owner") };
-        let subject = (system("shop"), epoch);
+        let (name, epoch) = (system("shop"), epoch);
         let mut owner = Owner {
             now,
-            reconciler: Reconciler::new(now, 1, subject, None, DesiredState::new()),
+            reconciler: Reconciler::new(Slots::new(now, 1, name, epoch, None), DesiredState::new()),
             cluster,
             change: 0,
             proposal: None,
@@ -60,8 +61,9 @@ impl Owner {
     fn change_owner(&mut self, desired: DesiredState) {
         let epoch = Epoch { number: 2, owner: node("successor") };
         let known = Arc::new(self.reconciler.assignment().clone());
-        let subject = (system("shop"), epoch);
-        self.reconciler = Reconciler::new(self.now, 1, subject, Some(known), desired);
+        let (name, epoch) = (system("shop"), epoch);
+        self.reconciler =
+            Reconciler::new(Slots::new(self.now, 1, name, epoch, Some(known)), desired);
         self.orders.clear();
         self.reconcile();
         self.confirm();

@@ -44,6 +44,7 @@ impl Case {
             phase,
             since: u64::from(number),
             moving: false,
+            volumes: crate::VolumeFilter::default(),
         });
         self.bundle(bundle).slots.insert(number, Slot { content, early_exits: 0 });
         id

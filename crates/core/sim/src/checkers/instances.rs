@@ -282,7 +282,7 @@ pub(super) fn may_be_delayed(world: &World, id: BundleId, bundle: &Bundle) -> bo
     !bundle.behavior.is_reliable()
         || was_gate_blocked(world, bundle)
         || awaits_mass_failure(world, bundle)
-        || shares_gate_with_poison(world, bundle)
+        || world.is_poison(id)
         || failed.is_some_and(|at| world.now.since(at) < BACKOFF_MAX)
         || world.is_lost(id)
         || world.all_nodes().into_iter().any(is_awaited)
@@ -332,13 +332,6 @@ fn bundles_in_system<'a>(
     bundles.filter(|(_, other)| other.descriptor.system == bundle.descriptor.system)
 }
 
-/// Whether the bundle's project has a poison record, meaning one that crashes any node that
-/// processes it. Nodes learn to skip that record, but then cannot schedule the project. The project
-/// may therefore end up with no node to schedule it.
-fn shares_gate_with_poison(world: &World, bundle: &Bundle) -> bool {
-    bundles_in_system(world, bundle).any(|(other, _)| world.is_poison(*other))
-}
-
 /// Maximum time for surplus instances to exit.
 const STOP_TIMEOUT: SimTime = secs(12);
 
@@ -361,7 +354,7 @@ fn check_stops_complete(world: &World, recovery: &Recovery) -> Option<String> {
             must_stop && can_stop && !is_moving(world, *id, instance)
         });
         let running = running.count();
-        if running == 0 || shares_gate_with_poison(world, bundle) {
+        if running == 0 || world.is_poison(*id) {
             return None;
         }
 

@@ -320,15 +320,39 @@ fn restart_always_restarts_after_success_within_constraints() {
 }
 
 #[test]
-fn a_project_with_a_poison_record_keeps_its_archives_and_puts_scaling_on_hold() {
+fn a_poison_record_puts_only_its_own_bundle_on_hold() {
     let mut sim = Sim::with_seed(12).start();
     let [web, poison] = ["web", "poison"].map(|name| sim.load(bundle(name).system("shop")));
     sim.poison("poison");
     sim.request(0, web, Request::Scale(1));
     sim.run(mins(3));
-
     assert!(!sim.events("poisonSkipped").is_empty());
     assert_eq!(sim.intact_archives(poison), 3);
-    let scale = sim.request(0, web, Request::Scale(0));
-    assert!(matches!(sim.wait_for(scale), Outcome::OnHold), "{}", sim.timeline());
+
+    sim.ok(0, web, Request::Scale(3));
+    sim.until_ready(web, 3, secs(10));
+
+    let scale = sim.request(0, poison, Request::Scale(2));
+    assert!(matches!(sim.wait_for(scale), Outcome::Rejected(_)), "{}", sim.timeline());
+    assert_eq!((sim.starts(poison).len(), sim.ready_on(&ALL, poison)), (1, 1));
+
+    sim.ok(0, poison, Request::Unload);
+    sim.run(secs(15));
+    assert_eq!(sim.processes_on(&ALL, poison), 0, "{}", sim.timeline());
+    assert_eq!(sim.ready_on(&ALL, web), 3);
+}
+
+#[test]
+fn an_instance_that_never_started_does_not_wait_for_a_lease() {
+    for seed in 0..4 {
+        let mut sim = Sim::with_seed(seed).start();
+        let single = sim.load(bundle("single").exclusive());
+        let preferred = sim.starts(single)[0];
+        sim.ok(0, single, Request::Scale(0));
+        sim.run(secs(10));
+
+        sim.power_off(preferred);
+        sim.request((preferred + 1) % 3, single, Request::Scale(1));
+        sim.until_ready(single, 1, secs(12));
+    }
 }

@@ -80,6 +80,37 @@ fn assert_runs(sim: &Sim, project: &PreparedProject) {
 }
 
 #[test]
+fn a_project_heals_around_a_poison_record_and_deploys_after_the_upgrade() {
+    let (mut sim, first) = running_project(3);
+    let [front, worker] = ["front", "worker"].map(|name| first.releases[name].0);
+    sim.poison("store-worker");
+    sim.store_secret(0);
+    sim.run(secs(90));
+    assert!(!sim.events("poisonSkipped").is_empty());
+
+    let (node, instance) = sim.instances_on(&[0, 1, 2], front)[0];
+    sim.kill_instance(node, instance);
+    sim.run(secs(10));
+    assert_eq!((sim.starts(front).len(), sim.ready(front)), (3, 2), "{}", sim.timeline());
+
+    let request = sim.apply_request(&first.releases, first.secret);
+    assert_eq!(sim.apply(0, request), None, "a release cannot use the skipped service");
+
+    sim.fix_poison();
+    for node in 0..3 {
+        sim.kill_daemon(node);
+        sim.start_daemon(node);
+        sim.run(secs(10));
+    }
+    assert_runs(&sim, &first);
+    assert_eq!(sim.starts(worker).len(), 2, "{}", sim.timeline());
+
+    let second = prepare(&mut sim, "");
+    assert_eq!(apply(&mut sim, &second), ApplyResult::Succeeded);
+    assert_runs(&sim, &second);
+}
+
+#[test]
 fn failed_service_rolls_back_whole_project_without_rerunning_jobs() {
     let (mut sim, first) = running_project(3);
     let mut second = prepare(&mut sim, "front");

@@ -85,6 +85,22 @@ fn writes_resume_within_10_s_after_replica_failure() {
 }
 
 #[test]
+fn database_fails_over_beside_a_service_whose_record_crashes_every_node() {
+    for seed in SEEDS {
+        let (mut sim, db) = database(seed);
+        sim.load(bundle("poison").system("db").volume("uploads").kept_in_quarantine());
+        sim.poison("poison");
+        sim.request(0, db.id, Request::Scale(1));
+        sim.run(secs(90));
+        assert!(!sim.events("poisonSkipped").is_empty());
+
+        let primary = sim.primaries()[0];
+        conduct_sim::checkers::demand_failover(&mut sim, primary);
+        sim.until_ready(db.id, 1, secs(10));
+    }
+}
+
+#[test]
 fn drain_or_move_stalls_writes_for_less_than_5_s() {
     for seed in SEEDS {
         let (mut sim, db) = database(seed);
