@@ -7,7 +7,7 @@ use crate::command::{cargo, output, root, run_streaming, target};
 use crate::files::create_dir;
 
 /// The oldest commit that the current sources must interoperate with.
-const PINNED_COMMIT: &str = "dca6fea5769e0fad4807f8275fb13d44d29a86de";
+const PINNED_COMMIT: &str = "f911c6228907fc7aa292b5754e41552f3adcde3a";
 
 /// Patch that turns the current sources into a simulated future version.
 const PATCH: &str = "tests/next-version.patch";
