@@ -2,7 +2,7 @@
 //! starts or restarts some of its services.
 
 use conduct_model::{BundleId, SecretId, SecretName, SortedMap, SystemName, WallTime};
-use conduct_scheduler::{Apply, ApplyKind, ProjectService, ServiceChange};
+use conduct_scheduler::{Apply, ApplyKind, Progress, ProjectService, ServiceChange};
 
 use crate::admission::{AdmissionError, ApplyRequest};
 use crate::cluster::{ApplyHistory, Secret};
@@ -86,6 +86,7 @@ impl View {
 
         if kind != ApplyKind::Deploy {
             self.check_pre_start(&applies, current, &services)?;
+            self.check_untested_stops(project, current, &services)?;
         }
 
         let is_deploy = kind == ApplyKind::Deploy;
@@ -114,6 +115,34 @@ impl View {
             env_files: None,
             stop_timeout: None,
         })
+    }
+
+    /// Rejects an operation that stops a service while it is being updated. The operation would
+    /// succeed, and so make a version that has never run the target of later starts and rollbacks.
+    fn check_untested_stops(
+        &self,
+        project: &SystemName,
+        current: &Apply,
+        services: &SortedMap<String, ProjectService>,
+    ) -> Result<(), AdmissionError> {
+        // A first deployment has nothing to roll back to, so it can be stopped at any time.
+        let state = self.projects.get(project).filter(|state| state.has_served);
+        let Some(state) = state.filter(|_| current.finished.is_none()) else { return Ok(()) };
+
+        let is_updating = |service: &ProjectService| {
+            let planned = state.releases.get(&service.release);
+            matches!(service.change, ServiceChange::Create | ServiceChange::Replace)
+                && service.scale() > 0
+                && planned.is_none_or(|planned| planned.progress != Progress::Done)
+        };
+        let mut stopped = services.iter().filter(|(_, service)| service.scale() == 0);
+        match stopped.find(|(name, _)| current.services.get(*name).is_some_and(is_updating)) {
+            Some((name, _)) => Err(AdmissionError::InProgress(format!(
+                "a new version of {name} is being deployed\n\
+                 wait for it, or cancel the deployment: conduct rollout abort"
+            ))),
+            None => Ok(()),
+        }
     }
 
     /// Rejects an operation that would let a service start before its `pre_start` steps completed.

@@ -689,6 +689,21 @@ fn a_pre_start_step_gets_the_volume_of_its_service_and_runs_only_for_a_new_versi
 }
 
 #[test]
+fn a_service_cannot_be_stopped_before_its_new_version_has_run() {
+    let (mut sim, first) = running_project(14);
+    let second = prepare(&mut sim, "api");
+    let request = sim.apply_request(&second.releases, second.secret);
+    let id = sim.apply(0, request).expect("the deployment is admitted");
+    sim.run(millis(500));
+
+    let stop = ProjectChange::Stop(Vec::new());
+    assert_eq!(sim.change_project(0, &stop), None);
+    assert!(matches!(finish(&mut sim, id), ApplyResult::RolledBack(_)));
+    assert_runs(&sim, &first);
+    assert!(sim.change_project(0, &stop).is_some());
+}
+
+#[test]
 fn stop_after_a_failed_deployment_is_no_rollback_target() {
     for broken in ["", "migrate"] {
         let mut sim = Sim::with_seed(14).start();
