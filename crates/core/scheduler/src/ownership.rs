@@ -827,6 +827,10 @@ impl Shared {
         self.outboxes.entry(node).or_default()
     }
 
+    fn other_voters(&self) -> impl Iterator<Item = NodeKey> {
+        self.voters.keys.iter().copied().filter(|voter| *voter != self.me)
+    }
+
     fn reject(&mut self, to: NodeKey, claim: Claim, highest: Epoch, wait: TimeSpan) {
         self.outbox(to).votes.push(Vote {
             system: claim.system,
@@ -947,6 +951,10 @@ impl Election {
                 self.turn_at = None;
                 if self.owner() == Some(shared.me) {
                     self.release_epoch(shared);
+                } else if let Some(epoch) = self.epoch_awaiting_successor(shared)
+                    && !shared.awaits_acknowledgement(&self.releasing)
+                {
+                    self.releasing = Some((epoch, shared.other_voters().collect()));
                 }
             }
             Role::Follower if participation == Participation::Full && !should_release => {
@@ -1075,9 +1083,8 @@ impl Election {
             known: self.assignment.as_ref().map(|assignment| assignment.version),
         };
 
-        let others = shared.voters.keys.iter().filter(|voter| **voter != shared.me);
-        let pending = others.filter(|voter| !campaign.promised.contains(voter));
-        for voter in pending.copied().collect::<Vec<_>>() {
+        let pending = shared.other_voters().filter(|voter| !campaign.promised.contains(voter));
+        for voter in pending.collect::<Vec<_>>() {
             shared.outbox(voter).claims.push(claim.clone());
         }
     }
@@ -1235,10 +1242,18 @@ impl Election {
         };
         let Some(epoch) = epoch else { return };
 
-        let others = shared.voters.keys.iter().copied().filter(|voter| *voter != shared.me);
-        self.releasing = Some((epoch, others.collect()));
+        self.releasing = Some((epoch, shared.other_voters().collect()));
         self.release_sent = None;
         self.record_release(shared, epoch);
+    }
+
+    /// Returns this node's last epoch as the owner, if the project needs an owner and nobody has taken
+    /// over. A node that cannot run again repeats its release until then, because a voter that has
+    /// restarted may have forgotten the release, and would reject every candidate.
+    fn epoch_awaiting_successor(&self, shared: &Shared) -> Option<Epoch> {
+        let cannot_run = self.is_barred || shared.participation == Participation::Retired;
+        self.assigned_epoch()
+            .filter(|epoch| epoch.owner == shared.me && self.needs_owner && cannot_run)
     }
 
     /// Records that the node elected in `epoch` has stepped down. Returns whether the change must
