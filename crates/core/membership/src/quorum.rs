@@ -473,7 +473,12 @@ impl Membership {
         if self.voters.is_current_or_previous(&voter) {
             self.quorum.declared_down_by.insert(voter);
         }
-        if self.voters.is_quorum(|voter| self.quorum.declared_down_by.contains(voter)) {
+        // Voters that lost their state count too, because they also refuse this generation. If no
+        // quorum is left without them, they can recover only by syncing from every voter.
+        let votes = &self.quorum.declared_down_by;
+        if self.voters.current().is_quorum_of(|voter| votes.contains(voter))
+            || !votes.is_empty() && !self.voters.is_quorum(|_| true)
+        {
             self.begin_next_generation();
         } else {
             self.check_quorum();
