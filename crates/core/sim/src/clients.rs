@@ -221,7 +221,13 @@ impl World {
 
         let nodes = self.machines.len() as u64;
         let rng = &mut self.clients.rng;
-        let next = (node as u64 + 1 + rng.below(nodes.max(2) - 1)) % nodes;
+        let drawn = (node as u64 + 1 + rng.below(nodes.max(2) - 1)) % nodes;
+        // Chance alone could send every attempt to the same two unusable nodes.
+        let is_untried = |next: &u64| {
+            operation.retries >= ATTEMPTS_MAX / 2
+                && operation.attempts.iter().all(|(tried, _)| *tried as u64 != *next)
+        };
+        let next = (drawn..nodes).chain(0..drawn).find(is_untried).unwrap_or(drawn);
         let backoff = millis(200 + rng.below(800));
         self.schedule_client_event(self.now + backoff, move |world| {
             world.send_request(id, next as usize);
