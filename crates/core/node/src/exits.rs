@@ -5,31 +5,16 @@
 use std::sync::Arc;
 
 use conduct_membership::Delivery;
-use conduct_model::{InstanceId, NodeKey, SortedSet, Time, TimeSpan, WallTime};
+use conduct_model::{NodeKey, SortedSet, TimeSpan};
 use conduct_scheduler::{Cause, InstanceState};
 
 use crate::cluster::ListedInstance;
-use crate::messages::Message;
+use crate::messages::{Exits, Message};
 use crate::node::Node;
+use crate::withdrawals::ExitAnnouncer;
 
 /// Announcements are not acknowledged, so they are repeated.
 const RESEND_INTERVAL: TimeSpan = TimeSpan::secs(1);
-
-/// Instances that have exited, each with its start time. That time distinguishes them from a later
-/// restart under the same ID.
-pub(crate) type Exits = SortedSet<(InstanceId, WallTime)>;
-
-#[derive(Debug, Default)]
-pub(crate) struct ExitAnnouncer {
-    exits: Exits,
-    send_at: Option<Time>,
-}
-
-impl ExitAnnouncer {
-    pub(crate) fn due(&self) -> Time {
-        self.send_at.unwrap_or(Time::NEVER)
-    }
-}
 
 impl Node {
     pub(crate) fn announce_exits(&mut self) {

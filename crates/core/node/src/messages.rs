@@ -3,7 +3,9 @@
 
 use bytes::Bytes;
 use conduct_membership::Delivery;
-use conduct_model::{BundleId, Digest, InstanceId, NodeKey, SystemName, TimeSpan, WallTime};
+use conduct_model::{
+    BundleId, Digest, InstanceId, NodeKey, SortedSet, SystemName, TimeSpan, WallTime,
+};
 use conduct_scheduler::Epoch;
 use conduct_state::codec::{DATAGRAM_BYTES_MAX, append_message, finish_packet, new_packet};
 use conduct_state::{Delta, NodeRecordKind, Rank, Summary, VersionVector, WriteId};
@@ -11,7 +13,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::cluster::{ArchivePage, InstancePage, NodeReport};
 use crate::driver::{Effect, LeasePriority};
-use crate::exits::Exits;
 
 /// A status report from an agent, which a voter stores as one replicated record on the agent's
 /// behalf.
@@ -31,6 +32,10 @@ impl Report {
         }
     }
 }
+
+/// Instances that have exited, each with its start time. That time distinguishes them from a later
+/// restart under the same ID.
+pub(crate) type Exits = SortedSet<(InstanceId, WallTime)>;
 
 /// A counter that increases each time a daemon discards its replicated state. It lets the daemon
 /// recognize and ignore sync responses that were meant for the discarded state.

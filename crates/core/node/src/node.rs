@@ -47,7 +47,6 @@ use crate::driver::{
     ArchiveEvent, ClientHandle, Config, Effect, ExitReason, Input, LinkEvent, Profile,
 };
 use crate::event::{EventKind, QuarantineReason};
-use crate::exits::ExitAnnouncer;
 use crate::leases::Leases;
 use crate::local_instances::LocalInstances;
 use crate::messages::Message;
@@ -58,7 +57,7 @@ use crate::quorum_reads::QuorumReads;
 use crate::shared::{Random, Shared, Work, is_live_status, mix, rendezvous_hash};
 use crate::sync::{DELTA_BYTES_MAX, Sync};
 use crate::watch::Watch;
-use crate::withdrawals::Withdrawals;
+use crate::withdrawals::{ExitAnnouncer, Withdrawals};
 
 /// Minimum interval between events that report an unknown message type from a peer.
 const UNKNOWN_MESSAGE_INTERVAL: TimeSpan = TimeSpan::secs(60);

@@ -7,7 +7,7 @@ use conduct_model::{InstanceId, NodeKey, SortedMap, SortedSet, Time, TimeSpan};
 use conduct_scheduler::InstanceState;
 
 use crate::cluster::ListedInstance;
-use crate::messages::{Message, Withdrawal};
+use crate::messages::{Exits, Message, Withdrawal};
 use crate::shared::{Shared, rendezvous_hash};
 
 /// Confirmations are not acknowledged. They are repeated while the instance is stopping, and the
@@ -144,6 +144,19 @@ impl Withdrawals {
                     && shared.is_visible_to_peers(*instance))
         });
         drained.map(|((_, instance), _)| *instance).collect()
+    }
+}
+
+/// The exits that this node announces to its peers directly. See `exits.rs`.
+#[derive(Debug, Default)]
+pub(crate) struct ExitAnnouncer {
+    pub(crate) exits: Exits,
+    pub(crate) send_at: Option<Time>,
+}
+
+impl ExitAnnouncer {
+    pub(crate) fn due(&self) -> Time {
+        self.send_at.unwrap_or(Time::NEVER)
     }
 }
 

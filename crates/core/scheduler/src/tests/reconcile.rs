@@ -39,10 +39,12 @@ impl Owner {
         }
         let now = Time::from_millis(100);
         let epoch = Epoch { number: 1, owner: node("owner") };
-        let (name, epoch) = (system("shop"), epoch);
         let mut owner = Owner {
             now,
-            reconciler: Reconciler::new(Slots::new(now, 1, name, epoch, None), DesiredState::new()),
+            reconciler: Reconciler::new(
+                Slots::new(now, 1, system("shop"), epoch, None),
+                DesiredState::new(),
+            ),
             cluster,
             change: 0,
             proposal: None,
@@ -61,9 +63,8 @@ impl Owner {
     fn change_owner(&mut self, desired: DesiredState) {
         let epoch = Epoch { number: 2, owner: node("successor") };
         let known = Arc::new(self.reconciler.assignment().clone());
-        let (name, epoch) = (system("shop"), epoch);
         self.reconciler =
-            Reconciler::new(Slots::new(self.now, 1, name, epoch, Some(known)), desired);
+            Reconciler::new(Slots::new(self.now, 1, system("shop"), epoch, Some(known)), desired);
         self.orders.clear();
         self.reconcile();
         self.confirm();
