@@ -561,7 +561,7 @@ impl Membership {
         };
         let records: Vec<MemberRecord> = known
             .filter_map(|member| match member.state {
-                // The state from disk may be stale, but this node has since probed the member in vain.
+                // The state from disk may be stale, but the member has since failed its probes.
                 State::Remembered => has_pre_voted(&member.key)
                     .then(|| MemberRecord { state: State::Unreachable, ..member.record() }),
                 _ => Some(member.record()),

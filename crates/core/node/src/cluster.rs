@@ -1643,7 +1643,8 @@ impl Cluster {
     }
 
     /// Returns the projects for which this node must not make scheduling decisions, because one of
-    /// their records is unreadable or requires a newer binary. Ignores the bundles in `skipped_everywhere`.
+    /// their records is unreadable or requires a newer binary. Ignores the bundles in
+    /// `skipped_everywhere`.
     pub(crate) fn unsupported_systems(
         &self,
         skipped_everywhere: &SortedSet<BundleId>,

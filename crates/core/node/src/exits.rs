@@ -40,14 +40,14 @@ impl Node {
     }
 
     fn unreported_exits(&self) -> Exits {
-        let is_cut_off = self.shared.config.node_type.is_core()
+        let cannot_report = self.shared.config.node_type.is_core()
             && self.shared.persistence.is_failing()
             && (!self.has_left_quarantine || self.own_reports.is_overdue());
-        if !is_cut_off {
+        if !cannot_report {
             return Exits::new();
         }
 
-        // Lost instances are left out, because a clone of this node would lose the original's.
+        // Exclude lost instances: a clone of this node reports all of the original's as lost.
         let exited = self.instances.list().filter(|listed| {
             matches!(&listed.scheduled.state, InstanceState::Ended(end) if end.cause != Cause::Lost)
         });

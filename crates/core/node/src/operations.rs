@@ -86,7 +86,7 @@ impl View {
 
         if kind != ApplyKind::Deploy {
             self.check_pre_start(&applies, current, &services)?;
-            self.check_untested_stops(project, current, &services)?;
+            self.check_stop_during_update(project, current, &services)?;
         }
 
         let is_deploy = kind == ApplyKind::Deploy;
@@ -119,7 +119,7 @@ impl View {
 
     /// Rejects an operation that stops a service while it is being updated. The operation would
     /// succeed, and so make a version that has never run the target of later starts and rollbacks.
-    fn check_untested_stops(
+    fn check_stop_during_update(
         &self,
         project: &SystemName,
         current: &Apply,

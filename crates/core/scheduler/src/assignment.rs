@@ -934,6 +934,11 @@ impl Requirements {
         self.volumes.iter().find(|volume| volume.name == *name)
     }
 
+    /// Returns the names of the bundle's local and remote volumes.
+    pub(crate) fn volume_names(&self) -> impl Iterator<Item = &VolumeName> {
+        self.volumes.iter().chain(&self.remote_volumes).map(|used| &used.name)
+    }
+
     /// Returns a volume that prevents instances of the two bundles from running concurrently.
     pub fn conflicting_volume(&self, other: &Requirements) -> Option<&VolumeName> {
         // Backups and migrations need the volumes of a service while it runs.
@@ -1284,8 +1289,8 @@ impl Version {
 
 impl VolumeFilter {
     pub(crate) fn of(requirements: &Requirements) -> VolumeFilter {
-        let uses = requirements.volumes.iter().chain(&requirements.remote_volumes);
-        VolumeFilter(uses.fold(0, |bits, used| bits | VolumeFilter::bits(&used.name)))
+        let names = requirements.volume_names();
+        VolumeFilter(names.fold(0, |bits, name| bits | VolumeFilter::bits(name)))
     }
 
     pub(crate) fn may_contain(self, name: &VolumeName) -> bool {

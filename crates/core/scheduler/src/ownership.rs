@@ -1248,12 +1248,12 @@ impl Election {
     }
 
     /// Returns this node's last epoch as the owner, if the project needs an owner and nobody has taken
-    /// over. A node that cannot run again repeats its release until then, because a voter that has
+    /// over. An ineligible former owner repeats its release until then, because a voter that has
     /// restarted may have forgotten the release, and would reject every candidate.
     fn epoch_awaiting_successor(&self, shared: &Shared) -> Option<Epoch> {
-        let cannot_run = self.is_barred || shared.participation == Participation::Retired;
+        let is_ineligible = self.is_barred || shared.participation == Participation::Retired;
         self.assigned_epoch()
-            .filter(|epoch| epoch.owner == shared.me && self.needs_owner && cannot_run)
+            .filter(|epoch| epoch.owner == shared.me && self.needs_owner && is_ineligible)
     }
 
     /// Records that the node elected in `epoch` has stepped down. Returns whether the change must

@@ -497,8 +497,8 @@ impl Scheduler {
         self.update_election(system);
     }
 
-    /// Starts a new election for each affected project, because a reconciler treats the same bundles
-    /// as skipped for its whole life.
+    /// Starts a new election for each affected project, because a reconciler's set of skipped
+    /// bundles is fixed.
     fn handle_skipped(&mut self, bundles: SortedSet<BundleId>) {
         let changed = self.skipped.symmetric_difference(&bundles);
         let systems: Vec<_> = changed.filter_map(|id| self.systems.get(id).cloned()).collect();

@@ -557,9 +557,8 @@ pub(crate) fn possible_writers<'a>(
     requirements: &'a Requirements,
 ) -> impl Iterator<Item = (SlotId, &'a AssignedInstance)> {
     assignment.instances().filter(|(id, assigned)| {
-        let mut uses = requirements.volumes.iter().chain(&requirements.remote_volumes);
         desired.contains_key(&id.bundle)
-            || uses.any(|used| assigned.volumes.may_contain(&used.name))
+            || requirements.volume_names().any(|name| assigned.volumes.may_contain(name))
     })
 }
 
@@ -571,7 +570,7 @@ pub(crate) fn check_writer_conflict(
     requirements: &Requirements,
     others: impl Iterator<Item = (BundleId, bool)>,
 ) -> Option<VolumeWait> {
-    let first = requirements.volumes.first().or(requirements.remote_volumes.first())?;
+    let first = requirements.volume_names().next()?;
     let conflicts = others.filter_map(|(bundle, is_stopping)| match desired.get(&bundle) {
         Some(DesiredBundle { requirements: other, .. }) if !is_stopping => {
             let problem = VolumeProblem::InUse { by: Arc::from(other.display_name()) };
@@ -581,7 +580,7 @@ pub(crate) fn check_writer_conflict(
             Some((requirements.conflicting_volume(&other.requirements)?, VolumeProblem::Stopping))
         }
         // The access modes of an unloaded or skipped bundle are unknown, so assume a conflict.
-        None => Some((&first.name, VolumeProblem::Stopping)),
+        None => Some((first, VolumeProblem::Stopping)),
     });
 
     let (name, problem) = conflicts.min_by_key(|(_, problem)| !problem.is_persistent())?;

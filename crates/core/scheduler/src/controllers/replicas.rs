@@ -916,7 +916,7 @@ impl Tally {
     }
 }
 
-/// Stops the instances of unloaded bundles. A skipped bundle loses only those that are not ready yet.
+/// Stops the instances of unloaded bundles. For a skipped bundle, stops only those that are not ready.
 fn stop_unloaded(input: &PlanInput<'_>, plan: &mut Plan) {
     let slots = input.assignment.slots();
     for (id, slot) in slots.filter(|(id, _)| !input.desired.contains_key(&id.bundle)) {
