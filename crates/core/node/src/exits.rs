@@ -4,17 +4,22 @@
 
 use std::sync::Arc;
 
-use conduct_membership::Delivery;
+use conduct_membership::{Delivery, Status};
 use conduct_model::{NodeKey, SortedSet, TimeSpan};
 use conduct_scheduler::{Cause, InstanceState};
+use conduct_state::{NodeRecordKind, RecordKey};
 
-use crate::cluster::ListedInstance;
+use crate::cluster::{ListedInstance, PAGES};
 use crate::messages::{Exits, Message};
 use crate::node::Node;
 use crate::withdrawals::ExitAnnouncer;
 
 /// Announcements are not acknowledged, so they are repeated.
 const RESEND_INTERVAL: TimeSpan = TimeSpan::secs(1);
+
+/// How long an announcement stays in effect unless it is repeated. The sender may have been a clone
+/// of the node, and the original never publishes a correction.
+const ANNOUNCEMENT_TTL: TimeSpan = TimeSpan::secs(10);
 
 impl Node {
     pub(crate) fn announce_exits(&mut self) {
@@ -54,8 +59,11 @@ impl Node {
         exited.map(|listed| (listed.id(), listed.started_at)).collect()
     }
 
-    /// Stops routing to instances of `from`, until the next version of its instance list arrives.
+    /// Stops routing to instances of `from`, until the next version of its instance list arrives or
+    /// the announcement expires.
     pub(crate) fn handle_exits(&mut self, from: NodeKey, exits: &Exits) {
+        self.exits_expire_at.insert(from, self.shared.now.time + ANNOUNCEMENT_TTL);
+
         let is_stale = |listed: &ListedInstance| {
             listed.is_ready() && exits.contains(&(listed.id(), listed.started_at))
         };
@@ -72,6 +80,32 @@ impl Node {
             self.revision += 1;
             let change = self.shared.cluster.set_instances(from, page, Some(patched));
             self.propagate_change(change, true);
+        }
+    }
+
+    /// Restores the replicated instance lists of nodes that have stopped announcing exits.
+    pub(crate) fn expire_exits(&mut self) {
+        let now = self.shared.now.time;
+        let expired = self.exits_expire_at.iter().filter(|(_, at)| **at <= now);
+        for node in expired.map(|(node, _)| *node).collect::<Vec<_>>() {
+            // An unresponsive daemon cannot repeat its announcement, which is still true.
+            if matches!(
+                self.shared.membership.status(&node),
+                Some(Status::Unreachable | Status::Restarting)
+            ) {
+                self.exits_expire_at.insert(node, now + ANNOUNCEMENT_TTL);
+                continue;
+            }
+
+            self.exits_expire_at.remove(&node);
+            for page in 0..PAGES {
+                let key = RecordKey::Node(node, NodeRecordKind::Instances(page));
+                let Some(record) = self.shared.state.get(&key).cloned() else { continue };
+                self.revision += 1;
+                let change = self.decode_record(&key, Some(&record), false);
+                self.propagate_change(change, true);
+                self.shared.crashes.end_record();
+            }
         }
     }
 }

@@ -111,7 +111,9 @@ impl Node {
             messages.push(Message::Copy(CopyRequest { bundle, archives, from: me }));
             messages.push(Message::Declined(bundle));
         }
-        messages.push(Message::Outdated);
+        let exits = self.shared.cluster.instances_on(&victim);
+        let exits = exits.map(|listed| (listed.id(), listed.started_at)).collect();
+        messages.extend([Message::Exited(exits), Message::Outdated]);
         messages
     }
 
@@ -246,7 +248,7 @@ impl Node {
     }
 }
 
-fn forged_instance(id: InstanceId, bundle: BundleId) -> ListedInstance {
+pub(crate) fn forged_instance(id: InstanceId, bundle: BundleId) -> ListedInstance {
     let address =
         conduct_model::runtime::Seed { host: [127, 0, 0, 1].into(), endpoints: SortedMap::new() };
     ListedInstance {

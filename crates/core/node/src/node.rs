@@ -87,6 +87,8 @@ pub struct Node {
     pub(crate) report_due: Time,
     pub(crate) own_reports: OwnReports,
     pub(crate) exit_announcer: ExitAnnouncer,
+    /// When the exits that each peer has announced stop overriding its instance list.
+    pub(crate) exits_expire_at: SortedMap<NodeKey, Time>,
     pub(crate) report_limits: AgentRateLimiter,
     pub(crate) relay_limits: AgentRateLimiter,
     /// Source IP address of each peer's latest connection. A peer can advertise any address, but it
@@ -273,6 +275,7 @@ impl Node {
             report_due: Time::NEVER,
             own_reports: OwnReports::default(),
             exit_announcer: ExitAnnouncer::default(),
+            exits_expire_at: SortedMap::new(),
             report_limits: AgentRateLimiter::default(),
             relay_limits: AgentRateLimiter::default(),
             link_ips: SortedMap::new(),
@@ -463,6 +466,7 @@ impl Node {
     /// emits the effects that need not wait for the disk.
     fn finish_step(&mut self) {
         self.check_disk();
+        self.expire_exits();
         loop {
             self.drain_work();
             self.report_instances();
@@ -549,6 +553,7 @@ impl Node {
             self.withdrawals.due(),
             self.own_reports.due(),
             self.exit_announcer.due(),
+            self.exits_expire_at.values().min().copied().unwrap_or(Time::NEVER),
             self.report_due,
             self.archives.due(),
             self.replicator.due(),

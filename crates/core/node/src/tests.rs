@@ -10,13 +10,15 @@ use conduct_model::{
 };
 use conduct_state::codec::{PACKET_FORMAT, append_message, finish_packet, new_packet};
 use conduct_state::{
-    BundleRecordKind, ClockReading, Draft, Rank, RecordKey, State, WriteId, WriterId, Written,
+    BundleRecordKind, ClockReading, Draft, NodeRecordKind, Rank, RecordKey, State, WriteId,
+    WriterId, Written,
 };
 use proptest::collection::vec;
 use proptest::prelude::*;
 use serde::{Deserialize, Serialize};
 
-use crate::cluster::LoadedBundle;
+use crate::cluster::{ListedInstance, LoadedBundle};
+use crate::hostile::forged_instance;
 use crate::messages::Message;
 use crate::persistence::{Entry, RequestRecord, to_disk};
 use crate::{
@@ -294,6 +296,33 @@ fn writes_from_non_members_are_ignored() {
 
     driver.receive(key(9), gossip(&mut forged, &written));
     assert!(driver.node.state().loads(web).is_empty());
+}
+
+#[test]
+fn announced_exits_expire_unless_they_are_repeated() {
+    let mut driver = Driver::member();
+    let listed = forged_instance(InstanceId::from_u128(1), BundleId::plain(Digest::of(b"web")));
+    let announcement = packet(&Message::Exited([(listed.id(), listed.started_at)].into()));
+    let page =
+        RecordKey::Node(key(2), NodeRecordKind::Instances(ListedInstance::page(listed.id())));
+    let mut peer_state = State::new(key(2), WriterId::from_u64(99));
+    let written = peer_state.put(Draft::new(page, Rank::Counted(1, 1), vec![listed]));
+    driver.receive(key(2), gossip(&mut peer_state, &written.expect("the state is not full")));
+    let is_ready = |driver: &Driver| {
+        driver.node.shared.cluster.instances_on(&key(2)).any(ListedInstance::is_ready)
+    };
+    assert!(is_ready(&driver));
+
+    for _ in 0..3 {
+        driver.receive(key(2), announcement.clone());
+        driver.millis += 6_000;
+        driver.step(Input::Stored(0));
+        assert!(!is_ready(&driver));
+    }
+
+    driver.millis += 6_000;
+    driver.step(Input::Stored(0));
+    assert!(is_ready(&driver));
 }
 
 /// Generates arbitrary packets, some with valid framing so that they get past the initial checks.
