@@ -38,6 +38,8 @@ const REMOVAL_PROPAGATION_DELAY: TimeSpan = TimeSpan::secs(60);
 /// of memory.
 const SCHEDULED_MAX: usize = 2;
 const LISTINGS_MAX: usize = 2;
+/// Maximum number of concurrent restores per node. Each uses about 256 MiB of memory.
+const RESTORES_MAX: usize = 4;
 /// How long a listing waits for the backup destination if the nodes have snapshots too.
 const OFFSITE_LIST_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -66,6 +68,7 @@ pub struct Snapshots {
     pub(super) pause_lock: tokio::sync::Mutex<()>,
     pub(super) scheduled: Semaphore,
     pub(super) listings: Semaphore,
+    restores: Semaphore,
     pub failures: Family<Labels, Counter>,
     pub ages: Family<Labels, Gauge>,
 }
@@ -113,6 +116,7 @@ impl Snapshots {
             pause_lock: tokio::sync::Mutex::default(),
             scheduled: Semaphore::new(SCHEDULED_MAX),
             listings: Semaphore::new(LISTINGS_MAX),
+            restores: Semaphore::new(RESTORES_MAX),
             failures: Family::default(),
             ages: Family::default(),
         });
@@ -136,6 +140,7 @@ impl Snapshots {
     ) -> anyhow::Result<()> {
         let (found, list) = self.read_with_offsite(volume).await?;
         let taken_at = list.find(selector)?.taken_at;
+        let _permit = self.restores.acquire().await?;
 
         // If the snapshot is damaged on the nodes, its off-site copy may still be intact.
         let mut failures = Vec::new();
