@@ -418,6 +418,7 @@ impl World {
             while_away,
             by_lease: instance.kill_at.is_some() || (is_stopping && is_expired),
             by_shutdown: false,
+            by_request: is_stopping,
         };
 
         instance.phase = Phase::Exited(exit);

@@ -721,6 +721,7 @@ fn exit_from(record: Option<ExitRecord>, while_away: bool) -> Exit {
             while_away,
             by_lease: record.by_lease,
             by_shutdown: record.by_shutdown,
+            by_request: record.by_request,
         },
         None => Exit { while_away, ..Exit::observed(ExitStatus::Unknown, wall_clock()) },
     }

@@ -277,6 +277,8 @@ pub(crate) struct ExitRecord {
     pub(crate) by_lease: bool,
     #[serde(default)]
     pub(crate) by_shutdown: bool,
+    #[serde(default)]
+    pub(crate) by_request: bool,
     /// Whether the shim itself found the instance to be ready, without a signal from the
     /// application. A short job can exit before the daemon connects to the shim, and the daemon
     /// would otherwise never learn that it was ready.

@@ -1380,15 +1380,16 @@ fn send_order(shared: &mut Shared, order: RuntimeOrder) {
 }
 
 fn exit_cause(exit: &Exit) -> Cause {
-    match exit.status {
-        _ if exit.out_of_memory => Cause::OutOfMemory,
-        _ if exit.out_of_disk => Cause::OutOfDisk,
-        _ if exit.by_shutdown => Cause::Shutdown,
-        _ if exit.by_lease => Cause::LeaseExpired,
+    let cause = match exit.status {
+        _ if exit.out_of_memory => return Cause::OutOfMemory,
+        _ if exit.out_of_disk => return Cause::OutOfDisk,
+        _ if exit.by_shutdown => return Cause::Shutdown,
+        _ if exit.by_lease => return Cause::LeaseExpired,
         ExitStatus::Code(code) => Cause::Exited(code),
         ExitStatus::Signal(signal) => Cause::Killed(signal),
-        ExitStatus::Unknown => Cause::Lost,
-    }
+        ExitStatus::Unknown => return Cause::Lost,
+    };
+    if exit.by_request { Cause::Stopped(cause.exit_status()) } else { cause }
 }
 
 impl LocalSystem {

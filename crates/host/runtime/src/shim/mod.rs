@@ -116,6 +116,7 @@ struct Shim {
     is_hold_reported: bool,
     is_lease_expired: bool,
     is_shutting_down: bool,
+    is_stop_requested: bool,
     is_out_of_disk: bool,
     memory_limit_bytes: Option<u64>,
     /// Exit status and wall-clock exit time of the component that caused the instance to stop.
@@ -210,6 +211,7 @@ impl Shim {
             is_hold_reported: false,
             is_lease_expired: false,
             is_shutting_down: false,
+            is_stop_requested: false,
             is_out_of_disk: false,
             memory_limit_bytes: spec.memory_limit_bytes,
             first_exit: None,
@@ -557,6 +559,7 @@ impl Shim {
                 }
             },
             ToShim::Stop(grace) => {
+                self.is_stop_requested |= self.stopping.is_none();
                 self.checks.log_pending(&mut self.output);
                 self.stop(grace, now);
             }
@@ -829,6 +832,7 @@ impl Shim {
             at_millis,
             by_lease: self.is_lease_expired,
             by_shutdown: self.is_shutting_down,
+            by_request: self.is_stop_requested,
             was_ready: self.started && self.is_ready_without_signal,
         };
 

@@ -16,6 +16,16 @@ async fn an_exit_is_reported_with_its_status() {
 }
 
 #[tokio::test]
+async fn a_requested_stop_is_distinguished_from_a_normal_exit() {
+    let mut host = Host::new().await;
+    let (finished, ..) = host.start(host.bundle("exit 0", "")).await;
+    assert!(!host.wait_for_exit(finished).await.by_request);
+
+    let (stopped, ..) = host.start(host.bundle("exec sleep 1000", "")).await;
+    assert!(host.kill_and_wait(stopped).await.by_request);
+}
+
+#[tokio::test]
 async fn an_external_kill_is_reported_with_its_signal() {
     let mut host = Host::new().await;
     let bundle = host.bundle("exec sleep 1000", "");

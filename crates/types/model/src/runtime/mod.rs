@@ -321,6 +321,10 @@ pub struct Exit {
     /// down.
     #[serde(default)]
     pub by_shutdown: bool,
+    /// Whether a daemon ordered the stop. A daemon that was restored from a backup does not
+    /// remember that.
+    #[serde(default)]
+    pub by_request: bool,
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
@@ -343,6 +347,7 @@ impl Exit {
             while_away: false,
             by_lease: false,
             by_shutdown: false,
+            by_request: false,
         }
     }
 }
