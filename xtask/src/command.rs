@@ -97,3 +97,10 @@ pub(crate) fn output(command: &mut Command) -> Result<String, String> {
     }
     String::from_utf8(result.stdout).map_err(|_| format!("the output of {name} is not UTF-8"))
 }
+
+/// Returns the directory in `CONDUCT_BINARIES`, if set. The path is absolute, because Cargo runs a
+/// test in its package directory.
+pub(crate) fn prebuilt_binaries() -> Result<Option<PathBuf>, String> {
+    let dir = std::env::var_os("CONDUCT_BINARIES").map(std::path::absolute).transpose();
+    dir.map_err(|error| format!("CONDUCT_BINARIES is invalid: {error}"))
+}

@@ -1,7 +1,9 @@
 //! Long-running test suites that require root on Debian: `cargo xtask chaos`,
 //! `cargo xtask differential` and `cargo xtask test-servers`.
 
-use crate::command::cargo;
+use std::process::Command;
+
+use crate::command::{cargo, prebuilt_binaries};
 use crate::tools::install_missing;
 
 /// Runs the chaos test, which injects seeded random faults into five real daemons under load.
@@ -19,12 +21,7 @@ pub(crate) fn chaos(args: &[String]) -> Result<(), String> {
     // Make paths absolute, because Cargo runs a test in its package directory.
     let cwd = std::env::current_dir()
         .map_err(|error| format!("could not get the current directory: {error}"))?;
-    let mut test = cargo(&["test", "-p", "conduct-tests", "--test", "nemesis"]);
-    match std::env::var_os("CONDUCT_BINARIES") {
-        Some(dir) => test.env("CONDUCT_BINARIES", cwd.join(dir)),
-        None => test.arg("--release"),
-    };
-    test.arg("--");
+    let mut test = release_test("nemesis")?;
     for (index, arg) in args.iter().enumerate() {
         let is_path =
             index > 0 && ["--other-build", "--record"].contains(&args[index - 1].as_str());
@@ -71,10 +68,20 @@ pub(crate) fn test_servers(args: &[String]) -> Result<(), String> {
     ])?;
 
     // An emulated CPU is too slow for three debug-build daemons.
-    let mut test = cargo(&["test", "--release", "-p", "conduct-tests", "--test", "server", "--"]);
-    match test.args(args).status() {
+    match release_test("server")?.args(args).status() {
         Ok(status) if status.success() => Ok(()),
         Ok(_) => Err("the server tests failed".to_owned()),
         Err(error) => Err(format!("could not start cargo: {error}")),
     }
+}
+
+/// Returns the command that runs a test against the prebuilt binaries, or else a release build.
+fn release_test(name: &str) -> Result<Command, String> {
+    let mut test = cargo(&["test", "-p", "conduct-tests", "--test", name]);
+    match prebuilt_binaries()? {
+        Some(dir) => test.env("CONDUCT_BINARIES", dir),
+        None => test.arg("--release"),
+    };
+    test.arg("--");
+    Ok(test)
 }

@@ -6,7 +6,8 @@ use std::sync::LazyLock;
 use std::time::Instant;
 
 use crate::command::{
-    cargo, is_installed, lower_thread_priority, output, run_filtered, run_streaming, target,
+    cargo, is_installed, lower_thread_priority, output, prebuilt_binaries, run_filtered,
+    run_streaming, target,
 };
 use crate::files::io_context;
 use crate::{simulate, tools};
@@ -328,7 +329,8 @@ fn run_tests(
     let runner: &[&str] =
         if is_installed("cargo-nextest") { &["nextest", "run"] } else { &["test"] };
     let mut command = cargo(&[runner, targets, &["--no-fail-fast", "--"], filters].concat());
-    command.env("CONDUCT_SKIPPED", &skip_file).env("CONDUCT_BINARIES", target().join("debug"));
+    let binaries = prebuilt_binaries()?.unwrap_or_else(|| target().join("debug"));
+    command.env("CONDUCT_SKIPPED", &skip_file).env("CONDUCT_BINARIES", binaries);
     command.env("CARGO_TERM_COLOR", "never");
     match mode {
         // Use the same cases in every run, so that only code changes cause failures.
