@@ -197,7 +197,12 @@ fn daemon_aborts_when_its_main_loop_hangs_and_instances_keep_running() {
 
     let (mut cluster, id) = Cluster::running(1, 1);
     let before = cluster[0].instances(&id).unwrap();
-    let tracer = Tracer::attach_to(&cluster[0], "loop", "epoll_wait,futex", "delay_enter=9000000");
+    let tracer = Tracer::attach_to(
+        &cluster[0],
+        "loop",
+        "epoll_wait,epoll_pwait,futex",
+        "delay_enter=9000000",
+    );
     assert_eq!(cluster[0].wait_exit(), -1, "terminated by a signal");
     drop(tracer);
     let log = cluster[0].log();

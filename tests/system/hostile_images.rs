@@ -28,7 +28,7 @@ fn generated_hostile_layers_neither_kill_nor_bloat_the_daemon() {
     for round in 0..rounds {
         for (layer, expected) in [
             (symlink_chain(10 + round % 25, 1500 - round), "deeper than 128"),
-            (symlink_loop(1 + round), "symbolic links"),
+            (symlink_loop(1 + round), "os error 40"),
             (files(&"d/".repeat(129 + round * 10), 1), "deeper than 128"),
             (files(&format!("{}.wh.", "d/".repeat(1 + round)), 500), MISSING_COMMAND),
             (directories(round % 14, 500 + round * 10), MISSING_COMMAND),
