@@ -19,6 +19,9 @@ const RECOVERY_TIMEOUT: TimeSpan = TimeSpan::secs(3600);
 /// applies only to releases that have never had a ready instance.
 const PREEMPTION_DELAY: TimeSpan = TimeSpan::secs(5);
 
+/// How long the gate stays reserved for an interrupted service while its volumes become available.
+const RESERVATION_PERIOD: TimeSpan = TimeSpan::secs(5);
+
 /// Safety margin for clock drift and slow daemon reports.
 const SLACK: TimeSpan = TimeSpan::secs(1);
 
@@ -134,6 +137,24 @@ fn may_start(
     cluster.is_reachable(&assigned.node)
         && (!cluster.is_draining(&assigned.node) || slots.has_volumes(id.bundle))
         && !slots.is_backing_off(id.bundle)
+        && (is_established(slots, id.bundle)
+            || !reservations(slots).any(|(gate, _)| uses_gate(slots, id, gate)))
+}
+
+fn is_established(slots: &Slots, bundle: BundleId) -> bool {
+    slots.assignment.bundles.get(&bundle).is_some_and(|entry| entry.is_established)
+}
+
+/// Returns the gates that are reserved for a service whose volumes are failing over or moving, and
+/// until when. A release that has never been ready must not take such a gate, because it could hold
+/// it until its start timeout.
+fn reservations(slots: &Slots) -> impl Iterator<Item = (&SystemName, Time)> {
+    slots.interrupted.iter().filter_map(|(bundle, since)| {
+        let until = *since + RESERVATION_PERIOD;
+        let is_reserved =
+            until > slots.now && slots.has_volumes(*bundle) && is_established(slots, *bundle);
+        gate_of(slots, *bundle).filter(|_| is_reserved).map(|gate| (gate, until))
+    })
 }
 
 /// Returns the system version that identifies the bundle's start gate.
@@ -237,7 +258,7 @@ fn next_to_start(
         let has_gate = assigned.phase == Phase::HoldsGate;
         let bundle = slots.assignment.bundles.get(&id.bundle);
         let failed_starts = bundle.map_or(0, |bundle| bundle.failed_starts);
-        let is_new = !bundle.is_some_and(|bundle| bundle.is_established);
+        let is_new = !is_established(slots, id.bundle);
         (!is_prepared, !has_gate, failed_starts, is_new, id.number, assigned.since, id.bundle)
     });
     instances.into_iter().take(count).map(|(id, _)| id).collect()
@@ -285,6 +306,8 @@ pub(crate) fn next_due(slots: &Slots, cluster: &ClusterView) -> Option<Time> {
     let preemptions = preemptions(slots, cluster).into_iter().map(|(_, at)| at);
     let instances = slots.assignment.instances();
     let starts = instances.filter_map(|(id, _)| slots.memory.get(&id)?.starting_until);
+    let reservations = reservations(slots).map(|(_, until)| until);
     // After the seeds timeout, instances start even if some addresses are unknown.
-    slots.next_deadline(preemptions.chain(starts).chain([slots.owned_since + SEEDS_TIMEOUT]))
+    let seeds = slots.owned_since + SEEDS_TIMEOUT;
+    slots.next_deadline(preemptions.chain(starts).chain(reservations).chain([seeds]))
 }
