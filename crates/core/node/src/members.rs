@@ -109,7 +109,8 @@ impl Node {
             }
             MembershipEffect::Left => match &mut self.departure {
                 Some(departure) if departure.stage == DepartureStage::Leaving => {
-                    departure.stage = DepartureStage::Done(ExitReason::Left);
+                    departure.stage = DepartureStage::Announcing;
+                    departure.next_check = shared.now.time + POLL_INTERVAL;
                 }
                 // The client that requested the stop receives its reply at the end of the step.
                 Some(_) => {}
@@ -446,6 +447,7 @@ impl Node {
                 departure.next_check = Time::NEVER;
                 self.shared.step_membership(input);
             }
+            DepartureStage::Announcing => departure.stage = DepartureStage::Done(ExitReason::Left),
             DepartureStage::Leaving | DepartureStage::Done(_) => departure.next_check = Time::NEVER,
         }
     }

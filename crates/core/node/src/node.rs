@@ -212,6 +212,9 @@ pub(crate) enum DepartureStage {
     Reporting,
     /// The node is being removed from the voter set.
     Leaving,
+    /// Waiting for the last message to reach the peers, because closing a connection discards the
+    /// data in flight.
+    Announcing,
     /// The departing node has queued its final messages, and exits after handling the current
     /// input.
     Done(ExitReason),
