@@ -586,12 +586,17 @@ impl ReplicationController {
         for group in groups {
             let Some((to, strays)) = plan_colocation(slots, cluster, &group) else { continue };
             let first = pairs(slots, cluster, &strays)[0].current;
-            let is_retry = self.colocation_attempts.insert(strays[0].clone(), first) == Some(first);
+            let is_retry = self.colocation_attempts.get(&strays[0]) == Some(&first);
             let has_failed = is_retry && slots.assignment.volumes[&strays[0]].failure.is_some();
             if has_failed && !self.has_timed_out(slots.now, first, Condition::ColocationFailed) {
                 continue;
             }
+            // An attempt would fail at once, and delay the next one beyond the rejection.
+            if self.rejections.iter().any(|(node, ..)| *node == to) {
+                continue;
+            }
 
+            self.colocation_attempts.insert(strays[0].clone(), first);
             self.deadlines.remove(&(first, Condition::ColocationFailed));
             for name in &strays {
                 volume_mut(slots, name).failure = None;
