@@ -657,9 +657,13 @@ impl World {
         }
 
         self.emit(0, &Fact::Fault(&fault.text));
+        let conditions = self.network.conditions;
         (fault.begin)(self);
 
         let ends_at = self.now + fault.duration;
+        if self.network.conditions != conditions {
+            self.network.conditions_until = ends_at;
+        }
         if let Some(period) = fault.interval {
             self.schedule_fault_toggle(period, fault.clone(), ends_at, false);
         }

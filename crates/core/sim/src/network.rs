@@ -53,19 +53,21 @@ impl Conditions {
         [first, is_duplicated.then(|| self.transmit_once(now, rng)).flatten()]
     }
 
-    /// Returns when data arrives, assuming that lost packets are retransmitted.
+    /// Returns when data arrives, assuming that lost packets are retransmitted. No packet is lost
+    /// after `until`.
     ///
     /// The exponential backoff is capped to match a real QUIC connection. There, every
     /// acknowledgment resets the backoff, and membership probes cause one about every second.
     pub(crate) fn transmit_reliably(
         &self,
         now: SimTime,
+        until: SimTime,
         retry: SimTime,
         rng: &mut SimRng,
     ) -> SimTime {
         let mut sent = now;
         let mut backoff = retry;
-        while rng.chance(self.loss) || rng.chance(self.corrupts) {
+        while sent < until && (rng.chance(self.loss) || rng.chance(self.corrupts)) {
             sent += backoff;
             backoff = (backoff + backoff).min(RETRANSMIT_BACKOFF_MAX);
         }
@@ -261,6 +263,8 @@ pub struct Network {
     /// Links on which traffic is stalled rather than dropped.
     pub clogged: LinkSet,
     pub conditions: Conditions,
+    /// When the fault that caused the current conditions ends.
+    pub(crate) conditions_until: SimTime,
     /// Whether the network delivers any packets. Disabled while a large cluster is being set up.
     pub(crate) is_enabled: bool,
     /// Whether machine 0 is partitioned without the invariant checkers knowing. Only set as a
@@ -285,6 +289,7 @@ impl Network {
             blocked: LinkSet::new(nodes),
             clogged: LinkSet::new(nodes),
             conditions: Conditions::LAN,
+            conditions_until: SimTime::NEVER,
             is_enabled: true,
             has_hidden_partition: false,
             connections: Connections::default(),
@@ -648,8 +653,9 @@ mod tests {
     fn stream_retransmission_delay_is_bounded() {
         let mut rng = SimRng::new(1, "test", 0);
         let bad = Conditions::with_loss(PerMillion::percent(50));
-        let mut arrive = || bad.transmit_reliably(SimTime::ZERO, millis(30), &mut rng);
-        let arrivals: Vec<SimTime> = (0..10_000).map(|_| arrive()).collect();
+        let mut arrive = |until| bad.transmit_reliably(SimTime::ZERO, until, millis(30), &mut rng);
+        assert!((0..1_000).all(|_| arrive(millis(50)) < millis(100)));
+        let arrivals: Vec<SimTime> = (0..10_000).map(|_| arrive(SimTime::NEVER)).collect();
         let late = arrivals.iter().filter(|at| **at > millis(30)).count();
         assert!((4_500..5_500).contains(&late), "{late}");
         assert!(arrivals.iter().all(|at| *at < secs(15)));

@@ -108,8 +108,12 @@ impl World {
         let transmission = micros(bytes.len() as u64 / 100);
         let packet = self.encrypt(end, to_generation, Delivery::Frame, bytes);
         let network = &mut self.network;
-        let conditions = network.conditions;
-        let arrival = conditions.transmit_reliably(self.now, RETRANSMIT_TIMEOUT, &mut network.rng);
+        let arrival = network.conditions.transmit_reliably(
+            self.now,
+            network.conditions_until,
+            RETRANSMIT_TIMEOUT,
+            &mut network.rng,
+        );
         let local = &mut network.connections[end];
         local.ordered_until = (arrival + transmission).max(local.ordered_until + micros(1));
         let at = local.ordered_until;
@@ -348,8 +352,12 @@ impl World {
             let from_generation = world.machines[node].generation;
             if world.network.can_deliver(node, peer) {
                 let network = &mut world.network;
-                let conditions = network.conditions;
-                let at = conditions.transmit_reliably(world.now, millis(100), &mut network.rng);
+                let at = network.conditions.transmit_reliably(
+                    world.now,
+                    network.conditions_until,
+                    millis(100),
+                    &mut network.rng,
+                );
                 world.schedule_connection_event(end.other(), at, move |world| {
                     if peer_generation == world.machines[peer].generation {
                         world.open_connection(end.other(), from_generation);

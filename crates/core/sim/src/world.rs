@@ -471,6 +471,7 @@ impl World {
 
     pub fn set_conditions(&mut self, conditions: Conditions) {
         self.network.conditions = conditions;
+        self.network.conditions_until = SimTime::NEVER;
         (0..self.machines.len()).for_each(|node| self.record_disruption(node));
     }
 
