@@ -65,6 +65,9 @@ const FAILOVER_TIMEOUT: TimeSpan = TimeSpan::secs(5);
 /// How long to avoid placing a volume replica on a node that has failed to host one.
 const REJECTION_TTL: TimeSpan = TimeSpan::secs(60);
 
+/// Initial backoff after a failed attempt to bring the volumes of a service together.
+const COLOCATION_DELAY_MIN: TimeSpan = TimeSpan::secs(10);
+
 /// How long a replica may keep its volume from growing before it is replaced. A daemon restart takes
 /// less time.
 const GROWTH_TIMEOUT: TimeSpan = TimeSpan::secs(30);
@@ -77,8 +80,22 @@ enum Condition {
     DaemonMissing,
     FailoverBlocked,
     NoCapacity,
-    ColocationFailed,
     GrowthBlocked,
+}
+
+/// The last attempt to move a volume to the node that has the other volumes of its service.
+#[derive(Debug)]
+struct ColocationAttempt {
+    primary: Location,
+    at: Time,
+    /// The backoff before the next attempt, if this one fails.
+    delay: TimeSpan,
+}
+
+impl ColocationAttempt {
+    fn retry_at(&self) -> Time {
+        self.at + self.delay
+    }
 }
 
 #[derive(Debug)]
@@ -91,8 +108,7 @@ pub(crate) struct ReplicationController {
     /// no longer listed here, its deadline is canceled.
     active_conditions: SortedSet<(Location, Condition)>,
     rejections: Vec<(NodeKey, Rejection, Time)>,
-    /// The primary copy of each volume when this controller last tried to colocate it.
-    colocation_attempts: SortedMap<VolumeName, Location>,
+    colocation_attempts: SortedMap<VolumeName, ColocationAttempt>,
     orders: OrderSender,
     follows_recovery: bool,
 }
@@ -162,9 +178,10 @@ impl Controller for ReplicationController {
 
     fn next_due(&self, slots: &Slots, _: &ClusterView) -> Option<Time> {
         let rejections = self.rejections.iter().map(|(.., until)| *until);
-        slots.next_deadline(
-            self.deadlines.values().copied().chain(rejections).chain(self.orders.next_due()),
-        )
+        let retries = self.colocation_attempts.values().map(ColocationAttempt::retry_at);
+        let deadlines = self.deadlines.values().copied();
+        slots
+            .next_deadline(deadlines.chain(rejections).chain(retries).chain(self.orders.next_due()))
     }
 
     fn waits_for_change(&self, slots: &Slots) -> bool {
@@ -194,7 +211,6 @@ impl ReplicationController {
     fn has_timed_out(&mut self, now: Time, copy: Location, condition: Condition) -> bool {
         let timeout = match condition {
             Condition::ReplicaDisconnected => REPLACEMENT_DELAY,
-            Condition::ColocationFailed => REJECTION_TTL,
             Condition::GrowthBlocked => GROWTH_TIMEOUT,
             Condition::NodeRemoved => REMOVED_NODE_DELAY,
             Condition::DaemonMissing | Condition::FailoverBlocked | Condition::NoCapacity => {
@@ -586,18 +602,22 @@ impl ReplicationController {
         for group in groups {
             let Some((to, strays)) = plan_colocation(slots, cluster, &group) else { continue };
             let first = pairs(slots, cluster, &strays)[0].current;
-            let is_retry = self.colocation_attempts.get(&strays[0]) == Some(&first);
-            let has_failed = is_retry && slots.assignment.volumes[&strays[0]].failure.is_some();
-            if has_failed && !self.has_timed_out(slots.now, first, Condition::ColocationFailed) {
-                continue;
-            }
-            // An attempt would fail at once, and delay the next one beyond the rejection.
-            if self.rejections.iter().any(|(node, ..)| *node == to) {
-                continue;
-            }
+            let last =
+                self.colocation_attempts.get(&strays[0]).filter(|last| last.primary == first);
+            let delay = match last {
+                Some(last) if slots.assignment.volumes[&strays[0]].failure.is_some() => {
+                    if slots.now < last.retry_at() {
+                        continue;
+                    }
+                    // The service is down, so the node gets another chance before its rejection ends.
+                    self.rejections.retain(|(node, ..)| *node != to);
+                    last.delay.times(2).min(REJECTION_TTL)
+                }
+                _ => COLOCATION_DELAY_MIN,
+            };
 
-            self.colocation_attempts.insert(strays[0].clone(), first);
-            self.deadlines.remove(&(first, Condition::ColocationFailed));
+            let attempt = ColocationAttempt { primary: first, at: slots.now, delay };
+            self.colocation_attempts.insert(strays[0].clone(), attempt);
             for name in &strays {
                 volume_mut(slots, name).failure = None;
                 replica_mut(slots, name).switchover =
