@@ -74,6 +74,7 @@ impl Membership {
 
     fn handle_input(&mut self, input: Input) {
         match input {
+            _ if self.phase == Phase::Terminated => {}
             Input::Timer => {}
             Input::Message { from, message } => self.handle_message(from, message),
             Input::AgentMessage { from, message } => self.handle_agent_message(from, message),
@@ -116,7 +117,7 @@ impl Membership {
                 }
                 return;
             }
-            Phase::Leaving { deadline } if deadline <= now => self.depart(),
+            Phase::Leaving { deadline } if deadline <= now => return self.depart(),
             Phase::Member | Phase::Leaving { .. } => {}
         }
 
