@@ -145,9 +145,9 @@ fn is_established(slots: &Slots, bundle: BundleId) -> bool {
     slots.assignment.bundles.get(&bundle).is_some_and(|entry| entry.is_established)
 }
 
-/// Returns the gates that are reserved for a service whose volumes are failing over or moving, and
-/// until when. A release that has never been ready must not take such a gate, because it could hold
-/// it until its start timeout.
+/// Returns the gates that are reserved for an interrupted service with volumes, and until when. A
+/// release that has never been ready must not take such a gate during the volume failover, because
+/// it could hold the gate until its start timeout.
 fn reservations(slots: &Slots) -> impl Iterator<Item = (&SystemName, Time)> {
     slots.interrupted.iter().filter_map(|(bundle, since)| {
         let until = *since + RESERVATION_PERIOD;

@@ -65,7 +65,7 @@ const FAILOVER_TIMEOUT: TimeSpan = TimeSpan::secs(5);
 /// How long to avoid placing a volume replica on a node that has failed to host one.
 const REJECTION_TTL: TimeSpan = TimeSpan::secs(60);
 
-/// Initial backoff after a failed attempt to bring the volumes of a service together.
+/// Initial backoff after a failed attempt to colocate a service's volumes.
 const COLOCATION_DELAY_MIN: TimeSpan = TimeSpan::secs(10);
 
 /// How long a replica may keep its volume from growing before it is replaced. A daemon restart takes
@@ -87,15 +87,10 @@ enum Condition {
 #[derive(Debug)]
 struct ColocationAttempt {
     primary: Location,
-    at: Time,
     /// The backoff before the next attempt, if this one fails.
     delay: TimeSpan,
-}
-
-impl ColocationAttempt {
-    fn retry_at(&self) -> Time {
-        self.at + self.delay
-    }
+    /// Set once the attempt has failed.
+    retry_at: Option<Time>,
 }
 
 #[derive(Debug)]
@@ -178,7 +173,7 @@ impl Controller for ReplicationController {
 
     fn next_due(&self, slots: &Slots, _: &ClusterView) -> Option<Time> {
         let rejections = self.rejections.iter().map(|(.., until)| *until);
-        let retries = self.colocation_attempts.values().map(ColocationAttempt::retry_at);
+        let retries = self.colocation_attempts.values().filter_map(|last| last.retry_at);
         let deadlines = self.deadlines.values().copied();
         slots
             .next_deadline(deadlines.chain(rejections).chain(retries).chain(self.orders.next_due()))
@@ -602,21 +597,20 @@ impl ReplicationController {
         for group in groups {
             let Some((to, strays)) = plan_colocation(slots, cluster, &group) else { continue };
             let first = pairs(slots, cluster, &strays)[0].current;
-            let last =
-                self.colocation_attempts.get(&strays[0]).filter(|last| last.primary == first);
-            let delay = match last {
-                Some(last) if slots.assignment.volumes[&strays[0]].failure.is_some() => {
-                    if slots.now < last.retry_at() {
+            let has_failed = slots.assignment.volumes[&strays[0]].failure.is_some();
+            let delay = match self.colocation_attempts.get_mut(&strays[0]) {
+                Some(last) if has_failed && last.primary == first => {
+                    if slots.now < *last.retry_at.get_or_insert(slots.now + last.delay) {
                         continue;
                     }
-                    // The service is down, so the node gets another chance before its rejection ends.
+                    // The service is down, so do not wait for the node's rejection to expire.
                     self.rejections.retain(|(node, ..)| *node != to);
                     last.delay.times(2).min(REJECTION_TTL)
                 }
                 _ => COLOCATION_DELAY_MIN,
             };
 
-            let attempt = ColocationAttempt { primary: first, at: slots.now, delay };
+            let attempt = ColocationAttempt { primary: first, delay, retry_at: None };
             self.colocation_attempts.insert(strays[0].clone(), attempt);
             for name in &strays {
                 volume_mut(slots, name).failure = None;
