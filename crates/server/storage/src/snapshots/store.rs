@@ -138,9 +138,9 @@ impl Snapshots {
         selector: &str,
         dir: &Path,
     ) -> anyhow::Result<()> {
+        let _permit = self.restores.acquire().await?;
         let (found, list) = self.read_with_offsite(volume).await?;
         let taken_at = list.find(selector)?.taken_at;
-        let _permit = self.restores.acquire().await?;
 
         // If the snapshot is damaged on the nodes, its off-site copy may still be intact.
         let mut failures = Vec::new();
