@@ -600,6 +600,8 @@ pub(crate) struct Node {
     pub(crate) open_since: Option<Time>,
     /// Time at which the node last became reachable.
     pub(crate) returned_at: Option<Time>,
+    /// Time since which the node has been neither reachable nor down.
+    unresponsive_since: Option<Time>,
     pub(crate) has_reported: bool,
     pub(crate) offer: Offer,
     /// Revision of the last report that listed all of the node's instances.
@@ -621,6 +623,10 @@ const FLAPPING_WINDOW: TimeSpan = TimeSpan::secs(60);
 
 /// How long a flapping node must stay up before it receives instances again.
 const FLAPPING_COOLDOWN: TimeSpan = TimeSpan::secs(10);
+
+/// How long updates wait for an unresponsive node. A node behind a lossy link can stay unreachable
+/// without ever being declared down.
+const UPDATE_PAUSE_MAX: TimeSpan = TimeSpan::secs(20);
 
 impl ClusterView {
     pub fn new(role_matching: RoleMatching) -> ClusterView {
@@ -719,6 +725,17 @@ impl ClusterView {
         assigned.phase == Phase::Running
             && self.is_reachable(&assigned.node)
             && reported.is_some_and(|instance| instance.state == InstanceState::Ready)
+    }
+
+    /// Returns until when updates must wait, because a running instance is on a node that has
+    /// stopped responding but is not down yet. The instance may still be serving requests, and an
+    /// update would stop it before its replacement is ready.
+    pub(crate) fn updates_paused_until(&self, now: Time, assignment: &Assignment) -> Option<Time> {
+        let running =
+            assignment.instances().filter(|(_, assigned)| assigned.phase == Phase::Running);
+        let since =
+            running.filter_map(|(_, assigned)| self.nodes.get(&assigned.node)?.unresponsive_since);
+        since.map(|at| at + UPDATE_PAUSE_MAX).filter(|until| now < *until).max()
     }
 
     /// Returns all reported copies of a volume, including those on nodes that are down.
@@ -1075,6 +1092,7 @@ impl Node {
             flapping_until: None,
             open_since: None,
             returned_at: None,
+            unresponsive_since: None,
             has_reported: false,
             offer: Offer::default(),
             last_full_report: Revision::default(),
@@ -1103,6 +1121,8 @@ impl Node {
         if is_new && status == NodeStatus::Reachable {
             self.returned_at = Some(now);
         }
+        let is_unresponsive = matches!(status, NodeStatus::Unreachable | NodeStatus::Restarting);
+        self.unresponsive_since = is_unresponsive.then(|| self.unresponsive_since.unwrap_or(now));
         self.status = status;
     }
 

@@ -402,6 +402,16 @@ impl Projects {
         for goal in &goals {
             planned_mut(slots, goal.release);
         }
+
+        let is_pending =
+            |goal: &Goal| goal.scale > 0 && progress(slots, goal.release) == Progress::Waiting;
+        if goals.iter().any(is_pending)
+            && !self.only_scales(slots)
+            && cluster.updates_paused_until(slots.now, &slots.assignment).is_some()
+        {
+            return Ok(());
+        }
+
         let mut unblocked = self.unblocked_goals(slots, cluster, &goals);
         // Start numbered replicas that are down first, because the rollouts of the other replicas
         // wait for them.
@@ -479,6 +489,11 @@ impl Projects {
         Ok(())
     }
 
+    fn only_scales(&self, slots: &Slots) -> bool {
+        self.current_request(slots)
+            .is_some_and(|apply| apply.kind == ApplyKind::Scale && !apply.changes_definition)
+    }
+
     fn has_goal_failed(&self, goal: &Goal) -> bool {
         self.failures.iter().any(|failure| failure.release() == Some(goal.release))
     }
@@ -496,9 +511,7 @@ impl Projects {
         let mut unblocked = Vec::new();
 
         let needed_until_stopped = dependencies_of_stopping(slots, goals);
-        let only_scales = self
-            .current_request(slots)
-            .is_some_and(|apply| apply.kind == ApplyKind::Scale && !apply.changes_definition);
+        let only_scales = self.only_scales(slots);
 
         for goal in waiting.clone() {
             let is_resized =

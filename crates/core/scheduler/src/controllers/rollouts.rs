@@ -276,13 +276,18 @@ impl Controller for Rollouts {
         results.into_iter().map(Effect::EndRollout).collect()
     }
 
-    fn next_due(&self, slots: &Slots, _: &ClusterView) -> Option<Time> {
+    fn next_due(&self, slots: &Slots, cluster: &ClusterView) -> Option<Time> {
+        // Deployments resume at the same time as rollouts.
+        let has_updates = !self.requests.is_empty() || slots.assignment.is_applying();
+        let resume = has_updates
+            .then(|| cluster.updates_paused_until(slots.now, &slots.assignment))
+            .flatten();
         let repeat = self.results_written_at.map(|at| at + RESEND_INTERVAL);
         let deadlines = slots
             .assignment
             .active_rollouts()
             .filter_map(|rollout| Some(self.trackers.get(&rollout.id)?.deadlines(rollout)));
-        slots.next_deadline(deadlines.flatten().chain(repeat))
+        slots.next_deadline(deadlines.flatten().chain(repeat).chain(resume))
     }
 }
 
@@ -298,9 +303,7 @@ impl Rollouts {
         for rollout in active.cloned().collect::<Vec<_>>() {
             self.advance(slots, cluster, requested, rollout);
         }
-        while let Some(rollout) =
-            self.start_next(slots.highest_since, cluster, requested, &slots.assignment)
-        {
+        while let Some(rollout) = self.start_next(slots, cluster, requested) {
             self.advance(slots, cluster, requested, rollout);
         }
     }
@@ -354,16 +357,17 @@ impl Rollouts {
     }
 
     /// Creates the next rollout that can start. The steps of a deployment run in parallel, and all
-    /// other rollouts one at a time. `since` is the logical timestamp of the newest instance.
+    /// other rollouts one at a time.
     fn start_next(
         &self,
-        since: u64,
+        slots: &Slots,
         cluster: &ClusterView,
         requested: &DesiredState,
-        assignment: &Assignment,
     ) -> Option<Rollout> {
+        let assignment = &slots.assignment;
         let is_busy = assignment.is_applying()
-            || assignment.rollouts.iter().any(|rollout| self.is_active(rollout));
+            || assignment.rollouts.iter().any(|rollout| self.is_active(rollout))
+            || cluster.updates_paused_until(slots.now, assignment).is_some();
         let last = assignment.rollouts.last();
         let mut earlier =
             last.map_or_else(Vec::new, |previous| [&previous.earlier[..], &[previous.id]].concat());
@@ -409,7 +413,7 @@ impl Rollouts {
             stage,
             replaced: 0,
             is_paused: false,
-            since,
+            since: slots.highest_since,
             commands: 0,
             requests: [0; 2],
             earlier,

@@ -111,6 +111,28 @@ fn a_project_heals_around_a_poison_record_and_deploys_after_the_upgrade() {
 }
 
 #[test]
+fn a_failed_deployment_does_not_stop_an_instance_whose_daemon_is_restarting() {
+    let mut sim = Sim::with_seed(3).start();
+    let mut project = prepare(&mut sim, "");
+    let old = project.releases["front"].0;
+    project.releases = [("front", (old, 1))].into();
+    assert_eq!(apply(&mut sim, &project), ApplyResult::Succeeded);
+    project.releases.insert("front", (sim.publish_service(0, "front", true), 1));
+    sim.run(secs(2));
+
+    let (node, _) = sim.instances_on(&[0, 1, 2], old)[0];
+    let request = sim.apply_request(&project.releases, project.secret);
+    sim.kill_daemon(node);
+    sim.run(secs(3));
+    let id = sim.apply((node + 1) % 3, request).expect("the deployment is admitted");
+    sim.run(secs(3));
+    sim.start_daemon(node);
+
+    assert!(matches!(finish(&mut sim, id), ApplyResult::RolledBack(_)));
+    assert_eq!((sim.starts(old).len(), sim.ready(old)), (1, 1), "{}", sim.timeline());
+}
+
+#[test]
 fn failed_service_rolls_back_whole_project_without_rerunning_jobs() {
     let (mut sim, first) = running_project(3);
     let mut second = prepare(&mut sim, "front");

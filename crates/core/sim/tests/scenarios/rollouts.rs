@@ -4,7 +4,7 @@
 use conduct_model::runtime::ExitStatus;
 use conduct_model::{BundleId, RequestId, Strategy, SystemName, TimeSpan, Traffic};
 use conduct_node::{
-    Command, FinishedRollout, RolloutFailure, RolloutRequest, RolloutResult, rollout_name,
+    Command, FinishedRollout, RolloutFailure, RolloutRequest, RolloutResult, Status, rollout_name,
 };
 use conduct_sim::{Pause, Request, Sim, SimTime, Start, World, bundle, millis, secs};
 
@@ -125,6 +125,61 @@ fn crashing_or_hanging_release_leaves_old_instances_running() {
         assert!(matches!(finish(&mut sim, id, &[old], 3, limit), RolloutResult::RolledBack(_)));
         assert_eq!((sim.starts(old).len(), sim.running_of(new).count()), (3, 0));
     }
+}
+
+#[test]
+fn a_broken_release_does_not_stop_an_instance_whose_daemon_is_restarting() {
+    let (mut sim, old, new) = releases(1, Start::NeverReady);
+    let (node, _) = sim.instances_on(&[0, 1, 2], old)[0];
+    let other = (node + 1) % 3;
+    sim.kill_daemon(node);
+    sim.run(secs(3));
+
+    let view = sim.view(other).expect("the daemon is running");
+    let (command, id) =
+        sim.rollout_command(&view, new, |request| request.plan.deadline = TimeSpan::secs(20));
+    sim.command(other, command);
+    sim.run(secs(2));
+    sim.start_daemon(node);
+
+    assert!(matches!(finish(&mut sim, id, &[old], 1, secs(30)), RolloutResult::RolledBack(_)));
+    assert_eq!(sim.starts(old).len(), 1);
+}
+
+#[test]
+fn a_rollout_that_begins_as_a_node_fails_needs_only_the_remaining_nodes() {
+    let mut sim = Sim::with_seed(5).start();
+    let old = sim.load(bundle("web").scale(3));
+    let new = sim.load(bundle("web").scale(0));
+    sim.run(secs(1));
+    sim.power_off(2);
+    sim.run(secs(4));
+
+    let id = deploy(&mut sim, new, |_| ());
+
+    assert_eq!(finish(&mut sim, id, &[old, new], 2, secs(20)), RolloutResult::Succeeded);
+}
+
+#[test]
+fn a_node_that_keeps_flapping_does_not_block_a_rollout() {
+    let (mut sim, _, new) = releases(3, ready_after(200));
+    let flap = |sim: &mut Sim| {
+        sim.partition(&[2], &[0, 1]);
+        sim.run(secs(2));
+        sim.heal();
+        sim.run(secs(1));
+    };
+    for _ in 0..3 {
+        flap(&mut sim);
+    }
+
+    deploy(&mut sim, new, |_| ());
+    for _ in 0..7 {
+        flap(&mut sim);
+        assert_eq!(sim.member_status(0, 2), Some(Status::Unreachable));
+    }
+
+    assert!(sim.ready(new) > 0, "{}", sim.timeline());
 }
 
 #[test]
