@@ -612,6 +612,11 @@ impl Fault {
         self.end = Some(Arc::new(action));
         self
     }
+
+    pub(crate) fn disable(&mut self) {
+        self.begin = Arc::new(|_| {});
+        self.end = None;
+    }
 }
 
 impl fmt::Display for Fault {

@@ -395,7 +395,7 @@ fn compare_runs(plan: &Plan, first: &Report) -> Option<Violation> {
     if !plan.has_clock_faults() {
         return None;
     }
-    let baseline = run(&plan.without_clock_faults(), Recording::Nothing, None);
+    let baseline = run(&plan.without_clock_jumps(), Recording::Nothing, None);
     let same = compare_decisions(&baseline.decisions, &first.decisions, first.first_skew_at);
     let rule = "no decision depends on wall clocks";
     same.err().map(|message| Violation { rule, at, message })

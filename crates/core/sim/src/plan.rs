@@ -87,10 +87,13 @@ impl Plan {
         self.selected_faults().any(|(_, fault)| fault.kind == "clock")
     }
 
+    /// Returns a plan that differs only in that no clock jumps. The clock faults stay scheduled,
+    /// because volumes grow whenever a fault begins.
     #[must_use]
-    pub fn without_clock_faults(&self) -> Plan {
-        let others = self.selected_faults().filter(|(_, fault)| fault.kind != "clock");
-        self.with_only(others.map(|(n, _)| n).collect())
+    pub fn without_clock_jumps(&self) -> Plan {
+        let mut plan = self.clone();
+        plan.faults.iter_mut().filter(|fault| fault.kind == "clock").for_each(Fault::disable);
+        plan
     }
 
     /// Minimizes the set of faults for which `fails` returns true by removing progressively smaller

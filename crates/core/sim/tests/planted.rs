@@ -231,7 +231,7 @@ fn detects_acknowledgment_in_minority_partition() {
 #[test]
 fn detects_timeout_that_depends_on_wall_clock() {
     let plan = plan_with_clock_jumps(5, 1, &[]);
-    let baseline = plan.without_clock_faults();
+    let baseline = plan.without_clock_jumps();
     let compare = |bug| {
         let decide = |plan| run(plan, Recording::Nothing, bug).decisions;
         compare_decisions(&decide(&baseline), &decide(&plan), None)

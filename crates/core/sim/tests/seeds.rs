@@ -87,6 +87,15 @@ fn wall_clock_jumps_do_not_affect_decisions() {
     let plan = plan_with_clock_jumps(5, 2, &["kill"]);
     let jumping = run_plan(&plan);
     assert!(jumping.first_skew_at.is_none() && jumping.decisions.len() > 10);
-    let baseline = run_plan(&plan.without_clock_faults());
+    let baseline = run_plan(&plan.without_clock_jumps());
     assert_eq!(compare_decisions(&baseline.decisions, &jumping.decisions, None), Ok(()));
+}
+
+#[test]
+fn volumes_grow_at_the_same_times_with_and_without_clock_jumps() {
+    let plan = Plan::generate(283_480, 3, mins(1), None);
+    let jumping = run_plan(&plan);
+    let baseline = run_plan(&plan.without_clock_jumps());
+    let until = jumping.first_skew_at;
+    assert_eq!(compare_decisions(&baseline.decisions, &jumping.decisions, until), Ok(()));
 }
