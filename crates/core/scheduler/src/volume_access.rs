@@ -362,18 +362,18 @@ impl<'a> ReplicaPair<'a> {
     }
 
     /// Returns whether the replica has received every acknowledged write. That includes a replica on
-    /// which DRBD continued when the primary's disk failed after a resync, once the primary confirms
-    /// that it cannot write alone.
+    /// which DRBD continued when the primary's disk failed, just after a resync or just before the
+    /// replica was to be replaced. The primary must first confirm that it cannot write alone.
     fn is_secondary_current(&self) -> bool {
         match self.replica.sync_state {
             SyncState::Current => true,
-            SyncState::Outdated | SyncState::Joining => {
+            SyncState::Outdated | SyncState::Joining | SyncState::Detaching => {
                 self.secondary().is_some_and(|state| state.device.has_newer_data)
                     && self.primary().is_some_and(|state| {
                         matches!(state.device.disk, Disk::Failed | Disk::Unverified)
                     })
             }
-            SyncState::Blank | SyncState::Compared | SyncState::Detaching => false,
+            SyncState::Blank | SyncState::Compared => false,
         }
     }
 

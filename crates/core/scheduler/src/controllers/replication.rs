@@ -10,8 +10,8 @@
 //!
 //! The primary accepts unreplicated writes only while the replica is `Blank` or `Outdated`, and the
 //! copies swap roles only while it is `Current`. A quorum persists each decision before any node
-//! sees it, so these two periods never overlap. The exception is a primary whose disk fails just
-//! after a resync: it cannot write alone, and yields to the replica on which DRBD continued.
+//! sees it, so these two periods never overlap. The exception is a primary whose disk fails while
+//! the copies are in sync: it cannot write alone, and yields to the replica on which DRBD continued.
 //!
 //! A failover takes two decisions. First the copies swap roles. The old primary is marked outdated
 //! only after the new one reports that it is intact and has no peer, so promoting an unusable copy

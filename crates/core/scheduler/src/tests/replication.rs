@@ -528,8 +528,11 @@ impl Checker {
         let replica = self.replica(state);
         let copy = replica.copy.and_then(|copy| state.find(copy.epoch.number));
         let device = copy.map(|copy| state.copies[copy].drbd.device());
-        let must_fail_over = matches!(replica.sync_state, SyncState::Outdated | SyncState::Joining)
-            && device.is_some_and(|device| device.has_newer_data && device.disk == Disk::Whole);
+        let must_fail_over = matches!(
+            replica.sync_state,
+            SyncState::Outdated | SyncState::Joining | SyncState::Detaching
+        ) && device
+            .is_some_and(|device| device.has_newer_data && device.disk == Disk::Whole);
 
         state.damage == Damage::Overlapping
             && !must_fail_over
