@@ -528,6 +528,15 @@ impl VolumeWait {
                 "must wait for its replica on {}. If this persists: conduct volume show {volume}",
                 name(*node)
             ),
+            VolumeProblem::NoReplica(rejections)
+                if let [(node, reason @ Rejection::NodeTypeMismatch)] = rejections.as_slice() =>
+            {
+                format!(
+                    "needs a second copy, but {} {reason}. Add a node, or move the volume: \
+                     conduct volume move {volume}",
+                    name(*node)
+                )
+            }
             VolumeProblem::NoReplica(rejections) => {
                 let each =
                     rejections.iter().map(|(node, reason)| format!("; {} {reason}", name(*node)));

@@ -124,6 +124,7 @@ fn recover(world: &mut World) {
     for repeat_after in [FIRST_RESEND_DELAY, SECOND_RESEND_DELAY] {
         if world.run_until(healed_at + repeat_after) {
             world.resend_unknown(nodes[0]);
+            world.move_unreplicable_volumes(nodes[0]);
         }
     }
     world.run_until(healed_at + RECOVERY_DURATION + world.profile_delay());

@@ -5,7 +5,7 @@
 //! write, so checkers can detect any write that was lost when a volume moved.
 
 use conduct_model::runtime::{RuntimeEvent, VolumeEvent, VolumeOrder};
-use conduct_model::{InstanceId, VolumeCopy, VolumeId};
+use conduct_model::{InstanceId, SortedSet, VolumeCopy, VolumeId};
 use conduct_node::{Command, Input, VolumeAction, VolumeRequest};
 
 use crate::bugs::Bug;
@@ -232,6 +232,22 @@ impl World {
         self.volumes.released.extend(released);
 
         Command::set(&volume.to_string(), &VolumeRequest { based_on, action })
+    }
+
+    /// Moves each volume whose node cannot replicate it, if `conduct why` on `node` advises that.
+    pub(crate) fn move_unreplicable_volumes(&mut self, node: usize) {
+        let now = self.machines[node].clock.read(self.now);
+        let diagnose = |id: &_| self.node(node)?.diagnose(now, *id)?();
+        let waits = self.history.bundles.keys().filter_map(diagnose).flat_map(|found| found.waits);
+        let advised = waits.filter_map(|wait| {
+            wait.split_once("or move the volume: conduct volume move ")?.1.parse().ok()
+        });
+
+        for volume in advised.collect::<SortedSet<VolumeId>>() {
+            let action = VolumeAction::Move { node: None, size_bytes: None };
+            let command = self.volume_command(node, &volume, action);
+            self.send_change(node, command);
+        }
     }
 
     /// Moves or restores a random volume through a random node, or cancels such an operation.

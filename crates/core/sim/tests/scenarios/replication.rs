@@ -582,7 +582,7 @@ fn a_volume_on_the_only_agent_stays_in_use_and_is_replicated_after_a_move() {
     sim.ok(0, new, Request::Scale(1));
     sim.run(secs(30));
     assert_eq!(sim.ready_on(&[agent], old), 1, "{}", sim.timeline());
-    assert!(sim.timeline().contains("has no suitable peer"), "{}", sim.timeline());
+    assert!(sim.timeline().contains("or move the volume"), "{}", sim.timeline());
 
     sim.ok(0, old, Request::Scale(0));
     move_to(&mut sim, 1);
