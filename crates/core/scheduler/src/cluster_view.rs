@@ -727,9 +727,9 @@ impl ClusterView {
             && reported.is_some_and(|instance| instance.state == InstanceState::Ready)
     }
 
-    /// Returns until when updates must wait, because a running instance is on a node that has
-    /// stopped responding but is not down yet. The instance may still be serving requests, and an
-    /// update would stop it before its replacement is ready.
+    /// Returns the time until which updates must wait, because a running instance is on a node that
+    /// has stopped responding but is not down yet. The instance may still be serving requests, and
+    /// an update would stop it before its replacement is ready.
     pub(crate) fn updates_paused_until(&self, now: Time, assignment: &Assignment) -> Option<Time> {
         let running =
             assignment.instances().filter(|(_, assigned)| assigned.phase == Phase::Running);
