@@ -1148,6 +1148,11 @@ impl VolumeReplica {
             && self.switchover.is_some_and(|switchover| switchover.is_unmounting)
     }
 
+    /// Returns whether the replica is a former primary whose disk failed.
+    pub(crate) fn has_failed_as_primary(&self) -> bool {
+        self.copy.zip(self.failure.as_ref()).is_some_and(|(copy, (node, _))| copy.node == *node)
+    }
+
     /// Detaches the replica and returns its location. The primary continues unreplicated until a
     /// new replica is placed.
     pub(crate) fn take_copy(&mut self) -> Option<Location> {

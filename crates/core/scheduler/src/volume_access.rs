@@ -367,6 +367,8 @@ impl<'a> ReplicaPair<'a> {
     fn is_secondary_current(&self) -> bool {
         match self.replica.sync_state {
             SyncState::Current => true,
+            // Its claim to have newer data may date from before its disk failed.
+            _ if self.replica.has_failed_as_primary() => false,
             SyncState::Outdated | SyncState::Joining | SyncState::Detaching => {
                 self.secondary().is_some_and(|state| state.device.has_newer_data)
                     && self.primary().is_some_and(|state| {

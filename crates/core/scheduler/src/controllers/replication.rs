@@ -701,7 +701,9 @@ impl ReplicationController {
         let number = highest_epoch_number(cluster, (&slots.system, name), volume).saturating_add(1);
         let epoch = VolumeEpoch { number, nonce: self.rng.next_u64() as u32 };
         volume_mut(slots, name).last_number = number;
-        replica_mut(slots, name).copy = Some(Location { node, epoch });
+        let replica = replica_mut(slots, name);
+        replica.copy = Some(Location { node, epoch });
+        replica.failure.take_if(|(failed, _)| *failed == node);
         publish(slots, name, VolumeDecision::Replicating(node));
     }
 }
@@ -956,6 +958,7 @@ fn swap_roles(slots: &mut Slots, cluster: &ClusterView, name: &VolumeName) {
         // The failed disk may not have recorded the end of the resync, and would then claim to be
         // ahead after a reboot.
         replica.sync_state = SyncState::Detaching;
+        replica.failure = current.map(|old| (old.node, "its disk has failed".into()));
     }
     std::mem::swap(current, &mut replica.copy);
     replica.switchover = None;

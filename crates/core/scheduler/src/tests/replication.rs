@@ -45,6 +45,34 @@ fn replication_survives_overlapping_faults() {
     check(Network::Prompt, 2);
 }
 
+/// The DRBD model records the end of a resync atomically, so the search cannot reach this case.
+#[test]
+fn a_former_primary_that_claims_newer_data_after_its_disk_failed_is_not_promoted() {
+    let mut checker = Checker::new(Network::Prompt, None);
+    checker.volumes[0].replica = Some(VolumeReplica {
+        copy: Some(Location { node: checker.nodes[1], epoch: epoch(2) }),
+        sync_state: SyncState::Outdated,
+        link: LATEST_LINK,
+        size_bytes: SIZE_BYTES,
+        ..VolumeReplica::default()
+    });
+    let mut state = Checker::initial_state();
+    state.copies.push(LocalCopy { number: 2, node: 1, ..state.copies[0].clone() });
+    checker.decide(&mut state, Trigger::Report);
+
+    for failed in [0, 1] {
+        for copy in &mut state.copies {
+            let has_newer_data = copy.node != failed;
+            let disk = if has_newer_data { Disk::Whole } else { Disk::Failed };
+            let device = Device { disk, has_newer_data, ..Device::default() };
+            copy.report = Some((copy.in_flight.last().copied(), device));
+        }
+        checker.decide(&mut state, Trigger::Report);
+        let primary = checker.volumes[state.volume].current.unwrap();
+        assert_eq!(primary.node, checker.nodes[1], "after disk {failed} failed");
+    }
+}
+
 fn check(network: Network, faults: usize) {
     let extra = std::env::var("CONDUCT_EXTRA_FAULTS").map_or(0, |count| count.parse().unwrap());
     let mut checker = Checker::new(network, None);
@@ -921,7 +949,9 @@ impl Checker {
         let has_new_link = replica.link != self.replica(state).link;
         replica.link = replica.link.min(LATEST_LINK);
         replica.copy.iter_mut().for_each(|copy| copy.epoch.nonce = 0);
-        replica.failure = None;
+        if !replica.has_failed_as_primary() {
+            replica.failure = None;
+        }
         volume.failure = None;
         Decision {
             volume: intern(&mut self.volumes, volume),
