@@ -721,9 +721,15 @@ impl ClusterView {
     }
 
     pub(crate) fn is_ready(&self, assigned: &AssignedInstance) -> bool {
+        self.is_reachable(&assigned.node) && self.may_be_serving(assigned)
+    }
+
+    /// Returns whether the instance was last reported as ready, on a node that is not down. Unlike
+    /// [`Self::is_ready`], this includes unresponsive nodes.
+    pub(crate) fn may_be_serving(&self, assigned: &AssignedInstance) -> bool {
         let reported = self.instance(&assigned.node, assigned.instance);
         assigned.phase == Phase::Running
-            && self.is_reachable(&assigned.node)
+            && !self.is_gone(&assigned.node)
             && reported.is_some_and(|instance| instance.state == InstanceState::Ready)
     }
 

@@ -783,7 +783,7 @@ impl Tally {
     }
 
     /// Stops surplus instances. Pending or unready instances stop first, then those on an
-    /// ineligible node, then those on the most crowded node, then the newest.
+    /// unresponsive or ineligible node, then those on the most crowded node, then the newest.
     ///
     /// In a project, instances whose replacement exists stop before the others, and among the others
     /// the highest replica number counts instead of crowding. A replica that runs twice, because its
@@ -837,6 +837,7 @@ impl Tally {
                 (
                     duplicates.contains(&number),
                     assigned.phase == Phase::Pending,
+                    !cluster.may_be_serving(assigned),
                     !cluster.is_ready(assigned),
                     node.map(|node| !is_suitable(cluster, node, &new)),
                     replaced.get(&number),

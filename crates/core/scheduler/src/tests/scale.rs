@@ -1,12 +1,14 @@
 //! Tests for planning which instances to start, stop and move.
 
-use conduct_model::{InstanceId, SortedSet};
+use conduct_model::{InstanceId, SortedSet, Time};
 
 use super::*;
 use crate::assignment::{
     AssignedInstance, Assignment, BundleAssignment, Phase, Slot, SlotContent, SlotId, StopReason,
 };
-use crate::cluster_view::{ClosedReason, Rejection};
+use crate::cluster_view::{
+    ClosedReason, InstanceState, NodeStatus, Rejection, ReportedInstance, Revision,
+};
 use crate::controllers::replicas::{Plan, PlanInput, StartRestrictions, plan};
 
 struct Case {
@@ -121,6 +123,26 @@ fn scale_down_stops_pending_instances_first_then_the_newest() {
     let pending = case.assign(&web, 1, "c", Phase::Pending);
     let reason = StopReason::ScaledDown;
     assert_eq!(case.plan(&mut three_nodes()).stops, [(pending, reason), (newest, reason)]);
+}
+
+#[test]
+fn scale_down_keeps_the_only_ready_instance_while_its_daemon_is_restarting() {
+    let web = Bundle::new("web");
+    let mut case = Case::new(&[(&web, 1)]);
+    let unready = case.assign(&web, 0, "a", Phase::Running);
+    case.assign(&web, 1, "b", Phase::Running);
+    let ready = ReportedInstance {
+        id: InstanceId::from_u128(2),
+        bundle: web.id,
+        state: InstanceState::Ready,
+        revision: Revision::default(),
+        address: None,
+        is_outdated: false,
+    };
+    let mut cluster = three_nodes();
+    cluster.apply_report(node("b"), &offer(1024), &[ready]);
+    cluster.set_status(Time::ZERO, node("b"), NodeStatus::Restarting);
+    assert_eq!(case.plan(&mut cluster).stops, [(unready, StopReason::ScaledDown)]);
 }
 
 #[test]
