@@ -25,8 +25,7 @@ use crate::shared::Shared;
 const ALTERNATIVES_MAX: usize = 3;
 
 /// How long a node waits for its instances to move to other nodes before it leaves the cluster or
-/// shuts down. On timeout it proceeds anyway. In a shutdown, it first stops the remaining instances
-/// itself.
+/// shuts down. On timeout it stops the remaining instances itself.
 const DRAIN_TIMEOUT: TimeSpan = TimeSpan::secs(60);
 
 /// How long a node that is shutting down waits for a planned failover to start. None starts if the
@@ -395,8 +394,12 @@ impl Node {
         }
 
         // The drain also finishes if the handover of archives times out or is impossible.
+        let is_drain_over = match departure.stage {
+            DepartureStage::Draining(deadline) => now >= deadline,
+            _ => departure.stage == DepartureStage::Reporting,
+        };
         if departure.is_leaving
-            && departure.stage == DepartureStage::Reporting
+            && is_drain_over
             && self.shared.config.node_type.is_core()
             && let Some(release) = find_last_copy(&self.shared, &self.archives)
         {
@@ -408,7 +411,12 @@ impl Node {
         match departure.stage {
             DepartureStage::Draining(deadline) => {
                 departure.next_check = now + POLL_INTERVAL;
-                let is_final = now >= deadline || !can_move_instances(&self.shared);
+                // Nothing would manage the remaining instances after this node has left.
+                if departure.is_leaving && is_drain_over && departure.stop_timeout == TimeSpan::ZERO
+                {
+                    departure.stop_timeout = self.instances.begin_shutdown();
+                }
+                let is_final = is_drain_over || !can_move_instances(&self.shared);
                 self.instances.continue_shutdown(&mut self.shared, is_final);
                 let is_handing_over = departure.is_leaving
                     && self.shared.config.node_type.is_core()
@@ -454,6 +462,7 @@ impl Node {
 
     fn cancel_departure(&mut self) {
         self.departure = None;
+        self.instances.cancel_shutdown();
         let node = self.shared.me;
         if self.shared.cluster.drain(&node).is_none() {
             self.shared.publish(EventKind::Draining { node, on: false });

@@ -407,6 +407,10 @@ impl LocalInstances {
         graces.fold(TimeSpan::ZERO, |sum, grace| sum + DRAIN_TIMEOUT + grace + KILL_TIMEOUT)
     }
 
+    pub(crate) fn cancel_shutdown(&mut self) {
+        self.shutdown = None;
+    }
+
     /// Continues a machine shutdown by stopping the instances that no other local instance depends
     /// on. Unless `is_final` is set, an instance keeps running until the scheduler asks to stop it,
     /// so that its replacement can start first.
