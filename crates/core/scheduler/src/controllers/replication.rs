@@ -759,14 +759,20 @@ fn is_replica_blocking_growth(pair: &ReplicaPair<'_>) -> bool {
 /// Tells the replica to reserve as much disk space as the primary has.
 fn follow_primary_size(slots: &mut Slots, cluster: &ClusterView, name: &VolumeName) {
     let Some(pair) = pair(slots, cluster, name) else { return };
-    let Some(state) =
-        pair.primary().filter(|state| state.device.is_mounted && state.device.disk == Disk::Whole)
-    else {
+    let Some(state) = pair.primary().filter(|state| state.device.disk == Disk::Whole) else {
         return;
     };
 
-    // A canceled resize leaves the primary with more than the limit.
-    let reserved = state.device.reserved_bytes.min(pair.limit_bytes().unwrap_or(u64::MAX));
+    let reserved = if state.device.is_mounted {
+        // A canceled resize leaves the primary with more than the limit.
+        state.device.reserved_bytes.min(pair.limit_bytes().unwrap_or(u64::MAX))
+    } else if pair.replica.size_bytes > 0 {
+        // The primary may have grown just before a reboot. It connects before it mounts the volume,
+        // and DRBD rejects a replica that is too small.
+        pair.replica.size_bytes
+    } else {
+        return;
+    };
     let size_bytes = reserved.max(state.device.device_bytes);
     replica_mut(slots, name).size_bytes = size_bytes;
 }
