@@ -301,6 +301,9 @@ impl Node {
         if !self.shared.is_quarantined() {
             return Reply::Rejected(CommandRejection::MajorityPresent);
         }
+        if self.shared.persistence.is_failing() {
+            return Reply::Rejected(CommandRejection::DiskFailed);
+        }
 
         let what = format!("force a majority of {} voters", survivors.len());
         self.shared.publish(EventKind::Requested { what });

@@ -980,6 +980,17 @@ impl World {
                     // recovery.
                     world.machines[node].backup = None;
                     world.coverage.count("voters forced");
+                    // The node reports that it cannot write its state, so the operator repairs it.
+                    if world.machines[node].disk.fault == DiskFault::Broken {
+                        world.schedule_event(
+                            world.now + secs(1),
+                            node,
+                            Requires::Nothing,
+                            |world, node| {
+                                world.set_disk_fault(node, DiskFault::None);
+                            },
+                        );
+                    }
                 }
                 world.schedule_forced_recovery(node);
             },

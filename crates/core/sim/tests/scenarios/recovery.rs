@@ -6,7 +6,7 @@ use conduct_node::{
     Command, CommandRejection, ForceMajority, LateChanges, LateOutcome, Recovery, Reply,
     VolumeAction,
 };
-use conduct_sim::{Request, Sim, bundle, hours, mins, secs};
+use conduct_sim::{DiskFault, Request, Sim, bundle, hours, mins, secs};
 
 use super::replication::{in_sync_replica, load_database, volume};
 
@@ -291,4 +291,17 @@ fn operator_can_promote_replica_on_last_surviving_node() {
     sim.command(db.replica, command);
     sim.run(secs(40));
     assert_eq!(sim.ready_on(&[db.replica], db.id), 1, "{}", sim.timeline());
+}
+
+#[test]
+fn node_that_cannot_write_its_state_rejects_a_forced_majority() {
+    let mut sim = start(1, 3);
+    sim.set_disk_fault(0, DiskFault::Broken);
+    let web = sim.add_bundle(bundle("web"));
+    sim.ok(1, web, Request::Load);
+    sim.run(secs(10));
+    sim.power_off(1);
+    sim.power_off(2);
+    sim.run(secs(20));
+    assert_eq!(force(&mut sim, &[0]), Reply::Rejected(CommandRejection::DiskFailed));
 }
