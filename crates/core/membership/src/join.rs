@@ -181,6 +181,10 @@ impl Membership {
         self.quorum.declared_down_by.clear();
         self.quorum.clear_contact();
         self.voters.clear_round_trips();
+        // Peers ignore the probes of a node that is down, which says nothing about their health.
+        for key in self.failures.keys().copied().collect::<Vec<_>>() {
+            self.reset_refutations_without_ack(&key);
+        }
         let number = number + 1;
         self.write_generation(Generation { number, nonce });
     }
