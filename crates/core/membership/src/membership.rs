@@ -204,6 +204,8 @@ pub enum QuarantineReason {
     QuorumCheckFailed,
     /// The node's process was paused for too long.
     Paused,
+    /// The node discarded its replicated state.
+    StateDropped,
     Starting,
     /// A quorum declared the node down, so it is starting a new generation.
     DeclaredDown,

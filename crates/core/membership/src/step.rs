@@ -89,7 +89,8 @@ impl Membership {
             },
             Input::StatePulled { attempt, from } => self.handle_pulled_state(attempt, from),
             Input::StateLost => self.set_state_lost(true),
-            Input::StateDropped => self.restart_quarantine_exit(),
+            Input::StateDropped if self.is_quarantined() => self.restart_quarantine_exit(),
+            Input::StateDropped => self.quarantine(QuarantineReason::StateDropped),
             Input::Synced { epoch } => self.handle_synced(epoch),
             Input::NeedsLeases(needs) => {
                 self.quorum.needs_leases = needs;

@@ -215,6 +215,7 @@ impl Node {
             Reason::ContactLost => QuarantineReason::ContactLost,
             Reason::QuorumCheckFailed => QuarantineReason::QuorumCheckFailed,
             Reason::Paused => QuarantineReason::Paused,
+            Reason::StateDropped => QuarantineReason::Joining,
             Reason::DeclaredDown => QuarantineReason::DeclaredDown,
             Reason::NotAdmitted => QuarantineReason::Clone,
         };
