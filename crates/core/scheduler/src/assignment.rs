@@ -538,7 +538,8 @@ pub struct VolumeReplica {
     pub size_bytes: u64,
     /// The new size limit, while the volume is being resized.
     pub next_size_bytes: Option<u64>,
-    /// The last node that failed to host the replica, and the reason.
+    /// The last node that failed to host the replica, and the reason. A copy on that node is promoted
+    /// only if it is in sync.
     pub failure: Option<(NodeKey, Arc<str>)>,
 }
 

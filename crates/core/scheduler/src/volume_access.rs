@@ -421,6 +421,12 @@ impl<'a> ReplicaPair<'a> {
             .is_some_and(|state| state.device.has_newer_data)
     }
 
+    /// Returns whether the replica has writes that the primary lacks. A former primary whose disk
+    /// failed can claim so wrongly.
+    pub(crate) fn has_writes_only_on_secondary(&self) -> bool {
+        self.is_secondary_newer() && !self.replica.has_failed_as_primary()
+    }
+
     /// Returns the reason why the volume is unavailable. Called when its primary is down, is
     /// damaged, or has not been verified against the replica.
     fn problem_without_primary(&self) -> VolumeProblem {
@@ -440,7 +446,9 @@ impl<'a> ReplicaPair<'a> {
                     None => VolumeProblem::FailingOver(copy.node),
                 }
             }
-            (_, Some(copy)) if self.is_secondary_newer() => VolumeProblem::NewerReplica(copy),
+            (_, Some(copy)) if self.has_writes_only_on_secondary() => {
+                VolumeProblem::NewerReplica(copy)
+            }
             _ if let Some(problem) = self.unreadable_copy() => problem,
             (Some((_, state)), _) if is_unverified && !state.has_disk_fault() => {
                 VolumeProblem::Changing(node)
@@ -475,7 +483,10 @@ impl<'a> ReplicaPair<'a> {
 
     fn problem(&self) -> Option<VolumeProblem> {
         let node = self.current.node;
-        if self.cluster.is_gone(&node) || self.is_primary_lost() || self.is_secondary_newer() {
+        if self.cluster.is_gone(&node)
+            || self.is_primary_lost()
+            || self.has_writes_only_on_secondary()
+        {
             return Some(self.problem_without_primary());
         }
 

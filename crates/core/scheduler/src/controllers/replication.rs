@@ -651,7 +651,7 @@ impl ReplicationController {
         let is_disconnected =
             pair.primary().is_none_or(|state| state.device.peer == Peer::Disconnected);
         if !is_disconnected
-            || pair.is_secondary_newer()
+            || pair.has_writes_only_on_secondary()
             || matches!(pair.replica.sync_state, SyncState::Joining | SyncState::Current)
         {
             return false;
