@@ -116,7 +116,7 @@ pub enum EventKind {
 /// The reason why a node is quarantined and rejects changes.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum QuarantineReason {
-    /// The node has just started and has not heard from a quorum yet.
+    /// The node has just started or discarded its state, and has not heard from a quorum since.
     Starting,
     /// The node is joining the cluster and has not synced yet.
     Joining,

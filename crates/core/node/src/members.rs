@@ -211,11 +211,10 @@ impl Node {
 
     fn enter_quarantine(&mut self, reason: Reason) {
         let reason = match reason {
-            Reason::Starting => QuarantineReason::Starting,
+            Reason::Starting | Reason::StateDropped => QuarantineReason::Starting,
             Reason::ContactLost => QuarantineReason::ContactLost,
             Reason::QuorumCheckFailed => QuarantineReason::QuorumCheckFailed,
             Reason::Paused => QuarantineReason::Paused,
-            Reason::StateDropped => QuarantineReason::Joining,
             Reason::DeclaredDown => QuarantineReason::DeclaredDown,
             Reason::NotAdmitted => QuarantineReason::Clone,
         };
