@@ -231,7 +231,7 @@ impl Node {
                 shared.step_membership(MembershipInput::Join(seeds));
                 Some(Reply::Done)
             }
-            Command::ForceMajority(force) => Some(self.force_majority(force)),
+            Command::ForceMajority(force) => self.force_majority(client, id, force),
             Command::Leave | Command::Shutdown | Command::StopDaemon => {
                 self.depart(client, id, &command)
             }

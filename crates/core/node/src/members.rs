@@ -291,24 +291,37 @@ impl Node {
     }
 
     /// Forces a new voter set after an operator has confirmed that the other voters are permanently
-    /// lost.
-    pub(crate) fn force_majority(&mut self, force: ForceMajority) -> Reply {
+    /// lost. Success is reported only once the voter set is on disk.
+    pub(crate) fn force_majority(
+        &mut self,
+        client: ClientHandle,
+        request: RequestId,
+        force: ForceMajority,
+    ) -> Option<Reply> {
         let epoch = self.shared.membership.voters().epoch;
         let survivors = force.survivors.into_iter().collect();
         if force.epoch != epoch || !self.shared.membership.may_force_voters(&survivors) {
-            return Reply::Rejected(CommandRejection::NotConfirmed { epoch });
+            return Some(Reply::Rejected(CommandRejection::NotConfirmed { epoch }));
         }
         if !self.shared.is_quarantined() {
-            return Reply::Rejected(CommandRejection::MajorityPresent);
+            return Some(Reply::Rejected(CommandRejection::MajorityPresent));
         }
         if self.shared.persistence.is_failing() {
-            return Reply::Rejected(CommandRejection::DiskFailed);
+            return Some(Reply::Rejected(CommandRejection::DiskFailed));
         }
 
         let what = format!("force a majority of {} voters", survivors.len());
         self.shared.publish(EventKind::Requested { what });
         self.shared.step_membership(Input::ForceVoters(survivors));
-        Reply::Done
+        self.forcing_clients.push((client, request));
+        self.shared.persistence.after_writes(AfterWrite::ForcedVoters);
+        None
+    }
+
+    pub(crate) fn finish_forced_majority(&mut self, reply: &Reply) {
+        for (client, request) in std::mem::take(&mut self.forcing_clients) {
+            self.shared.reply(client, request, reply.clone());
+        }
     }
 
     // Leaving.

@@ -44,7 +44,8 @@ use crate::agent_reports::{AgentRateLimiter, OwnReports};
 use crate::archives::{self, ArchiveReplicator, Archives};
 use crate::confirmations::{Confirmations, Requests};
 use crate::driver::{
-    ArchiveEvent, ClientHandle, Config, Effect, ExitReason, Input, LinkEvent, Profile,
+    ArchiveEvent, ClientHandle, CommandRejection, Config, Effect, ExitReason, Input, LinkEvent,
+    Profile, Reply,
 };
 use crate::event::{EventKind, QuarantineReason};
 use crate::leases::Leases;
@@ -116,6 +117,8 @@ pub struct Node {
     /// The peer addresses that this node has already passed to the network transport.
     pub(crate) addresses: SortedMap<NodeKey, SocketAddr>,
     pub(crate) departure: Option<Departure>,
+    /// Clients that are waiting for a forced voter set to reach the disk.
+    pub(crate) forcing_clients: Vec<(ClientHandle, RequestId)>,
     pub(crate) membership_timer: Time,
     /// When the timer that the node last requested with [`Effect::Arm`] is due.
     timer_deadline: Time,
@@ -297,6 +300,7 @@ impl Node {
             has_left_quarantine: false,
             addresses: SortedMap::new(),
             departure: None,
+            forcing_clients: Vec::new(),
             membership_timer: Time::NEVER,
             timer_deadline: Time::NEVER,
             has_exited: false,
@@ -538,6 +542,7 @@ impl Node {
             AfterWrite::OwnRecords(version) => self.handle_local_writes_stored(version),
             AfterWrite::Synced(epoch) => shared.step_membership(MembershipInput::Synced { epoch }),
             AfterWrite::Requests(system) => self.update_scheduler_requests(system),
+            AfterWrite::ForcedVoters => self.finish_forced_majority(&Reply::Done),
             AfterWrite::FinalReports => self.handle_final_reports_sent(),
             AfterWrite::Confirm(id) => self.confirmations.handle_stored(shared, archives, id),
         }
@@ -644,6 +649,7 @@ impl Node {
         };
         if is_failing {
             self.shared.publish(EventKind::DiskFailing);
+            self.finish_forced_majority(&Reply::Rejected(CommandRejection::DiskFailed));
         } else {
             self.shared.publish(EventKind::DiskRecovered);
             self.invalidate_own_records();

@@ -75,6 +75,8 @@ pub(crate) enum AfterWrite {
     /// This node has persisted every write that was acknowledged before the voter set changed.
     /// Contains the epoch of the new voter set.
     Synced(u64),
+    /// The voter set that an operator forced is persisted.
+    ForcedVoters,
     /// The departing node has sent its final instance reports.
     FinalReports,
     /// A write that is waiting for a quorum has reached the local disk, so this node now counts

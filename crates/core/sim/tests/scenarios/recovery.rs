@@ -296,12 +296,9 @@ fn operator_can_promote_replica_on_last_surviving_node() {
 #[test]
 fn node_that_cannot_write_its_state_rejects_a_forced_majority() {
     let mut sim = start(1, 3);
-    sim.set_disk_fault(0, DiskFault::Broken);
-    let web = sim.add_bundle(bundle("web"));
-    sim.ok(1, web, Request::Load);
-    sim.run(secs(10));
     sim.power_off(1);
     sim.power_off(2);
     sim.run(secs(20));
+    sim.set_disk_fault(0, DiskFault::Broken);
     assert_eq!(force(&mut sim, &[0]), Reply::Rejected(CommandRejection::DiskFailed));
 }
