@@ -698,9 +698,9 @@ impl Membership {
         }
     }
 
-    /// Called when a member acks a probe. Resets the count of how often the member has announced
-    /// that it is alive without acking. If the member was marked unreachable because that count
-    /// reached its limit, it is marked alive again.
+    /// Called when a member acks a probe or this node rejoins. Resets the count of how often the
+    /// member has announced that it is alive without acking. If the member was marked unreachable
+    /// because that count reached its limit, it is marked alive again.
     pub(crate) fn reset_refutations_without_ack(&mut self, key: &NodeKey) {
         if let Some(failures) = self.failures.get_mut(key)
             && std::mem::take(&mut failures.refutations_without_ack) >= REFUTATIONS_WITHOUT_ACK_MAX

@@ -589,7 +589,7 @@ impl fmt::Display for Termination {
                 write!(f, "was not started: its node took more than 3 s to persist the start order")
             }
             Cause::DiskFailing => write!(f, "was abandoned: its node cannot write to its disk"),
-            Cause::Shutdown => write!(f, "was stopped because its node shut down"),
+            Cause::Shutdown => write!(f, "was stopped because its node shut down or left"),
             Cause::Lost => write!(f, "disappeared without an exit status"),
             Cause::ArchiveDamaged => {
                 write!(f, "could not start: its archive is damaged on that node")

@@ -130,8 +130,8 @@ pub(crate) struct LocalInstances {
     /// unreadable. They are handled once this node has synced the cluster state and rebuilt those
     /// records from it. The list stays small, since each instance produces only a few events.
     delayed_events: Vec<RuntimeEvent>,
-    /// Instances that are waiting to be stopped while the machine shuts down, or `None` if it is
-    /// not shutting down. The scheduler's stop commands are collected here so that
+    /// Instances that are waiting to be stopped while the node shuts down or leaves, or else
+    /// `None`. The scheduler's stop commands are collected here so that
     /// [`LocalInstances::continue_shutdown`] can run them in dependency order.
     shutdown: Option<SortedSet<InstanceId>>,
 }
@@ -411,7 +411,7 @@ impl LocalInstances {
         self.shutdown = None;
     }
 
-    /// Continues a machine shutdown by stopping the instances that no other local instance depends
+    /// Continues a shutdown by stopping the instances that no other local instance depends
     /// on. Unless `is_final` is set, an instance keeps running until the scheduler asks to stop it,
     /// so that its replacement can start first.
     pub(crate) fn continue_shutdown(&mut self, shared: &mut Shared, is_final: bool) {
@@ -1034,7 +1034,7 @@ impl LocalInstances {
         });
     }
 
-    /// Stops an instance at the scheduler's request. During a machine shutdown, the stop is
+    /// Stops an instance at the scheduler's request. During a shutdown, the stop is
     /// deferred to respect dependency order.
     fn stop(&mut self, shared: &mut Shared, instance: InstanceId, grace: Option<TimeSpan>) {
         if let Some((local, grace)) = self.instances.get_mut(&instance).zip(grace) {
