@@ -239,7 +239,7 @@ fn database_node(site: &Site) -> usize {
 
 fn move_database(site: &mut Site, to: usize) {
     if database_node(site) != to {
-        site.conduct(to % CORES, &format!("volume move shop/data --to {}", ip(to)));
+        site.move_volume(to % CORES, to);
         site.converge();
     }
 }

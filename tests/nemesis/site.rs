@@ -226,6 +226,18 @@ impl Site {
         self.network.run_on(node, || run(&mut self.command(node, line))).ok().to_owned()
     }
 
+    /// Moves the database volume. A node that was down twice in a row accepts it only after its
+    /// cooldown of 10 s.
+    pub(crate) fn move_volume(&mut self, node: usize, to: usize) {
+        let line = format!("volume move shop/data --to {}", ip(to));
+        self.note(&format!("on n{}: conduct {line}", node + 1));
+        let output = wait(Duration::from_secs(15), "the target has stopped flapping", || {
+            let output = self.network.run_on(node, || run(&mut self.command(node, &line)));
+            holds(!output.stderr.contains("is flapping"), &output).map(|()| output)
+        });
+        output.ok();
+    }
+
     /// Deploys the next release of the web service.
     pub(crate) fn deploy(&mut self, node: usize) {
         self.release += 1;
