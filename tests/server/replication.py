@@ -217,9 +217,9 @@ def clear_kernel_state(node):
 
         # The rest normally disappears with its last user, unless the daemon was still setting it up.
         disk = os.stat(f"/dev/mapper/n{node}").st_rdev
-        for name in map(mapping_name, os.listdir("/sys/block")):
-            if name.startswith(f"conduct-{disk}-"):
-                sh(f"dmsetup remove --deferred --noudevsync {name}", check=False, timeout=60)
+        # A device that has no table yet is not in /sys/block.
+        for name in re.findall(rf"^conduct-{disk}-\S+", sh("dmsetup ls", timeout=60), re.M):
+            sh(f"dmsetup remove --deferred --noudevsync {name}", check=False, timeout=60)
         for device in block_devices(f"/n{node}"):
             if read(f"/sys/block/{device}/loop/autoclear") == "0":
                 sh(f"losetup -d /dev/{device}")
@@ -1115,6 +1115,9 @@ def tear_down():
     pause_writers()
     conduct("down")
     for name in ["postgres", "redis"]:
+        # A restore keeps the copy that it replaces, and so does removing the volume.
+        for copy in volumes()[name]["otherCopies"]:
+            conduct(f"volume remove replicas/{name} --copy {copy['epoch']} --yes")
         conduct(f"volume remove replicas/{name} --no-snapshot --yes")
     until("all devices are gone", lambda: "cs:" not in read("/proc/drbd") and not any(block_devices(f"/n{node}") for node in NODES))
     power_off(*NODES)
