@@ -59,10 +59,16 @@ pub(crate) fn parse_signal(text: &str) -> Option<i32> {
 
 /// Returns whether a process has a handler for a signal, or blocks it to receive it synchronously.
 pub(crate) fn handles_signal(pid: u32, number: i32) -> bool {
+    has_signal_handler(pid, number) || is_in_signal_mask(pid, "SigBlk:", number)
+}
+
+pub(crate) fn has_signal_handler(pid: u32, number: i32) -> bool {
+    is_in_signal_mask(pid, "SigCgt:", number)
+}
+
+fn is_in_signal_mask(pid: u32, field: &str, number: i32) -> bool {
     let status = fs::read_to_string(format!("/proc/{pid}/status")).unwrap_or_default();
-    let mut masks = status
-        .lines()
-        .filter_map(|line| line.strip_prefix("SigCgt:").or(line.strip_prefix("SigBlk:")));
+    let mut masks = status.lines().filter_map(|line| line.strip_prefix(field));
     masks.any(|mask| {
         u128::from_str_radix(mask.trim(), 16).is_ok_and(|bits| bits >> (number - 1) & 1 == 1)
     })

@@ -23,7 +23,8 @@ use crate::container::{CONSOLE_SOCKET, LOG_VARIABLE, STDIN_VARIABLE};
 use crate::error::RuntimeError;
 use crate::expansion::literal_expansion;
 use crate::processes::{
-    INSTANCE_OOM_SCORE, INSTANCE_VARIABLE, handles_signal, signal, signal_by_number,
+    INSTANCE_OOM_SCORE, INSTANCE_VARIABLE, handles_signal, has_signal_handler, signal,
+    signal_by_number,
 };
 use crate::protocol::{ComponentSpec, ContainerSpec, Engine, Hold, ProberSpec, ShimSpec};
 use crate::run_directory::RunDir;
@@ -46,6 +47,9 @@ struct Child {
     main: bool,
     role: Role,
     stop_signal: i32,
+    /// Whether the container's PID 1 had no handler when the stop signal was sent. The kernel
+    /// discards such signals.
+    has_missed_stop_signal: bool,
     is_container: bool,
     has_pre_stop: bool,
     /// PID of the helper process that runs the container's `pre_stop` hooks. The container gets its
@@ -60,13 +64,15 @@ impl Child {
     /// Sends the stop signal to the component. In a container, only PID 1 receives it, as in
     /// Docker. The whole process group receives it if the component is not a container, or if PID 1
     /// would ignore the signal, as a shell does.
-    fn send_stop_signal(&self) {
+    fn send_stop_signal(&mut self) {
         if self.role == Role::ContainerSetup {
             self.signal_group(Signal::SIGTERM as i32);
+            self.has_missed_stop_signal = true;
         } else if self.is_container && handles_signal(self.pid, self.stop_signal) {
             signal_by_number(self.pid as i32, self.stop_signal);
         } else {
             self.signal_group(self.stop_signal);
+            self.has_missed_stop_signal = self.is_container;
         }
     }
 
@@ -177,6 +183,7 @@ impl Children {
                 Role::Application
             },
             stop_signal: component.stop_signal.unwrap_or(Signal::SIGTERM as i32),
+            has_missed_stop_signal: false,
             is_container: creates_container(component),
             has_pre_stop: component.has_pre_stop,
             pre_stop_pid: None,
@@ -231,6 +238,24 @@ impl Children {
         }
     }
 
+    pub(super) fn have_missed_stop_signals(&self) -> bool {
+        self.alive.iter().any(|child| child.has_missed_stop_signal)
+    }
+
+    /// Sends the stop signal again to each PID 1 that has installed a handler since it missed the
+    /// signal. Blocking the signal does not count: an init process that waits for it has received it.
+    pub(super) fn resend_stop_signals(&mut self) {
+        for child in &mut self.alive {
+            if child.has_missed_stop_signal
+                && child.role == Role::Application
+                && has_signal_handler(child.pid, child.stop_signal)
+            {
+                child.has_missed_stop_signal = false;
+                signal_by_number(child.pid as i32, child.stop_signal);
+            }
+        }
+    }
+
     /// Signals the first process of each main component, but not its children.
     pub(super) fn signal_main_components(&self, number: Signal) {
         for child in self.alive.iter().filter(|child| child.main && child.role == Role::Application)
@@ -262,7 +287,7 @@ impl Children {
             };
 
             self.alive
-                .iter()
+                .iter_mut()
                 .filter(|child| child.pre_stop_pid == Some(pid))
                 .for_each(Child::send_stop_signal);
 

@@ -54,8 +54,9 @@ const MEMORY_CHECK_INTERVAL_MILLIS: u64 = 1000;
 
 const SHIM_OOM_SCORE: i32 = -800;
 
-/// Interval at which SIGKILL is repeated until all processes have exited.
-const KILL_RETRY_MILLIS: u64 = 50;
+/// Interval at which a missed stop signal is retried, and at which SIGKILL is repeated until all
+/// processes have exited.
+const SIGNAL_RETRY_MILLIS: u64 = 50;
 
 /// How long a one-off job waits for its client to attach.
 const ATTACH_TIMEOUT_MILLIS: u64 = 60_000;
@@ -431,10 +432,12 @@ impl Shim {
             deadline = deadline.min(paused.next_check_at(boot_millis()));
         }
         if let Some(stopping) = self.stopping {
-            deadline = deadline.min(match stopping.stage {
-                StopStage::Terminating => stopping.kill_at,
-                StopStage::Killing => boot_millis() + KILL_RETRY_MILLIS,
-            });
+            if stopping.stage == StopStage::Terminating {
+                deadline = deadline.min(stopping.kill_at);
+            }
+            if stopping.stage == StopStage::Killing || self.children.have_missed_stop_signals() {
+                deadline = deadline.min(boot_millis() + SIGNAL_RETRY_MILLIS);
+            }
         }
         deadline
     }
@@ -778,6 +781,7 @@ impl Shim {
             return false;
         };
 
+        self.children.resend_stop_signals();
         let remaining = self.remaining_pids();
         if remaining.is_empty() && self.children.have_exited() {
             return true;

@@ -417,6 +417,24 @@ async fn a_container_that_ignores_sigterm_is_killed_with_its_processes() {
 }
 
 #[tokio::test]
+async fn a_container_gets_the_stop_signal_once_it_installs_a_handler() {
+    if !have_containers() {
+        return;
+    }
+
+    // The first signal ends only `sleep`, because PID 1 has no handler yet.
+    let mut host = Host::new().await;
+    let script = "sh -c 'echo up; exec sleep 1000'
+        trap 'exit 9' TERM; while true; do sleep 0.01; done";
+    let (instance, ..) = host.start(script_image_bundle(&host, script, "")).await;
+    host.wait_for_lines(instance, 1).await;
+
+    host.stop(instance, conduct_model::TimeSpan::secs(10));
+    assert_eq!(host.wait_for_exit(instance).await.status, ExitStatus::Code(9));
+    host.wait_for_cleanup().await;
+}
+
+#[tokio::test]
 async fn a_container_keeps_running_without_a_daemon_and_is_adopted() {
     if !have_containers() {
         return;
