@@ -17,7 +17,7 @@ use crate::assignment::{
     truncate_text,
 };
 use crate::quotas::Ledger;
-use crate::start_limit::StartLimit;
+use crate::start_limit::{PREPARATIONS_MAX, STARTS_MAX, StartLimit};
 
 /// The state of an instance as reported by its node.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
@@ -553,6 +553,8 @@ pub struct ClusterView {
     /// Factor by which orders are resent less often, because the cluster is overloaded.
     pub(crate) overload_factor: u64,
     pub(crate) start_limit: StartLimit,
+    /// Separate from `start_limit`, so that a start never waits for work done in advance.
+    pub(crate) prepare_limit: StartLimit,
     /// The last known assignments that have volumes, which other projects may mount.
     pub assignments: SortedMap<SystemName, Arc<Assignment>>,
     /// For each node, the services that must be able to start there after a volume failover.
@@ -640,7 +642,8 @@ impl ClusterView {
             ledger: Ledger { quotas: SortedMap::new(), reserved: SortedMap::new() },
             standby: SortedMap::new(),
             overload_factor: 1,
-            start_limit: StartLimit::default(),
+            start_limit: StartLimit::new(STARTS_MAX),
+            prepare_limit: StartLimit::new(PREPARATIONS_MAX),
             changes: 0,
             new_offers: 0,
             now: Time::ZERO,

@@ -4,7 +4,7 @@
 use std::mem::take;
 use std::sync::Arc;
 
-use conduct_model::{InstanceId, NodeKey, SortedMap, Time};
+use conduct_model::{InstanceId, NodeKey, SortedMap, SortedSet, Time};
 
 use crate::assignment::{AssignedInstance, Assignment, Phase, SlotId, Version};
 use crate::cluster_view::{Action, ClusterView, InstanceState, Order};
@@ -51,7 +51,7 @@ impl Orders {
     pub(crate) fn send(
         &mut self,
         slots: &mut Slots,
-        cluster: &ClusterView,
+        cluster: &mut ClusterView,
     ) -> SortedMap<NodeKey, Vec<Order>> {
         let mut orders: SortedMap<NodeKey, Vec<Order>> = SortedMap::new();
         let Some(version) = self.confirmed else {
@@ -70,6 +70,7 @@ impl Orders {
             }
         }
 
+        release_preparations(slots, cluster);
         let now = slots.now;
         let interval = RESEND_INTERVAL.times(cluster.overload_factor);
         let due = slots.assignment.instances().filter_map(|(id, assigned)| {
@@ -81,6 +82,15 @@ impl Orders {
         });
 
         for (id, assigned, kind) in due.collect::<Vec<_>>() {
+            let is_in_advance = kind == OrderKind::Prepare
+                && assigned.phase == Phase::Pending
+                && slots.memory_mut(id).last_order.is_none();
+            let ClusterView { prepare_limit, overload_factor, .. } = cluster;
+            if is_in_advance
+                && !prepare_limit.admit(now, *overload_factor, &system, assigned.instance)
+            {
+                continue;
+            }
             let Some(action) = build_action(slots, cluster, id, kind) else {
                 continue;
             };
@@ -109,6 +119,17 @@ impl Orders {
         // An overdue order that was not resent is blocked on a state change, so it needs no timer.
         proposed.into_iter().chain(slots.next_deadline(repeats)).min()
     }
+}
+
+/// Stops counting the instances that are no longer being prepared in advance.
+fn release_preparations(slots: &Slots, cluster: &mut ClusterView) {
+    let unprepared = slots.assignment.instances().filter(|(_, assigned)| {
+        let reported = cluster.instance(&assigned.node, assigned.instance);
+        assigned.phase == Phase::Pending
+            && reported.is_none_or(|instance| instance.state == InstanceState::Preparing)
+    });
+    let unprepared: SortedSet<_> = unprepared.map(|(_, assigned)| assigned.instance).collect();
+    cluster.prepare_limit.release(&slots.system, |instance| !unprepared.contains(&instance));
 }
 
 /// Returns the next command, such as start or stop, that the instance's node must execute, if any.

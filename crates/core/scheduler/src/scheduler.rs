@@ -260,6 +260,7 @@ impl Scheduler {
             retry,
             self.cluster.next_due(),
             self.cluster.start_limit.next_due(),
+            self.cluster.prepare_limit.next_due(),
             self.elections.next_due(),
         ];
         others.into_iter().flatten().chain(owners).min().unwrap_or(Time::NEVER)
@@ -798,10 +799,16 @@ impl Scheduler {
             self.reconcile(&system, |owner, _| owner.request_replan());
         }
 
-        let overload_factor = self.cluster.overload_factor;
-        while let Some(system) = self.cluster.start_limit.next_turn(self.now, overload_factor) {
+        while let Some(system) = self.next_turn() {
             self.reconcile(&system, |_, _| ());
         }
+    }
+
+    /// Returns a waiting project that can now start or prepare an instance.
+    fn next_turn(&mut self) -> Option<SystemName> {
+        let ClusterView { start_limit, prepare_limit, overload_factor, .. } = &mut self.cluster;
+        let mut limits = [start_limit, prepare_limit].into_iter();
+        limits.find_map(|limit| limit.next_turn(self.now, *overload_factor))
     }
 
     fn wake_at(&mut self, system: &SystemName, due: Option<Time>) {

@@ -1,18 +1,22 @@
-//! Limits how many instances a scheduler starts at once, across all of its projects. Every start
-//! causes work on every node, so an unlimited burst could overload the cluster.
+//! Limits how many instances a scheduler starts or prepares at once, across all of its projects.
+//! Both cause work on every node, so an unlimited burst could overload the cluster.
 
 use std::collections::VecDeque;
 
 use conduct_model::{InstanceId, SortedMap, SortedSet, SystemName, Time, TimeSpan};
 
 /// Maximum number of starts in flight. Overload divides it.
-const STARTS_MAX: u64 = 64;
+pub(crate) const STARTS_MAX: u64 = 64;
+/// Maximum number of instances that are being prepared before their turn to start. Overload divides
+/// it.
+pub(crate) const PREPARATIONS_MAX: u64 = 16;
 /// How long a start counts as in flight, so that slow applications do not block others. Overload
 /// multiplies it.
 const START_DURATION_MAX: TimeSpan = TimeSpan::secs(2);
 
 #[derive(Clone, Debug, Default)]
 pub(crate) struct StartLimit {
+    capacity: u64,
     /// The project of each start, and when the start stops counting.
     in_flight: SortedMap<InstanceId, (SystemName, Time)>,
     queue: VecDeque<SystemName>,
@@ -23,6 +27,10 @@ pub(crate) struct StartLimit {
 }
 
 impl StartLimit {
+    pub(crate) fn new(capacity: u64) -> StartLimit {
+        StartLimit { capacity, ..StartLimit::default() }
+    }
+
     /// Returns whether an instance may start now. Otherwise, queues its project.
     pub(crate) fn admit(
         &mut self,
@@ -64,6 +72,6 @@ impl StartLimit {
 
     fn has_capacity(&mut self, now: Time, overload_factor: u64) -> bool {
         self.in_flight.retain(|_, (_, until)| now < *until);
-        self.in_flight.len() as u64 * overload_factor < STARTS_MAX
+        self.in_flight.len() as u64 * overload_factor < self.capacity
     }
 }
