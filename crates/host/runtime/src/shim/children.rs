@@ -67,7 +67,6 @@ impl Child {
     fn send_stop_signal(&mut self) {
         if self.role == Role::ContainerSetup {
             self.signal_group(Signal::SIGTERM as i32);
-            self.has_missed_stop_signal = true;
         } else if self.is_container && handles_signal(self.pid, self.stop_signal) {
             signal_by_number(self.pid as i32, self.stop_signal);
         } else {
@@ -246,10 +245,7 @@ impl Children {
     /// signal. Blocking the signal does not count: an init process that waits for it has received it.
     pub(super) fn resend_stop_signals(&mut self) {
         for child in &mut self.alive {
-            if child.has_missed_stop_signal
-                && child.role == Role::Application
-                && has_signal_handler(child.pid, child.stop_signal)
-            {
+            if child.has_missed_stop_signal && has_signal_handler(child.pid, child.stop_signal) {
                 child.has_missed_stop_signal = false;
                 signal_by_number(child.pid as i32, child.stop_signal);
             }

@@ -422,7 +422,7 @@ async fn a_container_gets_the_stop_signal_once_it_installs_a_handler() {
         return;
     }
 
-    // The first signal ends only `sleep`, because PID 1 has no handler yet.
+    // The first signal terminates only `sleep`, because PID 1 has no handler yet.
     let mut host = Host::new().await;
     let script = "sh -c 'echo up; exec sleep 1000'
         trap 'exit 9' TERM; while true; do sleep 0.01; done";
