@@ -553,7 +553,7 @@ pub struct ClusterView {
     /// Factor by which orders are resent less often, because the cluster is overloaded.
     pub(crate) overload_factor: u64,
     pub(crate) start_limit: StartLimit,
-    /// Separate from `start_limit`, so that a start never waits for work done in advance.
+    /// Limits the instances that are being prepared before their turn to start.
     pub(crate) prepare_limit: StartLimit,
     /// The last known assignments that have volumes, which other projects may mount.
     pub assignments: SortedMap<SystemName, Arc<Assignment>>,

@@ -128,6 +128,19 @@ fn preemptions(slots: &Slots, cluster: &ClusterView) -> Vec<(SlotId, Time)> {
     preempted.collect()
 }
 
+/// Returns the first pending instance of each bundle that waits for another bundle's start. Only a
+/// prepared instance can preempt that start, so these are prepared without delay.
+pub(crate) fn blocked_by_other_bundles(slots: &Slots) -> SortedSet<SlotId> {
+    let holders: SortedSet<BundleId> = gate_holders(slots).map(|id| id.bundle).collect();
+    let mut seen = holders.clone();
+    let pending = slots.assignment.instances().filter(|(id, assigned)| {
+        assigned.phase == Phase::Pending
+            && seen.insert(id.bundle)
+            && holders.iter().any(|holder| gate_of(slots, *holder) == gate_of(slots, id.bundle))
+    });
+    pending.map(|(id, _)| id).collect()
+}
+
 fn may_start(
     slots: &Slots,
     cluster: &ClusterView,

@@ -47,7 +47,7 @@ impl Orders {
 
     /// Returns the instance commands to send, grouped by node. A command is sent only if its node
     /// is reachable and a quorum has persisted the decision behind it. It is resent until the node
-    /// executes it.
+    /// executes it. Only a limited number of instances are prepared before their turn to start.
     pub(crate) fn send(
         &mut self,
         slots: &mut Slots,
@@ -71,6 +71,7 @@ impl Orders {
         }
 
         release_preparations(slots, cluster);
+        let urgent = gate::blocked_by_other_bundles(slots);
         let now = slots.now;
         let interval = RESEND_INTERVAL.times(cluster.overload_factor);
         let due = slots.assignment.instances().filter_map(|(id, assigned)| {
@@ -84,7 +85,8 @@ impl Orders {
         for (id, assigned, kind) in due.collect::<Vec<_>>() {
             let is_in_advance = kind == OrderKind::Prepare
                 && assigned.phase == Phase::Pending
-                && slots.memory_mut(id).last_order.is_none();
+                && slots.memory_mut(id).last_order.is_none()
+                && !urgent.contains(&id);
             let ClusterView { prepare_limit, overload_factor, .. } = cluster;
             if is_in_advance
                 && !prepare_limit.admit(now, *overload_factor, &system, assigned.instance)

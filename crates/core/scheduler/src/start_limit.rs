@@ -14,7 +14,8 @@ pub(crate) const PREPARATIONS_MAX: u64 = 16;
 /// multiplies it.
 const START_DURATION_MAX: TimeSpan = TimeSpan::secs(2);
 
-#[derive(Clone, Debug, Default)]
+/// A limit that projects share by taking turns. A preparation counts as a start here.
+#[derive(Clone, Debug)]
 pub(crate) struct StartLimit {
     capacity: u64,
     /// The project of each start, and when the start stops counting.
@@ -28,7 +29,13 @@ pub(crate) struct StartLimit {
 
 impl StartLimit {
     pub(crate) fn new(capacity: u64) -> StartLimit {
-        StartLimit { capacity, ..StartLimit::default() }
+        StartLimit {
+            capacity,
+            in_flight: SortedMap::new(),
+            queue: VecDeque::new(),
+            queued: SortedSet::new(),
+            turn: None,
+        }
     }
 
     /// Returns whether an instance may start now. Otherwise, queues its project.

@@ -218,23 +218,19 @@ fn first_prepared_instance_starts_and_blocks_others_until_ready() {
 }
 
 #[test]
-fn only_sixteen_instances_are_prepared_in_advance_at_once() {
-    let mut web = Bundle::new("web");
+fn preparations_are_limited_unless_an_instance_waits_for_another_bundle() {
+    let [mut web, mut cart] = ["web", "cart"].map(Bundle::new);
     web.requirements.max_per_node = 20;
+    cart.requirements.max_per_node = 20;
     let mut owner = Owner::new();
-    owner.set_desired(desired(&[(&web, 60)]));
+    owner.set_desired(desired(&[(&web, 40)]));
     owner.confirm();
     let prepares = |action: &Action| matches!(action, Action::Prepare { .. });
     assert_eq!(owner.count(prepares), 1 + 16, "the gate holder does not count");
 
-    let pending = owner.find(Phase::Pending).expect("instances are waiting");
-    owner.report(pending, InstanceState::Preparing);
-    assert_eq!(owner.cluster.prepare_limit.next_turn(owner.now, 1), None);
-
-    owner.report(pending, InstanceState::Prepared);
-    assert_eq!(owner.cluster.prepare_limit.next_turn(owner.now, 1), Some(system("shop")));
-    owner.reconcile();
-    assert_eq!(owner.count(prepares), 1 + 17);
+    owner.set_desired(desired(&[(&web, 40), (&cart, 10)]));
+    owner.confirm();
+    assert_eq!(owner.count(prepares), 1 + 16 + 1);
 }
 
 #[test]

@@ -155,3 +155,23 @@ fn starts_in_flight_are_limited_and_slow_ones_block_no_others() {
     sim.run(secs(2));
     assert_eq!(sim.running().count(), 100);
 }
+
+#[test]
+fn instances_are_prepared_in_batches_while_the_first_ones_start() {
+    let mut sim = start(1);
+    let spec = |name| {
+        let spec = bundle(name).scale(0).per_node(25);
+        spec.configure(|spec| spec.needs = Resources::default()).behavior(|behavior| {
+            behavior.unpack_time = millis(1500)..millis(1501);
+            behavior.start = Start::Ready(secs(30)..secs(31));
+        })
+    };
+    for service in ["web", "cart"].map(|name| sim.load(spec(name))) {
+        sim.request(0, service, Request::Scale(25));
+    }
+
+    let count = |world: &World| world.machines[0].instances.len();
+    sim.run(millis(1400));
+    assert_eq!(count(&sim), 2 + 16);
+    sim.until(secs(4), "all instances exist", |world| count(world) == 50);
+}
