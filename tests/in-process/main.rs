@@ -19,6 +19,7 @@ mod event_streams;
 mod harness;
 mod host_access;
 mod http_security;
+mod jvm_clients;
 mod leaving;
 mod logs;
 mod node_failures;

@@ -123,9 +123,14 @@ impl Conf {
     }
 
     /// Renders the merged `bundle.conf` as HOCON. Missing component keys that clients require are
-    /// filled in with defaults.
+    /// filled in with defaults, and sizes are in bytes, because the JVM client accepts no units.
     pub fn render(&self) -> String {
         let mut value = self.value.clone();
+        for key in ["memory", "disk-space"] {
+            if let Some(Ok(bytes)) = value.get(key).map(Value::as_bytes) {
+                value.set(&[key], bytes);
+            }
+        }
         for_each_child_object(value.get_mut("components"), &mut |component| {
             for key in CLIENT_COMPONENT_KEYS {
                 if component.get(key).is_none_or(Value::is_null) {

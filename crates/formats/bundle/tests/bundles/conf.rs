@@ -324,3 +324,10 @@ fn unsafe_networking_settings_are_rejected() {
         }
     }
 }
+
+#[test]
+fn rendered_sizes_have_no_units_because_the_jvm_client_reads_them_as_numbers() {
+    let conf = Conf::parse(MINIMAL, Some("memory = 2 KiB, diskSpace = 3 kB")).unwrap();
+    let text = conf.render();
+    assert!(text.contains("memory = 2048\n") && text.contains("disk-space = 3000\n"), "{text}");
+}

@@ -94,6 +94,8 @@ where
 
     let mut connection = http1::Builder::new()
         .timer(TokioTimer::new())
+        // ConductR's JVM clients look up `Location` and `Cache-Control` case-sensitively.
+        .title_case_headers(true)
         .header_read_timeout(settings.head_timeout)
         .max_headers(settings.headers_max)
         .max_buf_size(settings.head_bytes_max)
