@@ -114,10 +114,43 @@ fn a_client_that_reconnects_gets_the_events_that_it_missed() {
     let mut after = Events::open(control, "/v2/bundles/events", &headers).expect("a stream");
     let missed = read_until(&mut after, "bundleInstallationAdded");
     assert!(missed.iter().all(|event| event.data == second && event.data != first), "{missed:?}");
+}
 
-    let headers = [("Last-Event-ID", "of-another-life-1")];
-    let mut lost = Events::open(control, "/v2/bundles/events", &headers).expect("a stream");
-    assert_eq!(lost.next_event().expect("an event").name, "lagged");
+const RESUMABLE_STREAMS: [&str; 2] = ["/v2/bundles/events", "/v2/events/stream"];
+
+#[test]
+fn a_client_that_reconnects_before_its_first_event_misses_nothing() {
+    let cluster = Cluster::start(1);
+    let control = cluster[0].control();
+    for (path, name) in RESUMABLE_STREAMS.into_iter().zip(["one", "two"]) {
+        let mut before = Events::open(control, path, &[]).unwrap();
+        before.retry().unwrap();
+        let last = before.next_event_or_heartbeat().unwrap().id;
+        assert!(!last.is_empty(), "{path}");
+        drop(before);
+
+        let id = cluster.load(0, &Bundle::web(cluster.dir(), name));
+        let mut after = Events::open(control, path, &[("Last-Event-ID", &last)]).unwrap();
+        let added = read_until(&mut after, "bundleInfoAdded").pop().unwrap();
+        assert!(added.data.contains(&id), "{path}: {added:?}");
+    }
+}
+
+#[test]
+fn a_client_that_cannot_resume_is_told_once_and_continues() {
+    let cluster = Cluster::start(1);
+    let control = cluster[0].control();
+    for (path, name) in RESUMABLE_STREAMS.into_iter().zip(["one", "two"]) {
+        let mut lost = Events::open(control, path, &[("Last-Event-ID", "another-life")]).unwrap();
+        let lagged = lost.next_event().unwrap();
+        assert_eq!(lagged.name, "lagged");
+
+        cluster.load(0, &Bundle::web(cluster.dir(), name));
+        read_until(&mut lost, "bundleInfoAdded");
+        let mut again = Events::open(control, path, &[("Last-Event-ID", &lagged.id)]).unwrap();
+        let events = read_until(&mut again, "bundleInfoAdded");
+        assert!(events.iter().all(|event| event.name != "lagged"), "{path}: {events:?}");
+    }
 }
 
 #[test]

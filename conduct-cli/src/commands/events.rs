@@ -164,9 +164,7 @@ async fn print_stream(
 ) -> Result<(), Error> {
     while let Ok(Some(frame)) = stream.next().await {
         if frame.event.as_deref() == Some("lagged") {
-            session.output.warning("some events were dropped because they arrived too fast");
-            *last_id = None;
-            continue;
+            session.output.warning("some events are no longer available");
         }
 
         if let Some(source) = source.as_mut().filter(|source| source.project.is_some())

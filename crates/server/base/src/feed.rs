@@ -2,7 +2,7 @@
 //!
 //! All streams read from one bounded log and keep only a cursor, so a slow client costs nothing
 //! beyond its connection. A client that falls behind the start of the log receives a `lagged`
-//! event, and its stream is closed.
+//! event, and continues with the next change.
 
 use std::collections::VecDeque;
 use std::convert::Infallible;
@@ -126,13 +126,12 @@ impl Feed {
         let slot = self.reserve_stream()?;
         let last = headers.get("last-event-id").and_then(|id| id.to_str().ok());
         let position = match last.filter(|id| !id.is_empty()) {
-            Some(id) => self.position_after(id).map_or(Position::Lagged, Position::At),
-            None => Position::At(self.log().next),
+            Some(id) => self.position_of(id),
+            None => Some(self.log().next),
         };
 
         let mut heartbeat = tokio::time::interval(HEARTBEAT);
         heartbeat.set_missed_tick_behavior(MissedTickBehavior::Delay);
-        heartbeat.reset();
 
         let subscriber = Subscriber {
             feed: Arc::clone(self),
@@ -147,20 +146,16 @@ impl Feed {
         })))
     }
 
-    fn id(&self, sequence: u64) -> String {
-        format!("{:08x}-{sequence}", self.run_id)
+    /// Returns the event ID with which a client resumes at the change numbered `position`.
+    fn id(&self, position: u64) -> String {
+        format!("{:08x}-{position}", self.run_id)
     }
 
-    /// Returns the sequence number at which to resume an event stream whose last event was `id`.
-    /// Returns `None` if the stream cannot be resumed: either `id` comes from another node or
-    /// daemon run, or the events after it are no longer buffered.
-    fn position_after(&self, id: &str) -> Option<u64> {
-        let (_, sequence) = id.rsplit_once('-')?;
-        let sequence: u64 = sequence.parse().ok()?;
-        let next = sequence.checked_add(1)?;
-        let log = self.log();
-        let is_known = (log.first()..=log.next).contains(&next);
-        (is_known && id == self.id(sequence)).then_some(next)
+    /// Returns the position that an event ID stands for, or `None` if the ID comes from another
+    /// node or daemon run.
+    fn position_of(&self, id: &str) -> Option<u64> {
+        let position = id.rsplit_once('-')?.1.parse().ok()?;
+        (position <= self.log().next && id == self.id(position)).then_some(position)
     }
 }
 
@@ -171,21 +166,11 @@ impl Log {
     }
 }
 
-#[derive(Clone, Copy)]
-enum Position {
-    /// The client's position in the event feed: the sequence number of the next change to send.
-    At(u64),
-    /// The client has fallen behind and missed changes that the event feed no longer buffers.
-    Lagged,
-    /// The event stream is finished, because the client fell behind and has been sent the final
-    /// `lagged` event.
-    End,
-}
-
 struct Subscriber<R> {
     feed: Arc<Feed>,
     newest: watch::Receiver<u64>,
-    position: Position,
+    /// Sequence number of the next change to send, or `None` if the client has missed changes.
+    position: Option<u64>,
     render: R,
     heartbeat: Interval,
     _slot: OwnedSemaphorePermit,
@@ -196,28 +181,23 @@ impl<R: Fn(&Change) -> Vec<Frame>> Subscriber<R> {
     /// stream.
     async fn next(&mut self) -> Option<String> {
         loop {
-            match self.position {
-                Position::End => return None,
-                Position::Lagged => {
-                    self.position = Position::End;
-                    return Some(Frame::event("lagged", "").text());
-                }
-                Position::At(from) => {
-                    let text = self.read(from);
-                    if !text.is_empty() {
-                        return Some(text);
-                    }
-                    if !matches!(self.position, Position::At(_)) {
-                        continue;
-                    }
-                }
+            let Some(from) = self.position else {
+                let next = self.feed.log().next;
+                self.position = Some(next);
+                return Some(Frame::lagged(self.feed.id(next)).text());
+            };
+
+            let text = self.read(from);
+            if !text.is_empty() {
+                return Some(text);
             }
+            let Some(position) = self.position else { continue };
 
             tokio::select! {
                 biased;
                 () = self.feed.stopped() => return None,
                 changed = self.newest.changed() => changed.ok()?,
-                _ = self.heartbeat.tick() => return Some(Frame::HEARTBEAT.to_owned()),
+                _ = self.heartbeat.tick() => return Some(Frame::heartbeat(self.feed.id(position)).text()),
             }
         }
     }
@@ -229,7 +209,7 @@ impl<R: Fn(&Change) -> Vec<Frame>> Subscriber<R> {
             let changes: Vec<Arc<Change>> = {
                 let log = self.feed.log();
                 let Some(skip) = from.checked_sub(log.first()) else {
-                    self.position = Position::Lagged;
+                    self.position = None;
                     return text;
                 };
                 let unread = log.changes.iter().skip(skip as usize);
@@ -238,10 +218,11 @@ impl<R: Fn(&Change) -> Vec<Frame>> Subscriber<R> {
 
             for change in &changes {
                 if **change == Change::Gap {
-                    self.position = Position::Lagged;
+                    self.position = None;
                     return text;
                 }
 
+                from += 1;
                 let mut frames = (self.render)(change);
                 // Only the last frame has an ID, so a client that reconnects midway receives all of
                 // them again.
@@ -249,8 +230,7 @@ impl<R: Fn(&Change) -> Vec<Frame>> Subscriber<R> {
                     last.id = Some(self.feed.id(from));
                 }
                 frames.iter().for_each(|frame| text += &frame.text());
-                from += 1;
-                self.position = Position::At(from);
+                self.position = Some(from);
                 if text.len() >= CHUNK_BYTES_MAX {
                     return text;
                 }
@@ -343,17 +323,18 @@ mod tests {
         let feed = feed_with(10);
         let id = |sequence| feed.id(sequence);
         let expected =
-            format!("data:8\nevent:x\nid:{}\n\ndata:9\nevent:x\nid:{}\n\n", id(8), id(9));
-        assert_eq!(body(&feed, &id(7), 1).await, expected);
+            format!("data:8\nevent:x\nid:{}\n\ndata:9\nevent:x\nid:{}\n\n", id(9), id(10));
+        assert_eq!(body(&feed, &id(8), 1).await, expected);
     }
 
     #[tokio::test]
-    async fn lagging_client_is_notified_and_disconnected() {
+    async fn lagging_client_is_notified_once_and_continues_with_new_changes() {
         let feed = feed_with(CHANGES_MAX as u64 + 10);
         let other = feed_with(CHANGES_MAX as u64 + 10);
         for id in [feed.id(3), other.id(20), feed.id(99_999), feed.id(u64::MAX), "x".to_owned()] {
-            // The stream closes after one chunk, even though the test asks for more.
-            assert_eq!(body(&feed, &id, 9).await, "data:\nevent:lagged\n\n", "{id}");
+            let now = feed.id(CHANGES_MAX as u64 + 10);
+            let expected = format!("data:\nevent:lagged\nid:{now}\n\ndata:\nid:{now}\n\n");
+            assert_eq!(body(&feed, &id, 2).await, expected, "{id}");
         }
     }
 }

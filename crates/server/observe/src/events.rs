@@ -23,7 +23,7 @@ use conduct_net::Sender;
 use conduct_node::{Event, EventKind, NodeType, View};
 use conduct_traffic::services::locator::host_changes;
 use conduct_workloads::bundles::describe::error_of;
-use futures_util::stream::{self, Stream};
+use futures_util::stream::{self, Stream, StreamExt as _};
 use tokio::sync::broadcast::error::RecvError;
 use tokio::sync::{OwnedSemaphorePermit, broadcast, watch};
 
@@ -62,7 +62,7 @@ pub fn routes() -> Vec<Route> {
             paths::BUNDLE_CHANGES,
             bundle_stream,
             "Streams an event whenever a bundle changes, with the bundle ID in `data`. If the \
-             client has missed events, the server sends a `lagged` event and closes the stream.",
+             client has missed events, the server sends a `lagged` event and continues with new ones.",
         )
         .event_stream()
         .raw_query::<BundleEvents>(),
@@ -202,46 +202,16 @@ fn component(kind: &EventKind) -> &'static str {
 }
 
 async fn stream(app: App, client: Client, headers: HeaderMap) -> Result<Response, ApiError> {
-    let _slot = app.feed.reserve_stream()?;
-    let mut positions = app.extension::<EventStore>().positions();
-    let node_id = app.node.views().borrow().node.short();
-    let newest = *positions.borrow_and_update();
-
-    let last =
-        headers.get("last-event-id").and_then(|id| id.to_str().ok()).filter(|id| !id.is_empty());
-    let position = match last
-        .map(|id| id.split_once('-').and_then(|(node, offset)| Some((node, offset.parse().ok()?))))
-    {
-        None => Some(newest),
-        Some(None) => None,
-        Some(Some((node, position))) if node == node_id => {
-            let is_complete = app
-                .extension::<EventStore>()
-                .has_history_since(position)
-                .await
-                .map_err(ApiError::internal)?;
-            is_complete.then_some(position.min(newest))
-        }
-        Some(Some((_, position))) => {
-            let time = EventStore::time_of(position)
-                .as_millis()
-                .saturating_sub(RESUME_OVERLAP.as_millis());
-            // An agent has only its own events.
-            let view = app.view().await?;
-            let is_core = view
-                .members
-                .get(&view.node)
-                .and_then(|member| member.node_type)
-                .is_none_or(NodeType::is_core);
-            is_core.then_some(EventStore::position_at(WallTime::from_millis(time)).min(newest))
-        }
+    let mut follower = Follower::new(&app, &client)?;
+    let last = headers.get("last-event-id").and_then(|id| id.to_str().ok());
+    let can_resume = match last.filter(|id| !id.is_empty()) {
+        Some(id) => follower.rewind(id).await?,
+        None => true,
     };
 
-    let Some(position) = position else {
-        return Ok(event_stream(stream::iter([Frame::event("lagged", "").text()])));
-    };
-    let follower = Follower { app, client, node_id, position, positions, _slot };
-    Ok(event_stream(follower.frames()))
+    let first = if can_resume { Frame::heartbeat } else { Frame::lagged };
+    let first = first(follower.id(follower.position)).text();
+    Ok(event_stream(stream::iter([first]).chain(follower.frames())))
 }
 
 /// Returns a server-sent event stream of all future events, interleaved with heartbeats.
@@ -249,12 +219,7 @@ pub(crate) fn subscribe(
     app: &App,
     client: &Client,
 ) -> Result<impl Stream<Item = String> + use<>, ApiError> {
-    let _slot = app.feed.reserve_stream()?;
-    let positions = app.extension::<EventStore>().positions();
-    let node_id = app.node.views().borrow().node.short();
-    let position = *positions.borrow();
-    Ok(Follower { app: app.clone(), client: client.clone(), node_id, position, positions, _slot }
-        .frames())
+    Follower::new(app, client).map(Follower::frames)
 }
 
 /// How far back an event stream restarts when a client resumes it on another node. The overlap
@@ -275,6 +240,50 @@ struct Follower {
 }
 
 impl Follower {
+    /// Creates a cursor after the newest event.
+    fn new(app: &App, client: &Client) -> Result<Follower, ApiError> {
+        let _slot = app.feed.reserve_stream()?;
+        let positions = app.extension::<EventStore>().positions();
+        let node_id = app.node.views().borrow().node.short();
+        let position = *positions.borrow();
+        Ok(Follower {
+            app: app.clone(),
+            client: client.clone(),
+            node_id,
+            position,
+            positions,
+            _slot,
+        })
+    }
+
+    fn id(&self, position: u64) -> String {
+        format!("{}-{position}", self.node_id)
+    }
+
+    /// Moves the cursor back to the event `id`. Returns `false`, and leaves the cursor alone, if
+    /// this node lacks events after that one.
+    async fn rewind(&mut self, id: &str) -> Result<bool, ApiError> {
+        let (node, position) = id.split_once('-').unwrap_or_default();
+        let Ok(mut position) = position.parse() else { return Ok(false) };
+
+        let is_complete = if node == self.node_id {
+            let store = self.app.extension::<EventStore>();
+            store.has_history_since(position).await.map_err(ApiError::internal)?
+        } else {
+            let time = EventStore::time_of(position).as_millis();
+            let time = time.saturating_sub(RESUME_OVERLAP.as_millis());
+            position = EventStore::position_at(WallTime::from_millis(time));
+            // An agent has only its own events.
+            let view = self.app.view().await?;
+            let node_type = view.members.get(&view.node).and_then(|member| member.node_type);
+            node_type.is_none_or(NodeType::is_core)
+        };
+        if is_complete {
+            self.position = self.position.min(position);
+        }
+        Ok(is_complete)
+    }
+
     fn frames(self) -> impl Stream<Item = String> {
         stream::unfold(self, |mut follower| async move {
             follower.next().await.map(|text| (text, follower))
@@ -299,9 +308,7 @@ impl Follower {
             let mut text = String::new();
             for stored in events.iter().filter(|entry| may_see(&self.client, &view, &entry.event)) {
                 let frame = json_frame(stored.event.kind.name(), &event_line(&view, &stored.event));
-                text +=
-                    &Frame { id: Some(format!("{}-{}", self.node_id, stored.position)), ..frame }
-                        .text();
+                text += &Frame { id: Some(self.id(stored.position)), ..frame }.text();
             }
 
             match events.last() {

@@ -27,6 +27,17 @@ impl Frame {
         Frame { event: Some(event.into()), data: data.into(), ..Frame::default() }
     }
 
+    /// A heartbeat of a resumable stream. Its ID lets a client resume before its first event.
+    pub fn heartbeat(id: String) -> Frame {
+        Frame { id: Some(id), ..Frame::default() }
+    }
+
+    /// Tells a client that it has missed events. Without a new ID, a standard client would send
+    /// its outdated one with every reconnect.
+    pub fn lagged(id: String) -> Frame {
+        Frame { id: Some(id), ..Frame::event("lagged", "") }
+    }
+
     /// Encodes the frame. A raw line break could inject a field, so multi-line data is split into
     /// several `data` lines, and line breaks in other fields are removed.
     pub fn text(&self) -> String {
