@@ -194,7 +194,7 @@ async fn run(
 
     let stop_reason = async {
         let reason = stop.await;
-        app.extension::<floating_ips::FloatingIpState>().hand_over().await;
+        floating_ips::hand_over(&app).await;
         if reason == StopReason::Stop {
             shutdown::handle_system_shutdown(&state_dir).await;
         }

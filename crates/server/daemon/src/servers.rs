@@ -59,7 +59,6 @@ impl Servers {
         peer_server: &PeerServer,
         sockets: &Sockets,
     ) -> anyhow::Result<Servers> {
-        let admin = admin::serve(&setup.app)?;
         let AppState { settings, stopping, .. } = &setup.app;
         let tls = match settings.control_tls.as_slice() {
             [] => setup.app.extension::<Keyring>().tls(),
@@ -75,6 +74,7 @@ impl Servers {
         let locator = async_listener(&sockets.locator)?;
 
         let app = setup.finish(peer_server);
+        let admin = admin::serve(&app)?;
         let tasks = TaskTracker::new();
         let node = app.node.clone();
         let settled = app.settled.clone();

@@ -44,7 +44,8 @@ const FLOATING_IPS_MAX: usize = 16;
 /// than the one-second SYN retransmission delay, so a client that tries to connect in the meantime
 /// reaches the new node on its retry.
 const HANDOVER_DELAY: Duration = Duration::from_millis(600);
-const HANDOVER_TIMEOUT: Duration = Duration::from_secs(2);
+const HANDOVER_TIMEOUT: Duration = Duration::from_secs(3);
+const HANDOVER_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Delay before each announcement of a newly acquired floating IP to the local network.
 /// Announcements are repeated because packets can be lost and switches can be slow to update.
 const ANNOUNCEMENT_DELAYS_MILLIS: [u64; 5] = [0, 200, 800, 2_000, 5_000];
@@ -53,7 +54,7 @@ const RETRY_DELAY: Duration = Duration::from_secs(5);
 
 /// State of the floating IPs on this node.
 #[derive(Default)]
-pub struct FloatingIpState {
+pub(crate) struct FloatingIpState {
     leases: watch::Sender<SortedMap<IpAddr, HeldLease>>,
     /// Floating IPs that this node is about to release.
     pub(crate) leaving: watch::Sender<SortedSet<IpAddr>>,
@@ -61,29 +62,31 @@ pub struct FloatingIpState {
     is_stopping: watch::Sender<bool>,
 }
 
-impl FloatingIpState {
-    /// Hands floating IPs over to other nodes, where possible, before the daemon stops.
-    pub async fn hand_over(&self) {
-        self.is_stopping.send_replace(true);
-        let mut leases = self.leases.subscribe();
-        if timeout(
-            HANDOVER_TIMEOUT,
-            leases.wait_for(|current| current.values().all(|lease| !lease.is_contended)),
-        )
-        .await
-        .is_err()
+/// Hands floating IPs over to other nodes, where possible, before the daemon stops.
+///
+/// This waits for the new holders, because they may need this node's vote: a voter that has just
+/// restarted grants no new lease.
+pub async fn hand_over(app: &App) {
+    let state = app.extension::<FloatingIpState>();
+    state.is_stopping.send_replace(true);
+    let handed_over = async {
+        while state.leases.borrow().values().any(|lease| lease.is_contended)
+            || describe_all(app, &app.node.latest_view()).await.iter().any(|ip| ip.holder.is_none())
         {
-            tracing::warn!(
-                "a floating IP was not handed over; it will move when its lease expires"
-            );
+            sleep(HANDOVER_POLL_INTERVAL).await;
         }
+    };
+    if timeout(HANDOVER_TIMEOUT, handed_over).await.is_err() {
+        tracing::warn!("a floating IP was not handed over; it will move when its lease expires");
     }
+}
 
-    /// Competes for floating IPs again, if the daemon keeps running after a handover.
-    pub fn resume(&self) {
-        self.is_stopping.send_replace(false);
-    }
+/// Competes for floating IPs again, if the daemon keeps running after a handover.
+pub fn resume(app: &App) {
+    app.extension::<FloatingIpState>().is_stopping.send_replace(false);
+}
 
+impl FloatingIpState {
     fn problems(&self) -> MutexGuard<'_, SortedMap<IpAddr, String>> {
         self.problems.lock().unwrap_or_else(PoisonError::into_inner)
     }
@@ -344,15 +347,19 @@ pub fn routes() -> Vec<Route> {
 }
 
 async fn list(app: App) -> Result<List<api::FloatingIpInfo>, ApiError> {
-    let view = app.view().await?;
+    Ok(List(describe_all(&app, &*app.view().await?).await))
+}
+
+/// Asks the core nodes which floating IPs they hold.
+async fn describe_all(app: &App, view: &View) -> Vec<api::FloatingIpInfo> {
     let has_floating_ips = view.objects.count::<FloatingIpConfig>() > 0;
-    let nodes = reachable(&view, |_, member| {
+    let nodes = reachable(view, |_, member| {
         has_floating_ips && member.node_type.is_some_and(NodeType::is_core)
     });
     let results = query_nodes(nodes, |node| app.call(node, FloatingIpStatusRequest)).await;
     let responses: Vec<_> = results
         .into_iter()
-        .filter_map(|(node, result)| Some((host_of(&view, node), result.ok()??)))
+        .filter_map(|(node, result)| Some((host_of(view, node), result.ok()??)))
         .collect();
 
     let describe = |(ip, FloatingIpConfig { interface, hook }): (IpAddr, _)| {
@@ -372,7 +379,7 @@ async fn list(app: App) -> Result<List<api::FloatingIpInfo>, ApiError> {
             problems: problems.chain(no_response).collect(),
         }
     };
-    Ok(List(floating_ips(&view).map(describe).collect()))
+    floating_ips(view).map(describe).collect()
 }
 
 fn parse_ip(address: &str) -> Result<IpAddr, ApiError> {

@@ -6,12 +6,11 @@
 
 use std::io::{self, BufRead, BufReader as BlockingReader, ErrorKind, Write};
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use conduct_base::app::{App, AppState, host_of};
-use conduct_base::audit::log::{Audit, ChangeError};
+use conduct_base::app::{App, host_of};
+use conduct_base::audit::log::ChangeError;
 use conduct_base::client::Author;
 use conduct_base::first_voter;
 use conduct_base::node::{NodeGone, NodeHandle, random_id};
@@ -20,9 +19,9 @@ use conduct_base::peers::{PeerRequest, call_any_core_node};
 use conduct_base::state_dir::daemon_pid;
 use conduct_helper::socket::{self, SocketKind};
 use conduct_io::tasks::supervised;
-use conduct_net::{Net, Sender};
+use conduct_net::Sender;
 use conduct_node::{Command, Reply, Status, View};
-use conduct_traffic::floating_ips::FloatingIpState;
+use conduct_traffic::floating_ips;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader};
 use tokio::net::unix::OwnedWriteHalf;
@@ -82,11 +81,8 @@ pub struct AdminServer {
 
 /// Serves the admin socket until the daemon starts shutting down. Requests that were already
 /// accepted run to completion.
-pub fn serve(app: &AppState) -> anyhow::Result<AdminServer> {
-    let node = app.node.clone();
-    let audit = app.audit().clone();
-    let net = app.net.clone();
-    let floating_ips = Arc::clone(app.extension::<FloatingIpState>());
+pub fn serve(app: &App) -> anyhow::Result<AdminServer> {
+    let app = app.clone();
     let path = socket_path(&app.settings.state_dir);
     let stop = app.stopping.clone();
     let listener = listen(&path).with_context(|| format!("could not open {}", path.display()))?;
@@ -98,13 +94,7 @@ pub fn serve(app: &AppState) -> anyhow::Result<AdminServer> {
             loop {
                 tokio::select! {
                     accepted = listener.accept() => match accepted {
-                        Ok((stream, _)) => {
-                            let node = node.clone();
-                            let audit = audit.clone();
-                            let net = net.clone();
-                            let ips = Arc::clone(&floating_ips);
-                            connections.spawn(serve_connection(stream, node, audit, net, ips));
-                        }
+                        Ok((stream, _)) => _ = connections.spawn(serve_connection(stream, app.clone())),
                         Err(error) => {
                             tracing::warn!(%error, "admin socket closed");
                             return;
@@ -143,13 +133,7 @@ pub fn remove_socket(path: &Path) {
     }
 }
 
-async fn serve_connection(
-    stream: UnixStream,
-    node: NodeHandle,
-    audit: Audit,
-    net: Net,
-    floating_ips: Arc<FloatingIpState>,
-) {
+async fn serve_connection(stream: UnixStream, app: App) {
     let peer = stream.peer_cred();
     let (read, mut write) = stream.into_split();
     let mut line = String::new();
@@ -162,8 +146,7 @@ async fn serve_connection(
     let response = match (serde_json::from_str::<AdminRequest>(&line), peer) {
         (Ok(request), Ok(peer)) => {
             let author = Author::local(peer.uid(), request.command_line(), random_id());
-            let response =
-                execute(request, author, &node, &audit, &net, &floating_ips, &mut write).await;
+            let response = execute(request, author, &app, &mut write).await;
             response.unwrap_or_else(|error| AdminResponse::Rejected(error.to_string()))
         }
         (Err(_), _) => {
@@ -186,12 +169,11 @@ async fn send(write: &mut OwnedWriteHalf, response: &AdminResponse) {
 async fn execute(
     request: AdminRequest,
     author: Author,
-    node: &NodeHandle,
-    audit: &Audit,
-    net: &Net,
-    floating_ips: &FloatingIpState,
+    app: &App,
     write: &mut OwnedWriteHalf,
 ) -> Result<AdminResponse, ChangeError> {
+    let node = &app.node;
+    let audit = app.audit();
     let view = node.view().await?;
     let needs_others = matches!(request, AdminRequest::Leave | AdminRequest::Drain);
     if needs_others && !has_reachable_peer(&view) {
@@ -212,7 +194,7 @@ async fn execute(
             let change = format!("ask to drain {} {}", host_of(&view, local), local.short());
             audit.record(author.clone(), change).await?;
             let view = node.latest_view();
-            match call_any_core_node(net, &view, &DrainSender).await {
+            match call_any_core_node(&app.net, &view, &DrainSender).await {
                 Ok(()) => Ok(wait_until_drained(node, write).await?),
                 Err(reason) => Ok(AdminResponse::Rejected(reason)),
             }
@@ -232,10 +214,10 @@ async fn execute(
         }
         AdminRequest::Leave => {
             // Once the node has begun to leave, it can exit before a handover finishes.
-            floating_ips.hand_over().await;
+            floating_ips::hand_over(app).await;
             let response = report_progress(node, write, command("leave", Command::Leave)).await;
             if !matches!(response, Ok(AdminResponse::Done)) {
-                floating_ips.resume();
+                floating_ips::resume(app);
             }
             response
         }
