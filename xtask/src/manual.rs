@@ -34,6 +34,11 @@ pub(crate) fn pages(dir: &Path, binary: &str) -> Result<Vec<Page>, String> {
     let mut pages: Vec<Page> = Vec::new();
     let mut pending = vec![binary.to_owned()];
     while let Some(command) = pending.pop() {
+        // The help can list a command in several sections.
+        if pages.iter().any(|page| page.command == command) {
+            continue;
+        }
+
         let mut help = Command::new(dir.join(binary));
         // Clear the environment, or clap would print the variables' current values.
         help.args(command.split(' ').skip(1)).arg("--help").env_clear();

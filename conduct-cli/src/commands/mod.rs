@@ -75,7 +75,6 @@ mod why;
 
 use clap::{CommandFactory as _, FromArgMatches as _, Parser};
 
-use self::overview::Row::{NamesOnly, OneEach, Shared};
 use self::project::list as ls;
 use self::tree::{Needs as _, subcommands};
 pub use crate::session::Environment;
@@ -83,14 +82,14 @@ use crate::session::{GlobalOptions, Session};
 use crate::{Exit, Failure, OrFail as _, Output};
 
 /// Defines the top-level `conduct` commands with [`subcommands!`], along with the sections and rows
-/// that list them in `conduct --help`.
+/// that list them in `conduct --help`. With `also`, a row lists a command of another row too.
 macro_rules! commands {
     ($($title:literal {
-        $($row:expr => {
+        $($row:literal $(also $other:ident)? => {
             $($(#[$attribute:meta])* $name:ident => $module:ident $(needs $role:ident)?,)*
         })*
     })*) => {
-        const GROUPS: &[overview::Group] = &[$(($title, &[$(($row, &[$(stringify!($module)),*])),*])),*];
+        const GROUPS: &[overview::Group] = &[$(($title, &[$(($row, &[$(stringify!($other),)? $(stringify!($module)),*])),*])),*];
 
         subcommands! { $($($($(#[$attribute])* $name => $module $(needs $role)?,)*)*)* }
     };
@@ -98,24 +97,24 @@ macro_rules! commands {
 
 commands! {
     "Common commands" {
-        Shared("Generate or validate a Compose file") => {
+        "Generate or validate a Compose file" => {
             Init => init,
             Config => config,
         }
-        Shared("Deploy a project, preview changes, or remove it") => {
+        "Deploy a project, preview changes, or remove it" => {
             #[command(alias = "apply")]
             Up => up needs Deploy,
             Diff => diff needs Deploy,
             Watch => watch needs Deploy,
             Down => down needs Deploy,
         }
-        Shared("Build, transfer or list images") => {
+        "Build, transfer or list images" => {
             Build => build,
             Pull => pull needs Deploy,
             Push => push,
             Images => images needs View,
         }
-        Shared("List projects, instances, ports, usage or processes") => {
+        "List projects, instances, ports, usage or processes" => {
             #[command(after_help = "Example: conduct ls")]
             Ls => ls needs View,
             Ps => ps needs View,
@@ -123,83 +122,93 @@ commands! {
             Stats => stats needs View,
             Top => top needs Deploy,
         }
-        Shared("Troubleshoot services, or show outages and risks") => {
+        "Troubleshoot services, or show outages and risks" => {
             Logs => logs needs Logs,
             Events => events needs View,
             Why => why needs View,
             Status => status needs View,
         }
-        Shared("Create, wait for or remove services") => {
+        "Create, wait for or remove services" => {
             Create => create needs Deploy,
             Wait => wait needs View,
             Rm => rm needs Deploy,
         }
-        Shared("Scale, restart, stop or start services") => {
+        "Scale, restart, stop or start services" => {
             Scale => scale needs Deploy,
             Restart => restart needs Deploy,
             Stop => stop needs Deploy,
             Kill => kill needs Deploy,
             Start => start needs Deploy,
         }
-        Shared("Run a command or job, copy files, or forward ports") => {
+        "Run a command or job, copy files, or forward ports" => {
             Exec => exec needs Deploy,
             Run => run needs Deploy,
             Cp => cp needs Deploy,
             PortForward => port_forward needs Deploy,
         }
-        Shared("List releases, or roll back to an earlier one") => {
+        "List releases, or roll back to an earlier one" => {
             History => history needs View,
             Rollback => rollback needs Deploy,
         }
-        Shared("Log in or out of a cluster, or set up shell completion") => {
+        "Log in or out of a cluster, or set up shell completion" => {
             Login => login,
             Logout => logout,
             Completions => completions,
         }
     }
     "Management commands" {
-        OneEach => {
+        "Inspect projects and services, or control a rollout" => {
             Project => project,
             Service => service needs Deploy,
             Rollout => rollout needs Deploy,
+        }
+        "Manage volumes, their snapshots, and networks" => {
             Volume => volume needs Deploy,
             Network => network needs Admin,
         }
-        Shared("Back up or restore the cluster") => {
+        "Back up or restore the cluster" => {
             Backup => backup needs Admin,
             Restore => restore needs Admin,
         }
-        Shared("Manage domains, TLS certificates and floating IPs") => {
+        "Manage domains, TLS certificates and floating IPs" => {
             Domain => domain needs Admin,
             FloatingIp => floating_ip needs Admin,
         }
-        OneEach => {
+        "Manage secrets and cron jobs" => {
             Secret => secret needs Deploy,
             Schedule => schedule needs Deploy,
+        }
+        "Manage alerts, notifications and log forwarding" => {
             Monitor => monitor needs Admin,
         }
-        Shared("Add, drain and remove nodes, or test, upgrade and recover the cluster") => {
+        "Add, drain and remove nodes, or test, upgrade and recover the cluster" => {
             Node => node,
             Cluster => cluster needs Admin,
         }
-        Shared("Manage access tokens, OIDC logins and resource quotas") => {
+        "Manage access tokens, OIDC logins and resource quotas" => {
             Token => token needs Admin,
             Oidc => oidc needs Admin,
             Quota => quota needs Admin,
         }
-        Shared("Switch between clusters, or manage registry credentials") => {
+        "Switch between clusters, or manage registry credentials" => {
             Context => context,
             Registry => registry,
         }
     }
-    "ConductR commands" {
-        NamesOnly => {
-            Info => info needs View,
+    "Bundle commands (ConductR)" {
+        "Upload a bundle to the cluster, or remove it" => {
             Load => load needs Deploy,
             Unload => unload needs Deploy,
+        }
+        "Start or scale a bundle (--scale 3), or roll out a new version" also run => {
             Deploy => deploy needs Deploy,
+        }
+        "List bundles and their instances, service names or routes" => {
+            Info => info needs View,
             ServiceNames => service_names needs View,
             Acls => acls needs View,
+        }
+        "List nodes, or show the version" => {
             Members => members needs View,
             Agents => agents needs View,
             Version => version,
@@ -209,7 +218,7 @@ commands! {
     }
 }
 
-/// Run Compose files on a cluster of machines
+/// Run Compose files and bundles on a cluster of machines
 #[derive(Debug, Parser)]
 #[command(
     name = "conduct",
@@ -319,6 +328,16 @@ mod tests {
         let names: Vec<&str> = rows.flat_map(|row| row.split(", ")).collect();
         for command in cli.get_subcommands().filter(|command| !command.is_hide_set()) {
             assert!(names.contains(&command.get_name()), "{}: {help}", command.get_name());
+        }
+    }
+
+    #[test]
+    fn help_describes_the_commands_for_bundles() {
+        let help = command_line().render_help().to_string();
+        for name in ["load", "run", "info"] {
+            let is_described =
+                |line: &str| line.starts_with(&format!("  {name},")) && line.contains(" bundle");
+            assert!(help.lines().any(is_described), "{name}: {help}");
         }
     }
 

@@ -19,16 +19,21 @@ use crate::{Exit, Failure, format_seconds, sanitize};
 const LOG_TAIL_LINES: usize = 5;
 const EVENTS_MAX: u32 = 100;
 
-/// Run a one-off command in a new container
+/// Run a one-off command in a new container, or start a bundle
 ///
-/// The container has the image, environment, volumes, secrets and networks of its service, taken
-/// from the Compose file or, if there is none, from the cluster. It publishes no ports. Dependencies
-/// that are not running are started first.
+/// For a loaded bundle, run starts or stops instances until there are as many as --scale says, and
+/// waits until they are ready.
+///
+/// For a service, the container has the service's image, environment, volumes, secrets and networks,
+/// taken from the Compose file or, if there is none, from the cluster. It publishes no ports.
+/// Dependencies that are not running are started first.
 ///
 /// conduct forwards stdin and signals, and exits with the command's exit status. Without --detach,
 /// the container stops if the connection is lost.
 #[derive(Debug, clap::Args)]
-#[command(after_help = "Example: conduct run --rm web ./manage.py migrate")]
+#[command(
+    after_help = "Example: conduct run --rm web ./manage.py migrate\n         conduct run shop --scale 3"
+)]
 pub(crate) struct Args {
     /// A service, an IMAGE:TAG with --rm, or a loaded ConductR bundle to start
     #[arg(value_name = "SERVICE")]
