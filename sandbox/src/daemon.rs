@@ -16,7 +16,7 @@ use nix::sys::signal::Signal;
 use crate::network::{self, Networks};
 use crate::plan;
 use crate::process::{Process, State, find_by_argument};
-use crate::record::{CLUSTER_PORT, CONTROL_PORT, Node, Phase, Record, command_for};
+use crate::record::{CONTROL_PORT, Node, Phase, Record, command_for};
 use crate::store::{Lock, SandboxDir, ignore_not_found, remove_pointer};
 
 /// Environment variable that overrides the path of the daemon binary.
@@ -352,10 +352,11 @@ pub(crate) fn stop_instances(
     node: &Node,
     grace: Duration,
 ) -> Result<(), Failure> {
-    let name = format!("{}-{CLUSTER_PORT}", node.address);
-    let stopped = conduct_runtime::stop_all(&dir.state_dir(node.number).join("runs"), &name, grace);
+    let state = dir.state_dir(node.number);
+    let name = conduct_runtime::cgroup_name(node.address, &state);
+    let stopped = conduct_runtime::stop_all(&state.join("runs"), &name, grace);
     stopped.or_fail(Exit::Failed, format_args!("could not stop the instances of {node}"))?;
-    let unmounted = conduct_runtime::unmount_volumes(&dir.state_dir(node.number));
+    let unmounted = conduct_runtime::unmount_volumes(&state);
     unmounted.or_fail(Exit::Failed, format_args!("could not unmount the volumes of {node}"))
 }
 

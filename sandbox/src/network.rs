@@ -10,7 +10,7 @@
 //! * A second interface, `user`, connects each node to the host. Partitions do not affect it, so
 //!   clients can still reach all nodes.
 //!
-//! All names are derived from addresses, so a later command can clean up after one that was killed.
+//! All names follow from the record, so a later command can clean up after one that was killed.
 
 use std::collections::BTreeSet;
 use std::io::Write;
@@ -48,15 +48,10 @@ pub(crate) fn check(addresses: &[IpAddr]) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Returns the name of a node's network namespace.
-pub(crate) fn namespace(node: &Node) -> String {
-    format!("conduct-{}", node.address)
-}
-
 /// Builds a command that runs `binary` in a node's network namespace. `nsenter` does not fork, so
 /// the binary keeps the child's PID.
 pub(crate) fn command_in_namespace(node: &Node, binary: &Path) -> Command {
-    let mut command = nsenter(&namespace(node));
+    let mut command = nsenter(&node.namespace);
     command.arg(binary);
     command
 }
@@ -89,8 +84,8 @@ impl Networks<'_> {
 
     /// Creates a node's network namespace and connects it to the cluster bridge and the host.
     fn connect(&self, node: &Node) -> Result<(), Failure> {
-        let node_netns = namespace(node);
-        self.add_namespace(&node_netns)?;
+        let node_netns = &node.namespace;
+        self.add_namespace(node_netns)?;
 
         let port = bridge_port(node);
         let link = format!(
@@ -105,8 +100,8 @@ impl Networks<'_> {
             None,
             &format!("link add {user} type veth peer name user netns {node_netns}\n"),
         )?;
-        self.enable_sysctl(Some(&node_netns), "all", "route_localnet")?;
-        self.run_ip(Some(&node_netns), &node_setup_commands(node, &self.record.nodes))?;
+        self.enable_sysctl(Some(node_netns), "all", "route_localnet")?;
+        self.run_ip(Some(node_netns), &node_setup_commands(node, &self.record.nodes))?;
 
         self.enable_sysctl(None, &user, "route_localnet")?;
         let address = node.address;
@@ -142,7 +137,7 @@ impl Networks<'_> {
             }
         }
 
-        let namespaces = self.record.nodes.iter().map(namespace);
+        let namespaces = self.record.nodes.iter().map(|node| node.namespace.clone());
         for name in namespaces.chain([bridge_namespace(self.record)]) {
             if path(&name).exists() {
                 self.run_ip(None, &format!("netns del {name}\n"))?;
@@ -208,7 +203,7 @@ fn node_setup_commands(node: &Node, all: &[Node]) -> String {
 
 /// Returns the name of the network namespace that contains the bridges.
 fn bridge_namespace(record: &Record) -> String {
-    let first = record.nodes.first().map(namespace).unwrap_or_default();
+    let first = record.nodes.first().map_or("", |node| &node.namespace);
     format!("{first}-bridge")
 }
 

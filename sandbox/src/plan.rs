@@ -213,6 +213,7 @@ impl NodeOptions {
             let mut node = Node {
                 number: index + 1,
                 address: *address,
+                namespace: format!("conduct-{address}-{}", std::process::id()),
                 node_type,
                 roles,
                 args: Vec::new(),

@@ -50,6 +50,9 @@ pub(crate) enum Phase {
 pub(crate) struct Node {
     pub number: usize,
     pub address: IpAddr,
+    /// Name of the node's network namespace under `--netns`. It is unique on the machine, even if
+    /// a sandbox in another network namespace has the same addresses.
+    pub namespace: String,
     pub node_type: NodeType,
     pub roles: Vec<String>,
     /// Command-line arguments of the node's daemon.
@@ -231,6 +234,7 @@ pub(crate) mod tests {
         Node {
             number,
             address: format!("127.0.10.{number}").parse().expect("an address"),
+            namespace: String::new(),
             node_type: NodeType::Both,
             roles: Vec::new(),
             args: Vec::new(),

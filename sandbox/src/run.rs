@@ -170,7 +170,7 @@ fn show_started(
         session.output.note(format_args!("The ingress is listening on {ingress}"));
     }
     if record.has_networks {
-        let namespace = network::namespace(&record.nodes[0]);
+        let namespace = &record.nodes[0].namespace;
         session.output.note(format_args!(
             "Run a command in the network namespace of node 1: ip netns exec {namespace} COMMAND"
         ));

@@ -6,10 +6,10 @@ use conduct_client::terminal::{Failure, Table};
 use serde_json::{Value, json};
 use tokio::task::JoinSet;
 
+use crate::daemon;
 use crate::record::{CONTROL_PORT, LOCATOR_PORT, Node, Record};
 use crate::session::{Format, Outcome, Session};
 use crate::store::SandboxDir;
-use crate::{daemon, network};
 
 /// Show the state and connectivity of each node
 #[derive(Debug, clap::Args)]
@@ -242,6 +242,6 @@ fn node_document(dir: &SandboxDir, record: &Record, node: &Node) -> Value {
         "serviceLocator": format!("http://{}", node.host_port(LOCATOR_PORT)),
         "partitionedFrom": node.partitioned_from,
         "log": dir.log_file(node.number),
-        "networkNamespace": record.has_networks.then(|| network::namespace(node)),
+        "networkNamespace": record.has_networks.then_some(&node.namespace),
     })
 }

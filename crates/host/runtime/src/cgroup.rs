@@ -9,13 +9,14 @@
 
 use std::fs::{self, File};
 use std::io::{self, Read};
+use std::net::IpAddr;
 use std::os::fd::{AsFd, AsRawFd, FromRawFd};
-use std::os::unix::fs::FileExt;
+use std::os::unix::fs::{FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::{Mutex, PoisonError};
 
 use conduct_helper::isolation::with_context;
-use conduct_model::{SortedMap, SortedSet};
+use conduct_model::{Digest, SortedMap, SortedSet};
 use nix::errno::Errno;
 use nix::fcntl::{AT_FDCWD, AtFlags};
 use nix::libc::{EFD_CLOEXEC, EFD_NONBLOCK, eventfd};
@@ -161,6 +162,17 @@ pub fn test_limits() -> Result<(), String> {
     node.remove();
     created.map_err(|error| format!("instances cannot start: {error}"))?;
     node.unenforced_limits().map_or(Ok(()), Err)
+}
+
+/// Returns the name of the cgroup of the node with this address and state directory.
+///
+/// Nodes in different network namespaces can have the same address, and nodes in different
+/// containers the same path, while they share the cgroup hierarchy. The name does not depend on the
+/// directory's content, so that a node that was wiped still finds its old instances.
+pub fn cgroup_name(ip: IpAddr, state: &Path) -> String {
+    let state = state.canonicalize().unwrap_or_else(|_| state.to_owned());
+    let device = state.metadata().map_or(0, |metadata| metadata.dev());
+    format!("{ip}-{}", Digest::of(format!("{device} {}", state.display()).as_bytes()).short())
 }
 
 impl NodeCgroups {

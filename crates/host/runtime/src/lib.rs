@@ -43,7 +43,7 @@ mod unpacker;
 mod usage;
 
 pub use capacity::{default_memory_capacity, total_memory};
-pub use cgroup::test_limits;
+pub use cgroup::{cgroup_name, test_limits};
 pub use cleanup::{ingress_socket, stop_all, stop_ingress, unmount_volumes};
 pub use config::{Hook, IsolationPolicy, LimitPolicy, MemoryLimit, RuntimeConfig, Service};
 pub use container::{

@@ -100,7 +100,7 @@ pub(crate) fn config(
             let views = views.clone();
             Box::pin(async move { Ok(project_created_at(views, &project, instance).await) })
         }),
-        name: format!("{}-{}", settings.ip, settings.cluster_port),
+        name: conduct_runtime::cgroup_name(settings.ip, &settings.state_dir),
         node,
         volumes: dir("volumes"),
         volume_copy_on_write: settings.volume_copy_on_write,
