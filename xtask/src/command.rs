@@ -35,6 +35,16 @@ pub(crate) fn cargo(args: &[&str]) -> Command {
     command
 }
 
+/// Runs a command on the user's terminal, where Cargo can draw its progress bar. Returns `failure`
+/// if the command fails.
+pub(crate) fn run_on_terminal(command: &mut Command, failure: &str) -> Result<(), String> {
+    match command.status() {
+        Ok(status) if status.success() => Ok(()),
+        Ok(_) => Err(failure.to_owned()),
+        Err(error) => Err(format!("could not start {command:?}: {error}")),
+    }
+}
+
 /// Runs a command, streaming its output to stdout while also capturing it.
 pub(crate) fn run_streaming(command: Command) -> Result<Outcome, String> {
     run_filtered(command, |_| true)

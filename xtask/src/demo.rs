@@ -8,10 +8,13 @@ use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
 
 use crate::bundles;
-use crate::command::{cargo, run_streaming, target};
+use crate::command::{cargo, run_on_terminal, target};
 
 /// Name of the sandbox that the demo runs in.
 const NAME: &str = "demo";
+
+/// Leaves the default addresses, which the documentation shows, to the user's own sandbox.
+const ADDRESS_RANGE: &str = "127.0.9.0/24";
 
 /// Number of instances of each service, listed in dependency order.
 const SCALES: &[(&str, u32)] = &[("friend", 2), ("chirp", 2), ("activity", 1), ("front-end", 2)];
@@ -39,7 +42,7 @@ fn stop() -> Result<(), String> {
 }
 
 fn start() -> Result<(), String> {
-    step("building the binaries");
+    step("building the binaries (a few minutes the first time)");
     build()?;
 
     step("packing the application");
@@ -89,8 +92,10 @@ Try next:
 
   export PATH={}:$PATH
   conduct info                       list the running bundles
-  conduct info chirper-chirp         show instances, uptime and endpoints
   conduct logs chirper-front-end     show the logs from all nodes
+  conduct up bundles/hello-compose   deploy a Compose project; needs no root or registry
+  conduct logs -p hello              show its logs
+  conduct events --all --follow      watch what the cluster does, until Ctrl-C
   sandbox kill 2 --name {NAME}         kill a node; Chirper stays up
   sandbox revive 2 --name {NAME}       restart the node
   sandbox partition 3 --name {NAME}    isolate a node; see: sandbox status --name {NAME}
@@ -105,16 +110,12 @@ More about the sandbox: docs/guides/sandbox.md",
 
 fn build() -> Result<(), String> {
     // With `--workspace`, dependencies have the same features as in tests, so both share one build.
-    let mut args = vec!["build", "--quiet", "--workspace"];
+    let mut args = vec!["build", "--workspace"];
     for binary in ["conductd", "conduct", "bndl", "sandbox"].iter().chain(bundles::CHIRPER_SERVICES)
     {
         args.extend(["--bin", binary]);
     }
-    if run_streaming(cargo(&args))?.ok {
-        Ok(())
-    } else {
-        Err("could not build the binaries".to_owned())
-    }
+    run_on_terminal(&mut cargo(&args), "could not build the binaries")
 }
 
 /// Connection details of the running demo sandbox.
@@ -133,7 +134,7 @@ fn ensure_sandbox() -> Result<Sandbox, String> {
         }
         return Ok(running);
     }
-    run_quietly(sandbox().args(["run", "-n", "3", "--quiet"]))?;
+    run_quietly(sandbox().args(["run", "-n", "3", "--quiet", "--addr-range", ADDRESS_RANGE]))?;
     Sandbox::find()
 }
 

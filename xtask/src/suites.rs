@@ -3,7 +3,7 @@
 
 use std::process::Command;
 
-use crate::command::{cargo, prebuilt_binaries};
+use crate::command::{cargo, prebuilt_binaries, run_on_terminal};
 use crate::tools::install_missing;
 
 /// Runs the chaos test, which injects seeded random faults into five real daemons under load.
@@ -28,21 +28,13 @@ pub(crate) fn chaos(args: &[String]) -> Result<(), String> {
         test.arg(if is_path { cwd.join(arg) } else { arg.into() });
     }
 
-    match test.status() {
-        Ok(status) if status.success() => Ok(()),
-        Ok(_) => Err("the chaos test failed".to_owned()),
-        Err(error) => Err(format!("could not start cargo: {error}")),
-    }
+    run_on_terminal(&mut test, "the chaos test failed")
 }
 
 /// Compares conduct with Docker Compose.
 pub(crate) fn differential(args: &[String]) -> Result<(), String> {
     let mut test = cargo(&["run", "-p", "conduct-tests", "--example", "differential", "--"]);
-    match test.args(args).current_dir(".").status() {
-        Ok(status) if status.success() => Ok(()),
-        Ok(_) => Err("the differential test failed".to_owned()),
-        Err(error) => Err(format!("could not start cargo: {error}")),
-    }
+    run_on_terminal(test.args(args).current_dir("."), "the differential test failed")
 }
 
 /// Tests the package on a stock Debian server in QEMU.
@@ -68,11 +60,7 @@ pub(crate) fn test_servers(args: &[String]) -> Result<(), String> {
     ])?;
 
     // An emulated CPU is too slow for three debug-build daemons.
-    match release_test("server")?.args(args).status() {
-        Ok(status) if status.success() => Ok(()),
-        Ok(_) => Err("the server tests failed".to_owned()),
-        Err(error) => Err(format!("could not start cargo: {error}")),
-    }
+    run_on_terminal(release_test("server")?.args(args), "the server tests failed")
 }
 
 /// Returns the command that runs a test against the prebuilt binaries, or else a release build.

@@ -1,0 +1,3 @@
+while echo "$GREETING from $BUNDLE_HOST_IP"; do
+    sleep 5
+done
