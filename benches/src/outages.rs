@@ -1,7 +1,7 @@
 //! Benchmarks of container network failover and sandbox startup time.
 
 use std::fs;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::os::unix::fs::chown;
 use std::os::unix::process::CommandExt;
 use std::process::Command;
@@ -9,7 +9,8 @@ use std::time::{Duration, Instant};
 
 use conduct_tests::networks::{address, bundle, evaluate};
 use conduct_tests::{
-    Addresses, Cluster, binary, eventually, holds, kill, process_env_var, run, test_timeout, within,
+    Cluster, SandboxHome, binary, eventually, holds, kill, process_env_var, run, test_timeout,
+    within,
 };
 
 use crate::report;
@@ -100,8 +101,7 @@ pub(crate) fn outages() {
 }
 
 pub(crate) fn sandbox() {
-    let home = tempfile::tempdir().expect("a directory");
-    let addresses = Addresses::reserve();
+    let home = SandboxHome::default();
     for name in ["sandbox", "conduct", "conductd"] {
         fs::copy(binary(name), home.path().join(name)).expect("the binary is copied");
     }
@@ -110,7 +110,7 @@ pub(crate) fn sandbox() {
     let sandbox = |arguments: &[&str]| {
         let mut command = Command::new(home.path().join("sandbox"));
         let started_at = Instant::now();
-        command.args(arguments).env_clear().env("HOME", home.path()).current_dir("/");
+        home.enter(command.env_clear()).args(arguments).current_dir("/");
         if is_root {
             command.uid(NOBODY).gid(NOBODY);
         }
@@ -118,9 +118,8 @@ pub(crate) fn sandbox() {
         started_at.elapsed()
     };
 
-    let range = format!("{}/24", Ipv4Addr::from_bits(addresses.ip(1).to_bits() - 1));
     let mut times: [Duration; 5] = std::array::from_fn(|_| {
-        let took = sandbox(&["run", "--addr-range", &range]);
+        let took = sandbox(&["run"]);
         sandbox(&["stop", "--purge"]);
         took
     });

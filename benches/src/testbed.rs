@@ -9,12 +9,11 @@ use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use conduct_model::{SortedMap, SortedSet};
-use conduct_tests::{all_binaries, holds, is_alive, kill, run, unmount_below, within};
+use conduct_tests::{SandboxHome, all_binaries, holds, is_alive, kill, run, unmount_below, within};
 use nix::sys::prctl::set_child_subreaper;
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::time::{clock_getcpuclockid, clock_gettime};
 use nix::unistd::Pid;
-use tempfile::TempDir;
 
 use crate::{MEBIBYTE, env_number, print_line};
 
@@ -41,7 +40,7 @@ const ANY_CHILD: Pid = Pid::from_raw(-1);
 /// A temporary directory and all processes started during its lifetime. Both are cleaned up on
 /// drop.
 pub(crate) struct Testbed {
-    dir: TempDir,
+    home: SandboxHome,
     /// Child processes inherited from the shell, such as a `tee`. They are neither measured nor
     /// killed.
     inherited: SortedSet<u32>,
@@ -71,17 +70,17 @@ impl Testbed {
     pub(crate) fn new() -> Testbed {
         // Daemons and shims detach from their parents. As a subreaper, we remain their ancestor.
         set_child_subreaper(true).expect("Linux has subreapers");
-        let dir = tempfile::tempdir().expect("a directory");
+        let home = SandboxHome::default();
         // Instances run as other users.
-        fs::set_permissions(dir.path(), Permissions::from_mode(0o755))
+        fs::set_permissions(home.path(), Permissions::from_mode(0o755))
             .expect("we own the directory");
-        let mut testbed = Testbed { dir, inherited: SortedSet::new() };
+        let mut testbed = Testbed { home, inherited: SortedSet::new() };
         testbed.inherited = testbed.processes().iter().map(|process| process.pid).collect();
         testbed
     }
 
     pub(crate) fn dir(&self) -> &Path {
-        self.dir.path()
+        self.home.path()
     }
 
     pub(crate) fn write(&self, name: &str, text: &str) {
@@ -98,7 +97,7 @@ impl Testbed {
         let mut words = line.split_whitespace();
         let mut command = Command::new(words.next().expect("the command line is not empty"));
         command.args(words).current_dir(self.dir()).env_clear();
-        command.env("HOME", self.dir()).env("PATH", path);
+        self.home.enter(&mut command).env("PATH", path);
         command
     }
 

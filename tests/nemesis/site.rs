@@ -189,12 +189,8 @@ impl Site {
         if node == through {
             self.with_node(node, |daemon| daemon.init(None));
         } else {
-            let token =
-                self.with_node(through, |daemon| run(&mut daemon.conductd(&["token", "--quiet"])));
-            let mut join = self.nodes[node].conductd(&["join", &ip(through).to_string()]);
-            self.network
-                .run_on(node, || run(join.env("CONDUCT_JOIN_TOKEN", token.ok().trim())))
-                .ok();
+            let token = self.with_node(through, Node::join_token);
+            self.with_node(node, |daemon| daemon.join(ip(through), &token)).ok();
         }
 
         self.start_daemon(node);

@@ -50,6 +50,11 @@ impl Addresses {
         panic!("no block of loopback addresses is free");
     }
 
+    /// Returns the prefix of all addresses in this block, such as `127.100.7.`.
+    pub fn prefix(&self) -> String {
+        format!("127.{}.{}.", self.second, self.third)
+    }
+
     /// Returns the address in this block whose last octet is `number` (1 to 249).
     pub fn ip(&self, number: u8) -> Ipv4Addr {
         assert!((1..RESERVATION_HOST).contains(&number), "a block has 249 addresses");

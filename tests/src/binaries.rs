@@ -81,12 +81,16 @@ fn build(targets: &str) {
 #[track_caller]
 pub fn run(command: &mut Command) -> CommandOutput {
     let result = command.stdin(Stdio::null()).output();
-    let Output { status, stdout, stderr } =
-        result.unwrap_or_else(|error| panic!("could not run {command:?}: {error}"));
-    CommandOutput {
-        code: status.code().unwrap_or(-1),
-        stdout: String::from_utf8_lossy(&stdout).into_owned(),
-        stderr: String::from_utf8_lossy(&stderr).into_owned(),
+    result.unwrap_or_else(|error| panic!("could not run {command:?}: {error}")).into()
+}
+
+impl From<Output> for CommandOutput {
+    fn from(output: Output) -> CommandOutput {
+        CommandOutput {
+            code: output.status.code().unwrap_or(-1),
+            stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
+            stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
+        }
     }
 }
 

@@ -120,9 +120,7 @@ impl Cluster {
 
     /// Runs `conductd join` for `node` with a join token issued by the first node.
     pub fn join(&self, node: &Node) -> CommandOutput {
-        let token = run(&mut self.nodes[0].conductd(&["token", "--quiet"]));
-        let mut join = node.conductd(&["join", &format!("{}:9004", self.nodes[0].ip())]);
-        run(join.env("CONDUCT_JOIN_TOKEN", token.ok().trim()))
+        node.join(self.nodes[0].ip(), &self.nodes[0].join_token())
     }
 
     /// Starts a node, using all other nodes as its seed nodes for joining the cluster.
@@ -175,6 +173,10 @@ impl Cluster {
         let output = run(checker.arg("--check").args(files));
         assert_eq!(output.code, 0, "{}{}", output.stdout, output.stderr);
         output.stdout
+    }
+
+    pub fn addresses(&self) -> &Addresses {
+        &self.addresses
     }
 
     pub fn nodes(&self) -> &[Node] {

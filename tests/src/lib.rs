@@ -3,6 +3,7 @@
 //!
 //! * [`Cluster`] starts nodes, waits for conditions, and cleans up on drop
 //! * [`Node`] queries, stops and restarts a single daemon
+//! * [`SandboxHome`] runs daemons through the `sandbox` binary, with its default settings
 //! * [`Bundle`] builds test bundles
 //! * [`client`] runs commands, and creates tokens and secrets
 //! * [`backend`] lets `tests/in-process` replace the processes and the clock
@@ -46,6 +47,7 @@ pub mod previous;
 pub mod prometheus;
 pub mod receiver;
 pub mod s3;
+mod sandbox;
 mod shapes;
 pub mod strace;
 pub mod tools;
@@ -63,6 +65,7 @@ pub use node::{
     Instance, Node, child_names, host_pid, is_alive, kill, process_env_var, unmount_below,
     wait_exited,
 };
+pub use sandbox::SandboxHome;
 
 use std::fmt::Debug;
 use std::time::{Duration, Instant};

@@ -14,6 +14,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use tempfile::TempDir;
 
+use crate::node::remove_cgroup;
 use crate::tools::{have, have_that};
 use crate::{CommandOutput, binary, eventually, holds, images, root, run};
 
@@ -256,14 +257,4 @@ impl Drop for Machines {
         }
         remove_cgroup(&self.cgroup);
     }
-}
-
-fn remove_cgroup(group: &Path) {
-    for entry in fs::read_dir(group).into_iter().flatten().flatten() {
-        if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
-            remove_cgroup(&entry.path());
-        }
-    }
-    // A leftover cgroup is harmless.
-    let _ = fs::remove_dir(group);
 }

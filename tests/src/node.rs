@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::backend::{self, EmbeddedDaemon};
 use crate::binaries::{binary, run};
 use crate::http::{self, Response};
-use crate::{Bundle, eventually, holds, test_timeout, within};
+use crate::{Bundle, CommandOutput, eventually, holds, test_timeout, within};
 
 /// Number of daemon log lines to print when a test fails.
 const LOG_LINES_SHOWN: usize = 40;
@@ -61,6 +61,8 @@ impl Node {
             "conduct.network.mode=internal".to_owned(),
             // Disk images would reserve gigabytes per test. The server tests cover them.
             "conduct.volumes.copy-on-write=off".to_owned(),
+            // Keeps nodes away from the developer's Docker engine.
+            "conduct.docker=no-docker".to_owned(),
             // To stay small, `Bundle::ready` does not contain its binary.
             format!("conduct.isolation.read-only-paths=[{:?}]", binary("ready")),
         ];
@@ -231,6 +233,18 @@ impl Node {
         let output = run(&mut command);
         let credentials = output.ok().lines().find_map(|line| line.strip_prefix("login "));
         credentials.map(|login| login.trim().to_owned())
+    }
+
+    /// Runs `conductd token` and returns a join token.
+    #[track_caller]
+    pub fn join_token(&self) -> String {
+        crate::run(&mut self.conductd(&["token", "--quiet"])).ok().trim().to_owned()
+    }
+
+    /// Runs `conductd join` to get this node's keys from the member at `through`.
+    pub fn join(&self, through: Ipv4Addr, token: &str) -> CommandOutput {
+        let mut join = self.conductd(&["join", &format!("{through}:9004")]);
+        crate::run(join.env("CONDUCT_JOIN_TOKEN", token))
     }
 
     /// Starts the daemon with additional settings.
@@ -447,7 +461,7 @@ impl Node {
         // Containers never mention the state directory, so match them by the node address in their
         // cgroup path. Rootless ones have no cgroup and are matched by an environment variable.
         let variable = format!("BUNDLE_HOST_IP={}\0", self.ip);
-        let cgroup = format!("/conduct/{}-9004/", self.ip);
+        let cgroup = format!("/conduct/{}-", self.ip);
         pids.filter(|pid: &u32| {
             *pid != own && (mentions(*pid, &[&dir, &variable]) || is_in_cgroup(*pid, &cgroup))
         })
@@ -465,7 +479,7 @@ fn authorization(credentials: &str) -> String {
 fn mentions(pid: u32, texts: &[&str]) -> bool {
     ["cmdline", "environ"].iter().any(|file| {
         let content = fs::read(format!("/proc/{pid}/{file}")).unwrap_or_default();
-        texts.iter().any(|text| content.windows(text.len()).any(|part| part == text.as_bytes()))
+        texts.iter().any(|text| memchr::memmem::find(&content, text.as_bytes()).is_some())
     })
 }
 
@@ -562,7 +576,7 @@ impl Drop for Node {
             std::thread::sleep(std::time::Duration::from_millis(20));
         }
 
-        remove_cgroups(&format!("{}-9004", self.ip));
+        node_cgroups(&format!("{}-", self.ip)).iter().for_each(|group| remove_cgroup(group));
         unmount_below(&self.dir.join("volumes"));
         // Killed shims leave their instances' secrets on tmpfs. Most instances have none, so ignore
         // errors.
@@ -590,8 +604,8 @@ pub fn unmount_below(dir: &Path) {
     }
 }
 
-/// Removes the cgroups left behind by a killed daemon.
-fn remove_cgroups(name: &str) {
+/// Lists the cgroups of nodes whose name starts with `prefix`. A name starts with the address.
+pub(crate) fn node_cgroups(prefix: &str) -> Vec<PathBuf> {
     let mounts = fs::read_to_string("/proc/self/mounts").unwrap_or_default();
     let trees = mounts.lines().filter_map(|line| {
         let mut parts = line.split(' ').skip(1);
@@ -599,10 +613,13 @@ fn remove_cgroups(name: &str) {
         let kind = parts.next()?;
         kind.starts_with("cgroup").then(|| Path::new(path))
     });
-    trees.for_each(|tree| remove_cgroup(&tree.join("conduct").join(name)));
+    let nodes = trees.flat_map(|tree| fs::read_dir(tree.join("conduct"))).flatten().flatten();
+    let nodes = nodes.filter(|node| node.file_name().to_string_lossy().starts_with(prefix));
+    nodes.map(|node| node.path()).collect()
 }
 
-fn remove_cgroup(group: &Path) {
+/// Removes a cgroup and its descendants.
+pub(crate) fn remove_cgroup(group: &Path) {
     let Ok(entries) = fs::read_dir(group) else {
         return;
     };

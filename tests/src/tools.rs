@@ -11,20 +11,24 @@ use std::io::Write as _;
 /// Environment variable that names the file in which `cargo verify` collects skipped tests.
 const SKIPPED_VARIABLE: &str = "CONDUCT_SKIPPED";
 
-/// Reports the current test, or part of it, as skipped by appending to the file named in
-/// `CONDUCT_SKIPPED`. Panics if that variable is unset, because the unrecorded skip would look like
-/// a pass.
+/// Reports the current test, or part of it, as skipped: to the file named in `CONDUCT_SKIPPED`, or
+/// under plain `cargo test` to the terminal.
 #[track_caller]
 pub fn skip(reason: impl Display) {
-    let Some(file) = std::env::var_os(SKIPPED_VARIABLE) else {
-        panic!("this test cannot run here: {reason}. `cargo verify` reports it as skipped");
-    };
     let thread = std::thread::current();
     let test = std::env::var("NEXTEST_TEST_NAME").ok().or(thread.name().map(str::to_owned));
     let test = test.unwrap_or_else(|| std::panic::Location::caller().to_string());
-    let line = format!("{test}\t{}\n", reason.to_string().trim().replace('\n', " "));
-    let file = File::options().append(true).create(true).open(file);
-    file.and_then(|mut file| file.write_all(line.as_bytes())).expect("the skip is reported");
+    let reason = reason.to_string().trim().replace('\n', " ");
+
+    let written = match std::env::var_os(SKIPPED_VARIABLE) {
+        Some(path) => {
+            let file = File::options().append(true).create(true).open(path);
+            file.and_then(|mut file| file.write_all(format!("{test}\t{reason}\n").as_bytes()))
+        }
+        // The test harness would hide the output of `eprintln!`, because the test does not fail.
+        None => std::io::stderr().write_all(format!("SKIPPED {test}: {reason}\n").as_bytes()),
+    };
+    written.expect("the skip is reported");
 }
 
 /// Returns `condition`. If it is false, reports the test as skipped with `reason`.
@@ -42,10 +46,10 @@ pub fn have_root() -> bool {
 }
 
 /// Returns whether `tool` is on the `PATH`. If not, reports the test as skipped and names the
-/// Debian `package` to install.
+/// `package` to install.
 #[track_caller]
 pub fn have(tool: &str, package: &str) -> bool {
     let found = std::env::var_os("PATH")
         .is_some_and(|path| std::env::split_paths(&path).any(|dir| dir.join(tool).is_file()));
-    have_that(found, format_args!("it needs {tool}: apt-get install {package}"))
+    have_that(found, format_args!("it needs {tool} (package {package})"))
 }

@@ -24,12 +24,14 @@ use std::time::{Duration, Instant};
 
 use tempfile::TempDir;
 
-use crate::all_binaries;
 use crate::shapes::{self, Ids, WILDCARD};
+use crate::{Addresses, SandboxHome, all_binaries, root};
 
 /// How long the `wait` and `retry` directives in a documentation page keep repeating a command.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(180);
 const RETRY_INTERVAL: Duration = Duration::from_millis(300);
+/// Prefix of the node addresses on documentation pages.
+const SHOWN_PREFIX: &str = "127.0.10.";
 
 /// The environment in which the example commands of a documentation page run.
 #[derive(Debug, Default)]
@@ -39,9 +41,12 @@ pub struct Options<'o> {
     pub missing: &'o [&'o str],
     /// Environment variables for the example commands of the documentation page.
     pub variables: &'o [(&'o str, String)],
-    /// The IP address prefix shown in the documentation page, and the prefix that this test run
-    /// uses instead.
-    pub addresses: Option<(&'o str, String)>,
+    /// The addresses of a cluster that is already running. They replace those on the page.
+    pub addresses: Option<&'o Addresses>,
+    /// Provides the home directory and the addresses of a page that starts a sandbox.
+    pub home: Option<&'o SandboxHome>,
+    /// Runs only the section with this `##` heading.
+    pub section: Option<&'o str>,
     /// Cleanup script that runs last, even after a failure.
     pub finally: Option<&'o str>,
     /// Working directory. Defaults to a temporary one.
@@ -70,7 +75,8 @@ pub fn find_conductr_term(output: &str) -> Option<&str> {
 #[derive(Debug)]
 struct Step {
     line: usize,
-    section: usize,
+    /// The `##` heading above the command.
+    section: String,
     command: String,
     retries: bool,
     output: Output,
@@ -96,10 +102,12 @@ pub fn run(page: &Path, missing: &[&str], variables: &[(&str, String)]) {
 #[expect(clippy::print_stderr, reason = "part of the output of a failing test")]
 pub fn run_with(page: &Path, options: &Options<'_>) {
     let mut steps = read(page);
-    let skipped: Vec<usize> = steps
+    steps.retain(|step| options.section.is_none_or(|section| step.section == section));
+    assert!(!steps.is_empty(), "{} has no examples in {:?}", page.display(), options.section);
+    let skipped: Vec<String> = steps
         .iter()
         .filter(|step| words(&step.command).any(|word| options.missing.contains(&word)))
-        .map(|step| step.section)
+        .map(|step| step.section.clone())
         .collect();
     steps.retain(|step| !skipped.contains(&step.section));
 
@@ -209,14 +217,14 @@ struct BlockOptions {
 
 fn parse(text: &str) -> Vec<Step> {
     let mut steps = Vec::new();
-    let mut section = 0;
+    let mut section = "";
     let mut next_block = BlockOptions::default();
     let mut lines = (1..).zip(text.lines().map(str::trim_end));
     while let Some((number, line)) = lines.next() {
-        section += usize::from(line.starts_with("## "));
+        section = line.strip_prefix("## ").unwrap_or(section);
         let hidden = |command| Step {
             line: number,
-            section,
+            section: section.to_owned(),
             command,
             retries: false,
             output: Output::Ignore,
@@ -261,7 +269,7 @@ fn parse(text: &str) -> Vec<Step> {
 
 /// Parses a Markdown `console` block into commands and their expected output. Each input line comes
 /// with its line number.
-fn parse_commands(block: &[(usize, &str)], section: usize, options: &BlockOptions) -> Vec<Step> {
+fn parse_commands(block: &[(usize, &str)], section: &str, options: &BlockOptions) -> Vec<Step> {
     let mask = |line: &str| {
         options.varying.iter().fold(line.to_owned(), |line, text| line.replace(text, WILDCARD))
     };
@@ -274,7 +282,7 @@ fn parse_commands(block: &[(usize, &str)], section: usize, options: &BlockOption
             command += rest.next().expect("a continuation line");
         }
         let output = Output::Compare(rest.map(mask).collect());
-        Step { line, section, command, retries: options.retries, output }
+        Step { line, section: section.to_owned(), command, retries: options.retries, output }
     };
     block.chunk_by(|_, (_, line)| !line.starts_with("$ ")).map(parse_step).collect()
 }
@@ -323,7 +331,9 @@ fn line_matches(pattern: &str, line: &str) -> bool {
 
 /// A shell session in which each command inherits the working directory, variables and exit status
 /// of the previous one.
-struct Shell {
+struct Shell<'o> {
+    sandbox_home: Option<&'o SandboxHome>,
+    /// Holds the shell's state, and is the home directory unless there is a `sandbox_home`.
     home: TempDir,
     variables: Vec<(String, String)>,
     dir: PathBuf,
@@ -334,7 +344,7 @@ struct Shell {
     finally: Option<String>,
 }
 
-impl Drop for Shell {
+impl Drop for Shell<'_> {
     fn drop(&mut self) {
         if let Some(command) = self.finally.take() {
             self.run(&command);
@@ -342,28 +352,28 @@ impl Drop for Shell {
     }
 }
 
-impl Shell {
-    fn new(options: &Options<'_>) -> Shell {
+impl<'o> Shell<'o> {
+    fn new(options: &Options<'o>) -> Shell<'o> {
         let home = tempfile::tempdir().expect("a directory");
         let dir = match options.dir {
             Some(dir) => dir.to_owned(),
             None => {
-                let dir = home.path().join("work");
+                let dir = options.home.map_or(home.path(), SandboxHome::path).join("work");
                 fs::create_dir(&dir).expect("a directory");
                 dir
             }
         };
         let variables = options.variables.iter();
+        let addresses = options.home.map(SandboxHome::addresses).or(options.addresses);
         Shell {
+            sandbox_home: options.home,
             home,
             finally: options.finally.map(str::to_owned),
             variables: variables.map(|(name, value)| ((*name).to_owned(), value.clone())).collect(),
             dir,
-            replacements: options
-                .addresses
-                .iter()
-                .map(|(shown, real)| ((*shown).to_owned(), real.clone()))
-                .collect(),
+            replacements: Vec::from_iter(
+                addresses.map(|addresses| (SHOWN_PREFIX.to_owned(), addresses.prefix())),
+            ),
             last_status: 0,
         }
     }
@@ -386,6 +396,10 @@ impl Shell {
         );
 
         let mut shell = Command::new("sh");
+        match self.sandbox_home {
+            Some(home) => home.enter(&mut shell),
+            None => shell.env("HOME", self.home.path()),
+        };
         if prints_to_terminal(command) {
             // Guides show the output on a terminal.
             shell.env("CONDUCT_OUTPUT", "table");
@@ -393,7 +407,7 @@ impl Shell {
         let output = shell
             .args(["-c", &script])
             .env("PATH", path_with_binaries())
-            .env("HOME", self.home.path())
+            .env("REPOSITORY", root())
             .env("LC_ALL", "C")
             .env_remove("NO_COLOR")
             .envs(self.variables.iter().cloned())

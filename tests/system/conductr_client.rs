@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
+use conduct_tests::tools::{have, skip};
 use conduct_tests::{Bundle, Cluster, CommandOutput, binary, run};
 
 /// pip requirements for `conductr-cli`, with its dependencies capped at the last compatible
@@ -25,15 +26,10 @@ for name in collections.abc.__all__:
 /// Returns the path of the `conductr-cli` executable, installing it on first use. Returns `None` if
 /// the installation fails, for example because PyPI is unreachable.
 fn client() -> Option<&'static Path> {
-    static CLIENT: OnceLock<Option<PathBuf>> = OnceLock::new();
-    let client = CLIENT.get_or_init(|| {
-        let installed = install();
-        if let Err(error) = &installed {
-            conduct_tests::tools::skip(format!("cannot install conductr-cli: {error}"));
-        }
-        installed.ok()
-    });
-    client.as_deref()
+    static CLIENT: OnceLock<Result<PathBuf, String>> = OnceLock::new();
+    have("python3", "python3").then_some(())?;
+    let installed = CLIENT.get_or_init(install).as_deref();
+    installed.map_err(|error| skip(format!("cannot install conductr-cli: {error}"))).ok()
 }
 
 fn install() -> Result<PathBuf, String> {

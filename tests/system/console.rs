@@ -2,7 +2,7 @@
 //! screenshots for the guide.
 
 use std::fs;
-use std::net::{Ipv4Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::time::{Duration, Instant};
@@ -13,8 +13,7 @@ use conduct_tests::client::{WITH_AUTH, create_token};
 use conduct_tests::http;
 use conduct_tests::tools::have;
 use conduct_tests::{
-    Addresses, Bundle, Cluster, Load, binary, eventually, free_port, holds, root, run,
-    runs_long_tests,
+    Bundle, Cluster, Load, SandboxHome, eventually, free_port, holds, root, run, runs_long_tests,
 };
 use serde_json::{Value, json};
 
@@ -536,51 +535,23 @@ fn check_backups(browser: &Browser<'_>) {
     check_view(browser, "backups");
 }
 
-/// A sandbox with its own home directory. The sandbox is stopped on drop.
-struct Sandbox(tempfile::TempDir);
-
-impl Sandbox {
-    fn command(&self, name: &str, line: &str) -> Command {
-        let mut command = Command::new(binary(name));
-        command
-            .args(line.split(' '))
-            .env("HOME", self.0.path())
-            .env_remove("XDG_STATE_HOME")
-            .env_remove("XDG_RUNTIME_DIR");
-        command
-    }
-
-    #[track_caller]
-    fn run(&self, name: &str, line: &str) {
-        run(&mut self.command(name, line)).ok();
-    }
-}
-
-impl Drop for Sandbox {
-    fn drop(&mut self) {
-        run(&mut self.command("sandbox", "stop --purge"));
-    }
-}
-
 #[test]
 fn sandbox_console_shows_changes_a_partition_and_a_dead_node() {
     if !have_tools() {
         return;
     }
 
-    let addresses = Addresses::reserve();
-    let sandbox = Sandbox(tempfile::tempdir().unwrap());
-    let range = Ipv4Addr::from_bits(addresses.ip(1).to_bits() - 1);
-    sandbox.run("sandbox", &format!("run -f visualization --addr-range {range}/24"));
-    let bundle = Bundle::python(sandbox.0.path(), "orders", LOGGING_APP, "");
-    sandbox.run("conduct", &format!("load {}", bundle.archive().display()));
+    let home = SandboxHome::default();
+    home.run_ok("sandbox run -f visualization");
+    let bundle = Bundle::python(home.path(), "orders", LOGGING_APP, "");
+    home.run_ok(&format!("conduct load {}", bundle.archive().display()));
 
     let driver = Driver::start();
     let browser = &driver.browser(1200, 760);
     eventually("the visualizer responds", || {
-        http::request((addresses.ip(1), 9999).into(), "GET", "/", &[], b"")
+        http::request((home.ip(1), 9999).into(), "GET", "/", &[], b"")
     });
-    browser.open(&format!("http://{}:9999/", addresses.ip(1)));
+    browser.open(&format!("http://{}:9999/", home.ip(1)));
     browser.wait_for_text("Quorum: 3 of 3 voters");
 
     navigate(browser, "/", "orders");
@@ -588,7 +559,7 @@ fn sandbox_console_shows_changes_a_partition_and_a_dead_node() {
     let mut scale = 4;
     let took = eventually("a new scale is shown within a second", || {
         scale += 1;
-        sandbox.run("conduct", &format!("run orders --no-wait --scale {scale}"));
+        home.run_ok(&format!("conduct run orders --no-wait --scale {scale}"));
         let started_at = Instant::now();
         browser.wait_for_text(&format!("of {scale} ready"));
         Some(started_at.elapsed())
@@ -600,31 +571,29 @@ fn sandbox_console_shows_changes_a_partition_and_a_dead_node() {
     browser.wait_for_text("no node can run another instance");
     browser.wait_for_text("already runs orders");
     check_view(browser, "problems");
-    sandbox.run("conduct", "run orders --scale 3");
+    home.run_ok("conduct run orders --scale 3");
     browser.wait_for_text("All is well");
     navigate(browser, "/nodes", "Disk");
     check_view(browser, "nodes");
     check_no_errors(browser, &[]);
 
-    sandbox.run("sandbox", "partition 3");
-    browser.wait_for_text(&format!(
-        "The network is partitioned. Your browser reaches {}",
-        addresses.ip(3)
-    ));
+    home.run_ok("sandbox partition 3");
+    browser
+        .wait_for_text(&format!("The network is partitioned. Your browser reaches {}", home.ip(3)));
     browser.wait_for_text("Quorum: 2 of ");
     check_view(browser, "split");
-    browser.press(&format!("View from {}", addresses.ip(3)));
+    browser.press(&format!("View from {}", home.ip(3)));
     browser.wait_for_text("No quorum here.");
-    sandbox.run("sandbox", "heal");
+    home.run_ok("sandbox heal");
     browser.wait_for_text("Quorum: 3 of 3 voters");
     check_no_errors(browser, &[]);
 
     // Freeze the node that the page now uses, so that it stops responding without closing its
     // connections.
-    sandbox.run("sandbox", "pause 3");
+    home.run_ok("sandbox pause 3");
     browser.wait_until("document.querySelector('footer').innerText.match(/^Live from .*\\.[12]$/)");
-    sandbox.run("sandbox", "kill 3");
-    navigate(browser, "/", &format!("Node {}\ndown", addresses.ip(3)));
+    home.run_ok("sandbox kill 3");
+    navigate(browser, "/", &format!("Node {}\ndown", home.ip(3)));
     assert!(!browser.text().contains("The network is partitioned"), "{}", browser.text());
     check_no_errors(browser, &["net::ERR_"]);
 }

@@ -13,16 +13,14 @@ use conduct_tests::networks::ExternalHost;
 use conduct_tests::receiver::Receiver;
 use conduct_tests::tools::{have, have_root};
 use conduct_tests::transcript::{self, Options};
-use conduct_tests::{Addresses, Cluster, all_binaries, binary, images, root, run, stripped_copy};
+use conduct_tests::{Cluster, SandboxHome, all_binaries, binary, images, root, run, stripped_copy};
 
 fn guide(name: &str) -> PathBuf {
     root().join("docs").join(name)
 }
 
-/// Shell script that stops the sandbox or the daemons started by the examples of a documentation
-/// page.
+/// Shell script that stops the daemons that a documentation page has started outside a sandbox.
 const CLEANUP: &str = r#"
-sandbox stop --all --purge
 for node in first second third new; do
     pid=$(cat ~/work/$node/lock) && grep -q conductd /proc/$pid/cmdline && kill $pid
 done
@@ -31,7 +29,7 @@ done
 /// Runs the examples on a documentation page. Use this for pages that start their own cluster and
 /// deploy images. Returns the mock server that received the cluster's webhooks, or `None` if the
 /// test was skipped.
-fn run_with_images(name: &str, variables: &[(&str, String)]) -> Option<Receiver> {
+pub(crate) fn run_with_images(name: &str, options: &Options<'_>) -> Option<Receiver> {
     let tools = ["curl", "openssl", "restic", "runc"];
     if !images::available() || !tools.iter().all(|tool| have(tool, tool)) {
         return None;
@@ -40,7 +38,7 @@ fn run_with_images(name: &str, variables: &[(&str, String)]) -> Option<Receiver>
     // Builds and address reservation need the host network, so they come first.
     images::layout("redis");
     all_binaries();
-    let addresses = Addresses::reserve();
+    let home = SandboxHome::default();
     // Use a separate network namespace, because container egress may change the firewall.
     let _external_host = ExternalHost::start()?;
 
@@ -48,21 +46,18 @@ fn run_with_images(name: &str, variables: &[(&str, String)]) -> Option<Receiver>
     let open_registry = images::Registry::open();
     let private_registry = images::Registry::with_password();
     let receiver = Receiver::start();
-    let first = addresses.ip(1).to_string();
-    let prefix = first.strip_suffix('1').expect("the first address of a block");
     let common = [
         mirror.mirror_env(),
-        ("CONDUCTR_SANDBOX_ADDR_RANGE", format!("{prefix}0/24")),
         ("REGISTRY", open_registry.address().to_string()),
         ("PRIVATE_REGISTRY", private_registry.address().to_string()),
         ("RECEIVER", receiver.url("")),
     ];
     let options = Options {
-        variables: &[&common, variables].concat(),
+        variables: &[&common, options.variables].concat(),
         is_for_compose: true,
-        addresses: Some(("127.0.10.", prefix.to_owned())),
+        home: Some(&home),
         finally: Some(CLEANUP),
-        ..Options::default()
+        ..*options
     };
     transcript::run_with(&guide(name), &options);
     Some(receiver)
@@ -72,13 +67,12 @@ macro_rules! pages_with_images {
     ($($test:ident: $page:literal,)*) => {$(
         #[test]
         fn $test() {
-            run_with_images($page, &[]);
+            run_with_images($page, &Options::default());
         }
     )*};
 }
 
 pages_with_images! {
-    readme: "../README.md",
     quick_start: "getting-started/quick-start.md",
     autoscaling: "guides/autoscaling.md",
     ci_cd: "guides/ci-cd.md",
@@ -102,7 +96,7 @@ pages_with_images! {
 #[test]
 fn monitoring() {
     if have("prometheus", "prometheus")
-        && let Some(receiver) = run_with_images("operations/monitoring.md", &[])
+        && let Some(receiver) = run_with_images("operations/monitoring.md", &Options::default())
     {
         let alert = receiver
             .accepted()
@@ -123,7 +117,10 @@ fn upgrades() {
     let inherited = std::env::var("PATH").unwrap();
     let path = format!("{}:{}:{inherited}", dir.path().display(), all_binaries().display());
     let variables = [("PATH", path), ("CONDUCT_UPGRADE_START_TIMEOUT", "100s".to_owned())];
-    run_with_images("operations/upgrades.md", &variables);
+    run_with_images(
+        "operations/upgrades.md",
+        &Options { variables: &variables, ..Options::default() },
+    );
 }
 
 #[test]
@@ -198,26 +195,32 @@ fn bundle_tour() {
     }
     let dir = tempfile::tempdir().expect("a directory");
     pack_chirper(dir.path());
-    run_in_sandbox("bundles/tour.md", dir.path(), &missing);
+    let home = SandboxHome::default();
+    let options = Options {
+        missing: &missing,
+        home: Some(&home),
+        dir: Some(dir.path()),
+        ..Options::default()
+    };
+    transcript::run_with(&guide("bundles/tour.md"), &options);
 }
 
-/// Runs the example commands of a guide that starts its own sandbox, and compares their output with
-/// the guide.
-fn run_in_sandbox(name: &str, dir: &Path, missing: &[&str]) {
-    let addresses = Addresses::reserve();
-    let first = addresses.ip(1).to_string();
-    let prefix = first.strip_suffix('1').expect("the first address of a block");
-    transcript::run_with(
-        &guide(name),
-        &Options {
-            missing,
-            variables: &[("CONDUCTR_SANDBOX_ADDR_RANGE", format!("{prefix}0/24"))],
-            addresses: Some(("127.0.10.", prefix.to_owned())),
-            finally: Some("sandbox stop --all --purge"),
-            dir: Some(dir),
-            is_for_compose: false,
-        },
-    );
+/// Checks the guide with npm's `eventsource`, a client that follows the standard.
+#[test]
+fn events() {
+    if have("curl", "curl") && have("npm", "npm") {
+        let home = SandboxHome::default();
+        // The private home directory lacks the user's registry settings.
+        let npm_settings = std::env::home_dir().unwrap().join(".npmrc").display().to_string();
+        let variables = [("NPM_CONFIG_USERCONFIG", npm_settings)];
+        let options = Options {
+            home: Some(&home),
+            variables: &variables,
+            finally: Some("kill $watcher"),
+            ..Options::default()
+        };
+        transcript::run_with(&guide("guides/events.md"), &options);
+    }
 }
 
 #[test]
@@ -478,10 +481,8 @@ fn bundle_volumes_and_secrets() {
         return;
     }
     let cluster = Cluster::start(3);
-    let first = cluster[0].ip().to_string();
-    let prefix = first.strip_suffix('1').expect("the first address of a block").to_owned();
-    let variables = [("CONDUCTR_HOST", first)];
-    let addresses = Some(("127.0.10.", prefix));
+    let variables = [("CONDUCTR_HOST", cluster[0].ip().to_string())];
+    let addresses = Some(cluster.addresses());
     let options = Options { variables: &variables, addresses, ..Options::default() };
     transcript::run_with(&guide("bundles/volumes-and-secrets.md"), &options);
 }

@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::io::{BufRead as _, BufReader, Write as _};
-use std::net::{Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::net::{SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::Path;
 use std::process::{Child, Command, Stdio};
 
@@ -13,7 +13,7 @@ use conduct_tests::http;
 use conduct_tests::prometheus::Prometheus;
 use conduct_tests::receiver::{Receiver, RecordedRequest};
 use conduct_tests::tools::have;
-use conduct_tests::{Bundle, Cluster, binary, eventually, holds, root, run};
+use conduct_tests::{Bundle, Cluster, eventually, holds, root, run};
 use serde_json::{Value, json};
 
 /// Builds a bundle that reports readiness, runs the given Python code, and then stays idle.
@@ -589,28 +589,9 @@ fn a_sandbox_with_the_feature_logging_has_a_log_store() {
         return;
     }
 
-    let home = tempfile::tempdir().expect("a directory");
-    let addresses = conduct_tests::Addresses::reserve();
+    let home = conduct_tests::SandboxHome::default();
     let search = "for try in $(seq 600); do curl -fsSL \"http://$CONDUCTR_IP:9008/services/elastic-search?q=IS+loaded&bundle=conduct-log\" | grep 'logstore is loaded' && break; sleep 0.2; done";
-    let mut sandbox = Command::new(binary("sandbox"));
-    sandbox.args([
-        "exec",
-        "-n",
-        "1",
-        "-f",
-        "logging",
-        "--addr-range",
-        &format!("{}/24", Ipv4Addr::from_bits(addresses.ip(1).to_bits() - 1)),
-        "--",
-        "sh",
-        "-c",
-        search,
-    ]);
-
-    let output = run(sandbox
-        .env("HOME", home.path())
-        .env_remove("XDG_STATE_HOME")
-        .env_remove("XDG_RUNTIME_DIR"));
+    let output = run(home.command("sandbox exec -n 1 -f logging -- sh -c").arg(search));
     assert!(
         output.ok().contains("<td>conduct-logstore<td>INFO<td>conduct-logstore is loaded"),
         "{output:?}"
