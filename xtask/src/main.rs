@@ -25,7 +25,9 @@ use std::process::ExitCode;
 const USAGE: &str = "\
 usage: cargo xtask COMMAND
 
-  verify [LAYER…]         run all checks, or some of them (--list shows them, --quick picks the fast ones)
+  verify [--full]         run the tests without a daemon and those of the README, or all checks
+  verify LAYER…           run some checks (--list shows them, --quick picks the fast ones, and
+                          --rest those that --full adds)
   demo [--stop]           start or stop a local cluster with the demo application
   sim [ARGS…]             run the simulator (--help lists its options)
   soak [MINUTES]          simulate new seeds (default: 60 minutes), then run the long tests

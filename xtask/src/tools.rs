@@ -1,9 +1,9 @@
 //! System tools that the tests depend on. Missing tools are installed automatically when running as
 //! root on Debian.
 
-use std::process::Command;
+use std::process::{Command, Stdio};
 
-use crate::command::{is_installed, output, run_streaming};
+use crate::command::{is_installed, output, root, run_on_terminal};
 
 /// An external tool, its package, and what the tests use it for.
 struct Tool {
@@ -12,8 +12,9 @@ struct Tool {
     purpose: &'static str,
 }
 
-const TOOLS: &[Tool] = &[
-    Tool { binary: "git", package: "git", purpose: "upgrades from the previous release" },
+/// The tools of `cargo verify`. None of them is a network service.
+const BASIC_TOOLS: &[Tool] = &[
+    Tool { binary: "git", package: "git", purpose: "commits in releases, and upgrades" },
     Tool { binary: "mount", package: "mount", purpose: "volumes and small disks" },
     Tool { binary: "pgrep", package: "procps", purpose: "finding and signaling processes" },
     // This package has no binary.
@@ -22,11 +23,9 @@ const TOOLS: &[Tool] = &[
         package: "python3-venv",
         purpose: "the original ConductR client",
     },
-    Tool { binary: "openssl", package: "openssl", purpose: "the baseline for hashing speed" },
     Tool { binary: "busybox", package: "busybox-static", purpose: "generated test images" },
     Tool { binary: "mkfs.ext4", package: "e2fsprogs", purpose: "size-limited volumes" },
     Tool { binary: "runc", package: "runc", purpose: "containers" },
-    Tool { binary: "patchelf", package: "patchelf", purpose: "the OCI runtimes of Debian 13" },
     Tool { binary: "tini-static", package: "tini", purpose: "containers with init" },
     Tool {
         binary: "strace",
@@ -35,6 +34,17 @@ const TOOLS: &[Tool] = &[
     },
     Tool { binary: "ip", package: "iproute2", purpose: "network partitions" },
     Tool { binary: "nft", package: "nftables", purpose: "container networks" },
+    Tool { binary: "prlimit", package: "util-linux", purpose: "file descriptor exhaustion" },
+    Tool { binary: "curl", package: "curl", purpose: "the README and the shell sample" },
+    Tool { binary: "python3", package: "python3", purpose: "the Python sample, test images" },
+    Tool { binary: "script", package: "bsdutils", purpose: "terminal output" },
+    Tool { binary: "nsenter", package: "util-linux", purpose: "nodes in network namespaces" },
+];
+
+/// The further tools of `cargo verify --full`.
+const FULL_TOOLS: &[Tool] = &[
+    Tool { binary: "openssl", package: "openssl", purpose: "the baseline for hashing speed" },
+    Tool { binary: "patchelf", package: "patchelf", purpose: "the OCI runtimes of Debian 13" },
     Tool { binary: "pasta", package: "passt", purpose: "rootless container networks" },
     Tool { binary: "dnsmasq", package: "dnsmasq-base", purpose: "UDP between instances" },
     Tool { binary: "wait-for-it", package: "wait-for-it", purpose: "ports that are still closed" },
@@ -42,7 +52,6 @@ const TOOLS: &[Tool] = &[
     Tool { binary: "pebble", package: "pebble", purpose: "ACME certificates" },
     Tool { binary: "named", package: "bind9", purpose: "ACME certificates" },
     Tool { binary: "lego", package: "lego", purpose: "DNS-01 challenges through a provider" },
-    Tool { binary: "prlimit", package: "util-linux", purpose: "file descriptor exhaustion" },
     Tool { binary: "dockerd", package: "docker.io", purpose: "components on a real Docker Engine" },
     Tool {
         binary: "prometheus",
@@ -66,8 +75,6 @@ const TOOLS: &[Tool] = &[
         purpose: "build in Compose files",
     },
     Tool { binary: "skopeo", package: "skopeo", purpose: "images as docker archives" },
-    Tool { binary: "curl", package: "curl", purpose: "the shell sample and scripting recipes" },
-    Tool { binary: "python3", package: "python3", purpose: "the Python sample, test images" },
     Tool {
         binary: "npm",
         package: "npm",
@@ -82,8 +89,6 @@ const TOOLS: &[Tool] = &[
     },
     Tool { binary: "zsh", package: "zsh", purpose: "completions" },
     Tool { binary: "fish", package: "fish", purpose: "completions" },
-    Tool { binary: "script", package: "bsdutils", purpose: "terminal output" },
-    Tool { binary: "nsenter", package: "util-linux", purpose: "nodes in network namespaces" },
     Tool {
         binary: "docker-registry",
         package: "docker-registry",
@@ -104,8 +109,14 @@ const CONDA_TOOLS: &[Tool] = &[
     Tool { binary: "sops", package: "go-sops=3.13", purpose: "secrets from commands" },
 ];
 
-/// Installs missing tools if possible, and reports those that are still missing.
-pub(crate) fn prepare() {
+/// Installs the missing tools of `cargo verify` if possible, and names those that are still missing.
+pub(crate) fn prepare_basic() {
+    prepare(BASIC_TOOLS.iter());
+}
+
+/// Like [`prepare_basic`], for the tools of all tests.
+pub(crate) fn prepare_full() {
+    prepare(BASIC_TOOLS.iter().chain(FULL_TOOLS));
     for Tool { binary, package, purpose } in CONDA_TOOLS {
         if !is_installed(binary)
             && let Err(error) = install_from_conda(binary, package)
@@ -115,17 +126,14 @@ pub(crate) fn prepare() {
             );
         }
     }
+}
 
-    let packages: Vec<&str> = missing().iter().map(|tool| tool.package).collect();
-    if packages.is_empty() {
-        return println!("tools: all {} are installed", TOOLS.len());
+fn prepare<'t>(tools: impl Iterator<Item = &'t Tool> + Clone) {
+    let needed: Vec<_> = tools.clone().map(|tool| (tool.binary, tool.package)).collect();
+    if let Err(error) = install_missing(&needed) {
+        println!("tools: {error}");
     }
-
-    match install(&packages) {
-        Ok(()) => println!("tools: installed {}", packages.join(", ")),
-        Err(error) => println!("tools: {error}"),
-    }
-    for Tool { binary, package, purpose } in missing() {
+    for Tool { binary, package, purpose } in tools.filter(|tool| !is_installed(tool.binary)) {
         println!("tools: {binary} is missing (Debian package {package}), for {purpose}");
     }
 }
@@ -135,21 +143,16 @@ fn install_from_conda(binary: &str, package: &str) -> Result<(), String> {
     if !is_root() {
         return Err("cannot install packages without root".to_owned());
     }
+    if !is_installed("micromamba") {
+        return Err("micromamba is not installed".to_owned());
+    }
+
+    println!("tools: installing {package} with micromamba");
     let prefix = format!("/usr/local/lib/conda-{binary}");
     let create = ["create", "-qy", "-p", &prefix, "-c", "conda-forge", package];
     output(Command::new("micromamba").args(create))?;
     output(Command::new("ln").args(["-sf", &format!("{prefix}/bin/{binary}"), "/usr/local/bin"]))
         .map(drop)
-}
-
-/// Returns whether this process runs as root on Debian, where no test may be skipped.
-pub(crate) fn is_root_on_debian() -> bool {
-    let release = std::fs::read_to_string("/etc/os-release").unwrap_or_default();
-    is_root() && release.lines().any(|line| line == "ID=debian")
-}
-
-fn missing() -> Vec<&'static Tool> {
-    TOOLS.iter().filter(|tool| !is_installed(tool.binary)).collect()
 }
 
 /// Installs the tools in `needed` that are missing. Each entry is a binary name and its Debian
@@ -160,7 +163,7 @@ pub(crate) fn install_missing(needed: &[(&str, &str)]) -> Result<(), String> {
     if missing.is_empty() { Ok(()) } else { install(&missing) }
 }
 
-pub(crate) fn install(packages: &[&str]) -> Result<(), String> {
+fn install(packages: &[&str]) -> Result<(), String> {
     if !is_installed("apt-get") {
         return Err("apt-get is not installed".to_owned());
     }
@@ -172,16 +175,8 @@ pub(crate) fn install(packages: &[&str]) -> Result<(), String> {
     }
 
     println!("tools: installing {} with apt-get", packages.join(", "));
-    let apt = |args: &[&str]| {
-        let mut command = Command::new("apt-get");
-        command.args(args).env("DEBIAN_FRONTEND", "noninteractive");
-        run_streaming(command).and_then(|outcome| {
-            if outcome.ok { Ok(()) } else { Err(format!("apt-get {} failed", args.join(" "))) }
-        })
-    };
-
-    apt(&["-qq", "update"])?;
-    apt(&[&["-qq", "-y", "--no-install-recommends", "install"], packages].concat())
+    let mut script = Command::new(root().join("xtask/install-packages.sh"));
+    run_on_terminal(script.args(packages).stdin(Stdio::null()), "apt-get failed")
 }
 
 fn is_root() -> bool {

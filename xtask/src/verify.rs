@@ -1,13 +1,14 @@
 //! `cargo verify` and `cargo xtask soak`, which run the project's checks and print a summary.
 
 use std::collections::BTreeMap;
+use std::io::IsTerminal as _;
 use std::num::NonZero;
 use std::sync::LazyLock;
 use std::time::Instant;
 
 use crate::command::{
     cargo, is_installed, lower_thread_priority, output, prebuilt_binaries, run_filtered,
-    run_streaming, target,
+    run_on_terminal, run_streaming, target,
 };
 use crate::files::io_context;
 use crate::{simulate, tools};
@@ -20,13 +21,55 @@ struct Layer {
     check: fn() -> Result<Counts, String>,
 }
 
+const TOOLS: Layer =
+    Layer { name: "tools", description: "install the tools of all tests", check: install_tools };
 const FORMAT: Layer = Layer { name: "format", description: "cargo fmt", check: format };
 const BUILD: Layer = Layer { name: "build", description: "binaries and tests", check: build };
+const TESTS: Layer =
+    Layer { name: "tests", description: "tests without a real daemon", check: crate_tests };
+const SMOKE: Layer =
+    Layer { name: "smoke", description: "the README's promises", check: smoke_tests };
+const SIM: Layer =
+    Layer { name: "sim", description: "simulated clusters", check: || simulate_seeds(SEEDS) };
+const DOCS: Layer = Layer { name: "docs", description: "doctests", check: docs };
 const TIMED: Layer =
     Layer { name: "timed", description: "timing-sensitive tests", check: timed_tests };
-const TESTS: Layer =
-    Layer { name: "tests", description: "unit, property, system, guide", check: other_tests };
+const SYSTEM: Layer =
+    Layer { name: "system", description: "all other tests with real daemons", check: system_tests };
 const LINTS: Layer = Layer { name: "lints", description: "clippy, warnings denied", check: lints };
+const DENY: Layer =
+    Layer { name: "deny", description: "dependency licenses and sources", check: deny };
+
+const LAYERS: &[Layer] =
+    &[TOOLS, FORMAT, BUILD, TESTS, SMOKE, SIM, DOCS, TIMED, SYSTEM, LINTS, DENY];
+
+/// Layers that run concurrently, after the build.
+struct Stage {
+    /// Each of these lists runs on its own thread.
+    lanes: &'static [&'static [Layer]],
+    /// Runs at low priority, with the CPU time that the tests leave while they wait.
+    background: &'static [Layer],
+}
+
+/// The checks of `cargo verify`.
+const DEFAULT: Stage = Stage { lanes: &[&[TESTS], &[SMOKE]], background: &[FORMAT, SIM, DOCS] };
+/// The checks that `--full` adds.
+const REST: Stage = Stage { lanes: &[&[TIMED, SYSTEM]], background: &[LINTS, DENY] };
+
+/// The package of the system tests and their harness.
+const SYSTEM_PACKAGE: &str = "conduct-tests";
+
+/// The tests of that package that `cargo verify` runs: those of the README's promises, and those
+/// that start no daemon.
+const SMOKE_TESTS: &[&str] = &[
+    "readme::bundle_example",
+    "readme::containers_are_updated_rolled_back_and_replaced",
+    "readme::the_project_that_the_demo_suggests",
+    "conductr_client::conductr_cli_loads_runs_shows_stops_and_unloads",
+    "node_failures::instances_of_a_killed_daemon",
+    "node_failures::partitioned_node_rejects_changes",
+    "architecture::",
+];
 
 /// Tests that assert deadlines of a few seconds. The main suite saturates the CPUs enough to miss
 /// those deadlines, so these tests run first and with less parallelism.
@@ -40,16 +83,6 @@ const TIMED_TESTS: &[&str] = &[
     "node_keys::a_removed_node_is_disconnected",
 ];
 
-/// Checks that run at low priority alongside the tests. The simulator runs first, so that the
-/// timing-sensitive tests can start meanwhile. Without nextest, those tests are started through
-/// Cargo, which the other checks would block.
-const BACKGROUND_LAYERS: &[Layer] = &[
-    Layer { name: "sim", description: "simulated clusters", check: || simulate_seeds(SEEDS) },
-    LINTS,
-    Layer { name: "docs", description: "doctests", check: docs },
-    Layer { name: "deny", description: "dependency licenses and sources", check: deny },
-];
-
 /// The checks run by `cargo verify --quick`.
 const QUICK: &[Layer] = &[
     FORMAT,
@@ -57,7 +90,7 @@ const QUICK: &[Layer] = &[
     Layer {
         name: "units",
         description: "unit tests",
-        check: || run_tests(&["--workspace", "--lib", "--bins"], &[], cores() * 3, TestMode::Short),
+        check: || run_tests(Suite::Units, &[], cores() * 3, TestMode::Short),
     },
     Layer {
         name: "sim",
@@ -86,13 +119,16 @@ const NOT_IN_SOAK: &[&str] = &[
 ];
 
 /// Number of slowest tests to list in the summary.
-const SLOWEST_TESTS_SHOWN: usize = 20;
+const SLOWEST_TESTS_SHOWN: usize = 10;
 
 /// The fixed range of simulator seeds for `cargo verify`. `cargo xtask soak` uses fresh seeds.
 const SEEDS: &str = "1..151";
 
 /// How long `cargo xtask soak` simulates by default.
 const SOAK_MINUTES: u32 = 60;
+
+/// Environment variable with which CI makes a skipped test fail the run.
+const SKIPS_VARIABLE: &str = "CONDUCT_SKIPS";
 
 /// Fixed random seed that makes property tests deterministic.
 const PROPERTY_SEED: &str = "7";
@@ -120,20 +156,25 @@ struct LayerResult {
     seconds: u64,
 }
 
-fn layers() -> impl Iterator<Item = Layer> {
-    [FORMAT, BUILD, TIMED, TESTS].into_iter().chain(BACKGROUND_LAYERS.iter().copied())
-}
-
 pub(crate) fn run(args: &[String]) -> Result<(), String> {
-    if args.iter().any(|arg| arg == "--list") {
-        layers().for_each(|layer| println!("{:8} {}", layer.name, layer.description));
-        return Ok(());
-    }
-
-    let chosen = select_layers(args)?;
     let started_at = Instant::now();
-    tools::prepare();
-    let results = if chosen.is_empty() { check_all()? } else { chosen.iter().map(check).collect() };
+    let results = match Vec::from_iter(args.iter().map(String::as_str))[..] {
+        [] => {
+            tools::prepare_basic();
+            check_stages(&[DEFAULT])?
+        }
+        ["--full"] => {
+            tools::prepare_full();
+            check_stages(&[DEFAULT, REST])?
+        }
+        ["--rest"] => check_stages(&[REST])?,
+        ["--quick"] => QUICK.iter().map(check).collect(),
+        ["--list"] => {
+            LAYERS.iter().for_each(|layer| println!("{:8} {}", layer.name, layer.description));
+            return Ok(());
+        }
+        _ => select_layers(args)?.iter().map(check).collect(),
+    };
     summarize(&results, started_at)
 }
 
@@ -149,7 +190,7 @@ pub(crate) fn soak(arguments: &[String]) -> Result<(), String> {
     };
 
     let started_at = Instant::now();
-    tools::prepare();
+    tools::prepare_full();
     build_tests()?;
     let simulate =
         || Ok(Counts::one(simulate::run_simulator(&["--soak", &minutes.to_string()])?.ok));
@@ -172,35 +213,38 @@ fn summarize(results: &[LayerResult], started_at: Instant) -> Result<(), String>
     let failed = sum(|counts| counts.failed);
     let skipped = sum(|counts| counts.skipped);
     println!("{} passed, {failed} failed, {skipped} skipped", sum(|counts| counts.passed));
-    verdict(failed, skipped, tools::is_root_on_debian())
+    verdict(failed, skipped, std::env::var(SKIPS_VARIABLE).is_ok_and(|value| value == "fail"))
 }
 
-fn verdict(failed: u64, skipped: u64, is_root_on_debian: bool) -> Result<(), String> {
+fn verdict(failed: u64, skipped: u64, do_skips_fail: bool) -> Result<(), String> {
     match (failed, skipped) {
         (1.., _) => Err("some checks failed".to_owned()),
-        (0, 1..) if is_root_on_debian => {
-            Err("as root on Debian, no test may be skipped".to_owned())
-        }
+        (0, 1..) if do_skips_fail => Err(format!("{SKIPS_VARIABLE}=fail allows no skipped test")),
         _ => Ok(()),
     }
 }
 
-fn check_all() -> Result<Vec<LayerResult>, String> {
-    let mut results = vec![check(&FORMAT), check(&BUILD)];
-    if results[1].counts.failed > 0 {
+fn check_stages(stages: &[Stage]) -> Result<Vec<LayerResult>, String> {
+    let mut results = vec![check(&BUILD)];
+    if results[0].counts.failed > 0 {
         return Ok(results);
     }
 
     build_tests()?;
-    std::thread::scope(|scope| {
-        let background = scope.spawn(|| {
-            lower_thread_priority()
-                .map(|()| BACKGROUND_LAYERS.iter().map(check).collect::<Vec<_>>())
-        });
-        results.extend([TIMED, TESTS].iter().map(check));
-        results.extend(background.join().map_err(|_| "a check panicked")??);
-        Ok(results)
-    })
+    let check_all = |layers: &[Layer]| Vec::from_iter(layers.iter().map(check));
+    for Stage { lanes, background } in stages {
+        std::thread::scope(|scope| {
+            let lanes = lanes.iter().map(|lane| scope.spawn(move || Ok(check_all(lane))));
+            let mut threads = Vec::from_iter(lanes);
+            threads
+                .push(scope.spawn(move || lower_thread_priority().map(|()| check_all(background))));
+            for thread in threads {
+                results.extend(thread.join().map_err(|_| "a check panicked")??);
+            }
+            Ok::<(), String>(())
+        })?;
+    }
+    Ok(results)
 }
 
 fn check(layer: &Layer) -> LayerResult {
@@ -222,20 +266,29 @@ fn run_timed(
 }
 
 fn select_layers(args: &[String]) -> Result<Vec<Layer>, String> {
-    if args == ["--quick"] {
-        return Ok(QUICK.to_vec());
-    }
     let layer = |name: &String| {
-        let names = || layers().map(|layer| layer.name).collect::<Vec<_>>().join(", ");
-        let found = layers().find(|layer| layer.name == name);
-        found.ok_or_else(|| format!("unknown layer {name:?}; expected one of {}", names()))
+        let names = || LAYERS.iter().map(|layer| layer.name).collect::<Vec<_>>().join(", ");
+        let found = LAYERS.iter().find(|layer| layer.name == name).copied();
+        found.ok_or_else(|| {
+            format!(
+                "unknown layer {name:?}; expected --full, --rest, --quick, or some of {}",
+                names()
+            )
+        })
     };
     args.iter().map(layer).collect()
 }
 
+fn install_tools() -> Result<Counts, String> {
+    tools::prepare_full();
+    Ok(Counts::default())
+}
+
 fn build() -> Result<Counts, String> {
-    let args = ["build", "--quiet", "--workspace", "--bins", "--examples", "--tests"];
-    Ok(Counts::one(run_streaming(cargo(&args))?.ok))
+    let mut command = cargo(&["build", "--workspace", "--bins", "--examples", "--tests"]);
+    // In a log, the progress would bury the results.
+    command.args((!std::io::stderr().is_terminal()).then_some("--quiet"));
+    run_on_terminal(&mut command, "the tests do not build").map(|()| Counts::one(true))
 }
 
 fn format() -> Result<Counts, String> {
@@ -247,8 +300,16 @@ fn lints() -> Result<Counts, String> {
     Ok(Counts::one(run_streaming(cargo(&args))?.ok))
 }
 
+fn crate_tests() -> Result<Counts, String> {
+    run_tests(Suite::Crates, &all_but(&[TIMED_TESTS]), cores() * 2, TestMode::Short)
+}
+
+fn smoke_tests() -> Result<Counts, String> {
+    run_tests(Suite::System, SMOKE_TESTS, cores() * 2, TestMode::Short)
+}
+
 fn timed_tests() -> Result<Counts, String> {
-    let counts = run_tests(&build_tests()?, TIMED_TESTS, cores(), TestMode::Short)?;
+    let counts = run_tests(Suite::All, TIMED_TESTS, cores(), TestMode::Short)?;
     if counts.passed + counts.failed + counts.skipped == TIMED_TESTS.len() as u64 {
         Ok(counts)
     } else {
@@ -256,21 +317,23 @@ fn timed_tests() -> Result<Counts, String> {
     }
 }
 
-fn other_tests() -> Result<Counts, String> {
-    let skips = TIMED_TESTS.iter().flat_map(|name| ["--skip", name]);
+fn system_tests() -> Result<Counts, String> {
     // Oversubscribe the CPUs, since tests with real daemons spend much of their time waiting.
-    run_tests(&build_tests()?, &Vec::from_iter(skips), cores() * 3, TestMode::Short)
+    run_tests(Suite::System, &all_but(&[SMOKE_TESTS, TIMED_TESTS]), cores() * 3, TestMode::Short)
 }
 
 fn long_tests() -> Result<Counts, String> {
-    let others = [TIMED_TESTS, LONG_TIMED_TESTS, NOT_IN_SOAK].concat();
-    let skips = others.iter().flat_map(|name| ["--skip", name]);
+    let filters = all_but(&[TIMED_TESTS, LONG_TIMED_TESTS, NOT_IN_SOAK]);
     // Long tests spend most of their time waiting out injected faults.
-    run_tests(&build_tests()?, &Vec::from_iter(skips), cores() * 2, TestMode::Long)
+    run_tests(Suite::All, &filters, cores() * 2, TestMode::Long)
 }
 
 fn serial_tests() -> Result<Counts, String> {
-    run_tests(&build_tests()?, &[TIMED_TESTS, LONG_TIMED_TESTS].concat(), 1, TestMode::Long)
+    run_tests(Suite::All, &[TIMED_TESTS, LONG_TIMED_TESTS].concat(), 1, TestMode::Long)
+}
+
+fn all_but(lists: &[&[&'static str]]) -> Vec<&'static str> {
+    lists.concat().into_iter().flat_map(|name| ["--skip", name]).collect()
 }
 
 fn comments() -> Result<Counts, String> {
@@ -280,14 +343,47 @@ fn comments() -> Result<Counts, String> {
     Ok(Counts::one(run_streaming(command)?.ok))
 }
 
-/// Builds the tests once and returns the test runner arguments that select all of them. nextest is
-/// given the prebuilt binaries. Otherwise it would run Cargo and wait for the build directory lock,
-/// which a concurrent Clippy run holds for minutes.
-fn build_tests() -> Result<Vec<&'static str>, String> {
+/// A selection of test binaries.
+#[derive(Clone, Copy, Debug)]
+enum Suite {
+    Units,
+    /// The tests of all packages but [`SYSTEM_PACKAGE`].
+    Crates,
+    System,
+    All,
+}
+
+impl Suite {
+    /// Builds the suite, and returns the Cargo arguments that run it.
+    fn runner(self) -> Result<Vec<&'static str>, String> {
+        let args: &[&str] = match self {
+            Suite::Units => &["--workspace", "--lib", "--bins"],
+            Suite::Crates => &["--workspace", "--exclude", SYSTEM_PACKAGE, "--tests"],
+            Suite::System => &["--package", SYSTEM_PACKAGE, "--tests"],
+            Suite::All => &["--workspace", "--tests"],
+        };
+        let filter = match self {
+            Suite::Units if is_installed("cargo-nextest") => {
+                return Ok([&["nextest", "run"], args].concat());
+            }
+            Suite::Units => return Ok([&["test"], args].concat()),
+            Suite::Crates => "not package(=conduct-tests)",
+            Suite::System => "package(=conduct-tests)",
+            Suite::All => "all()",
+        };
+
+        Ok(match build_tests()? {
+            Some(list) => vec!["nextest", "run", "--binaries-metadata", list, "-E", filter],
+            None => [&["test"], args].concat(),
+        })
+    }
+}
+
+/// Builds the tests once. If nextest is installed, returns a file that lists their binaries. Without
+/// it, nextest would run Cargo and wait for the build directory lock, which Clippy holds for minutes.
+fn build_tests() -> Result<Option<&'static str>, String> {
     static LIST: LazyLock<Result<Option<String>, String>> = LazyLock::new(|| {
-        if build()?.failed > 0 {
-            return Err("the tests do not build".to_owned());
-        }
+        build()?;
         if !is_installed("cargo-nextest") {
             return Ok(None);
         }
@@ -299,10 +395,7 @@ fn build_tests() -> Result<Vec<&'static str>, String> {
         Ok(Some(file.display().to_string()))
     });
 
-    Ok(match LIST.as_ref()? {
-        Some(file) => vec!["--binaries-metadata", file],
-        None => vec!["--workspace", "--tests"],
-    })
+    Ok(LIST.as_ref()?.as_deref())
 }
 
 fn cores() -> usize {
@@ -318,17 +411,15 @@ enum TestMode {
 }
 
 fn run_tests(
-    targets: &[&str],
+    suite: Suite,
     filters: &[&str],
     threads: usize,
     mode: TestMode,
 ) -> Result<Counts, String> {
-    let skip_file = target().join(format!("skipped-{}", std::process::id()));
+    let skip_file = target().join(format!("skipped-{}-{suite:?}", std::process::id()));
     std::fs::write(&skip_file, "").map_err(io_context("create", &skip_file))?;
 
-    let runner: &[&str] =
-        if is_installed("cargo-nextest") { &["nextest", "run"] } else { &["test"] };
-    let mut command = cargo(&[runner, targets, &["--no-fail-fast", "--"], filters].concat());
+    let mut command = cargo(&[&suite.runner()?[..], &["--no-fail-fast", "--"], filters].concat());
     let binaries = prebuilt_binaries()?.unwrap_or_else(|| target().join("debug"));
     command.env("CONDUCT_SKIPPED", &skip_file).env("CONDUCT_BINARIES", binaries);
     command.env("CARGO_TERM_COLOR", "never");
@@ -484,7 +575,7 @@ mod tests {
     }
 
     #[test]
-    fn a_skipped_test_is_not_counted_as_passed_and_fails_as_root_on_debian() {
+    fn a_skipped_test_is_not_counted_as_passed_and_fails_only_in_ci() {
         let lines = [
             "        PASS [   0.012s] (1/3) system a::runs",
             "        SLOW [> 60.000s] (───) system a::fails",
@@ -503,6 +594,25 @@ mod tests {
     }
 
     #[test]
+    fn each_smoke_test_exists() {
+        for name in SMOKE_TESTS {
+            let (module, test) = name.split_once("::").unwrap();
+            let file = crate::command::root().join(format!("tests/system/{module}.rs"));
+            let source = std::fs::read_to_string(file).unwrap();
+            assert!(source.contains(&format!("#[test]\nfn {test}")), "{name}");
+        }
+    }
+
+    #[test]
+    fn the_stages_run_every_check() {
+        let staged = [DEFAULT, REST].into_iter().flat_map(|stage| {
+            stage.lanes.iter().copied().chain([stage.background]).flatten().map(|layer| layer.name)
+        });
+        let staged = Vec::from_iter(staged.chain([TOOLS.name, BUILD.name]));
+        assert!(LAYERS.iter().all(|layer| staged.contains(&layer.name)), "{staged:?}");
+    }
+
+    #[test]
     fn simulator_summary_is_parsed_into_counts() {
         let line = "1000 seeds, 32 rules, 148 node-hours, 16196445 steps in 87 s: 121 node-hours per \
                     CPU-minute, 10 failed.";
@@ -513,6 +623,6 @@ mod tests {
     #[test]
     fn unknown_layer_error_lists_the_valid_layers() {
         let error = select_layers(&["tets".to_owned()]).err().unwrap_or_default();
-        assert!(error.contains("\"tets\"") && error.contains("tests, sim"), "{error}");
+        assert!(error.contains("\"tets\"") && error.contains("smoke, sim"), "{error}");
     }
 }
