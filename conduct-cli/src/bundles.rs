@@ -10,8 +10,8 @@ use crate::errors::Error;
 use crate::session::Session;
 use crate::{Exit, Failure, Table, sanitize};
 
-/// Minimum length of an instance ID prefix. Matches the length of printed IDs.
-const INSTANCE_CHARS_MIN: usize = 7;
+/// Length of printed IDs, and the minimum length of an ID prefix. Shorter words, such as `db`, are
+/// too likely to be names.
 const SHORT_ID_CHARS: usize = 7;
 
 impl Session<'_> {
@@ -50,14 +50,15 @@ impl Session<'_> {
 
     /// Resolves a service name or bundle ID to a fully qualified service name.
     pub(crate) async fn service(&mut self, reference: &str) -> Result<String, Error> {
+        let reference = self.qualify(reference).await?;
         let is_digit = |c: char| c.is_ascii_hexdigit() || c == '-';
         if reference.len() >= SHORT_ID_CHARS && reference.chars().all(is_digit) {
             let all = self.client()?.bundles().await?;
-            if let [one] = find(&all, reference).as_slice() {
+            if let [one] = find(&all, &reference).as_slice() {
                 return Ok(one.name().to_owned());
             }
         }
-        self.qualify(reference).await
+        Ok(reference)
     }
 
     pub(crate) fn find_unique(&self, all: &[Bundle], reference: &str) -> Result<Bundle, Error> {
@@ -134,15 +135,14 @@ pub(crate) fn find<'b>(all: &'b [Bundle], reference: &str) -> Vec<&'b Bundle> {
         },
         |bundle, reference| match (bundle.bundle_id.split_once('-'), reference.split_once('-')) {
             (Some((first, second)), Some((first_prefix, second_prefix))) => {
-                first.starts_with(first_prefix) && second.starts_with(second_prefix)
+                is_id_prefix(first, first_prefix) && second.starts_with(second_prefix)
             }
-            _ => bundle.bundle_id.starts_with(reference),
+            _ => is_id_prefix(&bundle.bundle_id, reference),
         },
         |bundle, reference| bundle.name().starts_with(reference),
         |bundle, reference| {
             let mut instances = bundle.bundle_executions.iter();
-            reference.len() >= INSTANCE_CHARS_MIN
-                && instances.any(|execution| execution.instance.starts_with(reference))
+            instances.any(|execution| is_id_prefix(&execution.instance, reference))
         },
     ];
 
@@ -153,6 +153,10 @@ pub(crate) fn find<'b>(all: &'b [Bundle], reference: &str) -> Vec<&'b Bundle> {
         found.filter(|bundle| !(bundle.is_spare && has_other)).collect::<Vec<_>>()
     });
     found.into_iter().find(|found| !found.is_empty()).unwrap_or_default()
+}
+
+fn is_id_prefix(id: &str, prefix: &str) -> bool {
+    prefix.len() >= SHORT_ID_CHARS && id.starts_with(prefix)
 }
 
 /// Renders a table of routes, such as service names or ACLs, and the bundle that serves each. Omits
@@ -286,7 +290,9 @@ mod tests {
             ("fri", &["8888888eeee"]),
             ("shop", &["0123456aaaa", "0123456bbbb-9876543cccc"]),
             ("0123456", &["0123456aaaa"]),
-            ("012345", &["0123456aaaa", "0123456bbbb-9876543cccc"]),
+            ("012345", &[]),
+            ("01-98", &[]),
+            ("0123456-98", &["0123456bbbb-9876543cccc"]),
             ("zzz", &[]),
             ("", &[]),
         ] {

@@ -200,46 +200,61 @@ impl Session<'_> {
     }
 
     /// Expands the name of a service in the current project to its bundle name, `PROJECT-SERVICE`.
-    /// Other bundle references are returned unchanged. A partial name is rejected, because it could
-    /// match another project's service.
+    /// Other bundle references are returned unchanged.
+    ///
+    /// Inside a project, even one that is not deployed, a service name must never select something
+    /// else. Only an ID or the full name of a standalone bundle can refer to what is outside the
+    /// project, and only if `--project` is not set and the Compose file has no such service.
     pub(crate) async fn qualify(&mut self, reference: &str) -> Result<String, Error> {
         let reference = self.enter_project(reference)?;
-        let Some(project) = self.current_project().await? else {
-            self.check_not_declared(reference).await?;
+        let project = self.current_project().await?;
+        self.qualify_in(project, reference).await
+    }
+
+    async fn qualify_in(
+        &mut self,
+        project: Option<Project>,
+        reference: &str,
+    ) -> Result<String, Error> {
+        let mut services = project.iter().flat_map(|project| &project.services);
+        let is_service = services.any(|service| service.name == reference);
+        let own_name = project.map(|project| project.name);
+        if is_service && let Some(name) = &own_name {
+            self.named_project = Some(name.clone());
+            return Ok(service_bundle_name(name, reference));
+        }
+        if matches!(self.project_name().await, Ok(None)) {
             return Ok(reference.to_owned());
-        };
-        if project.services.iter().any(|service| service.name == reference) {
-            let name = service_bundle_name(&project.name, reference);
-            self.named_project = Some(project.name);
-            return Ok(name);
         }
 
         let all = self.client()?.bundles().await?;
-        let is_exact =
-            |bundle: &&Bundle| bundle.name() == reference || !bundle.name().starts_with(reference);
-        // With --project, never match a bundle from another project.
-        let is_in_scope = |bundle: &&Bundle| {
-            self.options.project.is_none() || bundle.attributes.system == project.name
-        };
         let found = crate::bundles::find(&all, reference);
-        if found.iter().any(|bundle| is_exact(bundle) && is_in_scope(bundle))
-            || reference == project.name
-        {
-            Ok(reference.to_owned())
-        } else {
-            Err(self.missing_service(&project, reference).await.into())
+        let is_project = own_name.as_deref() == Some(reference);
+        let is_own = |bundle: &Bundle| own_name.as_ref() == Some(&bundle.attributes.system);
+        let is_allowed = |bundle: &&Bundle| match bundle.name().strip_prefix(reference) {
+            None | Some("") if is_own(bundle) => true,
+            _ if is_own(bundle) => is_project,
+            _ if self.options.project.is_some() => false,
+            None => true,
+            Some(rest) => rest.is_empty() && bundle.service().is_none(),
+        };
+        let is_valid = found.iter().any(is_allowed) || is_project && found.is_empty();
+        if is_valid && (is_project || !self.is_declared(reference).await) {
+            return Ok(reference.to_owned());
         }
-    }
 
-    /// Fails if the local Compose file defines a service called `name`, but the project has not
-    /// been deployed. Does not fail if `name` is also the exact name of a loaded bundle.
-    async fn check_not_declared(&mut self, name: &str) -> Result<(), Error> {
-        if self.is_declared(name).await
-            && self.client()?.bundles().await?.iter().all(|bundle| bundle.name() != name)
-        {
-            self.project(None).await?;
+        let mut failure = match self.project(None).await {
+            Ok(project) => self.missing_service(&project, reference).await,
+            Err(error) => self.explain(error),
+        };
+        if let Some(other) = found.iter().find(|bundle| !is_own(bundle)) {
+            failure = failure.hint(sanitize(&format!(
+                "{} is outside this project. To select it, use the ID {} without --project.",
+                other.display_name(),
+                self.id(&other.bundle_id)
+            )));
         }
-        Ok(())
+        Err(failure.into())
     }
 
     /// Returns the service in the current project that `sidecar` is attached to.
@@ -273,7 +288,8 @@ impl Session<'_> {
             let name = self.enter_project(name)?;
             let current = self.current_project().await?;
             if current.as_ref().is_none_or(|project| matching_services(project, name).is_empty()) {
-                return self.select_project_or_bundle(name, current.is_some()).await;
+                let name = self.qualify_in(current, name).await?;
+                return self.select_project_or_bundle(&name).await;
             }
         }
         let (project, chosen) = self.select_services(names).await?;
@@ -388,29 +404,18 @@ impl Session<'_> {
         ))
     }
 
-    async fn select_project_or_bundle(
-        &mut self,
-        name: &str,
-        has_project: bool,
-    ) -> Result<Selection, Error> {
-        let (client, name) = if has_project {
-            (self.client()?, self.qualify(name).await?)
-        } else {
-            (self.client()?, name.to_owned())
-        };
+    async fn select_project_or_bundle(&mut self, name: &str) -> Result<Selection, Error> {
+        let client = self.client()?;
         let all = client.bundles().await?;
         if all.iter().any(|bundle| bundle.attributes.system == name)
             && all.iter().all(|bundle| bundle.name() != name)
-            && let Some(project) = client.project(&name).await?
+            && let Some(project) = client.project(name).await?
         {
             let services = project.services.clone();
             return Ok(Selection::Services(project, services));
         }
 
-        if !has_project {
-            self.check_not_declared(&name).await?;
-        }
-        Ok(Selection::Bundle(Box::new(self.find_unique(&all, &name)?)))
+        Ok(Selection::Bundle(Box::new(self.find_unique(&all, name)?)))
     }
 
     /// Shortens the display name `shop/web` to `web` if the command runs in the project `shop`.

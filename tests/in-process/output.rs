@@ -198,3 +198,33 @@ fn up_names_what_does_not_survive_the_loss_of_a_node() {
     check_output(&cluster, "shop", "up", 0, loss);
     check_output(&cluster, "shop", "up", 0, "web: if its node is lost, it is not replaced");
 }
+
+#[test]
+fn a_name_in_a_project_never_selects_something_outside_it() {
+    let cluster = start_shop();
+    conduct(&cluster, "shop", "up --project dbadmin").ok();
+    let web = || cluster[0].json("/v2/projects/dbadmin").unwrap()["services"][1].clone();
+    let id = web()["bundle"].as_str().unwrap().to_owned();
+    for name in ["debug", "standalone"] {
+        cluster.load(0, &Bundle::ready(cluster.dir(), name, ""));
+    }
+
+    let check_rejected = || {
+        for name in [&id[..2], &id[..6], "dbadmin", "dbadmin-w", "dbadmin-web", "debug", "stand"] {
+            for command in ["stop", "restart", "rollback", "logs", "why", "unload"] {
+                let output = conduct(&cluster, "shop", &format!("{command} {name}"));
+                assert_eq!(output.code, 3, "{command} {name}: {output:?}");
+            }
+        }
+        check_output(&cluster, "shop", "stop dbadmin-web", 3, &format!("the ID {}", &id[..7]));
+        check_output(&cluster, "shop", "stop standalone", 0, "standalone");
+    };
+    check_rejected();
+    conduct(&cluster, "shop", "up").ok();
+    check_rejected();
+    assert_eq!(web()["state"], "running");
+
+    check_output(&cluster, "shop", &format!("stop {id} --project shop"), 3, "without --project");
+    check_output(&cluster, "shop", &format!("stop {id}"), 0, "web: stopped");
+    check_output(&cluster, "shop", "start dbadmin/web", 0, "web: 1 of 1 ready");
+}
