@@ -80,7 +80,7 @@ impl ProjectFiles {
         record.pending = Some(self.index.clone());
         write_record(&top, &record)?;
 
-        let is_deleted = deletions(&self.index);
+        let is_deleted = self.index.deletions();
         let deleted = record.base.0.keys().rev().filter(|path| is_deleted(path));
         let paths: Vec<String> = deleted.chain(self.index.0.keys()).cloned().collect();
         record.conflicts.clear();
@@ -230,27 +230,10 @@ pub fn last_sync(volume: &Path) -> io::Result<VolumeSync> {
     })
 }
 
-/// Returns a test for whether `index` deletes a path. A tree without files deletes nothing: it is
-/// usually a fresh checkout that lacks the data.
-fn deletions(index: &FileIndex) -> impl Fn(&str) -> bool {
-    let has_files = index.0.iter().any(|(path, entry)| {
-        !matches!(entry.kind, FileKind::Directory | FileKind::Untracked)
-            && path
-                .rsplit_once('/')
-                .is_some_and(|(_, name)| !FileIndex::PLACEHOLDERS.contains(&name))
-    });
-    move |path| {
-        let mut parents = path.match_indices('/').filter_map(|(end, _)| index.0.get(&path[..end]));
-        has_files
-            && !index.0.contains_key(path)
-            && parents.all(|parent| parent.kind != FileKind::Untracked)
-    }
-}
-
 /// Records the changes of an interrupted sync, so that they are not mistaken for a service's.
 fn recover(top: &File, record: &mut SyncRecord) -> io::Result<()> {
     let Some(pending) = record.pending.take() else { return Ok(()) };
-    let is_deleted = deletions(&pending);
+    let is_deleted = pending.deletions();
     record.base.0.retain(move |path, _| {
         let found =
             || if_found(Location::find(top, path).and_then(|file| file.path().symlink_metadata()));

@@ -94,6 +94,24 @@ impl FileIndex {
         })
     }
 
+    /// Returns a test for whether syncing this index deletes a path that an earlier one has written.
+    /// A tree without files deletes nothing: it is usually a fresh checkout that lacks the data.
+    pub fn deletions(&self) -> impl Fn(&str) -> bool {
+        let has_files = self.0.iter().any(|(path, entry)| {
+            !matches!(entry.kind, FileKind::Directory | FileKind::Untracked)
+                && path
+                    .rsplit_once('/')
+                    .is_some_and(|(_, name)| !FileIndex::PLACEHOLDERS.contains(&name))
+        });
+        move |path| {
+            let mut parents =
+                path.match_indices('/').filter_map(|(end, _)| self.0.get(&path[..end]));
+            has_files
+                && !self.0.contains_key(path)
+                && parents.all(|parent| parent.kind != FileKind::Untracked)
+        }
+    }
+
     /// Returns whether the index is within its limits and names nothing outside its root.
     pub fn is_valid(&self, bytes_max: u64) -> bool {
         let is_inside = |(path, entry): (&String, &FileEntry)| match path.split_once('/') {
