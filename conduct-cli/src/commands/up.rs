@@ -228,7 +228,7 @@ async fn deploy(
         return readiness.map(|()| exit);
     }
 
-    warn_about_orphaned_volumes(&project.name, &plan, session).await?;
+    warn_about_orphaned_volumes(&project.name, &plan, session);
     match Box::pin(load_and_unpack(&plan, session)).await {
         Err(Error::Client(error)) if error.code() == Some(LAYERS_MISSING) => {
             session.output.note("The cluster has lost an image layer. Transferring it again.");

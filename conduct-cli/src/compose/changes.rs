@@ -5,7 +5,6 @@ use conduct_compose::Project;
 use conduct_model::{OnChange, Restart, Volume, display_name};
 
 use super::plan::{Plan, Step, fetch_spec};
-use super::volumes::ExistingVolumes;
 use crate::errors::Error;
 use crate::session::Session;
 use crate::{pluralize, sanitize};
@@ -43,28 +42,23 @@ pub(crate) async fn list_changes(
         }
     }
 
-    changes.extend(volume_changes(&project.name, plan, session).await?);
+    changes.extend(volume_changes(&project.name, plan, session));
     Ok(changes)
 }
 
 /// Warns if a volume loses its last user while a new one is created, as when a volume is renamed.
-pub(crate) async fn warn_about_orphaned_volumes(
+pub(crate) fn warn_about_orphaned_volumes(
     project: &str,
     plan: &Plan<'_>,
     session: &mut Session<'_>,
-) -> Result<(), Error> {
-    if plan.current.is_none() || plan.volume_names().is_empty() {
-        return Ok(());
-    }
-
-    let changes = volume_changes(project, plan, session).await?;
+) {
+    let changes = volume_changes(project, plan, session);
     if changes.iter().any(|change| change.action == "create") {
         for change in changes.iter().filter(|change| change.is_disruptive) {
             let text = change.consequences.join("; ");
             session.output.warning(format_args!("volume {}: {text}", change.name));
         }
     }
-    Ok(())
 }
 
 fn new_change(action: &str, kind: &str, name: &str) -> ComposeChange {
@@ -199,12 +193,8 @@ fn add_restart(change: &mut ComposeChange, ready: u32, unavailable: u32) {
 }
 
 /// Lists the volumes that lose their last user, followed by the new ones.
-async fn volume_changes(
-    project: &str,
-    plan: &Plan<'_>,
-    session: &mut Session<'_>,
-) -> Result<Vec<ComposeChange>, Error> {
-    let existing = ExistingVolumes::fetch(project, session).await?.0;
+fn volume_changes(project: &str, plan: &Plan<'_>, session: &Session<'_>) -> Vec<ComposeChange> {
+    let existing = &plan.volumes.0;
     let planned = |name: &str| plan.steps.iter().find_map(|step| step.service.volumes.get(name));
     let is_named = |user: &VolumeUser, name: &str| user.name == display_name(project, name);
     let stays = |user: &VolumeUser| {
@@ -255,5 +245,5 @@ async fn volume_changes(
             changes.push(describe("create", name, &text, has_orphans));
         }
     }
-    Ok(changes)
+    changes
 }

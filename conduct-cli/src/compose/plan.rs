@@ -25,8 +25,8 @@ use super::mounts::pack_mounts;
 use super::promotion::{extract_image, promote_images};
 use super::secrets::{CommandPolicy, run_secret_commands, secrets_to_generate};
 use super::volumes::{
-    check_anonymous_volumes, check_replication, check_volumes, constrain_to_host_paths,
-    create_volumes, find_external_volumes,
+    ExistingVolumes, check_anonymous_volumes, check_replication, check_volumes,
+    constrain_to_host_paths, create_volumes, find_external_volumes,
 };
 use crate::archive::{Archive, decode_spec, open};
 use crate::bndl::ConfOptions;
@@ -169,6 +169,8 @@ pub(crate) struct Plan<'p> {
     pub pruned: Vec<String>,
     /// The project's current state in the cluster, if it is deployed.
     pub current: Option<conduct_api::Project>,
+    /// The project's volumes before the deployment.
+    pub volumes: ExistingVolumes,
 }
 
 /// The planned change for one service.
@@ -243,7 +245,8 @@ impl<'p> Plan<'p> {
         let bundles = session.bundles().await?;
         let current = retry(|| client.project(&project.name)).await?;
         let running = current.iter().flat_map(|project| &project.services);
-        check_volumes(&project.name, &project.services, session).await?;
+        let volumes = ExistingVolumes::fetch(&project.name, session).await?;
+        check_volumes(&project.name, &project.services, &volumes, session).await?;
         let mut secrets = changed_secrets(&project.name, &project.services, session).await?;
         if options.no_recreate && !secrets.is_empty() {
             for service in running.clone() {
@@ -294,7 +297,7 @@ impl<'p> Plan<'p> {
                 pack_configuration(&project.name, service, &artifact, session.output)?;
             let bundle = Rc::clone(&artifact.archive);
             let spec = configuration.read_spec()?;
-            check_anonymous_volumes(&project.name, service, &spec, session).await?;
+            check_anonymous_volumes(&project.name, service, &spec, &volumes, session)?;
             if let Some(cause) = find_root_access(&spec) {
                 session.output.warning(sanitize(&format!(
                     "{} gets root access to its node through {cause}; on a core node, that includes the cluster's keys",
@@ -418,7 +421,7 @@ impl<'p> Plan<'p> {
             });
         }
         let generated_secrets = secrets_to_generate(project, session).await?;
-        Ok(Plan { steps, secrets, generated_secrets, pruned, current })
+        Ok(Plan { steps, secrets, generated_secrets, pruned, current, volumes })
     }
 
     /// Returns the names, without the project prefix, of the volumes used by services that have at
@@ -440,7 +443,8 @@ pub(crate) async fn prepare_one_off(
     find_external_volumes(project, session).await?;
     constrain_to_host_paths(project, session).await?;
     check_replication(project, session).await?;
-    check_volumes(&project.name, &project.services, session).await?;
+    let volumes = ExistingVolumes::fetch(&project.name, session).await?;
+    check_volumes(&project.name, &project.services, &volumes, session).await?;
     let archives = pack_service(&project.name, &project.services[0], sources, session).await?;
 
     let client = session.client()?;

@@ -27,7 +27,7 @@ use crate::{Exit, Failure, OrFail as _, sanitize, times};
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
 /// A project's existing volumes, including those still being created, keyed by name.
-pub(super) struct ExistingVolumes(pub(super) SortedMap<String, Volume>);
+pub(crate) struct ExistingVolumes(pub(crate) SortedMap<String, Volume>);
 
 impl ExistingVolumes {
     pub(super) async fn fetch(
@@ -144,17 +144,14 @@ async fn find_anonymous_owner(
 }
 
 /// Fails if the data of an anonymous volume is still in the named volume that `volumes_from` created.
-pub(super) async fn check_anonymous_volumes(
+pub(super) fn check_anonymous_volumes(
     project: &str,
     service: &Service,
     spec: &ServiceSpec,
-    session: &mut Session<'_>,
+    existing: &ExistingVolumes,
+    session: &Session<'_>,
 ) -> Result<(), Error> {
     let names = service.anonymous_volume_names(spec);
-    if names.is_empty() {
-        return Ok(());
-    }
-    let existing = ExistingVolumes::fetch(project, session).await?;
     let Some(name) = names.iter().find(|name| existing.host(name).is_some()) else { return Ok(()) };
 
     let message = format!(
@@ -169,17 +166,10 @@ pub(super) async fn check_anonymous_volumes(
 pub(super) async fn check_volumes(
     project: &str,
     services: &[Service],
+    existing: &ExistingVolumes,
     session: &mut Session<'_>,
 ) -> Result<(), Error> {
-    if services
-        .iter()
-        .all(|service| service.volumes.is_empty() && service.copied_sources.is_empty())
-    {
-        return Ok(());
-    }
-
     let client = session.client()?;
-    let existing = ExistingVolumes::fetch(project, session).await?;
     let agents = retry(|| client.agents()).await?;
     let is_used = |name: &str| services.iter().any(|service| service.volumes.contains_key(name));
     let mut problems = Vec::new();
