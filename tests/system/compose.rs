@@ -441,3 +441,66 @@ fn the_example_application_ships_each_confirmed_order() {
         all_are_shipped(&confirmed);
     }
 }
+
+#[test]
+fn up_announces_deleted_files_and_asks_before_deleting_many() {
+    if !images::available() || !have("runc", "runc") {
+        return;
+    }
+
+    let registry = images::registry();
+    let cluster = Cluster::start(1);
+    let uploads = cluster.dir().join("uploads");
+    let file = "name: blog
+services:
+  web: {image: busybox, command: [sleep, '9999'], volumes: ['./uploads:/uploads'], stop_signal: KILL}";
+    fs::write(cluster.dir().join("compose.yaml"), file).unwrap();
+    let conduct =
+        |line: &str| run(conduct(&cluster[0], cluster.dir(), line).envs([registry.mirror_env()]));
+    let stored = || conduct("exec web ls /uploads").ok().lines().count();
+    let check_out = |count: usize| {
+        if uploads.exists() {
+            fs::remove_dir_all(&uploads).unwrap();
+        }
+        fs::create_dir(&uploads).unwrap();
+        for number in 0..count {
+            fs::write(uploads.join(format!("{number:04}.jpg")), "photo").unwrap();
+        }
+    };
+
+    check_out(14);
+    conduct("up").ok();
+    check_out(13);
+    let few = conduct("up");
+    assert!(few.code == 0 && few.stderr.contains("deletes 1 file that is missing"), "{few:?}");
+
+    // An empty directory deletes nothing, so the volume has files that its release lacks.
+    check_out(0);
+    conduct("up").ok();
+    check_out(1);
+    let loss = "deletes 12 files that are missing locally, such as 0001.jpg";
+    let diff = conduct("diff");
+    assert!(diff.ok().ends_with(&format!("volume blog/bind.uploads\n  ! {loss}\n")), "{diff:?}");
+    let releases = cluster[0].bundles().unwrap();
+    for line in ["up", "run --rm web true"] {
+        conduct(line).failed(2, "run conduct up with --yes");
+    }
+    assert_eq!((stored(), cluster[0].bundles().unwrap()), (13, releases));
+
+    let confirmed = conduct("up --yes");
+    assert!(confirmed.code == 0 && confirmed.stderr.contains(loss), "{confirmed:?}");
+    assert_eq!(stored(), 1);
+    assert!(!conduct("up").stderr.contains("delete"));
+
+    conduct("rollback --to 1").ok();
+    assert_eq!(stored(), 14);
+    let reverted = conduct("rollback");
+    assert!(reverted.stderr.contains("its last update deleted 13 files"), "{reverted:?}");
+
+    // The node lists this many files in several responses.
+    check_out(5_100);
+    conduct("up --project large").ok();
+    check_out(1);
+    let diff = conduct("diff --project large");
+    assert!(diff.ok().contains("deletes 5099 files"), "{diff:?}");
+}

@@ -9,7 +9,8 @@ use crate::session::Session;
 
 /// Preview the changes that conduct up would make
 ///
-/// Shows what restarts or becomes unavailable, and which volumes start empty or are orphaned.
+/// Shows what restarts or becomes unavailable, and which volumes start empty, lose files or are
+/// orphaned.
 ///
 /// Resolves tags and builds images to detect whether they have changed. The values of secrets,
 /// environment variables and commands are not shown.

@@ -4,6 +4,7 @@ use conduct_api::{ProjectRollback, RolloutState, paths};
 use serde_json::json;
 
 use super::history::{Subject, resolve_subject};
+use crate::compose::report_deletions;
 use crate::errors::Error;
 use crate::rollouts::{RolloutOptions, service_rollouts};
 use crate::session::Session;
@@ -64,6 +65,10 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             updated.iter().flat_map(|project| &project.releases).find(|release| release.id == id)
         );
         text = "was rolled back to";
+        if let Err(error) = report_deletions(&project.name, session).await {
+            let reason = session.explain(error).message;
+            session.output.warning(format_args!("could not check for deleted files: {reason}"));
+        }
     }
     let text = format!("{subject} {text} release {to}.\n");
     session.show(if session.output.quiet { "" } else { &text }, &document)?;

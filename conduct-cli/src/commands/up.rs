@@ -17,8 +17,9 @@ use tokio::time::{Instant, sleep};
 use super::tree::parse_args;
 use super::wait::next_exits;
 use crate::compose::{
-    LoadedProject, Plan, PlanOptions, Step, Watcher, clone_volumes, create_volumes,
-    prepare_volumes, report_bind_mounts, service_not_found, warn_about_orphaned_volumes,
+    LoadedProject, Plan, PlanOptions, Step, Watcher, clone_volumes, confirm_deletions,
+    create_volumes, prepare_volumes, report_bind_mounts, service_not_found,
+    warn_about_orphaned_volumes,
 };
 use crate::errors::Error;
 use crate::previews::{self, PreviewOptions};
@@ -75,9 +76,9 @@ pub(crate) struct Args {
     /// Keep redeploying services when their files change, like conduct watch
     #[arg(short, long, conflicts_with_all = ["detach", "no_start", "check", "dry_run"])]
     watch: bool,
-    /// Accepted for Docker Compose compatibility. It does not approve secret commands.
-    #[arg(short = 'y', long = "yes", hide = true)]
-    _yes: bool,
+    /// Do not ask before deleting many files from a volume. This does not approve secret commands
+    #[arg(short, long)]
+    yes: bool,
     #[command(flatten)]
     timeout: releases::StopTimeout,
     /// Do not roll back the project if the release fails
@@ -229,6 +230,7 @@ async fn deploy(
     }
 
     warn_about_orphaned_volumes(&project.name, &plan, session);
+    confirm_deletions(&project.name, &plan.deletions, args.yes, session)?;
     match Box::pin(load_and_unpack(&plan, session)).await {
         Err(Error::Client(error)) if error.code() == Some(LAYERS_MISSING) => {
             session.output.note("The cluster has lost an image layer. Transferring it again.");
@@ -643,6 +645,7 @@ fn project_request(args: &Args, files: &LoadedProject, plan: &Plan<'_>) -> Proje
 async fn prepare(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
     let files = args.plan.read_for_cluster(session).await?;
     let plan = Plan::new(&files.project, &args.plan, session).await?;
+    confirm_deletions(&files.project.name, &plan.deletions, args.yes, session)?;
     let mut uploads = Vec::new();
     for step in plan.steps.iter().filter(|step| !step.is_loaded) {
         let name = &step.service.name;

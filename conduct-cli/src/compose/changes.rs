@@ -43,6 +43,11 @@ pub(crate) async fn list_changes(
     }
 
     changes.extend(volume_changes(&project.name, plan, session));
+    changes.extend(plan.deletions.iter().map(|deletion| ComposeChange {
+        consequences: vec![deletion.description.clone()],
+        is_disruptive: true,
+        ..new_change("update", "volume", &deletion.volume)
+    }));
     Ok(changes)
 }
 

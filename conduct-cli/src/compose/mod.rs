@@ -3,6 +3,7 @@
 
 mod build;
 mod changes;
+mod deletions;
 mod files;
 mod mounts;
 mod plan;
@@ -13,6 +14,7 @@ mod watch;
 
 pub(crate) use build::{BuilderOption, ImageBuilder, image_name, local_tag};
 pub(crate) use changes::{list_changes, warn_about_orphaned_volumes};
+pub(crate) use deletions::{confirm_deletions, report_deletions};
 pub(crate) use files::{
     FileOptions, LoadedProject, default_file, platform_of, read_text, service_not_found,
     usage_error,

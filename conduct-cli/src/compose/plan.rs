@@ -18,6 +18,7 @@ use conduct_image::Platform;
 use conduct_model::{BundleId, Digest, ServiceSpec, SortedMap, SortedSet};
 
 use super::build::{Builder, BuilderOption, ImageBuilder, image_name, local_tag};
+use super::deletions::{Deletion, confirm_deletions, find_deletions};
 use super::files::{
     FileOptions, LoadedProject, is_enabled, platform_of, report_problems, usage_error,
 };
@@ -171,6 +172,7 @@ pub(crate) struct Plan<'p> {
     pub current: Option<conduct_api::Project>,
     /// The project's volumes before the deployment.
     pub volumes: ExistingVolumes,
+    pub deletions: Vec<Deletion>,
 }
 
 /// The planned change for one service.
@@ -421,7 +423,12 @@ impl<'p> Plan<'p> {
             });
         }
         let generated_secrets = secrets_to_generate(project, session).await?;
-        Ok(Plan { steps, secrets, generated_secrets, pruned, current, volumes })
+        let changed = steps
+            .iter()
+            .filter(|step| matches!(step.action, ServiceAction::Create | ServiceAction::Replace));
+        let changed = changed.map(|step| step.service).collect();
+        let deletions = find_deletions(changed, &volumes, session).await?;
+        Ok(Plan { steps, secrets, generated_secrets, pruned, current, volumes, deletions })
     }
 
     /// Returns the names, without the project prefix, of the volumes used by services that have at
@@ -445,6 +452,8 @@ pub(crate) async fn prepare_one_off(
     check_replication(project, session).await?;
     let volumes = ExistingVolumes::fetch(&project.name, session).await?;
     check_volumes(&project.name, &project.services, &volumes, session).await?;
+    let deletions = find_deletions(Vec::from_iter(&project.services), &volumes, session).await?;
+    confirm_deletions(&project.name, &deletions, false, session)?;
     let archives = pack_service(&project.name, &project.services[0], sources, session).await?;
 
     let client = session.client()?;

@@ -832,14 +832,7 @@ pub(crate) async fn report_conflicts(
     for (name, source) in sources {
         let files =
             services.iter().find_map(|service| service.files.get(&format!("volumes/{name}")));
-        let result = client.volume_sync(&format!("{project}/{name}")).await;
-        if let Ok(count @ 1..) = result.as_ref().map(|sync| sync.deleted) {
-            session.output.note(sanitize(&format!(
-                "{source}: its last update deleted the files that are missing locally ({count}); \
-                 earlier releases still contain them"
-            )));
-        }
-        match result {
+        match client.volume_sync(&format!("{project}/{name}")).await {
             Ok(sync) if sync.digest.is_some() && sync.digest != files.and_then(synced_digest) => {
                 session.output.warning(sanitize(&format!(
                     "the services see another version of {source}; if conduct run or a failed \

@@ -26,7 +26,7 @@ use crate::yaml::{
 };
 
 /// Name prefix of volumes that replace a bind-mounted project directory.
-const PROJECT_DIR_PREFIX: &str = "bind.";
+pub const PROJECT_DIR_PREFIX: &str = "bind.";
 /// Name prefix of volumes that replace a bind-mounted host directory.
 const PATH_PREFIX: &str = "path.";
 

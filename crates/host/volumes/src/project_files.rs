@@ -223,7 +223,9 @@ impl ProjectFiles {
 
 pub fn last_sync(volume: &Path) -> io::Result<VolumeSync> {
     let record = read_record(&File::open(volume)?)?;
+    let files = record.base.0.into_iter().filter(|(_, entry)| entry.kind != FileKind::Directory);
     Ok(VolumeSync {
+        files: files.map(|(path, _)| path).collect(),
         deleted: record.deleted,
         digest: record.services.last().map(|last| last.1.to_string()),
         conflicts: record.conflicts.into_iter().take(CONFLICTS_MAX).collect(),

@@ -103,6 +103,7 @@ fn is_preparation(request: &Request, required_role: Option<Role>) -> bool {
         paths::BUNDLE_CONFIGURATION,
         paths::IMAGES,
         paths::SECRETS,
+        paths::VOLUME_SYNC,
     ];
     const POSTS: &[&str] = &[paths::IMAGE_PART, paths::LAYERS, paths::NODE_PATHS, paths::SECRET];
 

@@ -215,7 +215,7 @@ declare namespace Api {
   type VolumeLocation = { "epoch": string; "host": string; "node": string };
   type VolumeLoss = { "id": string; "replica": string | null; "snapshotAt": Timestamp | null; "storedOn": string | null };
   type VolumeReplica = { "copy": VolumeLocation | null; "differs": boolean; "percent": number | null; "problem": string | null; "status": ReplicaStatus };
-  type VolumeSync = { "conflicts": Array<string>; "deleted": number; "digest": string | null };
+  type VolumeSync = { "conflicts": Array<string>; "deleted": number; "digest": string | null; "files": Array<string> };
   type VolumeUsage = { "epoch": string; "usedBytes": number; "volume": string };
   type VolumeUser = { "bundleId": string; "name": string; "ready": number; "scale": number };
   type Voters = { "epoch": number; "voters": Array<string> };

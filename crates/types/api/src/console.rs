@@ -161,8 +161,8 @@ pub struct CliMessage {
 #[derive(Clone, PartialEq, Debug, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub struct ComposeChange {
-    /// Planned action: `create`, `replace`, `restart`, `scale`, `retry`, `remove`, `set` or
-    /// `orphan`.
+    /// Planned action: `create`, `replace`, `restart`, `scale`, `retry`, `update`, `remove`, `set`
+    /// or `orphan`.
     pub action: String,
     /// Kind of resource: `service`, `secret` or `volume`.
     pub kind: String,

@@ -141,6 +141,8 @@ pub struct VolumeSync {
     pub conflicts: Vec<String>,
     /// Number of paths that were deleted because the project no longer has them.
     pub deleted: u32,
+    /// The files that came from the project. A later sync deletes those that the project lacks.
+    pub files: Vec<String>,
 }
 
 /// Reports which of the host directories and devices that a service needs exist on a node.

@@ -19,7 +19,7 @@ use conduct_base::peer_access::PeerPermission;
 use conduct_base::peers::{PeerRequest, query_nodes, reachable, unreachable_nodes_header};
 use conduct_base::route::Route;
 use conduct_io::tasks::spawn_blocking;
-use conduct_model::{Blob, Digest, VolumeCopy};
+use conduct_model::{Blob, Digest, FileIndex, VolumeCopy, VolumeEpoch, VolumeId};
 use conduct_net::Sender;
 use conduct_node::{NodeType, VolumeView};
 use conduct_runtime::{LayerJob, Layers, has_device};
@@ -28,6 +28,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::transfers::Transfers;
 use crate::volumes::routes::{allowed_id, unknown_volume};
+
+/// The paths of all synced files can exceed the size limit of a response between nodes.
+const FILES_PER_RESPONSE: usize = 5_000;
 
 pub fn routes() -> Vec<Route> {
     vec![
@@ -57,13 +60,28 @@ async fn last_sync(
     let view = app.view().await?;
     let current = view.volumes.get(&volume).and_then(VolumeView::current);
     let current = current.ok_or_else(|| unknown_volume(&volume))?;
-    let request = ReadLastSync(VolumeCopy { volume, epoch: current.epoch });
-    let response = app.call(current.node, request).await;
-    response.map(Json).map_err(|error| ApiError::unreadable("the volume", &error))
+    let read = async |skipped_files| {
+        let request = ReadLastSync { volume: volume.clone(), epoch: current.epoch, skipped_files };
+        let response = app.call(current.node, request).await;
+        response.map_err(|error| ApiError::unreadable("the volume", &error))
+    };
+
+    let mut sync = read(0).await?;
+    for skipped in (FILES_PER_RESPONSE..2 * FileIndex::ENTRIES_MAX).step_by(FILES_PER_RESPONSE) {
+        if sync.files.len() == skipped {
+            sync.files.extend(read(skipped).await?.files);
+        }
+    }
+    Ok(Json(sync))
 }
 
 #[derive(Serialize, Deserialize)]
-pub struct ReadLastSync(VolumeCopy);
+pub struct ReadLastSync {
+    volume: VolumeId,
+    epoch: VolumeEpoch,
+    #[serde(default)]
+    skipped_files: usize,
+}
 
 impl PeerRequest for ReadLastSync {
     const NAME: &'static str = "readLastSync";
@@ -74,8 +92,11 @@ impl PeerRequest for ReadLastSync {
     }
 
     async fn handle(self, app: &App, _: Sender) -> anyhow::Result<VolumeSync> {
-        let held = app.runtime.volumes().hold(&self.0).await?;
-        Ok(spawn_blocking(move || conduct_volumes::last_sync(held.dir())).await??)
+        let copy = VolumeCopy { volume: self.volume, epoch: self.epoch };
+        let held = app.runtime.volumes().hold(&copy).await?;
+        let sync = spawn_blocking(move || conduct_volumes::last_sync(held.dir())).await??;
+        let files = sync.files.into_iter().skip(self.skipped_files).take(FILES_PER_RESPONSE);
+        Ok(VolumeSync { files: files.collect(), ..sync })
     }
 }
 

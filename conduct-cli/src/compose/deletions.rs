@@ -1,0 +1,105 @@
+//! Predicts which files a deployment deletes from the volumes that follow project directories, and
+//! asks before it deletes many.
+
+use conduct_compose::{FileSource, PROJECT_DIR_PREFIX, Service};
+use conduct_model::SortedMap;
+use conduct_model::previews::is_preview;
+
+use super::mounts::Scan;
+use super::volumes::ExistingVolumes;
+use crate::errors::Error;
+use crate::retry::retry;
+use crate::session::Session;
+use crate::{Exit, Failure, OrFail as _, pluralize, sanitize};
+
+/// How many files a deployment may delete without confirmation.
+const UNCONFIRMED_FILES_MAX: usize = 10;
+
+/// The files that a volume loses, because they were uploaded earlier and are missing locally.
+pub(crate) struct Deletion {
+    pub(super) volume: String,
+    pub(super) description: String,
+    count: usize,
+}
+
+/// Returns what starting `services` deletes. This asks the volumes, because they can also hold
+/// files from a release that is no longer deployed.
+pub(super) async fn find_deletions(
+    services: Vec<&Service>,
+    existing: &ExistingVolumes,
+    session: &mut Session<'_>,
+) -> Result<Vec<Deletion>, Error> {
+    let client = session.client()?;
+    let mounts: SortedMap<_, _> = services.iter().flat_map(|service| &service.files).collect();
+    let mut deletions = Vec::new();
+    for (key, files) in mounts {
+        let volume = key.strip_prefix("volumes/").and_then(|name| existing.0.get(name));
+        let (Some(volume), FileSource::Synced(dir)) = (volume, &files.source) else { continue };
+        // No service can start with such a volume, and the deployment explains why.
+        if volume.copy.is_none() || ["node down", "missing"].contains(&volume.state.as_str()) {
+            continue;
+        }
+
+        let local = Scan::of(dir, &files.excluded, true)
+            .or_fail(Exit::Failed, "could not list the mounted files")?;
+        let is_deleted = local.index.deletions();
+        let mut paths = retry(|| client.volume_sync(&volume.id)).await?.files;
+        paths.retain(|path| is_deleted(path));
+        if let Some((_, example)) = paths.first().and_then(|path| path.split_once('/')) {
+            let amount = pluralize(paths.len(), "file that is", "files that are");
+            deletions.push(Deletion {
+                volume: sanitize(&volume.id),
+                description: sanitize(&format!(
+                    "deletes {amount} missing locally, such as {example}"
+                )),
+                count: paths.len(),
+            });
+        }
+    }
+    Ok(deletions)
+}
+
+/// Announces the deletions, and asks for confirmation if there are many. A preview needs none,
+/// because it only has a copy of the data.
+pub(crate) fn confirm_deletions(
+    project: &str,
+    deletions: &[Deletion],
+    yes: bool,
+    session: &mut Session<'_>,
+) -> Result<(), Error> {
+    for Deletion { volume, description, .. } in deletions {
+        session.output.warning(format_args!("volume {volume}: {description}"));
+    }
+    let count: usize = deletions.iter().map(|deletion| deletion.count).sum();
+    if yes || count <= UNCONFIRMED_FILES_MAX || is_preview(project) {
+        return Ok(());
+    }
+
+    let loss = format!("This deletes {count} files in the cluster {}.", session.cluster()?.name);
+    let unconfirmed = Failure::new(Exit::Usage, "not confirmed, so nothing was changed")
+        .detail(&loss)
+        .hint("To keep the files, restore your local copy, for example with conduct cp.")
+        .hint("To delete them, run conduct up with --yes.");
+    Ok(session.output.confirm(&format!("{loss} Continue?"), unconfirmed)?)
+}
+
+/// Reports the files that a rollback has deleted. It cannot ask first, because the cluster chooses
+/// its target and also rolls back automatically.
+pub(crate) async fn report_deletions(
+    project: &str,
+    session: &mut Session<'_>,
+) -> Result<(), Error> {
+    let client = session.client()?;
+    for (name, volume) in ExistingVolumes::fetch(project, session).await?.0 {
+        if name.starts_with(PROJECT_DIR_PREFIX)
+            && let count @ 1.. = client.volume_sync(&volume.id).await?.deleted
+        {
+            session.output.warning(sanitize(&format!(
+                "volume {}: its last update deleted {}, which other releases still contain",
+                volume.id,
+                pluralize(count as usize, "file", "files")
+            )));
+        }
+    }
+    Ok(())
+}
