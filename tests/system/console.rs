@@ -517,6 +517,11 @@ fn check_cron_runs(browser: &Browser<'_>, cluster: &Cluster) {
         assert_eq!(response.status, 200, "{}", response.text());
     };
 
+    navigate(browser, "/projects/reports", "nightly");
+    browser.wait_until(
+        "[...document.querySelectorAll('tr')].some(({innerText: row}) =>
+            row.includes('nightly') && row.includes('scheduled') && !row.includes('Start'))",
+    );
     navigate(browser, "/projects/reports/cron", "The job has not run yet.");
     perform("run");
     browser.wait_for_text("Show logs");

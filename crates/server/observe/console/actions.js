@@ -97,6 +97,7 @@ export function serviceActions(project, { name: service, scale, replicas, ready,
   const wanted = Math.max(replicas, 1);
   const start = action("Start", `It starts with ${count(wanted, "instance")}.`, send("start"));
   const stop = action("Stop", `${count(scale, "instance")} will stop, and requests to the service will fail. Its volumes are kept.`, send("stop"));
+  if (state === "scheduled") return [{ ...stop, effect: "The job will not run until you start it again." }];
   if (scale === 0 || state === "completed") return [start];
   if (isJob) return state === "failing" && ready === 0 ? [start, stop] : [stop];
   const resize = action("Scale", "The next deployment restores the replica count in the Compose file.", (instances) => api.changeProject(project.name, { action: "scale", replicas: { [service]: instances } }), (instances) => `${service}=${instances}`);

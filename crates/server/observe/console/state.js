@@ -261,7 +261,7 @@ export function serviceStatus({ bundle, ready, scale, state: label }) {
   const release = state.bundles.get(bundle);
   if (label === "updating") return { tone: "busy", label: `updating, ${ready} ready` };
   if (label === "failing") return { tone: ready === 0 ? "bad" : "warning", label: `failing, ${ready} of ${scale} ready` };
-  return release ? bundleStatus(release) : { tone: "idle", label };
+  return release && label !== "scheduled" ? bundleStatus(release) : { tone: "idle", label };
 }
 
 /** @type {(release: Api.ProjectRelease) => Status} */
@@ -279,7 +279,8 @@ export function projectStatus({ name, services, releases }) {
   const problems = (state.cluster?.problems ?? []).filter(({ cause, consequences }) => [cause, ...consequences].some(({ projects }) => projects.includes(name)));
   if (problems.length > 0) return { tone: all.some(({ tone }) => tone === "bad") ? "bad" : "warning", label: count(problems.length, "problem") };
   if (all.some((status) => status.tone === "busy" || isProblem(status))) return { tone: "busy", label: "changing" };
-  return all.some(({ tone }) => tone === "good") ? { tone: "good", label: "running" } : { tone: "idle", label: "stopped" };
+  if (all.some(({ tone }) => tone === "good")) return { tone: "good", label: "running" };
+  return { tone: "idle", label: all.some(({ label }) => label === "scheduled") ? "scheduled" : "stopped" };
 }
 
 /** @type {(instance: Api.Execution) => Status} */
