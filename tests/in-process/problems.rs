@@ -112,3 +112,36 @@ fn a_failed_job_is_removed_with_its_schedule() {
         });
     }
 }
+
+#[test]
+fn an_orphaned_volume_has_no_users_and_is_not_a_problem_of_its_project() {
+    let mut cluster = Cluster::start(3);
+    let image = cluster.push_image("idle");
+    let deploy = |volume: &str, node: usize| {
+        let file = cluster.dir().join("compose.yaml");
+        let service = serde_json::json!({
+            "image": image,
+            "command": ["idle"],
+            "volumes": [format!("{volume}:/data")],
+            "deploy": {"placement": {"constraints": [format!("node.ip == {}", cluster[node].ip())]}},
+        });
+        let text = format!("{{name: blog, services: {{db: {service}}}, volumes: {{{volume}: }}}}");
+        fs::write(&file, text).unwrap();
+        conduct(&cluster[0], &format!("up -f {}", file.display())).ok();
+    };
+    deploy("old", 2);
+    deploy("new", 0);
+
+    let list = conduct(&cluster[0], "volume list");
+    let used = Vec::from_iter(list.ok().lines().filter(|row| row.ends_with("blog/db")));
+    assert!(matches!(used[..], [row] if row.starts_with("blog/new")), "{list:?}");
+
+    cluster[2].kill_all();
+    eventually("the volume is unavailable", || {
+        let status = conduct(&cluster[0], "status");
+        holds(status.stdout.contains("Volume blog/old: its node is down"), status)
+    });
+    let symptom = &cluster[0].json("/v2/problems").unwrap()[0]["consequences"][0];
+    assert_eq!(symptom["subject"], "blog/old");
+    assert_eq!(symptom["projects"].to_string(), "[]");
+}

@@ -6,7 +6,7 @@ pub(super) mod snapshots;
 
 use conduct_api::{NodeUsage, SnapshotReason, Volume, VolumeAction, VolumeChange, VolumeLocation};
 use conduct_model::previews::is_preview;
-use conduct_model::{AccessRole, SortedMap, VolumeEpoch, VolumeId};
+use conduct_model::{AccessRole, SortedMap, SortedSet, VolumeEpoch, VolumeId};
 use serde_json::{Value, json};
 
 use self::change::{ChangeOutcome, apply_change, check_stopped, is_readable, wait_for_growth};
@@ -258,9 +258,8 @@ async fn list(session: &mut Session<'_>) -> Result<Exit, Error> {
     let mut documents = Vec::new();
     let mut table = Table::new(&["NAME", "NODE", ">USED", ">SIZE", "STATE", "USED BY"]);
     for volume in &volumes {
-        let mut users: Vec<&str> = volume.users.iter().map(|user| user.name.as_str()).collect();
-        users.sort_unstable();
-        users.dedup();
+        let users = volume.users.iter().filter(|user| !user.is_spare);
+        let users: SortedSet<&str> = users.map(|user| user.name.as_str()).collect();
         let host = volume.copy.as_ref().map_or("", |copy| &copy.host);
         let size = volume.size_bytes.map(binary_size).unwrap_or_default();
         let (used, document) = with_usage(volume, &usage);
@@ -271,7 +270,7 @@ async fn list(session: &mut Session<'_>) -> Result<Exit, Error> {
             &used.unwrap_or_default(),
             &size,
             &volume.state,
-            &users.join(","),
+            &Vec::from_iter(users).join(","),
         ]);
         if let Some(replica) = &volume.replica {
             let host = replica.copy.as_ref().map_or("", |copy| &copy.host);
@@ -317,7 +316,7 @@ async fn show(session: &mut Session<'_>, id: &VolumeId) -> Result<Exit, Error> {
 
     let copy = |location: &VolumeLocation| format!("{} on {}", location.epoch, location.host);
     let mut users = SortedMap::<&str, (u32, u32)>::new();
-    for user in &volume.users {
+    for user in volume.users.iter().filter(|user| !user.is_spare) {
         let (ready, scale) = users.entry(&user.name).or_default();
         *ready += user.ready;
         *scale += user.scale;

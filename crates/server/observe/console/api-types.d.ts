@@ -217,7 +217,7 @@ declare namespace Api {
   type VolumeReplica = { "copy": VolumeLocation | null; "differs": boolean; "percent": number | null; "problem": string | null; "status": ReplicaStatus };
   type VolumeSync = { "conflicts": Array<string>; "deleted": number; "digest": string | null; "files": Array<string> };
   type VolumeUsage = { "epoch": string; "usedBytes": number; "volume": string };
-  type VolumeUser = { "bundleId": string; "name": string; "ready": number; "scale": number };
+  type VolumeUser = { "bundleId": string; "isSpare": boolean; "name": string; "ready": number; "scale": number };
   type Voters = { "epoch": number; "voters": Array<string> };
   type Webhook = { "id": string; "secret": string; "url": string };
 }

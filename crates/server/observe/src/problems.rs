@@ -13,7 +13,7 @@ use conduct_model::{
     BundleId, NodeKey, Restart, SortedMap, SortedSet, WallTime, display_name, split_display_name,
 };
 use conduct_node::{BundleView, InstanceState, Status, View};
-use conduct_storage::volumes::routes::VolumeStatus;
+use conduct_storage::volumes::routes::{VolumeStatus, is_orphan};
 
 use crate::metrics::failing_disks;
 
@@ -190,7 +190,9 @@ fn volume_findings(view: &View) -> Vec<Finding> {
 
         let subject = id.to_string();
         let mut finding = Finding::new(name, &subject, format!("Volume {id}: {text}"));
-        finding.symptom.projects.push(id.system.to_string());
+        if !is_orphan(view, id) {
+            finding.symptom.projects.push(id.system.to_string());
+        }
         let mut copies = Vec::from_iter(volume.current());
         if status == VolumeStatus::Degraded {
             copies.extend(volume.replica().and_then(|replica| replica.copy));

@@ -104,6 +104,8 @@ pub struct VolumeUser {
     pub scale: u32,
     /// Number of ready instances on the volume's node.
     pub ready: u32,
+    /// Whether this is a past release, which mounts the volume only after a rollback.
+    pub is_spare: bool,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize, ToSchema)]

@@ -41,7 +41,7 @@ export function VolumeTable({ volumes, empty }) {
       { title: "Node", cell: ({ copy }) => (copy ? html`<${NodeLink} ...${copy} />` : "none") },
       ...(volumes.some(({ replica }) => replica) ? [{ title: "Replica", cell: replicaCell }] : []),
       { title: "Used", isMinor: true, cell: size },
-      { title: "Mounted by", isMinor: true, cell: ({ users }) => list([...new Set(users.map((user) => name(user.name)))]) || "nothing" },
+      { title: "Mounted by", isMinor: true, cell: ({ users }) => list([...new Set(users.filter((user) => !user.isSpare).map((user) => name(user.name)))]) || "nothing" },
       { title: "Last snapshot", isMinor: true, cell: ({ snapshotAt }) => (snapshotAt ? html`<${Time} time=${snapshotAt} />` : "none") },
     ])}`;
 }

@@ -23,7 +23,7 @@ use conduct_base::peers::{ByteStream, StreamRequest};
 use conduct_base::previews::{DATA_SCOPE, check_active};
 use conduct_base::route::Route;
 use conduct_model::previews::is_preview;
-use conduct_model::{SortedSet, Volume, VolumeCopy, VolumeId};
+use conduct_model::{BundleId, SortedSet, Volume, VolumeCopy, VolumeId};
 use conduct_net::Sender;
 use conduct_node::{
     Command, CopyState, Location, OperationKind, RemovedVolume, View, VolumeAction, VolumeFailure,
@@ -33,7 +33,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::images::access::LayerAccess;
 use crate::images::staged::StagingArea;
-use crate::snapshots::status::{possible_loss, remote_snapshot_time};
+use crate::snapshots::status::{possible_loss, remote_snapshot_time, volume_users};
 use crate::volumes::replicas::{describe_replica, explain_single_copy, is_failing_over, location};
 
 /// How long to wait for the project's owner node to decide on a volume change. Long enough to elect
@@ -384,6 +384,19 @@ fn external_users(view: &View, id: &VolumeId, includes_stopped: bool) -> SortedS
     users.collect()
 }
 
+/// Returns whether a bundle is a version of a service that is kept only for rollbacks.
+fn is_past_release(view: &View, id: BundleId) -> bool {
+    view.bundles[&id].scale() == 0
+        && view
+            .project_service(id)
+            .is_some_and(|(project, name)| view.services(project).get(name) != Some(&id))
+}
+
+/// Returns whether no current service of a volume's project mounts it.
+pub fn is_orphan(view: &View, id: &VolumeId) -> bool {
+    volume_users(view, id).all(|(user, _)| is_past_release(view, *user))
+}
+
 /// The condition of a volume, as shown to users.
 #[derive(Clone, Copy, PartialEq, Eq, Debug)]
 pub enum VolumeStatus {
@@ -489,20 +502,18 @@ pub fn describe(view: &View, id: &VolumeId) -> api::Volume {
     });
     let other_copies: Vec<_> = others.map(|(at, _)| location(*at)).collect();
 
-    let users = view.bundles.iter().filter_map(|(bundle_id, bundle)| {
-        let descriptor =
-            bundle.descriptor.as_ref().filter(|descriptor| descriptor.system.name == id.system)?;
-        descriptor.volumes.iter().find(|mount| mount.name == id.name)?;
+    let users = volume_users(view, id).map(|(bundle_id, bundle)| {
         let ready = bundle
             .instances
             .iter()
             .filter(|(id, instance)| instance.active && volume.assigned.contains(id));
-        Some(VolumeUser {
+        VolumeUser {
             bundle_id: bundle_id.to_string(),
-            name: descriptor.display_name(),
+            name: bundle.display_name(),
             scale: bundle.desired.map_or(0, |desired| desired.scale),
             ready: ready.count() as u32,
-        })
+            is_spare: is_past_release(view, *bundle_id),
+        }
     });
 
     let (possible_loss, is_unprotected) = possible_loss(view, id).unzip();
