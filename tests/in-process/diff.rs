@@ -80,3 +80,16 @@ fn uploads_of_a_rejected_deployment_are_removed_and_the_history_is_kept() {
     skip(Duration::from_secs(10 * 60));
     eventually("only the releases of shop remain", || holds(count() == 3, count()));
 }
+
+#[test]
+fn diff_predicts_that_a_renamed_service_cannot_get_its_volume_without_prune() {
+    let cluster = start_shop();
+    let path = cluster.dir().join("compose.yaml");
+    fs::write(&path, fs::read_to_string(&path).unwrap().replace("  db:", "  postgres:")).unwrap();
+
+    let diff = conduct(&cluster, "diff");
+    assert!(diff.ok().contains("! fails, because db still uses the volume data"), "{diff:?}");
+    assert!(!conduct(&cluster, "diff --prune").ok().contains("fails"));
+    conduct(&cluster, "up").failed(1, "postgres cannot use the volume data while db does");
+    conduct(&cluster, "up --prune").ok();
+}

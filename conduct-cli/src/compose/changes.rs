@@ -131,6 +131,12 @@ async fn service_change(
         change.is_disruptive = true;
     }
 
+    if let Some(conflict) = find_volume_conflict(plan, step, session).await? {
+        change.consequences.push(conflict);
+        change.is_disruptive = true;
+        return Ok(Some(change));
+    }
+
     let serving = old.filter(|old| old.ready > 0 && old.policies.schedule.is_none());
     let latest = plan.current.as_ref().and_then(|project| project.releases.last());
     let is_underway = latest.is_some_and(|release| {
@@ -164,6 +170,36 @@ async fn service_change(
         _ => {}
     }
     Ok(Some(change))
+}
+
+/// Describes why the deployment fails if a service that keeps running holds a volume of `step`, as
+/// it does after a service was renamed.
+async fn find_volume_conflict(
+    plan: &Plan<'_>,
+    step: &Step<'_>,
+    session: &mut Session<'_>,
+) -> Result<Option<String>, Error> {
+    if step.service.volumes.is_empty() || step.service.replicas == 0 {
+        return Ok(None);
+    }
+
+    let new = step.configuration.read_spec()?;
+    for old in deployed(plan).filter(|old| is_left_alone(plan, old) && !old.is_job && old.ready > 0)
+    {
+        let running = fetch_spec(&old.bundle, session).await?;
+        for (name, held) in running.volumes() {
+            if step.service.volumes.contains_key(name.as_str())
+                && let Some(own) = new.volumes().get(name)
+                && !own.access.is_compatible(new.name.as_str(), &held.access, running.name.as_str())
+            {
+                return Ok(Some(sanitize(&format!(
+                    "fails, because {} still uses the volume {name}; if it was renamed, add --prune",
+                    old.name
+                ))));
+            }
+        }
+    }
+    Ok(None)
 }
 
 /// Returns a line for each changed secret that makes a deployed service restart.
