@@ -222,3 +222,22 @@ fn stop_skips_inactive_profiles_and_start_includes_dependencies() {
     shop.run("start web").ok();
     shop.instances(3);
 }
+
+#[test]
+fn history_shows_what_changed_even_during_a_canary() {
+    let shop = Shop::start();
+    let canary = "rollout: {strategy: canary, steps: [50], interval: 1s, manual: true}";
+    let services = [("api", ""), ("web", canary)];
+    shop.write(1, &services);
+    shop.run("up").ok();
+    shop.run("deploy api --env A=1").ok();
+    shop.assert_prints("history", " api (settings) ");
+
+    shop.write(2, &services);
+    shop.run("up").failed(4, "waiting for promotion");
+    shop.assert_prints("history web", " web (command) ");
+    shop.run("scale web=4 --no-wait").ok();
+    shop.assert_prints("history web", " web=4 (command) ");
+    shop.run("restart api --no-wait").ok();
+    shop.assert_prints("history api", " api (command, environment) restarted ");
+}

@@ -4,6 +4,7 @@ use conduct_api::{
     Project, ProjectRelease, ReleaseKind, ReleaseService, Rollout, RolloutState, ServiceAction,
     Timestamp,
 };
+use conduct_model::SortedSet;
 use serde_json::json;
 
 use crate::errors::Error;
@@ -123,23 +124,36 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
 
 fn describe_service(release: &ProjectRelease, service: &ReleaseService) -> Option<String> {
     let name = &service.name;
-    Some(match (service.action, &service.image) {
-        (ServiceAction::Keep, _) if service.is_restarted => format!("{name} restarted"),
-        (ServiceAction::Keep, _) => return None,
-        (ServiceAction::Update, _) => format!("{name} (policies)"),
-        (ServiceAction::Scale, _) if service.is_scheduled => format!("{name} scheduled"),
-        (ServiceAction::Scale, _) if release.kind == ReleaseKind::Stop && service.replicas == 0 => {
-            format!("{name} stopped")
+    let label = match service.action {
+        ServiceAction::Keep if !service.is_restarted => return None,
+        ServiceAction::Scale if service.is_scheduled => return Some(format!("{name} scheduled")),
+        ServiceAction::Update => " (policies)".to_owned(),
+        ServiceAction::Replace => {
+            describe_replacement(service).map(|text| format!(" ({text})")).unwrap_or_default()
         }
-        (ServiceAction::Scale, _) => format!("{name}={}", service.replicas),
-        (ServiceAction::Replace, Some(image))
-            if release.kind == ReleaseKind::Stop && service.replicas == 0 =>
-        {
-            format!("{name} ({image}) stopped")
-        }
-        (ServiceAction::Replace, Some(image)) => format!("{name} ({image})"),
-        _ => name.clone(),
+        _ => String::new(),
+    };
+
+    // An operation inherits the actions of an unfinished release, so it shows on top of them.
+    let is_kept = service.action == ServiceAction::Keep;
+    Some(match release.kind {
+        ReleaseKind::Stop if service.replicas == 0 => format!("{name}{label} stopped"),
+        _ if is_kept => format!("{name} restarted"),
+        ReleaseKind::Restart if service.is_restarted => format!("{name}{label} restarted"),
+        ReleaseKind::Scale | ReleaseKind::Start => format!("{name}={}{label}", service.replicas),
+        _ if service.action == ServiceAction::Scale => format!("{name}={}", service.replicas),
+        _ => format!("{name}{label}"),
     })
+}
+
+/// Returns the new image of a service, or the keys that changed if the image did not.
+fn describe_replacement(service: &ReleaseService) -> Option<String> {
+    let keys = service.changes.iter().filter_map(|line| line.split([':', '.', ' ']).next());
+    let keys: SortedSet<&str> = keys.collect();
+    if keys.is_empty() || keys.contains("image") || keys.contains("digest") {
+        return service.image.clone();
+    }
+    Some(Vec::from_iter(keys).join(", "))
 }
 
 fn describe_changes(release: &ProjectRelease) -> String {

@@ -217,8 +217,11 @@ impl View {
                 };
                 let info = self.require_descriptor(release)?.service.as_ref();
                 service.image = info.and_then(|info| info.image.clone());
-                service.release = release;
                 service.changes.clear();
+                if release.bundle == service.release.bundle {
+                    service.changes.push("settings: changed".to_owned());
+                }
+                service.release = release;
                 return Ok(true);
             }
             ProjectChange::Scale(counts) => {
