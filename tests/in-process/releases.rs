@@ -86,3 +86,19 @@ fn the_conductr_api_cannot_bypass_the_history() {
     let response = cluster[0].request("POST", "/v2/rollouts", &headers, body.as_bytes()).unwrap();
     assert!(response.status == 409 && response.text().contains("conduct restart"), "{response:?}");
 }
+
+#[test]
+fn the_summary_of_up_includes_a_scale_that_happened_meanwhile() {
+    let cluster = start(1);
+    fs::write(cluster.dir().join("compose.yaml"), FILE.replace("one", "two")).unwrap();
+    let up = std::thread::scope(|scope| {
+        let up = scope.spawn(|| conduct(&cluster, "up --wait"));
+        eventually("the release is being monitored", || {
+            let release = &cluster[0].json("/v2/projects/shop")?["releases"][1];
+            holds(release["monitoring"] == "running", release)
+        });
+        conduct(&cluster, "scale web=3").ok();
+        up.join().unwrap()
+    });
+    assert!(up.ok().contains("3 of 3"), "{up:?}");
+}

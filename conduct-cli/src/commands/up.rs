@@ -718,10 +718,11 @@ async fn print_summary(
         let bundle =
             bundles.iter().find(|bundle| bundle.bundle_id == step.id).cloned().unwrap_or_default();
         let name = &step.service.name;
-        let replicas = if step.service.policies.autoscale.is_some() {
-            bundle.scale()
-        } else {
+        // An autoscaler or another user may have changed the count since the plan was made.
+        let replicas = if step.service.is_global() {
             bundle.scale_for(step.service.replicas)
+        } else {
+            bundle.scale()
         };
         let addresses = addresses(&bundle, None, &ingress);
 
