@@ -5,7 +5,7 @@ use std::time::Duration;
 use conduct_api::{
     PREVIEW_REMOVING, Preview, PreviewRequest, PreviewSource, SnapshotReason, SourceVolume, paths,
 };
-use conduct_compose::{Project, Reader, find_main_host};
+use conduct_compose::{MainSite, Project, Reader, find_main_site};
 use conduct_hocon::Value;
 use conduct_model::{SortedSet, previews};
 use serde_json::json;
@@ -55,8 +55,8 @@ impl PreviewOptions {
     ) -> Result<String, Error> {
         let preview = match &self.preview {
             Some(name) => {
-                let parent_domain = find_main_host(files, reader);
-                let request = PreviewRequest { ttl_ms: self.ttl, parent_domain };
+                let MainSite { host: parent_domain, is_plain_http } = find_main_site(files, reader);
+                let request = PreviewRequest { ttl_ms: self.ttl, parent_domain, is_plain_http };
                 let id = previews::project_name(&project, name);
                 let existing = list(session).await?;
                 let preview = renew(&id, &request, session).await?;

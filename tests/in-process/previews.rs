@@ -219,3 +219,20 @@ fn fifty_expired_previews_leave_nothing_even_if_a_node_fails() {
     }
     assert_eq!(certificates(node), 2);
 }
+
+#[test]
+fn the_url_of_a_preview_has_the_scheme_of_its_main_domain() {
+    let cluster = Cluster::start(1);
+    let up = deploy_shop(&cluster);
+    let preview = || conduct(&cluster[0], &format!("{up} --preview pr-1 --secrets-from shop"));
+    assert!(preview().stderr.contains("Preview URL: https://pr-1.preview.shop.example.lan"));
+
+    let path = cluster.dir().join("compose.yaml");
+    let text = fs::read_to_string(&path).unwrap();
+    fs::write(path, text.replace(" shop.example.lan]", " {host: shop.example.lan, https: false}]"))
+        .unwrap();
+    let plain = preview();
+    assert!(plain.stderr.contains("Preview URL: http://pr-1.preview.shop"), "{plain:?}");
+    let exported = conduct(&cluster[0], "project export shop~pr-1");
+    assert!(exported.ok().contains("http://pr-1.preview.shop"), "{exported:?}");
+}

@@ -28,7 +28,7 @@ mod yaml;
 pub use build::{Build, BuildContext, Dockerfile};
 pub use document::{Problems, Reader};
 pub use mounts::{PROJECT_DIR_PREFIX, volume_replacement_hint};
-pub use preview::find_main_host;
+pub use preview::{MainSite, find_main_site};
 pub use project::{Project, default_project_name, is_project_name, services_with_profiles};
 pub use project_dir::{Disk, FileSource, MountedFiles, ProjectDir, read_text};
 pub use record::{Record, export, set_environment};

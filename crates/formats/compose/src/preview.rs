@@ -19,9 +19,16 @@ const BACKEND_PORTS: &[u16] = &[
     9092, 9200, 11211, 27017,
 ];
 
-/// Returns the host that a preview's domain should be derived from. Problems in the files are
-/// reported when the project is read.
-pub fn find_main_host(files: &[Value], reader: &mut Reader) -> Option<String> {
+/// The site that a preview's domain and URL are derived from.
+#[derive(Default)]
+pub struct MainSite {
+    pub host: Option<String>,
+    /// Whether all its routes have `https: false`.
+    pub is_plain_http: bool,
+}
+
+/// Problems in the files are ignored here, and reported when the project is read.
+pub fn find_main_site(files: &[Value], reader: &mut Reader) -> MainSite {
     let problems = take(&mut reader.problems);
     let budget = take(&mut reader.budget);
     let variables = reader.variables.values.clone();
@@ -29,7 +36,18 @@ pub fn find_main_host(files: &[Value], reader: &mut Reader) -> Option<String> {
     reader.problems = problems;
     reader.budget = budget;
     reader.variables.values = variables;
-    hosts(&document.ok()?).first().map(|host| host.trim_start_matches("*.").to_owned())
+    let Ok(document) = document else { return MainSite::default() };
+
+    let host = hosts(&document).into_iter().next();
+    let mut own = routes(&document);
+    own.retain(|route| host_of(route) == host);
+    let is_plain = |route: &&Value| {
+        field(route, "https").is_some_and(|https| matches!(https.as_bool(), Ok(false)))
+    };
+    MainSite {
+        host: host.map(|host| host.trim_start_matches("*.").to_owned()),
+        is_plain_http: !own.is_empty() && own.iter().all(is_plain),
+    }
 }
 
 fn routes(document: &Value) -> Vec<&Value> {

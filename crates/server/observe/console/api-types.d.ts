@@ -111,7 +111,7 @@ declare namespace Api {
   type Overview = { "bundles": Record<string, Bundle>; "cluster": ClusterSummary; "nodes": Record<string, NodeSummary>; "projects": Record<string, Project>; "removed": Array<string>; "rollouts": Record<string, Rollout>; "volumes": Record<string, Volume> };
   type PortAcl = { "requests": Array<number> };
   type Preview = { "domain": string; "expiresAt": Timestamp; "id": string; "isRemoving": boolean; "name": string; "parent": string; "url": string };
-  type PreviewRequest = { "parentDomain": string | null; "ttlMs": number | null };
+  type PreviewRequest = { "isPlainHttp": boolean; "parentDomain": string | null; "ttlMs": number | null };
   type PreviewSource = { "names": Array<string>; "project": string };
   type Problem = { "cause": Symptom; "consequences": Array<Symptom> };
   type Project = { "name": string; "owner": string | null; "preview": Preview | null; "releases": Array<ProjectRelease>; "services": Array<ProjectService> };

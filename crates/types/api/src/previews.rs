@@ -31,6 +31,9 @@ pub struct PreviewRequest {
     /// The preferred host to derive a new preview's domain from. It applies only if the parent
     /// project serves it or the client may use it.
     pub parent_domain: Option<String>,
+    /// Whether the preview serves its domain without TLS, which changes its URL.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_plain_http: bool,
 }
 
 /// The volumes or secrets that a preview needs from another project.

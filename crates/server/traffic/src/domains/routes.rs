@@ -106,9 +106,18 @@ pub fn routes() -> Vec<Route> {
     ]
 }
 
-pub fn domain_url(app: &App, name: &HostPattern) -> String {
+pub fn domain_url(app: &App, name: &str) -> String {
     let port = app.settings.ingress.as_ref().map_or(443, IngressSettings::domain_port);
     if port == 443 { format!("https://{name}") } else { format!("https://{name}:{port}") }
+}
+
+/// Returns the URL of a host whose routes have `https: false`.
+pub fn plain_domain_url(app: &App, name: &str) -> String {
+    let port = app.settings.ingress.as_ref().map_or(80, |ingress| {
+        let is_public = ingress.public_ip.is_some() && ingress.public_port != 0;
+        if is_public { ingress.public_port } else { ingress.port }
+    });
+    if port == 80 { format!("http://{name}") } else { format!("http://{name}:{port}") }
 }
 
 fn describe_domain(
@@ -125,7 +134,7 @@ fn describe_domain(
 
     Domain {
         id: name.to_string(),
-        url: domain_url(app, name),
+        url: domain_url(app, name.as_str()),
         services: services.iter().cloned().collect(),
         source: active.map(|certificate| certificate.source),
         issuer: active.map(|certificate| certificate.issuer.clone()),

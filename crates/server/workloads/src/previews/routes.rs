@@ -21,7 +21,7 @@ use conduct_io::tasks::spawn_once;
 use conduct_model::{SecretId, SystemName, TimeSpan, WallTime, previews};
 use conduct_node::{Command, Secret, View};
 use conduct_storage::snapshots::status::{is_reachable, newest};
-use conduct_traffic::domains::routes::domain_url;
+use conduct_traffic::domains::routes::{domain_url, plain_domain_url};
 
 use crate::previews::isolation::choose_domain;
 
@@ -113,16 +113,18 @@ async fn create_or_renew(
         return Err(ApiError::malformed("a preview's TTL must be between 1 minute and 30 days"));
     }
     let expires_at = WallTime::from_millis(wall().as_millis() + ttl.as_millis());
+    let url_of = if request.is_plain_http { plain_domain_url } else { domain_url };
     let (action, preview) = if let Some(preview) = existing.clone() {
-        ("renew preview", Preview { expires_at, ttl, ..preview })
+        let url = url_of(&app, &preview.domain);
+        ("renew preview", Preview { expires_at, ttl, url, ..preview })
     } else {
         check_creation(&view, parent, &project)?;
         let domain = choose_domain(&view, &client, parent, name, request.parent_domain.as_deref());
         let domain = domain.ok_or_else(|| {
             ApiError::conflict(format!("the domain of {project} is taken\nchoose another name"))
         })?;
-        let url = domain_url(&app, &domain);
         let domain = domain.to_string();
+        let url = url_of(&app, &domain);
         ("create preview", Preview { created_at: wall(), expires_at, ttl, domain, url })
     };
     app.change(client, action, &project, Command::set(&project, &preview)).await?;
