@@ -199,3 +199,21 @@ fn encrypted_backups_interoperate_with_age() {
         assert!(has_secret(node, "app/password", SECRET), "{backup}");
     }
 }
+
+#[test]
+fn restore_names_the_service_that_does_not_start() {
+    let source = Cluster::start(1);
+    let image = source.push_image("idle");
+    let deploy = format!("{{placement: {{constraints: [node.ip == {}]}}}}", source[0].ip());
+    let compose = format!(
+        "name: shop\nservices: {{web: {{image: '{image}', command: [idle], deploy: {deploy}}}}}"
+    );
+    fs::write(source.dir().join("compose.yaml"), compose).unwrap();
+    for args in [&["up"][..], &["backup", "shop.zip"]] {
+        run(source[0].conduct(args).current_dir(source.dir())).ok();
+    }
+
+    let target = Cluster::start(1);
+    conduct(&target[0], &format!("restore {}/shop.zip", source.dir().display()))
+        .failed(4, "conduct why web --project shop");
+}

@@ -743,8 +743,7 @@ async fn wait_until_ready(
                 let scale = bundle.scale.unwrap_or(0);
                 let reason = sanitize(error.unwrap_or("still starting"));
                 problems.waiting.push(format!("{name} has {ready} of {scale} instances: {reason}"));
-                let why_command =
-                    session.command(&format!("why {}", session.id(&bundle.id.to_string())));
+                let why_command = session.command_for("why", &bundle.id.to_string()).await?;
                 problems.add_hint(format!("Details on {name}: {why_command}"));
             }
             return Ok(());
