@@ -1,8 +1,9 @@
 //! Tests of the replicated event history.
 
-use conduct_tests::client::json;
+use conduct_tests::client::{conduct, json};
 use conduct_tests::http::Events;
-use conduct_tests::{Bundle, Node, eventually};
+use conduct_tests::receiver::Receiver;
+use conduct_tests::{Bundle, Node, eventually, holds};
 use serde_json::Value;
 
 use crate::harness::Cluster;
@@ -51,4 +52,17 @@ fn events_survive_restarts_and_the_loss_of_their_node() {
     assert_eq!([ids(&cluster[0], &first), ids(&cluster[0], &second)], before);
     wait_for_load(&cluster[0]);
     assert_eq!(json(&cluster[0], "monitor alerts")[0]["name"], "NoQuorum");
+}
+
+#[test]
+fn events_show_the_requests_of_users_but_not_internal_records() {
+    let cluster = Cluster::start(1);
+    let receiver = Receiver::start();
+    conduct(&cluster[0], &format!("monitor notifier set team {}", receiver.url("/chat"))).ok();
+
+    let events = eventually("the request is an event", || {
+        let events = conduct(&cluster[0], "events --all -n 100").ok().to_owned();
+        holds(events.contains("requested: set notifier team"), &events).map(|()| events.clone())
+    });
+    assert!(!events.contains("notifier-status"), "{events}");
 }

@@ -395,6 +395,14 @@ fn bundle_events(kind: &EventKind) -> &'static [(&'static str, &'static str)] {
     }
 }
 
+/// Returns whether an event is about a record that the cluster writes for itself, such as the
+/// delivery status of a notifier. No user has requested that, and its name means nothing to them.
+fn is_bookkeeping(event: &Event, audit: &Audit) -> bool {
+    matches!(event.kind, EventKind::Requested { .. } | EventKind::Written { .. })
+        && event.bundle.is_none()
+        && event.request.is_some_and(|request| audit.author(request).is_none())
+}
+
 /// Adds the requester from the audit log to a `Requested` event, because the node's state machine
 /// does not know about API clients.
 fn with_author(mut event: Arc<Event>, audit: &Audit) -> Arc<Event> {
@@ -422,6 +430,7 @@ pub(crate) async fn fill_feed(app: App, mut events: broadcast::Receiver<Arc<Even
     loop {
         tokio::select! {
             event = events.recv() => match event {
+                Ok(event) if is_bookkeeping(&event, app.audit()) => {}
                 Ok(event) => {
                     let event = with_author(event, app.audit());
                     store.add(Arc::clone(&event));
