@@ -228,3 +228,14 @@ fn a_name_in_a_project_never_selects_something_outside_it() {
     check_output(&cluster, "shop", &format!("stop {id}"), 0, "web: stopped");
     check_output(&cluster, "shop", "start dbadmin/web", 0, "web: 1 of 1 ready");
 }
+
+#[test]
+fn up_shortens_a_volume_warning_that_has_not_changed() {
+    let cluster = start_shop();
+    check_output(&cluster, "shop", "up", 0, "warning: volume shop/data: if ");
+
+    let again = conduct(&cluster, "shop", "up --force-recreate");
+    let lines = Vec::from_iter(again.stderr.lines().filter(|line| line.contains("volume")));
+    let short = "warning: 1 volume is not fully protected; see conduct volume show shop/data";
+    assert_eq!(lines, [short], "{again:?}");
+}

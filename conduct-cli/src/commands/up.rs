@@ -5,8 +5,8 @@ use std::time::Duration;
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use conduct_api::{
     Bundle, LAYERS_MISSING, PreparedRelease, ProjectApply, ProjectChange, ProjectRelease,
-    ReleaseState, ReplicaStatus, ServiceAction, ServiceApply, ServiceProgress, VolumeReplica,
-    paths,
+    ReleaseState, ReplicaStatus, ServiceAction, ServiceApply, ServiceProgress, Volume,
+    VolumeReplica, paths,
 };
 use conduct_client::Client;
 use conduct_compose::{Origin, Service, anonymous_volumes, field};
@@ -27,7 +27,7 @@ use crate::projects::{addresses, domain_names, exit_status, release_of};
 use crate::retry::retry;
 use crate::session::{Session, WaitOptions};
 use crate::wait::{Goal, WaitStatus, wait};
-use crate::{Exit, Failure, Table, layers, releases, sanitize, upload};
+use crate::{Exit, Failure, Table, layers, pluralize, releases, sanitize, upload};
 
 /// How long to wait for the node that stores a new volume to report the volume's snapshot status.
 /// This normally takes a second or two.
@@ -696,8 +696,25 @@ async fn print_summary(
     session: &mut Session<'_>,
 ) -> Result<Exit, Error> {
     let resync_deadline = Instant::now() + RESYNC_TIMEOUT;
+    let mut still_at_risk = Vec::new();
     for name in plan.volume_names() {
-        report_possible_loss(&format!("{project}/{name}"), resync_deadline, session).await?;
+        let id = format!("{project}/{name}");
+        let volume = wait_for_protection(&id, resync_deadline, session).await?;
+        let old_loss = plan.volumes.0.get(name).and_then(|old| old.possible_loss.as_ref());
+        if old_loss.is_none() || old_loss != volume.possible_loss.as_ref() {
+            report_possible_loss(&volume, session);
+        } else if is_at_risk(&volume) {
+            still_at_risk.push(id);
+        }
+        for copy in &volume.other_copies {
+            let text = format!("unused copy {} remains on {}", copy.epoch, copy.host);
+            session.output.note(sanitize(&format!("volume {}: {text}", volume.id)));
+        }
+    }
+    if let Some(first) = still_at_risk.first() {
+        let show = session.command(&format!("volume show {first}"));
+        let volumes = pluralize(still_at_risk.len(), "volume is", "volumes are");
+        session.output.warning(sanitize(&format!("{volumes} not fully protected; see {show}")));
     }
     report_bind_mounts(project, plan.steps.iter().map(|step| step.service), session).await?;
 
@@ -838,13 +855,13 @@ fn report_failover_limits(step: &Step<'_>, session: &mut Session<'_>) -> Result<
     Ok(())
 }
 
-/// Tells the user how much of a volume's data would be lost with its node, and which nodes still
-/// hold unused copies of the volume.
-async fn report_possible_loss(
+/// Returns a volume once its node has reported its snapshots and its replica is in sync, or after a
+/// timeout.
+async fn wait_for_protection(
     id: &str,
     resync_deadline: Instant,
     session: &mut Session<'_>,
-) -> Result<(), Error> {
+) -> Result<Volume, Error> {
     let client = session.client()?;
     let started_at = Instant::now();
     let mut volume = client.volume(id).await?;
@@ -863,18 +880,20 @@ async fn report_possible_loss(
         sleep(POLL_INTERVAL).await;
         volume = retry(|| client.volume(id)).await?;
     }
+    Ok(volume)
+}
 
+fn is_at_risk(volume: &Volume) -> bool {
+    volume.is_unprotected || volume.state == "degraded" || volume.possible_loss.is_none()
+}
+
+/// Tells the user how much of a volume's data would be lost with its node.
+fn report_possible_loss(volume: &Volume, session: &mut Session<'_>) {
     let loss = volume.possible_loss.as_deref().unwrap_or("its node has not reported its snapshots");
-    let text = sanitize(&format!("volume {id}: {loss}"));
-    if volume.is_unprotected || volume.state == "degraded" || volume.possible_loss.is_none() {
+    let text = sanitize(&format!("volume {}: {loss}", volume.id));
+    if is_at_risk(volume) {
         session.output.warning(text);
     } else {
         session.output.note(text);
     }
-
-    for copy in &volume.other_copies {
-        let text = format!("volume {id}: unused copy {} remains on {}", copy.epoch, copy.host);
-        session.output.note(sanitize(&text));
-    }
-    Ok(())
 }
