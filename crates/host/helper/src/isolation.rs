@@ -22,6 +22,7 @@ use std::os::unix::process::CommandExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, ExitCode, Stdio};
 
+use conduct_io::errors::if_found;
 use conduct_model::SortedMap;
 use nix::errno::Errno;
 use nix::fcntl::{OFlag, open, openat};
@@ -432,10 +433,8 @@ fn mount_new(kind: &str, target: &Path, options: &str) -> io::Result<()> {
 /// file on the host is unchanged.
 fn prepend_line(file: &str, line: &str) -> io::Result<()> {
     let file = Path::new(file);
-    let text = match fs::read(file) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        text => [line.as_bytes(), b"\n", &text?].concat(),
-    };
+    let Some(text) = if_found(fs::read(file))? else { return Ok(()) };
+    let text = [line.as_bytes(), b"\n", &text].concat();
     let copy = Path::new("/run").join(file.file_name().unwrap_or_default());
     fs::write(&copy, text)?;
     bind(&copy, file, Access::Read)

@@ -2,13 +2,14 @@
 //! to 107 bytes, but paths in the daemon's state directory can be longer.
 
 use std::fs::{self, File, Permissions};
-use std::io::{self, ErrorKind, IoSlice, IoSliceMut};
+use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;
 use std::os::fd::{AsRawFd, BorrowedFd};
 use std::os::unix::fs::{OpenOptionsExt, PermissionsExt};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 
+use conduct_io::errors::if_found;
 use rustix::io::retry_on_intr;
 use rustix::net::{
     RecvAncillaryBuffer, RecvAncillaryMessage, RecvFlags, ReturnFlags, SendAncillaryBuffer,
@@ -44,10 +45,7 @@ impl SocketKind {
 
 /// Opens a non-blocking listener that only this user can connect to. Replaces an existing socket file.
 pub fn listen(path: &Path, kind: SocketKind) -> io::Result<UnixListener> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-        _ => {}
-    }
+    if_found(fs::remove_file(path))?;
 
     let socket = kind.create_nonblocking()?;
     open_socket(path, |path| socket.bind(&SockAddr::unix(path)?))?;

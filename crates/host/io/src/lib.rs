@@ -1,6 +1,7 @@
 //! Building blocks for asynchronous servers and clients: supervised tasks, listeners and TLS.
 
 pub mod delta;
+pub mod errors;
 // Clients also build for macOS and Windows.
 #[cfg(target_os = "linux")]
 pub mod listener;

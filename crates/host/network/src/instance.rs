@@ -8,6 +8,7 @@ use std::path::Path;
 
 use conduct_helper::isolation::create_user_namespace;
 use conduct_helper::socket;
+use conduct_io::errors::if_found;
 use conduct_model::runtime::Ports;
 use conduct_model::{BundleId, InstanceId, SortedMap, SortedSet, Subnet, Transport};
 use nix::errno::Errno;
@@ -230,8 +231,5 @@ pub fn network_owner() -> io::Result<OwnedFd> {
 
 /// Reads a text file on the host, treating a missing file as empty.
 pub fn read_node_file(path: &str) -> io::Result<String> {
-    match fs::read(path) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(String::new()),
-        bytes => Ok(String::from_utf8_lossy(&bytes?).into_owned()),
-    }
+    Ok(String::from_utf8_lossy(&if_found(fs::read(path))?.unwrap_or_default()).into_owned())
 }

@@ -10,6 +10,7 @@ use std::process::Command;
 use std::sync::mpsc;
 
 use conduct_helper::subprocess::{find_binary, memory_file};
+use conduct_io::errors::if_found;
 use conduct_io::listener::bind;
 use conduct_model::Transport;
 use nix::errno::Errno;
@@ -143,10 +144,7 @@ pub(crate) fn reset_sysctls(is_node_on_loopback: bool) -> io::Result<()> {
     }
     sysctl("net.ipv4.ip_unprivileged_port_start", "0")?;
     // A link-local address would bypass all rules. IPv6 stays enabled on loopback.
-    match sysctl("net.ipv6.conf.default.disable_ipv6", "1") {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        result => result,
-    }
+    if_found(sysctl("net.ipv6.conf.default.disable_ipv6", "1")).map(drop)
 }
 
 /// Runs a batch of `ip` commands, one per line.

@@ -5,6 +5,7 @@
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr};
 
+use conduct_io::errors::if_found;
 use nix::libc;
 
 use crate::netlink::Netlink;
@@ -35,10 +36,7 @@ pub(crate) fn reset_connections(is_gone: impl Fn(Ipv4Addr) -> bool) -> io::Resul
         })?;
 
         for id in &ids {
-            match netlink.request(DESTROY, 0, header, &request(id), |_| {}) {
-                Err(error) if error.kind() == io::ErrorKind::NotFound => {}
-                destroyed => destroyed?,
-            }
+            if_found(netlink.request(DESTROY, 0, header, &request(id), |_| {}))?;
         }
     }
     Ok(())

@@ -14,11 +14,12 @@ use std::time::Duration;
 
 use conduct_bundle::conf::{DOCKER_ARGS, docker_host_options};
 use conduct_helper::subprocess::{memory_file, wait};
+use conduct_io::errors::with_causes;
 use conduct_model::{ComponentName, SortedMap, SortedSet};
 use serde::{Deserialize, Serialize};
 
 use crate::cgroup::Limits;
-use crate::error::{RuntimeError, with_causes};
+use crate::error::RuntimeError;
 use crate::expansion::{Expansion, ExpansionError};
 use crate::processes::INSTANCE_VARIABLE;
 use crate::run_directory::{RunDir, read_json};

@@ -4,6 +4,7 @@
 use std::io;
 use std::path::PathBuf;
 
+use conduct_io::errors::with_causes;
 use conduct_volumes::VolumeError;
 
 pub(crate) type BoxError = Box<dyn std::error::Error + Send + Sync>;
@@ -70,15 +71,4 @@ impl RuntimeError {
     pub(crate) fn with_causes(&self) -> String {
         with_causes(self)
     }
-}
-
-/// Formats an error and its chain of causes on one line.
-pub(crate) fn with_causes(error: &dyn std::error::Error) -> String {
-    let mut message = error.to_string();
-    let mut cause = error.source();
-    while let Some(source) = cause {
-        message = format!("{message}: {source}");
-        cause = source.source();
-    }
-    message
 }

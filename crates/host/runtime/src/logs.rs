@@ -9,7 +9,7 @@
 use std::borrow::Cow;
 use std::cmp::Reverse;
 use std::fs::File;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::os::unix::fs::FileExt;
 use std::path::Path;
 use std::time::{Duration, Instant};
@@ -18,6 +18,7 @@ use conduct_api::{
     LogLevel, LogLine, LogPage, LogPart, LogPattern, LogPosition, LogPositions, LogRequest,
     LogStream, Timestamp,
 };
+use conduct_io::errors::if_found;
 use conduct_model::{BundleId, InstanceId, SortedMap, WallTime};
 
 use crate::error::RuntimeError;
@@ -276,9 +277,8 @@ impl Log<'_> {
     ) -> io::Result<Log<'a>> {
         let mut files: Vec<LogFile> = Vec::new();
         for number in 0..LOG_FILES_MAX {
-            let file = match File::open(dir.join(log_file_name(number))) {
-                Err(error) if error.kind() == ErrorKind::NotFound => continue,
-                opened => opened?,
+            let Some(file) = if_found(File::open(dir.join(log_file_name(number))))? else {
+                continue;
             };
             let Some(first) = first_number(&file)? else { continue };
             // A concurrent rotation can make the same file appear twice.

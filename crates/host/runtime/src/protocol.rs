@@ -8,6 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use conduct_helper::isolation::IsolationSpec;
+use conduct_io::errors::with_causes;
 use conduct_model::runtime::{ExitStatus, Health, StopStage};
 use conduct_model::{ReloadSignal, Restart, SortedMap, VolumeId};
 use conduct_network::NetworkSpec;
@@ -16,7 +17,6 @@ use serde::{Deserialize, Serialize};
 
 use crate::container::Runc;
 use crate::docker::remove;
-use crate::error::with_causes;
 use crate::health::ProbeSpec;
 
 /// How long a restarted daemon waits for an instance's shim to send its status. Kept short because

@@ -10,11 +10,12 @@
 
 use std::cmp::Reverse;
 use std::fs::{self, DirBuilder};
-use std::io::{self, ErrorKind};
+use std::io;
 use std::os::unix::fs::{DirBuilderExt, symlink};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
+use conduct_io::errors::if_found;
 use conduct_model::previews::is_preview;
 use conduct_model::{InstanceId, Replica, ServiceSpec, SortedMap, SystemName};
 use conduct_volumes::disk::remove_tree;
@@ -87,10 +88,8 @@ struct Directory {
 }
 
 fn list(state: &Path) -> io::Result<Vec<Directory>> {
-    let entries = match fs::read_dir(parent(state)) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries?.collect::<io::Result<Vec<_>>>()?,
-    };
+    let Some(entries) = if_found(fs::read_dir(parent(state)))? else { return Ok(Vec::new()) };
+    let entries = entries.collect::<io::Result<Vec<_>>>()?;
     let parse = |entry: &fs::DirEntry| {
         let name = entry.file_name();
         let mut parts = name.to_str()?.rsplitn(3, '.');

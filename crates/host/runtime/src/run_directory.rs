@@ -33,10 +33,11 @@
 //! separates the component from the kind of entry, because component names cannot contain it.
 
 use std::fs;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
+use conduct_io::errors::if_found;
 use conduct_model::runtime::{Descriptor, Ports};
 use conduct_model::{BundleId, InstanceId, SortedMap, WallTime};
 use conduct_volumes::disk::remove_tree;
@@ -126,10 +127,7 @@ impl RunDir {
     /// Opens `done.json` if it exists. A lock on it keeps log retention from moving the directory
     /// while a new run of the instance takes it over.
     pub(crate) fn open_done(&self) -> Result<Option<fs::File>, RuntimeError> {
-        match fs::File::open(self.done()) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            opened => opened.map(Some).map_err(RuntimeError::file("open", self.done())),
-        }
+        if_found(fs::File::open(self.done())).map_err(RuntimeError::file("open", self.done()))
     }
 
     pub(crate) fn remove_all_but(&self, kept: &[PathBuf]) -> Result<(), RuntimeError> {
@@ -363,11 +361,8 @@ pub(crate) fn write_json(path: &Path, value: &impl Serialize) -> Result<(), Runt
 /// Reads a JSON file. Returns `None` if it does not exist.
 pub(crate) fn read_json<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, RuntimeError> {
     let failed = || RuntimeError::file("read", path);
-    match fs::read(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        Err(error) => Err(failed()(error)),
-        Ok(text) => serde_json::from_slice(&text).map(Some).map_err(|error| failed()(error.into())),
-    }
+    let Some(text) = if_found(fs::read(path)).map_err(failed())? else { return Ok(None) };
+    serde_json::from_slice(&text).map(Some).map_err(|error| failed()(error.into()))
 }
 
 /// Persistent state of an instance, which lets a restarted daemon adopt it.

@@ -4,11 +4,12 @@
 //! without being copied. `cursors.json` records the delivery position of each instance.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
+use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use conduct_api::LogStream;
+use conduct_io::errors::if_found;
 use conduct_model::{BundleId, InstanceId, SortedMap, SortedSet, WallTime};
 use serde::{Deserialize, Serialize};
 
@@ -122,7 +123,7 @@ impl Spool {
         fs::DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
 
         // If a power failure has corrupted the file, everything is delivered again.
-        let saved = ignore_not_found(fs::read(dir.join(CURSORS)))?;
+        let saved = if_found(fs::read(dir.join(CURSORS)))?;
         let saved: State =
             saved.and_then(|bytes| serde_json::from_slice(&bytes).ok()).unwrap_or_default();
         let mut state = saved.clone();
@@ -170,7 +171,7 @@ impl Spool {
         self.seen.retain(|instance, _| dirs.contains_key(instance));
 
         for (instance, dir) in &dirs {
-            let newest = ignore_not_found(fs::metadata(dir.logs().join(log_file_name(0))))?;
+            let newest = if_found(fs::metadata(dir.logs().join(log_file_name(0))))?;
             let Some(inode) =
                 newest.filter(|metadata| metadata.len() > 0).map(|metadata| metadata.ino())
             else {
@@ -204,8 +205,8 @@ impl Spool {
     fn link(&mut self, instance: InstanceId, file: &Path, cursor: Cursor) -> io::Result<()> {
         // Link before reading, because a rotation can replace the original path at any time.
         let new = self.dir.join("new");
-        ignore_not_found(fs::remove_file(&new))?;
-        if ignore_not_found(fs::hard_link(file, &new))?.is_none() {
+        if_found(fs::remove_file(&new))?;
+        if if_found(fs::hard_link(file, &new))?.is_none() {
             return Ok(());
         }
 
@@ -228,9 +229,9 @@ impl Spool {
             let before = unsent.len();
             for first in files.clone() {
                 let path = link_path(&self.dir, *instance, first);
-                let file = ignore_not_found(fs::metadata(&path))?.filter(|_| first >= cursor.file);
+                let file = if_found(fs::metadata(&path))?.filter(|_| first >= cursor.file);
                 let Some(file) = file else {
-                    ignore_not_found(fs::remove_file(path))?;
+                    if_found(fs::remove_file(path))?;
                     files.remove(&first);
                     continue;
                 };
@@ -452,13 +453,6 @@ fn is_continuation(record: &SpooledRecord, line: &Line<'_>) -> bool {
     line.stream == record.stream
         && record.text.len() + line.text.len() < RECORD_BYTES_MAX
         && (has_trace_prefix || is_python_error())
-}
-
-fn ignore_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
 }
 
 #[cfg(test)]

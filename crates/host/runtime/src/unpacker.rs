@@ -19,6 +19,7 @@ use conduct_image::unpack::{IdRange, Limits, Stack, unpack_for_overlay, unpack_l
 use conduct_image::{
     Descriptor, Files, ImageConfig, ImageError, Index, Layer, Layout, Manifest, Platform, RunConfig,
 };
+use conduct_io::errors::with_causes;
 use conduct_model::{Blob, SortedMap, SortedSet};
 use conduct_volumes::disk::{TreeCopy, map_owners, reserve_bytes, tree_bytes};
 use nix::sys::prctl;
@@ -29,7 +30,7 @@ use serde_json::{Value, json};
 
 use crate::config::RuntimeConfig;
 use crate::disk_limit::CopyBudget;
-use crate::error::{BoxError, with_causes};
+use crate::error::BoxError;
 
 const MEMORY_BYTES_MAX: u64 = 512 << 20;
 const RESPONSE_BYTES_MAX: usize = 1 << 20;

@@ -28,6 +28,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use conduct_helper::isolation::with_context;
+use conduct_io::errors::if_found;
 use conduct_io::tasks::lock;
 use conduct_model::{Digest, SystemName, Volume, VolumeAccess, VolumeCopy, VolumeEpoch, VolumeId};
 use nix::mount::{MntFlags, umount2};
@@ -95,11 +96,8 @@ impl CopyDir {
             root.try_exists()?.then(|| root.to_owned()).into_iter().collect();
         for _ in ["system", "name", "epoch"] {
             for dir in std::mem::take(&mut level) {
-                let entries = match fs::read_dir(dir) {
-                    // Empty directories can be removed at any time.
-                    Err(error) if error.kind() == ErrorKind::NotFound => continue,
-                    entries => entries?,
-                };
+                // Empty directories can be removed at any time.
+                let Some(entries) = if_found(fs::read_dir(dir))? else { continue };
                 for entry in entries {
                     level.extend(Some(entry?.path()).filter(|path| path.is_dir()));
                 }
@@ -276,10 +274,8 @@ impl CopyDir {
     }
 
     fn is_mount_point(&self, path: &Path) -> io::Result<bool> {
-        match path.metadata() {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(false),
-            found => Ok(found?.dev() != self.0.metadata()?.dev()),
-        }
+        let Some(found) = if_found(path.metadata())? else { return Ok(false) };
+        Ok(found.dev() != self.0.metadata()?.dev())
     }
 
     pub(crate) fn sync_file_system(&self) -> io::Result<()> {
@@ -660,10 +656,7 @@ impl VolumeLock {
     /// writers on its own: it only knows the mount by the ID `volume`, and the same directory may
     /// also be mounted by another project or through a symlink.
     pub fn for_bind_mount(state: &Path, volume: VolumeId, path: &Path) -> io::Result<VolumeLock> {
-        let path = match path.canonicalize() {
-            Err(error) if error.kind() == ErrorKind::NotFound => path.to_owned(),
-            resolved => resolved?,
-        };
+        let path = if_found(path.canonicalize())?.unwrap_or_else(|| path.to_owned());
         let directory = state.join("bind-locks");
         fs::DirBuilder::new().recursive(true).mode(DIR_MODE).create(&directory)?;
 

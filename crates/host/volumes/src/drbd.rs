@@ -12,6 +12,7 @@ use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
+use conduct_io::errors::if_found;
 use conduct_io::tasks::lock;
 use conduct_model::runtime::{Device, Disk, Peer};
 use conduct_model::{SortedMap, VolumeCopy};
@@ -104,10 +105,8 @@ pub fn check_replication_support() -> Result<(), String> {
 
 /// Returns the version of the kernel module, if it is loaded.
 fn loaded_version() -> io::Result<Option<String>> {
-    match fs::read_to_string(STATUS) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        status => Ok(status?.split_whitespace().nth(1).map(str::to_owned)),
-    }
+    let status = if_found(fs::read_to_string(STATUS))?.unwrap_or_default();
+    Ok(status.split_whitespace().nth(1).map(str::to_owned))
 }
 
 fn load_module() -> io::Result<()> {
@@ -404,10 +403,7 @@ impl Resource {
     /// Returns the DRBD device's status, or `None` if the device is unconfigured: it has no disk or
     /// connection, and is not primary.
     pub(crate) fn status(&self) -> io::Result<Option<Status>> {
-        match fs::read_to_string(STATUS) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-            text => Ok(parse_status(&text?, self.minor)),
-        }
+        Ok(if_found(fs::read_to_string(STATUS))?.and_then(|text| parse_status(&text, self.minor)))
     }
 
     /// Connects the DRBD device to its replication peer. `link` serves as DRBD's shared secret, so

@@ -6,12 +6,13 @@
 //! has the same IDs on all nodes. A lock on the directory serializes all changes.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
+use std::io;
 use std::os::unix::fs::symlink;
 use std::path::Path;
 
 use conduct_helper::isolation::with_context;
 use conduct_image::unpack::IdRange;
+use conduct_io::errors::if_found;
 use conduct_model::{Digest, SystemName};
 use nix::unistd::geteuid;
 
@@ -69,10 +70,8 @@ pub fn release_unused(
 }
 
 fn read_owner(dir: &Path, id: u32) -> io::Result<Option<String>> {
-    match fs::read_link(dir.join(id.to_string())) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        target => Ok(Some(target?.to_string_lossy().into_owned())),
-    }
+    let target = if_found(fs::read_link(dir.join(id.to_string())))?;
+    Ok(target.map(|target| target.to_string_lossy().into_owned()))
 }
 
 fn write_owner(dir: &Path, id: u32, owner: &str) -> io::Result<()> {

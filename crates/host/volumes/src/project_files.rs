@@ -13,6 +13,7 @@ use conduct_api::VolumeSync;
 use conduct_helper::isolation::with_context;
 use conduct_image::hash_file;
 use conduct_image::unpack::IdRange;
+use conduct_io::errors::if_found;
 use conduct_model::{Digest, FileEntry, FileIndex, FileKind, SyncRecord};
 use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 use nix::libc;
@@ -339,13 +340,6 @@ fn open(dir: &File, path: &str) -> io::Result<File> {
         return Err(io::Error::from_raw_os_error(libc::EACCES));
     }
     File::open(format!("/proc/self/fd/{}", handle.as_raw_fd()))
-}
-
-fn if_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
 }
 
 /// Maps the errors that a service causes by replacing, filling or locking a path to `false`.

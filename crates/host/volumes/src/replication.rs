@@ -11,6 +11,7 @@ use std::sync::{Arc, Mutex, Weak};
 use std::thread::ScopedJoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
+use conduct_io::errors::if_found;
 use conduct_io::tasks::{lock, spawn_blocking};
 use conduct_model::VolumeCopy;
 use conduct_model::runtime::{
@@ -234,10 +235,7 @@ impl Replica {
     /// Whether data from the last DRBD resync may not be on disk yet. DRBD marks a block as synced
     /// while it is still in the page cache, so the disk image needs an explicit fsync.
     fn has_unflushed_resync(&self, generation: &Generation) -> io::Result<bool> {
-        let flushed = match fs::read(self.dir.flush_marker()) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(false),
-            flushed => flushed?,
-        };
+        let Some(flushed) = if_found(fs::read(self.dir.flush_marker()))? else { return Ok(false) };
         Ok(generation.disk() == Disk::Incomplete
             || flushed != generation.history_uuid.to_be_bytes())
     }

@@ -2,7 +2,6 @@
 //! registers their token with the cluster on its first start.
 
 use std::fs;
-use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -14,6 +13,7 @@ use conduct_base::node::random_id;
 use conduct_base::settings::Settings;
 use conduct_base::setup::Setup;
 use conduct_base::state_dir::{DiskError, replace_file};
+use conduct_io::errors::if_found;
 use conduct_model::{AccessRole, Digest};
 use conduct_node::{AccessToken, Command, Reply};
 use nix::unistd::geteuid;
@@ -55,10 +55,8 @@ pub fn is_initial_token_pending(state_dir: &Path) -> bool {
 
 /// Reads the initial admin token and its name. Returns `None` once the token is registered.
 fn read(path: &Path) -> anyhow::Result<Option<(String, AccessToken)>> {
-    match fs::read_to_string(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        text => Ok(Some(serde_json::from_str(&text?)?)),
-    }
+    let Some(text) = if_found(fs::read_to_string(path))? else { return Ok(None) };
+    Ok(Some(serde_json::from_str(&text)?))
 }
 
 /// Starts a task that registers the initial admin token, if it is still pending.

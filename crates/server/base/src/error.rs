@@ -6,6 +6,7 @@ use std::fmt::Display;
 use axum::http::{HeaderValue, StatusCode, header};
 use axum::response::{IntoResponse, Response};
 use conduct_api::{ERROR_CODE_HEADER, ResolveBundleError};
+use conduct_io::errors::with_causes;
 use conduct_model::NodeKey;
 use conduct_node::CommandRejection;
 
@@ -76,16 +77,6 @@ impl ApiError {
         let text = format!("could not read {what}: {}", with_causes(error));
         ApiError::new(status, code, text)
     }
-}
-
-pub fn with_causes(error: &dyn Error) -> String {
-    let mut text = error.to_string();
-    let mut cause = error.source();
-    while let Some(error) = cause {
-        text = format!("{text}: {error}");
-        cause = error.source();
-    }
-    text
 }
 
 impl From<NodeGone> for ApiError {

@@ -8,6 +8,7 @@ use std::sync::{Arc, OnceLock};
 use std::time::{Duration, Instant};
 
 use conduct_helper::subprocess::cpu_wait;
+use conduct_io::errors::if_found;
 use nix::sys::resource::{Resource, setrlimit};
 use nix::sys::socket::{UnixAddr, connect};
 use nix::unistd::gettid;
@@ -22,11 +23,8 @@ pub fn disable_core_dumps() -> io::Result<()> {
     setrlimit(Resource::RLIMIT_CORE, 0, 0)?;
     // `RLIMIT_CORE` does not apply to dumps piped to a handler, so also exclude all memory from
     // them.
-    match std::fs::write("/proc/self/coredump_filter", "0") {
-        // This kernel was built without core dump support.
-        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        written => written,
-    }
+    // The file is missing if the kernel was built without core dump support.
+    if_found(std::fs::write("/proc/self/coredump_filter", "0")).map(drop)
 }
 
 /// Returns a stdout writer that ignores broken pipes, such as when piping into `head`.

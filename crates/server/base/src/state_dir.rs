@@ -32,6 +32,7 @@ use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsE
 use std::path::{Path, PathBuf};
 
 use anyhow::Context;
+use conduct_io::errors::if_found;
 use conduct_model::Digest;
 use conduct_net::ObservedAddresses;
 use nix::fcntl::{Flock, FlockArg};
@@ -100,10 +101,8 @@ impl StateDir {
 /// Returns the PID of the daemon that holds the lock on this state directory, if any.
 pub fn daemon_pid(path: &Path) -> Result<Option<u32>, DiskError> {
     let path = path.join("lock");
-    let file = match File::open(&path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        opened => opened.map_err(DiskError::at("read", &path))?,
-    };
+    let opened = if_found(File::open(&path)).map_err(DiskError::at("read", &path))?;
+    let Some(file) = opened else { return Ok(None) };
     if Flock::lock(file, FlockArg::LockSharedNonblock).is_ok() {
         return Ok(None);
     }
@@ -290,11 +289,8 @@ fn read_lines<T, All: FromIterator<T> + Default>(
     path: &Path,
     parse: impl Fn(&str) -> Option<T>,
 ) -> Result<All, DiskError> {
-    match File::open(path).and_then(io::read_to_string) {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(All::default()),
-        Err(error) => Err(DiskError::at("read", path)(error)),
-        Ok(text) => Ok(text.lines().filter_map(parse).collect()),
-    }
+    let text = if_found(fs::read_to_string(path)).map_err(DiskError::at("read", path))?;
+    Ok(text.unwrap_or_default().lines().filter_map(parse).collect())
 }
 
 #[cfg(test)]

@@ -3,12 +3,13 @@
 //! lets the simulator's checker merge their traces.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind, Write};
+use std::io::{self, Write};
 use std::path::Path;
 use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
 use std::thread::Builder;
 
 use anyhow::Context;
+use conduct_io::errors::if_found;
 use conduct_model::runtime::{Adopted, RuntimeEvent, RuntimeOrder};
 use conduct_model::{
     BundleId, InstanceId, NodeKey, SortedMap, SortedSet, System, TraceEvent, TraceLine,
@@ -230,10 +231,7 @@ fn write(mut file: impl Write, lines: &Receiver<String>) {
 /// Replays an existing trace file to find the instances that are still running at the end of the
 /// trace.
 fn read_running_instances(path: &Path, node: NodeKey) -> io::Result<SortedMap<InstanceId, Stage>> {
-    let text = match fs::read_to_string(path) {
-        Err(error) if error.kind() == ErrorKind::NotFound => String::new(),
-        read => read?,
-    };
+    let text = if_found(fs::read_to_string(path))?.unwrap_or_default();
 
     let mut running = SortedMap::new();
     for line in text.lines() {

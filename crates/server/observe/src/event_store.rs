@@ -14,6 +14,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use conduct_base::clock::wall;
+use conduct_io::errors::if_found;
 use conduct_io::tasks::{lock, spawn_blocking};
 use conduct_model::{BundleId, NodeKey, SortedMap, TimeSpan, WallTime};
 use conduct_node::Event;
@@ -384,10 +385,8 @@ fn path(dir: &Path, first: u64) -> PathBuf {
 
 /// Lists the event files, oldest first. Each is identified by the position of its first event.
 fn files(dir: &Path) -> io::Result<Vec<u64>> {
-    let entries = match fs::read_dir(dir) {
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(Vec::new()),
-        entries => entries?.collect::<io::Result<Vec<_>>>()?,
-    };
+    let Some(entries) = if_found(fs::read_dir(dir))? else { return Ok(Vec::new()) };
+    let entries = entries.collect::<io::Result<Vec<_>>>()?;
     let first =
         |entry: &fs::DirEntry| entry.file_name().to_str()?.strip_suffix(".log")?.parse().ok();
     let mut files: Vec<u64> = entries.iter().filter_map(first).collect();

@@ -14,6 +14,7 @@ use std::thread::{Builder, JoinHandle};
 use conduct_base::state_dir::{
     DiskError, RESERVE_BYTES, StateDir, create_private_dir, free_bytes, open_file, sync_dir,
 };
+use conduct_io::errors::if_found;
 use conduct_model::{Blob, Digest, SortedMap};
 use conduct_volumes::disk::reserve_bytes;
 use sha2::{Digest as _, Sha256};
@@ -273,12 +274,7 @@ pub(crate) fn file_name(path: &Path) -> &str {
 }
 
 pub fn remove(path: &Path) -> Result<(), DiskError> {
-    match fs::remove_file(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            Err(DiskError::at("remove", path)(error))
-        }
-        _ => Ok(()),
-    }
+    if_found(fs::remove_file(path)).map(drop).map_err(DiskError::at("remove", path))
 }
 
 /// Hashes a file from its current position to the end, and returns the number of bytes read.

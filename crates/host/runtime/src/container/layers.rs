@@ -10,7 +10,7 @@
 //! ```
 
 use std::fs::{self, DirBuilder, File};
-use std::io::{self, ErrorKind};
+use std::io;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
@@ -19,6 +19,7 @@ use std::thread;
 
 use conduct_image::Layer;
 use conduct_image::unpack::{IdRange, Stack};
+use conduct_io::errors::if_found;
 use conduct_model::{Blob, Digest, SortedMap, SortedSet};
 use conduct_volumes::disk::remove_tree;
 use nix::unistd::syncfs;
@@ -344,10 +345,7 @@ impl UnpackedLayers {
         drop(uses);
 
         let removed = unused.iter().try_for_each(|name| {
-            match fs::remove_file(self.state_file(name)) {
-                Err(error) if error.kind() != ErrorKind::NotFound => return Err(error),
-                _ => {}
-            }
+            if_found(fs::remove_file(self.state_file(name)))?;
             // Persist the deletion first, so that a crash cannot leave a state file for a partially
             // deleted directory.
             File::open(images)?.sync_all()?;
@@ -364,11 +362,8 @@ impl UnpackedLayers {
             let paths = fs::read_dir(&self.config.images)?.map(|entry| Ok(entry?.path()));
             paths.collect::<io::Result<Vec<_>>>()
         };
-        let paths = match list() {
-            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
-            paths => paths.map_err(RuntimeError::file("list", &self.config.images))?,
-        };
-        Ok(paths.iter().filter(|path| path.is_dir()).map(|path| name_of(path)).collect())
+        let paths = if_found(list()).map_err(RuntimeError::file("list", &self.config.images))?;
+        Ok(paths.iter().flatten().filter(|path| path.is_dir()).map(|path| name_of(path)).collect())
     }
 
     pub(crate) fn bytes(&self) -> Result<u64, RuntimeError> {

@@ -15,6 +15,7 @@ use std::time::Duration;
 use conduct_api::{ExecOptions, TerminalSize};
 use conduct_helper::subprocess::{PATH_DEFAULT, find_binary, wait};
 use conduct_image::unpack::find_account;
+use conduct_io::errors::with_causes;
 use conduct_model::{FileSystemType, Hook, LimitPair, SortedMap, SortedSet, Ulimit};
 use nix::sched::{CloneFlags, setns};
 use nix::sys::memfd::{MFdFlags, memfd_create};
@@ -267,7 +268,7 @@ pub(crate) fn container_main(dir: PathBuf, component: &str, is_held: bool) -> Ex
     let Err(error) = create() else {
         return ExitCode::SUCCESS;
     };
-    let reason = crate::error::with_causes(&error);
+    let reason = with_causes(&error);
     // The shim reports this file as the failure reason, or the exit status if the file is missing.
     let _ = std::fs::write(dir.container_failure(component), reason);
     ExitCode::FAILURE
@@ -413,7 +414,7 @@ pub(crate) fn pre_stop_main(dir: PathBuf, component: &str) -> ExitCode {
         run_hooks(&runc, &plan, &config, &plan.options.container.pre_stop)
     };
     let Err(error) = run() else { return ExitCode::SUCCESS };
-    eprintln!("conduct: {}", crate::error::with_causes(&error));
+    eprintln!("conduct: {}", with_causes(&error));
     ExitCode::FAILURE
 }
 

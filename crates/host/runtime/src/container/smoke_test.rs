@@ -11,6 +11,7 @@ use conduct_bundle::conf::capabilities;
 use conduct_helper::isolation::create_user_namespace;
 use conduct_helper::subprocess::wait;
 use conduct_image::unpack::Stack;
+use conduct_io::errors::with_causes;
 use conduct_model::{Container, SortedMap};
 use conduct_volumes::disk::{change_owner, remove_tree};
 use conduct_volumes::ids::portable_ids;
@@ -22,7 +23,7 @@ use crate::cgroup::{Cgroups, DOCTOR_LIMITS, NodeCgroups};
 use crate::container::devices::Devices;
 use crate::container::plan::{ContainerRoot, MountSource, Options, Plan};
 use crate::container::runc::{Runc, create_container, find_runtime};
-use crate::error::{BoxError, with_causes};
+use crate::error::BoxError;
 use crate::expansion::Expansion;
 use crate::run_directory::{RunDir, read_json, write_json};
 

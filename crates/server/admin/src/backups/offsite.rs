@@ -4,11 +4,11 @@
 //! of each volume. When a repository's verification is due and succeeds, the run also prunes it.
 
 use std::fs::{self, File};
-use std::io::{self, ErrorKind};
+use std::io;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::{Context as _, anyhow, bail, ensure};
+use anyhow::{Context as _, anyhow, ensure};
 use conduct_api::{
     AuditQuery, OffsiteBackup, OffsiteEvent, OffsiteItem, OffsiteRun, SavedBundle, SavedSecrets,
     Timestamp,
@@ -20,6 +20,7 @@ use conduct_base::peer_access::PeerPermission;
 use conduct_base::peers::{ByteStream, StreamRequest};
 use conduct_client::backup::BackupDir;
 use conduct_client::file_digest;
+use conduct_io::errors::if_found;
 use conduct_io::tasks::{next_tick, spawn_blocking, spawn_once};
 use conduct_model::{SecretId, SortedSet, TimeSpan, VolumeId, WallTime};
 use conduct_net::Sender;
@@ -345,12 +346,8 @@ async fn save_state(
 }
 
 async fn remove_dir(dir: &Path) -> anyhow::Result<()> {
-    match tokio::fs::remove_dir_all(dir).await {
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            bail!("could not remove {}: {error}", dir.display())
-        }
-        _ => Ok(()),
-    }
+    let removed = if_found(tokio::fs::remove_dir_all(dir).await);
+    removed.map(drop).with_context(|| format!("could not remove {}", dir.display()))
 }
 
 /// Request to update the backup now, and to stream each [`OffsiteEvent`] as a JSON line.

@@ -6,7 +6,7 @@
 //! loaded.
 
 use std::fs;
-use std::io::{self, ErrorKind};
+use std::io;
 use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
@@ -19,6 +19,7 @@ use conduct_base::error::SourceError;
 use conduct_base::node::NodeHandle;
 use conduct_base::secrets_key::SecretsKey;
 use conduct_base::state_dir::{create_private_dir, free_bytes, replace_file, sync_dir};
+use conduct_io::errors::if_found;
 use conduct_io::tasks::spawn_blocking;
 use conduct_model::{Digest, SortedSet, TimeSpan, WallTime};
 use conduct_node::{Object as _, Objects, Secret};
@@ -209,11 +210,9 @@ impl Files {
     fn retain_archive(&self, digest: Digest) -> io::Result<()> {
         let archive = archive_path(&self.archives, digest);
         let link = archive_path(&self.retained, digest);
-        let inode = match fs::metadata(&archive) {
-            // The core nodes that store this archive retain it for their own snapshots.
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-            found => found?.ino(),
-        };
+        // The core nodes that store this archive retain it for their own snapshots.
+        let Some(stored) = if_found(fs::metadata(&archive))? else { return Ok(()) };
+        let inode = stored.ino();
 
         match fs::metadata(&link) {
             Ok(found) if found.ino() == inode => return Ok(()),

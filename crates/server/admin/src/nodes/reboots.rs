@@ -17,9 +17,10 @@ use conduct_api::{Done, RebootPhase, RebootPlan, RebootProgress, RebootRequest, 
 use conduct_base::app::{App, current_view, host_of};
 use conduct_base::client::{Client, Role};
 use conduct_base::clock;
-use conduct_base::error::{ApiError, SourceError, with_causes};
+use conduct_base::error::{ApiError, SourceError};
 use conduct_base::members::{find, status_name};
 use conduct_base::route::Route;
+use conduct_io::errors::with_causes;
 use conduct_model::runtime::Peer;
 use conduct_model::{BundleId, NodeKey, Restart, SortedSet, TimeSpan, VolumeId, WallTime};
 use conduct_node::{BundleView, Command, Object, Status, View, VolumeView};

@@ -9,6 +9,7 @@ use std::path::{Path, PathBuf};
 use anyhow::Context;
 use conduct_api::{AllowedVersions, BinaryInfo, Upgrade, UpgradeFile, UpgradeState};
 use conduct_base::state_dir::{create_private_dir, open_file, replace_file, sync_dir};
+use conduct_io::errors::if_found;
 use nix::fcntl::{Flock, FlockArg};
 use serde::{Deserialize, Serialize};
 
@@ -189,10 +190,8 @@ impl UpgradeDir {
     /// Installs the binaries that ship with the new daemon, such as the CLI, into the daemon's
     /// directory. This includes binaries that the old version did not have.
     pub(super) fn install_companions(&self, daemon: &Path) -> anyhow::Result<()> {
-        let binaries = match fs::read_dir(self.staged_binaries()) {
-            Err(error) if error.kind() == ErrorKind::NotFound => return Ok(()),
-            listed => listed?.collect::<io::Result<Vec<_>>>()?,
-        };
+        let Some(listed) = if_found(fs::read_dir(self.staged_binaries()))? else { return Ok(()) };
+        let binaries = listed.collect::<io::Result<Vec<_>>>()?;
 
         for binary in binaries.iter().filter(|entry| entry.file_name() != DAEMON) {
             let name = binary.file_name();

@@ -15,11 +15,12 @@ use conduct_api::{
 };
 use conduct_base::app::{App, host_of};
 use conduct_base::client::{Client, Role};
-use conduct_base::error::{ApiError, SourceError, with_causes};
+use conduct_base::error::{ApiError, SourceError};
 use conduct_base::members::{find, status_name};
 use conduct_base::openapi::List;
 use conduct_base::peers::open_stream;
 use conduct_base::route::{BODY_TIMEOUT, Route};
+use conduct_io::errors::with_causes;
 use conduct_io::tasks::spawn_once;
 use conduct_model::{Digest, NodeKey};
 use conduct_node::{Status, View};

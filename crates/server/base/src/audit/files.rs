@@ -13,13 +13,13 @@
 use std::collections::VecDeque;
 use std::fmt;
 use std::fs::{self, File};
-use std::io::ErrorKind;
 use std::os::unix::fs::FileExt;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 
 use anyhow::Context;
 use conduct_api::{AuditEntry, AuditQuery, AuditResult, Timestamp};
+use conduct_io::errors::if_found;
 use conduct_model::{Digest, NodeKey, SortedMap, TimeSpan, WallTime};
 use serde::{Deserialize, Serialize};
 
@@ -387,10 +387,8 @@ impl AuditFiles {
     /// as empty.
     fn contents(&self, name: FileName) -> Result<Vec<u8>, DiskError> {
         let path = self.path(name);
-        let mut bytes = match fs::read(&path) {
-            Err(error) if error.kind() == ErrorKind::NotFound => Vec::new(),
-            read => read.map_err(DiskError::at("read", &path))?,
-        };
+        let bytes = if_found(fs::read(&path)).map_err(DiskError::at("read", &path))?;
+        let mut bytes = bytes.unwrap_or_default();
         bytes.truncate(complete_lines(&bytes).len());
         Ok(bytes)
     }

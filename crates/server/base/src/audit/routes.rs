@@ -7,12 +7,13 @@ use axum::extract::Query;
 use axum::http::header;
 use axum::response::{IntoResponse, Response};
 use conduct_api::{AuditEntry, AuditQuery, AuditVerification, INCOMPLETE_HEADER, paths};
+use conduct_io::errors::with_causes;
 use conduct_node::CommandRejection;
 use futures_util::TryStreamExt as _;
 
 use crate::app::App;
 use crate::client::Role;
-use crate::error::{ApiError, with_causes};
+use crate::error::ApiError;
 use crate::route::{JSON_LINES, Route};
 
 pub fn routes() -> Vec<Route> {

@@ -15,9 +15,10 @@ use conduct_api::{
 };
 use conduct_base::app::App;
 use conduct_base::client::{Client, Role};
-use conduct_base::error::{ApiError, with_causes};
+use conduct_base::error::ApiError;
 use conduct_base::route::{JSON_LINES, Route, read_json};
 use conduct_client::registry::MANIFEST_BYTES_MAX;
+use conduct_io::errors::with_causes;
 use conduct_model::{Blob, Digest, NodeKey, SortedSet};
 use conduct_node::{NodeType, Status};
 use futures_util::{FutureExt as _, StreamExt as _, TryStreamExt as _, stream};

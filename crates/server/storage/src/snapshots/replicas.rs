@@ -7,7 +7,7 @@
 //! If all nodes that store a volume's repository are unreachable, a second repository is created
 //! under a new ID.
 
-use std::io::{self, ErrorKind, SeekFrom};
+use std::io::{self, SeekFrom};
 use std::ops::Range;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
@@ -19,6 +19,7 @@ use conduct_base::app::{App, host_of};
 use conduct_base::peer_access::PeerPermission;
 use conduct_base::peers::{ByteStream, StreamRequest, encode};
 use conduct_base::state_dir::free_bytes;
+use conduct_io::errors::if_found;
 use conduct_io::tasks::{spawn_blocking, spawn_once};
 use conduct_model::{Digest, NodeKey, SortedMap, SortedSet, VolumeId};
 use conduct_net::{Net, Sender};
@@ -164,7 +165,7 @@ pub(super) async fn serve(
                 respond(&mut stream, spawn_blocking(move || list_local(&path)).await?).await?;
             }
             ReplicaRequest::Read(id, name, range) => {
-                let file = if_exists(fs::File::open(name.path(&repository(id))?).await);
+                let file = if_found(fs::File::open(name.path(&repository(id))?).await);
                 let Ok(Some(mut file)) = file else {
                     return respond(&mut stream, file.map(|_| None::<u64>)).await;
                 };
@@ -182,15 +183,15 @@ pub(super) async fn serve(
                 respond(&mut stream, written).await?;
             }
             ReplicaRequest::Delete(id, name) => {
-                let deleted = if_exists(fs::remove_file(name.path(&repository(id))?).await);
+                let deleted = if_found(fs::remove_file(name.path(&repository(id))?).await);
                 respond(&mut stream, deleted.map(drop)).await?;
             }
             ReplicaRequest::DeleteAll(id) => {
                 // Delete the config first, so that an interrupted deletion does not leave what
                 // looks like a valid repository.
-                let config = if_exists(fs::remove_file(repository(id).join("config")).await);
+                let config = if_found(fs::remove_file(repository(id).join("config")).await);
                 let deleted = match config {
-                    Ok(_) => if_exists(fs::remove_dir_all(repository(id)).await),
+                    Ok(_) => if_found(fs::remove_dir_all(repository(id)).await),
                     failed => failed,
                 };
                 respond(&mut stream, deleted.map(drop)).await?;
@@ -210,15 +211,8 @@ pub(super) async fn respond<T: Serialize>(
     stream.flush().await
 }
 
-fn if_exists<T>(result: io::Result<T>) -> io::Result<Option<T>> {
-    match result {
-        Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        result => result.map(Some),
-    }
-}
-
 fn entries(dir: &Path) -> io::Result<Vec<PathBuf>> {
-    let entries = if_exists(std::fs::read_dir(dir))?.into_iter().flatten();
+    let entries = if_found(std::fs::read_dir(dir))?.into_iter().flatten();
     entries.map(|entry| Ok(entry?.path())).collect()
 }
 
@@ -230,7 +224,7 @@ fn find_local(dir: &Path) -> io::Result<Vec<u64>> {
 
 fn list_local(path: &Path) -> io::Result<Listing> {
     let digest = path.file_name().and_then(|name| name.to_str()?.parse().ok());
-    match if_exists(path.metadata())? {
+    match if_found(path.metadata())? {
         Some(metadata) if metadata.is_dir() => {
             let inner = entries(path)?.into_iter().map(|path| list_local(&path));
             Ok(inner.collect::<io::Result<Vec<_>>>()?.concat())

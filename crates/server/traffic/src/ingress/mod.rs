@@ -33,6 +33,7 @@ use conduct_base::setup::Setup;
 use conduct_helper::channel::{Channel, unpack};
 use conduct_helper::process::{self, Startup};
 use conduct_helper::socket::SocketKind;
+use conduct_io::errors::if_found;
 use conduct_io::tasks::spawn_blocking;
 use conduct_model::SortedMap;
 use conduct_node::Command;
@@ -151,10 +152,8 @@ pub async fn start(setup: &mut Setup) -> anyhow::Result<()> {
 /// Stops the ingress, and blocks until its in-flight requests have finished or timed out.
 pub fn drain(runs: &Path) -> io::Result<()> {
     stop_ingress(runs)?;
-    let workers = match fs::File::open(supervisor::worker_lock_path(runs)) {
-        Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
-        opened => opened?,
-    };
+    let lock = supervisor::worker_lock_path(runs);
+    let Some(workers) = if_found(fs::File::open(lock))? else { return Ok(()) };
 
     let deadline = Instant::now() + worker::SHUTDOWN_TIMEOUT;
     while workers.try_lock().is_err() {

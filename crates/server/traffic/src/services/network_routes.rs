@@ -12,12 +12,13 @@ use conduct_api::{Done, NetworkCheck, NetworkFailure, paths, quoted};
 use conduct_base::app::{App, current_view, host_of};
 use conduct_base::audit::changes::change;
 use conduct_base::client::{Client, Role};
-use conduct_base::error::{ApiError, SourceError, with_causes};
+use conduct_base::error::{ApiError, SourceError};
 use conduct_base::openapi::List;
 use conduct_base::peers::reachable;
 use conduct_base::route::Route;
 use conduct_base::settings::Settings;
 use conduct_bundle::rules::check_network_name;
+use conduct_io::errors::with_causes;
 use conduct_model::runtime::Descriptor;
 use conduct_model::{
     NetworkKind, Networking, NodeKey, PortScope, SortedSet, SystemName, Transport,

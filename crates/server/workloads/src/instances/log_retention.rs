@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use conduct_base::app::App;
 use conduct_base::clock::wall;
-use conduct_base::error::with_causes;
+use conduct_io::errors::with_causes;
 use conduct_io::tasks::{lock, spawn_blocking};
 use conduct_model::{LogRetention, SortedMap, SystemName, WallTime};
 use conduct_node::View;

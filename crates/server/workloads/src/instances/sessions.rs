@@ -15,11 +15,12 @@ use conduct_api::{
 };
 use conduct_base::app::{App, host_of};
 use conduct_base::client::{Client, Role};
-use conduct_base::error::{ApiError, SourceError, with_causes};
+use conduct_base::error::{ApiError, SourceError};
 use conduct_base::host_access;
 use conduct_base::peer_access::PeerPermission;
 use conduct_base::peers::{ByteStream, Duplex, StreamRequest};
 use conduct_base::route::Route;
+use conduct_io::errors::with_causes;
 use conduct_io::tasks::spawn_once;
 use conduct_net::Sender;
 use futures_util::{SinkExt as _, StreamExt as _};

@@ -8,13 +8,14 @@ use conduct_api::{NodeUsage, ReleaseTraffic, RolloutTraffic, Timestamp, Usage, U
 use conduct_base::app::{App, host_of};
 use conduct_base::client::{Client, Role};
 use conduct_base::clock::wall;
-use conduct_base::error::{ApiError, with_causes};
+use conduct_base::error::ApiError;
 use conduct_base::history::{History, HistoryRequest, Period, SLOT_MILLIS, Sample, Slot, Subject};
 use conduct_base::members;
 use conduct_base::openapi::List;
 use conduct_base::peer_access::PeerPermission;
 use conduct_base::peers::{PeerRequest, query_nodes, reachable};
 use conduct_base::route::Route;
+use conduct_io::errors::with_causes;
 use conduct_io::tasks::spawn_blocking;
 use conduct_model::{BundleId, NodeKey, SortedMap, SortedSet, TimeSpan, Traffic, WallTime};
 use conduct_net::Sender;
