@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use bytes::BytesMut;
 use conduct_api::{AuditEntry, AuditQuery, AuditVerification, INCOMPLETE_HEADER, paths};
 
 use crate::client::{Client, HttpResponse, Request};
@@ -15,20 +14,19 @@ const SEARCH_TIMEOUT: Duration = Duration::from_secs(120);
 #[derive(Debug)]
 pub struct AuditStream {
     response: HttpResponse,
-    buffer: BytesMut,
 }
 
 impl Client {
     pub async fn audit(&self, query: &AuditQuery) -> Result<AuditStream, ClientError> {
         let request = Request::get(paths::AUDIT).query(query);
         let response = self.send_with_timeout(&request, SEARCH_TIMEOUT).await?;
-        Ok(AuditStream { response, buffer: BytesMut::new() })
+        Ok(AuditStream { response })
     }
 
     pub async fn verify_audit(&self) -> Result<AuditVerification, ClientError> {
         let request = Request::get(paths::AUDIT_VERIFICATION);
         let response = self.send_with_timeout(&request, SEARCH_TIMEOUT).await?;
-        response.json("an audit log verification").await
+        response.json().await
     }
 }
 
@@ -40,6 +38,6 @@ impl AuditStream {
     }
 
     pub async fn next(&mut self) -> Result<Option<AuditEntry>, ClientError> {
-        self.response.next_line(&mut self.buffer, SEARCH_TIMEOUT, "an audit log entry").await
+        self.response.next_line(SEARCH_TIMEOUT).await
     }
 }

@@ -3,7 +3,6 @@
 use std::path::Path;
 use std::time::Duration;
 
-use bytes::BytesMut;
 use conduct_api::{
     AuditEntry, BackupDestination, BackupRequest, BackupResponse, Done, LateChange, OffsiteBackup,
     OffsiteEvent, OffsiteRun, OffsiteSource, RecoveryKey, RestoreEffect, RestoreItem,
@@ -28,25 +27,25 @@ impl Client {
     pub async fn state(&self) -> ApiResult<SavedState> {
         let response =
             self.send_with_timeout(&Request::get(paths::STATE), self.limits.change).await?;
-        response.json("the desired state").await
+        response.json().await
     }
 
     pub async fn backup(&self, request: &BackupRequest) -> ApiResult<BackupResponse> {
-        self.call(Request::new(Method::POST, paths::BACKUP).json(request), "a backup").await
+        self.call(Request::new(Method::POST, paths::BACKUP).json(request)).await
     }
 
     pub async fn offsite_backup(&self) -> ApiResult<OffsiteBackup> {
         let request = Request::get(paths::OFFSITE);
-        self.send_with_timeout(&request, self.limits.change).await?.json("a backup status").await
+        self.send_with_timeout(&request, self.limits.change).await?.json().await
     }
 
     pub async fn enable_offsite_backup(&self, destination: &BackupDestination) -> ApiResult<Done> {
         let request = Request::new(Method::PUT, paths::OFFSITE).json(destination);
-        self.send_with_timeout(&request, DESTINATION_TIMEOUT).await?.json("an acknowledgment").await
+        self.send_with_timeout(&request, DESTINATION_TIMEOUT).await?.json().await
     }
 
     pub async fn disable_offsite_backup(&self) -> ApiResult<Done> {
-        self.call(Request::new(Method::DELETE, paths::OFFSITE), "an acknowledgment").await
+        self.call(Request::new(Method::DELETE, paths::OFFSITE)).await
     }
 
     /// Updates the off-site backup and waits for it. The inner error is the reason that it failed.
@@ -57,10 +56,7 @@ impl Client {
     ) -> ApiResult<Result<OffsiteBackup, String>> {
         let mut response =
             self.send(&Request::new(Method::POST, paths::OFFSITE).json(&run)).await?;
-        let mut buffer = BytesMut::new();
-        while let Some(event) =
-            response.next_line(&mut buffer, self.limits.stream, "backup progress").await?
-        {
+        while let Some(event) = response.next_line(self.limits.stream).await? {
             match event {
                 OffsiteEvent::Progress(step) => on_progress(&step),
                 OffsiteEvent::Done(backup) => return Ok(Ok(backup)),
@@ -84,7 +80,7 @@ impl Client {
 
     pub async fn recovery_key(&self) -> ApiResult<RecoveryKey> {
         let request = Request::get(paths::RECOVERY_KEY);
-        self.send_with_timeout(&request, self.limits.change).await?.json("a recovery key").await
+        self.send_with_timeout(&request, self.limits.change).await?.json().await
     }
 
     /// Downloads an archive to a new file with owner-only permissions, and verifies its digest.
@@ -110,7 +106,7 @@ impl Client {
 
     pub async fn restore(&self, item: &RestoreItem, dry_run: bool) -> ApiResult<RestoreEffect> {
         let body = RestoreRequest { item: item.clone(), dry_run };
-        self.call(Request::new(Method::POST, paths::RESTORE).json(&body), "a restore result").await
+        self.call(Request::new(Method::POST, paths::RESTORE).json(&body)).await
     }
 
     pub async fn restore_audit(&self, entries: &[AuditEntry]) -> ApiResult<()> {
@@ -119,31 +115,31 @@ impl Client {
 
     /// Lists the state snapshots stored on the responding node, oldest first.
     pub async fn state_snapshots(&self) -> ApiResult<Vec<StateSnapshot>> {
-        self.call(Request::get(paths::STATE_SNAPSHOTS), "a list of state snapshots").await
+        self.call(Request::get(paths::STATE_SNAPSHOTS)).await
     }
 
     pub async fn take_state_snapshot(&self) -> ApiResult<StateSnapshot> {
-        self.call(Request::new(Method::POST, paths::STATE_SNAPSHOTS), "a state snapshot").await
+        self.call(Request::new(Method::POST, paths::STATE_SNAPSHOTS)).await
     }
 
     pub async fn state_snapshot(&self, time: Timestamp) -> ApiResult<SavedState> {
         let path = self.path(paths::STATE_SNAPSHOT, &time.to_string())?;
-        self.call(Request::get(path), "a state snapshot").await
+        self.call(Request::get(path)).await
     }
 
     pub async fn survey(&self) -> ApiResult<Survey> {
         let response =
             self.send_with_timeout(&Request::get(paths::SURVEY), self.limits.change).await?;
-        response.json("a survey of the nodes").await
+        response.json().await
     }
 
     /// Forces a new voter set to recover from quorum loss. `voters` contains the surviving nodes,
     /// which become the new voters, and the epoch of the old voter set.
     pub async fn force_voters(&self, voters: &Voters) -> ApiResult<Done> {
-        self.call(Request::new(Method::PUT, paths::VOTERS).json(voters), "an acknowledgment").await
+        self.call(Request::new(Method::PUT, paths::VOTERS).json(voters)).await
     }
 
     pub async fn late_changes(&self) -> ApiResult<Vec<LateChange>> {
-        self.call(Request::get(paths::LATE_CHANGES), "a list of changes").await
+        self.call(Request::get(paths::LATE_CHANGES)).await
     }
 }

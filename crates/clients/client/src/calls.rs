@@ -32,31 +32,25 @@ pub struct Logs {
 }
 
 impl Client {
-    pub(crate) async fn call<T: DeserializeOwned>(
-        &self,
-        request: Request,
-        expected: &'static str,
-    ) -> ApiResult<T> {
-        self.send(&request).await?.json(expected).await
+    pub(crate) async fn call<T: DeserializeOwned>(&self, request: Request) -> ApiResult<T> {
+        self.send(&request).await?.json().await
     }
 
     pub async fn bundles(&self) -> ApiResult<Vec<Bundle>> {
-        self.call(Request::get(paths::BUNDLES).query(&[("current", true)]), "a list of services")
-            .await
+        self.call(Request::get(paths::BUNDLES).query(&[("current", true)])).await
     }
 
     /// Lists bundles from the node's local state, which may lag behind changes that other nodes
     /// have acknowledged.
     pub(crate) async fn known_bundles(&self) -> ApiResult<Vec<Bundle>> {
-        self.call(Request::get(paths::BUNDLES), "a list of services").await
+        self.call(Request::get(paths::BUNDLES)).await
     }
 
     /// Lists bundles, asking the server to filter them by name or ID. Callers must still filter the
     /// result, because servers such as ConductR return all bundles. The only guarantee is that a
     /// unique match is included.
     pub async fn bundles_matching(&self, bundle: &str) -> ApiResult<Vec<Bundle>> {
-        self.call(Request::get(paths::BUNDLES).query(&[("bundle", bundle)]), "a list of services")
-            .await
+        self.call(Request::get(paths::BUNDLES).query(&[("bundle", bundle)])).await
     }
 
     /// Fetches a bundle's `bundle.conf`, merged with the overrides from its configuration.
@@ -83,19 +77,19 @@ impl Client {
             ..ScaleQuery::default()
         };
         let request = Request::new(Method::PUT, self.path(paths::BUNDLE, bundle)?).query(&query);
-        self.call(request, "an acknowledgment").await
+        self.call(request).await
     }
 
     /// Removes a bundle that has no instances.
     pub async fn unload(&self, bundle: &str) -> ApiResult<Accepted> {
         let request = Request::new(Method::DELETE, self.path(paths::BUNDLE, bundle)?);
-        self.call(request, "an acknowledgment").await
+        self.call(request).await
     }
 
     /// Fetches an explanation of why a bundle has fewer instances than requested.
     pub async fn why(&self, bundle: &str) -> ApiResult<BundleDiagnosis> {
         let request = Request::get(self.path(paths::BUNDLE_WHY, bundle)?);
-        self.call(request, "an explanation").await
+        self.call(request).await
     }
 
     /// Fetches a bundle's log lines, oldest first.
@@ -109,7 +103,7 @@ impl Client {
         let unresponsive = response.inner.headers().get(conduct_api::MISSING_HOSTS_HEADER);
         let unresponsive = unresponsive.and_then(|value| Some(value.to_str().ok()?.to_owned()));
         let is_truncated = response.inner.headers().contains_key(conduct_api::TRUNCATED_HEADER);
-        Ok(Logs { lines: response.json("a list of log lines").await?, unresponsive, is_truncated })
+        Ok(Logs { lines: response.json().await?, unresponsive, is_truncated })
     }
 
     /// Searches the logs of all releases and jobs of a project.
@@ -119,7 +113,7 @@ impl Client {
         query: &LogQuery,
     ) -> ApiResult<conduct_api::LogHistory> {
         let request = Request::get(self.path(paths::PROJECT_LOG_HISTORY, project)?).query(query);
-        self.call(request, "a list of log lines").await
+        self.call(request).await
     }
 
     /// Fetches the cluster's CA certificate in PEM format.
@@ -130,7 +124,7 @@ impl Client {
 
     pub async fn support_bundle(&self) -> ApiResult<Vec<conduct_api::SupportFile>> {
         let request = Request::get(paths::SUPPORT_BUNDLE);
-        self.send_with_timeout(&request, self.limits.upload).await?.json("a list of files").await
+        self.send_with_timeout(&request, self.limits.upload).await?.json().await
     }
 
     /// Streams a bundle's existing log lines, followed by new ones as they are written.
@@ -156,7 +150,7 @@ impl Client {
 
     async fn list_events(&self, path: String, count: u32) -> ApiResult<Vec<EventLine>> {
         let query = EventQuery { count: Some(count), ..EventQuery::default() };
-        self.call(Request::get(path).query(&query), "a list of events").await
+        self.call(Request::get(path).query(&query)).await
     }
 
     /// Streams new cluster events, resuming after the event ID `last` if it is given.
@@ -171,7 +165,7 @@ impl Client {
 
     /// Fetches the routing table that proxies use.
     pub async fn routes(&self) -> ApiResult<Routes> {
-        self.call(Request::get(paths::ROUTES), "a list of routes").await
+        self.call(Request::get(paths::ROUTES)).await
     }
 
     /// Opens a stream that emits an event whenever the routes change.
@@ -191,41 +185,40 @@ impl Client {
 
     /// Lists the core nodes, which store the cluster state.
     pub async fn members(&self) -> ApiResult<Members> {
-        self.call(Request::get(paths::MEMBERS), "a list of members").await
+        self.call(Request::get(paths::MEMBERS)).await
     }
 
     /// Fetches the current resource usage of all nodes and their instances.
     pub async fn usage(&self) -> ApiResult<Vec<NodeUsage>> {
-        self.call(Request::get(paths::USAGE), "a list of nodes").await
+        self.call(Request::get(paths::USAGE)).await
     }
 
     /// Lists the nodes that can run instances.
     pub async fn agents(&self) -> ApiResult<Vec<Agent>> {
-        self.call(Request::get(paths::AGENTS), "a list of agents").await
+        self.call(Request::get(paths::AGENTS)).await
     }
 
     /// Drains a node by moving its instances elsewhere and preventing new placements on it. With
     /// `force`, instances that cannot be moved are stopped.
     pub async fn drain(&self, node: &str, force: bool) -> ApiResult<Done> {
         let request = Request::new(Method::PUT, self.path(paths::DRAIN, node)?);
-        self.call(request.query(&DrainQuery { force }), "an acknowledgment").await
+        self.call(request.query(&DrainQuery { force })).await
     }
 
     pub async fn undrain(&self, node: &str) -> ApiResult<Done> {
-        self.call(Request::new(Method::DELETE, self.path(paths::DRAIN, node)?), "an acknowledgment")
-            .await
+        self.call(Request::new(Method::DELETE, self.path(paths::DRAIN, node)?)).await
     }
 
     pub async fn plan_reboot(&self, node: &str) -> ApiResult<RebootPlan> {
         // The response waits for a quorum and for the node.
         let request = Request::get(self.path(paths::REBOOT, node)?);
-        self.send_with_timeout(&request, self.limits.change).await?.json("a reboot plan").await
+        self.send_with_timeout(&request, self.limits.change).await?.json().await
     }
 
     /// Drains a node for a reboot, and blocks the reboot of other nodes.
     pub async fn prepare_reboot(&self, node: &str, reboot: &RebootRequest) -> ApiResult<Done> {
         let request = Request::new(Method::PUT, self.path(paths::REBOOT, node)?);
-        self.call(request.json(reboot), "an acknowledgment").await
+        self.call(request.json(reboot)).await
     }
 
     /// Reboots a prepared node if that is safe now. Repeating the call never reboots it twice.
@@ -235,48 +228,48 @@ impl Client {
         reboot: &RebootRequest,
     ) -> ApiResult<RebootProgress> {
         let request = Request::new(Method::POST, self.path(paths::REBOOT, node)?);
-        self.call(request.json(reboot), "the progress of a reboot").await
+        self.call(request.json(reboot)).await
     }
 
     pub async fn cancel_reboot(&self, node: &str) -> ApiResult<Done> {
         let request = Request::new(Method::DELETE, self.path(paths::REBOOT, node)?);
-        self.call(request, "an acknowledgment").await
+        self.call(request).await
     }
 
     pub async fn volumes(&self) -> ApiResult<Vec<Volume>> {
-        self.call(Request::get(paths::VOLUMES), "a list of volumes").await
+        self.call(Request::get(paths::VOLUMES)).await
     }
 
     pub async fn volume(&self, id: &str) -> ApiResult<Volume> {
-        self.call(Request::get(self.path(paths::VOLUME, id)?), "a description of a volume").await
+        self.call(Request::get(self.path(paths::VOLUME, id)?)).await
     }
 
     pub async fn volume_sync(&self, id: &str) -> ApiResult<VolumeSync> {
-        self.call(Request::get(self.path(paths::VOLUME_SYNC, id)?), "the result of a sync").await
+        self.call(Request::get(self.path(paths::VOLUME_SYNC, id)?)).await
     }
 
     /// Starts an operation on a volume, without waiting for it to finish.
     pub async fn change_volume(&self, id: &str, change: &VolumeChange) -> ApiResult<Volume> {
         let request = Request::new(Method::POST, self.path(paths::VOLUME, id)?).json(change);
-        self.call(request, "a description of a volume").await
+        self.call(request).await
     }
 
     /// Lists the rollouts in the cluster's history, oldest first.
     pub async fn rollouts(&self) -> ApiResult<Vec<Rollout>> {
-        self.call(Request::get(paths::ROLLOUTS), "a list of rollouts").await
+        self.call(Request::get(paths::ROLLOUTS)).await
     }
 
     pub async fn rollout(&self, id: &str) -> ApiResult<Rollout> {
-        self.call(Request::get(self.path(paths::ROLLOUT, id)?), "a description of a rollout").await
+        self.call(Request::get(self.path(paths::ROLLOUT, id)?)).await
     }
 
     pub async fn projects(&self) -> ApiResult<Vec<Project>> {
-        self.call(Request::get(paths::PROJECTS), "a list of projects").await
+        self.call(Request::get(paths::PROJECTS)).await
     }
 
     pub async fn project(&self, name: &str) -> ApiResult<Option<Project>> {
         let request = Request::get(self.path(paths::PROJECT, name)?);
-        match self.call(request, "a description of a project").await {
+        match self.call(request).await {
             Err(error) if error.status() == Some(404) => Ok(None),
             result => result.map(Some),
         }
@@ -292,17 +285,17 @@ impl Client {
 
     pub async fn remove_project(&self, name: &str, query: DownQuery) -> ApiResult<ProjectRelease> {
         let request = Request::new(Method::DELETE, self.path(paths::PROJECT, name)?).query(&query);
-        self.call(request, "a description of a release").await
+        self.call(request).await
     }
 
     pub async fn start_rollout(&self, start: &RolloutStart) -> ApiResult<Rollout> {
         let request = Request::new(Method::POST, paths::ROLLOUTS).json(start);
-        self.call(request, "a description of a rollout").await
+        self.call(request).await
     }
 
     pub async fn change_rollout(&self, id: &str, action: RolloutAction) -> ApiResult<Rollout> {
         let request = Request::new(Method::POST, self.path(paths::ROLLOUT, id)?);
-        self.call(request.json(&RolloutChange { action }), "a description of a rollout").await
+        self.call(request.json(&RolloutChange { action })).await
     }
 
     pub async fn report_traffic(&self, report: &TrafficReport) -> ApiResult<()> {
@@ -311,17 +304,17 @@ impl Client {
 
     /// Fetches the singleton resource at `path`. Use [`Client::replace`] to update it.
     pub async fn get<T: DeserializeOwned>(&self, path: &'static str) -> ApiResult<T> {
-        self.call(Request::get(path), "an object").await
+        self.call(Request::get(path)).await
     }
 
     pub async fn replace(&self, path: &'static str, body: &impl Serialize) -> ApiResult<Done> {
-        self.call(Request::new(Method::PUT, path).json(body), "an acknowledgment").await
+        self.call(Request::new(Method::PUT, path).json(body)).await
     }
 
     /// Lists a collection of named resources, such as schedules. Use [`Client::put`],
     /// [`Client::post`] and [`Client::delete`] to modify one.
     pub async fn list<T: DeserializeOwned>(&self, path: &'static str) -> ApiResult<Vec<T>> {
-        self.call(Request::get(path), "a list").await
+        self.call(Request::get(path)).await
     }
 
     pub async fn put<T: DeserializeOwned>(
@@ -330,8 +323,7 @@ impl Client {
         name: &str,
         body: &impl Serialize,
     ) -> ApiResult<T> {
-        self.call(Request::new(Method::PUT, self.path(path, name)?).json(body), "an acknowledgment")
-            .await
+        self.call(Request::new(Method::PUT, self.path(path, name)?).json(body)).await
     }
 
     pub async fn post<T: DeserializeOwned>(
@@ -340,30 +332,26 @@ impl Client {
         name: &str,
         body: &impl Serialize,
     ) -> ApiResult<T> {
-        self.call(
-            Request::new(Method::POST, self.path(path, name)?).json(body),
-            "an acknowledgment",
-        )
-        .await
+        self.call(Request::new(Method::POST, self.path(path, name)?).json(body)).await
     }
 
     pub async fn delete(&self, path: &str, name: &str) -> ApiResult<Done> {
-        self.call(Request::new(Method::DELETE, self.path(path, name)?), "an acknowledgment").await
+        self.call(Request::new(Method::DELETE, self.path(path, name)?)).await
     }
 
     /// Tests connectivity between all nodes. Takes a few seconds.
     pub async fn check_network(&self) -> ApiResult<NetworkCheck> {
         let request = Request::get(paths::NETWORK_CHECK);
-        self.send_with_timeout(&request, self.limits.change).await?.json("a list of links").await
+        self.send_with_timeout(&request, self.limits.change).await?.json().await
     }
 
     pub async fn rebalance(&self, is_dry_run: bool) -> ApiResult<Vec<Move>> {
         let method = if is_dry_run { Method::GET } else { Method::POST };
-        self.call(Request::new(method, paths::REBALANCING), "a list of moves").await
+        self.call(Request::new(method, paths::REBALANCING)).await
     }
 
     pub async fn cancel_rebalancing(&self) -> ApiResult<Done> {
-        self.call(Request::new(Method::DELETE, paths::REBALANCING), "an acknowledgment").await
+        self.call(Request::new(Method::DELETE, paths::REBALANCING)).await
     }
 
     /// Removes a node from the cluster by revoking its key. Requires `force` unless the node is
@@ -371,36 +359,35 @@ impl Client {
     pub async fn remove_node(&self, node: &str, force: bool) -> ApiResult<Done> {
         let request = Request::new(Method::PUT, self.path(paths::REVOCATION, node)?);
         let request = request.query(&RemovalQuery { force });
-        self.send_with_timeout(&request, REMOVAL_TIMEOUT).await?.json("an acknowledgment").await
+        self.send_with_timeout(&request, REMOVAL_TIMEOUT).await?.json().await
     }
 
     /// Fetches the identity and permissions associated with the client's token.
     pub async fn access(&self) -> ApiResult<Access> {
-        self.call(Request::get(paths::ACCESS), "a description of an access token").await
+        self.call(Request::get(paths::ACCESS)).await
     }
 
     pub async fn tokens(&self) -> ApiResult<Vec<Token>> {
-        self.call(Request::get(paths::TOKENS), "a list of access tokens").await
+        self.call(Request::get(paths::TOKENS)).await
     }
 
     pub async fn create_token(&self, spec: &TokenRequest) -> ApiResult<NewToken> {
         let request = Request::new(Method::POST, paths::TOKENS).json(spec);
-        self.call(request, "an access token").await
+        self.call(request).await
     }
 
     pub async fn revoke_token(&self, name: &str) -> ApiResult<Done> {
         let request = Request::new(Method::DELETE, self.path(paths::TOKEN, name)?);
-        self.call(request, "an acknowledgment").await
+        self.call(request).await
     }
 
     pub async fn secrets(&self) -> ApiResult<Vec<SecretInfo>> {
-        self.call(Request::get(paths::SECRETS), "a list of secrets").await
+        self.call(Request::get(paths::SECRETS)).await
     }
 
     pub async fn set_secret(&self, id: &str, value: Vec<u8>) -> ApiResult<SecretInfo> {
         let request = Request::new(Method::PUT, self.path(paths::SECRET, id)?);
-        self.call(request.body("application/octet-stream", value), "a description of a secret")
-            .await
+        self.call(request.body("application/octet-stream", value)).await
     }
 
     /// Gives a secret a random value of `length` characters, unless it already has a value.
@@ -410,7 +397,7 @@ impl Client {
         length: u16,
     ) -> ApiResult<conduct_api::GeneratedSecret> {
         let body = conduct_api::GenerateSecret { id: id.to_owned(), length };
-        self.call(Request::new(Method::POST, paths::SECRETS).json(&body), "an acknowledgment").await
+        self.call(Request::new(Method::POST, paths::SECRETS).json(&body)).await
     }
 
     /// Returns whether the secret exists and has the given value.
@@ -424,7 +411,7 @@ impl Client {
 
     pub async fn remove_secret(&self, id: &str) -> ApiResult<Done> {
         let request = Request::new(Method::DELETE, self.path(paths::SECRET, id)?);
-        self.call(request, "an acknowledgment").await
+        self.call(request).await
     }
 
     /// Checks that the node currently accepts changes to the cluster state. If it doesn't, the

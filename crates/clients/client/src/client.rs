@@ -366,6 +366,8 @@ pub struct HttpResponse {
     pub(crate) url: String,
     pub(crate) inner: Response,
     pub(crate) limits: Limits,
+    /// Received bytes that [`HttpResponse::next_line`] has yet to return.
+    pub(crate) unread: BytesMut,
 }
 
 impl HttpResponse {
@@ -379,7 +381,7 @@ impl HttpResponse {
         let code = response.headers().get(ERROR_CODE_HEADER);
         let code = code.and_then(|code| code.to_str().ok());
         let code = code.unwrap_or_default().to_owned();
-        let mut wrapped = HttpResponse { url, inner: response, limits };
+        let mut wrapped = HttpResponse { url, inner: response, limits, unread: BytesMut::new() };
         if status.is_success() || status == reqwest::StatusCode::SWITCHING_PROTOCOLS {
             return Ok(wrapped);
         }
@@ -439,42 +441,36 @@ impl HttpResponse {
         Err(ClientError::Interrupted { url: self.url.clone(), reason })
     }
 
-    /// Reads the next line of the body and parses it as JSON. `buffer` holds the unconsumed bytes
-    /// between calls.
+    /// Reads the next line of the body and parses it as JSON.
     pub(crate) async fn next_line<T: DeserializeOwned>(
         &mut self,
-        buffer: &mut BytesMut,
         timeout: Duration,
-        expected: &'static str,
     ) -> Result<Option<T>, ClientError> {
         let url = self.url.clone();
         let bytes_max = self.limits.response_bytes;
         let line = loop {
-            if let Some(at) = buffer.iter().position(|byte| *byte == b'\n') {
-                break buffer.split_to(at + 1);
+            if let Some(at) = self.unread.iter().position(|byte| *byte == b'\n') {
+                break self.unread.split_to(at + 1);
             }
-            if buffer.len() as u64 > bytes_max {
+            if self.unread.len() as u64 > bytes_max {
                 return Err(ClientError::TooLarge { url, bytes_max });
             }
             match self.next_chunk(timeout).await? {
-                Some(chunk) => buffer.extend_from_slice(&chunk),
-                None if buffer.is_empty() => return Ok(None),
-                None => break buffer.split(),
+                Some(chunk) => self.unread.extend_from_slice(&chunk),
+                None if self.unread.is_empty() => return Ok(None),
+                None => break self.unread.split(),
             }
         };
 
         let parsed = serde_json::from_slice(&line);
-        parsed.map(Some).map_err(|source| ClientError::Malformed { url, expected, source })
+        parsed.map(Some).map_err(|source| ClientError::Malformed { url, source })
     }
 
-    /// Parses the body as JSON. `expected` describes the expected content in error messages.
-    pub(crate) async fn json<T: DeserializeOwned>(
-        self,
-        expected: &'static str,
-    ) -> Result<T, ClientError> {
+    /// Parses the body as JSON.
+    pub(crate) async fn json<T: DeserializeOwned>(self) -> Result<T, ClientError> {
         let url = self.url.clone();
         let bytes = self.bytes().await?;
         let parsed = serde_json::from_slice(&bytes);
-        parsed.map_err(|source| ClientError::Malformed { url, expected, source })
+        parsed.map_err(|source| ClientError::Malformed { url, source })
     }
 }

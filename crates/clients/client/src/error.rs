@@ -30,8 +30,8 @@ pub enum ClientError {
         /// Human-readable error message from the response body.
         body: String,
     },
-    #[error("the response from {url} cannot be parsed as {expected}")]
-    Malformed { url: String, expected: &'static str, source: serde_json::Error },
+    #[error("the response from {url} cannot be parsed")]
+    Malformed { url: String, source: serde_json::Error },
     #[error("{url} returned {found} instead of {expected}")]
     ContentType { url: String, expected: &'static str, found: String },
     #[error("the response from {url} is larger than {bytes_max} bytes")]

@@ -2,7 +2,6 @@
 
 use std::path::Path;
 
-use bytes::BytesMut;
 use conduct_api::{
     ClusterImages, DiskReport, ImagePart, ImagePartRequest, ImageSource, LayersProgress,
     LayersRequest, MISSING_HOSTS_HEADER, NodePaths, UPLOADED_HEADER, UnpackQuery, UnpackStatus,
@@ -24,7 +23,7 @@ impl Client {
     /// Fetches the nodes' platforms and the images that were pushed to the cluster. Returns `None`
     /// if the cluster only accepts images embedded in bundles, as ConductR does.
     pub async fn images(&self) -> Result<Option<ClusterImages>, ClientError> {
-        match self.call(Request::get(paths::IMAGES), "a description of images").await {
+        match self.call(Request::get(paths::IMAGES)).await {
             Err(error) if error.status() == Some(404) => Ok(None),
             images => images.map(Some),
         }
@@ -49,9 +48,8 @@ impl Client {
     ) -> Result<LayersProgress, ClientError> {
         let mut response =
             self.send(&Request::new(Method::POST, paths::LAYERS).json(request)).await?;
-        let mut buffer = BytesMut::new();
         loop {
-            let line = response.next_line(&mut buffer, self.limits.stream, "progress").await?;
+            let line = response.next_line(self.limits.stream).await?;
             match line {
                 Some(last @ LayersProgress { missing: Some(_), .. }) => return Ok(last),
                 Some(progress) => on_progress(&progress),
@@ -111,7 +109,7 @@ impl Client {
         query: UnpackQuery,
     ) -> Result<UnpackStatus, ClientError> {
         let request = Request::new(Method::POST, self.path(paths::BUNDLE_UNPACK, bundle)?);
-        self.call(request.query(&query), "the state of unpacking").await
+        self.call(request.query(&query)).await
     }
 
     /// Tells the node that an uploaded blob is no longer needed.
@@ -125,15 +123,11 @@ impl Client {
         &self,
         host_paths: &[&str],
     ) -> Result<(Vec<NodePaths>, Option<String>), ClientError> {
-        self.query_all_nodes(
-            &Request::new(Method::POST, paths::NODE_PATHS).json(&host_paths),
-            "a list of paths",
-        )
-        .await
+        self.query_all_nodes(&Request::new(Method::POST, paths::NODE_PATHS).json(&host_paths)).await
     }
 
     pub async fn disks(&self) -> Result<(DiskReport, Option<String>), ClientError> {
-        self.query_all_nodes(&Request::get(paths::DISKS), "a disk report").await
+        self.query_all_nodes(&Request::get(paths::DISKS)).await
     }
 
     /// Sends a request that fans out to all nodes. Returns the result and the comma-separated hosts
@@ -141,11 +135,10 @@ impl Client {
     async fn query_all_nodes<T: serde::de::DeserializeOwned>(
         &self,
         request: &Request,
-        expected: &'static str,
     ) -> Result<(T, Option<String>), ClientError> {
         let response = self.send_with_timeout(request, self.limits.change).await?;
         let header = response.inner.headers().get(MISSING_HOSTS_HEADER);
         let unresponsive = header.and_then(|value| Some(value.to_str().ok()?.to_owned()));
-        Ok((response.json(expected).await?, unresponsive))
+        Ok((response.json().await?, unresponsive))
     }
 }

@@ -9,28 +9,27 @@ use crate::error::ClientError;
 
 impl Client {
     pub async fn join_tokens(&self) -> Result<Vec<JoinTokenInfo>, ClientError> {
-        self.call(Request::get(paths::JOIN_TOKENS), "a list of join tokens").await
+        self.call(Request::get(paths::JOIN_TOKENS)).await
     }
 
     pub async fn create_join_token(
         &self,
         request: &JoinTokenRequest,
     ) -> Result<NewJoinToken, ClientError> {
-        self.call(Request::new(Method::POST, paths::JOIN_TOKENS).json(request), "a join token")
-            .await
+        self.call(Request::new(Method::POST, paths::JOIN_TOKENS).json(request)).await
     }
 
     pub async fn revoke_join_token(&self, id: &str) -> Result<Done, ClientError> {
         let request = Request::new(Method::DELETE, self.path(paths::JOIN_TOKEN, id)?);
-        self.call(request, "an acknowledgment").await
+        self.call(request).await
     }
 
     pub async fn keys(&self) -> Result<KeyStatus, ClientError> {
-        self.call(Request::get(paths::KEYS), "a key status").await
+        self.call(Request::get(paths::KEYS)).await
     }
 
     pub async fn rotate_keys(&self) -> Result<KeyStatus, ClientError> {
-        self.call(Request::new(Method::POST, paths::KEY_ROTATION), "a key status").await
+        self.call(Request::new(Method::POST, paths::KEY_ROTATION)).await
     }
 
     /// Returns the old, pinned CA fingerprint and the new one, if a node has announced that the

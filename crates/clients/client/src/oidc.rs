@@ -22,23 +22,23 @@ const REDIRECT_BYTES_MAX: u64 = 64 * 1024;
 
 impl Client {
     pub async fn enable_sso(&self, settings: &SsoSettings) -> Result<OidcAudience, ClientError> {
-        self.call(Request::new(Method::PUT, paths::SSO).json(settings), "a cluster address").await
+        self.call(Request::new(Method::PUT, paths::SSO).json(settings)).await
     }
 
     pub async fn disable_sso(&self) -> Result<Done, ClientError> {
-        self.call(Request::new(Method::DELETE, paths::SSO), "an acknowledgment").await
+        self.call(Request::new(Method::DELETE, paths::SSO)).await
     }
 
     pub async fn start_sso(&self, start: &SsoStart) -> Result<SsoAttempt, ClientError> {
-        self.call(Request::new(Method::POST, paths::SSO_START).json(start), "a login URL").await
+        self.call(Request::new(Method::POST, paths::SSO_START).json(start)).await
     }
 
     pub async fn log_in_user(&self, login: &SsoLogin) -> Result<NewToken, ClientError> {
-        self.call(Request::new(Method::POST, paths::SSO_LOGIN).json(login), "an access token").await
+        self.call(Request::new(Method::POST, paths::SSO_LOGIN).json(login)).await
     }
 
     pub async fn log_in_job(&self, login: &CiLogin) -> Result<NewToken, ClientError> {
-        self.call(Request::new(Method::POST, paths::CI_LOGIN).json(login), "an access token").await
+        self.call(Request::new(Method::POST, paths::CI_LOGIN).json(login)).await
     }
 }
 

@@ -161,15 +161,9 @@ fn image_error(image: &ImageName, reason: impl Into<String>) -> ClientError {
     ClientError::Image { image: image.to_string(), reason: reason.into() }
 }
 
-fn parse_json<T: serde::de::DeserializeOwned>(
-    bytes: &[u8],
-    expected: &'static str,
-) -> Result<T, ClientError> {
-    serde_json::from_slice(bytes).map_err(|source| ClientError::Malformed {
-        url: "the registry".to_owned(),
-        expected,
-        source,
-    })
+fn parse_json<T: serde::de::DeserializeOwned>(bytes: &[u8]) -> Result<T, ClientError> {
+    let url = "the registry".to_owned();
+    serde_json::from_slice(bytes).map_err(|source| ClientError::Malformed { url, source })
 }
 
 /// Pulls a single image into the cache.
@@ -281,12 +275,12 @@ impl<'a> Pull<'a> {
             if depth > LIST_DEPTH_MAX {
                 return Err(image_error(self.image, "its manifest lists are nested too deeply"));
             }
-            let list: ManifestList = parse_json(&bytes, "a manifest list")?;
+            let list: ManifestList = parse_json(&bytes)?;
             manifest = select_manifest(self.image, &list, platform)?;
             bytes = self.fetch_metadata(ImagePart::Manifest(manifest.digest)).await?;
         }
 
-        let Manifest { config, layers } = parse_json(&bytes, "a manifest")?;
+        let Manifest { config, layers } = parse_json(&bytes)?;
         if layers.len() > LAYERS_MAX {
             let reason = format!("it has more than {LAYERS_MAX} layers");
             return Err(image_error(self.image, reason));
@@ -640,7 +634,7 @@ pub async fn tags(
         let link = response.inner.headers().get("link").and_then(|value| value.to_str().ok());
         let next =
             link.and_then(|link| Some(link.split_once('?')?.1.split_once('>')?.0.to_owned()));
-        tags.extend(response.json::<Page>("a list of tags").await?.tags.unwrap_or_default());
+        tags.extend(response.json::<Page>().await?.tags.unwrap_or_default());
         match next {
             Some(next) => query = next,
             None => return Ok(tags),
@@ -899,7 +893,7 @@ impl Registry {
         };
 
         let response = self.check_response(self.web.send(request).await?).await?;
-        let tokens: serde_json::Value = response.json("a token").await?;
+        let tokens: serde_json::Value = response.json().await?;
         // Docker Hub sends both keys, others only one.
         let token = tokens["token"].as_str().or(tokens["access_token"].as_str());
         token.map(str::to_owned).ok_or_else(|| self.error("the registry sent no token"))

@@ -2,7 +2,6 @@
 
 use std::time::Duration;
 
-use bytes::BytesMut;
 use conduct_api::{
     SnapshotEvent, SnapshotList, SnapshotProgress, SnapshotQuery, SnapshotReason, SnapshotReport,
     paths,
@@ -19,7 +18,7 @@ impl Client {
     /// Lists the snapshots of a volume such as `shop/data`, even if the volume has been deleted.
     pub async fn snapshots(&self, volume: &str) -> Result<SnapshotList, ClientError> {
         let request = Request::get(self.path(paths::SNAPSHOTS, volume)?);
-        self.send_with_timeout(&request, LIST_TIMEOUT).await?.json("a list of snapshots").await
+        self.send_with_timeout(&request, LIST_TIMEOUT).await?.json().await
     }
 
     /// Takes a volume snapshot and waits for it to finish. The inner error is the reason that the
@@ -32,11 +31,7 @@ impl Client {
     ) -> Result<Result<SnapshotReport, String>, ClientError> {
         let request = Request::new(Method::POST, self.path(paths::SNAPSHOTS, volume)?);
         let mut response = self.send(&request.query(&SnapshotQuery { reason })).await?;
-        let mut buffer = BytesMut::new();
-        let expected = "snapshot progress";
-        while let Some(event) =
-            response.next_line(&mut buffer, self.limits.stream, expected).await?
-        {
+        while let Some(event) = response.next_line(self.limits.stream).await? {
             match event {
                 SnapshotEvent::Progress(progress) => on_progress(&progress),
                 SnapshotEvent::Done(report) => return Ok(Ok(report)),

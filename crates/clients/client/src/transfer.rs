@@ -181,7 +181,7 @@ impl Client {
             }
             result => result?,
         };
-        response.json("an acknowledgment").await
+        response.json().await
     }
 }
 

@@ -26,13 +26,13 @@ impl Client {
     pub async fn versions(&self) -> Result<Vec<NodeVersion>, ClientError> {
         let response =
             self.send_with_timeout(&Request::get(paths::VERSIONS), self.limits.upload).await?;
-        response.json("a list of versions").await
+        response.json().await
     }
 
     pub async fn version(&self, node: &str) -> Result<NodeVersion, ClientError> {
         // On the first request, the node hashes its whole binary.
         let request = Request::get(self.path(paths::VERSION, node)?);
-        self.send_with_timeout(&request, self.limits.change).await?.json("a version").await
+        self.send_with_timeout(&request, self.limits.change).await?.json().await
     }
 
     /// Starts a node upgrade and waits until the node has verified the binary. Returns `None` if
@@ -64,7 +64,7 @@ impl Client {
                 () = counter.stalled(timeout) => Err(SendError::Node(timeout_message(timeout))),
             }
         });
-        response.await?.json("an upgrade").await
+        response.await?.json().await
     }
 }
 

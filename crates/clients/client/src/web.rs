@@ -200,7 +200,12 @@ impl WebClient {
             return Err(PostError::Status { origin, status: response.status() });
         }
 
-        let response = HttpResponse { url: origin.clone(), inner: response, limits };
+        let response = HttpResponse {
+            url: origin.clone(),
+            inner: response,
+            limits,
+            unread: bytes::BytesMut::new(),
+        };
         response.bytes().await.map_err(|error| to_error(error.to_string()))
     }
 

@@ -13,9 +13,9 @@ fn bundles(response: &str) -> Result<usize, ClientError> {
 #[test]
 fn each_failure_mode_has_its_own_error() {
     let cases: [(&str, &str); 9] = [
-        ("< 200 application/json\n{\"not\": \"a list\"}", "cannot be parsed as a list of services"),
-        ("< 200 application/json\n[{]", "cannot be parsed as a list of services"),
-        ("< 200 application/json\n", "cannot be parsed as a list of services"),
+        ("< 200 application/json\n{\"not\": \"a list\"}", "cannot be parsed"),
+        ("< 200 application/json\n[{]", "cannot be parsed"),
+        ("< 200 application/json\n", "cannot be parsed"),
         ("< broken\n[", "was interrupted"),
         ("< silence", "no response within 0 s"),
         ("< raw\n", "no node responds at"),
