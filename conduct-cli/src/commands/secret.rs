@@ -4,7 +4,7 @@ use std::fs::File;
 use std::io::{self, IsTerminal as _, Read};
 use std::path::PathBuf;
 
-use conduct_api::GenerateSecret;
+use conduct_api::{GenerateSecret, paths};
 use conduct_model::{SECRET_BYTES_MAX, SecretId};
 use serde_json::json;
 
@@ -90,7 +90,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         }
         Action::Remove { secret } => {
             let id = secret.to_string();
-            session.request(client.remove_secret(&id)).await?;
+            session.request(client.delete(paths::SECRET, &id)).await?;
             (format!("Removed {id}.\n"), json!({"id": id}))
         }
     };

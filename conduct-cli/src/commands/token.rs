@@ -1,6 +1,6 @@
 //! `conduct token`: creates, lists and revokes access tokens.
 
-use conduct_api::{Token, TokenRequest};
+use conduct_api::{Token, TokenRequest, paths};
 use conduct_model::AccessRole;
 use serde_json::json;
 
@@ -56,7 +56,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         Action::List => list(session).await?,
         Action::Remove { name } => {
             let client = session.client()?;
-            session.request(client.revoke_token(name)).await?;
+            session.request(client.delete(paths::TOKEN, name)).await?;
             let text = format!("Revoked the token for {}.\n", sanitize(name));
             session.show(if session.output.quiet { "" } else { &text }, &json!({"id": name}))?;
         }

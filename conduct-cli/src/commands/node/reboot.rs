@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use conduct_api::{RebootPhase, RebootPlan, RebootRequest};
+use conduct_api::{RebootPhase, RebootPlan, RebootRequest, paths};
 use conduct_client::{Client, ClientError};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
@@ -47,7 +47,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     let client = session.client()?;
     if args.cancel {
         for node in &args.nodes {
-            session.request(client.cancel_reboot(node)).await?;
+            session.request(client.delete(paths::REBOOT, node)).await?;
             report(session, &format!("Canceled the reboot of {node}."), &json!({"id": node}))?;
         }
         return Ok(Exit::Done);

@@ -1,6 +1,6 @@
 //! `conduct node token`: manages join tokens for new nodes.
 
-use conduct_api::{JoinNodeType, JoinTokenRequest};
+use conduct_api::{JoinNodeType, JoinTokenRequest, paths};
 use serde_json::json;
 
 use crate::errors::Error;
@@ -68,7 +68,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             session.show(&table.text(), &json!(tokens))?;
         }
         Action::Remove { id } => {
-            session.request(client.revoke_join_token(id)).await?;
+            session.request(client.delete(paths::JOIN_TOKEN, id)).await?;
             session.report_done(id, format_args!("Revoked the join token {id}."))?;
         }
     }

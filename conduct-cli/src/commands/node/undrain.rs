@@ -1,5 +1,6 @@
 //! `conduct node undrain`: makes a drained node schedulable again.
 
+use conduct_api::paths;
 use serde_json::json;
 
 use super::drain::{find_node, node_id};
@@ -19,7 +20,7 @@ pub(crate) struct Args {
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
     let node = find_node(session, &args.node).await?;
     let client = session.client()?;
-    session.request(client.undrain(node_id(&node))).await?;
+    session.request(client.delete(paths::DRAIN, node_id(&node))).await?;
     let text = format!("{} accepts instances again.\n", sanitize(node.host()));
     let document = json!({"id": node.key, "host": node.host()});
     session.show(if session.output.quiet { "" } else { &text }, &document)?;

@@ -205,10 +205,6 @@ impl Client {
         self.call(request.query(&DrainQuery { force })).await
     }
 
-    pub async fn undrain(&self, node: &str) -> ApiResult<Done> {
-        self.call(Request::new(Method::DELETE, self.path(paths::DRAIN, node)?)).await
-    }
-
     pub async fn plan_reboot(&self, node: &str) -> ApiResult<RebootPlan> {
         // The response waits for a quorum and for the node.
         let request = Request::get(self.path(paths::REBOOT, node)?);
@@ -229,11 +225,6 @@ impl Client {
     ) -> ApiResult<RebootProgress> {
         let request = Request::new(Method::POST, self.path(paths::REBOOT, node)?);
         self.call(request.json(reboot)).await
-    }
-
-    pub async fn cancel_reboot(&self, node: &str) -> ApiResult<Done> {
-        let request = Request::new(Method::DELETE, self.path(paths::REBOOT, node)?);
-        self.call(request).await
     }
 
     pub async fn volumes(&self) -> ApiResult<Vec<Volume>> {
@@ -376,11 +367,6 @@ impl Client {
         self.call(request).await
     }
 
-    pub async fn revoke_token(&self, name: &str) -> ApiResult<Done> {
-        let request = Request::new(Method::DELETE, self.path(paths::TOKEN, name)?);
-        self.call(request).await
-    }
-
     pub async fn secrets(&self) -> ApiResult<Vec<SecretInfo>> {
         self.call(Request::get(paths::SECRETS)).await
     }
@@ -407,11 +393,6 @@ impl Client {
             Err(error) if error.code() == Some("other-value") => Ok(false),
             result => result.map(|_| true),
         }
-    }
-
-    pub async fn remove_secret(&self, id: &str) -> ApiResult<Done> {
-        let request = Request::new(Method::DELETE, self.path(paths::SECRET, id)?);
-        self.call(request).await
     }
 
     /// Checks that the node currently accepts changes to the cluster state. If it doesn't, the

@@ -1,6 +1,6 @@
 //! API calls for join tokens and key rotation, and detection of a rotated CA fingerprint.
 
-use conduct_api::{Done, JoinTokenInfo, JoinTokenRequest, KeyStatus, NewJoinToken, paths};
+use conduct_api::{JoinTokenInfo, JoinTokenRequest, KeyStatus, NewJoinToken, paths};
 use conduct_model::Digest;
 use reqwest::Method;
 
@@ -17,11 +17,6 @@ impl Client {
         request: &JoinTokenRequest,
     ) -> Result<NewJoinToken, ClientError> {
         self.call(Request::new(Method::POST, paths::JOIN_TOKENS).json(request)).await
-    }
-
-    pub async fn revoke_join_token(&self, id: &str) -> Result<Done, ClientError> {
-        let request = Request::new(Method::DELETE, self.path(paths::JOIN_TOKEN, id)?);
-        self.call(request).await
     }
 
     pub async fn keys(&self) -> Result<KeyStatus, ClientError> {
