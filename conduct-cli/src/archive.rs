@@ -14,7 +14,7 @@ use conduct_model::{BundleName, ServiceSpec};
 use crate::bndl::{self, ArchiveFormat, ConfOptions, Format, Source, Target};
 use crate::layers::{Layers, Origin, ThinImage};
 use crate::sources::{FetchedSource, Temporary};
-use crate::{Exit, Failure, OrFail as _, Output, sanitize};
+use crate::{Exit, Failure, OrFail as _, Output, sanitize, temporary};
 
 /// Fallback name for an uploaded archive whose `bundle.conf` has no valid bundle name.
 const DEFAULT_NAME: &str = "bundle";
@@ -122,8 +122,7 @@ fn write_temporary(
     label: Option<&str>,
     write: impl FnOnce(&Target) -> Result<(), Failure>,
 ) -> Result<Archive, Failure> {
-    let dir =
-        tempfile::tempdir().or_fail(Exit::Failed, "could not create a temporary directory")?;
+    let dir = temporary::directory()?;
     let path = dir.path().join("packed.zip");
     write(&Target::File(path.clone()))?;
     open(

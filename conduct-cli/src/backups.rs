@@ -8,13 +8,12 @@ use conduct_api::{BackupDestination, SavedState};
 use conduct_client::backup::{Backup, BackupError, Passphrase};
 use conduct_client::{ByteCounter, S3Object, download, redact_url, upload};
 use conduct_model::{SortedSet, object_kinds, split_display_name};
-use tempfile::NamedTempFile;
 
 use crate::errors::transfer_failure;
 use crate::progress::with_progress;
 use crate::session::env_var;
 use crate::sources::scheme;
-use crate::{Exit, Failure, OrFail as _, Output, pluralize, sanitize};
+use crate::{Exit, Failure, OrFail as _, Output, pluralize, sanitize, temporary};
 
 #[derive(Debug, clap::Args)]
 pub(crate) struct DecryptOptions {
@@ -109,7 +108,7 @@ impl<'a> BackupLocation<'a> {
             return File::open(path).or_fail(exit, format_args!("could not read {name}"));
         }
 
-        let file = temporary_file()?;
+        let file = temporary::file()?;
         let counter = ByteCounter::default();
         let transfer = async {
             match self {
@@ -161,10 +160,6 @@ impl<'a> BackupLocation<'a> {
         };
         read.or_fail(exit, format_args!("could not use {name}"))
     }
-}
-
-pub(crate) fn temporary_file() -> Result<NamedTempFile, Failure> {
-    NamedTempFile::new().or_fail(Exit::Failed, "could not create a temporary file")
 }
 
 /// Counts the services, regardless of how many releases each has, and the plain bundles if any.

@@ -17,7 +17,7 @@ use crate::progress::with_progress;
 use crate::retry::retry;
 use crate::session::Session;
 use crate::sources::registries::pull_failure;
-use crate::{Exit, Failure, OrFail as _, decimal_size, pluralize, sanitize};
+use crate::{Exit, Failure, decimal_size, pluralize, sanitize, temporary};
 
 /// Maximum number of concurrent layer transfers. Matches Docker's default.
 const TRANSFERS_MAX: usize = 3;
@@ -148,8 +148,7 @@ impl Layers {
         }
 
         let counter = ByteCounter::default();
-        let dir = tempfile::tempdir();
-        let dir = dir.or_fail(Exit::Failed, "could not create a temporary directory")?;
+        let dir = temporary::directory()?;
         let progress = session
             .output
             .progress(format!("{label}: downloading"), Some(Blob::total_bytes(&missing)));

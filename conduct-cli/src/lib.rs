@@ -20,6 +20,7 @@ mod rollouts;
 mod session;
 mod shell;
 mod sources;
+mod temporary;
 mod times;
 mod upload;
 mod wait;

@@ -8,7 +8,7 @@ use conduct_bundle::archive::{ArchiveBuilder, ArchiveName, FileContent, Mode, Zi
 use conduct_image::TarIndex;
 
 use crate::bndl::{ArchiveFormat, Target, add_tar, write, write_new};
-use crate::{Exit, Failure, OrFail as _, Output};
+use crate::{Exit, Failure, OrFail as _, Output, temporary};
 
 /// Pack a directory, unmodified, into a bundle named after its digest
 ///
@@ -86,8 +86,7 @@ fn pack(cli: &Cli, source: &Path, output: &mut Output) -> Result<Exit, Failure> 
 fn repack(cli: &Cli, file: Option<&Path>, output: &mut Output) -> Result<Exit, Failure> {
     let target = Target::new(cli.output.as_deref(), "shazar")?;
     let name = file.map_or("stdin".to_owned(), |path| path.display().to_string());
-    let mut spool = tempfile::NamedTempFile::new()
-        .or_fail(Exit::Failed, "could not create a temporary file")?;
+    let mut spool = temporary::file()?;
     if file.is_none() {
         io::copy(&mut io::stdin().lock(), spool.as_file_mut())
             .or_fail(Exit::Failed, "could not read stdin")?;

@@ -15,7 +15,7 @@ use crate::progress::with_progress;
 use crate::retry::Retries;
 use crate::session::Session;
 use crate::sources::{FetchedSource, Kind, Sources, Temporary};
-use crate::{Exit, Failure, OrFail as _, Output, sanitize};
+use crate::{Exit, Failure, OrFail as _, Output, sanitize, temporary};
 
 pub(crate) async fn bundle(
     source: &str,
@@ -219,8 +219,7 @@ pub(crate) async fn download(
     api_path: &str,
     session: &mut Session<'_>,
 ) -> Result<FetchedSource, Error> {
-    let dir =
-        tempfile::tempdir().or_fail(Exit::Failed, "could not create a temporary directory")?;
+    let dir = temporary::directory()?;
     let path = dir.path().join("archive.zip");
     session.client()?.save_archive(&bundle.bundle_id, api_path, &path).await?;
     let name = format!("{} {}", sanitize(&bundle.display_name()), session.id(&bundle.bundle_id));

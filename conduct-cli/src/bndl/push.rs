@@ -13,7 +13,7 @@ use crate::errors::transfer_failure;
 use crate::progress::with_progress;
 use crate::session::GlobalOptions;
 use crate::sources::registries::{self, Registries};
-use crate::{Exit, Failure, OrFail as _, Output, decimal_size, sanitize};
+use crate::{Exit, Failure, OrFail as _, Output, decimal_size, sanitize, temporary};
 
 /// Push a bundle or configuration to an OCI registry
 ///
@@ -56,8 +56,7 @@ async fn push(args: &Args, output: &mut Output) -> Result<Exit, Failure> {
     }
 
     let source = Source::open(args.source.as_deref(), args.format, output)?;
-    let dir =
-        tempfile::tempdir().or_fail(Exit::Failed, "could not create a temporary directory")?;
+    let dir = temporary::directory()?;
     let packed = dir.path().join("packed.zip");
     let path = if matches!(source.content, Content::Zip(_)) {
         source.spool.as_ref().map_or(Path::new(&source.name), |spool| spool.path())

@@ -15,7 +15,7 @@ use conduct_bundle::archive::{
 use conduct_image::{DockerArchive, Files, ImageJson, Kind, Layout, TarEntry, TarIndex, decode};
 use tempfile::NamedTempFile;
 
-use crate::{Exit, Failure, OrFail as _, Output};
+use crate::{Exit, Failure, OrFail as _, Output, temporary};
 
 /// Maximum decompressed size of an input stream, which is spooled to disk before it is read.
 const SPOOL_BYTES_MAX: u64 = 64 << 30;
@@ -130,8 +130,7 @@ impl Source {
         output: &mut Output,
     ) -> Result<Source, Failure> {
         let unreadable = || format!("could not read {name}");
-        let mut spool =
-            NamedTempFile::new().or_fail(Exit::Failed, "could not create a temporary file")?;
+        let mut spool = temporary::file()?;
         let mut progress = output.progress(format!("reading {name}"), None);
         let mut decoded =
             decode(stream).or_fail(Exit::Usage, unreadable())?.take(SPOOL_BYTES_MAX + 1);

@@ -11,7 +11,7 @@ use tempfile::NamedTempFile;
 use crate::errors::Error;
 use crate::instance::relay_session;
 use crate::session::Session;
-use crate::{Exit, Failure, OrFail as _};
+use crate::{Exit, Failure, OrFail as _, temporary};
 
 /// Copy files or directories to or from a running instance
 ///
@@ -35,8 +35,7 @@ pub(crate) struct Args {
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
     let Args { source, target, component, index } = args;
-    let mut archive =
-        NamedTempFile::new().or_fail(Exit::Failed, "could not create a temporary file")?;
+    let mut archive = temporary::file()?;
 
     session.output.status(format_args!("copying {source}"));
     let status = match (parse_remote(source), parse_remote(target)) {

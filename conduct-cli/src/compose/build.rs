@@ -18,14 +18,13 @@ use conduct_model::{Blob, Digest, SortedMap};
 use flate2::Compression;
 use flate2::write::GzEncoder;
 use serde_json::{Value, json};
-use sha2::{Digest as _, Sha256};
 
 use super::files::{platform_of, read_text, usage_error};
 use crate::errors::Error;
 use crate::layers::{Origin, ThinImage, gather_layers};
 use crate::session::Session;
 use crate::sources::{FetchedSource, Sources, Temporary};
-use crate::{Exit, Failure, OrFail as _, sanitize};
+use crate::{Exit, Failure, OrFail as _, sanitize, temporary};
 
 const IGNORE_EXTENSIONS: [&str; 2] = ["dockerignore", "containerignore"];
 
@@ -218,8 +217,7 @@ impl<'a> ImageBuilder<'a> {
         sources: &'a Sources,
         builder: Option<Builder>,
     ) -> Result<ImageBuilder<'a>, Failure> {
-        let dir =
-            tempfile::tempdir().or_fail(Exit::Failed, "could not create a temporary directory")?;
+        let dir = temporary::directory()?;
         Ok(ImageBuilder { label, sources, builder: builder.map_or_else(Builder::detect, Ok)?, dir })
     }
 
@@ -502,12 +500,6 @@ pub(super) fn write_blob(
     }
     file.flush()?;
 
-    let mut file = BufReader::with_capacity(BUFFER_BYTES, File::open(path)?);
-    let mut hasher = Sha256::new();
-    let mut bytes = 0;
-    while let count @ 1.. = file.fill_buf().inspect(|chunk| hasher.update(chunk))?.len() {
-        file.consume(count);
-        bytes += count as u64;
-    }
-    Ok(Blob { digest: Digest::from_bytes(hasher.finalize().into()), bytes })
+    let (digest, bytes) = conduct_client::file_digest(path)?;
+    Ok(Blob { digest, bytes })
 }

@@ -22,7 +22,7 @@ use crate::layers::{gather_layers, push};
 use crate::previews::find_snapshots;
 use crate::retry::retry;
 use crate::session::{SelectedBy, Session};
-use crate::{Exit, Failure, OrFail as _, sanitize, times};
+use crate::{Exit, Failure, sanitize, temporary, times};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -681,8 +681,7 @@ async fn prepare_volume(
         return Ok(change);
     };
 
-    let dir =
-        tempfile::tempdir().or_fail(Exit::Failed, "could not create a temporary directory")?;
+    let dir = temporary::directory()?;
     let path = dir.path().join("files");
     session.output.note(sanitize(&format!("{label}: seeding from {}", seed.source)));
     let mut losses = SortedMap::new();

@@ -25,7 +25,7 @@ use crate::errors::{Error, transfer_failure};
 use crate::layers::ThinImage;
 use crate::progress::with_progress;
 use crate::session::Session;
-use crate::{Exit, Failure, OrFail as _, Output, sanitize};
+use crate::{Exit, Failure, OrFail as _, Output, sanitize, temporary};
 use images::{ImageResolver, ResolvedImage};
 use registries::{Registries, SHORTHAND_PREFIX, parse_name, pinned_digest, pull_failure};
 
@@ -391,8 +391,7 @@ impl Sources {
                 Ok(FetchedSource::remote(cache.blob(digest), &name))
             }
             (Content::Image, Kind::Bundle | Kind::Image) => {
-                let dir = tempfile::tempdir()
-                    .or_fail(Exit::Failed, "could not create a temporary directory")?;
+                let dir = temporary::directory()?;
                 pulled
                     .write_layout(cache, dir.path())
                     .map_err(|error| pull_failure(&image, error))?;
@@ -515,8 +514,7 @@ fn copy_pipe(
     name: &str,
     if_empty: impl FnOnce() -> String,
 ) -> Result<FetchedSource, Failure> {
-    let mut file =
-        NamedTempFile::new().or_fail(Exit::Failed, "could not create a temporary file")?;
+    let mut file = temporary::file()?;
     // Truncating is safe: the Compose parser has a much lower limit and reports it.
     let bytes_max = if kind == Kind::Compose { 64 << 20 } else { u64::MAX };
     let copied = io::copy(&mut pipe.take(bytes_max), file.as_file_mut());

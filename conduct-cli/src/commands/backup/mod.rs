@@ -14,11 +14,11 @@ use conduct_client::{ByteCounter, Client};
 use conduct_model::SortedMap;
 use serde_json::json;
 
-use crate::backups::{BackupLocation, DecryptOptions, describe, temporary_file};
+use crate::backups::{BackupLocation, DecryptOptions, describe};
 use crate::errors::Error;
 use crate::progress::with_progress;
 use crate::session::{Format, Session};
-use crate::{Exit, Failure, OrFail as _, Output, decimal_size, pluralize, times};
+use crate::{Exit, Failure, OrFail as _, Output, decimal_size, pluralize, temporary, times};
 
 /// Set up off-site backups, or export the cluster state to a file
 ///
@@ -189,8 +189,7 @@ async fn back_up(
         ("agents.json", json!(client.agents().await?).to_string()),
     ];
 
-    let dir =
-        tempfile::tempdir().or_fail(Exit::Failed, "could not create a temporary directory")?;
+    let dir = temporary::directory()?;
     let archives = state.bundles.iter().flat_map(SavedBundle::archives);
     let archives: SortedMap<_, _> =
         archives.map(|digest| (digest, dir.path().join(digest.to_string()))).collect();
@@ -293,7 +292,7 @@ async fn write_backup(
         BackupLocation::Pipe => write_to(&mut io::stdout().lock()).or_fail(Exit::Failed, context),
         BackupLocation::File(path) => write_file(path, write_to).or_fail(Exit::Failed, context),
         BackupLocation::Web(_) | BackupLocation::S3(..) => {
-            let mut file = temporary_file()?;
+            let mut file = temporary::file()?;
             let bytes = write_to(&mut file).or_fail(Exit::Failed, context)?;
             location.upload(file.path(), output).await.map(|()| bytes)
         }

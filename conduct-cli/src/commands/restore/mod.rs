@@ -23,16 +23,15 @@ use tokio::time::Instant;
 
 use self::plan::{Mode, Step, plan};
 use crate::archive::{self, Archive};
-use crate::backups::{
-    BackupLocation, DecryptOptions, count_services, parse_destination, temporary_file,
-};
+use crate::backups::{BackupLocation, DecryptOptions, count_services, parse_destination};
 use crate::errors::Error;
 use crate::progress::with_progress;
 use crate::session::{Session, WaitOptions};
 use crate::sources::{FetchedSource, Temporary};
 use crate::wait::{Goal, wait};
 use crate::{
-    Exit, Failure, OrFail as _, Table, format_seconds, layers, pluralize, sanitize, times,
+    Exit, Failure, OrFail as _, Table, format_seconds, layers, pluralize, sanitize, temporary,
+    times,
 };
 
 /// Target size of each batch of audit log entries that a restore uploads. Nodes accept requests of
@@ -285,7 +284,7 @@ async fn read_offsite(
     };
 
     let client = session.client()?;
-    let file = temporary_file()?;
+    let file = temporary::file()?;
     let counter = ByteCounter::default();
     let download = client.download_offsite_backup(&source, file.path(), &counter);
     with_progress(download, &counter, session.output.progress("downloading", None)).await?;
@@ -563,7 +562,7 @@ async fn fetch_file(
     digest: Digest,
     name: &str,
 ) -> Result<tempfile::NamedTempFile, Error> {
-    let mut file = temporary_file()?;
+    let mut file = temporary::file()?;
     match backup {
         Some(backup) => backup
             .copy_archive(digest, &mut file)
