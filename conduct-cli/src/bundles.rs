@@ -104,11 +104,8 @@ impl Session<'_> {
                     "{reference} matches {} releases; use a longer name or ID",
                     several.len()
                 );
-                let failure = Failure::new(Exit::NotFound, message);
-                Err(several
-                    .iter()
-                    .fold(failure, |failure, bundle| failure.detail(describe(bundle)))
-                    .into())
+                let candidates = several.iter().map(|bundle| describe(bundle));
+                Err(Failure::new(Exit::NotFound, message).details(candidates).into())
             }
         }
     }

@@ -40,11 +40,9 @@ impl Error {
 
         let exit = match &error {
             ClientError::Unreachable { tried } if tried.len() != 1 => {
-                let reasons = tried
-                    .iter()
-                    .map(|attempt| sanitize(&format!("{}: {}", attempt.url, attempt.reason)));
-                let failure = Failure::new(Exit::Unreachable, "no node responds");
-                return reasons.fold(failure, Failure::detail);
+                let reasons =
+                    tried.iter().map(|attempt| format!("{}: {}", attempt.url, attempt.reason));
+                return Failure::new(Exit::Unreachable, "no node responds").details(reasons);
             }
             ClientError::Status { status, phrase, code, body, url } => {
                 return status_failure(*status, phrase, code, body, url);
@@ -103,7 +101,7 @@ fn status_failure(status: u16, phrase: &str, code: &str, body: &str, url: &str) 
         None => summary,
     };
 
-    let failure = lines.fold(Failure::new(exit, message), Failure::detail);
+    let failure = Failure::new(exit, message).details(lines);
     match (status, code) {
         (401, _) | (_, "https") => failure
             .hint("Log in: conduct login")

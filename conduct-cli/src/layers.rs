@@ -251,10 +251,7 @@ pub(crate) async fn unpack(
                 let message = format!(
                     "{label}: could not prepare the new image, so the old release keeps running"
                 );
-                let details = state.failures.iter().map(|message| sanitize(message));
-                return Err(details
-                    .fold(Failure::new(Exit::Failed, message), Failure::detail)
-                    .into());
+                return Err(Failure::new(Exit::Failed, message).details(&state.failures).into());
             }
             if !state.busy.is_empty() {
                 let hosts = state.busy.join(", ");

@@ -353,12 +353,7 @@ pub(crate) async fn failure(
             let failure = Failure::unfinished(format_args!(
                 "the rollout of {service} has not finished: {message}"
             ));
-            Ok(rollout
-                .problem
-                .iter()
-                .map(|problem| sanitize(problem))
-                .fold(failure, Failure::detail)
-                .hint(continue_hint(rollout, session)))
+            Ok(failure.details(&rollout.problem).hint(continue_hint(rollout, session)))
         }
     }
 }

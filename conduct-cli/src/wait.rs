@@ -232,7 +232,7 @@ pub(crate) async fn failure_with_logs(
     lines.dedup();
 
     let logs = session.command_for("logs", id).await? + " --previous";
-    let failure = lines.iter().fold(Failure::new(Exit::Failed, sanitize(message)), Failure::detail);
+    let failure = Failure::new(Exit::Failed, sanitize(message)).details(lines);
     Ok(failure.hint(format_args!("Full logs: {logs}")))
 }
 

@@ -287,11 +287,8 @@ impl Deployment {
                     sanitize(old.name())
                 ),
             );
-            let failure = old_releases
-                .iter()
-                .map(|release| session.id(&release.bundle_id))
-                .fold(failure, Failure::detail);
             return Err(failure
+                .details(old_releases.iter().map(|release| session.id(&release.bundle_id)))
                 .hint("Choose one with --replace BUNDLE or --target-tag TAG.")
                 .into());
         }

@@ -269,9 +269,8 @@ pub(super) async fn follow_scale(
         // The cause is a volume or a quota, not node capacity.
         WaitStatus::NoCapacity(reason) if reason.nodes.is_empty() && !reason.waits.is_empty() => {
             let text = format!("{ready} of {scale} ready. {} cannot start:", reason.unplaceable);
-            let details =
-                reason.waits.last().into_iter().flat_map(|reason| reason.split(". ")).map(sanitize);
-            details.fold(unfinished(text), Failure::detail).hint("The request remains in effect.")
+            let details = reason.waits.last().into_iter().flat_map(|reason| reason.split(". "));
+            unfinished(text).details(details).hint("The request remains in effect.")
         }
         WaitStatus::NoCapacity(reason) => {
             let text = format!(
@@ -279,10 +278,7 @@ pub(super) async fn follow_scale(
                 reason.unplaceable
             );
             let hint = format!("They will start when capacity is available. Details: {details}");
-            placement_failures(&reason)
-                .into_iter()
-                .fold(unfinished(text), Failure::detail)
-                .hint(hint)
+            unfinished(text).details(placement_failures(&reason)).hint(hint)
         }
         WaitStatus::Timeout => {
             let elapsed = format_seconds(outcome.elapsed);

@@ -470,10 +470,10 @@ impl<'a> ImageBuilder<'a> {
 
         let output = fs::read(&log).or_fail(Exit::Failed, context)?;
         let output = String::from_utf8_lossy(&output);
-        let lines: Vec<String> = output.lines().rev().take(LOG_TAIL_LINES).map(sanitize).collect();
+        let lines: Vec<&str> = output.lines().rev().take(LOG_TAIL_LINES).collect();
         let failure =
             Failure::new(Exit::Failed, format!("{context}: {program} failed with {status}"));
-        Err(lines.iter().rev().fold(failure, Failure::detail))
+        Err(failure.details(lines.iter().rev()))
     }
 }
 

@@ -231,10 +231,7 @@ pub(super) async fn check_volumes(
 
     problems.dedup();
     let Some((first, others)) = problems.split_first() else { return Ok(()) };
-    let failure = others
-        .iter()
-        .map(|problem| sanitize(problem))
-        .fold(Failure::new(exit, sanitize(first)), Failure::detail);
+    let failure = Failure::new(exit, sanitize(first)).details(others);
     Err(hints.iter().map(|hint| sanitize(hint)).fold(failure, Failure::hint).into())
 }
 

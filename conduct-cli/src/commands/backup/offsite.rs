@@ -150,8 +150,5 @@ fn report(backup: &OffsiteBackup, session: &mut Session<'_>) -> Result<(), Failu
 
     let failure = Failure::new(Exit::Failed, "the off-site backup is incomplete:");
     let retry = session.command("backup now --verify");
-    Err(problems
-        .iter()
-        .fold(failure, Failure::detail)
-        .hint(format_args!("Fix the cause, then run: {retry}")))
+    Err(failure.details(problems).hint(format_args!("Fix the cause, then run: {retry}")))
 }

@@ -85,11 +85,10 @@ async fn verify(session: &mut Session<'_>) -> Result<Exit, Error> {
     if !report.problems.is_empty() {
         session.show("", &json!(report))?;
         let failure = Failure::new(Exit::Failed, format!("the audit log on {host} has problems"));
-        let failure =
-            report.problems.iter().map(|problem| sanitize(problem)).fold(failure, Failure::detail);
+
         let hint =
             "Move any altered file out of the state directory, and the node will fetch a new copy.";
-        return Err(failure.hint(hint).into());
+        return Err(failure.details(&report.problems).hint(hint).into());
     }
 
     let comparison = match report.compared_with.as_slice() {

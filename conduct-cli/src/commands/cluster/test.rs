@@ -368,7 +368,7 @@ impl ClusterTest<'_> {
         self.links.clone_from(&report.links);
         if check::is_broken(&report) {
             let failure = Failure::new(Exit::Failed, "containers cannot reach all nodes");
-            return Err(check::problems(&report).into_iter().fold(failure, Failure::detail).into());
+            return Err(failure.details(check::problems(&report)).into());
         }
 
         let relayed = report.links.iter().filter(|link| link.via.is_some()).count();

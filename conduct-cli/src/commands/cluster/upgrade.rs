@@ -143,10 +143,9 @@ async fn wait_for_healthy_nodes(
         if Instant::now() > deadline || nodes.iter().any(is_down) {
             let failure =
                 Failure::new(Exit::Rejected, format_args!("{error_prefix}: a node is not healthy"));
-            let failure =
-                problems.iter().map(|problem| sanitize(problem)).fold(failure, Failure::detail);
             let others = session.command("cluster upgrade NODE…");
             return Err(failure
+                .details(&problems)
                 .hint(format_args!("Repair it, or upgrade only the others: {others}"))
                 .hint(
                     "While a voter is unavailable, upgrading another one can interrupt the \
@@ -220,9 +219,8 @@ async fn upgrade_node(
             let message = format!("{host} is not healthy after {limit} s: {problem}");
             let rollback = session
                 .command(&format!("cluster upgrade {host} {}", rollback_options(args, &accepted)));
-            return Err(failure
-                .iter()
-                .fold(Failure::new(Exit::Timeout, message), Failure::detail)
+            return Err(Failure::new(Exit::Timeout, message)
+                .details(&failure)
                 .hint("Check its log: journalctl -u conductd")
                 .hint(format_args!("To roll back if it starts with the new version: {rollback}"))
                 .into());

@@ -78,7 +78,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         );
         let has_volumes = left.reasons.iter().any(|reason| reason.contains("its volume"));
         let reasons = left.reasons.into_iter().chain(unmoved);
-        let mut failure = reasons.fold(Failure::unfinished(message), Failure::detail);
+        let mut failure = Failure::unfinished(message).details(reasons);
         let drain = session.command(&format!("node drain {host}"));
         if has_volumes && !args.move_volumes {
             failure = failure.hint(format_args!("Move the volumes too: {drain} --move-volumes"));
@@ -164,10 +164,7 @@ pub(crate) async fn find_node(session: &mut Session<'_>, reference: &str) -> Res
         several => {
             let message = format!("{reference} matches {} nodes; specify a key", several.len());
             let failure = Failure::new(Exit::NotFound, message);
-            Err(several
-                .iter()
-                .fold(failure, |failure, agent| failure.detail(sanitize(node_id(agent))))
-                .into())
+            Err(failure.details(several.iter().map(|agent| node_id(agent))).into())
         }
     }
 }

@@ -225,8 +225,7 @@ async fn reboot(
         let limit = args.wait_timeout;
         if started_at.elapsed() >= Duration::from_secs(limit.into()) {
             let message = format!("the reboot of {host} did not finish within {limit} s");
-            let reasons = pending.iter().map(|reason| sanitize(reason));
-            return Err(reasons.fold(Failure::new(Exit::Timeout, message), Failure::detail).into());
+            return Err(Failure::new(Exit::Timeout, message).details(&pending).into());
         }
         if let Some(reason) = pending.first() {
             session.output.status(sanitize(reason));

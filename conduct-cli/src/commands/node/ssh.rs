@@ -172,11 +172,11 @@ pub(super) fn ssh(
     }
 
     let last = lines[lines.len().saturating_sub(STDERR_TAIL_LINES)..].iter();
-    let last = last.map(|line| sanitize(line.trim_start_matches("error: ")));
+    let last = last.map(|line| line.trim_start_matches("error: "));
     Err(match status.code() {
-        Some(255) => last
-            .fold(Failure::new(Exit::Unreachable, context), Failure::detail)
+        Some(255) => Failure::new(Exit::Unreachable, context)
+            .details(last)
             .hint(format_args!("Make sure that you can connect: ssh {}", sanitize(destination))),
-        _ => last.fold(Failure::new(Exit::Failed, context), Failure::detail),
+        _ => Failure::new(Exit::Failed, context).details(last),
     })
 }

@@ -83,6 +83,13 @@ impl Failure {
         self
     }
 
+    /// Adds a detail for each of `lines`, which can be untrusted text.
+    #[must_use]
+    pub fn details(mut self, lines: impl IntoIterator<Item: AsRef<str>>) -> Failure {
+        self.details.extend(lines.into_iter().map(|line| sanitize(line.as_ref())));
+        self
+    }
+
     /// Adds a hint that tells the user what to do next.
     #[must_use]
     pub fn hint(mut self, line: impl Display) -> Failure {
@@ -112,6 +119,18 @@ impl<T, E: Into<anyhow::Error>> OrFail<T> for Result<T, E> {
     fn or_fail(self, exit: Exit, attempt: impl Display) -> Result<T, Failure> {
         self.map_err(|error| Failure::new(exit, format_args!("{attempt}: {:#}", error.into())))
     }
+}
+
+/// Makes untrusted text from bundles or peers safe to print on one terminal line, by replacing
+/// control and bidirectional formatting characters.
+pub fn sanitize(text: &str) -> String {
+    let is_bidi_control = |c| matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' | '\u{2028}' | '\u{2029}');
+    let replace = |c: char| match c {
+        '\t' => ' ',
+        c if c.is_control() || is_bidi_control(c) => '\u{fffd}',
+        c => c,
+    };
+    text.chars().map(replace).collect()
 }
 
 /// Removes redundant OS error codes, such as the suffix of

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 use console::Term;
 use serde_json::json;
 
-use crate::terminal::errors::{Exit, Failure};
+use crate::terminal::errors::{Exit, Failure, sanitize};
 
 /// How long an operation must run before a progress bar appears.
 const PROGRESS_DELAY: Duration = Duration::from_secs(1);
@@ -382,18 +382,6 @@ fn wrap_line(line: &str, last_column: usize, screen: Option<usize>) -> String {
 
     text.extend(rest);
     text + "\n"
-}
-
-/// Makes untrusted text from bundles or peers safe to print on one terminal line, by replacing
-/// control and bidirectional formatting characters.
-pub fn sanitize(text: &str) -> String {
-    let is_bidi_control = |c| matches!(c, '\u{200e}' | '\u{200f}' | '\u{202a}'..='\u{202e}' | '\u{2066}'..='\u{2069}' | '\u{2028}' | '\u{2029}');
-    let replace = |c: char| match c {
-        '\t' => ' ',
-        c if c.is_control() || is_bidi_control(c) => '\u{fffd}',
-        c => c,
-    };
-    text.chars().map(replace).collect()
 }
 
 /// Formats a byte count in decimal units, such as `31.2 MB`.
