@@ -229,6 +229,6 @@ pub(crate) async fn remove(project: &str, session: &mut Session<'_>) -> Result<E
         session.output.status(format_args!("{project}: removing"));
         sleep(POLL_INTERVAL).await;
     }
-    session.show(if session.output.quiet { "" } else { &text }, &json!({"id": project}))?;
+    session.report(&text, &json!({"id": project}))?;
     Ok(Exit::Done)
 }

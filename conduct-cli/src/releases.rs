@@ -100,7 +100,7 @@ pub(crate) async fn change(
         Err(error) => return Err(error.into()),
         Ok(release) if wait.no_wait => {
             let text = format!("Release {} of {} was accepted.\n", release.number, sanitize(name));
-            session.show(if session.output.quiet { "" } else { &text }, &json!(release))?;
+            session.report(&text, &json!(release))?;
             return Ok(Exit::Done);
         }
         Ok(release) => {
@@ -127,9 +127,9 @@ pub(crate) async fn change(
                 state => format!("{name}: {state}\n"),
             }
         });
-    let text: String = if session.output.quiet { String::new() } else { lines.collect() };
+    let text: String = lines.collect();
     let release = project.releases.iter().find(|release| Some(&release.id) == id.as_ref());
-    session.show(&text, &json!(release))?;
+    session.report(&text, &json!(release))?;
     Ok(Exit::Done)
 }
 

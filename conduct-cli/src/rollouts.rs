@@ -227,7 +227,7 @@ impl FollowOptions {
             }
         };
 
-        session.show(if session.output.quiet { "" } else { &text }, &json!(rollout))?;
+        session.report(&text, &json!(rollout))?;
         if let Some((purpose, action)) = next {
             session.hint(format_args!(
                 "{purpose}: {}",

@@ -375,7 +375,12 @@ impl<'o> Session<'o> {
         message: impl std::fmt::Display,
     ) -> Result<(), Failure> {
         let text = format!("{}\n", sanitize(&message.to_string()));
-        self.show(if self.output.quiet { "" } else { &text }, &serde_json::json!({"id": id}))
+        self.report(&text, &serde_json::json!({"id": id}))
+    }
+
+    /// Like [`Session::show`], but for the outcome of a change, whose text `--quiet` omits.
+    pub(crate) fn report(&mut self, text: &str, document: &Value) -> Result<(), Failure> {
+        self.show(if self.output.quiet { "" } else { text }, document)
     }
 
     /// Converts an error to a user-facing failure. If no node is reachable, adds hints on starting

@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 
 use crate::errors::Error;
 use crate::session::{Session, unknown_context};
-use crate::{Exit, Failure, OrFail as _, Table, sanitize};
+use crate::{Exit, Failure, OrFail as _, Table};
 
 /// Switch between clusters
 #[derive(Debug, clap::Args)]
@@ -34,11 +34,11 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
                 return Err(unknown_context(name).into());
             }
             save_contexts(session, &contexts)?;
-            print_result(session, name, "Switched to")?;
+            session.report_done(name, format_args!("Switched to {name}."))?;
         }
         Action::Remove { name } => {
             remove(session, name)?;
-            print_result(session, name, "Removed the credentials for")?;
+            session.report_done(name, format_args!("Removed the credentials for {name}."))?;
         }
     }
     Ok(Exit::Done)
@@ -54,11 +54,6 @@ fn list(session: &mut Session<'_>) -> Result<(), Failure> {
     }
     let document = |(name, context): (&str, &Context)| json!({"id": name, "isCurrent": current == Some(name), "hosts": context.hosts});
     session.show(&table.text(), &contexts.iter().map(document).collect::<Value>())
-}
-
-fn print_result(session: &mut Session<'_>, name: &str, action: &str) -> Result<(), Failure> {
-    let text = format!("{action} {}.\n", sanitize(name));
-    session.show(if session.output.quiet { "" } else { &text }, &json!({"id": name}))
 }
 
 pub(super) fn remove(session: &Session<'_>, name: &str) -> Result<(), Failure> {

@@ -392,12 +392,8 @@ impl Deployment {
             return self.rollout.roll_out(None, new, session).await;
         }
 
-        let text = if session.output.quiet {
-            String::new()
-        } else {
-            format!("{name} {} is already running.\n", session.id(new))
-        };
-        session.show(
+        let text = format!("{name} {} is already running.\n", session.id(new));
+        session.report(
             &text,
             &json!({"service": same.name(), "old": new, "new": new, "state": "unchanged"}),
         )?;

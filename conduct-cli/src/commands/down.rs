@@ -180,11 +180,10 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     }
 
     let text = match deployed {
-        _ if session.output.quiet => String::new(),
         None => format!("The cluster has no project {project}.\n"),
         Some(_) => format!("{project} is down.\n"),
     };
-    session.show(&text, &json!(documents))?;
+    session.report(&text, &json!(documents))?;
     Ok(Exit::Done)
 }
 

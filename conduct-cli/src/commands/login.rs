@@ -87,7 +87,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         "role": access.role,
         "scopes": access.scopes,
     });
-    session.show(if session.output.quiet { "" } else { &text }, &document)?;
+    session.report(&text, &document)?;
     Ok(Exit::Done)
 }
 

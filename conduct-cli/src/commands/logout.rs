@@ -1,11 +1,9 @@
 //! `conduct logout`: logs out of the current cluster.
 
-use serde_json::json;
-
 use super::context::remove;
 use crate::errors::Error;
 use crate::session::Session;
-use crate::{Exit, Failure, sanitize};
+use crate::{Exit, Failure};
 
 /// Log out of the current cluster
 #[derive(Debug, clap::Args)]
@@ -21,8 +19,7 @@ pub(crate) async fn run(_: &Args, session: &mut Session<'_>) -> Result<Exit, Err
     };
 
     remove(session, &name)?;
-    let text = format!("Logged out of {}.\n", sanitize(&name));
-    session.show(if session.output.quiet { "" } else { &text }, &json!({"id": name}))?;
+    session.report_done(&name, format_args!("Logged out of {name}."))?;
     session.hint("The token stays valid until it expires or is revoked: conduct token remove NAME");
     Ok(Exit::Done)
 }

@@ -71,7 +71,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         }
     }
     let text = format!("{subject} {text} release {to}.\n");
-    session.show(if session.output.quiet { "" } else { &text }, &document)?;
+    session.report(&text, &document)?;
     Ok(Exit::Done)
 }
 

@@ -219,9 +219,8 @@ pub(super) async fn follow_scale(
     };
 
     if options.no_wait {
-        let text =
-            if session.output.quiet { String::new() } else { format!("{headline} requested\n") };
-        session.show(&text, &to_json(accepted, before.name(), scale, None))?;
+        let text = format!("{headline} requested\n");
+        session.report(&text, &to_json(accepted, before.name(), scale, None))?;
         return Ok(Exit::Done);
     }
 

@@ -57,8 +57,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         Action::Remove { name } => {
             let client = session.client()?;
             session.request(client.delete(paths::TOKEN, name)).await?;
-            let text = format!("Revoked the token for {}.\n", sanitize(name));
-            session.show(if session.output.quiet { "" } else { &text }, &json!({"id": name}))?;
+            session.report_done(name, format_args!("Revoked the token for {name}."))?;
         }
     }
     Ok(Exit::Done)

@@ -248,7 +248,7 @@ async fn deploy(
 
     if args.no_wait {
         let text = format!("Release {} of {} was accepted.\n", release.number, project.name);
-        session.show(if session.output.quiet { "" } else { &text }, &json!(release))?;
+        session.report(&text, &json!(release))?;
         let history = session.command_in(&project.name, "history").await;
         session.hint(format_args!("Check its progress: {history}"));
         return Ok(Exit::Done);
@@ -825,8 +825,7 @@ async fn print_summary(
         }));
     }
 
-    let text = if session.output.quiet { String::new() } else { table.text() };
-    session.show(&text, &json!(documents))?;
+    session.report(&table.text(), &json!(documents))?;
     if let Some(name) = unreachable {
         let message =
             format!("{name} is deployed, but one of its ports is in use by another process");

@@ -229,7 +229,7 @@ async fn back_up(
             "isEncrypted": is_encrypted,
             "hasCa": has_ca,
         });
-        session.show(if session.output.quiet { "" } else { &text }, &document)?;
+        session.report(&text, &document)?;
     }
 
     if !is_current || !has_all_entries {
@@ -345,7 +345,7 @@ async fn verify(
         "hasCa": has_ca,
     });
     let text = format!("{name} is intact and {age} old: {summary}.\n");
-    session.show(if session.output.quiet { "" } else { &text }, &document)?;
+    session.report(&text, &document)?;
 
     if !has_secrets && !state.secrets.is_empty() {
         let secrets = pluralize(state.secrets.len(), "secret is", "secrets are");

@@ -143,7 +143,7 @@ fn report(backup: &OffsiteBackup, session: &mut Session<'_>) -> Result<(), Failu
 
     let location = sanitize(backup.location.as_deref().unwrap_or_default());
     let text = format!("Destination: {location}\n{}", table.text());
-    session.show(if session.output.quiet { "" } else { &text }, &json!(backup))?;
+    session.report(&text, &json!(backup))?;
     if problems.is_empty() {
         return Ok(());
     }

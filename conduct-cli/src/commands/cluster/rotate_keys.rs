@@ -69,7 +69,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     } else {
         "The cluster is rotating its keys.\n".to_owned()
     };
-    session.show(if session.output.quiet { "" } else { &text }, &json!(keys))?;
+    session.report(&text, &json!(keys))?;
 
     for node in keys.nodes.iter().filter(|node| node.is_down) {
         session.hint(format_args!(

@@ -156,7 +156,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         "links": test.links,
     });
 
-    let shown = session.show(if session.output.quiet { "" } else { &text }, &document);
+    let shown = session.report(&text, &document);
     failures.extend(shown.err());
     failures.iter().for_each(|failure| session.output.failure(failure));
     Ok(failures.first().map_or(Exit::Done, |failure| failure.exit))

@@ -88,8 +88,7 @@ pub(super) async fn run(args: &Args, session: &mut Session<'_>) -> Result<(), Er
         client.get(paths::ACME).await?
     };
 
-    let text = if session.output.quiet { String::new() } else { render_settings(&settings) };
-    Ok(session.show(&text, &json!(settings))?)
+    Ok(session.report(&render_settings(&settings), &json!(settings))?)
 }
 
 fn merge_settings(args: &Args, before: AcmeSettings) -> Result<AcmeSettings, Failure> {

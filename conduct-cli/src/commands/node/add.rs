@@ -147,7 +147,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     let elapsed = format_seconds(started_at.elapsed());
     let text = format!("Added {added} in {elapsed}.\n");
     let document: Value = new.iter().map(|machine| json!({"id": machine.destination})).collect();
-    session.show(if session.output.quiet { "" } else { &text }, &document)?;
+    session.report(&text, &document)?;
     session.hint("List the nodes: conduct node list");
     Ok(Exit::Done)
 }

@@ -68,7 +68,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         "left": remaining.as_ref().map(|left| left.instances),
         "tookMs": remaining.as_ref().map(|_| elapsed.as_millis() as u64),
     });
-    session.show(if session.output.quiet { "" } else { &text }, &document)?;
+    session.report(&text, &document)?;
 
     if let Some(left) = remaining.filter(|_| is_reached == Some(false)) {
         let instances = pluralize(left.instances, "instance", "instances");

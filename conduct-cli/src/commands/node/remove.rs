@@ -42,7 +42,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
 
     let text = format!("Removed {name}. Its key is revoked on all nodes.\n");
     let document = json!({"id": node, "requestId": response.request_id});
-    session.show(if session.output.quiet { "" } else { &text }, &document)?;
+    session.report(&text, &document)?;
 
     // The node is already removed, so an error here must not fail the command.
     if client.keys().await.map_or(true, |keys| keys.is_exposed) {

@@ -23,6 +23,6 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     session.request(client.delete(paths::DRAIN, node_id(&node))).await?;
     let text = format!("{} accepts instances again.\n", sanitize(node.host()));
     let document = json!({"id": node.key, "host": node.host()});
-    session.show(if session.output.quiet { "" } else { &text }, &document)?;
+    session.report(&text, &document)?;
     Ok(Exit::Done)
 }

@@ -51,7 +51,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
 
     let text = format!("Logged in to {registry} as {user}.\n");
     let document = json!({"id": registry, "username": args.username});
-    session.show(if session.output.quiet { "" } else { &text }, &document)?;
+    session.report(&text, &document)?;
     if store.helper(registry).is_none() {
         let path = store.path().display();
         session.hint(format_args!("The password is stored unencrypted in {path}."));

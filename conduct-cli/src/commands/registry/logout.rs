@@ -2,7 +2,6 @@
 
 use conduct_client::CredentialStore;
 use conduct_client::registry::DOCKER_HUB;
-use serde_json::json;
 
 use crate::errors::Error;
 use crate::session::Session;
@@ -25,7 +24,6 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         let message = format!("{} has no credentials for {registry}", store.path().display());
         return Err(Failure::new(Exit::NotFound, message).into());
     }
-    let text = format!("Logged out of {registry}.\n");
-    session.show(if session.output.quiet { "" } else { &text }, &json!({"id": registry}))?;
+    session.report_done(registry, format_args!("Logged out of {registry}."))?;
     Ok(Exit::Done)
 }

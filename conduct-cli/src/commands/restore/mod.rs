@@ -414,7 +414,7 @@ fn show_plan(
     };
     let changes: Vec<Value> = rows.iter().map(change).collect();
     let document = json!({"takenAt": desired.taken_at, "changes": changes});
-    session.show(if session.output.quiet { "" } else { &text }, &document)
+    session.report(&text, &document)
 }
 
 /// Returns the kind and name under which the plan lists an item. Records that users do not manage

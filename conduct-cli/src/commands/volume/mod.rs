@@ -237,8 +237,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
 
     let mut document = json!(outcome.volume);
     document["pauseMs"] = json!(outcome.downtime.map(|duration| duration.as_millis() as u64));
-    let text = if session.output.quiet { String::new() } else { format!("{}\n", outcome.text) };
-    session.show(&text, &document)?;
+    session.report(&format!("{}\n", outcome.text), &document)?;
     if let Some(copy) = replaced.filter(|copy| outcome.volume.other_copies.contains(copy)) {
         let remove =
             session.command(&format!("volume remove {} --copy {}", outcome.volume.id, copy.epoch));
