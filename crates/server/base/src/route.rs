@@ -80,10 +80,17 @@ impl Route {
         role: Option<Role>,
         method: &'static str,
         path: &'static str,
-        handler: MethodRouter<App>,
+        handler: BoxedHandler,
         describe: fn(&mut Operation),
         purpose: &str,
     ) -> Route {
+        let handler = match method {
+            "GET" => routing::get(handler),
+            "PUT" => routing::put(handler),
+            "POST" => routing::post(handler),
+            "DELETE" => routing::delete(handler),
+            _ => routing::any(handler),
+        };
         let mut route = Route {
             role,
             method,
@@ -135,14 +142,7 @@ impl Route {
         H: Handler<T, App> + Signature<A>,
         T: 'static,
     {
-        Route::new(
-            role.into(),
-            "GET",
-            path,
-            routing::get(BoxedHandler::new(handler)),
-            H::describe,
-            purpose,
-        )
+        Route::new(role.into(), "GET", path, BoxedHandler::new(handler), H::describe, purpose)
     }
 
     pub fn put<H, T, A>(
@@ -155,14 +155,7 @@ impl Route {
         H: Handler<T, App> + Signature<A>,
         T: 'static,
     {
-        Route::new(
-            role.into(),
-            "PUT",
-            path,
-            routing::put(BoxedHandler::new(handler)),
-            H::describe,
-            purpose,
-        )
+        Route::new(role.into(), "PUT", path, BoxedHandler::new(handler), H::describe, purpose)
     }
 
     pub fn post<H, T, A>(
@@ -175,14 +168,7 @@ impl Route {
         H: Handler<T, App> + Signature<A>,
         T: 'static,
     {
-        Route::new(
-            role.into(),
-            "POST",
-            path,
-            routing::post(BoxedHandler::new(handler)),
-            H::describe,
-            purpose,
-        )
+        Route::new(role.into(), "POST", path, BoxedHandler::new(handler), H::describe, purpose)
     }
 
     pub fn delete<H, T, A>(
@@ -195,14 +181,7 @@ impl Route {
         H: Handler<T, App> + Signature<A>,
         T: 'static,
     {
-        Route::new(
-            role.into(),
-            "DELETE",
-            path,
-            routing::delete(BoxedHandler::new(handler)),
-            H::describe,
-            purpose,
-        )
+        Route::new(role.into(), "DELETE", path, BoxedHandler::new(handler), H::describe, purpose)
     }
 
     /// Creates a route that matches every HTTP method and does not buffer the body.
@@ -216,15 +195,8 @@ impl Route {
         H: Handler<T, App> + Signature<A>,
         T: 'static,
     {
-        Route::new(
-            role.into(),
-            "ANY",
-            path,
-            routing::any(BoxedHandler::new(handler)),
-            H::describe,
-            purpose,
-        )
-        .upload()
+        Route::new(role.into(), "ANY", path, BoxedHandler::new(handler), H::describe, purpose)
+            .upload()
     }
 
     /// Lets the handler stream the request body. By default, the whole body is buffered first.
