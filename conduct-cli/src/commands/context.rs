@@ -65,7 +65,7 @@ pub(super) fn remove(session: &Session<'_>, name: &str) -> Result<(), Failure> {
     }
 }
 
-fn save_contexts(session: &Session<'_>, contexts: &Contexts) -> Result<(), Failure> {
+pub(super) fn save_contexts(session: &Session<'_>, contexts: &Contexts) -> Result<(), Failure> {
     let dir = session.settings_directory();
     contexts
         .write(&dir)

@@ -11,6 +11,7 @@ use conduct_model::Digest;
 use serde_json::json;
 use tokio::net::TcpListener;
 
+use crate::commands::context::save_contexts;
 use crate::errors::Error;
 use crate::session::{Session, env_var};
 use crate::{Exit, Failure, OrFail as _, sanitize};
@@ -74,11 +75,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
 
     let mut contexts = session.contexts()?;
     contexts.add(&name, context);
-    let dir = session.settings_directory();
-    contexts.write(&dir).or_fail(
-        Exit::Failed,
-        format_args!("could not store the credentials in {}", dir.display()),
-    )?;
+    save_contexts(session, &contexts)?;
 
     let text = format!("Logged in to {} as {}.\n", sanitize(&name), describe_access(&access));
     let document = json!({

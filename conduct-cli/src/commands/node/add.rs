@@ -10,6 +10,7 @@ use conduct_client::Context;
 use serde_json::{Value, json};
 
 use super::ssh::{CONTROL_PORT, Machine, run_parallel, ssh};
+use crate::commands::context::save_contexts;
 use crate::errors::Error;
 use crate::session::{Session, env_var, unknown_context};
 use crate::shell::quote;
@@ -365,11 +366,7 @@ fn create_cluster(
         name += "-new";
     }
     contexts.add(&name, context);
-    let dir = session.settings_directory();
-    contexts.write(&dir).or_fail(
-        Exit::Failed,
-        format_args!("could not store the credentials in {}", dir.display()),
-    )?;
+    save_contexts(session, &contexts)?;
     session.output.note(format_args!("Logged in to {} as admin.", sanitize(&name)));
     Ok(())
 }
