@@ -60,40 +60,25 @@ pub(super) async fn resolve_subject(
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
     let time = |at: &Timestamp| times::clock(&at.to_string(), args.utc);
-    let row = |release: &ProjectRelease, summary: String| {
-        let commit = release.commit.clone().unwrap_or_default();
-        [
-            release.number.to_string(),
-            time(&release.started_at),
-            release.by.clone(),
-            commit,
-            summary,
-            release.message.clone(),
-        ]
+    let list = |project: Project, describe: &dyn Fn(&ProjectRelease) -> Option<String>| {
+        let mut table = Table::new(&["RELEASE", "TIME", "BY", "COMMIT", "CHANGES", "RESULT"]);
+        let mut releases = Vec::new();
+        for release in project.releases {
+            let Some(changes) = describe(&release) else { continue };
+            let number = release.number.to_string();
+            let started = time(&release.started_at);
+            let commit = release.commit.clone().unwrap_or_default();
+            table.row([&number, &started, &release.by, &commit, &changes, &release.message]);
+            releases.push(release);
+        }
+        (table, json!(releases))
     };
 
     let (table, document) = match resolve_subject(args.service.as_ref(), session).await? {
-        Subject::Project(project) => {
-            let mut table = Table::new(&["RELEASE", "TIME", "BY", "COMMIT", "CHANGES", "RESULT"]);
-            project
-                .releases
-                .iter()
-                .for_each(|release| table.row(row(release, describe_changes(release))));
-            (table, json!(project.releases))
-        }
-        Subject::Service(project, name) => {
-            let mut table = Table::new(&["RELEASE", "TIME", "BY", "COMMIT", "CHANGES", "RESULT"]);
-            let mut releases = Vec::new();
-            for release in &project.releases {
-                let service = release.services.iter().find(|service| service.name == name);
-                if let Some(change) = service.and_then(|service| describe_service(release, service))
-                {
-                    table.row(row(release, change));
-                    releases.push(release);
-                }
-            }
-            (table, json!(releases))
-        }
+        Subject::Project(project) => list(project, &|release| Some(describe_changes(release))),
+        Subject::Service(project, name) => list(project, &|release| {
+            describe_service(release, release.services.iter().find(|service| service.name == name)?)
+        }),
         Subject::Standalone(name) => {
             let rollouts = service_rollouts(&name, session).await?;
             let mut table = Table::new(&["TIME", "BY", "RELEASE", "TAG", "RESULT"]);
