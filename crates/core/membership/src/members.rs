@@ -2,10 +2,9 @@
 
 use std::net::{IpAddr, SocketAddr};
 
-use conduct_model::{Generation, NodeKey, SortedMap, SortedSet, Time, TimeSpan};
+use conduct_model::{Generation, NodeKey, SortedMap, SortedSet, Time, TimeSpan, mix};
 
 use crate::messages::{Claim, MemberRecord, ShortKey, State};
-use crate::random::mix;
 
 /// Maximum number of members in a cluster.
 pub(crate) const MEMBERS_MAX: usize = 8_192;

@@ -8,11 +8,11 @@
 
 use std::collections::VecDeque;
 
-use conduct_model::{NodeKey, SortedMap, SortedSet, Time, TimeSpan};
+use conduct_model::{NodeKey, SortedMap, SortedSet, Time, TimeSpan, mix};
 
 use crate::members::{MEMBERS_MAX, Member, Members};
 use crate::messages::{ShortKey, Update};
-use crate::random::{Random, mix};
+use crate::random::Random;
 use crate::timing::Timing;
 
 /// Number of members that a node selects to probe regularly, in addition to the voters.

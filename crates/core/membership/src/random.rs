@@ -1,14 +1,6 @@
 //! Deterministic, platform-independent random numbers and hashing.
 
-use conduct_model::TimeSpan;
-
-/// Mixes the bits of `number` with the SplitMix64 finalizer.
-pub(crate) fn mix(number: u64) -> u64 {
-    let mut z = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    z = (z ^ (z >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    z = (z ^ (z >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    z ^ (z >> 31)
-}
+use conduct_model::{TimeSpan, mix};
 
 /// A seeded pseudorandom number generator, which keeps decisions reproducible. Suitable for
 /// spreading load, but not cryptographically secure.

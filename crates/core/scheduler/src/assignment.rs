@@ -12,7 +12,7 @@ use conduct_model::runtime::{ComponentKind, Hardware, SyncState};
 use conduct_model::{
     BundleId, Constraint, Digest, InstanceId, NodeKey, Replica, RequestCounts, RequestId,
     Resources, Restart, Roles, RolloutPlan, SecretName, SortedMap, SortedSet, Spread, Strategy,
-    System, TimeSpan, VolumeEpoch, VolumeId, VolumeName, VolumeUse, WallTime,
+    System, TimeSpan, VolumeEpoch, VolumeId, VolumeName, VolumeUse, WallTime, mix,
 };
 use serde::{Deserialize, Serialize};
 
@@ -1613,15 +1613,6 @@ impl Termination {
     pub(crate) fn truncated(self) -> Termination {
         Termination { cause: self.cause.truncated(), ..self }
     }
-}
-
-/// Hashes `number` with the splitmix64 finalizer. Ties are broken by hash rather than randomly, so
-/// that every node computes the same result.
-pub(crate) const fn mix(number: u64) -> u64 {
-    let number = number.wrapping_add(0x9e37_79b9_7f4a_7c15);
-    let number = (number ^ (number >> 30)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
-    let number = (number ^ (number >> 27)).wrapping_mul(0x94d0_49bb_1331_11eb);
-    number ^ (number >> 31)
 }
 
 /// A deterministic pseudorandom number generator. Different seeds produce distinct sequences.

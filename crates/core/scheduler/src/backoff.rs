@@ -1,8 +1,8 @@
 //! Restart backoff and crash loop throttling.
 
-use conduct_model::{BundleId, InstanceId, SortedMap, SortedSet, Time, TimeSpan};
+use conduct_model::{BundleId, InstanceId, SortedMap, SortedSet, Time, TimeSpan, mix};
 
-use crate::assignment::{Assignment, mix};
+use crate::assignment::Assignment;
 
 /// Returns the restart delay after the given number of consecutive failures: none after the first,
 /// then 1 s, 2 s, 4 s, up to 60 s. Adds up to 20% of jitter in either direction, so that instances

@@ -17,11 +17,11 @@ use std::sync::Arc;
 
 use conduct_model::runtime::VolumeOrder;
 use conduct_model::{
-    BundleId, NodeKey, SortedMap, SortedSet, SystemName, Time, TimeSpan, Traffic, Voters,
+    BundleId, NodeKey, SortedMap, SortedSet, SystemName, Time, TimeSpan, Traffic, Voters, mix,
 };
 use serde::{Deserialize, Serialize};
 
-use crate::assignment::{Assignment, Epoch, Version, mix, node_hash};
+use crate::assignment::{Assignment, Epoch, Version, node_hash};
 use crate::cluster_view::{Order, Updates};
 use crate::requests::LoadSample;
 

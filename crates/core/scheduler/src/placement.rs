@@ -10,12 +10,12 @@ use std::sync::Arc;
 use conduct_model::runtime::{ComponentKind, Hardware};
 use conduct_model::{
     BundleId, CopyCount, Digest, InstanceId, NodeKey, Resources, Restart, SortedMap, SortedSet,
-    Spread, VolumeName, ZONE, label,
+    Spread, VolumeName, ZONE, label, mix,
 };
 
 use crate::assignment::{
     AssignedInstance, Assignment, DesiredBundle, DesiredState, Phase, Requirements, Rollout,
-    SlotId, bundle_hash, mix,
+    SlotId, bundle_hash,
 };
 use crate::cluster_view::{
     ClosedReason, ClusterView, InstanceState, LOAD_MAX, Node, NodeStatus, Rejection,

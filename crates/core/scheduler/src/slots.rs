@@ -9,12 +9,12 @@ use std::sync::Arc;
 
 use conduct_model::{
     BundleId, Digest, InstanceId, NodeKey, Replica, Restart, SortedMap, SortedSet, SystemName,
-    Time, TimeSpan, VolumeName,
+    Time, TimeSpan, VolumeName, mix,
 };
 
 use crate::assignment::{
     AssignedInstance, Assignment, BundleAssignment, DesiredState, Epoch, IdleReplica, Phase, Slot,
-    SlotContent, SlotId, StopReason, Version, VolumeFilter, bundle_hash, mix, node_hash,
+    SlotContent, SlotId, StopReason, Version, VolumeFilter, bundle_hash, node_hash,
 };
 use crate::backoff::CrashLoops;
 use crate::cluster_view::Rejection;

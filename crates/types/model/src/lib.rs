@@ -10,6 +10,7 @@ mod collections;
 mod container;
 mod descriptor;
 mod files;
+mod hash;
 mod ids;
 mod images;
 mod logs;
@@ -50,6 +51,7 @@ pub use descriptor::{
     split_display_name, to_bundle_name,
 };
 pub use files::{FileAttributes, FileEntry, FileIndex, FileKind, SyncRecord};
+pub use hash::mix;
 pub use ids::{
     BundleId, BundleIdError, Digest, DigestError, Generation, InstanceId, NodeKey, NodeKeyError,
     RequestId, RequestIdError, System, Uid,

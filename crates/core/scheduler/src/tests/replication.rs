@@ -1021,7 +1021,7 @@ impl Hasher for Fingerprint {
     }
 
     fn write_u64(&mut self, value: u64) {
-        self.0 = crate::assignment::mix(self.0 ^ value);
+        self.0 = conduct_model::mix(self.0 ^ value);
     }
 
     fn finish(&self) -> u64 {
