@@ -17,6 +17,7 @@ use conduct_api::{
 use conduct_base::app::{App, host_of};
 use conduct_base::client::{Client, Role};
 use conduct_base::error::ApiError;
+use conduct_base::members::is_down;
 use conduct_base::peer_access::PeerPermission;
 use conduct_base::peers::PeerRequest;
 use conduct_base::route::Route;
@@ -307,12 +308,6 @@ impl Rotations {
 
 fn is_done(rotation: &Rotation) -> bool {
     rotation.phase == RotationPhase::Done
-}
-
-fn is_down(view: &View, node: NodeKey) -> bool {
-    view.members
-        .get(&node)
-        .is_none_or(|member| matches!(member.status, Status::Down | Status::Left))
 }
 
 pub async fn query_participants(app: &App, view: &View) -> SortedMap<NodeKey, Participant> {

@@ -60,6 +60,11 @@ pub fn is_gone(member: &MemberView) -> bool {
     matches!(member.status, Status::Down | Status::Left)
 }
 
+/// Returns whether a node is down, has left or is unknown.
+pub fn is_down(view: &View, node: NodeKey) -> bool {
+    view.members.get(&node).is_none_or(is_gone)
+}
+
 pub const fn status_name(status: Status) -> &'static str {
     match status {
         Status::Alive => "reachable",

@@ -6,13 +6,14 @@ use std::time::{Duration, Instant};
 
 use conduct_api::{SnapshotList, SnapshotReason};
 use conduct_base::app::App;
+use conduct_base::members::is_down;
 use conduct_base::peer_access::PeerPermission;
 use conduct_base::peers::{PeerRequest, call_any_core_node};
 use conduct_base::{clock, first_voter};
 use conduct_io::tasks::supervise;
-use conduct_model::{NodeKey, SnapshotPolicy, SortedMap, Uid, VolumeCopy, VolumeId, WallTime};
+use conduct_model::{SnapshotPolicy, SortedMap, Uid, VolumeCopy, VolumeId, WallTime};
 use conduct_net::Sender;
-use conduct_node::{Command, InstanceState, Status, View};
+use conduct_node::{Command, InstanceState, Status};
 use serde::{Deserialize, Serialize};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -180,7 +181,7 @@ impl Snapshots {
         let newest = status.newest.filter(|snapshot| {
             snapshot.copy == Some(copy.epoch)
                 && (snapshot.was_in_use || started_at.is_none())
-                && snapshot.survives(|node| is_member(&view, node))
+                && snapshot.survives(|node| !is_down(&view, *node))
         });
 
         let newest = newest.map(|snapshot| snapshot.taken_at);
@@ -204,7 +205,7 @@ impl Snapshots {
         let newest = self.update_status(copy, |status| status.newest.clone());
         let is_local_only = newest.is_some_and(|snapshot| {
             snapshot.survives(|node| *node == view.node)
-                && !snapshot.survives(|node| *node != view.node && is_member(&view, node))
+                && !snapshot.survives(|node| *node != view.node && !is_down(&view, *node))
         });
         is_local_only && view.quarantine.is_none() && !view.alive_cores().is_empty()
     }
@@ -319,12 +320,6 @@ impl Snapshots {
         }
         stored.is_ok()
     }
-}
-
-fn is_member(view: &View, node: &NodeKey) -> bool {
-    view.members
-        .get(node)
-        .is_some_and(|member| !matches!(member.status, Status::Down | Status::Left))
 }
 
 /// An agent's request to record the snapshot status of one of its volumes.

@@ -2,7 +2,7 @@
 
 use conduct_api::{ReplicaStatus, VolumeLocation, VolumeReplica};
 use conduct_base::app::host_of;
-use conduct_base::members::is_gone;
+use conduct_base::members::is_down;
 use conduct_model::Volume;
 use conduct_model::runtime::{Peer, SyncState};
 use conduct_node::{CopyState, Location, SingleCopy, View, VolumeView};
@@ -18,7 +18,7 @@ pub(crate) fn location(view: &View, at: Location) -> VolumeLocation {
 /// Whether the replica is about to become the primary, or is being promoted and mounted.
 pub(crate) fn is_failing_over(view: &View, volume: &VolumeView) -> bool {
     let is_healthy = |copy: Location| {
-        view.members.get(&copy.node).is_some_and(|member| !is_gone(member))
+        !is_down(view, copy.node)
             && volume
                 .copies
                 .get(&copy)
@@ -37,7 +37,7 @@ pub(crate) fn is_failing_over(view: &View, volume: &VolumeView) -> bool {
 /// Returns the status of a volume's replica, or `None` if the volume is not replicated.
 pub fn describe_replica(view: &View, volume: &VolumeView) -> Option<VolumeReplica> {
     let replica = volume.replica()?;
-    let is_up = |at: &Location| view.members.get(&at.node).is_some_and(|member| !is_gone(member));
+    let is_up = |at: &Location| !is_down(view, at.node);
     let primary = volume.primary().filter(|_| volume.current().is_some_and(|copy| is_up(&copy)));
     let peer = primary.map(|state| state.device.peer).unwrap_or_default();
     let (status, percent) = match (replica.copy, replica.sync_state, peer) {

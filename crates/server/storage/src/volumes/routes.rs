@@ -16,7 +16,7 @@ use conduct_base::client::{Client, Role};
 use conduct_base::clock::wall;
 use conduct_base::error::ApiError;
 use conduct_base::host_access;
-use conduct_base::members::{find, is_gone};
+use conduct_base::members::{find, is_down};
 use conduct_base::openapi::List;
 use conduct_base::peer_access::PeerPermission;
 use conduct_base::peers::{ByteStream, StreamRequest};
@@ -26,7 +26,7 @@ use conduct_model::previews::is_preview;
 use conduct_model::{BundleId, SortedSet, Volume, VolumeCopy, VolumeId};
 use conduct_net::Sender;
 use conduct_node::{
-    Command, CopyState, Location, OperationKind, RemovedVolume, View, VolumeAction, VolumeFailure,
+    Command, CopyState, OperationKind, RemovedVolume, View, VolumeAction, VolumeFailure,
     VolumeRequest, VolumeView, covers,
 };
 use serde::{Deserialize, Serialize};
@@ -435,7 +435,7 @@ impl VolumeStatus {
             (None, None) if decided.awaits_restore => VolumeStatus::NotRestored,
             (None, None) => VolumeStatus::NotCreated,
             (None, Some(_)) if is_failing_over(view, volume) => VolumeStatus::FailingOver,
-            (None, Some(at)) if is_down(view, at) => VolumeStatus::NodeDown,
+            (None, Some(at)) if is_down(view, at.node) => VolumeStatus::NodeDown,
             (None, Some(at)) if !volume.copies.contains_key(&at) => VolumeStatus::Missing,
             (None, Some(_))
                 if volume.replica().is_some_and(|config| config.switchover.is_some()) =>
@@ -479,10 +479,6 @@ impl VolumeStatus {
     }
 }
 
-fn is_down(view: &View, copy: Location) -> bool {
-    view.members.get(&copy.node).is_none_or(is_gone)
-}
-
 pub fn describe(view: &View, id: &VolumeId) -> api::Volume {
     let removed = VolumeView::default();
     let volume = view.volumes.get(id).unwrap_or(&removed);
@@ -494,8 +490,9 @@ pub fn describe(view: &View, id: &VolumeId) -> api::Volume {
     let next = decided.operation.as_ref().map(|operation| operation.target);
 
     // While the current copy is lost, obsolete copies are not deleted, because one may be the last.
-    let is_lost =
-        decided.current.is_some_and(|at| is_down(view, at) || !volume.copies.contains_key(&at));
+    let is_lost = decided
+        .current
+        .is_some_and(|at| is_down(view, at.node) || !volume.copies.contains_key(&at));
     let others = volume.copies.iter().filter(|(at, state)| {
         let is_used = [decided.current, next].contains(&Some(**at)) || replica_copy == Some(**at);
         state.is_complete() && !is_used && (is_lost || !decided.obsolete.contains(&at.epoch))
