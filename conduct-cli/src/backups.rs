@@ -6,12 +6,11 @@ use std::path::{Path, PathBuf};
 
 use conduct_api::{BackupDestination, SavedState};
 use conduct_client::backup::{Backup, BackupError, Passphrase};
-use conduct_client::{ByteCounter, S3Object, download, redact_url, upload};
+use conduct_client::{ByteCounter, S3Object, download, env_var, redact_url, upload};
 use conduct_model::{SortedSet, object_kinds, split_display_name};
 
 use crate::errors::transfer_failure;
 use crate::progress::with_progress;
-use crate::session::env_var;
 use crate::sources::scheme;
 use crate::{Exit, Failure, OrFail as _, Output, pluralize, sanitize, temporary};
 

@@ -3,12 +3,13 @@
 use std::net::SocketAddr;
 
 use conduct_api::{Bundle, Project, ProjectService};
+use conduct_client::env_var;
 use conduct_model::{SortedMap, SortedSet, service_bundle_name, split_display_name};
 
 use crate::compose::{FileOptions, service_not_found};
 use crate::errors::Error;
 use crate::retry::retry;
-use crate::session::{Session, env_var};
+use crate::session::Session;
 use crate::{Exit, Failure, sanitize};
 
 /// Default port of the ingress, as set by `conduct.ingress.port`.

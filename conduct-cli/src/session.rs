@@ -10,7 +10,7 @@ use conduct_api::LoginCredentials;
 use conduct_client::terminal::is_stdout_terminal;
 use conduct_client::{
     ApiVersion, Client, ClientError, Context, Contexts, Limits, RunningSandbox, Scheme, Settings,
-    Target, machine_socket, settings_dir,
+    Target, env_var, machine_socket, settings_dir,
 };
 use serde::Serialize;
 use serde_json::Value;
@@ -692,11 +692,6 @@ struct SelectedHosts {
 pub(crate) fn unknown_context(name: &str) -> Failure {
     Failure::new(Exit::NotFound, format_args!("there is no context {}", sanitize(name)))
         .hint("All contexts: conduct context list")
-}
-
-/// Returns the value of an environment variable, treating an empty value as unset.
-pub(crate) fn env_var(name: &str) -> Option<String> {
-    std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 
 fn or_env_var<T>(option: Option<T>, name: &str) -> Result<Option<T>, Failure>

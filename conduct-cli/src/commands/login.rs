@@ -6,14 +6,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use conduct_api::{Access, CiLogin, LoginCredentials, NewToken, SsoLogin, SsoStart};
-use conduct_client::{Client, Context, Limits, Target, receive_code, request_id_token};
+use conduct_client::{Client, Context, Limits, Target, env_var, receive_code, request_id_token};
 use conduct_model::Digest;
 use serde_json::json;
 use tokio::net::TcpListener;
 
 use crate::commands::context::save_contexts;
 use crate::errors::Error;
-use crate::session::{Session, env_var};
+use crate::session::Session;
 use crate::{Exit, Failure, OrFail as _, sanitize};
 
 const CREDENTIALS_BYTES_MAX: u64 = 4096;

@@ -5,6 +5,7 @@ use std::fs::{self, File};
 use std::io::{self, Read as _};
 use std::path::{Path, PathBuf};
 
+use conduct_client::env_var;
 use conduct_compose::{
     ComposeError, Disk, Environment, Problems, Project, Reader, Service, default_project_name,
     field, is_project_name, services_with_profiles,
@@ -15,7 +16,7 @@ use conduct_model::previews;
 
 use crate::errors::Error;
 use crate::previews::PreviewOptions;
-use crate::session::{GlobalOptions, Session, env_var};
+use crate::session::{GlobalOptions, Session};
 use crate::sources::{Kind, SourceOptions, Sources};
 use crate::{Exit, Failure, OrFail as _, Output, sanitize};
 

@@ -10,6 +10,7 @@ use clap::builder::{PossibleValuesParser, TypedValueParser};
 use conduct_api::{Bundle, ServiceAction, paths};
 use conduct_bundle::archive::{ArchiveBuilder, Limits, ZipTime};
 use conduct_bundle::{archive as zip, conf};
+use conduct_client::env_var;
 use conduct_compose::{
     Base, Build, IMAGE_COMPONENT, Origin, Problems, Project, PromotedImage, PullPolicy, Record,
     SecretSource, Service, build_spec, set_environment, with_image,
@@ -483,7 +484,7 @@ pub(crate) async fn pack_service(
     sources: &SourceOptions,
     session: &mut Session<'_>,
 ) -> Result<(Rc<Archive>, Archive), Error> {
-    let builder = crate::session::env_var("CONDUCT_BUILDER");
+    let builder = env_var("CONDUCT_BUILDER");
     let builder = builder.and_then(|name| clap::ValueEnum::from_str(&name, false).ok());
     let sources = &Sources::new(sources, session)?;
     let artifact = ArtifactFetcher { project, sources, builder, pull: None, no_build: false }

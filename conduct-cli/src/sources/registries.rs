@@ -1,11 +1,10 @@
 //! Maps image and bundle names to registries, and formats registry errors.
 
 use conduct_client::registry::{DOCKER_HUB, ImageName, registry_name};
-use conduct_client::{ClientError, CredentialStore, Credentials, Settings};
+use conduct_client::{ClientError, CredentialStore, Credentials, Settings, env_var};
 use conduct_model::Digest;
 
 use crate::errors::Error;
-use crate::session::env_var;
 use crate::{Exit, Failure, OrFail as _, Output, sanitize};
 
 pub(super) const SHORTHAND_PREFIX: &str = "urn:x-bundle:";

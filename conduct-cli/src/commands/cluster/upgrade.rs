@@ -10,7 +10,7 @@ use conduct_api::{
     UpgradeState,
 };
 use conduct_client::terminal::format_seconds;
-use conduct_client::{ByteCounter, ReleaseKey, download, file_digest, redact_url};
+use conduct_client::{ByteCounter, ReleaseKey, download, env_var, file_digest, redact_url};
 use conduct_model::SortedMap;
 use serde_json::json;
 use tempfile::TempDir;
@@ -18,7 +18,7 @@ use tempfile::TempDir;
 use crate::bundles::host_sort_key;
 use crate::errors::{Error, transfer_failure};
 use crate::progress::with_progress;
-use crate::session::{Session, env_var};
+use crate::session::Session;
 use crate::{Exit, Failure, OrFail as _, sanitize};
 
 const CHECKSUMS: &str = "SHA256SUMS";

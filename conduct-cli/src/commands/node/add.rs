@@ -6,13 +6,13 @@ use std::path::{Path, PathBuf};
 use std::time::Instant;
 
 use conduct_api::LoginCredentials;
-use conduct_client::Context;
+use conduct_client::{Context, env_var};
 use serde_json::{Value, json};
 
 use super::ssh::{CONTROL_PORT, Machine, run_parallel, ssh};
 use crate::commands::context::save_contexts;
 use crate::errors::Error;
-use crate::session::{Session, env_var, unknown_context};
+use crate::session::{Session, unknown_context};
 use crate::shell::quote;
 use crate::{Exit, Failure, OrFail as _, format_seconds, pluralize, sanitize};
 

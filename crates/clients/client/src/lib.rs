@@ -45,7 +45,7 @@ pub use plugins::resolve_with_plugin;
 pub use registry_credentials::CredentialStore;
 pub use s3::{S3Object, S3Prefix};
 pub use session::{SessionReceiver, SessionSender};
-pub use settings::{Settings, SettingsError};
+pub use settings::{Settings, SettingsError, env_var};
 pub use shared_directory::{RunningSandbox, settings_dir};
 pub use streams::{EventStream, Watch};
 pub use target::{ApiVersion, Credentials, Scheme, Target, TargetError};

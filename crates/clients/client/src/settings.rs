@@ -158,7 +158,7 @@ impl Settings {
 }
 
 /// Returns the value of an environment variable, treating an empty value as unset.
-pub(crate) fn env_var(name: &str) -> Option<String> {
+pub fn env_var(name: &str) -> Option<String> {
     std::env::var(name).ok().filter(|value| !value.is_empty())
 }
 

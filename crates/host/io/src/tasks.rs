@@ -136,6 +136,13 @@ pub fn panics() -> BTreeMap<&'static str, u64> {
     panics
 }
 
+/// Runs blocking I/O with [`spawn_blocking`], and reports a failure of the task as an I/O error.
+pub async fn blocking<T: Send + 'static>(
+    work: impl FnOnce() -> std::io::Result<T> + Send + 'static,
+) -> std::io::Result<T> {
+    spawn_blocking(work).await?
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

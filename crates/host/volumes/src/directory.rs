@@ -594,12 +594,6 @@ pub(crate) fn random_number() -> u128 {
     random() << 64 | random()
 }
 
-pub(crate) async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> io::Result<T> {
-    conduct_io::tasks::spawn_blocking(work).await?
-}
-
 /// Checks that this node can enforce volume size limits by giving each volume a dedicated file
 /// system. The error describes the missing prerequisite.
 pub fn check_volume_size_support() -> Result<(), String> {

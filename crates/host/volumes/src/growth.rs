@@ -12,15 +12,14 @@ use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use conduct_io::tasks::blocking;
 use conduct_model::SortedMap;
 use conduct_model::runtime::PADDING_BYTES_MAX;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, poll};
 
 use crate::block::BlockDevice;
-use crate::directory::{
-    BYTES_PER_INODE, CopyDir, FileSystemStats, VolumeLock, available_bytes, blocking,
-};
+use crate::directory::{BYTES_PER_INODE, CopyDir, FileSystemStats, VolumeLock, available_bytes};
 use crate::disk::reserve_bytes;
 
 /// Bounds of the free space that a volume keeps for the writes that arrive while it grows.

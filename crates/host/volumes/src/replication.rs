@@ -12,7 +12,7 @@ use std::thread::ScopedJoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
 use conduct_io::errors::if_found;
-use conduct_io::tasks::{lock, spawn_blocking};
+use conduct_io::tasks::{blocking, lock, spawn_blocking};
 use conduct_model::VolumeCopy;
 use conduct_model::runtime::{
     Device, Disk, Peer, ReplicationOrder, ReplicationState, ReplicationStep, RuntimeEvent,
@@ -25,8 +25,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::block::{loop_devices, refresh_size};
 use crate::directory::{
-    CopyDir, CopyLock, CopyRecord, FileSystemStats, LOCK_TIMEOUT, available_bytes, blocking,
-    reserve, sync,
+    CopyDir, CopyLock, CopyRecord, FileSystemStats, LOCK_TIMEOUT, available_bytes, reserve, sync,
 };
 use crate::disk::round_for_report;
 use crate::drbd::{

@@ -7,10 +7,11 @@ use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use conduct_io::tasks::blocking;
 use tokio::sync::OwnedMutexGuard;
 
 use crate::block::{BlockDevice, activate_snapshots, lock_tables};
-use crate::directory::{CopyDir, available_bytes, blocking, reserve};
+use crate::directory::{CopyDir, available_bytes, reserve};
 
 /// Smallest useful store for overwritten blocks. It must at least hold the replayed journal.
 const STORE_BYTES_MIN: u64 = 16 << 20;

@@ -8,7 +8,7 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use conduct_api::VolumeUsage;
-use conduct_io::tasks::{lock, spawn_blocking, spawn_once, supervise};
+use conduct_io::tasks::{blocking, lock, spawn_blocking, spawn_once, supervise};
 use conduct_model::runtime::{RuntimeEvent, VolumeEvent, VolumeOrder};
 use conduct_model::{NodeKey, SortedMap, Volume, VolumeCopy, VolumeEpoch};
 use futures_util::future::BoxFuture;
@@ -17,7 +17,7 @@ use tokio_util::sync::CancellationToken;
 
 use crate::block::BlockDevice;
 use crate::directory::{
-    CopyDir, CopyRecord, FileSystemStats, blocking, check_copy_on_write_support, create_data_dir,
+    CopyDir, CopyRecord, FileSystemStats, check_copy_on_write_support, create_data_dir,
     random_number,
 };
 use crate::disk::{remove_tree, round_for_report, tree_bytes};

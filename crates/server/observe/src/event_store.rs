@@ -15,7 +15,7 @@ use std::time::Duration;
 
 use conduct_base::clock::wall;
 use conduct_io::errors::if_found;
-use conduct_io::tasks::{lock, spawn_blocking};
+use conduct_io::tasks::{blocking, lock};
 use conduct_model::{BundleId, NodeKey, SortedMap, TimeSpan, WallTime};
 use conduct_node::Event;
 use memchr::memmem;
@@ -371,12 +371,6 @@ impl EventStore {
 
 fn retention_cutoff() -> WallTime {
     WallTime::from_millis(wall().as_millis().saturating_sub(AGE_MAX.as_millis()))
-}
-
-async fn blocking<T: Send + 'static>(
-    work: impl FnOnce() -> io::Result<T> + Send + 'static,
-) -> io::Result<T> {
-    spawn_blocking(work).await?
 }
 
 fn path(dir: &Path, first: u64) -> PathBuf {
