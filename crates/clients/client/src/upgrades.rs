@@ -75,15 +75,11 @@ pub fn file_digest(path: &Path) -> std::io::Result<(conduct_model::Digest, u64)>
     let mut chunk = vec![0; CHUNK_BYTES];
     let mut hasher = Sha256::new();
     let mut bytes = 0;
-    loop {
-        match file.read(&mut chunk)? {
-            0 => return Ok((conduct_model::Digest::from_bytes(hasher.finalize().into()), bytes)),
-            length => {
-                hasher.update(&chunk[..length]);
-                bytes += length as u64;
-            }
-        }
+    while let length @ 1.. = file.read(&mut chunk)? {
+        hasher.update(&chunk[..length]);
+        bytes += length as u64;
     }
+    Ok((conduct_model::Digest::from_bytes(hasher.finalize().into()), bytes))
 }
 
 /// The Ed25519 public key used to verify release checksums.

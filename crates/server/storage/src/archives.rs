@@ -281,15 +281,11 @@ pub fn remove(path: &Path) -> Result<(), DiskError> {
 fn hash(file: &mut impl Read, hasher: &mut Sha256) -> io::Result<u64> {
     let mut chunk = vec![0; CHUNK_BYTES];
     let mut length = 0;
-    loop {
-        match file.read(&mut chunk)? {
-            0 => return Ok(length),
-            read => {
-                hasher.update(&chunk[..read]);
-                length += read as u64;
-            }
-        }
+    while let read @ 1.. = file.read(&mut chunk)? {
+        hasher.update(&chunk[..read]);
+        length += read as u64;
     }
+    Ok(length)
 }
 
 /// Prevents a pending deletion from removing an archive that has just been stored again. This race
