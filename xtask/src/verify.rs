@@ -319,7 +319,7 @@ fn timed_tests() -> Result<Counts, String> {
 
 fn system_tests() -> Result<Counts, String> {
     // Oversubscribe the CPUs, since tests with real daemons spend much of their time waiting.
-    run_tests(Suite::System, &all_but(&[SMOKE_TESTS, TIMED_TESTS]), cores() * 3, TestMode::Short)
+    run_tests(Suite::System, &all_but(&[SMOKE_TESTS, TIMED_TESTS]), cores() * 4, TestMode::Short)
 }
 
 fn long_tests() -> Result<Counts, String> {
