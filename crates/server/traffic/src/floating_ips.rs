@@ -68,12 +68,19 @@ pub(crate) struct FloatingIpState {
 /// restarted grants no new lease.
 pub async fn hand_over(app: &App) {
     let state = app.extension::<FloatingIpState>();
+    let leases = state.leases.borrow().clone();
     state.is_stopping.send_replace(true);
+
+    let own_host = host_of(&app.node.latest_view(), app.node_key);
     let handed_over = async {
-        while state.leases.borrow().values().any(|lease| lease.is_contended)
-            || describe_all(app, &app.node.latest_view()).await.iter().any(|ip| ip.holder.is_none())
-        {
-            sleep(HANDOVER_POLL_INTERVAL).await;
+        for (ip, _) in leases.iter().filter(|(_, lease)| lease.is_contended) {
+            let has_moved = |info: &api::FloatingIpInfo| {
+                info.id == ip.to_string()
+                    && info.holder.as_ref().is_some_and(|host| *host != own_host)
+            };
+            while !describe_all(app, &app.node.latest_view()).await.iter().any(has_moved) {
+                sleep(HANDOVER_POLL_INTERVAL).await;
+            }
         }
     };
     if timeout(HANDOVER_TIMEOUT, handed_over).await.is_err() {
