@@ -172,7 +172,7 @@ async fn print_stream(
         {
             match session.client()?.bundles().await {
                 // This event is redelivered after the reconnect.
-                Err(error) if error.is_connection() => break,
+                Err(error) if error.is_connection() => return Ok(()),
                 bundles => source.add_releases(&bundles?, true),
             };
         }
@@ -188,6 +188,9 @@ async fn print_stream(
             seen.truncate(SEEN_IDS_MAX);
         }
     }
+
+    // Heartbeats have IDs too, so the stream can resume even if it had no event.
+    *last_id = stream.last_id().map(str::to_owned).or(last_id.take());
     Ok(())
 }
 

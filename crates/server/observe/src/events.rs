@@ -316,7 +316,7 @@ impl Follower {
                 None => tokio::select! {
                     biased;
                     () = self.app.feed.stopped() => return None,
-                    () = tokio::time::sleep_until(heartbeat) => return Some(Frame::HEARTBEAT.to_owned()),
+                    () = tokio::time::sleep_until(heartbeat) => return Some(Frame::heartbeat(self.id(self.position)).text()),
                     changed = self.positions.changed() => changed.ok()?,
                 },
             }
@@ -396,7 +396,8 @@ fn bundle_events(kind: &EventKind) -> &'static [(&'static str, &'static str)] {
 }
 
 /// Returns whether an event is about a record that the cluster writes for itself, such as the
-/// delivery status of a notifier. No user has requested that, and its name means nothing to them.
+/// delivery status of a notifier. No API client has requested that, and its name means nothing to
+/// users.
 fn is_bookkeeping(event: &Event, audit: &Audit) -> bool {
     matches!(event.kind, EventKind::Requested { .. } | EventKind::Written { .. })
         && event.bundle.is_none()
