@@ -306,6 +306,8 @@ impl Job {
         if let Some(release) =
             all.iter().filter(|bundle| is_service(bundle)).min_by_key(|bundle| bundle.is_spare)
         {
+            // Rejects a name that has matched a service of another project.
+            session.qualify(name).await?;
             let bundle =
                 Rc::new(open(download(release, paths::BUNDLE_ARCHIVE, session).await?, None)?);
             let configuration =

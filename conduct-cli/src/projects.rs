@@ -232,7 +232,9 @@ impl Session<'_> {
         let found = crate::bundles::find(&all, reference);
         let is_project = own_name.as_deref() == Some(reference);
         let is_own = |bundle: &Bundle| own_name.as_ref() == Some(&bundle.attributes.system);
-        let is_allowed = |bundle: &&Bundle| match bundle.name().strip_prefix(reference) {
+        // A bundle whose name does not start like the reference was selected by an ID.
+        let name = reference.split_once(':').map_or(reference, |(name, _tag)| name);
+        let is_allowed = |bundle: &&Bundle| match bundle.name().strip_prefix(name) {
             None | Some("") if is_own(bundle) => true,
             _ if is_own(bundle) => is_project,
             _ if self.options.project.is_some() => false,

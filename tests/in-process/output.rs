@@ -216,6 +216,12 @@ fn a_name_in_a_project_never_selects_something_outside_it() {
                 assert_eq!(output.code, 3, "{command} {name}: {output:?}");
             }
         }
+        for line in
+            ["run --rm dbadmin-web true", "deploy dbadmin-web --env A=b", "stop dbadmin-web:1"]
+        {
+            let output = conduct(&cluster, "shop", line);
+            assert_eq!(output.code, 3, "{line}: {output:?}");
+        }
         check_output(&cluster, "shop", "stop dbadmin-web", 3, &format!("the ID {}", &id[..7]));
         check_output(&cluster, "shop", "stop standalone", 0, "standalone");
     };

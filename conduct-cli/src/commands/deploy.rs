@@ -148,7 +148,12 @@ async fn find_service(
         None if is_service => Some(session.bundle(&args.bundle).await?),
         None => find_loaded(args, all, session)?,
     };
-    Ok(found.filter(|bundle| bundle.service().is_some()))
+    let service = found.filter(|bundle| bundle.service().is_some());
+    if service.is_some() && args.deployment.replace.is_none() {
+        // Rejects a name that has matched a service of another project.
+        session.qualify(&args.bundle).await?;
+    }
+    Ok(service)
 }
 
 /// Deploys the Compose service `old` with another image or settings, as a release of its project.

@@ -60,7 +60,7 @@ const PATH_PARAMETERS: &[(&str, &str)] = &[
     ("{project}", "Name of the project"),
     ("{rollout}", "ID of the rollout"),
     ("{*secret}", "Project and name of the secret, such as shop/db-password"),
-    ("{bundle}", "ID, ID prefix, name, or name:tag"),
+    ("{bundle}", "ID, ID prefix of at least 7 characters, name, or name:tag"),
     ("{member}", "Node key, key prefix, address, or URI"),
     ("{node}", "Node key, key prefix, address, or URI"),
     ("{*volume}", "Project and name of the volume, such as shop/data"),
