@@ -91,8 +91,11 @@ pub(crate) async fn apply_change(
 ) -> Result<ChangeOutcome, Error> {
     let client = session.client()?;
     let mut volume = session.request(client.change_volume(id, change)).await?;
-    let Some(target) = volume.next_copy.clone() else {
-        return Ok(ChangeOutcome::new(volume));
+    let target = match (&volume.next_copy, &volume.copy) {
+        (Some(next), _) => next.clone(),
+        // Switching to an existing copy can finish before the response is sent.
+        (None, Some(current)) if change.copy.is_some() => current.clone(),
+        (None, _) => return Ok(ChangeOutcome::new(volume)),
     };
 
     let ready = |volume: &Volume| volume.users.iter().map(|user| user.ready).sum::<u32>();
