@@ -33,7 +33,9 @@ struct CongestionController {
 
 impl Controller for CongestionController {
     fn window(&self) -> u64 {
-        if self.sent_at.elapsed() < STALL_TIMEOUT { self.cubic.window() } else { OPEN_WINDOW_BYTES }
+        // Quinn takes its time from Tokio, whose clock tests can replace.
+        let stalled_for = tokio::time::Instant::from_std(self.sent_at).elapsed();
+        if stalled_for < STALL_TIMEOUT { self.cubic.window() } else { OPEN_WINDOW_BYTES }
     }
 
     fn on_sent(&mut self, now: Instant, bytes: u64, last_packet: u64) {
