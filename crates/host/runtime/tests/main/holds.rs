@@ -35,9 +35,14 @@ async fn an_instance_whose_held_shim_is_killed_is_cleaned_up_and_can_still_start
         let (held, start) = hold(&mut host, bundle).await;
         let own_pid = std::process::id();
         let shim = host.dir.processes().into_iter().find(|pid| parent_of(*pid) == own_pid);
-        sigkill(shim.unwrap());
-        eventually("all of the instance's processes exit", || host.dir.processes().is_empty())
-            .await;
+        let shim = shim.unwrap();
+        sigkill(shim);
+        // A dying process loses its command line before its parent can see that it has exited.
+        let is_reaped = || !std::path::Path::new(&format!("/proc/{shim}")).exists();
+        eventually("all of the instance's processes exit", || {
+            is_reaped() && host.dir.processes().is_empty()
+        })
+        .await;
 
         host.runtime.order(start);
         assert_eq!(host.wait_for_exit(held).await.status, ExitStatus::Code(0));
