@@ -261,6 +261,7 @@ fn shells_complete_commands_options_services_and_nodes() {
     let help = run(Command::new(binary("conduct")).arg("--help"));
     let mut commands = commands(help.ok());
     commands.sort_unstable();
+    commands.dedup();
 
     // A server that accepts connections but never responds.
     let silent = std::net::TcpListener::bind("127.0.0.1:0").unwrap();

@@ -91,7 +91,7 @@ async fn upgrade_request_cannot_smuggle_another_request() {
     let (address, _running) = serve(sessions, Duration::ZERO, 0);
     let upgrade_responses = exchange(address, &request).await;
     assert_eq!(upgrade_responses.matches("HTTP/1.1 ").count(), 1, "{upgrade_responses}");
-    assert!(upgrade_responses.contains("connection: close"), "{upgrade_responses}");
+    assert!(upgrade_responses.contains("Connection: close"), "{upgrade_responses}");
 }
 
 #[tokio::test]
@@ -134,7 +134,7 @@ async fn in_flight_request_completes_on_shutdown_and_closes_connection() {
     drop(running);
     let response = read_to_end(&mut socket).await;
     assert!(
-        response.starts_with("HTTP/1.1 200") && response.contains("connection: close"),
+        response.starts_with("HTTP/1.1 200") && response.contains("Connection: close"),
         "{response}"
     );
 }
