@@ -2,11 +2,11 @@
 # Installs Debian packages without starting or enabling their services. Tests start their own.
 # usage: install-packages.sh PACKAGE...
 set -eu
-export DEBIAN_FRONTEND=noninteractive
+export DEBIAN_FRONTEND=noninteractive PATH="$PATH:/usr/sbin:/sbin"
 work=$(mktemp -d)
 
 list_enabled() {
-    { find /etc/systemd/system -type l; find /etc/rc?.d -name 'S*'; } 2> /dev/null | sort
+    find /etc -type l \( -path '/etc/systemd/system/*' -o -path '/etc/rc?.d/S*' \) | sort
 }
 
 # Packages remember that their service was disabled, so a later upgrade does not enable it again.
@@ -14,7 +14,7 @@ disable_new_services() {
     list_enabled | comm -13 "$work/before" - | while read -r link; do
         case $link in
             /etc/systemd/*) rm -f "$link" ;;
-            *) [ ! -L "$link" ] || update-rc.d "${link#*/S??}" disable 2> /dev/null ;;
+            *) [ ! -L "$link" ] || update-rc.d "${link#*/S??}" disable || echo "warning: $link is enabled" ;;
         esac
     done
     rm -r "$work"
