@@ -91,8 +91,8 @@ fn main() -> ExitCode {
         return ExitCode::FAILURE;
     }
 
-    // Runs must not overlap: cgroups are named after node addresses, which are the same in every
-    // run.
+    // Runs must not overlap: a node's processes are found by its address, which is the same in
+    // every run.
     let lock = File::create(images::cache().join("nemesis.lock")).unwrap();
     lock.try_lock().expect("no other nemesis runs on this machine");
     let mut dir = tempfile::Builder::new().prefix("nemesis").tempdir().unwrap();

@@ -12,7 +12,7 @@ use std::io::Write as _;
 const SKIPPED_VARIABLE: &str = "CONDUCT_SKIPPED";
 
 /// Reports the current test, or part of it, as skipped: to the file named in `CONDUCT_SKIPPED`, or
-/// under plain `cargo test` to the terminal.
+/// under plain `cargo test` to the terminal. There, `CONDUCT_SKIPS=fail` makes it panic instead.
 #[track_caller]
 pub fn skip(reason: impl Display) {
     let thread = std::thread::current();
@@ -24,6 +24,9 @@ pub fn skip(reason: impl Display) {
         Some(path) => {
             let file = File::options().append(true).create(true).open(path);
             file.and_then(|mut file| file.write_all(format!("{test}\t{reason}\n").as_bytes()))
+        }
+        None if std::env::var_os("CONDUCT_SKIPS").is_some_and(|value| value == "fail") => {
+            panic!("this cannot run here: {reason}")
         }
         // The test harness would hide the output of `eprintln!`, because the test does not fail.
         None => std::io::stderr().write_all(format!("SKIPPED {test}: {reason}\n").as_bytes()),

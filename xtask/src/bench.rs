@@ -22,6 +22,6 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
     }
 
     let mut benchmarks = Command::new(release_dir.join("figures"));
-    benchmarks.args(args).env("CONDUCT_BINARIES", &bin_dir);
+    benchmarks.args(args).env("CONDUCT_BINARIES", &bin_dir).env("CONDUCT_SKIPS", "fail");
     if run_streaming(benchmarks)?.ok { Ok(()) } else { Err("a benchmark failed".to_owned()) }
 }

@@ -34,7 +34,10 @@ pub(crate) fn chaos(args: &[String]) -> Result<(), String> {
 /// Compares conduct with Docker Compose.
 pub(crate) fn differential(args: &[String]) -> Result<(), String> {
     let mut test = cargo(&["run", "-p", "conduct-tests", "--example", "differential", "--"]);
-    run_on_terminal(test.args(args).current_dir("."), "the differential test failed")
+    run_on_terminal(
+        test.args(args).current_dir(".").env("CONDUCT_SKIPS", "fail"),
+        "the differential test failed",
+    )
 }
 
 /// Tests the package on a stock Debian server in QEMU.
@@ -70,6 +73,6 @@ fn release_test(name: &str) -> Result<Command, String> {
         Some(dir) => test.env("CONDUCT_BINARIES", dir),
         None => test.arg("--release"),
     };
-    test.arg("--");
+    test.arg("--").env("CONDUCT_SKIPS", "fail");
     Ok(test)
 }

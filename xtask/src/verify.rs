@@ -69,6 +69,10 @@ const SMOKE_TESTS: &[&str] = &[
     "node_failures::instances_of_a_killed_daemon",
     "node_failures::partitioned_node_rejects_changes",
     "architecture::",
+    "guides::migrate_from_docker",
+    "history::",
+    "shapes::",
+    "transcript::",
 ];
 
 /// Tests that assert deadlines of a few seconds. The main suite saturates the CPUs enough to miss
@@ -597,9 +601,11 @@ mod tests {
     fn each_smoke_test_exists() {
         for name in SMOKE_TESTS {
             let (module, test) = name.split_once("::").unwrap();
-            let file = crate::command::root().join(format!("tests/system/{module}.rs"));
-            let source = std::fs::read_to_string(file).unwrap();
-            assert!(source.contains(&format!("#[test]\nfn {test}")), "{name}");
+            let read = |dir| {
+                std::fs::read_to_string(crate::command::root().join(format!("{dir}/{module}.rs")))
+            };
+            let source = read("tests/system").or_else(|_| read("tests/src")).unwrap();
+            assert!(source.contains("#[test]") && source.contains(&format!("fn {test}")), "{name}");
         }
     }
 

@@ -25,6 +25,7 @@ pub(crate) fn run(args: &[String]) -> Result<(), String> {
     let next = build(&patched_tree(&work)?, &work)?;
 
     let mut test = cargo(&["test", "-p", "conduct-tests", "--test", "system", "--", "versions::"]);
+    test.env("CONDUCT_SKIPS", "fail");
     test.arg("--ignored").env("CONDUCT_PINNED_BUILD", &pinned).env("CONDUCT_NEXT_BUILD", &next);
     run_or_fail(test, "the pinned and the next build do not work together")?;
 
