@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::io::{BufRead as _, BufReader, Write as _};
 use std::net::{SocketAddr, TcpListener};
 use std::path::Path;
 use std::process::{Command, Stdio};
@@ -444,7 +445,7 @@ fn the_example_application_ships_each_confirmed_order() {
 
 #[test]
 fn up_announces_deleted_files_and_asks_before_deleting_many() {
-    if !images::available() || !have("runc", "runc") {
+    if !images::available() || !have("runc", "runc") || !have("script", "bsdutils") {
         return;
     }
 
@@ -487,8 +488,25 @@ services:
     }
     assert_eq!((stored(), cluster[0].bundles().unwrap()), (13, releases));
 
+    // Another deployment adds files while the question is open.
+    let up = self::conduct(&cluster[0], cluster.dir(), "up");
+    let mut asking = Command::new("script");
+    asking.arg("-qec").arg(format!("{} up", up.get_program().display())).arg("/dev/null");
+    asking.envs(up.get_envs().filter_map(|(name, value)| Some((name, value?))));
+    asking.envs([registry.mirror_env()]).current_dir(cluster.dir());
+    let mut asking = asking.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn().unwrap();
+    let mut output = BufReader::new(asking.stdout.take().unwrap());
+    output.read_until(b'?', &mut Vec::new()).unwrap();
+    check_out(20);
+    conduct("up").ok();
+    check_out(1);
+    asking.stdin.as_mut().unwrap().write_all(b"y\n").unwrap();
+    let answer = std::io::read_to_string(output).unwrap();
+    assert_eq!(asking.wait().unwrap().code(), Some(5), "{answer}");
+    assert!(answer.contains("has received more files") && stored() == 20, "{answer}");
+
     let confirmed = conduct("up --yes");
-    assert!(confirmed.code == 0 && confirmed.stderr.contains(loss), "{confirmed:?}");
+    assert!(confirmed.code == 0 && confirmed.stderr.contains("deletes 19 files"), "{confirmed:?}");
     assert_eq!(stored(), 1);
     assert!(!conduct("up").stderr.contains("delete"));
 

@@ -230,7 +230,7 @@ async fn deploy(
     }
 
     warn_about_orphaned_volumes(&project.name, &plan, session);
-    confirm_deletions(&project.name, &plan.deletions, args.yes, session)?;
+    confirm_deletions(&project.name, &plan.deletions, args.yes, session).await?;
     match Box::pin(load_and_unpack(&plan, session)).await {
         Err(Error::Client(error)) if error.code() == Some(LAYERS_MISSING) => {
             session.output.note("The cluster has lost an image layer. Transferring it again.");
@@ -645,7 +645,7 @@ fn project_request(args: &Args, files: &LoadedProject, plan: &Plan<'_>) -> Proje
 async fn prepare(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
     let files = args.plan.read_for_cluster(session).await?;
     let plan = Plan::new(&files.project, &args.plan, session).await?;
-    confirm_deletions(&files.project.name, &plan.deletions, args.yes, session)?;
+    confirm_deletions(&files.project.name, &plan.deletions, args.yes, session).await?;
     let mut uploads = Vec::new();
     for step in plan.steps.iter().filter(|step| !step.is_loaded) {
         let name = &step.service.name;

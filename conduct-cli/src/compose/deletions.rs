@@ -2,8 +2,8 @@
 //! asks before it deletes many.
 
 use conduct_compose::{FileSource, PROJECT_DIR_PREFIX, Service};
-use conduct_model::SortedMap;
 use conduct_model::previews::is_preview;
+use conduct_model::{FileIndex, SortedMap};
 
 use super::mounts::Scan;
 use super::volumes::ExistingVolumes;
@@ -20,6 +20,7 @@ pub(crate) struct Deletion {
     pub(super) volume: String,
     pub(super) description: String,
     count: usize,
+    local: FileIndex,
 }
 
 /// Returns what starting `services` deletes. This asks the volumes, because they can also hold
@@ -29,7 +30,6 @@ pub(super) async fn find_deletions(
     existing: &ExistingVolumes,
     session: &mut Session<'_>,
 ) -> Result<Vec<Deletion>, Error> {
-    let client = session.client()?;
     let mounts: SortedMap<_, _> = services.iter().flat_map(|service| &service.files).collect();
     let mut deletions = Vec::new();
     for (key, files) in mounts {
@@ -42,9 +42,7 @@ pub(super) async fn find_deletions(
 
         let local = Scan::of(dir, &files.excluded, true)
             .or_fail(Exit::Failed, "could not list the mounted files")?;
-        let is_deleted = local.index.deletions();
-        let mut paths = retry(|| client.volume_sync(&volume.id)).await?.files;
-        paths.retain(|path| is_deleted(path));
+        let paths = deleted_paths(&volume.id, &local.index, session).await?;
         if let Some((_, example)) = paths.first().and_then(|path| path.split_once('/')) {
             let amount = pluralize(paths.len(), "file that is", "files that are");
             deletions.push(Deletion {
@@ -53,15 +51,28 @@ pub(super) async fn find_deletions(
                     "deletes {amount} missing locally, such as {example}"
                 )),
                 count: paths.len(),
+                local: local.index,
             });
         }
     }
     Ok(deletions)
 }
 
+async fn deleted_paths(
+    volume: &str,
+    local: &FileIndex,
+    session: &mut Session<'_>,
+) -> Result<Vec<String>, Error> {
+    let client = session.client()?;
+    let mut paths = retry(|| client.volume_sync(volume)).await?.files;
+    let is_deleted = local.deletions();
+    paths.retain(|path| is_deleted(path));
+    Ok(paths)
+}
+
 /// Announces the deletions, and asks for confirmation if there are many. A preview needs none,
 /// because it only has a copy of the data.
-pub(crate) fn confirm_deletions(
+pub(crate) async fn confirm_deletions(
     project: &str,
     deletions: &[Deletion],
     yes: bool,
@@ -80,7 +91,18 @@ pub(crate) fn confirm_deletions(
         .detail(&loss)
         .hint("To keep the files, restore your local copy, for example with conduct cp.")
         .hint("To delete them, run conduct up with --yes.");
-    Ok(session.output.confirm(&format!("{loss} Continue?"), unconfirmed)?)
+    session.output.confirm(&format!("{loss} Continue?"), unconfirmed)?;
+
+    // Someone else may have deployed more files while the question was open.
+    for Deletion { volume, count, local, .. } in deletions {
+        if deleted_paths(volume, local, session).await?.len() > *count {
+            let message = format!("{volume} has received more files, so nothing was changed");
+            return Err(Failure::new(Exit::Rejected, message)
+                .hint("Run the command again.")
+                .into());
+        }
+    }
+    Ok(())
 }
 
 /// Reports the files that a rollback has deleted. It cannot ask first, because the cluster chooses

@@ -424,9 +424,9 @@ impl<'p> Plan<'p> {
             });
         }
         let generated_secrets = secrets_to_generate(project, session).await?;
-        let changed = steps
-            .iter()
-            .filter(|step| matches!(step.action, ServiceAction::Create | ServiceAction::Replace));
+        let changed = steps.iter().filter(|step| {
+            step.recreates || matches!(step.action, ServiceAction::Create | ServiceAction::Replace)
+        });
         let changed = changed.map(|step| step.service).collect();
         let deletions = find_deletions(changed, &volumes, session).await?;
         Ok(Plan { steps, secrets, generated_secrets, pruned, current, volumes, deletions })
@@ -454,7 +454,7 @@ pub(crate) async fn prepare_one_off(
     let volumes = ExistingVolumes::fetch(&project.name, session).await?;
     check_volumes(&project.name, &project.services, &volumes, session).await?;
     let deletions = find_deletions(Vec::from_iter(&project.services), &volumes, session).await?;
-    confirm_deletions(&project.name, &deletions, false, session)?;
+    confirm_deletions(&project.name, &deletions, false, session).await?;
     let archives = pack_service(&project.name, &project.services[0], sources, session).await?;
 
     let client = session.client()?;

@@ -99,8 +99,9 @@ impl ProjectFiles {
             match (with_context(&format!("update {path:?}"), merged)?, new) {
                 (true, Some(new)) => _ = record.base.0.insert(path, new.clone()),
                 (true, None) => {
-                    record.base.0.remove(&path);
-                    record.deleted = record.deleted.saturating_add(1);
+                    let removed = record.base.0.remove(&path);
+                    let is_file = removed.is_some_and(|entry| entry.kind != FileKind::Directory);
+                    record.deleted = record.deleted.saturating_add(is_file.into());
                 }
                 (false, Some(_)) => record.conflicts.push(path),
                 (false, None) => {

@@ -141,7 +141,7 @@ pub struct VolumeSync {
     pub digest: Option<String>,
     /// Up to 100 files that were not updated, because a service had changed them.
     pub conflicts: Vec<String>,
-    /// Number of paths that were deleted because the project no longer has them.
+    /// Number of files that were deleted because the project no longer has them.
     pub deleted: u32,
     /// The files that came from the project. A later sync deletes those that the project lacks.
     pub files: Vec<String>,
