@@ -6,7 +6,7 @@ use conduct_tests::http::{Event, Events};
 use conduct_tests::{Bundle, eventually, holds};
 
 use crate::harness::Cluster;
-use crate::harness::clock::Stopwatch;
+use crate::harness::clock::{Stopwatch, sleep};
 use crate::harness::instances::CRASH_TAG;
 
 /// Reads events up to and including the first one called `name`.
@@ -194,4 +194,32 @@ fn members_and_agents_have_their_own_event_streams() {
     cluster[third].kill();
     check_event(&mut members, "memberDown");
     check_event(&mut agents, "agentRemoved");
+}
+
+#[test]
+fn a_client_of_a_partitioned_node_gets_the_events_of_the_majority_from_another_node() {
+    let mut cluster = Cluster::start(2);
+    let partition_file = cluster.dir().join("partition");
+    let third = cluster.add();
+    let setting = format!("conduct.testing.partition-file={}", partition_file.display());
+    cluster.start_node_with(third, &[&setting]);
+    cluster.settle();
+    let mut minority = Events::open(cluster[third].control(), "/v2/events/stream", &[]).unwrap();
+
+    let peers = format!("{}:9004\n{}:9004\n", cluster[0].ip(), cluster[1].ip());
+    std::fs::write(&partition_file, peers).unwrap();
+    cluster[0].load(&Bundle::ready(cluster.dir(), "missed", ""));
+
+    // A late event of the quarantined node moves its clients far past the missed one.
+    sleep(Duration::from_secs(20));
+    cluster[third].signal("STOP");
+    sleep(Duration::from_secs(10));
+    cluster[third].signal("CONT");
+    let last = read_until(&mut minority, "paused").pop().unwrap().id;
+
+    let headers = [("Last-Event-ID", last.as_str())];
+    let mut majority = Events::open(cluster[0].control(), "/v2/events/stream", &headers).unwrap();
+    cluster[0].load(&Bundle::ready(cluster.dir(), "later", ""));
+    let first_load = read_until(&mut majority, "requested").pop().unwrap();
+    assert!(first_load.data.contains("load missed"), "{first_load:?}");
 }

@@ -235,6 +235,9 @@ struct Follower {
     /// This node's short ID, which prefixes every event ID in the stream.
     node_id: String,
     position: u64,
+    /// The last position that the cursor had while this node had a quorum. Another node resumes
+    /// from there, because the later events of a quarantined node omit those of the majority.
+    synced_position: u64,
     positions: watch::Receiver<u64>,
     _slot: OwnedSemaphorePermit,
 }
@@ -251,26 +254,36 @@ impl Follower {
             client: client.clone(),
             node_id,
             position,
+            synced_position: position,
             positions,
             _slot,
         })
     }
 
-    fn id(&self, position: u64) -> String {
-        format!("{}-{position}", self.node_id)
+    /// Returns the ID with which a client resumes after `position`.
+    fn id(&mut self, position: u64) -> String {
+        if self.app.node.latest_view().quarantine.is_none() {
+            self.synced_position = position;
+        }
+        format!("{}-{position}-{}", self.node_id, position.saturating_sub(self.synced_position))
     }
 
     /// Moves the cursor back to the event `id`. Returns `false`, and leaves the cursor alone, if
     /// this node lacks events after that one.
     async fn rewind(&mut self, id: &str) -> Result<bool, ApiError> {
-        let (node, position) = id.split_once('-').unwrap_or_default();
-        let Ok(mut position) = position.parse() else { return Ok(false) };
+        let [node, position, unsynced] = id.split('-').collect::<Vec<_>>()[..] else {
+            return Ok(false);
+        };
+        let (Ok(mut position), Ok(unsynced)) = (position.parse::<u64>(), unsynced.parse()) else {
+            return Ok(false);
+        };
+        let synced_position = position.saturating_sub(unsynced);
 
         let is_complete = if node == self.node_id {
             let store = self.app.extension::<EventStore>();
             store.has_history_since(position).await.map_err(ApiError::internal)?
         } else {
-            let time = EventStore::time_of(position).as_millis();
+            let time = EventStore::time_of(synced_position).as_millis();
             let time = time.saturating_sub(RESUME_OVERLAP.as_millis());
             position = EventStore::position_at(WallTime::from_millis(time));
             // An agent has only its own events.
@@ -280,6 +293,7 @@ impl Follower {
         };
         if is_complete {
             self.position = self.position.min(position);
+            self.synced_position = self.position.min(synced_position);
         }
         Ok(is_complete)
     }
@@ -306,7 +320,10 @@ impl Follower {
 
             let view = self.app.node.latest_view();
             let mut text = String::new();
-            for stored in events.iter().filter(|entry| may_see(&self.client, &view, &entry.event)) {
+            for stored in &events {
+                if !may_see(&self.client, &view, &stored.event) {
+                    continue;
+                }
                 let frame = json_frame(stored.event.kind.name(), &event_line(&view, &stored.event));
                 text += &Frame { id: Some(self.id(stored.position)), ..frame }.text();
             }
