@@ -252,9 +252,10 @@ impl Session<'_> {
         };
         if let Some(other) = found.iter().find(|bundle| !is_own(bundle)) {
             failure = failure.hint(sanitize(&format!(
-                "{} is outside this project. To select it, use the ID {} without --project.",
+                "{} is outside this project. To select it, use the ID {}{}.",
                 other.display_name(),
-                self.id(&other.bundle_id)
+                self.id(&other.bundle_id),
+                if self.options.project.is_some() { " without --project" } else { "" }
             )));
         }
         Err(failure.into())

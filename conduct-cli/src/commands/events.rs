@@ -73,6 +73,9 @@ async fn fetch_recent(
     source: Option<&LogSource>,
     count: u32,
 ) -> Result<Vec<EventLine>, ClientError> {
+    if count == 0 {
+        return Ok(Vec::new());
+    }
     let Some(source) = source else { return client.events(count).await };
     let mut events = Vec::new();
     for release in source.releases.keys() {
