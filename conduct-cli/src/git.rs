@@ -6,22 +6,23 @@ use std::process::{Command, Stdio};
 use conduct_api::ProjectRelease;
 
 /// Returns the output of a Git command, or `None` if it fails or Git is not installed.
+///
+/// The command must not read the working tree: Git would run the filters and hooks that the
+/// repository's configuration names, and its author may be a stranger.
 pub(crate) fn query(dir: &Path, arguments: &[&str]) -> Option<String> {
     let mut git = Command::new("git");
-    git.args(["-c", "core.fsmonitor=false"]).args(arguments);
+    git.args(["-c", "safe.bareRepository=explicit"]).args(arguments);
     let output = git.current_dir(dir).stdin(Stdio::null()).output().ok()?;
     let text = String::from_utf8(output.stdout).ok().filter(|_| output.status.success())?;
     Some(text.trim().to_owned())
 }
 
-/// Returns the URL of the current commit. Returns its abbreviated hash instead if it has no URL, or
-/// if the files differ from it.
+/// Returns the URL of the current commit, or its abbreviated hash if it has no URL.
 pub(crate) fn commit(dir: &Path) -> Option<String> {
-    let short = query(dir, &["describe", "--always", "--dirty", "--exclude=*"])?;
-    let url = Remote::of(dir).filter(|_| !short.ends_with("-dirty")).and_then(|remote| {
-        let hash = query(dir, &["rev-parse", "HEAD"])?;
-        Some(format!("{}/{}/commit/{hash}", remote.server, remote.repository))
-    });
+    let hash = query(dir, &["rev-parse", "HEAD"])?;
+    let short = hash.chars().take(7).collect();
+    let url = Remote::of(dir)
+        .map(|remote| format!("{}/{}/commit/{hash}", remote.server, remote.repository));
     Some(url.filter(|url| ProjectRelease::linked_commit(url).is_some()).unwrap_or(short))
 }
 

@@ -199,3 +199,22 @@ fn deleted_archives_and_layers_are_restored_before_an_instance_needs_them() {
     }
     eventually("the node has fetched them again", has_all_files);
 }
+
+#[test]
+fn up_runs_no_command_from_the_git_configuration_of_a_stranger() {
+    if !conduct_tests::tools::have("git", "git") {
+        return;
+    }
+    let cluster = Cluster::start(1);
+    let dir = cluster.dir().join("downloaded");
+    fs::create_dir(&dir).unwrap();
+    let service = format!("image: '{}', command: [idle]", cluster.push_image("app"));
+    fs::write(dir.join("compose.yaml"), format!("services: {{app: {{{service}}}}}")).unwrap();
+    let script = "echo '* filter=x' > .gitattributes; git init -q; git add .
+        git -c user.name=a -c user.email=a@b commit -qm a
+        git config filter.x.clean 'touch ran; cat'; touch -d yesterday compose.yaml";
+    run(std::process::Command::new("sh").args(["-ec", script]).current_dir(&dir)).ok();
+
+    conduct(&cluster[0], &format!("up -f {}", dir.join("compose.yaml").display())).ok();
+    assert!(!dir.join("ran").exists());
+}
