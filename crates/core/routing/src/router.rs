@@ -363,6 +363,11 @@ impl Search<'_> {
                 for path in path.strip_suffix('/').into_iter().chain([path.as_str()]) {
                     let first = self.find(index, method, path, |_| true)?;
                     found.extend(first);
+                    // An unprotected `/public` must not open `/publications`.
+                    let is_whole = |rule: &HttpRule| !exempts_part_of_segment(rule, path);
+                    if first.is_some_and(|first| !is_whole(&routes[first].rule)) {
+                        found.extend(self.find(index, method, path, is_whole)?);
+                    }
                     // A regex such as `\.html$` takes precedence over `/admin`, but must not bypass
                     // its access rules.
                     if first.is_some_and(|first| routes[first].regex.is_some()) {
@@ -377,6 +382,15 @@ impl Search<'_> {
         found.dedup();
         Ok(found)
     }
+}
+
+/// Returns whether `rule` is an unprotected prefix that ends within a segment of the normalized `path`.
+fn exempts_part_of_segment(rule: &HttpRule, path: &str) -> bool {
+    let PathMatch::Prefix(prefix) = rule.matcher() else { return false };
+    let prefix = normalize_prefix(prefix.as_str());
+    !rule.options().is_protected()
+        && !prefix.ends_with('/')
+        && path.as_bytes().get(prefix.len()).is_some_and(|next| *next != b'/')
 }
 
 impl CompiledRoute {
