@@ -166,6 +166,12 @@ fn check_rejections(machines: &Machines) {
     machines.on_laptop(&format!("{WITH_KEY}; {changed}")).failed(1, "install.sh is not signed");
     machines.run(4, "test ! -e /root/ran").ok();
 
+    // The installer rejects every release but the cluster's.
+    let old = "mkdir old; cp release/install.sh old
+        sed -i '1a echo \"$*\" >&2; exit 1' old/install.sh
+        conduct node add root@10.0.0.4 --from old";
+    machines.on_laptop(old).failed(1, &format!("--version {}", env!("CARGO_PKG_VERSION")));
+
     for (command, code, text) in [
         ("add root@10.0.0.4", 2, "conductd is not installed on root@10.0.0.4"),
         ("add root@10.0.0.4 --from http://10.0.0.254", 2, "has no key to verify it"),

@@ -99,11 +99,14 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     }
 
     let needs_install = new.iter().find(|machine| !machine.has("installed"));
-    let release = needs_install.map(|machine| find_release(args, machine)).transpose()?;
+    // An older release has a valid signature too, and may have known vulnerabilities.
+    let version =
+        existing_core.as_ref().map_or(env!("CARGO_PKG_VERSION"), |core| core.fact("version"));
+    let release = needs_install.map(|machine| find_release(args, machine, version)).transpose()?;
     let installed = run_parallel(session, &new, PARALLEL_MAX, |machine, report| {
         if let Some(release) = release.as_ref().filter(|_| !machine.has("installed")) {
             report(&machine.destination, "installing");
-            install(machine, release)?;
+            install(machine, release, version)?;
         }
         if args.no_dependencies { Ok(()) } else { install_dependencies(machine, report) }
     });
@@ -236,11 +239,10 @@ enum Release {
     Url(String),
 }
 
-fn find_release(args: &Args, machine: &Machine) -> Result<Release, Failure> {
+fn find_release(args: &Args, machine: &Machine, version: &str) -> Result<Release, Failure> {
     let base = env_var("CONDUCT_RELEASE_URL");
     let base = base.as_deref().or(option_env!("CONDUCT_RELEASE_URL"));
-    let default_url =
-        base.map(|base| format!("{}/v{}", base.trim_end_matches('/'), env!("CARGO_PKG_VERSION")));
+    let default_url = base.map(|base| format!("{}/v{version}", base.trim_end_matches('/')));
     match args.from.clone().or(default_url) {
         Some(url) if url.starts_with("http://") && release_key().is_none() => Err(Failure::new(
             Exit::Usage,
@@ -267,7 +269,7 @@ fn release_key() -> Option<String> {
 }
 
 /// Installs `release` on `machine`. The release signature is verified on the machine.
-fn install(machine: &Machine, release: &Release) -> Result<(), Failure> {
+fn install(machine: &Machine, release: &Release, version: &str) -> Result<(), Failure> {
     let (fetch, from) = match release {
         Release::Directory(_) => ("tar -xf -".to_owned(), r#""$dir""#.to_owned()),
         Release::Url(url) => {
@@ -282,8 +284,9 @@ fn install(machine: &Machine, release: &Release) -> Result<(), Failure> {
     let key = release_key();
     let check = if key.is_some() { CHECK_INSTALLER.trim() } else { "true" };
     let key = quote(&key.unwrap_or_default());
+    let version = quote(version);
     let script = format!(
-        r#"dir=$(mktemp -d); trap 'rm -rf "$dir"' EXIT; cd "$dir"; {fetch}; key={key}; {check}; root env CONDUCT_RELEASE_KEY="$key" sh install.sh --no-dependencies --from {from}"#
+        r#"dir=$(mktemp -d); trap 'rm -rf "$dir"' EXIT; cd "$dir"; {fetch}; key={key}; {check}; root env CONDUCT_RELEASE_KEY="$key" sh install.sh --no-dependencies --version {version} --from {from}"#
     );
 
     let send = |input: &mut dyn io::Write| {

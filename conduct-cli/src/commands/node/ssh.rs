@@ -30,6 +30,7 @@ echo "architecture $(uname -m)"
 echo "reached ${SSH_CONNECTION:-}"
 command -v conductd > /dev/null || exit 0
 echo "installed yes"
+echo "version $(conductd --version | cut -d ' ' -f 2)"
 settings=$(root conductd config)
 get() { echo "$settings" | sed -n "s/^conduct.$1 = \"\(.*\)\"  #.*/\1/p"; }
 dir=$(get state-dir)
