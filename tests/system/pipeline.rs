@@ -102,6 +102,8 @@ fn job_script(workflow: &str, job: &str, context: &Value) -> String {
         let value = context[rest.trim_end_matches(" }}")].as_str().unwrap();
         script += &format!("export {name}='{prefix}{value}'\n");
     }
+    let checksum = header.lines().find_map(|line| line.strip_prefix("  INSTALLER_SHA256: "));
+    script += &format!("export INSTALLER_SHA256={}\n", checksum.unwrap());
     for (_, text) in job.split("\n      - ").filter_map(|step| step.split_once("run: ")) {
         script += text.strip_prefix('|').or(text.lines().next()).unwrap();
         script += "\nPATH=$(cat \"$GITHUB_PATH\"):$PATH\n";
@@ -161,7 +163,7 @@ secrets: {{key: {{x-conduct: {{generate: true, length: 40}}}}}}",
 
     // Stands in for the installer of a release, which has its own tests.
     let installer = format!("mkdir -p $3/bin; ln -s '{}' $3/bin", binary("conduct").display());
-    fs::write(dir.join("install.sh"), installer).unwrap();
+    fs::write(dir.join("install.sh"), &installer).unwrap();
     let context = json!({
         "github.event.pull_request.number": number,
         "secrets.CONDUCT_TOKEN": tokens[0].trim(),
@@ -169,6 +171,13 @@ secrets: {{key: {{x-conduct: {{generate: true, length: 40}}}}}}",
         "vars.CONDUCT_DOWNLOAD": format!("file://{}", dir.display()),
     });
     let workflow = fs::read_to_string(work.join(".gitea/workflows/conduct.yml")).unwrap();
+    let home = tempfile::tempdir().unwrap();
+    let mut steps = shell(home.path(), &job_script(&workflow, "remove-preview", &context));
+    run(steps.env("HOME", home.path())).failed(1, "did NOT match");
+    let pinned =
+        workflow.lines().find_map(|line| line.strip_prefix("  INSTALLER_SHA256: ")).unwrap();
+    let digest = conduct_model::Digest::of(installer.as_bytes());
+    let workflow = workflow.replace(pinned, &format!("\"{digest}\""));
     let run_job = |job: &str, checkout: Option<&str>| {
         let home = tempfile::tempdir().unwrap();
         let workspace = tempfile::tempdir().unwrap();

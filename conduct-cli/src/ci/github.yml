@@ -20,6 +20,8 @@ defaults:
 env:
   CONDUCT_CLUSTER: ${{ vars.CONDUCT_CLUSTER }}
   CONDUCT_DOWNLOAD: ${{ vars.CONDUCT_DOWNLOAD }}
+  # Pins conduct @VERSION@. For another version, copy the line of install.sh from its SHA256SUMS.
+  INSTALLER_SHA256: "@INSTALLER@"
   PREVIEW: pr-${{ github.event.pull_request.number }}
 
 jobs:
@@ -27,12 +29,14 @@ jobs:
     if: github.event.pull_request.head.repo.full_name == github.repository && github.event.action != 'closed'
     runs-on: ubuntu-latest
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@11bd71901bbe5b1630ceea73d27597364c9af683 # v4.2.2
         with:
           persist-credentials: false
       - name: Install conduct
         run: |
-          curl -fsSL "$CONDUCT_DOWNLOAD/install.sh" | sh -s -- --client --prefix "$HOME/.local" --from "$CONDUCT_DOWNLOAD"
+          curl -fsSL "$CONDUCT_DOWNLOAD/install.sh" -o "$HOME/install.sh"
+          echo "$INSTALLER_SHA256  $HOME/install.sh" | sha256sum --check
+          sh "$HOME/install.sh" --client --prefix "$HOME/.local" --from "$CONDUCT_DOWNLOAD"
           echo "$HOME/.local/bin" >> "$GITHUB_PATH"
       - run: conduct login --ci
       - run: conduct up @OPTIONS@ --preview "$PREVIEW"
@@ -43,7 +47,9 @@ jobs:
     steps:
       - name: Install conduct
         run: |
-          curl -fsSL "$CONDUCT_DOWNLOAD/install.sh" | sh -s -- --client --prefix "$HOME/.local" --from "$CONDUCT_DOWNLOAD"
+          curl -fsSL "$CONDUCT_DOWNLOAD/install.sh" -o "$HOME/install.sh"
+          echo "$INSTALLER_SHA256  $HOME/install.sh" | sha256sum --check
+          sh "$HOME/install.sh" --client --prefix "$HOME/.local" --from "$CONDUCT_DOWNLOAD"
           echo "$HOME/.local/bin" >> "$GITHUB_PATH"
       - run: conduct login --ci
       - run: conduct down --project @PROJECT@ --preview "$PREVIEW"
@@ -52,12 +58,14 @@ jobs:
     if: github.event_name == 'push'
     runs-on: ubuntu-latest
     steps:
-      - uses: actions/checkout@v4
+      - uses: actions/checkout@11bd71901bbe5b1630ceea73d27597364c9af683 # v4.2.2
         with:
           persist-credentials: false
       - name: Install conduct
         run: |
-          curl -fsSL "$CONDUCT_DOWNLOAD/install.sh" | sh -s -- --client --prefix "$HOME/.local" --from "$CONDUCT_DOWNLOAD"
+          curl -fsSL "$CONDUCT_DOWNLOAD/install.sh" -o "$HOME/install.sh"
+          echo "$INSTALLER_SHA256  $HOME/install.sh" | sha256sum --check
+          sh "$HOME/install.sh" --client --prefix "$HOME/.local" --from "$CONDUCT_DOWNLOAD"
           echo "$HOME/.local/bin" >> "$GITHUB_PATH"
       - run: conduct login --ci
       - run: conduct up @OPTIONS@ --wait

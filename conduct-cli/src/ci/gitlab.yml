@@ -8,10 +8,14 @@
   variables:
     BUILDAH_ISOLATION: chroot
     STORAGE_DRIVER: vfs
+    # Pins conduct @VERSION@. For another version, copy the line of install.sh from its SHA256SUMS.
+    INSTALLER_SHA256: "@INSTALLER@"
   before_script:
     # Only services with a build section need Buildah.
     - apt-get update -qq && apt-get install -qqy buildah
-    - curl -fsSL "$CONDUCT_DOWNLOAD/install.sh" | sh -s -- --client --from "$CONDUCT_DOWNLOAD"
+    - curl -fsSL "$CONDUCT_DOWNLOAD/install.sh" -o /tmp/install.sh
+    - echo "$INSTALLER_SHA256  /tmp/install.sh" | sha256sum --check
+    - sh /tmp/install.sh --client --from "$CONDUCT_DOWNLOAD"
     - conduct login --ci
 
 preview:

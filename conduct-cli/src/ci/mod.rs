@@ -9,7 +9,7 @@ use std::path::Path;
 
 use conduct_bundle::conf;
 use conduct_compose::{Base, Origin, Problems, Project, SecretSource, build_spec};
-use conduct_model::{Network, ServiceSpec, SortedSet};
+use conduct_model::{Digest, FileSystemType, Network, ServiceSpec, SortedSet};
 use conduct_routing::literal_prefix;
 use serde_json::json;
 
@@ -112,6 +112,8 @@ pub(crate) fn set_up(
     let workflow = template
         .replace("@BRANCH@", &branch)
         .replace("@PROJECT@", name)
+        .replace("@VERSION@", env!("CARGO_PKG_VERSION"))
+        .replace("@INSTALLER@", &installer_digest().to_string())
         .replace("@OPTIONS@", &options);
     let is_new = write_new(&Path::new(&root).join(file), &workflow)?;
 
@@ -139,6 +141,22 @@ pub(crate) fn set_up(
         if issuer.is_some() { OIDC_SETUP } else { TOKEN_SETUP }
     );
     session.show(&text, &json!({"file": file, "isNew": is_new, "commands": commands}))
+}
+
+/// Returns the SHA-256 of the `install.sh` that was released with this binary. That script contains
+/// the release key and the version, so the download server can substitute nothing.
+fn installer_digest() -> Digest {
+    let values = [
+        ("VERSION", Some(env!("CARGO_PKG_VERSION"))),
+        ("URL", option_env!("CONDUCT_RELEASE_URL")),
+        ("KEY", option_env!("CONDUCT_RELEASE_KEY")),
+    ];
+    let mut script = include_str!("../../../packaging/install.sh").to_owned();
+    for (name, value) in values {
+        let line = |value: &str| format!("\nRELEASE_{name}='{value}'\n");
+        script = script.replace(&line(""), &line(value.unwrap_or_default()));
+    }
+    Digest::of(script.as_bytes())
 }
 
 /// Returns the remote's default branch. Only a clone knows it, so fall back to the usual names, and
@@ -218,6 +236,9 @@ fn service_scopes(spec: &ServiceSpec) -> Vec<String> {
     scopes.extend(conf::bind_mounts(spec).map(|mount| format!("dir:{}", mount.path)));
     if spec.network == Some(Network::Host) || !spec.networking.host_gateways.is_empty() {
         scopes.push("network:host".to_owned());
+    }
+    if spec.components.values().any(|part| part.file_system_type == FileSystemType::Universal) {
+        scopes.push("process:host".to_owned());
     }
     scopes
 }
