@@ -133,8 +133,9 @@ pub(crate) async fn report(project: &Project, session: &mut Session<'_>) -> Resu
     if has_routes {
         session.output.note(format_args!("Preview URL: {}", sanitize(&preview.url)));
         if preview.domain.ends_with(".internal") {
-            session.hint(format_args!(
-                "This name needs private DNS. New previews get a public one once {} serves a public domain.",
+            session.output.warning(format_args!(
+                "this name needs private DNS, but anyone who knows it can open the preview; new \
+                 previews get a public name once {} serves a public domain",
                 sanitize(&preview.parent)
             ));
         }

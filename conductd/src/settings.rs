@@ -13,10 +13,11 @@ use conduct_daemon::{
 };
 use conduct_hocon::{Document, HoconError, Limits, Object, Source, Value, nearest_name};
 use conduct_io::tls::TlsFiles;
-use conduct_model::{Role, SortedMap, TimeSpan, ZONE};
+use conduct_model::{Role, RouteOptions, SortedMap, TimeSpan, ZONE};
 use conduct_network::{NetworkMode, Uplink};
 use conduct_node::{NodeType, Profile, RoleMatching};
 use conduct_runtime::{IsolationPolicy, LimitPolicy, MemoryLimit};
+use nix::sys::resource::{Resource, getrlimit};
 
 /// The default value and description of every setting. `docs/reference/settings.md` is generated
 /// from this file.
@@ -31,6 +32,7 @@ const FILE_BYTES_MAX: usize = 1024 * 1024;
 const CERTIFICATE_LIFETIME_MIN: TimeSpan = TimeSpan::secs(1);
 
 const DEFAULTS: &str = "the defaults";
+const RANGES: &str = r#"IP addresses or ranges, such as ["10.0.0.0/8"]"#;
 
 /// A setting declared in `reference.conf`, with its default value and help text.
 pub struct Setting {
@@ -139,7 +141,10 @@ pub struct Sources {
 
 /// The merged settings, with the origin of each value.
 #[derive(Debug)]
-pub struct EffectiveSettings(Value);
+pub struct EffectiveSettings {
+    root: Value,
+    file: Option<PathBuf>,
+}
 
 impl Sources {
     pub fn read(&self) -> Result<EffectiveSettings, SettingsError> {
@@ -163,7 +168,7 @@ impl Sources {
 
         let value = document.resolve(&limits)?;
         reject_unknown(value.as_object()?, "")?;
-        Ok(EffectiveSettings(value))
+        Ok(EffectiveSettings { root: value, file: self.file.clone() })
     }
 
     /// Returns the environment and command-line overrides as lines for a settings file.
@@ -235,7 +240,7 @@ impl EffectiveSettings {
     /// Returns whether a setting was left at its default, meaning that no file, environment
     /// variable or option sets it.
     pub fn is_default(&self, path: &str) -> bool {
-        self.0.at(path).is_some_and(|value| origin(value) == DEFAULTS)
+        self.root.at(path).is_some_and(|value| origin(value) == DEFAULTS)
     }
 
     /// Returns the path, value and origin of every setting.
@@ -259,7 +264,7 @@ impl EffectiveSettings {
     }
 
     pub fn settings(&self) -> Result<Settings, SettingsError> {
-        let settings = Settings {
+        let mut settings = Settings {
             ip: self.parse("conduct.ip", "an IP address of this machine, never 0.0.0.0")?,
             state_dir: self.state_dir()?,
             seeds: self.list("conduct.seeds", "addresses such as 10.0.0.1:9004")?,
@@ -281,6 +286,7 @@ impl EffectiveSettings {
             profile: self
                 .one_of("conduct.profile", &[("lan", Profile::Lan), ("wan", Profile::Wan)])?,
             cluster_port: self.port("conduct.cluster.port")?,
+            firewall_allow: self.list("conduct.firewall.allow", RANGES)?,
             control_ip: self.parse("conduct.control.ip", "an IP address of this machine")?,
             control_port: self.port("conduct.control.port")?,
             status_port: self.port("conduct.status.port")?,
@@ -405,6 +411,11 @@ impl EffectiveSettings {
             )?,
         };
 
+        let keys = settings.control_tls.iter().map(|files| files.key.clone());
+        let own = [SYSTEM_CONFIG_FILE.into(), "/etc/conduct".into(), settings.hooks_dir.clone()];
+        let masked = keys.chain(own).chain(self.file.clone());
+        settings.isolation.masked_paths = masked.flat_map(std::path::absolute).collect();
+
         self.validate(&settings)?;
         Ok(settings)
     }
@@ -481,9 +492,16 @@ impl EffectiveSettings {
             public_https_port: self.port("conduct.ingress.public-https-port")?,
             proxy: conduct_ingress::Settings {
                 status_port: self.port("conduct.ingress.status-port")?,
-                accept_proxy: self.one_of("conduct.ingress.accept-proxy", BOOLEAN_VALUES)?,
+                accept_proxy: self.list("conduct.ingress.accept-proxy", RANGES)?,
                 send_proxy: send_proxy.into_iter().collect(),
-                trust_forwarded: self.one_of("conduct.ingress.trust-forwarded", BOOLEAN_VALUES)?,
+                trusted_proxies: self.list("conduct.ingress.trusted-proxies", RANGES)?,
+                preview_access: RouteOptions {
+                    allow: self.list("conduct.previews.allow", RANGES)?,
+                    basic_auth: self
+                        .list("conduct.previews.basic-auth", "lines from htpasswd -nB USER")?,
+                    ..RouteOptions::default()
+                },
+                container_range: self.text("conduct.network.range")?.parse().ok(),
                 access_log: self.one_of("conduct.ingress.access-log", BOOLEAN_VALUES)?,
                 limits: self.ingress_limits()?,
             },
@@ -509,6 +527,9 @@ impl EffectiveSettings {
 
         let connections_max =
             self.integer("conduct.ingress.max-connections", 100, 10_000_000)? as usize;
+        // Each connection may need a second file descriptor, for its instance.
+        let files_max = getrlimit(Resource::RLIMIT_NOFILE).map_or(u64::MAX, |(_, hard)| hard);
+        let connections_max = connections_max.min((files_max / 9 * 4) as usize);
         Ok(conduct_ingress::Limits {
             connections_max,
             per_address_max: connections_max / 2,
@@ -592,12 +613,12 @@ impl EffectiveSettings {
 
     fn value(&self, path: &'static str) -> Result<&Value, SettingsError> {
         // Every setting has a default, so it can only be missing if it was set to null.
-        let value = self.0.at(path).filter(|value| !value.is_null());
+        let value = self.root.at(path).filter(|value| !value.is_null());
         value.ok_or_else(|| self.invalid_value(path, "a value is required"))
     }
 
     fn invalid_value(&self, path: &'static str, reason: &'static str) -> SettingsError {
-        let value = self.0.at(path);
+        let value = self.root.at(path);
         SettingsError::Invalid {
             path,
             value: value.map_or("null".to_owned(), Value::to_line),
@@ -613,7 +634,7 @@ impl EffectiveSettings {
     fn parse<T: FromStr>(&self, path: &'static str, expected: &str) -> Result<T, SettingsError> {
         let parsed = self.text(path)?.parse();
         parsed.map_err(|_| {
-            self.0.at(path).expect("the setting was just read").type_error(expected).into()
+            self.root.at(path).expect("the setting was just read").type_error(expected).into()
         })
     }
 

@@ -2,6 +2,7 @@
 //! and the daemon logs them at startup. Invalid values are rejected in `settings.rs`.
 
 use std::net::IpAddr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -106,15 +107,15 @@ impl Warnings {
         );
 
         let Some(ingress) = &settings.ingress else { return };
-        for (is_on, setting) in [
-            (ingress.proxy.trust_forwarded, "conduct.ingress.trust-forwarded"),
-            (ingress.proxy.accept_proxy, "conduct.ingress.accept-proxy"),
+        let anyone = [Ipv4Addr::BROADCAST.into(), Ipv6Addr::from_bits(u128::MAX).into()];
+        for (ranges, setting) in [
+            (&ingress.proxy.trusted_proxies, "conduct.ingress.trusted-proxies"),
+            (&ingress.proxy.accept_proxy, "conduct.ingress.accept-proxy"),
         ] {
             self.add_if(
-                is_on && (is_public(ingress.ip) || ingress.public_ip.is_some_and(is_public)),
+                ranges.iter().any(|range| anyone.iter().any(|ip| range.contains(*ip))),
                 setting,
-                "clients that bypass your proxy can forge their address; give conduct.ingress.ip and \
-                 conduct.ingress.public-ip a private address",
+                "every client can forge its address; list only the addresses of your proxies",
             );
         }
     }
@@ -362,8 +363,8 @@ mod tests {
         ingress.port=9005 ingress.enabled=on
         ingress.status-port=9000 ingress.enabled=on
         ingress.https-port=9000 ingress.enabled=on
-        ingress.accept-proxy=on ingress.enabled=on ingress.ip=203.0.113.1
-        ingress.trust-forwarded=on ingress.enabled=on ingress.ip=0.0.0.0
+        ingress.accept-proxy=["0.0.0.0/0"] ingress.enabled=on
+        ingress.trusted-proxies=["::/0"] ingress.enabled=on
         capacity.cpus=0
         capacity.memory=4096
         capacity.memory=1000TiB
@@ -396,7 +397,7 @@ mod tests {
     /// Settings that never cause a warning about a suspicious value. Either all their values are
     /// reasonable, or `conductd doctor` tests them on the machine.
     const NEVER_SUSPICIOUS: &str = "node-type zone match-roles profile cluster.port control.ip control.tls.certificate \
-        network.range \
+        network.range firewall.allow previews.allow previews.basic-auth \
         snapshots.verify-every volumes.copy-on-write \
         control.tls.key annotations ingress.enabled ingress.ip ingress.public-ip ingress.public-port \
         ingress.max-memory ingress.max-connections \
@@ -432,7 +433,7 @@ mod tests {
     #[test]
     fn defaults_and_a_typical_server_cause_no_warnings() {
         let server = "ip=10.0.0.1 control.ip=0.0.0.0 roles=[web,proxy] ingress.port=80 \
-                      dns.ip=10.0.0.1 ingress.trust-forwarded=on isolation.read-only-paths=[/usr]";
+                      dns.ip=10.0.0.1 ingress.trusted-proxies=[\"10.0.0.0/8\"] isolation.read-only-paths=[/usr]";
         for line in ["", "ip=203.0.113.1", server] {
             assert_eq!(settings_with_warnings(line), [""; 0], "{line}");
         }

@@ -147,6 +147,8 @@ fn scope_hides_and_protects_out_of_scope_bundles() {
         "shop-*",
         "--scope",
         "network:host",
+        "--scope",
+        "process:host",
     ];
     let anna = run(&mut cluster[0].conduct(&args));
     create_token(&cluster[0], "billing-ci", "view", "");

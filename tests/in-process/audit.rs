@@ -12,8 +12,10 @@ use crate::harness::Cluster;
 fn changes_are_attributed_and_survive_node_loss() {
     let mut cluster = Cluster::with(3, WITH_AUTH);
     let shop = Bundle::ready(cluster.dir(), "shop", "");
-    let anna =
-        conduct(&cluster[0], "token create anna --role deploy --scope shop* --scope network:host");
+    let anna = conduct(
+        &cluster[0],
+        "token create anna --role deploy --scope shop* --scope network:host --scope process:host",
+    );
     cluster[0].log_in(anna.ok().trim());
 
     let id = conduct(&cluster[0], &format!("load -q {}", shop.archive().display()));

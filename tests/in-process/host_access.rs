@@ -12,7 +12,7 @@ fn secrets_and_volumes_of_a_privileged_service_need_the_rights_to_deploy_it() {
     let cluster = Cluster::with(1, WITH_AUTH);
     let node = &cluster[0];
     let admin = TestUser::admin(node);
-    let team = TestUser::scoped(node, "team", &["shop-*"]);
+    let team = TestUser::scoped(node, "team", &["shop-*", "process:host"]);
     let service = |name: &str, keys: &str| {
         Bundle::ready(cluster.dir(), name, &format!("system = shop, network = own\n{keys}"))
     };
@@ -51,7 +51,7 @@ fn secrets_and_volumes_of_a_privileged_service_need_the_rights_to_deploy_it() {
     team.conduct("run shop-early").failed(5, reason);
 
     assert_eq!(team.request(node, "PUT", "/v2/secrets/shop/other", "value").status, 200);
-    let ci = TestUser::scoped(node, "ci", &["shop-*", "dir:/srv/shop"]);
+    let ci = TestUser::scoped(node, "ci", &["shop-*", "dir:/srv/shop", "process:host"]);
     ci.request(node, "PUT", "/v2/secrets/shop/script", "evil").check_error(403, "role", reason);
     ci.load(&service("shop-writer", shared[1])).failed(5, reason);
     ci.load(&service("shop-reader", shared[0])).ok();

@@ -210,6 +210,22 @@ fn only_a_valid_id_token_of_the_trusted_branch_logs_in() {
 }
 
 #[test]
+fn a_rule_can_require_further_claims() {
+    let cluster = Cluster::with(1, WITH_AUTH);
+    let node = &cluster[0];
+    let issuer = Issuer::start();
+    let claims = issuer.trust_main(node);
+    let options = format!("{MAIN} --claim environment=production --claim repository_id=42");
+    conduct(node, &issuer.trust_command("main", &options)).ok();
+    assert!(conduct(node, "oidc list").ok().contains("environment=production"));
+
+    let log_in_with = |more: Value| log_in(node, &sign(1, &with(&claims, &more))).status;
+    assert_eq!(log_in_with(json!({"repository_id": "42"})), 403);
+    assert_eq!(log_in_with(json!({"repository_id": "43", "environment": "production"})), 403);
+    assert_eq!(log_in_with(json!({"repository_id": 42, "environment": "production"})), 200);
+}
+
+#[test]
 fn a_pull_request_cannot_change_or_read_production() {
     let cluster = Cluster::with(1, WITH_AUTH);
     let node = &cluster[0];
@@ -285,6 +301,12 @@ fn single_sign_on_needs_its_own_nonce_and_a_verified_email_and_finishes_on_any_n
     enable("http://id.invalid").check_error(400, "malformed", "https");
     assert_eq!(enable(url).status, 200);
     conduct(&cluster[1], "oidc trust anna --email anna@example.com --role logs").ok();
+
+    // A hostile cluster relays the login that a user has started for it.
+    let relayed = json!({"redirectUri": format!("http://127.0.0.1:9250/{}", "ab".repeat(32)), "verifier": "v", "code": "c"});
+    for path in ["/v2/oidc/sso/start", "/v2/oidc/sso/login"] {
+        post(&cluster[0], path, &relayed).check_error(403, "oidc", "another cluster");
+    }
 
     let start = json!({"redirectUri": "https://console.example.com/"});
     let attempt = post(&cluster[0], "/v2/oidc/sso/start", &start).json();

@@ -160,7 +160,8 @@ fn projects_with_similar_names_are_independent() {
             let path = cluster.dir().join("compose.yaml");
             fs::write(&path, json!({"name": project, "services": {service: job}}).to_string())
                 .unwrap();
-            let user = TestUser::scoped(&cluster[0], project, &[scope, "network:host"]);
+            let user =
+                TestUser::scoped(&cluster[0], project, &[scope, "network:host", "process:host"]);
             user.conduct(&format!("-f {} up", path.display())).ok();
             user.conduct(&format!("schedule pause {project}/{service}")).ok();
             user

@@ -1,9 +1,12 @@
 //! Tests of the isolation and the expiry of previews.
 
+use std::collections::BTreeSet;
 use std::fs;
+
 use std::time::Duration;
 
 use conduct_tests::client::{TestUser, WITH_AUTH, conduct, set_secret};
+use conduct_tests::http::Connection;
 use conduct_tests::{Bundle, Node, eventually, holds, within};
 use serde_json::{Value, json};
 
@@ -154,6 +157,182 @@ fn the_cluster_rejects_a_preview_that_the_client_has_not_isolated() {
     let headers = [("Content-Type", "multipart/form-data; boundary=x")];
     let response = node.request("POST", "/v2/bundles", &headers, form.as_bytes()).unwrap();
     response.check_error(403, "preview", "external networks");
+
+    spec["networking"]["networks"] = json!({});
+    let mut components = spec["components"].as_object_mut().unwrap().values_mut();
+    components.next().unwrap()["start_command"] = json!(["$(id)"]);
+    let form = format!(
+        "--x\r\nContent-Disposition: form-data; name=\"serviceSpec\"\r\n\r\n{spec}\r\n--x--\r\n"
+    );
+    let response = node.request("POST", "/v2/bundles", &headers, form.as_bytes()).unwrap();
+    response.check_error(403, "preview", "a start-command with $");
+}
+
+#[test]
+fn a_preview_runs_nothing_outside_its_containers_and_exposes_only_its_main_service() {
+    let cluster = Cluster::with(1, WITH_AUTH);
+    let admin = TestUser::admin(&cluster[0]);
+    let file = cluster.dir().join("compose.yaml");
+    let idle = format!("image: '{}', command: [idle]", cluster.push_image("public"));
+    let up = |services: &str| {
+        fs::write(&file, format!("services: {{{services}}}")).unwrap();
+        admin.conduct(&format!("up -p shop --preview pr-1 -f {}", file.display()))
+    };
+
+    let process = Bundle::ready(cluster.dir(), "process", "");
+    let keys = format!("bundle: '{}', conf: {{network: own}}", process.dir().display());
+    up(&format!("web: {{x-conduct: {{{keys}}}}}")).failed(5, "a host process");
+    for (keys, reason) in [
+        ("privileged: true", "privileged"),
+        ("extra_hosts: ['node:host-gateway']", "the host network"),
+    ] {
+        up(&format!("web: {{{idle}, {keys}}}")).failed(5, reason);
+    }
+
+    let deployed = up(&format!(
+        "web: {{{idle}, ports: ['8080:80']}}, adminer: {{{idle}, ports: ['8081:80']}}, \
+         docs: {{{idle}, ports: ['8082:80'], x-conduct: {{expose_in_preview: true}}}}"
+    ));
+    let hosts = ["https://pr-1.preview.", "docs.pr-1.preview.", "adminer.pr-1.preview."];
+    assert_eq!(hosts.map(|host| deployed.ok().contains(host)), [true, true, false], "{deployed:?}");
+    assert!(deployed.stderr.contains("anyone who"), "{deployed:?}");
+}
+
+#[test]
+fn previews_have_a_default_quota_and_take_none_from_production() {
+    let cluster = Cluster::with(1, WITH_AUTH);
+    let admin = TestUser::admin(&cluster[0]);
+    let file = cluster.dir().join("compose.yaml");
+    let idle = format!("image: '{}', command: [idle]", cluster.push_image("public"));
+    let up = |options: &str, keys: &str| {
+        fs::write(&file, format!("services: {{web: {{{idle}, {keys}}}}}")).unwrap();
+        admin.conduct(&format!("up -p shop -f {} {options}", file.display()))
+    };
+
+    up("--preview pr-0", "mem_limit: 33g").failed(5, "the quota shop~pr-0 allows 32 GiB");
+    for number in 1..=4 {
+        up(&format!("--preview pr-{number}"), "mem_limit: 32g").ok();
+    }
+    up("--preview pr-5", "").failed(5, "the quota shop~* allows 128 GiB");
+    admin.conduct("volume create shop~pr-1/big --size 400GiB").failed(5, "the quota shop~pr-1");
+    assert!(admin.conduct("status").stdout.contains("Preview shop~pr-1: has reached its quota"));
+
+    admin.conduct("quota set shop --instances 4").ok();
+    up("--yes", "scale: 4").ok();
+}
+
+#[test]
+fn stalled_uploads_of_a_preview_block_nobody_else_and_end_with_its_token() {
+    let cluster = Cluster::with(1, WITH_AUTH);
+    let node = &cluster[0];
+    let pull = TestUser::scoped(node, "pull", &["preview:shop"]);
+    let bearer = pull.bearer();
+    let start_upload = || {
+        let headers = [
+            ("Authorization", bearer.as_str()),
+            ("Content-Type", "multipart/form-data; boundary=x"),
+            ("Content-Length", "1000000"),
+        ];
+        let mut connection = Connection::open(node.control()).unwrap();
+        let start = b"--x\r\nContent-Disposition: form-data; name=\"system\"\r\n\r\n";
+        connection.request("POST", "/v2/bundles", &headers, start).unwrap();
+        connection
+    };
+    let mut uploads = Vec::from_iter((0..4).map(|_| start_upload()));
+    eventually("the uploads have their slots", || {
+        let metrics = node.get("/metrics")?.text();
+        holds(metrics.lines().any(|line| line.contains("uploads") && line.ends_with(" 4")), metrics)
+    });
+
+    let team = TestUser::team(node, "team", &["shop-*"]);
+    team.load(&Bundle::ready(cluster.dir(), "shop-web", "")).ok();
+    conduct(node, "token remove pull").ok();
+    for upload in &mut uploads {
+        assert_eq!(upload.response().unwrap().status, 401);
+    }
+}
+
+/// Calls every route of the API's own description, with the names of production's objects.
+#[test]
+fn no_route_reveals_or_changes_production_without_a_token_or_with_that_of_a_preview() {
+    const PUBLIC: &[&str] = &["/", "/healthz", "/readyz", "/v2/ca", "/v2/login", "/v2/oidc/sso"];
+    // It ignores the services that the client cannot see.
+    const FILTERED: &str = "/v2/traffic";
+    const MARKERS: [&str; 4] = ["shop-web", "shop/", "production", "api.example.lan"];
+    let cluster = Cluster::with(1, WITH_AUTH);
+    let node = &cluster[0];
+    let up = deploy_shop(&cluster);
+    let pull = TestUser::scoped(node, "pull", &["preview:shop", "public"]);
+    conduct(node, &format!("{up} --preview pr-1 --secrets-from shop")).ok();
+    let production = || {
+        let project = node.json("/v2/projects/shop").unwrap()["services"].clone();
+        let counts = ["secrets", "volumes", "tokens", "schedules", "quotas"].map(|collection| {
+            list(node, collection).iter().filter(|item| !item.to_string().contains('~')).count()
+        });
+        (project, counts)
+    };
+    let before = production();
+    let bundle = before.0[0]["bundle"].as_str().unwrap().to_owned();
+    let names = ["shop", "shop-web", "shop/web", "shop/data", "shop/key", &bundle];
+
+    let mut description = node.json("/v2/openapi.json").unwrap();
+    description["paths"].as_object_mut().unwrap().remove("/v2/openapi.json");
+    let mut calls = 0;
+    let mut violations = Vec::new();
+    for (template, methods) in description["paths"].as_object().unwrap() {
+        let fill = |name: &str| {
+            let parts =
+                template.split('/').map(|part| if part.starts_with('{') { name } else { part });
+            Vec::from_iter(parts).join("/")
+        };
+        let paths = BTreeSet::from_iter(
+            names.map(|name| (fill(name), if template.contains('{') { name } else { "" })),
+        );
+        for method in methods.as_object().unwrap().keys().map(|method| method.to_uppercase()) {
+            for ((path, name), token) in
+                paths.iter().flat_map(|path| [(path, None), (path, Some(pull.bearer()))])
+            {
+                let mut headers = vec![("Content-Type", "application/json")];
+                headers.extend(token.as_deref().map(|token| ("Authorization", token)));
+                let mut connection = Connection::open(node.control()).unwrap();
+                connection
+                    .request(&method, path, &headers, if method == "GET" { b"" } else { b"{}" })
+                    .unwrap();
+                let head = connection.head().unwrap();
+                let body = connection.start_of_body(&head);
+                calls += 1;
+
+                let is_allowed = head.status < 300;
+                let is_public = PUBLIC.contains(&template.as_str())
+                    && (method == "GET" || template == "/v2/login");
+                // An error repeats the name in the request, and may give an example.
+                let text = body.split("such as").next().unwrap();
+                let text = if is_allowed || name.is_empty() {
+                    body.clone()
+                } else {
+                    text.replace(name, "").replace(&name.replace('-', "/"), "")
+                };
+                let reveals = |marker: &&str| text.contains(marker);
+                if MARKERS.iter().any(reveals)
+                    || token.is_none() && is_allowed && !is_public
+                    || token.is_some()
+                        && is_allowed
+                        && method != "GET"
+                        && !is_public
+                        && template != FILTERED
+                {
+                    violations.push(format!(
+                        "{method} {path} {}: {} {body:.200}",
+                        token.is_some(),
+                        head.status
+                    ));
+                }
+            }
+        }
+    }
+    assert!(violations.is_empty(), "{violations:#?}");
+    assert!(calls > 500, "{calls}");
+    assert_eq!(production(), before);
 }
 
 #[test]

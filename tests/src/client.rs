@@ -59,10 +59,10 @@ impl<'a> TestUser<'a> {
         TestUser(node, node.credentials().expect("credentials").to_owned())
     }
 
-    /// Creates a user whose token has the given scopes plus `network:host`. Bundles that run plain
-    /// processes need that scope, because they use the host network.
+    /// Creates a user whose token has the given scopes plus those that bundles need to run plain
+    /// processes on the host network.
     pub fn team(node: &'a Node, name: &str, scopes: &[&str]) -> TestUser<'a> {
-        TestUser::scoped(node, name, &[scopes, &["network:host"]].concat())
+        TestUser::scoped(node, name, &[scopes, &["network:host", "process:host"]].concat())
     }
 
     pub fn scoped(node: &'a Node, name: &str, scopes: &[&str]) -> TestUser<'a> {

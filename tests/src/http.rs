@@ -81,6 +81,26 @@ impl Connection {
         self.stream.get_mut().write_all(bytes)
     }
 
+    /// Reads the body after [`Connection::head`]. Of a stream, reads the first chunks that arrive
+    /// before a read times out.
+    pub fn start_of_body(&mut self, head: &Response) -> String {
+        const CHUNKS_MAX: usize = 8;
+        let mut bytes = Vec::new();
+        if let Some(length) = head.header("content-length") {
+            bytes.resize(length.parse().expect("a length"), 0);
+            self.stream.read_exact(&mut bytes).expect("a body");
+        } else if head.header("transfer-encoding").is_some() {
+            self.stream
+                .get_ref()
+                .set_read_timeout(Some(Duration::from_millis(100)))
+                .expect("a socket");
+            bytes.extend(
+                std::iter::from_fn(|| self.chunk().ok().flatten()).take(CHUNKS_MAX).flatten(),
+            );
+        }
+        String::from_utf8_lossy(&bytes).into_owned()
+    }
+
     pub fn socket(&self) -> &TcpStream {
         self.stream.get_ref()
     }

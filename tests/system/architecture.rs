@@ -206,6 +206,28 @@ fn the_daemon_starts_its_tasks_under_supervision() {
     );
 }
 
+#[test]
+fn clients_share_resources_only_through_pools() {
+    // These limit the node's own work, or that of administrators and members.
+    const EXEMPT: [&str; 7] = [
+        "base/src/app.rs",
+        "base/src/node.rs",
+        "base/src/peer_access.rs",
+        "daemon/src/servers.rs",
+        "snapshots/store.rs",
+        "automation/triggers.rs",
+        "projects/compose.rs",
+    ];
+    let crates = subdirectories(&root().join("crates/server"))
+        .into_iter()
+        .chain([root().join("crates/host/net")]);
+    let mut files = Vec::from_iter(crates.flat_map(|directory| sources(&directory.join("src"))));
+    files.retain(|file| std::fs::read_to_string(file).unwrap().contains("Semaphore"));
+    assert!(!files.is_empty());
+    files.retain(|file| !EXEMPT.iter().any(|suffix| file.ends_with(suffix)));
+    assert!(files.is_empty(), "one client can exhaust a Semaphore; use Pool: {files:#?}");
+}
+
 /// Returns all Rust source files under `dir`, excluding test files.
 fn sources(dir: &Path) -> Vec<PathBuf> {
     let Ok(entries) = std::fs::read_dir(dir) else {

@@ -39,7 +39,7 @@ fn only_an_admin_can_take_over_a_name() {
     };
     let load = |bundle: &Bundle| format!("load {}", bundle.archive().display());
     let admin = cluster[0].credentials().unwrap();
-    let scopes = "--scope eve-* --scope network:host --scope service:pay --scope path:/pay";
+    let scopes = "--scope eve-* --scope network:host --scope process:host --scope service:pay --scope path:/pay";
     let created = conduct(admin, &format!("token create eve --role deploy {scopes}"));
     let eve = created.ok().trim();
     const PORT: &str = "components.web.endpoints.raw \

@@ -73,7 +73,7 @@ fn up_applies_only_changes_and_rolls_back_failed_updates() {
     let token = run(&mut conduct(
         &cluster[0],
         &dir,
-        "token create ci --role deploy --scope shop --scope network:host",
+        "token create ci --role deploy --scope shop --scope network:host --scope process:host",
     ));
     cluster[0].log_in(token.ok().trim());
     let node = &cluster[0];

@@ -48,18 +48,77 @@ fn a_scoped_token_needs_a_grant_for_the_host_network() {
     let cluster = Cluster::with(1, &[WITH_TOKENS]);
     let registry = images::registry();
     let team = TestUser::scoped(&cluster[0], "team", &["shop-*"]);
-    let granted = TestUser::scoped(&cluster[0], "granted", &["shop-*", "network:host"]);
+    let partly = TestUser::scoped(&cluster[0], "partly", &["shop-*", "network:host"]);
+    let granted = TestUser::team(&cluster[0], "granted", &["shop-*"]);
 
     for keys in ["network_mode: host", "extra_hosts: ['node:host-gateway']"] {
         up(&team, &registry, "shop", keys).failed(5, "--scope network:host");
     }
     let process = Bundle::ready(cluster.dir(), "shop-process", "");
     team.load(&process).failed(5, "--scope network:host");
+    partly.load(&process).failed(5, "--scope process:host");
 
     granted.load(&process).ok();
     granted.conduct("run shop-process").ok();
     granted.conduct("exec shop-process true").ok();
     team.conduct("exec shop-process true").failed(5, "--scope network:host");
+    partly.conduct("exec shop-process true").failed(5, "--scope process:host");
+}
+
+#[test]
+fn no_instance_can_read_the_settings_or_the_hooks() {
+    if !have_root() {
+        return;
+    }
+    // Shared with instances, as /etc is.
+    let etc = tempfile::tempdir().unwrap();
+    fs::set_permissions(&etc, Permissions::from_mode(0o755)).unwrap();
+    let [hooks, settings, other] =
+        ["hooks", "conduct.conf", "other"].map(|name| etc.path().join(name));
+    fs::create_dir(&hooks).unwrap();
+    fs::write(hooks.join("dns"), "API_TOKEN=private\n").unwrap();
+    fs::write(&settings, "# private\n").unwrap();
+    fs::write(&other, "public\n").unwrap();
+
+    let mut cluster = Cluster::start(1);
+    cluster[0].kill();
+    cluster[0].read_settings_from(&settings);
+    let shared = [etc.path(), &conduct_tests::binary("ready")];
+    let shared = format!("conduct.isolation.read-only-paths={shared:?}");
+    cluster.start_node_with(0, &[&shared, &format!("conduct.hooks-dir={}", hooks.display())]);
+    cluster.settle();
+    let id = cluster.load(0, &Bundle::ready(cluster.dir(), "reader", ""));
+    cluster.run(0, &id, 1);
+
+    let line = format!("exec reader -- grep -rh . {}", etc.path().display());
+    assert_eq!(conduct_tests::client::conduct(&cluster[0], &line).stdout, "public\n");
+}
+
+#[test]
+fn a_symlink_in_a_volume_does_not_make_root_truncate_a_file() {
+    if !images::available() || !have_root() {
+        return;
+    }
+    let cluster = Cluster::with(1, &[WITH_TOKENS]);
+    let registry = images::registry();
+    let admin = TestUser::admin(&cluster[0]);
+    let file = cluster.dir().join("compose.yaml");
+    let service =
+        format!("image: '{}', command: sleep 9999, stop_signal: KILL", registry.image("busybox"));
+    let text =
+        format!("services: {{app: {{{service}, volumes: ['data:/data']}}}}\nvolumes: {{data: }}");
+    fs::write(&file, text).unwrap();
+    admin.conduct(&format!("up -p shop -f {}", file.display())).ok();
+
+    // The peer of a replicated volume can write anywhere in its file system.
+    let victim = cluster.dir().join("victim");
+    fs::write(&victim, "precious").unwrap();
+    let copy = fs::read_dir(cluster[0].dir().join("volumes/shop/data")).unwrap().next().unwrap();
+    let marker = copy.unwrap().path().join("remapping-owners");
+    std::os::unix::fs::symlink(&victim, &marker).unwrap();
+    admin.conduct("-p shop restart app").ok();
+    assert!(!marker.is_symlink());
+    assert_eq!(fs::read_to_string(victim).unwrap(), "precious");
 }
 
 #[test]

@@ -68,6 +68,7 @@ mod single_sign_on;
 mod snapshots;
 mod speed;
 mod state_directory;
+mod strangers;
 mod teams;
 mod upgrades;
 mod uploads;

@@ -428,7 +428,7 @@ fn resolve_on_loopback() -> tempfile::NamedTempFile {
 const ON_LOOPBACK: &str = "conduct.control.ip=127.0.0.1";
 
 /// Starts a node on the public address of this thread's network namespace, running as `user`.
-fn start_public_node(dir: &Path, settings: &[&str], user: u32) -> Node {
+pub(crate) fn start_public_node(dir: &Path, settings: &[&str], user: u32) -> Node {
     chown(dir, Some(user), Some(user)).unwrap();
     let settings =
         Vec::from_iter(settings.iter().chain([&ON_LOOPBACK]).map(|setting| (*setting).to_owned()));
@@ -549,7 +549,8 @@ fn clients_outside_the_cluster_reach_only_the_host_ports_that_are_meant_for_them
         return;
     };
     let directory = tempfile::tempdir().unwrap();
-    let settings = ["conduct.network.mode=veth", "conduct.ingress.enabled=off"];
+    let allowed = format!("conduct.firewall.allow=[\"{}\"]", ExternalHost::IP);
+    let settings = ["conduct.network.mode=veth", "conduct.ingress.enabled=off", &allowed];
     let node = start_public_node(directory.path(), &settings, 0);
     let endpoints = "components.web.endpoints {
         web.service-name = null
@@ -585,8 +586,11 @@ fn flushed_nftables_rules_are_restored() {
     for flush in ["flush ruleset", "flush chain ip conduct forward"] {
         nft(flush);
         within(Duration::from_secs(20), "the host's rules are back", || {
+            // The tables can return in any order.
             let after = nft("list ruleset");
-            holds(after == before, after)
+            let lines =
+                |text: &str| std::collections::BTreeSet::from_iter(text.lines().map(str::to_owned));
+            holds(lines(&after) == lines(&before), after)
         });
         assert_value(front, &egress, ExternalHost::LOCAL_IP);
     }
@@ -672,6 +676,9 @@ fn each_uplink_provides_egress_blocks_the_node_and_cleans_up() {
         node.kill();
         run(Command::new("umount").arg(nft.trim())).ok();
         fs::remove_dir_all(node.dir().join("network")).unwrap();
+        // The firewall stays until the node leaves or reboots.
+        run(Command::new("nft").arg("table inet conduct_9004; delete table inet conduct_9004"))
+            .ok();
         eventually("the router removes its kernel state once its directory is deleted", || {
             check_cleaned_up(&node)
         });

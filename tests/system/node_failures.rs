@@ -295,13 +295,11 @@ fn partitioned_node_rejects_changes_and_loses_its_instances() {
     let mut nodes: Vec<NetworkNode<'_>> = Vec::new();
     for number in 1..=3 {
         let mut added = NetworkNode::new(&network, number, dir.path());
-        let first = nodes.first().map(|first| first.node.dir().to_owned());
-        added.node.init(first.as_deref());
-        let seeds: &[String] = match number {
-            1 => &[],
-            _ => &["conduct.seeds=[\"10.77.0.1:9004\"]".to_owned()],
-        };
-        added.node.start(seeds);
+        match nodes.first() {
+            None => drop(added.node.init(None)),
+            Some(first) => _ = added.node.join(first.node.ip(), &first.node.join_token()).ok(),
+        }
+        added.node.start(&[]);
         eventually("the node is ready", || added.ready());
         nodes.push(added);
     }

@@ -4,8 +4,9 @@ use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
-use conduct_tests::tools::have;
-use conduct_tests::{Cluster, eventually, holds, images, run, within};
+use conduct_tests::client::{TestUser, WITH_AUTH};
+use conduct_tests::tools::{have, have_root};
+use conduct_tests::{Cluster, eventually, holds, http, images, run, within};
 
 /// Appends the name of each deployment to a page on the volume.
 const SHOP: &str = r#"
@@ -87,4 +88,127 @@ fn a_preview_serves_a_copy_of_the_production_data_over_https() {
         holds(found.stdout.is_empty(), &found)
     });
     check_page("shop.lan", "production\n");
+}
+
+/// Runs `conduct up` for the project `shop`, whose one service has these keys.
+fn up(
+    user: &TestUser<'_>,
+    cluster: &Cluster,
+    options: &str,
+    image: &str,
+    keys: &str,
+) -> conduct_tests::CommandOutput {
+    let file = cluster.dir().join("compose.yaml");
+    let text = format!("services: {{web: {{image: '{image}', stop_signal: KILL, {keys}}}}}");
+    fs::write(&file, text).unwrap();
+    user.conduct(&format!("up -p shop -f {} {options}", file.display()))
+}
+
+#[test]
+fn a_preview_that_stops_accepting_connections_does_not_fail_the_health_check_of_a_node() {
+    if !images::available() {
+        return;
+    }
+    let registry = images::registry();
+    let cluster = Cluster::with(1, &["conduct.ingress.enabled=on", WITH_AUTH[0]]);
+    let node = &cluster[0];
+    let admin = TestUser::admin(node);
+    // An ordinary project cannot do it either, and `/status` does not ignore those.
+    let stall = "httpd -f -p 80 & a=$$!; httpd -f -p 9009 & b=$$!; until [ -e /stall ]; do sleep 0.1; done; \
+                 kill -STOP $$a $$b; for i in $$(seq 20); do nc 127.0.0.1 80 & nc 127.0.0.1 9009 & done; \
+                 sleep 1; touch /stalled; sleep 9999";
+    let keys = format!(
+        "command: [sh, -c, '{stall}'], expose: [80], x-conduct: {{routes: [{{path-beg: /}}]}}"
+    );
+    up(&admin, &cluster, "--yes", &registry.image("busybox"), &keys).ok();
+    admin.conduct("-p shop exec web -- touch /stall").ok();
+    eventually("the backlogs are full", || {
+        let found = admin.conduct("-p shop exec web -- ls /stalled");
+        holds(found.code == 0, found)
+    });
+
+    // The ingress probes while these requests time out.
+    for _ in 0..2 {
+        let response = http::request(node.ingress(), "GET", "/", &[], &[]).unwrap();
+        assert!(response.status >= 500, "{}", response.text());
+        let status = http::request((node.ip(), 9009).into(), "GET", "/status", &[], &[]).unwrap();
+        assert_eq!(status.status, 200, "{}", status.text());
+    }
+}
+
+#[test]
+fn a_preview_is_limited_by_default_and_status_names_it() {
+    if !images::available() || !have_root() {
+        return;
+    }
+    let registry = images::registry();
+    let cluster = Cluster::with(1, &[WITH_AUTH[0], "conduct.capacity.memory=512MiB"]);
+    let admin = TestUser::admin(&cluster[0]);
+    let image = registry.image("busybox");
+    up(&admin, &cluster, "--preview pr-1", &image, "command: sleep 9999").ok();
+    let limits = "cat /proc/1/oom_score_adj /sys/fs/cgroup/memory.max /sys/fs/cgroup/memory/memory.limit_in_bytes";
+    let limits = admin.conduct(&format!("-p shop~pr-1 exec web -- {limits}"));
+    assert_eq!(limits.stdout, "1000\n1073741824\n", "{limits:?}");
+
+    // All previews together get half of the node's memory, whatever they ask for.
+    let keys = "mem_limit: 8g, restart: always, command: dd if=/dev/zero of=/dev/null bs=300M";
+    up(&admin, &cluster, "--preview pr-2 --no-wait", &image, keys).ok();
+    eventually("status names the preview", || {
+        let status = admin.conduct("status");
+        holds(status.stdout.contains("Preview shop~pr-2: shop~pr-2/web reached a limit"), status)
+    });
+}
+
+#[test]
+fn previews_leave_a_quarter_of_the_disk_to_production() {
+    if !images::available() || !have_root() {
+        return;
+    }
+    let registry = images::registry();
+    let mut cluster = Cluster::with(1, &[WITH_AUTH[0], "conduct.volumes.copy-on-write=on"]);
+    cluster[0].kill();
+    let state = cluster[0].dir().display().to_string();
+    let script = format!(
+        "truncate -s 1G {state}.img; mkfs.ext4 -q -m 0 -d {state} {state}.img; mount {state}.img {state}; chmod 700 {state}"
+    );
+    run(Command::new("sh").args(["-ec", &script])).ok();
+    cluster.start_node(0);
+    cluster.settle();
+    let free_mib = || {
+        let disk = nix::sys::statvfs::statvfs(state.as_str()).unwrap();
+        (disk.blocks_available() * disk.fragment_size()) >> 20
+    };
+
+    let admin = TestUser::admin(&cluster[0]);
+    let image = registry.image("busybox");
+    up(&admin, &cluster, "--preview pr-1", &image, "command: sleep 9999").ok();
+    admin.conduct("volume create shop~pr-1/small").ok();
+    let images = run(Command::new("find").args([&state, "-name", "disk.ext4"]));
+    assert_eq!(images.ok().lines().count(), 1, "a plain directory has no hard limit");
+    let large = admin.conduct("volume create shop~pr-1/large --size 600MiB");
+    assert!(large.code != 0 && large.stderr.contains("reserved for production"), "{large:?}");
+
+    admin.conduct("-p shop~pr-1 exec web -- dd if=/dev/zero of=/big bs=1M count=2000");
+    eventually("the preview is stopped and its file is gone", || {
+        let status = admin.conduct("status");
+        holds(status.stdout.contains("Preview shop~pr-1") && free_mib() > 500, (free_mib(), status))
+    });
+    admin.conduct("volume create shop/data --size 450MiB").ok();
+}
+
+#[test]
+fn the_name_of_a_secret_variable_cannot_run_code_on_the_host() {
+    if !images::available() {
+        return;
+    }
+    let registry = images::registry();
+    let cluster = Cluster::with(1, WITH_AUTH);
+    let admin = TestUser::admin(&cluster[0]);
+    // Bash evaluates what is assigned to this variable.
+    let value = "x[$(echo ESCAPED >&2)]";
+    conduct_tests::client::set_secret(&cluster[0], "shop/key", value);
+    let keys = "command: sleep 9999, x-conduct: {conf: {secrets: {key: {env: RANDOM}}}}";
+    up(&admin, &cluster, "--yes", &registry.image("busybox"), keys).ok();
+    let environment = admin.conduct("-p shop exec web -- cat /proc/1/environ");
+    assert!(environment.ok().contains(&format!("RANDOM={value}")), "{environment:?}");
 }

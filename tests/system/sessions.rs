@@ -197,6 +197,8 @@ fn a_session_needs_its_role_and_scope_and_ends_with_its_token() {
             "my-shop",
             "--scope",
             "network:host",
+            "--scope",
+            "process:host",
         ],
     );
     let run_in = |project: &str| {

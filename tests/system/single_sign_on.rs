@@ -25,7 +25,9 @@ fn users_log_in_to_the_console_and_the_cli_through_gitea() {
     let console = format!("https://{}/", node.control());
     let gitea = Gitea::start();
     gitea.api("POST", "/orgs", &json!({"username": "acme"}));
-    let (id, secret) = gitea.oauth_app(&[&console, CLI_REDIRECT]);
+    let fingerprint = node.credentials().unwrap().split_once('#').unwrap().1;
+    let redirect = format!("{CLI_REDIRECT}{fingerprint}");
+    let (id, secret) = gitea.oauth_app(&[&console, &redirect]);
     let file = cluster.dir().join("client-secret");
     fs::write(&file, secret).unwrap();
     let mut enable =
@@ -56,7 +58,11 @@ fn users_log_in_to_the_console_and_the_cli_through_gitea() {
     let mut messages = BufReader::new(login.stderr.take().unwrap()).lines();
     let message = messages.next().unwrap().unwrap();
     let url = message.strip_prefix("To log in, open ").expect(&message);
-    browser.open(&format!("{CLI_REDIRECT}?code=planted&state=planted"));
+    browser.open(&format!("{redirect}?code=planted&state=planted"));
+    browser.wait_for_text("does not belong");
+    // A code for another cluster must not reach this one, which chose the state.
+    let state = url.split('&').find(|pair| pair.starts_with("state=")).unwrap();
+    browser.open(&format!("{CLI_REDIRECT}other?code=planted&{state}"));
     browser.wait_for_text("does not belong");
     browser.open(url);
     browser.wait_for_text("return to the terminal");

@@ -35,7 +35,7 @@ fn wait_until_no_archives(node: &Node) {
 }
 
 #[test]
-fn fifth_concurrent_upload_is_rejected() {
+fn an_upload_beyond_the_limit_is_rejected() {
     let cluster = Cluster::start(1);
     let node = &cluster[0];
     let web = Bundle::web(cluster.dir(), "web");
@@ -43,7 +43,7 @@ fn fifth_concurrent_upload_is_rejected() {
 
     // Withhold the end of the archive to keep the uploads in flight.
     let sent = body.len() - 200;
-    let mut uploads: Vec<Connection> = (0..5).map(|_| start_upload(node, &body, sent)).collect();
+    let mut uploads: Vec<Connection> = (0..13).map(|_| start_upload(node, &body, sent)).collect();
     let rejected = eventually("one upload is rejected", || {
         let rejected = uploads.iter_mut().position(|upload| {
             upload.socket().set_read_timeout(Some(Duration::from_millis(50))).unwrap();

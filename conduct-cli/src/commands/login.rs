@@ -5,7 +5,10 @@ use std::process::{Command, Stdio};
 use std::sync::Arc;
 use std::time::Duration;
 
-use conduct_api::{Access, CiLogin, LoginCredentials, NewToken, SsoLogin, SsoStart};
+use conduct_api::{
+    Access, CLI_REDIRECT_ADDRESS, CiLogin, LoginCredentials, NewToken, SsoLogin, SsoStart,
+    cli_redirect_path,
+};
 use conduct_client::{Client, Context, Limits, Target, env_var, receive_code, request_id_token};
 use conduct_model::Digest;
 use serde_json::json;
@@ -17,9 +20,6 @@ use crate::session::Session;
 use crate::{Exit, Failure, OrFail as _, sanitize};
 
 const CREDENTIALS_BYTES_MAX: u64 = 4096;
-/// Where the browser delivers the authorization code. The port is fixed, because providers accept
-/// only registered redirect URIs.
-pub(super) const REDIRECT_ADDRESS: &str = "127.0.0.1:9250";
 const BROWSER_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 /// Log in to a cluster and make it the current context
@@ -162,7 +162,11 @@ async fn log_in_with_oidc(
     let client = Client::new(targets, Limits::default());
     let issued = match id_token {
         Some(id_token) => client.log_in_job(&CiLogin { id_token }).await?,
-        None => log_in_with_browser(&client, session).await?,
+        None => {
+            let ca = context.ca.map(|ca| format!("#{ca}")).unwrap_or_default();
+            let cluster = format!("{}{ca}", context.hosts[0]);
+            log_in_with_browser(&client, cli_redirect_path(&cluster), session).await?
+        }
     };
     if let Some((_, new)) = client.rotated_ca() {
         session.output.warning(format_args!(
@@ -178,12 +182,13 @@ async fn log_in_with_oidc(
 
 async fn log_in_with_browser(
     client: &Client,
+    path: &str,
     session: &mut Session<'_>,
 ) -> Result<NewToken, Error> {
-    let listener = TcpListener::bind(REDIRECT_ADDRESS).await;
-    let listener =
-        listener.or_fail(Exit::Failed, format_args!("could not listen on {REDIRECT_ADDRESS}"))?;
-    let redirect_uri = format!("http://{REDIRECT_ADDRESS}/");
+    let listener = TcpListener::bind(CLI_REDIRECT_ADDRESS).await;
+    let listener = listener
+        .or_fail(Exit::Failed, format_args!("could not listen on {CLI_REDIRECT_ADDRESS}"))?;
+    let redirect_uri = format!("http://{CLI_REDIRECT_ADDRESS}/{path}");
     let attempt = client.start_sso(&SsoStart { redirect_uri: redirect_uri.clone() }).await?;
 
     // The user needs the URL even with --quiet.
@@ -195,7 +200,8 @@ async fn log_in_with_browser(
         open_browser(&attempt.url);
     }
 
-    let code = tokio::time::timeout(BROWSER_TIMEOUT, receive_code(&listener, &attempt.state)).await;
+    let code =
+        tokio::time::timeout(BROWSER_TIMEOUT, receive_code(&listener, path, &attempt.state)).await;
     let code = code.map_err(|_| {
         Failure::new(Exit::Failed, "timed out waiting for the browser")
             .hint("Open the URL on this machine, or forward the port with ssh -L.")

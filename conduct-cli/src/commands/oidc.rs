@@ -2,12 +2,13 @@
 
 use clap::ArgGroup;
 use conduct_api::{
-    NamedOidcRule, OidcAudience, OidcRule, OidcSubject, SsoSettings, SsoStatus, paths,
+    CLI_REDIRECT_ADDRESS, NamedOidcRule, OidcAudience, OidcRule, OidcSubject, SsoSettings,
+    SsoStatus, cli_redirect_path, paths,
 };
 use conduct_model::AccessRole;
 use serde_json::{Value, json};
 
-use super::login::{REDIRECT_ADDRESS, read_secret};
+use super::login::read_secret;
 use crate::errors::Error;
 use crate::session::Session;
 use crate::{Exit, Table, sanitize};
@@ -68,12 +69,20 @@ struct Trust {
     /// Trust the members of this group at the single sign-on provider
     #[arg(long, group = "subject")]
     group: Option<String>,
+    /// Also require this claim of the ID token, such as environment=production; repeatable
+    #[arg(long = "claim", value_name = "NAME=VALUE", value_parser = parse_claim)]
+    claims: Vec<(String, String)>,
     /// Role: view, logs, deploy or admin; each includes the preceding ones
     #[arg(long)]
     role: AccessRole,
     /// Restrict access, as for `conduct token create`; repeatable [default: all projects]
     #[arg(long = "scope", value_name = "PATTERN")]
     scopes: Vec<String>,
+}
+
+fn parse_claim(text: &str) -> Result<(String, String), &'static str> {
+    let (name, value) = text.split_once('=').ok_or("write NAME=VALUE")?;
+    Ok((name.to_owned(), value.to_owned()))
 }
 
 pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, Error> {
@@ -94,8 +103,9 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
             let audience = session.request_checked(client.enable_sso(&settings)).await?;
             session.report_done(issuer, format_args!("Enabled single sign-on with {issuer}."))?;
             session.hint(format_args!(
-                "At the provider, allow redirects to http://{REDIRECT_ADDRESS}/ and to each console \
+                "At the provider, allow redirects to http://{CLI_REDIRECT_ADDRESS}/{} and to each console \
                  URL, such as https://{}/\nThen grant access: conduct oidc trust NAME --group GROUP --role view",
+                sanitize(cli_redirect_path(&audience.cluster)),
                 sanitize(audience.cluster.split('#').next().unwrap_or_default())
             ));
         }
@@ -119,7 +129,8 @@ async fn trust(args: &Trust, session: &mut Session<'_>) -> Result<(), Error> {
         OidcSubject::Group(args.group.clone().unwrap_or_default())
     };
     let issuer = args.issuer.clone().unwrap_or_default();
-    let rule = OidcRule { issuer, subject, role: args.role, scopes: args.scopes.clone() };
+    let claims = args.claims.iter().cloned().collect();
+    let rule = OidcRule { issuer, subject, role: args.role, scopes: args.scopes.clone(), claims };
 
     let client = session.client()?;
     let audience: OidcAudience =
@@ -144,7 +155,7 @@ async fn list(session: &mut Session<'_>) -> Result<(), Error> {
     let mut documents = Vec::new();
     for NamedOidcRule { name, rule } in &rules {
         let scopes = if rule.scopes.is_empty() { "all".to_owned() } else { rule.scopes.join(",") };
-        let subject = rule.subject.to_string();
+        let subject = rule.conditions();
         table.row([name.as_str(), &rule.issuer, &subject, rule.role.as_str(), &scopes]);
         let mut document = json!(rule);
         document["id"] = json!(name);

@@ -40,8 +40,8 @@ struct Create {
     role: AccessRole,
     /// Restrict the token to this project, or to a pattern such as shop-*; repeatable.
     /// service:NAME, host:NAME, path:/PREFIX and port:NUMBER let those projects use a name, path or
-    /// port. dir:/PATH and network:host grant host access. preview:PROJECT covers only its previews,
-    /// and data:PROJECT and secrets:PROJECT allow copying into them [default: all projects]
+    /// port. dir:/PATH, network:host and process:host grant host access. preview:PROJECT covers only
+    /// its previews, and data:PROJECT and secrets:PROJECT allow copying into them [default: all projects]
     #[arg(long = "scope", value_name = "PATTERN")]
     scopes: Vec<String>,
     /// Token lifetime in days

@@ -4,5 +4,5 @@ services:
     ports:
       - "53:53/tcp"
       - "53:53/udp"
-      - "192.168.1.2:80:80" # error: a port on a specific address is not supported
+      - "[2001:db8::2]:80:80" # error: on a specific address is not supported
     dns: [127.0.0.1] # error: neither loopback nor link-local

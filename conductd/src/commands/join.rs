@@ -151,7 +151,8 @@ fn send_join_request(
 
     anyhow::bail!(
         "{}\n  \
-         check that the daemon is running there, and that its firewall allows UDP to port {} from {}\n  \
+         check that the token is unused and has not expired, that the daemon is running there, \
+         and that its firewall allows UDP to port {} from {}\n  \
          or specify its public address, or another core node: conductd join NODE --token-file -",
         errors.join("\n  "),
         token.nodes[0].port(),

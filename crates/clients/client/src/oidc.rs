@@ -65,11 +65,13 @@ struct Redirect {
 }
 
 /// Waits until the provider redirects the browser to `listener`, and returns the authorization code.
-/// Requests without the right `state` are ignored, because any web page can send them.
-pub async fn receive_code(listener: &TcpListener, state: &str) -> io::Result<String> {
+/// Requests without the right `state` are ignored, because any web page can send them. So are those
+/// for another `path`, whose code belongs to another cluster.
+pub async fn receive_code(listener: &TcpListener, path: &str, state: &str) -> io::Result<String> {
     loop {
         let (stream, _) = listener.accept().await?;
-        let served = tokio::time::timeout(REDIRECT_TIMEOUT, serve_redirect(stream, state)).await;
+        let served =
+            tokio::time::timeout(REDIRECT_TIMEOUT, serve_redirect(stream, path, state)).await;
         if let Ok(Some(Redirect { code, error, .. })) = served {
             return code
                 .ok_or_else(|| io::Error::other(format!("the provider returned {error:?}")));
@@ -77,14 +79,14 @@ pub async fn receive_code(listener: &TcpListener, state: &str) -> io::Result<Str
     }
 }
 
-async fn serve_redirect(mut stream: TcpStream, state: &str) -> Option<Redirect> {
+async fn serve_redirect(mut stream: TcpStream, path: &str, state: &str) -> Option<Redirect> {
     let (reader, mut writer) = stream.split();
     let mut lines = BufReader::new(reader.take(REDIRECT_BYTES_MAX)).lines();
     let request = lines.next_line().await.ok()??;
     // Closing the connection with unread headers would reset it.
     while !lines.next_line().await.ok()??.is_empty() {}
 
-    let query = request.split(' ').nth(1)?.strip_prefix("/?").unwrap_or_default();
+    let query = request.split(' ').nth(1)?.strip_prefix(&format!("/{path}?")).unwrap_or_default();
     let redirect = serde_urlencoded::from_str::<Redirect>(query).ok();
     let redirect = redirect.filter(|redirect| redirect.state == state);
     let (status, text) = if redirect.is_some() {

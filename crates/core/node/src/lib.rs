@@ -58,7 +58,7 @@ pub use cluster::{
     RolloutHistoryEntry, Secret, SharedNetwork, rollout_name,
 };
 pub use conduct_membership::Status;
-pub use conduct_scheduler::{Amounts, Excess, Measure, Quota, Recreate, covers, matches};
+pub use conduct_scheduler::{Amounts, Excess, Measure, Quota, Recreate, competes, covers, matches};
 pub use conduct_scheduler::{
     Apply, ApplyFailure, ApplyId, ApplyKind, ApplyResult, ApplyStage, AutoscaleDecision,
     Autoscaling, Cause, CopyState, CronPolicy, Decision, InstanceState, LoadQuery, LoadSample,

@@ -3,12 +3,18 @@
 //! one.
 
 use conduct_model::runtime::Descriptor;
-use conduct_model::{SortedMap, SortedSet, SystemName, VolumeId};
-use conduct_scheduler::{Amounts, Excess, Ledger, Quota, SchedulerInput, covers, reserved_amounts};
+use conduct_model::{SortedMap, SortedSet, SystemName, VolumeId, previews};
+use conduct_scheduler::{
+    Amounts, Excess, Ledger, Quota, SchedulerInput, competes, covers, reserved_amounts,
+};
 
 use crate::cluster::{Object, Secret};
 use crate::node::Node;
 use crate::view::{BundleView, View};
+
+/// The number of instances that one preview, and all previews of a project, can have by default.
+const PREVIEW_INSTANCES_MAX: u32 = 32;
+const PREVIEWS_INSTANCES_MAX: u32 = 128;
 
 /// Stores quotas as replicated objects, keyed by the name pattern of the projects that they apply
 /// to.
@@ -57,20 +63,31 @@ impl BundleView {
 impl View {
     /// Returns the current resource usage of all projects whose names match `pattern`.
     pub fn quota_usage(&self, pattern: &str) -> Amounts {
-        self.total_usage(pattern, |bundle| bundle.assigned.len() as u32)
+        self.total_usage(|other| covers(pattern, other), |bundle| bundle.assigned.len() as u32)
     }
 
     /// Checks whether adding the resources in `additional` to those already requested would exceed
     /// a quota. Returns the first violation.
     pub fn quota_excess(&self, system: &SystemName, additional: Amounts) -> Option<Excess> {
-        let mut quotas =
-            self.objects.iter::<Quota>().filter(|(pattern, _)| covers(pattern, system.as_str()));
-        quotas.find_map(|(pattern, quota)| {
-            quota.excess(
-                pattern,
-                self.total_usage(pattern, BundleView::remaining_scale),
-                additional,
-            )
+        let system = system.as_str();
+        let stored = self.objects.iter::<Quota>().filter(|(pattern, _)| covers(pattern, system));
+        let mut quotas = Vec::from_iter(stored.map(|(pattern, quota)| (pattern.to_owned(), quota)));
+        if let Some((parent, _)) = previews::split(system) {
+            let own = quotas.iter().filter(|(pattern, _)| pattern.contains(previews::SEPARATOR));
+            let replaced = Vec::from_iter(own.flat_map(|(_, quota)| quota.limits.keys().copied()));
+            let all = previews::project_name(parent, "*");
+            for (pattern, count) in
+                [(system.to_owned(), PREVIEW_INSTANCES_MAX), (all, PREVIEWS_INSTANCES_MAX)]
+            {
+                let mut quota = Quota::for_previews(count);
+                quota.limits.retain(|measure, _| !replaced.contains(measure));
+                quotas.push((pattern, quota));
+            }
+        }
+
+        quotas.iter().find_map(|(pattern, quota)| {
+            let counts = |other: &str| competes(pattern, system, other);
+            quota.excess(pattern, self.total_usage(counts, BundleView::remaining_scale), additional)
         })
     }
 
@@ -104,14 +121,14 @@ impl View {
         (current.len() + added.count()) as u32
     }
 
-    fn volume_usage(&self, id: &VolumeId) -> Amounts {
+    pub fn volume_usage(&self, id: &VolumeId) -> Amounts {
         let volume = self.volumes.get(id).and_then(|view| view.decided.as_ref());
         let volume = volume.filter(|volume| volume.target_location().is_some());
         volume.map(|volume| Amounts::of_volume(volume.size_bytes.unwrap_or(0))).unwrap_or_default()
     }
 
-    fn total_usage(&self, pattern: &str, count: fn(&BundleView) -> u32) -> Amounts {
-        let is_covered = |system: &SystemName| covers(pattern, system.as_str());
+    fn total_usage(&self, filter: impl Fn(&str) -> bool, count: fn(&BundleView) -> u32) -> Amounts {
+        let is_covered = |system: &SystemName| filter(system.as_str());
         let instances = self.bundles.values().filter_map(|bundle| {
             let descriptor = bundle
                 .descriptor
@@ -120,7 +137,7 @@ impl View {
             Some(Amounts::of_descriptor(descriptor).times(count(bundle)))
         });
         let volumes = self.volumes.keys().filter(|id| is_covered(&id.system));
-        let secrets = Amounts::SECRET.times(self.count_secrets(|system| covers(pattern, system)));
+        let secrets = Amounts::SECRET.times(self.count_secrets(&filter));
         instances.chain(volumes.map(|id| self.volume_usage(id))).chain([secrets]).sum()
     }
 }

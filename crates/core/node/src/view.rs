@@ -440,6 +440,8 @@ pub struct BundleView {
     pub descriptor: Option<Arc<Descriptor>>,
     /// Minimum feature level required to run the bundle.
     pub feature_level: u16,
+    /// Size of the bundle and configuration archives, without separately stored layers.
+    pub archive_bytes: u64,
     /// The nodes that loaded the bundle, and when each did so.
     pub loads: Vec<(NodeKey, WallTime)>,
     /// The nodes that store all of the bundle's archives.
@@ -876,12 +878,12 @@ impl Node {
         });
         let replicas = cluster.nodes_with_archives(&bundle);
         let slots = assigned.into_iter().flat_map(|assigned| assigned.slots.values());
+        let known = cluster.bundles.get(&bundle).map(|known| &known.loaded);
         BundleView {
             descriptor: descriptor.cloned(),
-            feature_level: cluster
-                .bundles
-                .get(&bundle)
-                .map_or(0, |known| known.loaded.feature_level),
+            feature_level: known.map_or(0, |loaded| loaded.feature_level),
+            archive_bytes: known
+                .map_or(0, |loaded| loaded.bundle_bytes.saturating_add(loaded.configuration_bytes)),
             loads: loads.collect(),
             installations: replicas.filter(|node| self.shared.is_live(node)).collect(),
             assigned: slots.filter_map(|slot| Some(slot.assigned()?.node)).collect(),

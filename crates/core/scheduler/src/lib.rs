@@ -67,7 +67,7 @@ pub use ownership::{
     Claim, Participation, Promise, PromiseWrites, PromisesStored, SchedulerMessage, StoredPromises,
 };
 pub use placement::{Move, Moves, Neighbors, NewInstance, place, rebalance, shortage};
-pub use quotas::{Amounts, Excess, Ledger, Measure, Quota, QuotaState, covers, matches};
+pub use quotas::{Amounts, Excess, Ledger, Measure, Quota, QuotaState, competes, covers, matches};
 pub use requests::{
     Apply, ApplyKind, Autoscaling, CronPolicy, LoadQuery, LoadSample, Policies, ProjectRequests,
     ProjectService, ProjectWrite, Requests, RolloutAction, RolloutCommand, RolloutEnd,

@@ -31,6 +31,12 @@ pub fn covers(pattern: &str, system: &str) -> bool {
     matches(pattern, system) || pattern.strip_suffix("-*") == Some(system)
 }
 
+/// Returns whether the usage of `other` counts when `system` asks for more of a quota. Previews never
+/// take quota away from production.
+pub fn competes(pattern: &str, system: &str, other: &str) -> bool {
+    covers(pattern, other) && (previews::is_preview(system) || !previews::is_preview(other))
+}
+
 /// A resource that a quota can limit.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 pub enum Measure {
@@ -113,6 +119,13 @@ pub struct Quota {
 }
 
 impl Quota {
+    /// Returns a quota that is enough for `count` preview instances with default limits and a volume.
+    pub fn for_previews(count: u32) -> Quota {
+        let each = Amounts::of_instance(previews::INSTANCE_DEFAULT).plus(Amounts::of_volume(0));
+        let measures = [Measure::Instances, Measure::Memory, Measure::Disk, Measure::Volumes];
+        Quota { limits: measures.map(|measure| (measure, each.times(count).get(measure))).into() }
+    }
+
     /// Returns the first quota limit that `additional` usage would exceed. Resources that
     /// `additional` does not use are skipped, even if they are already over their limit.
     pub fn excess(&self, pattern: &str, used: Amounts, additional: Amounts) -> Option<Excess> {
@@ -192,8 +205,9 @@ impl Ledger {
     pub(crate) fn usage_by_others(&self, system: &SystemName) -> Vec<(&str, &Quota, Amounts)> {
         let with_others = self.quotas_of(system).map(|(pattern, quota)| {
             let all = self.reserved.iter();
-            let others =
-                all.filter(|(other, _)| *other != system && covers(pattern, other.as_str()));
+            let others = all.filter(|(other, _)| {
+                *other != system && competes(pattern, system.as_str(), other.as_str())
+            });
             (pattern.as_str(), quota, others.map(|(_, amounts)| *amounts).sum())
         });
         with_others.collect()

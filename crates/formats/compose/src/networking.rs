@@ -5,7 +5,8 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use conduct_bundle::rules::check_network_name;
 use conduct_hocon::Value;
 use conduct_model::{
-    Hostname, NetworkKind, Networking, PortScope, PublishedPort, SortedMap, SortedSet, Transport,
+    Cidr, Hostname, NetworkKind, Networking, PortScope, PublishedPort, SortedMap, SortedSet,
+    Transport,
 };
 
 use crate::document::Problems;
@@ -86,10 +87,8 @@ impl Ports {
         let address = address
             .map(|address| address.trim_matches(['[', ']']))
             .filter(|address| !address.is_empty());
-        let address = address.map(str::parse::<IpAddr>).transpose();
-        let address = address
-            .map_err(|error| ComposeError::at(port, error))?
-            .filter(|ip| !ip.is_unspecified());
+        let range = address.map(str::parse::<Cidr>).transpose();
+        let range = range.map_err(|error| ComposeError::at(port, error))?;
         if !is_public {
             return Ok(());
         }
@@ -101,7 +100,7 @@ impl Ports {
             return Ok(());
         }
 
-        let scope = port_scope(port, address, is_on_host, problems)?;
+        let scope = port_scope(port, address.zip(range), is_on_host, problems)?;
         let Some((published, scope)) =
             published.filter(|ports| !matches!(*ports, "" | "0")).zip(scope)
         else {
@@ -148,7 +147,9 @@ pub(crate) fn split_port(port: &Value) -> ComposeResult<[Option<&str>; 4]> {
             text(port, "protocol")?,
         ]);
     }
-    let (numbers, protocol) = port.as_str()?.split_once('/').unzip();
+    // The address can be a range, which has a slash too.
+    let suffix = port.as_str()?.rsplit_once('/').filter(|(_, protocol)| !protocol.contains(':'));
+    let (numbers, protocol) = suffix.unzip();
     let mut parts = numbers.unwrap_or(port.as_str()?).rsplitn(3, ':');
     Ok([parts.next(), parts.next(), parts.next(), protocol])
 }
@@ -157,7 +158,7 @@ pub(crate) fn split_port(port: &Value) -> ComposeResult<[Option<&str>; 4]> {
 /// loopback. Returns `None` if it cannot be published on the requested address.
 fn port_scope(
     port: &Value,
-    address: Option<IpAddr>,
+    address: Option<(&str, Cidr)>,
     is_on_host: bool,
     problems: &mut Problems,
 ) -> ComposeResult<Option<PortScope>> {
@@ -171,16 +172,22 @@ fn port_scope(
         Some(_) => return Err(required(port, "mode")?.type_error("ingress or host").into()),
     };
 
-    match address {
-        None => Ok(Some(scope)),
-        Some(ip) if ip.is_loopback() => {
+    let Some((address, range)) = address else { return Ok(Some(scope)) };
+    match address.parse::<IpAddr>() {
+        Ok(ip) if ip.is_unspecified() => Ok(Some(scope)),
+        Ok(ip) if ip.is_loopback() => {
             let is_localhost = ip == Ipv4Addr::LOCALHOST || ip == Ipv6Addr::LOCALHOST;
             let scope = if ip.is_ipv4() { PortScope::Loopback } else { PortScope::LoopbackIpv6 };
             Ok((is_localhost && !is_on_host).then_some(scope))
         }
-        Some(_) => {
-            let error = ComposeError::unsupported(port, "publishing a port on a specific address");
-            Err(error.help("omit the address, or use 127.0.0.1"))
+        _ if range.is_ipv4() && scope == PortScope::Cluster && !is_on_host => {
+            Ok(Some(PortScope::Range(range)))
+        }
+        _ => {
+            let error =
+                ComposeError::unsupported(port, "publishing this port on a specific address");
+            Err(error
+                .help("use an IPv4 address or range, without mode: host or network_mode: host"))
         }
     }
 }

@@ -177,16 +177,23 @@ fn move_route(route: &Value, hosts: &SortedMap<String, String>, domain: &str) ->
     moved
 }
 
-/// Gives a domain to each service that publishes a web port. The lowest port gets `domain` itself.
+/// Gives `domain` to the service that publishes the lowest web port. Others get a subdomain only if
+/// they opt in, because a firewall may be all that protects them in production.
 fn route_published_ports(original: &Value, document: &mut Value, domain: &str) {
+    let is_exposed = |service: &Value| service.at("x-conduct.expose_in_preview")?.as_bool().ok();
     let mut sites = Vec::new();
     for (name, service) in entries(original.get("services")) {
         let port = items(service.get("ports")).iter().filter_map(web_port).min();
-        sites.extend(port.map(|port| (port, name, service)));
+        if is_exposed(service) != Some(false) {
+            sites.extend(port.map(|port| (port, name, service)));
+        }
     }
     sites.sort_by_key(|(port, _, service)| (service.get("profiles").is_some(), *port));
 
     for (index, ((_, target), name, service)) in sites.into_iter().enumerate() {
+        if index > 0 && is_exposed(service) != Some(true) {
+            continue;
+        }
         let label = name.replace('_', "-");
         let host = if index == 0 { domain.to_owned() } else { format!("{label}.{domain}") };
         let route = mapping(service, [("host", host.into()), ("port", u32::from(target).into())]);

@@ -718,6 +718,7 @@ impl Service {
                     "component",
                     "conf",
                     "domains",
+                    "expose_in_preview",
                     "names",
                     "numbered",
                     "rate_limit",
@@ -727,6 +728,7 @@ impl Service {
                     "schedule",
                 ];
                 reader.problems.check_keys(value, &known, &[]);
+                flag(value, "expose_in_preview")?;
                 field(value, "names")
                     .map(Value::as_object)
                     .transpose()

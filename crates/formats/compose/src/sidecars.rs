@@ -29,6 +29,7 @@ const HOST_ONLY_KEYS: &[&str] = &[
     "x-conduct.autoscale",
     "x-conduct.conf",
     "x-conduct.domains",
+    "x-conduct.expose_in_preview",
     "x-conduct.rate_limit",
     "x-conduct.rollout",
     "x-conduct.routes",

@@ -6,6 +6,7 @@ use std::path::Path;
 use conduct_bundle::conf::{Conf, ReadOptions, drop_shadowed_volumes};
 use conduct_bundle::rules::{self, Violation};
 use conduct_hocon::Value;
+use conduct_model::previews;
 use conduct_model::{
     Acl, Annotation, Annotations, BindProtocol, BundleName, Check, Component, ComponentName,
     Container, CopyCount, Endpoint, EndpointName, HealthChecks, ImageName, Mount, Network,
@@ -192,7 +193,7 @@ fn apply_service(
     problems: &mut Problems,
 ) -> ComposeResult<()> {
     set_identity(project, service, spec)?;
-    set_resources(service, base, spec);
+    set_resources(project, service, base, spec);
     if base.kind == BaseKind::Image
         && field(&service.definition, "healthcheck").is_none()
         && field(&service.definition, "ports").is_none()
@@ -354,12 +355,14 @@ fn set_identity(project: &str, service: &Service, spec: &mut ServiceSpec) -> Com
 }
 
 /// Sets the resources and timeouts, which add up over a service and its sidecars.
-fn set_resources(service: &Service, base: &Base, spec: &mut ServiceSpec) {
+fn set_resources(project: &str, service: &Service, base: &Base, spec: &mut ServiceSpec) {
     if base.kind == BaseKind::Image {
-        // As in Docker, there are no limits by default.
+        // As in Docker, there are no limits by default, except in previews.
+        let limit =
+            |bytes| Some(if previews::is_preview(project) { bytes } else { rules::BYTES_MAX });
         spec.resources = RESERVED;
-        spec.memory_limit_bytes = Some(rules::BYTES_MAX);
-        spec.disk_limit_bytes = Some(rules::BYTES_MAX);
+        spec.memory_limit_bytes = limit(previews::INSTANCE_DEFAULT.memory_bytes);
+        spec.disk_limit_bytes = limit(previews::INSTANCE_DEFAULT.disk_bytes);
         spec.start_timeout = Some(START_TIMEOUT_MIN);
     }
 

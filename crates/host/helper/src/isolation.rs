@@ -89,6 +89,10 @@ pub struct IsolationSpec {
     /// The daemon's state directory, which instances must not see. An empty tmpfs is mounted over
     /// it, even if a parent directory is shared with the instance.
     pub hidden: Option<PathBuf>,
+    /// Files and directories of the daemon outside its state directory. Those that the instance
+    /// would see are masked.
+    #[serde(default)]
+    pub masked: Vec<PathBuf>,
     /// Paths of the instance's own files. They stay visible even if they are inside the daemon's
     /// state directory, which is otherwise hidden.
     pub own: Vec<(PathBuf, Access)>,
@@ -275,6 +279,7 @@ fn build_root(spec: &IsolationSpec) -> io::Result<()> {
     let instance_paths = resolve(&spec.own)?;
     let temporary = spec.temporary.as_deref().map(canonicalize).transpose()?;
     let hidden = spec.hidden.as_deref().map(canonicalize).transpose()?;
+    let masked = Vec::from_iter(spec.masked.iter().flat_map(|path| path.canonicalize()));
     let replaced = spec.replaced.iter().filter(|(file, _)| file.exists());
     let replaced: Vec<_> = replaced
         .map(|(file, replacement)| Ok((file, canonicalize(replacement)?)))
@@ -298,6 +303,13 @@ fn build_root(spec: &IsolationSpec) -> io::Result<()> {
         }
     }
     host_paths.iter().try_for_each(expose)?;
+    for path in &masked {
+        if path.is_dir() {
+            mount_new("tmpfs", path, "mode=755,size=4k")?;
+        } else if path.exists() {
+            bind("/dev/null".as_ref(), path, Access::Read)?;
+        }
+    }
     if let Some(dir) = &hidden {
         mount_new("tmpfs", dir, "mode=755")?;
     }

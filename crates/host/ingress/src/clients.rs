@@ -49,7 +49,6 @@ const NOT_IDLE: u64 = u64::MAX;
 
 pub(crate) struct Clients {
     limits: Limits,
-    is_behind_proxy: bool,
     started_at: Instant,
     registry: Mutex<Registry>,
     /// Total memory usage of all connections.
@@ -71,6 +70,8 @@ struct Entry {
 }
 
 pub(crate) struct Client {
+    /// Whether the address is a trusted proxy. It has many clients, and so no limits of its own.
+    pub(crate) is_proxy: bool,
     /// Memory used by the client's heavy connections, those above [`LIGHT_BYTES_MAX`]. Smaller
     /// connections are bounded by the connection limit instead.
     heavy_bytes: AtomicUsize,
@@ -127,16 +128,9 @@ fn heavy_part(bytes: usize) -> usize {
 }
 
 impl Clients {
-    /// Creates an empty client registry. Behind a trusted proxy, per-address limits are disabled,
-    /// because all clients appear to come from the proxy's address.
-    pub(crate) fn new(mut limits: Limits, is_behind_proxy: bool) -> Arc<Clients> {
-        if is_behind_proxy {
-            limits.per_address_max = limits.connections_max;
-            limits.slow_per_address_max = limits.connections_max;
-        }
+    pub(crate) fn new(limits: Limits) -> Arc<Clients> {
         Arc::new(Clients {
             limits,
-            is_behind_proxy,
             started_at: Instant::now(),
             registry: Mutex::default(),
             bytes: AtomicUsize::new(0),
@@ -145,22 +139,28 @@ impl Clients {
     }
 
     /// Registers a new connection. Returns `None` if the client has reached its connection limit.
-    pub(crate) fn admit(self: &Arc<Clients>, address: IpAddr) -> Option<Arc<Admission>> {
-        let address = client_network(address);
+    pub(crate) fn admit(
+        self: &Arc<Clients>,
+        address: IpAddr,
+        is_proxy: bool,
+    ) -> Option<Arc<Admission>> {
+        let address = if is_proxy { address } else { client_network(address) };
+        let limit = |per_address| if is_proxy { self.limits.connections_max } else { per_address };
         let mut registry = lock(&self.registry);
         registry.last_id += 1;
         let id = registry.last_id;
 
         let entry = registry.clients.entry(address).or_insert_with(|| Entry {
             client: Arc::new(Client {
+                is_proxy,
                 heavy_bytes: AtomicUsize::new(0),
                 slow_threshold: self.limits.slow_time,
-                slow_reads: Semaphore::new(self.limits.slow_per_address_max),
+                slow_reads: Semaphore::new(limit(self.limits.slow_per_address_max)),
                 handshakes: Semaphore::new(HANDSHAKES_PER_TICK_MAX),
             }),
             connections: SortedMap::new(),
         });
-        if entry.connections.len() >= self.limits.per_address_max {
+        if entry.connections.len() >= limit(self.limits.per_address_max) {
             return None;
         }
 
@@ -176,9 +176,9 @@ impl Clients {
         self.evict(Shortage::Connections);
     }
 
-    fn client_bytes_max(&self) -> usize {
+    fn client_bytes_max(&self, client: &Client) -> usize {
         let total = self.limits.memory_bytes_max;
-        if self.is_behind_proxy { total } else { self.limits.client_bytes_max.min(total / 2) }
+        if client.is_proxy { total } else { self.limits.client_bytes_max.min(total / 2) }
     }
 
     fn is_over_budget(&self) -> bool {
@@ -198,10 +198,10 @@ impl Clients {
         let (used, limit) = match shortage {
             Shortage::Connections => (self.limits.connections_max + 1, self.limits.connections_max),
             Shortage::Memory => (self.bytes.load(Relaxed), self.limits.memory_bytes_max),
-            Shortage::ClientMemory(address) => (
-                registry.clients[&address].client.heavy_bytes.load(Relaxed),
-                self.client_bytes_max(),
-            ),
+            Shortage::ClientMemory(address) => {
+                let client = &registry.clients[&address].client;
+                (client.heavy_bytes.load(Relaxed), self.client_bytes_max(client))
+            }
         };
         if used <= limit {
             return;
@@ -260,8 +260,8 @@ impl Clients {
             // Light connections may exceed a client's share only while there is no memory pressure.
             let sizes =
                 entry.connections.values().map(|account| account.billed_bytes.load(Relaxed));
-            let exceeds_share =
-                shortage == Shortage::Memory && sizes.sum::<usize>() > self.client_bytes_max();
+            let exceeds_share = shortage == Shortage::Memory
+                && sizes.sum::<usize>() > self.client_bytes_max(&entry.client);
 
             let first = candidates.len();
             for account in entry.connections.values() {
@@ -289,7 +289,8 @@ impl Clients {
         if shortage == Shortage::Connections {
             candidates.retain(|candidate| {
                 candidate.is_stale
-                    || !self.is_behind_proxy && candidate.client_size > GUARANTEED_CONNECTIONS
+                    || candidate.client_size > GUARANTEED_CONNECTIONS
+                        && !registry.clients[&candidate.address].client.is_proxy
             });
         }
         candidates
@@ -343,7 +344,8 @@ impl Admission {
     /// Whether there is enough memory for optional work, such as compression.
     pub(crate) fn has_spare_memory(&self) -> bool {
         self.clients.bytes.load(Relaxed) < self.clients.limits.memory_bytes_max / 8 * 7
-            && self.client.heavy_bytes.load(Relaxed) < self.clients.client_bytes_max() / 2
+            && self.client.heavy_bytes.load(Relaxed)
+                < self.clients.client_bytes_max(&self.client) / 2
     }
 
     /// Records whether the connection is waiting for a request.
@@ -377,7 +379,7 @@ impl Admission {
     }
 
     fn shortage(&self) -> Option<Shortage> {
-        if self.client.heavy_bytes.load(Relaxed) > self.clients.client_bytes_max() {
+        if self.client.heavy_bytes.load(Relaxed) > self.clients.client_bytes_max(&self.client) {
             return Some(Shortage::ClientMemory(self.address));
         }
         self.clients.is_over_budget().then_some(Shortage::Memory)
@@ -428,9 +430,9 @@ mod tests {
 
     #[test]
     fn many_light_connections_do_not_get_other_clients_evicted() {
-        let clients = Clients::new(Limits::default(), false);
+        let clients = Clients::new(Limits::default());
         let connect = |host: u8, bytes: usize| {
-            let connection = clients.admit(IpAddr::from([192, 0, 2, host])).unwrap();
+            let connection = clients.admit(IpAddr::from([192, 0, 2, host]), false).unwrap();
             connection.set_billed_bytes(bytes);
             connection
         };
@@ -447,9 +449,10 @@ mod tests {
     #[test]
     fn total_budget_scales_with_machine_memory_but_client_budget_does_not() {
         for (machine_gib, total_mib) in [(1, 160), (25, 1024)] {
-            let clients = Clients::new(Limits::for_machine(machine_gib << 30), false);
+            let clients = Clients::new(Limits::for_machine(machine_gib << 30));
             assert_eq!(clients.limits.memory_bytes_max, total_mib << 20);
-            assert_eq!(clients.client_bytes_max(), 80 << 20);
+            let connection = clients.admit([192, 0, 2, 1].into(), false).unwrap();
+            assert_eq!(clients.client_bytes_max(&connection.client), 80 << 20);
         }
     }
 }

@@ -8,6 +8,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
 use std::time::{Duration, SystemTime};
 
+use conduct_io::pool;
 use conduct_model::{Digest, RouteOptions};
 use conduct_routing::{EndpointId, RouteError, RouteMatch, Share};
 use http::StatusCode;
@@ -30,6 +31,7 @@ use crate::proxy::{
     STALE_CONNECTIONS_MAX, start_request,
 };
 use crate::routes::Routes;
+use crate::settings::is_in;
 use crate::stream::{Connection, TLS_SESSION_BYTES};
 use crate::traces::RequestTrace;
 use crate::traffic::Attempt;
@@ -261,27 +263,30 @@ impl<'a> Exchange<'a> {
         }
     }
 
-    /// Returns the client IP address. Behind a trusted proxy this is the last `X-Forwarded-For`
-    /// entry, which the proxy added itself.
+    /// Returns the client IP address. Each trusted proxy appends its own client to
+    /// `X-Forwarded-For`, so this is the last address that is not a trusted proxy.
     fn client_ip(&self) -> IpAddr {
-        let forwarded = || {
-            self.request
-                .get_all("x-forwarded-for")
-                .next_back()?
-                .rsplit(',')
-                .next()?
-                .trim()
-                .parse()
-                .ok()
-        };
-        let forwarded = self.proxy.settings.trust_forwarded.then(forwarded).flatten();
-        forwarded.unwrap_or(self.client.addresses.source.ip())
+        let mut client = self.client.addresses.source.ip();
+        if self.is_from_proxy() {
+            let hops =
+                self.request.get_all("x-forwarded-for").rev().flat_map(|list| list.rsplit(','));
+            for hop in hops.map_while(|hop| hop.trim().parse().ok()) {
+                client = hop;
+                if !is_in(&self.proxy.settings.trusted_proxies, hop) {
+                    break;
+                }
+            }
+        }
+        client
+    }
+
+    fn is_from_proxy(&self) -> bool {
+        self.client.admission.client.is_proxy
     }
 
     fn is_secure(&self) -> bool {
         self.client.has_tls()
-            || self.proxy.settings.trust_forwarded
-                && self.request.get("x-forwarded-proto") == Some("https")
+            || self.is_from_proxy() && self.request.get("x-forwarded-proto") == Some("https")
     }
 
     async fn forward(
@@ -291,6 +296,7 @@ impl<'a> Exchange<'a> {
     ) -> Result<Outcome, EarlyExit> {
         let mut is_counted = false;
         let mut rewritten_path = Charge::default();
+        let mut _preview_permit = None;
         let route_match = loop {
             record.route = None;
             let route_match = self.find_route(routes).await?;
@@ -299,6 +305,11 @@ impl<'a> Exchange<'a> {
             let instances = &routes.http[route_match.route];
             if !std::mem::replace(&mut is_counted, true) {
                 self.check_rate_limit(routes, &instances.endpoint)?;
+                if instances.is_preview() {
+                    let source = pool::Source::project(routes.project(route_match.route).as_str());
+                    let permit = self.proxy.preview_requests.try_acquire(&source);
+                    _preview_permit = Some(Box::new(permit.ok_or(TOO_MANY_REQUESTS)?));
+                }
             }
             self.apply_options(routes, &route_match).await?;
             if !instances.is_awaited {
@@ -316,6 +327,10 @@ impl<'a> Exchange<'a> {
         }
 
         self.set_forwarded_headers();
+        // A pull request must not learn the password that protects all previews.
+        if instances.is_preview() && !self.proxy.settings.preview_access.basic_auth.is_empty() {
+            self.request.set("authorization", "");
+        }
         for name in routes.auth.identity_headers(&instances.endpoint.bundle).into_iter().flatten() {
             self.request.set(name.as_str(), "");
         }
@@ -512,10 +527,14 @@ impl<'a> Exchange<'a> {
             ));
         }
 
-        for &route in &route_match.protected {
-            let RouteOptions { allow, basic_auth, forward_auth, .. } = routes.options(route);
+        let preview_access = routes.http[route_match.route]
+            .is_preview()
+            .then_some((route_match.route, &self.proxy.settings.preview_access));
+        let protected = route_match.protected.iter().map(|&route| (route, routes.options(route)));
+        for (route, access) in preview_access.into_iter().chain(protected) {
+            let RouteOptions { allow, basic_auth, forward_auth, .. } = access;
             let ip = self.client_ip();
-            if !allow.is_empty() && !allow.iter().any(|network| network.contains(ip)) {
+            if !allow.is_empty() && !is_in(allow, ip) {
                 return Err(FORBIDDEN.into());
             }
             let Proxy { passwords, offload, .. } = self.proxy;
@@ -549,9 +568,9 @@ impl<'a> Exchange<'a> {
     }
 
     fn set_forwarded_headers(&mut self) {
+        let is_trusted = self.is_from_proxy();
         let request = &mut *self.request;
         let client = self.client;
-        let is_trusted = self.proxy.settings.trust_forwarded;
         if is_trusted {
             let hops: Vec<&str> =
                 request.get_all("x-forwarded-for").chain([&*client.ip_text]).collect();

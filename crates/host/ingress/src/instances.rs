@@ -13,6 +13,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use conduct_io::tasks::{lock, spawn_once};
 use conduct_model::{Digest, RouteProtocol};
+use conduct_model::{Subnet, previews};
 use conduct_routing::EndpointId;
 use h2::client::SendRequest;
 use rustls::pki_types::ServerName;
@@ -25,6 +26,7 @@ use tokio_util::sync::{CancellationToken, WaitForCancellationFutureOwned};
 
 use crate::certificates::client_config;
 use crate::settings::Limits;
+use crate::settings::Settings;
 use crate::stream::{Connection, Stream};
 use crate::threads;
 use crate::verification::{Backend, ConnectionAge, Verifier};
@@ -115,6 +117,10 @@ impl Instances {
             is_awaited,
             resume_permits,
         }
+    }
+
+    pub(crate) fn is_preview(&self) -> bool {
+        self.endpoint.bundle.as_str().contains(previews::SEPARATOR)
     }
 
     /// Returns whether every instance failed the most recent request sent to it. Returns `false` if
@@ -441,11 +447,21 @@ impl Instance {
         lock(&self.silent_since)
     }
 
+    /// Returns the address at which to probe the instance's host. A container decides how its own
+    /// address responds, so for a container this is the router of its node.
+    pub(crate) fn host_address(&self, settings: &Settings) -> SocketAddr {
+        let ip = match (self.address.ip(), settings.container_range) {
+            (IpAddr::V4(ip), Some(range)) if range.contains(ip) => Subnet::of(ip).gateway().into(),
+            (ip, _) => ip,
+        };
+        (ip, settings.status_port).into()
+    }
+
     /// Aborts the remaining connections to a removed instance if its host fails a probe. The probe
     /// is needed because only the host's daemon may have stopped, in which case the instance can
     /// still serve its connections.
-    pub(crate) async fn probe_removed(self: Arc<Instance>, status_port: u16) {
-        if !self.probe_host(status_port).await {
+    pub(crate) async fn probe_removed(self: Arc<Instance>, host: SocketAddr) {
+        if !self.probe_host(host).await {
             self.mark_host_down();
         }
     }
@@ -454,7 +470,7 @@ impl Instance {
     /// unreachable. The ingress cannot rely on the cluster's failure detector, which only monitors
     /// daemons. Instances keep running after their daemon exits, so a later failure of that host
     /// would go unnoticed.
-    pub(crate) fn probe_if_silent(self: &Arc<Instance>, status_port: u16) {
+    pub(crate) fn probe_if_silent(self: &Arc<Instance>, host: SocketAddr) {
         let is_unreachable = self.is_unreachable.load(Ordering::SeqCst);
         if !(is_unreachable || self.has_requests()) || self.is_probing.load(Ordering::SeqCst) {
             return;
@@ -467,19 +483,19 @@ impl Instance {
         let instance = Arc::clone(self);
         spawn_once("ingress-probe", async move {
             if is_unreachable {
-                instance.probe_unreachable(status_port).await;
+                instance.probe_unreachable(host).await;
             } else {
-                instance.probe_silent(status_port).await;
+                instance.probe_silent(host).await;
             }
             instance.is_probing.store(false, Ordering::SeqCst);
         });
     }
 
-    async fn probe_unreachable(&self, status_port: u16) {
-        let has_recovered = self.probe_port(self.address.port()).await;
+    async fn probe_unreachable(&self, host: SocketAddr) {
+        let has_recovered = self.probe_port(self.address).await;
         // Probing the status port distinguishes a network failure from an instance that has stopped
         // accepting connections.
-        if has_recovered || self.probe_port(status_port).await {
+        if has_recovered || self.probe_port(host).await {
             self.is_host_down.store(false, Ordering::SeqCst);
         } else {
             self.mark_host_down();
@@ -490,10 +506,10 @@ impl Instance {
         self.is_unreachable.store(!has_recovered, Ordering::SeqCst);
     }
 
-    async fn probe_silent(&self, status_port: u16) {
+    async fn probe_silent(&self, host: SocketAddr) {
         sleep(PROBE_STEP).await;
         if self.silence.is_still_silent()
-            && !self.probe_host(status_port).await
+            && !self.probe_host(host).await
             && self.silence.is_still_silent()
         {
             self.is_unreachable.store(true, Ordering::SeqCst);
@@ -504,21 +520,21 @@ impl Instance {
     /// Returns whether the instance's host is reachable. Probes the host's ingress status port
     /// first, to avoid adding load to a slow instance. Then tries the instance's own port, in case
     /// a firewall blocks the status port.
-    async fn probe_host(&self, status_port: u16) -> bool {
+    async fn probe_host(&self, host: SocketAddr) -> bool {
         let probe_instance = async {
             sleep(PROBE_STEP).await;
-            self.probe_port(self.address.port()).await
+            self.probe_port(self.address).await
         };
         tokio::select! {
-            true = self.probe_port(status_port) => true,
+            true = self.probe_port(host) => true,
             true = probe_instance => true,
             else => false,
         }
     }
 
-    /// Returns whether the host replies to a connection attempt on `port`. "Connection refused"
+    /// Returns whether the host replies to a connection attempt to `address`. "Connection refused"
     /// counts as a reply.
-    async fn probe_port(&self, port: u16) -> bool {
+    async fn probe_port(&self, address: SocketAddr) -> bool {
         let deadline = async {
             for _ in 0..PROBE_STEPS {
                 sleep(PROBE_STEP).await;
@@ -526,7 +542,7 @@ impl Instance {
         };
         tokio::select! {
             biased;
-            connected = (self.dialer.0)((self.address.ip(), port).into(), None) => {
+            connected = (self.dialer.0)(address, None) => {
                 !connected.is_err_and(|error| is_unreachable_error(&error))
             }
             () = deadline => false,
@@ -844,7 +860,7 @@ mod tests {
         instance.connect(Duration::from_millis(10), None).await.unwrap_err();
         instance.ejected_until.store(0, Ordering::Relaxed);
         let is_ejected_after_probe = async || {
-            instance.probe_if_silent(1);
+            instance.probe_if_silent(([127, 0, 0, 1], 1).into());
             while instance.is_probing.load(Ordering::SeqCst) {
                 sleep(Duration::from_millis(5)).await;
             }
@@ -876,7 +892,7 @@ mod tests {
         }
         clients.join_next().await;
 
-        assert!(instance.probe_port(2).await);
+        assert!(instance.probe_port(([127, 0, 0, 1], 2).into()).await);
     }
 
     #[tokio::test]

@@ -54,6 +54,7 @@ use std::time::Duration;
 
 use conduct_io::listener::proxy_protocol::{self, AddressPair};
 use conduct_io::listener::{accept, serve_status_page};
+use conduct_io::pool::{Pool, PoolLimits};
 use conduct_io::tasks::{spawn_once, supervised};
 use conduct_model::SortedMap;
 use rustls::ServerConfig;
@@ -123,6 +124,7 @@ impl Ingress {
         let (routing, routing_rx) = watch::channel(None);
         let (applied_tx, applied) = watch::channel(0);
 
+        let previews_max = limits.connections_max / 10;
         let proxy = Arc::new(Proxy {
             routes,
             traffic: Arc::new(TrafficCounter::new(limits.silence_max)),
@@ -132,10 +134,15 @@ impl Ingress {
             passwords: PasswordVerifier::default(),
             offload: Offload::new(threads.count()),
             queue_permits: Semaphore::new(limits.waiting_max),
+            preview_requests: Pool::new(PoolLimits {
+                slots: previews_max,
+                share: previews_max / 2,
+                reserve: 0,
+            }),
             settings: settings.clone(),
         });
         let closing = CancellationToken::new();
-        let clients = Clients::new(limits, settings.trust_forwarded);
+        let clients = Clients::new(limits);
 
         let context = routes::UpdateContext {
             settings,
@@ -342,12 +349,16 @@ impl Server {
     ) -> io::Result<()> {
         let local = socket.local_addr()?;
         let mut addresses = AddressPair { source, destination: local };
-        if self.proxy.settings.accept_proxy {
+        let Settings { accept_proxy, trusted_proxies, .. } = &self.proxy.settings;
+        if settings::is_in(accept_proxy, source.ip()) {
             addresses = Box::pin(proxy_protocol::read(&mut socket)).await?.unwrap_or(addresses);
         }
 
-        let admission =
-            self.clients.admit(addresses.source.ip()).ok_or(io::ErrorKind::QuotaExceeded)?;
+        let is_proxy = settings::is_in(trusted_proxies, addresses.source.ip());
+        let admission = self
+            .clients
+            .admit(addresses.source.ip(), is_proxy)
+            .ok_or(io::ErrorKind::QuotaExceeded)?;
         let closing = self
             .proxy
             .routes()
@@ -373,7 +384,13 @@ impl Server {
     fn status(&self, ports: &Ports) -> (bool, Vec<u8>) {
         let routes = self.proxy.routes();
         let Routing { version, table, is_stale, node, .. } = &*routes.routing;
-        let upstreams = || routes.http.iter().chain(routes.tcp.values());
+        let upstreams = || {
+            routes
+                .http
+                .iter()
+                .chain(routes.tcp.values())
+                .filter(|instances| !instances.is_preview())
+        };
 
         let unreachable = || {
             let service =

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use conduct_io::pool::Pool;
 use conduct_model::RouteOptions;
 use http::StatusCode;
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
@@ -55,6 +56,8 @@ pub(crate) struct Proxy {
     pub(crate) offload: Offload,
     /// Limits the number of requests that are queued until an instance is ready.
     pub(crate) queue_permits: Semaphore,
+    /// Limits the open requests to previews, which decide how long each one takes.
+    pub(crate) preview_requests: Pool,
 }
 
 impl Proxy {

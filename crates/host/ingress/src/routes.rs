@@ -155,7 +155,7 @@ pub(crate) async fn apply_updates(
                     if !is_desired {
                         instance.remove();
                         if instance.has_requests() {
-                            let probe = Arc::clone(instance).probe_removed(status_port);
+                            let probe = Arc::clone(instance).probe_removed(instance.host_address(&settings));
                             spawn_once("ingress-probe", probe);
                         }
                         draining.push((Arc::clone(instance), deadline));
@@ -168,7 +168,7 @@ pub(crate) async fn apply_updates(
                 maintenance.set(activity.tick(MAINTENANCE_INTERVAL));
                 for instance in instances.values() {
                     instance.close_idle_connections(limits.unused_time_max);
-                    instance.probe_if_silent(status_port);
+                    instance.probe_if_silent(instance.host_address(&settings));
                 }
             }
         }

@@ -1,24 +1,33 @@
 //! Operator-configurable settings, and the limits that protect the ingress and its instances.
 
+use std::net::IpAddr;
 use std::num::NonZeroU16;
 use std::time::Duration;
 
-use conduct_model::SortedSet;
+use conduct_model::{AddressRange, Cidr, RouteOptions, SortedSet};
 use serde::{Deserialize, Serialize};
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct Settings {
-    /// Whether connections must start with a PROXY protocol header.
-    pub accept_proxy: bool,
+    /// The clients whose connections must start with a PROXY protocol header.
+    pub accept_proxy: Vec<Cidr>,
     /// TCP ports for which the ingress sends a PROXY protocol header to the upstream instances.
     pub send_proxy: SortedSet<NonZeroU16>,
-    /// Whether to forward the client's `X-Forwarded-*` headers instead of replacing them.
-    pub trust_forwarded: bool,
+    /// The clients whose `X-Forwarded-*` headers are trusted instead of replaced.
+    pub trusted_proxies: Vec<Cidr>,
+    /// The `allow` and `basic_auth` rules of all previews, in addition to those of their routes.
+    pub preview_access: RouteOptions,
+    /// Tells containers from instances on the host network.
+    pub container_range: Option<AddressRange>,
     pub access_log: bool,
     /// Port of the status endpoint. It is the same on all nodes, so the ingress also connects to
     /// this port on other nodes to check that they are reachable.
     pub status_port: u16,
     pub limits: Limits,
+}
+
+pub(crate) fn is_in(ranges: &[Cidr], ip: IpAddr) -> bool {
+    ranges.iter().any(|range| range.contains(ip))
 }
 
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]

@@ -4,7 +4,6 @@
 #![expect(clippy::unwrap_used, reason = "a panic fails the test")]
 
 use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -13,7 +12,6 @@ use http_body_util::Full;
 use hyper::Response;
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::Semaphore;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
@@ -38,7 +36,7 @@ fn serve(
     let address = socket.local_addr().unwrap();
     let listener = Listener {
         socket,
-        connections: Arc::new(Semaphore::new(1)),
+        connections_max: 1,
         overflow_policy: OverflowPolicy::Reject,
         tasks: TaskTracker::new(),
         shutdown: shutdown.clone(),

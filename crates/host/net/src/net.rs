@@ -3,11 +3,12 @@
 
 use std::collections::VecDeque;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, RwLock, RwLockReadGuard};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use conduct_io::pool::{Permit, Pool, Source};
 use conduct_io::tasks::{spawn_once, supervise, supervised};
 use conduct_io::tls::{CORE_NAME, NODE_NAME};
 use conduct_model::{Digest, NodeKey, SortedMap, SortedSet};
@@ -18,7 +19,7 @@ use quinn::{
 };
 use rustls::pki_types::CertificateDer;
 use tokio::runtime::Handle;
-use tokio::sync::{Notify, Semaphore, mpsc, watch};
+use tokio::sync::{Notify, mpsc, watch};
 use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 
@@ -32,15 +33,14 @@ use crate::identity::{Identity, is_core, node_key_of};
 use crate::join::{self, JoinHandler};
 use crate::paths::{Neighbor, ObservedAddresses, Path, SharedPaths, is_virtual_address};
 use crate::socket::{self, Partitions};
-use crate::streams::{IncomingStream, OPEN_TIMEOUT, PeerStream, Streams, over_quic, over_tcp};
+use crate::streams::{
+    HANDSHAKES, IncomingStream, OPEN_TIMEOUT, PeerStream, Streams, over_quic, over_tcp,
+};
 use crate::tls::{self, ClientConfigs, StreamTls};
 
-/// Maximum number of concurrent incoming QUIC handshakes.
-const HANDSHAKES_MAX: usize = 64;
-
-/// Once this many handshakes are in progress, new clients must first validate their address with a
-/// QUIC Retry. This keeps spoofed packets from exhausting the handshake limit.
-const UNVALIDATED_HANDSHAKES_MAX: usize = 16;
+/// The source of all handshakes whose address could be spoofed. Beyond its share, clients must first
+/// validate their address with a QUIC Retry, so that nobody can use up the share of another.
+const UNVALIDATED: Source = Source::Stranger(IpAddr::V4(Ipv4Addr::UNSPECIFIED));
 
 const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -344,6 +344,11 @@ impl Net {
         self.shared.paths.lock().observed.subscribe()
     }
 
+    /// Returns the IP addresses that a peer advertises, or from which its packets have come.
+    pub fn ips_of(&self, peer: NodeKey) -> Vec<IpAddr> {
+        self.shared.paths.lock().ips_of(peer).collect()
+    }
+
     /// Maintains a persistent connection to a peer, reconnecting whenever it is lost. Other peers
     /// are connected on demand and disconnected when idle.
     pub fn keep_connected(&self, key: NodeKey) {
@@ -454,7 +459,7 @@ impl Net {
         if !connected_address.is_some_and(is_virtual_address) {
             let is_only_path = connected_address.is_none()
                 && self.shared.paths.lock().path(peer, address) == Path::Advertised;
-            let socket = timeout(TCP_CONNECT_TIMEOUT, over_tcp(address)).await;
+            let socket = timeout(TCP_CONNECT_TIMEOUT, over_tcp(self.address().ok(), address)).await;
             match socket.map_err(io::Error::from).flatten() {
                 Ok(socket) => match streams.open(peer, address, socket, &request).await {
                     // Another node on this network, or behind the same gateway, has that address.
@@ -809,27 +814,31 @@ impl Net {
     }
 
     async fn accept_connections(self) {
-        let handshakes = Arc::new(Semaphore::new(HANDSHAKES_MAX));
+        let handshakes = Pool::new(HANDSHAKES);
         while let Some(incoming) = self.shared.endpoint.accept().await {
-            let running = HANDSHAKES_MAX - handshakes.available_permits();
-            if !incoming.remote_address_validated() && running >= UNVALIDATED_HANDSHAKES_MAX {
-                incoming.retry().expect("an unvalidated address can always be sent a Retry");
+            // Ignoring a packet is cheapest, and an honest client sends it again.
+            let source = self.shared.paths.lock().source_of(incoming.remote_address());
+            if handshakes.is_at_share(&source) {
+                incoming.ignore();
                 continue;
             }
-
-            let Ok(permit) = Arc::clone(&handshakes).try_acquire_owned() else {
-                incoming.refuse();
+            let permit = if incoming.remote_address_validated() {
+                handshakes.displace(&source)
+            } else {
+                handshakes.try_acquire(&UNVALIDATED)
+            };
+            let Some(permit) = permit else {
+                // Only a client that has not been sent a Retry yet can get one.
+                incoming.retry().unwrap_or_else(|error| error.into_incoming().ignore());
                 continue;
             };
 
             let net = self.clone();
             spawn_once("peer-connection", async move {
-                match net.finish_handshake(incoming).await {
-                    Ok((connection, protocol)) => {
-                        drop(permit);
-                        net.serve(connection, &protocol);
-                    }
-                    Err(error) => tracing::debug!(%error, "handshake failed"),
+                match permit.run(net.finish_handshake(incoming)).await {
+                    Some(Ok((connection, protocol))) => net.serve(connection, &protocol, permit),
+                    Some(Err(error)) => tracing::debug!(%error, "handshake failed"),
+                    None => {}
                 }
             });
         }
@@ -845,6 +854,7 @@ impl Net {
         let accept_all = || {
             Arc::clone(&self.shared.streams).accept_all(
                 &listener,
+                &self.shared.paths,
                 address_of.clone(),
                 accepted.clone(),
             )
@@ -913,15 +923,17 @@ impl Net {
         }
     }
 
-    /// Dispatches an accepted connection according to its ALPN protocol.
-    fn serve(&self, connection: Connection, protocol: &[u8]) {
+    /// Dispatches an accepted connection according to its ALPN protocol. A join keeps the slot of its
+    /// handshake, because its client is still unauthenticated.
+    fn serve(&self, connection: Connection, protocol: &[u8], handshake: Permit) {
         let workers = &self.shared.worker_runtime;
         match (protocol, peer_key(&connection)) {
             (tls::JOIN, _) => match self.shared.join_handler.clone() {
                 // Joins cannot be relayed: the handler rate limits by client address and puts that
                 // address in the certificate.
                 Some(handler) if !is_virtual_address(connection.remote_address()) => {
-                    workers.spawn(join::serve_request(connection, handler));
+                    let join = join::serve_request(connection, handler);
+                    workers.spawn(async move { handshake.run(join).await });
                 }
                 _ => connection.close(NO_CERTIFICATE, b"this node does not accept join requests"),
             },

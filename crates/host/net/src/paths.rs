@@ -9,6 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
+use conduct_io::pool::Source;
 use conduct_model::{Digest, NodeKey, SortedMap};
 use tokio::sync::watch;
 
@@ -148,6 +149,26 @@ impl Paths {
     /// advertised address.
     pub(crate) fn address(&self, key: NodeKey) -> Option<SocketAddr> {
         self.observed.borrow().get(&key).copied().or(self.peers.get(&key)?.advertised)
+    }
+
+    pub(crate) fn ips_of(&self, key: NodeKey) -> impl Iterator<Item = IpAddr> {
+        let known = self.peers.get(&key).map(|peer| [peer.advertised, peer.reflexive]);
+        let addresses = known.into_iter().flatten().chain([self.address(key)]);
+        addresses.flatten().map(|address| address.ip().to_canonical())
+    }
+
+    /// Classifies the sender of a handshake, which is not authenticated yet, by its address.
+    pub(crate) fn source_of(&self, sender: SocketAddr) -> Source {
+        let known = self.peers.values().flat_map(|peer| [peer.advertised, peer.reflexive]);
+        let is_sender = |address: &SocketAddr| address.ip() == sender.ip();
+        if is_virtual_address(sender)
+            || known.flatten().any(|address| is_sender(&address))
+            || self.observed.borrow().values().any(is_sender)
+        {
+            Source::Trusted
+        } else {
+            Source::stranger(sender.ip())
+        }
     }
 
     /// Returns the address to probe when checking whether the peer's port is closed. Returns `None`

@@ -56,7 +56,7 @@ pub(crate) fn bind(address: SocketAddr) -> Result<(std::net::UdpSocket, TcpListe
     }
 }
 
-fn tcp_socket(address: SocketAddr) -> io::Result<TcpSocket> {
+pub(crate) fn tcp_socket(address: SocketAddr) -> io::Result<TcpSocket> {
     if address.is_ipv4() { TcpSocket::new_v4() } else { TcpSocket::new_v6() }
 }
 

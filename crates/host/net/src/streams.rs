@@ -5,7 +5,6 @@
 //! After the handshake, the client sends a length-prefixed request and the server acknowledges it
 //! with one byte. The rest of the stream is application data.
 
-use std::collections::VecDeque;
 use std::io;
 use std::net::SocketAddr;
 use std::pin::Pin;
@@ -14,6 +13,8 @@ use std::task::{Context, Poll};
 use std::time::Duration;
 
 use bytes::{Bytes, BytesMut};
+use conduct_io::listener::accept;
+use conduct_io::pool::{Pool, PoolLimits};
 use conduct_io::tasks::spawn_once;
 use conduct_io::tls::NODE_NAME;
 use conduct_model::NodeKey;
@@ -22,8 +23,7 @@ use socket2::{SockRef, TcpKeepalive};
 use tokio::io::{AsyncRead, AsyncReadExt, AsyncWrite, AsyncWriteExt, ReadBuf, join};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{mpsc, watch};
-use tokio::task::JoinHandle;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 use tokio_rustls::TlsStream;
 
 use crate::BoxFuture;
@@ -32,16 +32,15 @@ use crate::admission::{
 };
 use crate::error::NetError;
 use crate::identity::Identity;
-use crate::socket::Partitions;
+use crate::paths::SharedPaths;
+use crate::socket::{Partitions, tcp_socket};
 use crate::tls::StreamTls;
 
-/// Maximum number of concurrent stream handshakes. At the limit the oldest is aborted, so that idle
-/// unauthenticated clients cannot lock out nodes.
-const HANDSHAKES_MAX: usize = 256;
+/// Limits of incoming handshakes, for TCP and QUIC each. The small share also bounds the CPU time
+/// that one address can cost, because a stalled handshake keeps its slot until it times out.
+pub(crate) const HANDSHAKES: PoolLimits = PoolLimits { slots: 1024, share: 4, reserve: 128 };
 pub(crate) const OPEN_TIMEOUT: Duration = Duration::from_secs(5);
 const REQUEST_BYTES_MAX: usize = 128 * 1024;
-/// Delay before retrying `accept` after an error such as file descriptor exhaustion.
-const ACCEPT_RETRY_DELAY: Duration = Duration::from_millis(100);
 
 /// TCP keepalive settings that detect a dead peer on an idle stream after 20 s.
 const KEEP_ALIVE: TcpKeepalive = TcpKeepalive::new()
@@ -57,8 +56,16 @@ pub(crate) trait Transport: AsyncRead + AsyncWrite + Send + Sync + Unpin {}
 
 impl<T: AsyncRead + AsyncWrite + Send + Sync + Unpin> Transport for T {}
 
-pub(crate) async fn over_tcp(address: SocketAddr) -> io::Result<Box<dyn Transport>> {
-    configure(TcpStream::connect(address).await?)
+/// Connects from the IP address of `local`, by which the peer recognizes a member.
+pub(crate) async fn over_tcp(
+    local: Option<SocketAddr>,
+    address: SocketAddr,
+) -> io::Result<Box<dyn Transport>> {
+    let socket = tcp_socket(address)?;
+    if let Some(local) = local {
+        socket.bind((local.ip(), 0).into())?;
+    }
+    configure(socket.connect(address).await?)
 }
 
 pub(crate) fn over_quic(
@@ -178,7 +185,7 @@ pub async fn open_stream_as(
         counts: ConnectionCounts::default(),
     };
 
-    let socket = timeout(OPEN_TIMEOUT, over_tcp(address)).await;
+    let socket = timeout(OPEN_TIMEOUT, over_tcp(None, address)).await;
     let socket = socket.map_err(|_| NetError::timed_out(address, OPEN_TIMEOUT))?;
     let socket = socket.map_err(NetError::unreachable(address))?;
     let mut stream = streams.open(peer, address, socket, request).await?;
@@ -236,39 +243,30 @@ impl Streams {
     pub(crate) async fn accept_all(
         self: Arc<Self>,
         listener: &TcpListener,
+        paths: &SharedPaths,
         address_of: impl Fn(NodeKey) -> Option<SocketAddr> + Clone + Send + 'static,
         accepted: mpsc::Sender<IncomingStream>,
     ) {
-        let mut handshakes: VecDeque<JoinHandle<()>> = VecDeque::new();
+        let handshakes = Pool::new(HANDSHAKES);
         loop {
-            let (socket, client) = match listener.accept().await {
-                Ok(connection) => connection,
-                Err(error) => {
-                    tracing::warn!(%error, "could not accept a stream, trying again");
-                    sleep(ACCEPT_RETRY_DELAY).await;
-                    continue;
-                }
-            };
-
-            handshakes.retain(|handshake| !handshake.is_finished());
-            if handshakes.len() == HANDSHAKES_MAX
-                && let Some(oldest) = handshakes.pop_front()
-            {
-                oldest.abort();
-            }
+            let (socket, client) = accept(listener).await;
+            let source = paths.lock().source_of(client);
+            let Some(permit) = handshakes.displace(&source) else { continue };
 
             let streams = Arc::clone(&self);
             let address_of = address_of.clone();
             let accepted = accepted.clone();
-            handshakes.push_back(spawn_once("peer-stream", async move {
+            spawn_once("peer-stream", async move {
                 let accept = async { streams.accept(configure(socket)?, address_of).await };
-                match timeout(OPEN_TIMEOUT, accept).await {
+                match permit.run(timeout(OPEN_TIMEOUT, accept)).await {
                     // Fails only during shutdown.
-                    Ok(Ok(stream)) => drop(accepted.send(stream).await),
-                    Ok(Err(error)) => tracing::debug!(%client, %error, "stream rejected"),
-                    Err(_) => tracing::debug!(%client, "stream handshake timed out"),
+                    Some(Ok(Ok(stream))) => drop(accepted.send(stream).await),
+                    Some(Ok(Err(error))) => tracing::debug!(%client, %error, "stream rejected"),
+                    Some(Err(_)) | None => {
+                        tracing::debug!(%client, "stream handshake timed out or was displaced");
+                    }
                 }
-            }));
+            });
         }
     }
 

@@ -372,7 +372,14 @@ impl Directory {
             .chain([Ipv4Addr::LOCALHOST.into(), std::net::Ipv6Addr::LOCALHOST.into()])
             .collect();
         for ((transport, port), (_, scope, targets)) in published {
-            let ips = if scope.is_loopback() { &loopback } else { &self.plan.public_ips };
+            let ips = match scope {
+                PortScope::Cluster | PortScope::Node => self.plan.public_ips.clone(),
+                PortScope::Loopback | PortScope::LoopbackIpv6 => loopback.clone(),
+                PortScope::Range(range) => {
+                    let machine = self.plan.machine_ips.iter().copied().map(IpAddr::V4);
+                    machine.filter(|ip| range.contains(*ip)).collect()
+                }
+            };
             // The ingress binds these ports on IPv4 addresses.
             let is_shared = (transport, scope) == (Transport::Tcp, PortScope::Cluster);
             for (index, ip) in ips.iter().enumerate().filter(|(_, ip)| ip.is_ipv6() || !is_shared) {

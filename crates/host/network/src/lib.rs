@@ -23,6 +23,7 @@ mod control;
 mod delta;
 mod dialer;
 mod directory;
+mod firewall;
 mod floating;
 mod instance;
 mod ipv6;
@@ -44,6 +45,7 @@ mod uplink;
 
 pub use control::{Network, NetworkConfig, forwarded_instance, stop_router, tunnel_key};
 pub use dialer::{InstanceDialer, open_router_link};
+pub use firewall::Firewall;
 pub use floating::FloatingIp;
 pub use instance::{
     NAME_SERVER, NetworkSpec, RESOLV_CONF, enter_network_namespace, network_owner, read_node_file,

@@ -8,7 +8,8 @@
 use std::fmt::Display;
 use std::net::{IpAddr, Ipv4Addr};
 
-use conduct_model::{Digest, SortedMap, SortedSet, Subnet, Transport};
+use conduct_model::previews::is_preview;
+use conduct_model::{Digest, PortScope, SortedMap, SortedSet, Subnet, Transport};
 
 use crate::directory::{Directory, service_keys, serving_instances};
 use crate::instance::{NAME_SERVER, NODE_AT_LOCALHOST};
@@ -115,6 +116,13 @@ impl<'a> Table<'a> {
             .filter(|instance| self.directory.is_local(instance));
         let selves: Vec<_> = local.map(|instance| format!("{0} . {0}", instance.address)).collect();
         self.set("selves", "ipv4_addr . ipv4_addr", selves);
+        let previews = self.local.iter().filter(|release| is_preview(&release.system));
+        let previews = previews.flat_map(|release| &release.instances);
+        self.set(
+            "previews",
+            "ipv4_addr",
+            Vec::from_iter(previews.map(|instance| instance.address)),
+        );
 
         self.rules.hooks = format!(
             r#"set queries {{ type ipv4_addr; size 4096; flags dynamic, timeout; timeout 1m; }}
@@ -179,6 +187,7 @@ impl<'a> Table<'a> {
                 iifname "eth0" drop
                 icmp type echo-request accept
                 iifname "i*" ip daddr {gateway} udp dport 53 accept
+                ip saddr @previews tcp dport {locator} goto deny
                 iifname "i*" ip daddr {gateway} tcp dport {{ 53, {status}, {locator} }} accept
                 iifname "i*" ip daddr {host} goto from_instances
                 iifname "wg0" ip daddr {{ {gateway}, {probe} }} udp dport {PROBE_PORT} accept
@@ -284,6 +293,17 @@ impl<'a> Table<'a> {
     /// same network permissions share a chain.
     fn add_clients(&mut self) {
         let Directory { setup, plan, .. } = self.directory;
+        // A private port trusts the private network, which previews reach through their node.
+        let published = plan.releases.iter().flat_map(|release| &release.published);
+        let private_ports = published.filter_map(|port| {
+            let PortScope::Range(range) = port.scope else { return None };
+            Some(format!(
+                "ip daddr {range} {} dport {} goto deny\n",
+                port.transport, port.published
+            ))
+        });
+        let private_ports: String = SortedSet::from_iter(private_ports).into_iter().collect();
+
         let mut clients = SortedMap::new();
         for release in &self.local {
             let mut rules: String = release
@@ -291,7 +311,9 @@ impl<'a> Table<'a> {
                 .keys()
                 .map(|network| format!("jump network_{}\n", self.networks[network]))
                 .collect();
-            if release.has_outside {
+            if is_preview(&release.system) {
+                rules += &private_ports;
+            } else if release.has_outside {
                 rules += &format!("{TARGET} @open accept\n");
             }
             // Drop rather than reject: the address may belong to a new instance that is known by
@@ -468,7 +490,7 @@ fn targets_by_port(releases: &[&Release], key: &str) -> TargetsByPort {
 
 /// Formats an anonymous nftables set. Returns `None` if it is empty, because nftables has no syntax
 /// for that.
-fn anonymous_set<T: Display>(elements: impl IntoIterator<Item = T>) -> Option<String> {
+pub(crate) fn anonymous_set<T: Display>(elements: impl IntoIterator<Item = T>) -> Option<String> {
     let elements: SortedSet<String> =
         elements.into_iter().map(|element| element.to_string()).collect();
     (!elements.is_empty()).then(|| format!("{{ {} }}", Vec::from_iter(elements).join(", ")))

@@ -27,10 +27,8 @@ const BYTES_PER_CHAR_MAX: usize = 3;
 const ELEMENTS_PER_COMMAND_MAX: usize = 256;
 
 const GET_RULE: u16 = (libc::NFNL_SUBSYS_NFTABLES << 8 | libc::NFT_MSG_GETRULE) as u16;
-const IPV4_HEADER: [u8; 4] = [libc::NFPROTO_IPV4 as u8, 0, 0, 0];
 const TABLE_ATTRIBUTE: u16 = 1;
 const CHAIN_ATTRIBUTE: u16 = 2;
-const TABLE_NAME: &[u8] = b"conduct\0";
 
 /// Contents of the router's nftables table. Updates compare chains and sets by name, so a name must
 /// never be reused for a different purpose.
@@ -160,11 +158,15 @@ fn change_elements(verb: &str, set: &str, elements: impl Iterator<Item = String>
 /// Used to detect that another process has removed our rules, for example with `nft flush ruleset`
 /// or `systemctl restart nftables`. The check uses netlink, so it is cheap enough for polling.
 pub(crate) fn has_rules(chain: &str) -> io::Result<bool> {
+    has_rules_in(libc::NFPROTO_IPV4 as u8, "conduct", chain)
+}
+
+pub(crate) fn has_rules_in(family: u8, table: &str, chain: &str) -> io::Result<bool> {
     let netlink = Netlink::open(libc::NETLINK_NETFILTER)?;
-    let mut filter = attribute(TABLE_ATTRIBUTE, TABLE_NAME);
+    let mut filter = attribute(TABLE_ATTRIBUTE, format!("{table}\0").as_bytes());
     filter.extend(attribute(CHAIN_ATTRIBUTE, format!("{chain}\0").as_bytes()));
 
     let mut is_found = false;
-    netlink.request(GET_RULE, libc::NLM_F_DUMP, IPV4_HEADER, &filter, |_| is_found = true)?;
+    netlink.request(GET_RULE, libc::NLM_F_DUMP, [family, 0, 0, 0], &filter, |_| is_found = true)?;
     Ok(is_found)
 }

@@ -2,7 +2,7 @@
 
 use std::io::{self, ErrorKind, PipeReader, PipeWriter};
 use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr};
-use std::sync::{Arc, Mutex};
+use std::sync::Mutex;
 use std::time::Duration;
 
 use conduct_io::listener::{Listener, OverflowPolicy};
@@ -12,7 +12,6 @@ use nix::fcntl::{FcntlArg, SpliceFFlags, fcntl, splice};
 use socket2::{SockRef, Socket, TcpKeepalive};
 use tokio::io::{AsyncReadExt, AsyncWriteExt, Interest};
 use tokio::net::{TcpListener, TcpSocket, TcpStream};
-use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -42,7 +41,7 @@ where
 {
     let listener = Listener {
         socket: TcpListener::from_std(socket)?,
-        connections: Arc::new(Semaphore::new(connections_max)),
+        connections_max,
         overflow_policy: OverflowPolicy::Wait,
         tasks,
         shutdown: CancellationToken::new(),

@@ -33,6 +33,9 @@ const ROOT_GROUP: &str = "conduct";
 /// Child of the instance cgroup that holds the processes spawned directly by the shim.
 const PROCESS_GROUP: &str = "run";
 
+/// Child of the node's cgroup that contains the instances of all previews, and limits their total.
+const PREVIEWS_GROUP: &str = "previews";
+
 /// Maximum number of attempts for a cgroup operation that can lose a race. For example, another
 /// daemon on the same machine may remove an empty parent cgroup, or new processes may appear in a
 /// cgroup.
@@ -60,12 +63,27 @@ pub(crate) struct Limits {
     pub(crate) cpu_millis: u64,
     pub(crate) cpu_limit_millis: Option<u64>,
     pub(crate) processes: u64,
+    #[serde(default)]
+    pub(crate) is_preview: bool,
 }
 
 /// Period over which a cgroup's CPU quota is enforced. Matches the kernel default.
 pub(crate) const CPU_PERIOD_MICROS: u64 = 100_000;
 
 impl Limits {
+    /// Converts the limits that a preview's instance asks for. It reserves nothing, and gets at most
+    /// half of the CPUs, as do all previews together.
+    pub(crate) fn for_preview(self) -> Limits {
+        let cpu_limit = self.cpu_limit_millis.unwrap_or(u64::MAX).min(machine_cpu_millis() / 2);
+        Limits {
+            memory_reserved_bytes: 0,
+            cpu_millis: 0,
+            cpu_limit_millis: Some(cpu_limit),
+            is_preview: true,
+            ..self
+        }
+    }
+
     pub(crate) fn cpu_quota_micros(&self) -> Option<u64> {
         // The kernel rejects a quota below one millisecond.
         self.cpu_limit_millis
@@ -152,6 +170,7 @@ pub(crate) const DOCTOR_LIMITS: Limits = Limits {
     cpu_millis: 1000,
     cpu_limit_millis: Some(1000),
     processes: 1024,
+    is_preview: false,
 };
 
 /// Checks cgroup support by creating and removing the cgroups of a test instance. The error lists
@@ -344,7 +363,12 @@ impl NodeCgroups {
             self.write_memory_cap()?;
         }
 
-        let relative_path = self.relative_path.join(instance);
+        let parent = if limits.is_preview {
+            self.create_previews_cgroup()?
+        } else {
+            self.relative_path.clone()
+        };
+        let relative_path = parent.join(instance);
         let groups = Cgroups {
             paths: self.hierarchies.iter().map(|tree| tree.join(&relative_path)).collect(),
             runc_paths: self
@@ -369,6 +393,28 @@ impl NodeCgroups {
         };
         create().inspect_err(|_| groups.remove())?;
         Ok(groups)
+    }
+
+    /// Creates the parent cgroup of previews, and returns its relative path.
+    fn create_previews_cgroup(&self) -> io::Result<PathBuf> {
+        let limits = Limits {
+            memory_bytes: self.memory_cap_bytes.map(|bytes| bytes / 2),
+            processes: process_capacity().map_or(DOCTOR_LIMITS.processes, |all| all / 4),
+            ..Limits::default()
+        };
+        let relative_path = self.relative_path.join(PREVIEWS_GROUP);
+        for (controller, tree) in &self.controllers {
+            let group = tree.join(&relative_path);
+            with_context(
+                &format!("create {}", group.display()),
+                fs::create_dir_all(group.join(PROCESS_GROUP)),
+            )?;
+            self.apply_limits(controller, &group, &limits.for_preview())?;
+            if self.is_unified(&group) {
+                write(&group, "cgroup.subtree_control", format_args!("+{controller}"))?;
+            }
+        }
+        Ok(relative_path)
     }
 
     fn apply_limits(&self, controller: &str, group: &Path, limits: &Limits) -> io::Result<()> {
@@ -440,7 +486,12 @@ impl NodeCgroups {
 
     /// Removes the parent cgroups shared by the node's instances, unless they are still in use.
     pub(crate) fn remove(&self) {
-        for group in self.mounts.all.iter().flat_map(|tree| self.parent_cgroups(tree)) {
+        let previews =
+            self.mounts.all.iter().map(|tree| tree.join(&self.relative_path).join(PREVIEWS_GROUP));
+        let previews = previews.flat_map(|group| [group.join(PROCESS_GROUP), group]);
+        for group in
+            previews.chain(self.mounts.all.iter().flat_map(|tree| self.parent_cgroups(tree)))
+        {
             // Removal is expected to fail while the cgroup contains processes or other nodes'
             // cgroups.
             let _ = fs::remove_dir(group);
@@ -450,11 +501,14 @@ impl NodeCgroups {
     /// Returns the existing instance cgroups of this node, keyed by instance ID.
     pub(crate) fn existing(&self) -> SortedMap<String, Cgroups> {
         let mut found: SortedMap<String, Cgroups> = SortedMap::new();
+        let nodes = self.mounts.all.iter().map(|tree| tree.join(&self.relative_path));
         for group in
-            self.mounts.all.iter().flat_map(|tree| children(&tree.join(&self.relative_path)))
+            nodes.flat_map(|node| children(&node.join(PREVIEWS_GROUP)).chain(children(&node)))
         {
             let instance = group.file_name().unwrap_or_default().to_string_lossy().into_owned();
-            found.entry(instance).or_default().paths.push(group);
+            if ![PREVIEWS_GROUP, PROCESS_GROUP].contains(&instance.as_str()) {
+                found.entry(instance).or_default().paths.push(group);
+            }
         }
         found
     }
@@ -681,6 +735,7 @@ mod tests {
     use super::*;
 
     const LIMITS: Limits = Limits {
+        is_preview: false,
         memory_bytes: Some(64 << 20),
         memory_reserved_bytes: 1 << 20,
         cpu_millis: 100,

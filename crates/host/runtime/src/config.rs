@@ -8,6 +8,7 @@ use std::path::PathBuf;
 use std::pin::Pin;
 
 use conduct_bundle::conf::MEMORY_LIMIT_BYTES_MIN;
+use conduct_model::previews::is_preview;
 use conduct_model::runtime::StartInstance;
 use conduct_model::{
     AddressRange, BundleId, Digest, InstanceId, NodeKey, ServiceSpec, SortedSet, SystemName,
@@ -111,6 +112,8 @@ pub struct IsolationPolicy {
     /// Host paths that are mounted read-only in every instance.
     pub read_only_paths: Vec<PathBuf>,
     pub writable_paths: Vec<PathBuf>,
+    /// The daemon's settings, hooks and keys, which no instance may read.
+    pub masked_paths: Vec<PathBuf>,
 }
 
 impl IsolationPolicy {
@@ -162,7 +165,7 @@ impl LimitPolicy {
             .any(|limit| limit.is_some())
             .then(|| (limits().map(or_default).sum::<u64>() + HELPER_PROCESSES).min(PROCESSES_MAX));
 
-        Limits {
+        let limits = Limits {
             memory_bytes: self
                 .memory
                 .limit_bytes(bundle.memory_limit_bytes.unwrap_or(resources.memory_bytes)),
@@ -170,7 +173,9 @@ impl LimitPolicy {
             cpu_millis: resources.cpu_millis,
             cpu_limit_millis: bundle.cpu_limit_millis,
             processes: processes.unwrap_or(self.processes),
-        }
+            is_preview: false,
+        };
+        if is_preview(bundle.system.name.as_str()) { limits.for_preview() } else { limits }
     }
 }
 

@@ -5,6 +5,7 @@ use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use conduct_model::previews::is_preview;
 use conduct_model::{ServiceSpec, VolumeName};
 use conduct_volumes::disk::{FileVersion, Usage, copy_tree, mebibytes, tree_bytes, version, walk};
 use serde::{Deserialize, Serialize};
@@ -16,10 +17,16 @@ use crate::run_directory::{RunDir, read_json, write_json};
 /// Interval between disk usage checks of a running instance.
 pub(crate) const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
+/// Interval at which a preview's instance is checked against the disk space reserved for production.
+pub(crate) const RESERVE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
+
 /// Maximum number of files that are excluded from an instance's disk usage because they came with
 /// the bundle or image. Any further files count as if the instance had written them. Equals the
 /// maximum number of files in an archive.
 const BASELINE_FILES_MAX: usize = 100_000;
+
+/// Maximum [`CopyBudget`] of a preview's instance.
+const PREVIEW_COPY_BYTES_MAX: u64 = 1 << 30;
 
 /// Space for the generated `/etc/hosts` and its siblings that does not count as written data.
 const NAME_FILES_BYTES: u64 = 64 << 10;
@@ -153,7 +160,10 @@ pub(crate) struct CopyBudget(u64);
 
 impl CopyBudget {
     pub(crate) fn new(limits: &LimitPolicy, bundle: &ServiceSpec) -> CopyBudget {
-        CopyBudget(bytes_max(limits, bundle).unwrap_or(u64::MAX))
+        // A preview chooses its own limit, and its copies are not measured while they are made.
+        let cap =
+            if is_preview(bundle.system.name.as_str()) { PREVIEW_COPY_BYTES_MAX } else { u64::MAX };
+        CopyBudget(bytes_max(limits, bundle).unwrap_or(u64::MAX).min(cap))
     }
 
     /// Adds the size of `dir` to the budget, so that the directory can be copied once.

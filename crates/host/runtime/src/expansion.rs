@@ -6,6 +6,7 @@
 //! [`Expansion`].
 
 use std::io::{self, BufRead};
+use std::path::PathBuf;
 
 use conduct_model::SortedMap;
 
@@ -77,9 +78,15 @@ impl Expansion {
 pub(crate) fn literal_expansion(
     args: &[String],
     environment: &SortedMap<String, String>,
-) -> Vec<u8> {
+    secrets: &SortedMap<String, PathBuf>,
+) -> io::Result<Vec<u8>> {
     let names = environment.get("CONTAINER_ENV").into_iter().flat_map(|list| list.split(':'));
     let variables = names.filter_map(|name| Some(format!("v{name}={}\0", environment.get(name)?)));
     let fields = args.iter().map(|arg| format!("a{arg}\0")).chain(variables);
-    fields.chain([".\0".to_owned()]).collect::<String>().into_bytes()
+    let mut bytes = fields.collect::<String>().into_bytes();
+    for (name, file) in secrets {
+        bytes.extend([format!("v{name}=").into_bytes(), std::fs::read(file)?, vec![0]].concat());
+    }
+    bytes.extend(b".\0");
+    Ok(bytes)
 }

@@ -29,6 +29,9 @@ pub(crate) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 pub(crate) struct ShimSpec {
     pub(crate) components: Vec<ComponentSpec>,
     pub(crate) environment: SortedMap<String, String>,
+    /// The file that holds the value of each secret environment variable.
+    #[serde(default)]
+    pub(crate) secret_variables: SortedMap<String, PathBuf>,
     /// Isolation settings. If `None`, the components run with the daemon's privileges.
     pub(crate) isolation: Option<IsolationSpec>,
     /// Network namespace settings. If `None`, the components use the host network.

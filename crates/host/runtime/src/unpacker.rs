@@ -21,7 +21,9 @@ use conduct_image::{
 };
 use conduct_io::errors::with_causes;
 use conduct_model::{Blob, SortedMap, SortedSet};
-use conduct_volumes::disk::{TreeCopy, map_owners, reserve_bytes, tree_bytes};
+use conduct_volumes::disk::{
+    TreeCopy, map_owners, preview_reserve_bytes, reserve_bytes, tree_bytes,
+};
 use nix::sys::prctl;
 use nix::sys::signal::Signal;
 use serde::de::DeserializeOwned;
@@ -92,6 +94,9 @@ pub struct BundleContents {
     pub layers: Vec<Blob>,
     /// The platforms that each image is built for, keyed by component name.
     pub platforms: SortedMap<String, SortedSet<String>>,
+    /// Whether an archive contains a `runtime-config.sh`.
+    pub has_script: bool,
+    pub unpacked_bytes: u64,
     /// Root directory of the bundle archive, relative to the extraction directory.
     pub(crate) bundle_root: PathBuf,
     pub(crate) configuration_root: Option<PathBuf>,
@@ -123,6 +128,8 @@ pub struct LayerJob {
     pub layers: Layers,
     pub target: PathBuf,
     pub ids: IdRange,
+    /// Whether the job must leave the disk space that is reserved for production.
+    pub is_preview: bool,
 }
 
 #[derive(Clone, Serialize, Deserialize)]
@@ -394,14 +401,18 @@ fn open_bundle(
             extract(configuration, &target.join("configuration"))?;
         }
     }
+    let both = || configuration.iter().chain([&bundle]);
+    let sizes = both().flat_map(Archive::entries).map(|entry| entry.bytes);
     Ok(BundleContents {
+        has_script: both().any(|archive| archive.find(archive::SCRIPT_NAME).is_some()),
+        unpacked_bytes: sizes.fold(0, u64::saturating_add),
         conf: texts.bundle,
         overlay_conf: texts.overlay,
         spec: texts.spec,
         layers: bundle.layers()?,
         platforms: image_platforms(&bundle),
         bundle_root: bundle.root().into(),
-        configuration_root: configuration.map(|archive| archive.root().into()),
+        configuration_root: configuration.as_ref().map(|archive| archive.root().into()),
     })
 }
 
@@ -455,7 +466,8 @@ fn resolve_image(layout: PathBuf, tag: Option<&str>) -> Result<ImageMetadata, Bo
 }
 
 fn apply_layers(job: &LayerJob) -> Result<u64, BoxError> {
-    let limits = Limits { free_bytes_min: reserve_bytes(&job.target)?, ..Limits::default() };
+    let reserve = if job.is_preview { preview_reserve_bytes } else { reserve_bytes };
+    let limits = Limits { free_bytes_min: reserve(&job.target)?, ..Limits::default() };
     let layer = |blob: &Blob| Layer::from_store(&job.store, *blob);
     match &job.layers {
         Layers::Overlay(blob) => unpack_for_overlay(&layer(blob), &job.target, job.ids, limits)?,

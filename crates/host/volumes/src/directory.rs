@@ -30,6 +30,7 @@ use std::time::{Duration, Instant};
 use conduct_helper::isolation::with_context;
 use conduct_io::errors::if_found;
 use conduct_io::tasks::lock;
+use conduct_model::previews::is_preview;
 use conduct_model::{Digest, SystemName, Volume, VolumeAccess, VolumeCopy, VolumeEpoch, VolumeId};
 use nix::mount::{MntFlags, umount2};
 use nix::sys::statfs::{EXT4_SUPER_MAGIC, FsType, statfs};
@@ -39,7 +40,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::block::{self, BlockDevice};
 use crate::command::{require_binaries, run};
-use crate::disk::{ignore_missing, mebibytes, remove_tree, reserve_of};
+use crate::disk::{ignore_missing, mebibytes, remove_tree, require_preview_space, reserve_of};
 use crate::error::VolumeError;
 
 /// Permissions of the directories above the volume data, which only the daemon may access.
@@ -224,7 +225,7 @@ impl CopyDir {
     /// Extends the disk image and its block devices, but not the file system.
     pub(crate) fn grow_disk(&self, bytes: u64) -> io::Result<()> {
         let image = File::options().write(true).open(self.image())?;
-        reserve(&image, bytes)?;
+        self.reserve_image(&image, bytes)?;
         image.sync_all()?;
         block::refresh_size(&self.image())
     }
@@ -340,9 +341,21 @@ impl CopyDir {
         if let Some(bytes) = record.capacity_bytes {
             let image =
                 File::options().write(true).create_new(true).mode(0o600).open(new.image())?;
-            reserve(&image, bytes)?;
+            new.reserve_image(&image, bytes)?;
         }
         Ok(new)
+    }
+
+    fn reserve_image(&self, image: &File, bytes: u64) -> io::Result<()> {
+        // Concurrent creations must not count the same free space.
+        static PREVIEWS: Mutex<()> = Mutex::new(());
+
+        if !self.record()?.copy.is_some_and(|copy| is_preview(copy.volume.system.as_str())) {
+            return reserve(image, bytes);
+        }
+        let _guard = lock(&PREVIEWS);
+        require_preview_space(&self.0, bytes.saturating_sub(image.metadata()?.len()))?;
+        reserve(image, bytes)
     }
 
     pub(crate) fn capacity_bytes(&self) -> io::Result<u64> {
@@ -430,8 +443,8 @@ pub(crate) fn create_data_dir(data: &Path) -> io::Result<()> {
 fn data_in(mount_point: &Path) -> io::Result<PathBuf> {
     // A replicated file system may have been written by the peer node, so it is untrusted.
     let data = mount_point.join("data");
-    if data.is_symlink() {
-        Err(io::Error::other("its data directory has been replaced by a symlink"))
+    if data.symlink_metadata().is_ok_and(|found| !found.is_dir()) {
+        Err(io::Error::other("its data directory has been replaced by a symlink or a file"))
     } else {
         Ok(data)
     }

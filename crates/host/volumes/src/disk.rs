@@ -2,16 +2,23 @@
 //! copies them and [`remove_tree`] removes them. Such trees may be malicious, so nothing here
 //! follows symlinks or recurses without a limit.
 
+use std::ffi::OsStr;
 use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, ErrorKind};
 use std::os::fd::AsRawFd as _;
+use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::fs::{MetadataExt, OpenOptionsExt as _, PermissionsExt, lchown, symlink};
 use std::path::{Path, PathBuf};
 
-use conduct_model::{SortedMap, SortedSet};
+use conduct_io::errors::if_found;
+use conduct_model::{SortedMap, SortedSet, previews};
+use nix::fcntl::OFlag;
 use nix::libc;
 use nix::sys::statfs::{OVERLAYFS_SUPER_MAGIC, statfs};
 use nix::sys::statvfs::{Statvfs, statvfs};
+use rustix::fs::Dir;
+
+use crate::handle::Handle;
 
 /// Unit of `st_blocks`. Every file counts as at least this size toward disk usage, since even empty
 /// files consume inodes.
@@ -123,17 +130,30 @@ pub fn walk(
     top: &Path,
     mut visit: impl FnMut(&Path, &Metadata) -> io::Result<()>,
 ) -> io::Result<()> {
-    let mut open: Vec<fs::ReadDir> = Vec::new();
-    let mut deferred = vec![top.to_owned()];
-    while let Some(path) = next_entry(&mut open)?.or_else(|| deferred.pop()) {
-        ignore_missing(path.symlink_metadata().and_then(|file| {
+    let Some(root) = if_found(Handle::open(top))? else { return Ok(()) };
+    if !root.metadata()?.is_dir() {
+        return visit(top, &root.metadata()?);
+    }
+
+    let mut open: Vec<(PathBuf, Dir)> = Vec::new();
+    let mut deferred = vec![PathBuf::new()];
+    while let Some(relative) = next_entry(&mut open)?.or_else(|| deferred.pop()) {
+        let below = Path::new(".").join(&relative);
+        let path = PathBuf::from_iter(top.iter().chain(&relative));
+        let entry = match root.at(&below) {
+            // A workload has replaced a parent directory with a symlink.
+            Err(error) if error.raw_os_error() == Some(libc::ELOOP) => continue,
+            entry => entry,
+        };
+        ignore_missing(entry.and_then(|entry| entry.metadata()).and_then(|file| {
             if !file.is_dir() {
                 visit(&path, &file)?;
             } else if open.len() < OPEN_DIRECTORIES_MAX {
                 visit(&path, &file)?;
-                open.push(fs::read_dir(path)?);
+                let flags = OFlag::O_DIRECTORY | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
+                open.push((relative, Dir::new(root.open_below(&below, flags)?)?));
             } else if deferred.len() < DEFERRED_DIRECTORIES_MAX {
-                deferred.push(path);
+                deferred.push(relative);
             } else {
                 return Err(nix::errno::Errno::ELOOP.into());
             }
@@ -145,11 +165,14 @@ pub fn walk(
 
 /// Returns the next entry of a depth-first directory walk. `open` is the stack of open directories,
 /// and exhausted ones are closed.
-fn next_entry(open: &mut Vec<fs::ReadDir>) -> io::Result<Option<PathBuf>> {
-    while let Some(directory) = open.last_mut() {
+fn next_entry(open: &mut Vec<(PathBuf, Dir)>) -> io::Result<Option<PathBuf>> {
+    while let Some((path, directory)) = open.last_mut() {
         match directory.next() {
-            Some(Ok(entry)) => return Ok(Some(entry.path())),
-            Some(Err(error)) => ignore_missing(Err(error))?,
+            Some(Ok(entry)) => match entry.file_name().to_bytes() {
+                b"." | b".." => continue,
+                name => return Ok(Some(path.join(OsStr::from_bytes(name)))),
+            },
+            Some(Err(error)) => ignore_missing(Err(error.into()))?,
             None => {}
         }
         open.pop();
@@ -242,6 +265,28 @@ impl TreeCopy {
 /// for images or volumes. This is 5% of the file system that holds `dir`, up to 512 MiB.
 pub fn reserve_bytes(dir: &Path) -> io::Result<u64> {
     Ok(reserve_of(&statvfs(dir)?))
+}
+
+/// Returns how much of the file system that holds `dir` previews must leave to production: a
+/// quarter, up to 10 GiB.
+pub fn preview_reserve_bytes(dir: &Path) -> io::Result<u64> {
+    const BYTES_MAX: u64 = 10 << 30;
+    let disk = statvfs(dir)?;
+    Ok(BYTES_MAX.min(disk.blocks().saturating_mul(disk.fragment_size()) / 4))
+}
+
+/// Fails unless a preview may take `bytes` more of the file system that holds `dir`.
+pub fn require_preview_space(dir: &Path, bytes: u64) -> io::Result<()> {
+    const INODES_MAX: u64 = 500_000;
+    let dir = dir.ancestors().find(|dir| dir.exists()).unwrap_or(dir);
+    let disk = statvfs(dir)?;
+    let free = disk.blocks_available().saturating_mul(disk.fragment_size());
+    if free.saturating_sub(bytes) < preview_reserve_bytes(dir)?
+        || disk.files_free() < INODES_MAX.min(disk.files() / 4)
+    {
+        return Err(io::Error::other(previews::DISK_RESERVED));
+    }
+    Ok(())
 }
 
 pub(crate) fn reserve_of(disk: &Statvfs) -> u64 {

@@ -21,6 +21,7 @@ use nix::poll::{PollFd, PollFlags, poll};
 use crate::block::BlockDevice;
 use crate::directory::{BYTES_PER_INODE, CopyDir, FileSystemStats, VolumeLock, available_bytes};
 use crate::disk::reserve_bytes;
+use crate::handle::Handle;
 
 /// Bounds of the free space that a volume keeps for the writes that arrive while it grows.
 const HEADROOM_BYTES_MIN: u64 = 256 << 20;
@@ -52,7 +53,8 @@ pub(crate) fn initial_bytes(path: &Path, used_bytes: u64) -> io::Result<u64> {
 /// Returns the size to which a mounted volume should grow, or `None` if it has enough free space or
 /// the node has none. Ignores the volume's size limit.
 pub(crate) fn wanted_bytes(dir: &CopyDir) -> io::Result<Option<u64>> {
-    let volume = FileSystemStats::of(&dir.mount_point().join("data"))?;
+    let data = Handle::open(&dir.mount_point().join("data"))?;
+    let volume = FileSystemStats::of(&data.path())?;
     let spare = spare_bytes(dir.path())?;
     let Some(missing) = missing_bytes(&volume, spare) else { return Ok(None) };
 
@@ -143,7 +145,7 @@ fn watch_mounts(root: &Path, is_running: impl Fn() -> bool) -> io::Result<()> {
 
 /// Whether `dir` holds a mounted, unreplicated volume without a size limit.
 fn may_grow(dir: &CopyDir) -> bool {
-    dir.mount_point().join("data").exists()
+    dir.mount_point().join("data").symlink_metadata().is_ok()
         && !dir.is_replicated()
         && !dir.record().is_ok_and(|record| record.size_bytes.is_some())
 }

@@ -15,6 +15,7 @@ mod fencing;
 #[doc(hidden)]
 pub mod fuzz;
 mod growth;
+mod handle;
 pub mod ids;
 mod project_files;
 mod replication;
@@ -32,6 +33,7 @@ pub use drbd::check_replication_support;
 pub use error::VolumeError;
 pub use fencing::ReplicatedDevice;
 pub use growth::GrowthMonitor;
+pub use handle::Handle;
 pub use project_files::{ProjectFiles, last_sync};
 pub use replication::{Evictor, unmount_all};
 pub use snapshot::VolumeSnapshot;

@@ -3,9 +3,10 @@
 //! The merge is three-way: a path changes only if the project changed it and no service did. Other
 //! instances may be using the volume, so no symlink is followed, and files appear by atomic rename.
 
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 use std::fs::{self, File, Metadata, Permissions};
 use std::io::{self, ErrorKind, Read as _, Write as _};
-use std::os::fd::AsRawFd as _;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, fchown, lchown, symlink};
 use std::path::{Path, PathBuf};
 
@@ -15,10 +16,10 @@ use conduct_image::hash_file;
 use conduct_image::unpack::IdRange;
 use conduct_io::errors::if_found;
 use conduct_model::{Digest, FileEntry, FileIndex, FileKind, SyncRecord};
-use nix::fcntl::{OFlag, OpenHow, ResolveFlag, openat2};
 use nix::libc;
 
 use crate::disk::version;
+use crate::handle::Handle;
 
 /// Name of the file that is being written. It is outside the mounted directory.
 const STAGED: &str = "staged";
@@ -28,7 +29,7 @@ const CONFLICTS_MAX: usize = 100;
 
 /// The files of one mount in an unpacked configuration archive.
 pub struct ProjectFiles {
-    archive: File,
+    archive: Handle,
     index: FileIndex,
     digest: Digest,
     ids: IdRange,
@@ -36,8 +37,9 @@ pub struct ProjectFiles {
 
 impl ProjectFiles {
     pub fn open(archive: Option<&Path>, index: &str, ids: IdRange) -> io::Result<ProjectFiles> {
-        let archive = File::open(archive.ok_or(ErrorKind::NotFound)?)?;
-        let text = io::read_to_string(open(&archive, index)?.take(FileIndex::ENCODED_BYTES_MAX))?;
+        let archive = Handle::open(archive.ok_or(ErrorKind::NotFound)?)?;
+        let text =
+            io::read_to_string(archive.at(index)?.read()?.take(FileIndex::ENCODED_BYTES_MAX))?;
         let index = serde_json::from_str(&text)?;
         validate(&index, COPY_BYTES_MAX)?;
         Ok(ProjectFiles { archive, index, digest: Digest::of(text.as_bytes()), ids })
@@ -51,7 +53,7 @@ impl ProjectFiles {
 
     /// Creates the files in an empty directory that no workload can access.
     pub fn copy_to(&self, dir: &Path) -> io::Result<()> {
-        let top = File::open(dir)?;
+        let top = Handle::open(dir)?;
         for (path, entry) in &self.index.0 {
             let target = Location::find(&top, path)?;
             let owner = self.owner(entry, &target)?;
@@ -66,7 +68,7 @@ impl ProjectFiles {
     /// Merges the files into a volume. The caller must prevent concurrent syncs.
     pub fn sync_to(&self, volume: &Path, service: &str, is_job: bool) -> io::Result<()> {
         validate(&self.index, FileIndex::SYNCED_BYTES_MAX)?;
-        let top = File::open(volume)?;
+        let top = Handle::open(volume)?;
         let mut record = read_record(&top)?;
         let own = (service.to_owned(), self.digest);
         let is_latest = record.services.last().is_some_and(|last| last.1 == self.digest);
@@ -124,7 +126,7 @@ impl ProjectFiles {
     /// Changes one path from `old` to `new`. Returns false if that would lose a service's changes.
     fn merge(
         &self,
-        top: &File,
+        top: &Handle,
         path: &str,
         old: Option<&FileEntry>,
         new: Option<&FileEntry>,
@@ -139,7 +141,7 @@ impl ProjectFiles {
             }
             return match target.remove() {
                 Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => Ok(true),
-                removed => removed.and_then(|()| target.parent.sync_all()).map(|()| true),
+                removed => removed.and_then(|()| target.parent.read()?.sync_all()).map(|()| true),
             };
         };
 
@@ -150,7 +152,7 @@ impl ProjectFiles {
             && (old.is_some_and(|old| old.kind == new.kind) || has_content(Some(new))?)
         {
             if has_new_mode && !matches!(new.kind, FileKind::Symlink(_)) {
-                self.set_mode(&open(&target.parent, target.name)?, new.attributes.mode)?;
+                self.set_mode(&target.open()?, new.attributes.mode)?;
             }
             return Ok(true);
         } else if current.is_some() && !has_content(old)? {
@@ -173,7 +175,7 @@ impl ProjectFiles {
             target.remove()?;
         }
         fs::rename(staged.path(), target.path())?;
-        target.parent.sync_all().map(|()| true)
+        target.parent.read()?.sync_all().map(|()| true)
     }
 
     fn owner(&self, entry: &FileEntry, target: &Location<'_>) -> io::Result<(u32, u32)> {
@@ -201,10 +203,10 @@ impl ProjectFiles {
             }
             FileKind::Directory => {
                 fs::create_dir(target.path())?;
-                open(&target.parent, target.name)?
+                target.open()?
             }
             FileKind::File { digest, bytes } => {
-                let content = open(&self.archive, &FileIndex::blob_path(*digest))?;
+                let content = self.archive.at(FileIndex::blob_path(*digest))?.read()?;
                 let mut file = File::create_new(target.path())?;
                 io::copy(&mut content.take(*bytes), &mut file)?;
                 file
@@ -224,7 +226,7 @@ impl ProjectFiles {
 }
 
 pub fn last_sync(volume: &Path) -> io::Result<VolumeSync> {
-    let record = read_record(&File::open(volume)?)?;
+    let record = read_record(&Handle::open(volume)?)?;
     let files = record.base.0.into_iter().filter(|(_, entry)| entry.kind != FileKind::Directory);
     Ok(VolumeSync {
         files: files.map(|(path, _)| path).collect(),
@@ -235,7 +237,7 @@ pub fn last_sync(volume: &Path) -> io::Result<VolumeSync> {
 }
 
 /// Records the changes of an interrupted sync, so that they are not mistaken for a service's.
-fn recover(top: &File, record: &mut SyncRecord) -> io::Result<()> {
+fn recover(top: &Handle, record: &mut SyncRecord) -> io::Result<()> {
     let Some(pending) = record.pending.take() else { return Ok(()) };
     let is_deleted = pending.deletions();
     record.base.0.retain(move |path, _| {
@@ -257,11 +259,11 @@ fn recover(top: &File, record: &mut SyncRecord) -> io::Result<()> {
 }
 
 /// The record is untrusted, because a container can mount the whole volume.
-fn read_record(top: &File) -> io::Result<SyncRecord> {
-    let Some(file) = if_found(open(top, SyncRecord::FILE_NAME))? else {
+fn read_record(top: &Handle) -> io::Result<SyncRecord> {
+    let Some(file) = if_found(top.at(SyncRecord::FILE_NAME))? else {
         return Ok(SyncRecord::default());
     };
-    let text = io::read_to_string(file.take(3 * FileIndex::ENCODED_BYTES_MAX))?;
+    let text = io::read_to_string(file.read()?.take(3 * FileIndex::ENCODED_BYTES_MAX))?;
     let record: SyncRecord = serde_json::from_str(&text)?;
     for index in record.pending.iter().chain([&record.base]) {
         validate(index, COPY_BYTES_MAX)?;
@@ -269,13 +271,13 @@ fn read_record(top: &File) -> io::Result<SyncRecord> {
     Ok(record)
 }
 
-fn write_record(top: &File, record: &SyncRecord) -> io::Result<()> {
+fn write_record(top: &Handle, record: &SyncRecord) -> io::Result<()> {
     let staged = Location::staged(top)?;
     let mut file = File::create_new(staged.path())?;
     file.write_all(&serde_json::to_vec(record)?)?;
     file.sync_all()?;
     fs::rename(staged.path(), staged.path().with_file_name(SyncRecord::FILE_NAME))?;
-    top.sync_all()
+    top.read()?.sync_all()
 }
 
 fn validate(index: &FileIndex, bytes_max: u64) -> io::Result<()> {
@@ -285,24 +287,28 @@ fn validate(index: &FileIndex, bytes_max: u64) -> io::Result<()> {
 
 /// A name in an open directory. Replacing one of its parents with a symlink cannot redirect it.
 struct Location<'a> {
-    parent: File,
+    parent: Handle,
     name: &'a str,
 }
 
 impl<'a> Location<'a> {
-    fn find(top: &File, path: &'a str) -> io::Result<Location<'a>> {
+    fn find(top: &Handle, path: &'a str) -> io::Result<Location<'a>> {
         let (parent, name) = path.rsplit_once('/').unwrap_or((".", path));
-        Ok(Location { parent: open(top, parent)?, name })
+        Ok(Location { parent: top.at(parent)?, name })
     }
 
-    fn staged(top: &File) -> io::Result<Location<'a>> {
+    fn staged(top: &Handle) -> io::Result<Location<'a>> {
         let staged = Location::find(top, STAGED)?;
         if_found(staged.remove())?;
         Ok(staged)
     }
 
     fn path(&self) -> PathBuf {
-        format!("/proc/self/fd/{}/{}", self.parent.as_raw_fd(), self.name).into()
+        self.parent.path().join(self.name)
+    }
+
+    fn open(&self) -> io::Result<File> {
+        self.parent.at(self.name)?.read()
     }
 
     fn metadata(&self) -> io::Result<Option<Metadata>> {
@@ -320,7 +326,7 @@ impl<'a> Location<'a> {
             FileKind::File { bytes, .. } => {
                 file.is_file()
                     && file.len() == *bytes
-                    && hash_file(open(&self.parent, self.name)?.take(bytes + 1))? == *kind
+                    && hash_file(self.open()?.take(bytes + 1))? == *kind
             }
         })
     }
@@ -329,18 +335,6 @@ impl<'a> Location<'a> {
         let path = self.path();
         if path.symlink_metadata()?.is_dir() { fs::remove_dir(path) } else { fs::remove_file(path) }
     }
-}
-
-/// Opens a regular file or directory below `dir`. Never opens a symlink, pipe or device.
-fn open(dir: &File, path: &str) -> io::Result<File> {
-    let how = OpenHow::new().flags(OFlag::O_PATH | OFlag::O_CLOEXEC);
-    let how = how.resolve(ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_SYMLINKS);
-    let handle = File::from(openat2(dir, path, how)?);
-    let kind = handle.metadata()?.file_type();
-    if !kind.is_file() && !kind.is_dir() {
-        return Err(io::Error::from_raw_os_error(libc::EACCES));
-    }
-    File::open(format!("/proc/self/fd/{}", handle.as_raw_fd()))
 }
 
 /// Maps the errors that a service causes by replacing, filling or locking a path to `false`.

@@ -9,6 +9,7 @@ use std::time::{Duration, Instant};
 
 use conduct_api::VolumeUsage;
 use conduct_io::tasks::{blocking, lock, spawn_blocking, spawn_once, supervise};
+use conduct_model::previews::is_preview;
 use conduct_model::runtime::{RuntimeEvent, VolumeEvent, VolumeOrder};
 use conduct_model::{NodeKey, SortedMap, Volume, VolumeCopy, VolumeEpoch};
 use futures_util::future::BoxFuture;
@@ -17,8 +18,8 @@ use tokio_util::sync::CancellationToken;
 
 use crate::block::BlockDevice;
 use crate::directory::{
-    CopyDir, CopyRecord, FileSystemStats, check_copy_on_write_support, create_data_dir,
-    random_number,
+    CopyDir, CopyRecord, FileSystemStats, check_copy_on_write_support, check_volume_size_support,
+    create_data_dir, random_number,
 };
 use crate::disk::{remove_tree, round_for_report, tree_bytes};
 use crate::error::VolumeError;
@@ -357,7 +358,9 @@ impl Volumes {
         if size_bytes.is_none()
             && config.copy_on_write
             && !copy.volume.name.as_str().starts_with(Volume::HOST_PREFIX)
-            && check_copy_on_write_support(&config.volumes).is_ok()
+            && (check_copy_on_write_support(&config.volumes).is_ok()
+                // In a plain directory, one `fallocate` could take the whole disk.
+                || is_preview(copy.volume.system.as_str()) && check_volume_size_support().is_ok())
         {
             let disk = config.volumes.ancestors().find(|path| path.exists());
             record.capacity_bytes =

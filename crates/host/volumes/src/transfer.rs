@@ -8,23 +8,20 @@
 //! a file by a single name relative to an open directory, as `/proc/self/fd/<directory>/<name>`,
 //! and never follow symlinks.
 
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 use std::collections::HashMap;
 use std::ffi::{OsStr, OsString};
-use std::fs::{self, File, Metadata, Permissions};
+use std::fs::{self, File, Metadata};
 use std::io::{self, ErrorKind};
-use std::os::fd::AsRawFd;
 use std::os::unix::ffi::OsStrExt;
-use std::os::unix::fs::{
-    FileExt, FileTypeExt, MetadataExt, OpenOptionsExt, PermissionsExt, lchown, symlink,
-};
+use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt, lchown, symlink};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use conduct_model::Digest;
 use nix::errno::Errno;
-use nix::fcntl::{
-    AT_FDCWD, FallocateFlags, OFlag, OpenHow, ResolveFlag, fallocate, openat2, readlinkat,
-};
+use nix::fcntl::{AT_FDCWD, FallocateFlags, fallocate, readlinkat};
 use nix::libc;
 use nix::sys::stat::{Mode, UtimensatFlags, utimensat};
 use nix::sys::statfs::{OVERLAYFS_SUPER_MAGIC, TMPFS_MAGIC, fstatfs};
@@ -32,6 +29,7 @@ use nix::sys::time::TimeSpec;
 use nix::unistd::{Whence, lseek, mkfifo, syncfs};
 
 use crate::disk::remove_tree;
+use crate::handle::Handle;
 use crate::ids::OwnerMap;
 use crate::wire::{Attributes, MESSAGE_BYTES_MAX, Message, Wire, protocol_error};
 use crate::xattrs::{self, Xattr};
@@ -97,7 +95,7 @@ pub(crate) fn send_tree(
     previous: SentFiles,
     is_final: bool,
 ) -> io::Result<SentFiles> {
-    let root = File::open(root)?;
+    let root = Handle::open(root)?;
     let mut settled_before = None;
     // A write through mmap only updates the ctime if the page was clean. Pages on tmpfs are never
     // written back, and a sync does not reach all layers of an overlay.
@@ -106,7 +104,7 @@ pub(crate) fn send_tree(
     {
         let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
         settled_before = Some(now.saturating_sub(CLOCK_MARGIN).as_secs() as i64);
-        wire.while_busy(|| Ok(syncfs(&root)?))?;
+        wire.while_busy(|| Ok(syncfs(root.read()?)?))?;
     }
 
     let mut sender = Sender {
@@ -141,7 +139,7 @@ struct Sender<'w> {
 
 impl Sender<'_> {
     /// Sends a directory and its contents. `path` is relative to the root of the tree.
-    fn send_dir(&mut self, dir: &File, path: &Path) -> io::Result<()> {
+    fn send_dir(&mut self, dir: &Handle, path: &Path) -> io::Result<()> {
         if path.iter().count() > DEPTH_MAX {
             return Err(io::Error::other(format!(
                 "it has more than {DEPTH_MAX} levels of directories"
@@ -151,7 +149,7 @@ impl Sender<'_> {
         let mut entries = Vec::new();
         let mut listed_bytes = 0;
         // A directory that was deleted concurrently appears empty.
-        for entry in fs::read_dir(fd_path(dir)).map_err(read_error(path))? {
+        for entry in dir.entries().map_err(read_error(path))? {
             let name = entry.map_err(read_error(path))?.file_name();
             listed_bytes += self.account_for_name(&name)?;
             entries.push(name);
@@ -170,8 +168,8 @@ impl Sender<'_> {
         self.wire.send(&Message::Leave(attributes(&dir.metadata()?)))
     }
 
-    fn send_xattrs(&mut self, entry: &File, path: &Path) -> io::Result<()> {
-        let xattrs = xattrs::read(&fd_path(entry)).map_err(read_error(path))?;
+    fn send_xattrs(&mut self, entry: &Handle, path: &Path) -> io::Result<()> {
+        let xattrs = xattrs::read(&entry.path()).map_err(read_error(path))?;
         if xattrs.is_empty() { Ok(()) } else { self.wire.send(&Message::Xattrs(xattrs)) }
     }
 
@@ -185,8 +183,8 @@ impl Sender<'_> {
         }
     }
 
-    fn send_entry(&mut self, dir: &File, path: PathBuf, name: OsString) -> io::Result<()> {
-        let entry = match open_entry(&fd_path(dir).join(&name)) {
+    fn send_entry(&mut self, dir: &Handle, path: PathBuf, name: OsString) -> io::Result<()> {
+        let entry = match dir.at(&name) {
             Err(error) if error.kind() == ErrorKind::NotFound => {
                 return self.wire.send(&Message::Gone { name });
             }
@@ -221,7 +219,7 @@ impl Sender<'_> {
     /// must be read before the file's content, so that the next pass detects any concurrent write.
     fn send_file(
         &mut self,
-        entry: &File,
+        entry: &Handle,
         metadata: &Metadata,
         path: &Path,
         name: OsString,
@@ -232,7 +230,7 @@ impl Sender<'_> {
         let sent = match self.previous.0.remove(&key) {
             Some(known) if known.version == Some(version) => known,
             known => {
-                let file = File::open(fd_path(entry)).map_err(read_error(path))?;
+                let file = entry.read().map_err(read_error(path))?;
                 self.wire.send(&Message::File { name, is_known: known.is_some() })?;
                 let blocks = self.send_blocks(&file, metadata.len(), known.as_ref())?;
                 self.send_xattrs(entry, path)?;
@@ -320,17 +318,6 @@ fn attributes(file: &Metadata) -> Attributes {
     }
 }
 
-/// Opens a directory entry with `O_PATH`, which does not follow symlinks and has no side effects on
-/// devices or FIFOs.
-fn open_entry(path: &Path) -> io::Result<File> {
-    let flags = OFlag::O_PATH | OFlag::O_NOFOLLOW | OFlag::O_CLOEXEC;
-    Ok(nix::fcntl::open(path, flags, Mode::empty())?.into())
-}
-
-fn fd_path(file: &File) -> PathBuf {
-    format!("/proc/self/fd/{}", file.as_raw_fd()).into()
-}
-
 fn read_error(path: &Path) -> impl FnOnce(io::Error) -> io::Error {
     move |error| io::Error::other(format!("could not read ./{}: {error}", path.display()))
 }
@@ -349,7 +336,7 @@ pub(crate) fn receive_tree(wire: &mut Wire, root: &Path, owners: &OwnerMap) -> i
 
 struct Receiver<'a> {
     wire: &'a mut Wire,
-    root: &'a File,
+    root: &'a Handle,
     owners: &'a OwnerMap,
     buffer: Vec<u8>,
     /// The extended attributes of the entry that is completed next.
@@ -357,9 +344,14 @@ struct Receiver<'a> {
 }
 
 impl Receiver<'_> {
-    fn receive_dir(&mut self, dir: &File, entries: Vec<OsString>, depth: usize) -> io::Result<()> {
+    fn receive_dir(
+        &mut self,
+        dir: &Handle,
+        entries: Vec<OsString>,
+        depth: usize,
+    ) -> io::Result<()> {
         // Delete stale entries first, so that a nearly full volume has space for renamed files.
-        for entry in fs::read_dir(fd_path(dir))? {
+        for entry in dir.entries()? {
             let entry = entry?;
             if entries.binary_search(&entry.file_name()).is_err() {
                 remove(&entry.path())?;
@@ -369,7 +361,7 @@ impl Receiver<'_> {
 
         let path = |name: &OsStr| {
             if Path::new(name).file_name() == Some(name) {
-                Ok(fd_path(dir).join(name))
+                Ok(dir.path().join(name))
             } else {
                 Err(protocol_error())
             }
@@ -386,15 +378,13 @@ impl Receiver<'_> {
                     self.receive_dir(&inner, entries, depth + 1)?;
                 }
                 Message::Leave(attributes) => {
-                    return self.set_attributes(&fd_path(dir).join("."), &attributes, true);
+                    return self.set_attributes(&dir.path().join("."), &attributes, true);
                 }
                 Message::File { name, is_known } => {
-                    let mut options = File::options();
-                    let options = options.write(true).mode(0o600);
                     let file = if is_known {
-                        options.open(fd_path(&open_writable(&path(&name)?, Metadata::is_file)?))
+                        open_writable(&path(&name)?, Metadata::is_file)?.write()
                     } else {
-                        options.create_new(true).open(cleared(&name)?)
+                        File::create_new(cleared(&name)?)
                     };
                     let attributes = self.receive_file(&file?)?;
                     self.set_attributes(&path(&name)?, &attributes, true)?;
@@ -440,11 +430,8 @@ impl Receiver<'_> {
 
     fn link(&self, first: &Path, new: &Path) -> io::Result<()> {
         let (dir, name) = first.parent().zip(first.file_name()).ok_or_else(protocol_error)?;
-        let how = OpenHow::new()
-            .flags(OFlag::O_PATH | OFlag::O_CLOEXEC)
-            .resolve(ResolveFlag::RESOLVE_BENEATH | ResolveFlag::RESOLVE_NO_SYMLINKS);
-        let dir = File::from(openat2(self.root, &Path::new(".").join(dir), how)?);
-        fs::hard_link(fd_path(&dir).join(name), new)
+        let dir = self.root.at(Path::new(".").join(dir))?;
+        fs::hard_link(dir.path().join(name), new)
     }
 
     /// Sets the owner, timestamps, extended attributes and mode of `path`. `has_mode` must be false
@@ -461,7 +448,7 @@ impl Receiver<'_> {
         utimensat(AT_FDCWD, path, &accessed, &modified, UtimensatFlags::NoFollowSymlink)?;
         if has_mode {
             xattrs::replace(path, std::mem::take(&mut self.xattrs), |id| self.owners.map(id))?;
-            fs::set_permissions(path, Permissions::from_mode(attributes.mode))
+            Handle::open(path)?.set_mode(attributes.mode)
         } else {
             Ok(())
         }
@@ -470,12 +457,12 @@ impl Receiver<'_> {
 
 /// Opens a file or directory of the expected type and makes it writable. Otherwise a rootless
 /// daemon could not update read-only files that it received in an earlier transfer pass.
-fn open_writable(path: &Path, is_expected: fn(&Metadata) -> bool) -> io::Result<File> {
-    let entry = open_entry(path)?;
+fn open_writable(path: &Path, is_expected: fn(&Metadata) -> bool) -> io::Result<Handle> {
+    let entry = Handle::open(path)?;
     if !is_expected(&entry.metadata()?) {
         return Err(protocol_error());
     }
-    fs::set_permissions(fd_path(&entry), Permissions::from_mode(0o700))?;
+    entry.set_mode(0o700)?;
     Ok(entry)
 }
 

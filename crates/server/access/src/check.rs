@@ -2,7 +2,8 @@
 //!
 //! 1. rejects cross-origin requests and unknown host names;
 //! 2. authenticates the client as a local administrator, or by access token or browser session;
-//! 3. rejects clients that lack the role required by the route.
+//! 3. rejects clients that lack the role required by the route;
+//! 4. cancels the request when its token is revoked or expires.
 //!
 //! It records rejections in the audit log, including those made by the handler. Handlers enforce
 //! per-bundle access themselves, using [`Client::can_see`].
@@ -12,7 +13,7 @@ use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
 
 use axum::Extension;
-use axum::body::Body;
+use axum::body::{Body, HttpBody as _};
 use axum::extract::{MatchedPath, Request, State};
 use axum::http::uri::Authority;
 use axum::http::{HeaderMap, HeaderValue, Method, StatusCode, Uri, header};
@@ -28,11 +29,12 @@ use conduct_base::clock::wall;
 use conduct_base::error::ApiError;
 use conduct_base::node::random_id;
 use conduct_io::listener::proxy_protocol::AddressPair;
+use conduct_io::pool::{Pool, PoolLimits, Source};
 use conduct_model::{AddressRange, Digest, RequestId, SortedMap};
 use conduct_node::{AccessToken, View};
-use futures_util::StreamExt as _;
+use futures_util::{StreamExt as _, stream};
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep_until, timeout};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 
 use crate::sessions::{Sessions, session_key};
 
@@ -60,7 +62,6 @@ pub async fn authorize(
     );
     let mut author = connection.author(&line[..line.floor_char_boundary(REQUEST_BYTES_MAX)], id);
     let principal = principal.inspect(|principal| author.by.clone_from(&principal.name));
-    let owner = principal.as_ref().ok().filter(|principal| principal.token.is_some()).cloned();
     let is_console = session_key(request.headers()).is_some();
 
     let mut response = match (principal, required_role) {
@@ -75,8 +76,8 @@ pub async fn authorize(
         (Ok(principal), _) => {
             let author = author.clone();
             let client = Client { connection: connection.ends, request: id, principal, author };
-            request.extensions_mut().insert(client);
-            next.run(request).await
+            request.extensions_mut().insert(client.clone());
+            access.run_while_valid(client, next.run(request)).await.into_response()
         }
     };
 
@@ -87,11 +88,7 @@ pub async fn authorize(
         // Keep the browser from opening its built-in password dialog.
         response.headers_mut().remove(header::WWW_AUTHENTICATE);
     }
-
-    match owner.filter(|_| is_event_stream(&response)) {
-        Some(owner) => access.close_on_revocation(response, owner),
-        None => response,
-    }
+    response
 }
 
 /// Returns whether preparing a deployment requires this request. Such requests only read, or stage
@@ -166,8 +163,12 @@ pub fn hash_request_id(name: &str) -> RequestId {
     RequestId::from_u128(u128::from_be_bytes(*half))
 }
 
-/// How often an open event stream checks whether its token has expired.
+/// How often an open request checks whether its token has expired.
 const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// How long a handler may outlive its token, so that a client can revoke its own.
+const REVOCATION_GRACE_PERIOD: Duration = Duration::from_secs(2);
+/// Limits of the open requests and streams of tokens that can deploy only previews.
+const PREVIEW_REQUESTS: PoolLimits = PoolLimits { slots: 256, share: 128, reserve: 0 };
 
 /// Access control rules for one listening port.
 #[derive(Debug)]
@@ -179,6 +180,7 @@ pub struct AccessRules {
     /// The cluster view, used to look up access tokens.
     views: watch::Receiver<Arc<View>>,
     throttle: AuthThrottle,
+    preview_requests: Pool,
     /// Browser sessions. Set only for the control API.
     pub sessions: Option<Arc<Sessions>>,
     /// IP address range of the container network. Set only if containers may connect to this
@@ -197,6 +199,7 @@ impl AccessRules {
             allows_anonymous,
             views,
             throttle: AuthThrottle::default(),
+            preview_requests: Pool::new(PREVIEW_REQUESTS),
             sessions: None,
             range: None,
         }
@@ -318,22 +321,65 @@ impl AccessRules {
         ApiError::new(StatusCode::FORBIDDEN, "role", text)
     }
 
-    /// Closes an event stream as soon as its token is revoked or expires, or its session ends.
-    fn close_on_revocation(
+    /// Runs a handler and streams its response until the client's token is revoked or expires, or
+    /// its session ends.
+    async fn run_while_valid(
         self: Arc<AccessRules>,
-        response: Response,
-        owner: Principal,
-    ) -> Response {
-        let mut views = self.views.clone();
-        let invalid = async move {
-            while self.is_still_valid(&owner) {
-                if let Ok(Err(_)) = timeout(EXPIRY_CHECK_INTERVAL, views.changed()).await {
-                    // The daemon is shutting down.
-                    return;
-                }
+        client: Client,
+        handler: impl Future<Output = Response>,
+    ) -> Result<Response, ApiError> {
+        if client.principal.token.is_none() {
+            return Ok(handler.await);
+        }
+        let busy =
+            || ApiError::too_many("requests-busy", "too many requests for previews are open");
+        let permit = match client.source() {
+            source @ Source::Previews(_) => {
+                Some(self.preview_requests.try_acquire(&source).ok_or_else(busy)?)
             }
+            _ => None,
         };
-        response.map(|body| Body::from_stream(body.into_data_stream().take_until(invalid)))
+
+        let canceled = async {
+            self.wait_until_invalid(&client.principal).await;
+            sleep(REVOCATION_GRACE_PERIOD).await;
+        };
+        let response = tokio::select! {
+            biased;
+            response = handler => response,
+            () = canceled => return Err(invalid_token()),
+        };
+        if response.body().size_hint().exact().is_some() {
+            return Ok(response);
+        }
+
+        // Other bodies must fail, because a client would treat a truncated download as complete.
+        let has_events = is_event_stream(&response);
+        let invalid = Box::pin(async move {
+            self.wait_until_invalid(&client.principal).await;
+            drop(permit);
+        });
+        Ok(response.map(|body| {
+            let mut chunks = body.into_data_stream().take_until(invalid);
+            Body::from_stream(stream::poll_fn(move |cx| {
+                chunks.poll_next_unpin(cx).map(|chunk| {
+                    let is_truncated = chunks.take_result().is_some() && !has_events;
+                    chunk
+                        .or(is_truncated
+                            .then(|| Err(axum::Error::new("the token is no longer valid"))))
+                })
+            }))
+        }))
+    }
+
+    async fn wait_until_invalid(&self, principal: &Principal) {
+        let mut views = self.views.clone();
+        while self.is_still_valid(principal) {
+            if let Ok(Err(_)) = timeout(EXPIRY_CHECK_INTERVAL, views.changed()).await {
+                // The daemon is shutting down.
+                return;
+            }
+        }
     }
 
     /// Rejects cross-origin requests and host names that do not belong to this node.
@@ -886,12 +932,20 @@ mod tests {
     }
 
     #[tokio::test]
-    async fn revocation_closes_event_streams_but_not_downloads() {
+    async fn revocation_closes_event_streams_and_fails_downloads() {
+        #[derive(Clone)]
+        struct Streamed;
+        impl IntoResponse for Streamed {
+            fn into_response(self) -> Response {
+                Body::from_stream(stream::iter([Ok::<_, axum::Error>("data")])).into_response()
+            }
+        }
+
         let api = Api::new(view_with(TOKEN));
         let open = async |token: &str, kind: &'static str| {
             let authorization = format!("Bearer {token}");
             let headers = [("authorization", authorization.as_str())];
-            let response = ([(header::CONTENT_TYPE, kind)], "data");
+            let response = ([(header::CONTENT_TYPE, kind)], Streamed);
             api.call("GET /", &headers, Some(Role::View), response).await.into_body()
         };
         let read = async |body: Body| axum::body::to_bytes(body, 1024).await.unwrap();
@@ -908,7 +962,7 @@ mod tests {
         let download = open(TOKEN, "application/zip").await;
         api.views.send_replace(Arc::new(view_with("anna.new")));
         assert_eq!(read(stream).await, "");
-        assert_eq!(read(download).await, "data");
+        assert!(axum::body::to_bytes(download, 1024).await.is_err());
     }
 
     #[tokio::test]

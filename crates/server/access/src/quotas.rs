@@ -16,7 +16,7 @@ use conduct_base::route::Route;
 use conduct_model::previews::is_preview;
 use conduct_model::runtime::Descriptor;
 use conduct_model::{Resources, ServiceSpec, SystemName, VolumeAccess};
-use conduct_node::{Amounts, Command, Measure, Quota, View, covers};
+use conduct_node::{Amounts, Command, Measure, Quota, View, competes, covers};
 
 /// Maximum number of quotas. Bounded because every scheduling decision scans all of them.
 const QUOTAS_MAX: usize = 1_024;
@@ -201,7 +201,9 @@ pub(crate) fn check_secrets(
     }
 
     let is_over = |(pattern, limit): &(String, u64)| {
-        u64::from(view.count_secrets(|project| covers(pattern, project)) + additional) > *limit
+        u64::from(
+            view.count_secrets(|project| competes(pattern, system.as_str(), project)) + additional,
+        ) > *limit
     };
     limits.find(is_over).map_or(Ok(()), |(pattern, limit)| {
         let excess = conduct_node::Excess { pattern, measure: Measure::Secrets, limit, needed: 1 };

@@ -304,7 +304,7 @@ pub(crate) fn check_permissions(role: Role, scopes: &[String]) -> Result<(), Api
     };
     if scopes.len() > SCOPES_MAX || !scopes.iter().all(is_scope) {
         let text = format!(
-            "a token can have at most {SCOPES_MAX} scopes, each like shop, shop-*, preview:shop, data:shop, secrets:shop, service:pay, host:shop.example.com, path:/api/shop, port:8080, port:8000-8099, dir:/srv/shop or network:host"
+            "a token can have at most {SCOPES_MAX} scopes, each like shop, shop-*, preview:shop, data:shop, secrets:shop, service:pay, host:shop.example.com, path:/api/shop, port:8080, port:8000-8099, dir:/srv/shop, network:host or process:host"
         );
         return Err(ApiError::malformed(text));
     }

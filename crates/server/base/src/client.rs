@@ -7,6 +7,7 @@ use axum::extract::FromRequestParts;
 use axum::http::StatusCode;
 use axum::http::request::Parts;
 use conduct_io::listener::proxy_protocol::AddressPair;
+use conduct_io::pool::Source;
 use conduct_model::{Digest, RequestId, previews, split_display_name};
 use conduct_node::{AccessToken, View, covers, matches};
 
@@ -134,6 +135,23 @@ impl Client {
 
     pub fn is_unscoped(&self) -> bool {
         self.principal.scopes.is_empty()
+    }
+
+    /// Returns who the request counts against in shared pools. Tokens with the same scopes are one
+    /// source, because a CI job can get any number of them.
+    pub fn source(&self) -> Source {
+        let Principal { name, role, scopes, .. } = &self.principal;
+        if *role == Role::Admin {
+            Source::Trusted
+        } else if name == Author::ANYONE {
+            Source::stranger(self.connection.source.ip())
+        } else if scopes.is_empty() {
+            Source::Team(name.clone())
+        } else if self.patterns().all(|pattern| pattern.contains(previews::SEPARATOR)) {
+            Source::Previews(scopes.join(" "))
+        } else {
+            Source::Team(scopes.join(" "))
+        }
     }
 
     /// Returns the token's scopes that are bundle or project name patterns. Omits other permissions
@@ -358,6 +376,7 @@ mod tests {
                 stranded: Default::default(),
                 descriptor: Some(Arc::new(Descriptor::plain(name, system))),
                 feature_level: 0,
+                archive_bytes: 0,
                 loads: Vec::new(),
                 installations: Vec::new(),
                 assigned: Vec::new(),

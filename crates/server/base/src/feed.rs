@@ -14,14 +14,16 @@ use axum::http::{HeaderMap, header};
 use axum::response::{IntoResponse, Response};
 use bytes::Bytes;
 use conduct_api::{Frame, ServiceHost, UniqueAddress};
+use conduct_io::pool::{Permit, Pool, PoolLimits};
 use conduct_model::{BundleId, SortedSet};
 use conduct_node::{Event, View};
 use futures_util::stream::{self, Stream, StreamExt as _};
 use serde::Serialize;
-use tokio::sync::{OwnedSemaphorePermit, Semaphore, watch};
+use tokio::sync::watch;
 use tokio::time::{Interval, MissedTickBehavior};
 use tokio_util::sync::CancellationToken;
 
+use crate::client::Client;
 use crate::error::ApiError;
 use crate::node::random_id;
 use crate::per_bundle::{ChangedItems, PerBundle};
@@ -29,8 +31,8 @@ use crate::per_bundle::{ChangedItems, PerBundle};
 /// Number of recent cluster changes kept in memory so that clients can resume an event stream after
 /// reconnecting.
 const CHANGES_MAX: usize = 4096;
-/// Maximum number of concurrent event streams across all ports.
-const STREAMS_MAX: usize = 8192;
+/// Limits of concurrent event streams across all ports.
+const STREAMS: PoolLimits = PoolLimits { slots: 8192, share: 4096, reserve: 1024 };
 /// Soft limit on the bytes of Server-Sent Events generated for one client in a single batch.
 const CHUNK_BYTES_MAX: usize = 32 * 1024;
 const CHUNK_CHANGES_MAX: usize = 256;
@@ -64,7 +66,7 @@ pub struct Feed {
     /// Watch channel with the sequence number that the next change in the event feed will get.
     /// Wakes the open event streams.
     next: watch::Sender<u64>,
-    slots: Arc<Semaphore>,
+    slots: Pool,
     shutdown: CancellationToken,
 }
 
@@ -81,7 +83,7 @@ impl Feed {
             run_id: random_id().as_u128() as u32,
             log: Mutex::default(),
             next: watch::Sender::new(0),
-            slots: Arc::new(Semaphore::new(STREAMS_MAX)),
+            slots: Pool::new(STREAMS),
             shutdown,
         }
     }
@@ -101,14 +103,13 @@ impl Feed {
     }
 
     pub fn open_streams(&self) -> usize {
-        STREAMS_MAX - self.slots.available_permits()
+        self.slots.used()
     }
 
     /// Reserves a slot for an event stream. Dropping the permit releases it.
-    pub fn reserve_stream(&self) -> Result<OwnedSemaphorePermit, ApiError> {
-        let slot = Arc::clone(&self.slots).try_acquire_owned();
-        let text = format!("the limit of {STREAMS_MAX} open event streams has been reached");
-        slot.map_err(|_| ApiError::too_many("streams-busy", text))
+    pub fn reserve_stream(&self, client: &Client) -> Result<Permit, ApiError> {
+        let slot = self.slots.try_acquire(&client.source());
+        slot.ok_or_else(|| ApiError::too_many("streams-busy", "too many event streams are open"))
     }
 
     pub async fn stopped(&self) {
@@ -120,10 +121,11 @@ impl Feed {
     /// next change.
     pub fn subscribe(
         self: &Arc<Self>,
+        client: &Client,
         headers: &HeaderMap,
         render: impl Fn(&Change) -> Vec<Frame> + Send + 'static,
     ) -> Result<Response, ApiError> {
-        let slot = self.reserve_stream()?;
+        let slot = self.reserve_stream(client)?;
         let last = headers.get("last-event-id").and_then(|id| id.to_str().ok());
         let position = match last.filter(|id| !id.is_empty()) {
             Some(id) => self.position_of(id),
@@ -173,7 +175,7 @@ struct Subscriber<R> {
     position: Option<u64>,
     render: R,
     heartbeat: Interval,
-    _slot: OwnedSemaphorePermit,
+    _slot: Permit,
 }
 
 impl<R: Fn(&Change) -> Vec<Frame>> Subscriber<R> {
@@ -296,7 +298,10 @@ pub fn compare_bundles<T: Clone + Ord + Send + 'static>(
 
 #[cfg(test)]
 mod tests {
+    use conduct_io::listener::proxy_protocol::AddressPair;
+
     use super::*;
+    use crate::client::{Author, Principal};
 
     fn feed_with(changes: u64) -> Arc<Feed> {
         let feed = Feed::new(CancellationToken::new());
@@ -307,7 +312,15 @@ mod tests {
     async fn body(feed: &Arc<Feed>, last: &str, chunks: usize) -> String {
         let headers =
             HeaderMap::from_iter([("last-event-id".parse().unwrap(), last.parse().unwrap())]);
-        let response = feed.subscribe(&headers, |change| match change {
+        let address = ([127, 0, 0, 1], 0).into();
+        let request = random_id();
+        let client = Client {
+            connection: AddressPair { source: address, destination: address },
+            request,
+            principal: Principal::administrator("admin"),
+            author: Author::anonymous("local", "test", request),
+        };
+        let response = feed.subscribe(&client, &headers, |change| match change {
             Change::Routing(version) => vec![Frame::event("x", version.to_string())],
             _ => Vec::new(),
         });

@@ -7,7 +7,7 @@
 use std::path::{Component, Path};
 
 use axum::http::StatusCode;
-use conduct_model::runtime::Descriptor;
+use conduct_model::runtime::{ComponentKind, Descriptor};
 use conduct_model::{CopyCount, SecretId, Volume, VolumeAccess, VolumeId, VolumeName};
 use conduct_node::View;
 
@@ -15,12 +15,13 @@ use crate::client::{Author, Client, Role};
 use crate::error::ApiError;
 
 const HOST_NETWORK_SCOPE: &str = "network:host";
+const HOST_PROCESS_SCOPE: &str = "process:host";
 const DIRECTORY_BYTES_MAX: usize = 255;
 
-/// Returns whether a token scope grants host access, meaning that it is `network:host` or a valid
-/// `dir:PATH`.
+/// Returns whether a token scope grants host access, meaning that it is `network:host`,
+/// `process:host` or a valid `dir:PATH`.
 pub fn is_grant(scope: &str) -> bool {
-    scope == HOST_NETWORK_SCOPE || granted_directory(scope).is_some()
+    [HOST_NETWORK_SCOPE, HOST_PROCESS_SCOPE].contains(&scope) || granted_directory(scope).is_some()
 }
 
 fn granted_directory(scope: &str) -> Option<&Path> {
@@ -85,7 +86,31 @@ fn check_host_access(client: &Client, service: &Descriptor) -> Result<(), ApiErr
         );
         return Err(ApiError::new(StatusCode::FORBIDDEN, "scope", text));
     }
+
+    if service.kinds.contains(&ComponentKind::Universal) {
+        check_host_process(client, service, "a host process")?;
+    }
     Ok(())
+}
+
+/// Checks that the client may run code outside a container, where it can read the node's public
+/// files. `feature` names what does so.
+pub fn check_host_process(
+    client: &Client,
+    service: &Descriptor,
+    feature: &str,
+) -> Result<(), ApiError> {
+    let is_granted = client.principal.scopes.iter().any(|scope| scope == HOST_PROCESS_SCOPE);
+    if is_granted || !is_scoped_user(client) {
+        return Ok(());
+    }
+    let text = format!(
+        "{} has {feature}, which is outside the scope of {}\n\
+         use a token that also has: --scope {HOST_PROCESS_SCOPE}",
+        service.display_name(),
+        client.principal.name
+    );
+    Err(ApiError::new(StatusCode::FORBIDDEN, "scope", text))
 }
 
 /// Checks that the client may change a service's secrets or volumes.

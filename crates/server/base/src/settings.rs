@@ -9,7 +9,7 @@ use std::time::Duration;
 use conduct_client::ReleaseKey;
 use conduct_ingress::ListenerKind;
 use conduct_io::tls::{CORE_NAME, TlsFiles};
-use conduct_model::{AddressRange, Roles, SortedMap, SortedSet, TimeSpan};
+use conduct_model::{AddressRange, Cidr, Roles, SortedMap, SortedSet, TimeSpan};
 use conduct_network::NetworkMode;
 use conduct_node::{NodeType, Profile, RoleMatching};
 use conduct_runtime::{IsolationPolicy, LimitPolicy};
@@ -43,6 +43,8 @@ pub struct Settings {
     pub role_matching: RoleMatching,
     pub profile: Profile,
     pub cluster_port: u16,
+    /// The clients besides members that may use the cluster ports and host ports.
+    pub firewall_allow: Vec<Cidr>,
     pub control_ip: IpAddr,
     pub control_port: u16,
     pub status_port: u16,

@@ -34,7 +34,7 @@ use conduct_base::{audit, partitions};
 use conduct_io::tasks::supervise;
 use conduct_model::runtime::RuntimeEvent;
 use conduct_net::{JoinHandler, Net};
-use conduct_network::stop_router;
+use conduct_network::{Firewall, stop_router};
 use conduct_node::{ArchiveEvent, Config};
 use conduct_observe::console;
 use conduct_observe::event_store::EventStore;
@@ -238,6 +238,13 @@ async fn run(
     let stop_helpers = move || helpers.iter().try_for_each(|stop_helper| stop_helper(&runs));
     if let Err(error) = conduct_io::tasks::spawn_blocking(stop_helpers).await? {
         tracing::warn!(%error, "could not stop the ingress or the container network");
+    }
+
+    if matches!(exit, LoopExit::Left | LoopExit::Rejected(_))
+        && nodes::firewall::has_firewall(&app.settings)
+        && let Err(error) = Firewall::remove(app.settings.cluster_port)
+    {
+        tracing::warn!(%error, "could not remove the firewall");
     }
 
     drop(state_dir);

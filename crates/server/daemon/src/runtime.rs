@@ -14,6 +14,7 @@ use conduct_base::settings::{Capacity, IsolationMode, Settings};
 use conduct_base::state_dir::free_bytes;
 use conduct_helper::isolation::test_isolation;
 use conduct_io::tasks::spawn_blocking;
+use conduct_model::previews::is_preview;
 use conduct_model::runtime::{ComponentKind, Hardware, RuntimeEvent};
 use conduct_model::{
     FileSystemType, InstanceId, NodeKey, Resources, SortedSet, SystemName, WallTime,
@@ -108,12 +109,19 @@ pub(crate) fn config(
             let peer_server = peer_server.clone();
             Box::pin(async move {
                 let app = peer_server.app().await;
+                let project = copy.volume.system.to_string();
                 let restored = match initial_files_digest(&snapshot) {
-                    Some(digest) => bind_mounts::seed_volume(app, digest, dir).await,
+                    Some(digest) => {
+                        // A dedicated file system has already reserved its space.
+                        let is_limited = is_preview(&project) && !dir.ends_with("mount/data");
+                        bind_mounts::seed_volume(app, digest, dir, is_limited).await
+                    }
                     None => {
                         let (volume, selector) = conduct_model::Volume::clone_source(&snapshot)
                             .unwrap_or((copy.volume, &snapshot));
-                        app.extension::<Snapshots>().restore(&volume, selector, &dir).await
+                        app.extension::<Snapshots>()
+                            .restore(&project, &volume, selector, &dir)
+                            .await
                     }
                 };
                 restored.map_err(|error| format!("{error:#}"))

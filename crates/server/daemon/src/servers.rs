@@ -173,7 +173,7 @@ async fn serve_port(
 ) {
     let listener = Listener {
         socket,
-        connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
+        connections_max: CONNECTIONS_MAX,
         overflow_policy: OverflowPolicy::Reject,
         tasks,
         shutdown: shutdown.clone(),

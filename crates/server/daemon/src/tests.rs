@@ -8,6 +8,7 @@ use conduct_access::secrets::{CreateSecret, DecryptSecret};
 use conduct_access::with_secret::WithSecret;
 use conduct_admin::backups::offsite::RunBackup;
 use conduct_admin::nodes::admin::DrainSender;
+use conduct_admin::nodes::firewall::AnnounceSource;
 use conduct_admin::nodes::joining::{JoinTokenUse, StoredJoinToken};
 use conduct_admin::nodes::key_rotation::FetchKeys;
 use conduct_admin::nodes::machine::{ReadBoot, RebootMachine};
@@ -53,7 +54,7 @@ use conduct_storage::volumes::bind_mounts::{FindPaths, ReadLastSync};
 use conduct_storage::volumes::routes::ReceiveVolume;
 use conduct_traffic::domains::acme::{PendingOrder, StoredAccount};
 use conduct_traffic::domains::ca::InternalCa;
-use conduct_traffic::domains::issuance::IssuanceProblem;
+use conduct_traffic::domains::issuance::{IssuanceProblem, PreviewCertificates};
 use conduct_traffic::domains::store::{Certificate, CertificatesRequest, DomainAgent, Thumbprint};
 use conduct_traffic::floating_ips::FloatingIpStatusRequest;
 use conduct_traffic::services::network::LinksRequest;
@@ -103,7 +104,7 @@ fn objects_requests_and_secrets_match_their_golden_bytes() {
     }
     objects! {
         Admission AlertLog DomainAgent FloatingIpConfig JoinTokenUse StoredJoinToken LogTarget
-        Notifier NotifierStatus IssuanceProblem PushedImage Rotation SnapshotStatus Thumbprint Trigger
+        Notifier NotifierStatus IssuanceProblem PreviewCertificates PushedImage Rotation SnapshotStatus Thumbprint Trigger
         TriggerCall TriggerStatus OffsiteRecord OffsiteSettings Reboot FormerAgent
         Preview PreviewRemoval SsoProvider TrustRule
     }
@@ -127,7 +128,7 @@ fn add_requests(golden: &mut Golden) {
         golden, add, PeerRequest:
         AlertLog CredentialsRequest ReadStateSummary Chunk CreateSecret DecryptSecret Diagnostics DrainSender
         EventRequest FetchKeys FindPaths FloatingIpStatusRequest PortsInUseRequest HistoryRequest LinksRequest ListAudit
-        ReadLastSync PurgeReplicaFiles ReadBoot RebootMachine
+        ReadLastSync PurgeReplicaFiles ReadBoot RebootMachine AnnounceSource
         ReadLogs MeasureDisk ReadAudit ReadChecks ReadProgress ReadUsage ReadVersion
         RecordSnapshots ReportKeys CertificatesRequest StoreEvents TakeArchive Unpack
     }

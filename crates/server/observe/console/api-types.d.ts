@@ -105,7 +105,7 @@ declare namespace Api {
   type OffsiteRun = { "verify": boolean };
   type OffsiteSource = { "destination": BackupDestination; "recoveryKey": string };
   type OidcAudience = { "cluster": string };
-  type OidcRule = { "issuer": string; "role": string; "scopes": Array<string>; "subject": OidcSubject };
+  type OidcRule = { "claims": Record<string, string>; "issuer": string; "role": string; "scopes": Array<string>; "subject": OidcSubject };
   type OidcSubject = { "branch": { "branch": string; "repository": string } } | { "pullRequests": { "repository": string } } | { "email": string } | { "group": string };
   type OperationForm = { "operation": string };
   type Overview = { "bundles": Record<string, Bundle>; "cluster": ClusterSummary; "nodes": Record<string, NodeSummary>; "projects": Record<string, Project>; "removed": Array<string>; "rollouts": Record<string, Rollout>; "volumes": Record<string, Volume> };

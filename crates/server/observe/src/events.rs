@@ -18,6 +18,7 @@ use conduct_base::openapi::List;
 use conduct_base::peer_access::PeerPermission;
 use conduct_base::peers::{PeerRequest, query_nodes, reachable, unreachable_nodes_header};
 use conduct_base::route::{COUNT_MAX, Route, count, query_values};
+use conduct_io::pool::Permit;
 use conduct_model::{BundleId, SortedSet, TimeSpan, WallTime};
 use conduct_net::Sender;
 use conduct_node::{Event, EventKind, NodeType, View};
@@ -25,7 +26,7 @@ use conduct_traffic::services::locator::host_changes;
 use conduct_workloads::bundles::describe::error_of;
 use futures_util::stream::{self, Stream, StreamExt as _};
 use tokio::sync::broadcast::error::RecvError;
-use tokio::sync::{OwnedSemaphorePermit, broadcast, watch};
+use tokio::sync::{broadcast, watch};
 
 use crate::event_store::{EventRequest, EventStore};
 
@@ -239,13 +240,13 @@ struct Follower {
     /// from there, because the later events of a quarantined node omit those of the majority.
     synced_position: u64,
     positions: watch::Receiver<u64>,
-    _slot: OwnedSemaphorePermit,
+    _slot: Permit,
 }
 
 impl Follower {
     /// Creates a cursor after the newest event.
     fn new(app: &App, client: &Client) -> Result<Follower, ApiError> {
-        let _slot = app.feed.reserve_stream()?;
+        let _slot = app.feed.reserve_stream(client)?;
         let positions = app.extension::<EventStore>().positions();
         let node_id = app.node.views().borrow().node.short();
         let position = *positions.borrow();
@@ -365,7 +366,7 @@ async fn bundle_stream(
         query_values(query.as_deref(), "events").map(|kind| kind.to_ascii_lowercase()).collect();
     let views = app.node.views();
 
-    app.feed.subscribe(&headers, move |change| {
+    app.feed.subscribe(&client.clone(), &headers, move |change| {
         let (bundle, events) = match change {
             Change::Event(event) => (event.bundle, bundle_events(&event.kind)),
             Change::ErrorRaised(id) => (Some(*id), &[("error", "bundleErrorOccurred")][..]),

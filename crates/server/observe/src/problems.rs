@@ -4,15 +4,19 @@
 //! Nodes, services and volumes are judged directly from the cluster view, which needs neither a
 //! quorum nor a pending period. Firing alerts add the conditions that are measured over time.
 
+use std::sync::Arc;
+
 use conduct_access::claims::required_domains;
 use conduct_api::{Alert, Problem, Symptom};
 use conduct_base::app::host_of;
 use conduct_base::client::Client;
 use conduct_base::members::status_name;
+use conduct_base::previews::Preview;
 use conduct_model::{
     BundleId, NodeKey, Restart, SortedMap, SortedSet, WallTime, display_name, split_display_name,
 };
-use conduct_node::{BundleView, InstanceState, Status, View};
+use conduct_model::{Resources, previews};
+use conduct_node::{Amounts, BundleView, Cause, InstanceState, Status, View};
 use conduct_storage::volumes::routes::{VolumeStatus, is_orphan};
 
 use crate::metrics::failing_disks;
@@ -31,6 +35,7 @@ pub(crate) fn find_problems(
 ) -> Vec<Problem> {
     let mut findings = node_findings(view);
     findings.extend(project_findings(view));
+    findings.extend(preview_findings(view));
     findings.extend(volume_findings(view));
     findings.extend(service_findings(view));
 
@@ -45,7 +50,8 @@ pub(crate) fn find_problems(
         findings.retain_mut(|finding| {
             let Symptom { name, subject, projects, .. } = &mut finding.symptom;
             projects.retain(|project| client.check_system(project).is_ok());
-            let is_project_wide = name.starts_with("Domain") || name == "ProjectOnHold";
+            let is_project_wide = name.starts_with("Domain")
+                || ["ProjectOnHold", "PreviewAtLimit"].contains(&name.as_str());
             ["NoQuorum", "NodeDown"].contains(&name.as_str())
                 || !projects.is_empty() && (is_project_wide || client.can_see(subject))
         });
@@ -172,6 +178,37 @@ fn project_findings(view: &View) -> impl Iterator<Item = Finding> {
         finding.symptom.projects.push(project.to_string());
         finding
     })
+}
+
+fn preview_findings(view: &View) -> impl Iterator<Item = Finding> {
+    view.objects.iter::<Preview>().filter_map(|(project, _)| {
+        let message = format!("Preview {project}: {}", find_reached_limit(view, project)?);
+        let mut finding = Finding::new("PreviewAtLimit", project, message);
+        finding.symptom.projects.push(project.to_owned());
+        Some(finding)
+    })
+}
+
+fn find_reached_limit(view: &View, preview: &str) -> Option<String> {
+    let is_own = |bundle: &&Arc<BundleView>| {
+        bundle.scale() > 0
+            && bundle.descriptor.as_ref().is_some_and(|own| own.system.name.as_str() == preview)
+    };
+    let killed = view.bundles.values().filter(is_own).find_map(|bundle| {
+        let failure = bundle.last_failure.as_ref()?;
+        (matches!(failure.cause, Cause::OutOfMemory | Cause::OutOfDisk)
+            || failure.to_string().contains(previews::DISK_RESERVED))
+        .then(|| format!("{} reached a limit: {failure}", bundle.display_name()))
+    });
+    let least = Resources { cpu_millis: 0, memory_bytes: 1, disk_bytes: 1 };
+    let excess = view.quota_excess(
+        &preview.parse().ok()?,
+        Amounts::of_instance(least).plus(Amounts::of_volume(0)),
+    );
+    let reached = excess.filter(|excess| excess.pattern == preview);
+    killed.or(reached.map(|excess| {
+        format!("has reached its quota of {}", excess.measure.describe(excess.limit))
+    }))
 }
 
 fn volume_findings(view: &View) -> Vec<Finding> {

@@ -88,8 +88,8 @@ pub use monitoring::{
 };
 pub use networks::{NetworkCheck, NetworkFailure, NetworkLink, SharedNetwork};
 pub use oidc::{
-    CiLogin, NamedOidcRule, OidcAudience, OidcRule, OidcSubject, SsoAttempt, SsoLogin, SsoSettings,
-    SsoStart, SsoStatus,
+    CLI_REDIRECT_ADDRESS, CiLogin, NamedOidcRule, OidcAudience, OidcRule, OidcSubject, SsoAttempt,
+    SsoLogin, SsoSettings, SsoStart, SsoStatus, cli_redirect_path,
 };
 pub use policies::{
     Autoscaling, AutoscalingPolicy, AutoscalingQuery, JobRun, JobRunState, Move, RateLimit,

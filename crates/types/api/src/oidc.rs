@@ -1,5 +1,6 @@
 //! API types for CI login and single sign-on with OpenID Connect (OIDC).
 
+use std::collections::BTreeMap;
 use std::fmt;
 
 use conduct_model::AccessRole;
@@ -19,6 +20,28 @@ pub struct OidcRule {
     /// Scopes of the issued tokens. Empty means all projects.
     #[serde(default)]
     pub scopes: Vec<String>,
+    /// Further claims that the ID token must have, such as `environment` or `repository_id`.
+    #[serde(default)]
+    pub claims: BTreeMap<String, String>,
+}
+
+impl OidcRule {
+    /// Describes whom the rule trusts.
+    pub fn conditions(&self) -> String {
+        let claims = self.claims.iter().map(|(name, value)| format!(", {name}={value}"));
+        format!("{}{}", self.subject, claims.collect::<String>())
+    }
+}
+
+/// The address at which the CLI receives the authorization code of a single sign-on. The port is
+/// fixed, because providers accept only registered redirect URIs.
+pub const CLI_REDIRECT_ADDRESS: &str = "127.0.0.1:9250";
+
+/// Returns the path of the CLI's redirect URI for `HOST:PORT#FINGERPRINT`. It names what the CLI
+/// verifies during the TLS handshake, so one cluster cannot relay a login to another.
+pub fn cli_redirect_path(cluster: &str) -> &str {
+    let host = cluster.rsplit_once(':').map_or(cluster, |(host, _)| host);
+    cluster.split_once('#').map_or(host, |(_, fingerprint)| fingerprint)
 }
 
 /// The CI jobs or users that a rule applies to.

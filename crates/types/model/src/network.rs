@@ -87,6 +87,8 @@ pub enum PortScope {
     Loopback,
     /// Like `Loopback`, but requested as `[::1]`.
     LoopbackIpv6,
+    /// Published on those IPv4 addresses of every node that are in the range.
+    Range(crate::Cidr),
 }
 
 impl PortScope {

@@ -4,6 +4,14 @@
 pub const SEPARATOR: char = '~';
 pub const NAME_BYTES_MAX: usize = 32;
 
+/// Why a preview gets no more disk space.
+pub const DISK_RESERVED: &str =
+    "the node's remaining disk space is reserved for production; remove unused previews";
+
+/// The limits of an instance in a preview, unless its Compose file sets others.
+pub const INSTANCE_DEFAULT: crate::Resources =
+    crate::Resources { cpu_millis: 0, memory_bytes: 1 << 30, disk_bytes: 10 << 30 };
+
 /// Returns whether `name` is valid for a preview. It becomes a DNS label, in which `--` is reserved
 /// for appending the parent project.
 pub fn is_name(name: &str) -> bool {

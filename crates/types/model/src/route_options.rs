@@ -220,7 +220,7 @@ impl BasicAuthUser {
 }
 
 /// A range of IPv4 or IPv6 addresses.
-#[derive(Clone, Copy, PartialEq, Eq, Debug, Serialize, Deserialize)]
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Debug, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub struct Cidr {
     first: IpAddr,
@@ -228,6 +228,10 @@ pub struct Cidr {
 }
 
 impl Cidr {
+    pub fn is_ipv4(self) -> bool {
+        self.first.is_ipv4()
+    }
+
     pub fn contains(self, address: IpAddr) -> bool {
         let difference = match (self.first, address.to_canonical()) {
             (IpAddr::V4(one), IpAddr::V4(other)) => {
@@ -265,7 +269,13 @@ impl TryFrom<String> for Cidr {
 
 impl From<Cidr> for String {
     fn from(range: Cidr) -> String {
-        format!("{}/{}", range.first, range.prefix_bits)
+        range.to_string()
+    }
+}
+
+impl fmt::Display for Cidr {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}/{}", self.first, self.prefix_bits)
     }
 }
 

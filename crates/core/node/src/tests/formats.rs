@@ -21,7 +21,11 @@ use crate::subnets::{PendingSubnet, SubnetGrant};
 #[test]
 fn messages_records_and_disk_entries_match_their_golden_bytes() {
     let rules = Rules {
-        texts: &[(".per_client.", "10/s"), (".per_service.", "600/m")],
+        texts: &[
+            ("scope.Range.0.", "10.0.0.0/8"),
+            (".per_client.", "10/s"),
+            (".per_service.", "600/m"),
+        ],
         // An assignment is always the last value in its message, even though it is nested in a list
         // of votes.
         empty: &[".Promised.latest."],

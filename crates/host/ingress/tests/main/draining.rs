@@ -212,7 +212,7 @@ async fn proxy_protocol_is_accepted_and_sent_when_configured() {
         endpoint("raw", &[&rule], &[raw.local_addr().unwrap()]),
     ];
     let settings = Settings {
-        accept_proxy: true,
+        accept_proxy: vec!["127.0.0.1".parse().unwrap()],
         send_proxy: [port.port().try_into().unwrap()].into(),
         ..settings()
     };

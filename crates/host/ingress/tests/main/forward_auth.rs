@@ -89,7 +89,7 @@ async fn approved_requests_carry_only_the_identity_from_the_auth_service() {
 async fn denied_requests_get_the_response_of_the_auth_service() {
     let web = Instance::start("web").await;
     let mut behind_proxy = settings();
-    behind_proxy.trust_forwarded = true;
+    behind_proxy.trusted_proxies = vec!["127.0.0.1".parse().unwrap()];
     let ingress = start_ingress(&endpoints(&web, start_auth().await), behind_proxy).await;
 
     let headers = [

@@ -356,3 +356,75 @@ async fn bidirectional_streaming_works_with_every_upstream_protocol() {
         .await;
     }
 }
+
+#[tokio::test]
+async fn an_unprotected_prefix_exempts_only_whole_segments() {
+    let shop = Instance::start("shop").await;
+    let rules = [("path-beg=/", json!({"allow": ["10.0.0.0/8"]})), ("path-beg=/public", json!({}))];
+    let ingress = serve(&rules, &[shop.address]).await;
+    for (path, status) in
+        [("/public", 200), ("/public/a", 200), ("/publications/", 403), ("/public%41", 403)]
+    {
+        assert_eq!(get(ingress.http, path).await.status, status, "{path}");
+    }
+}
+
+#[tokio::test]
+async fn only_trusted_proxies_can_name_the_client() {
+    let shop = Instance::start("shop").await;
+    let endpoints =
+        [with_options(&[("path-beg=/", json!({"allow": ["10.0.0.0/8"]}))], &[shop.address])];
+    for (proxies, forwarded, status) in [
+        (["192.0.2.0/24", "192.0.3.0/24"], "10.0.0.1", 403),
+        (["192.0.2.0/24", "127.0.0.1"], "10.0.0.1", 200),
+        (["192.0.2.0/24", "127.0.0.1"], "203.0.113.9, 10.0.0.1, 192.0.2.7", 200),
+        (["192.0.2.0/24", "127.0.0.1"], "10.0.0.1, 203.0.113.9, 192.0.2.7", 403),
+        (["192.0.2.0/24", "127.0.0.1"], "10.0.0.1, unknown", 403),
+    ] {
+        let mut settings = settings();
+        settings.trusted_proxies = proxies.map(|range| range.parse().unwrap()).into();
+        let ingress = start_ingress(&endpoints, settings).await;
+        let response = get_with(&ingress, "/", &[("x-forwarded-for", forwarded)]).await;
+        assert_eq!(response.status(), status, "{proxies:?} {forwarded}");
+    }
+
+    let mut settings = settings();
+    settings.accept_proxy = vec!["192.0.2.0/24".parse().unwrap()];
+    let ingress = start_ingress(&endpoints, settings).await;
+    let forged = b"PROXY TCP4 10.0.0.1 10.0.0.2 50000 80\r\nGET / HTTP/1.1\r\nHost: a\r\n\r\n";
+    assert!(send_raw(ingress.http, forged).await.0.starts_with("HTTP/1.1 400"));
+    assert_eq!(get(ingress.http, "/").await.status, 403);
+}
+
+#[tokio::test]
+async fn all_previews_can_be_put_behind_a_password_that_they_never_see() {
+    let app = Instance::start("app").await;
+    let endpoints = [
+        endpoint("shop-web", &["path-beg=/production"], &[app.address]),
+        endpoint("shop~pr--1-web", &["path-beg=/"], &[app.address]),
+    ];
+    let mut settings = settings();
+    let user = format!("me:{}", bcrypt::hash("secret", 4).unwrap());
+    settings.preview_access.basic_auth = vec![user.parse().unwrap()];
+    let ingress = start_ingress(&endpoints, settings).await;
+
+    assert_eq!(get(ingress.http, "/production").await.status, 200);
+    assert_eq!(get(ingress.http, "/").await.status, 401);
+    let response =
+        get_with(&ingress, "/", &[("authorization", "Basic bWU6c2VjcmV0"), ("x-other", "seen")])
+            .await;
+    let received = String::from_utf8_lossy(response.body());
+    assert!(received.contains("seen") && !received.contains("bWU6"), "{received}");
+}
+
+#[tokio::test]
+async fn a_preview_that_never_responds_can_hold_only_a_few_connections() {
+    let silent = TcpListener::bind("127.0.0.1:0").await.unwrap();
+    let endpoints = [endpoint("shop~pr--1-web", &["path-beg=/"], &[silent.local_addr().unwrap()])];
+    let mut settings = settings();
+    settings.limits.connections_max = 100;
+    let ingress = start_ingress(&endpoints, settings).await;
+
+    let mut requests = FuturesUnordered::from_iter((0..6).map(|_| get(ingress.http, "/")));
+    assert_eq!(requests.next().await.unwrap().status, 429);
+}

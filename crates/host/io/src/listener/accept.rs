@@ -1,19 +1,19 @@
 //! TCP listeners with connection limits.
 
-use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, Ipv6Addr, SocketAddr};
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::net::SocketAddr;
+use std::sync::Arc;
 use std::time::Duration;
 
 use socket2::{Domain, SockRef, Socket, Type};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
 use tokio::net::{TcpListener, TcpStream};
-use tokio::sync::{OwnedSemaphorePermit, Semaphore};
+use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::pool::{Permit, Pool, PoolLimits, Source};
 use crate::tasks::supervised;
 
 /// An error that terminated a connection. It is only logged, because the client can no longer be
@@ -52,8 +52,7 @@ pub fn bind(address: SocketAddr) -> io::Result<std::net::TcpListener> {
 #[derive(Debug)]
 pub struct Listener {
     pub socket: TcpListener,
-    /// Connection limit, with one permit per connection. Can be shared between listeners.
-    pub connections: Arc<Semaphore>,
+    pub connections_max: usize,
     pub overflow_policy: OverflowPolicy,
     /// Tracks the tasks that serve accepted connections.
     pub tasks: TaskTracker,
@@ -65,47 +64,11 @@ pub struct Listener {
 pub enum OverflowPolicy {
     /// Leave new connections waiting in the listen backlog.
     Wait,
-    /// Respond with HTTP 503 when the connection limit is reached. A client IP also gets a 503 once
-    /// it holds more connections than there are free slots, which limits one IP to about half of
-    /// the capacity.
+    /// Close a connection of the client IP that has the most, or else respond with HTTP 503. One
+    /// client IP can have half of the connections.
     Reject,
     /// Like `Reject`, but closes the connection without a response.
     Close,
-}
-
-/// Number of open connections per client IP.
-#[derive(Clone, Default)]
-struct ConnectionCounts(Arc<Mutex<BTreeMap<IpAddr, usize>>>);
-
-/// A guard that counts one connection against a client IP until it is dropped.
-struct ConnectionGuard(ConnectionCounts, IpAddr);
-
-impl ConnectionCounts {
-    fn lock(&self) -> MutexGuard<'_, BTreeMap<IpAddr, usize>> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
-    }
-
-    fn admit(&self, client: IpAddr, free: usize) -> Option<ConnectionGuard> {
-        // Count IPv6 clients by /64 prefix, because one host can use every address in it.
-        let client = match client.to_canonical() {
-            IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() >> 64 << 64).into(),
-            ip => ip,
-        };
-        let mut counts = self.lock();
-        (counts.get(&client).copied().unwrap_or(0) <= free).then(|| {
-            *counts.entry(client).or_default() += 1;
-            ConnectionGuard(self.clone(), client)
-        })
-    }
-}
-
-impl Drop for ConnectionGuard {
-    fn drop(&mut self) {
-        let mut counts = self.0.lock();
-        if let Some(count @ 2..) = counts.remove(&self.1) {
-            counts.insert(self.1, count - 1);
-        }
-    }
 }
 
 impl Listener {
@@ -115,20 +78,20 @@ impl Listener {
         F: Future<Output = Result<(), ConnectionError>> + Send + 'static,
     {
         let rejections = Arc::new(Semaphore::new(REJECTIONS_MAX));
-        let counts = ConnectionCounts::default();
+        let slots = self.connections_max;
+        let connections = Pool::new(PoolLimits { slots, share: slots.div_ceil(2), reserve: 0 });
 
         let accept_all = || async {
             loop {
-                let (socket, client, permit) = self.accept(&counts).await;
+                let (socket, client, permit) = self.accept(&connections).await;
                 if let Err(error) = configure(&socket) {
                     tracing::debug!(%error, %client, "connection closed before it was served");
                 } else if let Some(permit) = permit {
                     let served = serve(socket, client);
                     self.tasks.spawn(async move {
-                        if let Err(error) = served.await {
+                        if let Some(Err(error)) = permit.run(served).await {
                             tracing::debug!(error, %client, "connection ended early");
                         }
-                        drop(permit);
                     });
                 } else if self.overflow_policy == OverflowPolicy::Reject
                     && let Ok(permit) = Arc::clone(&rejections).try_acquire_owned()
@@ -147,24 +110,16 @@ impl Listener {
 
     /// Accepts the next connection. Also returns a permit that counts it toward the connection
     /// limit. If the limit is reached, the permit is `None` and the connection must be rejected.
-    async fn accept(
-        &self,
-        counts: &ConnectionCounts,
-    ) -> (TcpStream, SocketAddr, Option<(OwnedSemaphorePermit, Option<ConnectionGuard>)>) {
-        let connections = Arc::clone(&self.connections);
+    async fn accept(&self, connections: &Pool) -> (TcpStream, SocketAddr, Option<Permit>) {
         match self.overflow_policy {
             OverflowPolicy::Wait => {
-                let permit = connections.acquire_owned().await;
-                let permit = permit.expect("the connection semaphore is never closed");
+                let permit = connections.acquire(&Source::Trusted).await;
                 let (socket, client) = accept(&self.socket).await;
-                (socket, client, Some((permit, None)))
+                (socket, client, Some(permit))
             }
             OverflowPolicy::Reject | OverflowPolicy::Close => {
                 let (socket, client) = accept(&self.socket).await;
-                let guard = counts.admit(client.ip(), connections.available_permits());
-                let permit = guard
-                    .and_then(|guard| Some((connections.try_acquire_owned().ok()?, Some(guard))));
-                (socket, client, permit)
+                (socket, client, connections.displace(&Source::stranger(client.ip())))
             }
         }
     }

@@ -38,7 +38,7 @@ pub async fn serve<F>(
 {
     let listener = Listener {
         socket: tcp,
-        connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
+        connections_max: CONNECTIONS_MAX,
         overflow_policy: OverflowPolicy::Close,
         tasks: TaskTracker::new(),
         shutdown: CancellationToken::new(),
@@ -114,7 +114,7 @@ mod tests {
             }),
         );
 
-        for _ in 0..=CONNECTIONS_MAX / 2 {
+        for _ in 0..CONNECTIONS_MAX / 2 {
             query_from("127.0.0.1:0").await.unwrap();
         }
         query_from("127.0.0.1:0").await.unwrap_err();

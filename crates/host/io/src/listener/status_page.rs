@@ -1,6 +1,5 @@
 //! The `GET /status` endpoint of a proxy, which reports its readiness and errors.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -9,7 +8,6 @@ use hyper::body::Incoming;
 use hyper::header::{CACHE_CONTROL, CONTENT_TYPE, HeaderValue, X_CONTENT_TYPE_OPTIONS};
 use hyper::{Method, Request, Response, StatusCode};
 use tokio::net::TcpListener;
-use tokio::sync::Semaphore;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
@@ -42,7 +40,7 @@ pub async fn serve_status_page<F, L, R>(
 {
     let listener = Listener {
         socket,
-        connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
+        connections_max: CONNECTIONS_MAX,
         overflow_policy: OverflowPolicy::Close,
         tasks: TaskTracker::new(),
         shutdown: shutdown.clone(),

@@ -2,18 +2,17 @@
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
-use std::sync::{Arc, Mutex};
+use std::sync::Arc;
 use std::time::Duration;
 
 use conduct_io::listener::dns::{self, Transport};
-use conduct_io::tasks::{lock, spawn_once};
-use conduct_model::SortedMap;
+use conduct_io::pool::{Pool, PoolLimits, Source};
+use conduct_io::tasks::spawn_once;
 use hickory_proto::op::{Message, MessageType, Metadata, OpCode, ResponseCode};
 use hickory_proto::rr::rdata::PTR;
 use hickory_proto::rr::{Name, RData, Record, RecordType};
 use socket2::Socket;
 use tokio::net::{TcpListener, UdpSocket};
-use tokio::sync::Semaphore;
 use tokio::task::JoinHandle;
 use tokio::time::timeout;
 
@@ -28,30 +27,23 @@ const INSTANCE_TTL_SECONDS: u32 = 1;
 /// Maximum number of upstream name servers, the same limit as in libc.
 const NAME_SERVERS_MAX: usize = 3;
 const UPSTREAM_TIMEOUT: Duration = Duration::from_secs(2);
-/// Maximum number of concurrent queries to upstream DNS servers. Further upstream queries fail, so
-/// that they cannot pile up and block lookups of cluster-internal names. A separate per-project
-/// limit keeps one project from using all of this capacity.
-const QUERIES_MAX: usize = 192;
-const QUERIES_PER_PROJECT_MAX: usize = 96;
+/// Limits of concurrent queries to upstream DNS servers. Further upstream queries fail, so that they
+/// cannot pile up and block lookups of cluster-internal names.
+const QUERIES: PoolLimits = PoolLimits { slots: 224, share: 96, reserve: 32 };
 /// Maximum number of entries in all sections of a query. A lookup needs three at most: the
 /// question, EDNS options and a signature.
 const QUERY_RECORDS_MAX: usize = 8;
 
 struct NameServer {
     context: Arc<Context>,
-    queries: Semaphore,
-    project_limits: Mutex<SortedMap<String, Arc<Semaphore>>>,
+    queries: Pool,
 }
 
 pub(crate) fn serve(context: Arc<Context>, [udp, tcp]: [Socket; 2]) -> io::Result<JoinHandle<()>> {
     let udp = UdpSocket::from_std(udp.into())?;
     let tcp = TcpListener::from_std(tcp.into())?;
 
-    let server = Arc::new(NameServer {
-        context,
-        queries: Semaphore::new(QUERIES_MAX),
-        project_limits: Mutex::default(),
-    });
+    let server = Arc::new(NameServer { context, queries: Pool::new(QUERIES) });
     let handler = move |query, transport, client| {
         let response = Arc::clone(&server).handle_query(query, transport, client);
         server.context.tasks.track_future(response)
@@ -115,13 +107,7 @@ impl NameServer {
         query: &[u8],
         transport: Transport,
     ) -> Option<Vec<u8>> {
-        let project_limit = {
-            let mut limits = lock(&self.project_limits);
-            limits.retain(|_, semaphore| Arc::strong_count(semaphore) > 1);
-            let new = || Arc::new(Semaphore::new(QUERIES_PER_PROJECT_MAX));
-            Arc::clone(limits.entry(release.system.clone()).or_insert_with(new))
-        };
-        let _permits = (project_limit.try_acquire().ok()?, self.queries.try_acquire().ok()?);
+        let _permit = self.queries.try_acquire(&Source::project(&release.system))?;
 
         let servers = if release.name_servers.is_empty() {
             name_servers(&self.context.resolv_conf().await.ok()?)

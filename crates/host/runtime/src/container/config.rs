@@ -43,6 +43,9 @@ const MASKED_PATHS: &[&str] = &[
     "/sys/firmware",
 ];
 
+/// The highest OOM score, so that the kernel kills previews before production.
+const PREVIEW_OOM_SCORE: i32 = 1000;
+
 const READ_ONLY_PATHS: &[&str] =
     &["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
@@ -165,7 +168,7 @@ fn process_spec(plan: &Plan, process: &Process) -> Value {
         },
         "rlimits": ulimits.collect::<Value>(),
         "noNewPrivileges": !plan.options.container.allows_new_privileges,
-        "oomScoreAdj": INSTANCE_OOM_SCORE,
+        "oomScoreAdj": if plan.options.limits.is_preview { PREVIEW_OOM_SCORE } else { INSTANCE_OOM_SCORE },
     })
 }
 

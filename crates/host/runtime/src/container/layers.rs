@@ -75,6 +75,7 @@ pub(super) struct LayerStore {
     /// The bundle archive that contained the image layers, or `None` if the node stores the layers
     /// as separate files.
     pub(super) bundle: Option<Digest>,
+    pub(super) is_preview: bool,
 }
 
 /// An image layer directory that a container needs, and the unpack job that creates it if it is
@@ -171,7 +172,13 @@ impl LayerPins {
             RequiredLayer {
                 name,
                 archives,
-                job: LayerJob { store: store.directory.clone(), layers, target, ids },
+                job: LayerJob {
+                    store: store.directory.clone(),
+                    layers,
+                    target,
+                    ids,
+                    is_preview: store.is_preview,
+                },
             }
         };
 

@@ -129,6 +129,7 @@ fn prepare_image(
     let tag = Annotation::find(&descriptor.annotations, &path).and_then(Annotation::as_text);
     let image = Unpacker::new(config).read_image(&layout, tag)?;
 
+    let is_preview = conduct_model::previews::is_preview(prepared.descriptor.system.name.as_str());
     let store = if layout.join(LAYERS_NAME).is_file() {
         // The cluster has checked that whoever loaded the bundle may use the listed layers.
         if let Some(blob) = image.layers.iter().find(|blob| !prepared.layers.contains(blob)) {
@@ -136,9 +137,13 @@ fn prepare_image(
                 format!("{LAYERS_NAME} does not list the image layer {}", blob.digest).into()
             );
         }
-        LayerStore { directory: config.archives.clone(), bundle: None }
+        LayerStore { directory: config.archives.clone(), bundle: None, is_preview }
     } else {
-        LayerStore { directory: layout.join("blobs/sha256"), bundle: Some(prepared.bundle.bundle) }
+        LayerStore {
+            directory: layout.join("blobs/sha256"),
+            bundle: Some(prepared.bundle.bundle),
+            is_preview,
+        }
     };
     let (layers, first_id) = pins.unpack(&store, &image.layers, ids)?;
 

@@ -1,13 +1,16 @@
 //! Attaches volumes to an instance. [`attach`] locates their directories just before the start and
 //! populates the empty ones. The shim then locks them with [`VolumeLock`].
 
-use std::fs::{self, Permissions};
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
+use std::fs;
 use std::io;
-use std::os::unix::fs::{MetadataExt, PermissionsExt, lchown};
+use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::Path;
 use std::time::Duration;
 
 use conduct_image::unpack::StackEntry;
+use conduct_io::errors::if_found;
 use conduct_model::runtime::StartInstance;
 use conduct_model::{
     ComponentName, FileSystemType, Mount, Restart, SortedMap, Volume, VolumeAccess, VolumeId,
@@ -15,7 +18,9 @@ use conduct_model::{
 };
 use conduct_volumes::disk::{change_owner, copy_attributes, remove_tree, sync_tree};
 use conduct_volumes::ids::{CONTAINER_IDS, OwnerMap, container_ids};
-use conduct_volumes::{CopyDir, CopyLock, ProjectFiles, VolumeError, VolumeLock, find_copy, sync};
+use conduct_volumes::{
+    CopyDir, CopyLock, Handle, ProjectFiles, VolumeError, VolumeLock, find_copy, sync,
+};
 use nix::unistd::geteuid;
 
 use crate::config::RuntimeConfig;
@@ -68,8 +73,7 @@ pub(crate) fn attach(
                     let ids = container_ids(&config.state, &id.system).map_err(io::Error::other)?;
                     let files = ProjectFiles::open(prepared.configuration.as_deref(), index, ids)?;
                     budget.spend(files.bytes())?;
-                    let directory = fs::File::open(copy.path())?;
-                    directory.lock()?;
+                    let _lock = lock_directory(&copy)?;
                     let is_job = descriptor.restart == Restart::Never;
                     files.sync_to(&data, descriptor.system.version.as_str(), is_job)?;
                 }
@@ -170,14 +174,13 @@ impl VolumeInit {
     ) -> io::Result<()> {
         // This read can block on a replicated volume, so do it before taking the lock that other
         // starts wait for.
-        if !is_empty(data)? && (self.user.is_none() || data.metadata()?.uid() != 0) {
+        if !is_empty(data)? && (self.user.is_none() || data.symlink_metadata()?.uid() != 0) {
             return Ok(());
         }
 
         // Only one instance may populate a volume. That can be slow, so the lock is per volume.
-        let directory = fs::File::open(copy.path())?;
-        directory.lock()?;
-        let is_unused = data.metadata()?.uid() == 0;
+        let _directory = lock_directory(copy)?;
+        let is_unused = data.symlink_metadata()?.uid() == 0;
         if let Some((user, group)) = self.user.filter(|_| is_unused) {
             lchown(data, Some(user), Some(group))?;
         }
@@ -218,18 +221,24 @@ impl VolumeInit {
 
         // Another instance has the directory mounted, so move the entries instead of replacing it.
         // `rename` does not follow symlinks at the destination.
-        let entries = fs::read_dir(&staging)?.collect::<io::Result<Vec<_>>>()?;
-        entries
-            .iter()
-            .try_for_each(|entry| fs::rename(entry.path(), data.join(entry.file_name())))?;
-        copy_attributes(&staging.metadata()?, data)?;
+        let entries = Handle::open(&staging)?.entries()?.collect::<io::Result<Vec<_>>>()?;
+        entries.iter().try_for_each(|entry| {
+            fs::rename(staging.join(entry.file_name()), data.join(entry.file_name()))
+        })?;
+        copy_attributes(&staging.symlink_metadata()?, data)?;
         fs::remove_dir(staging)
     }
 
     fn set_owner_and_mode(&self, dir: &Path) -> io::Result<()> {
         self.owner.map_or(Ok(()), |(user, group)| lchown(dir, Some(user), Some(group)))?;
-        self.mode.map_or(Ok(()), |mode| fs::set_permissions(dir, Permissions::from_mode(mode)))
+        self.mode.map_or(Ok(()), |mode| Handle::open(dir)?.set_mode(mode))
     }
+}
+
+/// Serializes the preparation of a volume by concurrent starts.
+fn lock_directory(copy: &CopyDir) -> io::Result<fs::File> {
+    let directory = Handle::open(copy.path())?.read()?;
+    directory.lock().map(|()| directory)
 }
 
 /// Locks a volume unless an instance of any project has it mounted.
@@ -244,15 +253,17 @@ fn remap_foreign_owners(copy: &CopyDir, data: &Path, owners: &OwnerMap) -> io::R
     // The marker is replicated, so either node can finish an interrupted remapping.
     let marker = data.with_file_name("remapping-owners");
     let is_needed = || {
-        let user = data.metadata()?.uid();
-        io::Result::Ok(owners.map(user).is_some_and(|local| local != user) || marker.try_exists()?)
+        let user = data.symlink_metadata()?.uid();
+        io::Result::Ok(
+            owners.map(user).is_some_and(|local| local != user)
+                || if_found(marker.symlink_metadata())?.is_some(),
+        )
     };
     if !is_needed()? {
         return Ok(());
     }
 
-    let directory = fs::File::open(copy.path())?;
-    directory.lock()?;
+    let _directory = lock_directory(copy)?;
     // Another start may have finished meanwhile.
     if !is_needed()? {
         return Ok(());
@@ -260,18 +271,21 @@ fn remap_foreign_owners(copy: &CopyDir, data: &Path, owners: &OwnerMap) -> io::R
     let _lock = lock_if_unused(copy)?
         .ok_or_else(|| io::Error::other("cannot remap file ownership while it is in use"))?;
 
-    fs::File::create(&marker)?.sync_all()?;
+    // An existing marker may be a symlink.
+    if if_found(marker.symlink_metadata())?.is_none() {
+        fs::File::create_new(&marker)?.sync_all()?;
+    }
     owners.apply(data)?;
     fs::remove_file(&marker)
 }
 
 fn clear_if_unused(copy: &CopyDir, data: &Path) -> io::Result<()> {
-    let directory = fs::File::open(copy.path())?;
-    directory.lock()?;
+    let _directory = lock_directory(copy)?;
     let Some(_lock) = lock_if_unused(copy)? else {
         return Ok(());
     };
-    for entry in fs::read_dir(data)? {
+    let data = Handle::open(data)?;
+    for entry in data.entries()? {
         let entry = entry?;
         if entry.file_type()?.is_dir() {
             remove_tree(&entry.path())
@@ -283,5 +297,5 @@ fn clear_if_unused(copy: &CopyDir, data: &Path) -> io::Result<()> {
 }
 
 fn is_empty(dir: &Path) -> io::Result<bool> {
-    Ok(fs::read_dir(dir)?.next().is_none())
+    Ok(Handle::open(dir)?.entries()?.next().is_none())
 }

@@ -112,10 +112,8 @@ fn fixed_command(prepared: &Prepared, component: &Component) -> Option<Vec<Strin
     let text = |part| if let Part::Text(text) = part { Some(text) } else { None };
     let is_container =
         matches!(component.file_system_type, FileSystemType::OciImage | FileSystemType::OciBundle);
-    let is_fixed = prepared.runtime_configs.is_empty()
-        && prepared.descriptor.secrets.iter().all(|secret| secret.env.is_none());
     let words = component.start_command.iter().map(|word| word.parts().map(text).collect());
-    if is_container && is_fixed { words.collect() } else { None }
+    if is_container && prepared.runtime_configs.is_empty() { words.collect() } else { None }
 }
 
 impl Launch {
@@ -343,9 +341,13 @@ impl Launcher<'_> {
             components.push(self.component_spec(dir, prepared, name, container, ip, ports)?);
         }
 
+        let secrets = descriptor.secrets.iter().filter_map(|secret| {
+            Some((secret.env.as_ref()?.to_string(), secrets_dir(dir)?.join(secret.file.as_str())))
+        });
         Ok(ShimSpec {
             components,
             environment,
+            secret_variables: secrets.collect(),
             isolation,
             network,
             volume_locks: prepared.volume_locks(&self.config.state)?,
@@ -495,6 +497,7 @@ impl Launcher<'_> {
             temporary: Some(dir.temporary()),
             shared,
             hidden: Some(self.config.state.clone()),
+            masked: policy.masked_paths.clone(),
             own: executables.chain(dirs).chain(secrets_dir(dir).map(read)).collect(),
             volumes: processes.flat_map(|(name, _)| prepared.mounted_volumes(name)).collect(),
             home: dir.home(),

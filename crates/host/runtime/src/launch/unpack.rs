@@ -7,9 +7,10 @@ use std::sync::Arc;
 
 use conduct_bundle::archive;
 use conduct_bundle::conf::{ConfTexts, bind_mounts, extra_privilege};
+use conduct_model::previews::is_preview;
 use conduct_model::runtime::StartInstance;
 use conduct_model::{BundleId, Digest, Replica, ServiceSpec, SortedMap};
-use conduct_volumes::disk::change_owner;
+use conduct_volumes::disk::{change_owner, require_preview_space};
 
 use crate::config::RuntimeConfig;
 use crate::container::{LayerPins, UnpackedLayers, prepare_containers, unpack_images};
@@ -94,6 +95,11 @@ fn unpack(
         bundle: find(bundle.bundle)?,
         configuration: bundle.configuration.map(find).transpose()?,
     };
+
+    if is_preview(admitted.system.name.as_str()) {
+        let space = require_preview_space(dir.path(), 0);
+        space.map_err(|error| RuntimeError::DiskSpace(error.to_string()))?;
+    }
 
     // The helper gets no access to the rest of the run directory.
     let staging = dir.path().join("staging");

@@ -420,7 +420,12 @@ impl Spawner<'_> {
         };
 
         let expansion: Stdio = match &component.fixed_command {
-            Some(args) => memory_file(&literal_expansion(args, &self.spec.environment))?.into(),
+            Some(args) => memory_file(&literal_expansion(
+                args,
+                &self.spec.environment,
+                &self.spec.secret_variables,
+            )?)?
+            .into(),
             None => {
                 let (from_script, to_helper) = io::pipe()?;
                 script.stdin(to_helper);

@@ -55,13 +55,14 @@ async fn log_in(
 
 /// Returns whether an audience names what the client verified during the TLS handshake: the cluster
 /// CA, or the host of a custom certificate. Other clusters therefore cannot replay tokens here.
-fn is_this_cluster(app: &App, cluster: &str) -> bool {
+pub(super) fn is_this_cluster(app: &App, cluster: &str) -> bool {
     if let Some((_, fingerprint)) = cluster.split_once('#') {
         return published_cas(app).iter().any(|(ca, _)| fingerprint.parse().ok() == Some(*ca));
     }
     let (host, _) = split_port(cluster);
     let is_own_name = app.settings.control_names.iter().any(|name| name.eq_ignore_ascii_case(host));
-    app.settings.has_custom_certificate() && (is_own_name || cluster == audience(app).cluster)
+    app.settings.has_custom_certificate()
+        && (is_own_name || host == split_port(&audience(app).cluster).0)
 }
 
 fn identify_job(claims: &Value) -> Identity {
@@ -92,5 +93,10 @@ fn identify_job(claims: &Value) -> Identity {
         "pull_request" | "merge_request_event" => Some(OidcSubject::PullRequests { repository }),
         _ => None,
     };
-    Identity { actor: actor.to_owned(), description, subjects: subject.into_iter().collect() }
+    Identity {
+        actor: actor.to_owned(),
+        description,
+        subjects: subject.into_iter().collect(),
+        claims: claims.clone(),
+    }
 }

@@ -33,6 +33,7 @@ use crate::tokens::{check_permissions, credentials, describe_new_token, new_toke
 use crate::with_secret::check_name;
 
 const RULES_MAX: usize = 512;
+const CLAIMS_MAX: usize = 16;
 const SUBJECT_BYTES_MAX: usize = 255;
 /// Maximum length of the part of a token name that identifies the user.
 const ACTOR_CHARS_MAX: usize = 48;
@@ -145,7 +146,8 @@ async fn trust(
         return Err(ApiError::conflict(text));
     }
 
-    let OidcRule { issuer, subject, role, scopes } = &rule;
+    let OidcRule { issuer, role, scopes, .. } = &rule;
+    let subject = rule.conditions();
     let scopes = if scopes.is_empty() { "all projects".to_owned() } else { scopes.join(",") };
     let subject = format!("{name}: {subject} at {issuer} with the role {role} for {scopes}");
     app.change(client, "set OIDC rule", &subject, Command::set(&name, &TrustRule { rule })).await?;
@@ -185,11 +187,13 @@ fn validate(mut rule: OidcRule, provider: Option<String>) -> Result<OidcRule, Ap
         OidcSubject::Email(email) => is_name(email) && email.find('@').is_some_and(|at| at > 0),
         OidcSubject::Group(group) => is_name(group),
     };
-    if !is_valid {
+    let are_claims_valid = rule.claims.len() <= CLAIMS_MAX
+        && rule.claims.iter().all(|(name, value)| is_name(name) && is_name(value));
+    if !is_valid || !are_claims_valid {
         return Err(ApiError::malformed(format_args!(
             "{} is not valid: use exact names without wildcards, such as the repository acme/shop, \
              the branch main or the user anna@example.com",
-            quoted(&rule.subject.to_string())
+            quoted(&rule.conditions())
         )));
     }
 
@@ -232,6 +236,17 @@ pub(super) struct Identity {
     /// Describes the login in the audit log and in errors.
     pub description: String,
     pub subjects: Vec<OidcSubject>,
+    pub claims: serde_json::Value,
+}
+
+impl Identity {
+    /// Issuers disagree on whether IDs and flags are strings, so those are compared as text.
+    fn has_claim(&self, name: &str, value: &str) -> bool {
+        let claim = self.claims.get(name).filter(|claim| !claim.is_null());
+        claim.is_some_and(|claim| {
+            claim.as_str().map_or_else(|| claim.to_string(), str::to_owned) == value
+        })
+    }
 }
 
 /// Picks the matching rule with the highest role. Ties go to an unscoped rule, then to the first name.
@@ -242,7 +257,9 @@ fn choose_rule(
 ) -> Option<NamedOidcRule> {
     let subjects: Vec<OidcSubject> = identity.subjects.iter().map(fold_case).collect();
     let matching = rules.into_iter().filter(|named| {
-        named.rule.issuer == issuer && subjects.contains(&fold_case(&named.rule.subject))
+        named.rule.issuer == issuer
+            && subjects.contains(&fold_case(&named.rule.subject))
+            && named.rule.claims.iter().all(|(name, value)| identity.has_claim(name, value))
     });
     matching.min_by_key(|named| Reverse((named.rule.role, named.rule.scopes.is_empty())))
 }

@@ -4,6 +4,8 @@
 //! PKCE verifier, from which the nonce is derived. An authorization code is therefore useless to any
 //! other client, even if the provider ignores PKCE.
 
+use std::sync::LazyLock;
+
 use axum::{Extension, Json};
 use base64::prelude::{BASE64_STANDARD, Engine as _};
 use conduct_api::{
@@ -16,14 +18,15 @@ use conduct_base::error::ApiError;
 use conduct_base::node::random_id;
 use conduct_base::route::Route;
 use conduct_client::PostError;
+use conduct_io::pool::{Pool, PoolLimits};
 use conduct_model::Digest;
 use conduct_node::Command;
 use openidconnect::PkceCodeChallenge;
 use openidconnect::url::Url;
 use openidconnect::url::form_urlencoded::byte_serialize;
 use serde_json::Value;
-use tokio::sync::Semaphore;
 
+use super::ci::is_this_cluster;
 use super::issuers::{
     IdToken, Issuers, REQUEST_TIMEOUT, is_secure, parse_issuer, rejected, unavailable,
 };
@@ -34,7 +37,9 @@ use crate::sessions::SESSION_LIFETIME;
 use crate::with_secret::{WithSecret, remove, store_secret};
 
 const CREDENTIAL_BYTES_MAX: usize = 1024;
-const CONCURRENT_EXCHANGES_MAX: usize = 64;
+/// The requests that exchange an authorization code at the provider.
+static EXCHANGES: LazyLock<Pool> =
+    LazyLock::new(|| Pool::new(PoolLimits { slots: 64, share: 8, reserve: 0 }));
 
 impl WithSecret for SsoProvider {
     type Secret = SsoSettings;
@@ -131,15 +136,28 @@ fn derive_nonce(verifier: &str) -> String {
     Digest::of(format!("conduct nonce 1\n{verifier}").as_bytes()).to_string()
 }
 
+fn check_redirect(app: &App, uri: &str) -> Result<(), ApiError> {
+    let url = Url::parse(uri).ok().filter(is_secure);
+    let url = url.ok_or_else(|| {
+        ApiError::malformed("the redirect URI must use https or a loopback address")
+    })?;
+    let cluster = url.path().trim_start_matches('/');
+    if url.authority() == conduct_api::CLI_REDIRECT_ADDRESS
+        && !is_this_cluster(app, cluster)
+        && !is_this_cluster(app, &format!("#{cluster}"))
+    {
+        return Err(rejected("this login was started for another cluster"));
+    }
+    Ok(())
+}
+
 async fn start(
     app: App,
     Extension(connection): Extension<Connection>,
     Json(request): Json<SsoStart>,
 ) -> Result<Json<SsoAttempt>, ApiError> {
     admit(&app, connection).await?;
-    if !Url::parse(&request.redirect_uri).is_ok_and(|url| is_secure(&url)) {
-        return Err(ApiError::malformed("the redirect URI must use https or a loopback address"));
-    }
+    check_redirect(&app, &request.redirect_uri)?;
     let settings = read_settings(&app).await?;
     let Endpoints { mut authorization, scope, .. } = discover(&app, &settings.issuer).await?;
 
@@ -166,7 +184,11 @@ async fn log_in(
     Json(request): Json<SsoLogin>,
 ) -> Result<Json<NewToken>, ApiError> {
     admit(&app, connection).await?;
+    check_redirect(&app, &request.redirect_uri)?;
     let settings = read_settings(&app).await?;
+    let Some(_permit) = EXCHANGES.try_acquire(&client.source()) else {
+        return Err(ApiError::too_many("oidc", "too many logins are in progress"));
+    };
     let token = exchange_code(&app, &settings, &request).await?;
     let issuers = app.extension::<Issuers>();
     let claims = issuers.verify(&settings.issuer, &token, &settings.client_id).await?;
@@ -181,11 +203,7 @@ async fn exchange_code(
     settings: &SsoSettings,
     request: &SsoLogin,
 ) -> Result<IdToken, ApiError> {
-    static EXCHANGES: Semaphore = Semaphore::const_new(CONCURRENT_EXCHANGES_MAX);
     let endpoint = discover(app, &settings.issuer).await?.token;
-    let Ok(_permit) = EXCHANGES.try_acquire() else {
-        return Err(ApiError::too_many("oidc", "too many logins are in progress"));
-    };
 
     // RFC 6749 requires form encoding inside the Basic credentials.
     let id: String = byte_serialize(settings.client_id.as_bytes()).collect();
@@ -230,5 +248,5 @@ fn identify_user(claims: &Value) -> Identity {
     let note = if email.is_some() { "" } else { " without a verified email address" };
     let groups = if groups.is_empty() { "none".to_owned() } else { quoted(&groups.join(", ")) };
     let description = format!("the user {}{note} (groups: {groups})", quoted(actor));
-    Identity { actor: actor.to_owned(), description, subjects }
+    Identity { actor: actor.to_owned(), description, subjects, claims: claims.clone() }
 }

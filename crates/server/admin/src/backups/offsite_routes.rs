@@ -146,7 +146,7 @@ async fn run(
     let view = app.view().await?;
     app.check_quorum(&view)?;
     let node = view.first_voter().ok_or_else(|| ApiError::conflict("no voter is reachable"))?;
-    let slot = app.feed.reserve_stream()?;
+    let slot = app.feed.reserve_stream(&client)?;
     app.audit().record(client.author, "update the off-site backup".to_owned()).await?;
 
     let lines = app.open(node, RunBackup(request)).await.map_err(|error| {

@@ -29,12 +29,13 @@ use conduct_base::node::{NodeHandle, random_id};
 use conduct_base::openapi::List;
 use conduct_base::route::Route;
 use conduct_base::state_dir::{DiskError, replace_file};
+use conduct_io::pool::{Pool, PoolLimits, Source};
 use conduct_io::tls::CORE_NAME;
 use conduct_model::{AddressRange, Digest, NodeKey, SortedMap, Time, TimeSpan, WallTime};
 use conduct_net::{BoxFuture, JoinHandler, requesting_node};
 use conduct_node::{Command, NodeType, Object, Objects, Status, View};
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Semaphore, watch};
+use tokio::sync::watch;
 
 /// How long expired join tokens are kept, so that a late attempt is reported as expired rather than
 /// unknown.
@@ -138,6 +139,19 @@ impl StoredJoinToken {
         let uses = objects.iter::<JoinTokenUse>().map(|(name, _)| name);
         let uses = uses.filter(|name| name.starts_with(&id) && Some(*name) != own.as_deref());
         usize::from(self.nodes).saturating_sub(uses.count())
+    }
+
+    /// Returns whether a valid token can still admit a machine, or has admitted one that is not a
+    /// member yet.
+    pub(crate) fn is_any_in_use(view: &View, now: WallTime) -> bool {
+        let rotation = Rotations::from_objects(&view.objects).number();
+        view.objects.iter::<Self>().any(|(_, token)| {
+            let has_joined = |node: &&NodeKey| {
+                view.objects.version::<JoinTokenUse>(&token.use_record_name(**node)).is_some()
+            };
+            token.check(rotation, now).is_ok()
+                && view.members.keys().filter(has_joined).count() < usize::from(token.nodes)
+        })
     }
 
     /// Returns the commands that clean up join tokens. They delete tokens that expired long ago,
@@ -276,9 +290,9 @@ async fn revoke(app: App, client: Client, Path(id): Path<String>) -> Result<Json
 /// Names that any agent certificate may contain, because they never refer to another machine.
 const LOOPBACK_NAMES: [&str; 3] = ["localhost", "127.0.0.1", "::1"];
 
-/// Maximum number of cluster join requests handled concurrently. Each request triggers a quorum
+/// Limits of the cluster join requests that are handled concurrently. Each request triggers a quorum
 /// read before the client is authenticated, so without a limit, anyone could overload the voters.
-const JOINS_MAX: usize = 8;
+const JOINS: PoolLimits = PoolLimits { slots: 8, share: 1, reserve: 0 };
 
 /// Maximum number of failed join attempts per IP address within [`ATTEMPT_WINDOW`].
 const ATTEMPTS_MAX: usize = 5;
@@ -293,7 +307,7 @@ pub struct Signer {
     keyring: Arc<Keyring>,
     node: NodeHandle,
     rate_limiter: JoinRateLimiter,
-    joins: Semaphore,
+    joins: Pool,
     /// Ensures that this node redeems one join token at a time. A join first records its use of the
     /// token, then checks that the token is not used up. Without the lock, two joins racing for the
     /// last use could see each other's record and both be rejected.
@@ -320,7 +334,7 @@ impl JoinHandler for Signer {
 impl Signer {
     pub fn new(audit: Audit, keyring: Arc<Keyring>, node: NodeHandle) -> Signer {
         let (rate_limiter, redeem_lock) = Default::default();
-        Signer { audit, keyring, node, rate_limiter, joins: Semaphore::new(JOINS_MAX), redeem_lock }
+        Signer { audit, keyring, node, rate_limiter, joins: Pool::new(JOINS), redeem_lock }
     }
 
     fn renew(&self, request: &[u8], current_certificate: &[u8]) -> anyhow::Result<JoinResponse> {
@@ -358,7 +372,7 @@ impl Signer {
         names: Vec<String>,
         range: Option<AddressRange>,
     ) -> anyhow::Result<JoinResponse> {
-        let _permit = self.joins.acquire().await?;
+        let _permit = self.joins.acquire(&Source::stranger(from)).await;
         let now = clock::time();
         ensure!(
             !self.rate_limiter.is_limited(from, now),

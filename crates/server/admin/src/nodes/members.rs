@@ -350,9 +350,9 @@ async fn agents(app: App) -> Result<List<Agent>, ApiError> {
     Ok(List(agents.map(agent).collect()))
 }
 
-async fn member_events(app: App, headers: HeaderMap) -> Result<Response, ApiError> {
+async fn member_events(app: App, client: Client, headers: HeaderMap) -> Result<Response, ApiError> {
     let views = app.node.views();
-    app.feed.subscribe(&headers, move |change| {
+    app.feed.subscribe(&client, &headers, move |change| {
         let Change::Event(event) = change else {
             return Vec::new();
         };
@@ -370,8 +370,8 @@ async fn member_events(app: App, headers: HeaderMap) -> Result<Response, ApiErro
     })
 }
 
-async fn agent_events(app: App, headers: HeaderMap) -> Result<Response, ApiError> {
-    app.feed.subscribe(&headers, |change| match change {
+async fn agent_events(app: App, client: Client, headers: HeaderMap) -> Result<Response, ApiError> {
+    app.feed.subscribe(&client, &headers, |change| match change {
         Change::AgentAdded(node) => vec![json_frame("agentAdded", node)],
         Change::AgentRemoved(node) => vec![json_frame("agentRemoved", node)],
         _ => Vec::new(),

@@ -1,6 +1,7 @@
 //! Node administration: membership, joining, key rotation, draining, rebooting and recovery.
 
 pub mod admin;
+pub mod firewall;
 pub mod joining;
 pub mod key_rotation;
 pub mod losses;
@@ -41,6 +42,12 @@ pub fn start(setup: &mut Setup) -> anyhow::Result<()> {
         Arc::clone(app.extension::<Keyring>()).run_renewal_loop(app.node.views())
     });
     setup.task("key-rotation", key_rotation::run);
+    setup.peers.register::<firewall::AnnounceSource>();
+    setup.add_extension(Arc::new(firewall::SourceIps::default()));
+    setup.task("source-address", firewall::announce_source);
+    if firewall::has_firewall(&setup.app.settings) {
+        setup.task("firewall", firewall::maintain);
+    }
     setup.task("other-addresses", persist_peer_addresses);
     Ok(())
 }

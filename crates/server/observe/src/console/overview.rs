@@ -1,7 +1,6 @@
 //! The single server-sent event stream that delivers cluster state, state changes and events to the
 //! web console.
 
-use std::sync::{Arc, Mutex, PoisonError, Weak};
 use std::time::Duration;
 
 use axum::response::Response;
@@ -14,6 +13,7 @@ use conduct_base::feed::{event_stream, json_frame};
 use conduct_base::members::status_name;
 use conduct_base::route::Route;
 use conduct_base::settings::IngressSettings;
+use conduct_io::pool::{Pool, PoolLimits};
 use conduct_model::SortedMap;
 use conduct_node::{NodeType, View};
 use conduct_storage::volumes::routes::visible_volumes;
@@ -26,37 +26,10 @@ use crate::{alerts, events};
 /// Minimum interval between updates. Changes within it are coalesced.
 const UPDATE_INTERVAL: Duration = Duration::from_millis(150);
 
-/// Maximum number of concurrent state update streams to web consoles. Each stream holds a copy of
-/// the cluster state.
-const STREAMS_MAX: usize = 128;
-const STREAMS_PER_TOKEN_MAX: usize = 32;
+/// Limits of the streams to web consoles. Each stream holds a copy of the cluster state.
+pub(super) const STREAMS: PoolLimits = PoolLimits { slots: 128, share: 32, reserve: 16 };
 
-/// Tracks which client opened each web console update stream, to enforce the total and per-token
-/// stream limits.
-#[derive(Debug, Default)]
-pub(crate) struct OverviewSlots(Mutex<Vec<Weak<str>>>);
-
-impl OverviewSlots {
-    /// Reserves one of the limited slots for web console update streams. The slot is released when
-    /// the returned value is dropped.
-    fn reserve(&self, client: &Client) -> Result<Arc<str>, ApiError> {
-        let mut open = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        open.retain(|slot| slot.strong_count() > 0);
-
-        let name: Arc<str> = client.principal.name.as_str().into();
-        let open_for_token =
-            open.iter().filter_map(Weak::upgrade).filter(|slot| *slot == name).count();
-        if open.len() >= STREAMS_MAX || open_for_token >= STREAMS_PER_TOKEN_MAX {
-            return Err(ApiError::too_many(
-                "streams-busy",
-                "too many consoles are open on this node",
-            ));
-        }
-
-        open.push(Arc::downgrade(&name));
-        Ok(name)
-    }
-}
+pub(super) struct OverviewSlots(pub(super) Pool);
 
 pub fn routes() -> Vec<Route> {
     vec![
@@ -74,7 +47,9 @@ pub fn routes() -> Vec<Route> {
 }
 
 async fn follow(app: App, client: Client) -> Result<Response, ApiError> {
-    let slot = app.extension::<OverviewSlots>().reserve(&client)?;
+    let slot = app.extension::<OverviewSlots>().0.try_acquire(&client.source());
+    let busy = || ApiError::too_many("streams-busy", "too many consoles are open on this node");
+    let slot = slot.ok_or_else(busy)?;
     let events = events::subscribe(&app, &client)?;
     let stopped = app.clone();
     let state = (app.node.views(), None::<Overview>, slot);

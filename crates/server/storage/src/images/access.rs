@@ -6,6 +6,7 @@
 
 use conduct_base::client::Client;
 use conduct_base::clock::wall;
+use conduct_io::pool::Source;
 use conduct_model::{Blob, Digest, ImageName, NodeKey, SortedMap, SortedSet, TimeSpan, WallTime};
 use conduct_node::{Object, View};
 use serde::{Deserialize, Serialize};
@@ -76,6 +77,7 @@ pub(super) fn expired_images(view: &View) -> Vec<String> {
 
 /// The image layers that one client may access.
 pub struct LayerAccess {
+    pub(super) source: Source,
     /// The name to record as the owner of blobs that this client pushes or pulls. `None` if the
     /// client can access all layers.
     pub owner: Option<String>,
@@ -102,6 +104,6 @@ impl LayerAccess {
         // Include the token itself, because a later token may reuse the name.
         let owner = format!("{} {:?}", client.principal.name, client.principal.token);
         let owner = (!client.is_unscoped()).then(|| Digest::of(owner.as_bytes()).to_string());
-        LayerAccess { owner, visible }
+        LayerAccess { source: client.source(), owner, visible }
     }
 }

@@ -6,6 +6,7 @@ use std::fs::File;
 use std::io::{self, Write as _};
 use std::net::IpAddr;
 use std::process::{ExitCode, Stdio};
+use std::sync::LazyLock;
 
 use axum::http::StatusCode;
 use bytes::{Bytes, BytesMut};
@@ -19,11 +20,11 @@ use conduct_base::unprivileged::unprivileged_command;
 use conduct_client::ClientError;
 use conduct_client::registry::{AddressFilter, read_part};
 use conduct_io::errors::with_causes;
+use conduct_io::pool::{Permit, Pool, PoolLimits};
 use conduct_model::ImageName;
 use serde::{Deserialize, Serialize};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::process::{Child, ChildStdout};
-use tokio::sync::{Semaphore, SemaphorePermit};
 
 const CHUNK_BYTES: usize = 256 << 10;
 const MESSAGE_BYTES_MAX: u64 = 1024;
@@ -35,7 +36,8 @@ const EXIT_NOT_FOUND: u8 = 4;
 /// After the timeout, the client pulls the image itself.
 const QUEUE_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(20);
 
-static PROCESSES: Semaphore = Semaphore::const_new(16);
+static PROCESSES: LazyLock<Pool> =
+    LazyLock::new(|| Pool::new(PoolLimits { slots: 16, share: 8, reserve: 3 }));
 
 #[derive(Serialize, Deserialize)]
 struct PullRequest {
@@ -110,7 +112,7 @@ pub fn pull_main() -> ExitCode {
 pub(super) struct Pull {
     child: Child,
     output: ChildStdout,
-    _permit: SemaphorePermit<'static>,
+    _permit: Permit,
 }
 
 fn pull_error(text: impl std::fmt::Display) -> ApiError {
@@ -127,10 +129,8 @@ impl Pull {
     ) -> Result<Pull, ApiError> {
         source.image.parse::<ImageName>().map_err(ApiError::malformed)?;
         let blocked_nodes = (!client.is_unscoped()).then(|| node_addresses(app));
-        let permit = tokio::time::timeout(QUEUE_TIMEOUT, PROCESSES.acquire()).await;
-        let _permit = permit
-            .map_err(|_| pull_error("it is busy with other pulls"))?
-            .map_err(ApiError::internal)?;
+        let permit = tokio::time::timeout(QUEUE_TIMEOUT, PROCESSES.acquire(&client.source())).await;
+        let _permit = permit.map_err(|_| pull_error("it is busy with other pulls"))?;
 
         let start = async {
             let binary = File::open("/proc/self/exe")?;

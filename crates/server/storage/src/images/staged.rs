@@ -18,20 +18,23 @@ use bytes::Bytes;
 use conduct_api::LAYERS_MISSING;
 use conduct_base::error::ApiError;
 use conduct_base::state_dir::{DiskError, free_bytes, sync_dir};
+use conduct_io::pool::{Permit, Pool, PoolLimits, Source};
 use conduct_io::tasks::spawn_blocking;
 use conduct_model::{Blob, Digest, SortedMap, SortedSet};
 use conduct_node::View;
-use conduct_volumes::disk::reserve_bytes;
+use conduct_volumes::disk::{require_preview_space, reserve_bytes};
 use tokio::sync::OwnedMutexGuard;
 
 use crate::archives::{Incoming, STAGED_DIR, archive_path, file_name, list, remove};
 use crate::images::access::{LayerAccess, PushedImage, UNUSED_LAYER_TTL};
 use crate::transfers::{Transfers, upload_error};
 
-/// Maximum number of concurrent blob uploads. Each holds an open file.
-const UPLOADS_MAX: usize = 64;
-/// Maximum number of concurrent blob uploads per scoped token.
-const SCOPED_UPLOADS_MAX: usize = 16;
+/// Limits of concurrent blob uploads. Each holds an open file.
+const UPLOADS: PoolLimits = PoolLimits { slots: 64, share: 16, reserve: 8 };
+
+/// How long unused blobs are kept once the free space is close to production's reserve.
+const TIGHT_TTL: Duration = Duration::from_secs(10 * 60);
+const TIGHT_MARGIN_BYTES: u64 = 1 << 30;
 
 /// Keeps a partial upload open between requests, so that it does not have to be rehashed.
 type Slot = Arc<tokio::sync::Mutex<Option<Incoming>>>;
@@ -39,12 +42,22 @@ type Slot = Arc<tokio::sync::Mutex<Option<Incoming>>>;
 pub struct StagingArea {
     dir: PathBuf,
     transfers: Transfers,
+    uploads: Pool,
     parts: Mutex<SortedMap<PathBuf, Slot>>,
 }
 
 impl StagingArea {
     pub fn new(state_dir: &Path, transfers: Transfers) -> StagingArea {
-        StagingArea { dir: state_dir.join(STAGED_DIR), transfers, parts: Mutex::default() }
+        let dir = state_dir.join(STAGED_DIR);
+        StagingArea { dir, transfers, uploads: Pool::new(UPLOADS), parts: Mutex::default() }
+    }
+
+    /// Fails if `source` is uploading for a preview, and the remaining disk space is reserved for
+    /// production.
+    pub fn check_space(&self, source: &Source) -> Result<(), ApiError> {
+        let Source::Previews(_) = source else { return Ok(()) };
+        require_preview_space(&self.dir, 0)
+            .map_err(|error| ApiError::new(StatusCode::FORBIDDEN, "insufficient-capacity", error))
     }
 
     fn parts(&self) -> MutexGuard<'_, SortedMap<PathBuf, Slot>> {
@@ -107,7 +120,10 @@ impl StagingArea {
 
     /// Removes expired blobs and abandoned uploads. This call blocks.
     pub(super) fn sweep(&self, view: &View) -> Result<(), DiskError> {
-        let age_max = Duration::from_millis(UNUSED_LAYER_TTL.as_millis());
+        // Otherwise a pull request could occupy the disk for a day with blobs that nothing uses.
+        let is_tight = require_preview_space(&self.dir, TIGHT_MARGIN_BYTES).is_err();
+        let age_max =
+            if is_tight { TIGHT_TTL } else { Duration::from_millis(UNUSED_LAYER_TTL.as_millis()) };
         let is_expired = |path: &PathBuf| {
             let changed = fs::metadata(path).and_then(|metadata| metadata.modified());
             changed.is_ok_and(|at| at.elapsed().is_ok_and(|age| age > age_max))
@@ -131,28 +147,20 @@ impl StagingArea {
         let owner = access.owner.as_deref().unwrap_or("all");
         let path = self.dir.join(format!("{name}.{owner}.part"));
 
+        let busy = || ApiError::too_many("uploads-busy", "too many concurrent layer uploads");
+        let _permit = self.uploads.try_acquire(&access.source).ok_or_else(busy)?;
+        self.check_space(&access.source)?;
         let slot = {
             let mut parts = self.parts();
-            let suffix = access.owner.as_ref().map(|owner| format!(".{owner}.part"));
-            let is_own =
-                |part: &&PathBuf| suffix.as_ref().is_some_and(|own| file_name(part).ends_with(own));
-            let is_full = |parts: &SortedMap<PathBuf, Slot>| {
-                parts.len() >= UPLOADS_MAX
-                    || parts.keys().filter(is_own).count() >= SCOPED_UPLOADS_MAX
-            };
-            if is_full(&parts) {
+            if parts.len() >= UPLOADS.slots {
                 parts.retain(|_, slot| Arc::strong_count(slot) > 1);
-            }
-            if is_full(&parts) {
-                return Err(ApiError::too_many(
-                    "uploads-busy",
-                    "too many concurrent layer uploads",
-                ));
             }
             Arc::clone(parts.entry(path.clone()).or_default())
         };
 
-        Ok(PartialBlob { staged: Arc::clone(self), path, incoming: slot.lock_owned().await })
+        let incoming = slot.lock_owned().await;
+        let source = access.source.clone();
+        Ok(PartialBlob { staged: Arc::clone(self), path, incoming, source, _permit })
     }
 }
 
@@ -168,6 +176,8 @@ pub struct PartialBlob {
     staged: Arc<StagingArea>,
     path: PathBuf,
     incoming: OwnedMutexGuard<Option<Incoming>>,
+    source: Source,
+    _permit: Permit,
 }
 
 impl PartialBlob {
@@ -203,6 +213,9 @@ impl PartialBlob {
     }
 
     pub async fn write(self, bytes: Bytes) -> Result<PartialBlob, ApiError> {
+        if let Err(error) = self.staged.check_space(&self.source) {
+            return self.discard().await.and(Err(error));
+        }
         self.run_blocking(move |mut incoming, _| incoming.write(&bytes).map(|()| Some(incoming)))
             .await
     }

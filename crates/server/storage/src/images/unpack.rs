@@ -24,7 +24,7 @@ use conduct_model::runtime::ComponentKind;
 use conduct_model::{Blob, BundleId, Digest, SortedMap, VolumeId};
 use conduct_net::Sender;
 use conduct_node::{Command, NodeType, Reply, View};
-use conduct_volumes::disk::reserve_bytes;
+use conduct_volumes::disk::{require_preview_space, reserve_bytes};
 use serde::{Deserialize, Serialize};
 use tokio::sync::SetOnce;
 use tokio::time::{sleep, timeout};
@@ -240,6 +240,10 @@ async fn fetch_and_unpack(app: App, bundle: BundleId) -> anyhow::Result<()> {
                 < bytes.saturating_add(reserve_bytes(&app.settings.state_dir)?)
         {
             bail!("not enough free disk space for the image; conduct node df shows the disk usage");
+        }
+
+        if conduct_model::previews::is_preview(descriptor.system.name.as_str()) {
+            require_preview_space(&app.settings.state_dir, bytes)?;
         }
 
         let started_at = Instant::now();

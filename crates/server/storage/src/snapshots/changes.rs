@@ -2,17 +2,18 @@
 //! since the previous snapshot, but some writes leave the ctime unchanged. This module bumps the
 //! ctime of the files that may be affected.
 
+#![cfg_attr(not(test), deny(clippy::disallowed_methods))]
+
 use std::cell::{Cell, RefCell};
-use std::fs::{self, File, Metadata};
+use std::fs::Metadata;
 use std::io::{self, ErrorKind};
-use std::os::fd::AsRawFd;
-use std::os::unix::fs::{MetadataExt, OpenOptionsExt};
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use conduct_model::SortedSet;
+use conduct_volumes::Handle;
 use nix::fcntl::AT_FDCWD;
-use nix::libc::{O_DIRECTORY, O_NOFOLLOW};
 use nix::sys::stat::{UtimensatFlags, utimensat};
 use nix::sys::time::TimeSpec;
 use tokio_util::sync::CancellationToken;
@@ -112,9 +113,9 @@ fn walk(
         return Err(io::Error::other(format!("directories are nested more than {DEPTH_MAX} deep")));
     }
 
-    let dir = File::options().read(true).custom_flags(O_DIRECTORY | O_NOFOLLOW).open(dir)?;
+    let dir = Handle::open(dir)?;
     let mut newest = change_time(&dir.metadata()?);
-    for entry in fs::read_dir(format!("/proc/self/fd/{}", dir.as_raw_fd()))? {
+    for entry in dir.entries()? {
         if cancel.is_cancelled() {
             return Err(ErrorKind::Interrupted.into());
         }
@@ -146,6 +147,8 @@ fn change_time(file: &Metadata) -> SystemTime {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     fn tree(dir: &tempfile::TempDir) -> Tree {

@@ -26,7 +26,7 @@ use hyper::header::{
 use hyper::{Method, Request, Response, StatusCode};
 use serde_json::json;
 use tokio::net::TcpListener;
-use tokio::sync::{Semaphore, mpsc};
+use tokio::sync::mpsc;
 use tokio_util::sync::{CancellationToken, DropGuard};
 use tokio_util::task::TaskTracker;
 
@@ -82,7 +82,7 @@ impl Gateway {
         let running = shutdown.clone().drop_guard();
         let listener = Listener {
             socket,
-            connections: Arc::new(Semaphore::new(CONNECTIONS_MAX)),
+            connections_max: CONNECTIONS_MAX,
             overflow_policy: OverflowPolicy::Wait,
             tasks: TaskTracker::new(),
             shutdown: shutdown.clone(),

@@ -82,7 +82,7 @@ async fn take(
         .get(&volume)
         .and_then(VolumeView::current)
         .ok_or_else(|| unknown_volume(&volume))?;
-    let slot = app.feed.reserve_stream()?;
+    let slot = app.feed.reserve_stream(&client)?;
     app.audit().record(client.author, format!("snapshot volume {volume}")).await?;
 
     let request = TakeSnapshot { volume: volume.clone(), reason };

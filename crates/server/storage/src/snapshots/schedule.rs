@@ -223,7 +223,7 @@ impl Snapshots {
     async fn refresh_newest(&self, copy: &VolumeCopy) -> anyhow::Result<()> {
         let volume = &copy.volume;
         let _guard = self.update(volume, |state| Arc::clone(&state.write_lock)).lock_owned().await;
-        let _permit = self.listings.acquire().await?;
+        let _permit = self.listings.acquire(&conduct_io::pool::Source::Trusted).await;
         let (found, unreachable) =
             self.read_all(volume, &self.credentials(volume, false).await?).await?;
         let list = SnapshotList {

@@ -10,6 +10,7 @@ use conduct_base::clock;
 use conduct_base::node::{NodeHandle, random_id};
 use conduct_base::secrets_key::SecretsKey;
 use conduct_client::WebClient;
+use conduct_io::pool::{Pool, PoolLimits, Source};
 use conduct_model::{Digest, NodeKey, SortedMap, TimeSpan, VolumeCopy, VolumeId, WallTime};
 use conduct_net::Net;
 use conduct_node::{Command, NodeType, RemovedVolume, Status, View};
@@ -37,9 +38,9 @@ const REMOVAL_PROPAGATION_DELAY: TimeSpan = TimeSpan::secs(60);
 /// Maximum number of concurrent scheduled snapshots per node. Each uses one CPU and up to 100 MiB
 /// of memory.
 const SCHEDULED_MAX: usize = 2;
-const LISTINGS_MAX: usize = 2;
-/// Maximum number of concurrent restores per node. Each uses about 256 MiB of memory.
-const RESTORES_MAX: usize = 4;
+const LISTINGS: PoolLimits = PoolLimits { slots: 4, share: 1, reserve: 1 };
+/// Limits of concurrent restores per node. Each uses about 256 MiB of memory.
+const RESTORES: PoolLimits = PoolLimits { slots: 5, share: 3, reserve: 1 };
 /// How long a listing waits for the backup destination if the nodes have snapshots too.
 const OFFSITE_LIST_TIMEOUT: Duration = Duration::from_secs(20);
 
@@ -67,8 +68,8 @@ pub struct Snapshots {
     /// several volumes.
     pub(super) pause_lock: tokio::sync::Mutex<()>,
     pub(super) scheduled: Semaphore,
-    pub(super) listings: Semaphore,
-    restores: Semaphore,
+    pub(super) listings: Pool,
+    restores: Pool,
     pub failures: Family<Labels, Counter>,
     pub ages: Family<Labels, Gauge>,
 }
@@ -115,8 +116,8 @@ impl Snapshots {
             volumes: Mutex::default(),
             pause_lock: tokio::sync::Mutex::default(),
             scheduled: Semaphore::new(SCHEDULED_MAX),
-            listings: Semaphore::new(LISTINGS_MAX),
-            restores: Semaphore::new(RESTORES_MAX),
+            listings: Pool::new(LISTINGS),
+            restores: Pool::new(RESTORES),
             failures: Family::default(),
             ages: Family::default(),
         });
@@ -131,14 +132,15 @@ impl Snapshots {
     }
 
     /// Restores a snapshot into the empty directory of a new volume copy. `selector` is `latest` or
-    /// a snapshot ID prefix.
+    /// a snapshot ID prefix, and `project` owns the new copy.
     pub async fn restore(
         &self,
+        project: &str,
         volume: &VolumeId,
         selector: &str,
         dir: &Path,
     ) -> anyhow::Result<()> {
-        let _permit = self.restores.acquire().await?;
+        let _permit = self.restores.acquire(&Source::project(project)).await;
         let (found, list) = self.read_with_offsite(volume).await?;
         let taken_at = list.find(selector)?.taken_at;
 
@@ -278,7 +280,7 @@ impl Snapshots {
     }
 
     pub(super) async fn list_snapshots(&self, volume: &VolumeId) -> anyhow::Result<SnapshotList> {
-        let _permit = self.listings.acquire().await?;
+        let _permit = self.listings.acquire(&Source::project(volume.system.as_str())).await;
         Ok(self.read_with_offsite(volume).await?.1)
     }
 

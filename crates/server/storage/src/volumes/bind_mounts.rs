@@ -156,7 +156,12 @@ impl PeerRequest for FindPaths {
 }
 
 /// Seeds a new volume's directory from a tar archive that a client has pushed to a core node.
-pub async fn seed_volume(app: &App, digest: Digest, dir: PathBuf) -> anyhow::Result<()> {
+pub async fn seed_volume(
+    app: &App,
+    digest: Digest,
+    dir: PathBuf,
+    is_preview: bool,
+) -> anyhow::Result<()> {
     let transfers = app.extension::<Transfers>();
     let view = app.node.latest_view();
     let others = view.alive_cores().into_iter().filter(|node| *node != view.node).collect();
@@ -172,6 +177,7 @@ pub async fn seed_volume(app: &App, digest: Digest, dir: PathBuf) -> anyhow::Res
         layers: Layers::Flattened(vec![Blob { digest, bytes }]),
         target: dir,
         ids: portable_ids(),
+        is_preview,
     };
     let unpacker = app.runtime.unpacker();
     // If the copy is deleted concurrently, the remaining writes go to an unlinked directory and

@@ -26,7 +26,7 @@ use conduct_model::previews::is_preview;
 use conduct_model::{BundleId, SortedSet, Volume, VolumeCopy, VolumeId};
 use conduct_net::Sender;
 use conduct_node::{
-    Command, CopyState, OperationKind, RemovedVolume, View, VolumeAction, VolumeFailure,
+    Amounts, Command, CopyState, OperationKind, RemovedVolume, View, VolumeAction, VolumeFailure,
     VolumeRequest, VolumeView, covers,
 };
 use serde::{Deserialize, Serialize};
@@ -140,6 +140,14 @@ pub async fn change(
         action,
         VolumeAction::Create { .. } | VolumeAction::Restore { .. } | VolumeAction::AwaitRestore
     );
+    // The scheduler enforces only the quotas that are stored.
+    let needed = Amounts::of_volume(change.size_bytes.unwrap_or(0)).minus(view.volume_usage(&id));
+    if (may_be_new || change.size_bytes.is_some())
+        && is_preview(id.system.as_str())
+        && let Some(excess) = view.quota_excess(&id.system, needed)
+    {
+        return Err(ApiError::new(StatusCode::CONFLICT, "quota", excess));
+    }
     let is_removal = matches!(action, VolumeAction::Remove | VolumeAction::Abandon);
     if is_removal || action == VolumeAction::Lock {
         check_unshared(&view, &id, true)?;

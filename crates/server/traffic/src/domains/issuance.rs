@@ -10,11 +10,14 @@ use conduct_base::app::App;
 use conduct_base::clock::wall;
 use conduct_base::first_voter::{RECONCILE_INTERVAL, commit};
 use conduct_base::per_bundle::PerBundle;
+use conduct_base::previews::Preview;
+use conduct_io::pool::{self, Pool, PoolLimits};
 use conduct_io::tasks::spawn_once;
+use conduct_model::previews;
 use conduct_model::{HostPattern, RequestId, SortedMap, SortedSet, WallTime};
 use conduct_node::{Command, LeasePriority, Object, Secret, View};
 use serde::{Deserialize, Serialize};
-use tokio::sync::{Mutex, Semaphore};
+use tokio::sync::Mutex;
 use tokio::time::{Instant, sleep};
 use tokio_util::task::AbortOnDropHandle;
 
@@ -27,8 +30,13 @@ use crate::domains::renewal_info::EarlyRenewals;
 use crate::domains::store::{Certificate, CertificateSet, delete_secret, load_certificates};
 
 pub(super) const LEASE: &str = "certificates";
-const CONCURRENT_REQUESTS_MAX: usize = 4;
-const CONCURRENT_CHECKS_MAX: usize = 32;
+const REQUESTS: PoolLimits = PoolLimits { slots: 4, share: 2, reserve: 1 };
+const CHECKS: PoolLimits = PoolLimits { slots: 32, share: 8, reserve: 8 };
+/// How many names the previews of a project, and one preview, get certificates for in a week. Let's
+/// Encrypt allows 50 per registered domain, and production needs its share.
+const PREVIEWS_NAMES_MAX: usize = 30;
+const PREVIEW_NAMES_MAX: usize = 10;
+const WEEK_MILLIS: u64 = 7 * 24 * 3_600_000;
 /// Time for a new route or ACME account to reach all ingresses. Domain checks that fail within this
 /// time are not reported.
 const PROPAGATION_DELAY: Duration = Duration::from_secs(1);
@@ -52,6 +60,36 @@ pub struct IssuanceProblem {
 
 impl Object for IssuanceProblem {
     const KIND: &'static str = "certificate-order";
+}
+
+/// The names for which the previews of a project have requested certificates within a week, each
+/// with the time when it stops counting. Keyed by the project.
+#[derive(Default, Serialize, Deserialize)]
+pub struct PreviewCertificates(SortedMap<String, WallTime>);
+
+impl Object for PreviewCertificates {
+    const KIND: &'static str = "preview-certificates";
+}
+
+impl PreviewCertificates {
+    /// Counts a name of the preview with this `domain`, or returns when that is possible.
+    fn add(&mut self, name: &str, domain: &str, now: WallTime) -> Result<(), WallTime> {
+        self.0.retain(|other, until| *until > now && other != name);
+        let own = self.0.keys().filter(|other| previews::is_in_domain(other, domain));
+        if self.0.len() >= PREVIEWS_NAMES_MAX || own.count() >= PREVIEW_NAMES_MAX {
+            return Err(self.0.values().copied().min().unwrap_or(now));
+        }
+        self.0.insert(name.to_owned(), WallTime::from_millis(now.as_millis() + WEEK_MILLIS));
+        Ok(())
+    }
+}
+
+/// Returns the parent project and the domain of the preview that `name` belongs to.
+fn find_preview(view: &View, name: &HostPattern) -> Option<(String, String)> {
+    let mut all = view.objects.iter::<Preview>();
+    let (project, preview) =
+        all.find(|(_, preview)| previews::is_in_domain(name.as_str(), &preview.domain))?;
+    Some((previews::split(project)?.0.to_owned(), preview.domain))
 }
 
 fn settings_version(view: &View) -> Option<RequestId> {
@@ -106,16 +144,19 @@ fn backoff(kind: FailureKind, failures: u32, certificate_lifetime: Option<Durati
 }
 
 struct Limits {
-    requests: Semaphore,
-    checks: Semaphore,
+    requests: Pool,
+    checks: Pool,
+    /// Serializes the changes to [`PreviewCertificates`].
+    budget: Mutex<()>,
     /// Prevents concurrent requests from each creating an ACME account.
     account: Mutex<()>,
 }
 
 pub(super) async fn request_due_certificates(app: App) {
     let limits = Arc::new(Limits {
-        requests: Semaphore::new(CONCURRENT_REQUESTS_MAX),
-        checks: Semaphore::new(CONCURRENT_CHECKS_MAX),
+        requests: Pool::new(REQUESTS),
+        checks: Pool::new(CHECKS),
+        budget: Mutex::new(()),
         account: Mutex::new(()),
     });
     let mut views = app.node.views();
@@ -194,8 +235,12 @@ async fn try_issue(app: App, name: HostPattern, settings: Arc<AcmeSettings>, lim
     let attempt = async {
         let mut started_at = Instant::now();
         let mut account = None;
+        let preview = find_preview(&*app.node.view().await?, &name);
+        let source = preview
+            .as_ref()
+            .map_or(pool::Source::Trusted, |(parent, _)| pool::Source::Previews(parent.clone()));
         loop {
-            let permit = limits.checks.acquire().await;
+            let permit = limits.checks.acquire(&source).await;
             let view = app.node.view().await?;
             let check = choose_challenge(&app, &view, &settings, &name).await;
             drop(permit);
@@ -216,13 +261,27 @@ async fn try_issue(app: App, name: HostPattern, settings: Arc<AcmeSettings>, lim
                 }
             };
 
-            let _permit = limits.requests.acquire().await;
+            let _permit = limits.requests.acquire(&source).await;
             // The previous lease holder may already have obtained the certificate.
             commit(&app.node, Command::ReadQuorum).await?;
             let view = app.node.view().await?;
             let certificates = load_certificates(&app, &view);
             if due_at(&app, &view, &certificates, &settings, &name) > wall() {
                 return anyhow::Ok(());
+            }
+
+            if let Some((parent, domain)) = &preview {
+                let _guard = limits.budget.lock().await;
+                let stored = app.node.view().await?.objects.get::<PreviewCertificates>(parent);
+                let mut budget = stored.unwrap_or_default();
+                if let Err(retry_at) = budget.add(name.as_str(), domain, wall()) {
+                    let text = format!(
+                        "the previews of {parent} have reached their weekly limit of certificates; \
+                         add a wildcard certificate for them"
+                    );
+                    return record_problem(&app, &name, text, 0, Some(retry_at)).await;
+                }
+                commit(&app.node, Command::set(parent, &budget)).await?;
             }
 
             let client = AcmeClient::new(&app, &settings)?;
@@ -317,6 +376,21 @@ async fn record_problem(
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn previews_get_a_limited_number_of_certificates_per_week() {
+        let mut budget = PreviewCertificates::default();
+        let mut request = |preview: usize, count: usize, now: u64| {
+            let domain = format!("pr-{preview}.preview.example.com");
+            let names = (0..count).map(|number| format!("host-{number}.{domain}"));
+            names
+                .filter(|name| budget.add(name, &domain, WallTime::from_millis(now)).is_ok())
+                .count()
+        };
+        assert_eq!([1, 2, 3, 4].map(|preview| request(preview, 32, 0)), [10, 10, 10, 0]);
+        assert_eq!(request(1, 1, 1), 1, "a retry is free");
+        assert_eq!(request(4, 1, WEEK_MILLIS), 1);
+    }
 
     /// Returns how many certificate requests the backoff allows within `window` if all of them
     /// fail.

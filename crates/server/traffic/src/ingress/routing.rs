@@ -369,6 +369,7 @@ fn missing_services(view: &View) -> Vec<&str> {
     };
     let public = desired_services().filter(|(service, _)| {
         service.endpoints.values().any(|endpoint| !endpoint.acls.is_empty())
+            && !conduct_model::previews::is_preview(service.system.name.as_str())
     });
     let public: SortedSet<_> = public.map(|(service, _)| &service.system.name).collect();
 

@@ -208,7 +208,7 @@ pub async fn handle_lookup(
         }
         Lookup::Events(version, service) => {
             let event_filter: SortedSet<String> = query_values(uri.query(), "event").collect();
-            app.feed.subscribe(&headers, move |change| {
+            app.feed.subscribe(&client, &headers, move |change| {
                 let (event, host) = match change {
                     Change::HostAdded(name, host) if *name == service => ("running", host),
                     Change::HostRemoved(name, host) if *name == service => ("stopped", host),

@@ -351,7 +351,9 @@ fn build_plan(
         .flat_map(|bundle| &bundle.descriptor)
     {
         public_ports.extend(ingress_ports(descriptor));
-        let published = descriptor.networking.ports.iter().filter(|port| !port.scope.is_loopback());
+        let ports = descriptor.networking.ports.iter();
+        let published =
+            ports.filter(|port| matches!(port.scope, PortScope::Cluster | PortScope::Node));
         public_ports.extend(published.map(|port| (port.transport, port.published)));
     }
 
@@ -577,7 +579,7 @@ impl Planner<'_> {
             ClaimedName::for_port(port).is_some_and(|name| self.owners.allows(&name, descriptor))
         });
         let Some(ingress) =
-            ingress.filter(|ingress| ingress.ip.is_ipv4() && !ingress.proxy.accept_proxy)
+            ingress.filter(|ingress| ingress.ip.is_ipv4() && ingress.proxy.accept_proxy.is_empty())
         else {
             return ports;
         };

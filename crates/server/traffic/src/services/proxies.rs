@@ -127,9 +127,9 @@ fn render(exposed: &ExposedEndpoint) -> conduct_api::ExposedEndpoint {
     }
 }
 
-async fn events(app: App, headers: HeaderMap) -> Result<Response, ApiError> {
+async fn events(app: App, client: Client, headers: HeaderMap) -> Result<Response, ApiError> {
     let proxies = Arc::clone(app.extension::<Proxies>());
-    app.feed.subscribe(&headers, move |change| match change {
+    app.feed.subscribe(&client, &headers, move |change| match change {
         Change::Routing(version) => {
             vec![Frame::event("routesChanged", proxies.version_tag(*version))]
         }

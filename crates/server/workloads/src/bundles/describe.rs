@@ -112,12 +112,12 @@ fn bundle_config(descriptor: &Descriptor) -> BundleConfig {
         published: spec.published,
         target: spec.target,
         scope: match spec.scope {
-            PortScope::Cluster => "cluster",
-            PortScope::Node => "node",
-            PortScope::Loopback => "loopback",
-            PortScope::LoopbackIpv6 => "loopback6",
-        }
-        .to_owned(),
+            PortScope::Cluster => "cluster".to_owned(),
+            PortScope::Node => "node".to_owned(),
+            PortScope::Loopback => "loopback".to_owned(),
+            PortScope::LoopbackIpv6 => "loopback6".to_owned(),
+            PortScope::Range(range) => range.to_string(),
+        },
     };
 
     BundleConfig {

@@ -3,6 +3,7 @@
 pub mod describe;
 pub mod multipart;
 pub mod routes;
+pub(crate) mod untrusted;
 pub mod uploads;
 
 use std::sync::Arc;

@@ -1,5 +1,7 @@
 //! API routes to inspect, download, scale and unload bundles.
 
+use std::sync::LazyLock;
+
 use axum::Json;
 use axum::body::Body;
 use axum::extract::{Path, Query};
@@ -19,6 +21,7 @@ use conduct_base::route::Route;
 use conduct_bundle::archive::ArchiveName;
 use conduct_bundle::conf::{Conf, ConfTexts};
 use conduct_io::errors::with_causes;
+use conduct_io::pool::{Pool, PoolLimits, Source};
 use conduct_model::{BundleId, Digest, NodeKey, ServiceSpec, SystemName};
 use conduct_node::{Amounts, Command, ProjectChange, View};
 use conduct_runtime::BundleArchives;
@@ -30,7 +33,6 @@ use conduct_traffic::services::proxies::{describe_conflicts, describe_ports_in_u
 use futures_util::future::OptionFuture;
 use futures_util::stream::{self, BoxStream, StreamExt as _};
 use tokio::io::AsyncReadExt as _;
-use tokio::sync::Semaphore;
 use tokio_util::io::ReaderStream;
 
 use crate::bundles::describe::describe_bundle;
@@ -501,7 +503,8 @@ fn looks_like_credential(name: &str, value: &str) -> bool {
 }
 
 /// Limits the number of concurrent helper processes started by read-only requests.
-static CONF_READERS: Semaphore = Semaphore::const_new(4);
+static CONF_READERS: LazyLock<Pool> =
+    LazyLock::new(|| Pool::new(PoolLimits { slots: 5, share: 2, reserve: 1 }));
 
 pub(crate) async fn read_spec(
     app: &App,
@@ -527,7 +530,9 @@ async fn read_texts(app: &App, view: &View, bundle: BundleId) -> Result<ConfText
     };
 
     let unpacker = app.runtime.unpacker();
-    let permit = CONF_READERS.acquire().await.map_err(ApiError::internal)?;
+    let descriptor = view.bundles.get(&bundle).and_then(|loaded| loaded.descriptor.as_deref());
+    let project = descriptor.map_or("", |descriptor| descriptor.system.name.as_str());
+    let permit = CONF_READERS.acquire(&Source::project(project)).await;
     let read = move || {
         let _permit = permit;
         Ok(unpacker.read_bundle(archives).map_err(|error| unreadable(&error))?.texts())

@@ -20,6 +20,7 @@ use conduct_base::route::Route;
 use conduct_base::settings::Settings;
 use conduct_bundle::archive::{ArchiveName, find_trailer};
 use conduct_bundle::conf::{self, ConfTexts};
+use conduct_io::pool::{Permit, Pool, PoolLimits};
 use conduct_io::tasks::spawn_blocking;
 use conduct_model::previews::is_preview;
 use conduct_model::runtime::{ClaimedName, ComponentKind, Descriptor, Endpoint, Hardware};
@@ -34,15 +35,16 @@ use conduct_storage::images::staged::StagingArea;
 use conduct_storage::transfers::{Transfers, Upload, UploadError};
 use conduct_traffic::services::network_routes;
 use serde_json::{Map, Number, Value};
-use tokio::sync::{Semaphore, SemaphorePermit, mpsc};
+use tokio::sync::mpsc;
 use utoipa::ToSchema;
 
 use crate::bundles::multipart::Form;
 use crate::bundles::routes::change_bundle;
+use crate::bundles::untrusted::{Features, Permission};
 use crate::previews::isolation;
 
-/// Maximum number of concurrent uploads. Each one uses disk bandwidth and a CPU core for hashing.
-const UPLOADS_MAX: usize = 4;
+/// Limits of concurrent uploads. Each one uses disk bandwidth and CPU time for hashing.
+const UPLOADS: PoolLimits = PoolLimits { slots: 12, share: 4, reserve: 2 };
 const CONF_BYTES_MAX: usize = 32 * 1024;
 
 pub fn routes() -> Vec<Route> {
@@ -111,38 +113,36 @@ async fn receive(
     query: LoadQuery,
     form: &mut Form,
 ) -> Result<Json<Accepted>, ApiError> {
-    let _slot = reserve_slot(app)?;
+    let _slot = reserve_slot(app, &client)?;
     let view = app.view().await?;
     app.check_quorum(&view)?;
     form.check_length()?;
 
     let declared = read_confs(form, CONF_BYTES_MAX).await?;
     if let Some(conf) = &declared {
-        authorize(&view, &app.settings, &client, conf, query)?;
+        authorize(&view, &app.settings, &client, conf, false, query)?;
         check_disk_capacity(&view, conf)?;
     }
 
-    let archives = receive_archives(app, form).await?;
+    let archives = receive_archives(app, &client, form).await?;
     Ok(store(app, client, query, archives, declared).await?.0)
 }
 
-pub(crate) struct UploadSlots(Semaphore);
+pub(crate) struct UploadSlots(Pool);
 
 impl Default for UploadSlots {
     fn default() -> UploadSlots {
-        UploadSlots(Semaphore::new(UPLOADS_MAX))
+        UploadSlots(Pool::new(UPLOADS))
     }
 }
 
 pub fn running_uploads(app: &App) -> usize {
-    UPLOADS_MAX - app.extension::<UploadSlots>().0.available_permits()
+    app.extension::<UploadSlots>().0.used()
 }
 
-pub(crate) fn reserve_slot(app: &App) -> Result<SemaphorePermit<'_>, ApiError> {
-    app.extension::<UploadSlots>().0.try_acquire().map_err(|_| {
-        let text = format!("too many uploads are in progress (the limit is {UPLOADS_MAX})");
-        ApiError::too_many("uploads-busy", text)
-    })
+pub(crate) fn reserve_slot(app: &App, client: &Client) -> Result<Permit, ApiError> {
+    let slot = app.extension::<UploadSlots>().0.try_acquire(&client.source());
+    slot.ok_or_else(|| ApiError::too_many("uploads-busy", "too many uploads are in progress"))
 }
 
 /// Uploaded archives whose digests have been verified but that are not yet part of a bundle.
@@ -162,11 +162,15 @@ impl Archives {
 }
 
 /// Receives the final parts of an upload form: `bundle` and the optional `configuration`.
-pub(crate) async fn receive_archives(app: &App, form: &mut Form) -> Result<Archives, ApiError> {
-    let bundle = receive_archive(app, form, "bundle").await?;
+pub(crate) async fn receive_archives(
+    app: &App,
+    client: &Client,
+    form: &mut Form,
+) -> Result<Archives, ApiError> {
+    let bundle = receive_archive(app, client, form, "bundle").await?;
     let configuration = match form.peek_name().await? {
         None => None,
-        Some(_) => Some(receive_archive(app, form, "configuration").await?),
+        Some(_) => Some(receive_archive(app, client, form, "configuration").await?),
     };
     if let Some(name) = form.peek_name().await? {
         return Err(unexpected_part("the end", Some(name)));
@@ -236,7 +240,8 @@ pub(crate) async fn store(
             return Err(ApiError::malformed(text));
         }
 
-        authorize(&latest, &settings, &owner, &conf, query)?;
+        authorize(&latest, &settings, &owner, &conf, contents.has_script, query)?;
+        isolation::check_storage(&latest, conf.system.name.as_str(), &contents)?;
         staged.adopt(&LayerAccess::of(&latest, &owner), &contents.layers)?;
         let bundle_bytes = bundle.finish()?;
         let configuration_bytes = configuration.map(Upload::finish).transpose()?;
@@ -318,6 +323,7 @@ fn authorize(
     settings: &Settings,
     client: &Client,
     conf: &ServiceSpec,
+    has_script: bool,
     query: LoadQuery,
 ) -> Result<(), ApiError> {
     let bundle = descriptor(conf, &[]);
@@ -325,25 +331,29 @@ fn authorize(
         client.check_bundle(&bundle.display_name())?;
     }
     client.check_system(conf.system.name.as_str())?;
-    isolation::check_service(view, conf, &bundle)?;
+    let features = Features::of(conf, has_script);
+    isolation::check_service(view, &features, &bundle)?;
     check_name(view, &bundle)?;
 
     if let Some(privilege) = bundle.privilege.as_ref().filter(|_| query.untrusted) {
         let text = format!("an untrusted service cannot have {privilege}");
         return Err(ApiError::new(StatusCode::FORBIDDEN, "role", text));
     }
-    if !client.is_unscoped()
-        && conf
-            .components
-            .values()
-            .any(|component| component.file_system_type == FileSystemType::Docker)
-    {
-        let text = "a component of type docker needs a token without a scope, because all projects share \
-                    the images, volumes and networks of the Docker engine\nload it as an image instead";
-        return Err(ApiError::new(StatusCode::FORBIDDEN, "scope", text));
-    }
 
     host_access::check_service(view, client, &bundle)?;
+    for (permission, feature) in &features.0 {
+        match permission {
+            Permission::HostProcess => host_access::check_host_process(client, &bundle, feature)?,
+            Permission::Unscoped if !client.is_unscoped() => {
+                let text = format!(
+                    "{feature} needs a token without a scope, because all projects share the \
+                     images, volumes and networks of the Docker engine\nload it as an image instead"
+                );
+                return Err(ApiError::new(StatusCode::FORBIDDEN, "scope", text));
+            }
+            Permission::Unscoped | Permission::Project => {}
+        }
+    }
     if is_scoped_user(client) && !conf::needs_network_namespace(conf) {
         check_fixed_ports(client, conf)?;
     }
@@ -470,6 +480,7 @@ struct ReceivedArchive {
 
 async fn receive_archive(
     app: &App,
+    client: &Client,
     form: &mut Form,
     part: &str,
 ) -> Result<ReceivedArchive, ApiError> {
@@ -505,6 +516,7 @@ async fn receive_archive(
         let is_late = writable > 0 && sent_at.elapsed() >= FLUSH_INTERVAL;
         if writable >= CHUNK_BYTES || is_late {
             sent_at = Instant::now();
+            app.extension::<StagingArea>().check_space(&client.source())?;
             if chunks.send(buffer.split_to(writable).freeze()).await.is_err() {
                 // The writer failed. Its error is returned below.
                 break;
@@ -582,14 +594,18 @@ fn descriptor(conf: &ServiceSpec, annotation_paths: &[String]) -> Descriptor {
     }
 
     let mut volumes = conf.volume_uses();
+    let mut needs = conf.resources;
+    let mut burst = conduct_access::quotas::burst(conf);
     if is_preview(conf.system.name.as_str()) {
         volumes.iter_mut().for_each(|volume| volume.copies = CopyCount::One);
+        // A reservation could keep production from being placed.
+        burst = burst.saturating_add(&std::mem::take(&mut needs));
     }
     let descriptor = Descriptor {
         name: conf.name.to_string(),
         compatibility_version: conf.compatibility_version.to_string(),
         system: conf.system.clone(),
-        needs: conf.resources,
+        needs,
         roles: conf.roles.clone(),
         tags: conf.tags.iter().map(ToString::to_string).collect(),
         annotations: select_annotations(&conf.annotations, annotation_paths),
@@ -610,7 +626,7 @@ fn descriptor(conf: &ServiceSpec, annotation_paths: &[String]) -> Descriptor {
         named_volumes,
         snapshots: conf.snapshot_policies(),
         can_overlap: conf.can_overlap(),
-        burst: conduct_access::quotas::burst(conf),
+        burst,
         hostnames: conf.hostnames.iter().map(ToString::to_string).collect(),
         checked_names: conf.checked_names().iter().map(ToString::to_string).collect(),
         networking: conf.networking.clone(),

@@ -22,6 +22,7 @@ use conduct_base::peers::{
     NodeResponses, PeerRequest, query_nodes, reachable, unreachable_nodes_header,
 };
 use conduct_base::route::{COUNT_MAX, Route, count};
+use conduct_io::pool::Permit;
 use conduct_io::tasks::spawn_blocking;
 use conduct_model::{BundleId, NodeKey, SortedMap, SortedSet, SystemName, WallTime};
 use conduct_net::Sender;
@@ -30,7 +31,6 @@ use conduct_runtime::read_logs;
 use futures_util::future::join_all;
 use futures_util::stream;
 use serde::{Deserialize, Serialize};
-use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{Interval, MissedTickBehavior};
 use utoipa::{IntoParams, ToSchema};
 
@@ -236,7 +236,7 @@ async fn list(
         reports_gaps: query.since.is_some(),
         has_more: false,
         idle_polls: 0,
-        _slot: app.feed.reserve_stream()?,
+        _slot: app.feed.reserve_stream(&client)?,
     };
     Ok(event_stream(stream::unfold(follower, |mut follower| async move {
         follower.next().await.map(|text| (text, follower))
@@ -355,7 +355,7 @@ struct Follower {
     /// Whether any node has more lines than fit in its last response.
     has_more: bool,
     idle_polls: u32,
-    _slot: OwnedSemaphorePermit,
+    _slot: Permit,
 }
 
 impl Follower {
@@ -430,7 +430,7 @@ async fn follow_project(
     query.grep.as_deref().map(str::parse::<LogPattern>).transpose().map_err(ApiError::malformed)?;
 
     let follower = ProjectFollower {
-        _slot: app.feed.reserve_stream()?,
+        _slot: app.feed.reserve_stream(&client)?,
         app,
         client,
         project,
@@ -455,7 +455,7 @@ struct ProjectFollower {
     /// project's many old releases.
     drained: SortedSet<BundleId>,
     interval: Interval,
-    _slot: OwnedSemaphorePermit,
+    _slot: Permit,
 }
 
 impl ProjectFollower {

@@ -105,7 +105,7 @@ async fn session(
         ApiError::not_found(format_args!("{} has no such instance", bundle.display_name()))
     })?;
 
-    let slot = app.feed.reserve_stream()?;
+    let slot = app.feed.reserve_stream(&client)?;
     let entry = format!("{} in {} {}", describe(&action), bundle.display_name(), instance.short());
     app.audit().record(client.author.clone(), entry).await?;
 

@@ -10,13 +10,20 @@ use conduct_base::error::ApiError;
 use conduct_base::previews::{Preview, check_active};
 use conduct_base::settings::Settings;
 use conduct_model::previews::{is_in_domain, is_preview};
-use conduct_model::runtime::{ClaimedName, ComponentKind, Descriptor};
-use conduct_model::{CopyCount, HostPattern, Mount, NetworkKind, ServiceSpec, SortedSet};
+use conduct_model::runtime::{ClaimedName, Descriptor};
+use conduct_model::{Blob, HostPattern, SortedSet};
 use conduct_node::{Apply, View, matches};
+use conduct_runtime::BundleContents;
 use conduct_traffic::services::network_routes;
+
+use crate::bundles::untrusted::Features;
 
 /// Maximum number of hosts in a preview's releases. Each needs a certificate.
 const HOSTS_MAX: usize = 32;
+/// Maximum size of the project files of one service, which every instance unpacks.
+const FILES_BYTES_MAX: u64 = 512 << 20;
+/// Maximum number of service versions of all previews, whose specs every node keeps in memory.
+const BUNDLES_MAX: usize = 2000;
 
 pub(crate) fn violation(subject: &str, feature: &str) -> ApiError {
     let text = format!("{subject}: a preview cannot have {feature}");
@@ -26,14 +33,15 @@ pub(crate) fn violation(subject: &str, feature: &str) -> ApiError {
 /// Rejects an upload that would connect a preview to another project.
 pub(crate) fn check_service(
     view: &View,
-    spec: &ServiceSpec,
+    features: &Features,
     service: &Descriptor,
 ) -> Result<(), ApiError> {
     if let Some(id) = service.external_volumes.values().find(|id| is_preview(id.system.as_str())) {
         return Err(violation(&id.to_string(), "volumes that another project mounts"));
     }
     let Some(preview) = check_active(view, service.system.name.as_str())? else { return Ok(()) };
-    if let Some(feature) = find_forbidden(spec, service, &preview.domain) {
+    let feature = features.0.first().map(|(_, feature)| feature.clone());
+    if let Some(feature) = feature.or_else(|| find_foreign_name(service, &preview.domain)) {
         return Err(violation(&service.display_name(), &feature));
     }
 
@@ -47,32 +55,40 @@ pub(crate) fn check_service(
     Ok(())
 }
 
-fn find_forbidden(spec: &ServiceSpec, service: &Descriptor, domain: &str) -> Option<String> {
-    let Descriptor { networking, endpoints, .. } = service;
-    let mut mounts = spec.components.values().flat_map(|part| part.container.mounts.values());
-    let binds_host_port =
-        !service.has_own_network && endpoints.values().any(|endpoint| endpoint.bind_port != 0);
-    let features = [
-        (service.service.is_none() && !service.is_one_off, "standalone bundles"),
-        (service.kinds.contains(&ComponentKind::Docker), "components of type docker"),
-        (service.spread.is_global, "global services"),
-        (binds_host_port || !networking.ports.is_empty(), "published ports"),
-        (
-            networking.networks.values().any(|kind| *kind == NetworkKind::External),
-            "external networks",
-        ),
-        (!service.external_volumes.is_empty(), "external volumes"),
-        (!service.per_node_volumes.is_empty(), "per-node volumes"),
-        (
-            spec.volumes().values().any(|volume| volume.copies == CopyCount::Two),
-            "replicated volumes",
-        ),
-        (!service.bind_mounts.is_empty(), "bind mounts"),
-        (mounts.any(|mount| matches!(mount, Mount::Remote(_))), "NFS or CIFS mounts"),
-    ];
-    if let Some((_, feature)) = features.into_iter().find(|(is_used, _)| *is_used) {
-        return Some(feature.to_owned());
+/// Rejects an upload that takes previews above their part of the archive storage. Every core node
+/// may have to store it, so the free space of this node alone proves nothing.
+pub(crate) fn check_storage(
+    view: &View,
+    project: &str,
+    contents: &BundleContents,
+) -> Result<(), ApiError> {
+    if !is_preview(project) {
+        return Ok(());
     }
+    let loaded = view
+        .bundles
+        .values()
+        .filter_map(|bundle| Some((bundle.descriptor.as_deref()?, bundle.archive_bytes)));
+    let previews =
+        Vec::from_iter(loaded.filter(|(other, _)| is_preview(other.system.name.as_str())));
+    let layers = previews.iter().flat_map(|(other, _)| &other.layers).chain(&contents.layers);
+    let archives: u64 = previews.iter().map(|(_, bytes)| bytes).sum();
+    let cores = view.members.values().filter(|member| member.counts_as_core());
+    let disks = cores.map(|member| member.capacity.disk_bytes).filter(|bytes| *bytes > 0);
+    let bytes = Blob::total_bytes(SortedSet::from_iter(layers)).saturating_add(archives);
+
+    if contents.unpacked_bytes > FILES_BYTES_MAX {
+        Err(violation(project, &format!("more than {} MiB of files", FILES_BYTES_MAX >> 20)))
+    } else if previews.len() >= BUNDLES_MAX || disks.min().is_some_and(|disk| bytes > disk / 4) {
+        Err(ApiError::conflict(
+            "previews have reached their image storage limit\nremove one: conduct down --preview NAME",
+        ))
+    } else {
+        Ok(())
+    }
+}
+
+fn find_foreign_name(service: &Descriptor, domain: &str) -> Option<String> {
     if let Some(name) = service.names.iter().find(|name| !matches!(name, ClaimedName::Requests(_)))
     {
         return Some(name.to_string());

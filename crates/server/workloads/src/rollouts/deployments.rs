@@ -92,11 +92,11 @@ async fn deploy(
     tags: &[String],
     form: &mut Form,
 ) -> Result<(), ApiError> {
-    let _slot = uploads::reserve_slot(app)?;
+    let _slot = uploads::reserve_slot(app, client)?;
     app.check_quorum(&*app.view().await?)?;
     form.check_length()?;
 
-    let archives = uploads::receive_archives(app, form).await?;
+    let archives = uploads::receive_archives(app, client, form).await?;
     let unpacker = app.runtime.unpacker();
     let read = spawn_blocking(move || {
         archives.descriptor(&unpacker).map(|descriptor| (descriptor, archives))
@@ -235,8 +235,8 @@ async fn progress(app: App, client: Client, Path(id): Path<String>) -> Result<Re
     Ok(Json(rollouts.map(deployment).collect::<Value>()).into_response())
 }
 
-async fn events(app: App, headers: HeaderMap) -> Result<Response, ApiError> {
-    app.feed.subscribe(&headers, |change| match change {
+async fn events(app: App, client: Client, headers: HeaderMap) -> Result<Response, ApiError> {
+    app.feed.subscribe(&client, &headers, |change| match change {
         Change::Event(event)
             if matches!(
                 event.kind,
