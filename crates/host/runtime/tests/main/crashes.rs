@@ -183,10 +183,7 @@ fn kill_daemon(driver: Driver) {
     let strace = driver.pid();
     for daemon in children_of(strace) {
         // The chosen system call may never have happened.
-        let _ = std::process::Command::new("kill")
-            .args(["-9", &daemon.to_string()])
-            .stderr(std::process::Stdio::null())
-            .status();
+        let _ = crate::tools::try_kill(daemon, "-9");
     }
     if is_alive(strace) {
         kill(strace, "-INT");

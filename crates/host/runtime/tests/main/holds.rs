@@ -24,8 +24,10 @@ async fn hold(host: &mut Host, bundle: BundleId) -> (InstanceId, RuntimeOrder) {
 }
 
 fn signal_all(host: &Host, signal: &str) {
-    let pids = host.dir.processes().into_iter().map(|pid| pid.to_string());
-    std::process::Command::new("kill").arg(signal).args(pids).status().expect("failed to run kill");
+    for pid in host.dir.processes() {
+        // A process may have exited meanwhile.
+        let _ = crate::tools::try_kill(pid, signal);
+    }
 }
 
 #[tokio::test]

@@ -87,7 +87,7 @@ impl Drop for StateDir {
             }
             let remaining = self.processes();
             for pid in &remaining {
-                let _ = std::process::Command::new("kill").args(["-9", &pid.to_string()]).status();
+                let _ = crate::tools::try_kill(*pid, "-9");
             }
             if remaining.is_empty() {
                 break;

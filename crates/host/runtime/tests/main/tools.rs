@@ -3,6 +3,9 @@
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
+use nix::sys::signal::Signal;
+use nix::unistd::Pid;
+
 pub(crate) use conduct_tests::host_pid;
 pub(crate) use conduct_tests::tools::{have, have_root, have_that};
 
@@ -30,8 +33,15 @@ pub(crate) fn is_alive(pid: u32) -> bool {
 }
 
 pub(crate) fn kill(pid: u32, signal: &str) {
-    let status = std::process::Command::new("kill").args([signal, &pid.to_string()]).status();
-    assert!(status.expect("kill runs").success());
+    try_kill(pid, signal).expect("the process exists");
+}
+
+/// Sends a signal, which is written as for the `kill` command. Minimal systems lack that command.
+pub(crate) fn try_kill(pid: u32, signal: &str) -> nix::Result<()> {
+    let name = signal.trim_start_matches('-');
+    let signal =
+        name.parse::<i32>().map_or_else(|_| format!("SIG{name}").parse(), Signal::try_from)?;
+    nix::sys::signal::kill(Pid::from_raw(pid as i32), signal)
 }
 
 pub(crate) fn parent_of(pid: u32) -> u32 {
