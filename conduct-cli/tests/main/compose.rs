@@ -195,6 +195,9 @@ fn init_generates_a_valid_file_for_each_project_type_without_overwriting() {
 
 #[test]
 fn a_git_context_is_checked_out_and_cannot_reach_local_files() {
+    if !conduct_tests::tools::have("git", "git") {
+        return;
+    }
     let dir = tempfile::tempdir().unwrap();
     let shell = |script: &str| {
         let mut command = Command::new("sh");
