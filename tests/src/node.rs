@@ -577,7 +577,7 @@ impl Drop for Node {
         }
 
         node_cgroups(&format!("{}-", self.ip)).iter().for_each(|group| remove_cgroup(group));
-        unmount_below(&self.dir.join("volumes"));
+        unmount_below(&self.dir);
         // Killed shims leave their instances' secrets on tmpfs. Most instances have none, so ignore
         // errors.
         for run in fs::read_dir(self.dir.join("runs")).into_iter().flatten().flatten() {

@@ -188,11 +188,30 @@ fn previews_leave_a_quarter_of_the_disk_to_production() {
     let large = admin.conduct("volume create shop~pr-1/large --size 600MiB");
     assert!(large.code != 0 && large.stderr.contains("reserved for production"), "{large:?}");
 
-    admin.conduct("-p shop~pr-1 exec web -- dd if=/dev/zero of=/big bs=1M count=2000");
-    eventually("the preview is stopped and its file is gone", || {
-        let status = admin.conduct("status");
-        holds(status.stdout.contains("Preview shop~pr-1") && free_mib() > 500, (free_mib(), status))
-    });
+    let attacks = [
+        "fallocate -l 2G /big",
+        "fallocate -l 2G /etc/hosts",
+        "fallocate -l 2G /anonymous/big",
+        "dd if=/dev/zero of=/big bs=1M count=2000",
+    ];
+    for (attack, number) in attacks.into_iter().zip(2..) {
+        let keys = "command: sleep 9999, volumes: [/anonymous]";
+        up(&admin, &cluster, &format!("--preview pr-{number}"), &image, keys).ok();
+        let least_free_mib = std::thread::scope(|scope| {
+            let command = format!("-p shop~pr-{number} exec web -- busybox {attack}");
+            let admin = &admin;
+            let attacker = scope.spawn(move || admin.conduct(&command));
+            std::iter::repeat_with(free_mib).take_while(|_| !attacker.is_finished()).min()
+        });
+        // A disk this small has no reserve for what `dd` writes between two checks.
+        assert!(attack.starts_with("dd") || least_free_mib > Some(500), "{least_free_mib:?}");
+
+        eventually("the preview is stopped and its file is gone", || {
+            let status = admin.conduct("status");
+            let is_named = status.stdout.contains(&format!("Preview shop~pr-{number}"));
+            holds(is_named && free_mib() > 500, (attack, free_mib(), status))
+        });
+    }
     admin.conduct("volume create shop/data --size 450MiB").ok();
 }
 

@@ -10,7 +10,7 @@ use conduct_helper::channel::Connection;
 use conduct_helper::process;
 use conduct_model::{InstanceId, SortedSet};
 use conduct_network::stop_router;
-use conduct_volumes::{Evictor, unmount_all};
+use conduct_volumes::{Evictor, remove_previews, unmount_all};
 use nix::sys::signal::Signal;
 use serde::de::IgnoredAny;
 
@@ -183,7 +183,8 @@ pub fn stop_ingress(runs: &Path) -> io::Result<()> {
 /// Unmounts the volumes of a node and detaches its DRBD devices. The data is kept. No daemon may be using
 /// the state directory.
 pub fn unmount_volumes(state: &Path) -> io::Result<()> {
-    unmount_all(&state.join("volumes"), &volume_evictor(state.join("runs")))
+    let evictor = volume_evictor(state.join("runs"));
+    unmount_all(&state.join("volumes"), &evictor).and(remove_previews(state))
 }
 
 pub(crate) fn volume_evictor(runs: PathBuf) -> Evictor {

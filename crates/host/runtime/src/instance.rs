@@ -684,7 +684,8 @@ fn is_of_preview(dir: &RunDir) -> bool {
 async fn watch_reserve(dir: &RunDir) -> String {
     loop {
         next_tick(RESERVE_CHECK_INTERVAL).await;
-        if let Err(error) = require_preview_space(dir.path(), 0) {
+        let disks = [dir.path(), &dir.container_files()];
+        if let Err(error) = disks.iter().try_for_each(|disk| require_preview_space(disk, 0)) {
             return error.to_string();
         }
     }

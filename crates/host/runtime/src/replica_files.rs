@@ -5,6 +5,8 @@
 //! containers/<project>.<id>.volumes/<component>@volume-<target>/    an anonymous volume
 //! ```
 //!
+//! A preview has them in `previews/` instead, which does not survive a reboot.
+//!
 //! The scheduler chooses the IDs and never reuses one that it has dropped, so cleanup only frees
 //! space and can afford to wait. The run directory links to both directories, and the shim locks them.
 
@@ -20,7 +22,7 @@ use conduct_model::previews::is_preview;
 use conduct_model::{InstanceId, Replica, ServiceSpec, SortedMap, SystemName};
 use conduct_volumes::disk::remove_tree;
 use conduct_volumes::ids::release_unused;
-use conduct_volumes::{CopyLock, remove_empty_projects};
+use conduct_volumes::{CopyLock, previews_dir, remove_empty_projects};
 
 use crate::error::RuntimeError;
 use crate::run_directory::{Record, RunDir, read_json};
@@ -45,8 +47,8 @@ const RETAINED_MAX: usize = 64;
 /// How long a start waits for an instance that the scheduler gave up while this node was down.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(15);
 
-fn parent(state: &Path) -> PathBuf {
-    state.join("containers")
+fn parent(state: &Path, is_preview: bool) -> PathBuf {
+    if is_preview { previews_dir(state) } else { state.join("containers") }
 }
 
 /// Links a run directory to the directories of its replica, creating them if needed.
@@ -56,8 +58,9 @@ pub(crate) fn link(
     spec: &ServiceSpec,
     replica: Replica,
 ) -> Result<(), RuntimeError> {
+    let parent = parent(state, is_preview(spec.system.name.as_str()));
     let create = |link: PathBuf, id: InstanceId, kind: &str| {
-        let path = parent(state).join(format!("{}.{id}.{kind}", spec.system.name));
+        let path = parent.join(format!("{}.{id}.{kind}", spec.system.name));
         let created = DirBuilder::new().recursive(true).mode(0o700).create(&path);
         created.and_then(|()| symlink(&path, link)).map_err(RuntimeError::file("create", &path))
     };
@@ -88,7 +91,9 @@ struct Directory {
 }
 
 fn list(state: &Path) -> io::Result<Vec<Directory>> {
-    let Some(entries) = if_found(fs::read_dir(parent(state)))? else { return Ok(Vec::new()) };
+    let production = if_found(fs::read_dir(parent(state, false)))?;
+    let previews = if_found(fs::read_dir(parent(state, true)))?;
+    let entries = production.into_iter().chain(previews).flatten();
     let entries = entries.collect::<io::Result<Vec<_>>>()?;
     let parse = |entry: &fs::DirEntry| {
         let name = entry.file_name();
@@ -235,7 +240,7 @@ mod tests {
 
         for number in 0..RETAINED_MAX as u128 + 3 {
             let name = format!("{}.{}.{VOLUMES}", spec.system.name, InstanceId::from_u128(number));
-            fs::create_dir(parent(state).join(name)).unwrap();
+            fs::create_dir(parent(state, false).join(name)).unwrap();
         }
         remaining(Some(vec![]), Duration::ZERO);
         remaining(Some(vec![]), REMOVAL_DELAY);

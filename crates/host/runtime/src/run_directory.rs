@@ -20,6 +20,7 @@
 //!   <component>.why            error message, if the container could not be created
 //!   layers/<component>@mount-N private copies of mounted files
 //!   container volumes          symlinks to the files of a replica; others have theirs in layers/
+//!   preview                    symlink to the directory that holds a preview's layers/ and etc/
 //!   runc/                      OCI runtime state; with secrets, a symlink into a tmpfs
 //!   shim.json shim.process shim.sock health.sock shim.log init.process
 //!   etc/                       name resolution files, which containers can write
@@ -34,13 +35,14 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::DirBuilderExt;
+use std::os::unix::fs::{DirBuilderExt, symlink};
 use std::path::{Path, PathBuf};
 
 use conduct_io::errors::if_found;
 use conduct_model::runtime::{Descriptor, Ports};
 use conduct_model::{BundleId, InstanceId, SortedMap, WallTime};
 use conduct_volumes::disk::remove_tree;
+use conduct_volumes::{mount_previews, previews_dir};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
@@ -109,7 +111,30 @@ impl RunDir {
     }
 
     pub(crate) fn remove(&self) -> Result<(), RuntimeError> {
-        remove_tree(&self.0).map_err(RuntimeError::file("remove", &self.0))
+        let removed = self.remove_preview_files().and_then(|()| remove_tree(&self.0));
+        removed.map_err(RuntimeError::file("remove", &self.0))
+    }
+
+    /// Moves the directories that a container can write to into the previews' file system.
+    pub(crate) fn link_to_previews(&self, state: &Path) -> Result<(), RuntimeError> {
+        let target = previews_dir(state).join(self.0.file_name().unwrap_or_default());
+        mount_previews(state)
+            .and_then(|()| symlink(&target, self.preview_link()))
+            .and_then(|()| fs::DirBuilder::new().recursive(true).mode(DIR_MODE).create(&target))
+            .map_err(RuntimeError::file("create", &target))
+    }
+
+    fn preview_link(&self) -> PathBuf {
+        self.0.join("preview")
+    }
+
+    fn remove_preview_files(&self) -> io::Result<()> {
+        fs::read_link(self.preview_link()).map_or(Ok(()), |target| remove_tree(&target))
+    }
+
+    /// Returns the parent of the directories whose files a container can modify.
+    pub(crate) fn container_files(&self) -> PathBuf {
+        fs::read_link(self.preview_link()).unwrap_or_else(|_| self.0.clone())
     }
 
     /// Creates the directory, or removes everything in it except the logs. The state file is removed
@@ -132,6 +157,7 @@ impl RunDir {
 
     pub(crate) fn remove_all_but(&self, kept: &[PathBuf]) -> Result<(), RuntimeError> {
         let remove = || {
+            self.remove_preview_files()?;
             let paths = fs::read_dir(&self.0)?.map(|entry| Ok(entry?.path()));
             let mut paths = paths.collect::<io::Result<Vec<_>>>()?;
             paths.retain(|path| !kept.contains(path));
@@ -249,7 +275,7 @@ impl RunDir {
     /// Returns the directory of the container files that no later instance uses. The bundle's scripts
     /// cannot see this directory.
     pub(crate) fn layers(&self) -> PathBuf {
-        self.0.join("layers")
+        self.container_files().join("layers")
     }
 
     pub(crate) fn container_plan(&self, component: &str) -> PathBuf {
@@ -317,7 +343,7 @@ impl RunDir {
     }
 
     pub(crate) fn name_files(&self) -> PathBuf {
-        self.0.join("etc")
+        self.container_files().join("etc")
     }
 
     /// Returns the path of the instance's private version of a file in `/etc`, such as

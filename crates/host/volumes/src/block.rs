@@ -209,7 +209,7 @@ pub(crate) fn loop_devices(file: &Path) -> io::Result<Vec<PathBuf>> {
     Ok(output.lines().map(|line| line.trim().into()).collect())
 }
 
-fn open_loop_device(file: &Path) -> io::Result<BlockDevice> {
+pub(crate) fn open_loop_device(file: &Path) -> io::Result<BlockDevice> {
     let path = PathBuf::from(run("losetup", "--find --nooverlap --show", &[file])?.trim());
     let device = BlockDevice { file: File::open(&path)?, path };
     detach_when_unused(&device.path)?;

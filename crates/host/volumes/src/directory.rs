@@ -51,7 +51,7 @@ const INCOMPLETE: &str = "incomplete";
 pub(crate) const BYTES_PER_INODE: u64 = 8192;
 
 /// The features are listed, because a replica's node may have an older kernel than mkfs assumes.
-const MKFS_OPTIONS: &str = "-q -m 0 -I 256 -E nodiscard,lazy_itable_init=1,lazy_journal_init=1 -O \
+pub(crate) const MKFS_OPTIONS: &str = "-q -m 0 -I 256 -E nodiscard,lazy_itable_init=1,lazy_journal_init=1 -O \
     none,has_journal,ext_attr,resize_inode,dir_index,filetype,extent,64bit,flex_bg,sparse_super,\
     large_file,huge_file,dir_nlink,extra_isize,metadata_csum";
 
@@ -250,7 +250,7 @@ impl CopyDir {
     }
 
     pub(crate) fn unmount_snapshot(&self) -> io::Result<()> {
-        self.remove_mount_point(&self.snapshot_mount_point())
+        remove_mount_point(&self.snapshot_mount_point())
     }
 
     /// Removes the snapshot of a daemon that was killed while it used one.
@@ -271,12 +271,7 @@ impl CopyDir {
     }
 
     pub(crate) fn is_mounted(&self) -> io::Result<bool> {
-        self.is_mount_point(&self.mount_point())
-    }
-
-    fn is_mount_point(&self, path: &Path) -> io::Result<bool> {
-        let Some(found) = if_found(path.metadata())? else { return Ok(false) };
-        Ok(found.dev() != self.0.metadata()?.dev())
+        is_mount_point(&self.mount_point())
     }
 
     pub(crate) fn sync_file_system(&self) -> io::Result<()> {
@@ -285,25 +280,11 @@ impl CopyDir {
 
     pub(crate) fn unmount(&self) -> io::Result<()> {
         self.unmount_snapshot()?;
-        self.detach(&self.mount_point())
+        detach(&self.mount_point())
     }
 
     pub(crate) fn unmount_everywhere(&self) -> io::Result<()> {
-        self.remove_mount_point(&self.mount_point())
-    }
-
-    fn detach(&self, path: &Path) -> io::Result<()> {
-        if self.is_mount_point(path)? {
-            with_context("unmount a volume", umount2(path, MntFlags::MNT_DETACH))?;
-        }
-        Ok(())
-    }
-
-    /// Unmounts a file system and removes its mount point. The removal also detaches it from all
-    /// other mount namespaces.
-    fn remove_mount_point(&self, path: &Path) -> io::Result<()> {
-        self.detach(path)?;
-        ignore_missing(fs::remove_dir(path))
+        remove_mount_point(&self.mount_point())
     }
 
     pub(crate) fn while_unmounted(&self, work: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
@@ -429,7 +410,26 @@ impl CopyDir {
     }
 }
 
-fn mount(device: &Path, target: &Path, options: &str) -> io::Result<()> {
+pub(crate) fn is_mount_point(path: &Path) -> io::Result<bool> {
+    let Some(found) = if_found(path.metadata())? else { return Ok(false) };
+    Ok(found.dev() != path.parent().unwrap_or(path).metadata()?.dev())
+}
+
+pub(crate) fn detach(path: &Path) -> io::Result<()> {
+    if is_mount_point(path)? {
+        with_context("unmount a volume", umount2(path, MntFlags::MNT_DETACH))?;
+    }
+    Ok(())
+}
+
+/// Unmounts a file system and removes its mount point. The removal also detaches it from all other
+/// mount namespaces.
+fn remove_mount_point(path: &Path) -> io::Result<()> {
+    detach(path)?;
+    ignore_missing(fs::remove_dir(path))
+}
+
+pub(crate) fn mount(device: &Path, target: &Path, options: &str) -> io::Result<()> {
     fs::create_dir_all(target)?;
     let options = format!("--no-canonicalize -t ext4 -o {options},nosuid,nodev");
     run("mount", &options, &[device, target]).map(drop)

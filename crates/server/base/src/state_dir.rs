@@ -9,6 +9,7 @@
 //! | `state-snapshots/`, `kept-archives/` | snapshots of the desired state, and their archives | `backups/state_snapshots.rs` |
 //! | `runs/`, `volumes/`, `images/` | instances, volume data and unpacked layers | `conduct-runtime`, `conduct-volumes` |
 //! | `containers/` | writable layers and anonymous volumes of replicas | `conduct-runtime` |
+//! | `previews/` | file system with the container files of previews | `conduct-volumes` |
 //! | `ids/` | UIDs allocated to each project, which determine file ownership | `conduct-volumes` |
 //! | `bind-locks/` | locks that keep a second project from writing to a bind mount | `conduct-volumes` |
 //! | `granted-mounts/` | host paths that scoped tokens could write to | `conduct-runtime` |

@@ -35,6 +35,9 @@ pub(crate) fn prepare(
     // Clear any files left by an earlier attempt or run.
     dir.reset()?;
     let prepared = unpack(config, dir, record.bundle, admitted)?;
+    if is_preview(admitted.system.name.as_str()) {
+        dir.link_to_previews(&config.state)?;
+    }
     if let Some(replica) = replica {
         crate::replica_files::link(&config.state, dir, &prepared.descriptor, replica)?;
     }
