@@ -4,6 +4,7 @@ use std::fs;
 use std::process::Command;
 use std::time::Duration;
 
+use conduct_model::Digest;
 use conduct_tests::client::{TestUser, WITH_AUTH};
 use conduct_tests::tools::{have, have_root};
 use conduct_tests::{Cluster, eventually, holds, http, images, run, within};
@@ -159,12 +160,8 @@ fn a_preview_is_limited_by_default_and_status_names_it() {
     });
 }
 
-#[test]
-fn previews_leave_a_quarter_of_the_disk_to_production() {
-    if !images::available() || !have_root() {
-        return;
-    }
-    let registry = images::registry();
+/// Starts a node whose state directory is a file system of 1 GiB.
+fn start_on_small_disk() -> Cluster {
     let mut cluster = Cluster::with(1, &[WITH_AUTH[0], "conduct.volumes.copy-on-write=on"]);
     cluster[0].kill();
     let state = cluster[0].dir().display().to_string();
@@ -174,10 +171,51 @@ fn previews_leave_a_quarter_of_the_disk_to_production() {
     run(Command::new("sh").args(["-ec", &script])).ok();
     cluster.start_node(0);
     cluster.settle();
-    let free_mib = || {
-        let disk = nix::sys::statvfs::statvfs(state.as_str()).unwrap();
-        (disk.blocks_available() * disk.fragment_size()) >> 20
+    cluster
+}
+
+fn free_mib(cluster: &Cluster) -> u64 {
+    let disk = nix::sys::statvfs::statvfs(cluster[0].dir()).unwrap();
+    (disk.blocks_available() * disk.fragment_size()) >> 20
+}
+
+#[test]
+fn unused_uploads_of_previews_are_bounded_and_yield_to_production() {
+    if !have_root() || !have("mkfs.ext4", "e2fsprogs") {
+        return;
+    }
+    let cluster = start_on_small_disk();
+    let node = &cluster[0];
+    let pull = TestUser::scoped(node, "pull", &["preview:shop"]);
+    let admin = TestUser::admin(node);
+    let upload = |user: &TestUser<'_>, number: u32| {
+        let body = number.to_string() + &"x".repeat(8 << 20);
+        // Every other upload stays unfinished.
+        let digest = format!("?digest=sha256:{}", Digest::of(body.as_bytes()));
+        let query = if number.is_multiple_of(2) { &digest } else { "" };
+        let headers = [("Authorization", &*user.bearer())];
+        let path = format!("/v2/shop/web/blobs/uploads/{query}");
+        let response = http::request(node.control(), "POST", &path, &headers, body.as_bytes());
+        response.is_ok_and(|response| response.status < 300)
     };
+
+    let accepted = (0..100).take_while(|number| upload(&pull, *number)).count();
+    assert!((20..=32).contains(&accepted), "{accepted}");
+    assert!(upload(&admin, 100));
+
+    admin.conduct("volume create shop/data --size 550MiB").ok();
+    eventually("the uploads are gone", || holds(free_mib(&cluster) > 300, free_mib(&cluster)));
+}
+
+#[test]
+fn previews_leave_a_quarter_of_the_disk_to_production() {
+    if !images::available() || !have_root() {
+        return;
+    }
+    let registry = images::registry();
+    let cluster = start_on_small_disk();
+    let state = cluster[0].dir().display().to_string();
+    let free_mib = || free_mib(&cluster);
 
     let admin = TestUser::admin(&cluster[0]);
     let image = registry.image("busybox");

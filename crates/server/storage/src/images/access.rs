@@ -14,6 +14,9 @@ use serde::{Deserialize, Serialize};
 /// How long a node keeps pushed or pulled layers that no release uses.
 pub(super) const UNUSED_LAYER_TTL: TimeSpan = TimeSpan::secs(24 * 60 * 60);
 
+/// Starts the [`LayerAccess::owner`] of a client that can deploy only previews.
+pub(super) const PREVIEW_OWNER_PREFIX: &str = "preview-";
+
 /// An image that a client has pushed to a node, stored under the name that the client used.
 #[derive(Clone, PartialEq, Eq, Debug, Serialize, Deserialize)]
 pub struct PushedImage {
@@ -103,7 +106,9 @@ impl LayerAccess {
 
         // Include the token itself, because a later token may reuse the name.
         let owner = format!("{} {:?}", client.principal.name, client.principal.token);
-        let owner = (!client.is_unscoped()).then(|| Digest::of(owner.as_bytes()).to_string());
-        LayerAccess { source: client.source(), owner, visible }
+        let source = client.source();
+        let prefix = if let Source::Previews(_) = source { PREVIEW_OWNER_PREFIX } else { "" };
+        let owner = format!("{prefix}{}", Digest::of(owner.as_bytes()));
+        LayerAccess { source, owner: (!client.is_unscoped()).then_some(owner), visible }
     }
 }

@@ -22,19 +22,22 @@ use conduct_io::pool::{Permit, Pool, PoolLimits, Source};
 use conduct_io::tasks::spawn_blocking;
 use conduct_model::{Blob, Digest, SortedMap, SortedSet};
 use conduct_node::View;
-use conduct_volumes::disk::{require_preview_space, reserve_bytes};
+use conduct_volumes::disk::{preview_reserve_bytes, require_preview_space, reserve_bytes};
 use tokio::sync::OwnedMutexGuard;
 
 use crate::archives::{Incoming, STAGED_DIR, archive_path, file_name, list, remove};
-use crate::images::access::{LayerAccess, PushedImage, UNUSED_LAYER_TTL};
+use crate::images::access::{LayerAccess, PREVIEW_OWNER_PREFIX, PushedImage, UNUSED_LAYER_TTL};
 use crate::transfers::{Transfers, upload_error};
 
 /// Limits of concurrent blob uploads. Each holds an open file.
 const UPLOADS: PoolLimits = PoolLimits { slots: 64, share: 16, reserve: 8 };
 
-/// How long unused blobs are kept once the free space is close to production's reserve.
-const TIGHT_TTL: Duration = Duration::from_secs(10 * 60);
-const TIGHT_MARGIN_BYTES: u64 = 1 << 30;
+/// How long the uploads of previews are kept if no release uses them.
+const PREVIEW_TTL: Duration = Duration::from_secs(60 * 60);
+/// How much a preview may upload between two measurements of all previews' uploads.
+const PREVIEW_STEP_BYTES: u64 = 16 << 20;
+/// The least that a preview's upload counts as, which bounds the number of files.
+const PREVIEW_FILE_BYTES_MIN: u64 = 256 << 10;
 
 /// Keeps a partial upload open between requests, so that it does not have to be rehashed.
 type Slot = Arc<tokio::sync::Mutex<Option<Incoming>>>;
@@ -58,6 +61,27 @@ impl StagingArea {
         let Source::Previews(_) = source else { return Ok(()) };
         require_preview_space(&self.dir, 0)
             .map_err(|error| ApiError::new(StatusCode::FORBIDDEN, "insufficient-capacity", error))
+    }
+
+    /// Lists the partial uploads, ownership markers and blobs of previews.
+    fn preview_files(&self) -> Result<SortedSet<PathBuf>, DiskError> {
+        let mut files = SortedSet::new();
+        for path in list(&self.dir)? {
+            if let Some((name, owner)) = file_name(&path).split_once('.')
+                && owner.starts_with(PREVIEW_OWNER_PREFIX)
+            {
+                files.extend(name.parse().map(|digest| archive_path(&self.dir, digest)));
+                files.insert(path);
+            }
+        }
+        Ok(files)
+    }
+
+    /// Returns whether previews have used up their space for uploads. This call blocks.
+    fn is_full_for_previews(&self) -> Result<bool, DiskError> {
+        let files = self.preview_files()?.into_iter().flat_map(fs::metadata);
+        let used: u64 = files.map(|file| file.len().max(PREVIEW_FILE_BYTES_MIN)).sum();
+        Ok(used >= preview_reserve_bytes(&self.dir).map_err(DiskError::at("read", &self.dir))?)
     }
 
     fn parts(&self) -> MutexGuard<'_, SortedMap<PathBuf, Slot>> {
@@ -120,11 +144,12 @@ impl StagingArea {
 
     /// Removes expired blobs and abandoned uploads. This call blocks.
     pub(super) fn sweep(&self, view: &View) -> Result<(), DiskError> {
-        // Otherwise a pull request could occupy the disk for a day with blobs that nothing uses.
-        let is_tight = require_preview_space(&self.dir, TIGHT_MARGIN_BYTES).is_err();
-        let age_max =
-            if is_tight { TIGHT_TTL } else { Duration::from_millis(UNUSED_LAYER_TTL.as_millis()) };
+        let previews = self.preview_files()?;
+        let has_space = require_preview_space(&self.dir, 0).is_ok();
+        let preview_ttl = if has_space { PREVIEW_TTL } else { Duration::ZERO };
+        let ttl = Duration::from_millis(UNUSED_LAYER_TTL.as_millis());
         let is_expired = |path: &PathBuf| {
+            let age_max = if previews.contains(path) { preview_ttl } else { ttl };
             let changed = fs::metadata(path).and_then(|metadata| metadata.modified());
             changed.is_ok_and(|at| at.elapsed().is_ok_and(|age| age > age_max))
         };
@@ -212,8 +237,26 @@ impl PartialBlob {
         Ok(task.await.map_err(ApiError::internal)?.map_err(upload_error)?)
     }
 
+    async fn check_space(&self, bytes: u64) -> Result<(), ApiError> {
+        let Source::Previews(_) = self.source else { return Ok(()) };
+        self.staged.check_space(&self.source)?;
+        let length = self.length_bytes();
+        if length + bytes <= length.next_multiple_of(PREVIEW_STEP_BYTES) {
+            return Ok(());
+        }
+
+        let staged = Arc::clone(&self.staged);
+        let is_full = spawn_blocking(move || staged.is_full_for_previews()).await;
+        if is_full.map_err(ApiError::internal)?.map_err(upload_error)? {
+            let text = "previews have used up this node's space for uploaded images\n\
+                        uploads that no release uses expire after an hour";
+            return Err(ApiError::new(StatusCode::FORBIDDEN, "insufficient-capacity", text));
+        }
+        Ok(())
+    }
+
     pub async fn write(self, bytes: Bytes) -> Result<PartialBlob, ApiError> {
-        if let Err(error) = self.staged.check_space(&self.source) {
+        if let Err(error) = self.check_space(bytes.len() as u64).await {
             return self.discard().await.and(Err(error));
         }
         self.run_blocking(move |mut incoming, _| incoming.write(&bytes).map(|()| Some(incoming)))
