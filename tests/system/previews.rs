@@ -208,6 +208,39 @@ fn unused_uploads_of_previews_are_bounded_and_yield_to_production() {
 }
 
 #[test]
+fn the_project_files_of_a_preview_are_not_unpacked_into_the_reserve() {
+    if !images::available() || !have_root() {
+        return;
+    }
+    let registry = images::registry();
+    let cluster = start_on_small_disk();
+    let admin = TestUser::admin(&cluster[0]);
+    fs::create_dir(cluster.dir().join("files")).unwrap();
+    fs::write(cluster.dir().join("files/big"), vec![1; 100 << 20]).unwrap();
+    // The reserve is about 240 MiB, so the files can be uploaded but not unpacked.
+    let ballast = format!("{}M", free_mib(&cluster) - 380);
+    run(Command::new("fallocate").args(["-l", &ballast, "ballast"]).current_dir(cluster[0].dir()))
+        .ok();
+
+    let keys = "command: sleep 9999, volumes: ['./files:/files:ro']";
+    up(&admin, &cluster, "--preview pr-1 --no-wait", &registry.image("busybox"), keys).ok();
+    let least_free_mib = std::thread::scope(|scope| {
+        let waiter = scope.spawn(|| {
+            eventually("the preview has reached the reserve", || {
+                let status = admin.conduct("status");
+                holds(status.stdout.contains("Preview shop~pr-1"), status)
+            });
+        });
+        let samples = std::iter::repeat_with(|| {
+            std::thread::sleep(Duration::from_millis(5));
+            free_mib(&cluster)
+        });
+        samples.take_while(|_| !waiter.is_finished()).min()
+    });
+    assert!(least_free_mib > Some(240), "{least_free_mib:?}");
+}
+
+#[test]
 fn previews_leave_a_quarter_of_the_disk_to_production() {
     if !images::available() || !have_root() {
         return;

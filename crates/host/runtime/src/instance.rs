@@ -77,6 +77,8 @@ pub(crate) struct Shared {
     /// semaphore limits how many are prepared at once.
     pub(crate) setup_semaphores: Mutex<SortedMap<BundleId, Weak<Semaphore>>>,
     pub(crate) measurements: Semaphore,
+    /// Held while a preview is unpacked, so that no two count on the same free space.
+    pub(crate) preview_turn: tokio::sync::Mutex<()>,
     pub(crate) usage: UsageReader,
     pub(crate) layers: Arc<UnpackedLayers>,
     pub(crate) volumes: Volumes,
@@ -329,6 +331,8 @@ impl InstanceTask {
             origin.project_created_at = lookup.await.map_err(RuntimeError::Descriptor)?;
         }
 
+        let turn = is_preview(&origin.project).then(|| self.shared.preview_turn.lock());
+        let _turn = OptionFuture::from(turn).await;
         let result = spawn_blocking(move || {
             let stage = Stage::Prepared;
             let record = Record { instance, bundle, boot: boot_id(), stage, replica: None, origin };

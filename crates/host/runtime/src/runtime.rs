@@ -97,6 +97,7 @@ impl Runtime {
                 .map_err(RuntimeError::file("create the lease file for", &config.runs))?,
             setup_semaphores: Mutex::default(),
             measurements: Semaphore::new(MEASUREMENTS_MAX),
+            preview_turn: tokio::sync::Mutex::default(),
             usage: UsageReader::default(),
             layers: Arc::new(UnpackedLayers::new(Arc::clone(&config))),
             config,

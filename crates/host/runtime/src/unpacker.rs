@@ -77,8 +77,11 @@ pub enum UnpackError {
     Helper(String),
 }
 
+/// The least that an archive's entry counts as, because it also takes an inode.
+const ENTRY_BYTES_MIN: u64 = 8 << 10;
+
 /// The zip files of a bundle.
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, Serialize, Deserialize)]
 pub struct BundleArchives {
     pub bundle: PathBuf,
     pub configuration: Option<PathBuf>,
@@ -402,7 +405,7 @@ fn open_bundle(
         }
     }
     let both = || configuration.iter().chain([&bundle]);
-    let sizes = both().flat_map(Archive::entries).map(|entry| entry.bytes);
+    let sizes = both().flat_map(Archive::entries).map(|entry| entry.bytes.max(ENTRY_BYTES_MIN));
     Ok(BundleContents {
         has_script: both().any(|archive| archive.find(archive::SCRIPT_NAME).is_some()),
         unpacked_bytes: sizes.fold(0, u64::saturating_add),

@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
 use conduct_io::tasks::lock;
+use nix::unistd::syncfs;
 
 use crate::block::open_loop_device;
 use crate::command::run;
@@ -46,6 +47,11 @@ pub fn mount_previews(state: &Path) -> io::Result<()> {
     fs::remove_file(path)?;
     // With `discard`, deleted files return their space to the node.
     mount(device.path(), &dir, "discard,nobarrier,noinit_itable")
+}
+
+pub fn sync_previews(state: &Path) -> io::Result<()> {
+    let dir = previews_dir(state);
+    if is_mount_point(&dir)? { Ok(syncfs(File::open(dir)?)?) } else { Ok(()) }
 }
 
 /// Deletes the container files of all previews. No instance may be running.

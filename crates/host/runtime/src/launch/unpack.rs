@@ -11,6 +11,7 @@ use conduct_model::previews::is_preview;
 use conduct_model::runtime::StartInstance;
 use conduct_model::{BundleId, Digest, Replica, ServiceSpec, SortedMap};
 use conduct_volumes::disk::{change_owner, require_preview_space};
+use conduct_volumes::sync_previews;
 
 use crate::config::RuntimeConfig;
 use crate::container::{LayerPins, UnpackedLayers, prepare_containers, unpack_images};
@@ -100,7 +101,11 @@ fn unpack(
     };
 
     if is_preview(admitted.system.name.as_str()) {
-        let space = require_preview_space(dir.path(), 0);
+        let contents = Unpacker::new(config).read_bundle(archives.clone());
+        let bytes = contents.map_err(|error| RuntimeError::Unpack(error.into()))?.unpacked_bytes;
+        // The node's disk does not count files of previews that are only in the page cache.
+        let space =
+            sync_previews(&config.state).and_then(|()| require_preview_space(dir.path(), bytes));
         space.map_err(|error| RuntimeError::DiskSpace(error.to_string()))?;
     }
 
