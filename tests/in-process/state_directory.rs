@@ -44,7 +44,8 @@ fn the_only_node_can_be_recovered_from_truncated_records() {
     assert_eq!(eventually("the node responds", || node.json("/v2/voters"))["epoch"], 0);
     conduct(node, "cluster recover --yes").failed(5, "may still be joining");
     conduct(node, "cluster recover --yes --force-new-cluster").ok();
-    conduct(node, "restore --undo 0s --yes").ok();
+    // A relative date would use the real clock, which earlier tests may have left hours behind.
+    conduct(node, "restore --undo 2999-01-01 --yes").ok();
 
     cluster.wait_running(0, &id, 1);
     assert_eq!(node.request("POST", "/v2/secrets/shop/key", &[], b"value").unwrap().status, 200);

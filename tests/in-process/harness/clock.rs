@@ -138,8 +138,9 @@ fn wait_until_idle() {
     }
 }
 
+/// Ignores zombies. Under `cargo test`, one that a test left would slow down all later tests.
 fn has_children() -> bool {
-    waitid(Id::All, WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT).is_ok()
+    waitid(Id::All, WaitPidFlag::WSTOPPED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT).is_ok()
 }
 
 /// Whether all threads of a process and of its descendants are asleep, except for the calling thread.

@@ -16,6 +16,7 @@ use std::sync::{Mutex, MutexGuard, Once, PoisonError};
 
 use conduct_model::Digest;
 use conduct_tests::backend::{self, Backend};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use serde_json::json;
 
 /// A test cluster ([`conduct_tests::Cluster`]) whose daemons run inside the test process.
@@ -107,6 +108,9 @@ fn enter() {
     INSTALL.call_once(|| {
         // Commands must not prompt on the developer's terminal.
         nix::unistd::dup2_stdin(File::open("/dev/null").unwrap()).unwrap();
+        // Killed daemons leak descriptors, which add up under `cargo test`.
+        let (_, files_max) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
+        setrlimit(Resource::RLIMIT_NOFILE, files_max, files_max).unwrap();
         clock::start();
         backend::install(Backend {
             create_daemon: || Box::<daemon::Daemon>::default(),

@@ -172,13 +172,13 @@ impl Volumes {
         }
 
         volumes.report(VolumeEvent::Found { copies }).await;
-        supervise("volume-usage", Arc::downgrade(&volumes.0), watch_usage);
+        let usage = supervise("volume-usage", Arc::downgrade(&volumes.0), watch_usage);
 
         let root = volumes.0.config.volumes.clone();
-        let store = Arc::downgrade(&volumes.0);
+        // The task ends with the store or with the async runtime, and the thread follows it.
         std::thread::Builder::new()
             .name("volume-growth".to_owned())
-            .spawn(move || growth::watch(&root, || store.strong_count() > 0))?;
+            .spawn(move || growth::watch(&root, || !usage.is_finished()))?;
         Ok(volumes)
     }
 
