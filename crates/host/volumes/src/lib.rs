@@ -35,7 +35,7 @@ pub use error::VolumeError;
 pub use fencing::ReplicatedDevice;
 pub use growth::GrowthMonitor;
 pub use handle::Handle;
-pub use previews::{mount_previews, previews_dir, remove_previews, sync_previews};
+pub use previews::{mount_previews, previews_bytes, previews_dir, remove_previews, sync_previews};
 pub use project_files::{ProjectFiles, last_sync};
 pub use replication::{Evictor, unmount_all};
 pub use snapshot::VolumeSnapshot;

@@ -30,7 +30,7 @@ use conduct_storage::snapshots::store::Snapshots;
 use conduct_storage::transfers::Transfers;
 use conduct_storage::volumes::bind_mounts;
 use conduct_storage::volumes::routes::ReceiveVolume;
-use conduct_volumes::{check_copy_on_write_support, check_replication_support};
+use conduct_volumes::{check_copy_on_write_support, check_replication_support, previews_bytes};
 use tokio::sync::{mpsc, watch};
 
 const KINDS: [(FileSystemType, ComponentKind); 4] = [
@@ -382,8 +382,16 @@ pub(crate) fn capacity(configured: Capacity, state_dir: &Path) -> Resources {
     Resources {
         cpu_millis: configured.cpu_millis.unwrap_or_else(|| cpus() * 1000),
         memory_bytes: memory_capacity(configured).unwrap_or(0),
-        disk_bytes: configured.disk_bytes.unwrap_or_else(|| free_bytes(state_dir).unwrap_or(0)),
+        disk_bytes: configured.disk_bytes.unwrap_or_else(|| disk_capacity(state_dir)),
     }
+}
+
+/// Includes the space that previews hold, so that they cannot decide how much production may place.
+fn disk_capacity(state_dir: &Path) -> u64 {
+    let previews = previews_bytes(state_dir).inspect_err(
+        |error| tracing::warn!(%error, "could not measure the disk usage of previews"),
+    );
+    free_bytes(state_dir).unwrap_or(0) + previews.unwrap_or(0)
 }
 
 fn memory_capacity(configured: Capacity) -> Option<u64> {
