@@ -7,7 +7,7 @@ use std::time::Duration;
 use conduct_model::Digest;
 use conduct_tests::client::{TestUser, WITH_AUTH};
 use conduct_tests::tools::{have, have_root};
-use conduct_tests::{Cluster, eventually, holds, http, images, run, within};
+use conduct_tests::{Cluster, eventually, holds, http, images, run, wait_exited, within};
 
 /// Appends the name of each deployment to a page on the volume.
 const SHOP: &str = r#"
@@ -284,6 +284,101 @@ fn previews_leave_a_quarter_of_the_disk_to_production() {
         });
     }
     admin.conduct("volume create shop/data --size 450MiB").ok();
+}
+
+/// Starts a preview that ignores its stop signal, and returns the PID of its process.
+fn start_stubborn_preview(cluster: &Cluster, image: &str) -> u64 {
+    let file = cluster.dir().join("compose.yaml");
+    let keys = "command: sleep 9999, stop_signal: SIGWINCH, stop_grace_period: 10m";
+    fs::write(&file, format!("services: {{web: {{image: '{image}', {keys}}}}}")).unwrap();
+    let command = format!("up -p shop -f {} --preview pr-1", file.display());
+    TestUser::admin(&cluster[0]).conduct(&command).ok();
+    let is_sleep = |pid: &u32| {
+        fs::read_to_string(format!("/proc/{pid}/comm")).is_ok_and(|name| name == "sleep\n")
+    };
+    cluster[0].processes().into_iter().find(is_sleep).unwrap().into()
+}
+
+#[test]
+fn a_preview_is_killed_at_the_reserve_while_it_stops_and_while_the_daemon_is_down() {
+    if !images::available() || !have_root() {
+        return;
+    }
+    let registry = images::registry();
+    for is_daemon_down in [false, true] {
+        let mut cluster = start_on_small_disk();
+        let pid = start_stubborn_preview(&cluster, &registry.image("busybox"));
+        if is_daemon_down {
+            cluster[0].kill();
+        } else {
+            let admin = TestUser::admin(&cluster[0]);
+            admin.conduct("-p shop~pr-1 stop web --no-wait").ok();
+            eventually("the instance is stopping", || {
+                let instances = admin.conduct("-p shop~pr-1 ps");
+                holds(instances.stdout.contains("stopping"), instances)
+            });
+        }
+
+        let ballast = format!("{}M", free_mib(&cluster) - 100);
+        let mut fill = Command::new("fallocate");
+        run(fill.args(["-l", &ballast, "ballast"]).current_dir(cluster[0].dir())).ok();
+        wait_exited(pid);
+        let mut logs = Command::new("grep");
+        logs.args(["-rqs", "-D", "skip", "--exclude=ballast", "reserved for production", "."]);
+        run(logs.current_dir(cluster[0].dir())).ok();
+    }
+}
+
+#[test]
+fn a_preview_does_not_get_the_grace_period_that_it_asks_for() {
+    if !images::available() {
+        return;
+    }
+    let registry = images::registry();
+    let cluster = Cluster::with(1, WITH_AUTH);
+    let pid = start_stubborn_preview(&cluster, &registry.image("busybox"));
+    TestUser::admin(&cluster[0]).conduct("-p shop~pr-1 stop web --no-wait").ok();
+    wait_exited(pid);
+}
+
+#[test]
+fn the_volumes_of_previews_do_not_lower_the_capacity_of_a_restarted_node() {
+    if !images::available() || !have_root() {
+        return;
+    }
+    let registry = images::registry();
+    let image = registry.image("busybox");
+    let mut cluster = start_on_small_disk();
+    let admin = TestUser::admin(&cluster[0]);
+    up(&admin, &cluster, "--preview pr-1", &image, "command: sleep 9999").ok();
+    admin.conduct("volume create shop~pr-1/data --size 450MiB").ok();
+    admin.conduct("-p shop~pr-1 stop web").ok();
+
+    cluster[0].kill();
+    cluster.start_node(0);
+    cluster.settle();
+    let keys = "command: sleep 9999, deploy: {replicas: 3}";
+    up(&TestUser::admin(&cluster[0]), &cluster, "--yes", &image, keys).ok();
+}
+
+#[test]
+fn previews_leave_half_of_the_host_ports_to_production() {
+    if !images::available() {
+        return;
+    }
+    let registry = images::registry();
+    let cluster = Cluster::with(1, &[WITH_AUTH[0], "conduct.endpoints.last-port=10001"]);
+    let admin = TestUser::admin(&cluster[0]);
+    let image = registry.image("busybox");
+    let keys = "command: sleep 9999, healthcheck: {disable: true}, \
+        x-conduct: {component: {endpoints: {web: {bind-protocol: http, bind-port: 0}}}}";
+    up(&admin, &cluster, "--preview pr-1", &image, keys).ok();
+    up(&admin, &cluster, "--preview pr-2 --no-wait", &image, keys).ok();
+    eventually("the second preview has reached the limit", || {
+        let status = admin.conduct("status");
+        holds(status.stdout.contains("host ports are reserved for production"), status)
+    });
+    up(&admin, &cluster, "--yes", &image, keys).ok();
 }
 
 #[test]

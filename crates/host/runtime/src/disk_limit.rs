@@ -17,9 +17,6 @@ use crate::run_directory::{RunDir, read_json, write_json};
 /// Interval between disk usage checks of a running instance.
 pub(crate) const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(10);
 
-/// Interval at which a preview's instance is checked against the disk space reserved for production.
-pub(crate) const RESERVE_CHECK_INTERVAL: Duration = Duration::from_millis(100);
-
 /// Maximum number of files that are excluded from an instance's disk usage because they came with
 /// the bundle or image. Any further files count as if the instance had written them. Equals the
 /// maximum number of files in an archive.

@@ -21,6 +21,8 @@ pub enum RuntimeError {
     HostAccess(String),
     #[error("could not {action} {path}")]
     File { action: &'static str, path: PathBuf, source: io::Error },
+    #[error("the node's remaining host ports are {}", conduct_model::previews::RESERVED)]
+    PortsReserved,
     #[error("no port from {first} to {last} is free on {ip}")]
     NoPort { first: u16, last: u16, ip: std::net::IpAddr },
     #[error(

@@ -18,7 +18,7 @@ use conduct_model::runtime::{
 };
 use conduct_model::{BundleId, InstanceId, Replica, SortedMap, SortedSet, Time, WallTime};
 use conduct_network::Network;
-use conduct_volumes::disk::{remove_tree, require_preview_space};
+use conduct_volumes::disk::remove_tree;
 use conduct_volumes::{VolumeError, Volumes};
 use futures_util::future::OptionFuture;
 use tokio::process::Child;
@@ -30,7 +30,7 @@ use crate::cgroup::NodeCgroups;
 use crate::cleanup::{kill_all, kill_instance, remove_leftovers};
 use crate::config::RuntimeConfig;
 use crate::container::UnpackedLayers;
-use crate::disk_limit::{DISK_CHECK_INTERVAL, DiskLimit, RESERVE_CHECK_INTERVAL};
+use crate::disk_limit::{DISK_CHECK_INTERVAL, DiskLimit};
 use crate::error::RuntimeError;
 use crate::launch::ports::{PortPool, release_ports};
 use crate::launch::prepared::Prepared;
@@ -668,34 +668,11 @@ async fn forward_to_shim(
 }
 
 /// Periodically measures an instance's disk usage, and returns an error message once it exceeds the
-/// `disk-space` limit, or a preview reaches production's reserve.
+/// `disk-space` limit.
 ///
 /// This runs in the daemon, not in the instance's shim. A scan can take seconds, and would keep the
 /// single-threaded shim from stopping the instance in time if its lease expired.
 async fn watch_disk(shared: Arc<Shared>, dir: RunDir) -> String {
-    tokio::select! {
-        reason = watch_usage(shared, dir.clone()) => reason,
-        reason = watch_reserve(&dir), if is_of_preview(&dir) => reason,
-    }
-}
-
-fn is_of_preview(dir: &RunDir) -> bool {
-    Record::read(dir)
-        .is_ok_and(|record| record.is_some_and(|record| is_preview(&record.origin.project)))
-}
-
-/// Returns an error message once free disk space falls below production's reserve.
-async fn watch_reserve(dir: &RunDir) -> String {
-    loop {
-        next_tick(RESERVE_CHECK_INTERVAL).await;
-        let disks = [dir.path(), &dir.container_files()];
-        if let Err(error) = disks.iter().try_for_each(|disk| require_preview_space(disk, 0)) {
-            return error.to_string();
-        }
-    }
-}
-
-async fn watch_usage(shared: Arc<Shared>, dir: RunDir) -> String {
     let mut last: Option<CpuSample> = None;
     loop {
         next_tick(DISK_CHECK_INTERVAL).await;
@@ -727,6 +704,11 @@ async fn watch_usage(shared: Arc<Shared>, dir: RunDir) -> String {
             Err(error) => tracing::warn!(%error, "could not check disk-space"),
         }
     }
+}
+
+fn is_of_preview(dir: &RunDir) -> bool {
+    Record::read(dir)
+        .is_ok_and(|record| record.is_some_and(|record| is_preview(&record.origin.project)))
 }
 
 fn share_stamps(shared: &Shared, shim: &Channel) {

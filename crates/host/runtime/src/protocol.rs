@@ -70,6 +70,9 @@ pub(crate) struct ShimSpec {
     /// Whether the components start only after [`ToShim::Attach`].
     #[serde(default)]
     pub(crate) waits_for_client: bool,
+    /// Whether the instance is killed once the disk reaches production's reserve.
+    #[serde(default)]
+    pub(crate) is_preview: bool,
 }
 
 /// How much of an instance's setup is done in advance while it waits for its turn to start. No

@@ -284,7 +284,8 @@ pub fn require_preview_space(dir: &Path, bytes: u64) -> io::Result<()> {
     if free.saturating_sub(bytes) < preview_reserve_bytes(dir)?
         || disk.files_free() < INODES_MAX.min(disk.files() / 4)
     {
-        return Err(io::Error::other(previews::DISK_RESERVED));
+        let reason = format!("the node's remaining disk space is {}", previews::RESERVED);
+        return Err(io::Error::other(reason));
     }
     Ok(())
 }

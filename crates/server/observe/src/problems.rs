@@ -197,7 +197,7 @@ fn find_reached_limit(view: &View, preview: &str) -> Option<String> {
     let killed = view.bundles.values().filter(is_own).find_map(|bundle| {
         let failure = bundle.last_failure.as_ref()?;
         (matches!(failure.cause, Cause::OutOfMemory | Cause::OutOfDisk)
-            || failure.to_string().contains(previews::DISK_RESERVED))
+            || failure.to_string().contains(previews::RESERVED))
         .then(|| format!("{} reached a limit: {failure}", bundle.display_name()))
     });
     let least = Resources { cpu_millis: 0, memory_bytes: 1, disk_bytes: 1 };

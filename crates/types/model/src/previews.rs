@@ -4,9 +4,8 @@
 pub const SEPARATOR: char = '~';
 pub const NAME_BYTES_MAX: usize = 32;
 
-/// Why a preview gets no more disk space.
-pub const DISK_RESERVED: &str =
-    "the node's remaining disk space is reserved for production; remove unused previews";
+/// Why a preview gets no more of a node's disk space or ports.
+pub const RESERVED: &str = "reserved for production; remove unused previews";
 
 /// The limits of an instance in a preview, unless its Compose file sets others.
 pub const INSTANCE_DEFAULT: crate::Resources =

@@ -22,6 +22,7 @@ use std::time::Duration;
 use conduct_helper::channel::Channel;
 use conduct_helper::isolation::{Access, IsolationSpec, USER_NAME};
 use conduct_helper::process;
+use conduct_model::previews::is_preview;
 use conduct_model::runtime::{Ports, StartInstance};
 use conduct_model::{
     Annotation, BindProtocol, Component, ComponentName, FileSystemType, InstanceId,
@@ -366,6 +367,7 @@ impl Launcher<'_> {
             grace_millis: descriptor.stop_grace.unwrap_or(GRACE_DEFAULT).as_millis(),
             hold: self.hold,
             waits_for_client: descriptor.one_off == Some(OneOff::Attached),
+            is_preview: is_preview(descriptor.system.name.as_str()),
         })
     }
 
@@ -548,6 +550,7 @@ impl Launcher<'_> {
         });
 
         let scraped = scraped_endpoint(prepared);
+        let is_preview = is_preview(prepared.descriptor.system.name.as_str());
         for (kind, name, endpoint) in endpoints {
             let bind = endpoint.bind_port;
             // Host ports are only needed by the service locator, Prometheus and host-network proxies.
@@ -558,9 +561,9 @@ impl Launcher<'_> {
                 || name.as_str() == scraped;
             let host = match (kind, bind) {
                 _ if has_own_network && !needs_host_port => Ok(0),
-                _ if has_own_network => self.pool.allocate(),
+                _ if has_own_network => self.pool.allocate(is_preview),
                 // A Docker container has its own network, so it can bind any port.
-                (_, 0) | (FileSystemType::Docker, _) => self.pool.allocate(),
+                (_, 0) | (FileSystemType::Docker, _) => self.pool.allocate(is_preview),
                 (_, port) if self.config.daemon_ports.contains(&port) => {
                     Err(RuntimeError::DaemonPort { port, endpoint: name.to_string() })
                 }

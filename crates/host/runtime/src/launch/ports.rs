@@ -36,8 +36,12 @@ impl PortPool {
     }
 
     /// Allocates the next free host port, wrapping around at the end of the configured port range.
-    pub(crate) fn allocate(&self) -> Result<u16, RuntimeError> {
+    /// Previews leave half of the range free for production.
+    pub(crate) fn allocate(&self, is_preview: bool) -> Result<u16, RuntimeError> {
         let mut state = self.state.lock().unwrap_or_else(PoisonError::into_inner);
+        if is_preview && state.used.len() >= self.range.len() / 2 {
+            return Err(RuntimeError::PortsReserved);
+        }
         for _ in self.range.clone() {
             let port = state.next;
             state.next = if port == *self.range.end() { *self.range.start() } else { port + 1 };
@@ -124,16 +128,17 @@ mod tests {
     #[test]
     fn ports_are_allocated_round_robin_and_only_once() {
         let pool = PortPool::new(LOOPBACK, 20000..=20002);
-        let first = pool.allocate().unwrap();
+        let first = pool.allocate(false).unwrap();
         pool.release(first);
-        let second = pool.allocate().unwrap();
-        let third = pool.allocate().unwrap();
+        let second = pool.allocate(false).unwrap();
+        let third = pool.allocate(false).unwrap();
         assert_eq!((first, second, third), (20000, 20001, 20002));
 
-        let again =
-            eventually("a port is free", || pool.allocate().map_err(|error| error.to_string()));
+        let again = eventually("a port is free", || {
+            pool.allocate(false).map_err(|error| error.to_string())
+        });
         assert_eq!(again, 20000);
-        let error = pool.allocate().unwrap_err().to_string();
+        let error = pool.allocate(false).unwrap_err().to_string();
         assert_eq!(error, "no port from 20000 to 20002 is free on 127.88.0.1");
     }
 
@@ -141,7 +146,7 @@ mod tests {
     fn ports_in_use_by_other_processes_are_skipped_or_rejected() {
         let other_listener = TcpListener::bind((LOOPBACK, 20010)).unwrap();
         let pool = PortPool::new(LOOPBACK, 20010..=20011);
-        assert_eq!(pool.allocate().unwrap(), 20011);
+        assert_eq!(pool.allocate(false).unwrap(), 20011);
         let error = pool.reserve(20010, BindProtocol::Tcp, "web").unwrap_err().to_string();
         assert!(
             error.starts_with("port 20010 for endpoint web is in use by another process"),

@@ -16,6 +16,7 @@ use conduct_helper::socket::{self, SocketKind};
 use conduct_model::runtime::{ExitStatus, Health, StopStage};
 use conduct_model::{ReloadSignal, SortedSet};
 use conduct_network::enter_network_namespace;
+use conduct_volumes::disk::require_preview_space;
 use conduct_volumes::{CopyLock, GrowthMonitor, ReplicatedDevice, VolumeLock};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
@@ -46,6 +47,10 @@ pub use checks::read_checks;
 
 /// How often the shim checks whether the instance must wait for one of its volumes.
 const VOLUME_CHECK_INTERVAL_MILLIS: u64 = 250;
+/// How often a preview's shim checks the disk space that is reserved for production.
+const RESERVE_CHECK_INTERVAL_MILLIS: u64 = 100;
+/// A longer grace period would let a preview hold up a drain, and outlive its removal.
+const PREVIEW_GRACE_MILLIS_MAX: u64 = 20_000;
 pub(crate) use children::limit_process;
 
 /// Number of times that the OOM kill counter is polled after an OOM notification from the kernel.
@@ -325,6 +330,7 @@ impl Shim {
             self.serve_client(now);
             self.continue_pause(now);
             self.check_volumes(now);
+            self.check_reserve(now);
             self.restart_sidecars(now);
             self.check_health(now);
 
@@ -427,6 +433,9 @@ impl Shim {
         }
         if !self.replicated_devices.is_empty() || !self.growth_monitors.is_empty() {
             deadline = deadline.min(self.next_volume_check);
+        }
+        if self.spec.is_preview {
+            deadline = deadline.min(boot_millis() + RESERVE_CHECK_INTERVAL_MILLIS);
         }
         if let Some(paused) = &self.paused {
             deadline = deadline.min(paused.next_check_at(boot_millis()));
@@ -574,12 +583,7 @@ impl Shim {
                 self.is_shutting_down = true;
                 self.stop(self.grace_millis, now);
             }
-            ToShim::OutOfDisk(reason) => {
-                self.output.log(&reason);
-                self.is_out_of_disk = true;
-                self.interruption = Some(reason);
-                self.stop(0, now);
-            }
+            ToShim::OutOfDisk(reason) => self.kill_for_disk(reason, now),
             ToShim::Reload(signal) => self.children.signal_main_components(match signal {
                 ReloadSignal::Hup => Signal::SIGHUP,
                 ReloadSignal::Usr1 => Signal::SIGUSR1,
@@ -590,6 +594,25 @@ impl Shim {
                 self.paused = Some(PausedProcesses::new(now, millis));
             }
         }
+    }
+
+    /// Kills a preview once the disk reaches production's reserve, even during its grace period or
+    /// while the daemon is down.
+    fn check_reserve(&mut self, now: u64) {
+        if !self.spec.is_preview || self.is_held() || self.is_out_of_disk {
+            return;
+        }
+        let disks = [self.dir.path(), &self.dir.container_files()];
+        if let Err(error) = disks.iter().try_for_each(|disk| require_preview_space(disk, 0)) {
+            self.kill_for_disk(error.to_string(), now);
+        }
+    }
+
+    fn kill_for_disk(&mut self, reason: String, now: u64) {
+        self.output.log(&reason);
+        self.is_out_of_disk = true;
+        self.interruption = Some(reason);
+        self.stop(0, now);
     }
 
     fn continue_pause(&mut self, now: u64) {
@@ -616,6 +639,7 @@ impl Shim {
     /// only shorten the grace period.
     fn stop(&mut self, grace: u64, now: u64) {
         self.end_pause();
+        let grace = if self.spec.is_preview { grace.min(PREVIEW_GRACE_MILLIS_MAX) } else { grace };
         let kill_at = now.saturating_add(if self.is_held() { 0 } else { grace });
         match &mut self.stopping {
             Some(stopping) => stopping.kill_at = stopping.kill_at.min(kill_at),
