@@ -8,10 +8,14 @@ use serde_json::json;
 
 use crate::containers::image_bundle;
 use crate::host::{Host, Setup};
-use crate::tools::{eventually, have_containers, is_alive};
+use crate::tools::{eventually, have, have_containers, is_alive};
 
 #[tokio::test]
 async fn a_check_waits_for_its_address_and_signals_the_start() {
+    if !have("python3", "python3") {
+        return;
+    }
+
     // Fake the node's status service.
     let service = TcpListener::bind("127.0.0.1:0").unwrap();
     let setup = Setup { status_port: service.local_addr().unwrap().port(), ..Setup::default() };
@@ -80,6 +84,10 @@ async fn an_image_health_check_runs_in_its_container_even_without_a_daemon() {
 
 #[tokio::test]
 async fn a_start_check_does_not_wait_for_its_interval_or_for_all_ports() {
+    if !have("python3", "python3") {
+        return;
+    }
+
     let mut host = Host::new().await;
     let bundle = host.bundle(
         "exec python3 -m http.server --bind $WEB_BIND_IP $1",

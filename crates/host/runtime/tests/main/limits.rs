@@ -5,7 +5,7 @@ use conduct_runtime::{LimitPolicy, MemoryLimit};
 
 use crate::containers::script_image_bundle;
 use crate::host::{Host, Setup};
-use crate::tools::{have_cgroups, have_containers, is_alive, parent_of};
+use crate::tools::{have, have_cgroups, have_containers, is_alive, parent_of};
 
 /// Shell command that consumes about 400 MB of memory, because `tail` buffers a line that has no
 /// newline.
@@ -20,7 +20,7 @@ fn status_field(pid: u32, name: &str) -> String {
 
 #[tokio::test]
 async fn an_out_of_memory_kill_is_reported_with_limit_and_peak() {
-    if !have_cgroups() {
+    if !have_cgroups() || !have("python3", "python3") {
         return;
     }
 
@@ -90,6 +90,10 @@ async fn an_out_of_memory_kill_in_a_container_is_reported() {
 
 #[tokio::test]
 async fn without_a_memory_limit_an_instance_may_use_more_than_it_requested() {
+    if !have("python3", "python3") {
+        return;
+    }
+
     let limits = LimitPolicy { memory: MemoryLimit::None, ..LimitPolicy::default() };
     let mut host = Host::with(Setup { limits, ..Setup::default() }).await;
     let script = "exec python3 -c 'x = bytearray(100_000_000); print(len(x))'";
@@ -100,7 +104,7 @@ async fn without_a_memory_limit_an_instance_may_use_more_than_it_requested() {
 
 #[tokio::test]
 async fn a_fork_bomb_stops_at_the_process_limit() {
-    if !have_cgroups() {
+    if !have_cgroups() || !have("python3", "python3") {
         return;
     }
 
