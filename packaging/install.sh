@@ -159,6 +159,26 @@ missing_package() {
     printf ' %s' "$package"
 }
 
+# Prints the packages with the DRBD module for Ubuntu's cloud kernels: one for the running kernel, and
+# the metapackage that follows kernel updates. Other distributions need none, or have none.
+missing_drbd_packages() {
+    case $(uname -v 2>/dev/null) in *Ubuntu*) ;; *) return 0 ;; esac
+    installed=$(dpkg-query -W -f '${db:Status-Status}:${Package} ' 'linux-image-[a-z]*' \
+        'linux-modules-extra-[a-z]*' 2>/dev/null) || true
+    for entry in $installed; do
+        case $entry in
+            installed:linux-image-unsigned-* | installed:linux-image-extra-* | installed:linux-image-generic*) continue ;;
+            installed:linux-image-virtual*) extra=linux-image-extra-${entry#installed:linux-image-} ;;
+            installed:linux-image-*) extra=linux-modules-extra-${entry#installed:linux-image-} ;;
+            *) continue ;;
+        esac
+        case " $installed" in *" installed:$extra "*) ;; *) printf ' %s' "$extra" ;; esac
+    done
+    if [ -n "$installed" ] && ! modinfo drbd >/dev/null 2>&1; then
+        printf ' %s' "linux-modules-extra-$(uname -r)"
+    fi
+}
+
 install_packages() {
     if command -v apt-get >/dev/null; then
         # On a new server, unattended upgrades often hold the lock.
@@ -200,6 +220,7 @@ install_dependencies() {
     optional=$(
         missing_package passt pasta
         missing_package "$tini" tini-static catatonit docker-init
+        missing_drbd_packages
     )
     [ -n "$required$optional" ] || return 0
 

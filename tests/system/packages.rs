@@ -294,6 +294,18 @@ fn install_script_installs_missing_dependencies_or_names_the_package() {
     let output = install_without("passt");
     assert_eq!(output.ok(), "nftables restic drbd-utils\n");
     assert!(output.stderr.contains("could not install the optional package passt"), "{output:?}");
+
+    directory.write_script("bin/uname", "[ $1 = -r ] && echo 6.8.0-9-x || echo '#9-Ubuntu SMP'");
+    for (installed, expected) in [
+        ("linux-image-aws", "linux-modules-extra-aws "),
+        ("linux-image-virtual-hwe-24.04", "linux-image-extra-virtual-hwe-24.04 "),
+        ("linux-image-gcp installed:linux-modules-extra-gcp", ""),
+    ] {
+        directory.write_script("bin/dpkg-query", &format!("printf 'installed:{installed} '"));
+        let expected = format!("passt {expected}linux-modules-extra-6.8.0-9-x\n");
+        let output = install_without("nothing");
+        assert!(output.ok().ends_with(&expected), "{output:?}");
+    }
 }
 
 #[test]
