@@ -119,7 +119,11 @@ fn recover(world: &mut World) {
         nodes.sort_unstable();
     }
 
-    world.end_all_faults(&nodes, heal_all);
+    heal(world, &nodes, heal_all);
+}
+
+fn heal(world: &mut World, nodes: &[usize], heal_all: bool) {
+    world.end_all_faults(nodes, heal_all);
     let healed_at = world.now;
     for repeat_after in [FIRST_RESEND_DELAY, SECOND_RESEND_DELAY] {
         if world.run_until(healed_at + repeat_after) {
@@ -130,11 +134,21 @@ fn recover(world: &mut World) {
     world.run_until(healed_at + RECOVERY_DURATION + world.profile_delay());
 }
 
-/// Demands a failover if all machines have been repaired, whatever the cluster has been through.
+/// Demands a failover, whatever the cluster has been through. Repairs the remaining machines first.
 fn lose_primary(world: &mut World) {
     let nodes = world.remaining_nodes();
-    let is_healed = world.recovery.as_ref().is_some_and(|recovery| recovery.healed == nodes);
-    if !is_healed || !world.violations.is_empty() {
+    let Some(healed) = world.recovery.as_ref().map(|recovery| recovery.healed.clone()) else {
+        return;
+    };
+    if world.primaries().is_empty() || !world.violations.is_empty() {
+        return;
+    }
+
+    world.coverage.count("seed with a primary");
+    if healed != nodes {
+        heal(world, &nodes, true);
+    }
+    if !world.violations.is_empty() {
         return;
     }
 

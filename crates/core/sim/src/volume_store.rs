@@ -62,7 +62,9 @@ pub enum Data {
 pub struct VolumeHistory {
     pub latest: SortedMap<VolumeId, Data>,
     /// Volumes that lost a copy in a disk replacement.
-    pub lost: SortedSet<VolumeId>,
+    pub damaged: SortedSet<VolumeId>,
+    /// The latest write of each volume at the time that its last copy was lost in that way.
+    pub(crate) lost: SortedMap<VolumeId, Data>,
     /// Contents of the volume copies that were lost in disk replacements.
     pub(crate) wiped: Vec<Data>,
     /// Volume copies that nodes have deleted, with their contents, in deletion order.

@@ -171,10 +171,34 @@ impl World {
     }
 
     pub(crate) fn lose_volumes(&mut self, node: usize) {
-        self.machines[node].volumes.replicas.clear();
-        let dirs = std::mem::take(&mut self.machines[node].volumes.dirs);
-        self.volumes.wiped.extend(dirs.values().map(|stored| stored.data));
-        self.volumes.lost.extend(dirs.into_keys().map(|copy| copy.volume));
+        let replicas = std::mem::take(&mut self.machines[node].volumes.replicas);
+        for (copy, dir) in std::mem::take(&mut self.machines[node].volumes.dirs) {
+            let latest = self.volumes.latest.get(&copy.volume).copied().unwrap_or(Data::Empty);
+            // The source of a finished move may already have been ordered to delete its copy.
+            let is_superseded = |other: &VolumeCopy| {
+                dir.is_complete && !replicas.contains_key(&copy) && other.epoch < copy.epoch
+            };
+            if self.copies_with(&copy.volume, latest).all(is_superseded) {
+                self.volumes.lost.insert(copy.volume.clone(), latest);
+            }
+            self.volumes.wiped.push(dir.data);
+            self.volumes.damaged.insert(copy.volume);
+        }
+    }
+
+    /// Returns the complete copies of a volume whose last acknowledged write is `data`.
+    pub(crate) fn copies_with(
+        &self,
+        volume: &VolumeId,
+        data: Data,
+    ) -> impl Iterator<Item = &VolumeCopy> {
+        let dirs = self.machines.iter().flat_map(|machine| &machine.volumes.dirs);
+        let found = dirs.filter(move |(copy, stored)| {
+            copy.volume == *volume
+                && stored.is_complete
+                && self.volumes.acknowledged_part(stored.data) == data
+        });
+        found.map(|(copy, _)| copy)
     }
 
     /// Whether the machine is sending or receiving a volume.

@@ -89,7 +89,7 @@ fn check_replica_in_sync(world: &World, recovery: &Recovery) -> Option<String> {
         let primary = index_of(volume.current()?.node);
         // Both copies may have been lost in turn, or no node may be available for a new replica.
         let is_exempt =
-            volume.primary().is_none() && world.volumes.lost.contains(id)
+            volume.primary().is_none() && world.volumes.damaged.contains(id)
                 || world.machines[primary].has_left
                 || !recovery.healed.iter().filter(is_schedulable).any(|node| {
                     *node != primary && world.is_agent(*node) == world.is_agent(primary)
@@ -105,7 +105,7 @@ fn is_grouped_with_missing(world: &World, node: usize, volume: &VolumeId) -> boo
     let Some(view) = world.view(node) else { return false };
     view.volumes.iter().any(|(id, other)| {
         let mut users = view.bundles.values().filter_map(|bundle| bundle.descriptor.as_ref());
-        world.volumes.lost.contains(id)
+        world.volumes.damaged.contains(id)
             && other.replica().is_some()
             && other
                 .current()

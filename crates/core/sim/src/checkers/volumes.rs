@@ -4,7 +4,9 @@
 //! - Instances never start on empty or stale data, unless an operator restored that data.
 //! - Only an operator can delete the last copy of any data.
 
+use conduct_model::runtime::Disk;
 use conduct_model::{SortedMap, VolumeAccess, VolumeCopy, VolumeId};
+use conduct_node::Location;
 
 use super::instances::{can_be_fenced, may_be_delayed};
 use super::rules::Rules;
@@ -107,16 +109,13 @@ struct NoWriteDeleted;
 
 impl Checker for NoWriteDeleted {
     fn on_tick(&mut self, world: &World) -> Option<String> {
-        let mut kept =
-            world.volumes.latest.iter().filter(|(volume, _)| !world.volumes.lost.contains(volume));
+        let history = &world.volumes;
+        let mut kept = history
+            .latest
+            .iter()
+            .filter(|(volume, latest)| history.lost.get(volume) != Some(latest));
         let (volume, latest) = kept.find(|(volume, latest)| {
-            world.count_check();
-            let mut dirs = world.machines.iter().flat_map(|machine| &machine.volumes.dirs);
-            !dirs.any(|(copy, stored)| {
-                copy.volume == **volume
-                    && stored.is_complete
-                    && world.volumes.acknowledged_part(stored.data) == **latest
-            })
+            world.counted(world.copies_with(volume, **latest).next().is_none())
         })?;
         Some(format!("no copy of {volume} has {latest:?}"))
     }
@@ -157,6 +156,21 @@ pub(super) fn is_fully_healed(world: &World, recovery: &Recovery) -> bool {
     recovery.healed == world.remaining_nodes()
 }
 
+/// Returns whether a disk replacement has left no copy that is known to have every write.
+fn needs_operator(world: &World, recovery: &Recovery, id: &VolumeId) -> bool {
+    let is_usable = |at: Location| {
+        let store = &world.machines[index_of(at.node)].volumes;
+        let copy = VolumeCopy { volume: id.clone(), epoch: at.epoch };
+        let disk = store.replicas.get(&copy).map(|replica| replica.drbd.device().disk);
+        store.dirs.contains_key(&copy) && disk.is_none_or(|disk| disk == Disk::Whole)
+    };
+    let has_usable_copy = || {
+        let volume = world.view(recovery.healed[0])?.volumes.remove(id)?;
+        Some(volume.current().into_iter().chain(volume.in_sync_replica()).any(is_usable))
+    };
+    world.volumes.damaged.contains(id) && has_usable_copy() != Some(true)
+}
+
 /// Time to delete the copy that a resync has made obsolete, including the interval between checks.
 const DELETION_TIMEOUT: SimTime = secs(2);
 
@@ -174,7 +188,7 @@ fn check_operations_complete(
     view.volumes.iter().find_map(|(id, volume)| {
         let decided = volume.decided.as_ref()?;
         let has_left = |node| world.machines[index_of(node)].has_left;
-        let is_lost = world.volumes.lost.contains(id);
+        let is_lost = needs_operator(world, recovery, id);
         // Until a replica is in sync, it is incomplete and the previous copy is kept.
         if volume.replica().is_some() && volume.in_sync_replica().is_none() {
             resyncing_at.insert(id.clone(), world.now);
@@ -206,7 +220,7 @@ fn check_volumes_in_use(world: &World, recovery: &Recovery) -> Option<String> {
         let is_drained = |node| world.history.may_be_drained(node, world.now, SimTime::ZERO);
         let is_exempt = volumes.is_empty()
             || !is_fully_healed(world, recovery)
-            || volumes.iter().any(|volume| world.volumes.lost.contains(volume))
+            || volumes.iter().any(|volume| needs_operator(world, recovery, volume))
             || world.target_scales(*id, SimTime::ZERO).contains(0)
             || may_be_delayed(world, *id, bundle)
             || world.all_nodes().into_iter().all(is_drained);
@@ -214,12 +228,14 @@ fn check_volumes_in_use(world: &World, recovery: &Recovery) -> Option<String> {
         let uses = |instance: &Instance| {
             instance.volumes.iter().any(|copy| volumes.contains(&copy.volume))
         };
-        // Restoring volumes individually can leave them on different nodes until an operator moves
-        // one.
+        // Restoring unreplicated volumes individually can leave them on different nodes until an
+        // operator moves one.
         let is_unplaceable = || {
             let view = world.view(recovery.healed[0]);
-            let node = |id| Some(view.as_ref()?.volumes.get(id)?.current()?.node);
+            let find = |id| view.as_ref()?.volumes.get(id);
+            let node = |id| Some(find(id)?.current()?.node);
             volumes.iter().any(|id| node(id) != node(&volumes[0]))
+                && volumes.iter().any(|id| find(id).is_none_or(|volume| volume.replica().is_none()))
         };
         // Allow time for the next instance to acquire the volume after one exits.
         let is_recent = |instance: &Instance| {
