@@ -121,10 +121,7 @@ fn play(operation: &str, own: &mut Drbd<u8>, other: &mut Drbd<u8>, data: u8) {
                 own.connect(other);
             }
         }
-        "resync" => {
-            own.finish_resync(other);
-            other.execute(order, ReplicationStep::Flush, Some(own));
-        }
+        "resync" => own.finish_resync(other),
         "fail" => own.fail_disk(peer),
         "reboot" => {
             // The real devices share a page cache that survives.

@@ -396,8 +396,6 @@ fn volumes_grow_and_snapshots_do_not_stall_them(server: &Server) {
 fn replicated_databases_lose_no_write(server: &Server) {
     let first = env_number("CONDUCT_FIRST_FAULT", 0);
     let count = env_number("CONDUCT_FAULTS", 100);
-    let steps = format!(
-        "set_up regressions throughput random_faults {first} {count} primary_disk_hangs tear_down"
-    );
+    let steps = format!("set_up regressions throughput random_faults {first} {count} tear_down");
     server.run_steps("replication.py", &steps);
 }

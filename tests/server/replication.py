@@ -1,7 +1,7 @@
 """Three nodes on one server, with PostgreSQL and Redis on replicated volumes.
 
 `replication.py STEP [NUMBER...] [STEP...]`, with the steps set_up, regressions (or one of them), throughput,
-random_faults FIRST COUNT, inspect, primary_disk_hangs and tear_down. After a failure, recover reboots all nodes.
+random_faults FIRST COUNT, inspect and tear_down. After a failure, recover reboots all nodes.
 
 Each node has an address, a kernel WireGuard tunnel and a disk that can lose power. Faults are injected
 while clients write through all three nodes. A write appends a unique value to a list and returns its
@@ -13,7 +13,7 @@ import collections, contextlib, glob, json, os, pathlib, random, re, resource, s
 
 import psycopg2
 
-from common import (MIB, TRANSIENT_ERRORS, Task, api, block_devices, compare_pgbench, is_suspended, main, mapping_name,
+from common import (MIB, TRANSIENT_ERRORS, Task, api, block_devices, capacity, compare_pgbench, is_suspended, main, mapping_name,
                     mounts, occupy, postgres_service, read, run_steps, sh, snapshot_devices, take_snapshot, until, wait_for_alert)
 
 NODES, OFF, WRITERS = [1, 2, 3], set(), []
@@ -551,7 +551,7 @@ def select_newer_copies():
     since = time.time()
 
     def probe():
-        if advice := re.search(r"To use it: conduct (volume restore \S+ --copy [\w-]+)", conduct("why postgres", check=False)):
+        if advice := re.search(r"To use the newer one: conduct (volume restore \S+ --copy [\w-]+)", conduct("why postgres", check=False)):
             print(f" (manual step: {advice[1]})", end="", flush=True)
             conduct(f"{advice[1]} --yes")
         return all(writers.writes[-1].sent_at > since for writers in WRITERS)
@@ -569,6 +569,7 @@ def random_faults(first, count):
             check_writes(is_complete=True)
             compared, since = number, time.time()
 
+        files = Files(wait_for_replicas()["redis"], number) if plan.activity is not resync else None
         volume, is_active = plan.activity()
         node = roles(volume)[ROLES.index(plan.role)]
         # Without a current replica, the databases have to wait for the primary.
@@ -588,6 +589,9 @@ def random_faults(first, count):
             if plan.fault is disk_errors and plan.role == "primary" and plan.activity is resync:
                 select_newer_copies()
             check_writes()
+        if files and Plan(number + 1).activity is not resync:
+            wait_for_replicas()
+            files.check()
         if plan.activity is growth:
             until("the growth completes", lambda: shutil.disk_usage(copy_dir(healthy_volumes()["redis"]) / "mount").free > 190 * MIB, timeout=600)
         print(f"{'' if has_overlap else ' (missed)'}: {describe_pauses(since)}, total {time.time() - started_at:.0f} s")
@@ -647,6 +651,137 @@ def daemon_restarts(primary, replica, third):
         outlast_leases()
 
 
+def disconnect_command(volume):
+    copy = volume["replica"]["copy"]
+    addresses = dict(resources().values())[devices(node_at(copy))[copy_dir(volume, copy)]]
+    return f"drbdsetup disconnect ipv4:{addresses[0]} ipv4:{addresses[1]} --force=yes"
+
+
+@contextlib.contextmanager
+def commit_with_slow_flush(node):
+    """Starts a commit on an idle volume, while the disk of `node` accepts writes into its cache but cannot flush it."""
+    pause_writers()
+    volume = wait_for_replicas()["redis"]
+    with open(copy_dir(volume) / "mount/commit", "wb", buffering=0) as file:
+        file.write(bytes(4096))
+        # DRBD keeps a region in its activity log, so that the next write needs no metadata update.
+        sh(f"sync; sync; dmsetup suspend --nolockfs --noflush medium{node}")
+        try:
+            os.pwrite(file.fileno(), b"x" * 4096, 0)
+            commit = Task(os.fdatasync, file.fileno())
+            yield commit
+        finally:
+            sh(f"dmsetup resume --noudevsync medium{node}")
+        commit.result(60)
+
+
+@under_writes
+def commit_waits_for_replica(primary, replica, third):
+    with commit_with_slow_flush(replica) as commit:
+        commit.join(2)
+        assert commit.is_alive(), "a commit was acknowledged before the replica had flushed it"
+
+
+@under_writes
+def slow_flush(primary, replica, third):
+    """A commit completes even if the primary loses its replica while its own disk is flushing."""
+    volume = volumes()["redis"]
+    minor, disconnect = devices(primary)[copy_dir(volume)], disconnect_command(volume)
+    with commit_with_slow_flush(primary):
+        until("the commit is pending", lambda: re.search(rf"{minor}: cs:.*\n.* ap:[1-9]", read("/proc/drbd")), interval=0.05)
+        sh(disconnect)
+        until("writes are suspended", lambda: re.search(rf"{minor}: cs:.* s[-a-z]{{5}}\n", read("/proc/drbd")), interval=0.05)
+
+
+class Files:
+    """Writes blocks that fio verifies, and files that are never synced."""
+
+    def __init__(self, volume, seed):
+        self.fio = f"fio --name=verify --size=512k --bs=4k --rw=randwrite --verify=crc32c --verify_state_save=0 --randseed={seed}"
+        self.contents = {f"unsynced{seed}-{number}": os.urandom(8 << 10) for number in range(8)}
+        directory = copy_dir(volume) / "mount"
+        sh(f"rm -f {directory}/unsynced* {directory}/verify.*; {self.fio} --directory={directory} --do_verify=0 --end_fsync=1")
+        for name, content in self.contents.items():
+            with open(directory / name, "xb") as file:
+                file.write(content)
+        time.sleep(2)
+
+    def check(self):
+        def find():
+            directory = copy_dir(volumes()["redis"]) / "mount"
+            return os.path.ismount(directory) and [(directory, {path.name: path.read_bytes() for path in directory.glob("unsynced*")})]
+        [(directory, found)] = until("the volume is mounted", find)
+        assert found == self.contents, f"unsynced files were lost: { {name: len(content) for name, content in found.items()} }"
+        sh(f"{self.fio} --directory={directory} --verify_only")
+
+
+@under_writes
+def unsynced_files(primary, replica, third):
+    files = Files(volumes()["redis"], 0)
+    power_off(primary)
+    wait_for_writes()
+    files.check()
+    power_on(primary)
+
+
+@under_writes
+def frozen_shutdown(primary, replica, third):
+    """Without a quorum, the primary cannot resume its writes, so its databases cannot exit."""
+    send(stopped := daemons(replica, third), signal.SIGSTOP)
+    try:
+        partition(primary, others(primary))
+        until("writes are suspended", lambda: len(re.findall(r"ro:Primary.* s[-a-z]{5}\n.* ap:[1-9]", read("/proc/drbd"))) == 2)
+        until("why explains it", lambda: "are frozen" in conduct("why postgres", primary, False))
+        assert "replica: current" not in (output := conduct("status", primary, False)), output
+        sh(f"{daemon(primary)} drain --stop; conductd stop-instances {state_dir(primary)}/runs", timeout=90)
+        assert not devices(primary)
+        power_off(primary)
+    finally:
+        send(stopped, signal.SIGCONT)
+    power_on(primary)
+
+
+def cut_during_resize(count):
+    """The primary loses power while only the journal has the new size. The volume stays clean, and grows again."""
+    wrapper, hits = pathlib.Path("/usr/local/sbin/resize2fs"), 0
+    with scratch_volume() as (volume, _):
+        for number in range(count):
+            primary, directory, replica_dir = node_at(volume["copy"]), copy_dir(volume), copy_dir(volume, volume["replica"]["copy"])
+            minor, size = devices(node_at(volume["replica"]["copy"]))[replica_dir], capacity(directory / "mount")
+            router = int(sh(f"pgrep -of ' [r]outer {state_dir(primary)}/'"))
+            # A slow disk on the primary gives the replica each write long before the next one starts.
+            wrapper.write_text(f"""#!/bin/sh
+                rm $0; device=$1 size=$2; set -- $(dmsetup table n{primary})
+                dmsetup load n{primary} --table "0 $2 delay $4 $5 0 $4 $5 100"; dmsetup resume --nolockfs --noudevsync n{primary}
+                exec {shutil.which("resize2fs")} $device $size\n""")
+            wrapper.chmod(0o755)
+            sh("modprobe dm-delay")
+            occupy(directory / f"mount/ballast{number}", 150 * MIB)
+            until("resize2fs has added blocks", lambda: capacity(directory / "mount") > size, interval=0.005)
+
+            written = []
+
+            def has_commit_block():
+                written.append(int(re.search(rf"{minor}: cs:.*\n.* dw:(\d+)", read("/proc/drbd"))[1]))
+                # It follows the transaction's other blocks, alone and after a pause.
+                return len(written) > 10 and written[0] < written[-10] == written[-2] == written[-1] - 4
+            until("the replica has the journal's commit block", has_commit_block, interval=0.005, timeout=60)
+            send([router], signal.SIGSTOP)
+            with open(replica_dir / "disk.ext4", "rb") as image:
+                stored_blocks = int.from_bytes(image.read(1032)[1028:], "little")
+            hits += stored_blocks * 4096 < capacity(directory / "mount")
+            power_off(primary)
+
+            until("the volume fails over", lambda: node_at(volumes()["fast"]["copy"]) != primary)
+            power_on(primary)
+            heal()
+            volume = wait_for_replicas()["fast"]
+            until("the growth completes", lambda: shutil.disk_usage(copy_dir(volume) / "mount").free > 190 * MIB)
+            compare_copies(volume, is_idle=True)
+    print(f"    {hits} of {count} cuts left the new size only in the journal")
+    assert hits
+
+
 def interrupt_flushes(prepare):
     """Repeatedly breaks the connection while the primary is busy with flushes. `prepare` returns the command."""
     for _ in range(5):
@@ -661,11 +796,7 @@ def interrupt_flushes(prepare):
 @under_writes
 def replica_disconnects(primary, replica, third):
     """The replica closes its connection, as on shutdown."""
-    def prepare(volume):
-        minor = devices(replica)[copy_dir(volume, volume["replica"]["copy"])]
-        addresses = dict(resources().values())[minor]
-        return f"drbdsetup disconnect ipv4:{addresses[0]} ipv4:{addresses[1]} --force=yes"
-    interrupt_flushes(prepare)
+    interrupt_flushes(disconnect_command)
 
 
 @under_writes
@@ -746,6 +877,27 @@ def all_off(primary, replica, third, first):
 
 
 @under_writes
+def lost_after_all_off(primary, replica, third, lost):
+    """After a power cut of all nodes, the one with the role `lost` stays off. One command recovers its volumes."""
+    node = [primary, replica][lost]
+    power_off(*NODES)
+    heal()
+    partition(node, others(node))
+    for other in others(node):
+        power_on(other)
+    until("both volumes wait for it", lambda: all(volume["recovery"] for volume in volumes().values()))
+    assert "current" not in (output := conduct("volume list")), output
+    assert "not confirmed" in (output := conduct(f"volume recover {ip(node)}", check=False)), output
+    assert conduct(f"volume recover {ip(node)} --yes").count("Recovered") == 2
+    check_writes()
+    heal()
+    power_on(node)
+    for volume in until("the old copies are listed", lambda: all(each["otherCopies"] for each in volumes().values()) and volumes().values()):
+        for copy in volume["otherCopies"]:
+            conduct(f"volume remove {volume['id']} --copy {copy['epoch']} --yes")
+
+
+@under_writes
 def second_fault(primary, replica, third):
     """The primary is lost while the replica is resyncing."""
     power_off(replica)
@@ -806,6 +958,20 @@ def disk_fails_before_all_off(primary, replica, third):
 
 # The other steps.
 
+def late_replica():
+    """A volume that was in use before the cluster qualified gets its replica from the command that `status` prints."""
+    user = {"image": "busybox", "command": "sleep 100000", "stop_signal": "KILL", "volumes": ["late:/late"]}
+    for settings in [{"copies": 1}, {}]:
+        volume = {"x-conduct": {"snapshots": False, **settings}}
+        services = {"web": user, "worker": user}
+        (HOME / "late.yaml").write_text(json.dumps({"services": services, "volumes": {"late": volume}}))
+        conduct("-p late up -f late.yaml --wait-timeout 800")
+    command = until("status names the remedy", lambda: re.search("together: conduct (.*)", conduct("status", check=False)))
+    conduct(command[1])
+    assert "late" in wait_for_replicas()
+    conduct("-p late down -f late.yaml --volumes --yes")
+
+
 def set_up():
     HOME.mkdir()
     sh("""systemctl stop conductd; ip link add nodes up type dummy
@@ -840,10 +1006,11 @@ def recover():
 
 def regressions():
     run_steps(globals(), """failover_messages
+        commit_waits_for_replica slow_flush unsynced_files frozen_shutdown cut_during_resize 2
         lost_quorum daemon_restarts replica_disconnects router_crashes flapping_link
-        drain all_off 0 all_off 1 all_off 2 second_fault
-        primary_disk_fails disk_fails_before_all_off partition_during_drain resize_without_replica changes damage
-        verification_yields inspect random_data fast_writer failover_during_resize resync_queue""")
+        drain all_off 0 all_off 1 all_off 2 lost_after_all_off 0 lost_after_all_off 1 second_fault
+        primary_disk_fails primary_disk_hangs disk_fails_before_all_off partition_during_drain resize_without_replica changes damage
+        verification_yields inspect random_data fast_writer restore_grows_first late_replica failover_during_resize resync_queue""")
 
 
 @under_writes
@@ -929,10 +1096,10 @@ def verification_yields(primary, replica, third):
 
 
 @contextlib.contextmanager
-def scratch_volume():
+def scratch_volume(snapshots=False):
     """Yields a new volume, and a function that writes a number of MiB to it."""
     box = {"image": "busybox", "command": "sleep 100000", "stop_signal": "KILL", "volumes": ["fast:/fast"]}
-    (HOME / "fast.yaml").write_text(json.dumps({"services": {"box": box}, "volumes": {"fast": {"x-conduct": {"snapshots": False}}}}))
+    (HOME / "fast.yaml").write_text(json.dumps({"services": {"box": box}, "volumes": {"fast": {"x-conduct": {"snapshots": snapshots}}}}))
     conduct("-p fast up -f fast.yaml --wait-timeout 800")
     write = lambda count: conduct(f"-p fast exec box -- dd if=/dev/zero of=/fast/{time.time()} bs=1M count={count} conv=fsync")
     yield wait_for_replicas()["fast"], write
@@ -945,6 +1112,18 @@ def fast_writer():
     with scratch_volume() as (volume, write):
         write(260)
         assert volumes()["fast"]["copy"]["epoch"] == volume["copy"]["epoch"], "the volume failed over"
+
+
+def restore_grows_first():
+    """A restored volume has its full size before the first file arrives."""
+    with scratch_volume({"every": "off"}) as (volume, write):
+        write(300)
+        conduct("volume snapshot fast/fast")
+        restore = Task(conduct, "volume restore fast/fast --no-snapshot --yes")
+        [file] = until("a file arrives", lambda: glob.glob("/n?/state/volumes/fast/fast/*.incomplete/mount/data/*"), interval=0.02)
+        assert capacity(file) > 500 * MIB, capacity(file)
+        restore.result(600)
+        conduct(f"volume remove fast/fast --copy {volume['copy']['epoch']} --yes")
 
 
 def failover_during_resize():
@@ -1080,38 +1259,17 @@ def throughput():
         for n in 1 2; do drbdsetup down hand$n; ip link delete hand$n; rm /n$n/hand; done""")
 
 
-def blocked_devices():
-    return re.findall(r"cs:StandAlone ro:Primary.* r-.*\n.* lo:0 pe:0 ua:0 ap:[1-9]", read("/proc/drbd"))
-
-
-def primary_disk_hangs():
-    """DRBD 8.4 may never complete a flush that hung. Only a reboot frees that device, so this runs last."""
-    primary, replica, third = roles(wait_for_replicas()["redis"])
-    wait_for_writes()
-    since = time.time()
+@under_writes
+def primary_disk_hangs(primary, replica, third):
+    """The old primary becomes a replica again without a reboot."""
     sh(f"dmsetup suspend --nolockfs --noflush n{primary}")
     try:
         wait_for_disk_failover(primary, third)
     finally:
         sh(f"dmsetup resume n{primary}")
 
-    def outcome():
-        stale = [volume["replica"] for volume in volumes(third).values() if volume["replica"]["status"] != "current"]
-        if not stale:
-            return "recovered"
-        assert len(blocked_devices()) == len(stale) and all("hung" in (copy.get("problem") or "") for copy in stale), stale
-        assert "DiskFailing" in conduct("monitor alerts", third, False)
-        return "needs a reboot"
-    result = until("each old copy has resynced or is reported as blocked", outcome, interval=2, timeout=600)
-    check_writes(is_complete=True)
-    print(f"    {result}, {describe_pauses(since)}")
-
 
 def tear_down():
-    if blocked_devices():
-        print("    skipped: a DRBD device is blocked until the server reboots")
-        return
-
     pause_writers()
     conduct("down")
     for name in ["postgres", "redis"]:

@@ -22,7 +22,7 @@ use conduct_network::{
 };
 use conduct_node::NodeType;
 use conduct_runtime::{detect_component_support, test_container, test_limits};
-use conduct_volumes::check_volume_size_support;
+use conduct_volumes::{check_volume_size_support, has_replicated_copies};
 use jiff::Timestamp;
 use nix::sys::resource::{Resource, getrlimit};
 use nix::unistd::{Uid, geteuid};
@@ -315,10 +315,13 @@ fn check_volumes(settings: &Settings) -> Finding {
 }
 
 /// Checks whether this node can host volume replicas. Missing support is not a warning, because
-/// most nodes do not need it.
+/// most nodes do not need it, but it is an error on a node that has replicated volumes.
 fn check_replication(settings: &Settings) -> Finding {
     match replication_unavailable_reason(settings) {
         None => ok("replicas", "this node can host replicated volumes (copies: 2)"),
+        Some(reason) if has_replicated_copies(&settings.state_dir.join("volumes")) => {
+            error("replicas", format!("this node's replicated volumes are unusable: {reason}"))
+        }
         Some(reason) => ok(
             "replicas",
             format!("this node cannot host replicated volumes (copies: 2): {reason}"),

@@ -2,6 +2,9 @@
 //! operates it. The simulator and the scheduler's model checker both run on it, and
 //! `tests/server/drbd_model.rs` compares it with the kernel.
 //!
+//! The disks are synchronous and the device has no write cache, so whatever a disk has completed
+//! survives a power failure. That includes the blocks of a resync.
+//!
 //! The model has no clock and no network. The caller decides when something happens, and passes
 //! `peer` only while the connection works. A device whose connection has broken considers itself
 //! connected until [`Drbd::lose_connection`].
@@ -15,7 +18,7 @@ use self::DiskState::{Consistent, DUnknown, Diskless, Inconsistent, Outdated, Up
 /// One DRBD device. `D` stands for the entire contents of the volume.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug)]
 pub struct Drbd<D> {
-    /// Contents of the disk, including unsynced writes.
+    /// Contents of the disk, including the write in flight.
     pub data: D,
     /// Contents that survive a power failure.
     pub synced: D,
@@ -50,7 +53,6 @@ pub struct Metadata {
     has_marked_blocks: bool,
     was_primary: bool,
     is_crashed_primary: bool,
-    has_unflushed_resync: bool,
 }
 
 /// What the generation UUIDs say about a copy.
@@ -133,7 +135,6 @@ impl<D: Copy + PartialEq> Drbd<D> {
             Diskless | DUnknown => Disk::Failed,
             Inconsistent => Disk::Incomplete,
             Outdated => Disk::Stale,
-            _ if self.metadata.has_unflushed_resync => Disk::Unflushed,
             Consistent if !self.is_ahead() => Disk::Unverified,
             Consistent | UpToDate => Disk::Whole,
         };
@@ -173,15 +174,7 @@ impl<D: Copy + PartialEq> Drbd<D> {
         mut peer: Option<&mut Self>,
     ) -> bool {
         match step {
-            ReplicationStep::Disconnect => {
-                let disables_fencing = order.may_write_alone()
-                    && self.link != Some(order.link)
-                    && self.device().peer == Peer::InSync;
-                self.disconnect();
-                if disables_fencing && self.is_primary {
-                    self.resume();
-                }
-            }
+            ReplicationStep::Disconnect => self.disconnect(),
             ReplicationStep::Connect => {
                 self.link = Some(order.link);
                 self.discards_data = !order.is_primary;
@@ -199,7 +192,7 @@ impl<D: Copy + PartialEq> Drbd<D> {
                     self.start_generation();
                 }
                 self.is_primary = true;
-                self.flush();
+                self.synced = self.data;
             }
             ReplicationStep::Resume => self.resume(),
             ReplicationStep::Mount => self.is_mounted = true,
@@ -214,7 +207,6 @@ impl<D: Copy + PartialEq> Drbd<D> {
                 self.is_mounted = false;
             }
             ReplicationStep::Demote => self.is_primary = false,
-            ReplicationStep::Flush => self.flush(),
             ReplicationStep::Reserve { bytes } => self.reserved_bytes = bytes,
             ReplicationStep::Resize => match (&mut peer, self.connection) {
                 (Some(peer), Some(Connection::Connected)) => self.agree_on_size(peer),
@@ -246,7 +238,7 @@ impl<D: Copy + PartialEq> Drbd<D> {
         devices.find(|device| device.disk == UpToDate).map(|device| device.data)
     }
 
-    /// Submits a write, which reaches the page cache of both nodes.
+    /// Submits a write, which reaches both disks, but is not durable yet.
     pub fn begin_write(&mut self, data: D, peer: Option<&mut Self>) {
         self.pending = Some(data);
         for device in [self].into_iter().chain(peer).filter(|device| device.disk == UpToDate) {
@@ -254,7 +246,7 @@ impl<D: Copy + PartialEq> Drbd<D> {
         }
     }
 
-    /// Syncs the pending write, and returns it if DRBD acknowledges it. One working disk is enough.
+    /// Completes the pending write, and returns it if DRBD acknowledges it. One working disk is enough.
     pub fn finish_write(&mut self, peer: Option<&mut Self>) -> Option<D> {
         if self.is_blocked(peer.as_deref()) {
             return None;
@@ -277,11 +269,6 @@ impl<D: Copy + PartialEq> Drbd<D> {
         self.is_suspended
             || self.is_stalled
             || self.connection.is_some() && peer.is_none_or(|peer| peer.is_stalled)
-    }
-
-    fn flush(&mut self) {
-        self.synced = self.data;
-        self.metadata.has_unflushed_resync = false;
     }
 
     /// `--on-no-data-accessible=suspend-io`.
@@ -349,7 +336,6 @@ impl<D: Copy + PartialEq> Drbd<D> {
             target.connection = Some(Connection::SyncTarget);
             target.disk = Inconsistent;
             target.metadata.generation = Generation::Shared;
-            target.metadata.has_unflushed_resync = true;
         }
         source.receive_state(target);
         target.receive_state(source);
@@ -373,10 +359,11 @@ impl<D: Copy + PartialEq> Drbd<D> {
         ]
     }
 
-    /// Completes the resync from this device. It copies only marked blocks, and does not sync them.
+    /// Completes the resync from this device. It copies only marked blocks.
     pub fn finish_resync(&mut self, target: &mut Self) {
         if self.metadata.has_marked_blocks || target.metadata.has_marked_blocks {
             target.data = self.data;
+            target.synced = self.data;
         }
         for device in [self, target] {
             device.connection = Some(Connection::Connected);
@@ -431,23 +418,15 @@ impl<D: Copy + PartialEq> Drbd<D> {
         }
     }
 
-    /// Discards unsynced writes and the kernel's state, and attaches the disk again.
+    /// Discards the write in flight and the kernel's state, and attaches the disk again.
     pub fn lose_power(&mut self) {
         let mut metadata = self.metadata;
         metadata.is_crashed_primary |= std::mem::take(&mut metadata.was_primary);
         metadata.has_marked_blocks |= metadata.is_crashed_primary;
-        let rebooted = if !metadata.has_unflushed_resync {
-            Drbd::attach(self.synced, metadata, self.size_bytes)
-        } else if self.has_newer_data() {
-            // Stands for a copy that the daemon keeps, but does not attach.
-            Drbd { disk: Outdated, ..Drbd::attach(self.synced, metadata, self.size_bytes) }
-        } else {
-            Drbd::blank(self.synced, self.size_bytes)
-        };
         *self = Drbd {
             reserved_bytes: self.reserved_bytes,
             device_bytes: self.device_bytes,
-            ..rebooted
+            ..Drbd::attach(self.synced, metadata, self.size_bytes)
         };
     }
 

@@ -44,6 +44,18 @@ impl LocalVolumes {
         used.cloned().map(Rejection::VolumeInUse)
     }
 
+    /// Returns whether DRBD has suspended the writes to one of an instance's volumes.
+    pub(crate) fn is_suspended(
+        &self,
+        requirements: &Requirements,
+        epochs: &SortedMap<VolumeName, VolumeEpoch>,
+    ) -> bool {
+        epochs.iter().any(|(name, &epoch)| {
+            let copy = self.copies.get(&VolumeCopy { volume: requirements.volume_id(name), epoch });
+            copy.and_then(CopyState::replica_state).is_some_and(|state| state.device.is_suspended)
+        })
+    }
+
     fn is_usable(&self, copy: &VolumeCopy) -> bool {
         match self.copies.get(copy) {
             Some(CopyState::Replicated(state)) => state.is_serving(),

@@ -451,7 +451,8 @@ impl Node {
                     && now < departure.handover_deadline
                     && can_move_instances(&self.shared);
 
-                if !self.instances.has_live_instances() && !is_handing_over && !awaits_failover
+                let has_stopped = self.instances.awaited_instances(is_final).next().is_none();
+                if has_stopped && !is_handing_over && !awaits_failover
                     || now >= deadline + departure.stop_timeout
                 {
                     // Without these reports, owners would have to wait at least until the node is

@@ -406,6 +406,7 @@ pub struct MemberView {
     /// Whether the member cannot persist its state, or has a replicated volume on a failing or hung
     /// disk.
     pub has_disk_fault: bool,
+    pub is_disk_full: bool,
     /// Whether the member has just started and has not yet reported which of its instances are
     /// still running.
     pub adopting: bool,
@@ -793,10 +794,11 @@ impl Node {
             status: member.status(),
             ready: member.is_synced(),
             capacity: offer.map(|offer| offer.capacity).unwrap_or_default(),
-            free: offer.map(|offer| offer.free).unwrap_or_default(),
+            free: offer.map(|offer| offer.limit_to_free_disk(offer.free)).unwrap_or_default(),
             draining: is_draining || self.shared.cluster.drain(&member.key).is_some(),
             kinds: offer.map(|offer| offer.kinds).unwrap_or_default(),
             has_drbd: offer.is_some_and(|offer| offer.kinds.has(ComponentKind::Replica)),
+            is_disk_full: offer.is_some_and(|offer| offer.is_disk_full()),
             has_disk_fault: member.key == self.shared.me && self.shared.persistence.is_failing()
                 || offer.is_some_and(|offer| {
                     offer.closed == Some(ClosedReason::DiskFailing)

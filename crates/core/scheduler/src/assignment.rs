@@ -529,6 +529,8 @@ pub enum SingleCopy {
 pub struct VolumeReplica {
     /// Location of the replica, or `None` while no node can host it.
     pub copy: Option<Location>,
+    /// The copy that replaces the replica once it has reserved its disk space.
+    pub next: Option<Location>,
     pub sync_state: SyncState,
     /// ID of the replication link, or 0 if there is none. Changing it forces the primary and the
     /// replica to reconnect.
@@ -1178,14 +1180,16 @@ impl VolumeFailure {
 /// assignment.
 pub(crate) const REASON_BYTES_MAX: usize = 200;
 
+/// Shortens a text in its middle, because an error ends with its cause.
 pub(crate) fn truncate_text(text: &str, bytes_max: usize) -> Arc<str> {
-    const ELLIPSIS: &str = " …";
-    if text.len() > bytes_max {
-        format!("{}{ELLIPSIS}", &text[..text.floor_char_boundary(bytes_max - ELLIPSIS.len())])
-            .into()
-    } else {
-        text.into()
+    const ELLIPSIS: &str = " … ";
+    if text.len() <= bytes_max {
+        return text.into();
     }
+    let half = (bytes_max - ELLIPSIS.len()) / 2;
+    let start = &text[..text.floor_char_boundary(half)];
+    let end = &text[text.ceil_char_boundary(text.len() - half)..];
+    format!("{start}{ELLIPSIS}{end}").into()
 }
 
 impl ComponentKinds {

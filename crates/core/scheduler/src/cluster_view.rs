@@ -74,6 +74,8 @@ pub struct Offer {
     pub capacity: Resources,
     /// Capacity that is neither used nor reserved.
     pub free: Resources,
+    /// The measured free disk space, which also reflects volumes and images.
+    pub free_disk_bytes: Option<u64>,
     /// IP address matched against placement constraints. `None` until the node has reported.
     pub address: Option<IpAddr>,
     pub copies: Copies,
@@ -85,6 +87,22 @@ pub struct Offer {
     pub devices: SortedSet<String>,
     /// Up to [`NEARBY_MAX`] nodes that are close enough for replication by default.
     pub nearby: SortedSet<NodeKey>,
+}
+
+impl Offer {
+    /// Limits unreserved resources to the disk space that is actually free.
+    pub fn limit_to_free_disk(&self, free: Resources) -> Resources {
+        Resources {
+            disk_bytes: free.disk_bytes.min(self.free_disk_bytes.unwrap_or(u64::MAX)),
+            ..free
+        }
+    }
+
+    /// Whether volumes can no longer grow, which they do until 512 MiB or 5% of the disk is left.
+    pub fn is_disk_full(&self) -> bool {
+        let limit = (self.capacity.disk_bytes / 16).min(576 << 20);
+        self.free_disk_bytes.is_some_and(|bytes| bytes < limit)
+    }
 }
 
 pub const NEARBY_MAX: usize = 32;
@@ -457,9 +475,7 @@ impl CopyState {
     /// volume over to it.
     pub fn is_complete(&self) -> bool {
         match self {
-            CopyState::Replicated(state) => {
-                !matches!(state.device.disk, Disk::Incomplete | Disk::Unflushed)
-            }
+            CopyState::Replicated(state) => state.device.disk != Disk::Incomplete,
             _ => self.is_intact(),
         }
     }
@@ -470,7 +486,7 @@ impl CopyState {
             || self.replica_state().is_some_and(|state| state.device.disk == Disk::Whole)
     }
 
-    pub(crate) fn is_unverified(&self) -> bool {
+    pub fn is_unverified(&self) -> bool {
         self.replica_state().is_some_and(|state| state.device.disk == Disk::Unverified)
     }
 

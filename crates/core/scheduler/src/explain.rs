@@ -497,15 +497,16 @@ impl VolumeWait {
             ),
             VolumeProblem::Unverified { copy, other } => format!(
                 "must wait for its copy on {}, which may be newer than the one on the rebooted {}. \
-                 If that copy is permanently lost: {restore} --copy {}",
+                 If that node is permanently lost: conduct volume recover {}. If only its disk is: \
+                 {restore} --copy {}",
                 name(*other),
                 name(copy.node),
+                name(*other),
                 copy.epoch
             ),
             VolumeProblem::NewerReplica(copy) => format!(
                 "has newer data on {} than on its primary, whose disk failed. Both copies are kept. \
-                 The newer one may be incomplete if its node rebooted just after a resync. \
-                 To use it: {restore} --copy {}",
+                 To use the newer one: {restore} --copy {}",
                 name(copy.node),
                 copy.epoch
             ),

@@ -659,7 +659,10 @@ fn affinity(_: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Option<Rejec
 }
 
 fn resources(_: &ClusterView, node: &Node, new: &NewInstance<'_>) -> Option<Rejection> {
-    shortage(&new.requirements.resources, &node.free)
+    // An instance's own volume may be what fills the disk.
+    let is_tied = new.requirements.local_volumes().next().is_some();
+    let free = if is_tied { node.free } else { node.offer.limit_to_free_disk(node.free) };
+    shortage(&new.requirements.resources, &free)
 }
 
 /// Protects the capacity that services with a replicated volume need for a failover. Does not apply

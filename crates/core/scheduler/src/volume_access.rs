@@ -305,7 +305,9 @@ impl<'a> ReplicaPair<'a> {
 
     pub(crate) fn orders(&self) -> Vec<(Location, ReplicationOrder)> {
         let secondary = self.replica.copy.map(|at| (at, self.order(false)));
-        [(self.current, self.order(true))].into_iter().chain(secondary).collect()
+        let blank = ReplicationOrder { sync_state: SyncState::Blank, link: 0, ..self.order(false) };
+        let next = self.replica.next.map(|at| (at, blank));
+        [(self.current, self.order(true))].into_iter().chain(secondary).chain(next).collect()
     }
 
     /// Returns the state of a volume copy as reported by its node. Returns `None` if the node is

@@ -6,10 +6,11 @@
 
 use conduct_drbd_model::{Connection, DiskState, Drbd};
 use conduct_model::runtime::{
-    ComponentKind, Disk, Peer, ReplicationOrder, ReplicationState, ReplicationStep, SyncState,
-    VolumeEvent,
+    ComponentKind, Disk, Peer, ReplicationOrder, ReplicationState, ReplicationStep, RuntimeEvent,
+    SyncState, VolumeEvent,
 };
 use conduct_model::{InstanceId, VolumeCopy};
+use conduct_node::Input;
 
 use crate::bugs::Bug;
 use crate::instance::Instance;
@@ -37,6 +38,11 @@ impl World {
             };
             self.record_disruption(pair.0);
         }
+    }
+
+    /// Sets the free disk space that the machine reports. This does not make any write fail.
+    pub fn report_free_disk(&mut self, node: usize, bytes: u64) {
+        self.schedule_input(node, millis(1), Input::Runtime(RuntimeEvent::DiskFree { bytes }));
     }
 
     /// Returns the machines that are primary for a replicated volume.
@@ -128,6 +134,9 @@ impl World {
     ) -> Result<(), &'static str> {
         let existing = self.machines[node].volumes.dirs.get(copy).map(|stored| stored.data);
         if existing.is_none() {
+            if self.volumes.full_disks.contains(&node) {
+                return Err("the disk is full");
+            }
             self.write_dir(node, copy, Directory { is_complete: false, data: Data::Empty })?;
         }
 
@@ -201,11 +210,9 @@ impl World {
 
     fn report_replica(&mut self, node: usize, copy: &VolumeCopy) {
         let problem = (!self.has_drbd(node)).then(|| "the drbd kernel module is missing".into());
-        let available_bytes = self.volumes.full_disks.contains(&node).then_some(0);
         let replica = self.replica(node, copy);
         let state = ReplicationState {
             problem,
-            available_bytes,
             order: replica.order,
             device: replica.drbd.device(),
             ..ReplicationState::default()
@@ -310,7 +317,7 @@ impl World {
         dir.data = drbd.data;
         match drbd.device().disk {
             Disk::Failed => {}
-            disk => dir.is_complete = !matches!(disk, Disk::Incomplete | Disk::Unflushed),
+            disk => dir.is_complete = disk != Disk::Incomplete,
         }
     }
 

@@ -28,8 +28,7 @@ use crate::yaml::{
 };
 
 /// What each container reserves by default.
-const RESERVED: Resources =
-    Resources { cpu_millis: 50, memory_bytes: 64 << 20, disk_bytes: 256 << 20 };
+const RESERVED: Resources = Resources { cpu_millis: 50, memory_bytes: 64 << 20, disk_bytes: 0 };
 const CONDUCTR_ANNOTATIONS: [&str; 3] = ["com", "lightbend", "conductr"];
 
 /// What an image or bundle declares. The settings of a service are applied on top of it.

@@ -228,6 +228,27 @@ pub fn create_user_namespace(map: &str, others: CloneFlags, kind: &str) -> io::R
     namespace
 }
 
+/// Makes `command` run without a network, as a user that owns no file and no other process. It is
+/// killed when the calling thread exits. The caller must be root.
+pub fn run_unprivileged(command: &mut Command) {
+    /// Adding a PID gives an ID that neither distributions nor projects use.
+    const FIRST_EPHEMERAL_UID: u32 = 0x6fc0_0000;
+
+    let restrict = || {
+        unshare(CloneFlags::CLONE_NEWNET | CloneFlags::CLONE_NEWIPC)?;
+        let score = open(c"/proc/self/oom_score_adj", OFlag::O_WRONLY, Mode::empty())?;
+        unistd::write(score, b"1000")?;
+        nix::sys::prctl::set_no_new_privs()?;
+        switch_user(FIRST_EPHEMERAL_UID + std::process::id())?;
+        Ok(nix::sys::prctl::set_pdeathsig(Signal::SIGKILL)?)
+    };
+    #[expect(unsafe_code, reason = "the privileges are dropped between fork and exec")]
+    // SAFETY: the closure only makes system calls.
+    unsafe {
+        command.env_clear().current_dir("/").pre_exec(restrict)
+    };
+}
+
 fn create_namespaces(spec: &IsolationSpec) -> io::Result<()> {
     if spec.user.is_none() {
         enter_user_namespace()?;

@@ -10,7 +10,7 @@ use conduct_helper::channel::Connection;
 use conduct_helper::process;
 use conduct_model::{InstanceId, SortedSet};
 use conduct_network::stop_router;
-use conduct_volumes::{Evictor, remove_previews, unmount_all};
+use conduct_volumes::{Evictor, ReplicatedDevice, remove_previews, unmount_all};
 use nix::sys::signal::Signal;
 use serde::de::IgnoredAny;
 
@@ -69,14 +69,21 @@ pub fn stop_all(runs: &Path, name: &str, grace: Duration) -> Result<(), RuntimeE
 }
 
 /// Stops every instance with its configured stop signal and grace period, and waits until all have
-/// exited.
+/// exited, except those that cannot exit until their volume is released.
 pub(crate) fn shut_down_instances(runs: &Path) -> Result<(), RuntimeError> {
     let mut all = RunDir::all(runs)?;
     all.retain(|(_, dir)| send(dir, &ToShim::Shutdown));
-    while all.iter().any(|(_, dir)| shim_of(dir).is_some()) {
+    while all.iter().any(|(_, dir)| shim_of(dir).is_some() && !has_suspended_volume(dir)) {
         std::thread::sleep(SHUTDOWN_POLL_INTERVAL);
     }
     Ok(())
+}
+
+fn has_suspended_volume(dir: &RunDir) -> bool {
+    let spec: Option<ShimSpec> = read_json(&dir.shim_spec()).ok().flatten();
+    let locks = spec.iter().flat_map(|spec| &spec.volume_locks);
+    let mut devices = locks.flat_map(ReplicatedDevice::of).flatten();
+    devices.any(|device| device.is_suspended().unwrap_or(false))
 }
 
 /// Sends a message to an instance's shim. Returns `false` if the shim is not running.

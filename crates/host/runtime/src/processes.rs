@@ -144,13 +144,13 @@ pub fn reap_orphans() {
         ids.map_or(0, |ids| ids.split_whitespace().count())
     };
     let own_pid = std::process::id();
-    let is_network_helper = |pid: u32| {
+    let is_helper = |pid: u32| {
         let name = process_name(pid).unwrap_or_default();
-        is_port_helper(&name) || name.starts_with("pasta") || name.starts_with("passt")
+        is_port_helper(&name)
+            || ["pasta", "passt", "conduct-sync"].iter().any(|helper| name.starts_with(helper))
     };
 
-    let is_orphan =
-        |pid: &u32| namespace_depth(*pid) > namespace_depth(own_pid) || is_network_helper(*pid);
+    let is_orphan = |pid: &u32| namespace_depth(*pid) > namespace_depth(own_pid) || is_helper(*pid);
     for pid in listed_children(own_pid).into_iter().filter(is_orphan) {
         // A process that is still exiting is reaped by the next call.
         let _ = waitpid(Pid::from_raw(pid as i32), Some(WaitPidFlag::WNOHANG));

@@ -364,6 +364,7 @@ pub fn run_helper(args: &[OsString]) -> Option<ExitCode> {
         ("docker", [dir, name]) => Some(docker_main(dir.into(), name.to_str()?)),
         ("enter", [dir]) => Some(enter_main(dir.into())),
         ("stop-instances", [runs]) => Some(stop_instances_main(runs.as_ref())),
+        ("writeback", mount_points) => Some(conduct_volumes::writeback::main(mount_points)),
         ("copy", []) => Some(copy_main()),
         ("tool", args) => Some(tool_main(args)),
         ("unpack", []) => Some(unpack_main()),

@@ -16,8 +16,10 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
+use conduct_helper::isolation::with_context;
 use nix::errno::Errno;
 use nix::fcntl::{Flock, FlockArg};
+use rustix::fs::{IFlags, ioctl_getflags, ioctl_setflags};
 
 use crate::command::{find_system_binary, require_binaries, run};
 
@@ -141,9 +143,18 @@ pub(crate) fn activate_snapshots(
     Ok(started_at.elapsed())
 }
 
-/// Keeps the devices of `image` from being resized or snapshotted until the result is dropped.
-pub(crate) fn lock_tables(image: &Path) -> io::Result<Flock<File>> {
+/// Keeps the devices of `image` from being mounted, resized or snapshotted until the result is dropped.
+pub(crate) fn lock_devices(image: &Path) -> io::Result<Flock<File>> {
     Flock::lock(File::open(image)?, FlockArg::LockExclusive).map_err(|(_, error)| error.into())
+}
+
+/// Sets whether a write to `image` completes only once it is on stable storage, like `chattr +S`.
+pub(crate) fn set_synchronous(image: &Path, is_synchronous: bool) -> io::Result<()> {
+    let file = File::open(image)?;
+    let mut flags = with_context("read the image's attributes", ioctl_getflags(&file))?;
+    flags.set(IFlags::SYNC, is_synchronous);
+    with_context("set the image's sync attribute", ioctl_setflags(&file, flags))?;
+    file.sync_all()
 }
 
 /// Extends the devices of `image` to its current length.
@@ -152,7 +163,7 @@ pub(crate) fn refresh_size(image: &Path) -> io::Result<()> {
         return loop_devices(image)?.iter().try_for_each(|device| refresh_loop_size(device));
     };
 
-    let _lock = lock_tables(image)?;
+    let _lock = lock_devices(image)?;
     let disk = origin.lower_device()?;
     let name = origin.name()?;
     refresh_loop_size(&disk)?;
@@ -215,10 +226,19 @@ pub(crate) fn open_loop_device(file: &Path) -> io::Result<BlockDevice> {
     detach_when_unused(&device.path)?;
 
     // Without direct I/O, data is cached twice, and each commit waits for all of the volume's writeback.
-    if let Err(error) = run("losetup", "--direct-io=on", &[&device.path]) {
+    if ioctl_getflags(File::open(file)?).is_ok_and(|flags| flags.contains(IFlags::SYNC))
+        && !syncs_direct_io(&fs::read_to_string("/proc/sys/kernel/osrelease")?)
+    {
+        run("losetup", "--direct-io=off", &[&device.path])?;
+    } else if let Err(error) = run("losetup", "--direct-io=on", &[&device.path]) {
         tracing::debug!(%error, "the disk does not support direct I/O");
     }
     Ok(device)
+}
+
+/// Before Linux 6.0, a loop device with direct I/O ignores that its file is [synchronous](set_synchronous).
+fn syncs_direct_io(kernel_release: &str) -> bool {
+    kernel_release.split('.').next().and_then(|major| major.parse::<u32>().ok()) >= Some(6)
 }
 
 pub(crate) fn detach_when_unused(device: &Path) -> io::Result<()> {

@@ -13,7 +13,7 @@
 //!   source       marks the copy that holds the data, until it first connects to a replica
 //!   compared     on a replica: its mtime records the last verification
 //!   failed       marks a copy that DRBD could not read or write
-//!   flushed      on a replica: identifies the last resync that was fully fsynced
+//!   incoming     how much data the volume will hold after a copy that is about to start
 //! ```
 //!
 //! The directory is named `<epoch>.incomplete` until it is fully persisted, and again while it is
@@ -40,8 +40,9 @@ use serde::{Deserialize, Serialize};
 
 use crate::block::{self, BlockDevice};
 use crate::command::{require_binaries, run};
-use crate::disk::{ignore_missing, mebibytes, remove_tree, require_preview_space, reserve_of};
+use crate::disk::{available_on, ignore_missing, mebibytes, remove_tree, require_preview_space};
 use crate::error::VolumeError;
+use crate::fsck::check_file_system;
 
 /// Permissions of the directories above the volume data, which only the daemon may access.
 const DIR_MODE: u32 = 0o700;
@@ -56,9 +57,6 @@ pub(crate) const MKFS_OPTIONS: &str = "-q -m 0 -I 256 -E nodiscard,lazy_itable_i
     large_file,huge_file,dir_nlink,extra_isize,metadata_csum";
 
 const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
-
-/// Serializes mounting, so that two threads cannot both mount the same file system.
-static MOUNT_LOCK: Mutex<()> = Mutex::new(());
 
 #[derive(Clone, Debug)]
 pub struct CopyDir(PathBuf);
@@ -89,6 +87,12 @@ impl CopyDir {
 
     pub(crate) fn per_node(root: &Path, volume: &VolumeId) -> CopyDir {
         CopyDir(volume_dir(root, volume).join("per-node"))
+    }
+
+    /// Returns the copy with the given [data directory](Self::data), if it has a dedicated file system.
+    pub(crate) fn with_data(data: &Path) -> Option<CopyDir> {
+        let dir = CopyDir(data.parent()?.parent()?.to_owned());
+        (data == dir.mount_point().join("data") && dir.has_file_system()).then_some(dir)
     }
 
     /// Lists the directories of all volume copies under `root`, including partially created ones.
@@ -176,8 +180,8 @@ impl CopyDir {
         self.0.join("failed")
     }
 
-    pub(crate) fn flush_marker(&self) -> PathBuf {
-        self.0.join("flushed")
+    pub(crate) fn incoming_file(&self) -> PathBuf {
+        self.0.join("incoming")
     }
 
     pub(crate) fn is_replicated(&self) -> bool {
@@ -208,7 +212,7 @@ impl CopyDir {
         }
 
         if !self.is_mounted()? {
-            let _guard = lock(&MOUNT_LOCK);
+            let _lock = block::lock_devices(&self.image())?;
             if self.drbd_metadata().try_exists()? {
                 return Err(io::Error::other("the copy on this node is not the primary"));
             } else if !self.is_mounted()? {
@@ -231,14 +235,15 @@ impl CopyDir {
     }
 
     pub(crate) fn mount(&self, device: &Path) -> io::Result<()> {
+        check_file_system(device)?;
+
         // The inode tables are already zeroed, and on a bare loop device, zeroing them again punches
         // holes into the image. But with `noinit_itable`, each growth waits until the new ones are written.
         let has_origin = BlockDevice::find_origin(&self.image())?.is_some();
-        mount(
-            device,
-            &self.mount_point(),
-            if has_origin { "init_itable=1000" } else { "noinit_itable" },
-        )
+        let tables = if has_origin { "init_itable=1000" } else { "noinit_itable" };
+        // Each write to a replicated volume is durable when it completes.
+        let barriers = if self.is_replicated() { "nobarrier" } else { "barrier" };
+        mount(device, &self.mount_point(), &format!("{tables},{barriers}"))
     }
 
     /// Mounts a snapshot of the image, which replays its journal, and returns its data directory.
@@ -288,7 +293,7 @@ impl CopyDir {
     }
 
     pub(crate) fn while_unmounted(&self, work: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
-        let _guard = lock(&MOUNT_LOCK);
+        let _lock = block::lock_devices(&self.image())?;
         self.unmount_everywhere().and_then(|()| work())
     }
 
@@ -327,11 +332,15 @@ impl CopyDir {
         Ok(new)
     }
 
+    pub(crate) fn is_of_preview(&self) -> io::Result<bool> {
+        Ok(self.record()?.copy.is_some_and(|copy| is_preview(copy.volume.system.as_str())))
+    }
+
     fn reserve_image(&self, image: &File, bytes: u64) -> io::Result<()> {
         // Concurrent creations must not count the same free space.
         static PREVIEWS: Mutex<()> = Mutex::new(());
 
-        if !self.record()?.copy.is_some_and(|copy| is_preview(copy.volume.system.as_str())) {
+        if !self.is_of_preview()? {
             return reserve(image, bytes);
         }
         let _guard = lock(&PREVIEWS);
@@ -408,6 +417,11 @@ impl CopyDir {
         self.unmount()?;
         remove_tree(&self.0)
     }
+}
+
+/// Returns whether `root` is readable and holds a copy of a replicated volume.
+pub fn has_replicated_copies(root: &Path) -> bool {
+    CopyDir::all(root).is_ok_and(|all| all.iter().any(CopyDir::is_replicated))
 }
 
 pub(crate) fn is_mount_point(path: &Path) -> io::Result<bool> {
@@ -504,15 +518,6 @@ fn file_name(name: &str) -> String {
 
 pub fn sync(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
-}
-
-/// Returns how much more disk space can be [reserved](reserve) next to `path`.
-pub(crate) fn available_bytes(path: &Path) -> io::Result<u64> {
-    Ok(available_on(statvfs(path)?))
-}
-
-fn available_on(disk: Statvfs) -> u64 {
-    FileSystemStats::from(disk).free_bytes.saturating_sub(reserve_of(&disk))
 }
 
 /// Extends a file to `bytes` and preallocates its disk space. Fails if that would leave the node
@@ -618,6 +623,7 @@ pub fn check_volume_size_support() -> Result<(), String> {
     require_binaries(&[
         ("mkfs.ext4", "e2fsprogs"),
         ("resize2fs", "e2fsprogs"),
+        ("e2fsck", "e2fsprogs"),
         ("mount", "mount"),
         ("losetup", "mount"),
     ])

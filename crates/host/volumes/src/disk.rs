@@ -47,7 +47,7 @@ pub fn mebibytes(bytes: u64) -> String {
 }
 
 /// Rounds down by up to 32 MiB or 1/16, so that a size which all nodes learn rarely changes.
-pub(crate) fn round_for_report(bytes: u64) -> u64 {
+pub fn round_for_report(bytes: u64) -> u64 {
     let step: u64 = 1 << (bytes / 16).max(32 << 20).ilog2();
     bytes / step * step
 }
@@ -290,7 +290,16 @@ pub fn require_preview_space(dir: &Path, bytes: u64) -> io::Result<()> {
     Ok(())
 }
 
-pub(crate) fn reserve_of(disk: &Statvfs) -> u64 {
+/// Returns how much more disk space images and volumes may take next to `path`.
+pub fn available_bytes(path: &Path) -> io::Result<u64> {
+    Ok(available_on(statvfs(path)?))
+}
+
+pub(crate) fn available_on(disk: Statvfs) -> u64 {
+    disk.blocks_available().saturating_mul(disk.fragment_size()).saturating_sub(reserve_of(&disk))
+}
+
+fn reserve_of(disk: &Statvfs) -> u64 {
     const BYTES_MAX: u64 = 512 << 20;
     BYTES_MAX.min(disk.blocks().saturating_mul(disk.fragment_size()) / 20)
 }

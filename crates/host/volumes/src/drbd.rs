@@ -3,6 +3,9 @@
 //! replication can be enabled and disabled without modifying the image. No configuration in `/etc`
 //! is used.
 //!
+//! Every write is on stable storage when it completes, so the device needs no flushes. DRBD 8.4 handles
+//! them unsafely: it does not wait for the replica's, and never completes one that overlaps a suspension.
+//!
 //! This module only provides the individual DRBD operations. `replication.rs` calls them to carry
 //! out the cluster's decisions.
 
@@ -19,7 +22,7 @@ use conduct_model::{SortedMap, VolumeCopy};
 use conduct_network::ReplicaEndpoint;
 use nix::fcntl::OFlag;
 
-use crate::block::{BlockDevice, loop_devices};
+use crate::block::{BlockDevice, loop_devices, set_synchronous};
 use crate::command::{require_binaries, run};
 use crate::directory::{check_volume_size_support, reserve, sync};
 
@@ -37,20 +40,16 @@ const HELPER: (&str, &str) = ("/sys/module/drbd/parameters/usermode_helper", "/b
 const MINORS: std::ops::Range<u32> = 1000..5000;
 
 /// DRBD disk options. A resync accelerates until its requests queue for 100 ms. The rates include
-/// blocks that are only compared.
+/// blocks that are only compared. After a crash of the primary, DRBD compares the most recently
+/// written extents of 4 MiB.
 const DISK_OPTIONS: &str = "--on-io-error=detach --resync-rate=4M --c-plan-ahead=5 \
-                            --c-fill-target=0 --c-delay-target=1 --c-max-rate=800M";
+                            --c-fill-target=0 --c-delay-target=1 --c-max-rate=800M \
+                            --disk-flushes=no --al-extents=919";
 
 /// DRBD fencing policy that makes a volume's primary suspend all writes when it loses its replica.
 const FENCING: &str = "--fencing=resource-and-stonith";
 
-/// DRBD's largest activity log, and the amount of data that it covers.
-const ACTIVITY_LOG_EXTENTS: u64 = 65534;
-const ACTIVITY_LOG_BYTES: u64 = ACTIVITY_LOG_EXTENTS * (4 << 20);
-
-/// Options for new metadata. The activity log needs 4 KiB per 919 extents. It is not much larger,
-/// because writes wait while a resize rewrites it.
-const METADATA_OPTIONS: &str = "--peer-max-bio-size 1048576 --al-stripes 1 --al-stripe-size-kB 320";
+const METADATA_OPTIONS: &str = "--peer-max-bio-size 1048576";
 
 /// DRBD network options. A peer is considered lost after 3 s without a response, or when a write to
 /// its disk takes 9 s.
@@ -77,7 +76,7 @@ const RESYNCS_MAX: usize = 2;
 const BLOCK_BYTES: u64 = 4096;
 const WORD_BYTES: u64 = 64 * BLOCK_BYTES;
 
-/// Checks that this node can host replicated volumes. The error describes the missing prerequisite.
+/// Loads DRBD, and checks that this node can host replicated volumes. The error describes the missing prerequisite.
 pub fn check_replication_support() -> Result<(), String> {
     check_volume_size_support()?;
     require_binaries(&[("drbdsetup", "drbd-utils"), ("drbdmeta", "drbd-utils")])?;
@@ -90,16 +89,26 @@ pub fn check_replication_support() -> Result<(), String> {
         return Err("DRBD does not work in a container".to_owned());
     }
 
-    let version = match loaded_version().map_err(|error| format!("{STATUS}: {error}"))? {
-        Some(version) => version,
-        None => run("modinfo", "-F version drbd", &[]).map_err(
-            |_| "the drbd kernel module is missing; on Ubuntu, install the package linux-modules-extra",
-        )?,
-    };
-    if version.starts_with(SUPPORTED_VERSION) {
-        Ok(())
-    } else {
-        Err(format!("the drbd kernel module is version {}, but 8.4 is required", version.trim()))
+    // When running as a systemd service, the daemon is not allowed to load modules itself.
+    if !Path::new(STATUS).exists()
+        && run("modprobe", "drbd", &[]).is_err()
+        && run("modinfo", "drbd", &[]).is_ok()
+    {
+        run("systemctl", "start modprobe@drbd.service", &[])
+            .map_err(|error| format!("the drbd kernel module cannot be loaded: {error}"))?;
+    }
+
+    match loaded_version().map_err(|error| format!("{STATUS}: {error}"))? {
+        Some(version) if version.starts_with(SUPPORTED_VERSION) => Ok(()),
+        Some(version) => Err(format!(
+            "the drbd kernel module is version {version}, but only the kernel's own 8.4 is supported; \
+             remove the package that provides it, such as drbd-dkms"
+        )),
+        None if run("modinfo", "drbd", &[]).is_ok() => {
+            Err("the drbd kernel module does not load; check /etc/modprobe.d and dmesg".to_owned())
+        }
+        None => Err("the drbd kernel module is missing; on Ubuntu, run conduct's installer again"
+            .to_owned()),
     }
 }
 
@@ -109,16 +118,9 @@ fn loaded_version() -> io::Result<Option<String>> {
     Ok(status.split_whitespace().nth(1).map(str::to_owned))
 }
 
-fn load_module() -> io::Result<()> {
+fn configure_module() -> io::Result<()> {
     // A kernel update can remove or replace the module under existing volumes.
     check_replication_support().map_err(io::Error::other)?;
-
-    // When running as a systemd service, the daemon is not allowed to load modules itself.
-    if !Path::new(STATUS).exists()
-        && let Err(error) = run("modprobe", "drbd", &[])
-    {
-        run("systemctl", "start modprobe@drbd.service", &[]).map_err(|_| error)?;
-    }
 
     if fs::read_to_string(HELPER.0)?.trim() == HELPER.1 {
         return Ok(());
@@ -162,19 +164,8 @@ pub(crate) const fn image_bytes(size_bytes: u64) -> u64 {
 ///
 /// A large resync is throttled while the service uses the disk. A new volume is exempt, because
 /// comparing its unused space at that rate would leave it without a replica for minutes.
-fn size_options(image_bytes: u64) -> String {
-    let throttle = if image_bytes <= SHORT_COMPARISON_BYTES_MAX { "0" } else { "20M" };
-    format!("--c-min-rate={throttle} {}", activity_log_option(image_bytes))
-}
-
-/// Returns the DRBD option that enables or disables the activity log, which tracks the regions to
-/// resync after a crash.
-///
-/// The log is only enabled if it can cover the whole disk image. With a larger image, DRBD evicts
-/// log entries without flushing their data. A crash could then leave the copies different without
-/// DRBD noticing. With the log disabled, DRBD compares the whole volume after the primary crashes.
-const fn activity_log_option(image_bytes: u64) -> &'static str {
-    if image_bytes <= ACTIVITY_LOG_BYTES { "--al-updates=yes" } else { "--al-updates=no" }
+const fn size_options(image_bytes: u64) -> &'static str {
+    if image_bytes <= SHORT_COMPARISON_BYTES_MAX { "--c-min-rate=0" } else { "--c-min-rate=20M" }
 }
 
 pub(crate) const fn metadata_bytes(image_bytes: u64) -> u64 {
@@ -193,8 +184,6 @@ pub(crate) struct Generation {
     /// version of the data that both had. Otherwise it is 0. The lowest bit is set if this replica
     /// was the primary.
     bitmap_uuid: u64,
-    /// DRBD's most recent history UUID. It changes whenever a resync of the volume finishes.
-    pub(crate) history_uuid: u64,
     is_consistent: bool,
     was_up_to_date: bool,
     is_peer_outdated: bool,
@@ -204,7 +193,7 @@ impl Generation {
     /// Parses four UUIDs and seven flags. DRBD's `show-gi` command explains them.
     fn parse(text: &str) -> io::Result<Generation> {
         let fields = text.trim().split(':').map(|field| u64::from_str_radix(field, 16).ok());
-        let Some(&[_, bitmap_uuid, history_uuid, _, consistent, up_to_date, _, _, _, outdated, _]) =
+        let Some(&[_, bitmap_uuid, _, _, consistent, up_to_date, _, _, _, outdated, _]) =
             fields.collect::<Option<Vec<_>>>().as_deref()
         else {
             return Err(io::Error::other(format!("unexpected output of get-gi: {text:?}")));
@@ -212,7 +201,6 @@ impl Generation {
 
         Ok(Generation {
             bitmap_uuid,
-            history_uuid,
             is_consistent: consistent == 1,
             was_up_to_date: up_to_date == 1,
             is_peer_outdated: outdated == 1,
@@ -354,7 +342,7 @@ impl Resource {
 
     /// Creates the DRBD resource for `copy` without attaching a disk, or returns the existing one.
     pub(crate) fn create(copy: &VolumeCopy) -> io::Result<Resource> {
-        load_module()?;
+        configure_module()?;
         if let Some((found, _)) = Resource::find(copy)? {
             return Ok(found);
         }
@@ -382,10 +370,9 @@ impl Resource {
         // Reuse the file's existing loop device, which can only have one writer at a time.
         let open = |file| run("losetup", "--find --nooverlap --show", &[file]);
         let attach = || {
-            let options = format!(
-                "{DISK_OPTIONS} {FENCING} --al-extents={ACTIVITY_LOG_EXTENTS} {}",
-                size_options(image.metadata()?.len())
-            );
+            let options =
+                format!("{DISK_OPTIONS} {FENCING} {}", size_options(image.metadata()?.len()));
+            set_synchronous(image, true)?;
             let disk = BlockDevice::open(image)?;
             let image = disk.path().display();
             let metadata = open(metadata)?;
@@ -452,6 +439,12 @@ impl Resource {
         self.run_command("primary", "--force=yes")
     }
 
+    /// Makes the kernel drop the flushes of tools such as `e2fsck`. Since Linux 6.11, this lasts only
+    /// until the next connection or resize, so the file system is also mounted without barriers.
+    pub(crate) fn disable_flushes(&self) -> io::Result<()> {
+        fs::write(format!("/sys/block/drbd{}/queue/write_cache", self.minor), "write through")
+    }
+
     /// Keeps a file system that is mounted afterward from modifying pages while they are being
     /// written, which would leave different data in the two copies. Not all kernels do so by default.
     pub(crate) fn require_stable_writes(&self) -> io::Result<()> {
@@ -486,7 +479,7 @@ impl Resource {
 
     /// Applies the [`size_options`] for a new size. Must be called before the disk image grows.
     pub(crate) fn adjust_to_size(&self, image_bytes: u64) -> io::Result<()> {
-        self.run_command("disk-options", &size_options(image_bytes))
+        self.run_command("disk-options", size_options(image_bytes))
     }
 
     /// Grows the DRBD device to fill the smaller of the two nodes' disk images. The added region
@@ -608,9 +601,6 @@ fn parse_status(text: &str, minor: u32) -> Option<Status> {
     let flags = words.iter().find(|word| word.len() == 6 && word.starts_with(['r', 's']))?;
     let device = Device {
         disk: match disks.0 {
-            // After a failed flush, DRBD merely disables flushing, but the unflushed writes are
-            // lost.
-            _ if value("wo:") != Some("f") => Disk::Failed,
             "UpToDate" => Disk::Whole,
             "Consistent" => Disk::Unverified,
             "Outdated" => Disk::Stale,
@@ -630,8 +620,7 @@ fn parse_status(text: &str, minor: u32) -> Option<Status> {
         devices.iter().filter_map(|(minor, tokens)| Some((long_resync_kib(tokens)?, *minor)));
     let shorter_resyncs =
         long_resync_kib(words).map(|kib| resyncs.filter(|other| *other < (kib, minor)).count());
-    // DRBD 8.4 never completes a flush that its disk finished during a suspension. Such a request is pending
-    // for the application, but neither for the disk nor for the peer.
+    // A request that is pending for neither the disk nor the peer will never complete.
     let has_lost_request = !device.is_suspended && number("ap:")? > 0 && number("pe:")? == 0;
     let is_closing =
         matches!(link, "Timeout" | "BrokenPipe" | "NetworkFailure" | "ProtocolError" | "TearDown");
@@ -689,10 +678,9 @@ srcversion: 96ED19D4C144624490A9AB1
     }
 
     #[test]
-    fn a_copy_is_not_trusted_after_a_reboot_or_a_failed_flush() {
+    fn a_copy_is_not_trusted_after_a_reboot() {
         let disk = |from, to| parse_status(&PROC_DRBD.replace(from, to), 1000).unwrap().device.disk;
         assert_eq!(disk("ds:UpToDate", "ds:Consistent"), Disk::Unverified);
-        assert_eq!(disk("wo:f", "wo:d"), Disk::Failed);
     }
 
     #[test]
@@ -782,13 +770,13 @@ srcversion: 96ED19D4C144624490A9AB1
         let metadata = tempfile::NamedTempFile::new().unwrap();
         metadata.as_file().set_len(BLOCK_BYTES).unwrap();
         let cache = GenerationCache::default();
-        let history = |reported: u64| {
-            let query = || Ok(format!("4:0:{reported}:0:1:1:0:0:0:0:0"));
-            cache.get_or_query(metadata.path(), query).unwrap().history_uuid
+        let bitmap = |reported: u64| {
+            let query = || Ok(format!("4:{reported}:0:0:1:1:0:0:0:0:0"));
+            cache.get_or_query(metadata.path(), query).unwrap().bitmap_uuid
         };
 
-        assert_eq!([history(1), history(2)], [1, 1]);
+        assert_eq!([bitmap(1), bitmap(2)], [1, 1]);
         metadata.as_file().write_all_at(b"x", 24).unwrap();
-        assert_eq!(history(3), 3);
+        assert_eq!(bitmap(3), 3);
     }
 }

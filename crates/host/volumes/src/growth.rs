@@ -4,7 +4,7 @@
 //! lack of space on the node. When the node's disk is full, the volume stops growing, and the
 //! application gets `ENOSPC`.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io;
 use std::os::fd::AsFd;
 use std::os::unix::fs::MetadataExt;
@@ -12,6 +12,7 @@ use std::path::{Path, PathBuf};
 use std::thread::JoinHandle;
 use std::time::{Duration, Instant};
 
+use conduct_io::errors::if_found;
 use conduct_io::tasks::blocking;
 use conduct_model::SortedMap;
 use conduct_model::runtime::PADDING_BYTES_MAX;
@@ -19,8 +20,8 @@ use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, poll};
 
 use crate::block::BlockDevice;
-use crate::directory::{BYTES_PER_INODE, CopyDir, FileSystemStats, VolumeLock, available_bytes};
-use crate::disk::reserve_bytes;
+use crate::directory::{BYTES_PER_INODE, CopyDir, FileSystemStats, VolumeLock};
+use crate::disk::{available_bytes, require_preview_space, reserve_bytes};
 use crate::handle::Handle;
 
 /// Bounds of the free space that a volume keeps for the writes that arrive while it grows.
@@ -54,13 +55,20 @@ pub(crate) fn initial_bytes(path: &Path, used_bytes: u64) -> io::Result<u64> {
 /// the node has none. Ignores the volume's size limit.
 pub(crate) fn wanted_bytes(dir: &CopyDir) -> io::Result<Option<u64>> {
     let data = Handle::open(&dir.mount_point().join("data"))?;
-    let volume = FileSystemStats::of(&data.path())?;
+    let mut volume = FileSystemStats::of(&data.path())?;
+    let mut shortfall = 0;
+    if let Some(text) = if_found(fs::read_to_string(dir.incoming_file()))? {
+        let incoming = text.parse().unwrap_or(0_u64).saturating_sub(volume.used_bytes);
+        shortfall = incoming.saturating_sub(volume.free_bytes);
+        volume.used_bytes += incoming;
+        volume.free_bytes = volume.free_bytes.saturating_sub(incoming);
+    }
     let spare = spare_bytes(dir.path())?;
     let Some(missing) = missing_bytes(&volume, spare) else { return Ok(None) };
 
     let capacity = dir.capacity_bytes()?;
     let possible = dir.image().metadata()?.len() + spare;
-    let wanted = (capacity + missing).min(possible) / STEP_BYTES * STEP_BYTES;
+    let wanted = (capacity + shortfall + missing).min(possible) / STEP_BYTES * STEP_BYTES;
     Ok((wanted > capacity).then_some(wanted))
 }
 
@@ -161,6 +169,35 @@ pub(crate) async fn wait_until_grown(dir: &CopyDir) -> io::Result<()> {
         tokio::time::sleep(Duration::from_millis(POLL_MILLIS.into())).await;
     }
     Ok(())
+}
+
+/// Grows the volume with the directory `data` until `bytes` more fit, because a copy can be faster than
+/// growth. Blocks for up to [`GROWTH_TIMEOUT`]. If the volume cannot grow enough, the copy fails.
+pub fn grow_for(data: &Path, bytes: u64) -> io::Result<()> {
+    let Some(dir) = CopyDir::with_data(data) else { return Ok(()) };
+    let stats = || FileSystemStats::of(&dir.mount_point());
+    // Files take more space than their contents, and the file system needs some for itself.
+    let bytes = bytes.saturating_add(bytes / 8);
+    let missing = bytes.saturating_sub(stats()?.free_bytes);
+    if missing == 0 || missing > spare_bytes(dir.path())? {
+        return Ok(());
+    }
+    if dir.is_of_preview()? {
+        require_preview_space(dir.path(), missing)?;
+    }
+
+    fs::write(dir.incoming_file(), (stats()?.used_bytes + bytes).to_string())?;
+    let started_at = Instant::now();
+    let wait = || {
+        while stats()?.free_bytes < bytes
+            && growth_state(&dir)? != Growth::Impossible
+            && started_at.elapsed() < GROWTH_TIMEOUT
+        {
+            std::thread::sleep(Duration::from_millis(POLL_MILLIS.into()));
+        }
+        Ok(())
+    };
+    wait().and(fs::remove_file(dir.incoming_file()))
 }
 
 /// Like [`wanted_bytes`], but also continues an interrupted growth.

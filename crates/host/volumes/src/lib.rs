@@ -12,6 +12,7 @@ pub mod disk;
 mod drbd;
 mod error;
 mod fencing;
+mod fsck;
 #[doc(hidden)]
 pub mod fuzz;
 mod growth;
@@ -24,18 +25,19 @@ mod snapshot;
 mod store;
 mod transfer;
 mod wire;
+pub mod writeback;
 mod xattrs;
 
 pub use directory::{
     CopyDir, CopyLock, CopyRecord, VolumeLock, check_copy_on_write_support,
-    check_volume_size_support, find_copy, remove_empty_projects, sync,
+    check_volume_size_support, find_copy, has_replicated_copies, remove_empty_projects, sync,
 };
 pub use drbd::check_replication_support;
 pub use error::VolumeError;
 pub use fencing::ReplicatedDevice;
-pub use growth::GrowthMonitor;
+pub use growth::{GrowthMonitor, grow_for};
 pub use handle::Handle;
-pub use previews::{mount_previews, previews_bytes, previews_dir, remove_previews, sync_previews};
+pub use previews::{mount_previews, previews_dir, remove_previews, sync_previews};
 pub use project_files::{ProjectFiles, last_sync};
 pub use replication::{Evictor, unmount_all};
 pub use snapshot::VolumeSnapshot;

@@ -10,18 +10,15 @@ use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
-use conduct_io::errors::if_found;
 use conduct_io::tasks::lock;
-use conduct_model::previews::is_preview;
 use nix::unistd::syncfs;
 
 use crate::block::open_loop_device;
 use crate::command::run;
 use crate::directory::{
-    CopyDir, FileSystemStats, MKFS_OPTIONS, check_volume_size_support, detach, is_mount_point,
-    mount,
+    FileSystemStats, MKFS_OPTIONS, check_volume_size_support, detach, is_mount_point, mount,
 };
-use crate::disk::{remove_tree, tree_bytes};
+use crate::disk::remove_tree;
 
 /// A larger file system would take long to create.
 const SIZE_BYTES_MAX: u64 = 512 << 30;
@@ -55,19 +52,6 @@ pub fn mount_previews(state: &Path) -> io::Result<()> {
 pub fn sync_previews(state: &Path) -> io::Result<()> {
     let dir = previews_dir(state);
     if is_mount_point(&dir)? { Ok(syncfs(File::open(dir)?)?) } else { Ok(()) }
-}
-
-/// Returns the disk space that previews hold in their volumes and container files.
-pub fn previews_bytes(state: &Path) -> io::Result<u64> {
-    let dir = previews_dir(state);
-    let mut bytes = if is_mount_point(&dir)? { FileSystemStats::of(&dir)?.used_bytes } else { 0 };
-    for copy_dir in CopyDir::all(&state.join("volumes"))? {
-        let copy = if_found(copy_dir.record())?.and_then(|record| record.copy);
-        if copy.is_some_and(|copy| is_preview(copy.volume.system.as_str())) {
-            bytes += tree_bytes(&copy_dir.image())?;
-        }
-    }
-    Ok(bytes)
 }
 
 /// Deletes the container files of all previews. No instance may be running.

@@ -3,7 +3,7 @@
 //! keeps replicating while the daemon is down.
 
 use std::fs::{self, File};
-use std::io::{self, Write as _};
+use std::io;
 use std::path::{Path, PathBuf};
 use std::pin::pin;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -11,7 +11,6 @@ use std::sync::{Arc, Mutex, Weak};
 use std::thread::ScopedJoinHandle;
 use std::time::{Duration, Instant, SystemTime};
 
-use conduct_io::errors::if_found;
 use conduct_io::tasks::{blocking, lock, spawn_blocking};
 use conduct_model::VolumeCopy;
 use conduct_model::runtime::{
@@ -23,11 +22,10 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
-use crate::block::{loop_devices, refresh_size};
+use crate::block::{loop_devices, refresh_size, set_synchronous};
 use crate::directory::{
-    CopyDir, CopyLock, CopyRecord, FileSystemStats, LOCK_TIMEOUT, available_bytes, reserve, sync,
+    CopyDir, CopyLock, CopyRecord, FileSystemStats, LOCK_TIMEOUT, reserve, sync,
 };
-use crate::disk::round_for_report;
 use crate::drbd::{
     Generation, GenerationCache, Resource, Status, create_metadata, detach_loop_devices,
     image_bytes, is_full_resync_short, metadata_bytes, read_fingerprint,
@@ -220,43 +218,7 @@ impl Replica {
         if !is_attached || device.disk == Disk::Unverified {
             device.disk = generation.disk();
         }
-        if !is_attached && self.has_unflushed_resync(&generation)? {
-            device.disk = if device.has_newer_data { Disk::Stale } else { Disk::Incomplete };
-        } else if is_attached
-            && device.disk != Disk::Incomplete
-            && self.has_unflushed_resync(&generation)?
-        {
-            device.disk = Disk::Unflushed;
-        }
         Ok(())
-    }
-
-    /// Whether data from the last DRBD resync may not be on disk yet. DRBD marks a block as synced
-    /// while it is still in the page cache, so the disk image needs an explicit fsync.
-    fn has_unflushed_resync(&self, generation: &Generation) -> io::Result<bool> {
-        let Some(flushed) = if_found(fs::read(self.dir.flush_marker()))? else { return Ok(false) };
-        Ok(generation.disk() == Disk::Incomplete
-            || flushed != generation.history_uuid.to_be_bytes())
-    }
-
-    fn flush(&self) -> io::Result<()> {
-        let finished = self.generation(true)?.history_uuid;
-        // Treat a failure as permanent: a second fsync would succeed even though the kernel has
-        // dropped the dirty pages.
-        File::open(self.dir.image())?.sync_all().inspect_err(|_| self.mark_failed())?;
-
-        let marker = self.dir.flush_marker();
-        if marker.try_exists()? {
-            // Overwrite in place, which also works on a full disk.
-            File::options().write(true).open(&marker)?.write_all(&finished.to_be_bytes())?;
-            return sync(&marker);
-        }
-
-        let new = marker.with_extension("new");
-        fs::write(&new, finished.to_be_bytes())?;
-        sync(&new)?;
-        fs::rename(new, marker)?;
-        sync(self.dir.path())
     }
 
     fn remove_files(&self, files: &[PathBuf]) -> io::Result<()> {
@@ -379,19 +341,7 @@ impl Replica {
     fn attach(&self) -> io::Result<()> {
         let resource = Arc::new(Resource::create(&self.copy)?);
         self.update_kernel_state(|state| state.resource = Some(Arc::clone(&resource)));
-        let image = self.dir.image();
-        let metadata = self.dir.drbd_metadata();
-        let generation = self.generation(false)?;
-        if self.has_unflushed_resync(&generation)? {
-            // DRBD starts a generation without flushing the image. The copy may have the only record
-            // of the last writes, or lack resynced blocks. Once attached, it would pass as complete.
-            if generation.has_newer_data() {
-                return Err(io::Error::other("the node rebooted before it had flushed a resync"));
-            }
-            tracing::warn!(volume = %self.copy.volume, "resync was interrupted; starting a full resync");
-            create_metadata(&image, &metadata)?;
-        }
-        resource.attach(&image, &metadata)
+        resource.attach(&self.dir.image(), &self.dir.drbd_metadata())
     }
 
     fn execute_step(&self, order: ReplicationOrder, step: ReplicationStep) -> io::Result<()> {
@@ -404,9 +354,6 @@ impl Replica {
                 if self.dir.source_marker().try_exists()? {
                     self.remove_files(&[self.dir.source_marker()])?;
                 }
-                if !order.is_primary && !self.dir.flush_marker().try_exists()? {
-                    self.flush()?;
-                }
                 self.update_kernel_state(|state| state.link = Some(order.link));
                 resource.connect(order.link, !order.is_primary)
             }
@@ -417,13 +364,11 @@ impl Replica {
             }
             ReplicationStep::Promote { is_alone } => {
                 end_verification(&resource)?;
-                // Only a replica is the target of a resync.
-                self.remove_files(&[self.dir.flush_marker()])?;
                 resource.promote(is_alone)
             }
-            ReplicationStep::Flush => self.flush(),
             ReplicationStep::Resume => resource.resume(),
             ReplicationStep::Mount => {
+                resource.disable_flushes()?;
                 resource.require_stable_writes()?;
                 self.dir.mount(&resource.device_file())
             }
@@ -470,21 +415,13 @@ impl Replica {
             }
             ReplicationStep::Grow => {
                 let bytes = order.limit_bytes.map_or_else(|| resource.device_bytes(), Ok)?;
+                resource.disable_flushes()?;
                 self.dir.grow_file_system(&resource.device_file(), bytes)
             }
         }
     }
 
     fn disconnect(&self, order: ReplicationOrder, resource: &Resource) -> io::Result<()> {
-        // DRBD loses a flush that is in flight when it suspends writes. The current link must keep
-        // its fencing, because it would stay in use if the daemon exited before the disconnect.
-        if order.may_write_alone()
-            && self.kernel()?.link != Some(order.link)
-            && resource.status()?.is_some_and(|status| status.device.peer == Peer::InSync)
-        {
-            resource.disable_fencing()?;
-        }
-
         // If the peer was lost during a resize, the receiver thread waits for the suspended writes.
         // A disconnect would wait for that thread while holding the lock that resuming needs.
         // The blocked thread cannot reconnect, so it is safe to resume first.
@@ -603,11 +540,10 @@ impl Replica {
         }
 
         let dir = &self.dir;
-        sync(&dir.image())?;
+        set_synchronous(&dir.image(), false)?;
         self.remove_files(&[
             dir.verification_marker(),
             dir.failure_marker(),
-            dir.flush_marker(),
             dir.drbd_metadata(),
             dir.source_marker(),
         ])?;
@@ -752,10 +688,6 @@ impl Reconciler {
         };
 
         let mut state = ReplicationState { order, device, ..ReplicationState::default() };
-        if !device.is_primary {
-            // If this is unknown, the reservation itself reports the error.
-            state.available_bytes = available_bytes(dir.path()).ok().map(round_for_report);
-        }
         if let Some(StepFailure { step, reason, .. }) = &self.failure {
             let is_growth = step.is_some_and(ReplicationStep::is_growth);
             let problem = if is_growth { &mut state.growth_problem } else { &mut state.problem };

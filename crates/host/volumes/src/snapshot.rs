@@ -10,8 +10,9 @@ use std::time::Duration;
 use conduct_io::tasks::blocking;
 use tokio::sync::OwnedMutexGuard;
 
-use crate::block::{BlockDevice, activate_snapshots, lock_tables};
-use crate::directory::{CopyDir, available_bytes, reserve};
+use crate::block::{BlockDevice, activate_snapshots, lock_devices};
+use crate::directory::{CopyDir, reserve};
+use crate::disk::available_bytes;
 
 /// Smallest useful store for overwritten blocks. It must at least hold the replayed journal.
 const STORE_BYTES_MIN: u64 = 16 << 20;
@@ -50,7 +51,7 @@ impl VolumeSnapshot {
         let mut origins = Vec::new();
         let mut devices = Vec::new();
         for (dir, _) in &volumes {
-            locks.push(lock_tables(&dir.image())?);
+            locks.push(lock_devices(&dir.image())?);
             let origin = BlockDevice::find_origin(&dir.image())?.ok_or_else(offline)?;
             devices.push(prepare(dir, &origin, share)?);
             origins.push(origin);

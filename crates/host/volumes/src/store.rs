@@ -8,6 +8,7 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use conduct_api::VolumeUsage;
+use conduct_io::errors::if_found;
 use conduct_io::tasks::{blocking, lock, spawn_blocking, spawn_once, supervise};
 use conduct_model::previews::is_preview;
 use conduct_model::runtime::{RuntimeEvent, VolumeEvent, VolumeOrder};
@@ -108,12 +109,13 @@ struct CompleteCopy {
     sent: Option<(PassId, SentFiles)>,
 }
 
-#[derive(Clone, Copy)]
+#[derive(Clone, Copy, Default)]
 struct Measurement {
     used_bytes: u64,
+    allocated_bytes: u64,
     is_full: bool,
     /// Time until which `used_bytes` is reused instead of rescanning the files.
-    valid_until: Instant,
+    valid_until: Option<Instant>,
 }
 
 /// Guard that prevents this node's copy of a volume from being deleted while it is in use.
@@ -564,6 +566,7 @@ impl Volumes {
                 volume: copy.volume.to_string(),
                 epoch: copy.epoch.to_string(),
                 used_bytes: complete.usage?.used_bytes,
+                allocated_bytes: complete.usage?.allocated_bytes,
             })
         };
         lock(&self.0.complete).iter().filter_map(usage).collect()
@@ -578,7 +581,14 @@ impl Volumes {
         }
         let _held = match self.hold(&copy).await {
             // Only the primary is mounted.
-            Err(_) if dir.is_replicated() => return Ok(()),
+            Err(_) if dir.is_replicated() => {
+                let allocated_bytes = blocking(move || Ok(dir.image().metadata()?.len())).await?;
+                let usage = Measurement { allocated_bytes, ..last.unwrap_or_default() };
+                lock(&self.0.complete)
+                    .entry(copy)
+                    .and_modify(|complete| complete.usage = Some(usage));
+                return Ok(());
+            }
             held => held?,
         };
 
@@ -728,11 +738,13 @@ fn measure(dir: &CopyDir, last: Option<Measurement>) -> io::Result<Measurement> 
         || is_full(disk.inodes.saturating_sub(disk.free_inodes), disk.inodes);
 
     let (used_bytes, valid_until) = match last {
-        _ if dir.has_file_system() => (disk.used_bytes, started_at),
-        Some(last) if started_at < last.valid_until => (last.used_bytes, last.valid_until),
-        _ => (tree_bytes(&data)?, started_at + started_at.elapsed() * SCAN_INTERVAL_FACTOR),
+        _ if dir.has_file_system() => (disk.used_bytes, None),
+        Some(last) if Some(started_at) < last.valid_until => (last.used_bytes, last.valid_until),
+        _ => (tree_bytes(&data)?, Some(started_at + started_at.elapsed() * SCAN_INTERVAL_FACTOR)),
     };
     let size_bytes = dir.record()?.size_bytes.filter(|_| !dir.has_file_system());
     let is_at_size_limit = size_bytes.is_some_and(|limit| is_full(used_bytes, limit));
-    Ok(Measurement { used_bytes, is_full: is_disk_full || is_at_size_limit, valid_until })
+    let allocated_bytes = if_found(dir.image().metadata())?.map_or(used_bytes, |image| image.len());
+    let is_full = is_disk_full || is_at_size_limit;
+    Ok(Measurement { used_bytes, allocated_bytes, is_full, valid_until })
 }

@@ -371,6 +371,8 @@ impl Base {
         supervise("devices", (handle.views(), runtime_events.clone()), |(views, events)| {
             runtime::report_devices(views, events)
         });
+        let state = (settings.state_dir.clone(), runtime_events.clone());
+        supervise("free-disk", state, |(dir, events)| runtime::report_free_disk(dir, events));
         let state = (handle.views(), net.clone(), runtime_events.clone());
         supervise("nearby-nodes", state, |(views, net, events)| {
             runtime::report_nearby(views, net, events)

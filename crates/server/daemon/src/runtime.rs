@@ -1,7 +1,7 @@
 //! Configures `conduct-runtime`, and detects the host's capacity and the kinds of components (such
 //! as processes or containers) that it can run.
 
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::thread::available_parallelism;
 use std::time::Duration;
@@ -11,8 +11,8 @@ use conduct_base::peer_access::initial_files_digest;
 use conduct_base::peer_server::PeerServer;
 use conduct_base::peers::open_stream;
 use conduct_base::settings::{Capacity, IsolationMode, Settings};
-use conduct_base::state_dir::free_bytes;
 use conduct_helper::isolation::test_isolation;
+use conduct_io::tasks::blocking;
 use conduct_io::tasks::spawn_blocking;
 use conduct_model::previews::is_preview;
 use conduct_model::runtime::{ComponentKind, Hardware, RuntimeEvent};
@@ -30,7 +30,9 @@ use conduct_storage::snapshots::store::Snapshots;
 use conduct_storage::transfers::Transfers;
 use conduct_storage::volumes::bind_mounts;
 use conduct_storage::volumes::routes::ReceiveVolume;
-use conduct_volumes::{check_copy_on_write_support, check_replication_support, previews_bytes};
+use conduct_volumes::disk::{available_bytes, round_for_report};
+use conduct_volumes::{check_copy_on_write_support, check_replication_support};
+use nix::sys::statvfs::statvfs;
 use tokio::sync::{mpsc, watch};
 
 const KINDS: [(FileSystemType, ComponentKind); 4] = [
@@ -48,6 +50,7 @@ const TICKS_PER_LATE_CHECK: u32 = 60;
 const DOCKER_FAILURES_MAX: u32 = 2;
 const DOCKER_PID_FILE: &str = "/run/docker.pid";
 const DEVICES_CHECK_INTERVAL: Duration = Duration::from_secs(5);
+const DISK_CHECK_INTERVAL: Duration = Duration::from_secs(2);
 const NEARBY_CHECK_INTERVAL: Duration = Duration::from_secs(1);
 /// The most latency that replication may add to a write unless the user asks for two copies.
 const NEARBY_ROUND_TRIP_MAX: Duration = Duration::from_millis(5);
@@ -382,16 +385,27 @@ pub(crate) fn capacity(configured: Capacity, state_dir: &Path) -> Resources {
     Resources {
         cpu_millis: configured.cpu_millis.unwrap_or_else(|| cpus() * 1000),
         memory_bytes: memory_capacity(configured).unwrap_or(0),
-        disk_bytes: configured.disk_bytes.unwrap_or_else(|| disk_capacity(state_dir)),
+        disk_bytes: configured.disk_bytes.unwrap_or_else(|| disk_size(state_dir)),
     }
 }
 
-/// Includes the space that previews hold, so that they cannot decide how much production may place.
-fn disk_capacity(state_dir: &Path) -> u64 {
-    let previews = previews_bytes(state_dir).inspect_err(
-        |error| tracing::warn!(%error, "could not measure the disk usage of previews"),
-    );
-    free_bytes(state_dir).unwrap_or(0) + previews.unwrap_or(0)
+fn disk_size(state_dir: &Path) -> u64 {
+    statvfs(state_dir).map_or(0, |disk| disk.blocks().saturating_mul(disk.fragment_size()))
+}
+
+/// Tells the node how much disk space is left beside volumes, images and everything else.
+pub(crate) async fn report_free_disk(state_dir: PathBuf, events: mpsc::Sender<RuntimeEvent>) {
+    let mut reported = None;
+    while !events.is_closed() {
+        let dir = state_dir.clone();
+        match blocking(move || available_bytes(&dir)).await.map(round_for_report) {
+            Ok(bytes) if reported.replace(bytes) == Some(bytes) => {}
+            // Sending only fails during shutdown.
+            Ok(bytes) => _ = events.send(RuntimeEvent::DiskFree { bytes }).await,
+            Err(error) => tracing::warn!(%error, "could not measure the free disk space"),
+        }
+        conduct_io::tasks::next_tick(DISK_CHECK_INTERVAL).await;
+    }
 }
 
 fn memory_capacity(configured: Capacity) -> Option<u64> {

@@ -58,6 +58,8 @@ pub struct VolumeUsage {
     pub volume: String,
     pub epoch: String,
     pub used_bytes: u64,
+    /// Disk space that the copy takes on its node, including its free space.
+    pub allocated_bytes: u64,
 }
 
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]

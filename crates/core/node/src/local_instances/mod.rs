@@ -29,7 +29,7 @@ use conduct_model::{
 use conduct_scheduler::{
     Action, Assignment, Cause, ClosedReason, ComponentKinds, Copies, Decision, DecisionEvent,
     Epoch, InstanceReport, InstanceState, LEASE_TTL_MAX, Offer, Order, Rejection, ReportedInstance,
-    Revision, SchedulerMessage, Termination, Update, Updates, Version, shortage,
+    Requirements, Revision, SchedulerMessage, Termination, Update, Updates, Version, shortage,
 };
 
 use crate::archives::Archives;
@@ -100,6 +100,7 @@ pub(crate) struct LocalInstances {
     revision: Revision,
     /// Total resources for instances, including those in use.
     capacity: Resources,
+    free_disk_bytes: Option<u64>,
     /// The reasons why this node currently rejects new instances.
     closed: SortedSet<ClosedReason>,
     failing_disk: Option<FailingDisk>,
@@ -252,6 +253,7 @@ impl LocalInstances {
             orphans_until: blank_since.map_or(Time::ZERO, |at| at + LEASE_TTL_MAX),
             revision: Revision { generation, change: 0 },
             capacity: config.capacity,
+            free_disk_bytes: None,
             closed,
             failing_disk: None,
             is_adopting: true,
@@ -292,6 +294,7 @@ impl LocalInstances {
             kinds: config.kinds.iter().copied().collect(),
             capacity: self.capacity,
             free: self.free(),
+            free_disk_bytes: self.free_disk_bytes,
             address: Some(config.address.ip()),
             copies: self.copies().clone(),
             platform: config.platform.clone(),
@@ -329,11 +332,6 @@ impl LocalInstances {
 
     pub(crate) fn is_adopting(&self) -> bool {
         self.is_adopting
-    }
-
-    /// Returns whether any local instance has not exited yet.
-    pub(crate) fn has_live_instances(&self) -> bool {
-        self.instances.values().any(|local| !local.has_exited())
     }
 
     /// Returns whether any instance is waiting for `archive`.
@@ -407,6 +405,16 @@ impl LocalInstances {
         graces.fold(TimeSpan::ZERO, |sum, grace| sum + DRAIN_TIMEOUT + grace + KILL_TIMEOUT)
     }
 
+    /// Returns the instances that a shutdown waits for. In its final stage, those exclude instances
+    /// with a suspended volume, which cannot exit until it is released after the daemon has stopped.
+    pub(crate) fn awaited_instances(&self, is_final: bool) -> impl Iterator<Item = &Requirements> {
+        let records = self.instances.values().filter(|local| !local.has_exited());
+        let awaited = records.map(|local| &local.record).filter(move |record| {
+            !(is_final && self.volumes.is_suspended(&record.requirements, &record.volumes))
+        });
+        awaited.map(|record| &*record.requirements)
+    }
+
     pub(crate) fn cancel_shutdown(&mut self) {
         self.shutdown = None;
     }
@@ -419,12 +427,12 @@ impl LocalInstances {
             return;
         };
 
-        let live = || self.instances.iter().filter(|(_, local)| !local.has_exited());
+        let live = self.instances.iter().filter(|(_, local)| !local.has_exited());
         let services: SortedSet<_> =
-            live().map(|(_, local)| &local.record.requirements.system).collect();
+            self.awaited_instances(is_final).map(|requirements| &requirements.system).collect();
         let needed: SortedSet<_> =
             services.into_iter().flat_map(|service| shared.cluster.dependencies(service)).collect();
-        let due = live().filter(|(id, local)| {
+        let due = live.filter(|(id, local)| {
             let is_needed =
                 local.is_serving() && needed.contains(&local.record.requirements.system);
             !is_needed && (is_final || released.contains(id))
@@ -645,8 +653,7 @@ impl LocalInstances {
     fn free(&self) -> Resources {
         let live = self.instances.values().filter(|local| !local.has_exited());
         let needs = live.map(|local| &local.record.requirements.resources);
-        self.capacity
-            .saturating_sub(&needs.fold(Resources::default(), |sum, one| sum.saturating_add(one)))
+        needs.fold(self.capacity, |free, one| free.saturating_sub(one))
     }
 
     /// Responds to a scheduler command by reporting that the instance does not exist on this node.
@@ -863,6 +870,7 @@ impl LocalInstances {
                 | RuntimeEvent::KindUnavailable(_)
                 | RuntimeEvent::Devices(_)
                 | RuntimeEvent::Nearby(_)
+                | RuntimeEvent::DiskFree { .. }
                 | RuntimeEvent::Volume(_)
         );
         if !self.unreadable.is_empty() && is_quarantined && !is_repeated {
@@ -944,6 +952,10 @@ impl LocalInstances {
             }
             RuntimeEvent::Nearby(nodes) => {
                 shared.config.nearby = nodes;
+                self.has_changed = true;
+            }
+            RuntimeEvent::DiskFree { bytes } => {
+                self.free_disk_bytes = Some(bytes);
                 self.has_changed = true;
             }
             RuntimeEvent::Devices(devices) => {

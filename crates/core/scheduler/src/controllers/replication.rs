@@ -93,6 +93,16 @@ struct ColocationAttempt {
     retry_at: Option<Time>,
 }
 
+/// The progress of a copy that is to replace a replica.
+enum Replacement {
+    Reserving,
+    Reserved,
+    /// Its node could not create it, for this reason.
+    Failed(Arc<str>),
+    /// Its node is unavailable, or the replica is needed elsewhere.
+    Abandoned,
+}
+
 #[derive(Debug)]
 pub(crate) struct ReplicationController {
     rng: Prng,
@@ -182,7 +192,7 @@ impl Controller for ReplicationController {
     fn waits_for_change(&self, slots: &Slots) -> bool {
         let mut replicas =
             slots.assignment.volumes.values().filter_map(|volume| volume.replica.as_ref());
-        replicas.any(|replica| replica.sync_state != SyncState::Current)
+        replicas.any(|replica| replica.sync_state != SyncState::Current || replica.next.is_some())
     }
 }
 
@@ -317,7 +327,7 @@ impl ReplicationController {
             SyncState::Compared if primary.is_some() => SyncState::Outdated,
             SyncState::Outdated if is_in_sync => SyncState::Joining,
             SyncState::Joining | SyncState::Current if has_lost_peer => SyncState::Outdated,
-            // The primary's disk has failed since its report, maybe before the resync was flushed.
+            // The primary's disk has failed since its report.
             SyncState::Joining if pair.is_secondary_newer() => return,
             SyncState::Joining if is_in_sync && pair.is_secondary_intact() => SyncState::Current,
             _ => return,
@@ -511,6 +521,11 @@ impl ReplicationController {
             }
         }
 
+        // The timers above keep running, so that a failed replacement is followed by the next at once.
+        if pairs.iter().any(|pair| pair.replica.next.is_some()) {
+            return self.advance_replacements(slots, cluster, members, required);
+        }
+
         let node = required.or(kept.values().next().copied());
         let all_sizes =
             members.iter().zip(&pairs).map(|(name, pair)| (name.clone(), Some(pair.size_bytes())));
@@ -523,12 +538,8 @@ impl ReplicationController {
                 return;
             }
             remove_replica(slots, cluster, name);
-            if let Some(message) = reason {
-                let rejection = Rejection::VolumeFailed { reason: Arc::clone(&message) };
-                self.rejections.push((node, rejection, slots.now + REJECTION_TTL));
-                let failure =
-                    Some((node, truncate_text(&message, VolumeReplica::REASON_BYTES_MAX)));
-                replica_mut(slots, name).failure = failure;
+            if let Some(reason) = reason {
+                self.reject_node(slots, name, node, reason);
             }
         }
         if sizes.is_empty() {
@@ -559,8 +570,12 @@ impl ReplicationController {
         match found {
             Ok((sizes, node)) => {
                 for name in sizes.keys().filter(|name| kept.get(name) != Some(&node)) {
-                    if self.detach_replica(slots, cluster, name) {
-                        self.create_replica(slots, cluster, name, node);
+                    if replica_mut(slots, name).copy.is_some_and(|old| old.node != node) {
+                        replica_mut(slots, name).next =
+                            Some(self.new_copy(slots, cluster, name, node));
+                    } else if self.detach_replica(slots, cluster, name) {
+                        let copy = self.new_copy(slots, cluster, name, node);
+                        set_replica(slots, cluster, name, copy);
                     }
                 }
             }
@@ -583,6 +598,90 @@ impl ReplicationController {
                 }
             }
         }
+    }
+
+    /// Gives up the group's replicas once all their replacements have reserved their disk space.
+    fn advance_replacements(
+        &mut self,
+        slots: &mut Slots,
+        cluster: &ClusterView,
+        members: &[VolumeName],
+        required: Option<NodeKey>,
+    ) {
+        let next = |name| Some((name, pair(slots, cluster, name)?.replica.next?));
+        let replacements = Vec::from_iter(members.iter().filter_map(next));
+        let mut are_reserved = true;
+        for &(name, next) in &replacements {
+            match self.classify_replacement(slots, cluster, name, next, required) {
+                Replacement::Reserved => {}
+                Replacement::Reserving => are_reserved = false,
+                ended => {
+                    if let Replacement::Failed(reason) = ended {
+                        self.reject_node(slots, name, next.node, reason);
+                    }
+                    for (name, _) in replacements {
+                        abandon_replacement(slots, cluster, name);
+                    }
+                    return;
+                }
+            }
+        }
+
+        if !are_reserved {
+            return;
+        }
+        for (name, next) in replacements {
+            if self.detach_replica(slots, cluster, name) {
+                replica_mut(slots, name).next = None;
+                set_replica(slots, cluster, name, next);
+            }
+        }
+    }
+
+    fn classify_replacement(
+        &mut self,
+        slots: &Slots,
+        cluster: &ClusterView,
+        name: &VolumeName,
+        next: Location,
+        required: Option<NodeKey>,
+    ) -> Replacement {
+        if !cluster.is_reachable(&next.node) || required.is_some_and(|node| node != next.node) {
+            return Replacement::Abandoned;
+        }
+        let size_bytes = pair(slots, cluster, name).map_or(0, |pair| pair.replica.size_bytes);
+        match cluster.copy(next, &slots.system, name) {
+            Some(
+                CopyState::Failed(reason)
+                | CopyState::Replicated(
+                    ReplicationState { problem: Some(reason), .. }
+                    | ReplicationState { growth_problem: Some(reason), .. },
+                ),
+            ) => Replacement::Failed(Arc::clone(reason)),
+            Some(CopyState::Replicated(state)) if state.device.reserved_bytes >= size_bytes => {
+                Replacement::Reserved
+            }
+            _ if self.has_timed_out(slots.now, next, Condition::ReplicaDisconnected) => {
+                Replacement::Failed("it does not respond".into())
+            }
+            _ => Replacement::Reserving,
+        }
+    }
+
+    /// Keeps new replicas away from a node that has failed to host one.
+    fn reject_node(
+        &mut self,
+        slots: &mut Slots,
+        name: &VolumeName,
+        node: NodeKey,
+        reason: Arc<str>,
+    ) {
+        let replica = replica_mut(slots, name);
+        // That record keeps a former primary with a failed disk from being promoted.
+        if !replica.has_failed_as_primary() {
+            replica.failure = Some((node, truncate_text(&reason, VolumeReplica::REASON_BYTES_MAX)));
+        }
+        self.rejections.push((node, Rejection::VolumeFailed { reason }, slots.now + REJECTION_TTL));
     }
 
     /// Starts planned failovers that bring the volumes of a service together on one node. They fail
@@ -689,22 +788,33 @@ impl ReplicationController {
         }
     }
 
-    fn create_replica(
+    /// Issues the epoch of a new copy on `node`.
+    fn new_copy(
         &mut self,
         slots: &mut Slots,
         cluster: &ClusterView,
         name: &VolumeName,
         node: NodeKey,
-    ) {
-        remove_replica(slots, cluster, name);
+    ) -> Location {
         let volume = slots.assignment.volumes.get(name);
         let number = highest_epoch_number(cluster, (&slots.system, name), volume).saturating_add(1);
-        let epoch = VolumeEpoch { number, nonce: self.rng.next_u64() as u32 };
         volume_mut(slots, name).last_number = number;
-        let replica = replica_mut(slots, name);
-        replica.copy = Some(Location { node, epoch });
-        replica.failure.take_if(|(failed, _)| *failed == node);
-        publish(slots, name, VolumeDecision::Replicating(node));
+        Location { node, epoch: VolumeEpoch { number, nonce: self.rng.next_u64() as u32 } }
+    }
+}
+
+fn set_replica(slots: &mut Slots, cluster: &ClusterView, name: &VolumeName, copy: Location) {
+    remove_replica(slots, cluster, name);
+    let replica = replica_mut(slots, name);
+    replica.copy = Some(copy);
+    replica.failure.take_if(|(failed, _)| *failed == copy.node);
+    publish(slots, name, VolumeDecision::Replicating(copy.node));
+}
+
+fn abandon_replacement(slots: &mut Slots, cluster: &ClusterView, name: &VolumeName) {
+    if let Some(next) = replica_mut(slots, name).next.take() {
+        let system = slots.system.clone();
+        mark_obsolete(cluster, &system, name, volume_mut(slots, name), next.epoch);
     }
 }
 
@@ -738,6 +848,7 @@ fn record_single_copy(slots: &mut Slots, cluster: &ClusterView, name: &VolumeNam
 }
 
 fn disable_replication(slots: &mut Slots, cluster: &ClusterView, name: &VolumeName) {
+    abandon_replacement(slots, cluster, name);
     remove_replica(slots, cluster, name);
     let volume = volume_mut(slots, name);
     volume.replica = None;

@@ -320,7 +320,8 @@ impl VolumeStep<'_> {
                 self.cluster.copy(copy, &self.controller.system, name)
             && self.cluster.is_reachable(&copy.node)
             && state.device.reserved_bytes > 0
-            && let Some(free) = state.available_bytes
+            && let Some(free) =
+                self.cluster.node(&copy.node).and_then(|node| node.offer.free_disk_bytes)
             && let needed = size_bytes.saturating_sub(state.device.reserved_bytes)
             && needed > free
         {
@@ -334,7 +335,10 @@ impl VolumeStep<'_> {
         for member in volume_group(self.desired, name) {
             let replica =
                 self.assignment.volumes.get_mut(&member).and_then(|volume| volume.replica.as_mut());
-            if replica.and_then(|replica| replica.switchover.take()).is_some() {
+            if let Some(replica) = replica
+                && replica.switchover.take().is_some()
+            {
+                replica.next = None;
                 self.fail(&member, VolumeFailure::Cancelled);
             }
         }
@@ -1100,9 +1104,11 @@ impl VolumeController {
             .is_none_or(|current| cluster.has_intact_copy(current, &self.system, name))
             && secondary.is_none_or(|(_, sync_state)| sync_state == SyncState::Current);
         let target = volume.operation.as_ref().map(|operation| operation.target.epoch);
+        let next_replica = volume.replica.as_ref().and_then(|replica| replica.next);
         let unneeded = cluster.copies(&self.system, name).filter(|(copy, state)| match state {
             _ if state.is_complete() => is_safe && volume.obsolete.contains(&copy.epoch),
             _ if secondary.is_some_and(|(replica, _)| replica == *copy) => false,
+            _ if next_replica == Some(*copy) => false,
             CopyState::Deleting => false,
             _ => Some(*copy) != volume.current && Some(copy.epoch) != target,
         });

@@ -80,8 +80,7 @@ fn check(network: Network, faults: usize) {
         panic!("{counterexample}");
     }
 
-    let steps =
-        "Disconnect Connect Promote Resume Mount Evict Unmount Demote Reserve Resize Grow Flush";
+    let steps = "Disconnect Connect Promote Resume Mount Evict Unmount Demote Reserve Resize Grow";
     let decisions = "Replicating Outdated InSync Promoted Grown";
     let situations = "Joining Compared Detaching Delete NewerReplica TwoPrimaries";
     for label in [steps, decisions, situations].iter().flat_map(|labels| labels.split(' ')) {
@@ -94,10 +93,9 @@ fn the_model_checker_finds_planted_bugs() {
     for (bug, property) in [
         (Bug::NoFencing, WRITE_LOST),
         (Bug::NoDisklessFencing, WRITE_LOST),
-        (Bug::SkippedFlush, WRITE_LOST),
+        (Bug::CachingDisk, WRITE_LOST),
         (Bug::SkippedResync, COPIES_DIFFER),
         (Bug::TrustsRebootedDisk, WRITE_LOST),
-        (Bug::TrustsLostResync, WRITE_LOST),
         (Bug::WritesAloneWhileJoining, TWO_WRITERS),
         (Bug::NeverResumes, NO_RECOVERY),
     ] {
@@ -111,10 +109,10 @@ enum Bug {
     NoFencing,
     /// DRBD's default: a primary without a disk has no fencing policy.
     NoDisklessFencing,
-    SkippedFlush,
+    /// A resync completes while its blocks are in the disk's cache.
+    CachingDisk,
     SkippedResync,
     TrustsRebootedDisk,
-    TrustsLostResync,
     WritesAloneWhileJoining,
     NeverResumes,
 }
@@ -542,6 +540,7 @@ impl Checker {
         let replica = self.replica(state);
         replica.sync_state == SyncState::Current
             && replica.switchover.is_none()
+            && replica.next.is_none()
             && replica.next_size_bytes.is_none()
             && state.copies.len() == 2
             && state.connection.is_some()
@@ -663,9 +662,7 @@ impl Checker {
 
     fn observe(&self, copy: &LocalCopy) -> Report {
         let mut device = copy.drbd.device();
-        if let (Some(Bug::TrustsRebootedDisk), Disk::Unverified)
-        | (Some(Bug::SkippedFlush), Disk::Unflushed) = (self.bug, device.disk)
-        {
+        if self.bug == Some(Bug::TrustsRebootedDisk) && device.disk == Disk::Unverified {
             device.disk = Disk::Whole;
         }
         (copy.order, device)
@@ -724,10 +721,12 @@ impl Checker {
             }
             Action::FinishResync(copy) => {
                 let (source, Some(target)) = state.pair_mut(copy) else { return None };
-                let data = target.data;
+                let before = *target;
                 source.finish_resync(target);
-                if self.bug == Some(Bug::SkippedResync) {
-                    target.data = data;
+                match self.bug {
+                    Some(Bug::SkippedResync) => target.data = before.data,
+                    Some(Bug::CachingDisk) => target.synced = before.synced,
+                    _ => {}
                 }
             }
             Action::EndStall(copy) => state.copies[copy].drbd.is_stalled = false,
@@ -737,10 +736,6 @@ impl Checker {
         // Assume the worst case: the application writes as soon as the copies can diverge.
         for copy in 0..state.copies.len() {
             let (own, peer) = state.pair(copy);
-            // Here a write would flush the resync, so not writing can be worse.
-            if peer.is_some_and(|peer| peer.device().disk == Disk::Unflushed) {
-                continue;
-            }
             if state.can_submit(copy) && (peer.is_none() || own.device().peer != Peer::InSync) {
                 state.normalize();
                 state.write(copy);
@@ -782,10 +777,6 @@ impl Checker {
                 }
                 let copy = &mut state.copies[copy];
                 copy.drbd.lose_power();
-                if self.bug == Some(Bug::TrustsLostResync) && copy.drbd.disk == DiskState::Outdated
-                {
-                    copy.drbd.disk = DiskState::Consistent;
-                }
                 if keeps_failure {
                     copy.drbd.fail_disk(None);
                 }
@@ -948,7 +939,7 @@ impl Checker {
         let replica = volume.replica.as_mut().unwrap();
         let has_new_link = replica.link != self.replica(state).link;
         replica.link = replica.link.min(LATEST_LINK);
-        replica.copy.iter_mut().for_each(|copy| copy.epoch.nonce = 0);
+        replica.copy.iter_mut().chain(&mut replica.next).for_each(|copy| copy.epoch.nonce = 0);
         if !replica.has_failed_as_primary() {
             replica.failure = None;
         }

@@ -2,7 +2,7 @@
 
 use conduct_model::runtime::{ComponentKind, Descriptor, ExitStatus};
 use conduct_model::{BundleId, CopyCount, Restart, ServiceInfo, SortedSet, TimeSpan, VolumeAccess};
-use conduct_node::{SingleCopy, VolumeAction, VolumeFailure};
+use conduct_node::{Command, Reply, SingleCopy, VolumeAction, VolumeFailure};
 use conduct_sim::{
     Behavior, BundleSpec, ExitKind, Pause, Request, Sim, Start, address_of, bundle, millis, secs,
 };
@@ -293,16 +293,44 @@ fn a_replica_that_cannot_grow_is_replaced() {
 #[test]
 fn growth_waits_for_space_on_the_replica_if_no_other_node_fits() {
     let (mut sim, db) = deploy(service("db"));
-    sim.ok(0, db.id, Request::Drain(db.third));
-    sim.volumes.full_disks.insert(db.replica);
+    sim.volumes.full_disks.extend([db.replica, db.third]);
     sim.volumes.wanted_bytes = GROWN_BYTES;
     sim.run(secs(120));
     assert!(capacity(&sim, db.primary) < GROWN_BYTES);
     assert_eq!(in_sync_replica(&sim, 0), Some(db.replica));
 
-    sim.volumes.full_disks.clear();
+    sim.volumes.full_disks.remove(&db.replica);
     sim.run(secs(2));
     assert_eq!((capacity(&sim, db.primary), sim.starts(db.id).len()), (GROWN_BYTES, 1));
+}
+
+#[test]
+fn a_shutdown_does_not_wait_for_a_frozen_instance() {
+    let mut sim = Sim::with_seed(5).only_rules(&["a volume has one writer"]).start();
+    let spec = service("db").replicated().behavior(|behavior| behavior.stop_time = None);
+    let db = sim.load(spec.configure(|spec| spec.stop_grace = Some(TimeSpan::secs(300))));
+    let primary = sim.starts(db)[0];
+    sim.others(&[primary]).into_iter().for_each(|node| sim.power_off(node));
+    sim.run(secs(10));
+
+    let started_at = sim.now;
+    assert_eq!(sim.command(primary, Command::Shutdown), Reply::Done);
+    assert!(sim.now.since(started_at) < secs(5));
+}
+
+#[test]
+fn placement_follows_the_measured_free_disk_space() {
+    let mut sim = cluster(3);
+    (0..3).for_each(|node| sim.report_free_disk(node, 1 << 20));
+    sim.run(secs(1));
+    let web = sim.load(bundle("web").scale(0));
+    sim.ok(0, web, Request::Scale(1));
+    sim.run(secs(10));
+    assert_eq!(sim.ready(web), 0);
+
+    sim.report_free_disk(2, 1 << 30);
+    sim.until_ready(web, 1, secs(10));
+    assert_eq!(sim.starts(web), [2]);
 }
 
 #[test]

@@ -242,9 +242,9 @@ fn a_resize_that_does_not_fit_on_the_replica_reserves_nothing() {
         (copy.drbd.device().reserved_bytes, volume(sim, 0).decided.unwrap().failure.is_some())
     };
 
-    sim.volumes.full_disks.insert(db.replica);
+    sim.report_free_disk(db.replica, 0);
     assert_eq!(resize(&mut sim), (4 << 20, true));
-    sim.volumes.full_disks.clear();
+    sim.report_free_disk(db.replica, 1 << 30);
     assert_eq!(resize(&mut sim), (8 << 20, false));
 }
 
@@ -400,7 +400,7 @@ fn an_operator_can_use_a_rebooted_copy_whose_peer_is_lost() {
         sim.power_on(db.third);
         sim.run(secs(60));
         let error = sim.view(db.third).and_then(|view| view.bundles[&db.id].error.clone());
-        let advice = format!("permanently lost: conduct volume restore db/data --copy {epoch}");
+        let advice = format!("its disk is: conduct volume restore db/data --copy {epoch}");
         assert!(error.as_ref().is_some_and(|text| text.ends_with(&advice)), "{error:?}");
 
         send_volume_action(&mut sim, db.third, VolumeAction::UseCopy(epoch));

@@ -19,7 +19,7 @@ use conduct_model::{
 use conduct_volumes::disk::{change_owner, copy_attributes, remove_tree, sync_tree};
 use conduct_volumes::ids::{CONTAINER_IDS, OwnerMap, container_ids};
 use conduct_volumes::{
-    CopyDir, CopyLock, Handle, ProjectFiles, VolumeError, VolumeLock, find_copy, sync,
+    CopyDir, CopyLock, Handle, ProjectFiles, VolumeError, VolumeLock, find_copy, grow_for, sync,
 };
 use nix::unistd::geteuid;
 
@@ -74,6 +74,9 @@ pub(crate) fn attach(
                     let files = ProjectFiles::open(prepared.configuration.as_deref(), index, ids)?;
                     budget.spend(files.bytes())?;
                     let _lock = lock_directory(&copy)?;
+                    if is_empty(&data)? {
+                        grow_for(&data, files.bytes())?;
+                    }
                     let is_job = descriptor.restart == Restart::Never;
                     files.sync_to(&data, descriptor.system.version.as_str(), is_job)?;
                 }
@@ -202,6 +205,11 @@ impl VolumeInit {
         // data after a crash.
         let staging = data.with_file_name("first-use");
         remove_tree(&staging)?;
+        if copy.has_file_system() {
+            let bytes = content_bytes(content.clone())?;
+            budget.clone().spend(bytes)?;
+            grow_for(data, bytes)?;
+        }
         Unpacker::new(config)
             .copy_from_image(source.clone(), &staging, budget)
             .map_err(io::Error::other)?;
@@ -233,6 +241,22 @@ impl VolumeInit {
         self.owner.map_or(Ok(()), |(user, group)| lchown(dir, Some(user), Some(group)))?;
         self.mode.map_or(Ok(()), |mode| Handle::open(dir)?.set_mode(mode))
     }
+}
+
+/// Returns the total size of the files in a directory of an image.
+fn content_bytes(top: StackEntry) -> io::Result<u64> {
+    let mut bytes = 0_u64;
+    let mut open_directories = vec![top.children()];
+    while let Some(children) = open_directories.last_mut() {
+        match children.next().transpose()? {
+            Some((_, child)) => {
+                bytes = bytes.saturating_add(child.metadata.len());
+                open_directories.push(child.children());
+            }
+            None => _ = open_directories.pop(),
+        }
+    }
+    Ok(bytes)
 }
 
 /// Serializes the preparation of a volume by concurrent starts.

@@ -17,7 +17,7 @@ use conduct_model::runtime::{ExitStatus, Health, StopStage};
 use conduct_model::{ReloadSignal, SortedSet};
 use conduct_network::enter_network_namespace;
 use conduct_volumes::disk::require_preview_space;
-use conduct_volumes::{CopyLock, GrowthMonitor, ReplicatedDevice, VolumeLock};
+use conduct_volumes::{CopyLock, GrowthMonitor, ReplicatedDevice, VolumeLock, writeback};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
@@ -90,6 +90,7 @@ struct Shim {
     groups: Cgroups,
     isolation: Option<Isolation>,
     volume_locks: Vec<CopyLock>,
+    _writeback: Option<std::io::PipeWriter>,
     spec: ShimSpec,
     children: Children,
     sidecars: Sidecars,
@@ -149,12 +150,10 @@ impl Shim {
             .filter_map(|lock| ReplicatedDevice::of(lock).transpose())
             .collect::<Result<_, _>>()
             .map_err(failed("inspect the volumes of"))?;
-        let growth_monitors = spec
-            .writable_volumes
-            .iter()
-            .filter_map(|id| spec.volume_locks.iter().find(|lock| lock.volume == *id))
-            .filter_map(GrowthMonitor::of)
-            .collect();
+        let writable =
+            spec.volume_locks.iter().filter(|lock| spec.writable_volumes.contains(&lock.volume));
+        let growth_monitors = writable.clone().filter_map(GrowthMonitor::of).collect();
+        let writeback = writeback::start(writable).map_err(failed("sync the volumes of"))?;
         let signals = block_signals().map_err(failed("watch signals for"))?;
         nix::sys::prctl::set_child_subreaper(true)
             .map_err(|errno| failed("become the reaper of")(errno.into()))?;
@@ -188,6 +187,7 @@ impl Shim {
             groups,
             isolation,
             volume_locks,
+            _writeback: writeback,
             children: Children::default(),
             sidecars: Sidecars::default(),
             waiting: spec

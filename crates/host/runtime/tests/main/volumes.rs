@@ -145,6 +145,38 @@ async fn a_sized_volume_fills_up_without_affecting_the_host_and_is_remounted_aft
 }
 
 #[tokio::test]
+async fn a_file_system_is_checked_before_it_is_mounted() {
+    if let Err(reason) = check_volume_size_support() {
+        return conduct_tests::tools::skip(reason);
+    }
+
+    let mut host = Host::new().await;
+    host.create_volume("shop/data", Some(32 << 20)).await;
+    host.run(host.bundle("echo kept > /var/lib/shop/file; sync", DATA)).await;
+    let image = "volumes/shop/data/*/disk.ext4";
+    let reboot_with = async |host: Host, damage: &str| {
+        let stopped = host.close();
+        unmount_volumes(stopped.dir.path()).unwrap();
+        conduct_tests::eventually("the image is closed", || {
+            let devices = shell(stopped.dir.path(), &format!("losetup -j {image}"));
+            conduct_tests::holds(devices.is_empty(), devices)
+        });
+        shell(stopped.dir.path(), &format!("printf '{damage}' | debugfs -w -f - {image}"));
+        stopped.open().await
+    };
+
+    // This error mark would prevent growth permanently.
+    let mut host = reboot_with(host, "ssv state 3").await;
+    assert_eq!(host.run(host.bundle("cat /var/lib/shop/file", DATA)).await, ["kept"]);
+    let state = shell(host.dir.path(), &format!("dumpe2fs -h {image} | grep state:"));
+    assert!(state.ends_with(" clean\n"), "{state}");
+
+    let mut host = reboot_with(host, "unlink data\\nssv state 3").await;
+    let error = host.start_error(host.bundle("true", DATA)).await;
+    assert!(error.contains("its file system is damaged"), "{error}");
+}
+
+#[tokio::test]
 async fn the_final_pass_makes_the_copy_equal_and_rewrites_only_what_has_changed() {
     let mut host = Host::new().await;
     let source = host.create_volume("shop/data", None).await;

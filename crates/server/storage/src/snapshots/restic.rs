@@ -401,6 +401,11 @@ impl Repository {
         if is_full_scan && let Err(error) = std::fs::write(&last_scan, scan) {
             tracing::warn!(%error, "could not record a full scan; the next snapshot repeats it");
         }
+
+        // A restore reserves this much, and restic counts the holes of sparse files.
+        let disk = nix::sys::statvfs::statvfs(dir)?;
+        let used_bytes = disk.blocks().saturating_sub(disk.blocks_free()) * disk.fragment_size();
+        summary.total_bytes_processed = summary.total_bytes_processed.min(used_bytes);
         Ok(Backup { summary, read_error })
     }
 

@@ -11,10 +11,12 @@ use conduct_base::node::{NodeHandle, random_id};
 use conduct_base::secrets_key::SecretsKey;
 use conduct_client::WebClient;
 use conduct_io::pool::{Pool, PoolLimits, Source};
+use conduct_io::tasks::blocking;
 use conduct_model::{Digest, NodeKey, SortedMap, TimeSpan, VolumeCopy, VolumeId, WallTime};
 use conduct_net::Net;
 use conduct_node::{Command, NodeType, RemovedVolume, Status, View};
 use conduct_runtime::Runtime;
+use conduct_volumes::grow_for;
 use futures_util::future::join_all;
 use prometheus_client::metrics::counter::Counter;
 use prometheus_client::metrics::family::Family;
@@ -142,7 +144,9 @@ impl Snapshots {
     ) -> anyhow::Result<()> {
         let _permit = self.restores.acquire(&Source::project(project)).await;
         let (found, list) = self.read_with_offsite(volume).await?;
-        let taken_at = list.find(selector)?.taken_at;
+        let Snapshot { taken_at, size_bytes, .. } = *list.find(selector)?;
+        let data = dir.to_owned();
+        blocking(move || grow_for(&data, size_bytes)).await.context("could not grow the volume")?;
 
         // If the snapshot is damaged on the nodes, its off-site copy may still be intact.
         let mut failures = Vec::new();

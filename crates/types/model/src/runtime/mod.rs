@@ -266,6 +266,10 @@ pub enum RuntimeEvent {
     Devices(SortedSet<String>),
     /// Lists the core nodes with DRBD that are close enough for replication by default.
     Nearby(SortedSet<NodeKey>),
+    /// The disk space that is left for instances and volumes has changed.
+    DiskFree {
+        bytes: u64,
+    },
     Volume(VolumeEvent),
 }
 

@@ -74,8 +74,6 @@ pub struct ReplicationState {
     pub problem: Option<Arc<str>>,
     /// Why the copy cannot grow. Unlike `problem`, this does not prevent a failover.
     pub growth_problem: Option<Arc<str>>,
-    /// Approximately how much more disk space the node could reserve. Only a replica reports this.
-    pub available_bytes: Option<u64>,
     pub is_full: bool,
 }
 
@@ -127,17 +125,13 @@ pub enum Disk {
     Incomplete,
     /// The disk holds a consistent point-in-time image of the volume.
     Whole,
-    /// DRBD knows that the disk has missed writes, or it has newer data but was still `Unflushed` when
-    /// its node rebooted. Only an operator may select it.
+    /// DRBD knows that the disk has missed writes. Only an operator may select it.
     Stale,
     /// The disk had I/O errors and may have missed writes.
     Failed,
     /// The disk was in sync until its node rebooted, and only the peer knows whether more writes
     /// followed. DRBD calls this `Consistent`.
     Unverified,
-    /// A resync has finished, but the copied blocks may still be only in the page cache, where a
-    /// reboot would lose them.
-    Unflushed,
     /// DRBD's tools are missing or cannot read the metadata, so the copy may be in any other state.
     Unknown,
 }
@@ -183,8 +177,6 @@ pub enum ReplicationStep {
     Resize,
     /// Grow the file system to its limit, or else to the size of the device.
     Grow,
-    /// Flush resynced blocks to disk.
-    Flush,
 }
 
 impl ReplicationOrder {
@@ -210,9 +202,7 @@ impl ReplicationOrder {
         match disk {
             Disk::Whole => true,
             Disk::Unverified => matches!(self.sync_state, SyncState::Blank | SyncState::Compared),
-            Disk::Incomplete | Disk::Stale | Disk::Failed | Disk::Unflushed | Disk::Unknown => {
-                false
-            }
+            Disk::Incomplete | Disk::Stale | Disk::Failed | Disk::Unknown => false,
         }
     }
 
@@ -227,9 +217,6 @@ impl ReplicationOrder {
         }
         if device.link.is_some_and(|link| link != self.link) {
             return self.next_disconnect_step(device);
-        }
-        if device.disk == Disk::Unflushed {
-            return Some(ReplicationStep::Flush);
         }
 
         let step = if self.is_primary {
@@ -320,7 +307,7 @@ impl ReplicationOrder {
             () if device.is_suspended => Some(ReplicationStep::Evict),
             () if device.is_mounted => Some(ReplicationStep::Unmount),
             () if device.is_primary => Some(ReplicationStep::Demote),
-            // After a failed flush, DRBD would keep acknowledging writes.
+            // The primary must learn that it has to write alone.
             () if device.disk == Disk::Failed => device.link.map(|_| ReplicationStep::Disconnect),
             () if device.has_newer_data => None,
             // DRBD rejects a peer whose disk is too small.
@@ -341,8 +328,8 @@ impl ReplicationStep {
     /// Returns whether this replication step can block while DRBD has suspended writes. Steps that
     /// resume writes must not be queued behind such a step.
     pub const fn can_block(self) -> bool {
-        use ReplicationStep::{Demote, Flush, Mount, Unmount};
-        matches!(self, Mount | Unmount | Demote | Flush) || self.is_growth()
+        use ReplicationStep::{Demote, Mount, Unmount};
+        matches!(self, Mount | Unmount | Demote) || self.is_growth()
     }
 
     pub const fn is_growth(self) -> bool {
