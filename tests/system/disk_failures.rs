@@ -72,6 +72,35 @@ fn scale_of(node: &Node, id: &str) -> u64 {
 }
 
 #[test]
+fn a_volume_counts_against_the_disk_until_it_is_removed_and_status_names_it() {
+    if let Err(reason) = conduct_volumes::check_volume_size_support() {
+        return conduct_tests::tools::skip(reason);
+    }
+    let dir = tempfile::tempdir().unwrap();
+    let Some((_disk, mut node)) = SmallDisk::with_node(dir.path(), "size=1g") else { return };
+    node.start(&[]);
+    let conduct = |line: &str| run(&mut node.conduct(&Vec::from_iter(line.split(' '))));
+    let free_mib = || {
+        let agents = node.json("/v2/agents")?;
+        Ok::<_, String>(agents[0]["resourceAvailable"]["diskSpace"].as_u64().unwrap_or(0) >> 20)
+    };
+    eventually("the node offers its disk", || free_mib().and_then(|mib| holds(mib > 850, mib)));
+
+    conduct("volume create shop/data --size 896MiB").ok();
+    eventually("status and the volume list show where the space went", || {
+        let [status, list] = ["status", "volume list"].map(conduct);
+        let is_shown = status.stdout.contains("the disk is full")
+            && status.stderr.contains(": shop/data 9")
+            && list.stdout.matches("896.0 MiB").count() == 2;
+        holds(is_shown && free_mib()? < 100, (&status, &list))
+    });
+
+    conduct("volume remove shop/data --no-snapshot --yes").ok();
+    eventually("the space is offered again", || free_mib().and_then(|mib| holds(mib > 850, mib)));
+    assert!(conduct("status").ok().contains("No problems"));
+}
+
+#[test]
 fn with_a_full_disk_a_node_rejects_changes_loses_nothing_and_recovers() {
     let dir = tempfile::tempdir().unwrap();
     let Some((disk, mut node)) = SmallDisk::with_node(dir.path(), "size=48m") else {

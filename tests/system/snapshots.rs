@@ -183,7 +183,10 @@ fn a_snapshot_is_consistent_readable_by_restic_and_outlives_the_node_of_its_volu
     });
 
     volume(node, &["restore", "shop/data", "--snapshot", "ff00ff00"]).failed(3, "no snapshot");
-    volume(node, &["restore", "shop/data", "--yes"]).ok();
+    let lost = cluster[home].ip().to_string();
+    volume(node, &["recover", &node.ip().to_string()]).failed(3, "no volume is waiting");
+    volume(node, &["recover", &lost]).failed(2, "shop/data is restored from a snapshot, and loses");
+    assert!(volume(node, &["recover", &lost, "--yes"]).ok().contains("Recovered shop/data"));
     let begins = format!("begins at {last}");
     eventually("the counter resumes from the snapshot", || {
         node.output(&id).and_then(|lines| holds(lines.contains(&begins), lines))

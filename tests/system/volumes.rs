@@ -49,6 +49,8 @@ fn an_instance_waits_for_its_node_and_never_starts_on_an_empty_directory() {
     });
     assert_eq!(inspect(&cluster, 0)["state"], "node down");
     conduct(&cluster, 0, "volume move db/data").failed(5, "is down");
+    conduct(&cluster, 0, &format!("volume recover {} --yes", cluster[2].ip()))
+        .failed(1, "could not recover all volumes");
     conduct(&cluster, 0, &format!("node remove {}", cluster[2].ip())).failed(5, "has the volume");
 
     let volumes = cluster[2].dir().join("volumes");

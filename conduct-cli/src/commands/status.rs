@@ -52,6 +52,17 @@ pub(crate) async fn run(_: &Args, session: &mut Session<'_>) -> Result<Exit, Err
         let why = session.command(&format!("why {}", sanitize(&service.subject)));
         session.hint(format_args!("Details: {why}"));
     }
+    let full = Vec::from_iter(symptoms().filter(|symptom| symptom.name == "DiskFull"));
+    // A node with a full disk may be unable to measure it, which must not hide the rest.
+    if !full.is_empty()
+        && let Ok((report, _)) = client.disks().await
+    {
+        for node in report.nodes {
+            if full.iter().any(|symptom| symptom.subject == node.host) {
+                session.hint(sanitize(&super::node::df::describe_largest(&node)));
+            }
+        }
+    }
     super::cluster::warn_if_quarantined(session).await?;
     if losses
         .iter()

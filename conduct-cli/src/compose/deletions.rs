@@ -36,7 +36,9 @@ pub(super) async fn find_deletions(
         let volume = key.strip_prefix("volumes/").and_then(|name| existing.0.get(name));
         let (Some(volume), FileSource::Synced(dir)) = (volume, &files.source) else { continue };
         // No service can start with such a volume, and the deployment explains why.
-        if volume.copy.is_none() || ["node down", "missing"].contains(&volume.state.as_str()) {
+        if volume.copy.is_none()
+            || ["node down", "missing", "suspended", "unverified"].contains(&volume.state.as_str())
+        {
             continue;
         }
 

@@ -163,6 +163,18 @@ pub(super) fn check_anonymous_volumes(
     Err(Failure::new(Exit::Rejected, sanitize(&message)).hint(sanitize(&hint)).into())
 }
 
+/// Returns whether a service runs Redis or Valkey without an append-only file. A configuration file
+/// may enable that, and a service that sets `appendonly` to either value has decided.
+fn is_redis_without_aof(definition: &serde_json::Value) -> bool {
+    let image = definition["image"].as_str().unwrap_or_default();
+    let image = image.trim_start_matches("docker.io/").trim_start_matches("library/");
+    let command = format!("{} {}", definition["entrypoint"], definition["command"]);
+    matches!(image.split([':', '@']).next(), Some("redis" | "valkey/valkey"))
+        && !["appendonly", ".conf", "redis-cli", "valkey-cli"]
+            .iter()
+            .any(|word| command.contains(word))
+}
+
 pub(super) async fn check_volumes(
     project: &str,
     services: &[Service],
@@ -178,6 +190,12 @@ pub(super) async fn check_volumes(
 
     for service in services {
         let label = &service.name;
+        if !service.volumes.is_empty() && is_redis_without_aof(&service.definition.to_json()) {
+            session.output.warning(sanitize(&format!(
+                "{label} saves its data only every few minutes, so a crash or failover loses the \
+                 latest writes; add --appendonly yes to its command"
+            )));
+        }
         for (name, source) in
             service.copied_sources.iter().filter(|(name, _)| existing.host(name).is_some())
         {
@@ -886,4 +904,22 @@ pub(crate) async fn report_bind_mounts<'p>(
         )));
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_a_redis_server_that_has_not_chosen_its_persistence_gets_a_warning() {
+        let warns = |image: &str, command: serde_json::Value| {
+            is_redis_without_aof(&serde_json::json!({"image": image, "command": command}))
+        };
+        assert!(
+            warns("redis:7", ().into()) && warns("docker.io/valkey/valkey", "--save 1 1".into())
+        );
+        assert!(!warns("redis", ["--appendonly", "yes"].into()));
+        assert!(!warns("redis", "redis-server /etc/redis.conf".into()));
+        assert!(!warns("rediscommander/redis-commander", ().into()));
+    }
 }

@@ -3,10 +3,11 @@
 use std::io::{self, IsTerminal as _};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
-use conduct_api::LoginCredentials;
+use conduct_api::{LoginCredentials, Volume};
 use conduct_client::{Context, env_var};
+use conduct_model::SortedMap;
 use serde_json::{Value, json};
 
 use super::ssh::{CONTROL_PORT, Machine, run_parallel, ssh};
@@ -22,6 +23,8 @@ const PARALLEL_MAX: usize = 8;
 /// Maximum number of core nodes to try when looking for one to issue join tokens. Each SSH attempt
 /// can take up to 20 s.
 const CORES_TRIED_MAX: usize = 3;
+/// How long the cluster may take to find that new nodes are close enough for replication.
+const NEARBY_TIMEOUT: Duration = Duration::from_secs(10);
 
 const INSTALLER: &str = include_str!("../../../../packaging/install.sh");
 
@@ -152,8 +155,44 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     let text = format!("Added {added} in {elapsed}.\n");
     let document: Value = new.iter().map(|machine| json!({"id": machine.destination})).collect();
     session.report(&text, &document)?;
+    if !joiners.is_empty()
+        && let Err(failure) = report_failover(session, &core)
+    {
+        session.output.warning(failure.message);
+    }
     session.hint("List the nodes: conduct node list");
     Ok(Exit::Done)
+}
+
+/// Says whether the cluster's volumes can fail over, and what they still need.
+fn report_failover(session: &mut Session<'_>, core: &Machine) -> Result<(), Failure> {
+    let dir = quote(core.fact("directory"));
+    let script = format!("root env CONDUCT_STATE_DIR={dir} conduct volume list --output json");
+    let started_at = Instant::now();
+    let volumes = loop {
+        let output = ssh(&core.destination, "list the volumes on", &script, |_| Ok(()), &|_| {})?;
+        // Shell startup scripts may print before it.
+        let json = &output[output.find('[').unwrap_or(0)..];
+        let mut volumes: Vec<Volume> =
+            serde_json::from_str(json).or_fail(Exit::Failed, "could not list the volumes")?;
+        volumes.retain(|volume| volume.users.iter().any(|user| user.scale > 0));
+        if volumes.iter().all(|volume| !volume.lacks_nodes) || started_at.elapsed() > NEARBY_TIMEOUT
+        {
+            break volumes;
+        }
+        std::thread::sleep(NEARBY_TIMEOUT / 10);
+    };
+
+    let mut verdicts = SortedMap::<&str, Vec<&str>>::new();
+    for volume in &volumes {
+        let otherwise = if volume.replica.is_some() { "Can fail over" } else { "No failover" };
+        let verdict = volume.failover_problem.as_deref().unwrap_or(otherwise);
+        verdicts.entry(verdict).or_default().push(&volume.id);
+    }
+    for (verdict, ids) in verdicts {
+        session.output.note(sanitize(&format!("{}. {verdict}", ids.join(", "))));
+    }
+    Ok(())
 }
 
 /// Finds a core node that can issue join tokens. Returns `None` if a new cluster has to be created.

@@ -1,5 +1,6 @@
 //! `conduct node df`: shows the disk usage of each node.
 
+use conduct_api::NodeDisk;
 use serde_json::json;
 
 use crate::errors::Error;
@@ -11,7 +12,7 @@ use crate::{Exit, Table, decimal_size};
 /// STORED is the size of releases and their compressed layers, and UNPACKED the size of the
 /// extracted layers that containers run from. Both are garbage-collected once no retained release
 /// uses them. SPARE is unreferenced data that is kept for up to a day for an upcoming release, or
-/// for conduct restore --undo.
+/// for conduct restore --undo. VOLUMES includes replicas, and the free space inside each volume.
 #[derive(Debug, clap::Args)]
 #[command(after_help = "Example: conduct node df")]
 pub(crate) struct Args {}
@@ -58,4 +59,28 @@ pub(crate) async fn run(_: &Args, session: &mut Session<'_>) -> Result<Exit, Err
         session.output.warning(crate::sanitize(&format!("no response from {hosts}")));
     }
     Ok(Exit::Done)
+}
+
+/// Lists what takes the most space on a node's disk.
+pub(crate) fn describe_largest(node: &NodeDisk) -> String {
+    const LISTED_MAX: usize = 5;
+
+    let images = node.archive_bytes + node.unpacked_bytes + node.spare_bytes;
+    let known = images + node.snapshot_bytes + node.instance_bytes + node.volume_bytes;
+    let volumes =
+        node.largest_volumes.iter().map(|usage| (usage.allocated_bytes, usage.volume.as_str()));
+    let mut parts = Vec::from_iter(volumes);
+    let listed: u64 = parts.iter().map(|(bytes, _)| bytes).sum();
+    parts.extend([
+        (node.volume_bytes.saturating_sub(listed), "smaller volumes"),
+        (images, "images"),
+        (node.snapshot_bytes, "snapshots"),
+        (node.instance_bytes, "container files and logs"),
+        (node.size_bytes.saturating_sub(node.free_bytes + known), "other files"),
+    ]);
+
+    parts.sort_by_key(|(bytes, _)| std::cmp::Reverse(*bytes));
+    let largest = parts.iter().take(LISTED_MAX).filter(|(bytes, _)| *bytes > 0);
+    let largest = largest.map(|(bytes, name)| format!("{name} {}", decimal_size(*bytes)));
+    format!("Largest on {}: {}", node.host, Vec::from_iter(largest).join(", "))
 }

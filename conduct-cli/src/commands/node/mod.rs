@@ -2,7 +2,7 @@
 
 mod add;
 pub(super) mod check;
-mod df;
+pub(super) mod df;
 mod drain;
 mod list;
 mod reboot;

@@ -15,6 +15,7 @@ use crate::session::Session;
 use crate::{Exit, Failure, format_seconds, sanitize};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
+const EXPLANATION_INTERVAL: Duration = Duration::from_secs(60);
 /// How long to wait for a healthy cluster before draining the first node.
 const SETTLE_TIMEOUT: Duration = Duration::from_secs(15);
 
@@ -203,6 +204,7 @@ async fn reboot(
     *phase = Some(RebootPhase::Draining);
     session.output.note(format_args!("{host}  draining"));
 
+    let mut explained_at = Instant::now();
     loop {
         let pending = match client.advance_reboot(&plan.id, request).await {
             Ok(progress) => {
@@ -228,6 +230,11 @@ async fn reboot(
             return Err(Failure::new(Exit::Timeout, message).details(&pending).into());
         }
         if let Some(reason) = pending.first() {
+            // The status line is shown only on a terminal.
+            if explained_at.elapsed() >= EXPLANATION_INTERVAL {
+                explained_at = Instant::now();
+                session.output.note(format_args!("{host}  still waiting: {}", sanitize(reason)));
+            }
             session.output.status(sanitize(reason));
         }
         sleep(CHECK_INTERVAL).await;

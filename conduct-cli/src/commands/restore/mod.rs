@@ -209,7 +209,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
         problems
             .waiting
             .push(format!("the volume {} was not restored: {reason}", sanitize(&volume)));
-        problems.add_hint(volume_hint(&volume, session));
+        problems.add_hint(volume_hint(&volume, reason != volumes::NO_SNAPSHOT, session));
     }
     if effect_on(&items, &SecretId::snapshot_destination()).is_some() {
         session.output.note(format!(
@@ -644,7 +644,7 @@ fn check_prerequisites(
     }
     for volume in bundle.volumes.iter().filter(|volume| !current.has_volume(volume)) {
         missing.push(format!("the volume {} has no data", sanitize(volume)));
-        problems.add_hint(volume_hint(volume, session));
+        problems.add_hint(volume_hint(volume, true, session));
     }
 
     if !missing.is_empty() {
@@ -658,8 +658,11 @@ fn check_prerequisites(
     missing.is_empty()
 }
 
-fn volume_hint(volume: &str, session: &Session<'_>) -> String {
+fn volume_hint(volume: &str, has_snapshot: bool, session: &Session<'_>) -> String {
     let command = |action| session.command(&format!("volume {action} {}", sanitize(volume)));
+    if !has_snapshot {
+        return format!("Start with an empty volume: {}", command("create"));
+    }
     format!(
         "Restore the data: {}    Or start with an empty volume: {}",
         command("restore"),

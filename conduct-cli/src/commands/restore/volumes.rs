@@ -16,6 +16,8 @@ use crate::{Exit, Failure, sanitize, times};
 
 const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
+pub(super) const NO_SNAPSHOT: &str = "no snapshot was found";
+
 /// Returns the volumes in `desired` that do not exist in the cluster.
 pub(super) fn missing<'s>(current: &SavedState, desired: &'s SavedState) -> Vec<&'s SavedVolume> {
     desired.volumes.iter().filter(|volume| !current.has_volume(&volume.name)).collect()
@@ -117,7 +119,7 @@ async fn choose_snapshot(
     let name = &saved.name;
     let mut list = fetch_snapshots(session, name).await?;
     let reason = if list.snapshots.is_empty() {
-        "no snapshot was found"
+        NO_SNAPSHOT
     } else {
         "all snapshots are of a removed volume with the same name"
     };

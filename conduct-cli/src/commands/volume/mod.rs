@@ -2,9 +2,12 @@
 
 pub(super) mod change;
 mod clone;
+mod recover;
 pub(super) mod snapshots;
 
-use conduct_api::{NodeUsage, SnapshotReason, Volume, VolumeAction, VolumeChange, VolumeLocation};
+use conduct_api::{
+    NodeUsage, SnapshotReason, Volume, VolumeAction, VolumeChange, VolumeLocation, VolumeUsage,
+};
 use conduct_model::previews::is_preview;
 use conduct_model::{AccessRole, SortedMap, SortedSet, VolumeEpoch, VolumeId};
 use serde_json::{Value, json};
@@ -79,6 +82,11 @@ enum Action {
     ///
     /// The replaced data remains on its node as an unused copy until you remove it.
     Restore(Restore),
+    /// Recover all volumes that wait for a permanently lost node
+    ///
+    /// Each volume continues from its remaining copy, or else from its latest snapshot. Shows what may
+    /// be lost, and asks first. Nothing is deleted.
+    Recover(recover::Args),
     /// Copy a volume to a new one, in the same or another project
     ///
     /// The copy is made from a new snapshot, so the volume can stay in use.
@@ -172,6 +180,7 @@ pub(crate) async fn run(args: &Args, session: &mut Session<'_>) -> Result<Exit, 
     let outcome = match &args.action {
         Action::List => return list(session).await,
         Action::Snapshots(action) => return snapshots::run(action, session).await,
+        Action::Recover(args) => return recover::run(args, session).await,
         Action::Show(named) => return show(session, &named.volume).await,
         Action::Create { named, node, size } => {
             let create = VolumeChange {
@@ -255,30 +264,34 @@ async fn list(session: &mut Session<'_>) -> Result<Exit, Error> {
     let usage = client.usage().await?;
 
     let mut documents = Vec::new();
-    let mut table = Table::new(&["NAME", "NODE", ">USED", ">SIZE", "STATE", "USED BY"]);
+    let mut table =
+        Table::new(&["NAME", "NODE", ">USED", ">ALLOCATED", ">SIZE", "STATE", "USED BY"]);
     for volume in &volumes {
         let users = volume.users.iter().filter(|user| !user.is_spare);
         let users: SortedSet<&str> = users.map(|user| user.name.as_str()).collect();
         let host = volume.copy.as_ref().map_or("", |copy| &copy.host);
         let size = volume.size_bytes.map(binary_size).unwrap_or_default();
-        let (used, document) = with_usage(volume, &usage);
-        documents.push(document);
-        table.row([
-            volume.id.as_str(),
-            host,
-            &used.unwrap_or_default(),
-            &size,
-            &volume.state,
-            &Vec::from_iter(users).join(","),
-        ]);
+        let measure = |copy: Option<&VolumeLocation>| {
+            let found = copy.and_then(|copy| find_usage(volume, copy, &usage));
+            found
+                .map(|found| [found.used_bytes, found.allocated_bytes].map(binary_size))
+                .unwrap_or_default()
+        };
+        documents.push(with_usage(volume, &usage).1);
+
+        let [used, allocated] = measure(volume.copy.as_ref());
+        let users = Vec::from_iter(users).join(",");
+        table.row([volume.id.as_str(), host, &used, &allocated, &size, &volume.state, &users]);
         if let Some(replica) = &volume.replica {
             let host = replica.copy.as_ref().map_or("", |copy| &copy.host);
-            table.row([volume.id.as_str(), host, "", &size, &format!("replica: {replica}"), ""]);
+            let [_, allocated] = measure(replica.copy.as_ref());
+            let state = format!("replica: {replica}");
+            table.row([volume.id.as_str(), host, "", &allocated, &size, &state, ""]);
         }
         for copy in &volume.other_copies {
-            let used = used_bytes(volume, copy, &usage).map(binary_size).unwrap_or_default();
+            let [used, allocated] = measure(Some(copy));
             let state = format!("unused copy {}", copy.epoch);
-            table.row([volume.id.as_str(), &copy.host, &used, "", &state, ""]);
+            table.row([volume.id.as_str(), &copy.host, &used, &allocated, "", &state, ""]);
         }
     }
 
@@ -293,25 +306,30 @@ async fn list(session: &mut Session<'_>) -> Result<Exit, Error> {
     Ok(Exit::Done)
 }
 
-fn used_bytes(volume: &Volume, copy: &VolumeLocation, nodes: &[NodeUsage]) -> Option<u64> {
+fn find_usage<'a>(
+    volume: &Volume,
+    copy: &VolumeLocation,
+    nodes: &'a [NodeUsage],
+) -> Option<&'a VolumeUsage> {
     let mut all = nodes.iter().flat_map(|node| &node.volumes);
     all.find(|usage| usage.volume == volume.id && usage.epoch == copy.epoch)
-        .map(|usage| usage.used_bytes)
 }
 
-/// Returns a volume's formatted disk usage, and the volume's JSON with `usedBytes` added. The usage
-/// is `None` if the volume's node has not measured it.
-fn with_usage(volume: &Volume, nodes: &[NodeUsage]) -> (Option<String>, Value) {
-    let used = volume.copy.as_ref().and_then(|copy| used_bytes(volume, copy, nodes));
+/// Returns the disk usage of a volume's current copy, if its node has measured it, and the volume's
+/// JSON with that usage added.
+fn with_usage<'a>(volume: &Volume, nodes: &'a [NodeUsage]) -> (Option<&'a VolumeUsage>, Value) {
+    let usage = volume.copy.as_ref().and_then(|copy| find_usage(volume, copy, nodes));
     let mut document = json!(volume);
-    document["usedBytes"] = json!(used);
-    (used.map(binary_size), document)
+    document["usedBytes"] = json!(usage.map(|usage| usage.used_bytes));
+    document["allocatedBytes"] = json!(usage.map(|usage| usage.allocated_bytes));
+    (usage, document)
 }
 
 async fn show(session: &mut Session<'_>, id: &VolumeId) -> Result<Exit, Error> {
     let client = session.client()?;
     let volume = session.request(client.volume(&id.to_string())).await?;
-    let (used, document) = with_usage(&volume, &client.usage().await?);
+    let nodes = client.usage().await?;
+    let (usage, document) = with_usage(&volume, &nodes);
 
     let copy = |location: &VolumeLocation| format!("{} on {}", location.epoch, location.host);
     let mut users = SortedMap::<&str, (u32, u32)>::new();
@@ -339,7 +357,8 @@ async fn show(session: &mut Session<'_>, id: &VolumeId) -> Result<Exit, Error> {
             }),
         ),
         ("Problem", volume.replica.as_ref().and_then(|replica| replica.problem.clone())),
-        ("Used", used),
+        ("Used", usage.map(|usage| binary_size(usage.used_bytes))),
+        ("Allocated", usage.map(|usage| binary_size(usage.allocated_bytes))),
         ("Size", Some(volume.size_bytes.map_or_else(|| "no limit".to_owned(), binary_size))),
         ("Next copy", volume.next_copy.as_ref().map(copy)),
         ("Used by", Some(users.collect::<Vec<_>>().join(", "))),

@@ -89,7 +89,7 @@ declare namespace Api {
   type NewJoinToken = { "expiresAt": Timestamp; "id": string; "token": string };
   type NewToken = { "credentials": string; "expiresAt": Timestamp };
   type NodeDiagnosis = { "host": string; "node": string; "reason": string };
-  type NodeDisk = { "archiveBytes": number; "freeBytes": number; "host": string; "instanceBytes": number; "sizeBytes": number; "snapshotBytes": number; "spareBytes": number; "unpackedBytes": number; "volumeBytes": number };
+  type NodeDisk = { "archiveBytes": number; "freeBytes": number; "host": string; "instanceBytes": number; "largestVolumes": Array<VolumeUsage>; "sizeBytes": number; "snapshotBytes": number; "spareBytes": number; "unpackedBytes": number; "volumeBytes": number };
   type NodeKeyStatus = { "host": string; "isAwaited": boolean; "isDown": boolean; "key": string; "nodeType": JoinNodeType };
   type NodeLoss = { "host": string; "impaired": Array<string>; "interrupted": Array<string>; "keepsQuorum": boolean; "node": string; "perNodeVolumes": Array<string>; "stopped": Array<string>; "volumes": Array<VolumeLoss> };
   type NodePaths = { "host": string; "present": Array<string> };
@@ -133,7 +133,7 @@ declare namespace Api {
   type ReleaseService = { "action": ServiceAction; "bundle": string; "changes": Array<string>; "image": string | null; "isJob": boolean; "isRestarted": boolean; "isScheduled": boolean; "message": string | null; "name": string; "progress": ServiceProgress | null; "replicas": number };
   type ReleaseState = "applying" | "rollingBack" | "succeeded" | "rolledBack" | "failed" | "superseded";
   type ReleaseTraffic = { "errors": number; "p99Ms": number | null; "requests": number };
-  type ReplicaStatus = "current" | "resyncing" | "outdated" | "nodeDown" | "missing";
+  type ReplicaStatus = "current" | "disconnected" | "unverified" | "resyncing" | "outdated" | "nodeDown" | "missing";
   type RequestCount = { "errors": number; "requests": number };
   type RestoreEffect = "add" | "replace" | "none" | "keep";
   type RestoreItem = { "object": SavedObject } | { "secret": SavedSecret } | { "bundle": SavedBundle };
@@ -209,14 +209,15 @@ declare namespace Api {
   type UsagePoint = { "cpuMillis": number; "errors": number; "memoryBytes": number; "requests": number; "time": Timestamp };
   type Variable = { "component": string | null; "name": string; "secret": string | null; "value": string | null };
   type Vec = Array<string>;
-  type Volume = { "copy": VolumeLocation | null; "failure": string | null; "hasScopedAccess": boolean; "id": string; "isLocked": boolean; "isNamed": boolean; "isSwitching": boolean; "isUnprotected": boolean; "nextCopy": VolumeLocation | null; "otherCopies": Array<VolumeLocation>; "possibleLoss": string | null; "replica": VolumeReplica | null; "sharedWith": Array<string>; "sizeBytes": number | null; "snapshotAt": Timestamp | null; "state": string; "users": Array<VolumeUser> };
+  type Volume = { "copy": VolumeLocation | null; "failoverProblem": string | null; "failure": string | null; "hasScopedAccess": boolean; "id": string; "isLocked": boolean; "isNamed": boolean; "isSwitching": boolean; "isUnprotected": boolean; "lacksNodes": boolean; "nextCopy": VolumeLocation | null; "otherCopies": Array<VolumeLocation>; "possibleLoss": string | null; "recovery": VolumeRecovery | null; "replica": VolumeReplica | null; "sharedWith": Array<string>; "sizeBytes": number | null; "snapshotAt": Timestamp | null; "state": string; "users": Array<VolumeUser> };
   type VolumeAction = "create" | "move" | "restore" | "remove" | "abandon" | "cancel" | "awaitRestore" | "lock";
   type VolumeChange = { "action": VolumeAction; "copy": string | null; "files": string | null; "node": string | null; "others": Array<string>; "sizeBytes": number | null; "snapshot": string | null; "source": string | null };
   type VolumeLocation = { "epoch": string; "host": string; "node": string };
   type VolumeLoss = { "id": string; "replica": string | null; "snapshotAt": Timestamp | null; "storedOn": string | null };
+  type VolumeRecovery = { "isOutdated": boolean; "lost": VolumeLocation; "remaining": VolumeLocation | null };
   type VolumeReplica = { "copy": VolumeLocation | null; "differs": boolean; "percent": number | null; "problem": string | null; "status": ReplicaStatus };
   type VolumeSync = { "conflicts": Array<string>; "deleted": number; "digest": string | null; "files": Array<string> };
-  type VolumeUsage = { "epoch": string; "usedBytes": number; "volume": string };
+  type VolumeUsage = { "allocatedBytes": number; "epoch": string; "usedBytes": number; "volume": string };
   type VolumeUser = { "bundleId": string; "isSpare": boolean; "name": string; "ready": number; "scale": number };
   type Voters = { "epoch": number; "voters": Array<string> };
   type Webhook = { "id": string; "secret": string; "url": string };

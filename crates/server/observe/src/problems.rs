@@ -13,10 +13,14 @@ use conduct_base::client::Client;
 use conduct_base::members::status_name;
 use conduct_base::previews::Preview;
 use conduct_model::{
-    BundleId, NodeKey, Restart, SortedMap, SortedSet, WallTime, display_name, split_display_name,
+    BundleId, NodeKey, Restart, SortedMap, SortedSet, VolumeId, WallTime, display_name,
+    split_display_name,
 };
 use conduct_model::{Resources, previews};
-use conduct_node::{Amounts, BundleView, Cause, InstanceState, Status, View};
+use conduct_node::{
+    Amounts, BundleView, Cause, InstanceState, SingleCopy, Status, View, VolumeView,
+};
+use conduct_storage::volumes::replicas::{describe_replica, explain_single_copy};
 use conduct_storage::volumes::routes::{VolumeStatus, is_orphan};
 
 use crate::metrics::failing_disks;
@@ -64,6 +68,8 @@ pub(crate) fn find_problems(
 enum Resource {
     Quorum,
     Node(String),
+    /// The free disk space of a node.
+    Disk(String),
     Volume(String),
     Service(String),
 }
@@ -160,10 +166,19 @@ fn node_findings(view: &View) -> Vec<Finding> {
         }
     }
 
+    let alive = view.members.iter().filter(|(_, member)| member.status == Status::Alive);
+    for (key, _) in alive.filter(|(_, member)| member.is_disk_full) {
+        let host = host_of(view, *key);
+        let message = format!("Node {host}: the disk is full, so volumes cannot grow");
+        let outage = Some(Resource::Disk(host.clone()));
+        findings.push(Finding { outage, ..Finding::new("DiskFull", &host, message) });
+    }
+
     for host in failing_disks(view) {
         let message = format!("Node {host}: the disk is full, failing or unresponsive");
         let outage = Some(Resource::Node(host.clone()));
-        findings.push(Finding { outage, ..Finding::new("DiskFailing", &host, message) });
+        let suspects = vec![Resource::Disk(host.clone())];
+        findings.push(Finding { outage, suspects, ..Finding::new("DiskFailing", &host, message) });
     }
     findings
 }
@@ -215,15 +230,23 @@ fn volume_findings(view: &View) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (id, volume) in &view.volumes {
         let status = VolumeStatus::of(view, volume);
+        let unavailable = |text: &str| ("VolumeUnavailable", text.to_owned());
         let (name, text) = match status {
-            VolumeStatus::NodeDown => ("VolumeUnavailable", "its node is down"),
-            VolumeStatus::FailingOver => ("VolumeUnavailable", "failover in progress"),
-            VolumeStatus::Locked => ("VolumeUnavailable", "locked"),
-            VolumeStatus::Missing => ("VolumeMissing", "missing on its node"),
-            VolumeStatus::Full => ("VolumeFull", "full"),
-            VolumeStatus::Degraded => ("VolumeDegraded", "only one copy is current"),
-            _ => continue,
+            VolumeStatus::NodeDown => unavailable("its node is down"),
+            VolumeStatus::FailingOver => unavailable("failover in progress"),
+            VolumeStatus::Locked => unavailable("locked"),
+            VolumeStatus::Suspended => unavailable("writes wait for its replica or a quorum"),
+            VolumeStatus::Unverified => unavailable("waits for its other copy after a reboot"),
+            VolumeStatus::Missing => ("VolumeMissing", "missing on its node".to_owned()),
+            VolumeStatus::Full => ("VolumeFull", "full".to_owned()),
+            VolumeStatus::Degraded => ("VolumeDegraded", "only one copy is current".to_owned()),
+            _ => {
+                findings.extend(missing_replica_finding(view, id, volume));
+                continue;
+            }
         };
+        let problem = describe_replica(view, volume).and_then(|replica| replica.problem);
+        let text = problem.map_or(text.clone(), |problem| format!("{text} ({problem})"));
 
         let subject = id.to_string();
         let mut finding = Finding::new(name, &subject, format!("Volume {id}: {text}"));
@@ -231,16 +254,34 @@ fn volume_findings(view: &View) -> Vec<Finding> {
             finding.symptom.projects.push(id.system.to_string());
         }
         let mut copies = Vec::from_iter(volume.current());
+        copies.extend(volume.replica().and_then(|replica| replica.copy));
         if status == VolumeStatus::Degraded {
-            copies.extend(volume.replica().and_then(|replica| replica.copy));
             copies.extend(volume.copies.keys().copied());
         } else {
             finding.outage = Some(Resource::Volume(subject));
         }
         finding.suspects = copies.iter().map(|copy| node_resource(view, copy.node)).collect();
+        let disks = copies.iter().map(|copy| Resource::Disk(host_of(view, copy.node)));
+        match status {
+            VolumeStatus::Full | VolumeStatus::Degraded => finding.suspects.extend(disks),
+            VolumeStatus::Suspended => finding.suspects.push(Resource::Quorum),
+            _ => {}
+        }
         findings.push(finding);
     }
     findings
+}
+
+/// Reports a volume that the cluster could replicate, but does not.
+fn missing_replica_finding(view: &View, id: &VolumeId, volume: &VolumeView) -> Option<Finding> {
+    let reason = volume.decided.as_ref()?.single_copy.as_ref()?;
+    if !matches!(reason, SingleCopy::InUse | SingleCopy::Failed(_)) || is_orphan(view, id) {
+        return None;
+    }
+    let message = format!("Volume {id}: one copy. {}", explain_single_copy(view, id)?);
+    let mut finding = Finding::new("VolumeNotReplicated", &id.to_string(), message);
+    finding.symptom.projects.push(id.system.to_string());
+    Some(finding)
 }
 
 fn service_findings(view: &View) -> Vec<Finding> {

@@ -121,7 +121,10 @@ pub struct NodeDisk {
     /// Size of layers and archives that are referenced only by state snapshots, or whose release is
     /// not loaded yet.
     pub spare_bytes: u64,
+    /// Disk space that volumes and replicas take, including their free space.
     pub volume_bytes: u64,
+    /// The volumes that take the most space, largest first.
+    pub largest_volumes: Vec<crate::VolumeUsage>,
     pub snapshot_bytes: u64,
     /// Size of the files and logs written by instances.
     pub instance_bytes: u64,

@@ -159,8 +159,8 @@ impl Problem {
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(default)]
 pub struct Symptom {
-    /// Name of the corresponding alert, which may not have fired yet. `VolumeUnavailable` and
-    /// `ProjectOnHold` have no alert.
+    /// Name of the corresponding alert, which may not have fired yet. `VolumeUnavailable`,
+    /// `ProjectOnHold`, `DiskFull` and `VolumeNotReplicated` have no alert.
     pub name: String,
     /// The affected node, project, service, volume, domain or log target.
     pub subject: String,

@@ -11,7 +11,8 @@ pub struct Volume {
     /// Volume name, as `SYSTEM/NAME`.
     pub id: String,
     /// Volume state: `ready`, `degraded`, `full`, `creating`, `moving`, `growing`, `restoring`,
-    /// `locked`, `failing over`, `node down`, `missing`, `not created`, `not restored` or `removed`.
+    /// `locked`, `suspended`, `unverified`, `failing over`, `node down`, `missing`, `not created`,
+    /// `not restored` or `removed`.
     pub state: String,
     /// The active copy of the volume, which instances mount.
     pub copy: Option<VolumeLocation>,
@@ -36,6 +37,12 @@ pub struct Volume {
     /// Human-readable description of the data at risk if the volume's node is lost. Not set until
     /// that node has reported its snapshot status.
     pub possible_loss: Option<String>,
+    /// Why the volume's services cannot fail over, and what to do about it.
+    pub failover_problem: Option<String>,
+    /// Whether the volume has one copy because too few nodes qualify.
+    pub lacks_nodes: bool,
+    /// How to continue if the node that the volume is waiting for never returns.
+    pub recovery: Option<VolumeRecovery>,
     /// Whether snapshots should be stored on another node but currently are not.
     pub is_unprotected: bool,
     /// Whether a Compose file sets the volume's `name`, by which other projects can find it.
@@ -60,11 +67,26 @@ pub struct VolumeReplica {
     pub problem: Option<String>,
 }
 
+#[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
+#[serde(rename_all = "camelCase", default)]
+pub struct VolumeRecovery {
+    /// The copy that the volume is waiting for.
+    pub lost: VolumeLocation,
+    /// The remaining copy of a replicated volume. Without one, only a snapshot can be restored.
+    pub remaining: Option<VolumeLocation>,
+    /// Whether the lost copy is the only one that is known to have every write.
+    pub is_outdated: bool,
+}
+
 #[derive(Clone, Copy, PartialEq, Eq, Debug, Default, Serialize, Deserialize, ToSchema)]
 #[serde(rename_all = "camelCase")]
 pub enum ReplicaStatus {
     /// The replica has every acknowledged write and is ready for failover.
     Current,
+    /// The primary has just lost contact with the replica.
+    Disconnected,
+    /// The replica's node has rebooted, and only the primary knows whether it has missed writes.
+    Unverified,
     Resyncing,
     Outdated,
     NodeDown,
@@ -78,6 +100,8 @@ impl std::fmt::Display for VolumeReplica {
             ReplicaStatus::Current if self.differs => f.write_str("differs"),
             ReplicaStatus::Current => f.write_str("current"),
             ReplicaStatus::Resyncing => write!(f, "resyncing, {}%", self.percent.unwrap_or(0)),
+            ReplicaStatus::Disconnected => f.write_str("disconnected"),
+            ReplicaStatus::Unverified => f.write_str("unverified"),
             ReplicaStatus::Outdated => f.write_str("outdated"),
             ReplicaStatus::NodeDown => f.write_str("node down"),
             ReplicaStatus::Missing => f.write_str("no eligible node"),

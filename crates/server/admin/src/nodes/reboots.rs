@@ -24,6 +24,7 @@ use conduct_io::errors::with_causes;
 use conduct_model::runtime::Peer;
 use conduct_model::{BundleId, NodeKey, Restart, SortedSet, TimeSpan, VolumeId, WallTime};
 use conduct_node::{BundleView, Command, Object, Status, View, VolumeView};
+use conduct_storage::volumes::replicas::describe_replica;
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
 
@@ -359,7 +360,9 @@ fn reboot_blockers(view: &View, rebooted: NodeKey) -> Vec<String> {
 
 fn replication_problems(view: &View) -> Vec<String> {
     let problems = view.volumes.iter().filter_map(|(id, volume)| {
-        replication_problem(volume).map(|problem| format!("the volume {id} {problem}"))
+        let problem = replication_problem(volume)?;
+        let cause = describe_replica(view, volume)?.problem.map(|cause| format!(" ({cause})"));
+        Some(format!("the volume {id} {problem}{}", cause.unwrap_or_default()))
     });
     problems.collect()
 }

@@ -22,7 +22,7 @@ export function VolumesOf({ bundles }) {
 function replicaCell({ replica }) {
   if (!replica) return "none";
   const { copy, status, percent, differs, problem } = replica;
-  const labels = { current: differs ? "differs" : "current", resyncing: `resyncing, ${percent}%`, outdated: "outdated", nodeDown: "node down", missing: "no eligible node" };
+  const labels = { current: differs ? "differs" : "current", resyncing: `resyncing, ${percent}%`, disconnected: "disconnected", unverified: "unverified", outdated: "outdated", nodeDown: "node down", missing: "no eligible node" };
   const tone = differs ? "bad" : status === "current" ? "good" : status === "resyncing" ? "busy" : "warning";
   return html`${copy && html`<${NodeLink} ...${copy} /> `}<${Badge} tone=${tone} label=${labels[status]} />${problem && html`<p class="muted">${sentence(problem)}</p>`}`;
 }

@@ -88,7 +88,10 @@ impl PeerRequest for MeasureDisk {
 }
 
 fn measure(app: &App) -> anyhow::Result<NodeDisk> {
-    let usage = app.runtime.usage()?;
+    const LARGEST_VOLUMES_MAX: usize = 5;
+
+    let mut usage = app.runtime.usage()?;
+    usage.volumes.sort_by_key(|volume| std::cmp::Reverse(volume.allocated_bytes));
     let dir = |name| app.settings.state_dir.join(name);
     // A layer can be hard-linked into several of these directories, so count each inode once.
     let mut counted = SortedSet::new();
@@ -107,7 +110,8 @@ fn measure(app: &App) -> anyhow::Result<NodeDisk> {
         archive_bytes: new_bytes("archives"),
         spare_bytes: [KEPT_DIR, STAGED_DIR, "incoming"].into_iter().map(new_bytes).sum(),
         unpacked_bytes: app.runtime.unpacked_bytes()?,
-        volume_bytes: usage.volumes.iter().map(|volume| volume.used_bytes).sum(),
+        volume_bytes: usage.volumes.iter().map(|volume| volume.allocated_bytes).sum(),
+        largest_volumes: usage.volumes.into_iter().take(LARGEST_VOLUMES_MAX).collect(),
         snapshot_bytes: tree_bytes(&dir("snapshots"))?,
         instance_bytes: tree_bytes(app.runtime.runs())?,
     })

@@ -1,11 +1,13 @@
 //! Describes the state of a volume's replica for API responses.
 
-use conduct_api::{ReplicaStatus, VolumeLocation, VolumeReplica};
+use conduct_api::{ReplicaStatus, VolumeLocation, VolumeRecovery, VolumeReplica};
 use conduct_base::app::host_of;
 use conduct_base::members::is_down;
-use conduct_model::Volume;
 use conduct_model::runtime::{Peer, SyncState};
+use conduct_model::{SortedSet, Volume, VolumeId, split_display_name};
 use conduct_node::{CopyState, Location, SingleCopy, View, VolumeView};
+
+use crate::snapshots::status::volume_users;
 
 pub(crate) fn location(view: &View, at: Location) -> VolumeLocation {
     VolumeLocation {
@@ -34,15 +36,54 @@ pub(crate) fn is_failing_over(view: &View, volume: &VolumeView) -> bool {
         && volume.primary().is_some_and(|state| !state.device.is_mounted && state.problem.is_none())
 }
 
+/// Whether the primary accepts no writes, because it has lost contact with its replica.
+pub fn is_suspended(view: &View, volume: &VolumeView) -> bool {
+    volume.current().is_some_and(|copy| !is_down(view, copy.node))
+        && volume.primary().is_some_and(|state| state.device.is_suspended)
+}
+
+/// Returns what remains of a volume that cannot be used until a node returns.
+pub(crate) fn find_recovery(view: &View, volume: &VolumeView) -> Option<VolumeRecovery> {
+    let current = volume.current()?;
+    let replica = volume.replica().and_then(|replica| replica.copy);
+    let is_usable = |at: &Location| {
+        let state = volume.copies.get(at);
+        !is_down(view, at.node)
+            && state.is_some_and(|state| state.is_complete() && !state.has_disk_fault())
+    };
+
+    let (lost, remaining) = if is_failing_over(view, volume) {
+        return None;
+    } else if is_down(view, current.node) {
+        (current, replica.filter(is_usable))
+    } else if volume.copies.get(&current)?.is_unverified() {
+        (replica.filter(|at| is_down(view, at.node))?, Some(current))
+    } else {
+        return None;
+    };
+    Some(VolumeRecovery {
+        lost: location(view, lost),
+        remaining: remaining.map(|at| location(view, at)),
+        is_outdated: lost == current && volume.in_sync_replica().is_none(),
+    })
+}
+
 /// Returns the status of a volume's replica, or `None` if the volume is not replicated.
 pub fn describe_replica(view: &View, volume: &VolumeView) -> Option<VolumeReplica> {
     let replica = volume.replica()?;
     let is_up = |at: &Location| !is_down(view, at.node);
     let primary = volume.primary().filter(|_| volume.current().is_some_and(|copy| is_up(&copy)));
     let peer = primary.map(|state| state.device.peer).unwrap_or_default();
+    let own = replica.copy.and_then(|at| volume.copies.get(&at));
     let (status, percent) = match (replica.copy, replica.sync_state, peer) {
         (None, ..) => (ReplicaStatus::Missing, None),
         (Some(at), ..) if !is_up(&at) => (ReplicaStatus::NodeDown, None),
+        (_, SyncState::Current, _) if own.is_some_and(CopyState::is_unverified) => {
+            (ReplicaStatus::Unverified, None)
+        }
+        (_, SyncState::Current, _) if is_suspended(view, volume) => {
+            (ReplicaStatus::Disconnected, None)
+        }
         (_, SyncState::Current, _) => (ReplicaStatus::Current, None),
         (_, SyncState::Blank, _) => (ReplicaStatus::Resyncing, Some(0)),
         (.., Peer::Resyncing { percent }) => (ReplicaStatus::Resyncing, Some(percent.min(100))),
@@ -73,7 +114,8 @@ pub fn describe_replica(view: &View, volume: &VolumeView) -> Option<VolumeReplic
 }
 
 /// Explains why a volume's services cannot fail over.
-pub(crate) fn explain_single_copy(view: &View, volume: &VolumeView) -> Option<String> {
+pub fn explain_single_copy(view: &View, id: &VolumeId) -> Option<String> {
+    let volume = view.volumes.get(id)?;
     let replica = describe_replica(view, volume);
     if let Some(replica) =
         replica.as_ref().filter(|replica| replica.status != ReplicaStatus::Current)
@@ -98,11 +140,38 @@ pub(crate) fn explain_single_copy(view: &View, volume: &VolumeView) -> Option<St
             "its replica's node does not meet their requirements".to_owned()
         }
         SingleCopy::Constrained => "no other nearby node can run its services".to_owned(),
-        SingleCopy::InUse => "it gets its replica when you stop and start its services".to_owned(),
+        SingleCopy::InUse => format!(
+            "to add a replica, restart its services together: {}",
+            restart_command(view, id)
+        ),
         SingleCopy::Failed(reason) => format!("could not set up replication: {reason}"),
     };
     let verdict = if replica.is_some() { "Not all its services fail over" } else { "No failover" };
     Some(format!("{verdict}: {reason}"))
+}
+
+/// Returns the command that lets all volumes of a project get the replica that they are waiting for.
+/// Their services must all be stopped at once, which a rolling restart does not do.
+fn restart_command(view: &View, id: &VolumeId) -> String {
+    let waiting = view.volumes.iter().filter(|(other, volume)| {
+        let reason = volume.decided.as_ref().and_then(|decided| decided.single_copy.as_ref());
+        other.system == id.system && reason == Some(&SingleCopy::InUse)
+    });
+    let users =
+        waiting.flat_map(|(id, _)| volume_users(view, id)).filter(|(_, user)| user.scale() > 0);
+    let names: SortedSet<String> = users.map(|(_, user)| user.display_name()).collect();
+
+    let (services, bundles): (Vec<_>, Vec<_>) = names.iter().partition(|name| name.contains('/'));
+    let services =
+        Vec::from_iter(services.iter().filter_map(|name| Some(split_display_name(name)?.1)));
+    let mut targets = Vec::from_iter(bundles.into_iter().cloned());
+    if !services.is_empty() {
+        targets.push(format!("-p {} {}", id.system, services.join(" ")));
+    }
+    let commands = ["stop", "start"]
+        .into_iter()
+        .flat_map(|verb| targets.iter().map(move |target| format!("conduct {verb} {target}")));
+    Vec::from_iter(commands).join(" && ")
 }
 
 /// Returns why one of the nodes of a replicated volume cannot grow its copy.

@@ -26,15 +26,17 @@ use conduct_model::previews::is_preview;
 use conduct_model::{BundleId, SortedSet, Volume, VolumeCopy, VolumeId};
 use conduct_net::Sender;
 use conduct_node::{
-    Amounts, Command, CopyState, OperationKind, RemovedVolume, View, VolumeAction, VolumeFailure,
-    VolumeRequest, VolumeView, covers,
+    Amounts, Command, CopyState, OperationKind, RemovedVolume, SingleCopy, View, VolumeAction,
+    VolumeFailure, VolumeRequest, VolumeView, covers,
 };
 use serde::{Deserialize, Serialize};
 
 use crate::images::access::LayerAccess;
 use crate::images::staged::StagingArea;
 use crate::snapshots::status::{possible_loss, remote_snapshot_time, volume_users};
-use crate::volumes::replicas::{describe_replica, explain_single_copy, is_failing_over, location};
+use crate::volumes::replicas::{
+    describe_replica, explain_single_copy, find_recovery, is_failing_over, is_suspended, location,
+};
 
 /// How long to wait for the project's owner node to decide on a volume change. Long enough to elect
 /// a new owner if the previous one has died.
@@ -417,6 +419,8 @@ pub enum VolumeStatus {
     FailingOver,
     NodeDown,
     Missing,
+    Suspended,
+    Unverified,
     Growing,
     Locked,
     Full,
@@ -445,6 +449,8 @@ impl VolumeStatus {
             (None, Some(_)) if is_failing_over(view, volume) => VolumeStatus::FailingOver,
             (None, Some(at)) if is_down(view, at.node) => VolumeStatus::NodeDown,
             (None, Some(at)) if !volume.copies.contains_key(&at) => VolumeStatus::Missing,
+            (None, Some(at)) if volume.copies[&at].is_unverified() => VolumeStatus::Unverified,
+            (None, Some(_)) if is_suspended(view, volume) => VolumeStatus::Suspended,
             (None, Some(_))
                 if volume.replica().is_some_and(|config| config.switchover.is_some()) =>
             {
@@ -478,6 +484,8 @@ impl VolumeStatus {
             VolumeStatus::FailingOver => "failing over",
             VolumeStatus::NodeDown => "node down",
             VolumeStatus::Missing => "missing",
+            VolumeStatus::Suspended => "suspended",
+            VolumeStatus::Unverified => "unverified",
             VolumeStatus::Growing => "growing",
             VolumeStatus::Locked => "locked",
             VolumeStatus::Full => "full",
@@ -522,7 +530,8 @@ pub fn describe(view: &View, id: &VolumeId) -> api::Volume {
     });
 
     let (possible_loss, is_unprotected) = possible_loss(view, id).unzip();
-    let possible_loss = possible_loss.map(|loss| match explain_single_copy(view, volume) {
+    let failover_problem = explain_single_copy(view, id);
+    let possible_loss = possible_loss.map(|loss| match &failover_problem {
         Some(reason) => format!("{loss}. {reason}"),
         None => loss,
     });
@@ -543,6 +552,9 @@ pub fn describe(view: &View, id: &VolumeId) -> api::Volume {
         is_switching: decided.operation.as_ref().is_some_and(|operation| operation.is_final)
             || failover.is_some_and(|failover| failover.is_final),
         is_locked: decided.is_locked,
+        failover_problem,
+        lacks_nodes: decided.single_copy == Some(SingleCopy::TooFewNodes),
+        recovery: find_recovery(view, volume).filter(|_| next.is_none()),
         failure: decided
             .failure
             .as_ref()

@@ -22,11 +22,13 @@ use conduct_bundle::archive::ArchiveName;
 use conduct_bundle::conf::{Conf, ConfTexts};
 use conduct_io::errors::with_causes;
 use conduct_io::pool::{Pool, PoolLimits, Source};
+use conduct_model::VolumeId;
 use conduct_model::{BundleId, Digest, NodeKey, ServiceSpec, SystemName};
 use conduct_node::{Amounts, Command, ProjectChange, View};
 use conduct_runtime::BundleArchives;
 use conduct_storage::snapshots::status::with_advice;
 use conduct_storage::transfers::{OpenArchive, Transfers};
+use conduct_storage::volumes::replicas::is_suspended;
 use conduct_traffic::domains::routes::domain_problems;
 use conduct_traffic::services::network_routes::describe_private_networks;
 use conduct_traffic::services::proxies::{describe_conflicts, describe_ports_in_use};
@@ -453,6 +455,19 @@ async fn why(
         response.waits = reason.waits.into_iter().map(advised).collect();
         response.unplaceable = reason.unplaceable;
         response.archive = reason.archive;
+    }
+
+    // A frozen instance remains ready.
+    let volumes = descriptor.iter().flat_map(|descriptor| {
+        let id = |name| VolumeId { system: descriptor.system.name.clone(), name };
+        descriptor.volumes.iter().map(move |used| id(used.name.clone()))
+    });
+    for id in volumes {
+        if view.volumes.get(&id).is_some_and(|volume| is_suspended(&view, volume)) {
+            response.waits.push(format!(
+                "its instances are frozen: the volume {id} needs its replica or a quorum to accept writes"
+            ));
+        }
     }
 
     Ok(Json(response))
