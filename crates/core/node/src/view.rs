@@ -13,9 +13,9 @@ use conduct_model::{
 };
 use conduct_scheduler::{
     Assignment, AutoscaleDecision, ClosedReason, ClusterView, ComponentKinds, CopyState,
-    DesiredState, Epoch, InstanceState, Location, Move, Project, Rollout, RolloutRequest, Runs,
-    SlotContent, Termination, Version, Volume, VolumeProblem, VolumeReplica, WaitReason, diagnose,
-    rebalance,
+    DesiredState, Epoch, InstanceState, Location, Move, Offer, Project, Rollout, RolloutRequest,
+    Runs, SlotContent, Termination, Version, Volume, VolumeProblem, VolumeReplica, WaitReason,
+    diagnose, rebalance,
 };
 
 use crate::cluster::{
@@ -798,7 +798,7 @@ impl Node {
             draining: is_draining || self.shared.cluster.drain(&member.key).is_some(),
             kinds: offer.map(|offer| offer.kinds).unwrap_or_default(),
             has_drbd: offer.is_some_and(|offer| offer.kinds.has(ComponentKind::Replica)),
-            is_disk_full: offer.is_some_and(|offer| offer.is_disk_full()),
+            is_disk_full: offer.is_some_and(Offer::is_disk_full),
             has_disk_fault: member.key == self.shared.me && self.shared.persistence.is_failing()
                 || offer.is_some_and(|offer| {
                     offer.closed == Some(ClosedReason::DiskFailing)
