@@ -7,7 +7,7 @@ use crate::command::{cargo, output, root, run_streaming, target};
 use crate::files::create_dir;
 
 /// The oldest commit that the current sources must interoperate with.
-const PINNED_COMMIT: &str = "f911c6228907fc7aa292b5754e41552f3adcde3a";
+const PINNED_COMMIT: &str = "b83a55abeaca408802d6fdd14006480bdf27681b";
 
 /// Patch that turns the current sources into a simulated future version.
 const PATCH: &str = "tests/next-version.patch";
