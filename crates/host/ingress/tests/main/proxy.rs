@@ -11,7 +11,8 @@ use conduct_model::SortedSet;
 use conduct_routing::{ExposedEndpoint, RoutingTable};
 pub(crate) use conduct_tests::free_port;
 use tempfile::TempDir;
-use tokio::net::TcpStream;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::net::UnixStream;
 
 use crate::client::with_timeout;
 
@@ -62,8 +63,8 @@ pub(crate) async fn haproxy(endpoints: &[ExposedEndpoint]) -> Option<Proxy> {
     }
 
     let dir = tempfile::tempdir().unwrap();
-    let socket = dir.path().join("admin.sock");
-    let socket = socket.to_str().unwrap().parse().unwrap();
+    let admin = dir.path().join("admin.sock");
+    let socket = admin.to_str().unwrap().parse().unwrap();
     let http = free_port();
     let mut settings = config::Settings::new(Ipv4Addr::LOCALHOST.into(), socket);
     settings.http_port = http.port().try_into().unwrap();
@@ -80,8 +81,14 @@ pub(crate) async fn haproxy(endpoints: &[ExposedEndpoint]) -> Option<Proxy> {
     let child = child.expect("failed to start HAProxy");
     let process = HaProxy { child, _dir: dir };
 
+    // HAProxy opens its ports one by one, and responds only once all are open.
+    let responds = async || {
+        let mut socket = UnixStream::connect(&admin).await?;
+        socket.write_all(b"show info\n").await?;
+        socket.read_u8().await
+    };
     with_timeout(async {
-        while TcpStream::connect(http).await.is_err() {
+        while responds().await.is_err() {
             tokio::time::sleep(Duration::from_millis(10)).await;
         }
     })
