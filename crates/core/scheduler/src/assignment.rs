@@ -1186,9 +1186,9 @@ pub(crate) fn truncate_text(text: &str, bytes_max: usize) -> Arc<str> {
     if text.len() <= bytes_max {
         return text.into();
     }
-    let half = (bytes_max - ELLIPSIS.len()) / 2;
-    let start = &text[..text.floor_char_boundary(half)];
-    let end = &text[text.ceil_char_boundary(text.len() - half)..];
+    let third = (bytes_max - ELLIPSIS.len()) / 3;
+    let start = &text[..text.floor_char_boundary(2 * third)];
+    let end = &text[text.ceil_char_boundary(text.len() - third)..];
     format!("{start}{ELLIPSIS}{end}").into()
 }
 
