@@ -86,12 +86,12 @@ fn a_volume_counts_against_the_disk_until_it_is_removed_and_status_names_it() {
     };
     eventually("the node offers its disk", || free_mib().and_then(|mib| holds(mib > 850, mib)));
 
-    conduct("volume create shop/data --size 896MiB").ok();
+    conduct("volume create shop/data --size 912MiB").ok();
     eventually("status and the volume list show where the space went", || {
         let [status, list] = ["status", "volume list"].map(conduct);
         let is_shown = status.stdout.contains("the disk is full")
             && status.stderr.contains(": shop/data 9")
-            && list.stdout.matches("896.0 MiB").count() == 2;
+            && list.stdout.matches("912.0 MiB").count() == 2;
         holds(is_shown && free_mib()? < 100, (&status, &list))
     });
 

@@ -283,7 +283,10 @@ fn previews_leave_a_quarter_of_the_disk_to_production() {
             holds(is_named && free_mib() > 500, (attack, free_mib(), status))
         });
     }
-    admin.conduct("volume create shop/data --size 450MiB").ok();
+    eventually("the node has reported the free space", || {
+        let created = admin.conduct("volume create shop/data --size 450MiB");
+        holds(created.code == 0, created)
+    });
 }
 
 /// Starts a preview that ignores its stop signal, and returns the PID of its process.
