@@ -554,7 +554,7 @@ pub fn describe(view: &View, id: &VolumeId) -> api::Volume {
         is_locked: decided.is_locked,
         failover_problem,
         lacks_nodes: decided.single_copy == Some(SingleCopy::TooFewNodes),
-        recovery: find_recovery(view, volume).filter(|_| next.is_none()),
+        recovery: if next.is_none() { find_recovery(view, volume) } else { None },
         failure: decided
             .failure
             .as_ref()
