@@ -14,6 +14,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{FileExt, OpenOptionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
+use std::time::{Duration, Instant};
 
 use conduct_io::errors::if_found;
 use conduct_io::tasks::lock;
@@ -390,13 +391,26 @@ impl Resource {
     /// Returns the DRBD device's status, or `None` if the device is unconfigured: it has no disk or
     /// connection, and is not primary.
     pub(crate) fn status(&self) -> io::Result<Option<Status>> {
-        Ok(if_found(fs::read_to_string(STATUS))?.and_then(|text| parse_status(&text, self.minor)))
+        // Each copy polls the status of all. Those that queue here share the next reading.
+        static LAST: Mutex<Option<(Instant, SortedMap<u32, Status>)>> = Mutex::new(None);
+
+        let called_at = Instant::now();
+        let mut last = lock(&LAST);
+        if last.as_ref().is_none_or(|(read_at, _)| *read_at <= called_at) {
+            let read_at = Instant::now();
+            let text = if_found(fs::read_to_string(STATUS))?.unwrap_or_default();
+            let devices = split_status(&text);
+            let all =
+                devices.keys().filter_map(|&minor| Some((minor, parse_device(&devices, minor)?)));
+            *last = Some((read_at, all.collect()));
+        }
+        Ok(last.as_ref().and_then(|(_, all)| all.get(&self.minor).copied()))
     }
 
     /// Connects the DRBD device to its replication peer. `link` serves as DRBD's shared secret, so
     /// only replicas with the same value accept each other.
     pub(crate) fn connect(&self, link: u64, discard_local_data: bool) -> io::Result<()> {
-        ReplicaEndpoint::restrict_to_root()?;
+        restrict_ports()?;
         self.run_command("disk-options", FENCING)?;
         let discard = if discard_local_data { "--discard-my-data=yes" } else { "" };
         let name = &self.name;
@@ -522,6 +536,19 @@ impl Resource {
     }
 }
 
+/// Restores the firewall rule for DRBD's ports, but only once for volumes that connect together.
+fn restrict_ports() -> io::Result<()> {
+    const INTERVAL: Duration = Duration::from_secs(10);
+    static RESTORED_AT: Mutex<Option<Instant>> = Mutex::new(None);
+
+    let mut restored_at = lock(&RESTORED_AT);
+    if restored_at.is_none_or(|at| at.elapsed() > INTERVAL) {
+        ReplicaEndpoint::restrict_to_root()?;
+        *restored_at = Some(Instant::now());
+    }
+    Ok(())
+}
+
 pub(crate) fn is_suspended(minor: u32) -> io::Result<bool> {
     let status = parse_status(&fs::read_to_string(STATUS)?, minor);
     Ok(status.is_some_and(|status| status.device.is_suspended))
@@ -576,7 +603,10 @@ fn long_resync_kib(words: &[&str]) -> Option<u64> {
 }
 
 fn parse_status(text: &str, minor: u32) -> Option<Status> {
-    let devices = split_status(text);
+    parse_device(&split_status(text), minor)
+}
+
+fn parse_device(devices: &SortedMap<u32, Vec<&str>>, minor: u32) -> Option<Status> {
     let words = devices.get(&minor)?;
     let value = |key: &str| value_of(words, key);
     let link = value("cs:")?;
