@@ -139,6 +139,17 @@ def occupy(file, free_bytes):
         os.posix_fallocate(ballast.fileno(), 0, max(1, stats.f_bavail * stats.f_frsize - free_bytes))
 
 
+def allocated_mib(directory):
+    """Returns the disk space of the volume copies below `directory`, including their DRBD metadata."""
+    return int(sh(f"du -xsm {directory}").split()[0])
+
+
+def fill_command(directory, size_mib):
+    """Returns a command that quickly writes `file`, without zeros."""
+    return (f"sh -ec 'cd {directory}; head -c 8m /dev/urandom > seed; "
+            f"cat $(yes seed | head -n {size_mib // 8}) > file; rm seed; sync file'")
+
+
 # Measurements.
 
 def postgres_service(name, source):
@@ -172,6 +183,22 @@ def compare_pgbench(ours, baseline, target, *others):
     rounds = [[round(rate(command)) for command in commands] for _ in range(5)]
     ratio = statistics.median(own / other for own, other, *_ in rounds)
     check_target(ratio >= target, f"pgbench: {ours} reaches {ratio:.0%} of {baseline}, target {target:.0%}, tps of {names}: {rounds}")
+
+
+FIO_JOBS = {"synced 4 KiB overwrites": "--rw=randwrite --bs=4k --fdatasync=1 --overwrite=1",
+            "synced 4 KiB appends": "--rw=write --bs=4k --fdatasync=1 --fallocate=none",
+            "sequential writes": "--rw=write --bs=1m --end_fsync=1 --fallocate=none"}
+
+
+def compare_fio(ours, baseline, target):
+    def rate(directory, job):
+        report = sh(f"fio --name=bench --directory={directory} --size=48m --runtime=4 --unlink=1 --output-format=json {job}")
+        return json.loads(report)["jobs"][0]["write"]["bw"]
+
+    for name, job in FIO_JOBS.items():
+        rounds = [[rate(directory, job) for directory in [ours, baseline]] for _ in range(3)]
+        ratio = statistics.median(own / other for own, other in rounds)
+        check_target(ratio >= target, f"{name}: {ratio:.0%} of {baseline}, target {target:.0%}, KiB/s: {rounds}")
 
 
 # The command line.

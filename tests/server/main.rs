@@ -387,8 +387,8 @@ fn env_number(name: &str, default: u32) -> u32 {
 fn volumes_grow_and_snapshots_do_not_stall_them(server: &Server) {
     let size_mib = env_number("CONDUCT_DATABASE_MIB", 128);
     let steps = format!(
-        "fast_writer small_files full_disk one_instant killed_daemon throughput \
-         load_database {size_mib} snapshots restore"
+        "fast_writer space_returns 2048 many_volumes preallocation small_files full_disk \
+         one_instant killed_daemon throughput load_database {size_mib} snapshots restore"
     );
     server.run_steps("volumes.py", &steps);
 }

@@ -1,7 +1,7 @@
 """Three nodes on one server, with PostgreSQL and Redis on replicated volumes.
 
 `replication.py STEP [NUMBER...] [STEP...]`, with the steps set_up, regressions (or one of them), throughput,
-random_faults FIRST COUNT, inspect and tear_down. After a failure, recover reboots all nodes.
+failover_time VOLUMES, random_faults FIRST COUNT, inspect and tear_down. After a failure, recover reboots all nodes.
 
 Each node has an address, a kernel WireGuard tunnel and a disk that can lose power. Faults are injected
 while clients write through all three nodes. A write appends a unique value to a list and returns its
@@ -13,8 +13,9 @@ import collections, contextlib, glob, json, os, pathlib, random, re, resource, s
 
 import psycopg2
 
-from common import (MIB, TRANSIENT_ERRORS, Task, api, block_devices, capacity, compare_pgbench, is_suspended, main, mapping_name,
-                    mounts, occupy, postgres_service, read, run_steps, sh, snapshot_devices, take_snapshot, until, wait_for_alert)
+from common import (MIB, TRANSIENT_ERRORS, Task, allocated_mib, api, block_devices, capacity, compare_fio, compare_pgbench, fill_command,
+                    is_suspended, main, mapping_name, mounts, occupy, postgres_service, read, run_steps, sh,
+                    snapshot_devices, take_snapshot, until, wait_for_alert)
 
 NODES, OFF, WRITERS = [1, 2, 3], set(), []
 # DRBD resources by node. Once a resource has lost its disk, nothing in the kernel links it to a node.
@@ -484,7 +485,7 @@ def freeze(node, peer):
 
 FAULT_WEIGHTS = {power_loss: 5, disk_errors: 2, isolation: 3, broken_link: 2, broken_tunnel: 2, freeze: 3}
 ROLES = ["primary", "replica", "third"]
-# A volume never shrinks, so growth comes late: it slows down all later resyncs and comparisons.
+# A device never shrinks, so growth comes late: it slows down all later resyncs and comparisons.
 GROWTH_FAULTS = range(89, 100, 2)
 
 
@@ -533,7 +534,7 @@ def growth():
     volume = wait_for_replicas()["redis"]
     directory = copy_dir(volume)
     image_bytes, record = (directory / "disk.ext4").stat().st_size, read(directory / "copy.json")
-    Task(occupy, directory / f"mount/ballast{image_bytes}", 180 * MIB).result()
+    Task(occupy, directory / f"mount/ballast{image_bytes}", 80 * MIB).result()
     until("the volume starts to grow", lambda: (directory / "disk.ext4").stat().st_size > image_bytes, interval=0.02)
     # The last step of a growth records the new capacity.
     return volume, lambda: read(directory / "copy.json") == record
@@ -593,7 +594,7 @@ def random_faults(first, count):
             wait_for_replicas()
             files.check()
         if plan.activity is growth:
-            until("the growth completes", lambda: shutil.disk_usage(copy_dir(healthy_volumes()["redis"]) / "mount").free > 190 * MIB, timeout=600)
+            until("the growth completes", lambda: shutil.disk_usage(copy_dir(healthy_volumes()["redis"]) / "mount").free > 110 * MIB, timeout=600)
         print(f"{'' if has_overlap else ' (missed)'}: {describe_pauses(since)}, total {time.time() - started_at:.0f} s")
 
     print("    faults during " + ", ".join(f"{name}: {sum(hits)} of {len(hits)}" for name, hits in overlaps.items()))
@@ -1010,7 +1011,7 @@ def regressions():
         lost_quorum daemon_restarts replica_disconnects router_crashes flapping_link
         drain all_off 0 all_off 1 all_off 2 lost_after_all_off 0 lost_after_all_off 1 second_fault
         primary_disk_fails primary_disk_hangs disk_fails_before_all_off partition_during_drain resize_without_replica changes damage
-        verification_yields inspect random_data fast_writer restore_grows_first late_replica failover_during_resize resync_queue""")
+        verification_yields inspect random_data fast_writer space_returns restore_grows_first late_replica failover_during_resize resync_queue""")
 
 
 @under_writes
@@ -1112,6 +1113,44 @@ def fast_writer():
     with scratch_volume() as (volume, write):
         write(260)
         assert volumes()["fast"]["copy"]["epoch"] == volume["copy"]["epoch"], "the volume failed over"
+
+
+def check_free_blocks_are_allocated(volume):
+    """Every hole in either image lies in the balloon."""
+    def blocks(path, column):
+        rows = re.findall(r"^ *\d+: *(\d+)\.\. *(\d+): *(\d+)\.\. *(\d+):", sh(f"filefrag -e -b4096 {path}", check=False), re.M)
+        return {block for row in rows for block in range(int(row[column]), int(row[column + 1]) + 1)}
+
+    balloon = blocks(copy_dir(volume) / "mount/balloon", 2)
+    for copy in [volume["copy"], volume["replica"]["copy"]]:
+        image = copy_dir(volume, copy) / "disk.ext4"
+        holes = set(range(image.stat().st_size // 4096)) - blocks(image, 0)
+        assert holes <= balloon, f"{len(holes - balloon)} usable blocks of {image} are not allocated"
+
+
+def space_returns():
+    """Both copies return the space of a deleted file, even if the primary fails meanwhile, and take it back."""
+    allocated = lambda: [allocated_mib(copy_dir(volume, copy)) for copy in [volume["copy"], volume["replica"]["copy"]]]
+    fill = lambda: conduct(f"-p fast exec box -- {fill_command('/fast', 200)}")
+    with scratch_volume() as (volume, _):
+        until("the empty volume has shrunk", lambda: max(allocated()) < 200, interval=2)
+        fill()
+        wait_for_replicas()
+        peak_mib = max(allocated())
+        (copy_dir(volume) / "mount/data/file").unlink()
+        until("the primary starts to shrink", lambda: allocated()[0] < peak_mib - 32, interval=0.1)
+        power_off(primary := node_at(volume["copy"]))
+        until("the volume fails over", lambda: node_at(volumes()["fast"]["copy"]) != primary)
+        power_on(primary)
+        heal()
+        volume = wait_for_replicas()["fast"]
+        until("the space is back", lambda: max(allocated()) < peak_mib / 2, interval=2, timeout=400)
+        print(f"    {peak_mib} MiB with the file, {allocated()} MiB without")
+        until("the holes match", lambda: check_free_blocks_are_allocated(volume) or True)
+
+        fill()
+        check_free_blocks_are_allocated(volume)
+        compare_copies(volume, is_idle=True)
 
 
 def restore_grows_first():
@@ -1229,7 +1268,7 @@ def inspect():
 
 
 def throughput():
-    """Compares pgbench with a manually configured DRBD pair with default settings over WireGuard, and with one copy."""
+    """Compares fio and pgbench with a manually configured DRBD pair with default settings over WireGuard, and with one copy."""
     pause_writers()
     sh(r"""cd /root; for n in 1 2; do wg genkey > key$n; dd if=/dev/zero of=/n$n/hand bs=1M count=256 conv=fsync; done
         for n in 1 2; do o=$((3 - n)); ip link add hand$n type wireguard
@@ -1253,10 +1292,33 @@ def throughput():
     conduct("-p bench up -f bench.yaml --wait-timeout 800")
     until("the replica is current", lambda: volumes()["bench"]["replica"]["status"] == "current")
     compare_pgbench("conduct", "manual", 0.9, "single")
+    compare_fio(copy_dir(volumes()["bench"]) / "mount", "/hand", 0.9)
 
     conduct("-p bench down -f bench.yaml --volumes --yes")
     sh("""umount /hand; rmdir /hand; nft delete table ip hand
         for n in 1 2; do drbdsetup down hand$n; ip link delete hand$n; rm /n$n/hand; done""")
+
+
+def failover_time(count):
+    """Measures how long one service with `count` volumes takes to fail over, on an otherwise idle cluster."""
+    pause_writers()
+    names = [f"v{number}" for number in range(count)]
+    box = {"image": "busybox", "command": "sleep 100000", "stop_signal": "KILL", "volumes": [f"{name}:/{name}" for name in names]}
+    volume = {"x-conduct": {"size": "16 MiB", "snapshots": False}}
+    (HOME / "many.yaml").write_text(json.dumps({"services": {"box": box}, "volumes": dict.fromkeys(names, volume)}))
+    conduct("-p many up -f many.yaml --wait-timeout 800")
+    for _ in range(3):
+        primary, replica, third = roles(first := wait_for_replicas()["v0"])
+        power_off(primary)
+        since = time.time()
+        until("it is decided", lambda: node_at(api(state_dir(third), f"volumes/{first['id']}")["copy"]) == replica, interval=0.2)
+        decided = time.time() - since
+        until("all are mounted", lambda: len(mounts(f"{state_dir(replica)}/volumes/many")) == count, interval=0.2)
+        print(f"    {count} volumes: decided after {decided:.1f} s, mounted after {time.time() - since:.1f} s")
+        power_on(primary)
+        heal()
+    wait_for_replicas()
+    conduct("-p many down -f many.yaml --volumes --yes")
 
 
 @under_writes

@@ -1,13 +1,15 @@
 """Volumes with one copy and no size, on the server's own daemon. `volumes.py STEP [NUMBER...] [STEP...]`.
 
-Independent steps: fast_writer, small_files, full_disk, one_instant, killed_daemon, throughput.
+Independent steps: fast_writer, space_returns MIB, many_volumes, preallocation, small_files, full_disk,
+one_instant, killed_daemon, throughput.
 In this order: load_database MIB, snapshots [ACTIVE_MIB], restore. After a failure: clean_up.
 """
 
-import json, os, pathlib, signal, subprocess, threading, time
+import json, os, pathlib, shutil, signal, subprocess, threading, time
 
-from common import (MIB, Task, api, block_devices, capacity, check_target, compare_pgbench, is_suspended, main, mounts, occupy,
-                    pgbench_command, postgres_service, sh, snapshot_devices, take_snapshot, until, wait_for_alert)
+from common import (MIB, Task, allocated_mib, api, block_devices, capacity, check_target, compare_pgbench, fill_command, is_suspended,
+                    main, mounts, occupy, pgbench_command, postgres_service, sh, snapshot_devices,
+                    take_snapshot, until, wait_for_alert)
 
 STATE = os.environ.get("CONDUCT_STATE_DIR", "/var/lib/conduct")
 VOLUMES = f"{STATE}/volumes/storage"
@@ -63,6 +65,58 @@ def fast_writer():
     rate = 3 * before_mib / (time.time() - started_at)
     print(f"    grew from {before_mib} to {capacity(data) // MIB} MiB under {rate:.0f} MiB/s")
     check_file_system(data)
+    clean_up()
+
+
+def space_returns(size_mib):
+    """Space returns under checked writes and during a snapshot, and can be used again."""
+    [data] = deploy_box("elastic")
+    counter = Counter([data])
+    until("the empty volume has shrunk", lambda: allocated_mib(VOLUMES) < 200, interval=2)
+    write = f"exec box -- {fill_command('/elastic', size_mib)}"
+    conduct(write)
+    peak_mib = allocated_mib(VOLUMES)
+    (data / "file").unlink()
+    until("it starts to shrink", lambda: allocated_mib(VOLUMES) < peak_mib, timeout=300)
+    take_snapshot(STATE, "storage/elastic")
+    until("the space is back", lambda: allocated_mib(VOLUMES) <= peak_mib - size_mib * 3 / 4, interval=2, timeout=600)
+    print(f"    {peak_mib} MiB with the file, {allocated_mib(VOLUMES)} MiB without")
+
+    conduct(write)
+    counter.wait_for_writes()
+    counter.stop()
+    check_file_system(data)
+    clean_up()
+
+
+def many_volumes():
+    """23 volumes in six projects, with 170 MiB of data, take at most 5 GiB."""
+    data_mib = [110, 46, *[1] * 14, *[0] * 7]
+    HOME.mkdir(exist_ok=True)
+    for project in range(6):
+        sizes = {f"v{number}": size for number, size in enumerate(data_mib[project::6])}
+        writes = "".join(f"dd if=/dev/zero of=/{name}/file bs=1M count={size}; " for name, size in sizes.items() if size)
+        box = {"image": "busybox", "command": ["sh", "-ec", f"{writes}exec sleep 100000"], "stop_signal": "KILL",
+               "deploy": {"update_config": {"monitor": "0s"}}, "volumes": [f"{name}:/{name}" for name in sizes]}
+        volumes = dict.fromkeys(sizes, {"x-conduct": {"snapshots": False}})
+        (HOME / f"{project}.yaml").write_text(json.dumps({"services": {"box": box}, "volumes": volumes}))
+        conduct(f"-p many{project} up -f {project}.yaml --wait-timeout 800")
+
+    until("all have shrunk", lambda: len(sh(f"ls {STATE}/volumes/many*/*/*/mount/balloon").split()) >= 21, interval=2)
+    until("they fit", lambda: allocated_mib(f"{STATE}/volumes") <= 5120, interval=2)
+    print(f"    {allocated_mib(f'{STATE}/volumes')} MiB")
+    for project in range(6):
+        conduct(f"-p many{project} down -f {project}.yaml --volumes --yes")
+    sh(f"rm -r {HOME}")
+
+
+def preallocation():
+    """MongoDB allocates two logs of 100 MiB at once, and builds an index only with 500 MiB free."""
+    [data] = deploy_box("logs")
+    for name in ["log", "next"]:
+        with open(data / name, "wb") as file:
+            os.posix_fallocate(file.fileno(), 0, 100 * MIB)
+    until("it has the space for an index", lambda: shutil.disk_usage(data).free > 500 * MIB)
     clean_up()
 
 

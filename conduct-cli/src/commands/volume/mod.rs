@@ -70,7 +70,7 @@ enum Action {
     /// Resize a volume
     ///
     /// The volume is copied on the same node, which temporarily needs space for both copies. A
-    /// replicated volume grows online and in place, but cannot shrink.
+    /// replicated volume grows online and in place, but its size cannot be lowered.
     Resize {
         #[command(flatten)]
         named: VolumeArg,

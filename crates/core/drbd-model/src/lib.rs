@@ -11,7 +11,7 @@
 
 use std::fmt;
 
-use conduct_model::runtime::{Device, Disk, Peer, ReplicationOrder, ReplicationStep};
+use conduct_model::runtime::{Device, Disk, Holes, Peer, ReplicationOrder, ReplicationStep};
 
 use self::DiskState::{Consistent, DUnknown, Diskless, Inconsistent, Outdated, UpToDate};
 
@@ -38,6 +38,9 @@ pub struct Drbd<D> {
     discards_data: bool,
     /// The size that the application needs.
     pub wanted_bytes: u64,
+    /// The blocks that the file system on this disk keeps away from the application.
+    pub balloon: Holes,
+    pub holes: Holes,
     reserved_bytes: u64,
     device_bytes: u64,
     size_bytes: u64,
@@ -123,6 +126,8 @@ impl<D: Copy + PartialEq> Drbd<D> {
             is_stalled: false,
             discards_data: false,
             wanted_bytes: 0,
+            balloon: Holes::NONE,
+            holes: Holes::NONE,
             reserved_bytes: size_bytes,
             device_bytes: size_bytes,
             size_bytes,
@@ -158,6 +163,9 @@ impl<D: Copy + PartialEq> Drbd<D> {
             } else {
                 0
             },
+            has_diverged: !self.is_primary && self.disk != Diskless && self.is_ahead(),
+            has_surplus: self.is_mounted && self.holes.bytes() == 0,
+            holes: self.holes,
             reserved_bytes: self.reserved_bytes,
             device_bytes: self.device_bytes,
             size_bytes: self.size_bytes,
@@ -195,7 +203,10 @@ impl<D: Copy + PartialEq> Drbd<D> {
                 self.synced = self.data;
             }
             ReplicationStep::Resume => self.resume(),
-            ReplicationStep::Mount => self.is_mounted = true,
+            ReplicationStep::Mount => {
+                self.is_mounted = true;
+                self.confirm_holes();
+            }
             ReplicationStep::Evict | ReplicationStep::Unmount => {
                 if step == ReplicationStep::Evict {
                     self.resume();
@@ -207,15 +218,35 @@ impl<D: Copy + PartialEq> Drbd<D> {
                 self.is_mounted = false;
             }
             ReplicationStep::Demote => self.is_primary = false,
-            ReplicationStep::Reserve { bytes } => self.reserved_bytes = bytes,
+            ReplicationStep::Reserve { bytes } => {
+                self.reserved_bytes = bytes;
+                let kept = if order.is_primary { Holes::NONE } else { order.holes };
+                self.holes = self.holes.intersection(&kept);
+            }
             ReplicationStep::Resize => match (&mut peer, self.connection) {
                 (Some(peer), Some(Connection::Connected)) => self.agree_on_size(peer),
                 (_, None) => self.device_bytes = self.reserved_bytes,
                 _ => return false,
             },
             ReplicationStep::Grow => {
+                if (self.holes.device_bytes() < self.device_bytes || order.limit_bytes.is_some())
+                    && self.balloon != self.holes
+                    && !self.write_balloon(self.holes, peer.as_deref_mut())
+                {
+                    return false;
+                }
+                self.confirm_holes();
                 self.size_bytes = order.limit_bytes.unwrap_or(self.device_bytes);
             }
+            ReplicationStep::Shrink if order.is_primary => {
+                let unused = self.size_bytes / 2..self.size_bytes;
+                let holes = Holes::within(self.balloon.slices().chain([unused]), self.device_bytes);
+                if !self.write_balloon(holes, peer.as_deref_mut()) {
+                    return false;
+                }
+                self.holes = holes;
+            }
+            ReplicationStep::Shrink => self.holes = order.holes,
         }
 
         self.write_metadata();
@@ -225,7 +256,25 @@ impl<D: Copy + PartialEq> Drbd<D> {
         true
     }
 
+    fn confirm_holes(&mut self) {
+        if self.balloon != Holes::NONE {
+            let holes = self.holes.intersection(&self.balloon);
+            self.holes = Holes::within(holes.slices(), self.device_bytes);
+        }
+    }
+
     // Writes.
+
+    /// Changes the balloon on both disks, unless the write blocks.
+    fn write_balloon(&mut self, balloon: Holes, peer: Option<&mut Self>) -> bool {
+        if !self.can_write(peer.as_deref()) {
+            return false;
+        }
+        for device in [self].into_iter().chain(peer).filter(|device| device.disk == UpToDate) {
+            device.balloon = balloon;
+        }
+        true
+    }
 
     /// Returns whether a write would be acknowledged now.
     pub fn can_write(&self, peer: Option<&Self>) -> bool {
@@ -365,6 +414,7 @@ impl<D: Copy + PartialEq> Drbd<D> {
             target.data = self.data;
             target.synced = self.data;
         }
+        target.balloon = self.balloon;
         for device in [self, target] {
             device.connection = Some(Connection::Connected);
             device.disk = UpToDate;
@@ -424,6 +474,8 @@ impl<D: Copy + PartialEq> Drbd<D> {
         metadata.is_crashed_primary |= std::mem::take(&mut metadata.was_primary);
         metadata.has_marked_blocks |= metadata.is_crashed_primary;
         *self = Drbd {
+            balloon: self.balloon,
+            holes: self.holes,
             reserved_bytes: self.reserved_bytes,
             device_bytes: self.device_bytes,
             ..Drbd::attach(self.synced, metadata, self.size_bytes)

@@ -8,7 +8,7 @@ use std::fmt;
 use std::sync::Arc;
 
 pub use conduct_model::runtime::ApplyId;
-use conduct_model::runtime::{ComponentKind, Hardware, SyncState};
+use conduct_model::runtime::{ComponentKind, Hardware, Holes, SyncState};
 use conduct_model::{
     BundleId, Constraint, Digest, InstanceId, NodeKey, Replica, RequestCounts, RequestId,
     Resources, Restart, Roles, RolloutPlan, SecretName, SortedMap, SortedSet, Spread, Strategy,
@@ -536,8 +536,9 @@ pub struct VolumeReplica {
     /// replica to reconnect.
     pub link: u64,
     pub switchover: Option<Switchover>,
-    /// Disk space that the replica needs, or 0 until the primary has reported its size.
+    /// Size of the replica's disk image, or 0 until the primary has reported its own.
     pub size_bytes: u64,
+    pub holes: Holes,
     /// The new size limit, while the volume is being resized.
     pub next_size_bytes: Option<u64>,
     /// The last node that failed to host the replica, and the reason. A copy on that node is promoted

@@ -283,8 +283,10 @@ impl<'a> ReplicaPair<'a> {
         Some(ReplicaPair { cluster, volume, replica, current, states })
     }
 
+    /// Returns the disk space that a new replica takes.
     pub(crate) fn size_bytes(&self) -> u64 {
-        self.limit_bytes().unwrap_or(self.replica.size_bytes)
+        let VolumeReplica { size_bytes, holes, .. } = self.replica;
+        self.limit_bytes().unwrap_or(size_bytes.saturating_sub(holes.bytes()))
     }
 
     pub(crate) fn limit_bytes(&self) -> Option<u64> {
@@ -293,12 +295,13 @@ impl<'a> ReplicaPair<'a> {
 
     fn order(&self, is_current: bool) -> ReplicationOrder {
         let is_primary = is_current && !self.replica.is_unmounting();
-        let VolumeReplica { sync_state, link, size_bytes, .. } = *self.replica;
+        let VolumeReplica { sync_state, link, size_bytes, holes, .. } = *self.replica;
         ReplicationOrder {
             is_primary,
             sync_state,
             link,
             size_bytes,
+            holes,
             limit_bytes: self.limit_bytes(),
         }
     }

@@ -7,7 +7,7 @@
 //!   guests       the same for instances of other projects
 //!   data/        the volume's contents, unless it has a dedicated file system
 //!   disk.ext4    image of the dedicated file system
-//!   mount/       mount point of the image, containing data/ and lost+found
+//!   mount/       mount point of the image, containing data/, lost+found and the balloon
 //!   snapshot/    mount point of a temporary snapshot of the image
 //!   mirror.drbd  DRBD metadata. If it exists, only DRBD may open disk.ext4
 //!   source       marks the copy that holds the data, until it first connects to a replica
@@ -22,6 +22,7 @@
 use std::fs::{self, File, Permissions, TryLockError};
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, ErrorKind, Write};
+use std::ops::Range;
 use std::os::unix::fs::{DirBuilderExt, MetadataExt, OpenOptionsExt, PermissionsExt};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
@@ -31,6 +32,7 @@ use conduct_helper::isolation::with_context;
 use conduct_io::errors::if_found;
 use conduct_io::tasks::lock;
 use conduct_model::previews::is_preview;
+use conduct_model::runtime::Holes;
 use conduct_model::{Digest, SystemName, Volume, VolumeAccess, VolumeCopy, VolumeEpoch, VolumeId};
 use nix::mount::{MntFlags, umount2};
 use nix::sys::statfs::{EXT4_SUPER_MAGIC, FsType, statfs};
@@ -38,11 +40,13 @@ use nix::sys::statvfs::{Statvfs, fstatvfs, statvfs};
 use nix::unistd::{geteuid, syncfs};
 use serde::{Deserialize, Serialize};
 
+use crate::balloon::{self, Balloon};
 use crate::block::{self, BlockDevice};
 use crate::command::{require_binaries, run};
 use crate::disk::{available_on, ignore_missing, mebibytes, remove_tree, require_preview_space};
 use crate::error::VolumeError;
 use crate::fsck::check_file_system;
+use crate::handle::Handle;
 
 /// Permissions of the directories above the volume data, which only the daemon may access.
 const DIR_MODE: u32 = 0o700;
@@ -61,7 +65,7 @@ const LOCK_POLL_INTERVAL: Duration = Duration::from_millis(10);
 #[derive(Clone, Debug)]
 pub struct CopyDir(PathBuf);
 
-#[derive(Serialize, Deserialize)]
+#[derive(Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct CopyRecord {
     /// Identifies which copy of a cluster-managed volume this directory holds. `None` for a volume
     /// that exists independently on each node.
@@ -70,13 +74,16 @@ pub struct CopyRecord {
     pub size_bytes: Option<u64>,
     /// Size of the dedicated file system, or `None` for a plain directory.
     pub(crate) capacity_bytes: Option<u64>,
+    /// The parts of the image that are not allocated.
+    #[serde(default)]
+    pub(crate) holes: Holes,
 }
 
 impl CopyRecord {
     /// Describes a copy that has a dedicated file system only if that is needed to enforce a limit.
     pub(crate) fn new(copy: Option<VolumeCopy>, size_bytes: Option<u64>) -> CopyRecord {
         let capacity_bytes = size_bytes.filter(|_| check_volume_size_support().is_ok());
-        CopyRecord { copy, size_bytes, capacity_bytes }
+        CopyRecord { copy, size_bytes, capacity_bytes, holes: Holes::NONE }
     }
 }
 
@@ -226,10 +233,11 @@ impl CopyDir {
         BlockDevice::open(&self.image())
     }
 
-    /// Extends the disk image and its block devices, but not the file system.
-    pub(crate) fn grow_disk(&self, bytes: u64) -> io::Result<()> {
+    /// Extends the disk image and its block devices, but not the file system. Fills all holes of the
+    /// image except those in `kept`.
+    pub(crate) fn grow_disk(&self, bytes: u64, kept: &Holes) -> io::Result<()> {
         let image = File::options().write(true).open(self.image())?;
-        self.reserve_image(&image, bytes)?;
+        self.reserve_image(&image, bytes, self.record()?.holes.intersection(kept))?;
         image.sync_all()?;
         block::refresh_size(&self.image())
     }
@@ -243,7 +251,56 @@ impl CopyDir {
         let tables = if has_origin { "init_itable=1000" } else { "noinit_itable" };
         // Each write to a replicated volume is durable when it completes.
         let barriers = if self.is_replicated() { "nobarrier" } else { "barrier" };
-        mount(device, &self.mount_point(), &format!("{tables},{barriers}"))
+        mount(device, &self.mount_point(), &format!("{tables},{barriers}"))?;
+        self.confirm_holes(device).or_else(|error| detach(&self.mount_point()).and(Err(error)))
+    }
+
+    /// Fills the holes that are not in the balloon, which another node or `e2fsck` may have changed.
+    fn confirm_holes(&self, device: &Path) -> io::Result<()> {
+        let holes = match Balloon::find(&self.mount_point(), device)? {
+            Some(balloon) => balloon.confirm(&self.record()?.holes)?,
+            None => Holes::NONE,
+        };
+        self.reserve_image(&File::options().write(true).open(self.image())?, 0, holes)
+    }
+
+    /// Frees the disk space of `holes`, which must be in the balloon, but at most `bytes_max` more.
+    pub(crate) fn shrink_disk(&self, holes: &Holes, bytes_max: u64) -> io::Result<()> {
+        let image = File::options().read(true).write(true).open(self.image())?;
+        let existing = self.record()?.holes;
+        let mut added = Vec::new();
+        let mut bytes = 0;
+        for slice in holes.slices().filter(|slice| !existing.contains(slice)) {
+            // A slice that is partly a hole already must be part of the new record.
+            if bytes < bytes_max || !existing.gaps(slice.clone()).contains(&slice) {
+                balloon::require_zeros(&image, &slice)?;
+                bytes += slice.end - slice.start;
+                added.push(slice);
+            }
+        }
+
+        // A hole that is not recorded would never be filled again.
+        let all = Holes::within(existing.slices().chain(added.clone()), holes.device_bytes());
+        self.update_record(|record| record.holes = all)?;
+        added.into_iter().try_for_each(|slice| balloon::punch(&image, slice))
+    }
+
+    /// Returns the disk space that the image takes, or 0 if there is none.
+    pub(crate) fn allocated_bytes(&self) -> io::Result<u64> {
+        Ok(if_found(self.image().metadata())?.as_ref().map_or(0, allocated_bytes))
+    }
+
+    /// Measures the mounted file system, without its balloon.
+    pub(crate) fn stats(&self) -> io::Result<FileSystemStats> {
+        // Only a mounted file system has this directory.
+        let data = Handle::open(&self.mount_point().join("data"))?;
+        let mut stats = FileSystemStats::of(&data.path())?;
+        stats.used_bytes = stats.used_bytes.saturating_sub(balloon::bytes(&self.mount_point())?);
+        Ok(stats)
+    }
+
+    pub(crate) fn has_snapshot(&self) -> io::Result<bool> {
+        is_mount_point(&self.snapshot_mount_point())
     }
 
     /// Mounts a snapshot of the image, which replays its journal, and returns its data directory.
@@ -258,8 +315,9 @@ impl CopyDir {
         remove_mount_point(&self.snapshot_mount_point())
     }
 
-    /// Removes the snapshot of a daemon that was killed while it used one.
+    /// Removes what a killed daemon has left behind, such as a snapshot.
     pub(crate) fn recover(&self) -> io::Result<()> {
+        ignore_missing(fs::remove_file(self.incoming_file()))?;
         if self.has_file_system() {
             block::recover(&self.image())?;
             self.unmount_snapshot()?;
@@ -327,7 +385,7 @@ impl CopyDir {
         if let Some(bytes) = record.capacity_bytes {
             let image =
                 File::options().write(true).create_new(true).mode(0o600).open(new.image())?;
-            new.reserve_image(&image, bytes)?;
+            new.reserve_image(&image, bytes, record.holes)?;
         }
         Ok(new)
     }
@@ -336,16 +394,28 @@ impl CopyDir {
         Ok(self.record()?.copy.is_some_and(|copy| is_preview(copy.volume.system.as_str())))
     }
 
-    fn reserve_image(&self, image: &File, bytes: u64) -> io::Result<()> {
-        // Concurrent creations must not count the same free space.
-        static PREVIEWS: Mutex<()> = Mutex::new(());
-
-        if !self.is_of_preview()? {
-            return reserve(image, bytes);
+    /// Extends `image` to at least `bytes`, and allocates everything but `holes`.
+    fn reserve_image(&self, image: &File, bytes: u64, holes: Holes) -> io::Result<()> {
+        let length = image.metadata()?.len();
+        let recorded = self.record()?.holes;
+        let filled = Vec::from_iter(recorded.slices().filter(|slice| !holes.contains(slice)));
+        let added = holes.gaps(length..bytes);
+        let missing = filled.iter().chain(&added).map(|range| range.end - range.start).sum();
+        if missing == 0 && bytes <= length {
+            return self.update_record(|record| record.holes = holes);
         }
-        let _guard = lock(&PREVIEWS);
-        require_preview_space(&self.0, bytes.saturating_sub(image.metadata()?.len()))?;
-        reserve(image, bytes)
+
+        let _guard = lock(&ALLOCATION);
+        if self.is_of_preview()? {
+            require_preview_space(&self.0, missing)?;
+        }
+        require_space(image, missing)?;
+        filled.into_iter().try_for_each(|range| allocate(image, range))?;
+        image.sync_all()?;
+        // The replica must learn of the new size only together with the holes that remain.
+        self.update_record(|record| record.holes = holes)?;
+        added.into_iter().try_for_each(|range| allocate(image, range))?;
+        image.set_len(bytes.max(length))
     }
 
     pub(crate) fn capacity_bytes(&self) -> io::Result<u64> {
@@ -356,22 +426,29 @@ impl CopyDir {
         // Before version 1.47.1, it can read the superblock of a busy file system in mid-update.
         let resize = || run("resize2fs", "", &[device, format!("{}K", bytes >> 10).as_ref()]);
         resize().or_else(|_| resize())?;
-        self.replace_record(&CopyRecord { capacity_bytes: Some(bytes), ..self.record()? })
+        if let Some(balloon) = Balloon::find(&self.mount_point(), device)? {
+            balloon.deflate(&self.record()?.holes)?;
+            self.confirm_holes(device)?;
+        }
+        self.update_record(|record| record.capacity_bytes = Some(bytes))
     }
 
-    pub(crate) fn record_limit(&self, size_bytes: Option<u64>) -> io::Result<()> {
-        let record = self.record()?;
-        if record.size_bytes == size_bytes {
+    pub(crate) fn update_record(&self, change: impl FnOnce(&mut CopyRecord)) -> io::Result<()> {
+        static LOCK: Mutex<()> = Mutex::new(());
+
+        let _guard = lock(&LOCK);
+        let before = self.record()?;
+        let mut record = before.clone();
+        change(&mut record);
+        if record == before {
             return Ok(());
         }
-        self.replace_record(&CopyRecord { size_bytes, ..record })
-    }
 
-    fn replace_record(&self, record: &CopyRecord) -> io::Result<()> {
         let new = self.0.join("copy.new");
-        fs::write(&new, serde_json::to_vec(record)?)?;
+        fs::write(&new, serde_json::to_vec(&record)?)?;
         sync(&new)?;
-        fs::rename(new, self.0.join("copy.json"))
+        fs::rename(new, self.0.join("copy.json"))?;
+        sync(&self.0)
     }
 
     /// Finishes creating a volume copy by syncing its staging directory to disk and renaming it
@@ -520,29 +597,42 @@ pub fn sync(path: &Path) -> io::Result<()> {
     File::open(path)?.sync_all()
 }
 
+/// Keeps concurrent allocations from counting the same free space.
+static ALLOCATION: Mutex<()> = Mutex::new(());
+
 /// Extends a file to `bytes` and preallocates its disk space. Fails if that would leave the node
 /// with too little free space.
 pub(crate) fn reserve(file: &File, bytes: u64) -> io::Result<()> {
-    static LOCK: Mutex<()> = Mutex::new(());
-
-    let _guard = lock(&LOCK);
+    let _guard = lock(&ALLOCATION);
     let current_bytes = file.metadata()?.len();
     if bytes <= current_bytes {
         return Ok(());
     }
+    require_space(file, bytes - current_bytes)?;
+    allocate(file, current_bytes..bytes)
+}
 
-    let available = current_bytes + available_on(fstatvfs(file)?);
-    if available < bytes {
-        return Err(io::Error::other(format!(
-            "it needs {}, but the node's disk has only {} free",
-            mebibytes(bytes),
-            mebibytes(available)
-        )));
+fn require_space(file: &File, more_bytes: u64) -> io::Result<()> {
+    let available = available_on(fstatvfs(file)?);
+    if more_bytes <= available {
+        return Ok(());
     }
+    let allocated = allocated_bytes(&file.metadata()?);
+    Err(io::Error::other(format!(
+        "it needs {}, but the node's disk has only {} free",
+        mebibytes(allocated.saturating_add(more_bytes)),
+        mebibytes(allocated + available)
+    )))
+}
 
-    let offset = current_bytes.try_into().map_err(io::Error::other)?;
-    let length = (bytes - current_bytes).try_into().map_err(io::Error::other)?;
+fn allocate(file: &File, range: Range<u64>) -> io::Result<()> {
+    let offset = range.start.try_into().map_err(io::Error::other)?;
+    let length = (range.end - range.start).try_into().map_err(io::Error::other)?;
     with_context("reserve its disk space", nix::fcntl::posix_fallocate(file, offset, length))
+}
+
+fn allocated_bytes(file: &fs::Metadata) -> u64 {
+    (file.blocks() * 512).min(file.len())
 }
 
 /// Usage statistics of a file system, as reported by `df`.
@@ -624,6 +714,7 @@ pub fn check_volume_size_support() -> Result<(), String> {
         ("mkfs.ext4", "e2fsprogs"),
         ("resize2fs", "e2fsprogs"),
         ("e2fsck", "e2fsprogs"),
+        ("filefrag", "e2fsprogs"),
         ("mount", "mount"),
         ("losetup", "mount"),
     ])

@@ -5,6 +5,7 @@
 //! [`disk`] handles untrusted directory trees, and [`ids`] allocates the user IDs that own their
 //! files.
 
+mod balloon;
 mod block;
 mod command;
 mod directory;

@@ -14,7 +14,7 @@ use std::time::{Duration, Instant, SystemTime};
 use conduct_io::tasks::{blocking, lock, spawn_blocking};
 use conduct_model::VolumeCopy;
 use conduct_model::runtime::{
-    Device, Disk, Peer, ReplicationOrder, ReplicationState, ReplicationStep, RuntimeEvent,
+    Device, Disk, Holes, Peer, ReplicationOrder, ReplicationState, ReplicationStep, RuntimeEvent,
     SyncState, VolumeEvent,
 };
 use tokio::sync::{mpsc, watch};
@@ -22,15 +22,14 @@ use tokio::task::JoinHandle;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 
+use crate::balloon;
 use crate::block::{loop_devices, refresh_size, set_synchronous};
-use crate::directory::{
-    CopyDir, CopyLock, CopyRecord, FileSystemStats, LOCK_TIMEOUT, reserve, sync,
-};
+use crate::directory::{CopyDir, CopyLock, CopyRecord, LOCK_TIMEOUT, reserve, sync};
 use crate::drbd::{
     Generation, GenerationCache, Resource, Status, create_metadata, detach_loop_devices,
     image_bytes, is_full_resync_short, metadata_bytes, read_fingerprint,
 };
-use crate::growth::{require_spare_bytes, wanted_bytes};
+use crate::growth::{Surplus, plan_growth, require_spare_bytes};
 
 /// Polling intervals for the DRBD device: while a state change is expected, and while it is idle.
 const BUSY_POLL_INTERVAL: Duration = Duration::from_millis(25);
@@ -51,6 +50,9 @@ const PEER_TIMEOUT: Duration = Duration::from_secs(2);
 
 /// How long DRBD may take to clean up a broken connection before it is considered blocked.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(5);
+
+/// How much a replica shrinks in one step, for which a failover may have to wait.
+const SHRINK_BYTES_MAX: u64 = 256 << 20;
 
 const VERIFICATION_INTERVAL: Duration = Duration::from_hours(7 * 24);
 
@@ -82,6 +84,7 @@ pub(crate) struct Replica {
     /// Whether this volume replica's disk has failed. A marker file also records the failure, but
     /// writing that file to the failed disk may not work.
     has_failed: AtomicBool,
+    surplus: Surplus,
 }
 
 /// Cached kernel state of the DRBD resource for a local volume replica.
@@ -116,6 +119,7 @@ impl Replica {
             generation: GenerationCache::default(),
             lock,
             has_failed,
+            surplus: Surplus::default(),
         }
     }
 
@@ -215,6 +219,7 @@ impl Replica {
 
         let generation = self.generation(is_attached)?;
         device.has_newer_data = generation.has_newer_data();
+        device.has_diverged = generation.has_diverged();
         if !is_attached || device.disk == Disk::Unverified {
             device.disk = generation.disk();
         }
@@ -289,11 +294,13 @@ impl Replica {
                     device.reserved_bytes.min(resource.disk_bytes()?.unwrap_or(u64::MAX));
                 device.device_bytes = resource.device_bytes()?;
             }
-            device.size_bytes = self.dir.capacity_bytes()?;
+            // Read after the sizes, so that a new size never comes with the holes of an old one.
+            let record = self.dir.record()?;
+            device.size_bytes = record.capacity_bytes.unwrap_or(0);
+            device.holes = record.holes;
             if device.is_far_ahead && device.is_mounted {
                 // The file system may be unmounted concurrently.
-                let stats = FileSystemStats::of(&self.dir.mount_point());
-                device.is_far_ahead = !stats.is_ok_and(|stats| {
+                device.is_far_ahead = !self.dir.stats().is_ok_and(|stats| {
                     is_full_resync_short(device.reserved_bytes, stats.used_bytes)
                 });
             }
@@ -306,10 +313,11 @@ impl Replica {
             copy: Some(self.copy.clone()),
             size_bytes: order.limit_bytes,
             capacity_bytes: Some(order.size_bytes),
+            holes: order.holes,
         };
         let create = || {
             if order.limit_bytes.is_none() {
-                require_spare_bytes(self.dir.path(), order.size_bytes)?;
+                require_spare_bytes(&self.dir, order.size_bytes, &order.holes)?;
             }
             let new = self.dir.create_unformatted(&record)?;
             create_metadata(&new.image(), &new.drbd_metadata())?;
@@ -388,21 +396,23 @@ impl Replica {
             }
             ReplicationStep::Demote => resource.demote(),
             ReplicationStep::Reserve { bytes } => {
-                let image = self.dir.image();
-                let metadata = self.dir.drbd_metadata();
                 let size = image_bytes(bytes);
-                if order.limit_bytes.is_none() && !order.is_primary {
-                    let missing = size.saturating_sub(self.dir.image().metadata()?.len());
-                    require_spare_bytes(self.dir.path(), missing)?;
-                }
+                let holes = self.dir.record()?.holes;
+                let kept = match (order.is_primary, order.limit_bytes) {
+                    (_, Some(_)) => Holes::NONE,
+                    (true, None) => plan_growth(&self.dir)?.map_or(holes, |plan| plan.holes),
+                    (false, None) => {
+                        let kept = holes.intersection(&order.holes);
+                        require_spare_bytes(&self.dir, size, &kept)?;
+                        kept
+                    }
+                };
                 resource.adjust_to_size(size)?;
-                for (path, bytes) in [(metadata, metadata_bytes(size)), (image, size)] {
-                    let file = File::options().write(true).open(&path)?;
-                    reserve(&file, bytes)?;
-                    file.sync_all()?;
-                    refresh_size(&path)?;
-                }
-                Ok(())
+                let metadata = File::options().write(true).open(self.dir.drbd_metadata())?;
+                reserve(&metadata, metadata_bytes(size))?;
+                metadata.sync_all()?;
+                refresh_size(&self.dir.drbd_metadata())?;
+                self.dir.grow_disk(size, &kept)
             }
             ReplicationStep::Resize => {
                 end_verification(&resource)?;
@@ -416,8 +426,15 @@ impl Replica {
             ReplicationStep::Grow => {
                 let bytes = order.limit_bytes.map_or_else(|| resource.device_bytes(), Ok)?;
                 resource.disable_flushes()?;
+                if order.limit_bytes.is_some() && self.dir.record()?.holes.bytes() == 0 {
+                    balloon::remove(&self.dir.mount_point())?;
+                }
                 self.dir.grow_file_system(&resource.device_file(), bytes)
             }
+            ReplicationStep::Shrink if order.is_primary => {
+                self.surplus.release(&self.dir, &resource.device_file())
+            }
+            ReplicationStep::Shrink => self.dir.shrink_disk(&order.holes, SHRINK_BYTES_MAX),
         }
     }
 
@@ -689,7 +706,7 @@ impl Reconciler {
 
         let mut state = ReplicationState { order, device, ..ReplicationState::default() };
         if let Some(StepFailure { step, reason, .. }) = &self.failure {
-            let is_growth = step.is_some_and(ReplicationStep::is_growth);
+            let is_growth = step.is_some_and(ReplicationStep::changes_size);
             let problem = if is_growth { &mut state.growth_problem } else { &mut state.problem };
             *problem = Some(Arc::clone(reason));
         }
@@ -730,8 +747,7 @@ impl Reconciler {
             return self.failure.is_none();
         }
 
-        let wanted_bytes = self.wanted_bytes(order, device).await;
-        let step = order.next_step(&Device { wanted_bytes, ..device });
+        let step = order.next_step(&self.with_free_space(order, device).await);
         if step.is_none() && self.blocking_step.is_none() && !device.has_disk_fault() {
             self.record_limit(order).await;
         }
@@ -770,31 +786,37 @@ impl Reconciler {
         }
 
         // A full disk can last for days.
-        step.is_some_and(|step| !step.is_growth() || self.failure.is_none())
+        step.is_some_and(|step| !step.changes_size() || self.failure.is_none())
             || order.is_primary && !device.is_mounted
     }
 
-    /// Measures [`Device::wanted_bytes`], which is not reported because only this node acts on it.
-    async fn wanted_bytes(&self, order: ReplicationOrder, device: Device) -> u64 {
+    /// Adds [`Device::wanted_bytes`] and [`Device::has_surplus`], which are not reported because only
+    /// this node acts on them.
+    async fn with_free_space(&self, order: ReplicationOrder, device: Device) -> Device {
         let is_writable = order.is_primary && device.is_mounted && !device.is_suspended;
         if order.limit_bytes.is_some() || !is_writable || device.has_disk_fault() {
-            return 0;
+            return device;
         }
-        match self.run(|replica| wanted_bytes(&replica.dir)).await {
-            Ok(bytes) => bytes.unwrap_or(0),
-            Err(error) => {
-                // The volume store warns about a volume that it cannot measure.
-                tracing::debug!(volume = %self.replica.copy.volume, %error, "could not check the free space");
-                0
-            }
-        }
+        let measured = self.run(move |replica| {
+            let wanted_bytes = plan_growth(&replica.dir)?.map_or(0, |plan| plan.bytes);
+            let has_surplus = replica.surplus.is_due(&replica.dir)?;
+            Ok(Device { wanted_bytes, has_surplus, ..device })
+        });
+        measured.await.unwrap_or_else(|error| {
+            // The volume store warns about a volume that it cannot measure.
+            tracing::debug!(volume = %self.replica.copy.volume, %error, "could not check the free space");
+            device
+        })
     }
 
     /// Stores the size limit with the copy, which needs it when it is no longer replicated.
     async fn record_limit(&mut self, order: ReplicationOrder) {
         if self.recorded_order.replace(order) != Some(order)
-            && let Err(error) =
-                self.run(move |replica| replica.dir.record_limit(order.limit_bytes)).await
+            && let Err(error) = self
+                .run(move |replica| {
+                    replica.dir.update_record(|record| record.size_bytes = order.limit_bytes)
+                })
+                .await
         {
             tracing::warn!(volume = %self.replica.copy.volume, %error, "could not record the size limit");
         }

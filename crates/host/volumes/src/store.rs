@@ -8,7 +8,6 @@ use std::sync::{Arc, Mutex, OnceLock, Weak};
 use std::time::{Duration, Instant};
 
 use conduct_api::VolumeUsage;
-use conduct_io::errors::if_found;
 use conduct_io::tasks::{blocking, lock, spawn_blocking, spawn_once, supervise};
 use conduct_model::previews::is_preview;
 use conduct_model::runtime::{RuntimeEvent, VolumeEvent, VolumeOrder};
@@ -582,7 +581,7 @@ impl Volumes {
         let _held = match self.hold(&copy).await {
             // Only the primary is mounted.
             Err(_) if dir.is_replicated() => {
-                let allocated_bytes = blocking(move || Ok(dir.image().metadata()?.len())).await?;
+                let allocated_bytes = blocking(move || dir.allocated_bytes()).await?;
                 let usage = Measurement { allocated_bytes, ..last.unwrap_or_default() };
                 lock(&self.0.complete)
                     .entry(copy)
@@ -733,7 +732,7 @@ fn measure(dir: &CopyDir, last: Option<Measurement>) -> io::Result<Measurement> 
     let percent =
         if last.is_some_and(|last| last.is_full) { NOT_FULL_PERCENT } else { FULL_PERCENT };
     let is_full = |used: u64, total: u64| total > 0 && used.saturating_mul(100) / total >= percent;
-    let disk = FileSystemStats::of(&data)?;
+    let disk = if dir.has_file_system() { dir.stats() } else { FileSystemStats::of(&data) }?;
     let is_disk_full = is_full(disk.used_bytes, disk.used_bytes + disk.free_bytes)
         || is_full(disk.inodes.saturating_sub(disk.free_inodes), disk.inodes);
 
@@ -744,7 +743,7 @@ fn measure(dir: &CopyDir, last: Option<Measurement>) -> io::Result<Measurement> 
     };
     let size_bytes = dir.record()?.size_bytes.filter(|_| !dir.has_file_system());
     let is_at_size_limit = size_bytes.is_some_and(|limit| is_full(used_bytes, limit));
-    let allocated_bytes = if_found(dir.image().metadata())?.map_or(used_bytes, |image| image.len());
+    let allocated_bytes = dir.allocated_bytes()?.max(used_bytes);
     let is_full = is_disk_full || is_at_size_limit;
     Ok(Measurement { used_bytes, allocated_bytes, is_full, valid_until })
 }

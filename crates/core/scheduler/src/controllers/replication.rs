@@ -24,7 +24,7 @@
 use std::sync::Arc;
 
 use conduct_model::runtime::{
-    Disk, PADDING_BYTES_MAX, Peer, ReplicationState, SyncState, VolumeOrder,
+    Disk, Holes, PADDING_BYTES_MAX, Peer, ReplicationState, SyncState, VolumeOrder,
 };
 use conduct_model::{
     CopyCount, NodeKey, SortedMap, SortedSet, Time, TimeSpan, VolumeCopy, VolumeEpoch, VolumeId,
@@ -885,7 +885,18 @@ fn follow_primary_size(slots: &mut Slots, cluster: &ClusterView, name: &VolumeNa
         return;
     };
     let size_bytes = reserved.max(state.device.device_bytes);
-    replica_mut(slots, name).size_bytes = size_bytes;
+    let holes = if cluster.is_agent(&pair.current.node) {
+        // An agent could write into the holes, and so fill the disk of its peer.
+        Holes::NONE
+    } else if state.device.is_mounted {
+        state.device.holes
+    } else {
+        // Only a mounted primary has checked its holes against the balloon.
+        pair.replica.holes.intersection(&state.device.holes)
+    };
+    let replica = replica_mut(slots, name);
+    replica.size_bytes = size_bytes;
+    replica.holes = holes;
 }
 
 /// Completes a pending resize once the file system has grown, or cancels it if a node lacks free
@@ -899,9 +910,12 @@ fn reconcile_size(slots: &mut Slots, cluster: &ClusterView, name: &VolumeName) {
         Some(VolumeFailure::Node(copy?.node, state.growth_problem.clone()?))
     });
 
-    if pair.volume.size_bytes.is_none()
-        && pair.replica.size_bytes.saturating_sub(PADDING_BYTES_MAX) > size
-    {
+    let smallest_limit = match pair.primary().map(|state| state.device.holes) {
+        // The balloon shrinks only when the device grows.
+        Some(holes) if holes.bytes() > 0 => holes.device_bytes().saturating_add(PADDING_BYTES_MAX),
+        _ => pair.replica.size_bytes.saturating_sub(PADDING_BYTES_MAX),
+    };
+    if pair.volume.size_bytes.is_none() && size < smallest_limit {
         replica_mut(slots, name).next_size_bytes = None;
         record_failure(slots, name, VolumeFailure::CannotShrink);
     } else if pair.primary().is_some_and(|state| state.device.size_bytes >= size) {

@@ -322,7 +322,9 @@ impl VolumeStep<'_> {
             && state.device.reserved_bytes > 0
             && let Some(free) =
                 self.cluster.node(&copy.node).and_then(|node| node.offer.free_disk_bytes)
-            && let needed = size_bytes.saturating_sub(state.device.reserved_bytes)
+            && let allocated =
+                state.device.reserved_bytes.saturating_sub(state.device.holes.bytes())
+            && let needed = size_bytes.saturating_sub(allocated)
             && needed > free
         {
             let reason = Rejection::Insufficient { resource: Resource::Disk, needed, free };

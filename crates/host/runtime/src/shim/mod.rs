@@ -116,6 +116,9 @@ struct Shim {
     /// Set while the instance waits for a volume.
     frozen: Option<PausedProcesses>,
     next_volume_check: u64,
+    next_replica_check: u64,
+    /// Why DRBD keeps the instance waiting, as of the last check.
+    suspension: Option<String>,
     grace_millis: u64,
     started: bool,
     /// Whether the shim has told the daemon if the instance started successfully.
@@ -211,6 +214,8 @@ impl Shim {
             growth_monitors,
             frozen: None,
             next_volume_check: 0,
+            next_replica_check: 0,
+            suspension: None,
             grace_millis: spec.grace_millis,
             started: false,
             is_start_reported: false,
@@ -726,18 +731,24 @@ impl Shim {
         if now < self.next_volume_check {
             return;
         }
-        self.next_volume_check = now + VOLUME_CHECK_INTERVAL_MILLIS;
 
-        let mut reason =
-            self.replicated_devices.iter().find_map(|device| match device.is_suspended() {
-                Ok(false) => None,
-                Ok(true) => Some("a volume has lost contact with its replica".to_owned()),
-                Err(error) => Some(format!("could not read the status of a volume: {error}")),
-            });
+        if now >= self.next_replica_check {
+            self.next_replica_check = now + VOLUME_CHECK_INTERVAL_MILLIS;
+            self.suspension =
+                self.replicated_devices.iter().find_map(|device| match device.is_suspended() {
+                    Ok(false) => None,
+                    Ok(true) => Some("a volume has lost contact with its replica".to_owned()),
+                    Err(error) => Some(format!("could not read the status of a volume: {error}")),
+                });
+        }
+
+        let mut reason = self.suspension.clone();
+        self.next_volume_check = self.next_replica_check;
         for monitor in &mut self.growth_monitors {
             if monitor.should_wait(now) && self.stopping.is_none() {
                 reason.get_or_insert_with(|| "a volume must grow first".to_owned());
             }
+            self.next_volume_check = self.next_volume_check.min(now + monitor.fill_millis());
         }
         let Some(reason) = reason else {
             if let Some(frozen) = self.frozen.take() {

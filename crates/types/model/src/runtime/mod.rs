@@ -1,6 +1,7 @@
 //! The interface between a node and the runtime, which runs the instances.
 
 mod descriptor;
+mod holes;
 mod replication;
 
 use std::fmt;
@@ -15,6 +16,7 @@ use crate::{
 };
 
 pub use descriptor::{ClaimedName, ComponentKind, Descriptor, Endpoint, Hardware};
+pub use holes::Holes;
 pub use replication::{
     Device, Disk, PADDING_BYTES_MAX, Peer, ReplicationOrder, ReplicationState, ReplicationStep,
     SyncState,

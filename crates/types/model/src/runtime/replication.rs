@@ -17,11 +17,14 @@
 //!
 //! A volume grows in four steps, each of which follows from the observed sizes and so continues
 //! after a crash or failover. The primary reserves disk space, the owner tells the replica to reserve
-//! as much, the DRBD device is resized, and the file system grows.
+//! as much, the DRBD device is resized, and the file system grows. Unused space returns the same way:
+//! the primary reports its [`Holes`], and the owner tells the replica to punch them too.
 
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
+
+use super::holes::Holes;
 
 /// The most by which a disk image may exceed its file system because of alignment.
 pub const PADDING_BYTES_MAX: u64 = 1 << 19;
@@ -57,8 +60,9 @@ pub struct ReplicationOrder {
     /// ID of the replication link. The primary and the replica only connect if they have the same
     /// link ID.
     pub link: u64,
-    /// Disk space that the replica must reserve.
+    /// Size of the replica's disk image, which must be allocated except for `holes`.
     pub size_bytes: u64,
+    pub holes: Holes,
     /// The size limit. Without one, the volume grows on demand.
     pub limit_bytes: Option<u64>,
 }
@@ -94,16 +98,21 @@ pub struct Device {
     pub is_far_ahead: bool,
     /// Whether verification found blocks that differ between the primary and the replica.
     pub differs: bool,
-    /// Disk space reserved on the node for this copy of the volume.
+    /// Size of the disk image, which is allocated except for `holes`.
     pub reserved_bytes: u64,
+    pub holes: Holes,
     /// Size of the DRBD device.
     pub device_bytes: u64,
     /// The size that the mounted file system needs if it is running out of space, or else 0.
     pub wanted_bytes: u64,
+    /// Whether the mounted file system should return some of its free space to the node.
+    pub has_surplus: bool,
     /// Last known size of the file system on the device.
     pub size_bytes: u64,
     /// Whether this replica accepted writes from a primary whose disk had failed.
     pub has_newer_data: bool,
+    /// Whether this replica has continued without its peer, in either role.
+    pub has_diverged: bool,
     /// Whether the backing disk has stopped completing I/O requests.
     pub is_stalled: bool,
 }
@@ -177,6 +186,8 @@ pub enum ReplicationStep {
     Resize,
     /// Grow the file system to its limit, or else to the size of the device.
     Grow,
+    /// Return unused disk space to the node.
+    Shrink,
 }
 
 impl ReplicationOrder {
@@ -186,6 +197,7 @@ impl ReplicationOrder {
         sync_state: SyncState::Blank,
         link: 0,
         size_bytes: 0,
+        holes: Holes::NONE,
         limit_bytes: None,
     };
 
@@ -243,10 +255,7 @@ impl ReplicationOrder {
             return None;
         }
         if !self.is_primary {
-            let must_resize = device.peer == Peer::InSync
-                && device.is_peer_primary
-                && device.device_bytes < self.size_bytes;
-            return reserve(self.size_bytes).or(must_resize.then_some(ReplicationStep::Resize));
+            return self.next_replica_size_step(device);
         }
         if !device.is_mounted || device.is_suspended {
             return None;
@@ -259,8 +268,35 @@ impl ReplicationOrder {
                 Some(ReplicationStep::Grow)
             }
             None if device.has_unused_space() => None,
-            None => reserve(device.wanted_bytes),
+            None => reserve(device.wanted_bytes)
+                .or(device.has_surplus.then_some(ReplicationStep::Shrink)),
         }
+    }
+
+    fn next_replica_size_step(&self, device: &Device) -> Option<ReplicationStep> {
+        if self.lacks_space(device) {
+            return Some(ReplicationStep::Reserve {
+                bytes: self.size_bytes.max(device.reserved_bytes),
+            });
+        }
+        if device.peer != Peer::InSync || !device.is_peer_primary {
+            return None;
+        }
+        if device.device_bytes < self.size_bytes {
+            return Some(ReplicationStep::Resize);
+        }
+
+        // The device cannot grow while the replica shrinks, so the holes stay in the balloon.
+        let may_shrink = self.sync_state == SyncState::Current
+            && self.holes.device_bytes() == device.device_bytes
+            && !device.has_unused_space();
+        (may_shrink && !device.holes.covers(&self.holes)).then_some(ReplicationStep::Shrink)
+    }
+
+    /// Returns whether a replica has yet to allocate blocks that its primary can write to.
+    fn lacks_space(&self, device: &Device) -> bool {
+        device.reserved_bytes < self.size_bytes
+            || self.size_bytes > 0 && !self.holes.covers(&device.holes)
     }
 
     /// Returns whether the primary must grow without its replica, which may be down for longer than the
@@ -311,7 +347,7 @@ impl ReplicationOrder {
             () if device.disk == Disk::Failed => device.link.map(|_| ReplicationStep::Disconnect),
             () if device.has_newer_data => None,
             // DRBD rejects a peer whose disk is too small.
-            () if device.reserved_bytes < self.size_bytes => None,
+            () if self.lacks_space(device) => None,
             () => self.should_connect(device).then_some(ReplicationStep::Connect),
         }
     }
@@ -329,14 +365,12 @@ impl ReplicationStep {
     /// resume writes must not be queued behind such a step.
     pub const fn can_block(self) -> bool {
         use ReplicationStep::{Demote, Mount, Unmount};
-        matches!(self, Mount | Unmount | Demote) || self.is_growth()
+        matches!(self, Mount | Unmount | Demote) || self.changes_size()
     }
 
-    pub const fn is_growth(self) -> bool {
-        matches!(
-            self,
-            ReplicationStep::Reserve { .. } | ReplicationStep::Resize | ReplicationStep::Grow
-        )
+    pub const fn changes_size(self) -> bool {
+        use ReplicationStep::{Grow, Reserve, Resize, Shrink};
+        matches!(self, Reserve { .. } | Resize | Grow | Shrink)
     }
 }
 
