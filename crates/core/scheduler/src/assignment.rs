@@ -527,6 +527,8 @@ pub enum SingleCopy {
 /// The secondary copy of a replicated volume, and its replication state.
 #[derive(Clone, PartialEq, Eq, Debug, Default, Serialize, Deserialize)]
 pub struct VolumeReplica {
+    /// The first volume of the group that fails over together. It is kept while no service uses them.
+    pub group: Option<VolumeName>,
     /// Location of the replica, or `None` while no node can host it.
     pub copy: Option<Location>,
     /// The copy that replaces the replica once it has reserved its disk space.
@@ -1139,6 +1141,12 @@ impl Volume {
             && self.operation.is_none()
             && self.failure.is_none()
             && !self.awaits_restore
+    }
+}
+
+impl Switchover {
+    pub(crate) const fn to(node: NodeKey) -> Switchover {
+        Switchover { to: node, is_final: false, is_unmounting: false }
     }
 }
 

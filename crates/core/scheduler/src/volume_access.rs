@@ -384,6 +384,11 @@ impl<'a> ReplicaPair<'a> {
         }
     }
 
+    /// Returns whether the replica needs a resync before the volume's group can fail over.
+    pub(crate) fn is_secondary_behind(&self) -> bool {
+        self.replica.sync_state != SyncState::Current && !self.is_secondary_newer()
+    }
+
     pub(crate) fn can_fail_over(&self) -> bool {
         self.is_secondary_current()
             && self.volume.operation.is_none()
@@ -566,6 +571,23 @@ pub(crate) fn volume_group(desired: &DesiredState, name: &VolumeName) -> SortedS
         }
     }
     group
+}
+
+/// Returns the replicated volumes that fail over together with `name`, including itself. They
+/// have their primaries on one node. Volumes that no service uses stay in their last group.
+pub(crate) fn failover_group(
+    desired: &DesiredState,
+    assignment: &Assignment,
+    name: &VolumeName,
+) -> Vec<VolumeName> {
+    let is_unused = |name| declared_copies(desired, name).is_none();
+    let identify = |name| {
+        let volume = assignment.volumes.get(name)?;
+        Some((volume.current?.node, volume.replica.as_ref()?.group.as_ref().unwrap_or(name)))
+    };
+    let Some(group) = identify(name) else { return Vec::new() };
+    let members = assignment.volumes.keys().filter(|other| identify(other) == Some(group));
+    members.filter(|other| is_unused(other) == is_unused(name)).cloned().collect()
 }
 
 /// Returns the instances that [`check_writer_conflict`] has to consider.

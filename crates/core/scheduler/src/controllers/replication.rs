@@ -20,6 +20,9 @@
 //!
 //! A rebooted primary yields to a `Current` replica that has not rebooted. Otherwise it waits until
 //! the replica confirms that it has no newer data. See [`SyncState::Compared`].
+//!
+//! The volumes that services use together form a *group*, with one node for the primaries and one for
+//! the replicas. DRBD syncs each volume separately, but only a whole group swaps roles.
 
 use std::sync::Arc;
 
@@ -45,8 +48,8 @@ use crate::placement::{NewInstance, place_volume_replica, rejection};
 use crate::redundancy::single_copy_reason;
 use crate::slots::Slots;
 use crate::volume_access::{
-    ReplicaPair, bundles_using, declared_copies, instances_using, is_replication_changing,
-    unknown_copy, volume_group,
+    ReplicaPair, bundles_using, declared_copies, failover_group, instances_using,
+    is_replication_changing, unknown_copy, volume_group,
 };
 
 /// How long a volume replica may be unreachable before it is replaced. Waiting usually avoids a
@@ -65,9 +68,6 @@ const FAILOVER_TIMEOUT: TimeSpan = TimeSpan::secs(5);
 /// How long to avoid placing a volume replica on a node that has failed to host one.
 const REJECTION_TTL: TimeSpan = TimeSpan::secs(60);
 
-/// Initial backoff after a failed attempt to colocate a service's volumes.
-const COLOCATION_DELAY_MIN: TimeSpan = TimeSpan::secs(10);
-
 /// How long a replica may keep its volume from growing before it is replaced. A daemon restart takes
 /// less time.
 const GROWTH_TIMEOUT: TimeSpan = TimeSpan::secs(30);
@@ -81,16 +81,6 @@ enum Condition {
     FailoverBlocked,
     NoCapacity,
     GrowthBlocked,
-}
-
-/// The last attempt to move a volume to the node that has the other volumes of its service.
-#[derive(Debug)]
-struct ColocationAttempt {
-    primary: Location,
-    /// The backoff before the next attempt, if this one fails.
-    delay: TimeSpan,
-    /// Set once the attempt has failed.
-    retry_at: Option<Time>,
 }
 
 /// The progress of a copy that is to replace a replica.
@@ -113,7 +103,6 @@ pub(crate) struct ReplicationController {
     /// no longer listed here, its deadline is canceled.
     active_conditions: SortedSet<(Location, Condition)>,
     rejections: Vec<(NodeKey, Rejection, Time)>,
-    colocation_attempts: SortedMap<VolumeName, ColocationAttempt>,
     orders: OrderSender,
     follows_recovery: bool,
 }
@@ -131,7 +120,6 @@ impl Controller for ReplicationController {
 
         let before = slots.assignment.volumes.clone();
         self.rejections.retain(|(.., until)| *until > slots.now);
-        self.colocation_attempts.retain(|name, _| before.contains_key(name));
         for name in before.keys() {
             if follows_recovery {
                 self.isolate_lost_copy(slots, cluster, name);
@@ -143,25 +131,26 @@ impl Controller for ReplicationController {
             follow_primary_size(slots, cluster, name);
             reconcile_size(slots, cluster, name);
         }
-
-        self.colocate_volumes(slots, cluster);
         for name in before.keys() {
+            record_group(slots, name);
             record_single_copy(slots, cluster, name);
         }
 
-        for members in volume_groups(slots) {
+        let group_of = |name| failover_group(&slots.desired, &slots.assignment, name);
+        let groups: SortedSet<_> = before.keys().map(group_of).collect();
+        for mut members in groups.into_iter().filter(|members| !members.is_empty()) {
             self.fail_over(slots, cluster, &members);
-        }
-        // A failover can split a group.
-        for mut members in volume_groups(slots) {
+            let is_behind =
+                pairs(slots, cluster, &members).iter().any(ReplicaPair::is_secondary_behind);
             // A lost volume must not keep the others from getting a replica.
             members.retain(|name| !cancel_switchover_if_lost(slots, cluster, name));
             if members.is_empty() {
                 continue;
             }
             for name in &members {
-                self.compare_after_reboot(slots, cluster, name);
+                self.compare_after_reboot(slots, cluster, name, is_behind);
             }
+            self.rejoin_group(slots, cluster, &members);
             self.place_replicas(slots, cluster, &members);
             let lacks_capacity = self.primary_lacks_capacity(slots, cluster, &members);
             advance_switchover(slots, cluster, &members, lacks_capacity);
@@ -183,10 +172,8 @@ impl Controller for ReplicationController {
 
     fn next_due(&self, slots: &Slots, _: &ClusterView) -> Option<Time> {
         let rejections = self.rejections.iter().map(|(.., until)| *until);
-        let retries = self.colocation_attempts.values().filter_map(|last| last.retry_at);
         let deadlines = self.deadlines.values().copied();
-        slots
-            .next_deadline(deadlines.chain(rejections).chain(retries).chain(self.orders.next_due()))
+        slots.next_deadline(deadlines.chain(rejections).chain(self.orders.next_due()))
     }
 
     fn waits_for_change(&self, slots: &Slots) -> bool {
@@ -206,7 +193,6 @@ impl ReplicationController {
             active_conditions,
             rejections,
             orders,
-            colocation_attempts: SortedMap::new(),
             follows_recovery: false,
         }
     }
@@ -358,6 +344,7 @@ impl ReplicationController {
         slots: &mut Slots,
         cluster: &ClusterView,
         name: &VolumeName,
+        is_group_behind: bool,
     ) {
         let Some(pair) = pair(slots, cluster, name) else { return };
         let (Some(primary), Some(secondary)) = (pair.primary(), pair.secondary()) else { return };
@@ -369,11 +356,14 @@ impl ReplicationController {
             return;
         }
 
+        // A former primary may have unreplicated writes, so it is never overwritten.
+        let must_fail_over =
+            !is_group_behind || secondary.device.is_primary || secondary.device.has_diverged;
         let sync_state = match (pair.replica.sync_state, secondary.device.link) {
             (SyncState::Blank | SyncState::Compared, _) => return,
-            // The replica may be a former primary with unreplicated writes, so fail over to it
-            // instead.
-            (SyncState::Current, _) if secondary.device.disk == Disk::Whole => return,
+            (SyncState::Current, _) if secondary.device.disk == Disk::Whole && must_fail_over => {
+                return;
+            }
             // An unverified primary has never written alone, so this replica is still current.
             (SyncState::Detaching, None) if secondary.device.disk == Disk::Whole => {
                 SyncState::Current
@@ -403,24 +393,7 @@ impl ReplicationController {
         }
 
         let is_gone = cluster.is_gone(&pairs[0].current.node);
-        if !(is_gone || is_broken) {
-            return;
-        }
-
-        // A rebooted primary must yield to a current replica, even if the rest of its group cannot.
-        // `colocate_volumes` then reunites the group.
-        let is_group_ready = can_fail_over(&pairs);
-        let mut moving = Vec::new();
-        for (name, pair) in members.iter().zip(&pairs) {
-            if is_group_ready
-                || pair.can_fail_over()
-                    && pair.primary().is_some_and(|state| state.device.disk == Disk::Unverified)
-                    && self.has_timed_out(slots.now, pair.current, Condition::FailoverBlocked)
-            {
-                moving.push(name);
-            }
-        }
-        if moving.is_empty() {
+        if !(is_gone || is_broken) || !can_fail_over(&pairs) {
             return;
         }
 
@@ -430,7 +403,7 @@ impl ReplicationController {
             return;
         }
 
-        for name in moving {
+        for name in members {
             // The old primary must not connect to the new one before it has stepped down.
             replica_mut(slots, name).link = self.rng.next_u64();
             swap_roles(slots, cluster, name);
@@ -479,7 +452,7 @@ impl ReplicationController {
         let primary = pairs[0].current;
         let requested =
             pairs.iter().find_map(|pair| pair.replica.switchover).map(|switchover| switchover.to);
-        // A failover of one volume waits until the others have replicas on the same node.
+        // A pending failover waits until all volumes have replicas on the same node.
         let failing = pairs.iter().filter(|pair| !pair.is_primary_intact());
         let targets: Vec<_> = failing.filter_map(|pair| Some(pair.replica.copy?.node)).collect();
         let required = targets.first().copied().or(requested);
@@ -546,20 +519,9 @@ impl ReplicationController {
             return;
         }
 
-        let excluded = self.rejections.iter().map(|(node, reason, _)| (*node, reason.clone()));
-        let excluded: Vec<_> = excluded.collect();
-        let system = (&slots.desired, &slots.assignment);
         let place = |sizes, node| {
-            let found = place_volume_replica(
-                cluster,
-                system,
-                sizes,
-                node,
-                &excluded,
-                primary.node,
-                &avoided,
-            );
-            found.map(|node| (sizes, node))
+            self.place(slots, cluster, sizes, node, primary.node, &avoided)
+                .map(|node| (sizes, node))
         };
         // A service can only fail over to a node that has all its volumes, so give up a healthy
         // replica if only another node can host the whole group.
@@ -684,39 +646,75 @@ impl ReplicationController {
         self.rejections.push((node, Rejection::VolumeFailed { reason }, slots.now + REJECTION_TTL));
     }
 
-    /// Starts planned failovers that bring the volumes of a service together on one node. They fail
-    /// over independently while no service uses them, as after `conduct down`.
-    fn colocate_volumes(&mut self, slots: &mut Slots, cluster: &ClusterView) {
-        let users = slots.desired.values().filter(|user| user.scale > 0);
-        let groups: SortedSet<_> = users
-            .filter_map(|user| user.requirements.volumes.get(1))
-            .map(|used| volume_group(&slots.desired, &used.name))
-            .collect();
-
-        for group in groups {
-            let Some((to, strays)) = plan_colocation(slots, cluster, &group) else { continue };
-            let first = pairs(slots, cluster, &strays)[0].current;
-            let has_failed = slots.assignment.volumes[&strays[0]].failure.is_some();
-            let delay = match self.colocation_attempts.get_mut(&strays[0]) {
-                Some(last) if has_failed && last.primary == first => {
-                    if slots.now < *last.retry_at.get_or_insert(slots.now + last.delay) {
-                        continue;
-                    }
-                    // The service is down, so do not wait for the node's rejection to expire.
-                    self.rejections.retain(|(node, ..)| *node != to);
-                    last.delay.times(2).min(REJECTION_TTL)
-                }
-                _ => COLOCATION_DELAY_MIN,
-            };
-
-            let attempt = ColocationAttempt { primary: first, delay, retry_at: None };
-            self.colocation_attempts.insert(strays[0].clone(), attempt);
-            for name in &strays {
+    /// Starts a planned failover to the node of the other volumes that the group's services need.
+    /// Only a new release or a restore can separate them.
+    fn rejoin_group(&self, slots: &mut Slots, cluster: &ClusterView, members: &[VolumeName]) {
+        let Some(to) = self.choose_group_node(slots, cluster, &members[0]) else { return };
+        if pairs(slots, cluster, members)[0].current.node != to {
+            for name in members {
                 volume_mut(slots, name).failure = None;
-                replica_mut(slots, name).switchover =
-                    Some(Switchover { to, is_final: false, is_unmounting: false });
+                replica_mut(slots, name).switchover = Some(Switchover::to(to));
             }
         }
+    }
+
+    /// Chooses among the nodes of a running service's volumes, if there are several and nothing is
+    /// moving. Prefers the node that needs the least data.
+    fn choose_group_node(
+        &self,
+        slots: &Slots,
+        cluster: &ClusterView,
+        name: &VolumeName,
+    ) -> Option<NodeKey> {
+        declared_copies(&slots.desired, name)?;
+        let mut homes = SortedMap::new();
+        for name in volume_group(&slots.desired, name) {
+            let Some(volume) = slots.assignment.volumes.get(&name) else { continue };
+            let Some(current) = volume.current else { continue };
+            if volume.operation.is_some()
+                || volume.replica.as_ref().is_some_and(|replica| replica.switchover.is_some())
+                || !cluster.has_intact_copy(current, &slots.system, &name)
+            {
+                return None;
+            }
+            homes.insert(name, current.node);
+        }
+
+        let bytes_to_copy = |to: NodeKey| {
+            let strays = Vec::from_iter(homes.keys().filter(|name| homes[*name] != to).cloned());
+            let mut sizes = SortedMap::new();
+            for name in &strays {
+                let pair = pair(slots, cluster, name)?;
+                if pair.replica.copy.is_none_or(|copy| copy.node != to) {
+                    sizes.insert(name.clone(), Some(pair.size_bytes()));
+                }
+            }
+            let from = homes[strays.first()?];
+            let fits =
+                sizes.is_empty() || self.place(slots, cluster, &sizes, Some(to), from, &[]).is_ok();
+            (fits && find_obstacle(slots, cluster, &strays, to).is_none()).then(|| {
+                sizes.values().flatten().fold(0, |sum: u64, size| sum.saturating_add(*size))
+            })
+        };
+        let nodes: SortedSet<_> = homes.values().copied().collect();
+        let plans = nodes.into_iter().filter_map(|to| Some((bytes_to_copy(to)?, to)));
+        plans.min().map(|(_, to)| to)
+    }
+
+    /// Finds a node for new replicas of the given sizes.
+    fn place(
+        &self,
+        slots: &Slots,
+        cluster: &ClusterView,
+        sizes: &SortedMap<VolumeName, Option<u64>>,
+        requested: Option<NodeKey>,
+        primary: NodeKey,
+        avoided: &[NodeKey],
+    ) -> Result<NodeKey, Vec<(NodeKey, Rejection)>> {
+        let excluded = self.rejections.iter().map(|(node, reason, _)| (*node, reason.clone()));
+        let excluded = Vec::from_iter(excluded);
+        let system = (&slots.desired, &slots.assignment);
+        place_volume_replica(cluster, system, sizes, requested, &excluded, primary, avoided)
     }
 
     /// Returns whether the volumes have been unused for too long because the primary's node cannot
@@ -834,6 +832,15 @@ fn replicate_by_default(slots: &mut Slots, cluster: &ClusterView, name: &VolumeN
         let volume = volume_mut(slots, name);
         volume.replica = Some(VolumeReplica::default());
         volume.has_had_replica = false;
+    }
+}
+
+fn record_group(slots: &mut Slots, name: &VolumeName) {
+    if !bundles_using(&slots.desired, name).is_empty() {
+        let first = volume_group(&slots.desired, name).pop_first();
+        if let Some(replica) = &mut volume_mut(slots, name).replica {
+            replica.group = first;
+        }
     }
 }
 
@@ -986,44 +993,6 @@ fn advance_switchover(
     }
 }
 
-/// Chooses the node for a group of volumes that are on different nodes, and returns it with the
-/// volumes that must move. Prefers the node that needs the fewest new replicas.
-fn plan_colocation(
-    slots: &Slots,
-    cluster: &ClusterView,
-    group: &SortedSet<VolumeName>,
-) -> Option<(NodeKey, Vec<VolumeName>)> {
-    let mut homes = Vec::new();
-    for (name, volume) in slots.assignment.volumes.iter().filter(|(name, _)| group.contains(*name))
-    {
-        let Some(current) = volume.current else { continue };
-        if volume.operation.is_some()
-            || volume.replica.as_ref().is_some_and(|replica| replica.switchover.is_some())
-            || !cluster.has_intact_copy(current, &slots.system, name)
-        {
-            return None;
-        }
-        homes.push((name, current.node, volume.replica.as_ref()));
-    }
-
-    let plans = homes.iter().filter_map(|&(_, to, _)| {
-        let mut strays = Vec::new();
-        let mut resyncs = 0;
-        let mut is_behind = false;
-        for &(name, _, replica) in homes.iter().filter(|(_, node, _)| *node != to) {
-            resyncs += usize::from(replica?.copy.is_none_or(|copy| copy.node != to));
-            is_behind |= replica?.sync_state != SyncState::Current;
-            strays.push(name.clone());
-        }
-        (!strays.is_empty() && find_obstacle(slots, cluster, &strays, to).is_none())
-            .then_some((resyncs, is_behind, to, strays))
-    });
-
-    // If the replicas exist already, wait to see which node catches up first.
-    let (resyncs, is_behind, to, strays) = plans.min()?;
-    (resyncs > 0 || !is_behind).then_some((to, strays))
-}
-
 /// Checks whether `node` can run all active bundles that use the volumes in `members`. Returns the
 /// reason if it cannot.
 fn find_obstacle(
@@ -1106,23 +1075,6 @@ fn remove_replica(slots: &mut Slots, cluster: &ClusterView, name: &VolumeName) {
         let system = slots.system.clone();
         mark_obsolete(cluster, &system, name, volume_mut(slots, name), copy.epoch);
     }
-}
-
-/// Groups the replicated volumes that must be on the same node because a bundle mounts them
-/// together.
-fn volume_groups(slots: &Slots) -> SortedSet<Vec<VolumeName>> {
-    let node = |name: &VolumeName| {
-        let volume =
-            slots.assignment.volumes.get(name).filter(|volume| volume.replica.is_some())?;
-        Some(volume.current?.node)
-    };
-    let replicated = slots.assignment.volumes.keys().filter(|name| node(name).is_some());
-    let members = |name| {
-        volume_group(&slots.desired, name)
-            .into_iter()
-            .filter(move |member| node(member) == node(name))
-    };
-    replicated.map(|name| members(name).collect()).collect()
 }
 
 fn pending_orders(slots: &Slots, cluster: &ClusterView) -> Vec<(NodeKey, VolumeOrder)> {

@@ -29,7 +29,8 @@ use crate::quotas::Excess;
 use crate::requests::{Requests, VolumeAction, VolumeRequests};
 use crate::slots::{RESEND_INTERVAL, Slots};
 use crate::volume_access::{
-    bundles_using, declared_size, instances_using, unknown_copy, volume_group, volumes_to_create,
+    bundles_using, declared_size, failover_group, instances_using, unknown_copy, volume_group,
+    volumes_to_create,
 };
 
 /// How long a node is excluded from placement after it fails to create a volume.
@@ -301,11 +302,7 @@ impl VolumeStep<'_> {
         let to = node.or(size_bytes.map(|_| current.node)).or(replica.copy.map(|copy| copy.node));
         let to = to.ok_or(VolumeFailure::NoNode(Vec::new()))?;
         self.volume_mut(name).replica = Some(VolumeReplica {
-            switchover: (to != current.node).then_some(Switchover {
-                to,
-                is_final: false,
-                is_unmounting: false,
-            }),
+            switchover: (to != current.node).then_some(Switchover::to(to)),
             next_size_bytes: size_bytes.filter(|_| size_bytes > size),
             ..replica
         });
@@ -334,7 +331,7 @@ impl VolumeStep<'_> {
     }
 
     fn cancel_switchover(&mut self, name: &VolumeName) {
-        for member in volume_group(self.desired, name) {
+        for member in failover_group(self.desired, self.assignment, name) {
             let replica =
                 self.assignment.volumes.get_mut(&member).and_then(|volume| volume.replica.as_mut());
             if let Some(replica) = replica

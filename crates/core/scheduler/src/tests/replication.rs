@@ -1,12 +1,13 @@
 //! Model checker for volume replication: a breadth-first search over all interleavings of the
 //! owner's [`Controllers`], the nodes' [`ReplicationOrder::next_step`] and the model of DRBD, for
-//! one volume on three nodes.
+//! a group of one or two volumes on three nodes.
 //!
 //! Every decision is made by a new owner. No instance is assigned, so the owner never waits for an
 //! exit or a lease, and an application writes wherever the volume is mounted.
 //!
 //! The search is bounded by the number of [faults](Fault) between two healthy states, and by the
-//! [`Network`]. `CONDUCT_EXTRA_FAULTS=1` raises the bound.
+//! [`Network`]. `CONDUCT_EXTRA_FAULTS=1` raises the bound. In a group of two, one volume runs ahead of
+//! the other as far as it can, and each fault can change which one.
 
 use std::collections::{HashMap, VecDeque};
 use std::fmt::Write as _;
@@ -15,7 +16,7 @@ use std::rc::Rc;
 
 use conduct_drbd_model::{Connection, DiskState, Drbd, Generation};
 use conduct_model::runtime::{
-    ComponentKind, Device, Disk, Peer, ReplicationOrder, ReplicationState, ReplicationStep,
+    ComponentKind, Device, Disk, Holes, Peer, ReplicationOrder, ReplicationState, ReplicationStep,
     SyncState, VolumeOrder,
 };
 use conduct_model::{
@@ -34,15 +35,24 @@ const WRITE_LOST: &str = "an acknowledged write is lost";
 const TWO_WRITERS: &str = "two copies can acknowledge writes";
 const COPIES_DIFFER: &str = "copies that are in sync differ";
 const NO_RECOVERY: &str = "the volume cannot recover";
+const GROUP_SPLIT: &str = "the primaries of a group are on different nodes";
+const MISPLACED_HOLE: &str = "a copy has a hole outside of the balloon";
+
+const VOLUMES: [&str; 2] = ["shop/data", "shop/log"];
 
 #[test]
 fn replication_survives_one_fault_with_any_message_delays() {
-    check(Network::Asynchronous, 1);
+    check(Network::Asynchronous, 1, 1);
 }
 
 #[test]
 fn replication_survives_overlapping_faults() {
-    check(Network::Prompt, 2);
+    check(Network::Prompt, 1, 2);
+}
+
+#[test]
+fn a_group_of_volumes_survives_faults_without_splitting() {
+    check(Network::Prompt, 2, 1);
 }
 
 /// The DRBD model records the end of a resync atomically, so the search cannot reach this case.
@@ -58,7 +68,7 @@ fn a_former_primary_that_claims_newer_data_after_its_disk_failed_is_not_promoted
     });
     let mut state = Checker::initial_state();
     state.copies.push(LocalCopy { number: 2, node: 1, ..state.copies[0].clone() });
-    checker.decide(&mut state, Trigger::Report);
+    checker.decide(std::slice::from_mut(&mut state), Trigger::Report);
 
     for failed in [0, 1] {
         for copy in &mut state.copies {
@@ -67,23 +77,27 @@ fn a_former_primary_that_claims_newer_data_after_its_disk_failed_is_not_promoted
             let device = Device { disk, has_newer_data, ..Device::default() };
             copy.report = Some((copy.in_flight.last().copied(), device));
         }
-        checker.decide(&mut state, Trigger::Report);
+        checker.decide(std::slice::from_mut(&mut state), Trigger::Report);
         let primary = checker.volumes[state.volume].current.unwrap();
         assert_eq!(primary.node, checker.nodes[1], "after disk {failed} failed");
     }
 }
 
-fn check(network: Network, faults: usize) {
+fn check(network: Network, volumes: usize, faults: usize) {
     let extra = std::env::var("CONDUCT_EXTRA_FAULTS").map_or(0, |count| count.parse().unwrap());
     let mut checker = Checker::new(network, None);
-    if let Err(counterexample) = checker.search(faults + extra) {
+    if let Err(counterexample) = checker.search(volumes, faults + extra) {
         panic!("{counterexample}");
     }
 
-    let steps = "Disconnect Connect Promote Resume Mount Evict Unmount Demote Reserve Resize Grow";
+    let steps =
+        "Disconnect Connect Promote Resume Mount Evict Unmount Demote Reserve Resize Grow Shrink";
     let decisions = "Replicating Outdated InSync Promoted Grown";
-    let situations = "Joining Compared Detaching Delete NewerReplica TwoPrimaries";
-    for label in [steps, decisions, situations].iter().flat_map(|labels| labels.split(' ')) {
+    let mut situations = "Joining Compared Detaching Delete TwoPrimaries".to_owned();
+    if network == Network::Asynchronous || faults > 1 {
+        situations += " NewerReplica";
+    }
+    for label in [steps, decisions, &situations].iter().flat_map(|labels| labels.split(' ')) {
         assert!(checker.coverage.contains(label), "no {label} in {:?}", checker.coverage);
     }
 }
@@ -98,8 +112,9 @@ fn the_model_checker_finds_planted_bugs() {
         (Bug::TrustsRebootedDisk, WRITE_LOST),
         (Bug::WritesAloneWhileJoining, TWO_WRITERS),
         (Bug::NeverResumes, NO_RECOVERY),
+        (Bug::DeflatesEarly, MISPLACED_HOLE),
     ] {
-        let found = Checker::new(Network::Prompt, Some(bug)).search(2).err().unwrap_or_default();
+        let found = Checker::new(Network::Prompt, Some(bug)).search(1, 2).err().unwrap_or_default();
         assert!(found.starts_with(property), "{bug:?}: {found}");
     }
 }
@@ -115,6 +130,8 @@ enum Bug {
     TrustsRebootedDisk,
     WritesAloneWhileJoining,
     NeverResumes,
+    /// The primary reuses the balloon before the device has grown.
+    DeflatesEarly,
 }
 
 /// How orders and reports travel. They carry versions, so they are never reordered.
@@ -140,6 +157,17 @@ enum Data {
     Latest(u8),
 }
 
+#[derive(Clone, Hash)]
+struct Group {
+    members: Vec<State>,
+    /// The member that runs ahead.
+    leader: usize,
+}
+
+/// An action, and the member whose copies it refers to.
+type Transition = (usize, Action);
+
+/// The state of one volume.
 #[derive(Clone, Hash)]
 struct State {
     /// The owner's last decision, as an index into [`Checker::volumes`].
@@ -363,7 +391,7 @@ struct Checker {
     nodes: [NodeKey; 3],
     volumes: Vec<Volume>,
     /// Caches the owner's decisions by the fingerprint of their inputs.
-    decisions: HashMap<u64, Rc<Decision>>,
+    decisions: HashMap<u64, Rc<[Decision]>>,
     steps: Vec<ReplicationStep>,
     coverage: SortedSet<String>,
 }
@@ -371,8 +399,9 @@ struct Checker {
 /// The states found so far, numbered in order of discovery.
 #[derive(Default)]
 struct Graph {
+    volumes: usize,
     ids: HashMap<u64, u32>,
-    origins: Vec<Option<(u32, Action)>>,
+    origins: Vec<Option<(u32, Transition)>>,
     /// Target and source of each transition that is not a fault.
     edges: Vec<(u32, u32)>,
     recovered: Vec<u32>,
@@ -422,31 +451,36 @@ impl Checker {
         State { volume: 0, copies: vec![copy], connection: None, damage: Damage::None }
     }
 
+    fn initial_group(volumes: usize) -> Group {
+        Group { members: vec![Checker::initial_state(); volumes], leader: 0 }
+    }
+
     /// Explores all states with no fault, then those with one, and so on. Returns the first
     /// counterexample.
-    fn search(&mut self, faults_max: usize) -> Result<(), String> {
-        let mut graph = Graph::default();
-        let mut previous: Vec<(u32, State)> = Vec::new();
+    fn search(&mut self, volumes: usize, faults_max: usize) -> Result<(), String> {
+        let mut graph = Graph { volumes, ..Graph::default() };
+        let mut previous: Vec<(u32, Group)> = Vec::new();
         let mut queue = VecDeque::new();
-        self.visit(&mut graph, &mut queue, Checker::initial_state(), None)?;
+        self.visit(&mut graph, &mut queue, Checker::initial_group(volumes), None)?;
 
         for faults in 0..=faults_max {
-            for (id, state) in std::mem::take(&mut previous) {
-                for action in self.faults(&state).into_iter().map(Action::Fault) {
-                    if let Some(next) = self.apply(&state, action) {
-                        self.visit(&mut graph, &mut queue, next, Some((id, action)))?;
+            for (id, group) in std::mem::take(&mut previous) {
+                for (member, state) in group.members.iter().enumerate() {
+                    for fault in self.faults(state) {
+                        let transition = (member, Action::Fault(fault));
+                        if let Some(next) = self.apply(&group, transition) {
+                            self.visit(&mut graph, &mut queue, next, Some((id, transition)))?;
+                        }
                     }
                 }
             }
-            while let Some((id, state)) = queue.pop_front() {
-                for action in self.actions(&state) {
-                    if let Some(next) = self.apply(&state, action) {
-                        let target =
-                            self.visit(&mut graph, &mut queue, next, Some((id, action)))?;
-                        graph.edges.extend((target != id).then_some((target, id)));
-                    }
+            while let Some((id, group)) = queue.pop_front() {
+                for (transition, next) in self.successors(&group) {
+                    let target =
+                        self.visit(&mut graph, &mut queue, next, Some((id, transition)))?;
+                    graph.edges.extend((target != id).then_some((target, id)));
                 }
-                previous.extend((faults < faults_max).then_some((id, state)));
+                previous.extend((faults < faults_max).then_some((id, group)));
             }
 
             println!("{} states with up to {faults} faults", graph.origins.len());
@@ -464,19 +498,20 @@ impl Checker {
     fn visit(
         &mut self,
         graph: &mut Graph,
-        queue: &mut VecDeque<(u32, State)>,
-        state: State,
-        origin: Option<(u32, Action)>,
+        queue: &mut VecDeque<(u32, Group)>,
+        group: Group,
+        origin: Option<(u32, Transition)>,
     ) -> Result<u32, String> {
         // Healthy states differ only in names and sizes, unless DRBD remembers something.
-        let is_healthy = self.is_healthy(&state);
+        let is_healthy = self.is_healthy(&group.members);
+        let copies = || group.members.iter().flat_map(|state| &state.copies);
         let key = if is_healthy {
-            let devices = state.copies.iter().map(|LocalCopy { drbd, .. }| {
+            let devices = copies().map(|LocalCopy { drbd, .. }| {
                 fingerprint(&(drbd.metadata, drbd.data, drbd.synced, drbd.pending))
             });
             devices.fold(0, u64::wrapping_add)
         } else {
-            fingerprint(&state)
+            fingerprint(&group)
         };
         let new = graph.origins.len() as u32;
         let id = *graph.ids.entry(key).or_insert(new);
@@ -485,16 +520,20 @@ impl Checker {
         }
 
         graph.origins.push(origin);
-        if let Some(property) = self.violation(&state) {
+        let primary = |state: &State| self.volumes[state.volume].current.unwrap().node;
+        if group.members.iter().any(|state| primary(state) != primary(&group.members[0])) {
+            return Err(self.counterexample(graph, id, GROUP_SPLIT));
+        }
+        if let Some(property) = group.members.iter().find_map(|state| self.violation(state)) {
             return Err(self.counterexample(graph, id, property));
         }
-        if is_healthy || self.awaits_operator(&state) {
+        if is_healthy || self.awaits_operator(&group.members) {
             graph.recovered.push(id);
         }
-        if state.copies.iter().filter(|copy| copy.drbd.is_primary).count() > 1 {
+        if copies().filter(|copy| copy.drbd.is_primary).count() > group.members.len() {
             self.coverage.insert("TwoPrimaries".to_owned());
         }
-        queue.push_back((id, state));
+        queue.push_back((id, group));
         Ok(id)
     }
 
@@ -527,6 +566,15 @@ impl Checker {
             {
                 return Some(COPIES_DIFFER);
             }
+            if let Some(order) = state.copies[copy].order.filter(|order| !order.is_primary)
+                && self.next_step(&state.copies[copy]) == Some(ReplicationStep::Shrink)
+                && !own.balloon.covers(&order.holes)
+            {
+                return Some(MISPLACED_HOLE);
+            }
+            if own.disk == DiskState::UpToDate && !own.balloon.covers(&own.holes) {
+                return Some(MISPLACED_HOLE);
+            }
         }
 
         let has_all_writes = |LocalCopy { drbd, .. }: &LocalCopy| {
@@ -535,51 +583,59 @@ impl Checker {
         (!state.copies.iter().any(has_all_writes)).then_some(WRITE_LOST)
     }
 
-    /// Returns whether the volume is writable, has two current copies, and nothing is in progress.
-    fn is_healthy(&mut self, state: &State) -> bool {
-        let replica = self.replica(state);
-        replica.sync_state == SyncState::Current
-            && replica.switchover.is_none()
-            && replica.next.is_none()
-            && replica.next_size_bytes.is_none()
-            && state.copies.len() == 2
-            && state.connection.is_some()
-            && state.writer().is_some_and(|writer| {
-                state.copies[writer].drbd.device().wanted_bytes == 0
-                    || self.volumes[state.volume].size_bytes.is_some()
-            })
-            && self.settled_decision(state).is_some_and(|decision| decision.allows_start)
-    }
-
-    fn awaits_operator(&mut self, state: &State) -> bool {
-        let replica = self.replica(state);
-        let copy = replica.copy.and_then(|copy| state.find(copy.epoch.number));
-        let device = copy.map(|copy| state.copies[copy].drbd.device());
-        let must_fail_over = matches!(
-            replica.sync_state,
-            SyncState::Outdated | SyncState::Joining | SyncState::Detaching
-        ) && device
-            .is_some_and(|device| device.has_newer_data && device.disk == Disk::Whole);
-
-        state.damage == Damage::Overlapping
-            && !must_fail_over
-            && self.settled_decision(state).is_some_and(|decision| decision.needs_operator)
-    }
-
-    /// Returns the owner's decision if it knows everything, and no daemon has anything left to do.
-    fn settled_decision(&mut self, state: &State) -> Option<Rc<Decision>> {
-        let is_idle = |index: usize| {
-            let copy = &state.copies[index];
-            copy.in_flight.is_empty()
-                && !copy.is_silent
-                && !copy.drbd.is_stalled
-                && (copy.order.is_some() || !self.is_in_pair(state, index))
-                && copy.report == Some(self.report(copy))
-                && self.next_step(copy).is_none()
+    /// Returns whether all volumes are writable, have two current copies, and nothing is in progress.
+    fn is_healthy(&mut self, members: &[State]) -> bool {
+        let is_redundant = |state: &State| {
+            let replica = self.replica(state);
+            replica.sync_state == SyncState::Current
+                && replica.switchover.is_none()
+                && replica.next.is_none()
+                && replica.next_size_bytes.is_none()
+                && state.copies.len() == 2
+                && state.connection.is_some()
+                && state.writer().is_some_and(|writer| {
+                    state.copies[writer].drbd.device().wanted_bytes == 0
+                        || self.volumes[state.volume].size_bytes.is_some()
+                })
         };
-        let is_settled = (0..state.copies.len()).all(is_idle);
-        let decision = is_settled.then(|| self.decision(state, Trigger::ShortTimeout))?;
-        (decision.volume == state.volume && !decision.has_new_link).then_some(decision)
+        members.iter().all(is_redundant)
+            && self.settled_decision(members).is_some_and(|decisions| decisions[0].allows_start)
+    }
+
+    fn awaits_operator(&mut self, members: &[State]) -> bool {
+        let must_fail_over = |state: &State| {
+            let replica = self.replica(state);
+            let copy = replica.copy.and_then(|copy| state.find(copy.epoch.number));
+            let device = copy.map(|copy| state.copies[copy].drbd.device());
+            matches!(
+                replica.sync_state,
+                SyncState::Outdated | SyncState::Joining | SyncState::Detaching
+            ) && device.is_some_and(|device| device.has_newer_data && device.disk == Disk::Whole)
+        };
+
+        members[0].damage == Damage::Overlapping
+            && !members.iter().all(must_fail_over)
+            && self.settled_decision(members).is_some_and(|decisions| decisions[0].needs_operator)
+    }
+
+    /// Returns the owner's decisions if it knows everything, and no daemon has anything left to do.
+    fn settled_decision(&mut self, members: &[State]) -> Option<Rc<[Decision]>> {
+        let is_settled = members.iter().all(|state| {
+            state.copies.iter().enumerate().all(|(index, copy)| {
+                copy.in_flight.is_empty()
+                    && !copy.is_silent
+                    && !copy.drbd.is_stalled
+                    && (copy.order.is_some() || !self.is_in_pair(state, index))
+                    && copy.report == Some(self.report(copy))
+                    && self.next_step(copy).is_none()
+            })
+        });
+        let decisions = is_settled.then(|| self.decisions(members, Trigger::ShortTimeout))?;
+        let is_unchanged = decisions
+            .iter()
+            .zip(members)
+            .all(|(decision, state)| decision.volume == state.volume && !decision.has_new_link);
+        is_unchanged.then_some(decisions)
     }
 
     fn replica(&self, state: &State) -> &VolumeReplica {
@@ -597,21 +653,54 @@ impl Checker {
 
     // Transitions.
 
-    fn actions(&self, state: &State) -> Vec<Action> {
+    fn successors(&mut self, group: &Group) -> Vec<(Transition, Group)> {
+        let count = group.members.len();
+        let order = || (0..count).map(|offset| (group.leader + offset) % count);
+        let urgent =
+            order().find_map(|member| Some((member, self.urgent_action(&group.members[member])?)));
+        if let Some(transition) = urgent {
+            return Vec::from_iter(self.apply(group, transition).map(|next| (transition, next)));
+        }
+
+        let mut successors = Vec::new();
+        let mut is_leader_busy = false;
+        for member in order() {
+            for action in self.actions(&group.members[member]) {
+                // The other actions may be delayed indefinitely, so nothing can wait for them.
+                let is_progress =
+                    !matches!(action, Action::Decide(_) | Action::Report(_) | Action::EndStall(_));
+                if member != group.leader && is_progress && is_leader_busy {
+                    continue;
+                }
+                let Some(next) = self.apply(group, (member, action)) else { continue };
+                if count > 1 && member == group.leader && is_progress {
+                    is_leader_busy |= fingerprint(&next) != fingerprint(group);
+                }
+                successors.push(((member, action), next));
+            }
+        }
+        successors
+    }
+
+    /// Returns an action that nothing but a fault can precede.
+    fn urgent_action(&self, state: &State) -> Option<Action> {
         // A replaced copy that has stepped down affects nothing, so one interleaving is enough.
         for (index, copy) in state.copies.iter().enumerate() {
             let is_retired = self.is_retired(state, index);
             if is_retired || self.network == Network::Prompt && !copy.is_silent {
                 if !copy.in_flight.is_empty() {
-                    return vec![Action::Deliver(index, copy.in_flight.len() - 1)];
+                    return Some(Action::Deliver(index, copy.in_flight.len() - 1));
                 } else if copy.report != Some(self.report(copy)) {
-                    return vec![Action::Report(index)];
+                    return Some(Action::Report(index));
                 } else if is_retired && self.next_step(copy).is_some() {
-                    return vec![Action::Step(index)];
+                    return Some(Action::Step(index));
                 }
             }
         }
+        None
+    }
 
+    fn actions(&self, state: &State) -> Vec<Action> {
         let mut actions = Vec::with_capacity(16);
         actions.push(Action::Decide(Trigger::ShortTimeout));
         for (index, copy) in state.copies.iter().enumerate() {
@@ -683,9 +772,11 @@ impl Checker {
         (self.bug != Some(Bug::NeverResumes) || step != ReplicationStep::Resume).then_some(step)
     }
 
-    /// Returns the state after `action`, or `None` if the action is impossible.
-    fn apply(&mut self, before: &State, action: Action) -> Option<State> {
-        let mut state = before.clone();
+    /// Returns the group after a transition, or `None` if that is impossible.
+    fn apply(&mut self, before: &Group, transition: Transition) -> Option<Group> {
+        let (member, action) = transition;
+        let mut group = before.clone();
+        let state = &mut group.members[member];
         match action {
             Action::Deliver(copy, position) => {
                 let copy = &mut state.copies[copy];
@@ -696,15 +787,27 @@ impl Checker {
                 let step = self.next_step(&state.copies[copy])?;
                 let (own, peer) = state.pair_mut(copy);
                 own.execute(order, step, peer).then_some(())?;
+                if self.bug == Some(Bug::DeflatesEarly)
+                    && matches!(step, ReplicationStep::Reserve { .. })
+                {
+                    state.copies.iter_mut().for_each(|copy| copy.drbd.balloon = Holes::NONE);
+                }
                 intern(&mut self.steps, step);
             }
             Action::Report(copy) => {
-                let copy = &mut state.copies[copy];
-                copy.report = Some(self.report(copy));
-                copy.is_silent = false;
-                self.decide(&mut state, Trigger::Report);
+                // A node reports all its copies at once.
+                let node = state.copies[copy].node;
+                for (index, state) in group.members.iter_mut().enumerate() {
+                    for (number, other) in state.copies.iter_mut().enumerate() {
+                        if other.node == node && (index != member || number == copy) {
+                            other.report = Some(self.report(other));
+                            other.is_silent = false;
+                        }
+                    }
+                }
+                self.decide(&mut group.members, Trigger::Report);
             }
-            Action::Decide(trigger) => self.decide(&mut state, trigger).then_some(())?,
+            Action::Decide(trigger) => self.decide(&mut group.members, trigger).then_some(())?,
             Action::Write(copy) => state.write(copy)?,
             Action::NoticeDisconnect(copy) => {
                 let drbd = &mut state.copies[copy].drbd;
@@ -730,30 +833,65 @@ impl Checker {
                 }
             }
             Action::EndStall(copy) => state.copies[copy].drbd.is_stalled = false,
-            Action::Fault(fault) => self.inject(&mut state, fault)?,
+            Action::Fault(fault) => {
+                self.inject(&mut group.members, member, fault)?;
+                group.leader = member;
+            }
         }
 
         // Assume the worst case: the application writes as soon as the copies can diverge.
-        for copy in 0..state.copies.len() {
-            let (own, peer) = state.pair(copy);
-            if state.can_submit(copy) && (peer.is_none() || own.device().peer != Peer::InSync) {
-                state.normalize();
-                state.write(copy);
+        for state in &mut group.members {
+            for copy in 0..state.copies.len() {
+                let (own, peer) = state.pair(copy);
+                if state.can_submit(copy) && (peer.is_none() || own.device().peer != Peer::InSync) {
+                    state.normalize();
+                    state.write(copy);
+                }
             }
+            state.normalize();
         }
-        state.normalize();
-        Some(state)
+        Some(group)
     }
 
-    fn inject(&mut self, state: &mut State, fault: Fault) -> Option<()> {
-        let is_healthy = self.is_healthy(state);
+    fn inject(&mut self, members: &mut [State], member: usize, fault: Fault) -> Option<()> {
+        let is_healthy = self.is_healthy(members);
         let is_disk_error = matches!(fault, Fault::DiskError(_) | Fault::UnrecordedDiskError(_));
-        state.damage = match (is_disk_error, is_healthy, state.damage) {
+        let damage = match (is_disk_error, is_healthy, members[0].damage) {
             (true, true, _) => Damage::DiskFailed,
             (false, true, _) | (false, _, Damage::None) => Damage::None,
             _ => Damage::Overlapping,
         };
+        members.iter_mut().for_each(|state| state.damage = damage);
 
+        let copy = match fault {
+            Fault::Decide(trigger) => return self.decide(members, trigger).then_some(()),
+            Fault::UnrecordedDiskError(_) if !is_healthy => return None,
+            Fault::PowerLoss { copy, .. } | Fault::DaemonRestart(copy) | Fault::Isolation(copy) => {
+                copy
+            }
+            _ => return Checker::inject_into(&mut members[member], fault),
+        };
+
+        // These faults hit all volumes on a node.
+        let node = members[member].copies[copy].node;
+        for (index, state) in members.iter_mut().enumerate() {
+            let is_hit =
+                |copy: &usize| state.copies[*copy].node == node && !self.is_retired(state, *copy);
+            let fault = match (fault, (0..state.copies.len()).find(is_hit)) {
+                _ if index == member => fault,
+                (_, None) => continue,
+                (Fault::DaemonRestart(_), Some(copy)) => Fault::DaemonRestart(copy),
+                (Fault::Isolation(_), Some(copy)) => Fault::Isolation(copy),
+                (_, Some(copy)) => {
+                    Fault::PowerLoss { copy, during_write: false, keeps_failure: false }
+                }
+            };
+            Checker::inject_into(state, fault)?;
+        }
+        Some(())
+    }
+
+    fn inject_into(state: &mut State, fault: Fault) -> Option<()> {
         match fault {
             Fault::PowerLoss { copy, during_write, keeps_failure } => {
                 // DRBD acknowledges a write that fails on one disk before it records the failure. If
@@ -796,13 +934,12 @@ impl Checker {
                 own.fail_disk(peer);
             }
             Fault::UnrecordedDiskError(copy) => {
-                is_healthy.then_some(())?;
                 state.copies[copy].drbd.fail_disk(None);
                 state.write(state.writer()?)?;
                 state.connection = None;
             }
             Fault::Stall(copy) => state.copies[copy].drbd.is_stalled = true,
-            Fault::Decide(trigger) => self.decide(state, trigger).then_some(())?,
+            Fault::Decide(_) => unreachable!("the owner decides for the whole group"),
         }
         Some(())
     }
@@ -810,8 +947,16 @@ impl Checker {
     // The owner.
 
     /// Lets the owner decide and send its orders. Returns whether anything changed.
-    fn decide(&mut self, state: &mut State, trigger: Trigger) -> bool {
-        let decision = self.decision(state, trigger);
+    fn decide(&mut self, members: &mut [State], trigger: Trigger) -> bool {
+        let decisions = self.decisions(members, trigger);
+        let mut has_changed = false;
+        for (state, decision) in members.iter_mut().zip(decisions.iter()) {
+            has_changed |= self.send_orders(state, decision);
+        }
+        has_changed
+    }
+
+    fn send_orders(&self, state: &mut State, decision: &Decision) -> bool {
         let mut has_changed = decision.volume != state.volume || decision.has_new_link;
         state.volume = decision.volume;
         if decision.has_new_link {
@@ -833,7 +978,8 @@ impl Checker {
             };
 
             let index = state.find(number).unwrap_or_else(|| {
-                let drbd = Drbd::blank(Data::Old, order.size_bytes);
+                let mut drbd = Drbd::blank(Data::Old, order.size_bytes);
+                drbd.holes = order.holes;
                 state.copies.push(LocalCopy::new(number, *node, drbd));
                 state.copies.len() - 1
             });
@@ -847,36 +993,44 @@ impl Checker {
         has_changed
     }
 
-    fn decision(&mut self, state: &State, trigger: Trigger) -> Rc<Decision> {
-        let key = state.copies.iter().fold(fingerprint(&(state.volume, trigger)), |key, copy| {
-            fingerprint(&(key, copy.number, copy.node, &copy.report))
-        });
-        if let Some(decision) = self.decisions.get(&key) {
-            return Rc::clone(decision);
+    fn decisions(&mut self, members: &[State], trigger: Trigger) -> Rc<[Decision]> {
+        let mut key = fingerprint(&trigger);
+        for state in members {
+            key = state.copies.iter().fold(fingerprint(&(key, state.volume)), |key, copy| {
+                fingerprint(&(key, copy.number, copy.node, &copy.report))
+            });
         }
-        let decision = Rc::new(self.run_controllers(state, trigger));
-        self.decisions.insert(key, Rc::clone(&decision));
-        decision
+        if let Some(decisions) = self.decisions.get(&key) {
+            return Rc::clone(decisions);
+        }
+        let decisions = Rc::from(self.run_controllers(members, trigger));
+        self.decisions.insert(key, Rc::clone(&decisions));
+        decisions
     }
 
-    fn run_controllers(&mut self, state: &State, trigger: Trigger) -> Decision {
-        let id: VolumeId = "shop/data".parse().unwrap();
+    fn run_controllers(&mut self, members: &[State], trigger: Trigger) -> Vec<Decision> {
+        let ids = VOLUMES.map(|id| id.parse::<VolumeId>().unwrap());
         let mut offers = NODES.map(|name| (name, offer(1024)));
         for (_, offer) in &mut offers {
             offer.kinds = [ComponentKind::Universal, ComponentKind::Replica].into_iter().collect();
         }
-        for copy in &state.copies {
-            let report = copy.report.map(|(order, device)| {
-                CopyState::Replicated(ReplicationState { order, device, ..Default::default() })
-            });
-            let name = VolumeCopy { volume: id.clone(), epoch: epoch(copy.number) };
-            offers[copy.node].1.copies.set(&name, report);
+        for (id, state) in ids.iter().zip(members) {
+            for copy in &state.copies {
+                let report = copy.report.map(|(order, device)| {
+                    CopyState::Replicated(ReplicationState { order, device, ..Default::default() })
+                });
+                let name = VolumeCopy { volume: id.clone(), epoch: epoch(copy.number) };
+                offers[copy.node].1.copies.set(&name, report);
+            }
         }
         let mut cluster = cluster(&offers);
 
         let now = Time::ZERO;
-        let mut volume = self.volumes[state.volume].clone();
-        let replica = volume.replica.as_mut().unwrap();
+        let mut volumes =
+            Vec::from_iter(members.iter().map(|state| self.volumes[state.volume].clone()));
+        let primary = volumes[0].current.unwrap().node;
+        let mut replicas =
+            Vec::from_iter(volumes.iter_mut().flat_map(|volume| &mut volume.replica));
         let mut later = now;
         match trigger {
             Trigger::Report => {}
@@ -891,24 +1045,27 @@ impl Checker {
                 later = now + TimeSpan::secs(20);
             }
             Trigger::Switchover(node) => {
-                let to = Some(self.nodes[node]).filter(|to| *to != volume.current.unwrap().node);
-                let new = to.map(|to| Switchover { to, is_final: false, is_unmounting: false });
-                replica.switchover = replica.switchover.or(new);
+                let to = Some(self.nodes[node]).filter(|to| *to != primary);
+                replicas[0].switchover = replicas[0].switchover.or(to.map(Switchover::to));
             }
-            Trigger::CancelSwitchover => replica.switchover = None,
-            Trigger::SetLimit => _ = replica.next_size_bytes.get_or_insert(4 * SIZE_BYTES),
+            Trigger::CancelSwitchover => {
+                replicas.iter_mut().for_each(|replica| replica.switchover = None)
+            }
+            Trigger::SetLimit => _ = replicas[0].next_size_bytes.get_or_insert(4 * SIZE_BYTES),
         }
 
         let mut bundle = Bundle::new("db");
-        bundle.requirements.volumes.push(VolumeUse {
-            name: id.name.clone(),
-            size_bytes: None,
-            access: VolumeAccess::Exclusive,
-            copies: CopyCount::Two,
-        });
-        let mut slots = Slots::new(now, 1, id.system.clone(), version(1).epoch, None);
+        let mut slots = Slots::new(now, 1, ids[0].system.clone(), version(1).epoch, None);
+        for (id, volume) in ids.iter().zip(volumes) {
+            bundle.requirements.volumes.push(VolumeUse {
+                name: id.name.clone(),
+                size_bytes: None,
+                access: VolumeAccess::Exclusive,
+                copies: CopyCount::Two,
+            });
+            slots.assignment.volumes.insert(id.name.clone(), volume);
+        }
         slots.set_desired(desired(&[(&bundle, 0)]));
-        slots.assignment.volumes.insert(id.name.clone(), volume);
         let mut controllers = Controllers::new(&slots);
         controllers.step(&mut slots, &mut cluster);
         if later > now {
@@ -934,23 +1091,27 @@ impl Checker {
         let wait = volume_access::check(&cluster, &slots.assignment, &bundle.requirements);
         let problem = wait.map(|wait| wait.problem).inspect(|problem| self.cover(problem));
 
-        // Remove random numbers, and what only users read.
-        let mut volume = slots.assignment.volumes[&id.name].clone();
-        let replica = volume.replica.as_mut().unwrap();
-        let has_new_link = replica.link != self.replica(state).link;
-        replica.link = replica.link.min(LATEST_LINK);
-        replica.copy.iter_mut().chain(&mut replica.next).for_each(|copy| copy.epoch.nonce = 0);
-        if !replica.has_failed_as_primary() {
-            replica.failure = None;
+        let mut decisions = Vec::new();
+        for (id, state) in ids.iter().zip(members) {
+            // Remove random numbers, and what only users read.
+            let mut volume = slots.assignment.volumes[&id.name].clone();
+            let replica = volume.replica.as_mut().unwrap();
+            let has_new_link = replica.link != self.replica(state).link;
+            replica.link = replica.link.min(LATEST_LINK);
+            replica.copy.iter_mut().chain(&mut replica.next).for_each(|copy| copy.epoch.nonce = 0);
+            if !replica.has_failed_as_primary() {
+                replica.failure = None;
+            }
+            volume.failure = None;
+            decisions.push(Decision {
+                volume: intern(&mut self.volumes, volume),
+                has_new_link,
+                orders: orders.extract_if(.., |(_, order)| order.copy().volume == *id).collect(),
+                allows_start: problem.is_none(),
+                needs_operator: problem.as_ref().is_some_and(|problem| problem.is_persistent()),
+            });
         }
-        volume.failure = None;
-        Decision {
-            volume: intern(&mut self.volumes, volume),
-            has_new_link,
-            orders,
-            allows_start: problem.is_none(),
-            needs_operator: problem.is_some_and(|problem| problem.is_persistent()),
-        }
+        decisions
     }
 
     // Output.
@@ -966,16 +1127,18 @@ impl Checker {
         let path: Vec<_> = std::iter::successors(origin(id), |(id, _)| origin(*id)).collect();
 
         let mut text = format!("{property}:\n");
-        let mut state = Checker::initial_state();
-        for (_, action) in path.into_iter().rev() {
-            let mut line = format!("{action:?}");
+        let mut group = Checker::initial_group(graph.volumes);
+        for (_, (member, action)) in path.into_iter().rev() {
+            let mut line = format!("{} {action:?}", VOLUMES[member]);
             if let Action::Step(copy) = action {
-                write!(line, " {:?}", self.next_step(&state.copies[copy]).unwrap()).unwrap();
+                let step = self.next_step(&group.members[member].copies[copy]);
+                write!(line, " {:?}", step.unwrap()).unwrap();
             }
-            state = self.apply(&state, action).unwrap();
+            group = self.apply(&group, (member, action)).unwrap();
 
+            let state = &group.members[member];
             let primary = state.find(self.volumes[state.volume].current.unwrap().epoch.number);
-            write!(text, "{line:24} {primary:?} {:?}", self.replica(&state).sync_state).unwrap();
+            write!(text, "{line:34} {primary:?} {:?}", self.replica(state).sync_state).unwrap();
             for LocalCopy { drbd, .. } in &state.copies {
                 write!(text, " | {drbd} {:?}", drbd.data).unwrap();
             }
@@ -1000,7 +1163,9 @@ struct Fingerprint(u64);
 
 impl Hasher for Fingerprint {
     fn write(&mut self, bytes: &[u8]) {
-        bytes.iter().for_each(|byte| self.write_u8(*byte));
+        let (words, rest) = bytes.as_chunks();
+        words.iter().for_each(|word| self.write_u64(u64::from_le_bytes(*word)));
+        rest.iter().for_each(|byte| self.write_u8(*byte));
     }
 
     fn write_u8(&mut self, value: u8) {

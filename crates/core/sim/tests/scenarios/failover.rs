@@ -216,7 +216,7 @@ fn replica_node_reserves_capacity_for_a_failover() {
 }
 
 #[test]
-fn volumes_that_drifted_apart_are_colocated_for_their_service() {
+fn a_group_stays_together_while_no_service_uses_it() {
     for offset in [1, 2] {
         let mut sim = Sim::with_seed(5).start();
         let db = deploy(&mut sim, service("db").volume("log").replicated());
@@ -225,12 +225,53 @@ fn volumes_that_drifted_apart_are_colocated_for_their_service() {
             sim.run(secs(5));
         }
         move_volume(&mut sim, (db.primary + offset) % 3);
+        assert_eq!(sim.primaries(), [(db.primary + offset) % 3]);
+    }
+}
+
+#[test]
+fn two_groups_merge_for_a_service_that_needs_both() {
+    for offset in [1, 2] {
+        let mut sim = Sim::with_seed(5).start();
+        let log = deploy(
+            &mut sim,
+            bundle("log").system("db").volume("log").replicated().volume("data").replicated(),
+        );
+        sim.ok(0, log.id, Request::Scale(0));
+        let alone = sim.load(service("db"));
+        move_volume(&mut sim, (log.primary + offset) % 3);
         assert_eq!(sim.primaries().len(), 2);
 
-        sim.ok(0, db.id, Request::Load);
-        sim.ok(0, db.id, Request::Scale(1));
-        sim.until_ready(db.id, 1, secs(15));
+        sim.ok(0, alone, Request::Scale(0));
+        sim.ok(0, log.id, Request::Scale(1));
+        sim.until_ready(log.id, 1, secs(15));
         assert!(!sim.timeline().contains("not on the same node"), "{}", sim.timeline());
+    }
+}
+
+#[test]
+fn twenty_volumes_fail_over_as_fast_as_one() {
+    let decision_time = |groups: usize, volumes: usize| {
+        let mut sim = Sim::with_seed(5).start();
+        let db = deploy(&mut sim, service("db"));
+        for group in 0..groups {
+            let spec = bundle(&format!("box{group}")).system("db").kept_in_quarantine();
+            let names = (0..volumes).map(|number| format!("v{group}-{number}"));
+            sim.load(names.fold(spec, |spec, name| spec.volume(&name)).replicated());
+        }
+        sim.run(secs(10));
+        sim.power_off(db.primary);
+        let lost = sim.machines[db.primary].key();
+        sim.until(secs(12), "the failover", |world| {
+            let volumes = world.view(db.third).expect("the daemon is running").volumes;
+            volumes.values().all(|volume| volume.current().is_some_and(|copy| copy.node != lost))
+        })
+    };
+
+    let one = decision_time(0, 0);
+    for (groups, volumes) in [(3, 20), (20, 3)] {
+        let many = decision_time(groups, volumes);
+        assert!(many < one + secs(1), "{many:?} against {one:?}");
     }
 }
 
