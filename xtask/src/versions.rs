@@ -7,7 +7,7 @@ use crate::command::{cargo, output, root, run_streaming, target};
 use crate::files::create_dir;
 
 /// The oldest commit that the current sources must interoperate with.
-const PINNED_COMMIT: &str = "b83a55abeaca408802d6fdd14006480bdf27681b";
+const PINNED_COMMIT: &str = "66d74c852e92a6d8a197afbfd01997ff1035560b";
 
 /// Patch that turns the current sources into a simulated future version.
 const PATCH: &str = "tests/next-version.patch";
