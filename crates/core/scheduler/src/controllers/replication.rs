@@ -65,8 +65,9 @@ const REMOVED_NODE_DELAY: TimeSpan = TimeSpan::secs(30);
 /// primary's node may lack capacity.
 const FAILOVER_TIMEOUT: TimeSpan = TimeSpan::secs(5);
 
-/// How long to avoid placing a volume replica on a node that has failed to host one.
-const REJECTION_TTL: TimeSpan = TimeSpan::secs(60);
+/// How long to avoid placing a volume replica on a node that has failed to host one. A service can
+/// be down meanwhile, if its other volumes are on that node.
+const REJECTION_TTL: TimeSpan = TimeSpan::secs(15);
 
 /// How long a replica may keep its volume from growing before it is replaced. A daemon restart takes
 /// less time.
