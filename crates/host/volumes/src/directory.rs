@@ -410,8 +410,10 @@ impl CopyDir {
             require_preview_space(&self.0, missing)?;
         }
         require_space(image, missing)?;
-        filled.into_iter().try_for_each(|range| allocate(image, range))?;
-        image.sync_all()?;
+        if !filled.is_empty() {
+            filled.into_iter().try_for_each(|range| allocate(image, range))?;
+            image.sync_all()?;
+        }
         // The replica must learn of the new size only together with the holes that remain.
         self.update_record(|record| record.holes = holes)?;
         added.into_iter().try_for_each(|range| allocate(image, range))?;

@@ -171,13 +171,13 @@ enum SurplusState {
 }
 
 impl Surplus {
-    /// Returns whether to call [`Surplus::release`]. Call this regularly.
+    /// Returns whether to call [`Surplus::release`]. Call this regularly. It does no I/O on the
+    /// volume, which would block the caller while DRBD waits for a lost replica.
     pub(crate) fn is_due(&self, dir: &CopyDir) -> io::Result<bool> {
         let surplus = Space::of(dir)?.surplus_bytes();
         let before = *lock(&self.0);
         let state = match before {
-            SurplusState::Due if may_shrink(dir)? => return Ok(true),
-            SurplusState::Due => SurplusState::Absent,
+            SurplusState::Due => return Ok(true),
             _ if surplus == 0 => SurplusState::Absent,
             SurplusState::Stuck(bytes) if surplus < bytes + GAIN_BYTES_MIN => before,
             SurplusState::Absent | SurplusState::Stuck(_) => SurplusState::Since(Instant::now()),
@@ -204,6 +204,10 @@ fn may_shrink(dir: &CopyDir) -> io::Result<bool> {
 }
 
 fn shrink(dir: &CopyDir, device: &Path) -> io::Result<SurplusState> {
+    if !may_shrink(dir)? {
+        return Ok(SurplusState::Absent);
+    }
+
     let space = Space::of(dir)?;
     let is_needed = || Ok(dir.stats()?.free_bytes < space.headroom_bytes());
     let balloon = Balloon::create(&dir.mount_point(), device)?;
