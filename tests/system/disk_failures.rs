@@ -89,9 +89,11 @@ fn a_volume_counts_against_the_disk_until_it_is_removed_and_status_names_it() {
     conduct("volume create shop/data --size 912MiB").ok();
     eventually("status and the volume list show where the space went", || {
         let [status, list] = ["status", "volume list"].map(conduct);
+        // On tmpfs, mkfs frees the few blocks that it zeroes.
+        let sizes = list.stdout.split_whitespace().filter_map(|word| word.parse::<f64>().ok());
         let is_shown = status.stdout.contains("the disk is full")
             && status.stderr.contains(": shop/data 9")
-            && list.stdout.matches("912.0 MiB").count() == 2;
+            && sizes.filter(|mib| (911.0..=912.0).contains(mib)).count() == 2;
         holds(is_shown && free_mib()? < 100, (&status, &list))
     });
 
