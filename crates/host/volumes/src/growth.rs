@@ -274,10 +274,9 @@ fn watch_mounts(root: &Path, is_running: impl Fn() -> bool) -> io::Result<()> {
         for dir in &volumes {
             let surplus = surpluses.entry(dir.path().to_owned()).or_default();
             // The worker reports an error.
-            let is_settled = || Ok(next_growth(dir)?.is_none() && !surplus.is_due(dir)?);
-            if !workers.contains_key(dir.path())
-                && !is_settled().unwrap_or_else(|_: io::Error| false)
-                && may_grow(dir)
+            let is_settled =
+                || io::Result::Ok(next_growth(dir)?.is_none() && !surplus.is_due(dir)?);
+            if !workers.contains_key(dir.path()) && !is_settled().unwrap_or(false) && may_grow(dir)
             {
                 let worker = spawn_worker(dir.clone(), Arc::clone(surplus))?;
                 workers.insert(dir.path().to_owned(), worker);

@@ -26,7 +26,7 @@ use conduct_model::{
 
 use super::{Bundle, MIB, cluster, desired, node, offer, version};
 use crate::assignment::{Location, Switchover, Volume, VolumeReplica};
-use crate::cluster_view::{CopyState, NodeStatus};
+use crate::cluster_view::{CopyState, NodeStatus, VolumeProblem};
 use crate::controllers::{Controllers, Effect};
 use crate::slots::Slots;
 use crate::volume_access;
@@ -1049,7 +1049,7 @@ impl Checker {
                 replicas[0].switchover = replicas[0].switchover.or(to.map(Switchover::to));
             }
             Trigger::CancelSwitchover => {
-                replicas.iter_mut().for_each(|replica| replica.switchover = None)
+                replicas.iter_mut().for_each(|replica| replica.switchover = None);
             }
             Trigger::SetLimit => _ = replicas[0].next_size_bytes.get_or_insert(4 * SIZE_BYTES),
         }
@@ -1108,7 +1108,7 @@ impl Checker {
                 has_new_link,
                 orders: orders.extract_if(.., |(_, order)| order.copy().volume == *id).collect(),
                 allows_start: problem.is_none(),
-                needs_operator: problem.as_ref().is_some_and(|problem| problem.is_persistent()),
+                needs_operator: problem.as_ref().is_some_and(VolumeProblem::is_persistent),
             });
         }
         decisions
