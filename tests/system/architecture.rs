@@ -264,8 +264,13 @@ fn architecture_doc_mentions_every_crate() {
 #[test]
 fn the_guarantees_name_only_checkers_and_tests_that_exist() {
     let read = |file: PathBuf| std::fs::read_to_string(file).unwrap();
-    let dirs =
-        ["tests", "crates/core/sim/tests", "crates/host/net/tests", "crates/host/runtime/tests"];
+    let dirs = [
+        "tests",
+        "crates/core/sim/tests",
+        "crates/core/scheduler/src/tests",
+        "crates/host/net/tests",
+        "crates/host/runtime/tests",
+    ];
     let code: String = dirs.iter().flat_map(|path| sources(&root().join(path))).map(read).collect();
 
     let page = read(root().join("docs/concepts/guarantees.md"));
