@@ -229,7 +229,7 @@ impl<D: Copy + PartialEq> Drbd<D> {
                 _ => return false,
             },
             ReplicationStep::Grow => {
-                if (self.holes.device_bytes() < self.device_bytes || order.limit_bytes.is_some())
+                if (self.holes.allows_deflation(self.device_bytes) || order.limit_bytes.is_some())
                     && self.balloon != self.holes
                     && !self.write_balloon(self.holes, peer.as_deref_mut())
                 {

@@ -14,7 +14,7 @@ use std::path::Path;
 use std::time::{Duration, Instant};
 
 use conduct_io::errors::if_found;
-use conduct_model::runtime::{Holes, PADDING_BYTES_MAX};
+use conduct_model::runtime::Holes;
 use nix::libc;
 use rustix::fs::{FallocateFlags, fallocate};
 
@@ -111,10 +111,9 @@ impl Balloon {
         inflate().or_else(|error| self.file.set_len(start).and(Err(error)))
     }
 
-    /// Gives all blocks but `holes` back to the file system, if the device has grown since that set
-    /// was made. Only then have both copies allocated those blocks.
+    /// Gives all blocks but `holes` back to the file system, if that is safe yet.
     pub(crate) fn deflate(&self, holes: &Holes) -> io::Result<()> {
-        if holes.device_bytes() + PADDING_BYTES_MAX < self.device_bytes {
+        if holes.allows_deflation(self.device_bytes) {
             self.free_blocks(&self.extents()?, holes, 0)?;
         }
         Ok(())

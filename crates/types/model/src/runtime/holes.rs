@@ -8,6 +8,9 @@ use std::ops::Range;
 
 use serde::{Deserialize, Serialize};
 
+/// The most by which a disk image may exceed its file system because of alignment.
+pub const PADDING_BYTES_MAX: u64 = 1 << 19;
+
 const SLICE_COUNT: u64 = 512;
 const SLICE_BYTES_MIN: u64 = 1 << 20;
 
@@ -46,6 +49,12 @@ impl Holes {
     /// Returns the size of the device for which this set was made.
     pub const fn device_bytes(&self) -> u64 {
         self.device_bytes
+    }
+
+    /// Returns whether the balloon may give all other blocks back to the file system. The copies have
+    /// both allocated those only if the device has grown since this set was made.
+    pub const fn allows_deflation(&self, device_bytes: u64) -> bool {
+        self.device_bytes + PADDING_BYTES_MAX < device_bytes
     }
 
     fn slice_bytes(&self) -> u64 {

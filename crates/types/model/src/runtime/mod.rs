@@ -16,10 +16,9 @@ use crate::{
 };
 
 pub use descriptor::{ClaimedName, ComponentKind, Descriptor, Endpoint, Hardware};
-pub use holes::Holes;
+pub use holes::{Holes, PADDING_BYTES_MAX};
 pub use replication::{
-    Device, Disk, PADDING_BYTES_MAX, Peer, ReplicationOrder, ReplicationState, ReplicationStep,
-    SyncState,
+    Device, Disk, Peer, ReplicationOrder, ReplicationState, ReplicationStep, SyncState,
 };
 
 /// A command from the node's state machine to the instance runtime, which responds with

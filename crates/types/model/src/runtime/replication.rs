@@ -24,10 +24,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::holes::Holes;
-
-/// The most by which a disk image may exceed its file system because of alignment.
-pub const PADDING_BYTES_MAX: u64 = 1 << 19;
+use super::holes::{Holes, PADDING_BYTES_MAX};
 
 /// How up to date a volume's replica is relative to the primary.
 #[derive(Clone, Copy, PartialEq, Eq, Hash, Debug, Default, Serialize, Deserialize)]
