@@ -37,7 +37,8 @@ pub(super) async fn find_deletions(
         let (Some(volume), FileSource::Synced(dir)) = (volume, &files.source) else { continue };
         // No service can start with such a volume, and the deployment explains why.
         if volume.copy.is_none()
-            || ["node down", "missing", "suspended", "unverified"].contains(&volume.state.as_str())
+            || ["unreachable", "node down", "missing", "suspended", "unverified"]
+                .contains(&volume.state.as_str())
         {
             continue;
         }

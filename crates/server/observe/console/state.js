@@ -307,7 +307,7 @@ export function rolloutStatus({ state }) {
 
 /** @type {(volume: Api.Volume) => Status} */
 export function volumeStatus({ state }) {
-  if (["full", "node down", "missing", "suspended", "unverified"].includes(state)) return { tone: "bad", label: state };
+  if (["full", "unreachable", "node down", "missing", "suspended", "unverified"].includes(state)) return { tone: "bad", label: state };
   if (["degraded", "failing over", "locked"].includes(state)) return { tone: "warning", label: state };
   return { tone: state === "ready" ? "good" : state.endsWith("ing") ? "busy" : "idle", label: state };
 }

@@ -233,6 +233,7 @@ fn volume_findings(view: &View) -> Vec<Finding> {
         let unavailable = |text: &str| ("VolumeUnavailable", text.to_owned());
         let (name, text) = match status {
             VolumeStatus::NodeDown => unavailable("its node is down"),
+            VolumeStatus::Unreachable => unavailable("its node is unreachable"),
             VolumeStatus::FailingOver => unavailable("failover in progress"),
             VolumeStatus::Locked => unavailable("locked"),
             VolumeStatus::Suspended => unavailable("writes wait for its replica or a quorum"),

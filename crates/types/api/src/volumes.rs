@@ -11,8 +11,8 @@ pub struct Volume {
     /// Volume name, as `SYSTEM/NAME`.
     pub id: String,
     /// Volume state: `ready`, `degraded`, `full`, `creating`, `moving`, `growing`, `restoring`,
-    /// `locked`, `suspended`, `unverified`, `failing over`, `node down`, `missing`, `not created`,
-    /// `not restored` or `removed`.
+    /// `locked`, `suspended`, `unverified`, `failing over`, `unreachable`, `node down`, `missing`,
+    /// `not created`, `not restored` or `removed`.
     pub state: String,
     /// The active copy of the volume, which instances mount.
     pub copy: Option<VolumeLocation>,

@@ -26,8 +26,8 @@ use conduct_model::previews::is_preview;
 use conduct_model::{BundleId, SortedSet, Volume, VolumeCopy, VolumeId};
 use conduct_net::Sender;
 use conduct_node::{
-    Amounts, Command, CopyState, OperationKind, RemovedVolume, SingleCopy, View, VolumeAction,
-    VolumeFailure, VolumeRequest, VolumeView, covers,
+    Amounts, Command, CopyState, OperationKind, RemovedVolume, SingleCopy, Status, View,
+    VolumeAction, VolumeFailure, VolumeRequest, VolumeView, covers,
 };
 use serde::{Deserialize, Serialize};
 
@@ -418,6 +418,7 @@ pub enum VolumeStatus {
     NotRestored,
     FailingOver,
     NodeDown,
+    Unreachable,
     Missing,
     Suspended,
     Unverified,
@@ -448,6 +449,9 @@ impl VolumeStatus {
             (None, None) => VolumeStatus::NotCreated,
             (None, Some(_)) if is_failing_over(view, volume) => VolumeStatus::FailingOver,
             (None, Some(at)) if is_down(view, at.node) => VolumeStatus::NodeDown,
+            (None, Some(at)) if view.members[&at.node].status == Status::Unreachable => {
+                VolumeStatus::Unreachable
+            }
             (None, Some(at)) if !volume.copies.contains_key(&at) => VolumeStatus::Missing,
             (None, Some(at)) if volume.copies[&at].is_unverified() => VolumeStatus::Unverified,
             (None, Some(_)) if is_suspended(view, volume) => VolumeStatus::Suspended,
@@ -483,6 +487,7 @@ impl VolumeStatus {
             VolumeStatus::NotRestored => "not restored",
             VolumeStatus::FailingOver => "failing over",
             VolumeStatus::NodeDown => "node down",
+            VolumeStatus::Unreachable => "unreachable",
             VolumeStatus::Missing => "missing",
             VolumeStatus::Suspended => "suspended",
             VolumeStatus::Unverified => "unverified",
