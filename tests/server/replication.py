@@ -1031,6 +1031,10 @@ def changes(primary, replica, third):
     print(conduct("volume resize replicas/postgres 128MiB"))
     assert int(conduct("exec postgres -- busybox df -m /var/lib/postgresql/data").split()[-5]) > 100
     assert "cannot shrink" in (output := conduct("volume resize replicas/postgres 100MiB", check=False)), output
+    (HOME / "small.yaml").write_text("volumes: {redis: {x-conduct: {size: 8 MiB}}}")
+    output = conduct("up -f compose.yaml -f small.yaml --wait-timeout 800 2>&1; echo exit $?")
+    assert "cannot shrink below" in output and output.endswith("exit 1"), output
+    deploy()
     conduct("volume snapshot replicas/redis")
     deploy(copies=1)
     until("its replica is gone", lambda: len(glob.glob("/n?/state/volumes/replicas/postgres/*")) == 1)

@@ -10,7 +10,7 @@ use conduct_api::{
 };
 use conduct_client::Client;
 use conduct_compose::{Origin, Service, anonymous_volumes, field};
-use conduct_model::Restart;
+use conduct_model::{Restart, SortedMap};
 use serde_json::json;
 use tokio::time::{Instant, sleep};
 
@@ -226,7 +226,8 @@ async fn deploy(
                 .await?;
         }
         let exit = print_summary(&project.name, &plan, session).await?;
-        return readiness.map(|()| exit);
+        readiness?;
+        return wait_for_sizes(&project.name, &plan, args, session).await.map(|()| exit);
     }
 
     warn_about_orphaned_volumes(&project.name, &plan, session);
@@ -293,7 +294,8 @@ async fn deploy(
             "the release succeeded, but its summary is unavailable: {error}"
         ));
     }
-    readiness.map(|()| Exit::Done)
+    readiness?;
+    wait_for_sizes(&project.name, &plan, args, session).await.map(|()| Exit::Done)
 }
 
 /// Loads the services that the cluster lacks, and unpacks the images that replace running ones.
@@ -688,6 +690,55 @@ fn service_request(step: &Step<'_>, args: &Args) -> ServiceApply {
         min_ready_ms: update.delay.as_millis() as u64,
         monitor_ms: update.monitor.map(|period| period.as_millis() as u64),
     }
+}
+
+/// Waits until each volume has its declared size. A release succeeds without that, because a volume
+/// is resized while its services run.
+async fn wait_for_sizes(
+    project: &str,
+    plan: &Plan<'_>,
+    args: &Args,
+    session: &mut Session<'_>,
+) -> Result<(), Error> {
+    let client = session.client()?;
+    let deadline = Instant::now() + Duration::from_secs(args.wait_timeout.into());
+    let services = plan.steps.iter().map(|step| step.service);
+    let running =
+        services.filter(|service| service.replicas > 0 && service.policies.schedule.is_none());
+    for (name, declared) in SortedMap::from_iter(running.flat_map(|service| &service.volumes)) {
+        let Some(size) = declared.size_bytes else { continue };
+        let id = format!("{project}/{name}");
+        let mut volume = retry(|| client.volume(&id)).await?;
+        while volume.size_bytes < Some(size) && resize_failure(&volume).is_none() {
+            if args.no_wait {
+                return Ok(());
+            } else if Instant::now() > deadline {
+                return Err(Failure::new(Exit::Timeout, format!("{id} is not resized yet")).into());
+            }
+            session.output.status(format_args!("volume {id}: resizing"));
+            sleep(POLL_INTERVAL).await;
+            volume = retry(|| client.volume(&id)).await?;
+        }
+
+        let resize = session.command(&format!("volume resize {id} {size}"));
+        if volume.size_bytes > Some(size) {
+            let text =
+                format!("volume {id}: a deployment never lowers its size. To do so: {resize}");
+            session.output.warning(text);
+        } else if volume.size_bytes < Some(size)
+            && let Some(reason) = resize_failure(&volume)
+        {
+            let hint = format!("The release is running without the new size. To retry: {resize}");
+            return Err(Failure::new(Exit::Failed, sanitize(reason)).hint(hint).into());
+        }
+    }
+    Ok(())
+}
+
+/// Returns a volume's last failure, unless its state may hide a resize that is still in progress.
+fn resize_failure(volume: &Volume) -> Option<&str> {
+    let is_settled = ["ready", "degraded", "full"].contains(&volume.state.as_str());
+    if is_settled { volume.failure.as_deref() } else { None }
 }
 
 async fn print_summary(

@@ -607,8 +607,8 @@ pub enum VolumeFailure {
     /// The given volume has a copy that may be newer than the current one.
     UnknownCopy(VolumeName),
     Quota(Excess),
-    /// A replicated volume cannot shrink.
-    CannotShrink,
+    /// A replicated volume cannot have a limit below this many bytes.
+    CannotShrink(u64),
     /// The given volume is being renamed.
     Locked(VolumeName),
 }

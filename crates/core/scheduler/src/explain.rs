@@ -440,9 +440,11 @@ impl VolumeFailure {
             VolumeFailure::NodeDown(node) => format!("{} is down", name(*node)),
             VolumeFailure::Node(node, reason) => format!("{}: {reason}", name(*node)),
             VolumeFailure::Quota(excess) => excess.to_string(),
-            VolumeFailure::CannotShrink => {
-                "a replicated volume cannot shrink; deploy it with copies: 1 first".to_owned()
-            }
+            VolumeFailure::CannotShrink(bytes) => format!(
+                "a replicated volume cannot shrink below {} MiB; choose a larger size, or set \
+                 copies: 1 until it is resized",
+                bytes.div_ceil(1 << 20)
+            ),
             VolumeFailure::Cancelled => "the operation was canceled".to_owned(),
         };
         format!("the volume {volume} is unchanged: {reason}")

@@ -925,7 +925,7 @@ fn reconcile_size(slots: &mut Slots, cluster: &ClusterView, name: &VolumeName) {
     };
     if pair.volume.size_bytes.is_none() && size < smallest_limit {
         replica_mut(slots, name).next_size_bytes = None;
-        record_failure(slots, name, VolumeFailure::CannotShrink);
+        record_failure(slots, name, VolumeFailure::CannotShrink(smallest_limit));
     } else if pair.primary().is_some_and(|state| state.device.size_bytes >= size) {
         replica_mut(slots, name).next_size_bytes = None;
         volume_mut(slots, name).size_bytes = Some(size);

@@ -285,8 +285,10 @@ impl VolumeStep<'_> {
         };
         if replica.switchover.is_some() || replica.next_size_bytes.is_some() {
             return Err(VolumeFailure::Busy(name.clone()));
-        } else if size_bytes.is_some() && size_bytes < size {
-            return Err(VolumeFailure::CannotShrink);
+        } else if let (Some(wanted), Some(size)) = (size_bytes, size)
+            && wanted < size
+        {
+            return Err(VolumeFailure::CannotShrink(size));
         } else if self.cluster.is_gone(&current.node) {
             return Err(VolumeFailure::NodeDown(current.node));
         }

@@ -342,7 +342,7 @@ fn a_limit_stops_growth_and_cannot_be_below_the_current_size() {
         sim.run(secs(5));
         volume(&sim, 0).decided.unwrap()
     };
-    assert_eq!(resize(1 << 20).failure, Some(VolumeFailure::CannotShrink));
+    assert!(matches!(resize(1 << 20).failure, Some(VolumeFailure::CannotShrink(_))));
     assert_eq!(resize(8 << 20).size_bytes, Some(8 << 20));
 
     sim.volumes.wanted_bytes = GROWN_BYTES;

@@ -637,5 +637,5 @@ fn replicated_volume_grows_online_and_cannot_shrink() {
         assert!(longest_write_stall(&mut sim, secs(5)) < secs(1));
         assert_eq!(decided(&sim).size_bytes, Some(size * 2));
     }
-    assert_eq!(decided(&sim).failure, Some(VolumeFailure::CannotShrink));
+    assert_eq!(decided(&sim).failure, Some(VolumeFailure::CannotShrink(size * 2)));
 }
