@@ -1153,7 +1153,7 @@ def space_returns():
         until("the holes match", lambda: check_free_blocks_are_allocated(volume) or True)
 
         fill()
-        check_free_blocks_are_allocated(volume)
+        check_free_blocks_are_allocated(volume := wait_for_replicas()["fast"])
         compare_copies(volume, is_idle=True)
 
 
