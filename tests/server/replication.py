@@ -1296,7 +1296,11 @@ def throughput():
     conduct("-p bench up -f bench.yaml --wait-timeout 800")
     until("the replica is current", lambda: volumes()["bench"]["replica"]["status"] == "current")
     compare_pgbench("conduct", "manual", 0.9, "single")
-    compare_fio(copy_dir(volumes()["bench"]) / "mount", "/hand", 0.9)
+    compare_fio(mount := copy_dir(volumes()["bench"]) / "mount", "/hand", 0.9)
+    # The first write to a preallocated block also changes the node's file system.
+    print("    after all free blocks were written once:")
+    sh(f"dd if=/dev/zero of={mount}/zeros bs=1M conv=fsync count=$(($(df -m --output=avail {mount} | tail -1) - 16)); rm {mount}/zeros")
+    compare_fio(mount, "/hand", 0.9)
 
     conduct("-p bench down -f bench.yaml --volumes --yes")
     sh("""umount /hand; rmdir /hand; nft delete table ip hand
