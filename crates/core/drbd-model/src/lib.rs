@@ -163,7 +163,6 @@ impl<D: Copy + PartialEq> Drbd<D> {
             } else {
                 0
             },
-            has_diverged: !self.is_primary && self.disk != Diskless && self.is_ahead(),
             has_surplus: self.is_mounted && self.holes.bytes() == 0,
             holes: self.holes,
             reserved_bytes: self.reserved_bytes,

@@ -182,6 +182,12 @@ pub enum VolumeProblem {
     NoReplica(Vec<(NodeKey, Rejection)>),
     /// The replica on the given node is being promoted to primary.
     FailingOver(NodeKey),
+    /// The replica on `node` can be promoted only after that of `other`, which is in the same group,
+    /// has caught up.
+    GroupBehind {
+        other: VolumeName,
+        node: NodeKey,
+    },
     /// The data in `copy` may be out of date, because its node has rebooted. This cannot be
     /// verified while `other`, the node with the second copy, is unavailable.
     Unverified {

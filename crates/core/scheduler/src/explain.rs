@@ -497,6 +497,12 @@ impl VolumeWait {
                 "is failing over to {}, which has all its data. No action is needed",
                 name(*node)
             ),
+            VolumeProblem::GroupBehind { other, node } => format!(
+                "will fail over to {} once the replica of {}/{other} has caught up. To see its \
+                 progress or its problem: conduct volume list",
+                name(*node),
+                volume.system
+            ),
             VolumeProblem::Unverified { copy, other } => format!(
                 "must wait for its copy on {}, which may be newer than the one on the rebooted {}. \
                  If that node is permanently lost: conduct volume recover {}. If only its disk is: \

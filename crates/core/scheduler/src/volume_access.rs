@@ -122,10 +122,33 @@ pub(crate) fn check(
                 }
             })
         })?;
+        let problem = match problem {
+            VolumeProblem::FailingOver(node) if own.is_some() => {
+                outdated_member(cluster, assignment, name, node)
+                    .map_or(problem, |other| VolumeProblem::GroupBehind { other, node })
+            }
+            problem => problem,
+        };
         Some(VolumeWait { volume: id, problem })
     });
 
     waits.min_by_key(|wait| !wait.problem.is_persistent())
+}
+
+/// Finds a volume in the group of `name` that must resync before the group can fail over to `to`.
+fn outdated_member(
+    cluster: &ClusterView,
+    assignment: &Assignment,
+    name: &VolumeName,
+    to: NodeKey,
+) -> Option<VolumeName> {
+    let group = &assignment.volumes.get(name)?.replica.as_ref()?.group;
+    assignment.volumes.iter().find_map(|(other, volume)| {
+        let replica = volume.replica.as_ref()?;
+        let from = volume.current?.node;
+        let is_behind = replica.group == *group && replica.sync_state == SyncState::Outdated;
+        (is_behind && from != to && !cluster.is_gone(&from)).then(|| other.clone())
+    })
 }
 
 /// Returns whether replication is about to be enabled or disabled for a volume, because a bundle
@@ -382,11 +405,6 @@ impl<'a> ReplicaPair<'a> {
             }
             SyncState::Blank | SyncState::Compared => false,
         }
-    }
-
-    /// Returns whether the replica needs a resync before the volume's group can fail over.
-    pub(crate) fn is_secondary_behind(&self) -> bool {
-        self.replica.sync_state != SyncState::Current && !self.is_secondary_newer()
     }
 
     pub(crate) fn can_fail_over(&self) -> bool {

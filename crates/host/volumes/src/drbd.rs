@@ -226,11 +226,7 @@ impl Generation {
     /// UUIDs. This happens if the primary lost its disk, or if this replica was promoted while
     /// disconnected.
     pub(crate) fn has_newer_data(&self) -> bool {
-        self.has_diverged() && self.bitmap_uuid & 1 == 0
-    }
-
-    pub(crate) fn has_diverged(&self) -> bool {
-        self.disk() == Disk::Whole && self.bitmap_uuid != 0
+        self.disk() == Disk::Whole && self.bitmap_uuid != 0 && self.bitmap_uuid & 1 == 0
     }
 }
 

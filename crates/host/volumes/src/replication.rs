@@ -219,7 +219,6 @@ impl Replica {
 
         let generation = self.generation(is_attached)?;
         device.has_newer_data = generation.has_newer_data();
-        device.has_diverged = generation.has_diverged();
         if !is_attached || device.disk == Disk::Unverified {
             device.disk = generation.disk();
         }

@@ -141,15 +141,13 @@ impl Controller for ReplicationController {
         let groups: SortedSet<_> = before.keys().map(group_of).collect();
         for mut members in groups.into_iter().filter(|members| !members.is_empty()) {
             self.fail_over(slots, cluster, &members);
-            let is_behind =
-                pairs(slots, cluster, &members).iter().any(ReplicaPair::is_secondary_behind);
             // A lost volume must not keep the others from getting a replica.
             members.retain(|name| !cancel_switchover_if_lost(slots, cluster, name));
             if members.is_empty() {
                 continue;
             }
             for name in &members {
-                self.compare_after_reboot(slots, cluster, name, is_behind);
+                self.compare_after_reboot(slots, cluster, name);
             }
             self.rejoin_group(slots, cluster, &members);
             self.place_replicas(slots, cluster, &members);
@@ -345,7 +343,6 @@ impl ReplicationController {
         slots: &mut Slots,
         cluster: &ClusterView,
         name: &VolumeName,
-        is_group_behind: bool,
     ) {
         let Some(pair) = pair(slots, cluster, name) else { return };
         let (Some(primary), Some(secondary)) = (pair.primary(), pair.secondary()) else { return };
@@ -357,14 +354,11 @@ impl ReplicationController {
             return;
         }
 
-        // A former primary may have unreplicated writes, so it is never overwritten.
-        let must_fail_over =
-            !is_group_behind || secondary.device.is_primary || secondary.device.has_diverged;
         let sync_state = match (pair.replica.sync_state, secondary.device.link) {
             (SyncState::Blank | SyncState::Compared, _) => return,
-            (SyncState::Current, _) if secondary.device.disk == Disk::Whole && must_fail_over => {
-                return;
-            }
+            // The primary's disk may have failed before either copy could record it, so the volume
+            // must fail over, even if it has to wait for the rest of its group.
+            (SyncState::Current, _) if secondary.device.disk == Disk::Whole => return,
             // An unverified primary has never written alone, so this replica is still current.
             (SyncState::Detaching, None) if secondary.device.disk == Disk::Whole => {
                 SyncState::Current

@@ -358,7 +358,7 @@ fn two_volumes_of_a_service_survive_reboots_in_any_order() {
 }
 
 #[test]
-fn a_service_survives_a_reboot_while_one_of_its_replicas_cannot_catch_up() {
+fn a_rebooted_primary_does_not_resume_even_if_its_group_cannot_fail_over_yet() {
     for seed in SEEDS {
         let mut sim = Sim::with_seed(seed).start();
         let spec = bundle("db").volume("data").volume("log").replicated();
@@ -379,7 +379,14 @@ fn a_service_survives_a_reboot_while_one_of_its_replicas_cannot_catch_up() {
         sim.power_off(primary);
         sim.power_on(primary);
         sim.run(secs(60));
-        assert_eq!(sim.ready_on(&[primary], db), 1, "{}", sim.timeline());
+        assert_eq!(sim.ready_on(&[primary, replica], db), 0, "{}", sim.timeline());
+        let error = sim.view(replica).and_then(|view| view.bundles[&db].error.clone());
+        let reason = "once the replica of db/log has caught up";
+        assert!(error.as_ref().is_some_and(|text| text.contains(reason)), "{error:?}");
+
+        sim.volumes.full_disks.clear();
+        sim.run(secs(60));
+        assert_eq!(sim.ready_on(&[replica], db), 1, "{}", sim.timeline());
     }
 }
 

@@ -108,8 +108,6 @@ pub struct Device {
     pub size_bytes: u64,
     /// Whether this replica accepted writes from a primary whose disk had failed.
     pub has_newer_data: bool,
-    /// Whether this replica has continued without its peer, in either role.
-    pub has_diverged: bool,
     /// Whether the backing disk has stopped completing I/O requests.
     pub is_stalled: bool,
 }
