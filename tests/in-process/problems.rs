@@ -114,28 +114,6 @@ fn a_failed_job_is_removed_with_its_schedule() {
 }
 
 #[test]
-fn up_fails_if_a_volume_does_not_get_its_size_and_warns_if_it_keeps_a_larger_one() {
-    let cluster = Cluster::start(1);
-    let image = cluster.push_image("idle");
-    let deploy = |size: &str| {
-        let file = cluster.dir().join("compose.yaml");
-        let service = format!("{{image: '{image}', command: [idle], volumes: ['data:/data']}}");
-        let volume = format!("{{x-conduct: {{size: {size}}}}}");
-        let text =
-            format!("{{name: blog, services: {{db: {service}}}, volumes: {{data: {volume}}}}}");
-        fs::write(&file, text).unwrap();
-        conduct(&cluster[0], &format!("up -f {}", file.display()))
-    };
-    deploy("32MiB").ok();
-
-    let lowered = deploy("16MiB");
-    assert!(lowered.code == 0 && lowered.stderr.contains("never lowers its size"), "{lowered:?}");
-    for _ in 0..2 {
-        deploy("500TiB").failed(1, "the volume blog/data is unchanged");
-    }
-}
-
-#[test]
 fn an_orphaned_volume_has_no_users_and_is_not_a_problem_of_its_project() {
     let mut cluster = Cluster::start(3);
     let image = cluster.push_image("idle");

@@ -56,6 +56,42 @@ secrets:
 ";
 
 #[test]
+fn up_fails_if_a_volume_does_not_get_its_size_and_warns_if_it_keeps_a_larger_one() {
+    if !conduct_tests::tools::have_root() || !have("mkfs.ext4", "e2fsprogs") {
+        return;
+    }
+    let cluster = Cluster::start(1);
+    let dir = cluster.dir().join("project");
+    fs::create_dir_all(dir.join("app")).unwrap();
+    fs::write(dir.join("app/bundle.conf"), PROCESS).unwrap();
+    fs::write(dir.join("app/run.sh"), "exec sleep 9999").unwrap();
+    let deploy = |size: &str| {
+        let text = format!(
+            "
+name: blog
+services:
+  db:
+    x-conduct: {{bundle: ./app}}
+    healthcheck: {{test: 'true'}}
+    volumes: ['data:/data']
+    deploy: {{update_config: {{monitor: 0s}}}}
+volumes:
+  data: {{x-conduct: {{size: {size}, snapshots: false}}}}"
+        );
+        fs::write(dir.join("compose.yaml"), text).unwrap();
+        run(&mut conduct(&cluster[0], &dir, "up"))
+    };
+    deploy("16MiB").ok();
+    deploy("32MiB").ok();
+
+    let lowered = deploy("16MiB");
+    assert!(lowered.code == 0 && lowered.stderr.contains("never lowers its size"), "{lowered:?}");
+    for _ in 0..2 {
+        deploy("500TiB").failed(1, "the volume blog/data is unchanged");
+    }
+}
+
+#[test]
 fn up_applies_only_changes_and_rolls_back_failed_updates() {
     let mut cluster = Cluster::with(1, &["conduct.control.anonymous=off"]);
     let dir = cluster.dir().join("project");
