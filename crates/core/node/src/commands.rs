@@ -959,12 +959,26 @@ impl Node {
                 self.confirmations.reissue(id, written.id);
                 self.apply_rewritten(request, written);
             }
+            // The request takes effect after all if the disk fails before it has stored the unload.
+            Some(Err(StateError::NotLoaded(spec))) => {
+                self.shared.persistence.after_writes(AfterWrite::Unloaded(id, spec));
+            }
             Some(Err(error)) => {
                 self.confirmations.remove(id);
                 self.reject_request(request, error.into());
             }
         }
         true
+    }
+
+    /// Rejects a waiting request for a spec, once the unload that overrode it is on disk.
+    pub(crate) fn reject_unloaded(&mut self, id: ConfirmationId, spec: SpecId) {
+        if !self.shared.cluster.is_loaded(&spec)
+            && let Some(confirmation) = self.confirmations.remove(id)
+            && let Purpose::Request(request) = confirmation.purpose
+        {
+            self.reject_request(request, CommandRejection::NotLoaded(spec));
+        }
     }
 
     /// Repeats a client's write with a newer timestamp after it lost to the conflicting write

@@ -542,6 +542,7 @@ impl Node {
             AfterWrite::OwnRecords(version) => self.handle_local_writes_stored(version),
             AfterWrite::Synced(epoch) => shared.step_membership(MembershipInput::Synced { epoch }),
             AfterWrite::Requests(project) => self.update_scheduler_requests(project),
+            AfterWrite::Unloaded(id, spec) => self.reject_unloaded(id, spec),
             AfterWrite::ForcedVoters => self.finish_forced_majority(&Reply::Done),
             AfterWrite::FinalReports => self.handle_final_reports_sent(),
             AfterWrite::Confirm(id) => self.confirmations.handle_stored(shared, archives, id),

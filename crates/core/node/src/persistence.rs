@@ -82,6 +82,8 @@ pub(crate) enum AfterWrite {
     /// A write that is waiting for a quorum has reached the local disk, so this node now counts
     /// toward that quorum.
     Confirm(ConfirmationId),
+    /// The spec of a request that is waiting for a quorum has been unloaded.
+    Unloaded(ConfirmationId, SpecId),
 }
 
 /// Tracks a node's unpersisted writes and the effects that wait for them.
