@@ -342,6 +342,10 @@ impl Membership {
             self.detector.raise_health_score();
         }
         self.detector.consecutive_failures += 1;
+        // A check that succeeded before these failures began says nothing about them.
+        if self.detector.consecutive_failures == 2 && self.slowdown() <= ZONE_PROBES_SLOWDOWN_MAX {
+            self.quorum.unquarantined_check_at = None;
+        }
         if self.detector.consecutive_failures >= 2 {
             self.check_quorum();
         }
