@@ -135,8 +135,10 @@ impl World {
     pub(crate) fn resend_stuck(&mut self) {
         for end in std::mem::take(&mut self.network.stuck) {
             let delay = micros(self.network.rng.below(RESEND_DELAY_MAX.as_micros()));
-            self.schedule_connection_event(end, self.now + delay, move |world| {
-                let (node, peer) = world.nodes_of(end);
+            // Unlike a packet, this timer must survive a pause that overflows the socket buffer.
+            let (node, peer) = self.nodes_of(end);
+            let requires = Requires::Generation(self.machines[node].generation);
+            self.schedule_event(self.now + delay, node, requires, move |world, _| {
                 let local = &world.network.connections[end];
                 let EndState::Open(generation) = local.state else {
                     return;
